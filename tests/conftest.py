@@ -11,7 +11,7 @@ import pytest
 from hypothesis import HealthCheck, settings
 from trio._core import _thread_cache
 
-from tests import preloaded
+from tests.support import preloaded
 
 # Tests share the cores: PyTorch's threads would wait for each other for longer than they compute.
 os.environ.setdefault("OMP_NUM_THREADS", "1")

@@ -13,27 +13,27 @@ ROOT = Path(__file__).parent.parent
 MODULES = sorted((ROOT / "pxd").rglob("*.py"))
 
 LAYERS = (
-    "__init__ version docs install_advice",
-    "wire settings identity hardware patches units",
+    "__init__ version docs",
+    "wire settings identity patches units",
     "cluster planning scheduler",
     "control",
-    "process weights models chat p2p",
+    "machine api_types",
+    "models chat p2p",
     "views",
     "store",
-    "executors memory_budget",
+    "executors",
     "serving",
-    "startup",
     "doctor bench",
     "api",
-    "page",
-    "node run_daemon",
+    "web",
+    "daemon",
     "cli",
     "__main__",
 )
 """The packages and top-level modules of pxd, lowest first. None may import from a higher layer."""
 LAYER = {name: level for level, names in enumerate(LAYERS) for name in names.split()}
-SERVER_SIDE = {"api", "page"}
-"""The command line reaches these over HTTP. What it shares with them is in `views`."""
+SERVER_SIDE = {"api", "web"}
+"""The CLI reaches these over HTTP. What it shares with them is in `api_types` and `views`."""
 
 PURE_PACKAGES = {"cluster", "planning", "scheduler", "control"}
 PURE_THIRD_PARTY = {"msgspec", "numpy"}
@@ -78,7 +78,7 @@ def imported(source: str, module: str) -> Iterator[str]:
             if node.level:
                 parent = module.split(".")[: -node.level]
                 base = ".".join([*parent, base] if base else parent)
-            # `from pxd import node` names the module `pxd.node`.
+            # `from pxd import wire` names the module `pxd.wire`.
             yield from (f"{base}.{alias.name}" for alias in node.names)
 
 
@@ -166,7 +166,7 @@ def test_import_rules(path: Path) -> None:
         ("pxd.planning.x", "from pxd.p2p import network"),
         ("pxd.cluster.x", "import pxd.executors.protocol"),
         ("pxd.wire", "from pxd.cluster.records import Device"),
-        ("pxd.serving.x", "from pxd import node"),
+        ("pxd.serving.x", "from pxd import daemon"),
         ("pxd.serving.x", "from ..api import daemon"),
         ("pxd.api.x", "import mlx.core as mx"),
         ("pxd.models.x", "def f():\n    from mlx_lm import load"),
@@ -174,13 +174,13 @@ def test_import_rules(path: Path) -> None:
         ("pxd.scheduler.x", "import time"),
         ("pxd.cluster.x", "from random import Random"),
         ("pxd.planning.x", "import numpy\nimport httpx"),
-        ("pxd.node", "import pxd.cli.main"),
-        ("pxd.page.x", "from pxd.cli import output"),
-        ("pxd.api.x", "from pxd.page import routes"),
+        ("pxd.daemon.node", "import pxd.cli.main"),
+        ("pxd.web.x", "from pxd.cli import output"),
+        ("pxd.api.x", "from pxd.web import routes"),
         ("pxd.cli.x", "from pxd.api.daemon import Daemon"),
         *(
             (f"pxd.{package}.x", "from pxd.executors import protocol")
-            for package in ("models", "weights", "chat", "process")
+            for package in ("models", "chat", "machine")
         ),
         ("pxd.attic.x", ""),
     ],
@@ -199,9 +199,9 @@ def test_a_violation_is_found(module: str, source: str) -> None:
             "import trio, libp2p\nfrom pxd.cluster.membership.membership import Membership",
         ),
         ("pxd.executors.mlx.x", "import mlx.core as mx\nfrom pxd import wire"),
-        ("pxd.hardware", "from pxd import __version__\nimport time"),
-        ("pxd.node", "from pxd.api.http import server\nfrom pxd.serving import head"),
-        ("pxd.cli.x", "from pxd.node import Node\nfrom pxd.views.status import Overview"),
+        ("pxd.machine.hardware", "from pxd import __version__\nimport time"),
+        ("pxd.daemon.node", "from pxd.api.http import server\nfrom pxd.serving import head"),
+        ("pxd.cli.x", "from pxd.daemon.node import Node\nfrom pxd.views.status import Overview"),
     ],
 )
 def test_what_the_rules_allow(module: str, source: str) -> None:
@@ -314,7 +314,7 @@ def test_a_patch_is_found(source: str) -> None:
     assert len(patches_in(source)) == 1
 
 
-@pytest.mark.parametrize("place", ["node.py", "serving", "control"])
+@pytest.mark.parametrize("place", ["daemon", "serving", "control"])
 def test_no_class_grows_beyond_what_a_reader_keeps_in_mind(place: str) -> None:
     paths = [path for path in MODULES if path.is_relative_to(ROOT / "pxd" / place)]
     for each in (

@@ -18,8 +18,8 @@ from pxd.models.catalog import catalog
 from scripts.lib import docs as generator
 from tests.api.fakes import FakeDaemon
 from tests.e2e.daemons import cluster
-from tests.markers import extended_except
-from tests.pages import PAGES, ROOT
+from tests.support.markers import extended_except
+from tests.support.pages import PAGES, ROOT
 
 OUTDATED = "run scripts/docs"
 FENCED = re.compile(r"^```(?:sh|console)\n(.*?)^```$", re.MULTILINE | re.DOTALL)

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from pxd import docs
-from tests.pages import PAGES, ROOT
+from tests.support.pages import PAGES, ROOT
 
 LINK = re.compile(r"\]\(([^)#:]*)(?:#([^)]*))?\)")
 NAMED = re.compile(r"(?<![\w/.~-])((?:pxd|scripts|tests|\.ci)/[\w./-]*\w)")

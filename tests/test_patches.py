@@ -10,7 +10,7 @@ import pytest
 
 from pxd.executors.client.environments import is_in_this_environment
 from pxd.patches import Patch, defer_package_init
-from tests.patched_names import check
+from tests.support.patched_names import check
 
 SHOW = """
 import sys

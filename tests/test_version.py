@@ -76,5 +76,5 @@ def test_without_git_the_installed_metadata_counts(checkout: Path) -> None:
 
 
 def test_imports_do_not_run_git() -> None:
-    code = "import sys, pxd.cli.main, pxd.hardware; print('pxd.version' in sys.modules)"
+    code = "import sys, pxd.cli.main, pxd.machine.hardware; print('pxd.version' in sys.modules)"
     assert run(sys.executable, "-c", code, cwd=ROOT) == "False"

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from tests.p2p.nodes import Nodes
-from tests.walks import PACKAGE, fetch, join, load_on_demand, modules_entered, request, walk
+from tests.support.walks import PACKAGE, fetch, join, load_on_demand, modules_entered, request, walk
 
 PAGE = PACKAGE / "README.md"
 WALKS = {

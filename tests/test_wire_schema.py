@@ -10,7 +10,14 @@ import pytest
 
 from pxd.p2p.network import Method
 from pxd.wire import PROTOCOL_VERSION
-from tests.wire_schema import RECORDED, ROOT, Schema, describe_protocol, find_modules, read_number
+from tests.support.wire_schema import (
+    RECORDED,
+    ROOT,
+    Schema,
+    describe_protocol,
+    find_modules,
+    read_number,
+)
 
 
 def test_messages_are_those_recorded_for_the_protocol_number() -> None:
@@ -18,7 +25,7 @@ def test_messages_are_those_recorded_for_the_protocol_number() -> None:
     current = describe_protocol()
     if current == recorded:
         return
-    advice = "Run `python -m tests.wire_schema`, and commit tests/wire_schema.txt."
+    advice = "Run `python -m tests.support.wire_schema`, and commit tests/support/wire_schema.txt."
     if read_number(recorded) >= PROTOCOL_VERSION:
         advice = (
             "The messages between nodes have changed, so old and new nodes would connect and "

@@ -1,8 +1,15 @@
-"""Defines what the HTTP API needs from the daemon; `pxd.node.Node` provides it."""
+"""Defines what the HTTP API needs from the daemon; `pxd.daemon.node.Node` provides it."""
 
 from typing import Protocol
 
 from pxd.api.access.sharing import Sharing
+from pxd.api_types.status import (
+    ClusterStatus,
+    LocalModelView,
+    Recommendation,
+    SearchResult,
+    StartupInfo,
+)
 from pxd.doctor.findings import DoctorReport
 from pxd.identity import InvitationStatus, Ticket
 from pxd.serving.model_manager.manager import ModelManager
@@ -16,13 +23,6 @@ from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.status.event_log import EventLog
 from pxd.serving.status.planner_inputs import Planning
 from pxd.settings import Settings
-from pxd.views.status_types import (
-    ClusterStatus,
-    LocalModelView,
-    Recommendation,
-    SearchResult,
-    StartupInfo,
-)
 
 
 class Daemon(Protocol):

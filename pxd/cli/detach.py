@@ -8,13 +8,13 @@ from pathlib import Path
 
 import typer
 
+from pxd.api_types.status import StartupInfo
 from pxd.cli import progress
 from pxd.cli.commands.node import welcome
 from pxd.cli.find_daemon import NotRunning, read_daemon_file
 from pxd.cli.http_client import Client
 from pxd.cli.options import fail
 from pxd.settings import DataFiles, Settings
-from pxd.views.status_types import StartupInfo
 
 POLL_S = 0.2
 LOCK_TIMEOUT_S = 120.0

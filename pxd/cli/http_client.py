@@ -12,11 +12,10 @@ from urllib.parse import quote, urlsplit
 
 import msgspec
 
+from pxd.api_types.status import ClusterStatus, Progress
 from pxd.cli.find_daemon import DaemonAddress, find_daemon, find_daemon_with_token
 from pxd.cli.options import CommandError
 from pxd.settings import is_loopback
-from pxd.views.progress import Progress
-from pxd.views.status_types import ClusterStatus
 from pxd.wire import DECODE_ERRORS
 
 TIMEOUT_S = 10.0

@@ -13,13 +13,12 @@ import typer
 from rich.console import Console
 from rich.text import Text
 
+from pxd.api_types.status import ClusterStatus, NodeView, Progress
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, fail
 from pxd.cluster.records import StageReport
 from pxd.units import format_layer_range
 from pxd.views.formats import format_list, sanitize
-from pxd.views.progress import Progress
-from pxd.views.status_types import ClusterStatus, NodeView
 from pxd.views.tables import BLUE, GREY, draw_bar
 
 POLL_INTERVAL_S = 0.5

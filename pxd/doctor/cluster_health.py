@@ -1,5 +1,6 @@
 """Checks the daemon: its cluster, its leader, the nodes that it knows, and the served models."""
 
+from pxd.api_types.status import ModelView
 from pxd.doctor import findings
 from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
@@ -12,7 +13,6 @@ from pxd.views.status_text import (
     explain_model_state,
     format_node_state,
 )
-from pxd.views.status_types import ModelView
 
 SETTLING_S = 30.0
 """For this long after its start, it is normal for a node to have no leader."""

@@ -6,9 +6,9 @@ from pathlib import Path
 import msgspec
 import psutil
 
-from pxd import hardware
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
+from pxd.machine import hardware
 from pxd.settings import DataFiles
 from pxd.views import formats
 

@@ -15,7 +15,7 @@ from typing import Any
 import trio
 
 import pxd
-from pxd import hardware
+from pxd.api_types.status import ClusterStatus
 from pxd.cluster.records import Device
 from pxd.doctor import (
     clocks,
@@ -52,15 +52,15 @@ from pxd.executors.client.devices import measure_for_gguf, measure_primary_devic
 from pxd.executors.client.executor_choice import add_preferred_executor
 from pxd.executors.client.unusable_gpu import LOST_GPU, UNUSED_GPU
 from pxd.executors.protocol import ExecutorDied, ExecutorError
+from pxd.machine import hardware
 from pxd.p2p.address.local_network_privacy import is_local_network_denied
 from pxd.p2p.address.own_addresses import local_addresses
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.measure.clock_offset import CLOCK, ClockProber
 from pxd.p2p.nat.dial_back import DIAL, DialBackService
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.settings import DEFAULT_LISTEN, Settings, parse_endpoint
 from pxd.views import formats
-from pxd.views.status_types import ClusterStatus
 
 log = logging.getLogger("pxd.doctor")
 

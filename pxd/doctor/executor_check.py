@@ -15,7 +15,7 @@ from pxd.executors.client.environments import is_installed, resolve_worker_pytho
 from pxd.executors.client.executor_choice import find_missing_vision_package
 from pxd.executors.client.unusable_gpu import INSTALL_LLAMA_CPP_HINT, explain_unused_gpu
 from pxd.executors.protocol import ExecutorError
-from pxd.install_advice import how_to_add
+from pxd.machine.install_advice import how_to_add
 from pxd.units import format_layer_range
 from pxd.views.formats import format_size
 from pxd.views.speeds import format_device_speed

@@ -6,6 +6,7 @@ from ipaddress import ip_address
 import msgspec
 import trio
 
+from pxd.api_types.status import ClusterStatus
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.membership.messages import MemberState
 from pxd.cluster.records import NodeRecord
@@ -19,7 +20,6 @@ from pxd.p2p.nat.dial_back import drop_relayed_addresses
 from pxd.planning.links import GroupPath
 from pxd.settings import Settings, is_loopback
 from pxd.views.formats import disambiguate_names
-from pxd.views.status_types import ClusterStatus
 
 
 class Peer(msgspec.Struct, frozen=True):

@@ -5,7 +5,7 @@ from pathlib import Path
 
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
-from pxd.process.sandbox import ENV_VAR, is_turned_off, landlock_version, system_paths
+from pxd.machine.process.sandbox import ENV_VAR, is_turned_off, landlock_version, system_paths
 
 
 def check_sandbox(data_dir: Path) -> list[Finding]:

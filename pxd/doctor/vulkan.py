@@ -4,11 +4,11 @@ from collections.abc import Sequence
 from ctypes.util import find_library
 from pathlib import Path
 
-from pxd import hardware
 from pxd.cluster.records import Device
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
-from pxd.install_advice import how_to_add
+from pxd.machine import hardware
+from pxd.machine.install_advice import how_to_add
 
 _DRIVER_PREFIXES = {"AMD": ("radeon", "amd"), "Intel": ("intel",)}
 _INTEL_INTEGRATED = "0000:00:02.0"

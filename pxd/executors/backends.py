@@ -13,9 +13,9 @@ from pxd.cluster.records import Device
 from pxd.executors.kv_cache.offload_thread import OffloadReporter
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused, Progress
 from pxd.executors.torch.patches import skip_compiler_import
-from pxd.install_advice import how_to_add
+from pxd.machine.install_advice import how_to_add
+from pxd.machine.process.lean_imports import import_quickly
 from pxd.patches import unhide_torch
-from pxd.process.lean_imports import import_quickly
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 if TYPE_CHECKING:

@@ -14,8 +14,8 @@ import msgspec
 from pxd.cluster.model_settings import MAX_STOP_LENGTH, MAX_STOPS, ModelSettings
 from pxd.models.containment import check_directory
 from pxd.models.errors import ModelError
+from pxd.models.formats.safetensors import check_json_size, reject_lfs_pointer
 from pxd.planning.cost.fields import dtype_of
-from pxd.weights.safetensors import check_json_size, reject_lfs_pointer
 
 MAX_CONFIG_BYTES = 16 << 20
 MAX_LAYERS = 2000

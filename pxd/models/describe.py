@@ -25,6 +25,8 @@ from pxd.models.config import MAX_LAYERS, ModelConfig, read_json_bytes
 from pxd.models.containment import BOOKKEEPING_DIR
 from pxd.models.errors import ModelError
 from pxd.models.families.table import family_of
+from pxd.models.formats import gguf
+from pxd.models.formats.safetensors import TensorInfo
 from pxd.models.gguf.directory import (
     LAZY_TABLE,
     MMPROJ,
@@ -60,8 +62,6 @@ from pxd.planning.cost.tensors import (
 )
 from pxd.planning.cost.vision import count_vision_parameters
 from pxd.units import cdiv
-from pxd.weights import gguf
-from pxd.weights.safetensors import TensorInfo
 from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger("pxd.models")

@@ -9,11 +9,11 @@ from pathlib import Path
 from pxd.models.config import ModelConfig, read_json
 from pxd.models.describe import ModelFiles
 from pxd.models.errors import ModelError
+from pxd.models.formats.safetensors import read_header
 from pxd.models.gguf.cost import read_gguf_cost
 from pxd.models.pooling import read_embedding_config
 from pxd.planning.cost.encoders import ENCODER_FAMILIES, encoder_cost, encoder_task, max_positions
 from pxd.planning.model import EncoderTask, ModelCost
-from pxd.weights.safetensors import read_header
 
 MIN_CONTEXT = 8
 _NOMIC_ASSUMPTIONS = {

@@ -1,6 +1,6 @@
 """Defines the errors that `pxd.models` raises."""
 
-from pxd.weights.errors import ModelError as ModelError
+from pxd.models.formats.errors import ModelError as ModelError
 
 
 class RemoteCodeRefused(ModelError):

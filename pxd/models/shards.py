@@ -20,13 +20,13 @@ from pxd.models.config import ModelConfig, read_json
 from pxd.models.containment import is_view
 from pxd.models.errors import ModelError
 from pxd.models.file_patterns import MAX_FILES
+from pxd.models.formats import gguf
+from pxd.models.formats.safetensors import TensorInfo, TensorName, data_offset, read_header
 from pxd.models.gguf.directory import MTP_HEAD
 from pxd.planning.cost.tensors import (
     find_layers,
 )
 from pxd.settings import GGUF
-from pxd.weights import gguf
-from pxd.weights.safetensors import TensorInfo, TensorName, data_offset, read_header
 
 INDEX_NAME = "model.safetensors.index.json"
 MAX_INDEX_BYTES = 128 << 20

@@ -6,7 +6,7 @@ from typing import Any
 
 from pxd.models.config import MAX_CONFIG_BYTES, read_json
 from pxd.models.errors import ModelError
-from pxd.weights.safetensors import reject_lfs_pointer
+from pxd.models.formats.safetensors import reject_lfs_pointer
 
 DEFAULT_TEMPLATE = "default"
 TOOL_USE = "tool_use"

@@ -11,6 +11,7 @@ from pxd.models.config import Config, ModelConfig, read_json
 from pxd.models.errors import ModelError
 from pxd.models.families.record import VisionTraits
 from pxd.models.families.table import FAMILIES
+from pxd.models.formats.safetensors import read_header
 from pxd.models.gguf.directory import MMPROJ, is_gguf
 from pxd.models.gguf.projector import Projector
 from pxd.models.shards import read_tensor_names
@@ -18,7 +19,6 @@ from pxd.models.template_files import DEFAULT_TEMPLATE, TEMPLATE_FILE, read_temp
 from pxd.planning.cost.tensors import VISION
 from pxd.planning.cost.vision import vision_cost
 from pxd.planning.model import ModelCost, VisionCost
-from pxd.weights.safetensors import read_header
 
 IMAGE_PROCESSOR_CONFIG = "preprocessor_config.json"
 PROCESSOR_CONFIG = "processor_config.json"

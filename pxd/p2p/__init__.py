@@ -1,6 +1,6 @@
 """Connects the nodes of a cluster. Other packages use it through `network.Network`.
 
-libp2p_network   implements it over libp2p; tests elsewhere use tests/memory_network.py
+libp2p_network   implements it over libp2p; tests elsewhere use tests/support/memory_network.py
 gossip           keeps membership and leadership up to date over it
 group_link       connects the ranks of a group, for their executors
 rpc_calls        sends typed calls, and messages that may get lost

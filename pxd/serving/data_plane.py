@@ -10,7 +10,7 @@ import trio
 from pxd.cluster.plan_memory import is_overcommitted
 from pxd.cluster.plans import Plan
 from pxd.p2p.network import Network
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.metrics import Metrics
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.tokenizers import Tokenizers

@@ -27,7 +27,7 @@ from pxd.cluster.pipeline_status import head_report, pipeline_status
 from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.models.errors import ModelError, RemoteCodeRefused
 from pxd.p2p.network import NetworkError
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.data_plane import DataPlane
 from pxd.serving.model_manager.check_results import SelfTestResult, make_cache_key
 from pxd.serving.model_manager.tokenizers import Tokenizers

@@ -1,4 +1,4 @@
-"""Declares what the store needs of `pxd.serving.cluster.Cluster`, which lies in a higher layer."""
+"""Declares what the store needs of the `Cluster` of `pxd.serving`, which lies in a higher layer."""
 
 from collections.abc import Awaitable, Callable
 from typing import Protocol, Unpack

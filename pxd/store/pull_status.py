@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from functools import partial
 
+from pxd.api_types.status import DownloadView, PulledModelView
 from pxd.cluster.model_entry import ModelEntry, Phase
 from pxd.cluster.partial_copies import copies_of, is_complete
 from pxd.cluster.records import NodeRecord
@@ -13,7 +14,6 @@ from pxd.store.inventory import proof_state
 from pxd.store.store import Store
 from pxd.store.sync import Attempt
 from pxd.views.progress import CHECKING_WEIGHTS
-from pxd.views.status_types import DownloadView, PulledModelView
 
 
 def pull_views(cluster: ClusterView, store: Store) -> list[PulledModelView]:

@@ -9,10 +9,10 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from pxd.api_types.status import StoredCopy, StoredModel
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.partial_copies import apply_fallbacks, has_all_layers, is_complete_without_vision
 from pxd.cluster.records import ModelOnDisk, NodeRecord
-from pxd.views.status_types import StoredCopy, StoredModel
 
 
 def stored_models(

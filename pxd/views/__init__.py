@@ -1,3 +1,1 @@
-"""Presents the cluster's state to users: the JSON types of the control API, and the wording and
-tables that error messages, the CLI and the web page share.
-"""
+"""Puts the cluster's state into the words and tables that errors, the CLI and the page share."""

@@ -10,9 +10,9 @@ from urllib.parse import urlsplit
 
 import msgspec
 
+from pxd.api_types.status import ClusterStatus, ModelView
 from pxd.planning.model import AGENT_CONTEXT
 from pxd.views.shortage import format_gib_rounded_up
-from pxd.views.status_types import ClusterStatus, ModelView
 
 NO_KEY = "none"
 """A placeholder for nodes that need no API key, since agents insist on having one."""

@@ -1,7 +1,7 @@
 """Lists the models that `pxd run` and the page's chat offer."""
 
+from pxd.api_types.status import ClusterStatus
 from pxd.views.status_text import format_model_state
-from pxd.views.status_types import ClusterStatus
 
 
 def chat_model_states(status: ClusterStatus) -> dict[str, str]:

@@ -3,8 +3,8 @@
 import shlex
 from datetime import datetime
 
+from pxd.api_types.status import ClusterStatus, NodeView
 from pxd.views.formats import format_list, sanitize
-from pxd.views.status_types import ClusterStatus, NodeView
 
 
 def format_until_suffix(end: float | None) -> str:

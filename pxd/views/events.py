@@ -9,8 +9,8 @@ import msgspec
 from rich.table import Table
 from rich.text import Text
 
+from pxd.api_types.status import Event, EventKind, NodeView
 from pxd.views.formats import disambiguate_names, format_duration, format_list, sanitize
-from pxd.views.status_types import Event, EventKind, NodeView
 from pxd.views.tables import AMBER, GREY
 
 WARNING_EVENTS: frozenset[EventKind] = frozenset(

@@ -3,10 +3,10 @@
 from collections.abc import Callable, Mapping, Sequence
 from typing import assert_never
 
+from pxd.api_types.status import ModelView, PipelineStageView, SpeedMetrics
 from pxd.cluster.records import StageReport
 from pxd.planning.tensor_parallel.goal import NoGroupReason
 from pxd.views.formats import format_latency, format_list, sanitize
-from pxd.views.status_types import ModelView, PipelineStageView, SpeedMetrics
 from pxd.wire import COLLECTIVE_NAMES
 
 DeviceNamer = Callable[[str, int], str]

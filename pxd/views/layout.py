@@ -2,25 +2,12 @@
 
 from collections.abc import Iterator, Sequence
 
-import msgspec
-
+from pxd.api_types.operations import LayoutView
 from pxd.planning.layout import HOUSEHOLD_REQUESTS, layout_on
 from pxd.planning.model import Layout, Placement
 from pxd.planning.result import PlanInputs
 from pxd.planning.tensor_parallel.groups import parse_group_id
 from pxd.views.formats import format_size, pluralize
-
-
-class LayoutView(msgspec.Struct, frozen=True, kw_only=True):
-    """A pipeline's `Layout` and context. `batch` and `requests` are 0 if they are not fixed."""
-
-    context: int
-    batch: int
-    requests: int
-    snapshots: int
-    attention_bytes: int
-    gave_up: list[str]
-    """What more memory would add."""
 
 
 def make_layout_view(

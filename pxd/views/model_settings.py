@@ -5,9 +5,9 @@ from typing import Any
 
 import msgspec
 
+from pxd.api_types.operations import SettingsView
 from pxd.cluster.model_settings import FIELDS
 from pxd.views.formats import sanitize
-from pxd.views.operation_types import SettingsView
 
 ORIGIN_USER = "set for this model"
 ORIGIN_MODEL_FILES = "the model's files"

@@ -9,6 +9,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from pxd.api_types.operations import LayoutView
+from pxd.api_types.status import SpeedMetrics
 from pxd.planning.capacity import compute_budget, layer_capacity
 from pxd.planning.forecast import forecast
 from pxd.planning.layout_choice import wanted_layout
@@ -32,14 +34,13 @@ from pxd.scheduler.capabilities import lowest_limit
 from pxd.views.causes import NO_ENCODER
 from pxd.views.formats import GIB
 from pxd.views.groups import explain_no_group
-from pxd.views.layout import LayoutView, make_layout_view
+from pxd.views.layout import make_layout_view
 from pxd.views.one_more_machine import (
     WhatIfResult,
     evaluate_extra_machines,
 )
 from pxd.views.shortage import explain_shortage
 from pxd.views.speeds import ESTIMATE_DISCLAIMER
-from pxd.views.status_types import SpeedMetrics
 
 
 class DeviceLocation(NamedTuple):

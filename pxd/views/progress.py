@@ -4,7 +4,7 @@ import math
 from collections import deque
 from typing import NamedTuple
 
-import msgspec
+from pxd.api_types.status import Progress
 
 CHECKING = "Checking"
 CHECKING_WEIGHTS = "checking the weights"
@@ -20,21 +20,6 @@ STALLED_FACTOR = 3.0
 """A task has stalled, and gets no estimate, if it has not advanced for `STALLED_S` and for
 `STALLED_FACTOR` times its average interval.
 """
-
-
-class Progress(msgspec.Struct, frozen=True):
-    """A progress bar, such as `Progress("Loading Qwen3-8B", 42, "42%, 20 s left")`.
-
-    `percent` is None while it is unknown. Without a `label`, the wait has only just begun, and
-    nothing is shown.
-    """
-
-    label: str = ""
-    percent: int | None = None
-    note: str = ""
-
-    def __str__(self) -> str:
-        return f"{self.label}: {self.note}" if self.note else self.label
 
 
 class _Sample(NamedTuple):

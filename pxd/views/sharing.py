@@ -2,7 +2,7 @@
 
 import msgspec
 
-from pxd.views.operation_types import NewApiKey, SharingStatus
+from pxd.api_types.operations import NewApiKey, SharingStatus
 
 NO_NETWORK = (
     "This machine is not connected to a network, so it has no address that others can reach."

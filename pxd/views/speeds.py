@@ -1,7 +1,7 @@
 """Formats the speed of a pipeline, each metric with the load that it was measured under."""
 
+from pxd.api_types.status import SpeedMetrics
 from pxd.views.formats import format_latency, format_rate, format_three_digits
-from pxd.views.status_types import SpeedMetrics
 
 NOT_MEASURED = "speed not measured yet; run `pxd bench`"
 ESTIMATE_DISCLAIMER = "Estimates are often a quarter off, and sometimes by a factor of two."

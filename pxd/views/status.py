@@ -8,6 +8,12 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
+from pxd.api_types.status import (
+    ClusterStatus,
+    DeviceView,
+    ModelView,
+    NodeView,
+)
 from pxd.cluster.model_names import join_adapter, split_adapter
 from pxd.cluster.records import StageReport
 from pxd.units import format_layer_range
@@ -23,12 +29,6 @@ from pxd.views.status_text import (
     format_model_state,
     format_node_state,
     format_stage_state,
-)
-from pxd.views.status_types import (
-    ClusterStatus,
-    DeviceView,
-    ModelView,
-    NodeView,
 )
 from pxd.views.stored import describe_downloads
 from pxd.views.tables import (

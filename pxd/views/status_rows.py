@@ -6,13 +6,7 @@ from typing import Literal
 
 import msgspec
 
-from pxd.cluster.records import StageReport
-from pxd.units import format_layer_range
-from pxd.views.formats import sanitize
-from pxd.views.groups import describe_groups, report_key, slowest_stage_name, stage_name
-from pxd.views.speeds import format_speed
-from pxd.views.status_text import StatusText, format_stage_state
-from pxd.views.status_types import (
+from pxd.api_types.status import (
     ClusterStatus,
     KvView,
     ModelView,
@@ -21,6 +15,12 @@ from pxd.views.status_types import (
     SpeculationView,
     SpeedMetrics,
 )
+from pxd.cluster.records import StageReport
+from pxd.units import format_layer_range
+from pxd.views.formats import sanitize
+from pxd.views.groups import describe_groups, report_key, slowest_stage_name, stage_name
+from pxd.views.speeds import format_speed
+from pxd.views.status_text import StatusText, format_stage_state
 
 _NODE_STATE_ORDER = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
 

@@ -9,6 +9,7 @@ from typing import Literal
 
 import msgspec
 
+from pxd.api_types.status import ClusterStatus, DeviceView, ModelView, NodeView
 from pxd.cluster.model_status import ModelState
 from pxd.cluster.plans import SPARE_PREFIX
 from pxd.cluster.records import StageReport
@@ -26,7 +27,6 @@ from pxd.views.formats import (
     pluralize,
     sanitize,
 )
-from pxd.views.status_types import ClusterStatus, DeviceView, ModelView, NodeView
 
 Health = Literal["ok", "busy", "error"]
 """`busy`: something is changing or needs attention. `error`: a model cannot answer."""

@@ -5,6 +5,16 @@ from typing import Literal
 
 import msgspec
 
+from pxd.api_types.status import (
+    ClusterStatus,
+    DownloadView,
+    ModelView,
+    NodeView,
+    PulledModelView,
+    RemovedModel,
+    StoredCopy,
+    StoredModel,
+)
 from pxd.cluster.model_status import ModelState
 from pxd.units import format_layer_range
 from pxd.views.formats import (
@@ -15,16 +25,6 @@ from pxd.views.formats import (
     sanitize,
 )
 from pxd.views.status_text import MODEL_STATES, StatusText
-from pxd.views.status_types import (
-    ClusterStatus,
-    DownloadView,
-    ModelView,
-    NodeView,
-    PulledModelView,
-    RemovedModel,
-    StoredCopy,
-    StoredModel,
-)
 
 ListedState = ModelState | Literal["downloading", "fetching", "on_disk", "incomplete"]
 

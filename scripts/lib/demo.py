@@ -28,7 +28,7 @@ from rich.text import Text
 
 from pxd.control.inputs import stage_overhead
 from pxd.executors.client.executor_choice import choose_executor, installed_kinds
-from pxd.memory_budget import DAEMON_BYTES
+from pxd.machine.memory_budget import DAEMON_BYTES
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.read_cost import read_cost
 from pxd.planning.capacity import StageSizes

@@ -24,11 +24,11 @@ from urllib.request import urlopen
 
 from packaging.tags import parse_tag, sys_tags
 
-from pxd import hardware
 from pxd.cluster.records import LLAMA_CPP
 from pxd.executors.client.environments import resolve_worker_python
 from pxd.executors.client.gpu_visibility import device_environment
 from pxd.executors.client.unusable_gpu import detect_gpu_vendor
+from pxd.machine import hardware
 
 PINS = Path(__file__).with_name("constraints.txt")
 RECIPE = Path(__file__).with_name("llama_cpp.cmake")

@@ -13,6 +13,29 @@ import trio
 from pxd.api.access.sharing import Sharing
 from pxd.api.app import create_app
 from pxd.api.http.server import serve
+from pxd.api_types.operations import (
+    Confirmations,
+    DrainResult,
+    KeyRotation,
+    KickResult,
+    ModelChoiceResult,
+    NodeRef,
+)
+from pxd.api_types.status import (
+    ClusterStatus,
+    FoundModel,
+    LocalModelView,
+    ModelView,
+    NodeView,
+    PipelineStageView,
+    Progress,
+    PulledModelView,
+    Recommendation,
+    RemovedCopy,
+    RemovedModel,
+    SearchResult,
+    StartupInfo,
+)
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.bans import Ban
 from pxd.cluster.model_choice import ChoiceError, pin_model, unpin_model
@@ -22,8 +45,7 @@ from pxd.doctor.findings import DoctorReport, Finding, note, ok
 from pxd.identity import InvitationStatus, Ticket
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
-from pxd.page.routes import page_routes
-from pxd.serving.cluster import ChangeSignal
+from pxd.serving.cluster_state.view import ChangeSignal
 from pxd.serving.operations.access_control import MAX_GRACE_S, AccessError
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drain
@@ -45,32 +67,10 @@ from pxd.serving.requests.model_hold import ModelLease
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.status.planner_inputs import Planning
 from pxd.settings import Settings
-from pxd.views.operation_types import (
-    Confirmations,
-    DrainResult,
-    KeyRotation,
-    KickResult,
-    ModelChoiceResult,
-    NodeRef,
-)
-from pxd.views.progress import Progress
-from pxd.views.status_types import (
-    ClusterStatus,
-    FoundModel,
-    LocalModelView,
-    ModelView,
-    NodeView,
-    PipelineStageView,
-    PulledModelView,
-    Recommendation,
-    RemovedCopy,
-    RemovedModel,
-    SearchResult,
-    StartupInfo,
-)
+from pxd.web.routes import page_routes
 from pxd.wire import ModelOptions, ToolSupport
-from tests.memory_network import MemoryHub
 from tests.serving.views import view
+from tests.support.memory_network import MemoryHub
 
 DEADLINE_S = 20.0
 TICKET = "pxd1-a-ticket-for-tests"

@@ -26,7 +26,7 @@ from pxd.serving.requests.outputs.output_text import OutputText
 from pxd.wire import MAX_GRAMMAR, History, NewRequest, SamplingParams
 from tests.chat.grammar_matching import PIECES, fits, masks, vocabulary
 from tests.chat.made_up_templates import TEMPLATES, chat_tokenizer
-from tests.markers import extended_except
+from tests.support.markers import extended_except
 
 HARMONY = next(markers for markers in KNOWN_MARKERS if markers.content_begin)
 

@@ -9,7 +9,7 @@ from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.errors import ModelError
 from tests.models.files import write_model
 from tests.models.lfs_pointer import POINTER
-from tests.tiny_models import save_tokenizer
+from tests.support.tiny_models import save_tokenizer
 
 
 @pytest.fixture

@@ -19,7 +19,7 @@ export SGLANG_NCCL_SO_PATH=/nowhere
 export SGLANG_CACHE_DIR="$PWD/.venv-sglang/cache"
 # Triton's kernels are interpreted, and nothing is compiled. The models are too small for threads.
 export TRITON_INTERPRET=1 TORCH_COMPILE_DISABLE=1 OMP_NUM_THREADS=1
-# tests/sglang forks its own workers; tests/preloaded.py is for the other environment.
+# tests/sglang forks its own workers; tests/support/preloaded.py is for the other environment.
 export START_COLD=1
 # The stand-in kernels shadow the real ones.
 export PYTHONPATH="$PWD/tests/sglang/cpu_kernels${PYTHONPATH:+:$PYTHONPATH}"

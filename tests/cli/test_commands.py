@@ -15,12 +15,12 @@ from msgspec.structs import replace
 from rich.text import Text
 
 import pxd as package
+from pxd.api_types.status import EssentialNode, LocalModelView, Recommendation
 from pxd.cli.commands.node import stop as stop_module
 from pxd.cli.main import app
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.planning.machines import CPU, find_machine
 from pxd.serving.status.recommendations import recommend
-from pxd.views.status_types import EssentialNode, LocalModelView, Recommendation
 from tests.api.fakes import DEADLINE_S, TICKET, FakeDaemon, LiveServer, live_server, serving_status
 from tests.serving.status.machines import machine
 from tests.serving.views import Member

@@ -12,7 +12,7 @@ from pxd.cli.find_daemon import (
     find_daemon_with_token,
     normalize_node_url,
 )
-from pxd.process.notify import publish_daemon_address
+from pxd.machine.process.notify import publish_daemon_address
 from pxd.settings import DataFiles, default_data_dir
 from tests.cli.tools import ended_pid, write_daemon_file
 

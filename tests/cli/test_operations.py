@@ -8,12 +8,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from pxd.cli import progress
-from pxd.cli.commands.cluster.drain import _drain_progress
-from pxd.cli.http_client import Client
-from pxd.cluster.model_names import join_adapter
-from pxd.serving.operations.drain import Drain
-from pxd.views.status_types import (
+from pxd.api_types.status import (
     ClusterStatus,
     DownloadView,
     ModelView,
@@ -22,6 +17,11 @@ from pxd.views.status_types import (
     StoredCopy,
     StoredModel,
 )
+from pxd.cli import progress
+from pxd.cli.commands.cluster.drain import _drain_progress
+from pxd.cli.http_client import Client
+from pxd.cluster.model_names import join_adapter
+from pxd.serving.operations.drain import Drain
 from pxd.wire import ModelOptions
 from tests.api.fakes import PEERS, LiveServer, node, pipeline, serving_status, stage
 

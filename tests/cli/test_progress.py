@@ -2,8 +2,8 @@
 
 import pytest
 
+from pxd.api_types.status import Progress
 from pxd.cli import progress
-from pxd.views.progress import Progress
 
 
 def test_changed_numbers_alone_are_rarely_worth_a_line(

@@ -16,7 +16,7 @@ from pxd.cluster.plans import Plan
 from pxd.cluster.records import NodeRecord
 from pxd.p2p.gossip import HAND_OVER_S, GossipEvent
 from tests.cluster.simulated_plans import PlanMessage, SimulatedPlans, Step
-from tests.signers import FakeSigner
+from tests.support.signers import FakeSigner
 
 PERSIST = (0.001, 0.03)
 """Seconds from the request to store something until it is stored."""

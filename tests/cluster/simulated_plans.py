@@ -24,9 +24,9 @@ from pxd.cluster.plan_acceptance import (
 )
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, PlanStore, StagePlan
 from pxd.cluster.plans import pipeline_id as id_of
-from pxd.serving.leader import QUIET_S
-from pxd.serving.plan_sync import PULL_RETRY_S, PULL_TIMEOUT_S
-from tests.specs import spec
+from pxd.serving.cluster_state.plan_sync import PULL_RETRY_S, PULL_TIMEOUT_S
+from pxd.serving.leader.loop import QUIET_S
+from tests.support.specs import spec
 
 STAGES = 8
 """Nodes that a toy plan has use for, so that it is of one size in clusters of any size."""

@@ -16,7 +16,7 @@ from pxd.cluster.membership.messages import (
 )
 from pxd.cluster.membership.signing import sign_goodbye
 from pxd.cluster.records import NodeRecord
-from tests.signers import FakeSigner, signed
+from tests.support.signers import FakeSigner, signed
 
 
 def record(node: str, incarnation: int = 1, version: int = 0, **more: object) -> NodeRecord:

@@ -15,7 +15,7 @@ from pxd.cluster.records import NodeRecord
 from pxd.planning.result import ReplanInputs
 from pxd.wire import MAX_COUNT
 from tests.planning.clusters import inputs_of, model_of
-from tests.specs import spec
+from tests.support.specs import spec
 
 
 def member(node: str, plan: Epoch | None, state: MemberState = "alive") -> Member:

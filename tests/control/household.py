@@ -15,7 +15,7 @@ from pxd.cluster.plan_memory import bytes_reserved_by_models, planned_context, u
 from pxd.cluster.plans import Plan, spares_as_pipelines
 from pxd.cluster.records import ModelOnDisk, StageReport
 from pxd.models.errors import ModelError
-from pxd.serving.leader import Leader as LeaderLoop
+from pxd.serving.leader.loop import Leader as LeaderLoop
 from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.requests.notice import WaitNotice
 from pxd.settings import Settings

@@ -16,15 +16,15 @@ from pxd.cluster.records import Device, ModelChoice, ModelDemand, NodeRecord, St
 from pxd.executors.protocol import ModelDescription
 from pxd.planning.model import VisionCost
 from pxd.scheduler.capabilities import Capabilities
-from pxd.serving.cluster import Cluster
-from pxd.serving.leader import Leader as LeaderLoop
+from pxd.serving.cluster_state.plan_sync import PlanSync
+from pxd.serving.cluster_state.view import Cluster
+from pxd.serving.leader.loop import Leader as LeaderLoop
 from pxd.serving.model_manager.specs import combine_costs
-from pxd.serving.plan_sync import PlanSync
 from pxd.views.causes import explain_cause
 from pxd.wire import ModelOptions
-from tests.memory_network import MemoryHub
 from tests.serving.harness import ServingCluster
 from tests.serving.views import Described, Member, configure, view
+from tests.support.memory_network import MemoryHub
 
 GIB = 1 << 30
 

@@ -7,7 +7,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.records import Device
-from pxd.serving.leader import QUIET_S
+from pxd.serving.leader.loop import QUIET_S
 from tests.control.leader import Leader, Models, description, nodes
 
 

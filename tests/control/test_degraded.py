@@ -13,7 +13,7 @@ from pxd.control.baselines import LISTED_S
 from pxd.control.floors import REPAIR_WAIT_S
 from pxd.control.rollout import SPARE_TTL_S
 from pxd.planning.model import VisionCost
-from pxd.serving.context import explain_too_long
+from pxd.serving.model_state.context_causes import explain_too_long
 from pxd.serving.requests.generation import NotReady
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.obstacles import OUTAGE_S

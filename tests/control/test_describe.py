@@ -12,8 +12,8 @@ from pxd.cluster.causes import Cause
 from pxd.cluster.records import RejectedCut
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models.errors import ModelError
-from pxd.serving.describer import Describer
-from pxd.serving.leader import Leader as LeaderLoop
+from pxd.serving.leader.describer import Describer
+from pxd.serving.leader.loop import Leader as LeaderLoop
 from pxd.serving.status.planner_inputs import export_planner_inputs
 from pxd.serving.status.view import model_views
 from tests.control.leader import Leader, Models, description, nodes

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from rich.console import Console
 from trio.testing import MockClock
 
+from pxd.api_types.status import ClusterStatus
 from pxd.cli.commands.plan_inputs import apply_byte_budget, query_from_file
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_spec import ModelSpec
@@ -19,7 +20,6 @@ from pxd.control.inputs import inputs_from_members, inputs_from_records
 from pxd.control.several_models import PlanRequest, plan_models
 from pxd.doctor.executor_check import check_several_devices
 from pxd.models.catalog import catalog
-from pxd.page.dashboard import build_dashboard
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import ReplanInputs
 from pxd.serving.status.planner_inputs import export_planner_inputs
@@ -27,7 +27,7 @@ from pxd.serving.status.view import model_views, node_views, with_speeds
 from pxd.views.plan import PlanView
 from pxd.views.plan_report import PlanQuery, make_report, to_json
 from pxd.views.status import Overview
-from pxd.views.status_types import ClusterStatus
+from pxd.web.dashboard import build_dashboard
 from tests.control.leader import GIB, Leader, Models, description
 
 

@@ -13,7 +13,7 @@ from pxd.planning.cost.encoders import encoder_cost
 from pxd.serving.requests.find_model import find_model
 from pxd.wire import ModelOptions
 from tests.control.leader import GIB, Leader, Models, description, nodes
-from tests.markers import extended_except
+from tests.support.markers import extended_except
 
 LAYER_TOKEN_BYTES = 16 << 10
 

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.control import histories
-from tests.markers import extended_except
+from tests.support.markers import extended_except
 
 
 @pytest.mark.slow

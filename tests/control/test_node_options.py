@@ -5,10 +5,10 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.api_types.status import ModelView
 from pxd.cluster.records import Device, ModelDemand
 from pxd.serving.status.view import _explain_exclusion_by_fixed_layers, model_views, with_speeds
 from pxd.views.causes import explain_cause
-from pxd.views.status_types import ModelView
 from tests.control.leader import GIB, Leader, Models, description
 
 

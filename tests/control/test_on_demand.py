@@ -18,7 +18,7 @@ from pxd.control.moves import IDLE_S as MOVE_S
 from pxd.control.moves import build_replan_inputs
 from pxd.control.rollout import OFFLOAD_S, PREEMPTED_GRACE_S, URGENT_OFFLOAD_S
 from pxd.planning.result import ReplanInputs
-from pxd.serving.describer import Describer
+from pxd.serving.leader.describer import Describer
 from pxd.serving.requests.find_model import default_model
 from pxd.serving.requests.generation import (
     CannotLoad,
@@ -32,8 +32,8 @@ from pxd.serving.requests.obstacles import OUTAGE_S
 from pxd.views.progress import SHOW_AFTER_S
 from tests.control.household import IDLE_S, LOAD_S, Household
 from tests.control.leader import GIB
-from tests.markers import extended_except
 from tests.serving.views import add_name
+from tests.support.markers import extended_except
 
 
 async def test_each_load_has_one_bar_that_follows_its_slowest_stage(clock: MockClock) -> None:

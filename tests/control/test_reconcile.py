@@ -8,12 +8,12 @@ from pxd.cluster.plans import Epoch, Plan
 from pxd.cluster.records import ModelDemand, PeerLink, StageReport
 from pxd.executors.protocol import ExecutorDied, ModelDescription
 from pxd.models.errors import ModelError
-from pxd.serving.plan_sync import PUSH, PlanSync
+from pxd.serving.cluster_state.plan_sync import PUSH, PlanSync
 from pxd.wire import MAX_COUNT
 from tests.control.leader import Leader, Models, description
-from tests.memory_network import MemoryHub
 from tests.serving.harness import ServingCluster
 from tests.serving.views import view
+from tests.support.memory_network import MemoryHub
 
 
 def node_sets(plan: Plan) -> list[set[str]]:

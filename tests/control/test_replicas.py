@@ -4,11 +4,11 @@ import pytest
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.api_types.status import EssentialNode
 from pxd.cluster.plans import Standby
 from pxd.cluster.records import Device, ModelOnDisk
 from pxd.control.moves import CROWDED_S, IDLE_S
 from pxd.serving.status.resilience import find_essential_nodes
-from pxd.views.status_types import EssentialNode
 from tests.control.leader import Leader, Models, description, nodes
 
 FAST = Device(tflops=100.0, bandwidth=500.0)

@@ -16,7 +16,7 @@ from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
 from pxd.serving.status.view import model_views
 from tests.control.leader import GIB, Leader, Models, description, nodes
-from tests.specs import spec
+from tests.support.specs import spec
 
 
 def small() -> object:

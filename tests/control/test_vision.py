@@ -6,7 +6,7 @@ from trio.testing import MockClock
 from pxd.cluster.causes import Cause
 from pxd.cluster.records import ModelOnDisk
 from pxd.planning.model import VisionCost
-from pxd.serving.leader import Leader as LeaderLoop
+from pxd.serving.leader.loop import Leader as LeaderLoop
 from pxd.serving.status.view import model_views
 from tests.control.leader import GIB, Leader, Models, description
 

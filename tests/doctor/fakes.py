@@ -3,13 +3,13 @@
 from pathlib import Path
 from typing import Any
 
+from pxd.api_types.status import ClusterStatus, ModelView
 from pxd.cluster.records import Device, NodeRecord
 from pxd.doctor.facts import Facts, Peer
 from pxd.doctor.findings import Finding
 from pxd.p2p.address.own_addresses import LocalAddress, Medium
 from pxd.p2p.discovery.mdns import DiscoveredNode, DiscoveryStatus
 from pxd.settings import Settings
-from pxd.views.status_types import ClusterStatus, ModelView
 
 IDS = {
     name: "12D3KooW" + letter * 44

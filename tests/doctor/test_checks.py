@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from pxd import hardware
+from pxd.api_types.status import ModelView
 from pxd.cluster.records import Device, ModelOnDisk, StageReport
 from pxd.doctor import (
     clocks,
@@ -21,11 +21,11 @@ from pxd.doctor import (
 from pxd.doctor.disk_and_memory import DiskAndMemory
 from pxd.doctor.facts import Peer
 from pxd.executors.client import unusable_gpu
+from pxd.machine import hardware
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.measure.clock_offset import ClockOffset
 from pxd.settings import DataFiles
 from pxd.views import formats
-from pxd.views.status_types import ModelView
 from tests.api.fakes import node
 
 from .fakes import IDS, facts, levels, only, peer, record, status

@@ -18,9 +18,9 @@ import httpx
 import psutil
 
 from pxd.identity import Ticket
-from tests import preloaded
 from tests.checks.bench.processes import executors_among, wait_ended
-from tests.netns import Machine
+from tests.support import preloaded
+from tests.support.netns import Machine
 
 # What has not happened by then never will; it says nothing about how fast a machine should be.
 DEADLINE_S = 240.0

@@ -26,7 +26,7 @@ from tests.e2e.daemons import DEADLINE_S, Daemon, Status, cluster, pipelines
 from tests.executors.family_matrix import text
 from tests.executors.tensor_parallel.shard_cases import TOLERANCE
 from tests.models.adapters import RANK, write_peft
-from tests.vision_models import make_vision_model, noise_png
+from tests.support.vision_models import make_vision_model, noise_png
 
 FAMILIES = ("qwen3_5_moe", "qwen3_vl")
 """A hybrid with experts, and a dense model. Both see, and their templates have tools."""

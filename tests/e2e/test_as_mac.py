@@ -14,7 +14,7 @@ import pytest
 from pxd.executors.worker.async_decode import FAST_PATH
 from pxd.identity import Ticket
 from tests.checks.bench.processes import wait_ended
-from tests.netns import needs_netns, network, why_not
+from tests.support.netns import needs_netns, network, why_not
 
 from .daemons import DEADLINE_S, Daemon, serving_on, wait_for
 
@@ -92,7 +92,7 @@ def test_it_answers_and_stays_awake_no_longer_than_it_lives(mac: Daemon) -> None
 
 def test_a_socket_to_a_child_takes_far_more_than_8_kib() -> None:
     script = """
-from pxd.process.worker_socket import socket_pair
+from pxd.machine.process.worker_socket import socket_pair
 ours, theirs = socket_pair()
 ours.setblocking(False)
 print(ours.send(bytes(1 << 20)))

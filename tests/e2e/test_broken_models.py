@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.tiny_models import make_tiny_model
+from tests.support.tiny_models import make_tiny_model
 
 from .daemons import Daemon, Status, cluster, serving_on
 

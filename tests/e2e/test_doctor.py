@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from pxd.identity import Ticket
-from tests.netns import Machine, lan, needs_netns
+from tests.support.netns import Machine, lan, needs_netns
 
 from .daemons import Daemon, wait_for
 

@@ -10,10 +10,10 @@ from pathlib import Path
 
 import pytest
 
-from pxd.weights.safetensors import read_header
+from pxd.models.formats.safetensors import read_header
 from tests.models.adapters import write_mlx
 from tests.models.files import flip
-from tests.tiny_models import make_tiny_model
+from tests.support.tiny_models import make_tiny_model
 
 from .daemons import Daemon, serving_on
 
@@ -87,7 +87,15 @@ def test_an_adapter_answers_like_the_model_that_mlx_lm_fuses(
     three: list[Daemon], model: Path, tmp_path: Path
 ) -> None:
     adapter, fused = write_mlx(tmp_path / "sql", model), tmp_path / "fused"
-    command = [sys.executable, "-m", "tests.without_torch", "mlx_lm", "fuse", "--model", str(model)]
+    command = [
+        sys.executable,
+        "-m",
+        "tests.support.without_torch",
+        "mlx_lm",
+        "fuse",
+        "--model",
+        str(model),
+    ]
     paths = ["--adapter-path", str(adapter), "--save-path", str(fused)]
     subprocess.run([*command, *paths], check=True, capture_output=True, timeout=300)
     done = three[1].pxd("pull", MODEL, "--adapter", str(adapter))

@@ -22,7 +22,7 @@ import pytest
 
 from tests.chat.images.hostile_images import hostile_files
 from tests.e2e.daemons import DEADLINE_S, Daemon, serving_on
-from tests.vision_models import make_vision_model
+from tests.support.vision_models import make_vision_model
 
 pytestmark = pytest.mark.slow
 

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from tests.checks.bench.processes import wait_ended
-from tests.netns import Machine, lan, needs_netns
+from tests.support.netns import Machine, lan, needs_netns
 
 from .daemons import DEADLINE_S, serving_on, wait_for
 

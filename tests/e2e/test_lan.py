@@ -16,7 +16,7 @@ import pytest
 
 from pxd.identity import Ticket
 from tests.e2e.questions import FACT, QUESTION
-from tests.netns import lan, needs_netns, partition
+from tests.support.netns import lan, needs_netns, partition
 
 from .daemons import PAUSE_S, Daemon, Status, pipelines, wait_for
 

@@ -13,8 +13,8 @@ import pytest
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests.executors.llama_cpp.tiny import tiny_gguf
-from tests.netns import lan, needs_netns
-from tests.tiny_models import make_tiny_model
+from tests.support.netns import lan, needs_netns
+from tests.support.tiny_models import make_tiny_model
 
 from .daemons import DEADLINE_S, Daemon, pipelines, serving_on
 

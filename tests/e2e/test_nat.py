@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from tests.e2e.questions import FACT, QUESTION
-from tests.netns import homes, needs_netns
+from tests.support.netns import homes, needs_netns
 
 from .daemons import Daemon, Status, pipelines, wait_for
 

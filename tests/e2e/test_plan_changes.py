@@ -11,8 +11,8 @@ import httpx
 import pytest
 
 from tests.checks.bench.processes import wait_ended
-from tests.markers import extended_except
-from tests.tiny_models import make_tiny_model
+from tests.support.markers import extended_except
+from tests.support.tiny_models import make_tiny_model
 
 from .daemons import DEADLINE_S, PAUSE_S, Daemon, Status, all_hold, cluster, pipelines, wait_for
 

@@ -6,7 +6,7 @@ import pytest
 
 from pxd.models import DEMO_DIRECTORY
 from tests.e2e.reference_answers import MAX_TOKENS, QUESTIONS, reference
-from tests.tiny_models import make_tiny_model
+from tests.support.tiny_models import make_tiny_model
 
 from .daemons import Status, cluster
 

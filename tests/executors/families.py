@@ -17,9 +17,9 @@ from safetensors.torch import load_file, save_file
 from transformers import AutoConfig
 from transformers.utils.logging import disable_progress_bar
 
-from tests.tiny_configs import CONFIGS, THREE_KINDS, YARN, Config
-from tests.tiny_models import save_tokenizer
-from tests.torch_models import MLX_VLM_ONLY, auto_class
+from tests.support.tiny_configs import CONFIGS, THREE_KINDS, YARN, Config
+from tests.support.tiny_models import save_tokenizer
+from tests.support.torch_models import MLX_VLM_ONLY, auto_class
 
 LAYERS = 6
 

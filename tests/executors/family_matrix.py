@@ -24,7 +24,7 @@ from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from tests.e2e.daemons import DEADLINE_S, cluster
 from tests.executors.families import FAMILIES, FURTHER, LAYERS, Reference
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
-from tests.torch_models import MLX_VLM_ONLY
+from tests.support.torch_models import MLX_VLM_ONLY
 
 KINDS = ("mlx", "torch")
 TOLERANCE = 1e-3

@@ -29,7 +29,6 @@ from pxd.executors.mlx.tensor_parallel import sharding as mlx_sharding
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.planning.model import Sharding
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from tests import vision_models
 from tests.executors import family_matrix, image_matrix
 from tests.executors.families import FAMILIES, FURTHER, Family, Reference
 from tests.executors.loading.quantized_models import in_mxfp4, stored_as
@@ -39,12 +38,13 @@ from tests.executors.stored_formats import FORMATS, Format
 from tests.executors.tensor_parallel import shard_cases
 from tests.executors.tensor_parallel.shard_cases import TOLERANCE, logits
 from tests.executors.tensor_parallel.thread_group import load_groups
-from tests.tiny_configs import (
+from tests.support import vision_models
+from tests.support.tiny_configs import (
     FULL,
     SLIDING,
 )
-from tests.tiny_models import QUANTIZATIONS
-from tests.torch_models import MLX_VLM_ONLY, make_torch_model
+from tests.support.tiny_models import QUANTIZATIONS
+from tests.support.torch_models import MLX_VLM_ONLY, make_torch_model
 
 LENGTH = 3 * BLOCK_TOKENS - 2
 FOUR_KV_HEADS = {"num_attention_heads": 8, "num_key_value_heads": 4}

@@ -26,7 +26,7 @@ from pxd.models.vision import read_vision
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.state_checkpoints import TAIL_TOKENS
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
-from tests.vision_models import (
+from tests.support.vision_models import (
     FAMILIES,
     VisionPrompt,
     load_reference,

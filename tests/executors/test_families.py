@@ -11,10 +11,10 @@ pytest.importorskip("torch")
 from pxd.executors.backends import Backend
 from pxd.executors.mlx.cache import sliding_windows
 from pxd.executors.mlx.extra_models.vlm import has_vlm
-from tests import vision_models
 from tests.executors.families import FAMILIES, Family, Reference
 from tests.executors.family_matrix import KINDS, TOLERANCE, cases, load
-from tests.torch_models import MLX_VLM_ONLY
+from tests.support import vision_models
+from tests.support.torch_models import MLX_VLM_ONLY
 
 pytestmark = pytest.mark.slow
 

@@ -12,8 +12,8 @@ from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.wire import NewBlocks, NewRequest, Row, Sampled, SamplingParams, Step, Tensor
 from tests.executors.pipeline import Pipeline
 from tests.executors.steps import run_step
-from tests.markers import extended_except
-from tests.tiny_models import make_tiny_model
+from tests.support.markers import extended_except
+from tests.support.tiny_models import make_tiny_model
 
 pytestmark = [
     pytest.mark.slow,
@@ -53,7 +53,7 @@ async def answer_mixed(path: Path) -> list[int]:
 
 @pytest.mark.usefixtures("cold_start")
 async def test_mixed_stages_give_the_tokens_of_either_kind(tmp_path: Path) -> None:
-    from tests.torch_models import make_torch_model
+    from tests.support.torch_models import make_torch_model
 
     path = make_torch_model("qwen3_moe", tmp_path / "qwen3_moe")
     alone = {

@@ -14,9 +14,10 @@ import mlx.core as mx
 import msgspec
 import trio
 
-from pxd import hardware, identity, wire
+from pxd import identity, wire
 from pxd.api.errors import ApiError
 from pxd.api.routes.control_routes import KickBody, NodeBody, RotateBody, parse_body
+from pxd.api_types.status import ClusterStatus
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.cli import http_client
 from pxd.cli.find_daemon import NoDaemon, NotRunning, read_daemon_file
@@ -41,6 +42,7 @@ from pxd.executors.mlx.tensors import from_wire
 from pxd.executors.protocol import StepRejected
 from pxd.executors.worker.step_checks import check_hidden_states
 from pxd.identity import IdentityError, Keyring, NodeState
+from pxd.machine import hardware
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
 from pxd.p2p.connect.key_proof import Admission, Hello, KeyProof, ProofFailed, ProofTranscript, Role
@@ -49,12 +51,11 @@ from pxd.p2p.transport.yamux import StreamClosed
 from pxd.serving.operations.access_control import AccessState
 from pxd.serving.operations.access_files import read_bans
 from pxd.serving.requests.generation import Message
-from pxd.views.status_types import ClusterStatus
 from pxd.wire import DECODE_ERRORS, max_count
 from tests.chat.template_tokenizers import THINKING_TEMPLATE, tokenizer_with
 from tests.fuzz.examples import encoded, example
 from tests.fuzz.target import KEY, PEER, Bytes, Target, drive, in_file
-from tests.tiny_models import CHAT_TEMPLATE
+from tests.support.tiny_models import CHAT_TEMPLATE
 
 _NOW = 1.8e9
 HIDDEN = 8

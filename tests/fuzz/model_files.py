@@ -11,12 +11,12 @@ from typing import Any
 from pxd.models.config import ModelConfig
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
+from pxd.models.formats import gguf
 from pxd.models.gguf.metadata_files import generate_metadata_files
 from pxd.models.read_cost import read_cost, read_cost_with_vision
 from pxd.models.shards import INDEX_NAME
 from pxd.store.disk.capabilities import read_capabilities
 from pxd.store.disk.details import read_details
-from pxd.weights import gguf
 from tests.fuzz.target import InvalidCase, Target, decode_case
 
 _METADATA = {

@@ -28,6 +28,7 @@ from pxd.api.parsing.keep_alive import KeepAliveFields
 from pxd.executors.worker.messages import Command, WorkerReply, command_decoder, reply_decoder
 from pxd.identity import IdentityError, Ticket
 from pxd.models.errors import ModelError
+from pxd.models.formats.safetensors import read_header
 from pxd.p2p import rpc_calls
 from pxd.p2p.address.address_book import AddressBook, RememberedPeer
 from pxd.p2p.address.announced import parse_announced
@@ -41,7 +42,6 @@ from pxd.planning.cluster_file import parse_cluster
 from pxd.planning.cost.config import cost_from_config
 from pxd.serving.requests.generation import InvalidRequest
 from pxd.settings import parse_endpoint
-from pxd.weights.safetensors import read_header
 from tests.fuzz import deeper, model_files, outputs
 from tests.fuzz.examples import encoded
 from tests.fuzz.target import KEY, PEER, Bytes, Target, drive, in_file

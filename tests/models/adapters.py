@@ -7,7 +7,7 @@ from typing import Any
 
 import numpy as np
 
-from pxd.weights.dtypes import to_bfloat16
+from pxd.models.formats.dtypes import to_bfloat16
 
 RANK = 4
 

@@ -13,8 +13,8 @@ from gguf import (
 )
 from transformers.convert_slow_tokenizer import bytes_to_unicode
 
+from pxd.models.formats.gguf import GgufHeader, Metadata, encode_header, encode_value, read_header
 from pxd.store.importers.local import write_directory
-from pxd.weights.gguf import GgufHeader, Metadata, encode_header, encode_value, read_header
 
 HIDDEN, HEADS, KV_HEADS, WIDE = 64, 4, 2, 32
 TOKENS = [*bytes_to_unicode().values(), "he", "<|im_end|>"]

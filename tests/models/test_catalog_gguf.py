@@ -7,8 +7,8 @@ import pytest
 from pxd.models.catalog import find_catalog_entry
 from pxd.serving.model_manager.planned_cost import read_planned_cost
 from pxd.store.importers.preview import preview
-from tests.markers import extended_except
 from tests.simulated_card.shapes import catalog_shape, write_sparse_gguf
+from tests.support.markers import extended_except
 
 pytest.importorskip("llama_cpp")
 

@@ -7,8 +7,8 @@ import pytest
 
 from pxd.models.config import ModelConfig, read_json
 from pxd.models.errors import ModelError
+from pxd.models.formats import gguf, safetensors
 from pxd.models.gguf.special_tokens import read_special_tokens
-from pxd.weights import gguf, safetensors
 
 
 def test_json_with_too_many_values_is_refused(tmp_path: Path) -> None:

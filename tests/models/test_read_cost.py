@@ -8,12 +8,12 @@ import pytest
 from pxd.executors.mlx.describe import describe
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
+from pxd.models.formats.safetensors import read_header
 from pxd.models.read_cost import read_cost
 from pxd.planning.cost.config import cost_from_config, with_windows_as_state
 from pxd.planning.model import ModelCost
-from pxd.weights.safetensors import read_header
 from tests.models.files import model_shapes, write_model, write_sharded
-from tests.tiny_models import make_tiny_model
+from tests.support.tiny_models import make_tiny_model
 
 CONFIG: dict[str, Any] = {
     "num_attention_heads": 2,

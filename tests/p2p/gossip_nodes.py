@@ -8,8 +8,8 @@ import trio.testing
 from pxd.cluster.membership.member_list import MemberEvent
 from pxd.cluster.records import NodeRecord
 from pxd.p2p.gossip import Gossip, GossipEvent
-from tests.memory_network import MemoryHub, MemoryNetwork
-from tests.signers import FakeSigner
+from tests.support.memory_network import MemoryHub, MemoryNetwork
+from tests.support.signers import FakeSigner
 
 LIMIT = 30.0
 

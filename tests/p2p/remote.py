@@ -17,8 +17,8 @@ import trio
 from pxd.p2p.connect.host import Route
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.transport.noise import Libp2pIdentity
-from tests.netns import Machine
 from tests.p2p.nodes import ECHO, KEY, Text, echo
+from tests.support.netns import Machine
 
 T = TypeVar("T")
 PORT = 8471

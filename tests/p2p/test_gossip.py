@@ -15,9 +15,9 @@ from pxd.cluster.membership.signing import sign_record
 from pxd.cluster.records import NodeRecord
 from pxd.p2p.gossip import GOSSIP, HAND_OVER_S, PERSIST_RETRY_DELAYS_S, GossipEvent
 from pxd.p2p.network import CallFailed
-from tests.memory_network import MemoryHub
 from tests.p2p.gossip_nodes import LIMIT, Node, settle, start
-from tests.signers import FakeSigner, signed
+from tests.support.memory_network import MemoryHub
+from tests.support.signers import FakeSigner, signed
 
 
 @pytest.fixture

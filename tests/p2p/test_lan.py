@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from tests.netns import Machine, Network, needs_netns, network
+from tests.support.netns import Machine, Network, needs_netns, network
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone, needs_netns]
 

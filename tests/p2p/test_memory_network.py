@@ -4,7 +4,7 @@ import trio
 
 from pxd import wire
 from pxd.p2p.network import CallFailed, CallTimeout, Method, PeerUnreachable
-from tests.memory_network import MemoryHub, MemoryNetwork
+from tests.support.memory_network import MemoryHub, MemoryNetwork
 
 
 class Ask(msgspec.Struct):

@@ -2,12 +2,12 @@
 
 import pytest
 
+from pxd.api_types.operations import LayoutView
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.file_choice import choose_files
 from pxd.planning.machines import find_machine
 from pxd.planning.model import AGENT_CONTEXT
-from pxd.views.layout import LayoutView
 from pxd.views.one_more_machine import WhatIfResult
 from pxd.views.plan_report import PlanQuery, PlanReport, describe_layout
 

@@ -12,7 +12,6 @@ from pxd.scheduler.checkpoint_manager import ROOMY_POOL_STATES
 from pxd.scheduler.kv_offload import LONG_CONVERSATION_BLOCKS
 from pxd.units import GIB
 from pxd.wire import Row
-from tests.markers import extended_except
 from tests.scheduler.replay import (
     BATCH,
     DENSE,
@@ -30,6 +29,7 @@ from tests.scheduler.replay import (
     Turn,
     script,
 )
+from tests.support.markers import extended_except
 
 EXPERTS_IN_RAM = Home(HYBRID_MOE, "rtx-5070-ti", 65_536, experts_in_ram=0.68)
 CONTEXT = 24_000

@@ -63,8 +63,8 @@ from pxd.wire import (
     Tensor,
     scored_tokens,
 )
-from tests.memory_network import MemoryHub
-from tests.specs import spec
+from tests.support.memory_network import MemoryHub
+from tests.support.specs import spec
 
 from .views import Described, Member, view
 

@@ -18,6 +18,7 @@ import msgspec
 import pytest
 import trio
 
+from pxd.api_types.status import ModelView
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, ModelChoice
@@ -32,18 +33,17 @@ from pxd.executors.protocol import (
 from pxd.executors.worker.__main__ import run_step
 from pxd.planning.capacity import StageSizes
 from pxd.planning.working_memory import working_bytes
-from pxd.serving.describer import Describer
-from pxd.serving.leader import Leader as LeaderLoop
+from pxd.serving.leader.describer import Describer
+from pxd.serving.leader.loop import Leader as LeaderLoop
 from pxd.serving.model_manager.specs import combine_costs
 from pxd.serving.requests.generation import ContextExceeded, Generation, Sampling
 from pxd.serving.status.view import model_views
-from pxd.views.status_types import ModelView
 from pxd.wire import DEFAULT_VARIANT, Buffer, ModelOptions, ModelVariant, Nack, Sampled, Step
 from tests.serving.conftest import inline_clock
 from tests.serving.harness import VOCABULARY, ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.views import configure
-from tests.tiny_models import make_in_process
-from tests.torch_models import make_torch_model
+from tests.support.tiny_models import make_in_process
+from tests.support.torch_models import make_torch_model
 
 ARCHITECTURES = (
     *("llama", "qwen3", "qwen3_moe", "deepseek_v3"),

@@ -24,7 +24,7 @@ from pxd.executors.protocol import (
 )
 from pxd.planning.model import ExecutorRefusal
 from pxd.planning.result import ReplanInputs
-from pxd.serving import lost_gpus
+from pxd.serving.devices import lost_gpus
 from pxd.serving.model_manager.specs import combine_costs
 from pxd.serving.pipeline.supervisor import RETRY_FAILED_S
 from pxd.serving.status.view import _list_problems

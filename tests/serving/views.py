@@ -9,7 +9,7 @@ import trio
 from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.records import NodeRecord
 from pxd.identity import NodeState
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 
 NOW = 1_800_000_000.0
 

@@ -48,10 +48,10 @@ from pxd.executors.worker.messages import (
     WorkerReply,
     reply_decoder,
 )
+from pxd.machine.process import scratch
+from pxd.machine.process.worker_socket import FrameSocket
 from pxd.models.image_inputs import ImageInputs
 from pxd.p2p.group_link import OpenLink
-from pxd.process import scratch
-from pxd.process.worker_socket import FrameSocket
 from pxd.wire import (
     Buffer,
     CollectiveKind,

@@ -20,8 +20,8 @@ from tests.executors.stored_formats import FORMATS
 from tests.sglang.as_gpu import as_gpu, kernel
 from tests.sglang.remote import Prepare, RemoteEngine
 from tests.sglang.stages import KV_BYTES
-from tests.tiny_configs import CONFIGS
-from tests.torch_models import make_torch_model
+from tests.support.tiny_configs import CONFIGS
+from tests.support.torch_models import make_torch_model
 
 E2M1 = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6, -0.0, -0.5, -1, -1.5, -2, -3, -4, -6])
 

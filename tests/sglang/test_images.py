@@ -22,7 +22,7 @@ from tests.executors.scheduled import ScheduledPipeline
 from tests.sglang.as_gpu import as_gpu
 from tests.sglang.family_cases import KV_BYTES, WITH_GRAPHS
 from tests.sglang.remote import RemoteEngine, opened_group
-from tests.vision_models import make_vision_model
+from tests.support.vision_models import make_vision_model
 
 
 class RemotePipeline(ScheduledPipeline):

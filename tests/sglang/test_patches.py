@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.patched_names import check
+from tests.support.patched_names import check
 
 
 @pytest.mark.parametrize("package", ["pxd", "pxd.executors.torch", "pxd.executors.sglang"])

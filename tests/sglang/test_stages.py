@@ -23,8 +23,8 @@ from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.worker.load_harness import Knowing
 from tests.sglang.remote import RemoteEngine, opened
 from tests.sglang.stages import KV_BYTES, LAYERS, Reference, Stages, pipeline
-from tests.tiny_models import VOCABULARY
-from tests.torch_models import make_torch_model
+from tests.support.tiny_models import VOCABULARY
+from tests.support.torch_models import make_torch_model
 
 PROMPT = list(range(30, 50))
 GREEDY = SamplingParams(temperature=0)

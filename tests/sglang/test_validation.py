@@ -15,8 +15,8 @@ from tests.executors.pipeline import Pipeline
 from tests.sglang import as_gpu
 from tests.sglang.remote import Prepare, RemoteEngine
 from tests.sglang.stages import KV_BYTES, Reference
-from tests.torch_models import make_torch_model
-from tests.vision_models import make_vision_model
+from tests.support.torch_models import make_torch_model
+from tests.support.vision_models import make_vision_model
 
 PROMPT = list(range(30, 50))
 DECODE = "kernels.ops.attention.decode_attention:decode_attention_fwd"

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from pxd.models.catalog import catalog
-from pxd.weights.gguf import (
+from pxd.models.formats.gguf import (
     TYPES,
     GgufHeader,
     GgufTensor,

@@ -32,11 +32,11 @@ from pxd.store import sync
 from pxd.store.disk import space, writes
 from pxd.store.importers.local import find_on_this_machine
 from tests.control.leader import description
-from tests.memory_network import MemoryHub
 from tests.models.fake_hub import Hub, local_hub
 from tests.models.files import LAYER_KIB, write_random
 from tests.serving.views import NOW, Described, Member, view
-from tests.specs import spec
+from tests.support.memory_network import MemoryHub
+from tests.support.specs import spec
 
 MODEL = "acme/tiny"
 LAYERS = 4

@@ -19,7 +19,7 @@ from tests.models.files import write_model
 from tests.models.gguf_files import write_gguf, write_ollama
 from tests.serving.views import configure
 from tests.store.home import MODEL, Home, open_home
-from tests.tiny_models import save_code_tokenizer
+from tests.support.tiny_models import save_code_tokenizer
 
 LORA = {
     "model.layers.0.self_attn.q_proj.lora_A.weight": (4, 128),

@@ -8,12 +8,12 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
+from pxd.api_types.status import StoredModel
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.errors import ModelError
 from pxd.serving.status.local_models import list_unused_local_models
 from pxd.store.importers.file_names import resolve_gguf_path
 from pxd.store.importers.local_models import LocalModel, find_local_model, local_models
-from pxd.views.status_types import StoredModel
 from tests.cli.tools import pxd
 from tests.models.files import model_shapes, write_model, write_sharded
 

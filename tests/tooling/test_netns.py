@@ -6,7 +6,7 @@ import subprocess
 
 import trio
 
-from tests.netns import Machine, lan, needs_netns, network, partition
+from tests.support.netns import Machine, lan, needs_netns, network, partition
 
 pytestmark = needs_netns
 

@@ -12,6 +12,7 @@ from typing import Any
 import msgspec
 import trio
 
+from pxd.api_types.status import ClusterStatus
 from pxd.cluster.membership.member_list import DROP_AFTER_S
 from pxd.cluster.plans import Plan, spares_as_pipelines
 from pxd.cluster.records import Device, ModelDemand, NodeRecord, StageReport
@@ -23,7 +24,6 @@ from pxd.serving.requests.lost_answers import LostAnswerLog
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.status.former_members import with_former_members
 from pxd.serving.status.view import model_views, node_views, unplanned_views
-from pxd.views.status_types import ClusterStatus
 from tests.control.leader import GIB, Leader, Models, description
 from tests.serving import views
 

@@ -11,8 +11,8 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from pxd.api_types.status import ContextPrice, ModelView
 from pxd.views.agents import AGENTS, AgentTarget, format_context_warning, list_agent_models
-from pxd.views.status_types import ContextPrice, ModelView
 from pxd.wire import ModelOptions
 from tests.api.fakes import serving_status
 

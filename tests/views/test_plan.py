@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from rich.cells import cell_len
 from rich.console import Console
 
+from pxd.api_types.status import SpeedMetrics
 from pxd.planning.model import (
     CLASSIC_RATIOS,
     Allocation,
@@ -25,7 +26,6 @@ from pxd.views.groups import format_group
 from pxd.views.one_more_machine import WhatIfCandidate, WhatIfResult
 from pxd.views.plan import PlanView
 from pxd.views.plan_report import PlanQuery, PlanReport
-from pxd.views.status_types import SpeedMetrics
 
 NAMES = {"a": "anna", "b": "ben", "c": "carl"}
 MACHINES = {"a": "rtx-4090", "b": "2x rtx-3090"}

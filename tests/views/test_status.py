@@ -10,6 +10,15 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 from rich.console import Console
 
+from pxd.api_types.status import (
+    ClusterStatus,
+    KvView,
+    ModelView,
+    NodeView,
+    PipelineMetrics,
+    SpareView,
+    SpeedMetrics,
+)
 from pxd.cluster.records import FastPath
 from pxd.views.formats import (
     GIB,
@@ -21,15 +30,6 @@ from pxd.views.formats import (
     shorten_device_name,
 )
 from pxd.views.status import Overview
-from pxd.views.status_types import (
-    ClusterStatus,
-    KvView,
-    ModelView,
-    NodeView,
-    PipelineMetrics,
-    SpareView,
-    SpeedMetrics,
-)
 from pxd.views.tables import draw_bar
 from tests.api.fakes import PEERS, node, pipeline, serving_status, stage
 

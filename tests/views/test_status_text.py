@@ -9,13 +9,13 @@ from hypothesis import event, example, given
 from hypothesis import strategies as st
 from rich.console import Console
 
+from pxd.api_types.status import ClusterStatus
 from pxd.cluster.membership.member_list import DROP_AFTER_S
 from pxd.doctor import cluster_health
-from pxd.page.dashboard import build_dashboard
 from pxd.serving.operations import former_members
 from pxd.views.status import Overview
 from pxd.views.status_text import MAX_CLAUSES, StatusText
-from pxd.views.status_types import ClusterStatus
+from pxd.web.dashboard import build_dashboard
 from tests.doctor import fakes
 from tests.serving.conftest import inline_clock
 from tests.views.histories import LAYERS, MACHINES, History

@@ -24,7 +24,7 @@ from pxd.api.daemon import Daemon
 from pxd.api.http.http_connection import MAX_CONNECTIONS, ConnectionUsage
 from pxd.cluster.api_keys import ApiKey
 from pxd.cluster.membership.token_bucket import TokenBucket
-from pxd.process.open_files import scale_connection_limit
+from pxd.machine.process.open_files import scale_connection_limit
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests.generation import InvalidRequest, Overloaded, Tenant
 

@@ -7,8 +7,8 @@ from starlette.requests import Request
 from pxd.api.access.callers import get_caller
 from pxd.api.daemon import Daemon
 from pxd.api.errors import ApiError
+from pxd.api_types.status import ClusterStatus
 from pxd.models.catalog import match_model_name
-from pxd.views.status_types import ClusterStatus
 
 
 def resolve_permitted_model(request: Request, daemon: Daemon, requested: str | None) -> str | None:

@@ -20,8 +20,8 @@ from hypercorn.trio.worker_context import WorkerContext
 from starlette.types import ASGIApp
 
 from pxd.api.http.http_connection import MAX_CONNECTIONS, HttpConnection
+from pxd.machine.process.open_files import scale_connection_limit
 from pxd.p2p.transport.tcp import DATA_MSS, clamp_mss
-from pxd.process.open_files import scale_connection_limit
 
 log = logging.getLogger("pxd.api")
 

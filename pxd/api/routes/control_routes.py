@@ -18,14 +18,14 @@ from pxd.api.access.sign_in import SignIn
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NO_STORE_HEADERS, ApiError, json_response
 from pxd.api.http.request_body import read_json_body
+from pxd.api_types.operations import DrainSeconds, ModelChoiceResult
+from pxd.api_types.status import MAX_SEARCH_RESULTS, StopResult
 from pxd.cluster.api_keys import KeyModels, KeyName
 from pxd.cluster.model_settings import MAX_ALIASES
 from pxd.identity import IdentityError, Ticket
-from pxd.process.log_file import LogQuery
+from pxd.machine.process.log_file import LogQuery
 from pxd.serving.operations.drain import Drain
-from pxd.views.operation_types import DrainSeconds, ModelChoiceResult
 from pxd.views.sharing import add_connection_details
-from pxd.views.status_types import MAX_SEARCH_RESULTS, StopResult
 from pxd.views.stored import describe_removal
 from pxd.wire import DECODE_ERRORS, Identifier
 

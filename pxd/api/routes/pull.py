@@ -22,13 +22,13 @@ from pxd.api.daemon import Daemon
 from pxd.api.errors import SERVER_ERROR, ApiError, forbidden, json_response
 from pxd.api.http.request_body import read_json_body
 from pxd.api.parsing.fields import decode_body
+from pxd.api_types.status import ClusterStatus
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import normalize_model_name
 from pxd.models.catalog import candidate_repositories, match_model_name
 from pxd.models.name_advice import unknown_model_advice
 from pxd.settings import DEMO_MODEL
 from pxd.store.core.manifest import is_hub_id
-from pxd.views.status_types import ClusterStatus
 from pxd.views.stored import collect_models, describe_removal
 from pxd.wire import Name
 

@@ -2,9 +2,9 @@
 
 from collections.abc import Collection
 
+from pxd.api_types.status import ClusterStatus
 from pxd.models.catalog import catalog
 from pxd.views.chat_models import list_vision_models
-from pxd.views.status_types import ClusterStatus
 
 _MAX_SUGGESTIONS = 3
 

@@ -31,17 +31,17 @@ from pxd.chat.probes import ProbePrompts
 from pxd.chat.schemas import find_schema_violation
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import ChatTokenizer, OptionRefused, PromptTooLong
+from pxd.machine.process import memory
+from pxd.machine.process.fork_server import serve_forks, set_cpu_time_alarm
+from pxd.machine.process.lean_imports import import_quickly
+from pxd.machine.process.sandbox import confine
+from pxd.machine.process.worker_socket import FrameSocket, exit_with_parent, limit_cpu_time
 from pxd.models.config import ModelConfig
 from pxd.models.containment import model_paths
 from pxd.models.errors import ModelError
 from pxd.models.gguf.directory import MMPROJ
 from pxd.models.image_inputs import ImageInputs
 from pxd.patches import cache_transformers_index, hide_torch
-from pxd.process import memory
-from pxd.process.fork_server import serve_forks, set_cpu_time_alarm
-from pxd.process.lean_imports import import_quickly
-from pxd.process.sandbox import confine
-from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_cpu_time
 from pxd.wire import ImageSpans, Limits
 
 if TYPE_CHECKING:

@@ -29,7 +29,7 @@ from transformers.integrations.gguf.gguf_tokenizer_mapping import (
     convert_gguf_tokenizer,
 )
 
-from pxd.install_advice import how_to_add
+from pxd.machine.install_advice import how_to_add
 from pxd.models.config import Config, read_json
 from pxd.models.encoders import read_encoder_task
 from pxd.models.errors import ModelError

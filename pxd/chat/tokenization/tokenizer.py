@@ -42,12 +42,12 @@ from pxd.chat.tokenization.tokenizer_settings import build_safe_load_options
 from pxd.models.config import MAX_TOKEN_BYTES, ModelConfig, Modelfile, read_json
 from pxd.models.errors import ModelError
 from pxd.models.file_patterns import TOKENIZER_PATTERNS
+from pxd.models.formats.safetensors import reject_lfs_pointer
 from pxd.models.gguf.directory import is_gguf
 from pxd.models.infill_templates import choose_infill_template
 from pxd.models.pooling import EmbeddingConfig, read_embedding_config
 from pxd.models.template_files import DEFAULT_TEMPLATE, read_templates
 from pxd.patches import accept_llama_cpp_templates, cache_transformers_index
-from pxd.weights.safetensors import reject_lfs_pointer
 from pxd.wire import ImageSpan
 
 if TYPE_CHECKING:

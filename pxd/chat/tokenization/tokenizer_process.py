@@ -68,10 +68,10 @@ from pxd.chat.tokenization.tokenizer_pool import (
     TokenizerPool,
     WorkerEnded,
 )
+from pxd.machine.process.child_process import ChildProcess, worker_environment
+from pxd.machine.process.fork_server import PID
 from pxd.models.errors import ModelError
 from pxd.models.image_inputs import ImageInputs
-from pxd.process.child_process import ChildProcess, worker_environment
-from pxd.process.fork_server import PID
 from pxd.wire import ImageSpan, WireError, encode, read_frame
 
 log = logging.getLogger("pxd.models")

@@ -11,6 +11,8 @@ from typing import Annotated, NoReturn
 import msgspec
 import typer
 
+from pxd.api_types.operations import SharingStatus
+from pxd.api_types.status import ModelView
 from pxd.cli import progress
 from pxd.cli.find_daemon import DaemonAddress, NoDaemon, configured_data_dir, find_daemon
 from pxd.cli.http_client import Client, ModelEntry
@@ -28,8 +30,6 @@ from pxd.cli.output import screen_width, show
 from pxd.settings import DataFiles, NoHome
 from pxd.views.agents import AGENTS, NO_KEY, AgentTarget, format_context_warning, list_agent_models
 from pxd.views.formats import format_list, sanitize, sanitize_multiline
-from pxd.views.operation_types import SharingStatus
-from pxd.views.status_types import ModelView
 from pxd.views.tables import Column, build_table
 
 HELP = build_help(

@@ -22,6 +22,7 @@ import httpx
 import msgspec
 import psutil
 
+from pxd.api_types.status import ClusterStatus
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP
 from pxd.doctor.findings import Finding, ok, problem, warning
@@ -41,7 +42,6 @@ from pxd.executors.protocol import ExecutorError
 from pxd.store.importers.file_names import resolve_gguf_path
 from pxd.units import format_layer_range
 from pxd.views.formats import format_duration, format_rate
-from pxd.views.status_types import ClusterStatus
 
 # The error that rounding explains; see `Comparison`. It is the median token's, because rounding
 # gives single tokens other experts. On a CPU, the tiny models have up to 0.06 in bfloat16, and

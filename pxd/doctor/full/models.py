@@ -19,13 +19,13 @@ from pxd.doctor.full.to_gguf import gguf_vocabulary, write_gguf
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.catalog import candidate_repositories, match_model_name
 from pxd.models.errors import ModelError
+from pxd.models.formats.dtypes import to_bfloat16, to_float32
+from pxd.models.formats.mapped_file import map_tensors
 from pxd.models.gguf.directory import is_gguf, weight_files
 from pxd.serving.operations.access_files import read_model_settings
 from pxd.settings import DEMO_MODEL, GGUF, DataFiles
 from pxd.store.disk.disk import Disk
 from pxd.store.importers.local_models import find_local_model
-from pxd.weights.dtypes import to_bfloat16, to_float32
-from pxd.weights.mapped_file import map_tensors
 
 Weights = dict[str, np.ndarray]
 

@@ -16,9 +16,9 @@ import httpx
 import msgspec
 import psutil
 
-from pxd.process.child_process import worker_environment
+from pxd.api_types.status import ClusterStatus, ModelView
+from pxd.machine.process.child_process import worker_environment
 from pxd.settings import DataFiles
-from pxd.views.status_types import ClusterStatus, ModelView
 
 TIMEOUT_S = 1800.0
 """The time limit for a load or a request. An executor may have kernels to compile."""

@@ -14,7 +14,6 @@ from pathlib import Path
 from msgspec.structs import replace
 
 import pxd
-from pxd import hardware
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.doctor.findings import DoctorReport, Finding, note, problem
 from pxd.doctor.full import model_check
@@ -22,6 +21,7 @@ from pxd.doctor.full.model_check import ModelCheck
 from pxd.doctor.full.models import DEPTHS, CheckedModel, write_tiny_model
 from pxd.doctor.full.redact import redact, redact_model_name
 from pxd.executors.client.environments import describe_versions, is_installed
+from pxd.machine import hardware
 from pxd.views.formats import GIB, format_size, pluralize, shorten_device_name
 
 

@@ -8,7 +8,7 @@ from typing import Any
 
 import numpy as np
 
-from pxd.weights.gguf import write_file
+from pxd.models.formats.gguf import write_file
 
 _NAMES = {
     "model.embed_tokens": "token_embd", "model.norm": "output_norm", "lm_head": "output",

@@ -20,7 +20,6 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from pxd import hardware
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import GPU_KINDS, LLAMA_CPP, Device, device_labels
 from pxd.executors.client.executor_choice import (
@@ -44,6 +43,7 @@ from pxd.executors.client.unusable_gpu import (
 )
 from pxd.executors.client.worker_process import MEASURE_TIMEOUT_S, measure_device, open_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError
+from pxd.machine import hardware
 from pxd.settings import ExecutorChoice, Settings, StartupError, parse_devices
 from pxd.wire import MAX_DEVICES
 

@@ -67,7 +67,7 @@ def resolve_worker_python(kind: str) -> tuple[str, dict[str, str]]:
     Raises `ExecutorError` if they would run another version of pxd, whose messages may differ.
     """
     # Not at the top: workers need no trio, which takes a tenth of a second to import.
-    from pxd.process.child_process import PACKAGE_ROOT, worker_environment
+    from pxd.machine.process.child_process import PACKAGE_ROOT, worker_environment
 
     variables = worker_environment()
     prefix = _find_separate_environment(kind)

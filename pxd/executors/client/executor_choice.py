@@ -28,7 +28,7 @@ from pxd.executors.client.environments import (
 )
 from pxd.executors.client.worker_process import MEASURE_TIMEOUT_S, measure_device
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.install_advice import how_to_add
+from pxd.machine.install_advice import how_to_add
 from pxd.settings import ExecutorChoice, Settings
 
 

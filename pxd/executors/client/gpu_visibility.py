@@ -2,9 +2,9 @@
 
 import os
 
-from pxd import hardware
 from pxd.cluster.records import Device
 from pxd.executors.client.unusable_gpu import GPU_REQUIRED_VAR
+from pxd.machine import hardware
 
 _VISIBLE_DEVICES_VARS = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
 """ROCm reads the first of these that is set, CUDA only the last."""

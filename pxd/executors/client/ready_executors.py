@@ -20,7 +20,6 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
-from pxd import hardware
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP, Device
 from pxd.executors.client.environments import describe_versions
@@ -28,6 +27,7 @@ from pxd.executors.client.merge_descriptions import merge_descriptions
 from pxd.executors.client.unusable_gpu import INSTALL_LLAMA_CPP_HINT
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription, ModelRefused
+from pxd.machine import hardware
 from pxd.models.containment import model_paths
 from pxd.models.file_patterns import metadata_files
 from pxd.models.gguf.directory import is_gguf

@@ -4,11 +4,11 @@ import os
 import shutil
 from importlib import metadata
 
-from pxd import hardware
 from pxd.executors.client.environments import is_in_this_environment
 from pxd.executors.protocol import GpuUnusable
 from pxd.executors.worker.step_errors import mentions_out_of_memory
-from pxd.install_advice import how_to_add, is_from_installer, is_from_wheel
+from pxd.machine import hardware
+from pxd.machine.install_advice import how_to_add, is_from_installer, is_from_wheel
 
 GPU_REQUIRED_VAR = "PXD_NEEDS_GPU"
 """The daemon sets this variable for workers that must not compute on the CPU."""

@@ -84,10 +84,10 @@ from pxd.executors.worker.messages import (
     WorkerReply,
     reply_decoder,
 )
+from pxd.machine.process import scratch
+from pxd.machine.process.child_process import EXIT_GRACE_S, ChildProcess
+from pxd.machine.process.compilers import CompilerWatch
 from pxd.models.image_inputs import ImageInputs
-from pxd.process import scratch
-from pxd.process.child_process import EXIT_GRACE_S, ChildProcess
-from pxd.process.compilers import CompilerWatch
 from pxd.wire import (
     DEFAULT_VARIANT,
     Buffer,

@@ -23,7 +23,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from pxd.process import scratch
+from pxd.machine.process import scratch
 from pxd.scheduler.blocks import BlockHash
 from pxd.units import cdiv
 from pxd.wire import MAX_OFFLOADED_BLOCKS, Buffer

@@ -27,7 +27,7 @@ from pxd.executors.llama_cpp.library import GgmlTensor, ggml
 from pxd.executors.llama_cpp.model import simulate
 from pxd.executors.llama_cpp.stage_ports import iter_hidden_state_nodes
 from pxd.executors.llama_cpp.tensor_names import parse_layer_index, strip_layer_index
-from pxd.weights.gguf import GgufHeader
+from pxd.models.formats.gguf import GgufHeader
 
 NUM_TOKENS = 13
 """The size of the batch: a prime, so that no other dimension is taken for it."""

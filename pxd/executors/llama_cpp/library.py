@@ -16,9 +16,9 @@ from typing import Any
 
 from llama_cpp import llama_cpp
 
-from pxd import hardware
 from pxd.executors.loading.stage_memory import available_host_memory
 from pxd.executors.protocol import NoMemory
+from pxd.machine import hardware
 
 log = logging.getLogger("pxd.executors")
 

@@ -62,9 +62,9 @@ from pxd.executors.protocol import (
     ModelRefused,
     Progress,
 )
+from pxd.models.formats.gguf import GgufHeader
 from pxd.models.gguf.directory import WEIGHTS, lazy_table_bytes, read_model_header
 from pxd.models.gguf.projector import Projector
-from pxd.weights.gguf import GgufHeader
 
 
 def _enable_fast_paths(options: ContextOptions) -> ContextOptions:

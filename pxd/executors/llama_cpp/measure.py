@@ -9,12 +9,12 @@ from contextlib import ExitStack
 
 import psutil
 
-from pxd import hardware
 from pxd.cluster.records import LLAMA_CPP, Device
 from pxd.executors.client.unusable_gpu import fail_if_gpu_required
 from pxd.executors.llama_cpp.library import count_cores, declare, find_gpus, ggml
 from pxd.executors.loading.device_speed import estimate_gpu_context_bytes, measure_speed
 from pxd.executors.protocol import ExecutorError
+from pxd.machine import hardware
 
 _KINDS = {"CUDA": "cuda", "ROCm": "rocm", "Vulkan": "vulkan", "MTL": "metal"}
 """pxd's kind of device, by ggml's name for the device without its number."""

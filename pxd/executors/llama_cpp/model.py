@@ -20,8 +20,8 @@ from pxd.executors.llama_cpp.library import ThreadPoolParams, capture_log, find_
 from pxd.executors.llama_cpp.stage_file import open_stream
 from pxd.executors.llama_cpp.stage_header import EMBEDDING, count_layers
 from pxd.executors.protocol import ExecutorError, ModelRefused, Progress
+from pxd.models.formats.gguf import STRING, UINT32, GgufHeader, Metadata, encode_value
 from pxd.models.gguf.directory import lazy_table_bytes
-from pxd.weights.gguf import STRING, UINT32, GgufHeader, Metadata, encode_value
 
 _MROPE = (llama.LLAMA_ROPE_TYPE_MROPE, llama.LLAMA_ROPE_TYPE_IMROPE)
 

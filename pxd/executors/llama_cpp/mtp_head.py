@@ -16,8 +16,8 @@ from pxd.executors.llama_cpp.model import Embedding, LlamaModel
 from pxd.executors.llama_cpp.stage_header import count_layers
 from pxd.executors.llama_cpp.stage_ports import StagePorts
 from pxd.executors.worker.mtp import MAX_MTP_BATCH
+from pxd.models.formats.gguf import GgufHeader
 from pxd.planning.cost.llama_cpp_cache import LayerSizes
-from pxd.weights.gguf import GgufHeader
 from pxd.wire import MTP_CONTEXT
 
 ARCHITECTURES = (

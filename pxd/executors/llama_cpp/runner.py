@@ -29,10 +29,10 @@ from pxd.executors.protocol import CacheTarget
 from pxd.executors.runner import EncodeImage, ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.executors.sampling.numpy_ops import NumpyOps
 from pxd.executors.worker.async_decode import FAST_PATH, FORCE_ENV_VAR
+from pxd.models.formats.dtypes import to_float32
 from pxd.models.gguf.projector import Projector
 from pxd.scheduler.chunked_prefill import avoid_short_tail
 from pxd.scheduler.scheduler_config import MAX_STEP_TOKENS
-from pxd.weights.dtypes import to_float32
 from pxd.wire import Buffer, DType, Row, Tensor
 
 _DTYPES = {"i32": "<i4", "f32": "<f4", "f16": "<f2", "bf16": "<u2"}  # NumPy has no bfloat16.

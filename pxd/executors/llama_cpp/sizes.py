@@ -22,11 +22,11 @@ from pxd.executors.llama_cpp.stage_header import count_layers
 from pxd.executors.llama_cpp.tensor_names import is_cache_name, parse_layer_index
 from pxd.executors.loading.model_files import kv_bits_error
 from pxd.executors.protocol import ModelRefused
+from pxd.models.formats.gguf import GgufHeader
 from pxd.models.gguf.layer_loop import LayerLoop, read_layer_loop
 from pxd.planning.cost.llama_cpp_cache import CELL_PADDING, CPU_BATCH, LayerSizes
 from pxd.planning.layout import FULL_BATCH
 from pxd.units import cdiv
-from pxd.weights.gguf import GgufHeader
 
 MIN_BATCH = 32
 MAX_ROUNDING_ERROR = 4

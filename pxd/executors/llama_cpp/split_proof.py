@@ -39,7 +39,7 @@ from pxd.executors.llama_cpp.stage_ports import (
     iter_hidden_state_nodes,
 )
 from pxd.executors.protocol import StageRejected
-from pxd.weights.gguf import GgufHeader
+from pxd.models.formats.gguf import GgufHeader
 
 log = logging.getLogger("pxd.executors")
 

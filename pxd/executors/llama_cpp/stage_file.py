@@ -14,7 +14,7 @@ from bisect import bisect_right
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 
-from pxd.weights.gguf import GgufHeader, encode_header
+from pxd.models.formats.gguf import GgufHeader, encode_header
 
 log = logging.getLogger("pxd.executors")
 

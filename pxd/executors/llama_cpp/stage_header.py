@@ -11,9 +11,8 @@ tensor of zeros that stands in for one that llama.cpp demands but the stage does
 
 import re
 
-from pxd.planning.cost import tensors as tensor_names
-from pxd.weights.errors import ModelError
-from pxd.weights.gguf import (
+from pxd.models.formats.errors import ModelError
+from pxd.models.formats.gguf import (
     BOOL,
     STRING,
     TYPES,
@@ -23,6 +22,7 @@ from pxd.weights.gguf import (
     Metadata,
     encode_value,
 )
+from pxd.planning.cost import tensors as tensor_names
 
 EMBEDDING = "token_embd.weight"
 LM_HEAD = "output.weight"

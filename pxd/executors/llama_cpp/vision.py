@@ -18,10 +18,10 @@ from pxd.executors.llama_cpp.model import Embedding, LlamaModel
 from pxd.executors.llama_cpp.split_proof import SplitProver
 from pxd.executors.llama_cpp.stage_header import EMBEDDING, count_layers
 from pxd.executors.protocol import ExecutorError, ModelRefused, StageRejected
+from pxd.models.formats.gguf import read_header
 from pxd.models.gguf.directory import MMPROJ, read_model_header
 from pxd.models.gguf.projector import Projector
 from pxd.models.image_inputs import ImageInputs
-from pxd.weights.gguf import read_header
 
 mtmd: Any = mtmd_cpp
 mtmd.mtmd_log_set(on_log, None)

@@ -5,8 +5,8 @@ All sizes are in bytes. A "state" is what recurrent or sliding-window layers kee
 
 import logging
 
-from pxd import hardware
 from pxd.executors.protocol import NoMemory
+from pxd.machine import hardware
 from pxd.models.describe import ModelFiles
 from pxd.planning.model import AGENT_CONTEXT
 from pxd.scheduler.cache_sizes import CacheSizes

@@ -32,9 +32,9 @@ from pxd.executors.mlx.stage import MlxStage, infer_vocab_size
 from pxd.executors.mlx.tensors import upcast
 from pxd.executors.protocol import ExecutorError
 from pxd.models.describe import ModelFiles
+from pxd.models.formats.safetensors import TensorInfo
 from pxd.models.shards import read_named_header
 from pxd.planning.cost.tensors import EMBEDDING, LM_HEAD
-from pxd.weights.safetensors import TensorInfo
 
 Weights = dict[str, mx.array]
 

@@ -32,9 +32,9 @@ from pxd.executors.mlx.stage import Caches, MlxStage
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 from pxd.models.describe import ModelFiles
+from pxd.models.formats.safetensors import read_header
 from pxd.models.gguf.directory import MTP_HEAD
 from pxd.models.shards import tensor_name
-from pxd.weights.safetensors import read_header
 from pxd.wire import MTP_CONTEXT
 
 log = logging.getLogger("pxd.executors.mlx")

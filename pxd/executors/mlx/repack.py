@@ -1,7 +1,7 @@
 """Repacks quantized weights that mlx-lm cannot read (GPTQ, AWQ, FP8 and others) for MLX's kernels.
 
 Integers in groups and MXFP4 keep their codes and bits. All else is requantized to 8 bits. Nothing
-is computed here: `pxd.weights` decodes MLX's lazy arrays.
+is computed here: `pxd.models.formats` decodes MLX's lazy arrays.
 
 A quantized weight has integer *codes*, and a scale and a bias for each *group* of columns. A
 model's `sanitize` renames, stacks and slices weights, but knows nothing of these formats. So
@@ -17,16 +17,21 @@ from typing import Any, NamedTuple
 import mlx.core as mx
 
 from pxd.executors.loading.model_files import as_executor_error
-from pxd.weights.quant_config import METHODS, QuantConfig, get_quant_method, parse_quant_config
-from pxd.weights.quantized_weight import (
+from pxd.models.formats.quant_config import (
+    METHODS,
+    QuantConfig,
+    get_quant_method,
+    parse_quant_config,
+)
+from pxd.models.formats.quantized_weight import (
     MLX_BITS,
     MLX_GROUP_SIZES,
     QuantizedWeight,
     find_mlx_group_size,
 )
-from pxd.weights.reader import find_quantized
-from pxd.weights.safetensors import TensorInfo
-from pxd.weights.stored_weight import StoredWeight
+from pxd.models.formats.reader import find_quantized
+from pxd.models.formats.safetensors import TensorInfo
+from pxd.models.formats.stored_weight import StoredWeight
 
 log = logging.getLogger("pxd.executors")
 

@@ -19,9 +19,9 @@ from llguidance import LLMatcher, LLTokenizer
 
 from pxd.chat.grammars import PARSER_LIMITS, build_token_table, get_matcher_error
 from pxd.chat.tokenization.detokenizer import Vocabulary
-from pxd.process import memory
-from pxd.process.fork_server import serve_forks, set_cpu_time_alarm
-from pxd.process.worker_socket import FrameSocket
+from pxd.machine.process import memory
+from pxd.machine.process.fork_server import serve_forks, set_cpu_time_alarm
+from pxd.machine.process.worker_socket import FrameSocket
 from pxd.wire import Limits
 
 FRAME_LIMITS = Limits(header=128 << 20, body=0)

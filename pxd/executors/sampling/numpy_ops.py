@@ -5,7 +5,7 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.process import memory
+from pxd.machine.process import memory
 
 Array = NDArray[Any]
 

@@ -21,9 +21,9 @@ from pxd.chat.grammars import TOO_COMPLEX
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.sampling.mask_worker import FRAME_LIMITS, MaskReply, MaskRequest
-from pxd.process import memory
-from pxd.process.fork_server import ForkServer
-from pxd.process.worker_socket import FrameSocket
+from pxd.machine.process import memory
+from pxd.machine.process.fork_server import ForkServer
+from pxd.machine.process.worker_socket import FrameSocket
 from pxd.scheduler.sampling import ConstraintError, GrammarFailed
 from pxd.wire import NewRequest
 

@@ -10,15 +10,15 @@ import json
 import os
 from pathlib import Path
 
-from pxd import hardware
 from pxd.executors.loading.model_files import as_executor_error
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.sglang import patches
 from pxd.executors.sglang.required_release import check_version
+from pxd.machine import hardware
+from pxd.machine.process.lean_imports import import_quickly
 from pxd.models.config import Config, read_json
 from pxd.models.describe import ModelFiles
 from pxd.models.families.table import FAMILIES, family_of
-from pxd.process.lean_imports import import_quickly
 from pxd.wire import ModelVariant
 
 ARCHITECTURES = {

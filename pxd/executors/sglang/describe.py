@@ -20,9 +20,9 @@ from pxd.executors.sglang.required_release import check_version
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.repack import pop_quantization
 from pxd.models.describe import ModelFiles
+from pxd.models.formats.quant_config import QuantConfig
 from pxd.planning.model import Sharding
 from pxd.units import cdiv
-from pxd.weights.quant_config import QuantConfig
 from pxd.wire import DEFAULT_VARIANT, MAX_RANKS, ModelVariant
 
 MXFP4_TILE = 256

@@ -32,10 +32,10 @@ from pxd.executors.sglang.validation import REFERENCE_CHECK, compute_reference, 
 from pxd.executors.sglang.weights import check_all_loaded, check_all_tensors_used, check_headers
 from pxd.executors.torch.device import free_memory, is_integrated
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
+from pxd.machine.process.compilers import limit_compile_jobs
+from pxd.machine.process.scratch import ensure_directory
 from pxd.models.vision import read_vision_cost
 from pxd.planning.model import Sharding
-from pxd.process.compilers import limit_compile_jobs
-from pxd.process.scratch import ensure_directory
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.units import cdiv
 

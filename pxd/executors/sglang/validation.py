@@ -44,8 +44,8 @@ from pxd.executors.tensor_parallel.collective import Collective
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.loader import load_runner
+from pxd.machine.process import memory
 from pxd.models.describe import ModelFiles
-from pxd.process import memory
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import (
     ImageSpan,

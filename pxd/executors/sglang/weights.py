@@ -25,8 +25,8 @@ from pxd.executors.sglang.architectures import strip_language_model_prefix
 from pxd.executors.torch.repack import pop_quantization
 from pxd.executors.torch.skeleton import make_skeleton, read_config
 from pxd.models.describe import ModelFiles
+from pxd.models.formats.safetensors import read_header
 from pxd.planning.cost.tensors import EMBEDDING
-from pxd.weights.safetensors import read_header
 
 MAX_MISSING_ROW_FRACTION = 0.01
 """The share of a parameter's rows that may be missing. Some are composed of several tensors."""

@@ -21,7 +21,7 @@ from pxd.executors.tensor_parallel.shard_engine import RankFailed, ShardEngine
 from pxd.executors.tensor_parallel.socket_collective import SocketCollective
 from pxd.executors.worker.messages import Command, Following, GroupBroke, JoinGroup
 from pxd.executors.worker.step_errors import classify_step_error
-from pxd.process.worker_socket import FrameSocket
+from pxd.machine.process.worker_socket import FrameSocket
 from pxd.wire import MAX_REASON, Buffer, NackCode, Step
 
 log = logging.getLogger("pxd.executors")

@@ -29,7 +29,7 @@ from numpy.typing import NDArray
 
 from pxd.executors.tensor_parallel.collective import GroupBroken
 from pxd.executors.tensor_parallel.pinned_tls import make_pinned_context
-from pxd.process.worker_socket import enlarge_buffers
+from pxd.machine.process.worker_socket import enlarge_buffers
 from pxd.wire import Buffer, LinkSpec
 
 SPIN_S = 0.0005

@@ -2,9 +2,9 @@
 
 import torch
 
-from pxd import hardware
 from pxd.executors.client.unusable_gpu import fail_if_gpu_required, is_gpu_required
 from pxd.executors.loading.stage_memory import available_host_memory
+from pxd.machine import hardware
 
 
 def choose_device() -> torch.device:

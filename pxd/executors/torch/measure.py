@@ -10,7 +10,7 @@ from pxd.cluster.records import Device
 from pxd.executors.loading.device_speed import estimate_gpu_context_bytes, measure_speed
 from pxd.executors.torch.device import choose_device, free_memory, is_integrated, synchronize
 from pxd.executors.torch.linear import linear
-from pxd.hardware import device_name, gpu_memory_free, memory_available
+from pxd.machine.hardware import device_name, gpu_memory_free, memory_available
 
 
 def measure(executor: str = "torch") -> Device:

@@ -6,7 +6,7 @@ from typing import Any
 import torch
 from numpy.typing import NDArray
 
-from pxd.process import memory
+from pxd.machine.process import memory
 
 
 class TorchOps:

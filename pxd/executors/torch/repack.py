@@ -14,9 +14,9 @@ import torch
 
 from pxd.executors.loading.model_files import as_executor_error
 from pxd.executors.protocol import ModelRefused
-from pxd.weights.quant_config import QuantConfig, parse_quant_config
-from pxd.weights.reader import find_quantized
-from pxd.weights.stored_weight import StoredWeight
+from pxd.models.formats.quant_config import QuantConfig, parse_quant_config
+from pxd.models.formats.reader import find_quantized
+from pxd.models.formats.stored_weight import StoredWeight
 
 CHUNK_ELEMENTS = 1 << 20
 """How many elements to dequantize at a time, which limits memory for intermediate results."""

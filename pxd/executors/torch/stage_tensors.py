@@ -24,10 +24,10 @@ from pxd.executors.torch.repack import (
 )
 from pxd.models.containment import is_view
 from pxd.models.describe import ModelFiles
+from pxd.models.formats.quant_config import QuantConfig
+from pxd.models.formats.safetensors import data_offset, read_header
 from pxd.models.gguf.directory import MTP_HEAD
 from pxd.models.vision import is_vision_tensor
-from pxd.weights.quant_config import QuantConfig
-from pxd.weights.safetensors import data_offset, read_header
 
 MAX_READ_BYTES = 1 << 30
 """Systems read less than 2 GiB in one call."""

@@ -76,12 +76,12 @@ from pxd.executors.worker.messages import (
 )
 from pxd.executors.worker.step_checks import sample_positions
 from pxd.executors.worker.step_errors import is_out_of_memory
+from pxd.machine.process import memory
+from pxd.machine.process.sandbox import confine
+from pxd.machine.process.worker_socket import FrameSocket, exit_with_parent, limit_cpu_time
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.containment import model_paths
 from pxd.patches import cache_transformers_index, hide_torch
-from pxd.process import memory
-from pxd.process.sandbox import confine
-from pxd.process.worker_socket import FrameSocket, exit_with_parent, limit_cpu_time
 from pxd.scheduler.sampling import ConstraintError
 from pxd.settings import FAST_PATHS
 from pxd.units import cdiv

@@ -17,8 +17,8 @@ from pxd.executors.protocol import ExecutorError
 from pxd.executors.runner import EncodeImage
 from pxd.executors.worker.messages import EncodeImageInputs, ImageEncoded
 from pxd.executors.worker.step_errors import is_out_of_memory
+from pxd.machine.process import memory
 from pxd.models.image_inputs import ImageInputs
-from pxd.process import memory
 from pxd.wire import MAX_REASON, Buffer
 
 log = logging.getLogger("pxd.executors")

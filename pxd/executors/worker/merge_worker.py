@@ -16,6 +16,8 @@ from pathlib import Path
 import numpy as np
 
 from pxd.executors.protocol import ExecutorError
+from pxd.machine.process.sandbox import confine
+from pxd.machine.process.worker_socket import FrameSocket, limit_cpu_time
 from pxd.models.containment import model_paths
 from pxd.models.describe import ModelFiles
 from pxd.models.errors import ModelError
@@ -29,8 +31,6 @@ from pxd.models.lora.merge_protocol import (
     daemon_message_decoder,
 )
 from pxd.patches import cache_transformers_index, hide_torch
-from pxd.process.sandbox import confine
-from pxd.process.worker_socket import FrameSocket, limit_cpu_time
 from pxd.store.disk.space import disk_error
 
 # The limit on CPU time grows with the size of the model.

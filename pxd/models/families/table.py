@@ -7,7 +7,7 @@ in config.json to the trained length and the longest context with YaRN, all in t
 
 from msgspec.structs import replace
 
-from pxd.install_advice import how_to_add
+from pxd.machine.install_advice import how_to_add
 from pxd.models.families.record import Family, SglangModel, VisionTraits, YarnLimits
 
 _TO_128K = YarnLimits(32_768, 131_072)

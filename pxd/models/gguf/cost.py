@@ -14,13 +14,13 @@ import msgspec
 from pxd.models.config import ModelConfig
 from pxd.models.describe import ModelFiles
 from pxd.models.errors import ModelError
+from pxd.models.formats.gguf import GgufHeader, GgufTensor
 from pxd.models.gguf.directory import read_metadata_value, read_model_header
 from pxd.models.gguf.layer_loop import read_layer_loop
 from pxd.planning.cost.config import RECURRENT_STATE_BYTES
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.cost.weights import check_size_limits
 from pxd.planning.model import Experts, ModelCost
-from pxd.weights.gguf import GgufHeader, GgufTensor
 
 _WINDOW_PERIODS = {"gemma2": 2, "gemma3": 6, "gemma3n": 5, "gpt-oss": 2, "cohere2": 4, "olmo2": 4}
 """llama.cpp's defaults. With a period of n, every nth layer has full attention, and the others have

@@ -5,8 +5,8 @@ from typing import Any
 
 import msgspec
 
-from pxd.weights.errors import ModelError
-from pxd.weights.gguf import GgufHeader, read_parts
+from pxd.models.formats.errors import ModelError
+from pxd.models.formats.gguf import GgufHeader, read_parts
 
 WEIGHTS = "model*.gguf"
 MMPROJ = "mmproj.gguf"

@@ -12,9 +12,9 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from pxd.models.config import MAX_LAYERS
+from pxd.models.formats.errors import ModelError
+from pxd.models.formats.gguf import GgufHeader
 from pxd.models.gguf.directory import read_metadata_value
-from pxd.weights.errors import ModelError
-from pxd.weights.gguf import GgufHeader
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=MAX_LAYERS)]
 

@@ -14,6 +14,7 @@ import msgspec
 
 from pxd.models.config import MAX_CONFIG_BYTES, MAX_LAYERS, Config, ModelConfig
 from pxd.models.errors import ModelError
+from pxd.models.formats.gguf import GgufHeader
 from pxd.models.gguf.directory import (
     auxiliary_kind,
     read_metadata_value,
@@ -21,7 +22,6 @@ from pxd.models.gguf.directory import (
 from pxd.models.gguf.modelfile import build_generation_config
 from pxd.models.gguf.special_tokens import read_special_tokens
 from pxd.models.template_files import DEFAULT_TEMPLATE, TOKENIZER_CONFIG
-from pxd.weights.gguf import GgufHeader
 
 _PositiveInt = Annotated[int, msgspec.Meta(ge=1)]
 _POOLINGS = {0: "mean", 1: "mean", 2: "cls", 3: "lasttoken"}

@@ -13,8 +13,8 @@ import msgspec
 
 from pxd.models.config import Config, Modelfile, ModelfileMessage, read_json_bytes
 from pxd.models.errors import ModelError
+from pxd.models.formats.gguf import GgufHeader
 from pxd.models.gguf.directory import read_metadata_value
-from pxd.weights.gguf import GgufHeader
 
 _LLAMA_CPP_DEFAULTS = {
     "temperature": 0.8,

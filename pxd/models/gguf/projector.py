@@ -15,11 +15,11 @@ from typing import Annotated, NamedTuple
 import msgspec
 
 from pxd.models.errors import ModelError
+from pxd.models.formats.gguf import read_header
 from pxd.models.gguf.directory import MMPROJ, read_metadata_value, read_model_header
 from pxd.planning.cost.vision import ENCODED_IMAGES, MAX_IMAGE_TOKENS, MIN_CACHE_BYTES
 from pxd.planning.model import VisionCost
 from pxd.units import cdiv
-from pxd.weights.gguf import read_header
 
 _Size = Annotated[int, msgspec.Meta(ge=0, le=1 << 16)]
 _FLOAT32_BYTES = 4

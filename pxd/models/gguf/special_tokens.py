@@ -4,9 +4,9 @@ from collections.abc import Mapping, Sequence
 
 from pxd.models.config import MAX_TOKEN_BYTES, Config
 from pxd.models.errors import ModelError
+from pxd.models.formats.gguf import GgufHeader
 from pxd.models.gguf.directory import read_metadata_value
 from pxd.models.infill_templates import PREFIX, SUFFIX, find_fim_tokens
-from pxd.weights.gguf import GgufHeader
 
 MAX_SPECIAL_TOKENS = 1 << 17
 MAX_SPECIAL_CHARS = 4 << 20

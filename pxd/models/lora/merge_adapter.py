@@ -25,6 +25,9 @@ from pxd.models.containment import check_directory
 from pxd.models.describe import ModelFiles, describe_files
 from pxd.models.errors import ModelError
 from pxd.models.file_patterns import TOKENIZER_PATTERNS, metadata_files
+from pxd.models.formats.dtypes import NUMPY_DTYPES, to_bfloat16, to_float32
+from pxd.models.formats.mapped_file import map_tensors, read_mapped
+from pxd.models.formats.safetensors import TensorInfo, data_offset, read_header
 from pxd.models.lora.adapter_files import (
     ADAPTER_CONFIG,
     MLX_WEIGHTS,
@@ -49,9 +52,6 @@ from pxd.models.lora.write_tasks import (
 )
 from pxd.models.template_files import read_templates, write_templates
 from pxd.planning.cost.tensors import EMBEDDING
-from pxd.weights.dtypes import NUMPY_DTYPES, to_bfloat16, to_float32
-from pxd.weights.mapped_file import map_tensors, read_mapped
-from pxd.weights.safetensors import TensorInfo, data_offset, read_header
 
 NUM_SAMPLED_VALUES = 1 << 16
 """How many values of a tensor are compared with what mlx-lm loads."""

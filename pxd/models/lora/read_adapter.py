@@ -14,14 +14,14 @@ import numpy as np
 
 from pxd.models.config import Config
 from pxd.models.errors import ModelError
+from pxd.models.formats.mapped_file import map_tensors
+from pxd.models.formats.safetensors import read_header
 from pxd.models.lora.adapter_files import (
     ADAPTER_CONFIG,
     MLX_WEIGHTS,
     PEFT_WEIGHTS,
 )
 from pxd.planning.cost.tensors import EMBEDDING
-from pxd.weights.mapped_file import map_tensors
-from pxd.weights.safetensors import read_header
 
 MAX_LISTED_NAMES = 4
 """How many names an error message lists."""

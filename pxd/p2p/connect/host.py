@@ -25,6 +25,7 @@ from typing import Literal, NamedTuple
 import trio
 from libp2p.security.noise.exceptions import PeerIDMismatchesPubkey
 
+from pxd.machine.process.open_files import scale_connection_limit
 from pxd.p2p.address.multiaddrs import Address, host_from_sockaddr
 from pxd.p2p.connect import key_proof
 from pxd.p2p.connect.invitation import Invitation
@@ -36,7 +37,6 @@ from pxd.p2p.transport.multistream import accept_protocol, select_protocol
 from pxd.p2p.transport.noise import NOISE, Libp2pIdentity, NoiseConnection, TcpStream, Transport
 from pxd.p2p.transport.tcp import find_root_cause
 from pxd.p2p.transport.yamux import MAX_WINDOW, StreamClosed, Yamux, YamuxStream
-from pxd.process.open_files import scale_connection_limit
 
 log = logging.getLogger("pxd.p2p")
 

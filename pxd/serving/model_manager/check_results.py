@@ -8,7 +8,7 @@ from typing import TypeVar
 import msgspec
 import trio
 
-from pxd import hardware
+from pxd.machine import hardware
 
 log = logging.getLogger("pxd.serving.models")
 

@@ -13,6 +13,7 @@ from pathlib import Path
 import msgspec
 import trio
 
+from pxd.api_types.status import PulledModelView
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import ModelEntry, Phase
 from pxd.cluster.model_names import shortest_unique_name
@@ -25,7 +26,7 @@ from pxd.models.errors import ModelError, NoSuchModel
 from pxd.models.rope_scaling import choose_yarn_scaling
 from pxd.p2p.network import Network
 from pxd.planning.context import MIN_CONTEXT, can_hold_model
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.check_results import CheckResults, SelfTestResult, make_cache_key
 from pxd.serving.model_manager.merge_runner import MergeRunner
 from pxd.serving.model_manager.offline import find_missing_machines
@@ -39,7 +40,6 @@ from pxd.store.pulls import Pulls, Request
 from pxd.store.store import Store
 from pxd.store.threads import in_thread
 from pxd.views.causes import explain_cause
-from pxd.views.status_types import PulledModelView
 from pxd.wire import ModelOptions, ModelVariant
 
 log = logging.getLogger("pxd.serving.models")

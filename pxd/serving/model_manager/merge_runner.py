@@ -16,8 +16,9 @@ from pathlib import Path
 
 import trio
 
-from pxd import hardware
 from pxd.cluster.plan_memory import bytes_reserved_by_models, usable_bytes
+from pxd.machine import hardware
+from pxd.machine.process.child_process import REAP_TIMEOUT_S, ChildProcess, worker_environment
 from pxd.models.errors import MergeError
 from pxd.models.lora.merge_protocol import (
     WORKER_COMMAND,
@@ -28,8 +29,7 @@ from pxd.models.lora.merge_protocol import (
     ResourceRequest,
     worker_message_decoder,
 )
-from pxd.process.child_process import REAP_TIMEOUT_S, ChildProcess, worker_environment
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.store.disk import space
 from pxd.wire import WireError, encode, read_frame
 

@@ -7,7 +7,7 @@ machines that have left, as `former_members` in its record.
 from typing import NamedTuple
 
 from pxd.cluster.records import FormerMember
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.settings import DEMO_MODEL
 from pxd.store.stored import stored_models
 from pxd.views.causes import explain_absent, suggest_shorter_context

@@ -14,12 +14,12 @@ from pxd.chat.tokenization.tokenizer import has_remote_code
 from pxd.chat.tokenization.tokenizer_process import TokenizerProcess, start_process
 from pxd.cluster.model_names import is_same_source
 from pxd.cluster.records import ModelDemand
+from pxd.machine.process.child_process import ChildProcess
 from pxd.models.errors import (
     ModelError,
     RemoteCodeRefused,
 )
-from pxd.process.child_process import ChildProcess
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.store.importers.remote_code import find_remote_code
 from pxd.store.store import Store
 from pxd.store.threads import in_thread

@@ -27,6 +27,14 @@ import msgspec
 import trio
 
 from pxd import identity
+from pxd.api_types.operations import (
+    Confirmations,
+    KeyRotation,
+    KickResult,
+    NodeRef,
+    explain_rejected_change,
+    explain_unsaved_change,
+)
 from pxd.cluster import replicated
 from pxd.cluster.api_keys import ApiKey, ApiKeyList, ApiKeyTable
 from pxd.cluster.bans import Ban, BanList, BanTable
@@ -35,18 +43,10 @@ from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.model_settings import SettingsTable
 from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.access_files import write_api_keys, write_bans, write_model_settings
 from pxd.serving.operations.find_node import resolve_node
 from pxd.settings import DataFiles
-from pxd.views.operation_types import (
-    Confirmations,
-    KeyRotation,
-    KickResult,
-    NodeRef,
-    explain_rejected_change,
-    explain_unsaved_change,
-)
 from pxd.wire import MAX_COUNT, Count
 
 log = logging.getLogger("pxd.serving.access")

@@ -14,14 +14,14 @@ from typing import Annotated
 import msgspec
 import trio
 
+from pxd.api_types.operations import ApiKeyView, NewApiKey, RevokedApiKey
 from pxd.cluster.api_keys import LAUNCH_PREFIX, MAX_API_KEYS, ApiKey, hash_secret
 from pxd.cluster.replicated import next_stamp
 from pxd.identity import write_private
 from pxd.p2p.network import Method, Network, NetworkError
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.access_control import AccessControl, AccessError
 from pxd.serving.requests.generation import KeyRevoked
-from pxd.views.operation_types import ApiKeyView, NewApiKey, RevokedApiKey
 from pxd.wire import Count
 
 ASK_TIMEOUT_S = 2.0

@@ -12,13 +12,13 @@ from typing import NamedTuple
 import msgspec
 import trio
 
+from pxd.api_types.operations import DrainResult, DrainSeconds
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.records import Timestamp
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.find_node import NodeCallError, find_member
 from pxd.serving.pipeline.stage_host import StageHost
-from pxd.views.operation_types import DrainResult, DrainSeconds
 
 log = logging.getLogger("pxd.serving.drain")
 

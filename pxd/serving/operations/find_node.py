@@ -2,7 +2,7 @@
 
 import re
 
-from pxd.views.operation_types import NodeRef
+from pxd.api_types.operations import NodeRef
 
 _PEER_ID = re.compile(r"12D3KooW[1-9A-HJ-NP-Za-km-z]{44}")
 """A complete libp2p peer id: the prefix of Ed25519 keys, and the rest in base58."""

@@ -13,13 +13,13 @@ from pathlib import Path
 import msgspec
 import trio
 
+from pxd.api_types.operations import NodeRef, explain_unsaved_change
 from pxd.cluster.former_members import make_former_member, make_tombstone, merge
 from pxd.cluster.records import FormerMember
 from pxd.identity import write_private
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.access_control import AccessControl, AccessError
 from pxd.serving.operations.find_node import resolve_node
-from pxd.views.operation_types import NodeRef, explain_unsaved_change
 from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger("pxd.serving.former_members")

@@ -17,8 +17,8 @@ import trio
 from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.control.rollout import is_replaced
-from pxd.process.notify import notify_systemd
-from pxd.serving.cluster import ChangeSignal, Cluster
+from pxd.machine.process.notify import notify_systemd
+from pxd.serving.cluster_state.view import ChangeSignal, Cluster
 from pxd.serving.requests.generation import NotReady
 
 log = logging.getLogger("pxd.serving.shutdown")

@@ -5,9 +5,9 @@ from pathlib import Path
 import trio
 
 from pxd.cluster.membership.token_bucket import TokenBucket
+from pxd.machine.process.log_file import LogChunk, LogQuery, read_log
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
-from pxd.process.log_file import LogChunk, LogQuery, read_log
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.find_node import NodeCallError, find_member
 
 ASK_TIMEOUT_S = 10.0

@@ -12,19 +12,19 @@ from typing import Any
 import msgspec
 import trio
 
+from pxd.api_types.operations import Confirmations, SettingsChange, SettingsView
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_settings import ALIAS_PATTERN, SettingsTable, validate_settings
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.catalog import catalog, match_model_name
 from pxd.models.errors import ModelError
 from pxd.models.name_advice import unknown_model_advice
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.unsplittable import explain_unsplittable
 from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.status.layouts import describe_loaded_layouts
 from pxd.store.core.names import active_aliases, resolve_alias
-from pxd.views.operation_types import Confirmations, SettingsChange, SettingsView
 
 FILES_TIMEOUT_S = 10.0
 DESCRIBE_TIMEOUT_S = 18.0

@@ -11,6 +11,7 @@ from pathlib import Path
 import msgspec
 import trio
 
+from pxd.api_types.status import RemovedCopy, RemovedModel
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import ModelEntry
@@ -18,12 +19,11 @@ from pxd.cluster.model_names import suggest_names
 from pxd.executors.kv_cache.offload_files import delete_model
 from pxd.models.catalog import match_model_name
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.operations.find_node import find_member
 from pxd.settings import DEMO_MODEL
 from pxd.store.core.names import resolve_alias
-from pxd.views.status_types import RemovedCopy, RemovedModel
 from pxd.wire import Count, Name
 
 UNLOAD_TIMEOUT_S = 90.0

@@ -8,11 +8,11 @@ from collections.abc import Callable
 import msgspec
 import trio
 
+from pxd.api_types.operations import NodeRef, Restarting
+from pxd.machine.process import self_restart
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
-from pxd.process import self_restart
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.find_node import NodeCallError, find_member
-from pxd.views.operation_types import NodeRef, Restarting
 
 log = logging.getLogger("pxd.node")
 

@@ -18,6 +18,11 @@ import msgspec
 import trio
 
 from pxd import identity
+from pxd.api_types.operations import (
+    ModelChoiceResult,
+    explain_rejected_change,
+    explain_unsaved_change,
+)
 from pxd.cluster.model_choice import (
     ChoiceError,
     pin_model,
@@ -28,16 +33,11 @@ from pxd.cluster.records import ModelChoice
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.catalog import match_model_name
 from pxd.models.errors import ModelError
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.operations.access_control import AccessError
 from pxd.settings import DEMO_MODEL
 from pxd.store.threads import in_thread
-from pxd.views.operation_types import (
-    ModelChoiceResult,
-    explain_rejected_change,
-    explain_unsaved_change,
-)
 
 log = logging.getLogger("pxd.serving.choice")
 

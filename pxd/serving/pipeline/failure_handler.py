@@ -33,7 +33,7 @@ from pxd.executors.protocol import (
 from pxd.executors.worker.step_errors import mentions_out_of_memory
 from pxd.models.catalog import suggest_other_format
 from pxd.models.errors import ModelError
-from pxd.serving.lost_gpus import mark_gpu_lost
+from pxd.serving.devices.lost_gpus import mark_gpu_lost
 from pxd.serving.pipeline.crash_loop import MAX_CRASHES, MAX_FAILED_LOADS
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 

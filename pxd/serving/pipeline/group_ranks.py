@@ -39,7 +39,7 @@ from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.executors.worker.messages import Following, GroupEvent, JoinGroup
 from pxd.p2p.group_link import OpenLink, new_link_id, open_link
 from pxd.p2p.network import CallFailed, Network, NetworkError
-from pxd.serving.cluster import ChangeSignal
+from pxd.serving.cluster_state.view import ChangeSignal
 from pxd.serving.pipeline.group_messages import (
     LEAVE,
     LINK,

@@ -25,7 +25,7 @@ from pxd.executors.protocol import (
 )
 from pxd.p2p.network import NetworkError
 from pxd.scheduler.step_window import MAX_WINDOW, StageWindow
-from pxd.serving.cluster import ChangeSignal
+from pxd.serving.cluster_state.view import ChangeSignal
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.serving.pipeline.stage_report import StageReporter
 from pxd.serving.pipeline.supervisor import Supervisor

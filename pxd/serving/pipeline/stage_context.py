@@ -20,7 +20,7 @@ from pxd.executors.protocol import (
     ProbeResult,
 )
 from pxd.p2p.network import Network
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.crash_loop import CrashLoopBackoff

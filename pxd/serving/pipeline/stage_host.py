@@ -13,7 +13,7 @@ import trio
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spares_as_pipelines
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.p2p.network import Network
-from pxd.serving.cluster import ChangeSignal, Cluster
+from pxd.serving.cluster_state.view import ChangeSignal, Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.group_ranks import FirstRank, OtherRank, serve_group_calls

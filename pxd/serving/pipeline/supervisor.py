@@ -49,7 +49,7 @@ from pxd.executors.protocol import (
 from pxd.executors.worker.messages import Checked
 from pxd.models.errors import ModelError
 from pxd.scheduler.capabilities import Capabilities
-from pxd.serving.lost_gpus import mark_gpu_working
+from pxd.serving.devices.lost_gpus import mark_gpu_working
 from pxd.serving.model_manager.check_results import make_cache_key
 from pxd.serving.pipeline.failure_handler import FailureHandler, LoadAttempt
 from pxd.serving.pipeline.kv_cache_resizer import KvCacheResizer

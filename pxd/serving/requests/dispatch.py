@@ -16,7 +16,7 @@ import trio
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.p2p.network import CallFailed, Network, NetworkError
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.metrics import Metrics
 from pxd.serving.pipeline.image_files import PIECE_BYTES, READ_IMAGE, ImagePiece, ImageRead
 from pxd.serving.pipeline.quota import Quota

@@ -18,7 +18,7 @@ from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import NodeRecord
 from pxd.models.catalog import match_model_name
 from pxd.models.name_advice import unknown_model_advice
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.offline import offline_models
 from pxd.serving.requests.generation import CannotLoad, NotReady, UnknownModel
 from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL

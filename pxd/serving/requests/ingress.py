@@ -34,10 +34,11 @@ from pxd.cluster.context_limits import listed_context
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.models.errors import ModelError
 from pxd.p2p.network import Network
-from pxd.serving.cluster import Cluster
-from pxd.serving.context import explain_too_long
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.metrics import Metrics
 from pxd.serving.model_manager.tokenizers import Tokenizers
+from pxd.serving.model_state.context_causes import explain_too_long
+from pxd.serving.model_state.vision_support import explain_no_images, format_no_images_error
 from pxd.serving.requests.deadline import RequestContext
 from pxd.serving.requests.dispatch import Dispatch
 from pxd.serving.requests.find_model import find_model
@@ -79,7 +80,6 @@ from pxd.serving.requests.outputs.output_validation import OutputValidator
 from pxd.serving.requests.prepared_request import PreparedRequest
 from pxd.serving.requests.recovery import RequestStream
 from pxd.serving.requests.routing.unresponsive_nodes import Failover
-from pxd.serving.vision_support import explain_no_images, format_no_images_error
 from pxd.settings import Settings
 from pxd.store.stored import stored_models
 from pxd.views.causes import explain_cause

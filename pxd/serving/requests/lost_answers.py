@@ -5,7 +5,7 @@ from weakref import WeakSet
 import trio
 
 from pxd.cluster.records import MAX_FAULT_REASON, LostAnswers
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.requests.notice import WaitNotice
 
 SHOWN_S = 600.0

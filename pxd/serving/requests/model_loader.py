@@ -22,10 +22,11 @@ from dataclasses import dataclass, field
 import msgspec
 import trio
 
+from pxd.api_types.status import Progress
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.records import MAX_DEMANDS, ModelDemand, WaitingPrompt
-from pxd.serving.cluster import ChangeSignal, Cluster
-from pxd.serving.model_progress import ModelProgress
+from pxd.serving.cluster_state.view import ChangeSignal, Cluster
+from pxd.serving.model_state.progress import ModelProgress
 from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import (
     DeadlineExceeded,
@@ -40,7 +41,6 @@ from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.obstacles import Obstacles
 from pxd.settings import Settings
 from pxd.store.stored import stored_models
-from pxd.views.progress import Progress
 from pxd.wire import MAX_TIMEOUT_S
 
 FIND_TIMEOUT_S = 30.0

@@ -1,7 +1,7 @@
 """Carries to a request's client why the request is waiting, such as for a recovery or a load."""
 
-from pxd.serving.cluster import ChangeSignal
-from pxd.views.progress import Progress
+from pxd.api_types.status import Progress
+from pxd.serving.cluster_state.view import ChangeSignal
 
 MAX_NOTICE = 400
 """In characters."""

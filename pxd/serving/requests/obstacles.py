@@ -17,7 +17,7 @@ from pxd.cluster.context_limits import context_limits, listed_context
 from pxd.cluster.drained_nodes import is_stopped_by_drain
 from pxd.cluster.model_status import ModelStatus
 from pxd.cluster.plans import ModelPlan
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.offline import (
     MissingMachines,
     find_missing_machines,

@@ -42,11 +42,12 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 
 import trio
 
+from pxd.api_types.status import Progress
 from pxd.cluster.context_limits import context_limits
 from pxd.p2p.network import CallFailed, NetworkError
 from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes
-from pxd.serving.context import explain_too_long
 from pxd.serving.metrics import RequestTimer
+from pxd.serving.model_state.context_causes import explain_too_long
 from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
 from pxd.serving.requests.attempt import RequestAttempt, estimate_output_bytes
 from pxd.serving.requests.deadline import RequestContext
@@ -71,7 +72,6 @@ from pxd.serving.requests.prepared_request import PreparedRequest
 from pxd.serving.requests.retry_budget import RetryBudget
 from pxd.serving.requests.routing.choose_pipeline import RoutingHints
 from pxd.serving.requests.routing.prefix_affinity import MAX_PREFIX_BLOCKS
-from pxd.views.progress import Progress
 from pxd.wire import (
     MAX_EOS_TOKENS,
     MAX_TIMEOUT_S,

@@ -26,7 +26,7 @@ from pxd.p2p.group_link import LINK_ID_BYTES, new_link_id, open_link
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import CallFailed, Method, NetworkError, PeerUnreachable
 from pxd.planning.links import GroupPath
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 
 log = logging.getLogger("pxd.serving.prober")
 

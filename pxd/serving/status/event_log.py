@@ -16,11 +16,11 @@ from pathlib import Path
 import msgspec
 import trio
 
+from pxd.api_types.status import ClusterStatus, Event
 from pxd.identity import write_private
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.status import events
 from pxd.serving.status.events import EventHistory, Observation
-from pxd.views.status_types import ClusterStatus, Event
 from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger("pxd.events")

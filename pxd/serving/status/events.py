@@ -18,11 +18,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from pxd.cluster.records import Timestamp
-from pxd.control.rollout import SPARE_TTL_S
-from pxd.views.events import select_recent_events
-from pxd.views.formats import format_list
-from pxd.views.status_types import (
+from pxd.api_types.status import (
     ClusterStatus,
     Event,
     EventKind,
@@ -30,6 +26,10 @@ from pxd.views.status_types import (
     NodeView,
     PipelineStageView,
 )
+from pxd.cluster.records import Timestamp
+from pxd.control.rollout import SPARE_TTL_S
+from pxd.views.events import select_recent_events
+from pxd.views.formats import format_list
 
 SEARCH_S = 30.0
 """How long a node looks for the others before it calls them missing."""

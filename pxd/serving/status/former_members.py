@@ -8,9 +8,9 @@ from collections.abc import Iterable
 
 import msgspec
 
+from pxd.api_types.status import NodeView
 from pxd.cluster.records import FormerMember
 from pxd.units import GIB
-from pxd.views.status_types import NodeView
 
 
 def with_former_members(

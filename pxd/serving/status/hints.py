@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
+from pxd.api_types.status import ClusterStatus, ModelView, OutdatedMachine
 from pxd.cluster.records import FormerMember
 from pxd.p2p.address.local_network_privacy import (
     LOCAL_NETWORK_DENIED,
@@ -16,7 +17,6 @@ from pxd.p2p.address.local_network_privacy import (
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.discovery.mdns import DiscoveryStatus
 from pxd.views.formats import format_list
-from pxd.views.status_types import ClusterStatus, ModelView, OutdatedMachine
 
 REJECTION_SHOWN_S = 180.0
 """How long a refusal stays in the status. Peers that refused are tried again within half of it."""

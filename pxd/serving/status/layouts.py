@@ -1,11 +1,12 @@
 """Reports the layouts that stages have allocated, which may be less than the plan gave them."""
 
+from pxd.api_types.operations import LayoutView
 from pxd.cluster.context_limits import context_limits
 from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
 from pxd.cluster.plans import ModelPlan, StagePlan
 from pxd.planning.layout_choice import wanted_layout
 from pxd.planning.model import Layout
-from pxd.views.layout import LayoutView, make_layout_view
+from pxd.views.layout import make_layout_view
 
 
 def describe_loaded_layouts(model: ModelPlan, members: Members) -> list[LayoutView]:

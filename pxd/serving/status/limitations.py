@@ -9,7 +9,7 @@ from pxd.control.inputs import (
     nodes_by_software,
 )
 from pxd.planning.tensor_parallel.groups import devices_of
-from pxd.serving.vision_support import explain_no_images
+from pxd.serving.model_state.vision_support import explain_no_images
 from pxd.views.causes import explain_shared_gpus, explain_unsupported_nodes
 from pxd.wire import COLLECTIVE_NAMES
 

@@ -17,7 +17,7 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.measure.bandwidth import BandwidthProber, Interrupted
 from pxd.p2p.network import NetworkError
 from pxd.planning.links import GroupPath
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.status.all_reduce_probe import AllReduceProber
 from pxd.store.store import Store
 

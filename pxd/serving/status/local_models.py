@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
+from pxd.api_types.status import LocalModelView, StoredModel
 from pxd.cluster.model_names import is_same_source
 from pxd.store.importers.local_models import HUB, local_models
-from pxd.views.status_types import LocalModelView, StoredModel
 
 
 def list_unused_local_models(stored: Sequence[StoredModel]) -> list[LocalModelView]:

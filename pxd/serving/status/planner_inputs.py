@@ -2,6 +2,9 @@
 
 import msgspec
 
+from pxd.api_types.status import (
+    SpeedMetrics,
+)
 from pxd.cluster.causes import Cause
 from pxd.cluster.model_spec import UNKNOWN_COST, ModelSpec
 from pxd.cluster.pipeline_status import Members
@@ -22,9 +25,6 @@ from pxd.planning.model import (
 )
 from pxd.planning.result import PlanInputs
 from pxd.serving.status.speeds import collect_pipeline_speeds
-from pxd.views.status_types import (
-    SpeedMetrics,
-)
 from pxd.wire import ModelOptions
 
 

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
+from pxd.api_types.status import Recommendation, StoredModel
 from pxd.cluster.model_names import resolve_model_name, shortest_unique_name
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.records import NodeRecord
@@ -23,7 +24,6 @@ from pxd.models.file_choice import (
 from pxd.planning.capacity import StageSizes
 from pxd.planning.forecast import forecast
 from pxd.planning.model import AGENT_CONTEXT
-from pxd.views.status_types import Recommendation, StoredModel
 
 
 def recommend(members: Members) -> list[Recommendation]:

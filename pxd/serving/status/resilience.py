@@ -4,6 +4,7 @@ A *standby* keeps the files of some layers on disk, to take over quickly. A mach
 if the others lack either the memory or the files to serve the model without it.
 """
 
+from pxd.api_types.status import EssentialNode, StandbyView
 from pxd.cluster.partial_copies import has_all_layers
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan, Plan
@@ -16,7 +17,6 @@ from pxd.control.inputs import (
 )
 from pxd.control.standby import takeover_inputs
 from pxd.planning.context import can_hold_model
-from pxd.views.status_types import EssentialNode, StandbyView
 
 
 def standby_views(model: ModelPlan, members: Members) -> list[StandbyView]:

@@ -9,6 +9,7 @@ import re
 from contextlib import suppress
 from typing import Literal
 
+from pxd.api_types.status import FoundModel, Recommendation, SearchResult
 from pxd.cluster.model_names import find_similar_names
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plan_memory import usable_bytes
@@ -20,7 +21,6 @@ from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.forecast import forecast
 from pxd.serving.status.recommendations import recommend
 from pxd.store.importers.hub_search import HubModel, search_hub
-from pxd.views.status_types import FoundModel, Recommendation, SearchResult
 
 
 def search_models(words: str, limit: int, members: Members) -> SearchResult:

@@ -6,11 +6,11 @@ time. Reports use 0 for "not measured", which becomes None here.
 
 from itertools import pairwise
 
+from pxd.api_types.status import PipelineMetrics, SpeedMetrics
 from pxd.cluster.pipeline_status import Members, head_report, stage_report
 from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.control.inputs import inputs_from_members
 from pxd.planning.links import Links
-from pxd.views.status_types import PipelineMetrics, SpeedMetrics
 
 
 def collect_pipeline_speeds(model: ModelPlan, members: Members) -> list[PipelineMetrics]:

@@ -13,6 +13,16 @@ from collections.abc import Mapping
 
 import msgspec
 
+from pxd.api_types.status import (
+    DeviceView,
+    KvView,
+    ModelView,
+    NodeView,
+    PipelineStageView,
+    RankView,
+    SpareView,
+    SpeculationView,
+)
 from pxd.cluster.context_limits import context_limits, listed_context
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.drained_nodes import find_models_blocking_drain
@@ -41,29 +51,23 @@ from pxd.planning.model import (
     make_device_id,
 )
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.serving.cluster import Cluster
-from pxd.serving.context import explain_context, is_too_short_for_agents, lacks_served_context
-from pxd.serving.context_price import estimate_context_price
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.offline import find_missing_machines, offline_models
+from pxd.serving.model_state.context_causes import (
+    explain_context,
+    is_too_short_for_agents,
+    lacks_served_context,
+)
+from pxd.serving.model_state.context_price import estimate_context_price
+from pxd.serving.model_state.vision_support import explain_no_images
 from pxd.serving.status.limitations import list_limitations
 from pxd.serving.status.memory_use import used_bytes_by_device
 from pxd.serving.status.resilience import find_essential_nodes, standby_views
 from pxd.serving.status.speeds import collect_pipeline_speeds
 from pxd.serving.status.too_small import find_undersized_nodes
-from pxd.serving.vision_support import explain_no_images
 from pxd.units import GIB
 from pxd.views.causes import explain_cause, explain_degraded, explain_missing_memory
 from pxd.views.groups import explain_no_group
-from pxd.views.status_types import (
-    DeviceView,
-    KvView,
-    ModelView,
-    NodeView,
-    PipelineStageView,
-    RankView,
-    SpareView,
-    SpeculationView,
-)
 
 
 def _first_device_label(record: NodeRecord) -> str:

@@ -8,12 +8,12 @@ import msgspec
 from pxd.chat.reasoning import detect_reasoning_markers
 from pxd.models.config import ModelConfig
 from pxd.models.file_patterns import MAX_METADATA_BYTES
+from pxd.models.formats.safetensors import MAX_JSON_VALUES
 from pxd.models.gguf.directory import is_gguf
 from pxd.models.infill_templates import choose_infill_template
 from pxd.models.pooling import read_embedding_config
 from pxd.models.template_files import DEFAULT_TEMPLATE, TOKENIZER_CONFIG, read_templates
 from pxd.models.vision import read_vision
-from pxd.weights.safetensors import MAX_JSON_VALUES
 from pxd.wire import DECODE_ERRORS
 
 

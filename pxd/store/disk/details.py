@@ -8,10 +8,10 @@ from pathlib import Path
 from pxd.cluster.records import MAX_DATE, ModelDetails
 from pxd.models.config import ModelConfig
 from pxd.models.describe import ModelFiles
+from pxd.models.formats.gguf import TYPES
+from pxd.models.formats.safetensors import read_header
 from pxd.models.gguf.directory import read_metadata_value, read_model_header, weight_files
 from pxd.planning.cost.config import cost_from_config
-from pxd.weights.gguf import TYPES
-from pxd.weights.safetensors import read_header
 from pxd.wire import MAX_COUNT
 
 _MIXED_FILE_TYPES = {

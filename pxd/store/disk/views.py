@@ -20,6 +20,7 @@ from pxd.cluster.records import ModelOnDisk
 from pxd.models.containment import BOOKKEEPING_DIR
 from pxd.models.describe import INCOMPLETE_TENSORS, describe_files
 from pxd.models.errors import ModelError
+from pxd.models.formats.gguf import read_parts
 from pxd.models.gguf.directory import MTP_HEAD, WEIGHTS
 from pxd.models.gguf.metadata_files import generate_metadata_files
 from pxd.models.shards import read_tensor_spans
@@ -27,7 +28,6 @@ from pxd.store.core.chunks import Chunks, mask_of_bytes
 from pxd.store.core.manifest import OLLAMA_PREFIX, Layout, Manifest
 from pxd.store.disk import writes
 from pxd.units import cdiv
-from pxd.weights.gguf import read_parts
 from pxd.wire import DECODE_ERRORS
 
 INDEX = f"{BOOKKEEPING_DIR}/index"

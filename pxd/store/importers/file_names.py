@@ -17,9 +17,9 @@ from pxd.cluster.model_names import is_quantization, parse_quantization
 from pxd.models.config import read_json
 from pxd.models.containment import check_file
 from pxd.models.errors import ModelError
+from pxd.models.formats.gguf import read_header
 from pxd.models.gguf.directory import auxiliary_kind
 from pxd.settings import GGUF
-from pxd.weights.gguf import read_header
 
 _OLLAMA_MEDIA_TYPE = "application/vnd.ollama.image."
 _FIRST_PART = re.compile(r"(.+-)00001(-of-(\d{5})\.gguf)")

@@ -18,6 +18,7 @@ from pxd.models.config import MAX_CONFIG_BYTES, ModelConfig
 from pxd.models.errors import HubUnavailable, ModelError, NoSuchModel
 from pxd.models.families.table import family_of
 from pxd.models.file_patterns import MAX_FILES, METADATA_PATTERNS
+from pxd.models.formats.safetensors import check_json_size
 from pxd.models.gguf.directory import MMPROJ, MTP_HEAD
 from pxd.models.lora.adapter_files import ADAPTER_CONFIG, ADAPTER_PATTERNS
 from pxd.models.shards import INDEX_NAME, ShardIndex
@@ -26,7 +27,6 @@ from pxd.store.disk.disk import Imported
 from pxd.store.importers.hub_gguf import GgufRepository, gguf_path_of
 from pxd.store.importers.hub_repository import Head, Repository
 from pxd.store.transfer.hub_errors import translate_hub_errors
-from pxd.weights.safetensors import check_json_size
 from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger("pxd.store")

@@ -14,6 +14,7 @@ from pathlib import Path
 
 from pxd.cluster.model_names import parse_quantization
 from pxd.models.errors import HubUnavailable, ModelError, NoSuchModel
+from pxd.models.formats.gguf import GgufHeader, parse_header
 from pxd.models.gguf.directory import (
     MMPROJ,
     WEIGHTS,
@@ -34,7 +35,6 @@ from pxd.store.importers.file_names import (
 )
 from pxd.store.importers.hub_repository import Head, Repository
 from pxd.store.importers.local_models import DEFAULT_QUANTIZATION
-from pxd.weights.gguf import GgufHeader, parse_header
 
 log = logging.getLogger("pxd.models")
 

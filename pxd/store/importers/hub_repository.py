@@ -16,13 +16,13 @@ from typing import NamedTuple
 import msgspec
 
 from pxd.models.errors import ChecksumError, HubUnavailable, ModelError
+from pxd.models.formats.safetensors import MAX_HEADER_BYTES
 from pxd.store.core.chunks import CHUNK_BYTES
 from pxd.store.core.manifest import File, HubPath, check_metadata_size
 from pxd.store.disk import space
 from pxd.store.transfer.hub_errors import translate_hub_errors
 from pxd.store.transfer.hub_reader import API_TIMEOUT_S, HubReader
 from pxd.units import cdiv
-from pxd.weights.safetensors import MAX_HEADER_BYTES
 
 log = logging.getLogger("pxd.store")
 

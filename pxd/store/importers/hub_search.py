@@ -21,14 +21,14 @@ from pxd.models.config import MAX_CONFIG_BYTES, Config, ModelConfig
 from pxd.models.errors import ModelError
 from pxd.models.families.record import Family
 from pxd.models.families.table import family_of
+from pxd.models.formats.quant_config import parse_quant_config
+from pxd.models.formats.safetensors import check_json_size
 from pxd.models.vision import IMAGE_PROCESSOR_CONFIG, PROCESSOR_CONFIG, vision_from_config
 from pxd.planning.cost.encoders import ENCODER_FAMILIES, encoder_task
 from pxd.store.core.manifest import is_hub_id
 from pxd.store.importers.file_names import all_part_paths, is_model_name
 from pxd.store.importers.hub_gguf import find_files_by_tag
 from pxd.store.transfer.hub_errors import redact_error
-from pxd.weights.quant_config import parse_quant_config
-from pxd.weights.safetensors import check_json_size
 from pxd.wire import DECODE_ERRORS, Count
 
 TIMEOUT_S = 10.0

@@ -15,6 +15,8 @@ from pxd.models.containment import BOOKKEEPING_DIR, check_directory
 from pxd.models.describe import describe_files
 from pxd.models.errors import ChecksumError, ModelError, NoSuchModel
 from pxd.models.file_patterns import NEEDED_PATTERNS, metadata_files
+from pxd.models.formats import gguf
+from pxd.models.formats.safetensors import reject_lfs_pointer
 from pxd.models.gguf.directory import MMPROJ, is_gguf, is_projector_for, part_file_names
 from pxd.models.shards import read_tensor_spans
 from pxd.models.stamps import stamp_of
@@ -34,8 +36,6 @@ from pxd.store.importers.file_names import (
     read_ollama_layers,
     resolve_gguf_path,
 )
-from pxd.weights import gguf
-from pxd.weights.safetensors import reject_lfs_pointer
 
 _NAMED_BY_DIGEST = re.compile(r".*/blobs/(?:sha256-)?([0-9a-f]{64})")
 """A file in the hub's cache, or in Ollama's store."""

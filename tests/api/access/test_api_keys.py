@@ -7,7 +7,7 @@ import httpx
 import pytest
 
 from pxd.api.app import create_app
-from pxd.page.routes import page_routes
+from pxd.web.routes import page_routes
 from tests.api.access.key_requests import chat, make
 from tests.api.fakes import TOKEN, FakeDaemon, LiveServer, live_server
 

@@ -14,7 +14,7 @@ import trio
 from pxd.api.access import callers
 from pxd.api.app import create_app
 from pxd.api.http.body_size import estimate_decoded_bytes
-from pxd.process import open_files
+from pxd.machine.process import open_files
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs
 from pxd.serving.requests.model_hold import ModelLease
 from tests.api.access.key_requests import CHAT, chat, make

@@ -12,10 +12,10 @@ import openai
 import pytest
 from msgspec.structs import replace
 
+from pxd.api_types.status import StoredModel
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.describe import describe_files
 from pxd.store.disk.details import read_details
-from pxd.views.status_types import StoredModel
 from tests.api.fakes import LiveServer
 
 CAPABILITIES = ["completion", "tools"]

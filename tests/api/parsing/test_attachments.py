@@ -10,8 +10,8 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.api.app import create_app
+from pxd.api_types.status import StoredModel
 from pxd.serving.requests.generation import Message
-from pxd.views.status_types import StoredModel
 from tests.api.fakes import FakeDaemon
 
 CHAT, RESPONSES, MESSAGES = "/v1/chat/completions", "/v1/responses", "/v1/messages"

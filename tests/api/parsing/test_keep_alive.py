@@ -10,8 +10,8 @@ import trio
 from msgspec.structs import replace
 
 from pxd.api.dialects import completions
+from pxd.api_types.status import StoredModel
 from pxd.serving.requests.generation import InvalidRequest
-from pxd.views.status_types import StoredModel
 from tests.api.fakes import LiveServer
 from tests.serving.views import add_name
 

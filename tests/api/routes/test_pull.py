@@ -12,7 +12,7 @@ import trio
 
 from pxd.api.access.control_token import CONTROL_HEADER
 from pxd.api.routes import pull
-from pxd.views.status_types import DownloadView
+from pxd.api_types.status import DownloadView
 from tests.api.fakes import FakeDaemon, live_server
 
 

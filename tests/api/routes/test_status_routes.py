@@ -9,10 +9,10 @@ from starlette.requests import Request
 from pxd.api.access.control_token import require_control_token
 from pxd.api.app import create_app
 from pxd.api.errors import ApiError
+from pxd.api_types.status import ClusterStatus, ModelView
 from pxd.cluster.model_names import join_adapter
 from pxd.doctor.findings import DoctorReport
-from pxd.page.routes import page_routes
-from pxd.views.status_types import ClusterStatus, ModelView
+from pxd.web.routes import page_routes
 from tests.api.fakes import TICKET, TOKEN, FakeDaemon, LiveServer
 
 CONTROL = {"X-Pxd-Control": TOKEN}

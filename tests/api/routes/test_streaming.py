@@ -20,9 +20,9 @@ from pydantic import TypeAdapter
 
 from pxd.api.app import create_app
 from pxd.api.routes.streaming import KEEP_ALIVE_S, NOTICES_HEADER
+from pxd.api_types.status import Progress
 from pxd.chat.output_parser import CallDelta
 from pxd.serving.requests.generation import Delta, GenerationFailed, NotReady
-from pxd.views.progress import Progress
 from tests.api.fakes import DEADLINE_S, FakeAnswer, FakeDaemon, LiveServer, Step
 
 CHAT = "/v1/chat/completions"

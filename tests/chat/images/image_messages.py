@@ -3,7 +3,7 @@
 from typing import Any
 
 from pxd.chat.conversation import Message, MessageImage
-from tests.vision_models import noise_png
+from tests.support.vision_models import noise_png
 
 ONE, TWO, THREE = (noise_png(*size) for size in ((56, 32), (24, 48), (9, 9)))
 

@@ -18,7 +18,12 @@ from pxd.chat.tokenization.tokenizer_pool import JobKind, TokenizerPool
 from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
 from tests.chat.images.hostile_images import hostile_files
 from tests.chat.images.image_messages import ONE, THREE, TWO, said
-from tests.vision_models import TWO_IMAGES, make_processor_files, noise_png, reference_prompt
+from tests.support.vision_models import (
+    TWO_IMAGES,
+    make_processor_files,
+    noise_png,
+    reference_prompt,
+)
 
 
 @pytest.mark.slow

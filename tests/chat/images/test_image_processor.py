@@ -15,8 +15,13 @@ from pxd.models.errors import ModelError
 from pxd.planning.cost.vision import MAX_IMAGE_TOKENS
 from pxd.wire import ImageSpan
 from tests.chat.images.image_messages import ONE, THREE, TWO, said
-from tests.markers import extended_except
-from tests.vision_models import TWO_IMAGES, make_processor_files, noise_png, reference_prompt
+from tests.support.markers import extended_except
+from tests.support.vision_models import (
+    TWO_IMAGES,
+    make_processor_files,
+    noise_png,
+    reference_prompt,
+)
 
 FAMILIES = (
     "idefics3", "smolvlm", "qwen2_vl", "qwen2_5_vl", "qwen3_vl", "qwen3_5", "gemma3", "gemma4",

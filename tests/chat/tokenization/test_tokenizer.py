@@ -7,7 +7,7 @@ from pxd.chat.tokenization.tokenizer import ChatTokenizer, OptionRefused, Prompt
 from pxd.models.errors import ModelError
 from pxd.serving.requests.generation import Message
 from tests.models.files import write_model
-from tests.tiny_models import CHAT_TEMPLATE, save_tokenizer
+from tests.support.tiny_models import CHAT_TEMPLATE, save_tokenizer
 
 
 @pytest.fixture(scope="module")

@@ -19,11 +19,11 @@ from pxd.chat.tokenization import tokenizer_pool
 from pxd.chat.tokenization import tokenizer_process as tokenizer_process
 from pxd.chat.tokenization.tokenizer import OptionRefused, PromptTooLong
 from pxd.chat.tokenization.tokenizer_process import TokenizerProcess, TokenizerStopped
+from pxd.machine.process.child_process import worker_environment
 from pxd.models.errors import ModelError
-from pxd.process.child_process import worker_environment
 from pxd.serving.requests.generation import Message
 from tests.models.files import write_model
-from tests.tiny_models import CHAT_TEMPLATE, save_code_tokenizer, save_tokenizer
+from tests.support.tiny_models import CHAT_TEMPLATE, save_code_tokenizer, save_tokenizer
 
 DEADLINE_S = 120
 MEMORY_HOG = (
@@ -179,8 +179,7 @@ async def test_a_tokenizer_that_is_code_runs_only_if_it_may(tmp_path: Path) -> N
 
 def test_the_system_ends_what_python_cannot_interrupt() -> None:
     """No thread of that process runs during a power of integers, and its parent may be gone."""
-    program = (
-        "from pxd.process.worker_socket import limit_cpu_time; limit_cpu_time(1); 9 ** (9 ** 9)"
-    )
+    program = "from pxd.machine.process.worker_socket import limit_cpu_time\n"
+    program += "limit_cpu_time(1); 9 ** (9 ** 9)"
     done = subprocess.run([sys.executable, "-c", program], env=worker_environment(), check=False)
     assert done.returncode == -signal.SIGXCPU

@@ -6,7 +6,7 @@ from pxd.chat.conversation import Message, Tool
 from pxd.models.errors import ModelError
 from tests.chat.made_up_templates import TEMPLATES, UNREADABLE, chat_tokenizer, template
 from tests.checks.templates import CASES, OPEN, QUESTION, TOOLS, TemplateCheck
-from tests.markers import extended_except
+from tests.support.markers import extended_except
 
 LOOP = (QUESTION, CASES["one call"], Message("tool", "pass", tool_call_id=OPEN.id))
 

@@ -12,8 +12,8 @@ from typing import Any, NamedTuple
 
 from pxd.cli.commands.node.config_file import save_option
 from pxd.models.catalog import find_catalog_entry
+from pxd.models.formats.gguf import read_header
 from pxd.planning.model import ModelCost
-from pxd.weights.gguf import read_header
 from tests.checks import netns
 from tests.checks.bench.baselines import is_healthy
 from tests.checks.bench.bench import say

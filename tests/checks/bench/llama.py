@@ -24,7 +24,7 @@ from pxd.bench.chat_stream import ChatServer, RequestFailed
 from pxd.bench.timed_request import TIMEOUT_S
 from pxd.bench.warm_up import warm_up
 from pxd.cli.commands.bench.agent import session_notes
-from pxd.weights.gguf import read_header
+from pxd.models.formats.gguf import read_header
 from tests.checks.bench import report
 from tests.checks.bench.baselines import is_healthy
 from tests.checks.bench.bench import Load, alternate, prompts, say

@@ -17,7 +17,7 @@ import typer
 
 from pxd.cluster.model_names import shortest_unique_name
 from pxd.models.describe import describe_files
-from pxd.weights.gguf import read_header
+from pxd.models.formats.gguf import read_header
 from tests.checks.bench import report
 from tests.checks.bench.bench import alternate, say
 from tests.checks.bench.errors import BenchError

@@ -8,7 +8,7 @@ from typing import Literal
 
 import msgspec
 
-from pxd.hardware import device_name
+from pxd.machine.hardware import device_name
 from pxd.views.formats import shorten_device_name
 
 Verdict = Literal["ok", "below", "not measured"]

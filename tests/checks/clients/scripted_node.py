@@ -3,8 +3,8 @@
 import sys
 from typing import Any
 
-from pxd import run_daemon
 from pxd.cli.main import main
+from pxd.daemon import run_daemon
 from pxd.executors.client.worker_process import WorkerExecutor, open_executor
 
 

@@ -17,8 +17,8 @@ import trio
 from safetensors.numpy import save_file
 
 from pxd.models import DEMO_DIRECTORY
+from pxd.models.formats.safetensors import read_header
 from pxd.models.lora import adapter_files
-from pxd.weights.safetensors import read_header
 from tests.checks.bench.bench import say
 from tests.checks.bench.errors import BenchError
 from tests.checks.fault_injection.clients import expected_completions

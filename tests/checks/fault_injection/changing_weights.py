@@ -5,7 +5,7 @@ import shutil
 from pathlib import Path
 
 from pxd.models import DEMO_DIRECTORY
-from pxd.weights.safetensors import read_header
+from pxd.models.formats.safetensors import read_header
 
 WEIGHTS = "model.safetensors"
 QUESTION, ANSWER = "What is 17 + 25?", "42"

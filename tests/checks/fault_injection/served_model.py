@@ -10,7 +10,7 @@ import msgspec
 from pxd.cluster.records import LLAMA_CPP, Device
 from pxd.control.inputs import stage_overhead
 from pxd.doctor.full.models import write_tiny_model
-from pxd.memory_budget import DAEMON_BYTES
+from pxd.machine.memory_budget import DAEMON_BYTES
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.describe import describe_files
 from pxd.models.read_cost import read_cost

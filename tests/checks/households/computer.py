@@ -23,14 +23,14 @@ import msgspec
 import psutil
 from msgspec.structs import replace
 
+from pxd.api_types.status import ClusterStatus
 from pxd.cli.commands.node.config_file import save_option
 from pxd.cluster.records import LLAMA_CPP, NodeRecord
 from pxd.control.hypothetical_nodes import CARD_MARGIN, make_hypothetical_node
 from pxd.executors.client import devices
-from pxd.memory_budget import GPU_MARGIN
+from pxd.machine.memory_budget import GPU_MARGIN
 from pxd.planning.machines import CPU, MachineSpec, find_machine
 from pxd.settings import Settings
-from pxd.views.status_types import ClusterStatus
 from tests.checks import netns
 from tests.checks.bench.processes import wait_ended
 from tests.checks.fault_injection.testbed import HTTP_PORT
@@ -117,7 +117,7 @@ class Computer:
 
     def _install_cards(self, directory: Path, speedup: float) -> SimulatedCard:
         settings = Settings(name=self.name, data_dir=self._data_dir, executor="llama.cpp")
-        with patch("pxd.hardware.memory_total", return_value=self._ram_bytes):
+        with patch("pxd.machine.hardware.memory_total", return_value=self._ram_bytes):
             devices._write_cache(settings, self.record.devices)
         (mib, speed), *other_cards = (
             (

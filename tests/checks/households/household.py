@@ -11,9 +11,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from pxd.api_types.status import ClusterStatus, ModelView, Recommendation
 from pxd.models.file_choice import choose_files
 from pxd.planning.model import AGENT_CONTEXT
-from pxd.views.status_types import ClusterStatus, ModelView, Recommendation
 from tests.checks.households.computer import Computer, Failure, card_seconds, passes_by_device
 from tests.checks.households.people import Chat
 from tests.checks.households.stand_in import find_stand_in, write_stand_in

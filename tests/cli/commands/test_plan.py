@@ -9,12 +9,12 @@ from typing import Any
 import msgspec
 import pytest
 
+from pxd.api_types.status import StoredModel
 from pxd.cluster import plans
 from pxd.models import DEMO_DIRECTORY
 from pxd.planning.model import CLASSIC_RATIOS, DeviceOffer, ModelCost
 from pxd.planning.result import PlanInputs
 from pxd.serving.status.planner_inputs import Planning, export_planner_inputs
-from pxd.views.status_types import StoredModel
 from tests.api.fakes import LiveServer, live_server
 from tests.cli.tools import pxd, run
 from tests.serving.status.machines import machine

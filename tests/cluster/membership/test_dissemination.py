@@ -6,7 +6,7 @@ import pytest
 from pxd.cluster.membership.dissemination import RETRANSMISSIONS, BroadcastQueue
 from pxd.cluster.membership.messages import MAX_MESSAGE, Claim, SignedRecord
 from pxd.cluster.records import NodeRecord, StageReport
-from tests.signers import signed
+from tests.support.signers import signed
 
 
 def record(node: str, version: int = 0, padding: int = 0) -> SignedRecord:

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.cluster.single import record, table_of
-from tests.signers import signed
+from tests.support.signers import signed
 
 NAMES = st.sampled_from("abcdefg")
 STEPS = st.sampled_from(["learn", "suspect", "die", "leave", "expel", "expire"])

@@ -32,7 +32,7 @@ from tests.cluster.single import (
     tell,
     updates,
 )
-from tests.signers import signed
+from tests.support.signers import signed
 
 
 def test_a_change_raises_the_version_and_no_change_does_not() -> None:

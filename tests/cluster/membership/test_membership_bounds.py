@@ -32,7 +32,7 @@ from tests.cluster.single import (
     tell,
     updates,
 )
-from tests.signers import signed
+from tests.support.signers import signed
 
 
 def large(node: str, version: int = 0, reason: int = 0, stages: int = 15) -> NodeRecord:

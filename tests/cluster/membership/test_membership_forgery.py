@@ -30,7 +30,7 @@ from tests.cluster.single import (
     tell,
     updates,
 )
-from tests.signers import FakeSigner, signed
+from tests.support.signers import FakeSigner, signed
 
 
 class LaterRecord(NodeRecord, frozen=True, kw_only=True):

@@ -20,7 +20,7 @@ from pxd.cluster.membership.messages import (
 )
 from pxd.wire import MAX_COUNT
 from tests.cluster.single import left, member, record
-from tests.signers import signed
+from tests.support.signers import signed
 
 nodes = st.sampled_from(["me", "a", "b", "bad", "ghost", "\u00e9" * 128])
 counts = st.sampled_from([0, 1, 2, 3, MAX_COUNT - 1, MAX_COUNT]) | st.integers(0, MAX_COUNT)

@@ -10,7 +10,7 @@ from pxd.cluster.membership.signing import (
     verify_record,
 )
 from pxd.cluster.records import NodeRecord
-from tests.signers import FakeSigner
+from tests.support.signers import FakeSigner
 
 SIGNER = FakeSigner("a")
 RECORD = NodeRecord(id="a", name="a", incarnation=3, version=4, reserved=5)

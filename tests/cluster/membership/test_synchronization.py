@@ -19,7 +19,7 @@ from tests.cluster.single import (
     tell,
     updates,
 )
-from tests.signers import signed
+from tests.support.signers import signed
 
 CROWD = [record(f"n{i:03}") for i in range(100)]
 

@@ -13,9 +13,9 @@ if "pxd.executors.worker" in sys.orig_argv:
     import numpy as np
 
     from pxd.executors.backends import Backend
-    from pxd.process.scratch import ensure_directory
-    from pxd.weights import gguf, safetensors
-    from pxd.weights.dtypes import NUMPY_DTYPES, to_bfloat16, to_float32
+    from pxd.machine.process.scratch import ensure_directory
+    from pxd.models.formats import gguf, safetensors
+    from pxd.models.formats.dtypes import NUMPY_DTYPES, to_bfloat16, to_float32
 
     def spoil(file: Path) -> None:
         if file.suffix == ".gguf":

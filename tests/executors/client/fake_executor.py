@@ -5,7 +5,7 @@ from typing import Any
 
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import LoadSpec
-from pxd.process.child_process import worker_environment
+from pxd.machine.process.child_process import worker_environment
 from pxd.wire import Row, Step, Tensor
 
 WORKER = [sys.executable, "-m", "tests.executors.client.fake_worker"]

@@ -32,9 +32,9 @@ from pxd.executors.protocol import (
 from pxd.executors.runner import RunnerConfig
 from pxd.executors.worker import __main__ as worker
 from pxd.executors.worker.engine import Engine
+from pxd.machine.process.scratch import ensure_directory
 from pxd.models.image_inputs import ImageInputs
 from pxd.patches import hide_torch
-from pxd.process.scratch import ensure_directory
 from pxd.scheduler.capabilities import Capabilities
 from pxd.wire import Buffer, CopyDone, Step, Tensor
 

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
-from pxd import hardware
 from pxd.cluster.records import Device, device_labels
 from pxd.executors.backends import Backend
 from pxd.executors.client import devices, executor_choice
@@ -26,7 +25,8 @@ from pxd.executors.client.gpu_visibility import device_environment, environment_
 from pxd.executors.client.unusable_gpu import FULL_GPU_HINT, GPU_REQUIRED_VAR
 from pxd.executors.loading import device_speed
 from pxd.executors.protocol import ExecutorDied, GpuUnusable, LoadSpec
-from pxd.memory_budget import GPU_MARGIN, assign_memory_offers
+from pxd.machine import hardware
+from pxd.machine.memory_budget import GPU_MARGIN, assign_memory_offers
 from pxd.models import DEMO_DIRECTORY
 from pxd.settings import Settings, StartupError, parse_devices
 from scripts.packaging.install_llama_cpp import Unavailable

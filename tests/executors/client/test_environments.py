@@ -17,7 +17,7 @@ from pxd.executors.client.environments import (
 )
 from pxd.executors.client.executor_choice import add_preferred_executor, software_fingerprint
 from pxd.executors.protocol import ExecutorError
-from pxd.process import child_process
+from pxd.machine.process import child_process
 from pxd.settings import Settings
 
 pytestmark = pytest.mark.skipif(is_in_this_environment("sglang"), reason="SGLang is in this one")

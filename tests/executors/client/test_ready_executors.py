@@ -19,7 +19,7 @@ from pxd.store.importers.preview import preview
 from tests.executors.client.fake_executor import fake_executor
 from tests.models.files import write_model
 from tests.models.gguf_files import write_gguf
-from tests.tiny_models import save_tokenizer
+from tests.support.tiny_models import save_tokenizer
 
 DEADLINE_S = 240
 

@@ -18,7 +18,7 @@ from pxd.wire import History, SamplingParams
 from tests.executors.contract.json_schemas import Schema, schemas
 from tests.executors.contract.loading import in_format_of
 from tests.executors.pipeline import Pipeline
-from tests.tiny_models import make_tiny_model
+from tests.support.tiny_models import make_tiny_model
 
 LAYERS = 6
 PROMPT = list(range(30, 50))

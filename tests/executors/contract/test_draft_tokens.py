@@ -15,7 +15,7 @@ from pxd.wire import MAX_DRAFT_TOKENS, MAX_SAMPLES, NewRequest, Row, SamplingPar
 from tests.executors.contract.loading import in_format_of, needs_safetensors
 from tests.executors.pipeline import GREEDY, Pipeline, allocated, new_engine
 from tests.executors.scheduled import Guesser, ScheduledPipeline
-from tests.tiny_models import make_tiny_model
+from tests.support.tiny_models import make_tiny_model
 
 LAYERS = 6
 PROMPT = list(range(30, 50))

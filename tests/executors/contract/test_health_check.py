@@ -12,7 +12,7 @@ from pxd.executors.protocol import ExecutorError
 from pxd.executors.worker.engine import Engine
 from tests.executors.contract.loading import LAYERS, in_format_of, load
 from tests.executors.pipeline import Pipeline
-from tests.tiny_models import make_tiny_model
+from tests.support.tiny_models import make_tiny_model
 
 pytestmark = pytest.mark.slow
 

@@ -19,7 +19,7 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.contract.loading import in_format_of
 from tests.executors.pipeline import GREEDY, Pipeline, new_engine
-from tests.tiny_models import make_tiny_model
+from tests.support.tiny_models import make_tiny_model
 
 LAYERS = 6
 PROMPT = list(range(30, 60))

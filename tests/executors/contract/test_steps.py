@@ -36,7 +36,7 @@ from tests.executors.contract.loading import (
 from tests.executors.pipeline import GREEDY, Pipeline, allocated, new_engine, torch_weight_bytes
 from tests.executors.toy.runner import ToyRunner
 from tests.models.files import keep_part
-from tests.tiny_models import VOCABULARY, make_tiny_model
+from tests.support.tiny_models import VOCABULARY, make_tiny_model
 
 PROMPT = list(range(30, 50))
 

@@ -12,7 +12,7 @@ import pytest
 from pxd.wire import Embed, Pooling, SamplingParams, Score
 from tests.executors.contract.loading import in_format_of
 from tests.executors.pipeline import Pipeline
-from tests.tiny_models import VOCABULARY, save_tokenizer
+from tests.support.tiny_models import VOCABULARY, save_tokenizer
 
 torch = pytest.importorskip("torch")
 

@@ -9,7 +9,7 @@ import pytest
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError
 from tests.executors.contract.loading import Editor, edited_copy, load, needs_safetensors
-from tests.tiny_models import make_tiny_model
+from tests.support.tiny_models import make_tiny_model
 
 pytestmark = pytest.mark.slow
 

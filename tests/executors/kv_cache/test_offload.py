@@ -32,7 +32,7 @@ from pxd.wire import (
 )
 from tests.executors.worker.load_harness import LAYERS, Engines, answer_alone, make_requests
 from tests.scheduler.configs import scheduler_config
-from tests.tiny_models import VOCABULARY, make_tiny_model
+from tests.support.tiny_models import VOCABULARY, make_tiny_model
 
 REQUESTS = 24
 GREEDY = SamplingParams(temperature=0)

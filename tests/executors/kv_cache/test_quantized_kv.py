@@ -17,7 +17,7 @@ from tests.executors.scheduled import Guesser, ScheduledPipeline
 torch = pytest.importorskip("torch")
 
 from pxd.executors.torch.quantized_kv import pack, unpack  # noqa: E402
-from tests.torch_models import make_torch_model  # noqa: E402
+from tests.support.torch_models import make_torch_model  # noqa: E402
 
 pytestmark = pytest.mark.slow
 

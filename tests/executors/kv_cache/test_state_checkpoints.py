@@ -13,7 +13,7 @@ from pxd.executors.worker.draft_rollback import Replay
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, StateCheckpoint, Step, Tensor
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
-from tests.tiny_models import make_tiny_model
+from tests.support.tiny_models import make_tiny_model
 
 pytestmark = pytest.mark.slow
 
@@ -35,7 +35,7 @@ def pipeline(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Schedule
     for kind in kinds:
         pytest.importorskip(kind)
     if "torch" in kinds:
-        from tests.torch_models import make_torch_model
+        from tests.support.torch_models import make_torch_model
 
         path = make_torch_model(architecture, directory / "model")
     else:

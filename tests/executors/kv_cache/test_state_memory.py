@@ -17,7 +17,7 @@ pytest.importorskip("torch")
 
 import mlx.core as mx
 
-from tests.torch_models import make_torch_model
+from tests.support.torch_models import make_torch_model
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ from pxd.executors.worker.engine import Engine
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import Buffer, Step
 from tests.executors.scheduled import Guesser, ScheduledPipeline
-from tests.markers import extended_except
+from tests.support.markers import extended_except
 
 VOCABULARY, EOS, STATE_BLOCKS, BLOCK_BYTES = 128, 0, 3, 8 * BLOCK_TOKENS
 

@@ -10,7 +10,7 @@ from tempfile import TemporaryDirectory
 from pxd.executors import llama_cpp
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError
-from pxd.weights.errors import ModelError
+from pxd.models.formats.errors import ModelError
 from scripts.packaging.llama_cpp_source import llama_cpp_source
 from tests.executors.llama_cpp.plain import batch_logits
 from tests.models.views import make_view

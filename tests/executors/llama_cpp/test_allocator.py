@@ -16,7 +16,7 @@ from pxd.executors.llama_cpp.model import LlamaModel, simulate
 from pxd.executors.llama_cpp.sizes import simulate_context_bytes
 from pxd.executors.loading.stage_memory import MEMORY_RESERVE_BYTES
 from pxd.executors.protocol import NoMemory
-from pxd.weights.gguf import read_header
+from pxd.models.formats.gguf import read_header
 from tests.executors.llama_cpp.tiny import tiny_gguf
 from tests.executors.scheduled import ScheduledPipeline
 from tests.models.gguf_files import directory_of

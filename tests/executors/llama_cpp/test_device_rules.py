@@ -13,7 +13,7 @@ from pxd.executors.checks.health_check import HealthCheck
 from pxd.executors.llama_cpp import library
 from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.protocol import StepRejected
-from pxd.weights.gguf import read_header
+from pxd.models.formats.gguf import read_header
 from tests.executors.llama_cpp.plain import load_stages
 from tests.executors.llama_cpp.tiny import tiny_gguf
 from tests.simulated_card.card import SimulatedCard, skip_without_card

@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from PIL import Image
 
-from tests.markers import extended_except
+from tests.support.markers import extended_except
 
 pytest.importorskip("llama_cpp")
 

@@ -20,9 +20,9 @@ from pxd.executors.llama_cpp.loader import load_runner
 from pxd.executors.llama_cpp.model import _load, estimate_weight_bytes
 from pxd.executors.loading.stage_memory import WeightsDoNotFit
 from pxd.executors.protocol import ExecutorError, LoadSpec
+from pxd.machine.process.memory import resident_bytes
+from pxd.models.formats.gguf import read_header
 from pxd.models.gguf.directory import LAZY_TABLE
-from pxd.process.memory import resident_bytes
-from pxd.weights.gguf import read_header
 from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.plain import PlainLlama, load_stages
 from tests.executors.llama_cpp.tiny import tiny_gguf

@@ -9,9 +9,9 @@ from typing import Any
 import numpy as np
 import pytest
 
-from pxd.weights.gguf import read_header
-from tests.markers import extended_except
+from pxd.models.formats.gguf import read_header
 from tests.simulated_card.card import SimulatedCard, skip_without_card
+from tests.support.markers import extended_except
 
 pytest.importorskip("llama_cpp")
 

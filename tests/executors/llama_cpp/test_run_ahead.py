@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from tests.markers import extended_except
+from tests.support.markers import extended_except
 
 pytest.importorskip("llama_cpp")
 

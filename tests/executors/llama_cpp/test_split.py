@@ -8,7 +8,7 @@ from typing import Any
 import numpy as np
 import pytest
 
-from tests.markers import extended_except
+from tests.support.markers import extended_except
 
 pytest.importorskip("llama_cpp")
 
@@ -21,12 +21,12 @@ from pxd.executors.llama_cpp.loader import load_runner
 from pxd.executors.llama_cpp.split_proof import SplitProver
 from pxd.executors.llama_cpp.stage_header import EMBEDDING, stage_header
 from pxd.executors.protocol import LoadSpec, StageRejected
+from pxd.models.formats.errors import ModelError
+from pxd.models.formats.gguf import GgufHeader, GgufTensor, Metadata, encode_metadata, read_header
 from pxd.planning.cost.llama_cpp_cache import is_long_enough
 from pxd.planning.model import ModelCost
 from pxd.serving.model_manager.planned_cost import read_planned_cost
 from pxd.store.importers.preview import preview
-from pxd.weights.errors import ModelError
-from pxd.weights.gguf import GgufHeader, GgufTensor, Metadata, encode_metadata, read_header
 from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.plain import PlainLlama, batch_logits, load_stages
 from tests.executors.llama_cpp.tiny import FAMILIES, HEAD, SHORT_WINDOW, short_window, tiny_gguf

@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from pxd.weights.gguf import encode_value, write_file
+from pxd.models.formats.gguf import encode_value, write_file
 
 WIDTH, HEAD, FFN, EXPERTS = 64, 32, 32, 4
 SHORT_WINDOW = 24

@@ -13,7 +13,7 @@ from pxd.executors.backends import Backend
 from pxd.executors.mlx.describe import describe
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models.errors import ModelError
-from tests.tiny_models import make_tiny_model
+from tests.support.tiny_models import make_tiny_model
 
 pytestmark = pytest.mark.slow
 

@@ -12,7 +12,7 @@ torch = pytest.importorskip("torch")
 from tests.executors.loading.quantized_models import _EXPERTS, _coded, in_mxfp4, stored_as  # noqa: E402
 from tests.executors.rewritten import Tensors, save_changed, scores  # noqa: E402
 from tests.executors.stored_formats import FORMATS, Format  # noqa: E402
-from tests.torch_models import make_torch_model  # noqa: E402
+from tests.support.torch_models import make_torch_model  # noqa: E402
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,7 @@ torch = pytest.importorskip("torch")
 
 from transformers import AutoModelForCausalLM  # noqa: E402
 
-from tests.torch_models import make_torch_model  # noqa: E402
+from tests.support.torch_models import make_torch_model  # noqa: E402
 
 TEXT = [(7 * n + n * n) % 250 for n in range(120)]
 ADDED = {"type": "yarn", "factor": 4.0, "original_max_position_embeddings": 32768}

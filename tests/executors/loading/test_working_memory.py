@@ -9,12 +9,12 @@ import numpy as np
 import psutil
 import pytest
 
-from pxd import hardware
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.sampling.sampler import Sampler
 from pxd.executors.worker.step_size import max_step_samples
-from pxd.process import memory
+from pxd.machine import hardware
+from pxd.machine.process import memory
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import NewRequest, Row, SamplingParams
 from tests.executors.pipeline import Pipeline
@@ -30,7 +30,7 @@ from pxd.executors.torch.attention import AttentionParams  # noqa: E402
 from pxd.executors.torch.kv_cache import KVShape, TorchKVCache  # noqa: E402
 from pxd.executors.torch.ops import TorchOps  # noqa: E402
 from pxd.executors.torch.paged_attention import PagedAttention  # noqa: E402
-from tests.torch_models import make_torch_model  # noqa: E402
+from tests.support.torch_models import make_torch_model  # noqa: E402
 
 MIB, CPU = 1 << 20, torch.device("cpu")
 

@@ -91,7 +91,7 @@ def main() -> int:
         models = [Path(directory, family) for family in given.families]
         for path in models:
             if path.name == "images":
-                from tests.vision_models import make_vision_model
+                from tests.support.vision_models import make_vision_model
 
                 path.mkdir()
                 models[models.index(path)] = make_vision_model("qwen3_vl", path)

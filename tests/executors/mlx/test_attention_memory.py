@@ -5,8 +5,8 @@ from unittest.mock import patch
 
 from pxd.planning.model import Layout
 from tests.executors.scheduled import ScheduledPipeline
-from tests.tiny_configs import CONFIGS
-from tests.tiny_models import make_in_process
+from tests.support.tiny_configs import CONFIGS
+from tests.support.tiny_models import make_in_process
 
 KV_BYTES = 256 << 20
 CHUNK = 256

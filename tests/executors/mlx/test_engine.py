@@ -17,7 +17,7 @@ from pxd.executors.mlx.describe import describe
 from pxd.executors.protocol import LoadSpec
 from pxd.wire import NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.pipeline import GREEDY, Pipeline
-from tests.tiny_models import make_tiny_model
+from tests.support.tiny_models import make_tiny_model
 
 LAYERS = 6
 PROMPT = list(range(30, 50))

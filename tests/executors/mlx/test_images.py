@@ -29,8 +29,8 @@ from pxd.models.describe import describe_files
 from pxd.wire import ModelVariant, NewRequest, Row, SamplingParams, Step, Tensor
 from tests.executors.image_matrix import TOLERANCE, ImageReference, load, run
 from tests.executors.scheduled import ScheduledPipeline
-from tests.markers import extended_except
-from tests.vision_models import (
+from tests.support.markers import extended_except
+from tests.support.vision_models import (
     FAMILIES,
     load_reference,
     make_vision_model,

@@ -14,7 +14,7 @@ import numpy as np
 import pytest
 
 from pxd.models.gguf.directory import MTP_HEAD
-from tests.markers import extended_except
+from tests.support.markers import extended_except
 
 pytest.importorskip("torch")
 

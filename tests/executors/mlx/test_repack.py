@@ -13,7 +13,7 @@ from pxd.executors.protocol import ExecutorError, LoadSpec
 torch = pytest.importorskip("torch")
 
 from tests.executors.rewritten import LAYERS, Tensors, random, save_changed  # noqa: E402
-from tests.torch_models import make_torch_model  # noqa: E402
+from tests.support.torch_models import make_torch_model  # noqa: E402
 
 pytestmark = pytest.mark.slow
 

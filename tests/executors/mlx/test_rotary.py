@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from pxd.executors.mlx.split.skeleton import make_skeleton
-from tests.tiny_configs import CONFIGS
+from tests.support.tiny_configs import CONFIGS
 
 torch = pytest.importorskip("torch")
 

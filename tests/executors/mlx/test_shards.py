@@ -15,9 +15,9 @@ from pxd.wire import Embed
 from tests.executors.scheduled import ScheduledPipeline
 from tests.executors.tensor_parallel.shard_cases import TOLERANCE, logits, make_model
 from tests.executors.tensor_parallel.thread_group import load_groups
-from tests.markers import extended_except
-from tests.tiny_configs import CONFIGS
-from tests.tiny_models import make_in_process
+from tests.support.markers import extended_except
+from tests.support.tiny_configs import CONFIGS
+from tests.support.tiny_models import make_in_process
 
 
 @pytest.mark.parametrize("quantize", ["", "4"], ids=["plain", "quantized"])

@@ -10,7 +10,7 @@ import mlx.core as mx
 import numpy as np
 import pytest
 
-from tests.markers import extended_except
+from tests.support.markers import extended_except
 
 pytest.importorskip("torch")
 
@@ -25,8 +25,8 @@ from pxd.executors.torch.skeleton import read_config
 from tests.executors.families import Family, Reference
 from tests.executors.family_matrix import TOLERANCE, cases
 from tests.executors.scheduled import ScheduledPipeline
-from tests.tiny_configs import YARN
-from tests.torch_models import MLX_VLM_ONLY
+from tests.support.tiny_configs import YARN
+from tests.support.torch_models import MLX_VLM_ONLY
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(not has_vlm(), reason="needs mlx-vlm")]
 

@@ -34,7 +34,7 @@ from pxd.wire import (
 from tests.checks.fault_injection.bit_flips import flip_in_memory, tensor_in
 from tests.executors.steps import run_step
 from tests.models.files import write_model
-from tests.tiny_models import make_tiny_model
+from tests.support.tiny_models import make_tiny_model
 
 pytestmark = pytest.mark.slow
 DEADLINE_S = 240

@@ -24,9 +24,9 @@ from pxd.executors.sglang.stage_view import TIED_LM_HEAD_FILE, populate_stage_di
 from pxd.models.catalog import catalog
 from pxd.models.config import read_json
 from pxd.models.describe import ModelFiles, describe_files
+from pxd.models.formats.safetensors import read_header
 from pxd.models.shards import INDEX_NAME
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
-from pxd.weights.safetensors import read_header
 from pxd.wire import ImageSpan, Row
 from tests.models.files import model_shapes, write_model, write_sharded
 
@@ -168,7 +168,7 @@ def installed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(describe_module, "check_version", lambda: None)
     monkeypatch.delenv(CPU_ENGINE_ENV, raising=False)
     monkeypatch.setattr("pxd.executors.loading.model_files.describe_files", describe_index)
-    monkeypatch.setattr("pxd.hardware.nvidia_capabilities", lambda: [8.9])
+    monkeypatch.setattr("pxd.machine.hardware.nvidia_capabilities", lambda: [8.9])
 
 
 def published(name: str, directory: Path, **changes: Any) -> Path:
@@ -204,7 +204,7 @@ def test_sizes(
 
 @pytest.mark.usefixtures("installed")
 def test_fp8_experts_are_refused_on_ampere(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("pxd.hardware.nvidia_capabilities", lambda: [8.6])
+    monkeypatch.setattr("pxd.machine.hardware.nvidia_capabilities", lambda: [8.6])
     with pytest.raises(ModelRefused, match="RTX 40"):
         describe_module.describe(published("minimax-m2.7", tmp_path))
 

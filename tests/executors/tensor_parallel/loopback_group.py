@@ -11,7 +11,7 @@ import trio
 from pxd.executors.tensor_parallel.socket_collective import SocketCollective
 from pxd.p2p.group_link import OpenLink, open_link
 from pxd.wire import LinkEnd
-from tests.memory_network import MemoryHub
+from tests.support.memory_network import MemoryHub
 
 
 def links_of(nodes: str, *, ring: bool = False) -> list[OpenLink]:

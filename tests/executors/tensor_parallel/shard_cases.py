@@ -10,8 +10,8 @@ import numpy as np
 from pxd.executors.sampling.sampler import Sampler
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
-from tests.tiny_configs import CONFIGS
-from tests.tiny_models import make_in_process
+from tests.support.tiny_configs import CONFIGS
+from tests.support.tiny_models import make_in_process
 
 TOLERANCE = 1e-4
 OUTPUT_TOKENS = 4

@@ -24,8 +24,8 @@ from pxd.executors.torch import (  # noqa: E402
 from pxd.executors.torch.describe import describe  # noqa: E402
 from pxd.executors.torch.kv_cache import KVShape, TorchKVCache  # noqa: E402
 from pxd.executors.torch.split import plan_split  # noqa: E402
-from tests.tiny_models import make_tiny_model  # noqa: E402
-from tests.torch_models import make_torch_model  # noqa: E402
+from tests.support.tiny_models import make_tiny_model  # noqa: E402
+from tests.support.torch_models import make_torch_model  # noqa: E402
 
 LAYERS = 6
 PROMPT = list(range(5, 40))

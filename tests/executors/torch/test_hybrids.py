@@ -13,7 +13,7 @@ from pxd.executors import protocol
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
 from pxd.wire import SamplingParams
 from tests.executors.pipeline import Pipeline, new_engine
-from tests.markers import extended_except
+from tests.support.markers import extended_except
 
 torch = pytest.importorskip("torch")
 
@@ -28,7 +28,7 @@ from pxd.executors.torch import (  # noqa: E402
     split_attention,
 )
 from pxd.executors.torch.describe import describe  # noqa: E402
-from tests.torch_models import make_torch_model  # noqa: E402
+from tests.support.torch_models import make_torch_model  # noqa: E402
 
 LAYERS = 6
 TEXTS = {request: [(7 * n * request + n * n) % 250 for n in range(80)] for request in (1, 2, 3)}

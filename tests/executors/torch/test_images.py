@@ -12,7 +12,7 @@ from typing import Any
 
 import pytest
 
-from tests.markers import extended_except
+from tests.support.markers import extended_except
 
 pytest.importorskip("torch")
 
@@ -36,7 +36,7 @@ from tests.executors.rewritten import save_changed
 from tests.executors.scheduled import TIMEOUT_S, ScheduledPipeline
 from tests.executors.stored_formats import FORMATS
 from tests.executors.torch.cuda_double import pretend_cuda
-from tests.vision_models import make_vision_model
+from tests.support.vision_models import make_vision_model
 
 pytestmark = pytest.mark.slow
 

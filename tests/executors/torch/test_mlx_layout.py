@@ -10,7 +10,7 @@ from pxd.executors.protocol import LoadSpec, ModelRefused
 from pxd.executors.torch.describe import describe
 from pxd.executors.torch.loader import load_runner
 from pxd.models.describe import describe_files
-from tests.tiny_models import make_in_process
+from tests.support.tiny_models import make_in_process
 
 
 @pytest.mark.parametrize("family", ["qwen3_5", "qwen3_next", "gpt_oss", "deepseek_v3"])

@@ -17,7 +17,7 @@ from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.wire import Row
 from tests.executors.rewritten import scores
 from tests.executors.torch.cuda_double import CUDA, pretend_cuda
-from tests.torch_models import make_torch_model
+from tests.support.torch_models import make_torch_model
 
 pytestmark = pytest.mark.slow
 

@@ -10,7 +10,7 @@ from pxd.executors.loading.stage_memory import MEMORY_RESERVE_BYTES
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.describe import describe_files
-from pxd.weights.quant_config import parse_quant_config
+from pxd.models.formats.quant_config import parse_quant_config
 from pxd.wire import Shard
 
 torch = pytest.importorskip("torch")
@@ -30,7 +30,7 @@ from tests.executors.rewritten import (  # noqa: E402
     save_changed,
     scores,
 )
-from tests.torch_models import make_torch_model  # noqa: E402
+from tests.support.torch_models import make_torch_model  # noqa: E402
 
 
 class InMemory:

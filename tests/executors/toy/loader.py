@@ -5,9 +5,9 @@ from pathlib import Path
 from pxd.executors.loading.model_files import check_tensors, open_stage_files
 from pxd.executors.loading.stage_memory import cache_capacity
 from pxd.executors.protocol import LoadSpec, Progress
-from pxd.hardware import memory_available
+from pxd.machine.hardware import memory_available
+from pxd.models.formats.safetensors import read_header
 from pxd.scheduler.cache_sizes import CacheSizes
-from pxd.weights.safetensors import read_header
 from pxd.wire import Tensor
 from tests.executors.toy.describe import read_config, shapes_of
 from tests.executors.toy.runner import ToyRunner

@@ -19,7 +19,7 @@ from pxd.scheduler.scheduler import Scheduler
 from pxd.wire import CopyDone, OffloadedBlocks, SampledToken, SamplingParams
 from tests.executors.steps import sampled_tokens, wire_step
 from tests.scheduler.configs import scheduler_config
-from tests.tiny_models import VOCABULARY
+from tests.support.tiny_models import VOCABULARY
 
 LAYERS = 6
 REQUESTS = 20

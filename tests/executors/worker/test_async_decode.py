@@ -20,7 +20,7 @@ from pxd.wire import SamplingParams
 from tests.executors.mlx.mlx_counts import as_on_a_gpu, counting_waits
 from tests.executors.pipeline import GREEDY, Pipeline
 from tests.executors.scheduled import Guesser, ScheduledPipeline
-from tests.tiny_models import make_in_process
+from tests.support.tiny_models import make_in_process
 
 pytestmark = pytest.mark.slow
 

@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 from pxd.executors.worker.heartbeat import INTERVAL_S, KEEP_ALIVE_S, Heartbeat
 from pxd.executors.worker.messages import Check, command_decoder
-from pxd.process.worker_socket import FrameSocket, socket_pair
+from pxd.machine.process.worker_socket import FrameSocket, socket_pair
 
 
 def test_it_beats_only_for_a_while_after_a_step_and_never_before_a_command() -> None:

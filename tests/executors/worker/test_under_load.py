@@ -22,9 +22,9 @@ from tests.executors.worker.load_harness import (
     answer_alone,
     make_requests,
 )
-from tests.markers import extended_except
 from tests.scheduler.configs import scheduler_config
-from tests.tiny_models import make_tiny_model
+from tests.support.markers import extended_except
+from tests.support.tiny_models import make_tiny_model
 
 
 @pytest.fixture(scope="module")

@@ -18,7 +18,7 @@ from pxd.models.errors import ModelError
 from pxd.models.lora.merge_adapter import merge
 from pxd.models.template_files import read_templates
 from tests.models.adapters import RANK, write_mlx, write_peft
-from tests.tiny_models import make_in_process
+from tests.support.tiny_models import make_in_process
 
 QUERY = "model.layers.1.self_attn.q_proj"
 DOWN = "model.layers.1.mlp.down_proj"

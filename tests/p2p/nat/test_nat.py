@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from pxd.p2p.nat import hole_punching
-from tests.netns import homes, lan, needs_netns, partition, wait_home
 from tests.p2p.remote import RelayProcess, Remote
+from tests.support.netns import homes, lan, needs_netns, partition, wait_home
 
 pytestmark = [pytest.mark.slow, pytest.mark.alone, needs_netns]
 

@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 
 from pxd import wire
-from tests.netns import lan, needs_netns
 from tests.p2p.remote import Remote
+from tests.support.netns import lan, needs_netns
 
 pytestmark = [pytest.mark.slow, needs_netns]
 

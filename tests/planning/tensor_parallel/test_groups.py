@@ -18,7 +18,7 @@ from pxd.planning.model import DeviceOffer, ModelCost, Sharding, VisionCost, mak
 from pxd.planning.result import PlanInputs, ReplanInputs
 from pxd.planning.tensor_parallel.goal import TpConstraints
 from pxd.views.groups import explain_no_group
-from tests.specs import spec
+from tests.support.specs import spec
 
 GB = 10**9
 MODEL = ModelCost(

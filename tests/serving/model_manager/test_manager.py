@@ -13,9 +13,9 @@ from pxd.serving.model_manager.merge_runner import MergeRunner
 from pxd.settings import DataFiles
 from pxd.store.disk.hashing import FileHasher
 from pxd.store.importers.local import import_path
-from tests.memory_network import MemoryHub
 from tests.models.files import write_model
 from tests.serving.views import configure, view
+from tests.support.memory_network import MemoryHub
 
 NAME = "qwen3.8:27b"
 

@@ -13,7 +13,7 @@ from pxd.cluster.records import Device, NodeRecord
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.errors import DiskFull, MergeError
 from pxd.models.lora.merge_protocol import MergeJob
-from pxd.serving.cluster import Cluster
+from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager import merge_runner
 from pxd.serving.model_manager.merge_runner import MergeRunner
 from tests.models.adapters import write_mlx
@@ -23,7 +23,7 @@ MIB = 1 << 20
 WORKER = """
 import socket, sys, time
 from pxd.models.lora.merge_protocol import *
-from pxd.process.worker_socket import FrameSocket
+from pxd.machine.process.worker_socket import FrameSocket
 frames = FrameSocket(socket.socket(fileno=int(sys.argv[1])), daemon_message_decoder)
 frames.receive()
 frames.send(ResourceRequest(1000, {memory}))

@@ -11,6 +11,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd import identity
+from pxd.api_types.operations import NodeRef
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.bans import MAX_BANS, Ban, BanTable
 from pxd.cluster.model_settings import ModelSettings, SettingsTable
@@ -33,10 +34,9 @@ from pxd.serving.operations.access_files import (
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.requests.generation import KeyRevoked
 from pxd.settings import DataFiles
-from pxd.views.operation_types import NodeRef
 from pxd.wire import max_count
-from tests.memory_network import MemoryHub
 from tests.serving.views import view
+from tests.support.memory_network import MemoryHub
 
 FIRST = Keyring.first(b"k" * 32)
 NAMES = {"a": "anna", "b": "ben", "c": "carl"}

@@ -12,8 +12,8 @@ from pxd.executors.client.fallbacks import Fallbacks
 from pxd.p2p.network import CallFailed
 from pxd.serving.operations.drain import CHANGES_AT_ONCE, DRAIN, Drain, Drains
 from pxd.serving.operations.find_node import NodeCallError
-from tests.memory_network import MemoryHub
 from tests.serving.views import NOW, Described, Member, Remembered, view
+from tests.support.memory_network import MemoryHub
 
 
 class Node:

@@ -15,11 +15,11 @@ from pxd.serving.pipeline.slow_node import SLOW_FOR_S
 from pxd.serving.requests.generation import Generation, GenerationFailed, Sampling
 from pxd.serving.status.view import node_views
 from pxd.wire import Buffer, Failure, Nack, NackCode, Output, Sampled, Step
-from tests.markers import extended_except
 from tests.serving import harness
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.pipeline.frail_executor import Frail
 from tests.serving.prompts import NAMES, ask, expected, prompt
+from tests.support.markers import extended_except
 
 
 class Cramped(Frail):

@@ -22,8 +22,8 @@ from pxd.cluster.records import StageReport, StageState
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import ForwardBatch
+from pxd.machine.process.child_process import worker_environment
 from pxd.models import DEMO_DIRECTORY
-from pxd.process.child_process import worker_environment
 from pxd.serving.pipeline import group_ranks
 from pxd.serving.requests import recovery
 from pxd.serving.requests.generation import Generation, GenerationFailed, Message, Sampling

@@ -8,7 +8,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.membership.member_list import Member
 from pxd.executors.protocol import ProbeResult
-from pxd.serving.fault_log import RETENTION_S
+from pxd.serving.cluster_state.fault_log import RETENTION_S
 from pxd.serving.pipeline.supervisor import CHECK_EVERY_S
 from pxd.serving.requests.generation import GenerationFailed
 from pxd.serving.status.view import node_views

@@ -25,7 +25,7 @@ from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.protocol import ExecutorDied, LoadSpec, StageInfo
 from pxd.executors.sampling.structured_output import GrammarMask, start_mask_server
-from pxd.process.fork_server import ForkServer
+from pxd.machine.process.fork_server import ForkServer
 from pxd.scheduler.sampling import SamplingState, sample
 from pxd.wire import Buffer, Logprobs, Nack, NewRequest, Sampled, Step
 from tests.api.fakes import FakeDaemon

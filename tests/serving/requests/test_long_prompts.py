@@ -28,7 +28,7 @@ from tests.serving.harness import (
     ServingNode,
 )
 from tests.serving.requests.http_client import http_client
-from tests.tiny_models import make_tiny_model
+from tests.support.tiny_models import make_tiny_model
 
 CONTEXT = 131_072
 KV_TOKENS = 110_000

@@ -8,13 +8,13 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from pxd.api_types.status import ClusterStatus, ModelView, NodeView, PipelineStageView, RankView
 from pxd.cluster.records import LostAnswers
 from pxd.control.rollout import SPARE_TTL_S
 from pxd.serving.status import events
 from pxd.serving.status.event_log import EventLog, read_history
 from pxd.serving.status.events import EventHistory
 from pxd.views.events import MAX_EVENTS_PER_SUBJECT, format_event
-from pxd.views.status_types import ClusterStatus, ModelView, NodeView, PipelineStageView, RankView
 from tests.serving.views import view
 
 

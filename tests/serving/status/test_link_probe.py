@@ -18,7 +18,7 @@ from pxd.serving.status.link_probe import (
 )
 from tests.serving.status.seen_member import Seen
 from tests.serving.views import view
-from tests.specs import spec
+from tests.support.specs import spec
 
 LONGEST_S = PROBE_EVERY_S[1]
 

@@ -5,13 +5,13 @@ from itertools import groupby
 import msgspec
 import pytest
 
+from pxd.api_types.status import Recommendation, StoredModel
 from pxd.cluster.records import Device, NodeRecord
 from pxd.control.hypothetical_nodes import make_hypothetical_node
-from pxd.memory_budget import GPU_MARGIN
+from pxd.machine.memory_budget import GPU_MARGIN
 from pxd.models.catalog import catalog
 from pxd.planning.machines import find_machine
 from pxd.serving.status import recommendations
-from pxd.views.status_types import Recommendation, StoredModel
 from tests.serving.status.machines import GIB, machine
 from tests.serving.views import Member
 

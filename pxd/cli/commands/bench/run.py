@@ -18,7 +18,7 @@ from pxd.cli.commands.bench.loads import EXIT_INTERRUPTED, measure_loads
 from pxd.cli.commands.bench.options import CONVERSATION_OUTPUT_TOKENS, BenchOptions
 from pxd.cli.commands.bench.server import find_server, wait_until_warm
 from pxd.cli.options import UsageError, print_json
-from pxd.process import open_files
+from pxd.machine.process import open_files
 from pxd.views.tables import AMBER, GREY, RED, Column, build_table
 
 

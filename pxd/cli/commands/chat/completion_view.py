@@ -12,10 +12,10 @@ from rich.segment import Segment, SegmentLines
 from rich.spinner import Spinner
 from rich.text import Text
 
+from pxd.api_types.status import Progress
 from pxd.cli.commands.chat.terminal_markdown import THEME, ChatMarkdown, split_blocks
 from pxd.cli.progress import spinner_text
 from pxd.views.formats import format_duration
-from pxd.views.progress import Progress
 from pxd.views.tables import BLUE, GREY
 
 REDRAW_INTERVAL_S = 0.1

@@ -7,11 +7,11 @@ from typing import Any
 
 import msgspec
 
+from pxd.api_types.status import Progress
 from pxd.cli.commands.chat.user_message import UserMessage
 from pxd.cli.http_client import Client, DaemonError
 from pxd.cli.options import CommandError
 from pxd.views.formats import format_latency, format_rate, pluralize, sanitize_multiline
-from pxd.views.progress import Progress
 
 DEFAULT_RETRY_S = 2.0
 DEFAULT_TEMPERATURE = 0.7

@@ -3,12 +3,12 @@
 import sys
 from contextlib import ExitStack, closing
 
+from pxd.api_types.status import Progress
 from pxd.cli import progress
 from pxd.cli.commands.chat.conversation import Conversation
 from pxd.cli.commands.chat.user_message import (
     UserMessage,
 )
-from pxd.views.progress import Progress
 
 REASONING_CHARS = 60
 """How much of the most recent reasoning the spinner shows."""

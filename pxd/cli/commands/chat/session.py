@@ -17,6 +17,7 @@ from rich.console import Console
 from rich.table import Table
 from rich.text import Text
 
+from pxd.api_types.status import ClusterStatus
 from pxd.cli.commands.chat.completion_view import CompletionView
 from pxd.cli.commands.chat.conversation import Conversation
 from pxd.cli.commands.chat.image_paths import find_file, find_images
@@ -33,7 +34,6 @@ from pxd.cluster.model_settings import Reasoning
 from pxd.settings import DEMO_MODEL, DataFiles, NoHome
 from pxd.views.chat_models import chat_model_states, list_vision_models
 from pxd.views.formats import pluralize, sanitize
-from pxd.views.status_types import ClusterStatus
 from pxd.views.tables import BLUE, GREY, RED
 
 COMMANDS = {

@@ -4,6 +4,7 @@ from typing import Annotated
 
 import typer
 
+from pxd.api_types.operations import Confirmations, KeyRotation, KickResult
 from pxd.cli.http_client import Client
 from pxd.cli.options import (
     DataDir,
@@ -15,7 +16,6 @@ from pxd.cli.options import (
     print_result,
 )
 from pxd.views.formats import format_duration, pluralize, sanitize
-from pxd.views.operation_types import Confirmations, KeyRotation, KickResult
 
 TICKET_HELP = build_help(
     "Print a ticket for joining this cluster. Unlike a code from `pxd invite`, it is reusable "

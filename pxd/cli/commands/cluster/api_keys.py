@@ -7,6 +7,7 @@ from typing import Annotated
 
 import typer
 
+from pxd.api_types.operations import ApiKeyView, NewApiKey, RevokedApiKey
 from pxd.cli.commands.cluster.access import format_confirmations
 from pxd.cli.http_client import Client
 from pxd.cli.options import (
@@ -23,7 +24,6 @@ from pxd.cli.options import (
 )
 from pxd.cli.output import has_unicode, screen_width, show
 from pxd.views.formats import sanitize
-from pxd.views.operation_types import ApiKeyView, NewApiKey, RevokedApiKey
 from pxd.views.tables import Column, build_table
 
 CREATE_HELP = build_help(

@@ -4,6 +4,8 @@ from typing import Annotated
 
 import typer
 
+from pxd.api_types.operations import MAX_DRAIN_S, DrainResult
+from pxd.api_types.status import ClusterStatus
 from pxd.cli import progress
 from pxd.cli.http_client import Client
 from pxd.cli.options import (
@@ -19,8 +21,6 @@ from pxd.cli.options import (
 from pxd.units import format_layer_range
 from pxd.views.drain import explain_blocked_drain, format_node_argument, format_until_suffix
 from pxd.views.formats import format_list, sanitize
-from pxd.views.operation_types import MAX_DRAIN_S, DrainResult
-from pxd.views.status_types import ClusterStatus
 
 HELP = build_help(
     "Free a machine's memory by moving its layers and requests to other machines. It stays in "

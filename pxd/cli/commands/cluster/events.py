@@ -6,6 +6,7 @@ from typing import Annotated
 import msgspec
 import typer
 
+from pxd.api_types.status import Event
 from pxd.cli import output
 from pxd.cli.find_daemon import NotRunning, local_data_dir
 from pxd.cli.http_client import Client
@@ -13,7 +14,6 @@ from pxd.cli.options import DataDir, Json, Node, build_help, print_json
 from pxd.settings import DataFiles
 from pxd.views.events import build_event_lines, build_event_table
 from pxd.views.formats import sanitize
-from pxd.views.status_types import Event
 
 HELP = build_help(
     "Show recent events, oldest first: machines joining and leaving, models loading or failing, "

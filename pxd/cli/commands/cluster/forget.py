@@ -4,10 +4,10 @@ from typing import Annotated
 
 import typer
 
+from pxd.api_types.operations import NodeRef
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, build_help, print_result
 from pxd.views.formats import sanitize
-from pxd.views.operation_types import NodeRef
 
 HELP = build_help(
     "Remove an offline or stopped machine from `pxd status` and the web page, on all nodes. It "

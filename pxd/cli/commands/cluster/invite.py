@@ -3,13 +3,13 @@
 import shlex
 import time
 
+from pxd.api_types.status import ClusterStatus
 from pxd.cli import progress
 from pxd.cli.autostart import start_if_needed
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, build_help, fail, print_json
 from pxd.identity import InvitationStatus
 from pxd.views.formats import format_invite_code, format_list, pluralize, sanitize
-from pxd.views.status_types import ClusterStatus
 
 HELP = build_help(
     "Show a code that lets another machine join this cluster. Each code works once and expires "

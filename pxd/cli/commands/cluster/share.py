@@ -4,10 +4,10 @@ from typing import Annotated
 
 import typer
 
+from pxd.api_types.operations import SharingStatus
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, DataDir, Json, Node, UsageError, build_help, print_result
 from pxd.settings import data_dir_option
-from pxd.views.operation_types import SharingStatus
 from pxd.views.sharing import describe_sharing
 
 HELP = build_help(

@@ -12,11 +12,11 @@ from rich.live import Live
 from rich.styled import Styled
 from rich.text import Text
 
+from pxd.api_types.status import ClusterStatus
 from pxd.cli import output
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, DataDir, Json, Node, build_help, print_json
 from pxd.views.status import Overview
-from pxd.views.status_types import ClusterStatus
 from pxd.views.tables import GREY, RED
 
 HELP = build_help(

@@ -9,6 +9,7 @@ from rich.console import Group, RenderableType
 from rich.padding import Padding
 from rich.text import Text
 
+from pxd.api_types.status import ClusterStatus, LocalModelView, ModelView
 from pxd.cli.autostart import start_if_needed
 from pxd.cli.commands.node.config_file import read_config
 from pxd.cli.detach import wait_for_starting_node
@@ -30,7 +31,6 @@ from pxd.views.chat_models import list_vision_models
 from pxd.views.formats import format_list, sanitize
 from pxd.views.groups import describe_groups
 from pxd.views.status_text import StatusText
-from pxd.views.status_types import ClusterStatus, LocalModelView, ModelView
 from pxd.views.stored import (
     ListedModel,
     collect_models,

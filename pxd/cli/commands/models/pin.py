@@ -5,6 +5,8 @@ from typing import Annotated
 
 import typer
 
+from pxd.api_types.operations import ModelChoiceResult
+from pxd.api_types.status import ClusterStatus, ModelView, Progress
 from pxd.cli import progress
 from pxd.cli.commands.models.options import (
     KnownModel,
@@ -17,10 +19,7 @@ from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, build_help, fail, print_result, print_wrapped
 from pxd.views.formats import format_list, pluralize, sanitize
 from pxd.views.groups import describe_groups
-from pxd.views.operation_types import ModelChoiceResult
-from pxd.views.progress import Progress
 from pxd.views.status_text import StatusText, explain_model_state, format_context
-from pxd.views.status_types import ClusterStatus, ModelView
 from pxd.wire import MAX_REPLICAS, ModelOptions
 
 HELP = build_help(

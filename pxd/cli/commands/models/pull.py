@@ -6,16 +6,16 @@ from typing import Annotated, TypeVar
 
 import typer
 
+from pxd.api_types.status import ClusterStatus, Progress, PulledModelView, RemovedModel
 from pxd.cli import progress
 from pxd.cli.autostart import start_if_needed
 from pxd.cli.commands.models.options import Model, absolutize_if_path, resolve_model_source
 from pxd.cli.http_client import Client, DaemonError
 from pxd.cli.options import DataDir, Json, Node, UsageError, build_help, print_result
-from pxd.hardware import nvidia_capabilities
-from pxd.install_advice import suggest_sglang
+from pxd.machine.hardware import nvidia_capabilities
+from pxd.machine.install_advice import suggest_sglang
 from pxd.views.formats import sanitize
-from pxd.views.progress import CHECKING, Progress
-from pxd.views.status_types import ClusterStatus, PulledModelView, RemovedModel
+from pxd.views.progress import CHECKING
 from pxd.views.stored import describe_removal
 
 HELP = build_help(

@@ -2,12 +2,12 @@
 
 from rich.console import RenderableType
 
+from pxd.api_types.status import Recommendation
 from pxd.cli.http_client import Client
 from pxd.cli.options import print_json, print_wrapped
 from pxd.cli.output import screen_width, show
-from pxd.install_advice import how_to_add
+from pxd.machine.install_advice import how_to_add
 from pxd.views.formats import format_estimate, format_size
-from pxd.views.status_types import Recommendation
 from pxd.views.tables import Column, build_table
 
 NUM_SHOWN_BY_DEFAULT = 8

@@ -5,13 +5,13 @@ from typing import Annotated
 import typer
 from rich.text import Text
 
+from pxd.api_types.status import MAX_SEARCH_RESULTS, FoundModel, SearchResult
 from pxd.cli import progress
 from pxd.cli.autostart import start_if_needed
 from pxd.cli.commands.models.recommendations import recommend
 from pxd.cli.options import DataDir, Json, Node, build_help, fail, print_json, print_wrapped
 from pxd.cli.output import show
 from pxd.views.formats import format_size, sanitize
-from pxd.views.status_types import MAX_SEARCH_RESULTS, FoundModel, SearchResult
 from pxd.views.tables import AMBER, GREEN, GREY, RED
 
 HELP = build_help(

@@ -7,6 +7,8 @@ from typing import Annotated, Any
 import typer
 from msgspec.inspect import FloatType, IntType, LiteralType
 
+from pxd.api_types.operations import SettingsChange, SettingsView
+from pxd.api_types.status import StoredModel
 from pxd.cli import progress
 from pxd.cli.commands.cluster.access import format_confirmations
 from pxd.cli.commands.models.options import (
@@ -37,8 +39,6 @@ from pxd.views.model_settings import (
     build_setting_rows,
     explain_unreadable_defaults,
 )
-from pxd.views.operation_types import SettingsChange, SettingsView
-from pxd.views.status_types import StoredModel
 from pxd.views.tables import Column, build_table
 from pxd.wire import ModelOptions
 

@@ -15,7 +15,7 @@ from pxd.cli.commands.node.start_options import SINGLE_FILE
 from pxd.cli.commands.node.stop import stop
 from pxd.cli.find_daemon import NotRunning, configured_data_dir, read_daemon_file
 from pxd.cli.options import CommandError, build_help, fail, print_wrapped
-from pxd.install_advice import is_from_installer
+from pxd.machine.install_advice import is_from_installer
 from pxd.settings import SERVICE_DATA_DIR, DataFiles
 from pxd.store.disk.space import used_bytes
 from pxd.views.formats import format_size

@@ -17,7 +17,14 @@ from pxd.cli.commands.node.service_managers import service_manager
 from pxd.cli.find_daemon import NotRunning, local_data_dir, read_daemon_file
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, DataDir, build_help
-from pxd.process.log_file import CHUNK_BYTES, MAX_BYTES, MAX_LINES, LogChunk, LogQuery, read_log
+from pxd.machine.process.log_file import (
+    CHUNK_BYTES,
+    MAX_BYTES,
+    MAX_LINES,
+    LogChunk,
+    LogQuery,
+    read_log,
+)
 from pxd.settings import DataFiles, data_dir_option, default_name
 from pxd.views.formats import sanitize
 

@@ -6,6 +6,8 @@ from typing import Annotated
 
 import typer
 
+from pxd.api_types.operations import Restarting
+from pxd.api_types.status import NodeView
 from pxd.cli import progress
 from pxd.cli.autostart import start_service
 from pxd.cli.commands.node.service_managers import START_TIMEOUT_S
@@ -20,8 +22,6 @@ from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, DataDir, build_help, print_wrapped
 from pxd.settings import data_dir_option
 from pxd.views.formats import format_list, sanitize
-from pxd.views.operation_types import Restarting
-from pxd.views.status_types import NodeView
 
 HELP = build_help(
     "Restart a node in place, whether it runs in a terminal, in the background or as a service. "

@@ -30,7 +30,7 @@ from pxd.cli.commands.node.start_options import (
 )
 from pxd.cli.find_daemon import NEEDS_SUDO, NotRunning, read_daemon_file
 from pxd.cli.options import CommandError, UsageError, build_help, fail, print_wrapped
-from pxd.install_advice import is_from_wheel
+from pxd.machine.install_advice import is_from_wheel
 from pxd.settings import SERVICE_ADDRESS, SERVICE_DATA_DIR, data_dir_option
 
 INSTALL_HELP = build_help(

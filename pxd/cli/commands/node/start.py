@@ -14,6 +14,7 @@ from typing import Annotated, Any
 
 import typer
 
+from pxd.api_types.status import StartupInfo
 from pxd.cli.commands.node import welcome
 from pxd.cli.commands.node.config_file import list_config_options, read_config
 from pxd.cli.commands.node.data_format import mark_format
@@ -27,14 +28,13 @@ from pxd.cli.commands.node.start_options import (
 from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import configured_data_dir
 from pxd.cli.options import build_help, fail
-from pxd.process import log_output, open_files, self_restart
+from pxd.machine.process import log_output, open_files, self_restart
 from pxd.settings import (
     Settings,
     StartupError,
     ensure_usable_home,
     expand_home,
 )
-from pxd.views.status_types import StartupInfo
 
 _JOIN_ENV = "PXD_JOIN"
 HELP = build_help(
@@ -82,7 +82,7 @@ start.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
 
 def _check_restart(settings: Settings, overridden: Container[str]) -> None:
     """Fail if a node could not start, and print the saved options that it would not use."""
-    from pxd import node, startup  # noqa: F401 - an update may have broken them
+    from pxd.daemon import node, startup  # noqa: F401 - an update may have broken them
 
     try:
         startup.load_tls_context(settings)
@@ -125,7 +125,7 @@ def _run_in_foreground(settings: Settings) -> None:
     log_output.set_up(settings.log_level)
     import trio
 
-    from pxd import run_daemon
+    from pxd.daemon import run_daemon
     from pxd.identity import IdentityError
 
     try:

@@ -6,13 +6,13 @@ from typing import Annotated
 
 import typer
 
+from pxd.api_types.status import ClusterStatus, StopResult
 from pxd.cli import progress
 from pxd.cli.commands.models.pin import unload
 from pxd.cli.find_daemon import find_daemon_with_token, is_process_running
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, DataDir, Json, Node, build_help, fail, print_result
 from pxd.views.formats import sanitize
-from pxd.views.status_types import ClusterStatus, StopResult
 
 HELP = build_help(
     "Stop the node on this machine. It first waits for other nodes to take over and for running "

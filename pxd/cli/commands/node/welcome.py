@@ -4,9 +4,9 @@ import sys
 import textwrap
 
 import pxd
+from pxd.api_types.status import StartupInfo
 from pxd.settings import DEMO_MODEL, Settings, data_dir_option
 from pxd.views.formats import sanitize
-from pxd.views.status_types import StartupInfo
 
 
 def print_welcome(settings: Settings, started: StartupInfo, stop_hint: str) -> None:

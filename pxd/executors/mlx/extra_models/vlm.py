@@ -7,7 +7,7 @@ from typing import Any
 
 from pxd.executors.mlx import patches
 from pxd.executors.protocol import ExecutorError
-from pxd.install_advice import how_to_add
+from pxd.machine.install_advice import how_to_add
 from pxd.models.config import Config
 
 [RELEASE] = patches.CHECKED_ON["mlx-vlm"]

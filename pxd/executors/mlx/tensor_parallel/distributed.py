@@ -24,7 +24,7 @@ from numpy.typing import NDArray
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.tensor_parallel.collective import GroupBroken, Messenger
 from pxd.executors.tensor_parallel.pinned_tls import expose_as_file
-from pxd.process.worker_socket import enlarge_buffers
+from pxd.machine.process.worker_socket import enlarge_buffers
 from pxd.wire import CollectiveKind, LinkSpec
 
 MAX_MESSAGE_BYTES = 1 << 16

@@ -26,9 +26,9 @@ from pxd.executors.mlx.tensor_parallel.shard_group import ShardGroup
 from pxd.executors.protocol import ModelRefused
 from pxd.models.config import Config
 from pxd.models.describe import ModelFiles
+from pxd.models.formats.quant_config import read_mlx_group_sizes
+from pxd.models.formats.quantized_weight import MLX_GROUP_SIZES
 from pxd.planning.model import Sharding
-from pxd.weights.quant_config import read_mlx_group_sizes
-from pxd.weights.quantized_weight import MLX_GROUP_SIZES
 
 log = logging.getLogger("pxd.executors.mlx")
 

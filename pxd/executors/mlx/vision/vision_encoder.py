@@ -29,9 +29,9 @@ from pxd.executors.mlx.vision.image_hooks import ImageHooks
 from pxd.executors.protocol import ModelRefused
 from pxd.models.config import Config
 from pxd.models.describe import ModelFiles
+from pxd.models.formats.safetensors import read_header
 from pxd.models.image_inputs import ImageInputs
 from pxd.models.vision import is_vision_tensor
-from pxd.weights.safetensors import read_header
 
 Weights = dict[str, mx.array]
 

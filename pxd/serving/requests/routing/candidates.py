@@ -14,9 +14,9 @@ from pxd.cluster.pipeline_status import (
 )
 from pxd.cluster.plans import ModelPlan, PipelinePlan
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
+from pxd.serving.model_state.vision_support import explain_text_only_stages, format_no_images_error
 from pxd.serving.requests.generation import InvalidRequest, NotReady
 from pxd.serving.requests.routing.choose_pipeline import PipelineCandidate, Router, RoutingHints
-from pxd.serving.vision_support import explain_text_only_stages, format_no_images_error
 from pxd.views.causes import explain_stages
 
 

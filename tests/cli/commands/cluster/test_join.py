@@ -5,12 +5,12 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from pxd.api_types.status import ClusterStatus
 from pxd.cli import detach, progress
 from pxd.cli.commands.cluster import invite
 from pxd.identity import Ticket
 from pxd.p2p.discovery import find_inviter
 from pxd.p2p.discovery.find_inviter import NoTicket
-from pxd.views.status_types import ClusterStatus
 from tests.api.fakes import LiveServer
 from tests.cli.tools import pxd, write_daemon_file
 

@@ -9,11 +9,11 @@ from tests.cli.commands.node.fake_node import FakeNode
 
 @pytest.fixture
 def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeNode]:
-    import pxd
+    import pxd.daemon
 
     fake = FakeNode()
-    monkeypatch.setitem(sys.modules, "pxd.run_daemon", fake)
-    monkeypatch.setattr(pxd, "run_daemon", fake, raising=False)
+    monkeypatch.setitem(sys.modules, "pxd.daemon.run_daemon", fake)
+    monkeypatch.setattr(pxd.daemon, "run_daemon", fake, raising=False)
     root = logging.getLogger()
     handlers, level = root.handlers[:], root.level
     yield fake

@@ -3,15 +3,15 @@
 import types
 from typing import Any
 
+from pxd.api_types.status import StartupInfo
 from pxd.settings import Settings
-from pxd.views.status_types import StartupInfo
 
 
 class FakeNode(types.ModuleType):
-    """Stands in for `pxd.run_daemon`: takes settings, says that it is up, ends as it is told."""
+    """Stands in for `run_daemon`: takes settings, says that it is up, ends as it is told."""
 
     def __init__(self) -> None:
-        super().__init__("pxd.run_daemon")
+        super().__init__("pxd.daemon.run_daemon")
         self.settings: Settings | None = None
         self.failure: BaseException | None = None
 

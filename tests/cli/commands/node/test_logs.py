@@ -6,9 +6,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from pxd.process import self_restart
+from pxd.api_types.status import Event
+from pxd.machine.process import self_restart
 from pxd.serving.status.events import EventHistory
-from pxd.views.status_types import Event
 from tests.cli.tools import pxd
 
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from pxd.cli.commands.models.options import resolve_model_path
 from pxd.cli.commands.node.start_options import build_settings, build_start_command
 from pxd.identity import IdentityError, Ticket
-from pxd.process import log_output
+from pxd.machine.process import log_output
 from pxd.settings import Settings, StartupError, ensure_usable_home
 from tests.cli.commands.node.fake_node import FakeNode
 from tests.cli.tools import pxd, run
@@ -102,7 +102,7 @@ def test_the_last_line_of_a_crash_names_its_cause(node: FakeNode) -> None:
 
 _SHOW_ITSELF = """
 import os, sys
-from pxd.process import log_output
+from pxd.machine.process import log_output
 from pxd.cli import main
 def show(*_): sys.exit(" ".join(sys.orig_argv) + "|" + os.environ.get("PXD_JOIN", "no ticket"))
 log_output.set_up = show
@@ -251,7 +251,7 @@ def test_a_message_is_one_line_whatever_it_quotes(text: str) -> None:
 
 def test_what_is_logged() -> None:
     script = (
-        "import logging, warnings; from pxd.process import log_output\n"
+        "import logging, warnings; from pxd.machine.process import log_output\n"
         "log_output.set_up('debug')\n"
         "logging.getLogger('pxd.node').debug('up'); logging.getLogger('libp2p').info('chatter')\n"
         "logging.getLogger('libp2p').warning('trouble'); warnings.warn('old')\n"

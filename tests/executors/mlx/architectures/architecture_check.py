@@ -5,7 +5,8 @@ What it gives is compared with transformers in `architecture_reference`.
     python -m tests.executors.mlx.architectures.architecture_check ARCHITECTURE DIRECTORY [--dtype
     …] [--quantize 4] …
 
-Runs in a process of its own for the reason given in `tests.tiny_models`. Exits 0 if all is well.
+Runs in a process of its own for the reason given in `tests.support.tiny_models`.
+Exits 0 if all is well.
 """
 
 import argparse
@@ -33,8 +34,8 @@ from tests.executors.mlx.architectures.architecture_table import REASON_CHARACTE
 from tests.executors.pipeline import Pipeline
 from tests.executors.scheduled import ScheduledPipeline
 from tests.models.files import keep_part
-from tests.tiny_configs import CONFIGS
-from tests.tiny_models import QUANTIZATIONS, VOCABULARY, make_in_process
+from tests.support.tiny_configs import CONFIGS
+from tests.support.tiny_models import QUANTIZATIONS, VOCABULARY, make_in_process
 
 # Longer than the sliding windows of the tiny models, and the shortest there is.
 PROMPTS = [list(range(5, 40)), [77]]

@@ -11,7 +11,7 @@ from pxd.executors.mlx.split.skeleton import make_skeleton
 from pxd.executors.mlx.split.split import plan_split
 from pxd.executors.protocol import ExecutorError
 from tests.executors.mlx.architectures.architecture_table import Row, architectures
-from tests.tiny_configs import CONFIGS
+from tests.support.tiny_configs import CONFIGS
 
 
 def where(name: str) -> str:

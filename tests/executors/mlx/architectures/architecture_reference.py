@@ -21,7 +21,7 @@ from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_N
 from pxd.executors.mlx.loader import load_stage
 from pxd.executors.protocol import ExecutorError
 from pxd.models.describe import describe_files
-from tests.tiny_configs import CONFIGS, VOCABULARY, Config
+from tests.support.tiny_configs import CONFIGS, VOCABULARY, Config
 
 SAME, REFUSED, UNKNOWN, OTHER = "same", "refused", "-", "differs"
 

@@ -3,7 +3,7 @@
     python -m tests.executors.mlx.architectures.architecture_table [ARCHITECTURE …]
 
 With names only their rows are made anew. Every architecture is tried in a process of its own, for
-the reason given in `tests.tiny_models`.
+the reason given in `tests.support.tiny_models`.
 """
 
 import ast
@@ -19,7 +19,7 @@ from pathlib import Path
 
 import msgspec
 
-from tests.tiny_configs import CONFIGS
+from tests.support.tiny_configs import CONFIGS
 
 ROOT = Path(__file__).resolve().parents[4]
 TABLE = ROOT / "pxd" / "executors" / "mlx" / "ARCHITECTURES.md"
@@ -151,7 +151,7 @@ def _run(*module: str) -> str:
 def try_out(name: str) -> Row:
     """Raises `AssertionError` where a model computes something else in stages."""
     check = (
-        "tests.without_torch",
+        "tests.support.without_torch",
         "tests.executors.mlx.architectures.architecture_check",
         name,
         "{}",

@@ -20,7 +20,7 @@ from tests.executors.mlx.architectures.architecture_table import (
     lines_of,
     render,
 )
-from tests.tiny_configs import CONFIGS
+from tests.support.tiny_configs import CONFIGS
 
 TIMEOUT_S = 300
 
@@ -28,7 +28,7 @@ TIMEOUT_S = 300
 def test_every_architecture_has_a_row() -> None:
     names = architectures()
     assert len(names) > 100
-    assert set(names) <= set(CONFIGS), "tests/tiny_configs.py lacks some"
+    assert set(names) <= set(CONFIGS), "tests/support/tiny_configs.py lacks some"
     table = TABLE.read_text()
     assert set(cells(table)) == set(names), "run scripts/check architectures mlx"
     assert "| differs |" not in table, "correct such a model, or refuse it"
@@ -58,7 +58,7 @@ def test_dry_runs_find_the_cuts_that_the_table_lists() -> None:
     command = [
         sys.executable,
         "-m",
-        "tests.without_torch",
+        "tests.support.without_torch",
         "tests.executors.mlx.architectures.architecture_dry_run",
     ]
     done = subprocess.run(

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.markers import extended_except
+from tests.support.markers import extended_except
 
 ROOT = Path(__file__).resolve().parents[4]
 SHARDED = "qwen3 --quantize 4 --dtype bfloat16 --shards 2"
@@ -32,7 +32,7 @@ def run(check: str, directory: Path) -> "subprocess.CompletedProcess[str]":
     command = [
         sys.executable,
         "-m",
-        "tests.without_torch",
+        "tests.support.without_torch",
         "tests.executors.mlx.architectures.architecture_check",
     ]
     return subprocess.run(

@@ -9,8 +9,8 @@ from pxd.executors.backends import Backend
 from pxd.executors.mlx.split.skeleton import make_skeleton
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models.describe import describe_files
-from tests.markers import extended_except
 from tests.models.files import keep_part
+from tests.support.markers import extended_except
 
 pytest.importorskip("torch")
 
@@ -23,7 +23,7 @@ from tests.executors.mlx.architectures.architecture_reference import (
     config_of,
 )
 from tests.executors.pipeline import Pipeline
-from tests.torch_models import make_torch_model
+from tests.support.torch_models import make_torch_model
 
 pytestmark = pytest.mark.slow
 

@@ -11,7 +11,7 @@ from pxd.serving.requests.routing.candidates import pick_pipeline
 from pxd.serving.requests.routing.choose_pipeline import Router, RoutingHints
 from tests.scheduler.configs import with_capabilities
 from tests.serving.views import Member
-from tests.specs import spec
+from tests.support.specs import spec
 
 NODES = ("a", "b", "c")
 MODEL = ModelPlan(

@@ -1,0 +1,196 @@
+"""Defines the argument and result types of cluster operations."""
+
+from typing import Annotated, Any
+
+import msgspec
+
+from pxd.cluster.model_settings import ModelSettings
+from pxd.wire import Identifier, ModelOptions
+
+
+class LayoutView(msgspec.Struct, frozen=True, kw_only=True):
+    """A pipeline's `Layout` and context. `batch` and `requests` are 0 if they are not fixed."""
+
+    context: int
+    batch: int
+    requests: int
+    snapshots: int
+    attention_bytes: int
+    gave_up: list[str]
+    """What more memory would add."""
+
+
+class NodeRef(msgspec.Struct, frozen=True, kw_only=True):
+    """A node, by peer id and by name if that is known."""
+
+    id: str
+    name: str
+
+    def by_name(self) -> tuple[str, str]:
+        """The key that sorts nodes by name."""
+        return self.name, self.id
+
+
+class Restarting(msgspec.Struct, frozen=True, kw_only=True):
+    """The response of a node that has begun to restart."""
+
+    node: NodeRef
+    started: float
+    """The old process's `NodeView.started`. A different value means that the node is back."""
+    within: Annotated[float, msgspec.Meta(ge=0, le=3600)]
+    """The max time that the node waits for others to take over, in seconds."""
+    overridden: Annotated[list[Identifier], msgspec.Meta(max_length=256)] = []
+    """The saved options that the node's command line overrides."""
+
+
+class Confirmations(msgspec.Struct, frozen=True, kw_only=True):
+    """Lists the members that confirmed a change, and those that could not be reached yet."""
+
+    confirmed: list[NodeRef]
+    unconfirmed: list[NodeRef]
+
+
+class KeyRotation(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of a key rotation. The previous key works for `grace` more seconds. `superseded`
+    means that the key before that one was still valid and has now stopped working."""
+
+    generation: int
+    grace: float
+    confirmations: Confirmations
+    superseded: bool = False
+
+
+class KickResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of banning a node or letting it in. `rotation` is set if the key was replaced
+    too."""
+
+    node: NodeRef
+    banned: bool
+    confirmations: Confirmations
+    rotation: KeyRotation | None = None
+    remaining_keys: tuple[str, ...] = ()
+    """The names of the API keys that were made on the banned node, and still work."""
+
+
+class NewApiKey(msgspec.Struct, frozen=True, kw_only=True):
+    """A new API key. Nobody can read `key` again."""
+
+    name: str
+    key: str
+    confirmations: Confirmations
+    address: str = ""
+    """The base URL for OpenAI's clients on other machines."""
+    link: str = ""
+    """Opens the page's chat, signed in with the key."""
+    warning: str = ""
+    """Why `address` and `link` do not work yet."""
+
+
+class SharingStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """Whether other machines reach a node's API."""
+
+    shared: bool
+    network: bool
+    """Whether the node itself listens on the network, rather than behind a proxy."""
+    needs_key: bool
+    urls: list[str]
+    """The URLs for other machines, the likeliest first. Listed even before the API is shared."""
+    http: str = ""
+    """The value of `--http`, if that option is what shares the API."""
+
+
+class RevokedApiKey(msgspec.Struct, frozen=True, kw_only=True):
+    name: str
+    confirmations: Confirmations
+
+
+class ApiKeyView(msgspec.Struct, frozen=True, kw_only=True):
+    """A valid API key, and what it was used for since the nodes started. Times are in seconds since
+    the epoch."""
+
+    name: str
+    created: int
+    expires: int | None
+    models: tuple[str, ...]
+    """Empty for all."""
+    parallel: int | None
+    shares_cache: bool = False
+    no_load: bool = False
+    requests: int
+    tokens: int
+
+
+MAX_DRAIN_S = 365 * 86400
+DrainSeconds = Annotated[float, msgspec.Meta(gt=0, le=MAX_DRAIN_S)]
+
+
+class DrainResult(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of draining or resuming a node. `changed` is false if it already was. `until` is
+    when the drain ends by itself, in seconds since the epoch."""
+
+    node: NodeRef
+    drained: bool
+    changed: bool
+    forced: bool = False
+    until: float | None = None
+
+
+class ModelChoiceResult(msgspec.Struct, frozen=True):
+    """The result of pinning, unpinning or stopping a model."""
+
+    model: str
+    """The model's full name."""
+    names: list[str]
+    """All models that are pinned now."""
+    outgoing: list[str]
+    """The replaced models, which are unloaded once the others are served."""
+    changed: bool
+    left_out: tuple[str, ...] = ()
+    """The settings in the model's files that pxd ignores."""
+    options: ModelOptions = ModelOptions()
+    on_demand: bool = False
+    """Whether `model` was stopped without having been pinned."""
+    notes: tuple[str, ...] = ()
+    """Sentences for the user about how `model` was found."""
+
+
+class SettingsView(msgspec.Struct, frozen=True):
+    """A model's settings, as `pxd show` prints them."""
+
+    model: str
+    settings: ModelSettings
+    aliases: list[str]
+    files: dict[str, Any] = {}
+    """The defaults from the model's files."""
+    unread: str = ""
+    """Why the model's files cannot be read now; empty if they can."""
+    tool_calls: str = ""
+    """The syntax of the model's tool calls, or why it has none; empty if not yet tested."""
+    split_note: str = ""
+    """Sentences on why it cannot be split, and on the memory that one machine needs for it."""
+    layouts: list[LayoutView] = []
+    """What each of its pipelines has allocated; empty unless it is loaded."""
+
+
+class SettingsChange(msgspec.Struct, frozen=True):
+    """A model's settings and aliases after a change. `moved` has the models that its new aliases
+    stood for before."""
+
+    model: str
+    settings: ModelSettings
+    aliases: list[str]
+    moved: dict[str, str]
+    confirmations: Confirmations
+
+
+def explain_unsaved_change(change: str, reason: str) -> str:
+    """The message for a `change` that is in force, but could not be written to disk."""
+    return (
+        f"{change}, but this node cannot save the change ({reason}), so a restart may undo it: "
+        "free some disk space and the node will save it automatically"
+    )
+
+
+def explain_rejected_change(error: OSError) -> str:
+    """The message for a change that was not made, because it could not be written to disk."""
+    return f"this node cannot save the change ({error.strerror or error}), so nothing has changed"

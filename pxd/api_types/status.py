@@ -1,0 +1,619 @@
+"""Defines the JSON of `pxd status --json` and `/cluster/status`."""
+
+from typing import Literal
+
+import msgspec
+
+from pxd.cluster.causes import NO_MEMORY_CODES, CauseCode
+from pxd.cluster.model_status import ModelState
+from pxd.cluster.records import LostAnswers, ModelDetails, StageReport, Timestamp
+from pxd.planning.model import EncoderTask, encoder_task_from_capabilities
+from pxd.wire import CollectiveKind, ModelOptions
+
+NodeState = Literal["alive", "suspect", "dead", "left"]
+ConnectionPath = Literal["", "direct", "punched", "relayed"]
+
+
+class Progress(msgspec.Struct, frozen=True):
+    """A progress bar, such as `Progress("Loading Qwen3-8B", 42, "42%, 20 s left")`.
+
+    `percent` is None while it is unknown. Without a `label`, the wait has only just begun, and
+    nothing is shown.
+    """
+
+    label: str = ""
+    percent: int | None = None
+    note: str = ""
+
+    def __str__(self) -> str:
+        return f"{self.label}: {self.note}" if self.note else self.label
+
+
+class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
+    """One of a node's devices, with a `label` such as cuda:1, and the memory that it offers."""
+
+    label: str
+    name: str
+    memory_gib: float
+    memory_used_gib: float = 0.0
+    """What its models reserve for weights, KV cache and buffers. Planned, not measured."""
+    tflops: float = 0.0
+    bandwidth_gbs: float = 0.0
+
+
+class NodeView(msgspec.Struct, frozen=True, kw_only=True):
+    """A member of the cluster, as the reporting node sees it.
+
+    `device`, `tflops` and `bandwidth_gbs` describe the member's first device, and `memory_gib` is
+    the total of all. The `device` of a stage is an index into `devices`.
+    """
+
+    id: str
+    name: str
+    state: NodeState
+    device: str
+    memory_gib: float
+    stages: list[StageReport]
+    problem: str = ""
+    since: float = 0.0
+    """How many seconds the node has been in `state`."""
+    unseen: bool = False
+    """Nobody saw this dead node go, so it may have been gone for longer than `since`."""
+    silent: bool = False
+    """This node has just gone offline, and its process is not known to have ended."""
+    started: float = 0.0
+    """When its daemon started, in seconds since the epoch by its own clock."""
+    rtt_ms: float | None = None
+    connected: bool = False
+    path: ConnectionPath = ""
+    """How it is connected; empty if it is not. "punched" means by NAT hole punching."""
+    through: str = ""
+    """The peer id of the relay, if `path` is "relayed"."""
+    relay: bool = False
+    """Whether it was started with `--relay`."""
+    unreachable: list[str] = []
+    """The peer ids of the online members with which it has no connection, even through a relay."""
+    version: str = ""
+    protocol: Literal["", "older", "newer"] = ""
+    """Set if it runs, but with another protocol than the reporting node, and so cannot connect."""
+    tflops: float = 0.0
+    bandwidth_gbs: float = 0.0
+    running: int = 0
+    waiting: int = 0
+    link_gbs: float | None = None
+    """The bandwidth from the reporting node in GB/s. Like `rtt_ms`, None until measured."""
+    drained: bool = False
+    """Whether `pxd drain` has excluded it from plans."""
+    drain_forced: bool = False
+    """Whether it was drained with `--force`, and so holds nothing even if a model then stops."""
+    drained_until: float | None = None
+    """When the drain ends by itself, in seconds since the epoch."""
+    drain_blocked_by: list[str] = []
+    """The models that keep its drain from finishing: the others cannot serve them without it."""
+    fixed_layers: tuple[int, int] | None = None
+    """Its `--layers` as [start, end); end 0 stands for a model's last layer."""
+    max_requests: int | None = None
+    """Its `--max-requests`."""
+    endpoint: bool = False
+    """Whether it offers nothing, and only answers clients."""
+    leaving: bool = False
+    """Whether it is excluded from plans, and will stop once others have taken over."""
+    quarantined: list[str] = []
+    """The models that keep crashing on it, which plans assign to other nodes."""
+    slow: float = 0.0
+    """How many times slower than usual plans assume it to be; 0 at normal speed."""
+    files: list[str] = []
+    """The models of which it has some or all files."""
+    free_disk: int | None = None
+    """The bytes that models may still take on its disk."""
+    faults: list[str] = []
+    """Corruption found in its memory or on its disk in the last hour. Also part of `problem`."""
+    resumed_answers: int = 0
+    """How often its clients' requests were resumed after a failure, since it started."""
+    devices: list[DeviceView] = []
+    lost_answers: LostAnswers | None = None
+
+    @property
+    def shown_devices(self) -> list[DeviceView]:
+        """The devices to display; at least one. A node's only device gets no label."""
+        if len(self.devices) > 1:
+            return self.devices
+        only_device = DeviceView(
+            label="",
+            name=self.device,
+            memory_gib=self.memory_gib,
+            memory_used_gib=sum(device.memory_used_gib for device in self.devices),
+            tflops=self.tflops,
+            bandwidth_gbs=self.bandwidth_gbs,
+        )
+        return [only_device]
+
+    @property
+    def live(self) -> bool:
+        """Whether it is online, though it may not answer just now."""
+        return self.state in ("alive", "suspect")
+
+    @property
+    def is_offline(self) -> bool:
+        """Whether it has gone without a goodbye, and is not known to run another version."""
+        return self.state == "dead" and not self.protocol
+
+    def label(self, device: int) -> str:
+        """Return the label of a device; empty if it is the node's only one."""
+        several = len(self.devices) > 1 and device < len(self.devices)
+        return self.devices[device].label if several else ""
+
+
+class RankView(msgspec.Struct, frozen=True, kw_only=True):
+    """A device of a group. Its part of each layer is `share` over the sum of all shares."""
+
+    node: str
+    device: int
+    share: int
+
+
+class PipelineStageView(msgspec.Struct, frozen=True, kw_only=True):
+    """Layers [start, end) on `node` (peer id), or on a group whose rank 0 is there."""
+
+    node: str
+    start: int
+    end: int
+    state: str
+    device: int = 0
+    host_layers: int = 0
+    """How many of the layers keep their routed experts in host memory."""
+    ranks: list[RankView] = []
+    """Empty unless the stage is a tensor-parallel group."""
+    collective: CollectiveKind | None = None
+    all_reduce_ms: float | None = None
+    """The 90th percentile over TLS on the slowest link between its nodes, if that was timed."""
+
+    @property
+    def nodes(self) -> list[str]:
+        return [rank.node for rank in self.ranks] or [self.node]
+
+
+class SpeedMetrics(msgspec.Struct, frozen=True, kw_only=True):
+    """The speed of a pipeline, as its head has measured it. None means not measured yet."""
+
+    prompt_tokens: int = 0
+    ttft_ms: float | None = None
+    """For a single request with a prompt of `prompt_tokens`."""
+    context_tokens: int = 0
+    token_ms: float | None = None
+    """For a single request at a context of `context_tokens`."""
+    concurrent_requests: int = 0
+    concurrent_token_ms: float | None = None
+    """For each of `concurrent_requests` that decode at once."""
+    tokens_per_s: float | None = None
+    """The average of all requests together, while it worked."""
+    bottleneck: str | None = None
+    """The node whose `bottleneck_device` takes longest for a token."""
+    bottleneck_device: int = 0
+    network_ms: float = 0.0
+    """How long a token's data travels between stages, by the links' measurements."""
+
+
+class PipelineMetrics(msgspec.Struct, frozen=True, kw_only=True):
+    measured: SpeedMetrics | None = None
+
+
+class KvView(msgspec.Struct, frozen=True, kw_only=True):
+    """A pipeline's KV blocks of `block_tokens` positions each, as its head counts them; all 0 while
+    it takes no requests. No request holds the `free` ones; `cached` of these keep a reusable prefix
+    until they are needed."""
+
+    total: int
+    free: int
+    cached: int
+    block_tokens: int
+
+
+class SpareView(msgspec.Struct, frozen=True, kw_only=True):
+    """A node that keeps layers [start, end) loaded in case another node is lost."""
+
+    node: str
+    start: int
+    end: int
+    device: int = 0
+
+
+class StandbyView(msgspec.Struct, frozen=True):
+    """A node that is to keep layers [start, end) on its disk in case another node is lost."""
+
+    node: str
+    start: int
+    end: int
+    on_disk: bool
+
+
+class EssentialNode(msgspec.Struct, frozen=True):
+    """A node that a model could not lose, and what the others would lack."""
+
+    node: str
+    lacking: Literal["memory", "files"]
+
+
+class ContextPrice(msgspec.Struct, frozen=True):
+    """The estimated slowdown factors of a longer context, or the memory that it lacks."""
+
+    token_slowdown: float = 1.0
+    prompt_slowdown: float = 1.0
+    missing_bytes: int = 0
+
+    @property
+    def costs_speed(self) -> bool:
+        return round(max(self.token_slowdown, self.prompt_slowdown), 1) > 1
+
+
+class SpeculationView(msgspec.Struct, frozen=True, kw_only=True):
+    """What speculative decoding gains for a request that runs alone."""
+
+    tokens_per_step: float
+    """Over the latest decode steps; 0 before the first."""
+    mtp: bool
+    """Whether the model's MTP head drafts tokens, beside prompt lookup."""
+
+
+class ModelView(msgspec.Struct, frozen=True, kw_only=True):
+    """A model's state and placement. A model that is stopping takes no new requests.
+
+    `metrics` and `kv` have one entry for each of `pipelines`, but none for an encoder.
+    """
+
+    name: str
+    state: ModelState
+    reason: str
+    layers: int
+    pipelines: list[list[PipelineStageView]]
+    cause: CauseCode | None = None
+    """The code of `reason`. The model may still be serving on retiring pipelines."""
+    absent: tuple[str, ...] = ()
+    """The names of the stopped and offline machines without which it is down or degraded."""
+    shortage: str = ""
+    """The part of `reason` that says which memory is missing."""
+    metrics: list[PipelineMetrics] = []
+    kv: list[KvView] = []
+    spares: list[SpareView] = []
+    standby: list[StandbyView] = []
+    cannot_lose: list[EssentialNode] = []
+    retiring: list[list[PipelineStageView]] = []
+    """Old pipelines, which serve until their replacements are ready."""
+    warning: str = ""
+    """What seems wrong with the model's output."""
+    degraded: str = ""
+    """Why it runs several times slower than it did; empty if it does not."""
+    speculation: SpeculationView | None = None
+    """None unless the model has an MTP head, or prompt lookup has saved steps."""
+    context: int = 0
+    """The context length: max tokens of prompt and completion together. 0 while it has no
+    pipeline."""
+    max_context: int = 0
+    """The context length that unlimited memory would allow."""
+    can_extend_context: bool = False
+    """Whether `--context` may exceed the native context, by RoPE scaling."""
+    context_note: str = ""
+    """Sentences on why `context` is not the model's own, and what to do."""
+    context_warning: bool = False
+    """Whether the machines make the context too short for coding agents."""
+    agent_context_price: ContextPrice | None = None
+    """The cost of a context long enough for coding agents; None if it has one or no pipeline."""
+    options: ModelOptions = ModelOptions()
+    """What people asked for; defaults are left out."""
+    source: str = ""
+    """The directory or hub id that it was chosen by; empty if that was its name."""
+    size: int = 0
+    """Bytes of its weights."""
+    capabilities: list[str] = []
+    """As Ollama names them."""
+    why_no_images: str = ""
+    """Why `vision` is not among the `capabilities`."""
+    vision_memory: int = 0
+    """Bytes that its vision encoder takes on each first stage, with its working memory."""
+    lacks: list[str] = []
+    """Sentences on which nodes cannot run it and why, and on what it is served without."""
+    why_no_group: str = ""
+    """Why devices with `--tp` are in no tensor-parallel group; empty if none is wanted."""
+    on_demand: bool = False
+    """Whether it was loaded by a request and is unloaded when idle, rather than pinned."""
+    keep_alive: float | None = None
+    """For how many seconds it stays loaded after its last request, unless another model needs the
+    memory. None if it is pinned, or if there is no limit."""
+    expires_in: float | None = None
+    """How much of `keep_alive` is left; all of it while it has requests."""
+
+    @property
+    def encoder(self) -> EncoderTask:
+        return encoder_task_from_capabilities(self.capabilities)
+
+    @property
+    def has_group(self) -> bool:
+        return any(stage.ranks for placement in self.pipelines for stage in placement)
+
+    @property
+    def waits_for_machine(self) -> bool:
+        """Whether it does not answer because machines are `absent`. `reason` then begins so."""
+        return bool(self.absent) and self.state != "serving"
+
+    @property
+    def is_degraded(self) -> bool:
+        """Whether it serves with less than it did, or waits for memory so that it need not."""
+        if self.waits_for_machine:
+            return False
+        return self.cause == "awaits-machine" or (self.state == "serving" and bool(self.degraded))
+
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the model has failed or lacks memory, so that waiting will not help."""
+        return self.state == "failed" or self.cause in NO_MEMORY_CODES
+
+
+class StoredCopy(msgspec.Struct, frozen=True, kw_only=True):
+    """The files of a model on `node` (peer id), which take `size` bytes of its disk. `external` of
+    these belong to a user or another program, and pxd never deletes them."""
+
+    node: str
+    size: int
+    whole: bool
+    external: int = 0
+    layers: list[tuple[int, int]] = []
+    """The ranges [start, end) that it has."""
+    other_revisions: int = 0
+    """How much of `size` belongs to an update, or to the files that one replaces."""
+
+
+class StoredModel(msgspec.Struct, frozen=True, kw_only=True):
+    """A model of which live nodes have files, loaded or not. `complete` says that together they
+    have all, so that it can be loaded without the hub. Other fields are as in `ModelView`, and 0 or
+    empty while only a download has begun."""
+
+    name: str
+    source: str = ""
+    size: int = 0
+    capabilities: list[str] = []
+    max_context: int = 0
+    complete: bool = False
+    is_outdated: bool = False
+    """Whether all copies differ from the files that were last pulled or chosen."""
+    copies: list[StoredCopy] = []
+    revision: str = ""
+    """Changes whenever its files do."""
+    details: ModelDetails = ModelDetails()
+
+
+class LocalModelView(msgspec.Struct, frozen=True, kw_only=True):
+    """A model that another program, such as Ollama, keeps on this machine. `size` is in bytes."""
+
+    name: str
+    program: str
+    format: str
+    size: int
+
+
+class PulledModelView(msgspec.Struct, frozen=True, kw_only=True):
+    """A model that was added to this node with `pxd pull`."""
+
+    name: str
+    state: Literal["fetching", "here", "failed"]
+    progress: float = 0.0
+    """From 0 to 1."""
+    reason: str = ""
+    """Where the files are coming from, or why they cannot be fetched."""
+    notes: tuple[str, ...] = ()
+    """Sentences for the user who has just added the model."""
+
+
+class DownloadView(msgspec.Struct, frozen=True, kw_only=True):
+    """A download from the hub to `node` (peer id), in bytes. The speed is None at first."""
+
+    node: str
+    model: str
+    repository: str
+    done: int
+    total: int
+    bytes_per_s: int | None = None
+
+
+class RemovedCopy(msgspec.Struct, frozen=True, kw_only=True):
+    """What removing a model did on `node` (peer id), which is called `name`. `freed` is in bytes.
+    `left` are the paths with files that pxd did not put there."""
+
+    node: str
+    name: str
+    freed: int = 0
+    left: list[str] = []
+    error: str = ""
+
+
+class RemovedModel(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of removing a model. `offline` names the nodes that follow when they return."""
+
+    model: str
+    copies: list[RemovedCopy] = []
+    is_kept: bool = False
+    """Whether only one machine has freed its copy."""
+    offline: list[str] = []
+
+
+EventKind = Literal[
+    # This node. It has `crashed` if it ended without being stopped. It is `isolated` if all others
+    # fall silent at once.
+    "started",
+    "stopped",
+    "crashed",
+    "woke",
+    "isolated",
+    "rejoined",
+    # Machines. This node has `met` those that were there before it, and finds `missing` those
+    # that went while it was away. One that has `lapsed` was silent, and is back without a restart.
+    "joined",
+    "met",
+    "died",
+    "left",
+    "missing",
+    "lapsed",
+    "returned",
+    "restarted",
+    "removed",
+    "drained",
+    "undrained",
+    # Models.
+    "loaded",
+    "unloaded",
+    "moving",
+    "moved",
+    "grouped",
+    "ungrouped",
+    "interrupted",
+    "failed",
+    "recovered",
+    # Requests.
+    "resumed",
+    "lost",
+]
+
+
+class Event(msgspec.Struct, frozen=True, kw_only=True):
+    """Something that this node has observed. Times are seconds since the epoch, by its clock."""
+
+    at: Timestamp
+    kind: EventKind
+    nodes: dict[str, str] = {}
+    """The affected machines, or those that run `model`: their names at the time, by peer id."""
+    model: str = ""
+    since: Timestamp | None = None
+    """When the downtime that this event ends began, if known."""
+    count: int = 0
+    """The number of affected requests."""
+    reason: str = ""
+
+
+class OutdatedMachine(msgspec.Struct, frozen=True):
+    """A machine that cannot connect until it is updated. `problem` is to follow its name."""
+
+    name: str
+    problem: str
+    remedy: str
+
+
+class ClusterStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The cluster as the node `self_id` sees it. `leader` is None until one is known."""
+
+    self_id: str = msgspec.field(name="self")
+    leader: str | None
+    term: int
+    epoch: str | None
+    nodes: list[NodeView]
+    models: list[ModelView]
+    http: str = ""
+    version: str = ""
+    uptime: float = 0.0
+    hints: list[str] = []
+    """Sentences on why this node sees no other."""
+    outdated: list[OutdatedMachine] = []
+    better_files: list[str] = []
+    """Sentences that offer pulls of files which suit the machines better than those on disk."""
+    stored: list[StoredModel] = []
+    aliases: dict[str, str] = {}
+    """The model of each alias."""
+    downloads: list[DownloadView] = []
+    added: list[PulledModelView] = []
+    progress: dict[str, Progress] = {}
+    """The progress of the models that are being downloaded or loaded, by name."""
+    offline_models: dict[str, str] = {}
+    """The sources, by name, of the models whose files are on offline machines."""
+    pending: list[ModelView] = []
+    """The models that are pinned or waited for, and that the plan does not have."""
+    default_model: str = ""
+    """The chat model for requests that name none; empty while one is being prepared."""
+    events: list[Event] = []
+    """The latest ones, oldest first; `/cluster/events` has all."""
+    describing: str = ""
+    """The model that this node is describing, and the current step."""
+    waits_for: str = ""
+    """What this node is waiting for before it leaves."""
+
+
+class StopResult(msgspec.Struct, frozen=True):
+    """The response to a request to leave. `within` is the max time it waits, in seconds."""
+
+    within: float
+
+
+class Recommendation(msgspec.Struct, frozen=True):
+    """What to expect of a well-known model if the cluster served nothing else."""
+
+    name: str
+    repository: str
+    good_at: str
+    size: int
+    """Bytes of its weights."""
+    memory: int
+    """How many bytes its weights and the KV cache for an agent's context take."""
+    tokens_per_s: float
+    """The estimated decode speed in an agent's session; 0 if the model does not fit."""
+    missing: int
+    """How many bytes of memory are missing; 0 if it fits."""
+    context: int = 0
+    """The tokens that a request could have; 0 if it does not fit."""
+    prompt_tokens_per_s: float = 0.0
+    """The estimated prefill speed for the first prompt of an agent's session."""
+    session_s: float = 0.0
+    """The estimated duration of an agent's session."""
+    quantization: str = ""
+    kv_bits: int = 16
+    needs_cpu: bool = False
+    """Whether some layers or their experts fit on no GPU."""
+    slow: bool = False
+    """Whether an agent's session would take too long to be bearable."""
+    measured_tokens_per_s: float = 0.0
+    """For one request alone, if the cluster serves it now; else 0."""
+    encoder: EncoderTask = ""
+    """The encoder's task; empty for a chat model."""
+    vision: bool = False
+    """Whether it supports images. False if it fits only without its vision encoder."""
+    is_dequantized: bool = False
+    """Whether an executor would dequantize its weights, so that they take more than `size`."""
+
+
+MAX_SEARCH_RESULTS = 50
+
+
+class FoundModel(msgspec.Struct, frozen=True, kw_only=True):
+    """A result of a search. `reason` says why pxd does not run it."""
+
+    name: str
+    size: int
+    """Bytes of its weights; 0 if unknown."""
+    runs: Literal["yes", "untested", "no"]
+    reason: str = ""
+    missing: int | None = None
+    """How many bytes of memory are missing; 0 if it fits, None if unknown."""
+    context: int = 0
+    """The tokens that a request could have; 0 if unknown."""
+    downloads: int | None = None
+    """In the last month, by the hub's count; None for a model of the catalog."""
+    gated: bool = False
+    vision: bool = False
+    """Whether it supports images."""
+
+
+class SearchResult(msgspec.Struct, frozen=True):
+    """The models that a search found. `error` says why the hub's results are missing."""
+
+    models: list[FoundModel]
+    error: str = ""
+
+
+class StartupInfo(msgspec.Struct, frozen=True):
+    """What a person needs to know once a node is up."""
+
+    http: str
+    serves: tuple[str, ...] = ()
+    """The models being served; empty until this node hears what the others have chosen."""
+    better: str = ""
+    """A well-known model that fits this node, if it serves only the demo."""
+    warning: str = ""
+    """Why it does not use a GPU that the machine has, or had."""
+    shared: str = ""
+    """The URL at which other machines reach the API, if they do."""

@@ -1,0 +1,650 @@
+"""Builds the parts of a daemon, starts and stops them.
+
+`Node` only wires the parts together, and is what the HTTP API calls. The main ones are:
+- `network`: the connections to other nodes.
+- `gossip`: spreads each node's record (its devices and state), and derives the leader.
+- `cluster`: this node's view of all those records.
+- `plans`: receives the leader's plan, which says which node runs which layers.
+- `data_plane`: runs this node's layers, and takes requests through them.
+- `access`: the cluster key and the bans.
+
+Order matters in `run`. Keys and bans apply before the network listens, and the models on disk are
+known before the API answers. At the end, the goodbye is sent before the nursery is cancelled.
+`_on_gossip_event` runs inside gossip, and must not block. `tests/e2e/test_cluster.py` tests the
+wiring with real daemons.
+"""
+
+import logging
+import secrets
+import sys
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Literal
+
+import msgspec
+import trio
+
+import pxd
+from pxd import identity
+from pxd.api.access.sharing import Sharing
+from pxd.api.app import create_app
+from pxd.api.http.server import serve as serve_http
+from pxd.api_types.status import (
+    ClusterStatus,
+    Event,
+    LocalModelView,
+    Recommendation,
+    SearchResult,
+    StartupInfo,
+)
+from pxd.cluster.diverged_plans import reachable_members
+from pxd.cluster.plans import Plan
+from pxd.cluster.records import Device, LastUsed, NodeRecord
+from pxd.daemon import startup
+from pxd.daemon.startup import StoredIdentity
+from pxd.doctor.doctor import Doctor
+from pxd.doctor.findings import DoctorReport
+from pxd.executors.client.devices import store_speeds
+from pxd.executors.client.executor_choice import software_fingerprint
+from pxd.executors.client.ready_executors import ReadyExecutors
+from pxd.executors.client.unusable_gpu import UNUSED_GPU
+from pxd.machine import memory_budget
+from pxd.machine.memory_budget import assign_memory_offers
+from pxd.machine.process import log_output
+from pxd.machine.process.notify import notify_systemd, publish_daemon_address
+from pxd.p2p.address.address_book import has_saved_peers
+from pxd.p2p.address.announced import parse_announced
+from pxd.p2p.address.link_ends import parse_trusted_links
+from pxd.p2p.address.multiaddrs import select_ticket_addresses
+from pxd.p2p.gossip import Gossip, GossipEvent
+from pxd.p2p.libp2p_network import Libp2pNetwork
+from pxd.p2p.signatures import NodeSigner
+from pxd.p2p.transport.listeners import choose_endpoint
+from pxd.serving.cluster_state.plan_sync import PlanSync
+from pxd.serving.cluster_state.view import Cluster, StateFile
+from pxd.serving.data_plane import DataPlane
+from pxd.serving.devices.keep_awake import keep_awake
+from pxd.serving.devices.lost_gpus import retry_lost_gpus
+from pxd.serving.devices.memory_offer import MemoryOffers
+from pxd.serving.devices.speeds import correct_devices
+from pxd.serving.leader.loop import Leader
+from pxd.serving.model_manager.manager import ModelManager
+from pxd.serving.model_manager.merge_runner import MergeRunner
+from pxd.serving.model_manager.offline import offline_models
+from pxd.serving.model_state.context_watcher import ContextWatcher
+from pxd.serving.operations.access_control import AccessControl
+from pxd.serving.operations.api_keys import ApiKeys
+from pxd.serving.operations.drain import Drains
+from pxd.serving.operations.find_node import NodeCallError
+from pxd.serving.operations.former_members import FormerMembers
+from pxd.serving.operations.leave import ActiveRequests, GracefulShutdown
+from pxd.serving.operations.logs import NodeLogs
+from pxd.serving.operations.model_settings import SettingsManager
+from pxd.serving.operations.operations import Operations
+from pxd.serving.operations.remove_model import ModelRemover
+from pxd.serving.operations.restart import Restarter
+from pxd.serving.operations.served_models import ServedModels, choice_from_state
+from pxd.serving.pipeline.stage_host import BUSY_S
+from pxd.serving.requests.find_model import default_model
+from pxd.serving.requests.ingress import ChatIngress
+from pxd.serving.requests.model_loader import FIND_TIMEOUT_S, ModelLoader
+from pxd.serving.self_test import SelfTest
+from pxd.serving.status.event_log import EventLog
+from pxd.serving.status.former_members import with_former_members
+from pxd.serving.status.hints import explain_rejection, get_connection_hints, with_other_protocols
+from pxd.serving.status.link_probe import LinkProber
+from pxd.serving.status.local_models import list_unused_local_models
+from pxd.serving.status.planner_inputs import Planning, export_planner_inputs
+from pxd.serving.status.recommendations import recommend, suggest_better_files
+from pxd.serving.status.search import search_models
+from pxd.serving.status.view import (
+    model_views,
+    node_views,
+    unplanned_views,
+    with_offline_reasons,
+    with_speeds,
+)
+from pxd.settings import DEFAULT_HTTP, DEFAULT_LISTEN, DEMO_MODEL, Settings, StartupError
+from pxd.store.pull_status import download_views, pull_views
+from pxd.store.stored import stored_models
+from pxd.units import parse_layers
+from pxd.views.events import WARNING_EVENTS, format_event, select_recent_events
+from pxd.views.formats import disambiguate_names
+from pxd.web.routes import page_routes
+from pxd.wire import Buffer, Filler, Frame, Weights
+
+log = logging.getLogger("pxd.node")
+
+AfterStop = Literal["exit", "restart", "new-identity"]
+"""What the process does once `Node.run` has returned. It continues with a new identity if another
+machine runs with the same node key."""
+
+LEAVE_DEADLINE_S = 1.5
+ADDRESSES_EVERY_S = 15.0
+MAX_ADDRESSES = 16
+DESCRIBE_BYTES = 384 << 20
+"""What an executor takes beyond its overhead to try a tokenizer of 250,000 tokens."""
+
+
+class Node:
+    """Connects the parts of one daemon. Use `run`.
+
+    The tasks that they start run in `nursery`, which ends with the node.
+    """
+
+    def __init__(
+        self,
+        settings: Settings,
+        stored: StoredIdentity,
+        devices: Sequence[Device],
+        executors: ReadyExecutors,
+        nursery: trio.Nursery,
+    ) -> None:
+        self._nursery = nursery
+        self.settings = settings
+        self.control_token = secrets.token_urlsafe(32)
+        self.sharing = Sharing(settings)
+        self._started_at = time.monotonic()
+        self._http_url = ""
+        self.after_stop: AfterStop = "exit"
+        self._cluster_id = stored.ring.cluster
+        self._stop_requested = trio.Event()
+        self._expects_peers = bool(settings.join) or settings.files.peers.exists()
+
+        # Network, membership and access.
+        self.network = Libp2pNetwork(
+            node_seed=stored.node_seed,
+            new_seed=stored.new_seed,
+            cluster_key=stored.ring.key,
+            listen=choose_endpoint(settings.listen, DEFAULT_LISTEN),
+            mdns=settings.mdns,
+            peers_file=settings.files.peers,
+            join=stored.join,
+            announced=parse_announced(settings.announce),
+            trusted_links=parse_trusted_links(settings.trusted_link),
+        )
+        state_file = StateFile(settings.files, stored.state, stored.save_error)
+        self.gossip = Gossip(
+            self.network,
+            self._build_initial_record(stored.state, devices),
+            signer=NodeSigner(stored.node_seed),
+            term=stored.state.term,
+            seed=secrets.randbits(32),
+            expects_peers=self._expects_peers,
+            persist=self._persist,
+        )
+        cluster = Cluster(self.gossip, state_file)
+        self.cluster = cluster
+        cluster.model_settings = stored.model_settings
+        self.clients = ActiveRequests(cluster.changed)
+        self.access = AccessControl(
+            self.network,
+            cluster,
+            settings.files,
+            stored.ring,
+            stored.bans,
+            stored.api_keys,
+            self._apply_keys_and_bans,
+        )
+
+        # Models and inference.
+        first_device = devices[0] if devices else Device()
+        # The lambdas below refer to parts that are built later.
+        merge_runner = MergeRunner(
+            cluster,
+            lambda: self.data_plane.stages.wait_until_shrunk(),
+            executors.expect_model,
+            has_memory_limit=bool(settings.memory) and not first_device.has_own_memory,
+        )
+        executors.borrow_memory = partial(
+            merge_runner.borrow_memory, first_device.overhead + DESCRIBE_BYTES
+        )
+        self.models = ModelManager(
+            self.network,
+            cluster,
+            settings.files,
+            executors.describe,
+            merge_runner,
+            self.access.set_entry,
+            lambda name, values: self.model_settings.store(name, values),
+            nursery,
+        )
+        specs = self.models.specs
+        tokenizers = self.models.tokenizers
+        self.data_plane = DataPlane(
+            self.network,
+            cluster,
+            self.models,
+            tokenizers,
+            executors.open,
+            settings,
+            nursery,
+        )
+        self._context_watcher = ContextWatcher(cluster)
+        self.plans = PlanSync(self.network, cluster, self._on_plan)
+        offers = MemoryOffers(cluster, settings, devices)
+        self.data_plane.stages.before_load = offers.before_load
+        self._loops = (
+            offers.run,
+            Leader(self.network, cluster, specs, self.plans).run,
+            SelfTest(cluster, self.data_plane, tokenizers).run,
+        )
+
+        # Administration and status.
+        self.model_settings: SettingsManager = SettingsManager(cluster, self.access, self.models)
+        served_models = ServedModels(
+            cluster, self.models, settings.model, self.model_settings.store
+        )
+        self.api_keys = ApiKeys(self.network, cluster, self.access)
+        self.operations = Operations(
+            served_models,
+            ModelRemover(
+                self.network,
+                cluster,
+                self.models,
+                self.loader.unload,
+                settings.files.kv_offload,
+            ),
+            Drains(self.network, cluster, self.data_plane.stages, executors.keep_ready),
+            FormerMembers(cluster, self.access, settings.files.former_members),
+            NodeLogs(self.network, cluster, settings.files.log),
+            Restarter(self.network, cluster, self._stop_to_restart),
+        )
+        self.events = EventLog(cluster, self.status, settings.files.events, self._log_event)
+        self._link_prober = LinkProber(self.network, cluster, self.models.store)
+        self._shutdown = GracefulShutdown(cluster, self.clients, settings.leave_timeout)
+        self._doctor = Doctor(self.network, cluster, self.status, settings)
+        self.network.on_frame(self._on_frame, self._should_read_body)
+        self.gossip.on_event(self._on_gossip_event)
+
+    def _build_initial_record(
+        self, state: identity.NodeState, devices: Sequence[Device]
+    ) -> NodeRecord:
+        """Return the record with which this node introduces itself to the cluster."""
+        settings = self.settings
+        return NodeRecord(
+            id=self.network.peer_id,
+            name=settings.name,
+            incarnation=state.incarnation,
+            pxd=pxd.__version__,
+            devices=assign_memory_offers(settings, devices),
+            software=software_fingerprint(settings, devices) if devices else "",
+            reserved=memory_budget.DAEMON_BYTES,
+            max_layers=settings.max_layers,
+            tensor_parallel=settings.tensor_parallel,
+            fixed_layers=parse_layers(settings.layers) if settings.layers else None,
+            max_requests=settings.max_requests or 0,
+            priority=settings.priority,
+            term=state.term,
+            choice=choice_from_state(state),
+            prepares_model=bool(settings.model or state.asked),
+            last_used=LastUsed(*state.last_used),
+            drained=state.drained,
+            drain_forced=state.drain_forced,
+            drained_until=state.drained_until,
+            relay=settings.relay,
+            started=time.time(),
+        )
+
+    async def run(self, started: Callable[[StartupInfo], None]) -> None:
+        """Serve until `stop` is called, then leave. `started` is called once the API is up.
+
+        `after_stop` then says what the process should do next.
+
+        Raises:
+            StartupError: A port is taken.
+        """
+        log_output.set_node_name_lookup(self._node_names)
+        await self._apply_keys_and_bans(self.access.ring, self.access.bans.banned)
+        closing = trio.Event()
+        http_done = trio.Event()
+        try:
+            await self._nursery.start(self.network.run)
+            # The node must know its models before it answers requests.
+            await self._nursery.start(self.models.run, self.data_plane.stages.on_files_damaged)
+            await self._start_http(closing, http_done)
+        except OSError as error:
+            raise StartupError(str(error)) from error
+        await self.sharing.restore()
+        await self._start_services()
+
+        with publish_daemon_address(self.settings.files, self._http_url, self.control_token):
+            started(await self.started())
+            notify_systemd(f"READY=1\nSTATUS=API at {self._http_url}")
+            await self._stop_requested.wait()
+            will_restart = self.after_stop == "restart"
+            if not will_restart:
+                log.info("stopping")
+            # After STOPPING, systemd kills a process that does not end.
+            notify_systemd("STATUS=restarting" if will_restart else "STOPPING=1")
+            await self._shutdown.prepare()
+
+        closing.set()
+        await self.events.close()
+        # Others would take a copy's goodbye for that of the original.
+        if not self.network.copied.is_set():
+            await self.gossip.leave(LEAVE_DEADLINE_S)
+        await http_done.wait()
+        self._nursery.cancel_scope.cancel()
+
+    async def _start_http(self, closing: trio.Event, done: trio.Event) -> None:
+        """Start the HTTP server. It shuts down when `closing` is set, and then sets `done`."""
+        http = choose_endpoint(self.settings.http, DEFAULT_HTTP)
+        app = create_app(self, page_routes)
+        tls = startup.load_tls_context(self.settings)
+        server = partial(
+            serve_http, app, *http, shutdown=closing, tls=tls, network=self.sharing.listener
+        )
+        self._http_url = await self._nursery.start(_serve_then_signal, server, done)
+
+    async def _start_services(self) -> None:
+        """Start the background tasks. trio runs them in no fixed order, except around gossip.
+
+        Before gossip starts, the record has this node's addresses, and the tasks that react to
+        other members are scheduled.
+        """
+        nursery = self._nursery
+        nursery.start_soon(self.access.run)
+        nursery.start_soon(self.data_plane.run)
+        nursery.start_soon(self.plans.run)
+        self._publish_addresses()
+        await nursery.start(self.gossip.run)
+        nursery.start_soon(self._keep_addresses_published)
+        nursery.start_soon(self.cluster.keep_state_saved)
+        for loop in (*self._loops, self.operations.run):
+            nursery.start_soon(loop)
+        nursery.start_soon(self._context_watcher.run)
+        nursery.start_soon(correct_devices, self.cluster, partial(store_speeds, self.settings))
+        nursery.start_soon(retry_lost_gpus, self.cluster)
+        nursery.start_soon(self._link_prober.run)
+        nursery.start_soon(self._link_prober.all_reduces.run)
+        nursery.start_soon(partial(self.events.run, expects_peers=self._expects_peers))
+        nursery.start_soon(self._stop_if_identity_is_cloned)
+        if sys.platform == "darwin":
+            stages = self.data_plane.stages
+            nursery.start_soon(keep_awake, lambda: self.clients.count > 0 or stages.is_busy())
+
+    async def restart_when_idle(self) -> None:
+        """Restart between requests and pulls, unless the node could not start again."""
+        store = self.models.store
+        while self.clients.count or self.data_plane.stages.is_busy() or store.status_text:
+            with trio.move_on_after(BUSY_S):
+                await self.cluster.changed.event.wait()
+        try:
+            await self.operations.restarter.restart(None, now=False)
+        except NodeCallError as error:
+            log.warning("%s", error)
+
+    async def _stop_if_identity_is_cloned(self) -> None:
+        """Stop once another machine turns out to run with this node's key."""
+        await self.network.copied.wait()
+        if not self._stop_requested.is_set():
+            self._request_stop("new-identity", now=True)
+
+    def stop(self, *, now: bool = False) -> float:
+        """Begin to leave; return the maximum seconds that this waits for others.
+
+        It overrides a pending restart.
+        """
+        return self._request_stop("exit", now=now)
+
+    def _stop_to_restart(self, now: bool) -> float | None:
+        """Like `stop`, but start again afterwards. Return None if already stopping for good."""
+        if self._stop_requested.is_set() and self.after_stop != "restart":
+            return None
+        return self._request_stop("restart", now=now)
+
+    def _request_stop(self, after_stop: AfterStop, *, now: bool) -> float:
+        self.after_stop = after_stop
+        self._stop_requested.set()
+        if now:
+            self._shutdown.hurry()
+        return 0.0 if now else self.settings.leave_timeout
+
+    def _node_names(self) -> dict[str, str]:
+        """Return names by peer id as the status shows them, and the last names of former nodes."""
+        return (
+            {ban.peer: ban.name for ban in self.access.banned()}
+            | {peer: machine.name for peer, machine in self.events.history.machines.items()}
+            | disambiguate_names(self.cluster.node_names())
+        )
+
+    def _log_event(self, event: Event) -> None:
+        # Other events are already logged where they happen.
+        if event.model or event.kind == "lost":
+            level = logging.WARNING if event.kind in WARNING_EVENTS else logging.INFO
+            log.log(level, "%s", format_event(event, self._node_names()))
+
+    @property
+    def ingress(self) -> ChatIngress:
+        return self.data_plane.ingress
+
+    @property
+    def loader(self) -> ModelLoader:
+        return self.data_plane.ingress.loader
+
+    def ticket(self) -> str:
+        """Return the text with which another machine can join; it contains the cluster key."""
+        ring = self.access.ring
+        network = self.network
+        addresses = (*select_ticket_addresses(network.addresses()), *network.circuit_addresses())
+        return str(identity.Ticket(ring.key, addresses, ring.cluster, ring.generation))
+
+    async def started(self) -> StartupInfo:
+        """Return what to tell the user once the node has started."""
+        # `--model` comes first, then the pinned models, then the default of a node on its own.
+        model_names = self.cluster.choice.names
+        if not model_names and not self._expects_peers:
+            model_names = (default_model(self.cluster),)
+        if asked := self.settings.model or self.cluster.state.asked:
+            model_names = (asked,)
+        recommended_model = await self._recommend_model() if model_names == (DEMO_MODEL,) else ""
+        sharing = self.sharing.status()
+        shared_url = sharing.urls[0] if sharing.shared and sharing.urls else ""
+        return StartupInfo(
+            self._http_url,
+            model_names,
+            recommended_model,
+            self.cluster.problem_of(UNUSED_GPU),
+            shared_url,
+        )
+
+    async def _recommend_model(self) -> str:
+        """Return a chat model that fits this node's first device, or "" if none does."""
+        # Planning all models for many GPUs would delay the start by seconds.
+        member = self.cluster.members[self.cluster.me]
+        record = msgspec.structs.replace(member.record, devices=member.record.devices[:1])
+        alone = {record.id: msgspec.structs.replace(member, record=record)}
+        models = await trio.to_thread.run_sync(recommend, alone)
+        for model in models:
+            if not model.missing and not model.encoder:
+                return model.name
+        return ""
+
+    def invite(self) -> identity.InvitationStatus:
+        return self.network.invite(self.ticket)
+
+    def invited(self) -> identity.InvitationStatus | None:
+        """Return the status of the latest invitation, if there is one."""
+        return self.network.invited()
+
+    async def join(self, ticket: identity.Ticket) -> None:
+        """Move this running node to the ticket's cluster."""
+        alone = not has_saved_peers(self.settings.files.peers)
+        await self.access.adopt_ticket(ticket, alone=alone and not self.network.peers())
+        self.network.join(ticket.addresses)
+
+    def status(self) -> ClusterStatus:
+        peers = self.network.peers()
+        now = trio.current_time()
+        uptime = time.monotonic() - self._started_at
+        plan = self.cluster.plan
+        nodes = node_views(
+            self.gossip.members,
+            now,
+            plan=plan,
+            own_id=self.network.peer_id,
+            routes={peer: self.network.route_of(peer) for peer in peers},
+            refused="" if peers else explain_rejection(self.network.refusals(), time.time()),
+        )
+        live = self.cluster.live_records()
+        models = model_views(
+            plan,
+            self.cluster.members,
+            self.models.tokenizers.optional_capabilities,
+            self._context_watcher.peak_contexts,
+            self.cluster.model_uses(),
+            now,
+        )
+        store = self.models.store
+        pulled = pull_views(self.cluster, store)
+        status = ClusterStatus(
+            self_id=self.network.peer_id,
+            leader=self.gossip.leader,
+            term=self.gossip.term,
+            epoch=str(plan.epoch) if plan else None,
+            nodes=with_former_members(
+                nodes, self.cluster.record.former_members, self.cluster.now()
+            ),
+            models=with_offline_reasons(models, self.cluster),
+            http=self._http_url,
+            version=pxd.__version__,
+            uptime=round(uptime, 1),
+            hints=get_connection_hints(
+                self.network.discovery(),
+                self.network.refusals(),
+                connected=bool(peers),
+                expects_peers=self._expects_peers,
+                former_members=self.cluster.record.former_members,
+                uptime=uptime,
+                now=time.time(),
+            ),
+            stored=stored_models(live, self.cluster.model_settings),
+            downloads=download_views(live),
+            aliases=self.model_settings.aliases(),
+            added=pulled,
+            progress=self.loader.progress.poll_all(pulled, store.disk.hasher.progress.copy()),
+            pending=with_offline_reasons(unplanned_views(self.cluster), self.cluster),
+            offline_models=offline_models(self.cluster),
+            default_model=default_model(self.cluster),
+            events=list(select_recent_events(self.events.history.events, notable=40, routine=10)),
+            describing=store.status_text,
+            waits_for=self._shutdown.waits_for,
+        )
+        return with_other_protocols(
+            status, self.network.refusals(), self._node_names(), time.time()
+        )
+
+    async def status_with_speeds(self) -> ClusterStatus:
+        """Return `status` with the estimates that are too slow for the event loop."""
+        status = self.status()
+        plan = self.cluster.plan
+        members = dict(self.cluster.members)
+        models = await trio.to_thread.run_sync(with_speeds, status.models, plan, members)
+        pulls = await trio.to_thread.run_sync(list, suggest_better_files(status.stored, members))
+        return msgspec.structs.replace(status, models=models, better_files=pulls)
+
+    def metrics(self) -> bytes:
+        return self.data_plane.metrics()
+
+    async def doctor(self) -> DoctorReport:
+        return await self._doctor.examine()
+
+    async def planning(self, model: str) -> Planning | None:
+        with trio.move_on_after(FIND_TIMEOUT_S):
+            while self.cluster.plan is None:
+                await self.cluster.changed.event.wait()
+        model = model or default_model(self.cluster, may_load=False)
+        inputs = export_planner_inputs(self.cluster.plan, self.cluster.members, model)
+        if inputs is None:
+            return None
+        settings = self.cluster.model_settings
+        names = [name for name in settings.models if settings.for_model(name).kv_bits == 8]
+        return msgspec.structs.replace(inputs, kv_8_bit=names)
+
+    async def local_models(self) -> list[LocalModelView]:
+        scan = partial(list_unused_local_models, self.status().stored)
+        return await trio.to_thread.run_sync(scan, abandon_on_cancel=True)
+
+    async def recommendations(self) -> list[Recommendation]:
+        return await trio.to_thread.run_sync(recommend, dict(self.cluster.members))
+
+    async def search_models(self, words: str, limit: int) -> SearchResult:
+        search = partial(search_models, words, limit, dict(self.cluster.members))
+        return await trio.to_thread.run_sync(search, abandon_on_cancel=True)
+
+    def _on_gossip_event(self, _event: GossipEvent) -> None:
+        """Notify all parts that depend on the view of the cluster that it has changed.
+
+        Tasks that wait for `cluster.changed` run only after this returns, so they see all updates.
+        """
+        self.operations.served_models.on_change()
+        relays = (record.id for record in self.cluster.live_records() if record.relay)
+        alive = reachable_members(self.cluster.members)
+        self.network.use_relays(frozenset(relays), frozenset(alive))
+        self.plans.on_change()
+        self.access.on_change()
+        self.api_keys.on_change()
+        self.data_plane.on_change()
+        self.cluster.changed.notify()
+
+    async def _apply_keys_and_bans(self, ring: identity.Keyring, banned: frozenset[str]) -> None:
+        """Apply the current cluster keys and bans to the network and to gossip."""
+        if ring.cluster != self._cluster_id:
+            self._cluster_id = ring.cluster
+            self._reset_for_new_cluster()
+        self.network.set_keys(ring)
+        self.gossip.expel(banned)
+        await self.network.set_banned(banned)
+        self.cluster.update(access_digest=self.access.digest, keys=ring.generation)
+
+    def _reset_for_new_cluster(self) -> None:
+        """Keep this node's old pins and plans from replacing those of the cluster that it joins."""
+        if choice := self.cluster.record.choice:
+            # Stamp 0 marks this node's choice of models as the oldest.
+            self.cluster.update(choice=msgspec.structs.replace(choice, stamp=0))
+        self.events.on_joining_cluster()
+        self.gossip.reset_seniority()
+        self.plans.forget()
+
+    def _on_plan(self, plan: Plan) -> None:
+        self.data_plane.apply(plan)
+        self.cluster.update(plan=plan.epoch)
+
+    async def _persist(self, incarnation: int, term: int) -> None:
+        await self.cluster.save(incarnation=incarnation, term=term)
+
+    async def _keep_addresses_published(self) -> None:
+        """Publish new addresses when they change, as laptops move between networks."""
+        while True:
+            with trio.move_on_after(ADDRESSES_EVERY_S):
+                await self.network.wait_for_network_change()
+            self._publish_addresses()
+
+    def _publish_addresses(self) -> None:
+        self.cluster.update(addresses=self.network.addresses()[:MAX_ADDRESSES])
+
+    def _should_read_body(self, peer: str, frame: Frame) -> bool:
+        """Whether to read the body of a frame whose header has arrived."""
+        if isinstance(frame, Weights):
+            return self.models.store.sources.receiver.expects(peer, frame)
+        return self.data_plane.stages.should_read_body(peer, frame)
+
+    async def _on_frame(self, peer: str, frame: Frame, body: Buffer) -> None:
+        if isinstance(frame, Filler):  # part of a bandwidth measurement
+            self._link_prober.meter.on_filler_frame(peer, frame)
+        elif isinstance(frame, Weights):
+            self.models.store.sources.receiver.on_frame(peer, frame, body)
+        else:
+            self.cluster.mark_busy()
+            await self.data_plane.on_frame(peer, frame, body)
+
+
+async def _serve_then_signal(
+    server: Callable[..., Awaitable[None]], done: trio.Event, *, task_status: "trio.TaskStatus[str]"
+) -> None:
+    try:
+        await server(task_status=task_status)
+    finally:
+        done.set()

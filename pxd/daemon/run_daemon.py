@@ -1,0 +1,246 @@
+"""Runs the daemon until it is stopped.
+
+It locks the data directory, finds the devices, prepares the executors (the processes that run
+models), and then runs a `Node`. That module is slow to import, so it is imported late and in a
+thread, when signals are already handled.
+"""
+
+import logging
+import os
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
+from typing import TYPE_CHECKING, NamedTuple
+
+import trio
+
+import pxd
+from pxd import identity
+from pxd.cluster.records import Device
+from pxd.executors.client.devices import (
+    is_unused_gpu_free,
+    load_cached_devices,
+    measure_devices,
+    query_free_memory,
+)
+from pxd.executors.client.executor_choice import add_preferred_executor
+from pxd.executors.client.gpu_visibility import device_environment, environment_for_device
+from pxd.executors.client.ready_executors import ReadyExecutors
+from pxd.executors.client.unusable_gpu import FULL_GPU_HINT, UNUSED_GPU
+from pxd.executors.client.worker_process import WorkerExecutor, open_executor
+from pxd.executors.protocol import ExecutorError
+from pxd.machine import hardware
+from pxd.machine.process import log_output, memory, scratch
+from pxd.machine.process.lean_imports import import_quickly
+from pxd.machine.process.signals import stop_on_signal
+from pxd.settings import DataFiles, Settings, StartupError
+
+if TYPE_CHECKING:
+    from pxd.api_types.status import StartupInfo
+    from pxd.daemon.node import Node
+    from pxd.daemon.startup import StoredIdentity
+
+log = logging.getLogger("pxd.node")
+
+TRIM_EVERY_S = 10.0
+DRIVER_CHECK_S = 30.0
+FULL_GPU_CHECK_S = 10.0
+
+
+class _NodeResources(NamedTuple):
+    identity: "StoredIdentity"
+    devices: tuple[Device, ...]
+    executors: ReadyExecutors
+    unused_gpu_reasons: list[str]
+    num_gpus: int
+    """How many had a working driver before the devices were measured."""
+
+
+async def run(settings: Settings, *, started: Callable[["StartupInfo"], None]) -> bool:
+    """Run a daemon until SIGINT, SIGTERM or `Node.stop`. After a second signal it no longer waits
+    for anything, and a third SIGINT ends it without a goodbye.
+
+    Returns whether it has ended in order to restart.
+    Raises `IdentityError` and `StartupError` with a message for people.
+    """
+    identity.prepare_data_dir(settings.data_dir)
+    try:
+        return await _run(settings, started)
+    except BaseExceptionGroup as group:
+        error = _find_user_error(group)
+        if error is None:
+            raise
+        raise error from None
+
+
+def _lock_models_dir(settings: Settings) -> AbstractContextManager[object]:
+    """Claim `--models-dir`, where two nodes would delete each other's files."""
+    if settings.models_dir is None:
+        return nullcontext()
+    store = settings.files.store
+    if any((unused := DataFiles(settings.data_dir).store).glob("blobs/*")):
+        log.warning("the models in %s are not used; move them to %s, or delete them", unused, store)
+    try:
+        store.parent.mkdir(exist_ok=True)
+        store.mkdir(exist_ok=True, mode=0o700)
+        return identity.lock_data_dir(store / "lock")
+    except OSError as error:
+        reason = f"{error.strerror}; is its disk mounted?"
+    except identity.IdentityError:
+        reason = "it is read-only, or another node uses it; choose another directory"
+    raise StartupError(f"cannot use --models-dir {store.parent}: {reason}")
+
+
+async def _run(settings: Settings, started: Callable[["StartupInfo"], None]) -> bool:
+    with identity.lock_data_dir(settings.files.lock), _lock_models_dir(settings):
+        log_output.add_log_file(settings.files.log)
+        log.info("starting %s with pxd %s, process %d", settings.name, pxd.__version__, os.getpid())
+        # Executors leave files behind if their daemon was killed.
+        scratch.remove(settings.files.scratch)
+        if not settings.kv_offload:
+            scratch.remove(settings.files.kv_offload)
+        return await _Daemon(settings, started).run()
+
+
+class _Daemon:
+    """Takes the process through startup and then runs a node. A signal can stop either phase."""
+
+    def __init__(self, settings: Settings, on_started: Callable[["StartupInfo"], None]) -> None:
+        self._settings = settings
+        self._on_started = on_started
+        self._startup_scope = trio.CancelScope()
+        self._node: Node | None = None
+
+    async def run(self) -> bool:
+        """Run until stopped, and return whether the process should restart."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(stop_on_signal, self._stop)
+            with self._startup_scope:
+                resources = await _start_up(self._settings, nursery)
+            # An import in a thread cannot be cancelled, so startup may finish despite a signal.
+            if not self._startup_scope.cancel_called:
+                await self._run_node(resources)
+            nursery.cancel_scope.cancel()
+        return self._node is not None and self._node.after_stop == "restart"
+
+    def _stop(self, now: bool) -> None:
+        if self._node is None:
+            self._startup_scope.cancel()
+        else:
+            self._node.stop(now=now)
+
+    async def _run_node(self, resources: _NodeResources) -> None:
+        from pxd.daemon import startup
+        from pxd.daemon.node import Node
+
+        node_identity = resources.identity
+        while True:
+            async with trio.open_nursery() as tasks:
+                node = Node(
+                    self._settings, node_identity, resources.devices, resources.executors, tasks
+                )
+                self._node = node
+                node.cluster.report_problem(UNUSED_GPU, "; ".join(resources.unused_gpu_reasons))
+                if resources.unused_gpu_reasons:
+                    tasks.start_soon(_restart_for_late_gpu, node, self._settings, resources)
+                await node.run(self._on_started)
+            if node.after_stop != "new-identity":
+                return
+            # Another machine runs with the same key, so start over with a new one.
+            node_identity = startup.regenerate_identity(self._settings)
+
+
+async def _start_up(settings: Settings, nursery: trio.Nursery) -> _NodeResources:
+    """Load the node's identity, find its devices, and create the executor pool."""
+    # An endpoint (`--memory 0`) has no devices. Others reuse earlier measurements.
+    stored = () if settings.is_endpoint else load_cached_devices(settings)
+    devices = _apply_executor_choice(stored, settings)
+    are_devices_known = bool(devices) or settings.is_endpoint
+    await trio.to_thread.run_sync(import_quickly, "pxd.daemon.node")
+    from pxd.daemon import startup
+
+    node_identity = startup.load_identity(settings)
+    unused_gpu_reasons: list[str] = []
+    num_gpus = _count_working_gpus()
+    if not are_devices_known:
+        measured = await measure_devices(settings, unused_gpu_reasons.append)
+        devices = _apply_executor_choice(measured, settings)
+    devices = await query_free_memory(devices)
+    executors = _prepare_executors(devices, settings, nursery)
+    memory.release()
+    nursery.start_soon(_trim_memory_regularly)
+    return _NodeResources(node_identity, devices, executors, unused_gpu_reasons, num_gpus)
+
+
+def _count_working_gpus() -> int:
+    maker, gpus = hardware.find_gpus()
+    return 0 if maker == "NVIDIA" and not hardware.nvidia_driver() else len(gpus)
+
+
+async def _restart_for_late_gpu(node: "Node", settings: Settings, started: _NodeResources) -> None:
+    """Restart once a further GPU works, as a node's devices are fixed at its start. Its driver may
+    have come late, or another program may have held its memory."""
+    was_gpu_full = any(FULL_GPU_HINT in reason for reason in started.unused_gpu_reasons)
+    while True:
+        await trio.sleep(FULL_GPU_CHECK_S if was_gpu_full else DRIVER_CHECK_S)
+        num_gpus = await trio.to_thread.run_sync(_count_working_gpus)
+        if num_gpus > started.num_gpus:
+            break
+        if was_gpu_full and await is_unused_gpu_free(settings, started.devices, num_gpus):
+            break
+    log.info("a further GPU works now; restarting to use it")
+    await node.restart_when_idle()
+
+
+async def _trim_memory_regularly() -> None:
+    """Give back what sending weights and large requests have freed, which glibc would keep."""
+    while True:
+        await trio.sleep(TRIM_EVERY_S)
+        await trio.to_thread.run_sync(memory.trim)
+
+
+def _apply_executor_choice(devices: tuple[Device, ...], settings: Settings) -> tuple[Device, ...]:
+    """Apply `--executor` to each device's list of engines."""
+    return tuple(add_preferred_executor(settings.executor, device) for device in devices)
+
+
+def _prepare_executors(
+    devices: tuple[Device, ...], settings: Settings, nursery: trio.Nursery
+) -> ReadyExecutors:
+    """Return the pool that starts executor processes on these devices."""
+    safetensors_device = next(
+        (device for device in devices if device.can_run_format(gguf=False)), Device()
+    )
+    kinds = safetensors_device.executors_for_format(gguf=False)
+    files = settings.files
+    # MLX runs more architectures. Beside a GPU it would use the CPU, so do not suggest it there.
+    suggests_mlx = (
+        settings.executor == "auto" and safetensors_device.kind == "cpu" and kinds == ("torch",)
+    )
+    environments = [environment_for_device(device) for device in devices]
+
+    def open_new(kind: str, device: int | None) -> WorkerExecutor:
+        if device is not None and device >= len(devices):
+            raise ExecutorError("the plan counts on a device that this node no longer has")
+        environment = device_environment(None) if device is None else environments[device]
+        suggested_kind = "mlx" if suggests_mlx and kind == "torch" else None
+        return open_executor(
+            kind, other=suggested_kind, scratch_root=files.scratch, environment=environment
+        )
+
+    offload_directory = str(files.kv_offload) if settings.kv_offload else ""
+    limited = settings.memory is not None
+    return ReadyExecutors(
+        devices, open_new, files.descriptions, nursery, offload_directory, limited=limited
+    )
+
+
+def _find_user_error(group: BaseExceptionGroup[BaseException]) -> Exception | None:
+    """Return the first exception in `group` whose message is meant for people."""
+    for error in group.exceptions:
+        if isinstance(error, (StartupError, identity.IdentityError)):
+            return error
+        if isinstance(error, BaseExceptionGroup):
+            nested_error = _find_user_error(error)
+            if nested_error:
+                return nested_error
+    return None

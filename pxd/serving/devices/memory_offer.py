@@ -1,0 +1,191 @@
+"""Lets a node's offers follow the memory that its other programs leave (`Device.offer`).
+
+An offer is what is free plus what pxd holds. It never falls below what loaded stages reserve.
+Sizes are in bytes.
+"""
+
+import logging
+import sys
+from collections.abc import Sequence
+from contextlib import suppress
+
+import psutil
+import trio
+from msgspec.structs import replace
+
+from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_pipelines, is_overcommitted
+from pxd.cluster.plans import spares_as_pipelines
+from pxd.cluster.records import LLAMA_CPP, Device, StageReport, device_labels
+from pxd.executors.client.devices import query_free_memory
+from pxd.machine import hardware
+from pxd.machine.memory_budget import GPU_MARGIN, assign_memory_offers
+from pxd.planning.model import make_device_id
+from pxd.serving.cluster_state.view import Cluster
+from pxd.settings import Settings
+from pxd.units import GIB
+
+log = logging.getLogger("pxd.serving.devices")
+
+CHECK_S = 5.0
+GPU_CHECK_S = 60.0
+SHARED_GPU_CHECK_S = 15.0
+"""Reading a GPU's free memory starts a process, so it is rare unless memory may come back."""
+MIN_RAM_CHANGE = 1 / 32
+"""As a share of the machine's memory. Each change leads to a new plan."""
+MIN_CHANGE_IN_SHORTAGE = 16 << 20
+REPLAN_TIMEOUT_S = 10.0
+
+
+class MemoryOffers:
+    """Publishes new offers at intervals, and before each load."""
+
+    def __init__(self, cluster: Cluster, settings: Settings, devices: Sequence[Device]) -> None:
+        """`devices` are as they were measured, with `uuid` and `free`."""
+        self._cluster = cluster
+        self._settings = settings
+        self._devices = list(devices)
+        """Their `free` includes what stages hold."""
+        self._held = [0] * len(devices)
+        """What stages hold of each GPU. Drivers do not say that reliably."""
+        self._holders: list[object] = [frozenset()] * len(devices)
+        self._gpus_read_at = trio.current_time()
+        self._lock = trio.Lock()
+
+    async def run(self) -> None:
+        while self._devices:
+            await trio.sleep(CHECK_S)
+            is_shared = any(device.is_shared for device in self._cluster.record.devices)
+            interval_s = SHARED_GPU_CHECK_S if is_shared or self._is_short() else GPU_CHECK_S
+            is_due = trio.current_time() >= self._gpus_read_at + interval_s
+            await self._update(read_gpus=is_due or self._list_holders() != self._holders)
+
+    async def before_load(self) -> None:
+        """Update the offers and, if the plan exceeds them now, wait for the next one."""
+        cluster = self._cluster
+        await self._update(read_gpus=True)
+        with trio.move_on_after(REPLAN_TIMEOUT_S):
+            while cluster.plan and is_overcommitted(cluster.plan, cluster.record):
+                await cluster.changed.event.wait()
+
+    async def _update(self, *, read_gpus: bool) -> None:
+        async with self._lock:
+            holders = self._list_holders()
+            if self._is_allocating():
+                return
+            measured = await query_free_memory(self._devices) if read_gpus else None
+            ram = await trio.to_thread.run_sync(_measure_usable_ram, self._count_weight_bytes())
+            if self._is_allocating() or holders != self._list_holders():
+                return
+            if measured is not None:
+                self._record_free_memory(measured, holders)
+            self._publish(assign_memory_offers(self._settings, self._devices, ram))
+
+    def _record_free_memory(self, measured: Sequence[Device], holders: list[object]) -> None:
+        """While a GPU's stages stay the same, a change is other programs'. Otherwise it is ours."""
+        # After a failure, count on no more than the stages surely have.
+        max_held = self._count_reserved_bytes(whole_cache=not self._has_stage_in("failed"))
+        for index, gpu in enumerate(measured):
+            if gpu.free is None:
+                continue
+            if holders[index] != self._holders[index]:
+                self._held[index] = max(0, (self._devices[index].free or gpu.memory) - gpu.free)
+            held = min(self._held[index], max_held[index])
+            self._devices[index] = replace(gpu, free=gpu.free + held)
+        self._holders = holders
+        self._gpus_read_at = trio.current_time()
+
+    def _publish(self, wanted: Sequence[Device]) -> None:
+        record = self._cluster.record
+        reserved = self._count_reserved_bytes()
+        # A cache that is allocated whole would be emptied, though nobody needs its memory.
+        keeps_caches = not self._has_stage_in("loading", "restarting", "failed")
+        has_llama_cpp = any(stage.executor == LLAMA_CPP for stage in record.stages)
+        devices = list(record.devices)
+        for index, (old, new) in enumerate(zip(record.devices, wanted, strict=True)):
+            offer = new.offer
+            if reserved[index]:
+                offer = max(
+                    offer, min(old.offer, reserved[index] + record.reserved_bytes_on(index))
+                )
+                if keeps_caches and (has_llama_cpp or old.has_own_memory):
+                    offer = max(offer, old.offer)
+            if abs(offer - old.offer) >= self._min_change(old, grows=offer > old.offer):
+                label = device_labels(devices)[index]
+                log.info("%s now offers %.1f GiB to models", label, offer / GIB)
+                devices[index] = replace(old, offer=offer, is_shared=new.is_shared)
+        self._cluster.update(devices=tuple(devices))
+
+    def _min_change(self, device: Device, *, grows: bool) -> float:
+        is_urgent = self._is_short() if grows else self._has_stage_in("failed")
+        if is_urgent:
+            return MIN_CHANGE_IN_SHORTAGE
+        return GPU_MARGIN if device.has_own_memory else MIN_RAM_CHANGE * hardware.memory_total()
+
+    def _is_short(self) -> bool:
+        """Whether a model lacks memory, so that a few more bytes may matter."""
+        plan = self._cluster.plan
+        if plan and any(map(plan.unmet_service, plan.baselines)):
+            return True
+        return any(status.state == "no_memory" for status in self._cluster.statuses().values())
+
+    def _is_allocating(self) -> bool:
+        return any(stage.load_step == "load" for stage in self._cluster.record.stages)
+
+    def _has_stage_in(self, *states: str) -> bool:
+        return any(stage.state in states for stage in self._cluster.record.stages)
+
+    def _list_loaded_stages(self) -> list[StageReport]:
+        stages = self._cluster.record.stages
+        return [stage for stage in stages if stage.state in ("ready", "relinking")]
+
+    def _list_holders(self) -> list[object]:
+        """Return a value for each device that changes with the memory of its stages."""
+        return [
+            frozenset(
+                (stage.model, stage.start, stage.end, stage.capabilities)
+                for stage in self._list_loaded_stages()
+                if stage.device == index
+            )
+            for index in range(len(self._devices))
+        ]
+
+    def _count_reserved_bytes(self, *, whole_cache: bool = False) -> list[int]:
+        """Return what the plan gives the loaded stages of each device."""
+        cluster = self._cluster
+        loaded = {(stage.pipeline, stage.device) for stage in self._list_loaded_stages()}
+        total = BytesByDevice()
+        for model in cluster.plan.models if cluster.plan else ():
+            for pipeline in (*model.all_pipelines, *spares_as_pipelines(model)):
+                stages = tuple(
+                    stage
+                    for stage in pipeline.stages
+                    if any((pipeline.id, rank.device) in loaded for rank in stage.ranks)
+                )
+                part = replace(pipeline, stages=stages)
+                total += bytes_reserved_by_pipelines(model, [part], whole_cache=whole_cache)
+        return [total[make_device_id(cluster.me, index)] for index in range(len(self._devices))]
+
+    def _count_weight_bytes(self) -> int:
+        return sum(
+            sum(model.spec.cost.layer_bytes[stage.start : stage.end])
+            for stage in self._list_loaded_stages()
+            if (model := self._cluster.get_model_plan(stage.model))
+            and self._devices[stage.device].kind != "cpu"
+            and not self._devices[stage.device].has_own_memory
+        )
+
+
+def _measure_usable_ram(gpu_weight_bytes: int) -> int:
+    """Return the RAM that is available, or that the daemon and its descendants hold.
+
+    The weights on a GPU that shares the RAM may count as neither resident nor available.
+    """
+    daemon = psutil.Process()
+    resident = 0
+    for process in (daemon, *daemon.children(recursive=True)):
+        with suppress(psutil.Error):  # It may have ended.
+            memory = process.memory_info()
+            resident += memory.rss
+            if sys.platform == "linux":
+                resident -= memory.shared  # Mapped files count as available already.
+    return hardware.memory_available() + max(resident, gpu_weight_bytes)

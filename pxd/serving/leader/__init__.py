@@ -1,0 +1,1 @@
+"""The I/O around `pxd.control`, which runs while this node leads the cluster."""

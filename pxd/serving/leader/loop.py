@@ -1,0 +1,179 @@
+"""Runs `reconcile` while this node leads the cluster, and publishes its plans.
+
+`reconcile` is a pure function from a snapshot of the cluster to a decision. This module decides
+when to call it. There are two kinds of change. Those of the *topology* (nodes and pinned models)
+come in bursts, so the leader waits for a quiet moment. Those of *demand* keep requests waiting, so
+it plans at once. The snapshots of both are opaque, and only compared for equality.
+"""
+
+import logging
+import math
+
+import msgspec
+import trio
+
+from pxd.cluster.plans import Baseline, ModelPlan, Plan
+from pxd.control.inputs import participants_key
+from pxd.control.reconcile import reconcile
+from pxd.control.snapshot import ReconcilerState, Snapshot
+from pxd.p2p.network import Network
+from pxd.serving.cluster_state.plan_sync import PlanSync
+from pxd.serving.cluster_state.view import Cluster
+from pxd.serving.leader.describer import Describer
+from pxd.serving.model_manager.specs import ModelSpecs
+from pxd.units import format_layer_range
+from pxd.views.causes import explain_cause
+
+log = logging.getLogger("pxd.serving.planner")
+
+POLL_S = 0.1
+"""How often to check whether a burst of changes is over."""
+QUIET_S = 1.0
+MAX_BURST_S = 4.0
+"""A burst is over after `QUIET_S` without a change, and at the latest after `MAX_BURST_S`."""
+INTERRUPTED_S = 0.3
+"""The longest wait if a model is interrupted while another node is suspected, which may have died
+of the same cause. Without a suspect, the new plan is made at once."""
+
+
+class Leader:
+    """The loop around `pxd.control`. Every node has one, which is idle while another node leads."""
+
+    def __init__(
+        self, network: Network, cluster: Cluster, models: ModelSpecs, sync: PlanSync
+    ) -> None:
+        self._cluster = cluster
+        self._plan_sync = sync
+        self._describer = Describer(network, cluster, models)
+        self._reconciler_state = ReconcilerState()
+        """The state that `reconcile` carries from one call to the next."""
+        # The snapshots that the last decision was based on.
+        self._planned_topology: object = None
+        self._planned_demand: object = None
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self._describer.run)
+            while True:
+                changed = self._cluster.changed.event
+                wake_at = math.inf
+                if self._cluster.leader_term:
+                    wake_at = await self._reconcile()
+                else:
+                    self._reconciler_state = ReconcilerState()
+                    self._describer.set_queries(())
+                with trio.move_on_at(wake_at):
+                    await changed.wait()
+                await self._debounce(wake_at)
+
+    async def _reconcile(self) -> float:
+        """Decide once and publish any new plan. Return when to decide again if nothing changes."""
+        cluster = self._cluster
+        diverged_plans = await self._plan_sync.fetch_diverged()
+        now = trio.current_time()
+        if not cluster.leader_term:
+            return now
+        self._planned_topology = self._snapshot_topology()
+        self._planned_demand = self._snapshot_demand()
+        snapshot = Snapshot(
+            leader=cluster.me,
+            term=cluster.leader_term,
+            members=dict(cluster.members),
+            plan=cluster.plan,
+            saved_baselines={} if cluster.plan else self._read_saved_baselines(),
+            diverged_plans=diverged_plans,
+            dismissed=cluster.dismissed,
+            choice=cluster.choice,
+            settings=cluster.effective_settings,
+            uses=cluster.model_uses(),
+            specs=dict(self._describer.specs),
+        )
+        decision = await trio.to_thread.run_sync(reconcile, snapshot, self._reconciler_state, now)
+        # The decision is stale if the leadership or the plan has changed while the thread ran.
+        if (cluster.leader_term, cluster.plan) != (snapshot.term, snapshot.plan):
+            return now
+        self._reconciler_state = decision.state
+        self._describer.set_queries(decision.queries)
+        if decision.plan is not None:
+            self._log_plan_changes(snapshot.plan, decision.plan)
+            await self._plan_sync.publish(decision.plan)
+        return decision.wake_at
+
+    def _read_saved_baselines(self) -> dict[str, Baseline]:
+        try:
+            return msgspec.convert(self._cluster.state.baselines or {}, dict[str, Baseline])
+        except msgspec.ValidationError as error:
+            log.warning("cannot read how models served before the restart: %s", error)
+            return {}
+
+    async def _debounce(self, wake_at: float) -> None:
+        """Wait for the end of a burst of changes. Nodes often come and go together, and a plan that
+        is replaced before anything is loaded helps nobody. Without such changes, requests do not
+        wait."""
+        cluster = self._cluster
+        topology = self._snapshot_topology()
+        quiet_since = trio.current_time()
+        deadline = quiet_since + MAX_BURST_S
+        while cluster.leader_term:
+            now = trio.current_time()
+            previous_topology = topology
+            topology = self._snapshot_topology()
+            if topology != previous_topology:
+                quiet_since = now
+            if any(status.state == "interrupted" for status in cluster.statuses().values()):
+                has_suspect = any(member.state == "suspect" for member in cluster.members.values())
+                deadline = min(deadline, now + INTERRUPTED_S if has_suspect else now)
+            if now >= min(quiet_since + QUIET_S, deadline):
+                return
+            # Without a change of topology there is no burst to wait out.
+            if topology == self._planned_topology and (
+                now >= wake_at or self._snapshot_demand() != self._planned_demand
+            ):
+                if self._describer.is_partly_answered:
+                    await trio.sleep(POLL_S)  # Cached descriptions come together: plan them once.
+                return
+            with trio.move_on_after(POLL_S):
+                await cluster.changed.event.wait()
+
+    def _snapshot_topology(self) -> object:
+        """Return the inputs whose change may move layers, except for measurements."""
+        return self._cluster.choice, participants_key(self._cluster.members)
+
+    def _snapshot_demand(self) -> object:
+        """Return the inputs that requests may be waiting for."""
+        cluster = self._cluster
+        pinned = self._cluster.choice.names
+        uses = {
+            name: use
+            for name, use in cluster.model_uses().items()
+            if use.waiting or name not in pinned
+        }
+        states = {name: status.state for name, status in cluster.statuses().items()}
+        epochs = None
+        if "stopping" in states.values():
+            # A stopping model is unloaded only once the nodes have the plan that stops it.
+            epochs = [record.plan for record in cluster.live_records()]
+        return uses, states, epochs, cluster.effective_settings, [*self._describer.specs]
+
+    def _log_plan_changes(self, before: Plan | None, plan: Plan) -> None:
+        members = self._cluster.members
+        for model in plan.models:
+            old = before.model(model.name) if before else None
+            placement = _format_placement(model)
+            if old is None or old.cause != model.cause or _format_placement(old) != placement:
+                level = logging.ERROR if model.state == "failed" else logging.INFO
+                if text := explain_cause(model.cause, model.name, members) or placement:
+                    log.log(level, "planning %s: %s", model.name, text)
+        for name, cause in plan.pending.items():
+            if before is None or before.pending.get(name) != cause:
+                log.info("%s is not loaded: %s", name, explain_cause(cause, name, members))
+
+
+def _format_placement(model: ModelPlan) -> str:
+    return " | ".join(
+        " -> ".join(
+            f"{stage.device_or_group_id} {format_layer_range(stage.start, stage.end)}"
+            for stage in pipeline.stages
+        )
+        for pipeline in model.pipelines
+    )

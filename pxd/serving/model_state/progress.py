@@ -1,0 +1,148 @@
+"""Says how far the download or the load of each model is, for waiting requests and the status.
+
+The current phase (checking, downloading or loading) follows from what the nodes publish. A stage
+reports one number from 0 to 1: up to `FETCH_SHARE` it fetches files, and beyond that it loads them.
+A `ProgressEstimator` per model turns successive readings into what the user sees.
+"""
+
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import NamedTuple
+
+import trio
+
+from pxd.api_types.status import Progress, PulledModelView
+from pxd.cluster.pipeline_status import stage_report
+from pxd.cluster.plans import PipelinePlan
+from pxd.cluster.records import FETCH_SHARE
+from pxd.serving.cluster_state.view import Cluster
+from pxd.views.formats import format_size_fraction, sanitize
+from pxd.views.progress import CHECKING, CHECKING_WEIGHTS, ProgressEstimator
+
+UNWATCHED_S = 10.0
+"""An estimator is dropped after this long without a query, as its readings may be outdated."""
+_HEALTHY_STAGE_STATES = {"planned", "loading", "testing", "ready"}
+
+
+class _Phase(NamedTuple):
+    """What is being done to a model, and how far it is; see `ProgressEstimator.update`."""
+
+    verb: str
+    done: float = 0.0
+    """The finished share of this phase, from 0 to 1."""
+    amount: str = ""
+    step: str = ""
+
+
+class ModelProgress:
+    """Tracks downloads and loads. Call `on_change` whenever the plan or a record has changed."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self._cluster = cluster
+        self._fetching: dict[str, PulledModelView] = {}
+        self._hashing: dict[str, float] = {}
+        self._estimators: dict[str, tuple[ProgressEstimator, float]] = {}
+        """By model: its estimator, and when its progress was last asked for."""
+
+    def on_change(self) -> None:
+        """Drop the estimators of phases that have ended, or that nobody watches."""
+        since = trio.current_time() - UNWATCHED_S
+        self._estimators = {
+            name: (estimator, polled_at)
+            for name, (estimator, polled_at) in self._estimators.items()
+            if polled_at > since and self._get_phase(name)
+        }
+
+    def poll_all(
+        self, added: Iterable[PulledModelView], hashing: Mapping[Path, float]
+    ) -> dict[str, Progress]:
+        """Return all progress by name: of models, including `added` ones, and of files being
+        hashed."""
+        self._hashing = {path.name: done for path, done in hashing.items()}
+        self._fetching = {model.name: model for model in added if model.state == "fetching"}
+        self.on_change()
+        downloads = (
+            download.model
+            for record in self._cluster.live_records()
+            for download in record.downloads
+        )
+        names = {*self._cluster.statuses(), *downloads, *self._fetching, *self._hashing}
+        return {name: progress for name in sorted(names) if (progress := self.poll(name))}
+
+    def poll(self, name: str) -> Progress | None:
+        """Return a model's progress; None if it is not downloading or loading, or is held up."""
+        now = trio.current_time()
+        phase = self._get_phase(name)
+        if phase is None:
+            return None
+        if name in self._estimators:
+            estimator, _ = self._estimators[name]
+        else:
+            estimator = ProgressEstimator(now)
+        self._estimators[name] = estimator, now
+        name_without_owner = name.split("/")[-1]
+        label = f"{phase.verb} {sanitize(name_without_owner)}"
+        return estimator.update(now, label, phase.done, amount=phase.amount, step=phase.step)
+
+    def _get_phase(self, name: str) -> _Phase | None:
+        """Return what is being done to a model or file; None if nothing.
+
+        The first that applies counts: hashing, a starting pipeline, a download from Hugging Face, a
+        pull at this node, and planning.
+        """
+        if (hashed := self._hashing.get(name)) is not None:
+            return _Phase(CHECKING, hashed)
+        cluster = self._cluster
+        model = cluster.get_model_plan(name)
+        status = cluster.statuses().get(name)
+        loads = []
+        if model and status:
+            for pipeline in model.pipelines:
+                pipeline_status = status.pipelines[pipeline.id]
+                is_healthy = _HEALTHY_STAGE_STATES.issuperset(pipeline_status.states)
+                if is_healthy and pipeline_status.is_starting:
+                    loads.append(self._get_load_phase(name, pipeline))
+        if loads:
+            # One pipeline is enough to serve, so show the one that is furthest along.
+            return max(loads, key=lambda phase: (phase.verb == "Loading", phase.done))
+        if download := self._get_download_phase(name):
+            return download
+        if added := self._fetching.get(name):
+            verb = CHECKING if added.reason == CHECKING_WEIGHTS else "Downloading"
+            return _Phase(verb, added.progress)
+        if status and status.cause and status.cause.code in ("planning", "describing"):
+            return _Phase("Loading")
+        return None
+
+    def _get_load_phase(self, name: str, pipeline: PipelinePlan) -> _Phase:
+        """Return the phase of a pipeline's slowest stage, since stages load in parallel."""
+        members = self._cluster.members
+        ranks = (rank for stage in pipeline.stages for rank in stage.ranks)
+        reports = [
+            stage_report(members[rank.node].record, pipeline.id, rank.device) for rank in ranks
+        ]
+        fetched = (report.progress for report in reports if report and report.load_step == "fetch")
+        if fetching := [share for share in fetched if 0 < share < FETCH_SHARE]:
+            return self._get_download_phase(name) or _Phase(
+                "Downloading", min(fetching) / FETCH_SHARE
+            )
+        done = min(report.progress if report else 0.0 for report in reports)
+        return _Phase("Loading", (done - FETCH_SHARE) / (1 - FETCH_SHARE))
+
+    def _get_download_phase(self, name: str) -> _Phase | None:
+        """Return the model's least advanced download from Hugging Face, on any node."""
+        records = self._cluster.live_records()
+        downloads = [
+            download
+            for record in records
+            for download in record.downloads
+            if download.model == name and download.total
+        ]
+        if not downloads:
+            return None
+        slowest = min(downloads, key=lambda download: download.done / download.total)
+        done = min(slowest.done, slowest.total)
+        amount = format_size_fraction(done, slowest.total)
+        if slowest.speed == 0:
+            amount += ", waiting for Hugging Face"
+        return _Phase("Downloading", done / slowest.total, amount)

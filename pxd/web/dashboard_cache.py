@@ -1,0 +1,60 @@
+"""Caches the dashboard's HTML, so that many open pages cost little more than one."""
+
+import math
+
+import msgspec
+import trio
+from jinja2 import Environment
+
+from pxd.api.daemon import Daemon
+from pxd.api_types.status import ClusterStatus
+from pxd.web.dashboard import Dashboard, build_dashboard
+
+POLL_INTERVAL_S = 1.0
+"""The status is checked for changes at most this often."""
+REBUILD_INTERVAL_S = 30.0
+"""The dashboard is rebuilt at least this often: estimates can change while the status does not."""
+
+
+class DashboardCache:
+    def __init__(self, daemon: Daemon, templates: Environment) -> None:
+        self._daemon = daemon
+        self._templates = templates
+        self._lock = trio.Lock()
+        self._dashboard: Dashboard | None = None
+        self._html_by_template: dict[str, str] = {}
+        self._cache_key: object = None
+        self._polled_at = -math.inf
+
+    async def render(self, template: str) -> str:
+        """Render a template with the current dashboard, or return the cached HTML."""
+        async with self._lock:
+            await self._rebuild_if_stale()
+            if template not in self._html_by_template:
+                html = self._templates.get_template(template).render(dashboard=self._dashboard)
+                self._html_by_template[template] = html
+            return self._html_by_template[template]
+
+    async def _rebuild_if_stale(self) -> None:
+        now = trio.current_time()
+        if now < self._polled_at + POLL_INTERVAL_S:
+            return
+        period = now // REBUILD_INTERVAL_S
+        cache_key = (period, _strip_volatile_fields(self._daemon.status()))
+        if cache_key != self._cache_key:
+            self._dashboard = build_dashboard(await self._daemon.status_with_speeds())
+            self._cache_key = cache_key
+            self._html_by_template.clear()
+        self._polled_at = now
+
+
+def _strip_volatile_fields(status: ClusterStatus) -> ClusterStatus:
+    """Return the status without what changes all the time and is not on the page."""
+    # The page shows how long a node has been offline. Refresh that only every 10 seconds.
+    nodes = [
+        msgspec.structs.replace(
+            node, rtt_ms=None, since=0.0 if node.state == "alive" else node.since // 10
+        )
+        for node in status.nodes
+    ]
+    return msgspec.structs.replace(status, nodes=nodes, uptime=0.0)

@@ -1,0 +1,99 @@
+"""Builds the page's list of models, and of the machines' disks."""
+
+import msgspec
+
+from pxd.api_types.status import ClusterStatus, Progress
+from pxd.settings import DEMO_MODEL
+from pxd.views import stored
+from pxd.views.formats import sanitize
+from pxd.views.status_rows import reason_without_progress
+from pxd.views.status_text import format_context
+
+
+class ModelListItem(msgspec.Struct, frozen=True):
+    """A model that is loaded, on disk, or on its way."""
+
+    name: str
+    state: str
+    css_class: str
+    """The CSS class that colors `state`."""
+    facts: str
+    copies: str
+    note: str
+    progress: Progress
+    """The progress of the model's download or load."""
+    can_pin: bool
+    can_unpin: bool
+    can_stop: bool
+    removal_question: str
+    """The question that confirms the model's removal; empty if it cannot be removed."""
+
+
+class DiskItem(msgspec.Struct, frozen=True):
+    machine: str
+    models: str
+    free: str
+
+
+def build_model_items(status: ClusterStatus) -> list[ModelListItem]:
+    return [_build_model_item(status, model) for model in stored.collect_models(status)]
+
+
+def build_disk_items(status: ClusterStatus) -> list[DiskItem]:
+    names = stored.machine_names(status)
+    return [
+        DiskItem(
+            machine=names[node.id],
+            models=stored.format_disk_size(stored.stored_bytes_on(status, node)),
+            free=stored.format_free_disk(node),
+        )
+        for node in stored.online_nodes(status)
+    ]
+
+
+def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
+    # The model's entry in the cluster's plan; None if it has none, such as when only on disk.
+    planned = model.planned
+    names = stored.machine_names(status)
+    note = "" if model.name in status.progress else sanitize(_explain_state(status, model))
+    can_stop = planned is not None and planned.state != "stopping"
+    is_pinned = can_stop and planned is not None and not planned.on_demand
+    css_classes = {
+        "serving": "loaded",
+        "failed": "failed",
+        "no_memory": "failed",
+        "on_disk": "idle",
+    }
+    can_remove = not is_pinned and model.name != DEMO_MODEL
+    return ModelListItem(
+        name=model.name,
+        state=", ".join(filter(None, (model.label, model.until))),
+        css_class=css_classes.get(model.state, ""),
+        facts=" · ".join(_list_facts(status, model)),
+        copies=" · ".join(stored.format_copy(names, copy) for copy in model.stored.copies),
+        note=note,
+        progress=status.progress.get(model.name, Progress()),
+        can_pin=not is_pinned and model.state not in ("downloading", "fetching"),
+        can_unpin=is_pinned,
+        can_stop=can_stop,
+        removal_question=stored.format_removal_question(status, model.stored) if can_remove else "",
+    )
+
+
+def _list_facts(status: ClusterStatus, model: stored.ListedModel) -> list[str]:
+    planned = model.planned
+    facts = []
+    if model.size:
+        facts.append(stored.format_disk_size(model.size))
+    if planned and planned.context:
+        facts.append(format_context(planned))
+    capabilities = planned.capabilities if planned else model.stored.capabilities
+    facts += [sanitize(capability) for capability in capabilities if capability != "completion"]
+    aliases = [sanitize(alias) for alias, name in status.aliases.items() if name == model.name]
+    if aliases:
+        facts.append(f"also called {', '.join(aliases)}")
+    return facts
+
+
+def _explain_state(status: ClusterStatus, model: stored.ListedModel) -> str:
+    return reason_without_progress(status, model.planned) if model.planned else model.note

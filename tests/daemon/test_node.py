@@ -1,0 +1,40 @@
+"""The wiring, as far as it can be seen without a cluster."""
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from pxd import identity
+from pxd.cluster.records import Device
+from pxd.daemon.node import Node
+from pxd.daemon.startup import load_identity
+from pxd.executors.client.ready_executors import ReadyExecutors
+from pxd.executors.client.worker_process import open_executor
+from pxd.settings import Settings
+
+
+async def test_a_disk_that_cannot_be_written_to_is_a_problem_of_the_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery
+) -> None:
+    settings = Settings(data_dir=tmp_path, name="anna", mdns=False)
+    executors = ReadyExecutors(
+        [Device(executors=("mlx",))], lambda kind, _: open_executor(kind), tmp_path, nursery
+    )
+    device = Device(executors=("mlx",))
+    node = Node(settings, load_identity(settings), [device], executors, nursery)
+    node.cluster.report_problem("audit", "plan 1.1@x: it makes less of its objective")
+    write = identity.write_state
+
+    def full(path: Path, state: identity.NodeState) -> None:
+        raise OSError(28, "No space left on device")
+
+    monkeypatch.setattr(identity, "write_state", full)
+    with pytest.raises(OSError, match="No space left"):
+        await node._persist(1, 5)
+    problem = f"objective; cannot write to {tmp_path}: No space left on device"
+    assert problem in node.gossip.record.problem
+    monkeypatch.setattr(identity, "write_state", write)
+    await node._persist(1, 5)
+    assert node.gossip.record.problem == "plan 1.1@x: it makes less of its objective"
+    assert identity.read_state(settings.files.state).term == 5

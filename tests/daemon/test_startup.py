@@ -1,0 +1,89 @@
+"""What a daemon reads of itself before anything runs."""
+
+import errno
+import os
+from pathlib import Path
+from typing import Any
+
+import msgspec
+import pytest
+
+from pxd import identity
+from pxd.cluster.model_choice import latest_choice
+from pxd.cluster.records import ModelChoice
+from pxd.daemon.startup import load_identity, load_tls_context
+from pxd.serving.operations.served_models import choice_from_state
+from pxd.settings import Settings, StartupError
+
+
+def fill(patch: pytest.MonkeyPatch, number: int = errno.ENOSPC) -> None:
+    def full(path: Path, data: bytes) -> None:
+        raise OSError(number, os.strerror(number))
+
+    patch.setattr(identity, "write_private", full)
+
+
+def test_a_first_start_needs_disk_space_for_the_keys(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    fill(monkeypatch)
+    with pytest.raises(identity.IdentityError, match=r"No space left on device; .*--data-dir"):
+        load_identity(Settings(data_dir=tmp_path, name="anna", mdns=False))
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EROFS])
+def test_a_later_one_needs_none(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
+    settings = Settings(data_dir=tmp_path, name="anna", mdns=False)
+    before = load_identity(settings)
+    fill(monkeypatch, number)
+    after = load_identity(settings)
+    assert after.save_error == os.strerror(number)
+    assert (after.node_seed, after.ring) == (before.node_seed, before.ring)
+    assert after.state.incarnation == before.state.incarnation + 1
+
+
+def test_what_was_chosen_alone_gives_way_to_the_choice_of_a_cluster(tmp_path: Path) -> None:
+    settings = Settings(data_dir=tmp_path, name="anna", mdns=False)
+    state = msgspec.structs.replace(
+        load_identity(settings).state, models=(7, "anna", ("tiny",), ())
+    )
+    identity.write_state(settings.files.state, state)
+    assert load_identity(settings).state.models == (7, "anna", ("tiny",), ())
+    ticket = str(identity.Ticket(b"k" * 32, ()))
+    joining = load_identity(msgspec.structs.replace(settings, join=ticket)).state
+    alone, theirs = choice_from_state(joining), ModelChoice(1, "ben", ("large",))
+    assert latest_choice([alone, None], 10) == alone
+    assert latest_choice([alone, theirs], 10) == theirs
+
+
+def test_a_directory_that_became_read_only_is_still_locked(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = tmp_path / "daemon.lock"
+    identity.lock_data_dir(path).close()
+    real = os.open
+
+    def read_only(path: Any, flags: int, *more: Any, **options: Any) -> int:
+        if flags & os.O_RDWR:
+            raise OSError(errno.EROFS, os.strerror(errno.EROFS))
+        return real(path, flags, *more, **options)
+
+    monkeypatch.setattr(os, "open", read_only)
+    with (
+        identity.lock_data_dir(path),
+        pytest.raises(identity.IdentityError, match="already running"),
+    ):
+        identity.lock_data_dir(path)
+    with pytest.raises(identity.IdentityError, match=r"Read-only file system; .*--data-dir"):
+        identity.lock_data_dir(tmp_path / "new.lock")
+
+
+def test_a_certificate_that_cannot_be_used(tmp_path: Path) -> None:
+    settings = Settings(data_dir=tmp_path, name="anna", tls_cert=str(tmp_path / "cert.pem"))
+    for content in (None, "no certificate"):
+        if content:
+            (tmp_path / "cert.pem").write_text(content)
+        with pytest.raises(StartupError, match=r"cannot use the certificate .*cert\.pem"):
+            load_tls_context(settings)

@@ -1,0 +1,391 @@
+"""The page in a real browser, at a real cluster: chat, lose a machine, and only use the keyboard.
+
+Needs a `chromium` on the PATH.
+"""
+
+import io
+import json
+import re
+import shutil
+import webbrowser
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+import httpx
+import msgspec
+import psutil
+import pytest
+
+pytest.importorskip("playwright")
+
+from axe_playwright_python.sync_playwright import Axe
+from PIL import Image
+from playwright.sync_api import Page, expect, sync_playwright
+
+from pxd.api_types.status import Event, LocalModelView
+from pxd.models import DEMO_DIRECTORY
+from tests.api.access.key_requests import make
+from tests.api.fakes import TOKEN, FakeDaemon, live_server
+from tests.cli.tools import pxd, write_daemon_file
+from tests.e2e.daemons import DEADLINE_S, Daemon, cluster, own_stages, wait_for
+from tests.web.chromium import CHROMIUM, QUIET
+
+EVIL = '<img src=x onerror="document.title=1"><script>document.title=1</script>'
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(CHROMIUM is None, reason="no browser on the PATH: install chromium"),
+]
+
+
+@pytest.fixture
+def page() -> Iterator[Page]:
+    """A tab in which no script fails, nothing is forbidden, and nothing comes from elsewhere.
+
+    Close it before the server ends, since it goes on asking.
+    """
+    faults: list[str] = []
+    hosts: set[str] = set()
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=QUIET)
+        page = browser.new_page()
+        page.set_default_timeout(DEADLINE_S * 1000)
+        expect.set_options(timeout=DEADLINE_S * 1000)
+        page.on("pageerror", lambda error: faults.append(str(error)))
+        page.on("console", lambda said: said.type == "error" and faults.append(said.text))
+        page.on("request", lambda request: hosts.add(request.url.split("/")[2].split(":")[0]))
+        yield page
+        browser.close()
+    # The browser also notes what the node refused.
+    assert [fault for fault in faults if not re.search("status of 40[013]", fault)] == []
+    assert hosts <= {"127.0.0.1", ""}  # The file of `pxd open` has no host.
+
+
+def test_a_request_outlives_a_machine_and_its_model_is_changed(page: Page, tmp_path: Path) -> None:
+    options = ("--model", "demo", "--max-layers", "4")
+    ready = lambda status: len(own_stages(status)) >= 2  # noqa: E731
+    with cluster(tmp_path, ("anna", "ben", "carl"), *options, ready=ready) as daemons:
+        anna = daemons[0]
+        page.goto(anna.url)
+        # Every pipeline needs one of these, so the answer cannot end before the kill.
+        stopped = [executor for each in daemons[1:] for executor in each.executors()]
+        for executor in stopped:
+            executor.suspend()
+        page.keyboard.type("Count from 1 to 20.")
+        page.keyboard.press("Enter")
+        answer = page.locator(".assistant").last
+        wait_for(lambda: any(node["running"] for node in anna.status()["nodes"]), "it has begun")
+        # There may be a better plan already, but the answer goes on where it began.
+        [demo] = anna.status()["models"]
+        holders = {stage["node"] for stage in (demo["retiring"] or demo["pipelines"])[0]}
+        lost = next(each for each in daemons[1:] if each.id in holders)
+        lost.process.kill()
+        for executor in stopped:
+            with suppress(psutil.NoSuchProcess):
+                executor.resume()
+        expect(page.locator("#send")).to_have_text("Send")
+        expect(answer.locator(".text")).to_contain_text("20")
+        expect(answer.locator(".foot")).to_contain_text("interrupted and resumed")
+        page.get_by_role("link", name="Cluster", exact=True).press("Enter")
+        expect(page.locator("#events")).to_contain_text(f"{lost.name} went offline")
+        expect(page.locator("#events")).to_contain_text("was interrupted and resumed")
+        token = json.loads((anna.data_dir / "daemon.json").read_text())["token"]
+        sign_in(page, anna.url, token)
+        # It loads while the other things are done.
+        page.get_by_role("link", name="Models", exact=True).press("Enter")
+        page.get_by_label("Search Hugging Face").fill(
+            str(shutil.copytree(DEMO_DIRECTORY, tmp_path / "copy"))
+        )
+        page.keyboard.press("Enter")
+        page.locator("#search-results").get_by_role("button").press("Enter")
+        expect(page.locator("#toast")).to_contain_text("is pinned")
+        page.get_by_role("link", name="Cluster", exact=True).press("Enter")
+        page.get_by_role("button", name="Add a machine").press("Enter")
+        page.get_by_text("reusable ticket").click()
+        line = page.locator("#findings code").last.inner_text()
+        dora = Daemon(tmp_path, "dora", *options, join=line.removeprefix("pxd start --join "))
+        try:
+            page.get_by_role("link", name="API keys").press("Enter")
+            page.get_by_label("Name", exact=True).fill("laura")
+            page.get_by_label("Allowed model").fill("copy")
+            page.keyboard.press("Enter")
+            expect(page.locator("#new-key code").filter(has_text="pxd-").first).to_contain_text(
+                "pxd-"
+            )
+            key = page.locator("#new-key code").filter(has_text="pxd-").first.inner_text()
+            [other] = (each for each in daemons[1:] if each is not lost)
+            wait_for(lambda: ask_demo(other, key) == 403, "the other node knows the key's limits")
+            page.once("dialog", lambda dialog: dialog.accept())
+            page.get_by_role("button", name="Revoke").press("Enter")
+            wait_for(lambda: ask_demo(other, key) == 200, "the key is no longer known there")
+
+            expect(page.locator("#events")).to_contain_text("dora joined")
+            expect(page.locator("#events")).to_contain_text("copy is loaded")
+            page.get_by_role("link", name="Chat", exact=True).press("Enter")
+            page.locator("#model").select_option("copy")
+            page.get_by_role("button", name="Regenerate").press("Enter")
+            expect(page.locator(".versions")).to_contain_text("2 of 2")
+            expect(page.locator(".assistant .text")).to_contain_text("1")
+            page.keyboard.press("Escape")  # The rest would take seconds.
+            expect(page.locator(".assistant .foot")).to_contain_text("copy")
+        finally:
+            dora.end()
+        page.close()
+
+
+def ask_demo(daemon: Daemon, key: str) -> int:
+    headers = {"x-api-key": key}
+    body = {"model": "demo", "prompt": "1", "max_tokens": 1}
+    url = f"{daemon.url}/v1/completions"
+    return httpx.post(url, json=body, headers=headers, timeout=DEADLINE_S).status_code
+
+
+def test_whoever_is_signed_in_changes_things(page: Page) -> None:
+    """With the keyboard alone, and with no serious fault for those who cannot see the page."""
+    with live_server() as server:
+        choices, keys = server.daemon.served_models, server.daemon.api_keys
+        server.daemon.other_programs_models = [
+            LocalModelView(name=EVIL, program="Ollama", format="GGUF", size=1)
+        ]
+        page.goto(f"{server.url}#keys")
+        expect(page.get_by_role("button", name="Create a key")).to_be_hidden()
+        sign_in(page, server.url, TOKEN)
+        assert "signed-in" not in page.url
+        page.get_by_role("button", name="Run diagnostics").press("Enter")
+        expect(page.locator("#findings")).to_contain_text("a cable helps most")
+        check_for_all(page)
+
+        page.get_by_role("link", name="Models", exact=True).press("Enter")
+        page.get_by_role("button", name="Settings of demo").press("Enter")
+        dialog, settings = page.get_by_role("dialog"), server.daemon.model_settings
+        expect(dialog.get_by_label("Temperature")).to_have_attribute("placeholder", "0.6")
+        dialog.get_by_label("System prompt").fill(f"\n{EVIL}</textarea>")
+        dialog.get_by_label("Stop sequences").fill("\\n\\n\nEND")
+        dialog.get_by_label("Aliases").fill("coder, demo")
+        page.keyboard.press("Enter")
+        expect(dialog.get_by_role("alert")).to_contain_text("already refers to the model")
+        dialog.get_by_label("Aliases").fill("coder")
+        page.keyboard.press("Enter")
+        expect(dialog).to_be_hidden()
+        page.get_by_role("button", name="Settings of demo").press("Enter")
+        expect(dialog.get_by_label("System prompt")).to_have_value(f"\n{EVIL}</textarea>")
+        page.keyboard.press("Escape")
+        assert settings.table.for_model(settings.resolve("coder")).stop == ("\n\n", "END")
+        page.get_by_role("button", name="Stop demo").press("Enter")
+        expect(page.locator("#toast")).to_contain_text("Unloading demo")
+        assert choices.choice.names == ()
+        expect(page.locator("#local-models h3")).to_have_text(f"{EVIL} Ollama")
+        page.get_by_role("button", name="Pull and pin qwen3:8b").press("Enter")
+        expect(page.locator("#toast")).to_contain_text("qwen3:8b is pinned")
+        assert choices.choice.names == ("qwen3:8b",)
+        page.get_by_label("Search Hugging Face").fill("nonsense")
+        page.keyboard.press("Enter")
+        expect(page.locator("#search-results")).to_contain_text("needs 512 GiB more memory")
+        # Only the model that fits has a button.
+        page.locator("#search-results").get_by_role("button").press("Enter")
+        expect(page.locator("#toast")).to_contain_text("no such model")
+        check_for_all(page)
+
+        page.get_by_role("link", name="API keys").press("Enter")
+        page.get_by_label("Name", exact=True).fill(EVIL[:64])
+        page.get_by_label("Expires").select_option("in a week")
+        page.get_by_label("Allowed model").fill("demo")
+        page.keyboard.press("Enter")
+        expect(page.locator("#new-key code").filter(has_text="pxd-").first).to_contain_text("pxd-")
+        found = keys.find(page.locator("#new-key code").filter(has_text="pxd-").first.inner_text())
+        assert found
+        assert (found.name, found.models) == (EVIL[:64], ("demo",))
+        check_for_all(page)
+        page.set_viewport_size({"width": 375, "height": 2000})
+        expect(page.get_by_role("button", name="Revoke")).to_be_in_viewport(ratio=1)
+        page.once("dialog", lambda dialog: dialog.accept())
+        page.get_by_role("button", name="Revoke").press("Enter")
+        expect(page.locator("#key-list")).to_contain_text("There are no keys")
+        page.close()
+
+
+def sign_in(page: Page, url: str, token: str) -> None:
+    headers = {"X-Pxd-Control": token}
+    path = httpx.post(f"{url}/cluster/sign-in", json={}, headers=headers).json()["path"]
+    page.goto(f"{url}{path}")
+    expect(page.locator("body")).to_have_class(re.compile("signed"))
+
+
+def check_for_all(page: Page) -> None:
+    # It covers what lies below it.
+    page.locator("#toast").evaluate("toast => toast.replaceChildren()")
+    for scheme in ("light", "dark"):
+        page.emulate_media(color_scheme=scheme)
+        faults = Axe().run(page).response["violations"]
+        serious = [
+            (each["id"], node["html"], node["failureSummary"])
+            for each in faults
+            if each["impact"] in ("serious", "critical")
+            for node in each["nodes"]
+        ]
+        assert serious == []
+
+
+def test_keyboard_versions_and_memory(page: Page) -> None:
+    """As a guest, who came by a key's link."""
+    with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
+        made = httpx.post(
+            f"{server.url}/cluster/api-keys/create",
+            json={"name": "laura"},
+            headers={"X-Pxd-Control": TOKEN},
+        )
+        page.goto(f"{server.url}/#key={made.json()['key']}")
+        expect(page.locator("#prompt")).to_be_focused()
+        assert page.url == f"{server.url}/#chat"
+        expect(page.get_by_role("link", name="API keys")).to_be_hidden()
+        page.keyboard.type(f"one {EVIL}")
+        page.keyboard.press("Enter")
+        expect(page.locator(".assistant .text")).to_have_text(f"one {EVIL}")
+        page.get_by_role("button", name="Regenerate").press("Enter")
+        expect(page.locator(".versions")).to_contain_text("2 of 2")
+        page.get_by_role("button", name="Edit").press("Enter")
+        page.get_by_label("Edit your message").fill("two")
+        page.keyboard.press("Tab")
+        page.keyboard.press("Enter")
+        expect(page.locator(".assistant .text")).to_have_text("two")
+        page.reload()
+        expect(page.locator(".assistant .text")).to_have_text("two")
+        with page.expect_download() as download:
+            page.get_by_role("button", name="Export").press("Enter")
+        assert Path(download.value.path()).read_text().endswith("## You\n\ntwo\n\n## demo\n\ntwo\n")
+        page.get_by_role("button", name="Previous version").press("Enter")
+        expect(page.locator(".assistant .text")).to_have_text(f"one {EVIL}")
+        expect(page).to_have_title(re.compile("^pxd"))
+        page.get_by_role("button", name="Delete").press("Enter")
+        expect(page.locator("#hello")).to_be_visible()
+        page.get_by_role("button", name="Undo").press("Enter")
+        expect(page.locator(".user")).to_have_count(1)
+        page.close()
+
+
+def key_in_use(page: Page, link: str) -> str | None:
+    """Follow a link from another site, chat, and return the API key that the page sent."""
+    page.goto("about:blank")
+    page.goto(link)
+    expect(page.locator("body")).to_have_class(re.compile("signed|with-key"))
+    page.get_by_role("link", name="Chat", exact=True).click()
+    page.locator("#prompt").fill("a secret")
+    with page.expect_request("**/v1/chat/completions") as sent:
+        page.keyboard.press("Enter")
+    expect(page.locator("#send")).to_have_text("Send")
+    return sent.value.headers.get("x-api-key")
+
+
+def test_link_replaces_neither_sign_in_nor_working_key(
+    page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
+        laura = make(server, "laura")
+        eve = make(server, "eve")
+        hostile_links = [f"{server.url}/#signed-in=guessed", f"{server.url}/#key={eve}"]
+        assert key_in_use(page, f"{server.url}/#key={laura}") == laura
+        assert [key_in_use(page, link) for link in hostile_links] == [laura, laura]
+
+        revoke = f"{server.url}/cluster/api-keys/revoke"
+        httpx.post(revoke, json={"name": "laura"}, headers={"X-Pxd-Control": TOKEN})
+        renewed = make(server, "laura")
+        assert key_in_use(page, f"{server.url}/#key={renewed}") == renewed
+
+        write_daemon_file(tmp_path, server.url)
+        opened: list[str] = []
+        monkeypatch.setenv("DISPLAY", ":0")
+        monkeypatch.setattr(webbrowser, "open", opened.append)
+        pxd("open", "--data-dir", str(tmp_path))
+        assert [key_in_use(page, link) for link in opened + hostile_links] == [None] * 3
+        page.close()
+
+
+def test_images_are_attached_converted_and_kept(page: Page, tmp_path: Path) -> None:
+    for name in ("a.png", "b.bmp"):
+        Image.new("RGB", (30, 20), "red").save(tmp_path / name)
+    (tmp_path / "c.png").write_text("no image")
+    png = (tmp_path / "a.png").read_bytes()
+    with live_server() as server:
+
+        def sent(replies: int) -> list[list[bytes]]:
+            wait_for(lambda: len(calls) == replies, "it is sent")
+            expect(page.locator("#send")).to_have_text("Send")
+            return [[image.file for image in each.images] for each in calls[-1][1]]
+
+        calls, models = server.daemon.ingress.calls, server.daemon.cluster.models
+        page.set_viewport_size({"width": 375, "height": 500})
+        page.goto(server.url)
+        page.locator("#files").set_input_files(sorted(tmp_path.glob("?.*")))
+        expect(page.locator("#toast")).to_contain_text("c.png is not attached")
+        page.keyboard.type("one")
+        page.keyboard.press("Enter")
+        expect(page.locator("#toast")).to_contain_text("Not sent: demo cannot see images")
+        models[0] = msgspec.structs.replace(models[0], capabilities=["completion", "vision"])
+        server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, hints=["changed"])
+        expect(page.locator("#model")).to_contain_text("demo (vision)")
+        page.keyboard.press("Enter")
+        [[same, converted]] = sent(1)
+        assert (same, Image.open(io.BytesIO(converted)).format) == (png, "JPEG")
+        page.reload()
+        page.get_by_role("button", name="Edit").press("Enter")
+        page.get_by_role("button", name="Remove b.bmp").press("Enter")
+        check_for_all(page)
+        page.locator(".edit").get_by_role("button", name="Send").press("Enter")
+        assert sent(2) == [[png]]
+        page.evaluate("() => { IDBObjectStore.prototype.put = () => { throw new Error('full') } }")
+        page.locator("#files").set_input_files(tmp_path / "a.png")
+        page.keyboard.type("two")
+        page.keyboard.press("Enter")
+        assert sent(3) == [[png], [], [png]]
+        expect(page.locator("#toast")).to_contain_text("no room for a.png")
+        expect(page.locator(".assistant .foot").last).to_be_in_viewport()
+        page.reload()
+        expect(page.locator(".user").last).to_contain_text("a.png is no longer storedtwo")
+        page.close()
+
+
+def test_text_files_become_part_of_the_message(page: Page, tmp_path: Path) -> None:
+    (tmp_path / "notes.md").write_text("Grüße\n```\n", "utf-8")
+    (tmp_path / "program").write_bytes(b"ELF\0")
+    (tmp_path / "long.log").write_text("€" * 200_000, "utf-8")
+    with live_server() as server:
+        page.goto(server.url)
+        for name, reason in (("program", "neither an image nor"), ("long.log", "at most 512 KiB")):
+            page.locator("#files").set_input_files(tmp_path / name)
+            expect(page.locator("#toast")).to_contain_text(reason)
+        page.keyboard.type("Translate")
+        page.locator("#files").set_input_files(tmp_path / "notes.md")
+        page.keyboard.press("Enter")
+        expect(page.locator(".assistant .text")).to_contain_text("Grüße")
+        [(_, [message], _)] = server.daemon.ingress.calls
+        assert message.content == "Translate\n\nnotes.md:\n````\nGrüße\n```\n````"
+        page.close()
+
+
+def test_a_note_below_an_answer_scrolls_into_view(page: Page) -> None:
+    error = json.dumps({"error": {"message": "laptop is offline. " * 30}})
+    with live_server() as server:
+        page.route("**/chat/completions", lambda route: route.fulfill(body=f"data: {error}\n\n"))
+        page.goto(f"{server.url}#chat")
+        page.locator("#prompt").fill("line\n" * 60)
+        page.keyboard.press("Enter")
+        expect(page.locator(".foot strong")).to_be_in_viewport(ratio=1)
+        page.close()
+
+
+def test_names_of_nodes_do_not_run(page: Page) -> None:
+    daemon = FakeDaemon()
+    daemon.cluster.hints.append(EVIL)
+    with live_server(daemon) as server:
+        page.goto(f"{server.url}#cluster")
+        daemon.cluster.nodes[0] = msgspec.structs.replace(daemon.cluster.nodes[0], name=EVIL)
+        expect(page.locator(".machines")).to_contain_text("<img src=x")
+        event = Event(at=1e9, kind="died", nodes={"gone": EVIL}, reason=f"`{EVIL}`")
+        daemon.cluster = msgspec.structs.replace(daemon.cluster, events=[event])
+        expect(page.locator("#events")).to_contain_text(f"{EVIL} went offline")
+        expect(page.locator("#events code")).to_have_text(EVIL)
+        daemon.cluster = msgspec.structs.replace(daemon.cluster, hints=[])
+        expect(page.locator(".problems")).to_be_hidden()
+        expect(page).to_have_title(re.compile("^pxd"))
+        page.close()

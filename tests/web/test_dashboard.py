@@ -1,0 +1,129 @@
+"""The dashboard says whether the cluster is healthy, and what limits it."""
+
+from typing import Any
+
+import pytest
+from msgspec.structs import replace
+
+from pxd.api_types.status import (
+    KvView,
+    PipelineMetrics,
+    Progress,
+    PulledModelView,
+    SpeedMetrics,
+    StoredCopy,
+    StoredModel,
+)
+from pxd.web.dashboard import NUM_MACHINE_COLORS, build_dashboard
+from tests.api.fakes import PEERS, node, pipeline, serving_status, stage
+
+
+def changed(name: str, **more: Any):
+    """Three nodes that serve a model, of which one is different."""
+    status = serving_status()
+    nodes = [replace(each, **more) if each.name == name else each for each in status.nodes]
+    return replace(status, nodes=nodes)
+
+
+def model(**more: Any):
+    status = serving_status()
+    return replace(status, models=[replace(status.models[0], **more)])
+
+
+SLOW_BEN = SpeedMetrics(
+    prompt_tokens=9, ttft_ms=9, token_ms=50, tokens_per_s=99, bottleneck=PEERS["ben"]
+)
+
+
+@pytest.mark.parametrize(
+    ("status", "limit"),
+    [
+        (changed("ben", waiting=3), "3 requests in the queue"),
+        (
+            model(kv=[KvView(total=100, free=5, cached=0, block_tokens=64)]),
+            "The KV cache of demo is nearly full",
+        ),
+        (model(metrics=[PipelineMetrics(measured=SLOW_BEN)]), "ben limits the speed of demo"),
+        (
+            replace(model(state="loading"), progress={"demo": Progress("Loading demo", 25, "25%")}),
+            "Loading demo: 25%",
+        ),
+    ],
+)
+def test_what_limits_it(status, limit: str) -> None:
+    assert build_dashboard(status).bottleneck == limit
+
+
+def test_a_model_lies_across_its_machines() -> None:
+    [demo] = build_dashboard(model(metrics=[PipelineMetrics(measured=SLOW_BEN)])).models
+    [row] = demo.rows
+    assert [(part.name, part.size, part.layers) for part in row.parts] == [
+        ("anna", 3, "1–3"),
+        ("ben", 3, "4–6"),
+        ("carl", 2, "7–8"),
+    ]
+    assert [part.name for part in row.parts if part.slowest] == ["ben"]
+    assert demo.speed == "20"
+
+
+def test_what_a_part_of_a_model_does() -> None:
+    """A machine that is gone is no machine that loads."""
+    parts = pipeline(("anna", 0, 3), state="loading") + pipeline(("ben", 3, 8), state="dead")
+    half = stage(0, 3, state="loading", progress=0.5, reason="fetching from carl")
+    status = model(state="loading", reason="anna is loading, 50% done", pipelines=[parts])
+    [demo] = build_dashboard(replace(status, nodes=[node("anna", half)])).models
+    shown = [(part.state, part.label) for part in demo.rows[0].parts]
+    assert shown == [("loading", "loading 50%"), ("failed", "offline")]
+    assert demo.notes == ["fetching from carl"]
+
+
+def test_where_the_time_of_a_token_goes() -> None:
+    """What is not computing is the network, as far as it was expected, and else waiting."""
+    stages = {"anna": stage(0, 3, decode_s=0.01), "ben": stage(3, 6, decode_s=0.02)}
+    status = model(
+        pipelines=[pipeline(("anna", 0, 3), ("ben", 3, 6))],
+        metrics=[PipelineMetrics(measured=replace(SLOW_BEN, network_ms=4.0, token_ms=40))],
+    )
+    [demo] = build_dashboard(replace(status, nodes=[node(*each) for each in stages.items()])).models
+    breakdown = [(part.name, part.size) for part in demo.rows[0].breakdown]
+    assert breakdown == [("anna", 10_000), ("ben", 20_000), ("network", 4_000), ("waiting", 6_000)]
+    [unmeasured] = build_dashboard(status).models
+    assert unmeasured.rows[0].breakdown == []
+
+
+def test_models_that_come_that_are_here_and_that_can_go() -> None:
+    copy = StoredCopy(node=node("anna").id, size=3 << 30, whole=True, external=2 << 30)
+    status = replace(
+        model(state="loading"),
+        progress={"demo": Progress("Loading", 62), "copy": Progress("Downloading", 25)},
+        stored=[StoredModel(name="small", complete=True, copies=[copy])],
+        added=[PulledModelView(name="copy", state="fetching", progress=0.25)],
+    )
+    model_list = {
+        each.name: (
+            each.can_pin,
+            each.state,
+            each.progress.percent,
+            each.removal_question.partition("? ")[2],
+        )
+        for each in build_dashboard(status).model_list
+    }
+    assert model_list == {
+        "demo": (False, "loading, pinned", 62, ""),
+        "copy": (False, "fetching", 25, "No files will be deleted."),
+        "small": (True, "on disk", None, "This frees 1.0 GiB on anna. External files are kept."),
+    }
+
+
+def test_among_many_machines_those_in_trouble_come_first() -> None:
+    many = [replace(node("dora", stage(0, 8)), id=f"peer{n}", name=f"n{n:02}") for n in range(50)]
+    many[30] = replace(many[30], state="dead")
+    dashboard = build_dashboard(replace(serving_status(), nodes=many))
+    assert dashboard.machines[0].name == "n30"
+    assert dashboard.machine_count == "49 of 50 machines online"
+    assert {machine.hue for machine in dashboard.machines} == {0}
+    assert (
+        len({each.hue for each in build_dashboard(serving_status()).machines})
+        == 3
+        <= NUM_MACHINE_COLORS
+    )

@@ -1,0 +1,19 @@
+"""A text that takes too much time or space is shown more simply, and the next one as usual."""
+
+import html
+
+import pytest
+
+from pxd.web.markdown import render
+from pxd.web.markdown_process import MarkdownRenderer
+
+
+@pytest.mark.slow
+def test_expensive_texts_fall_back() -> None:
+    renderer = MarkdownRenderer()
+    exponential = '```scala\n"' + "\\" * 80
+    assert renderer.render(exponential) == render(exponential, colors=False)
+    expanding = f"[a]: http://{'x' * 2000}\n\n<b>" + "[a] " * 2500
+    assert renderer.render(expanding).rest == f'<p class="plain">{html.escape(expanding)}</p>'
+    usual = "*a*\n\n```python\nimport os\n```"
+    assert renderer.render(usual) == render(usual) != render(usual, colors=False)

@@ -1,0 +1,202 @@
+"""Who gets the page, its security headers, and that names cannot execute."""
+
+import html
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from html.parser import HTMLParser
+
+import httpx
+import msgspec
+import pytest
+
+from pxd.api_types.status import ClusterStatus
+from pxd.views.agents import AGENTS, AgentTarget
+from pxd.web.routes import STATIC, TEMPLATES
+from tests.api.fakes import DEADLINE_S, TOKEN, FakeDaemon, live_server
+
+BROWSER = {"accept": "text/html,application/xhtml+xml,*/*;q=0.8"}
+EVIL = "\"><img src=x onerror=alert(1)><script>alert(1)</script>'; rm -rf ~; $(id)"
+
+
+@contextmanager
+def client_of(daemon: FakeDaemon) -> Iterator[httpx.Client]:
+    with (
+        live_server(daemon) as server,
+        httpx.Client(base_url=server.url, timeout=DEADLINE_S, verify=False) as client,
+    ):
+        yield client
+
+
+@pytest.fixture(scope="module")
+def client() -> Iterator[httpx.Client]:
+    with client_of(FakeDaemon()) as client:
+        yield client
+
+
+def test_only_browsers_get_the_page(client: httpx.Client) -> None:
+    page = client.get("/", headers=BROWSER)
+    assert page.headers["content-type"] == "text/html; charset=utf-8"
+    assert "Healthy: demo is loaded" in page.text
+    for accept in ("*/*", "application/json"):
+        assert client.get("/", headers={"accept": accept}).json() == {"status": "ok"}
+    head = client.head("/", headers=BROWSER)
+    assert (head.status_code, head.headers["content-type"]) == (200, "application/json")
+
+
+def test_the_browser_may_run_and_load_only_the_pages_own_files(client: httpx.Client) -> None:
+    answers = [
+        client.get("/", headers=BROWSER),
+        client.get("/page/cluster"),
+        client.post("/page/markdown", json={"text": "hi"}),
+        *(client.get(f"/page/{file.name}") for file in STATIC.iterdir()),
+    ]
+    for answer in answers:
+        assert answer.status_code == 200
+        policy = answer.headers["content-security-policy"]
+        assert re.match(
+            r"default-src 'none'; script-src 'self' 'sha256-\S+'; style-src 'self';", policy
+        )
+        assert "unsafe" not in policy
+        assert "frame-ancestors 'none'" in policy
+        assert answer.headers["x-content-type-options"] == "nosniff"
+        assert answer.headers["cross-origin-resource-policy"] == "same-origin"
+        assert "access-control-allow-origin" not in answer.headers
+    assert sum(len(answer.content) for answer in answers) < 110_000
+
+
+def test_no_url_leaves_the_path_below_which_a_proxy_serves_the_page() -> None:
+    absolute = re.compile(r"""(href|src|action)="/|url\(['"]?/|(fetch|EventSource|import)\(['`]/""")
+    files = [*STATIC.iterdir(), *TEMPLATES.iterdir()]
+    assert [file.name for file in files if absolute.search(file.read_text())] == []
+
+
+def test_pages_that_show_the_same_cost_nothing_more(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pxd.web.dashboard_cache.POLL_INTERVAL_S", 0.0)
+    daemon = FakeDaemon()
+    calls = 0
+    of_fake = daemon.status_with_speeds
+
+    async def count() -> ClusterStatus:
+        nonlocal calls
+        calls += 1
+        return await of_fake()
+
+    monkeypatch.setattr(daemon, "status_with_speeds", count)
+    with client_of(daemon) as client:
+        first = client.get("/page/cluster")
+        for uptime in range(3):
+            [anna, *others] = daemon.cluster.nodes
+            later = msgspec.structs.replace(anna, since=anna.since + 1, rtt_ms=uptime)
+            daemon.cluster = msgspec.structs.replace(
+                daemon.cluster, uptime=uptime, nodes=[later, *others]
+            )
+            assert client.get("/page/cluster").text == first.text
+        assert calls <= 2, "one, and another if half a minute has just begun"
+        gone = msgspec.structs.replace(later, state="dead")
+        daemon.cluster = msgspec.structs.replace(daemon.cluster, nodes=[gone, *others])
+        assert "anna is offline" in client.get("/page/cluster").text
+
+
+def test_a_rendering_that_fails_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+    daemon = FakeDaemon()
+    of_fake = daemon.status_with_speeds
+
+    async def fail() -> ClusterStatus:
+        monkeypatch.setattr(daemon, "status_with_speeds", of_fake)
+        raise OSError
+
+    monkeypatch.setattr(daemon, "status_with_speeds", fail)
+    with client_of(daemon) as client:
+        assert [client.get("/page/cluster").status_code for _ in range(2)] == [500, 200]
+
+
+def test_only_a_machine_that_is_here_can_be_resumed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pxd.web.dashboard_cache.POLL_INTERVAL_S", 0.0)
+    daemon = FakeDaemon()
+    [anna, *_] = daemon.cluster.nodes
+    with client_of(daemon) as client:
+        for state, offers in (("alive", True), ("dead", False)):
+            paused = msgspec.structs.replace(anna, state=state, drained=True, drained_until=1.8e9)
+            daemon.cluster = msgspec.structs.replace(daemon.cluster, nodes=[paused])
+            page = client.get("/page/cluster").text
+            assert ("Resume anna" in page) == ("Free it anyway" in page) == offers
+            assert 'drained until <time datetime="2027-01-15T08:00:00+00:00"' in page
+
+
+@pytest.mark.parametrize(
+    ("settings", "hint"),
+    [
+        ({}, 'aria-label="Share with the network"'),
+        ({"http": "0.0.0.0:8470"}, "<code>--http 0.0.0.0:8470</code> keeps it open"),
+    ],
+)
+def test_whoever_makes_a_key_learns_how_it_is_used(settings: dict[str, str], hint: str) -> None:
+    with client_of(FakeDaemon(**settings)) as client:
+        assert hint in client.get("/page/keys", headers={"x-pxd-control": TOKEN}).text
+
+
+def test_another_site_cannot_have_text_rendered(client: httpx.Client) -> None:
+    headers = {"origin": "https://evil.example", "content-type": "text/plain"}
+    answer = client.post("/page/markdown", content='{"text": "a"}', headers=headers)
+    assert answer.status_code == 415
+
+
+def test_what_the_browser_has_is_not_sent_again(client: httpx.Client) -> None:
+    url = "/page/page.js"
+    tag = client.get(url).headers["etag"]
+    again = client.get(url, headers={"if-none-match": tag})
+    assert (again.status_code, again.content) == (304, b"")
+
+
+class Acting(HTMLParser):
+    """Collects what would run or load something."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.found: list[str] = []
+        self.values: list[str | None] = []
+
+    def handle_starttag(self, tag: str, attrs: list[tuple[str, str | None]]) -> None:
+        names = dict(attrs)
+        self.values.append(names.get("value"))
+        if tag in ("script", "img", "link"):
+            self.found.append(names.get("src") or names.get("href") or "inline")
+        self.found += [name for name in names if name.startswith("on") or name == "style"]
+
+
+def test_names_from_other_nodes_are_only_text() -> None:
+    daemon = FakeDaemon()
+    status = daemon.cluster
+    [model] = status.models
+    daemon.cluster = msgspec.structs.replace(
+        status,
+        hints=[EVIL],
+        nodes=[
+            msgspec.structs.replace(node, name=EVIL, device=EVIL, problem=EVIL, files=[EVIL])
+            for node in status.nodes
+        ],
+        models=[msgspec.structs.replace(model, name=EVIL, reason=EVIL)],
+    )
+    with client_of(daemon) as client:
+        page = client.get("/", headers=BROWSER).text
+    parser = Acting()
+    parser.feed(page)
+    own = ["inline", "page/icon.svg", "page/style.css", "page/page.js", "page/icon.svg"]
+    assert parser.found == own
+    # Buttons are about the model of that very name.
+    assert EVIL in parser.values
+
+
+def test_the_recipes_have_the_address_that_the_browser_uses() -> None:
+    daemon = FakeDaemon(http="0.0.0.0:0")
+    models = daemon.cluster.models
+    models[0] = msgspec.structs.replace(models[0], context=4096, capabilities=["completion"])
+    with client_of(daemon) as client:
+        body, owner = {"url": "https://example.org/pxd"}, {"x-pxd-control": TOKEN}
+        shown = html.unescape(client.post("/page/agents", json=body, headers=owner).text)
+        assert client.post("/page/agents", json={"url": "//["}, headers=owner).status_code == 400
+    target = AgentTarget(url=body["url"], key="YOUR_KEY", model="demo", context=4096)
+    for name, agent in AGENTS.items():
+        assert f"pxd launch {name} --model demo --node https://example.org/pxd" in shown
+        assert agent.recipe(target).to_shell_command() in shown
