@@ -271,8 +271,8 @@ def lock_data_dir(path: Path) -> BinaryIO:
     except BlockingIOError as error:
         file.close()
         raise IdentityError(
-            f"a node is already running with the data directory {path.parent}; see `pxd status`, "
-            "stop it with `pxd stop`, or start a second node with its own --data-dir DIR"
+            f"pxd is already running with the data directory {path.parent}; see `pxd status`, "
+            "stop it with `pxd stop`, or start a second one with its own --data-dir DIR"
         ) from error
     return file
 
@@ -321,15 +321,15 @@ def _choose_keyring(stored: Keyring, ticket: Ticket, path: Path, *, alone: bool)
     is_same_cluster = bool(ticket.cluster) and ticket.cluster == stored.cluster
     if not is_same_cluster and not alone:
         raise IdentityError(
-            f"this node already belongs to another cluster (its key is {path}); "
+            f"this machine already belongs to another cluster (its key is {path}); "
             "to move it to the ticket's cluster, delete that file, "
             "or use another --data-dir"
         )
     if is_same_cluster and ticket.generation < stored.generation:
         log.warning(
-            "the ticket has an earlier key of this cluster (number %d) than this node (number "
+            "the ticket has an earlier key of this cluster (number %d) than this machine (number "
             "%d) and does not replace it; if the other members still use the earlier one, "
-            "stop this node, delete %s and start it with the ticket again",
+            "stop pxd, delete %s and start it with the ticket again",
             ticket.generation + 1,
             stored.generation + 1,
             path,

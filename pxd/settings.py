@@ -146,7 +146,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     data_dir: Annotated[
         Path,
         Option(
-            "Directory for the node's keys and state. Each node on a machine needs its own.",
+            "Directory for pxd's keys and state. Each pxd on a machine needs its own.",
             "DIR",
             env="PXD_DATA_DIR",
         ),
@@ -205,13 +205,13 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     ] = None
     listen: Annotated[
         str | None,
-        Option("Address for connections from other nodes.", "HOST:PORT", default=DEFAULT_LISTEN),
+        Option("Address for connections from other machines.", "HOST:PORT", default=DEFAULT_LISTEN),
     ] = None
     announce: Annotated[
         str,
         Option(
-            "Public addresses of this node, if it is behind NAT: HOST, HOST:PORT or a multiaddr, "
-            "comma-separated. Forward the --listen port and the one after it.",
+            "Public addresses of this machine, if it is behind NAT: HOST, HOST:PORT or a "
+            "multiaddr, comma-separated. Forward the --listen port and the one after it.",
             "ADDRESSES",
         ),
     ] = ""
@@ -225,11 +225,11 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             "LINKS",
         ),
     ] = ""
-    name: Annotated[str, Option("Name of this node.", "NAME", default="the hostname")]
+    name: Annotated[str, Option("Name of this machine.", "NAME", default="the hostname")]
     memory: Annotated[
         float | None,
         Option(
-            "Memory limit for all of the node's processes, such as 8GB. With 0, the node serves "
+            "Memory limit for all of pxd's processes, such as 8GB. With 0, pxd serves "
             "the API but runs no models.",
             "SIZE",
             parse=parse_size,
@@ -242,7 +242,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         str | None,
         Option(
             "Run exactly these layers of each pinned model, counting from 1: 1-16, or 17- for "
-            "the rest. Pinned chat models then run only on nodes with this option, so their "
+            "the rest. Pinned chat models then run only on machines with this option, so their "
             "ranges must cover all layers.",
             "FIRST-LAST",
         ),
@@ -255,7 +255,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         int | None,
         Option(
             "Max concurrent requests per pipeline; the rest are queued. The lowest limit among a "
-            "pipeline's nodes applies.",
+            "pipeline's machines applies.",
             "N",
             min=1,
             max=65536,
@@ -277,7 +277,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         float,
         Option(
             "Unload an unpinned model after it has been idle this long; -1 for never. Applies to "
-            "models requested through this node.",
+            "models requested through this machine.",
             "TIME",
             parse=parse_signed_duration,
             default="5m",
@@ -288,7 +288,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     leave_timeout: Annotated[
         float,
         Option(
-            "How long to wait on shutdown for other nodes to take over.",
+            "How long to wait on shutdown for other machines to take over.",
             "TIME",
             parse=parse_duration,
             default="20s",
@@ -300,7 +300,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         Literal["on", "off"],
         Option(
             "Speculative decoding, with prompt lookup and the model's MTP head. It runs only while "
-            "it saves time. A pipeline uses the setting of its first node."
+            "it saves time. A pipeline uses the setting of its first machine."
         ),
     ] = "on"
     executor: Annotated[
@@ -308,7 +308,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         Option(
             "Engine for safetensors models. auto picks mlx on a Mac, sglang on NVIDIA GPUs if "
             "it supports the model, and otherwise the faster of mlx and torch. GGUF always runs "
-            "on llama.cpp; choosing llama.cpp limits the node to GGUF.",
+            "on llama.cpp; choosing llama.cpp limits the machine to GGUF.",
             "ENGINE",
         ),
     ] = "auto"
@@ -345,13 +345,13 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = 0
     mdns: Annotated[
-        bool, Option("Discover other nodes on the LAN with mDNS.", flag="--mdns/--no-mdns")
+        bool, Option("Discover other machines on the LAN with mDNS.", flag="--mdns/--no-mdns")
     ] = True
     relay: Annotated[
         bool,
         Option(
-            "Be the first choice to relay traffic for nodes that cannot reach each other, and let "
-            "machines join through this one. They must all be able to reach it."
+            "Be the first choice to relay traffic for machines that cannot reach each other, and "
+            "let machines join through this one. They must all be able to reach it."
         ),
     ] = False
     log_level: Annotated[LogLevel, Option("debug, info, warning or error.", "LEVEL")] = "info"
@@ -445,7 +445,7 @@ def parse_devices(value: str) -> DeviceSelection | None:
         return None
     names = [name.strip() for name in value.split(",")]
     if len(names) > MAX_DEVICES:
-        raise ValueError(f"a node has at most {MAX_DEVICES} devices")
+        raise ValueError(f"a machine has at most {MAX_DEVICES} devices")
     gpus = []
     for name in names:
         if name == "cpu":

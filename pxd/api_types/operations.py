@@ -186,11 +186,13 @@ class SettingsChange(msgspec.Struct, frozen=True):
 def explain_unsaved_change(change: str, reason: str) -> str:
     """The message for a `change` that is in force, but could not be written to disk."""
     return (
-        f"{change}, but this node cannot save the change ({reason}), so a restart may undo it: "
-        "free some disk space and the node will save it automatically"
+        f"{change}, but this machine cannot save the change ({reason}), so a restart may undo it: "
+        "free some disk space and pxd will save it automatically"
     )
 
 
 def explain_rejected_change(error: OSError) -> str:
     """The message for a change that was not made, because it could not be written to disk."""
-    return f"this node cannot save the change ({error.strerror or error}), so nothing has changed"
+    return (
+        f"this machine cannot save the change ({error.strerror or error}), so nothing has changed"
+    )

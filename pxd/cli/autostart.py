@@ -32,7 +32,7 @@ def start_if_needed(node: str | None, data_dir: Path | None) -> Client:
             if not start_service(data_dir):
                 start_local_node(data_dir, ticket=None)
             stop = f"pxd stop{data_dir_option(error.data_dir)}"
-            print(f"Started a node in the background. `{stop}` stops it.", file=sys.stderr)
+            print(f"Started pxd in the background. `{stop}` stops it.", file=sys.stderr)
     return Client(node, data_dir)
 
 
@@ -53,13 +53,13 @@ def wait_for_service(manager: ServiceManager, data_dir: Path) -> None:
     """Wait until the service's node is up. Unlike systemd, launchd returns before that."""
     deadline = time.monotonic() + START_TIMEOUT_S
     with progress.open_spinner() as show_progress:
-        show_progress("starting the node")
+        show_progress("starting pxd")
         while time.monotonic() < deadline:
             with suppress(NotRunning):
                 read_daemon_file(data_dir)
                 return
             time.sleep(progress.POLL_INTERVAL_S)
-    fail(f"the node did not start; see `{manager.log_command}`")
+    fail(f"pxd did not start; see `{manager.log_command}`")
 
 
 def start_local_node(data_dir: Path | None, ticket: str | None) -> None:

@@ -52,7 +52,7 @@ def start_detached(settings: Settings, command: list[str]) -> None:
             start_new_session=True,
         )
         try:
-            show_progress("starting the node")
+            show_progress("starting pxd")
             while not _is_up(settings.data_dir, daemon.pid):
                 if daemon.poll() is not None:
                     log.seek(log_offset)
@@ -77,7 +77,7 @@ def wait_for_starting_node(data_dir: Path) -> bool:
             with suppress(NotRunning):
                 read_daemon_file(data_dir)
                 return True
-            show_progress("waiting for the node to start")
+            show_progress("waiting for pxd to start")
             time.sleep(POLL_S)
     return False
 

@@ -75,7 +75,7 @@ def normalize_node_url(node: str) -> str:
     parts = split_http_url(node)
     if parts is None:
         raise NoDaemon(
-            f"{node!r} is not a valid node URL; expected something like http://127.0.0.1:8470"
+            f"{node!r} is not a valid URL; expected something like http://127.0.0.1:8470"
         )
     path = quote(parts.path, "/%").rstrip("/").removesuffix("/v1")
     return f"{parts.scheme}://{parts.netloc}{path}"
@@ -132,7 +132,7 @@ def find_daemon_with_token(node: str | None, data_dir: Path | None) -> DaemonAdd
             f"no control token for {daemon.url} ({error}); {_RUN_LOCALLY_HINT}"
         ) from error
     if local_daemon.url != daemon.url.replace("//localhost:", "//127.0.0.1:"):
-        raise NoDaemon(f"{daemon.url} is not the node that uses {root}; {_RUN_LOCALLY_HINT}")
+        raise NoDaemon(f"{daemon.url} is not the pxd that uses {root}; {_RUN_LOCALLY_HINT}")
     return local_daemon
 
 
@@ -183,18 +183,18 @@ def read_daemon_file(data_dir: Path) -> DaemonAddress:
     except FileNotFoundError:
         where = f"with the data directory {data_dir}" if data_dir_option(data_dir) else "here"
         raise NotRunning(
-            f"no node is running {where}", f"start one with `{start}`", data_dir
+            f"pxd is not running {where}", f"start it with `{start}`", data_dir
         ) from None
     except OSError as error:
         raise NoDaemon(
-            f"cannot read {path}: {error.strerror or error}; run this as the user who started the "
-            "node, or choose another node with --data-dir"
+            f"cannot read {path}: {error.strerror or error}; run this as the user who started "
+            "pxd, or choose another one with --data-dir"
         ) from error
     except DECODE_ERRORS as error:
-        raise NoDaemon(f"{path} is corrupt; restart the node with `{start}`") from error
+        raise NoDaemon(f"{path} is corrupt; restart pxd with `{start}`") from error
     if daemon.pid is None or not is_process_running(daemon.pid):
         raise NotRunning(
-            f"the node in {data_dir} (process {daemon.pid}) exited unexpectedly",
+            f"pxd in {data_dir} (process {daemon.pid}) exited unexpectedly",
             f"see `pxd logs{data_dir_option(data_dir)}`, and start it again with `{start}`",
             data_dir,
         )

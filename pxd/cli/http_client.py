@@ -26,7 +26,7 @@ CONTROL_TIMEOUT_S = 30.0
 STREAM_TIMEOUT_S = 60.0
 MAX_RESPONSE_BYTES = 64 << 20
 
-_SHARE_HINT = "; to reach a node from another machine, first run `pxd share` on it"
+_SHARE_HINT = "; to reach another machine, first run `pxd share` on it"
 _API_KEY_HINT = ". Set PXD_API_KEY to a valid key"
 _WAITING_COMMENT = b": waiting:"
 _PROGRESS_COMMENT = b": progress:"
@@ -60,7 +60,7 @@ def _read_error(response: http.client.HTTPResponse, url: str) -> DaemonError:
         remedy = _API_KEY_HINT if error["code"] == "invalid_api_key" else ""
         return DaemonError(f"{error['message']}{remedy}", error["code"], retry_after)
     except (ValueError, RecursionError, TypeError, KeyError):
-        text = f"{url} returned HTTP {response.status}; is it a pxd node?"
+        text = f"{url} returned HTTP {response.status}; is that pxd's address?"
         return DaemonError(text, None, retry_after)
 
 
@@ -117,7 +117,7 @@ def _send_request(
         yield response
     except (OSError, http.client.HTTPException) as error:
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
-        remedy = "; is the node running?" if is_loopback(host) else _SHARE_HINT
+        remedy = "; is pxd running?" if is_loopback(host) else _SHARE_HINT
         raise DaemonUnreachable(f"cannot connect to {daemon.url} ({reason}){remedy}") from error
     finally:
         connection.close()
@@ -127,7 +127,7 @@ def _decode_json(raw: bytes, response_type: type[ResponseT], url: str) -> Respon
     try:
         return msgspec.json.decode(raw, type=response_type)
     except DECODE_ERRORS as error:
-        text = f"the server at {url} is not a pxd node, or runs a different version ({error})"
+        text = f"the server at {url} is not pxd, or runs a different version ({error})"
         raise DaemonUnreachable(text) from error
 
 
@@ -212,7 +212,7 @@ class Client:
             with _send_request(daemon, "/v1/chat/completions", body, STREAM_TIMEOUT_S) as response:
                 while (line := response.readline(MAX_RESPONSE_BYTES)) != b"data: [DONE]\n":
                     if not line:
-                        raise StreamFailed("the node closed the connection during the response")
+                        raise StreamFailed("pxd closed the connection during the response")
                     if line.startswith(_WAITING_COMMENT):
                         yield {"waiting": line.removeprefix(_WAITING_COMMENT).decode().strip()}
                     elif line.startswith(_PROGRESS_COMMENT):
@@ -232,4 +232,4 @@ class Client:
                 raise StreamFailed(f"lost the connection during the response: {error}") from error
             raise
         except (ValueError, RecursionError) as error:
-            raise StreamFailed(f"the node sent an invalid response: {error}") from error
+            raise StreamFailed(f"pxd sent an invalid response: {error}") from error

@@ -53,11 +53,11 @@ COMMANDS: dict[str, list[tuple[str, Callable[..., None], str, str]]] = {
         ("rm", pull.rm, "Remove models from all machines.", pull.RM_HELP),
     ],
     "This machine": [
-        ("start", start.start, "Start a node.", start.HELP),
-        ("stop", stop.stop, "Stop the node, or unload a model.", stop.HELP),
-        ("restart", restart.restart, "Restart a node.", restart.HELP),
+        ("start", start.start, "Start pxd.", start.HELP),
+        ("stop", stop.stop, "Stop pxd, or unload a model.", stop.HELP),
+        ("restart", restart.restart, "Restart pxd.", restart.HELP),
         ("config", config.config, "Show or save options for `pxd start`.", config.HELP),
-        ("service", service.app, "Run the node as a system service.", ""),
+        ("service", service.app, "Run pxd as a system service.", ""),
         ("update", installation.update, "Update pxd.", installation.UPDATE_HELP),
         ("uninstall", installation.uninstall, "Uninstall pxd.", installation.UNINSTALL_HELP),
         ("version", version, "Show the version.", ""),
@@ -82,7 +82,7 @@ COMMANDS: dict[str, list[tuple[str, Callable[..., None], str, str]]] = {
         ("status", status.status, "Show the cluster's machines and models.", status.HELP),
         ("open", open_page.open_page, "Open the web page in a browser.", open_page.HELP),
         ("events", events.events, "Show recent cluster events.", events.HELP),
-        ("logs", logs.logs, "Show a node's log.", logs.HELP),
+        ("logs", logs.logs, "Show a machine's log.", logs.HELP),
         ("doctor", doctor.doctor, "Diagnose problems and suggest fixes.", doctor.HELP),
         ("bench", bench.bench, "Measure throughput and latency.", bench.HELP),
     ],
@@ -121,8 +121,8 @@ app = typer.Typer(
     pretty_exceptions_enable=False,
     context_settings={"help_option_names": ["-h", "--help"]},
     help=build_help(
-        "Run large language models on one machine or across several. Each machine runs a node, and "
-        "every node serves the API.",
+        "Run large language models on one machine or across several. Each machine runs pxd, and "
+        "serves the API.",
         ("pxd search", "see which models fit"),
         ("pxd run qwen3:8b", "download a model and chat with it"),
         ("pxd invite", "show a code for adding another machine"),

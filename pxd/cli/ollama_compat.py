@@ -10,11 +10,11 @@ _MODEL_CARD = "see the model's page on Hugging Face"
 _MIRROR = "pxd downloads from Hugging Face, or from the mirror in HF_ENDPOINT"
 
 _COMMAND_HINTS = {
-    "serve": "`pxd start` starts a node, and `pxd service install` runs one as a service",
+    "serve": "`pxd start` starts pxd, and `pxd service install` runs it as a service",
     "cp": "`pxd set MODEL --alias NAME` gives a model a second name",
     "create": "`pxd pull FILE.gguf` imports a model, and `pxd set MODEL` sets its system prompt, "
     "parameters and aliases",
-    "push": "the nodes of a cluster copy models from each other automatically",
+    "push": "the machines of a cluster copy models from each other automatically",
     **dict.fromkeys(("signin", "signout", "login", "logout"), _REGISTRY),
     "chat": "use `pxd run`",
     "models": "`pxd list` shows your models, and `pxd search` recommends others",
@@ -24,7 +24,7 @@ _COMMAND_HINTS = {
     "unset": "use `pxd set MODEL --unset SETTING`",
     **dict.fromkeys(("remove", "delete"), "use `pxd rm MODEL`"),
     "leave": "`pxd stop` leaves the cluster until the next start. To remove a machine for good, "
-    "run `pxd kick NODE` on another one",
+    "run `pxd kick MACHINE` on another one",
 }
 """What to do instead of a command that pxd lacks."""
 
@@ -39,6 +39,11 @@ _OPTION_HINTS = {
         f"{command} {flag}": f"it is a setting of the model: `pxd set MODEL {flag}`"
         for command in ("run", "pull", "pin", "start", "launch")
         for flag in ("--context", "--kv-bits", "--replicas", "--vision", "--no-vision")
+    },
+    **{
+        f"{command} {flag}": "use `pxd set MODEL --context TOKENS`"
+        for command in ("run", "pull", "pin", "start", "launch", "set")
+        for flag in ("--ctx-size", "--num-ctx", "--num_ctx", "--max-model-len")
     },
     **dict.fromkeys(
         ("pull --quantize", "pin --quantize"),

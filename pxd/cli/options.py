@@ -18,7 +18,7 @@ Node = Annotated[
     typer.Option(
         "--node",
         metavar="URL",
-        help="URL of the node to use.  [env var: PXD_NODE]",
+        help="URL of the machine to use.  [env var: PXD_NODE]",
     ),
 ]
 DataDir = Annotated[
@@ -26,7 +26,7 @@ DataDir = Annotated[
     typer.Option(
         "--data-dir",
         metavar="DIR",
-        help="Data directory of the local node to use.  [env var: PXD_DATA_DIR]",
+        help="Data directory of pxd on this machine.  [env var: PXD_DATA_DIR]",
     ),
 ]
 Json = Annotated[bool, typer.Option("--json", help="Output JSON.")]

@@ -156,10 +156,10 @@ def wait_for_peers(client: Client) -> None:
         if time.monotonic() > deadline:
             why = "; ".join(map(sanitize, status.hints)) or "run `pxd doctor` to find out why"
             raise CannotProceed(
-                "this machine has the cluster key but cannot connect to any other node yet. It "
+                "this machine has the cluster key but cannot connect to any other machine yet. It "
                 f"will keep trying: {why}"
             )
-        return "connecting to the other nodes"
+        return "connecting to the other machines"
 
     status = poll_until_done(client, pending, quiet=False)
     print(f"Joined the cluster with {format_list(list_peer_names(status))}.")

@@ -516,6 +516,8 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Its executors, and a digest of what else decides which models it can run."""
     reserved: Count = 0
     """The bytes of the host's memory that the daemon and its helper processes take."""
+    is_limited_by_setting: bool = False
+    """Whether `--memory` makes it offer less than it could."""
     copy_bytes: Count = 0
     """The memory of its first device that it needs now to copy or describe a model."""
     max_layers: Count | None = None

@@ -271,6 +271,7 @@ class Node:
             devices=assign_memory_offers(settings, devices),
             software=software_fingerprint(settings, devices) if devices else "",
             reserved=memory_budget.DAEMON_BYTES,
+            is_limited_by_setting=memory_budget.is_limited_by_setting(settings, devices),
             max_layers=settings.max_layers,
             tensor_parallel=settings.tensor_parallel,
             fixed_layers=parse_layers(settings.layers) if settings.layers else None,

@@ -86,7 +86,7 @@ def _lock_models_dir(settings: Settings) -> AbstractContextManager[object]:
     except OSError as error:
         reason = f"{error.strerror}; is its disk mounted?"
     except identity.IdentityError:
-        reason = "it is read-only, or another node uses it; choose another directory"
+        reason = "it is read-only, or another pxd uses it; choose another directory"
     raise StartupError(f"cannot use --models-dir {store.parent}: {reason}")
 
 
@@ -220,7 +220,7 @@ def _prepare_executors(
 
     def open_new(kind: str, device: int | None) -> WorkerExecutor:
         if device is not None and device >= len(devices):
-            raise ExecutorError("the plan counts on a device that this node no longer has")
+            raise ExecutorError("the plan counts on a device that this machine no longer has")
         environment = device_environment(None) if device is None else environments[device]
         suggested_kind = "mlx" if suggests_mlx and kind == "torch" else None
         return open_executor(

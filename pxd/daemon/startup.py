@@ -50,8 +50,8 @@ def load_identity(settings: Settings) -> StoredIdentity:
     except OSError as error:
         reason = error.strerror or error
         raise identity.IdentityError(
-            f"cannot store this node's identity in {settings.data_dir}: {reason}; free some space, "
-            "or choose another directory with --data-dir DIR"
+            f"cannot store this machine's identity in {settings.data_dir}: {reason}; free some "
+            "space, or choose another directory with --data-dir DIR"
         ) from error
 
 
@@ -61,8 +61,8 @@ def regenerate_identity(settings: Settings) -> StoredIdentity:
     settings.files.node_key.unlink()
     new_identity = load_identity(settings)
     log.warning(
-        "another machine runs with this node's identity %s, because the data directory of one is a "
-        "copy of the other's. From now on this node is %s, in the same cluster",
+        "another machine runs with this one's identity %s, because the data directory of one is a "
+        "copy of the other's. From now on this machine is %s, in the same cluster",
         old_peer_id,
         peer_id_of(new_identity.node_seed),
     )

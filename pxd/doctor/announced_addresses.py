@@ -36,7 +36,7 @@ def _check_address(
             if result.address == multiaddr:
                 results[report.peer.name] = result
     if not results:
-        return findings.note("announce", f"it announces {address}; no other node has tested it")
+        return findings.note("announce", f"it announces {address}; no other machine has tested it")
     listen_port, data_port = facts.ports
     # The outside port at which peers will look for the data port.
     public_data_port = resolve_data_port(address.port, listen_port, data_port)

@@ -43,7 +43,7 @@ async def measure_offsets(
 def check_clocks(offsets: Mapping[str, ClockOffset] | None) -> list[Finding]:
     """Warn if the `offsets` from `measure_offsets` show clocks more than `MAX_OFFSET_S` apart."""
     if not offsets:
-        return [findings.note("clock", "no other node reported its time")]
+        return [findings.note("clock", "no other machine reported its time")]
     wrong = {
         name: offset.seconds
         for name, offset in offsets.items()
@@ -52,7 +52,7 @@ def check_clocks(offsets: Mapping[str, ClockOffset] | None) -> list[Finding]:
     if not wrong:
         max_offset = max(abs(offset.seconds) + offset.uncertainty for offset in offsets.values())
         text = (
-            f"the clocks of {len(offsets) + 1} nodes agree to within "
+            f"the clocks of {len(offsets) + 1} machines agree to within "
             f"{formats.format_duration(max_offset)}"
         )
         return [findings.ok("clock", text)]

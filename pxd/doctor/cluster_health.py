@@ -21,8 +21,8 @@ SETTLING_S = 30.0
 def check_daemon(facts: Facts) -> list[Finding]:
     """Check this node, the faults that nodes have reported, the leader and the members."""
     status = facts.status
-    text = f"the node has been up for {formats.format_duration(status.uptime)} at {status.http}"
-    results = [findings.ok("node", f"{text}, pxd {status.version}")]
+    text = f"pxd has been up for {formats.format_duration(status.uptime)} at {status.http}"
+    results = [findings.ok("node", f"{text}, version {status.version}")]
     if facts.own_record.problem:
         remedy = "`pxd logs` has details; `pxd status` shows the plan"
         results.append(findings.warning("node", facts.own_record.problem, remedy))
@@ -37,8 +37,10 @@ def _check_leader(facts: Facts) -> Finding:
     if leader is not None:
         return findings.ok("leader", f"{facts.name(leader)} leads the cluster")
     if facts.status.uptime < SETTLING_S:
-        return findings.note("leader", "no leader yet; this node has only just started")
-    remedy = "see below whether this node can reach the others; if all is well, run `pxd restart`"
+        return findings.note("leader", "no leader yet; pxd has only just started")
+    remedy = (
+        "see below whether this machine can reach the others; if all is well, run `pxd restart`"
+    )
     return findings.problem("leader", "there is no leader, so no plan can be made", remedy)
 
 
@@ -69,7 +71,7 @@ def _check_nodes(facts: Facts) -> list[Finding]:
         )
     num_alive = len(alive) + 1  # Including this node.
     return results or [
-        findings.ok("nodes", f"{formats.pluralize(num_alive, 'node')} in the cluster")
+        findings.ok("nodes", f"{formats.pluralize(num_alive, 'machine')} in the cluster")
     ]
 
 
@@ -90,7 +92,7 @@ def check_models(facts: Facts) -> list[Finding]:
             text = f"layers {layers} of {stage.model} here: {stage.state}"
             if stage.reason:
                 text += f" ({stage.reason})"
-            remedy = "the node's log on this machine has the engine's last output"
+            remedy = "`pxd logs` has the engine's last output"
             make_finding = findings.problem if stage.state == "failed" else findings.warning
             results.append(make_finding("model", text, remedy))
     return results

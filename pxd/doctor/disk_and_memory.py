@@ -102,7 +102,7 @@ def check_memory(machine: DiskAndMemory | None, offered: int | None) -> list[Fin
         results = [findings.ok("memory", text)]
     elif offered > usable:
         text = (
-            f"this node offers {formats.format_size(offered)} to models, "
+            f"this machine offers {formats.format_size(offered)} to models, "
             f"but other programs leave only "
         )
         # Round down to half a GiB.

@@ -320,9 +320,9 @@ def _check_ports(port: int, taken: Sequence[int] | None) -> list[Finding]:
     if taken is None:
         return []
     if not taken:
-        return [findings.ok("ports", f"ports {port} and {port + 1} are free for a node")]
+        return [findings.ok("ports", f"ports {port} and {port + 1} are free for pxd")]
     names = formats.format_list(map(str, taken))
-    text = f"another program uses port {names}, so a node would use a random free port"
+    text = f"another program uses port {names}, so pxd would use a random free port"
     remedy = "if you use a firewall, choose a fixed port: `pxd start --listen HOST:PORT`"
     return [findings.note("ports", text, remedy)]
 

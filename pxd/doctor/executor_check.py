@@ -21,7 +21,7 @@ from pxd.views.formats import format_size
 from pxd.views.speeds import format_device_speed
 
 NO_ENGINE_NEEDED = findings.ok(
-    "engine", "none is needed: with `--memory 0` this node runs no models"
+    "engine", "none is needed: with `--memory 0` this machine runs no models"
 )
 """The finding for a node that only serves the API."""
 
@@ -84,7 +84,7 @@ def check_llama_cpp(devices: Sequence[Device], gpu_maker: str = "") -> list[Find
     seen = [name for name, device in names.items() if device.can_run_format(gguf=True)]
     if not seen:
         reason = (
-            "sees none of this node's devices" if is_installed(LLAMA_CPP) else "is not installed"
+            "sees none of this machine's devices" if is_installed(LLAMA_CPP) else "is not installed"
         )
         return [
             findings.warning(

@@ -79,7 +79,7 @@ class Facts(msgspec.Struct, frozen=True, kw_only=True):
     def name(self, peer: str) -> str:
         """Return a member's name, or the end of a stranger's peer id."""
         if peer == self.own_record.id:
-            return "this node"
+            return "this machine"
         for member in self.peers:
             if member.id == peer:
                 return member.name

@@ -37,9 +37,7 @@ def check_loopback(probes: Sequence[MulticastResult] | None, firewalls: Firewall
         results.insert(
             0, findings.ok("multicast", f"multicast works on {formats.format_list(working)}")
         )
-    text = (
-        "no network interface of this machine can do multicast, so it cannot discover other nodes"
-    )
+    text = "no network interface of this machine can do multicast, so it cannot discover others"
     return results or [findings.note("multicast", text, f"join by address: {JOIN_ADVICE}")]
 
 
@@ -48,12 +46,12 @@ def check_multicast(
 ) -> list[Finding]:
     """Check `check_loopback`, and whether the nodes that should be heard are heard."""
     if not facts.settings.mdns:
-        text = "this node does not look for others on the network (--no-mdns)"
+        text = "this machine does not look for others on the network (--no-mdns)"
         remedy = f"start without --no-mdns, or join by address: {JOIN_ADVICE}"
         return [findings.note("multicast", text, remedy)]
     results = check_loopback(probes, firewalls)
     if mdns_failure := facts.discovered.mdns:
-        text = f"mDNS does not run on this node: {mdns_failure}"
+        text = f"mDNS does not run on this machine: {mdns_failure}"
         return [
             *results,
             findings.problem("multicast", text, f"join by address instead: {JOIN_ADVICE}"),
@@ -81,7 +79,7 @@ def _check_neighbors(
         remedy = (
             f"not urgent: machines can join by address: {JOIN_ADVICE}. The usual causes: "
             "Wi-Fi access points that isolate clients, managed switches, a firewall there that "
-            "blocks UDP 5353 (run `pxd doctor` there), or a node started with --no-mdns"
+            "blocks UDP 5353 (run `pxd doctor` there), or pxd started with --no-mdns"
         )
         return [findings.warning("neighbours", text, remedy)]
     if near:
@@ -94,7 +92,9 @@ def _check_neighbors(
         "if there should be one: is `pxd start` running there, and is it on the same network "
         f"(not a guest Wi-Fi)? Across networks, {JOIN_ADVICE}"
     )
-    return [findings.note("neighbours", "no other pxd node was found on this network", remedy)]
+    return [
+        findings.note("neighbours", "no other machine with pxd was found on this network", remedy)
+    ]
 
 
 def _is_on_same_subnet(facts: Facts, peer: Peer) -> bool:
@@ -119,4 +119,4 @@ def _check_other_clusters(facts: Facts) -> list[Finding]:
     remedy = "to join that cluster, run `pxd invite` there, then `pxd join CODE` here"
     if facts.live_peers:
         return [findings.note("other-clusters", text, f"nothing, if that is intended; {remedy}")]
-    return [findings.warning("other-clusters", f"{text}, and this node is alone", remedy)]
+    return [findings.warning("other-clusters", f"{text}, and this machine is alone", remedy)]

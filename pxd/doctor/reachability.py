@@ -30,7 +30,7 @@ OUTCOME_WORDS: dict[Outcome, str] = {
     "timeout": "no response",
     "unreachable": "no route",
     "unknown-name": "the name does not resolve there",
-    "other": "another program or node answers there",
+    "other": "another program or another pxd answers there",
 }
 
 
@@ -39,7 +39,7 @@ class DialBackReport(msgspec.Struct, frozen=True):
 
     peer: Peer
     results: tuple[DialResult, ...]
-    failure: str = "it does not dial any address of this node"
+    failure: str = "it does not dial any address of this machine"
     """Why there are no results."""
 
     @property
@@ -96,10 +96,10 @@ def check_reach(
 ) -> list[Finding]:
     """Report whether other nodes can connect to this node's listen port and data port."""
     if not facts.connected_peers:
-        text = "not tested: there is no other node to connect from"
+        text = "not tested: there is no other machine to connect from"
         return [findings.note("reach", text)]
     if reports is None:
-        text = "other nodes took too long to test whether they can connect"
+        text = "other machines took too long to test whether they can connect"
         return [findings.note("reach", text)]
     details = tuple(_format_report(facts, report) for report in reports)
     succeeded = [report for report in reports if report.has_connected]
@@ -108,7 +108,7 @@ def check_reach(
     listen_port, _ = facts.ports
     action = f"connect to this machine on port {listen_port}"
     if not succeeded and not failed:
-        text = "no other node would try to connect to this one"
+        text = "no other machine would try to connect to this one"
         return [findings.note("reach", text, "try again in 30 seconds", details)]
     if not succeeded:
         outcomes = {result.listen for report in failed for result in report.results}

@@ -39,7 +39,7 @@ def check_refusals(facts: Facts) -> list[Finding]:
             text, *remedy = re.split(r"; |\. ", refusal.message, maxsplit=1)
             results.append(make_finding(check, f"{text} ({_format_age(refusal)})", "".join(remedy)))
     if all(finding.check != "cluster-key" for finding in results):
-        text = "no node with a different key has tried to connect or has rejected this one"
+        text = "no machine with a different key has tried to connect or has rejected this one"
         if facts.connected_peers:
             names = formats.format_list(peer.name for peer in facts.connected_peers)
             text = f"same cluster key as {names}"
@@ -58,7 +58,7 @@ def _report_wrong_keys(facts: Facts, wrong_keys: list[Refusal]) -> Finding:
     )
     predicate = "have different keys" if len(wrong_keys) > 1 else "has a different key"
     last = _format_age(max(wrong_keys, key=lambda refusal: refusal.at))
-    text = f"{who} {predicate} than this node, so they reject each other (last {last})"
+    text = f"{who} {predicate} than this machine, so they reject each other (last {last})"
     if facts.connected_peers:
         remedy = (
             "nothing, if it is not yours. To bring it into this cluster, run `pxd invite` here, "
@@ -67,7 +67,7 @@ def _report_wrong_keys(facts: Facts, wrong_keys: list[Refusal]) -> Finding:
         return findings.problem("cluster-key", text, remedy)
     option = data_dir_option(facts.settings.data_dir)
     remedy = (
-        "this node is alone. To bring it into that cluster, run `pxd invite` there, and here:\n"
+        "this machine is alone. To bring it into that cluster, run `pxd invite` there, and here:\n"
         f"pxd join CODE{option}"
     )
     return findings.problem("cluster-key", text, remedy)

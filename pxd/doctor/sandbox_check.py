@@ -19,6 +19,6 @@ def check_sandbox(data_dir: Path) -> list[Finding]:
         return [findings.note("sandbox", text, remedy if sys.platform == "linux" else "")]
     for path in (*system_paths(), Path("/dev/shm")):
         if data_dir.resolve().is_relative_to(path):
-            text = f"the sandbox does not hide this node's keys: it lets all of {path} be read"
+            text = f"the sandbox does not hide this machine's keys: it lets all of {path} be read"
             return [findings.warning("sandbox", text, "choose another --data-dir")]
     return [findings.ok("sandbox", f"models are read in a sandbox (Landlock, ABI {version})")]

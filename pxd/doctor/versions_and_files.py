@@ -18,11 +18,11 @@ def check_versions(facts: Facts) -> list[Finding]:
             findings.problem("version", f"{machine.name} {machine.problem}", machine.remedy)
             for machine in facts.status.outdated
         ]
-    names_by_version = defaultdict(list, {facts.own_record.pxd: ["this node"]})
+    names_by_version = defaultdict(list, {facts.own_record.pxd: ["this machine"]})
     for peer in facts.live_peers:
         names_by_version[peer.record.pxd or "unknown"].append(peer.name)
     if len(names_by_version) == 1:
-        suffix = f" on {len(facts.live_peers) + 1} nodes" if facts.live_peers else ""
+        suffix = f" on {len(facts.live_peers) + 1} machines" if facts.live_peers else ""
         return [findings.ok("version", f"pxd {facts.own_record.pxd}{suffix}")]
     newest = max(names_by_version, key=_parse_version)
     text = ", ".join(
@@ -49,7 +49,7 @@ def check_models(facts: Facts) -> list[Finding]:
     """Compare models of the same name by the revisions in the records."""
     holders_by_model: dict[str, dict[str, list[str]]] = defaultdict(lambda: defaultdict(list))
     records = [
-        ("this node", facts.own_record),
+        ("this machine", facts.own_record),
         *((peer.name, peer.record) for peer in facts.live_peers),
     ]
     for name, record in records:
@@ -64,7 +64,7 @@ def check_models(facts: Facts) -> list[Finding]:
             text = f"same revision of {model_name} on {formats.format_list(holders)}"
             results.append(findings.ok("model-files", text))
             continue
-        text = f"the files of {model_name} differ between nodes, which cannot serve it together"
+        text = f"the files of {model_name} differ between machines, which cannot serve it together"
         remedy = f"start all machines, then `pxd pull {model_name}`"
         details = tuple(
             f"{revision[:12]}: {formats.format_list(names)}"
@@ -81,7 +81,7 @@ def check_files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
         if any(model.name == name and model.layer_ranges for model in facts.own_record.models):
             continue
         if holders := [peer.name for peer in facts.live_peers if peer.record.can_send_model(name)]:
-            text = f"this node gets its files of {name} from {formats.format_list(holders)}"
+            text = f"this machine gets its files of {name} from {formats.format_list(holders)}"
             results.append(findings.note("model-files", text))
         elif is_hub_id(source.partition(":")[0]):
             text = f"nothing of {name} has been downloaded from Hugging Face to this machine yet"

@@ -67,6 +67,15 @@ def assign_memory_offers(
     )
 
 
+def is_limited_by_setting(settings: Settings, devices: Sequence[Device]) -> bool:
+    """Whether `--memory` is less than the devices would offer without it, if they were idle."""
+    if not settings.memory:
+        return False
+    gpu_bytes = sum(device.memory - GPU_MARGIN for device in devices if device.has_own_memory)
+    ram = max((device.memory for device in devices if not device.has_own_memory), default=0)
+    return settings.memory * (1 << 30) < gpu_bytes + hardware.memory_offer(ram, ram)
+
+
 def _is_shared(device: Device) -> bool:
     total = device.memory_limit or device.memory
     return device.free is not None and device.free < SHARED_GPU_FREE * total

@@ -206,7 +206,7 @@ class Libp2pNetwork:
     def _start_soon(self, function: Callable[..., Awaitable[None]], *arguments: Any) -> None:
         """Start a background task. Raises `PeerUnreachable` unless `run` is running."""
         if self._nursery is None:
-            raise PeerUnreachable("this node's network is not running")
+            raise PeerUnreachable("this machine's network is not running")
         self._nursery.start_soon(function, *arguments)
 
     def addresses(self) -> tuple[str, ...]:
@@ -406,7 +406,7 @@ class Libp2pNetwork:
             connection.admit()
             return
         if await self._clone_detector.detect_clone(connection):
-            await connection.muxer.close("an earlier node has the same identity")
+            await connection.muxer.close("an earlier machine has the same identity")
             connection.admit()
             return
         session = self._sessions.add(connection)

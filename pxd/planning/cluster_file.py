@@ -94,7 +94,7 @@ def parse_cluster(raw: bytes) -> ClusterSpec:
         devices.add(machine.device)
         for name in node.ids:
             if name in offers:
-                raise ValueError(f"{where}: there is another node {name!r}")
+                raise ValueError(f"{where}: there is another machine {name!r}")
             offers[name] = machine.offer(name, node.num_gpus)
             nodes[name] = NodeSpec(gpus * node.num_gpus, node.ram_gib or 0.0)
             prefix = f"{node.num_gpus}x " if node.num_gpus > 1 else ""
@@ -118,7 +118,9 @@ def _resolve_gpus(node: _Node, where: str) -> tuple[MachineSpec, ...]:
     gpus = tuple(_resolve_machine(node, name, where) for name in node.machine)
     for gpu in gpus:
         if len(gpus) > 1 and not gpu.is_card:
-            raise ValueError(f"{where}: {gpu.name} is no graphics card; make it a node of its own")
+            raise ValueError(
+                f"{where}: {gpu.name} is no graphics card; make it a machine of its own"
+            )
     return gpus
 
 
@@ -194,14 +196,14 @@ def _parse_order(order: Sequence[str] | None, nodes: Mapping[str, DeviceOffer]) 
         return ()
     _check_known("water_fill_only", order, nodes)
     if not order or len(set(order)) != len(order):
-        raise ValueError("water_fill_only: it must name one or more nodes, each of them once")
+        raise ValueError("water_fill_only: it must name one or more machines, each of them once")
     return tuple(order)
 
 
 def _check_known(where: str, names: Iterable[str], nodes: Mapping[str, DeviceOffer]) -> None:
     for name in names:
         if name not in nodes:
-            raise ValueError(f"{where}: there is no node {name!r} among the nodes")
+            raise ValueError(f"{where}: there is no machine {name!r} in the file")
 
 
 def decode_json(raw: bytes, kind: type[_T]) -> _T:

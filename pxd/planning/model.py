@@ -418,6 +418,10 @@ class Shortage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """How many layers `--max-layers` allows."""
     missing_bytes: _Amount = 0
     needed_bytes: _Amount = 0
+    weight_bytes: _Amount = 0
+    """With the next two, what `needed_bytes` is for. The rest is lost as layers stay whole."""
+    kv_bytes: _Amount = 0
+    overhead_bytes: _Amount = 0
     offered_bytes: _Amount = 0
     free_bytes: _Amount = 0
     """What other models leave of the offers: of all `nodes`, or of one `node`."""

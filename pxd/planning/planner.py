@@ -66,7 +66,7 @@ def plan_in_given_order(inputs: PlanInputs, order: Sequence[str]) -> ClusterPlan
     offers = {offer.id: offer for offer in inputs.offers}
     unknown = [node for node in order if node not in offers]
     if unknown:
-        raise ValueError(f"there is no node {unknown[0]!r} to put into a pipeline")
+        raise ValueError(f"there is no machine {unknown[0]!r} to put into a pipeline")
     pipelines = []
     if order and all(node in problem.budgets for node in order):
         budgets = [problem.budgets[node] for node in order]

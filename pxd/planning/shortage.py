@@ -1,6 +1,7 @@
 """Works out why a model does not fit, and how much more memory it needs."""
 
 import math
+from bisect import bisect_left
 from collections.abc import Sequence
 from typing import Literal
 
@@ -71,36 +72,74 @@ def _memory_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
     expansion = sum(free) / stored if stored else 1.0
     needed = _bytes_needed_from_layer(sizes, settings, 0, expansion)
     num_nodes = len({offer.node for offer in offers})
-    if num_nodes > 1:
-        needed += sizes.model.lazy_bytes  # A split model loads it.
-    unplaced_bytes = _bytes_needed_from_layer(sizes, settings, num_placed_layers, expansion)
+    table_bytes = sizes.model.lazy_bytes if num_nodes > 1 else 0  # A split model loads it.
     overheads = [overhead_bytes(offer, settings) for offer in offers]
     # Each node loses its fixed overhead, or all its free memory if that is less.
-    needed += sum(map(min, free, overheads))
+    total_overhead = sum(map(min, free, overheads))
     # If no node can even cover its overhead, the one that comes closest must make up the rest.
     deficits = (overhead - size for size, overhead in zip(free, overheads, strict=True))
-    needed += max(0, min(deficits, default=0))
+    total_overhead += max(0, min(deficits, default=0))
+    needed += table_bytes + total_overhead
+    missing_bytes = _bytes_needed_from_layer(sizes, settings, num_placed_layers, expansion)
     allowed = _allowed_layers(inputs)
     is_short = needed > sum(free) or not offers
     code: Literal["memory", "max-layers", "division"]
     if is_short:
         code = "memory"
+        missing_bytes = needed - sum(free)
+        if not num_placed_layers and len(offers) > 1 and allowed >= layers:
+            # No device holds the first stage, which may take more than the sum lacks.
+            missing_bytes = max(missing_bytes, _find_extra_bytes(inputs, needed))
+            needed = sum(free) + missing_bytes
     elif allowed < layers:
         code = "max-layers"
     else:
         # The memory suffices in sum, but no split of the layers fits the devices.
         code = "division"
-    return Shortage(
+        missing_bytes = _find_extra_bytes(inputs, missing_bytes if num_placed_layers else needed)
+        needed = sum(free) + missing_bytes
+    shortage = Shortage(
         code=code,
         layers=layers,
         missing_layers=layers - num_placed_layers,
         allowed_layers=allowed,
-        missing_bytes=needed - sum(free) if is_short else unplaced_bytes,
+        missing_bytes=missing_bytes,
         needed_bytes=needed,
         offered_bytes=sum(offer.memory for offer in offers),
         free_bytes=sum(free),
         nodes=num_nodes,
     )
+    if settings.has_ratios:
+        return shortage
+    return replace(
+        shortage,
+        weight_bytes=sizes.resident_bytes(0, layers, expansion) + table_bytes,
+        kv_bytes=sizes.min_kv_bytes(0, layers),
+        overhead_bytes=total_overhead,
+    )
+
+
+def _find_extra_bytes(inputs: PlanInputs, max_bytes: int) -> int:
+    """Return how much more memory on one device makes the model fit, up to `max_bytes`.
+
+    Tries the largest device of each kind, since a lazy table needs RAM and not a GPU's memory.
+    """
+    by_size = sorted(inputs.offers, key=lambda offer: (_free_bytes(offer), offer.id))
+    largest_by_kind = {offer.memory_kind: offer for offer in by_size}
+
+    def fits_with(extra_bytes: int) -> bool:
+        for device in largest_by_kind.values():
+            others = (offer for offer in by_size if offer is not device)
+            larger = replace(device, memory=device.memory + extra_bytes)
+            if can_hold_model(replace(inputs, offers=(larger, *others))):
+                return True
+        return False
+
+    # Each trial is a search. Steps of a power of two give similar clusters the same answer.
+    step = 1 << (max_bytes // 512).bit_length()
+    amounts = range(step, max_bytes, step)
+    index = bisect_left(amounts, True, key=fits_with)
+    return amounts[index] if index < len(amounts) else max_bytes
 
 
 def _fixed_layers_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:

@@ -102,7 +102,7 @@ class DataPlane:
         self.heads.apply(plan)
         self.ingress.apply(plan)
         lacks_memory = is_overcommitted(plan, self._cluster.record)
-        problem = "the leader's plan needs more memory than this node offers"
+        problem = "the leader's plan needs more memory than this machine offers"
         # Report the problem, or clear an earlier report.
         if lacks_memory or self._cluster.problem_of("plan"):
             self._cluster.report_problem("plan", problem if lacks_memory else "")

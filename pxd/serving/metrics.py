@@ -85,13 +85,13 @@ class Metrics:
             "vllm:request_success", "Finished requests, including failed ones.", "finished_reason"
         )
         self.recoveries = counter("pxd_recoveries", "Requests resubmitted after a failure.")
-        self.images_encoded = counter("pxd_images_encoded", "Images encoded on this node.")
+        self.images_encoded = counter("pxd_images_encoded", "Images encoded on this machine.")
         self._running = gauge("vllm:num_requests_running", "Running requests.")
         self._waiting = gauge("vllm:num_requests_waiting", "Queued requests.")
         self._kv = gauge("vllm:kv_cache_usage_perc", "Fraction of the KV cache in use.")
         self._faults = gauge(
             "pxd_faults",
-            "Recent failed health checks and damaged files, on all nodes.",
+            "Recent failed health checks and damaged files, on all machines.",
             "node",
             "kind",
         )

@@ -240,7 +240,7 @@ class SelfTest:
                 predict = partial(self._predict_top_tokens, model.name, pipeline)
                 warning = await find_warning(predict, await tokenizer.probes())
             except RemoteCodeRefused as error:
-                warning = f"this node could not test it: {error}"
+                warning = f"this machine could not test it: {error}"
             except (NetworkError, ModelError) as error:
                 num_failures += 1
                 # A first failure may only mean that a node was lost for a moment.

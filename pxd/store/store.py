@@ -160,7 +160,9 @@ class Store:
         """
         if want.model == DEMO_MODEL:
             if want.revision != describe_demo().revision:
-                raise ModelError(f"this node has another {DEMO_MODEL}; update pxd on all machines")
+                raise ModelError(
+                    f"this machine has another {DEMO_MODEL}; update pxd on all machines"
+                )
             yield StageFiles(DEMO_DIRECTORY)
             return
         with self.sync.hold(want):

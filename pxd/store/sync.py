@@ -254,7 +254,7 @@ class Sync:
             for copy in label_copies(situation.entries, disk.copies).values():
                 disk.save(copy)
         except (ModelError, OSError) as error:
-            log.info("cannot note which models this node has: %s", error)
+            log.info("cannot note which models this machine has: %s", error)
         decision = decide(situation, disk.holdings())
         removed = {entry.name for entry in situation.entries if not entry.current}
         try:

@@ -3,8 +3,6 @@
 from collections.abc import Iterable, Sequence
 from typing import assert_never
 
-from msgspec.structs import replace
-
 from pxd.cluster.causes import NO_MEMORY_CODES, Cause, Lack, StageStatus, Support
 from pxd.cluster.context_limits import context_limits
 from pxd.cluster.missing_links import find_unreachable
@@ -29,8 +27,12 @@ def explain_cause(cause: Cause | None, model: str, members: Members) -> str:
     if cause is None:
         return ""
     if cause.machines and cause.code in NO_MEMORY_CODES:
-        why = explain_cause(replace(cause, machines=()), model, members)
+        why = _explain_code(cause, model, members)
         return f"{explain_absent(cause.machines, members)}. Until then, {model} does not fit: {why}"
+    return _explain_code(cause, model, members)
+
+
+def _explain_code(cause: Cause, model: str, members: Members) -> str:
     others = ", ".join(cause.models)
     match cause.code:
         case "planning":
@@ -198,7 +200,7 @@ def _explain_unsupported_model(support: Sequence[Support], members: Members) -> 
 
 def _unsupported_reason(support: Support) -> str:
     if support.problem == "other-cuts" and not support.detail:
-        return "its engine cannot split the model at the same layers as the other nodes"
+        return "its engine cannot split the model at the same layers as the other machines"
     return support.detail or "its engine does not support the model"
 
 
@@ -247,7 +249,25 @@ def _explain_no_memory(cause: Cause, model: str, members: Members) -> str:
         if peer > node
     ]
     excluded = _explain_excluded_nodes(model, members)
-    return "; ".join(filter(None, (*unlinked, cause.detail, shortage, *excluded)))
+    advice = "" if unlinked or excluded else _advise_on_memory(cause, members)
+    return "; ".join(filter(None, (*unlinked, cause.detail, shortage, *excluded, advice)))
+
+
+def _advise_on_memory(cause: Cause, members: Members) -> str:
+    """Say how to get more memory; empty if the message has better advice already."""
+    shortage = cause.shortage
+    if cause.machines or shortage is None or shortage.code not in ("memory", "division"):
+        return ""
+    if limited := sorted(
+        node.name for node in schedulable_nodes(members) if node.is_limited_by_setting
+    ):
+        return (
+            f"your `memory` setting limits {format_list(limited, 4)}: raise it there with "
+            "`pxd config memory SIZE` or `--memory`, and restart pxd"
+        )
+    if cause.code == "crowded" or shortage.fitting_context or shortage.fits_without_vision:
+        return ""
+    return "`pxd search` lists models that fit"
 
 
 def _explain_excluded_nodes(model: str, members: Members) -> list[str]:

@@ -63,7 +63,7 @@ def _describe_event(event: Event, who: str) -> str:
         case "died":
             return f"{who} went offline"
         case "missing":
-            return f"{who} is offline; this node did not see it disconnect"
+            return f"{who} is offline; this machine did not see it disconnect"
         case "lapsed":
             return f"{who} was out of reach for about {span}"
         case "returned":

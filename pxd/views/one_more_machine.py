@@ -68,7 +68,7 @@ def evaluate_extra_machines(
     `machines` names the kind of each node.
     """
     if len({offer.node for offer in inputs.offers}) > MAX_NODES:
-        return WhatIfResult([], f"only computed for up to {MAX_NODES} nodes")
+        return WhatIfResult([], f"only computed for up to {MAX_NODES} machines")
     candidates = []
     for scenario in _build_scenarios(inputs, machines, wanted):
         new_plan = planner(scenario.inputs)

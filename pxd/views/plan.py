@@ -100,7 +100,7 @@ class PlanView:
                 rows = [
                     (self._device_name(spare.node), _describe_spare(spare)) for spare in plan.spares
                 ]
-                yield from _render_section("spare", rows)
+                yield from _render_section("standby", rows)
             yield from self._render_unused()
             yield from self._render_running()
             yield from self._render_grouping()
@@ -128,7 +128,7 @@ class PlanView:
         lacks_ram = has_cards and not any(offer.fallback for offer in offers)
         is_from_cluster_file = self._query.measured is None
         if lacks_ram and is_from_cluster_file and not settings.has_ratios:
-            yield Text('A PC\'s RAM counts only if its node has "ram_gib".', AMBER)
+            yield Text('A PC\'s RAM counts only if its entry has "ram_gib".', AMBER)
         if plan.fastest:
             prompt = f"a prompt of {plan.fastest.prompt_tokens:,} tokens"
             yield Text(f"A session is a coding agent's: {prompt}, then {TURNS} turns.", GREY)
@@ -186,7 +186,7 @@ class PlanView:
         yield from (Padding.indent(Text(line), _INDENT) for line in lines)
         if layout := describe_layout(self._report, pipeline):
             style = AMBER if layout.gave_up else ""
-            yield Padding.indent(Text(f"layout: {format_layout(layout)}", style), _INDENT)
+            yield Padding.indent(Text(f"capacity: {format_layout(layout)}", style), _INDENT)
         yield Padding.indent(self._stage_table(pipeline, estimate, width), _INDENT)
         yield from self._render_stage_notes(pipeline)
 
@@ -216,7 +216,7 @@ class PlanView:
         ]
         columns = [
             Column(
-                "node",
+                "machine",
                 [self._device_name(stage.node) for stage in stages],
                 min_width=12,
                 style="bold",
@@ -241,7 +241,7 @@ class PlanView:
             Column("", notes, priority=3, style=AMBER),
         ]
         if any(machines):
-            columns.insert(1, Column("machine", machines, priority=5, style=GREY))
+            columns.insert(1, Column("hardware", machines, priority=5, style=GREY))
         return build_table(*columns, width=width)
 
     def _render_stage_notes(self, pipeline: Allocation) -> RenderResult:
@@ -272,7 +272,7 @@ class PlanView:
         ]
         return build_table(
             Column(
-                "node",
+                "machine",
                 [self._device_name(offer.id) for offer in offers],
                 min_width=12,
                 style="bold",

@@ -101,7 +101,7 @@ class PlanReport(msgspec.Struct, frozen=True):
 def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSpec]) -> PlanReport:
     """Plan as asked, and again with one more machine."""
     if query.order:
-        what_if = WhatIfResult([], "not with water_fill_only, which names the nodes to use")
+        what_if = WhatIfResult([], "not with water_fill_only, which names the machines to use")
         chosen = _plan_in_order(query.inputs, query.order)
         return PlanReport(query, chosen, what_if, "water_fill_only")
     grouping = None

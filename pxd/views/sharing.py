@@ -22,17 +22,17 @@ def describe_sharing(status: SharingStatus) -> list[str]:
     if not status.urls:
         sentences.append(NO_NETWORK)
     if not status.network:
-        sentences.append("The node itself still listens only on this machine, for the proxy.")
+        sentences.append("pxd itself still listens only on this machine, for the proxy.")
     if status.needs_key:
         sentences.append(
             "Every client needs a key, including programs on this machine. Your own pxd "
             "commands, `pxd open` and `pxd launch` need none."
         )
     else:
-        sentences.append("No key is needed, because the node was started with `--open`.")
+        sentences.append("No key is needed, because pxd was started with `--open`.")
     if status.http:
         sentences.append(
-            f"`--http {status.http}` keeps it open. To close it, start the node without that "
+            f"`--http {status.http}` keeps it open. To close it, start pxd without that "
             "option; if it is saved, run `pxd config http --unset` and `pxd restart`."
         )
     return sentences

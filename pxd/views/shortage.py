@@ -25,14 +25,14 @@ def explain_shortage(
         clauses.append(
             f"`--no-vision` saves {format_gib_rounded_up(shortage.vision_bytes)[0]} of that"
         )
-    prefix = "it must fit on one node; on the largest, " if shortage.one_node else ""
+    prefix = "it must fit on one machine; on the largest, " if shortage.one_node else ""
     return prefix + "; ".join(clauses)
 
 
 def _explain_missing(shortage: Shortage, node: str, layer_limit: str) -> str:
     num_layers = shortage.layers
     several = shortage.nodes > 1
-    nodes = f"the {shortage.nodes} nodes" if several else "the node"
+    nodes = f"the {shortage.nodes} machines" if several else "the machine"
     nodes_offer = f"{nodes} offer" if several else f"{nodes} offers"
     noun = "layers" if num_layers > 1 else "layer"
     missing_layers = f"{shortage.missing_layers} of {num_layers} {noun}"
@@ -40,27 +40,24 @@ def _explain_missing(shortage: Shortage, node: str, layer_limit: str) -> str:
     needed += " of memory"
     if shortage.context:
         needed += f" for a context of {shortage.context:,} tokens"
+    if shortage.weight_bytes:
+        needed += f" ({_itemize_need(shortage)})"
     ranges = format_list([format_layer_range(start, end) for start, end in shortage.ranges], 4)
     fixed_layers = f"{node} has `--layers` {ranges}"
     match shortage.code:
         case "memory" if not shortage.nodes:
-            return f"the model needs {needed} and no node offers any"
-        case "memory":
+            return f"the model needs {needed} and no machine offers any"
+        case "memory" | "division":
             return f"the model needs {needed}, {nodes_offer} {offered}: {missing} short"
         case "max-layers":
             limited = f"{nodes} {'are' if several else 'is'} limited to {shortage.allowed_layers}"
             return f"{missing_layers} do not fit: {limited} by {layer_limit}"
-        case "division":
-            return (
-                f"the model needs {needed} and {nodes_offer} {offered}, "
-                f"but {missing_layers} ({missing}) do not fit, however it is split"
-            )
         case "order":
-            return "the nodes of water_fill_only cannot hold the model in this order"
+            return "the machines of water_fill_only cannot hold the model in this order"
         case "layers-missing":
             return (
                 f"the machines' `--layers` leave out {ranges} of its {num_layers} layers; assign "
-                "those to a machine with `--layers`, or start all nodes without that option"
+                "those to a machine with `--layers`, or start pxd everywhere without that option"
             )
         case "layers-beyond":
             return f"{fixed_layers}, but the model's last layer is {num_layers}"
@@ -79,16 +76,34 @@ def _explain_missing(shortage: Shortage, node: str, layer_limit: str) -> str:
             assert_never(shortage.code)
 
 
+def _round_sizes(shortage: Shortage) -> tuple[Decimal, Decimal]:
+    """Return the free and the missing GiB. Their sum is shown as the need, so that all adds up."""
+    _, text = format_gib_rounded_up(shortage.free_bytes, shortage.missing_bytes)
+    missing = Decimal(text.removesuffix(" GiB"))
+    return Decimal(shortage.free_bytes / GIB).quantize(missing), missing
+
+
 def _format_sizes(shortage: Shortage) -> tuple[str, str, str]:
     """Format the needed, offered and missing memory. The offer matches the table of nodes."""
-    needed, _, missing = format_gib_rounded_up(
-        shortage.needed_bytes, shortage.free_bytes, shortage.missing_bytes
-    )
-    offered = format_gib_with_same_decimals(shortage.offered_bytes, missing)
-    free = format_gib_with_same_decimals(shortage.free_bytes, missing)
-    if free != offered:
-        offered += f", of which other models leave {free}"
-    return needed, offered, missing
+    free, missing = _round_sizes(shortage)
+    offered = Decimal(shortage.offered_bytes / GIB).quantize(missing)
+    others = f", of which other models leave {free:f} GiB" if free != offered else ""
+    return f"{free + missing:f} GiB", f"{offered:f} GiB{others}", f"{missing:f} GiB"
+
+
+def _itemize_need(shortage: Shortage) -> str:
+    """Say what the needed GiB are for. The largest part absorbs the rounding."""
+    free, missing = _round_sizes(shortage)
+    sizes = {
+        "for weights": shortage.weight_bytes,
+        "for context": shortage.kv_bytes,
+        "for pxd and its engines": shortage.overhead_bytes,
+    }
+    sizes["lost in splitting"] = shortage.needed_bytes - sum(sizes.values())
+    parts = {purpose: Decimal(size / GIB).quantize(missing) for purpose, size in sizes.items()}
+    largest = max(parts, key=lambda purpose: parts[purpose])
+    parts[largest] += free + missing - sum(parts.values())
+    return ", ".join(f"{gib:f} {purpose}" for purpose, gib in parts.items() if gib > 0)
 
 
 def format_gib_with_same_decimals(size: int, other: str) -> str:

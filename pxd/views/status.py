@@ -134,7 +134,7 @@ class Overview:
 
         bar_width = min(16, max(5, width // 10))
         names = Column(
-            "node", node_cells(lambda node: self.node_name(node.id)), min_width=12, style="bold"
+            "machine", node_cells(lambda node: self.node_name(node.id)), min_width=12, style="bold"
         )
         states = Column(
             "state", node_cells(lambda node: _draw_state(node.state, format_node_state(node)))

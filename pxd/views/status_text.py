@@ -35,8 +35,8 @@ MAX_CLAUSES = 3
 MISSING_LINK_REMEDY = "is a firewall in the way? `pxd doctor` on either one says how to open it"
 NODE_STATES = {"alive": "online", "suspect": "no response", "dead": "offline", "left": "stopped"}
 _CANNOT_LOSE_REASONS = {
-    "memory": "the other machines cannot hold the model",
-    "files": "the other machines lack some of the model's files",
+    "memory": "memory is short",
+    "files": "files are missing",
 }
 _ENCODER_TASK_LABELS = {"embedding": "embeddings", "rerank": "reranking"}
 MODEL_STATES: dict[ModelState, str] = {
@@ -195,7 +195,7 @@ class StatusText:
 
     def list_roles(self, node: NodeView) -> list[str]:
         roles = {
-            "this node": node.id == self._status.self_id,
+            "this machine": node.id == self._status.self_id,
             "leader": node.id == self._status.leader,
             "endpoint": node.endpoint,
             "drained": node.drained,
@@ -224,7 +224,7 @@ class StatusText:
             f"{format_layer_range(spare.start, spare.end)}"
             for spare in model.spares
         ]
-        return f"spare: {format_list(spares, 8)}" if spares else ""
+        return f"standby, in memory: {format_list(spares, 8)}" if spares else ""
 
     def describe_resilience(self, model: ModelView) -> list[str]:
         """Describe a model's standby machines, and the machines that it cannot afford to lose."""
@@ -240,7 +240,8 @@ class StatusText:
                 self.node_name(node.node) for node in model.cannot_lose if node.lacking == lacking
             ]
             if names:
-                lines.append(f"cannot lose {' or '.join(sorted(names))}: {reason}")
+                which = "it" if len(names) == 1 else "any one"
+                lines.append(f"needs {format_list(sorted(names), 8)}: without {which}, {reason}")
         return lines
 
     def list_problems(self) -> list[tuple[str, str]]:
@@ -296,7 +297,7 @@ class StatusText:
             names = format_list(map(self.node_name, node.unreachable))
             yield f"cannot connect to {names}; {MISSING_LINK_REMEDY}"
         elif not node.connected:
-            yield "is online, but this node has no connection to it"
+            yield "is online, but this machine has no connection to it"
         if lost := node.lost_answers:
             yield f"lost {pluralize(lost.count, 'request')} recently: {sanitize(lost.reason)}"
         if node.drain_blocked_by:
@@ -356,7 +357,7 @@ def format_stage_state(state: str, report: StageReport | None, *, brief: bool = 
     if report and state == "loading":
         what = f" ({sanitize(report.reason)})" if report.reason and not brief else ""
         return f"loading {report.progress:.0%}{what}"
-    spare = "spare, " if report and report.pipeline.startswith(SPARE_PREFIX) else ""
+    spare = "standby, " if report and report.pipeline.startswith(SPARE_PREFIX) else ""
     return spare + NODE_STATES.get(state, sanitize(state))
 
 

@@ -148,9 +148,9 @@ def format_copy(names: Mapping[str, str], copy: StoredCopy) -> str:
     if copy.other_revisions:
         notes.append(f"{format_disk_size(copy.other_revisions)} of another revision")
     if copy.external == copy.size:
-        notes.append("external")
+        notes.append("used in place")
     elif copy.external:
-        notes.append(f"{format_disk_size(copy.external)} external")
+        notes.append(f"{format_disk_size(copy.external)} used in place")
     return f"{machine} {format_disk_size(copy.size)}" + (f" ({', '.join(notes)})" if notes else "")
 
 
@@ -168,7 +168,7 @@ def disk_notes(status: ClusterStatus) -> list[str]:
     if offline := [names[node.id] for node in status.nodes if node not in live]:
         notes.append(f"Offline, so not counted: {', '.join(offline)}.")
     if any(copy.external for model in status.stored for copy in model.copies):
-        notes.append("External files are yours or another program's. pxd never deletes them.")
+        notes.append("Files used in place are yours or another program's. pxd never deletes them.")
     return notes
 
 
@@ -211,7 +211,7 @@ def format_removal_question(status: ClusterStatus, model: StoredModel) -> str:
         frees = f"This frees {format_list(deletable, len(deletable))}."
     else:
         frees = "No files will be deleted."
-    stays = " External files are kept." if any(copy.external for copy in model.copies) else ""
+    stays = " Files used in place are kept." if any(copy.external for copy in model.copies) else ""
     return f"Remove {sanitize(model.name)} from all machines? {frees}{stays}"
 
 

@@ -311,7 +311,7 @@ class _DashboardBuilder:
             roles.append(f"{node.waiting} waiting")
         roles += self._rows.list_limits(node)
         if len(self._status.nodes) == 1:
-            return [role for role in roles if role not in ("this node", "leader")]
+            return [role for role in roles if role not in ("this machine", "leader")]
         return roles
 
     def _machine_card(self, node: NodeView) -> MachineCard:

@@ -160,7 +160,7 @@ def progress_line(status: dict[str, Any]) -> str:
     alive = sum(node["state"] == "alive" for node in status["nodes"])
     models = [f"{m['name']} {m['state']}" for m in status["models"]] or ["no plan yet"]
     reasons = [m["reason"] for m in status["models"] if m["reason"]]
-    return f"{alive} of {len(NAMES)} nodes see each other; " + ", ".join(models + reasons)
+    return f"{alive} of {len(NAMES)} machines see each other; " + ", ".join(models + reasons)
 
 
 def wait_for_split(nodes: list[DemoNode], urls: list[str]) -> list[dict[str, Any]]:
@@ -258,7 +258,7 @@ def run(arguments: argparse.Namespace, stack: ExitStack) -> None:
     stack.callback(stop_all, nodes)
 
     def start(name: str, join: str | None) -> str:
-        announce(f"starting node [{BLUE}]{name}[/] with {' '.join(limit)}")
+        announce(f"starting machine [{BLUE}]{name}[/] with {' '.join(limit)}")
         node = DemoNode(name, root, join, options)
         nodes.append(node)
         return wait_for_url(node)
@@ -266,7 +266,9 @@ def run(arguments: argparse.Namespace, stack: ExitStack) -> None:
     urls = [start(NAMES[0], None)]
     ticket = nodes[0].pxd("ticket").strip()
     urls.append(start(NAMES[1], ticket))
-    announce(f"splitting the model: no node can hold it with a context of {model.cost.context:,}")
+    announce(
+        f"splitting the model: no machine can hold it with a context of {model.cost.context:,}"
+    )
     nodes[0].pxd("pull", model.name)
     nodes[0].pxd("set", model.name, "--context", str(model.cost.context))
     nodes[0].pxd("pin", model.name)
@@ -332,7 +334,7 @@ def stay(nodes: list[DemoNode], url: str, question: str) -> None:
     print(f"The web page is at {url}", flush=True)
     while all(node.process.poll() is None for node in nodes):
         time.sleep(0.5)
-    raise DemoError("a node has ended; stopping the others")
+    raise DemoError("pxd has exited on one machine; stopping the others")
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -354,7 +356,7 @@ def main() -> int:
         try:
             run(arguments, stack)
         except KeyboardInterrupt:
-            console.print("\n[bold]==>[/bold] stopping the nodes")
+            console.print("\n[bold]==>[/bold] stopping the machines")
             return 0 if arguments.stay else 130
         except (DemoError, httpx.HTTPError, subprocess.SubprocessError) as error:
             console.print(Text(str(error), RED))

@@ -286,7 +286,7 @@ def serving_status() -> ClusterStatus:
 def report(*more: Finding) -> DoctorReport:
     """A node in good order, but for `more`."""
     found = (
-        ok("node", "the node has been up for 3 min at http://127.0.0.1:8470, pxd 0.1.0"),
+        ok("node", "pxd has been up for 3 min at http://127.0.0.1:8470, pxd 0.1.0"),
         note("links", "ben over 5 ms away", "a cable helps most", ("ben: 7.10 ms",)),
         *more,
     )
@@ -317,7 +317,7 @@ class FakeAccessControl:
 
     async def kick(self, wanted: str, *, rotate: bool = False) -> KickResult:
         if wanted == "anna":
-            raise AccessError("own_node", "a node cannot kick itself; `pxd stop` makes it leave")
+            raise AccessError("own_node", "a machine cannot kick itself; `pxd stop` makes it leave")
         node = resolve_fake(wanted)
         self.bans.append(Ban(node.id, 1, True, PEERS["anna"], node.name))
         rotation = await self.rotate(0.0) if rotate else None
@@ -357,7 +357,7 @@ class FakeDrains:
         await trio.lowlevel.checkpoint()
         self.asked, drained = (wanted, request), request.drained
         if wanted not in ("ben", None):
-            raise NodeCallError("unknown_node", f"there is no such node: {wanted!r}")
+            raise NodeCallError("unknown_node", f"there is no such machine: {wanted!r}")
         if self.unreachable:
             raise NodeCallError("unreachable", "ben (dead) refused: no answer")
         before, self.drained = self.drained, drained
@@ -466,7 +466,7 @@ class FakeModelFiles:
 
 def resolve_fake(wanted: str) -> NodeRef:
     if wanted != "ben":
-        raise AccessError("unknown_node", f"there is no such node: {wanted!r}")
+        raise AccessError("unknown_node", f"there is no such machine: {wanted!r}")
     return NodeRef(id=PEERS["ben"], name="ben")
 
 

@@ -22,7 +22,7 @@ def test_what_may_be_several_nodes_is_asked_back(wanted: str) -> None:
 
 @pytest.mark.parametrize("wanted", ["", "ann", "12D3KooWD", "ben "])
 def test_nobody(wanted: str) -> None:
-    with pytest.raises(LookupError, match="known nodes: anna, ben, ben"):
+    with pytest.raises(LookupError, match="known machines: anna, ben, ben"):
         resolve_node(wanted, KNOWN)
 
 

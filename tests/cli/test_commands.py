@@ -69,7 +69,7 @@ def test_list_and_open_start_a_node(
     monkeypatch.setattr("pxd.cli.autostart.start_detached", start_detached)
     result = pxd(*arguments)
     assert result.exit_code == 0
-    assert "Started a node" in result.stderr
+    assert "Started pxd" in result.stderr
 
 
 def test_a_command_starts_the_service_if_there_is_one(
@@ -110,7 +110,7 @@ def test_something_else_answers(server: LiveServer, monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(server.daemon, "status_with_speeds", status)
     result = pxd("status", "--node", server.url)
     assert result.exit_code == 1
-    assert "is not a pxd node" in result.stderr
+    assert "is not pxd" in result.stderr
 
 
 def test_status_as_a_process(server: LiveServer) -> None:
@@ -170,7 +170,7 @@ def test_control_needs_the_token_of_that_daemon(
     write_daemon_file(default_instance, "http://127.0.0.1:1")
     result = pxd(*arguments, "--node", server.url)
     assert (result.exit_code, result.stdout) == (1, "")
-    assert f"{server.url} is not the node that uses {default_instance}" in result.stderr
+    assert f"{server.url} is not the pxd that uses {default_instance}" in result.stderr
     write_daemon_file(default_instance, server.url, token="of another incarnation")
     result = pxd(*arguments)
     assert result.exit_code == 1
@@ -188,11 +188,11 @@ def test_a_daemon_file_of_somebody_else(
     monkeypatch.setattr(Path, "read_bytes", refuse)
     result = pxd("ticket")
     assert result.exit_code == 1
-    assert "Permission denied; run this as the user who started the node" in result.stderr
+    assert "Permission denied; run this as the user who started pxd" in result.stderr
 
 
 def test_ticket_without_a_daemon() -> None:
-    assert "start one with" in pxd("ticket").stderr
+    assert "start it with" in pxd("ticket").stderr
 
 
 @pytest.mark.parametrize("by_url", [False, True])
@@ -369,3 +369,7 @@ def test_no_recommended_name_or_number_is_cut_at_80_columns(
     assert {each.name for each in found} <= {line.partition(" ")[0] for line in lines}
     assert not [line for line in lines if "…" in line[:-1] and "needs …" not in line]
     assert max(map(len, lines)) <= 80
+
+
+def test_other_names_for_the_context_lead_to_the_setting() -> None:
+    assert "pxd set MODEL --context" in pxd("run", "demo", "--ctx-size", "4096").stderr

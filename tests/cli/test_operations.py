@@ -100,7 +100,7 @@ def test_i_want_my_machine_back(server: LiveServer) -> None:
 def test_a_drain_refused() -> None:
     done = pxd("drain", "nobody")
     assert (done.exit_code, done.stdout) == (1, "")
-    assert "no such node" in done.stderr
+    assert "no such machine" in done.stderr
 
 
 def test_for_programs(server: LiveServer) -> None:
@@ -302,13 +302,13 @@ def test_the_list_says_what_each_machine_stores(server: LiveServer) -> None:
     )
     assert [" ".join(line.split()) for line in pxd("ls").stdout.splitlines() if line] == [
         "model state size stored on",
-        "a on disk 4.0 GiB anna 4.0 GiB (external)",
+        "a on disk 4.0 GiB anna 4.0 GiB (used in place)",
         "ben 1.0 GiB (part)",
         "b downloading - -",
         "machine models free disk",
         "anna 4.0 GiB 50.0 GiB",
         "ben 1.0 GiB 9.0 GiB",
-        "External files are yours or another program's. pxd never deletes them.",
+        "Files used in place are yours or another program's. pxd never deletes them.",
         "ben is downloading b: 1.0 of 3.0 GiB, 64 MiB/s, 32 s left",
     ]
     assert "No model is loaded" in pxd("ps").stdout

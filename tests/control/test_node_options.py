@@ -62,3 +62,11 @@ async def test_status_names_the_price_of_an_agents_context(clock: MockClock) -> 
     assert view.context == alone.context
     assert view.agent_context_price.token_slowdown == pytest.approx(1.6, rel=0.25)
     assert "may make it slower" in view.context_note
+
+
+async def test_memory_error_names_the_machine_that_its_setting_limits(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=2, b=2)
+    await leader.run_for(5)
+    assert leader.reason().endswith("`pxd search` lists models that fit")
+    leader.record("b", is_limited_by_setting=True)
+    assert "your `memory` setting limits b: raise it" in leader.reason()

@@ -37,9 +37,9 @@ GIB = 1 << 30
 def test_a_daemon_in_good_order() -> None:
     found = cluster_health.check_daemon(facts(BEN, CARL))
     assert levels(found) == {"node": "ok", "leader": "ok", "nodes": "ok"}
-    assert "pxd 0.1.0" in found[0].text
-    assert "this node leads" in found[1].text
-    assert "3 nodes" in found[2].text
+    assert "version 0.1.0" in found[0].text
+    assert "this machine leads" in found[1].text
+    assert "3 machines" in found[2].text
 
 
 @pytest.mark.parametrize(("uptime", "level"), [(5.0, "note"), (300.0, "problem")])
@@ -153,16 +153,16 @@ def test_other_refusals_are_reported_as_the_network_did(
 
 
 def test_versions() -> None:
-    assert only(versions_and_files.check_versions(facts(BEN))).text == "pxd 0.1.0 on 2 nodes"
+    assert only(versions_and_files.check_versions(facts(BEN))).text == "pxd 0.1.0 on 2 machines"
     old = msgspec.structs.replace(BEN, record=record("ben", pxd="0.0.9"))
     found = only(versions_and_files.check_versions(facts(old, CARL)))
     assert found.level == "warning"
-    assert found.text == "this node and carl with pxd 0.1.0, ben with pxd 0.0.9"
+    assert found.text == "this machine and carl with pxd 0.1.0, ben with pxd 0.0.9"
     assert found.remedy == "run `pxd update` on ben"
     new = msgspec.structs.replace(BEN, record=record("ben", pxd="0.10.0"))
     assert (
         only(versions_and_files.check_versions(facts(new))).remedy
-        == "run `pxd update` on this node"
+        == "run `pxd update` on this machine"
     )
     gone = msgspec.structs.replace(old, state="dead")
     assert only(versions_and_files.check_versions(facts(gone))).level == "ok"
@@ -186,7 +186,7 @@ def test_revisions_of_a_model() -> None:
     same = facts(holding(BEN, "aaa"), own_record=own)
     assert (
         only(versions_and_files.check_models(same)).text
-        == "same revision of demo on this node and ben"
+        == "same revision of demo on this machine and ben"
     )
     differ = only(
         versions_and_files.check_models(
@@ -195,7 +195,7 @@ def test_revisions_of_a_model() -> None:
     )
     assert differ.level == "warning"
     assert "`pxd pull demo`" in differ.remedy
-    assert differ.details == ("aaa: this node and carl", "bbb: ben")
+    assert differ.details == ("aaa: this machine and carl", "bbb: ben")
     assert versions_and_files.check_models(facts(BEN)) == []
 
 
@@ -226,7 +226,7 @@ def offsets(**seconds: float) -> dict[str, ClockOffset]:
 def test_clocks_that_agree() -> None:
     found = only(clocks.check_clocks(offsets(ben=0.1, carl=-1.5)))
     assert found.level == "ok"
-    assert "3 nodes agree to within 1.5 s" in found.text
+    assert "3 machines agree to within 1.5 s" in found.text
 
 
 def test_two_clocks_that_differ() -> None:

@@ -50,7 +50,7 @@ def test_there_is_a_report_without_paths_if_nothing_starts(
     monkeypatch.setattr(sys, "executable", str(python))
     report = examine_fully(None, "mlx", lambda _: None)
     assert [(each.check, each.text) for each in report.findings if each.level == "problem"] == [
-        (f"MLX, {model}", "whole, loading: the node exited: no driver in PATH")
+        (f"MLX, {model}", "whole, loading: pxd exited: no driver in PATH")
         for model in ("demo", "hybrid")
     ]
 

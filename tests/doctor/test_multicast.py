@@ -84,7 +84,7 @@ def test_a_young_node_has_time() -> None:
 
 def test_alone() -> None:
     found = check_multicast(facts(), [GOOD], [])
-    assert "no other pxd node was found on this network" in found[1].text
+    assert "no other machine with pxd was found on this network" in found[1].text
     assert levels(found)["neighbours"] == "note"
 
 

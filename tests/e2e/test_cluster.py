@@ -288,7 +288,7 @@ def test_list_starts_no_node_that_would_load_a_model(demo_gguf: str, tmp_path: P
     with cluster(tmp_path, NAMES[:1], demo=demo_gguf) as [anna]:
         assert anna.pxd("stop").returncode == 0
         assert re.search(r"tiny-demo +\d.* MiB", anna.pxd("list").stdout)
-        assert "no node is running" in anna.pxd("status").stderr
+        assert "pxd is not running" in anna.pxd("status").stderr
 
 
 @pytest.mark.usefixtures("cold_start")

@@ -56,7 +56,7 @@ def test_too_little_capacity_says_what_is_missing(three: list[Daemon]) -> None:
             lambda status: (
                 len(status["nodes"]) == 3
                 and status["models"]
-                and "3 nodes" in status["models"][0]["reason"]
+                and "3 machines" in status["models"][0]["reason"]
             ),
             "the shortage is known",
         )
@@ -112,7 +112,7 @@ def test_a_cluster_gets_a_new_key_and_kicks_a_node(three: list[Daemon], tmp_path
     carl.end()
     before = len(carl.log)
     carl.start()
-    told = "this node was kicked out of the cluster"
+    told = "this machine was kicked out of the cluster"
     wait_for(lambda: carl.log.count(told, before) >= 2, "carl is refused by both")
     [seen] = [node for node in carl.status()["nodes"] if node["name"] == "carl"]
     assert told in seen["problem"]

@@ -26,7 +26,7 @@ def shortage(layers: int, layer_bytes: int, *nodes: DeviceOffer) -> Shortage:
 def test_too_little_memory() -> None:
     found = shortage(8, GIB, DeviceOffer("a", 5 * GIB), DeviceOffer("b", 6 * GIB))
     assert explain_shortage(found, {}) == (
-        "the model needs 16.0 GiB of memory, the 2 nodes offer 11.0 GiB: 5.0 GiB short"
+        "the model needs 16.0 GiB of memory, the 2 machines offer 11.0 GiB: 5.0 GiB short"
     )
     assert found.missing_bytes == 5 * GIB
     assert found.missing_layers == 8 - 2 - 3
@@ -34,7 +34,7 @@ def test_too_little_memory() -> None:
 
 def test_the_offer_is_that_of_the_table_whatever_other_models_take() -> None:
     found = shortage(2, GIB, DeviceOffer("a", 5 * GIB, taken=4 * GIB), DeviceOffer("b", GIB))
-    assert "the 2 nodes offer 6.0 GiB, of which other models leave 2.0 GiB:" in explain_shortage(
+    assert "the 2 machines offer 6.0 GiB, of which other models leave 2.0 GiB:" in explain_shortage(
         found, {}
     )
 
@@ -60,7 +60,7 @@ def test_no_context_is_suggested_beyond_the_models_own() -> None:
 def test_nodes_that_spread_weights_out_need_more_memory() -> None:
     found = shortage(8, GIB, DeviceOffer("a", 16 * GIB, expansion=2.0))
     assert explain_shortage(found, {}) == (
-        "the model needs 32.0 GiB of memory, the node offers 16.0 GiB: 16.0 GiB short"
+        "the model needs 32.0 GiB of memory, the machine offers 16.0 GiB: 16.0 GiB short"
     )
     assert found.missing_layers == 4
 
@@ -68,20 +68,22 @@ def test_nodes_that_spread_weights_out_need_more_memory() -> None:
 def test_tiny_sizes_stay_readable() -> None:
     found = shortage(5, 333_000, DeviceOffer("a", 1_070_000))
     assert explain_shortage(found, {}) == (
-        "the model needs 0.0032 GiB of memory, the node offers 0.0010 GiB: 0.0022 GiB short"
+        "the model needs 0.0032 GiB of memory, the machine offers 0.0010 GiB: 0.0022 GiB short"
     )
 
 
 def test_a_small_gap_between_large_sizes_shows_in_all_of_them() -> None:
     found = shortage(8, GIB, DeviceOffer("a", 16 * GIB - 5_000_000))
     assert explain_shortage(found, {}) == (
-        "the model needs 16.0000 GiB of memory, the node offers 15.9953 GiB: 0.0047 GiB short"
+        "the model needs 16.0000 GiB of memory, the machine offers 15.9953 GiB: 0.0047 GiB short"
     )
 
 
 def test_no_nodes() -> None:
     found = shortage(4, GIB)
-    assert explain_shortage(found, {}) == "the model needs 8.0 GiB of memory and no node offers any"
+    assert (
+        explain_shortage(found, {}) == "the model needs 8.0 GiB of memory and no machine offers any"
+    )
     assert found.missing_bytes == 8 * GIB
 
 
@@ -90,7 +92,7 @@ def test_layer_limits() -> None:
         6, GIB, DeviceOffer("a", 99 * GIB, max_layers=3), DeviceOffer("b", 99 * GIB, max_layers=2)
     )
     assert explain_shortage(found, {}) == (
-        "1 of 6 layers do not fit: the 2 nodes are limited to 5 by `--max-layers`"
+        "1 of 6 layers do not fit: the 2 machines are limited to 5 by `--max-layers`"
     )
     assert found.missing_bytes == 2 * GIB
 
@@ -98,9 +100,33 @@ def test_layer_limits() -> None:
 def test_layers_that_fit_in_sum_only() -> None:
     found = shortage(3, 2 * GIB, DeviceOffer("a", 6 * GIB), DeviceOffer("b", 6 * GIB))
     assert explain_shortage(found, {}) == (
-        "the model needs 12.0 GiB of memory and the 2 nodes offer 12.0 GiB, but 1 of 3 layers "
-        "(4.0 GiB) do not fit, however it is split"
+        "the model needs 14.0 GiB of memory, the 2 machines offer 12.0 GiB: 2.0 GiB short"
     )
+
+
+def test_first_stage_that_fits_nowhere_does_not_count_the_whole_model_as_missing() -> None:
+    model = ModelCost(
+        layer_bytes=(GIB,) * 10,
+        embedding_bytes=10 * GIB,
+        lm_head_bytes=0,
+        tied=False,
+        kv_bytes_per_token=(2**19,) * 10,
+        splits=tuple(range(1, 10)),
+    )
+    offers = tuple(DeviceOffer(name, 11 * GIB, overhead=GIB) for name in "abc")
+    settings = PlanSettings(min_kv_tokens=1024, max_kv_tokens=1024)
+    found = plan_cluster(PlanInputs(model=model, offers=offers, settings=settings)).shortage
+    assert found is not None
+    assert found.missing_layers == 10
+    assert explain_shortage(found, {}) == (
+        "the model needs 34.5 GiB of memory (20.0 for weights, 5.0 for context, 3.0 for pxd and "
+        "its engines, 6.5 lost in splitting), the 3 machines offer 33.0 GiB: 1.5 GiB short"
+    )
+    # These lack only 0.5 GiB in sum. One more machine must not make the figure grow.
+    fewer = (*offers[:2], DeviceOffer("c", 9 * GIB // 2))
+    before = plan_cluster(PlanInputs(model=model, offers=fewer, settings=settings)).shortage
+    assert before is not None
+    assert before.missing_bytes >= found.missing_bytes
 
 
 def test_in_gib() -> None:

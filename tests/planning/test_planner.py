@@ -135,5 +135,5 @@ def test_one_pipeline_in_a_given_order() -> None:
     check_plan(inputs, plan)
     assert [[node for node, _, _ in placement] for placement in placements_of(plan)] == [order]
     assert plan_in_given_order(inputs, ["rtx4090-1"]).shortage is not None
-    with pytest.raises(ValueError, match="no node 'x'"):
+    with pytest.raises(ValueError, match="no machine 'x'"):
         plan_in_given_order(inputs, ["x"])

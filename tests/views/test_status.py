@@ -101,8 +101,8 @@ def test_how_fast_a_pipeline_is() -> None:
         "77 tokens/s at a context of 1,100; 20 tokens/s each for 8 requests at once; first token "
         "after 400 ms for a prompt of 1,024 tokens; KV cache 4% in use; ben is the slowest"
     ) in " ".join(shown.split())
-    assert "spare: carl 4–8" in shown
-    assert "4–8 spare, ready" in shown
+    assert "standby, in memory: carl 4–8" in shown
+    assert "4–8 standby, ready" in shown
 
 
 def test_nothing_is_promised_of_a_pipeline_that_has_served_nobody() -> None:
@@ -124,10 +124,10 @@ def test_a_cluster_at_work() -> None:
         "● loaded  demo  8 layers  2,048 tokens of context",
         "  anna 1–3 → ben 4–6 → carl 7–8",
         "",
-        "node  state     device                       memory  layers",
-        "anna  ● online  cpu: AMD EPYC 9554  0.0 of 15.5 GiB  ━━━───── 1–3 ready",
-        "ben   ● online  cpu: AMD EPYC 9554  0.0 of 15.5 GiB  ───━━━── 4–6 ready",
-        "carl  ● online  cpu: AMD EPYC 9554  0.0 of 15.5 GiB  ──────━━ 7–8 ready",
+        "machine  state     device                       memory  layers",
+        "anna     ● online  cpu: AMD EPYC 9554  0.0 of 15.5 GiB  ━━━───── 1–3 ready",
+        "ben      ● online  cpu: AMD EPYC 9554  0.0 of 15.5 GiB  ───━━━── 4–6 ready",
+        "carl     ● online  cpu: AMD EPYC 9554  0.0 of 15.5 GiB  ──────━━ 7–8 ready",
     ]
 
 
@@ -183,7 +183,7 @@ def test_a_node_that_leaves() -> None:
     status = serving_status()
     nodes = [msgspec.structs.replace(each, leaving=each.name == "anna") for each in status.nodes]
     status = msgspec.structs.replace(status, nodes=nodes, waits_for="others to load demo")
-    assert "this node, leaving" in draw(status)
+    assert "this machine, leaving" in draw(status)
     assert "! anna is stopping and waiting for others to load demo" in draw(status)
 
 

@@ -169,7 +169,7 @@ def check_details(history: History, status: ClusterStatus, *, is_planned: bool) 
     ]
     for model in status.models:
         assert all(history.machines.get(spare.node) == "online" for spare in model.spares)
-        if is_planned and (offer := re.search(r"nodes? offers? ([\d.]+) GiB", model.reason)):
+        if is_planned and (offer := re.search(r"machines? offers? ([\d.]+) GiB", model.reason)):
             table = sum(node.memory_gib for node in in_service)
             assert float(offer[1]) == pytest.approx(table, abs=0.05)
 

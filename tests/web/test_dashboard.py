@@ -111,7 +111,12 @@ def test_models_that_come_that_are_here_and_that_can_go() -> None:
     assert model_list == {
         "demo": (False, "loading, pinned", 62, ""),
         "copy": (False, "fetching", 25, "No files will be deleted."),
-        "small": (True, "on disk", None, "This frees 1.0 GiB on anna. External files are kept."),
+        "small": (
+            True,
+            "on disk",
+            None,
+            "This frees 1.0 GiB on anna. Files used in place are kept.",
+        ),
     }
 
 

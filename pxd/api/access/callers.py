@@ -180,12 +180,12 @@ class Caller:
         max_bytes = MAX_MEMORY // 2
         if self._charged_bytes + size > max_bytes:
             raise InvalidRequest(
-                f"This request needs more than {max_bytes >> 20} MiB of this node's memory; send "
-                "fewer prompts or images, ask for fewer log probabilities, or stream them"
+                f"This request needs more than {max_bytes >> 20} MiB of this machine's memory; "
+                "send fewer prompts or images, ask for fewer log probabilities, or stream them"
             )
         if not self._quotas.memory.acquire(self.name, size):
             raise Overloaded(
-                "your requests are using their full share of this node's memory; send fewer at "
+                "your requests are using their full share of this machine's memory; send fewer at "
                 "once, or ask for fewer choices, embeddings or log probabilities"
             )
         self._charged_bytes += size

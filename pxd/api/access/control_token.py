@@ -39,7 +39,7 @@ def has_local_host_header(request: Request) -> bool:
 def require_local_client(request: Request) -> None:
     """Raises `ApiError` 403 unless the request is from a program on the daemon's machine."""
     if is_forwarded(request) or not is_local_connection(request):
-        raise forbidden("only programs on the node's own machine may do this")
+        raise forbidden("only programs on the machine that runs pxd may do this")
     if not has_local_host_header(request):
         raise forbidden(
             "the Host header names neither this machine's loopback nor the listening address"
@@ -51,6 +51,6 @@ def require_control_token(request: Request, token: str) -> None:
     require_local_client(request)
     if not hmac.compare_digest(request.headers.get(CONTROL_HEADER, "").encode(), token.encode()):
         raise forbidden(
-            f"the header `{CONTROL_HEADER}` does not hold the token of daemon.json in the node's "
-            "data directory; use the pxd command, as the user that runs the node"
+            f"the header `{CONTROL_HEADER}` does not hold the token of daemon.json in pxd's "
+            "data directory; use the pxd command, as the user that runs pxd"
         )

@@ -57,8 +57,8 @@ class KnownHosts:
             # Every browser sends a Host header, so a request without one is safe.
             if name and is_keyless and not self._is_allowed(name):
                 error = forbidden(
-                    f"this node does not recognize the host name {name!r}; to allow it, start "
-                    "the node with `pxd start --known-hosts NAME`, send an API key, or require "
+                    f"pxd does not recognize the host name {name!r}; to allow it, start "
+                    "pxd with `pxd start --known-hosts NAME`, send an API key, or require "
                     "keys with `pxd share --url URL`"
                 )
                 await error.response(request)(scope, receive, send)

@@ -108,7 +108,7 @@ class RuledRoute(Route):
         has_too_many_connections = caller.is_client and not caller.is_admitted
         if has_too_many_connections:
             raise Overloaded(
-                "you are using your full share of this node's connections; send fewer requests "
+                "you are using your full share of this machine's connections; send fewer requests "
                 "at once. In Open WebUI, raise the embedding batch size"
             )
 

@@ -140,7 +140,7 @@ class SignIn:
         ):
             raise forbidden("this browser is not signed in; run `pxd open`")
         if not _is_same_origin(request):
-            raise forbidden("only the node's own web page may do this")
+            raise forbidden("only pxd's own web page may do this")
 
     def _find_session(self, request: Request) -> _Session | None:
         """Return the session of the request's cookie, if it is valid."""

@@ -46,8 +46,7 @@ from pxd.serving.requests.inputs.reasoning_effort import thinking_options
 
 def _not_stored_error(param: str, name: str) -> InvalidRequest:
     return InvalidRequest(
-        f"{param}: this node does not remember {name[:64]!r}; send the whole conversation as "
-        "`input`",
+        f"{param}: pxd does not remember {name[:64]!r}; send the whole conversation as `input`",
         param=param,
         code="previous_response_not_found",
     )

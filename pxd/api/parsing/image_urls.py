@@ -91,7 +91,7 @@ class ImageFetcher:
         """Download a URL, or return the earlier download of it. Raises `UnusableAttachment`."""
         if not self._is_enabled:
             raise UnusableAttachment(
-                "this node does not fetch URLs; send the image in base64, or start the node with "
+                "pxd does not fetch URLs; send the image in base64, or start pxd with "
                 "`pxd start --fetch-images`"
             )
         if url not in self._files:

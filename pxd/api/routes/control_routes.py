@@ -210,7 +210,7 @@ class _Handlers:
 
     async def get_invitation(self) -> object:
         if (latest := self._daemon.invited()) is None:
-            raise ApiError(404, "This node has no open invitation", code="not_found")
+            raise ApiError(404, "This machine has no open invitation", code="not_found")
         return latest
 
     async def join(self, body: JoinBody) -> object:

@@ -79,7 +79,7 @@ class PullAndDelete:
             raise forbidden("a web page may not pull or remove models")
         if self._daemon.sharing.has_proxy and not caller.is_owner:
             raise forbidden(
-                "clients of this node's proxy look like local programs, so no key may pull or "
+                "clients of pxd's proxy look like local programs, so no key may pull or "
                 "remove models; use `pxd pull` or `pxd rm`"
             )
         if not caller.may_load:

@@ -26,7 +26,7 @@ class StatusRoutes:
         status = self._daemon.status()
         models = [*status.models, *status.pending]
         if any(node.leaving for node in status.nodes if node.id == status.self_id):
-            return _not_ready("this node is leaving the cluster")
+            return _not_ready("this machine is leaving the cluster")
         if any(model.state == "serving" for model in models):
             return json_response({"status": "ready"})
         loads_on_demand = bool(status.default_model) and all(model.on_demand for model in models)

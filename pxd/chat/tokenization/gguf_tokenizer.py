@@ -84,7 +84,7 @@ def load_gguf_tokenizer(directory: Path) -> Any:
         if not has_llama_cpp:
             raise ModelError(
                 f"only llama.cpp knows its tokenizer ({kind!r:.40}, {metadata.get('pre')!r:.40}); "
-                f"{how_to_add('llama.cpp')}, or ask a node that has it"
+                f"{how_to_add('llama.cpp')}, or ask a machine that has it"
             )
         from pxd.chat.tokenization.llama_cpp_tokenizer import LlamaCppTokenizer
 

@@ -30,13 +30,13 @@ from pxd.settings import (
 
 HELP = build_help(
     "Run diagnostics on this machine and its connections, and suggest fixes: reachability, "
-    "multicast, and mismatched keys, versions or model files. Takes up to ten seconds. If no "
-    "node is running, it checks only the machine. Exits with 1 if it finds a problem.",
-    ("pxd doctor", "this machine's node"),
-    ("pxd doctor --data-dir DIR", "another node on this machine"),
+    "multicast, and mismatched keys, versions or model files. Takes up to ten seconds. If "
+    "pxd is not running, it checks only the machine. Exits with 1 if it finds a problem.",
+    ("pxd doctor", "this machine"),
+    ("pxd doctor --data-dir DIR", "a second pxd on this machine"),
     ("pxd doctor --full > report.txt", "check output and speed, and write a shareable report"),
     ("pxd doctor --full qwen3:8b", "the same, with a pulled model"),
-    ("pxd doctor --json", "machine-readable output"),
+    ("pxd doctor --json", "all findings, also of the checks that passed"),
 )
 
 
@@ -66,7 +66,7 @@ def _examine(node: str | None, data_dir: Path | None) -> DoctorReport:
     try:
         return Client(node, data_dir).control("doctor", DoctorReport)
     except DaemonUnreachable:
-        text = f"the node (process {daemon.pid}) is running but does not respond at {daemon.url}"
+        text = f"pxd (process {daemon.pid}) is running but does not respond at {daemon.url}"
         directory = data_dir or configured_data_dir()
         remedy = (
             "it may be suspended, or the machine overloaded. If this continues, kill it and "
@@ -108,14 +108,14 @@ def doctor(
             "--full",
             help="Run tiny models on each engine, whole and split in two, and compare their "
             "output and speed with the engine on its own. Takes a few minutes, downloads "
-            "nothing, and does not affect a running node. The report contains no names, "
+            "nothing, and does not affect a running pxd. The report contains no names, "
             "addresses or paths.",
         ),
     ] = False,
     executor: Annotated[
         ExecutorChoice,
         typer.Option(
-            help="With --full, test only this engine. auto tests all of them, or the one a node "
+            help="With --full, test only this engine. auto tests all of them, or the one pxd "
             "would use for MODEL."
         ),
     ] = "auto",
@@ -139,5 +139,5 @@ def doctor(
     if as_json:
         print_json(report)
     else:
-        doctor_view.show(report)
+        doctor_view.show(report, show_all=full)
     raise typer.Exit(0 if report.healthy else 1)

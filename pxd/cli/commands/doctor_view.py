@@ -14,17 +14,26 @@ from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED
 
 _SYMBOLS = {"ok": "✓", "note": "·", "warning": "!", "problem": "✗"}
 _COLORS = {"ok": GREEN, "note": BLUE, "warning": AMBER, "problem": RED}
+_LABELS = {"node": "pxd", "nodes": "machines"}
 
 
-def show(report: DoctorReport) -> None:
-    """Write the report to standard output."""
-    output.show(
-        _render_heading(report), Text(), _render_table(report), Text(), _render_summary(report)
-    )
+def show(report: DoctorReport, *, show_all: bool) -> None:
+    """Print the report. Unless `show_all`, leave out the findings that call for no action."""
+    shown = [finding for finding in report.findings if show_all or _calls_for_action(finding)]
+    output.show(_render_heading(report), Text())
+    if shown:
+        output.show(_render_table(shown), Text())
+    output.show(_render_summary(report))
+    if num_hidden := len(report.findings) - len(shown):
+        output.show(Text(f"`--json` shows {pluralize(num_hidden, 'more finding')}.", GREY))
+
+
+def _calls_for_action(finding: Finding) -> bool:
+    return finding.level in ("warning", "problem") or bool(finding.remedy)
 
 
 def _render_heading(report: DoctorReport) -> Text:
-    no_node_note = "" if report.daemon else "  no node responded; checked only this machine"
+    no_node_note = "" if report.daemon else "  not responding; checked only this machine"
     return Text.assemble(
         ("pxd doctor", f"bold {BLUE}"),
         (f"  {sanitize(report.node)}", "bold"),
@@ -33,16 +42,14 @@ def _render_heading(report: DoctorReport) -> Text:
     )
 
 
-def _render_table(report: DoctorReport) -> Table:
+def _render_table(findings: list[Finding]) -> Table:
     table = Table.grid(padding=(0, 1, 0, 0))
     table.add_column(no_wrap=True)
     table.add_column(no_wrap=True)
     table.add_column()
-    previous_check = ""
-    for finding in report.findings:
+    for finding in findings:
         color = _COLORS[finding.level]
-        label = "" if finding.check == previous_check else finding.check
-        previous_check = finding.check
+        label = _LABELS.get(finding.check, finding.check)
         table.add_row(
             Text(_SYMBOLS[finding.level], f"bold {color}"),
             Text(sanitize(label), GREY),

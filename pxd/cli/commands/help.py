@@ -15,8 +15,8 @@ from pxd.cli.options import UsageError, build_help
 from pxd.cli.output import has_unicode, show
 
 HELP = build_help(
-    "Read a guide, show a command's help, or search the guides. A running node also serves them "
-    "at http://127.0.0.1:8470/docs.",
+    "Read a guide, show a command's help, or search the guides. While it runs, pxd also serves "
+    "them at http://127.0.0.1:8470/docs.",
     ("pxd help", "list the guides and commands"),
     ("pxd help quickstart", "read a guide"),
     ("pxd help pull", "the same as `pxd pull --help`"),

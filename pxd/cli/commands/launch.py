@@ -46,7 +46,7 @@ HELP = build_help(
 _INSTALL_DIRS = ("~/.local/bin", "~/.claude/local", "~/.opencode/bin")
 """Where the agents' installers put them, often without a change of PATH."""
 _TLS_WARNING = (
-    "The agent must trust the node's certificate for {url}. If it was issued for a different "
+    "The agent must trust the machine's certificate for {url}. If it was issued for a different "
     "host name, pass that name to --node and set PXD_API_KEY."
 )
 

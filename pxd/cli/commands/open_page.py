@@ -20,7 +20,7 @@ HELP = build_help(
     ("pxd open", ""),
     (
         "ssh -L 8470:127.0.0.1:8470 anna",
-        "for a remote node: run `pxd open` in that session, and open the link locally",
+        "for a remote machine: run `pxd open` in that session, and open the link locally",
     ),
     ("pxd open --url https://anna.example", "print a link for a TLS proxy"),
 )

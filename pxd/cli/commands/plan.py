@@ -23,12 +23,12 @@ HELP = build_help(
     '  {"nodes": [{"id": "a", "machine": "rtx-4090", "ram_gib": 64},\n'
     '             {"id": "b", "num_gpus": 1, "tflops_fp16": 165,\n'
     '              "memory_gib": 24, "memory_bandwidth_gbps": 1008}]}\n\n'
-    'Each offers the memory that an idle node would. "ram_gib" adds a PC\'s RAM; alone, it is a PC '
-    'without a GPU. "machine": ["rtx-3060", "rtx-4060"] is a PC with two cards. '
-    '"count": 3 repeats a node. Optional top-level keys '
+    'Each offers the memory that an idle machine would. "ram_gib" adds a PC\'s RAM; alone, it is a '
+    'PC without a GPU. "machine": ["rtx-3060", "rtx-4060"] is a PC with two cards. '
+    '"count": 3 repeats a machine. Optional top-level keys '
     'are "rtt_ms" and "bandwidth_gbps", such as {"a": {"b": 1.25}}, and "water_fill_only", a list '
     "of ids that must form one pipeline in that order. gbps means gigabytes per second.\n\n"
-    "Exit code: 0 if the model fits, 1 if it does not or the node is unreachable, 2 for invalid "
+    "Exit code: 0 if the model fits, 1 if it does not or pxd is unreachable, 2 for invalid "
     "input.",
     ("pxd plan", "the running cluster"),
     ("pxd plan --what-if rtx-4090", "with one more machine"),
@@ -52,7 +52,7 @@ def plan(
     strategy: Annotated[
         Strategy,
         typer.Option(
-            help="auto plans as a running cluster does. greedy and dp divide all nodes into "
+            help="auto plans as a running cluster does. greedy and dp divide all machines into "
             "pipelines, by fixed memory ratios."
         ),
     ] = "auto",

@@ -74,8 +74,8 @@ def _make_node_records(cluster: ClusterSpec) -> list[NodeRecord]:
     gpu_counts = [len(node.gpus) for node in cluster.nodes.values()]
     if max(gpu_counts) >= MAX_DEVICES or sum(gpu_counts) > MAX_NODES:
         raise UsageError(
-            f"the limit is {MAX_DEVICES - 1} GPUs per node and {MAX_NODES} in total; --strategy "
-            "dp treats each node's GPUs as one"
+            f"the limit is {MAX_DEVICES - 1} GPUs per machine and {MAX_NODES} in total; --strategy "
+            "dp treats each machine's GPUs as one"
         )
     nodes = [
         make_hypothetical_node(name, *node.gpus, ram_gib=node.ram_gib)
@@ -84,7 +84,9 @@ def _make_node_records(cluster: ClusterSpec) -> list[NodeRecord]:
     # The planner calls the second device of node "a" "a#1", which could also be a node's id.
     ambiguous = [node.id for node in nodes if "#" in node.id]
     if ambiguous and any(len(node.devices) > 1 for node in nodes):
-        raise UsageError(f"{ambiguous[0]!r}: ids cannot contain # when a node has several devices")
+        raise UsageError(
+            f"{ambiguous[0]!r}: ids cannot contain # when a machine has several devices"
+        )
     return nodes
 
 

@@ -88,7 +88,7 @@ class PrivateNode:
             if time.monotonic() > deadline:
                 raise CheckFailed(f"it was not ready after {TIMEOUT_S / 60:.0f} minutes")
             time.sleep(POLL_S)
-        raise CheckFailed(f"the node exited: {last_line(self._output.read_text(errors='replace'))}")
+        raise CheckFailed(f"pxd exited: {last_line(self._output.read_text(errors='replace'))}")
 
     def call(self, path: str, body: object = None) -> Any:
         """POST `body`, or GET without one, and return the decoded response."""

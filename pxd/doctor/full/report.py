@@ -86,7 +86,7 @@ def _check_free_memory(kind: str, findings: list[Finding]) -> bool:
     text = (
         f"not checked: it needs {format_size(needed)} of memory, and {format_size(free)} are free"
     )
-    remedy = "close other programs, or stop a running node with `pxd stop`"
+    remedy = "close other programs, or stop pxd with `pxd stop`"
     findings.append(problem(kind, text, remedy))
     return False
 

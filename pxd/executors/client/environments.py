@@ -82,8 +82,7 @@ def resolve_worker_python(kind: str) -> tuple[str, dict[str, str]]:
         variables["PYTHONPATH"] = os.environ.get("PYTHONPATH", "")
         if _find_version("pxd", prefix) != pxd.__version__:
             raise ExecutorError(
-                "its environment has another version of pxd: run `pxd update`, then start the "
-                "node again"
+                "its environment has another version of pxd: run `pxd update`, then start pxd again"
             )
     # SGLang compiles kernels with programs from there.
     variables["PATH"] = os.pathsep.join([str(prefix / "bin"), *os.get_exec_path()])

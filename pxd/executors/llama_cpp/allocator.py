@@ -64,6 +64,12 @@ class Allocation(NamedTuple):
     layout: Layout
     checkpoints: int  # in the host's memory
 
+    def __str__(self) -> str:
+        return (
+            f"a cache of {self.tokens:,} tokens (batch: {self.layout.batch:,}, "
+            f"requests at once: {self.layout.requests})"
+        )
+
 
 class ContextAllocator:
     """Makes the KV cache of a loaded model."""

@@ -32,8 +32,9 @@ _INTEGRATED_GPU = 2  # GGML_BACKEND_DEVICE_TYPE_IGPU
 _LOG_LEVEL_WARN = 3  # GGML_LOG_LEVEL_WARN
 _LOG_LEVEL_ERROR = 4  # GGML_LOG_LEVEL_ERROR
 _MAX_WARNINGS = 200
-_FALSE_ALARMS = re.compile("default pooling_type|n_ctx_train")
-"""pxd always names the pooling, and its contexts hold the tokens of several requests."""
+_FALSE_ALARMS = re.compile("default pooling_type|n_ctx_train|dummy tokens")
+"""pxd always names the pooling, its contexts hold the tokens of several requests, and its stages
+need no vocabulary."""
 
 
 class TypeTraits(ctypes.Structure):

@@ -19,7 +19,9 @@ MEMORY_RESERVE_BYTES = 4 << 20
 DEFAULT_KV_TOKENS = 16_384
 """The capacity of the KV cache if there is no memory budget."""
 
-LOW_MEMORY_ADVICE = "close other programs, offer less with --memory, or add a node to the cluster"
+LOW_MEMORY_ADVICE = (
+    "close other programs, offer less with --memory, or add a machine to the cluster"
+)
 
 _GIB = 1 << 30
 _is_promised = False

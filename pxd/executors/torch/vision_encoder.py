@@ -152,7 +152,7 @@ def _load_model(
         if is_vision_tensor(name)
     }
     if absent := [name for name in model_files.incomplete_tensors if is_vision_tensor(name)]:
-        raise ModelRefused(f"this node has not fetched {format_names(absent)}")
+        raise ModelRefused(f"this machine has not fetched {format_names(absent)}")
     needed_bytes = sum(weight.nbytes for weight in skeleton.parameters())
     check_weights_fit(needed_bytes, free_memory(device), LOW_MEMORY_ADVICE)
     model, loading_info = type(skeleton).from_pretrained(

@@ -205,6 +205,6 @@ def _syscall(*arguments: int | bytes) -> int:
     result: int = libc.syscall(*c_arguments)
     if result < 0:
         error = ctypes.get_errno()
-        remedy = f"{ENV_VAR}=off starts a node without it"
+        remedy = f"{ENV_VAR}=off starts pxd without it"
         raise OSError(error, f"the sandbox cannot be set up ({os.strerror(error)}); {remedy}")
     return result

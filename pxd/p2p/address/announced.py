@@ -31,7 +31,7 @@ def parse_announced(text: str) -> tuple[AnnouncedAddress, ...]:
     parsed = [_parse_address(item) for item in text.replace(",", " ").split()]
     addresses = tuple(dict.fromkeys(parsed))  # Removes duplicates.
     if len(addresses) > MAX_ANNOUNCED:
-        raise ValueError(f"a node announces at most {MAX_ANNOUNCED} addresses")
+        raise ValueError(f"a machine announces at most {MAX_ANNOUNCED} addresses")
     return addresses
 
 

@@ -14,7 +14,7 @@ from pxd.p2p.address.own_addresses import Medium, local_addresses
 LOCAL_NETWORK_DENIED = "macOS does not let pxd use the local network"
 LOCAL_NETWORK_REMEDY = (
     "allow the app that started pxd in System Settings > Privacy & Security > Local Network, or "
-    "run pxd in Terminal. A node from `pxd service install` needs no permission"
+    "run pxd in Terminal. The service from `pxd service install` needs no permission"
 )
 
 _PROBE_DESTINATION = ("224.0.0.251", 9)

@@ -40,7 +40,7 @@ class CloneDetector:
 
     async def serve(self, connection: Connection, stream: YamuxStream) -> None:  # noqa: ARG002
         """Handle a peer's notice, on `PROTOCOL`, that this node is a copy."""
-        log.info("%s is connected with another node of this identity", connection.peer)
+        log.info("%s is connected with another machine of this identity", connection.peer)
         self.clone_detected.set()
 
     async def detect_clone(self, connection: Connection) -> bool:
@@ -57,7 +57,7 @@ class CloneDetector:
         # An instance id begins with the start time of its process.
         later = connection if connection.instance > session.instance else existing
         log.warning(
-            "two nodes have the identity %s, at %s and %s, so one's data directory is a copy; "
+            "two machines have the identity %s, at %s and %s, so one's data directory is a copy; "
             "the one that started later will take a new identity",
             connection.peer,
             existing.address,

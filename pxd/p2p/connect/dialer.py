@@ -222,7 +222,7 @@ class Dialer:
                 await self._relay_client.dial(relay, peer)
             except DialFailed as error:
                 if error.is_rejection:
-                    self._record_failure(f"a node behind the relay {relay.peer}", peer, error)
+                    self._record_failure(f"a machine behind the relay {relay.peer}", peer, error)
                 failures.append(DialFailed(error.reason, f"the relay {relay.peer}: {error}"))
             else:
                 cancel_on_success.cancel()

@@ -58,7 +58,7 @@ CONNECTION_LIMIT = 1024
 
 _TOO_MANY_FAILURES = (
     "too many connections from {} failed to prove the cluster key; most new ones are dropped "
-    "for now. Look for a node there with an outdated ticket; it may also be an attack"
+    "for now. Look for a machine there with an outdated ticket; it may also be an attack"
 )
 
 
@@ -283,7 +283,7 @@ class Host:
                 connection = self._start_connection(secured, route, dialled=True)
                 await connection.handshake_done.wait()
         except PeerIDMismatchesPubkey as error:
-            raise DialFailed("other-peer", "a different node answers there") from error
+            raise DialFailed("other-peer", "a different machine answers there") from error
         except Exception as error:
             log.debug("the handshake with %s failed", route.address, exc_info=True)
             raise DialFailed("not-pxd", "the program there is not pxd") from error
@@ -382,7 +382,7 @@ class Host:
                     await self._serve_peer(connection)
         except Exception:
             log.exception("the connection with %s failed", connection.address)
-            connection.muxer.abort("an error in this node, see its log")
+            connection.muxer.abort("an error in pxd, see its log")
         finally:
             connection.handshake_done.set()
             self._connections.discard(connection)
@@ -422,7 +422,7 @@ class Host:
         if connection.dialled:
             # The other end gets its proof a moment later, and then closes.
             await connection.muxer.closed.wait()
-        await connection.muxer.close("this node's own identity answers there")
+        await connection.muxer.close("this machine's own identity answers there")
 
     async def _on_stream(self, connection: Connection, stream: YamuxStream) -> None:
         try:
@@ -447,7 +447,7 @@ class Host:
     async def _close_all(self) -> None:
         async with trio.open_nursery() as nursery:
             for connection in tuple(self._connections):
-                nursery.start_soon(connection.muxer.close, "this node is stopping")
+                nursery.start_soon(connection.muxer.close, "pxd is stopping")
 
 
 def _timeout_error(timeout_s: float) -> DialFailed:

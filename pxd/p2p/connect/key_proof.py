@@ -66,12 +66,12 @@ _REFUSAL_STATUSES = {
     "version": b"version.",
 }
 _REFUSAL_EXPLANATIONS = {
-    b"wrongkey": ("wrong-key", "it says that this node holds another cluster's key"),
+    b"wrongkey": ("wrong-key", "it says that this machine holds another cluster's key"),
     b"oldkey..": (
         "old-key",
-        "it says that the cluster's key was replaced while this node was away",
+        "it says that the cluster's key was replaced while this machine was away",
     ),
-    b"banned..": ("banned", "it says that this node was kicked out of the cluster"),
+    b"banned..": ("banned", "it says that this machine was kicked out of the cluster"),
 }
 """How the dialer explains a refusal. It notices a different version by itself."""
 
@@ -256,5 +256,5 @@ async def _refuse(stream: YamuxStream, reason: str) -> None:
 def _raise_version_mismatch(version: int) -> NoReturn:
     raise ProofFailed(
         "older" if version < PROTOCOL_VERSION else "newer",
-        f"it speaks version {version} of pxd's protocol, this node {PROTOCOL_VERSION}",
+        f"it speaks version {version} of pxd's protocol, this machine {PROTOCOL_VERSION}",
     )

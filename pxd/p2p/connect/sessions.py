@@ -180,7 +180,9 @@ class Sessions:
             for session in tuple(self._sessions.values()):
                 for connection in tuple(session.connections):
                     if connection.local_host in lost_hosts:
-                        connection.muxer.abort(f"{connection.local_host} is no longer this node's")
+                        connection.muxer.abort(
+                            f"{connection.local_host} is no longer this machine's"
+                        )
                     else:
                         nursery.start_soon(connection.muxer.abort_if_unresponsive, PING_TIMEOUT_S)
 

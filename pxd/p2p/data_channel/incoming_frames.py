@@ -61,7 +61,7 @@ class _LoopbackQueue:
         try:
             await self._deliver(self._own_id, frame, body)
         except Exception:
-            log.exception("a frame to this node failed")
+            log.exception("a frame to this machine failed")
         finally:
             self._num_pending -= 1
             self._lock.release()
@@ -103,7 +103,7 @@ class FrameInbox:
 
     async def _deliver(self, peer: str, frame: wire.Frame, body: wire.Buffer) -> None:
         if self._handler is None:
-            log.warning("dropped a frame of %s: this node does not handle frames yet", peer)
+            log.warning("dropped a frame of %s: this machine does not handle frames yet", peer)
         else:
             await self._handler(peer, frame, body)
 

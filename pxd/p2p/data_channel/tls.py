@@ -169,7 +169,7 @@ class TlsStream:
         """Wait for encrypted bytes on the socket, and add them to the incoming buffer."""
         descriptor = self._transport.socket.fileno()
         if descriptor < 0:
-            raise StreamClosed("this node closed the connection")
+            raise StreamClosed("this machine closed the connection")
         try:
             # trio would first try to read, which between two frames is nearly always in vain.
             await trio.lowlevel.wait_readable(descriptor)

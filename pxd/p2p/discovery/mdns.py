@@ -172,7 +172,7 @@ class LanDiscovery:
             return
         if problem != self._multicast_error:
             log.warning(
-                "cannot look for other nodes on the local network (%s); "
+                "cannot look for other machines on the local network (%s); "
                 "join machines with `pxd join CODE --at HOST` instead",
                 problem,
             )
@@ -197,7 +197,7 @@ class LanDiscovery:
             if not self._warned_of_foreign and announcement.addresses:
                 self._warned_of_foreign = True
                 log.warning(
-                    "a pxd node with another cluster key is on this network, at %s; if the two "
+                    "a machine with another cluster key is on this network, at %s; if the two "
                     "belong together, `pxd invite` on one of them shows the code for `pxd join "
                     "CODE` on the other one",
                     announcement.addresses[0].host,
@@ -367,7 +367,7 @@ def _close(service: zeroconf.Zeroconf) -> None:
             log.debug("zeroconf would not close: %r", error)
         else:
             return
-    log.warning("cannot end the search for other nodes cleanly; some threads are left behind")
+    log.warning("cannot end the search for other machines cleanly; some threads are left behind")
 
 
 def _enqueue_or_drop(

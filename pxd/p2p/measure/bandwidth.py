@@ -194,17 +194,17 @@ class BandwidthProber:
         """Accept a peer's measurement, or raise `CallFailed`: "busy" or "too-often"."""
         now = trio.current_time()
         if self._is_measuring or self._is_being_measured() or self._is_busy():
-            raise CallFailed("busy", "this node is busy")
+            raise CallFailed("busy", "this machine is busy")
         since_last_s = now - self._granted_at.get(peer, float("-inf"))
         if since_last_s < MIN_PEER_INTERVAL_S or not self._rate_limiter.take(now):
-            raise CallFailed("too-often", "this node was measured a short while ago")
+            raise CallFailed("too-often", "this machine was measured a short while ago")
         self._granted_at[peer] = now
         self._incoming = _IncomingMeasurement(peer, begin.number, now + MAX_DURATION_S)
 
     async def _on_sent(self, peer: str, sent: RoundSent) -> RoundDuration:
         incoming = self._incoming
         if incoming is None or (incoming.peer, incoming.number) != (peer, sent.number):
-            raise CallFailed("unknown-measurement", "this node knows nothing of it")
+            raise CallFailed("unknown-measurement", "this machine knows nothing of it")
         with trio.move_on_after(REPLY_TIMEOUT_S):
             await incoming.complete[sent.round].wait()
             return RoundDuration(incoming.round_duration_s(sent.round))

@@ -166,7 +166,9 @@ class DialBackService:
         if not addresses:
             raise CallFailed("no-address", "the record known here names no address")
         if self._num_running >= MAX_CONCURRENT_REQUESTS:
-            raise CallFailed("busy", "this node dials back for others; ask again in some seconds")
+            raise CallFailed(
+                "busy", "this machine dials back for others; ask again in some seconds"
+            )
         self._check_rate_limit(peer)
         peer_ip = _parse_ip(self._host_of(peer) or "")
         self._num_running += 1

@@ -46,7 +46,7 @@ MAX_DELAY = 600.0
 
 _STILL_RELAYED = (
     "no direct connection with %s can be made, neither directly nor by hole punching; %s relays "
-    "all traffic, which is slower. To avoid that, open the listen port of one of the two nodes"
+    "all traffic, which is slower. To avoid that, open the listen port of one of the two machines"
 )
 
 _Host = Annotated[str, msgspec.Meta(max_length=64, pattern=r"^[^%]*$")]
@@ -163,7 +163,7 @@ class HolePuncher:
             try:
                 host = await rpc_calls.call(other, OBSERVED, None, CALL_TIMEOUT_S / 2)
             except NetworkError as error:
-                log.debug("%s does not say where this node is: %s", other.peer, error)
+                log.debug("%s does not say where this machine is: %s", other.peer, error)
             else:
                 if is_dialable(host, allow_loopback=False):
                     observed_hosts[host] = None

@@ -163,7 +163,7 @@ def split_circuit(text: str) -> tuple[Address, str]:
     address = parse_address(relay)
     # The dummy address only serves to validate the peer id.
     if not separator or parse_address(f"/ip4/0.0.0.0/tcp/1/p2p/{peer}").peer == address.peer:
-        raise ValueError(f"{text!r} does not lead through a relay to another node")
+        raise ValueError(f"{text!r} does not lead through a relay to another machine")
     return address, peer
 
 

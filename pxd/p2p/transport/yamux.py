@@ -356,7 +356,7 @@ class Yamux:
             try:
                 await self.closed.wait()
             finally:
-                self.abort("closed by this node")
+                self.abort("closed by this machine")
                 nursery.cancel_scope.cancel()
 
     @property

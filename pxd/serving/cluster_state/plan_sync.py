@@ -87,7 +87,7 @@ class PlanSync:
             log.warning("refused plan %s from %s: %s", plan.epoch, peer, problem)
             self._refused_epoch = plan.epoch
         elif not can_adopt_plan(self._cluster.me, plan, self._store.epoch):
-            log.debug("plan %s was made without this node; the leader will merge it", plan.epoch)
+            log.debug("plan %s was made without this machine; the leader will merge it", plan.epoch)
             self._refused_epoch = plan.epoch
         else:
             self.offer(plan)

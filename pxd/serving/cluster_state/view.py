@@ -64,7 +64,7 @@ class StateFile:
         if not self._write_error:
             return ""
         return (
-            f"cannot write to {self._files.root}: {self._write_error}; the node keeps serving, but "
+            f"cannot write to {self._files.root}: {self._write_error}; pxd keeps serving, but "
             "cannot save settings or download models"
         )
 

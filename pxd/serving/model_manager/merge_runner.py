@@ -205,7 +205,7 @@ class MergeRunner:
     def _out_of_memory_error(self, needed: int) -> MergeError:
         return MergeError(
             f"it needs at least {math.ceil(needed / 2**20)} MiB of memory, and got "
-            f"{self._cluster.record.copy_bytes >> 20} MiB of this node's `--memory`: "
+            f"{self._cluster.record.copy_bytes >> 20} MiB of this machine's `--memory`: "
             "`pxd stop` a model first, or raise that limit"
         )
 

@@ -145,7 +145,7 @@ class Tokenizers:
                 raise
             raise RemoteCodeRefused(
                 f"the tokenizer of {name} runs custom code, which can do anything on this "
-                "machine; if you trust it, allow it on this node: `pxd pin "
+                "machine; if you trust it, allow it here: `pxd pin "
                 f"{self._store.origin(revision) or name} --trust-remote-code`"
             ) from error
         return process

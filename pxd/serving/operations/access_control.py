@@ -181,10 +181,10 @@ class AccessControl:
         async with self._command_lock:
             node = self._resolve(name_or_id, self._known_names())
             if node.id == self._network.peer_id:
-                message = "a node cannot kick itself; `pxd stop` makes it leave the cluster"
+                message = "a machine cannot kick itself; `pxd stop` makes it leave the cluster"
                 raise AccessError("own_node", message)
             if self.bans.is_full and node.id not in self.bans.banned:
-                message = "the list of banned nodes is full; `pxd kick --undo` some of them"
+                message = "the list of banned machines is full; `pxd kick --undo` some of them"
                 raise AccessError("full", message)
             confirmations = await self._set_banned(node, banned=True)
             key_note = ", and the key was not replaced" if rotate else ""
@@ -409,7 +409,7 @@ class AccessControl:
     def _refuse_if_banned(self, peer: str) -> None:
         """Refuse calls that a peer sent before it was banned."""
         if peer in self.bans.banned:
-            raise CallFailed("banned", "this node was kicked out of the cluster")
+            raise CallFailed("banned", "this machine was kicked out of the cluster")
 
     def _state(self) -> AccessState:
         ring = self.ring
@@ -520,7 +520,7 @@ class AccessControl:
                 )
                 log.warning("%s%s: %s (reported by %s)", named, more, status, source)
         if self._network.peer_id in banned - before:
-            log.warning("this node was kicked out of the cluster")
+            log.warning("this machine was kicked out of the cluster")
 
     async def _adopt_keyring(self, ring: Keyring) -> None:
         write = partial(identity.write_keyring, self._files.cluster_key, ring)

@@ -15,7 +15,7 @@ from pxd.wire import DECODE_ERRORS
 
 def read_bans(path: Path) -> BanTable:
     """Read the stored bans. Raises `IdentityError` if damaged, rather than let banned nodes in."""
-    return BanTable(_read_json(path, BanList, default=(), contents="which nodes are banned"))
+    return BanTable(_read_json(path, BanList, default=(), contents="which machines are banned"))
 
 
 def write_bans(path: Path, bans: BanTable) -> None:
@@ -54,6 +54,6 @@ def _read_json(path: Path, schema: Any, *, default: object, contents: str) -> An
         return default
     except DECODE_ERRORS as error:
         raise IdentityError(
-            f"{path} is damaged ({error}); delete it, and this node will learn from the other "
-            f"nodes {contents}"
+            f"{path} is damaged ({error}); delete it, and this machine will learn from the other "
+            f"machines {contents}"
         ) from error

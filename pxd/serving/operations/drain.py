@@ -109,7 +109,7 @@ class Drains:
         while True:
             async with self._state_lock:
                 if 0 < self._cluster.record.drained_until <= self._cluster.now():
-                    log.info("this node is back in service: its drain has expired")
+                    log.info("this machine is back in service: its drain has expired")
                     await self._apply(_IN_SERVICE)
                     # If this fails, the record says so, and the stored drain is over, too.
                     with suppress(OSError):
@@ -136,11 +136,13 @@ class Drains:
                 state = "drained" if drained else "no longer drained"
                 if force:
                     state += " by force"
-                log.warning("this node is %s (requested by %s)", state, self._cluster.name_of(peer))
+                log.warning(
+                    "this machine is %s (requested by %s)", state, self._cluster.name_of(peer)
+                )
             try:
                 await self._save(new_state)
             except OSError as error:
-                log.error("cannot store whether this node is drained: %s", error)
+                log.error("cannot store whether this machine is drained: %s", error)
                 raise CallFailed("storage", "it cannot write to its disk") from error
             await self._apply(new_state)
         if not drained:

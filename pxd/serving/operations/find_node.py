@@ -38,12 +38,12 @@ def resolve_node(
     if matches:
         listed = ", ".join(f"{names_by_id[peer] or '-'} ({peer})" for peer in sorted(matches)[:8])
         raise LookupError(
-            f"{name_or_id!r} matches {len(matches)} nodes; specify the peer id of one: {listed}"
+            f"{name_or_id!r} matches {len(matches)} machines; specify the peer id of one: {listed}"
         )
     if _PEER_ID.fullmatch(name_or_id) and not known_only:
         return NodeRef(id=name_or_id, name="")
     names = ", ".join(sorted(name or peer for peer, name in names_by_id.items())[:16]) or "none"
-    raise LookupError(f"there is no such node: {name_or_id!r}; known nodes: {names}")
+    raise LookupError(f"there is no such machine: {name_or_id!r}; known machines: {names}")
 
 
 def _matching_peers(name_or_id: str, names_by_id: dict[str, str]) -> list[str]:

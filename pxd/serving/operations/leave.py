@@ -64,7 +64,7 @@ class ActiveRequests:
 
 
 def _leaving_error() -> NotReady:
-    return NotReady("this node is leaving the cluster; use another node", RETRY_AFTER_S)
+    return NotReady("this machine is leaving the cluster; use another machine", RETRY_AFTER_S)
 
 
 class GracefulShutdown:
@@ -155,7 +155,7 @@ def describe_pending_handovers(node_id: str, plan: Plan | None, members: Members
 
 def _describe_model_handover(node_id: str, model: ModelPlan, members: Members) -> str:
     if _is_serving(node_id, model.pipelines, members):
-        return f"a plan for {model.name} without this node"
+        return f"a plan for {model.name} without this machine"
     if not _is_serving(node_id, model.retiring, members):
         return ""
     if model.state == "waiting" and not model.pipelines:

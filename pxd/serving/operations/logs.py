@@ -38,9 +38,7 @@ class NodeLogs:
             message = f"{node.name} did not send its log: {error.message}"
             raise NodeCallError("unreachable", message) from error
         except NetworkError as error:
-            message = (
-                f"{node.name} cannot be reached; on that machine, `pxd logs` works without a node"
-            )
+            message = f"{node.name} cannot be reached; run `pxd logs` on that machine"
             raise NodeCallError("unreachable", message) from error
 
     async def _serve(self, _peer: str, query: LogQuery) -> LogChunk:

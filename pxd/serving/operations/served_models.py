@@ -217,7 +217,7 @@ class ServedModels:
             while self._cluster.record.seniority == 0:
                 await self._cluster.changed.event.wait()
         if self._cluster.record.seniority == 0:
-            message = "this node is still looking for its cluster; try again in a few seconds"
+            message = "this machine is still looking for its cluster; try again in a few seconds"
             raise ChoiceError("not_settled", message)
 
     async def _apply_choice(

@@ -109,7 +109,7 @@ class HeadHost:
     async def _submit(self, peer: str, submission: Submission) -> None:
         head = self._heads.get(submission.pipeline)
         if head is None:
-            raise CallFailed("unknown-pipeline", "this node is not the head of that pipeline")
+            raise CallFailed("unknown-pipeline", "this machine is not the head of that pipeline")
         head.submit(peer, submission)
 
     def cancel(self, peer: str, frame: Cancel) -> None:

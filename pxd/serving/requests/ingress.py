@@ -131,7 +131,7 @@ class ChatIngress:
         try:
             await self.tokenizers.tokenizer(name)
         except ModelError as error:
-            log.warning("this node cannot take requests for %s: %s", name, error)
+            log.warning("this machine cannot take requests for %s: %s", name, error)
 
     async def generate(
         self,
@@ -392,7 +392,9 @@ class ChatIngress:
         try:
             return await self.tokenizers.tokenizer(model.name)
         except ModelError as error:
-            raise NotReady(f"this node cannot take requests for {model.name}: {error}") from error
+            raise NotReady(
+                f"this machine cannot take requests for {model.name}: {error}"
+            ) from error
 
 
 def _keep_last_message(prompt: Prompt) -> Prompt:

@@ -630,7 +630,7 @@ class RequestStream:
         """Keep the log probabilities of the prompt, which come long before the output ends."""
         size = estimate_output_bytes(output)
         if not self._dispatch.buffer_quota.acquire(self._quota_holder, size):
-            raise Overloaded("this node holds too many log probabilities; send fewer prompts")
+            raise Overloaded("this machine holds too many log probabilities; send fewer prompts")
         self._logprob_bytes += size
         self.prompt_logprobs += [
             decode_logprobs(self._prepared.vocabulary, token, token_logprobs)

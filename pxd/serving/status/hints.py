@@ -126,17 +126,17 @@ def get_connection_hints(
     hosts = [_parse_host(node.addresses[0]) for node in other_cluster_nodes if node.addresses]
     if hosts:
         messages.append(
-            f"a pxd node with another cluster key is on this network, at {hosts[-1]}: to join its "
+            f"a machine with another cluster key is on this network, at {hosts[-1]}: to join its "
             "cluster, `pxd invite` there and `pxd join CODE` here"
         )
     if mdns_error := discovered.mdns:
         messages.append(
-            f"cannot look for other nodes on the local network ({mdns_error}): join with "
+            f"cannot look for other machines on the local network ({mdns_error}): join with "
             "`pxd join CODE --at HOST`"
         )
     if expects_peers and not offline_ids and uptime >= SETTLING_S:
         messages.append(
-            "no connection with another node of the cluster; `pxd doctor` can diagnose this"
+            "no connection with another machine of the cluster; `pxd doctor` can diagnose this"
         )
     return messages
 

@@ -141,7 +141,7 @@ def check_untrusted_directory(directory: Path) -> None:
     is_plain = all(path.is_file() or path.is_dir() for path in directory.rglob("*"))
     if not (is_contained and is_plain) or describe_files(directory).incomplete_tensors:
         raise ModelError(
-            f"{directory} has {BOOKKEEPING_DIR}, so it is a node's own copy of a model: refer to "
+            f"{directory} has {BOOKKEEPING_DIR}, so it is pxd's own copy of a model: refer to "
             "that model by name"
         )
 

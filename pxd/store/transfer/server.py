@@ -51,7 +51,7 @@ class FileServer:
     async def _on_manifest(self, _peer: str, request: ManifestRequest) -> Manifest:
         if copy := self._disk.copies.get(request.revision):
             return copy.manifest
-        raise CallFailed("not-here", "this node has no such model")
+        raise CallFailed("not-here", "this machine has no such model")
 
     async def _on_offers(self, _peer: str, request: OffersRequest) -> OffersResponse:
         blobs = list(filter(None, map(self._disk.blobs.get, set(request.files))))
@@ -96,5 +96,5 @@ class FileServer:
         elif blob and blob.file.span(run) == (request.offset, request.size):
             data, _ = blob.read(run)
         if len(data) != request.size:
-            raise ModelError("this node does not have those bytes")
+            raise ModelError("this machine does not have those bytes")
         return data

@@ -241,7 +241,7 @@ class _Request:
             self.outcome, self.why = "wrong", f"{where}not an error object: {body[:300]!r}"
             return
         is_prompt = trio.current_time() < self._sent + REFUSED_S and not self.stream.id
-        if is_prompt and "use another node" in found.message and not self._node.responsive:
+        if is_prompt and "use another machine" in found.message and not self._node.responsive:
             return
         if found.code in proper:
             self.outcome, self.why = "error", f"{where}{found.code}"

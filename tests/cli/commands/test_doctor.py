@@ -48,12 +48,12 @@ def test_all_is_well(server: LiveServer) -> None:
     assert result.stdout.splitlines() == [
         "pxd doctor  anna  pxd 0.1.0",
         "",
-        "✓ node  the node has been up for 3 min at http://127.0.0.1:8470, pxd 0.1.0",
         "· links ben over 5 ms away",
         "          ben: 7.10 ms",
         "          → a cable helps most",
         "",
         "no problems found  1.2 s",
+        "`--json` shows 1 more finding.",
     ]
 
 
@@ -70,7 +70,7 @@ def test_a_problem_comes_with_commands_to_copy(server: LiveServer) -> None:
         "sudo ufw allow 8471/tcp",
     ]
     assert lines[at + 4].startswith("! clock")
-    assert lines[-1].startswith("1 problem, 1 warning")
+    assert lines[-2].startswith("1 problem, 1 warning")
 
 
 def test_warnings_alone_are_no_failure(server: LiveServer) -> None:
@@ -159,5 +159,5 @@ def test_without_a_daemon_for_real(default_instance: Path) -> None:
     assert result.returncode == 1, result.stderr
     findings = json.loads(result.stdout)["findings"]
     assert findings[0]["check"] == "node"
-    assert "no node is running" in findings[0]["text"]
+    assert "pxd is not running" in findings[0]["text"]
     assert {"firewall", "multicast", "disk", "engine"} <= {each["check"] for each in findings}

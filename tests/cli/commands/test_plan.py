@@ -236,7 +236,7 @@ def test_large_clusters_are_planned_once(tmp_path: Path) -> None:
     report = json.loads(pxd("plan", "--model", "demo", "--cluster", str(path), "--json").stdout)
     assert len(report["nodes"]) == 65
     assert report["one_more"]["candidates"] == []
-    assert "64 nodes" in report["one_more"]["skipped"]
+    assert "64 machines" in report["one_more"]["skipped"]
 
 
 def test_an_order_that_cannot_hold_the_model(plan: Plan) -> None:
@@ -273,7 +273,7 @@ def test_the_order_decides_where_capacity_is_tight(tmp_path: Path) -> None:
     assert found["large",] == (0, None, None)
     code, reason, missing = found["small", "large"]
     assert code == 1
-    assert reason == "the nodes of water_fill_only cannot hold the model in this order"
+    assert reason == "the machines of water_fill_only cannot hold the model in this order"
     assert missing == 0
 
 
@@ -389,7 +389,7 @@ def test_a_daemon_without_a_plan(server: LiveServer) -> None:
 def test_no_daemon() -> None:
     result = pxd("plan")
     assert (result.exit_code, result.stdout) == (1, "")
-    assert "no node is running" in result.stderr
+    assert "pxd is not running" in result.stderr
 
 
 def test_the_catalog() -> None:
@@ -416,7 +416,7 @@ def test_the_help_says_what_is_usual() -> None:
     assert f"Default: {CLASSIC_RATIOS.weight_share:g}" in text
     assert f"Default: {CLASSIC_RATIOS.kv_share:g}" in text
     assert "gigabytes per second" in text
-    assert "the memory that an idle node would" in text
+    assert "the memory that an idle machine would" in text
 
 
 @pytest.mark.parametrize(("context", "tokens"), [("auto", 8192), ("8k", 8192), ("16k", 16384)])

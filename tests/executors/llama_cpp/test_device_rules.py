@@ -69,4 +69,5 @@ def test_warnings_are_logged_once_and_not_for_simulations(
     for mib, quiet in ((1, True), (2, False), (3, False)):
         with library.capture_log(quiet=quiet):
             library.on_log(library._LOG_LEVEL_WARN, b"failed to pin %d MiB" % mib, None)
+    library.on_log(library._LOG_LEVEL_WARN, b"load: adding 49152 dummy tokens", None)
     assert caplog.messages == ["llama.cpp: failed to pin 2 MiB"]

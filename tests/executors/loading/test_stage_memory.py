@@ -64,7 +64,7 @@ def test_the_engine_computes_what_it_takes_and_keeps_to_what_is_free(
     computed = stage_weight_bytes(describe_files(DEMO_DIRECTORY), 0, 3)
 
     monkeypatch.setattr(loader, "free_memory", lambda: MEMORY_RESERVE_BYTES + computed - 1)
-    with pytest.raises(ExecutorError, match="--memory, or add a node"):
+    with pytest.raises(ExecutorError, match="--memory, or add a machine"):
         load_demo(1 << 26)
 
     monkeypatch.setattr(loader, "free_memory", lambda: MEMORY_RESERVE_BYTES + (1 << 25))

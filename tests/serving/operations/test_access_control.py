@@ -414,8 +414,8 @@ async def test_the_log_of_one_change_is_short(
     [
         ("anna", "own_node", "pxd stop"),
         ("a", "own_node", "pxd stop"),
-        ("nobody", "unknown_node", "known nodes: anna, ben, carl"),
-        ("", "unknown_node", "no such node"),
+        ("nobody", "unknown_node", "known machines: anna, ben, carl"),
+        ("", "unknown_node", "no such machine"),
     ],
 )
 async def test_who_cannot_be_kicked(

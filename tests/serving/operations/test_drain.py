@@ -120,7 +120,7 @@ async def test_what_is_not_written_down_is_not_so(clock: MockClock) -> None:
 
 async def test_unknown_and_unreachable_nodes(clock: MockClock) -> None:
     async with two_nodes() as (a, b):
-        with pytest.raises(NodeCallError, match="no such node"):
+        with pytest.raises(NodeCallError, match="no such machine"):
             await a.drains.set("c", Drain(True))
         b.members["gone"] = Member(NodeRecord(id="gone", name="gone"), "dead")
         with pytest.raises(NodeCallError, match=r"gone is offline"):

@@ -82,7 +82,7 @@ async def test_it_goes_once_others_serve_and_its_requests_have_ended(clock: Mock
         said.append((b.words(), nodes(leader.model().pipelines), nodes(leader.model().retiring)))
 
     needed = describe_pending_handovers("b", leader.plan, leader.cluster.members)
-    assert needed == "a plan for sums without this node"
+    assert needed == "a plan for sums without this machine"
     took = await b.leave(
         (3, lambda: leader.obey("loading")),
         (5, say),

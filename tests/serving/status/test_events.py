@@ -177,7 +177,7 @@ def test_what_changed_meanwhile_gets_no_false_time() -> None:
     anna.restart(60)
     anna.sees(BEN, after=1)
     assert anna.sees(BEN, node("dora"), model("anna")) == [
-        "carl is offline; this node did not see it disconnect",
+        "carl is offline; this machine did not see it disconnect",
         "ben is online again",
         "discovered dora",
         "m is loaded on anna",

@@ -27,7 +27,7 @@ from pxd.cluster.model_settings import Reasoning
 from pxd.views.tables import GREY
 
 HELP = build_help(
-    "Chat with a model, or print its response to one prompt. Pulls the model and starts a node if "
+    "Chat with a model, or print its response to one prompt. Pulls the model and starts pxd if "
     "needed. The model is unloaded when idle.",
     ("pxd run qwen3:8b", "chat until Ctrl-D"),
     ("pxd run", "chat with the default model"),

@@ -273,6 +273,11 @@ class ChatSession:
                 self._set_reasoning("on")
             case ["/set", "think", level]:
                 self._set_reasoning(level)
+            case ["/set", "parameter", "num_ctx", tokens]:
+                raise CommandError(
+                    "the context is a setting of the model; in a shell, run "
+                    f"`pxd set MODEL --context {tokens}`"
+                )
             case _:
                 raise CommandError(
                     "use /system for the system prompt, /think for thinking, and `pxd set` or "

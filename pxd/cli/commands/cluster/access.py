@@ -24,21 +24,21 @@ TICKET_HELP = build_help(
     ("pxd start --join TICKET", "run this on the other machine"),
 )
 ROTATE_HELP = build_help(
-    "Replace the cluster key on all nodes, without a restart. During the grace period, offline "
-    "nodes can rejoin with the old key and get the new one. After that, the old key and old "
+    "Replace the cluster key on all machines, without a restart. During the grace period, offline "
+    "machines can rejoin with the old key and get the new one. After that, the old key and old "
     "tickets are rejected.",
-    ("pxd cluster-key rotate", "offline nodes have 24 hours to return"),
+    ("pxd cluster-key rotate", "offline machines have 24 hours to return"),
     ("pxd cluster-key rotate --grace 7d", "give them a week"),
     ("pxd cluster-key rotate --grace 0", "revoke the old key at once, for example after a leak"),
     ("pxd ticket", "print a ticket with the new key"),
 )
 KICK_HELP = build_help(
-    "Ban a node: all other nodes disconnect it, reject it from then on, and revoke its API key for "
-    "`pxd launch`. It still has the cluster key, so its owner could rejoin under a new identity. "
-    "Add --rotate unless you trust them.",
+    "Ban a machine: all other machines disconnect it, reject it from then on, and revoke its API "
+    "key for `pxd launch`. It still has the cluster key, so its owner could rejoin under a new "
+    "identity. Add --rotate unless you trust them.",
     ("pxd kick ben", "by name, peer id or id prefix"),
     ("pxd kick --rotate ben", "also replace the cluster key"),
-    ("pxd kick --list", "list the banned nodes"),
+    ("pxd kick --list", "list the banned machines"),
     ("pxd kick --undo ben", "lift the ban"),
 )
 
@@ -82,7 +82,7 @@ def _format_rotation(rotation: KeyRotation) -> str:
     ]
     if rotation.superseded:
         lines.append(
-            "The previous grace period has ended too: nodes that have been offline since the "
+            "The previous grace period has ended too: machines that have been offline since the "
             "last rotation need a new ticket."
         )
     return "\n".join([*lines, format_confirmations(rotation.confirmations, remedy)]).strip()
@@ -95,7 +95,7 @@ def format_confirmations(
     """Say which members confirmed a change. `remedy` says how the others will get it."""
     if not (result.confirmed or result.unconfirmed):
         return ""
-    text = f"{pluralize(len(result.confirmed), 'other node')} confirmed it."
+    text = f"{pluralize(len(result.confirmed), 'other machine')} confirmed it."
     if result.unconfirmed:
         names = ", ".join(
             f"{sanitize(node.name)} ({sanitize(node.id)})" for node in result.unconfirmed
@@ -106,10 +106,10 @@ def format_confirmations(
 
 def kick(
     target: Annotated[
-        str | None, typer.Argument(metavar="NODE", help="A name, a peer id or an id prefix.")
+        str | None, typer.Argument(metavar="MACHINE", help="A name, a peer id or an id prefix.")
     ] = None,
     undo: Annotated[bool, typer.Option("--undo", help="Lift the ban.")] = False,
-    list_bans: Annotated[bool, typer.Option("--list", help="List the banned nodes.")] = False,
+    list_bans: Annotated[bool, typer.Option("--list", help="List the banned machines.")] = False,
     rotate: Annotated[
         bool,
         typer.Option("--rotate", help="Also replace the cluster key, with no grace period."),
@@ -120,7 +120,7 @@ def kick(
 ) -> None:
     has_target = target is not None
     if (list_bans and has_target) or not (list_bans or has_target):
-        raise UsageError("specify either a node or --list")
+        raise UsageError("specify either a machine or --list")
     if [undo, list_bans, rotate].count(True) > 1:
         raise UsageError("use only one of --undo, --list and --rotate")
     client = Client(node, data_dir)
@@ -140,11 +140,11 @@ def _format_bans(bans: list[dict[str, str]]) -> str:
         f"{sanitize(ban['id'])}  {sanitize(ban['name']) or '-'}  banned by {sanitize(ban['by'])}"
         for ban in bans
     ]
-    return "\n".join(lines) or "No node is banned."
+    return "\n".join(lines) or "No machine is banned."
 
 
 def _format_kick(result: KickResult) -> str:
-    name = f"{sanitize(result.node.name) or 'The node'} ({sanitize(result.node.id)})"
+    name = f"{sanitize(result.node.name) or 'The machine'} ({sanitize(result.node.id)})"
     if result.banned:
         lines = [f"{name} is banned from the cluster."]
     else:

@@ -27,19 +27,19 @@ from pxd.views.formats import sanitize
 from pxd.views.tables import Column, build_table
 
 CREATE_HELP = build_help(
-    "Create an API key that works on all nodes. Prints the key, the API address, and a chat link "
-    "with a QR code. The key is shown only once.",
+    "Create an API key that works on all machines. Prints the key, the API address, and a chat "
+    "link with a QR code. The key is shown only once.",
     ("pxd key create laura", "all models, no expiry"),
     ("pxd key create guest --expires 7d", "valid for a week"),
     ("pxd key create kids --no-load", "can only use models that are already loaded"),
     ("pxd key create phone --models demo --parallel 2", "one model, two requests at a time"),
 )
 LIST_HELP = build_help(
-    "List the API keys, with their request and token counts since the nodes started.",
+    "List the API keys, with their request and token counts since pxd started.",
     ("pxd key list", ""),
 )
 REVOKE_HELP = build_help(
-    "Revoke an API key on all nodes.",
+    "Revoke an API key on all machines.",
     ("pxd key revoke guest", ""),
 )
 
@@ -60,7 +60,7 @@ def create(
     parallel: Annotated[
         int,
         typer.Option(
-            metavar="N", min=0, help="Max concurrent requests per node; 0 for the default."
+            metavar="N", min=0, help="Max concurrent requests per machine; 0 for the default."
         ),
     ] = 0,
     no_load: Annotated[

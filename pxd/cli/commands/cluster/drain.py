@@ -41,7 +41,7 @@ RESUME_HELP = build_help(
 NodeName = Annotated[
     str | None,
     typer.Argument(
-        metavar="NODE", help="A name, a peer id or an id prefix. Default: this machine."
+        metavar="MACHINE", help="A name, a peer id or an id prefix. Default: this machine."
     ),
 ]
 

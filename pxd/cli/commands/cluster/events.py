@@ -17,10 +17,10 @@ from pxd.views.formats import sanitize
 
 HELP = build_help(
     "Show recent events, oldest first: machines joining and leaving, models loading or failing, "
-    "and interrupted requests. Each node keeps its own history across restarts.",
-    ("pxd events", "this node's full history"),
+    "and interrupted requests. Each machine keeps its own history across restarts.",
+    ("pxd events", "this machine's full history"),
     ("pxd events -n 10", "the last ten"),
-    ("pxd events --node ben:8470", "another node's history"),
+    ("pxd events --node ben:8470", "another machine's history"),
 )
 
 

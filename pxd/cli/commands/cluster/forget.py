@@ -10,14 +10,16 @@ from pxd.cli.options import DataDir, Json, Node, build_help, print_result
 from pxd.views.formats import sanitize
 
 HELP = build_help(
-    "Remove an offline or stopped machine from `pxd status` and the web page, on all nodes. It "
+    "Remove an offline or stopped machine from `pxd status` and the web page, on all machines. It "
     "reappears if it starts again; `pxd kick` prevents that.",
     ("pxd forget ben", ""),
 )
 
 
 def forget(
-    who: Annotated[str, typer.Argument(metavar="NODE", help="A name, a peer id or an id prefix.")],
+    who: Annotated[
+        str, typer.Argument(metavar="MACHINE", help="A name, a peer id or an id prefix.")
+    ],
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,

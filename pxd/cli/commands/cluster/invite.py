@@ -14,7 +14,7 @@ from pxd.views.formats import format_invite_code, format_list, pluralize, saniti
 HELP = build_help(
     "Show a code that lets another machine join this cluster. Each code works once and expires "
     "after ten minutes. A new one is shown after each machine joins, until you press Ctrl-C. "
-    "Starts a node if needed.",
+    "Starts pxd if needed.",
     ("pxd invite", ""),
     ("pxd join CODE", "run this on the other machine"),
     ("pxd ticket", "or print a ticket, which does not expire"),
@@ -59,7 +59,7 @@ def _wait_until_used(client: Client, code: str) -> str:
         while True:
             invitation = client.control("invited", InvitationStatus)
             if invitation.code != code:
-                fail("this code no longer works: the node restarted or issued a new one")
+                fail("this code no longer works: pxd restarted or issued a new one")
             if invitation.state == "used":
                 return invitation.used_by
             sources = format_list(list(dict.fromkeys(map(sanitize, invitation.wrong))))
@@ -100,6 +100,6 @@ def _make_join_check(known_nodes: dict[str, str], caller: str) -> progress.Pendi
             raise progress.CannotProceed(
                 f"{caller} received the cluster key but did not join; check that machine"
             )
-        return f"{caller} entered the code and is starting its node"
+        return f"{caller} entered the code and is starting pxd"
 
     return pending

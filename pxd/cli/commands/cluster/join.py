@@ -22,7 +22,7 @@ from pxd.settings import DEFAULT_LISTEN, data_dir_option, parse_endpoint
 from pxd.views.formats import format_list
 
 HELP = build_help(
-    "Join a cluster with a code from `pxd invite`. Starts a node in the background if none is "
+    "Join a cluster with a code from `pxd invite`. Starts pxd in the background if it is not "
     "running.",
     ("pxd join 482-190-371", "on the same network"),
     ("pxd join 482-190-371 --at 192.0.2.7", "from another network"),
@@ -61,7 +61,7 @@ def join(
         # Check this before redeeming the code, which works only once.
         fail(f"this machine is already in a cluster with {format_list(others)}")
     if is_running and memory is not None:
-        fail(f"--memory: a node is already running; stop it with `pxd stop{dir_option}`, then join")
+        fail(f"--memory: pxd is already running; stop it with `pxd stop{dir_option}`, then join")
     ticket = _redeem_code(digits, endpoint)
     if memory is not None:
         save_option(root, "memory", memory)

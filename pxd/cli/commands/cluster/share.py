@@ -11,7 +11,7 @@ from pxd.settings import data_dir_option
 from pxd.views.sharing import describe_sharing
 
 HELP = build_help(
-    "Open this node's API and web page to the network, now and after restarts. All clients then "
+    "Open this machine's API and web page to the network, now and after restarts. All clients then "
     "need an API key, including programs on this machine. Your own pxd commands do not.",
     ("pxd share", "then `pxd key create NAME` for each person"),
     ("pxd share --status", "show whether it is shared, and where"),
@@ -27,12 +27,12 @@ def share(
         typer.Option(
             "--url",
             metavar="URL",
-            help="The URL of a proxy in front of this node. Requires API keys and uses this URL "
+            help="The URL of a proxy in front of pxd. Requires API keys and uses this URL "
             "in their links, but opens no port.",
         ),
     ] = None,
     only_show: Annotated[
-        bool, typer.Option("--status", help="Show whether the node is shared.")
+        bool, typer.Option("--status", help="Show whether pxd is shared.")
     ] = False,
     node: Node = None,
     data_dir: DataDir = None,

@@ -23,7 +23,7 @@ HELP = build_help(
     "Show the cluster's machines and models, and which machine runs which layers.",
     ("pxd status", ""),
     ("pxd status --watch", "refresh until Ctrl-C"),
-    ("pxd status --node http://ben:8470", "ask another node"),
+    ("pxd status --node http://ben:8470", "ask another machine"),
 )
 
 WATCH_EVERY_S = 1.0

@@ -47,8 +47,8 @@ from pxd.views.tables import Column, build_table
 
 LIST_HELP = build_help(
     "List the models on all machines, with their state and disk usage, and those that Ollama, "
-    "LM Studio, llama.cpp or Hugging Face tools keep on this machine. Files marked `external` "
-    "belong to you or another program, and pxd never deletes them.",
+    "LM Studio, llama.cpp or Hugging Face tools keep on this machine. Files "
+    "used in place belong to you or another program, and pxd never deletes them.",
     ("pxd list", ""),
 )
 PS_HELP = build_help(

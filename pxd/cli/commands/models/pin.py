@@ -45,7 +45,7 @@ def pin(
         bool | None,
         typer.Option(
             "--trust-remote-code/--no-trust-remote-code",
-            help="Allow the model's custom tokenizer code to run on this node, with your "
+            help="Allow the model's custom tokenizer code to run on this machine, with your "
             "permissions. MODEL must be a Hugging Face id or a directory. The choice is "
             "remembered.",
             show_default=False,

@@ -19,7 +19,7 @@ from pxd.views.progress import CHECKING
 from pxd.views.stored import describe_removal
 
 HELP = build_help(
-    "Download a model to this machine without loading it, or update it. Other nodes copy the "
+    "Download a model to this machine without loading it, or update it. Other machines copy the "
     "layers they need from here.",
     ("pxd pull qwen3:8b", "a name from `pxd search`"),
     ("pxd pull unsloth/Qwen3-4B-GGUF:Q4_K_M", "a GGUF file on Hugging Face"),

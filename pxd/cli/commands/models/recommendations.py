@@ -32,7 +32,7 @@ def recommend(client: Client, *, show_all: bool, as_json: bool) -> None:
     show(_chat_table(shown), "")
     print("Speeds are estimates, in tokens per second, for a coding agent's session.")
     if any(model.kv_bits == 8 for model in shown):
-        print("KV8: pulling it sets `--kv-bits 8`, which makes room for the context.")
+        print("* Keeps the context in 8 bits, so that more fits (`--kv-bits 8`).")
     if any(model.is_dequantized for model in shown):
         print("Some models need more memory than their size, as these machines dequantize them.")
     if shown and not shown[0].missing:
@@ -87,7 +87,7 @@ def _encoder_table(models: list[Recommendation]) -> RenderableType:
 
 
 def _format_quantization(model: Recommendation) -> str:
-    return f"{model.quantization} KV8" if model.kv_bits == 8 else model.quantization
+    return f"{model.quantization}*" if model.kv_bits == 8 else model.quantization
 
 
 def _format_strengths(model: Recommendation) -> str:

@@ -43,8 +43,8 @@ from pxd.views.tables import Column, build_table
 from pxd.wire import ModelOptions
 
 SET_HELP = build_help(
-    "Change a model's settings on all nodes. They override the defaults in the model's files, and "
-    "a request can override them in turn. Changing --context, --kv-bits or --vision "
+    "Change a model's settings on all machines. They override the defaults in the model's files, "
+    "and a request can override them in turn. Changing --context, --kv-bits or --vision "
     "reloads the model if it is loaded.",
     ('pxd set qwen3:8b --system "Be brief." --temperature 0.2', ""),
     ('pxd set qwen3:8b --system "$(cat prompt.txt)"', ""),
@@ -220,7 +220,7 @@ def _print_overview(client: Client, view: SettingsView) -> None:
                 tool_calls = sanitize(view.tool_calls) or "tested when the model loads"
                 print_wrapped(f"Tool calls: {tool_calls}")
     for layout in view.layouts:
-        print_wrapped(f"Layout: {sanitize(format_layout(layout))}")
+        print_wrapped(f"Capacity: {sanitize(format_layout(layout))}")
     show("", build_table(*columns, width=screen_width()), "")
     print_wrapped(" ".join(filter(None, (PRECEDENCE_NOTE, explain_unreadable_defaults(view)))))
 

@@ -21,12 +21,12 @@ from pxd.store.disk.space import used_bytes
 from pxd.views.formats import format_size
 
 UPDATE_HELP = build_help(
-    "Update pxd from the source it was installed from, and restart this machine's node. Run it "
+    "Update pxd from the source it was installed from, and restart it on this machine. Run it "
     "on each machine of the cluster.",
     ("pxd update", ""),
 )
 UNINSTALL_HELP = build_help(
-    "Remove pxd and its service from this machine. Asks before stopping the node and before "
+    "Remove pxd and its service from this machine. Asks before stopping it and before "
     "deleting keys and models.",
     ("pxd uninstall", ""),
     ("pxd uninstall --keep", "keep keys and models"),
@@ -83,7 +83,7 @@ def update() -> None:
 def uninstall(
     delete: Annotated[
         bool | None,
-        typer.Option("--delete/--keep", help="Delete or keep this node's keys and models."),
+        typer.Option("--delete/--keep", help="Delete or keep this machine's keys and models."),
     ] = None,
 ) -> None:
     install_dir = _find_install_dir()
@@ -115,7 +115,7 @@ def _stop_if_running(path: Path, *, should_ask: bool) -> None:
     except NotRunning:
         return
     if should_ask:
-        typer.confirm(f"A node is running (process {pid}). Stop it?", default=True, abort=True)
+        typer.confirm(f"pxd is running (process {pid}). Stop it?", default=True, abort=True)
     stop(data_dir=path)
 
 

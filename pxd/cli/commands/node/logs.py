@@ -29,11 +29,11 @@ from pxd.settings import DataFiles, data_dir_option, default_name
 from pxd.views.formats import sanitize
 
 HELP = build_help(
-    "Show the end of a node's log. This machine's log is available even when its node is "
+    "Show the end of a machine's log. This machine's log is available even when pxd is "
     "stopped. For a summary, use `pxd events`.",
     ("pxd logs", "the last 100 lines"),
     ("pxd logs -f", "follow until Ctrl-C"),
-    ("pxd logs -n 20 ben", "the last 20 lines from the node ben"),
+    ("pxd logs -n 20 ben", "the last 20 lines from the machine ben"),
     ("pxd config log-level debug", "log more after the next `pxd restart`"),
 )
 
@@ -46,7 +46,7 @@ LogReader = Callable[[LogQuery], LogChunk]
 
 def logs(
     name: Annotated[
-        str | None, typer.Argument(metavar="NODE", help="A name from `pxd status`.")
+        str | None, typer.Argument(metavar="MACHINE", help="A name from `pxd status`.")
     ] = None,
     follow: Annotated[
         bool, typer.Option("--follow", "-f", help="Show new lines until Ctrl-C.")
@@ -58,12 +58,12 @@ def logs(
 ) -> None:
     if name is None and data_dir is None and os.environ.get("PXD_NODE"):
         raise CommandError(
-            "`pxd logs` goes through the local node; unset PXD_NODE and use `pxd logs NODE`"
+            "`pxd logs` goes through pxd on this machine; unset PXD_NODE and use `pxd logs MACHINE`"
         )
     root = local_data_dir(data_dir)
     path = DataFiles(root).log
     is_running = _is_node_running(root)
-    start_hint = f"`pxd start{data_dir_option(root)}` starts one"
+    start_hint = f"`pxd start{data_dir_option(root)}` starts it"
     if data_dir is None and not is_running:
         manager = service_manager()
         if manager.definition.exists():
@@ -76,11 +76,11 @@ def logs(
     elif follow or is_running or os.path.exists(path):
         read = partial(_read_local, path)
     else:
-        raise CommandError(f"no node is running here, and {path} does not exist; {start_hint}")
+        raise CommandError(f"pxd is not running here, and {path} does not exist; {start_hint}")
     try:
         query = _show_available_lines(read, LogQuery(last=min(lines, MAX_LINES)))
         if not is_running:
-            _print_note(f"no node is running here; {start_hint}")
+            _print_note(f"pxd is not running here; {start_hint}")
         if follow:
             _follow(read, query)
     except KeyboardInterrupt:

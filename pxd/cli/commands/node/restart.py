@@ -24,20 +24,20 @@ from pxd.settings import data_dir_option
 from pxd.views.formats import format_list, sanitize
 
 HELP = build_help(
-    "Restart a node in place, whether it runs in a terminal, in the background or as a service. "
+    "Restart pxd in place, whether it runs in a terminal, in the background or as a service. "
     "It keeps its command-line options, and picks up `pxd config` changes and updates. Other "
-    "nodes take over first. Also starts a stopped service.",
-    ("pxd restart", "this machine's node"),
-    ("pxd restart ben", "another node"),
-    ("pxd restart --now", "do not wait for other nodes"),
+    "machines take over first. Also starts a stopped service.",
+    ("pxd restart", "this machine"),
+    ("pxd restart ben", "another machine"),
+    ("pxd restart --now", "do not wait for other machines"),
 )
 
 
 def restart(
     name: Annotated[
-        str | None, typer.Argument(metavar="NODE", help="A name from `pxd status`.")
+        str | None, typer.Argument(metavar="MACHINE", help="A name from `pxd status`.")
     ] = None,
-    now: Annotated[bool, typer.Option("--now", help="Do not wait for other nodes.")] = False,
+    now: Annotated[bool, typer.Option("--now", help="Do not wait for other machines.")] = False,
     data_dir: DataDir = None,
 ) -> None:
     try:
@@ -50,7 +50,7 @@ def restart(
     client = Client(None, data_dir)
     dir_option = data_dir_option(local_data_dir(data_dir))
     with progress.exit_on_ctrl_c(), progress.open_spinner() as show_progress:
-        show_progress("checking that the node can start again")
+        show_progress("checking that pxd can start again")
         restarting = client.control(
             "restart", Restarting, {"node": name, "now": now}, no_timeout=True
         )
@@ -60,7 +60,7 @@ def restart(
         while not (restarted := _poll_restart(client, restarting, show_progress)):
             # A restart keeps the process id, so the local process must not end.
             if pid is not None and not is_process_running(pid):
-                raise CommandError(f"the local node exited; see `pxd logs{dir_option}`")
+                raise CommandError(f"pxd exited on this machine; see `pxd logs{dir_option}`")
             if time.monotonic() > deadline:
                 raise CommandError(
                     f"{restarting.node.name} did not come back within {timeout_s:g} s; see {logs}"

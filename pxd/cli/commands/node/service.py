@@ -34,7 +34,7 @@ from pxd.machine.install_advice import is_from_wheel
 from pxd.settings import SERVICE_ADDRESS, SERVICE_DATA_DIR, data_dir_option
 
 INSTALL_HELP = build_help(
-    "Install and start a service that runs a node at boot. With sudo, it is a system-wide "
+    "Install and start a service that runs pxd at boot. With sudo, it is a system-wide "
     "service. Takes the options of `pxd start`; run it again to change them.",
     ("pxd service install", "with your existing keys and models"),
     ("pxd service install --memory 8", "use at most 8 GiB"),
@@ -100,7 +100,7 @@ def _check_no_node_running(data_dir: Path) -> None:
     except NotRunning:
         return
     stop = f"pxd stop{data_dir_option(data_dir)}"
-    fail(f"a node is already running (process {pid}); stop it first with `{stop}`")
+    fail(f"pxd is already running (process {pid}); stop it first with `{stop}`")
 
 
 # Typer reads the options from the signature. A service has no --data-dir, so that other commands

@@ -38,7 +38,7 @@ from pxd.settings import (
 
 _JOIN_ENV = "PXD_JOIN"
 HELP = build_help(
-    "Start a node on this machine. It runs in the foreground until Ctrl-C or `pxd stop`. A node "
+    "Start pxd on this machine. It runs in the foreground until Ctrl-C or `pxd stop`. A machine "
     "remembers its cluster and rejoins it on later starts. `pxd config` saves options.",
     ("pxd start --detach", "run in the background"),
     ("pxd start --join TICKET", "join a cluster"),
@@ -46,7 +46,7 @@ HELP = build_help(
     ("pxd start --model qwen3:8b", "start with this model pinned"),
 )
 
-CRASHED = "the node has crashed; this is a bug in pxd"
+CRASHED = "pxd has crashed; this is a bug"
 
 _Detach = Annotated[bool, typer.Option("--detach", "-d", help="Run in the background.")]
 
@@ -93,7 +93,7 @@ def _check_restart(settings: Settings, overridden: Container[str]) -> None:
 
 def _on_started(settings: Settings, started: StartupInfo) -> None:
     mark_format(settings.data_dir)
-    stop_hint = "Press Ctrl-C to stop, or twice to stop without waiting for other nodes."
+    stop_hint = "Press Ctrl-C to stop, or twice to stop without waiting for other machines."
     welcome.print_welcome(settings, started, stop_hint)
 
 
@@ -139,7 +139,7 @@ def _run_in_foreground(settings: Settings) -> None:
             has_joined = has_saved_peers(settings.files.peers)
             self_restart.replace_process(None if has_joined else settings.join)
     except (IdentityError, StartupError) as error:
-        log_output.log_fatal(f"the node cannot start: {error}")
+        log_output.log_fatal(f"pxd cannot start: {error}")
         fail(str(error))
     except Exception as error:  # noqa: BLE001 - it is printed, and the process ends
         log_output.log_fatal(CRASHED, error)

@@ -15,11 +15,11 @@ from pxd.cli.options import CommandError, DataDir, Json, Node, build_help, fail,
 from pxd.views.formats import sanitize
 
 HELP = build_help(
-    "Stop the node on this machine. It first waits for other nodes to take over and for running "
+    "Stop pxd on this machine. It first waits for other machines to take over and for running "
     "requests to finish, by default for up to 20 seconds.\n\n"
     "With MODEL, unload and unpin that model instead, and cancel its requests. It stays on disk, "
     "and the next request loads it again.",
-    ("pxd stop", "stop the node"),
+    ("pxd stop", "stop pxd"),
     ("pxd stop qwen3:8b", "unload a model"),
 )
 
@@ -51,12 +51,12 @@ def stop(
     with progress.open_spinner() as show_progress:
         while daemon.pid is not None and is_process_running(daemon.pid):
             if time.monotonic() > deadline:
-                fail(f"the node is still shutting down after {timeout_s:g} s; see `pxd logs`")
+                fail(f"pxd is still shutting down after {timeout_s:g} s; see `pxd logs`")
             with suppress(CommandError):  # Once it has left, it no longer answers.
                 if text := describe_shutdown_wait(client.status()):
                     show_progress(text)
             time.sleep(POLL_S)
-    text = f"The node at {daemon.url} is stopped. `pxd start` starts it again."
+    text = f"pxd at {daemon.url} is stopped. `pxd start` starts it again."
     print_result({"stopped": daemon.url}, "\n".join([text, *losses]), as_json=as_json)
 
 

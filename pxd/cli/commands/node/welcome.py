@@ -12,7 +12,7 @@ from pxd.views.formats import sanitize
 def print_welcome(settings: Settings, started: StartupInfo, stop_hint: str) -> None:
     """Print the node's models, addresses and next commands and, on a terminal, `stop_hint`."""
     dir_option = data_dir_option(settings.data_dir)
-    lines = [f"pxd {pxd.__version__}: node {settings.name} is up", ""]
+    lines = [f"pxd {pxd.__version__} is running on {settings.name}", ""]
     if settings.is_endpoint:
         lines.append("  models  none here; requests are served by other machines")
     elif started.serves == (DEMO_MODEL,):

@@ -86,7 +86,7 @@ class MlxVisionEncoder:
     def assign(self, directory: Path, model_files: ModelFiles) -> None:
         """Assign the encoder's weights without reading them. Raises `ExecutorError`."""
         if absent := _find_missing_tensors(model_files):
-            raise ModelRefused(f"this node's copy of it lacks {format_names(absent)}")
+            raise ModelRefused(f"this machine's copy of it lacks {format_names(absent)}")
         try:
             _assign_weights(self._model, _read_weights(directory, model_files, self._config))
         except CONFIG_PARSE_ERRORS as error:

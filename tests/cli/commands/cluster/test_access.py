@@ -21,7 +21,7 @@ def test_rotation_says_what_to_do_next(server: LiveServer) -> None:
     assert "still works for 24 h" in result.stdout
     assert "`pxd ticket` prints a new one" in result.stdout
     assert f"Not confirmed yet by carl ({PEERS['carl']})" in result.stdout
-    assert "1 other node confirmed it" in result.stdout
+    assert "1 other machine confirmed it" in result.stdout
 
 
 def test_rotation_at_once(server: LiveServer) -> None:
@@ -50,7 +50,7 @@ def test_what_is_no_length_of_time() -> None:
 
 
 def test_kick_list_and_undo(server: LiveServer) -> None:
-    assert "No node is banned" in pxd("kick", "--list").stdout
+    assert "No machine is banned" in pxd("kick", "--list").stdout
     kicked = pxd("kick", "ben")
     assert kicked.exit_code == 0, kicked.stderr
     assert f"ben ({PEERS['ben']}) is banned" in kicked.stdout
@@ -76,7 +76,7 @@ def test_kick_of_oneself_and_of_nobody() -> None:
     own = pxd("kick", "anna")
     assert (own.exit_code, own.stdout) == (1, "")
     assert "`pxd stop`" in own.stderr
-    assert "no such node: 'nobody'" in pxd("kick", "nobody").stderr
+    assert "no such machine: 'nobody'" in pxd("kick", "nobody").stderr
 
 
 @pytest.mark.parametrize(

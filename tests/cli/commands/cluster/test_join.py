@@ -103,7 +103,7 @@ def test_who_has_the_key_but_no_connection_is_warned(
     leave_alone(server)
     result = pxd("join", "482190371")
     assert result.exit_code == 1
-    assert "any other node yet. It will keep trying: a firewall" in result.stderr
+    assert "any other machine yet. It will keep trying: a firewall" in result.stderr
 
 
 def test_an_invitation_shows_the_code_and_how_it_ended(

@@ -91,7 +91,7 @@ def test_restart_starts_a_service_that_is_stopped(
     monkeypatch.delenv("PXD_DATA_DIR")
     monkeypatch.setattr("pxd.cli.find_daemon.default_data_dir", lambda: default_instance)
     monkeypatch.setattr("pxd.cli.autostart.service_manager", lambda: manager)
-    assert "no node is running" in pxd("restart").stderr
+    assert "pxd is not running" in pxd("restart").stderr
     manager.definition.touch()
     manager.starts = lambda: write_daemon_file(default_instance, "http://127.0.0.1:1")
     assert pxd("restart").stdout == "Started the service.\n"

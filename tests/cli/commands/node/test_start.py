@@ -83,7 +83,7 @@ def test_defaults(node: FakeNode, default_instance: Path, monkeypatch: pytest.Mo
 
 def test_the_welcome(node: FakeNode, default_instance: Path) -> None:
     output = pxd("start", "--name", "anna").stdout
-    assert "node anna is up" in output
+    assert "is running on anna" in output
     assert "http://127.0.0.1:8470/v1" in output
     assert f"pxd status --data-dir {default_instance}" in output
     assert "demo, a tiny" in output
@@ -97,7 +97,7 @@ def test_the_last_line_of_a_crash_names_its_cause(node: FakeNode) -> None:
     result = pxd("start")
     assert result.exit_code == 1
     assert "Traceback" in result.stderr
-    assert result.stderr.endswith("this is a bug in pxd: KeyError: 'ben'\n")
+    assert result.stderr.endswith("this is a bug: KeyError: 'ben'\n")
 
 
 _SHOW_ITSELF = """
