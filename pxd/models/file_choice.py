@@ -13,6 +13,7 @@ on a Mac, or else SGLang.
 """
 
 import math
+import operator
 from collections.abc import Collection, Iterator
 from functools import lru_cache
 from typing import NamedTuple
@@ -23,6 +24,7 @@ from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import inputs_from_records
 from pxd.models.catalog import CatalogEntry, Repository
 from pxd.planning.context import can_hold_model, with_exact_context
+from pxd.planning.cost.llama_cpp_cache import cache_reserve_bytes
 from pxd.planning.forecast import forecast
 from pxd.planning.model import AGENT_CONTEXT, ModelCost
 from pxd.planning.problem import with_rated_speeds
@@ -207,12 +209,19 @@ def with_kv_bits(cost: ModelCost, kv_bits: KvBits) -> ModelCost:
     if kv_bits == 16:
         return cost
     sizes = (math.ceil(size * KV_8_BIT_SHARE) for size in cost.kv_bytes_per_token)
-    cost = replace(cost, kv_bytes_per_token=tuple(sizes))
-    if not cost.gguf or not any(cost.windows):
-        return cost
-    # llama.cpp quantizes sliding windows, too.
-    windows = (math.ceil(size * KV_8_BIT_SHARE) for size in cost.state_bytes)
-    return replace(cost, state_bytes=tuple(windows))
+    quantized = replace(cost, kv_bytes_per_token=tuple(sizes))
+    if cost.gguf and any(cost.windows):
+        # llama.cpp quantizes sliding windows, too.
+        windows = (math.ceil(size * KV_8_BIT_SHARE) for size in cost.state_bytes)
+        quantized = replace(quantized, state_bytes=tuple(windows))
+    if not cost.reserve_bytes:
+        return quantized
+    saved_bytes = list(map(operator.sub, cache_reserve_bytes(cost), cache_reserve_bytes(quantized)))
+    return replace(
+        quantized,
+        layer_bytes=tuple(map(operator.sub, cost.layer_bytes, saved_bytes)),
+        reserve_bytes=cost.reserve_bytes - sum(saved_bytes),
+    )
 
 
 def _build_plan_inputs(

@@ -3,10 +3,17 @@
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
+from pxd.cluster.records import LLAMA_CPP
+from pxd.executors.client.worker_process import open_executor
 from pxd.models.catalog import find_catalog_entry
+from pxd.models.file_choice import with_kv_bits
+from pxd.models.read_cost import read_cost
 from pxd.serving.model_manager.planned_cost import read_planned_cost
+from pxd.serving.model_manager.specs import combine_costs
 from pxd.store.importers.preview import preview
+from pxd.wire import ModelVariant
 from tests.simulated_card.shapes import catalog_shape, write_sparse_gguf
 from tests.support.markers import extended_except
 
@@ -35,3 +42,19 @@ def test_search_plans_with_the_cuts_and_caches_of_llama_cpp(name: str, tmp_path:
     assert estimate.can_snapshot == actual.can_snapshot
     assert sum(estimate.kv_bytes_per_token) == pytest.approx(sum(actual.kv_bytes_per_token), 0.06)
     assert sum(estimate.state_bytes) == pytest.approx(sum(actual.state_bytes), abs=40 << 20)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", extended_except(["gpt-oss:20b", "gemma4:26b"], "gpt-oss:20b"))
+async def test_forecast_with_8_bit_kv_has_the_sizes_of_llama_cpp(name: str, tmp_path: Path) -> None:
+    file = write_sparse_gguf(catalog_shape(name), tmp_path / "model.gguf")
+    with preview(file) as directory:
+        cost = read_cost(directory)
+        costs = {}
+        async with open_executor(LLAMA_CPP) as executor:
+            for kv_bits in (16, 8):
+                variant = ModelVariant(vision=False, kv_bits=kv_bits)
+                description = await executor.describe(directory, variant=variant)
+                cost = combine_costs(replace(description, gguf=True), cost)
+                costs[kv_bits] = cost
+    assert with_kv_bits(costs[16], 8) == costs[8]

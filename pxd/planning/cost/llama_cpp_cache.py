@@ -80,6 +80,19 @@ def window_bytes_per_token(cost: ModelCost) -> tuple[int, ...]:
     return tuple(state // window if window else 0 for state, window in layers)
 
 
+def cache_reserve_bytes(cost: ModelCost) -> tuple[int, ...]:
+    """Return how much of each of `layer_bytes` is reserved for the cache, in a planned cost."""
+    copies = 1 if cost.is_paged else 2
+    sizes = LayerSizes(
+        kv_bytes_per_token=tuple(size // copies for size in cost.kv_bytes_per_token),
+        state_bytes=bare_state_bytes(cost),
+        window_bytes_per_token=window_bytes_per_token(cost),
+        is_paged=cost.is_paged,
+        can_snapshot=cost.can_snapshot,
+    )
+    return sizes.planned_overhead_bytes
+
+
 def add_cache_reserves(cost: ModelCost) -> ModelCost:
     """Turn a cost with the bare sizes of one request's cache into the cost that plans use."""
     is_paged_hybrid = cost.is_paged and any(cost.state_bytes) and not any(cost.windows)

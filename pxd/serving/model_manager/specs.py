@@ -190,7 +190,8 @@ def combine_costs(description: ModelDescription, file_cost: ModelCost | None) ->
     cost = msgspec.structs.replace(file_cost, **sizes)
     if not cost.gguf:
         return cost
-    reserve_bytes = max(0, cost.total_bytes - cost.mtp_bytes - file_cost.total_bytes)
+    weight_bytes = file_cost.total_bytes - file_cost.mtp_bytes - file_cost.reserve_bytes
+    reserve_bytes = max(0, cost.total_bytes - cost.mtp_bytes - weight_bytes)
     return msgspec.structs.replace(cost, reserve_bytes=reserve_bytes)
 
 
