@@ -30,7 +30,7 @@ from pxd.planning.model import AGENT_CONTEXT, ModelCost
 from pxd.planning.problem import with_rated_speeds
 from pxd.planning.result import ClusterPlan, PlanInputs
 from pxd.planning.session import PROMPT_TOKENS
-from pxd.wire import KvBits
+from pxd.wire import MTP_CONTEXT, KvBits
 
 WEIGHT_PENALTIES = (0.0, 3.5, 5.5)
 """By position in `CatalogEntry.gguf`: for files of four, three and two bits."""
@@ -216,6 +216,9 @@ def with_kv_bits(cost: ModelCost, kv_bits: KvBits) -> ModelCost:
         quantized = replace(quantized, state_bytes=tuple(windows))
     if not cost.reserve_bytes:
         return quantized
+    if cost.mtp_bytes:  # The head's cache is counted like the largest layer's.
+        saved_per_token = max(cost.kv_bytes_per_token) - max(quantized.kv_bytes_per_token)
+        quantized = replace(quantized, mtp_bytes=cost.mtp_bytes - MTP_CONTEXT * saved_per_token)
     saved_bytes = list(map(operator.sub, cache_reserve_bytes(cost), cache_reserve_bytes(quantized)))
     return replace(
         quantized,

@@ -45,7 +45,9 @@ def test_search_plans_with_the_cuts_and_caches_of_llama_cpp(name: str, tmp_path:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("name", extended_except(["gpt-oss:20b", "gemma4:26b"], "gpt-oss:20b"))
+@pytest.mark.parametrize(
+    "name", extended_except(["gpt-oss:20b", "gemma4:26b", "qwen3.5:9b"], "gpt-oss:20b")
+)
 async def test_forecast_with_8_bit_kv_has_the_sizes_of_llama_cpp(name: str, tmp_path: Path) -> None:
     file = write_sparse_gguf(catalog_shape(name), tmp_path / "model.gguf")
     with preview(file) as directory:
