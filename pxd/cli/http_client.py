@@ -161,16 +161,20 @@ class Client:
         return msgspec.structs.replace(daemon, api_key=self._api_key)
 
     def get(
-        self,
-        path: str,
-        response_type: type[ResponseT],
-        body: object = None,
-        *,
-        no_timeout: bool = False,
+        self, path: str, response_type: type[ResponseT], *, no_timeout: bool = False
     ) -> ResponseT:
-        """Call a route that needs no control token: by GET, or by POST if there is a `body`."""
+        """GET a route that needs no control token."""
+        return self._call(path, response_type, None, None if no_timeout else TIMEOUT_S)
+
+    def post(self, path: str, response_type: type[ResponseT], body: object) -> ResponseT:
+        """POST to an inference route. It has no timeout, since the model may have to load."""
+        return self._call(path, response_type, body, None)
+
+    def _call(
+        self, path: str, response_type: type[ResponseT], body: object, timeout_s: float | None
+    ) -> ResponseT:
         daemon = self._find_daemon()
-        with _send_request(daemon, path, body, None if no_timeout else TIMEOUT_S) as response:
+        with _send_request(daemon, path, body, timeout_s) as response:
             return _decode_json(response.read(MAX_RESPONSE_BYTES), response_type, daemon.url)
 
     def model(self, name: str) -> ModelEntry:

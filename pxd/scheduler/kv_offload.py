@@ -99,8 +99,7 @@ class OffloadManager:
         self._storing: set[BlockHash] = set()
         self.can_store = False
         """Whether the step that is being planned may write."""
-        self.num_written = 0
-        """How many blocks were given a slot. The caller resets this once it has counted them."""
+        self._num_written = 0
         self._in_flight: dict[int, _InFlightCopy] = {}
         self._lost: list[_InFlightCopy] = []  # copies that wait for `resend`
         self._next_event = 0
@@ -142,6 +141,12 @@ class OffloadManager:
             if all_agree and slot < self.slots.capacity:
                 loadable[slot] = block_hash
         self.slots.restore(loadable)
+
+    def take_num_written(self) -> int:
+        """Return how many blocks were given a slot since the last call."""
+        num_written = self._num_written
+        self._num_written = 0
+        return num_written
 
     def add_candidates(self, hashes: Sequence[BlockHash], length: int = 0) -> None:
         """Make the blocks of an ended request candidates for storing.
@@ -262,7 +267,7 @@ class OffloadManager:
             block = self._block_of(block_hash)
             if block is not None and not self.has_slot(block_hash):
                 chosen.append(_BlockToStore(block, self.slots.allocate(1)[0], block_hash))
-        self.num_written += len(chosen)
+        self._num_written += len(chosen)
         return self._start_store(chosen, is_before_eviction=is_before_eviction)
 
     def _start_store(

@@ -48,28 +48,19 @@ class OffloadPacer:
         return is_enabled and not self._has_budget_left(trio.current_time())
 
     def choose_blocks_to_store(self, scheduler: Scheduler) -> OffloadMode:
-        """Charge the latest writes to the budget, and return what the next step may write.
-
-        This resets the scheduler's counter `offload.num_written`.
-        """
+        """Charge the latest writes to the budget, and return what the next step may write."""
         offload = scheduler.kv_cache.offload
         now = trio.current_time()
         is_enabled = bool(offload.slots.capacity)
         if not is_enabled:
             return "nothing"
-        self._charge_new_writes(scheduler, now)
+        num_bytes = offload.take_num_written() * scheduler.config.capabilities.slot_bytes
+        self._stages.offload_budget.charge(now, num_bytes)
         if not self._has_budget_left(now):
             return "nothing"
         is_ending = self.is_model_unloading or self.is_cache_ending
         is_idle = now >= self.idle_at and self._stages.offload_budget.allows_idle_writes(now)
         return "all" if is_ending or is_idle else "evicted"
-
-    def _charge_new_writes(self, scheduler: Scheduler, now: float) -> None:
-        """Move the scheduler's count of written blocks to the budget, so that each counts once."""
-        offload = scheduler.kv_cache.offload
-        num_bytes = offload.num_written * scheduler.config.capabilities.slot_bytes
-        offload.num_written = 0
-        self._stages.offload_budget.charge(now, num_bytes)
 
     def _has_budget_left(self, now: float) -> bool:
         return self._stages.offload_budget.allows_writes(now)

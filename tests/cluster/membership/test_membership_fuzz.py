@@ -89,5 +89,5 @@ def test_anything_goes(said: list[tuple[str, GossipMessage, float]]) -> None:
             assert len(data) <= MAX_MESSAGE
             decoder.decode(data)
         assert membership.members["me"].state == "alive"
-        assert membership.take_events() is not None
+        membership.take_events()
         assert len(membership.take_ignored()) <= 20

@@ -175,7 +175,7 @@ def _print_embedding(client: Client, request: dict[str, Any], message: UserMessa
     if message is None or message.images:
         raise UsageError(f"{request['model']} is an embedding model; give it a text to embed")
     body = request | {"input": message.text}
-    response = client.get("/v1/embeddings", dict[str, Any], body, no_timeout=True)
+    response = client.post("/v1/embeddings", dict[str, Any], body)
     print(json.dumps(response["data"][0]["embedding"]))
 
 
