@@ -1,7 +1,7 @@
 """Which layers have how much KV memory behind them, and where one more node helps most.
 
-Joining, leaving and when to rebalance are those of the layer allocator of Parallax v0.1.2
-(`reference/planning.md`). A node counts for each of its layers with its KV share divided by their
+Joining, leaving and when to rebalance are those of the layer allocator of Parallax v0.1.2.
+A node counts for each of its layers with its KV share divided by their
 number, in whole bytes, so that what a join adds a leave takes away exactly.
 """
 

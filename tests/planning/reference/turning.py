@@ -1,6 +1,6 @@
 """Where the best path through overlapping ranges leaves a node early or enters it late.
 
-After the warm-up of Parallax v0.1.2 (`reference/planning.md`): what a node holds beyond its turning
+After the warm-up of Parallax v0.1.2: what a node holds beyond its turning
 points is never used on that path and can be given up.
 """
 
