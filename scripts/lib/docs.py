@@ -1,4 +1,4 @@
-"""Writes the generated parts of the guides. `tests/test_docs.py` checks that they are current."""
+"""Writes the generated parts of the guides, and `systemd/`. Tests check that they are current."""
 
 import re
 from collections.abc import Callable, Iterator
@@ -16,6 +16,7 @@ from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.planning.machines import CPU, find_machine
 from pxd.serving.status.recommendations import recommend
 from pxd.views.formats import format_estimate
+from scripts.lib.service_files import build_service_files
 
 COMMON_OPTIONS = {"node", "data_dir", "as_json", "help", "help_all"}
 """The reference explains these once."""
@@ -133,3 +134,5 @@ def rewritten(topic: str) -> str:
 if __name__ == "__main__":
     for each in PARTS:
         (docs.DIRECTORY / f"{each}.md").write_text(rewritten(each))
+    for path, content in build_service_files().items():
+        path.write_text(content)

@@ -13,6 +13,7 @@ import pytest
 
 from pxd.cli.commands.node.service_managers import Launchd, Systemd
 from pxd.cli.options import CommandError
+from scripts.lib.service_files import build_service_files
 
 TICKET = "pxd1ticket"
 Script = Callable[[str, str], None]
@@ -72,6 +73,11 @@ def test_systemd_accepts_the_unit(
     )
     assert (result.returncode, result.stderr) == (0, "")
     assert r'"--name=a \"b\" 5%%n$$HOME"' in unit.read_text()
+
+
+def test_the_files_in_the_repository_are_current() -> None:
+    for path, content in build_service_files().items():
+        assert path.read_text() == content, "run scripts/docs"
 
 
 def test_a_service_of_systemd(script: Script, tmp_path: Path) -> None:
