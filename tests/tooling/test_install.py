@@ -3,6 +3,7 @@
 import os
 import shutil
 import subprocess
+import tomllib
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ from tests.tooling.fake_commands import write_commands
 
 INSTALL = Path(__file__).parents[2] / "scripts/install"
 
-LINUX = {"uname": "case $1 in -s) echo Linux ;; *) echo x86_64 ;; esac", "getconf": "exit 1"}
+LINUX = {"uname": "case $1 in -m) echo x86_64 ;; *) echo Linux ;; esac", "getconf": "exit 1"}
 
 
 @pytest.mark.parametrize(
@@ -181,6 +182,32 @@ def test_one_line_names_all_missing_packages(tmp_path: Path) -> None:
     assert done.stderr.endswith("  sudo apt install curl python3 libgomp1 g++\n")
 
 
+@pytest.mark.parametrize(
+    ("link", "status"),
+    [
+        pytest.param("open/llama_cpp_python-2.0-py3-none-manylinux2014_x86_64", 0, id="available"),
+        pytest.param("blocked/llama_cpp_python-2.0-py3-none-linux_x86_64", 1, id="blocked-host"),
+        pytest.param("open/llama_cpp_python-1.0-py3-none-linux_x86_64", 1, id="old-release"),
+        pytest.param("open/llama_cpp_python-2.0-py3-none-linux_aarch64", 1, id="other-processor"),
+    ],
+)
+def test_lack_of_wheel_and_compiler_is_known_before_the_download(
+    tmp_path: Path, link: str, status: int
+) -> None:
+    machine = Linux(tmp_path)
+    packaging = tmp_path / "source/scripts/packaging"
+    shutil.copy(INSTALL.parent / "packaging/check_system", packaging)
+    (packaging / "constraints.txt").write_text("llama-cpp-python==2.0 \\\n")
+    write_commands(tmp_path / ".cache/pxd-llama.cpp/1.0-cpu-0/fetched", {"outdated.whl": ""})
+    (machine.bin / "c++").unlink()
+    (machine.bin / "bash").symlink_to("/bin/bash")
+    curl = f"""case $* in *blocked*) exit 7 ;; esac; echo '<a href="https://{link}.whl">'"""
+    write_commands(machine.bin, {"curl": curl, "python3": "", "ldconfig": "echo libgomp.so.1"})
+    setups, output = machine.install(status=status)
+    assert setups == ([] if status else ["cpu torch"])
+    assert ("apt install g++" in output) == bool(status)
+
+
 @pytest.mark.parametrize("trouble", ["see above", "install g++", "3 GB are free", "12 work"])
 def test_pxd_works_if_sglang_cannot_be_installed(tmp_path: Path, trouble: str) -> None:
     machine = Linux(tmp_path)
@@ -207,6 +234,11 @@ def test_linux_needs_llama_cpp_unless_it_is_refused(tmp_path: Path) -> None:
     for arguments in (["vlm", "--no-llama.cpp"], []):
         assert "! " not in machine.install(*arguments)[1]
     assert machine.install("llama.cpp", status=1)[0] == ["cpu vlm torch"]
+
+
+def test_the_package_allows_the_same_pythons_as_the_setup() -> None:
+    project = tomllib.loads((INSTALL.parents[1] / "pyproject.toml").read_text())["project"]
+    assert f"'{project['requires-python']}'" in INSTALL.with_name("setup").read_text()
 
 
 def test_a_dry_run_writes_nothing(tmp_path: Path) -> None:
