@@ -47,6 +47,11 @@ def format_size_fraction(part: float, whole: float) -> str:
     return f"{number} of {format_size(whole)}"
 
 
+def format_parameter_count(count: int) -> str:
+    """Format a model's number of parameters: 362M, 8.2B."""
+    return f"{count / 1e9:.1f}B" if count >= 1e9 else f"{count / 1e6:.3g}M"
+
+
 def format_three_digits(value: float) -> str:
     """Round to three digits, without an exponent: 1310, not 1.31e+03."""
     rounded = float(f"{value:.3g}")

@@ -32,7 +32,7 @@ from pxd.views.formats import (
     shorten_device_name,
 )
 from pxd.views.groups import format_shard
-from pxd.views.status_rows import PipelineRow, StatusRows, reason_without_progress
+from pxd.views.status_rows import Note, PipelineRow, StatusRows, reason_without_progress
 from pxd.views.status_text import (
     Health,
     describe_model_state,
@@ -44,7 +44,13 @@ from pxd.views.status_text import (
     short_model_name,
 )
 from pxd.views.stored import disk_notes
-from pxd.web.model_list import DiskItem, ModelListItem, build_disk_items, build_model_items
+from pxd.web.model_list import (
+    DiskItem,
+    ModelListItem,
+    build_disk_items,
+    build_model_items,
+    describe_weights,
+)
 
 NUM_MACHINE_COLORS = 8
 """Up to this many machines get their own color from the style sheet. With more, only problems
@@ -97,8 +103,8 @@ class ModelCard(msgspec.Struct, frozen=True):
     speed: str
     """Tokens per second for a single request; empty if not known."""
     rows: list[PipelineBar]
-    context: str
-    notes: list[str]
+    facts: str
+    notes: list[Note]
     summary: str
 
 
@@ -163,6 +169,9 @@ class _DashboardBuilder:
         self._status = status
         self._rows = StatusRows(status)
         self._name = self._rows.node_name
+        model_names = {model.name for model in (*status.models, *status.pending)}
+        self._only_model = model_names.pop() if len(model_names) == 1 else None
+        """The model that need not be named again, because the page shows no other."""
         colorful = len(status.nodes) <= NUM_MACHINE_COLORS
         self._hues = {
             node.id: number if colorful else 0 for number, node in enumerate(status.nodes)
@@ -202,7 +211,7 @@ class _DashboardBuilder:
         for model in self._status.models:
             for kv in model.kv:
                 if kv.total and 1 - kv.free / kv.total >= KV_FULL_THRESHOLD:
-                    return f"The KV cache of {short_model_name(model.name)} is nearly full"
+                    return f"The KV cache{self._of_model(model)} is nearly full"
         for progress in self._status.progress.values():
             if progress.label:
                 return str(progress)
@@ -212,10 +221,20 @@ class _DashboardBuilder:
             }
             if slowest:
                 verb = "limits" if len(slowest) == 1 else "limit"
-                return f"{format_list(slowest)} {verb} the speed of {short_model_name(model.name)}"
+                return f"{format_list(slowest)} {verb} the speed{self._of_model(model)}"
         if len(self._status.nodes) == 1 and self._status.models:
             return "This is the only machine: add another to share the load"
         return ""
+
+    def _of_model(self, model: ModelView) -> str:
+        return "" if model.name == self._only_model else f" of {short_model_name(model.name)}"
+
+    def _list_facts(self, model: ModelView) -> list[str]:
+        details = {stored.name: stored.details for stored in self._status.stored}
+        facts = describe_weights(details[model.name]) if model.name in details else []
+        if model.context:
+            facts.append(format_context(model))
+        return facts
 
     def _model_card(self, model: ModelView) -> ModelCard:
         rows = [self._pipeline_bar(model, row) for row in self._rows.build_pipeline_rows(model)]
@@ -228,18 +247,15 @@ class _DashboardBuilder:
         name = sanitize(model.name)
         location = f" on {format_list(map(self._name, nodes))}" if nodes else ""
         speeds = [row.speed for row in rows if row.speed]
-        notes = [
-            note.text
-            for note in self._rows.list_notes(model, reason_without_progress(self._status, model))
-        ]
+        notes = self._rows.list_notes(model, reason_without_progress(self._status, model))
         if len(model.pipelines) > MAX_DETAILED_PIPELINES:
-            notes.append(f"{len(model.pipelines)} replicas serve in parallel")
+            notes.append(Note(f"{len(model.pipelines)} replicas serve in parallel"))
         return ModelCard(
             name=name,
             state=format_model_state(model),
             speed=max(speeds, key=float, default=""),
             rows=rows,
-            context=format_context(model) if model.context else "",
+            facts=" · ".join(self._list_facts(model)),
             notes=notes,
             summary=describe_model_state(model) + location,
         )
@@ -329,7 +345,7 @@ class _DashboardBuilder:
             is_drained=node.drained,
             drained_until=datetime.fromtimestamp(drain_end, UTC).isoformat() if drain_end else "",
             can_drain=not node.endpoint and (not node.drained or bool(node.stages)),
-            stages=[_describe_stage(node, stage) for stage in node.stages],
+            stages=[_describe_stage(node, stage, self._only_model) for stage in node.stages],
         )
 
 
@@ -346,9 +362,11 @@ def _build_memory_bars(node: NodeView) -> list[MemoryBar]:
     return bars
 
 
-def _describe_stage(node: NodeView, stage: StageReport) -> str:
+def _describe_stage(node: NodeView, stage: StageReport, only_model: str | None) -> str:
     """Describe a stage, such as "demo: layers 1–4 on cuda:0, loading 40%"."""
-    text = f"{short_model_name(stage.model)}: layers {format_layer_range(stage.start, stage.end)}"
+    text = f"layers {format_layer_range(stage.start, stage.end)}"
+    if stage.model != only_model:
+        text = f"{short_model_name(stage.model)}: {text}"
     if device_label := node.label(stage.device):
         text += f" on {sanitize(device_label)}"
     if stage.shard:

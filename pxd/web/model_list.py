@@ -3,9 +3,10 @@
 import msgspec
 
 from pxd.api_types.status import ClusterStatus, Progress
+from pxd.cluster.records import ModelDetails
 from pxd.settings import DEMO_MODEL
 from pxd.views import stored
-from pxd.views.formats import sanitize
+from pxd.views.formats import format_parameter_count, sanitize
 from pxd.views.status_rows import reason_without_progress
 from pxd.views.status_text import format_context
 
@@ -51,6 +52,16 @@ def build_disk_items(status: ClusterStatus) -> list[DiskItem]:
     ]
 
 
+def describe_weights(details: ModelDetails) -> list[str]:
+    """Return a model's number of parameters and its quantization, as far as they are known."""
+    facts = []
+    if details.parameters:
+        facts.append(f"{format_parameter_count(details.parameters)} parameters")
+    if details.precision:
+        facts.append(details.precision)
+    return facts
+
+
 def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> ModelListItem:
     # The model's entry in the cluster's plan; None if it has none, such as when only on disk.
     planned = model.planned
@@ -82,7 +93,7 @@ def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> Model
 
 def _list_facts(status: ClusterStatus, model: stored.ListedModel) -> list[str]:
     planned = model.planned
-    facts = []
+    facts = describe_weights(model.stored.details)
     if model.size:
         facts.append(stored.format_disk_size(model.size))
     if planned and planned.context:

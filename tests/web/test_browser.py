@@ -374,6 +374,32 @@ def test_a_note_below_an_answer_scrolls_into_view(page: Page) -> None:
         page.close()
 
 
+def test_buttons_do_not_cut_the_models_name_on_a_phone(page: Page) -> None:
+    daemon = FakeDaemon()
+    models = daemon.cluster.models
+    models[0] = msgspec.structs.replace(models[0], name="SmolLM2-360M-Q8_0")
+    with live_server(daemon) as server:
+        page.route("**/chat/completions", lambda route: route.fulfill(body="data: [DONE]\n\n"))
+        page.goto(server.url)
+        page.locator("#prompt").fill("hello")
+        page.keyboard.press("Enter")
+        expect(page.get_by_role("button", name="Export")).to_be_visible()
+        full_width = page.locator("#model").evaluate("select => select.offsetWidth")
+        page.set_viewport_size({"width": 390, "height": 800})
+        assert page.locator("#model").evaluate("select => select.offsetWidth") == full_width
+        page.close()
+
+
+def test_recommendations_have_a_placeholder_until_they_fail(page: Page) -> None:
+    with live_server() as server:
+        sign_in(page, server.url, TOKEN)
+        expect(page.locator("#recommendations")).to_contain_text("Checking which models fit")
+        page.route("**/recommendations", lambda route: route.fulfill(status=400))
+        page.get_by_role("link", name="Models", exact=True).click()
+        expect(page.locator("#recommendations")).to_contain_text("The check failed")
+        page.close()
+
+
 def test_names_of_nodes_do_not_run(page: Page) -> None:
     daemon = FakeDaemon()
     daemon.cluster.hints.append(EVIL)

@@ -14,6 +14,7 @@ from pxd.api_types.status import (
     StoredCopy,
     StoredModel,
 )
+from pxd.cluster.records import ModelDetails
 from pxd.web.dashboard import NUM_MACHINE_COLORS, build_dashboard
 from tests.api.fakes import PEERS, node, pipeline, serving_status, stage
 
@@ -41,9 +42,9 @@ SLOW_BEN = SpeedMetrics(
         (changed("ben", waiting=3), "3 requests in the queue"),
         (
             model(kv=[KvView(total=100, free=5, cached=0, block_tokens=64)]),
-            "The KV cache of demo is nearly full",
+            "The KV cache is nearly full",
         ),
-        (model(metrics=[PipelineMetrics(measured=SLOW_BEN)]), "ben limits the speed of demo"),
+        (model(metrics=[PipelineMetrics(measured=SLOW_BEN)]), "ben limits the speed"),
         (
             replace(model(state="loading"), progress={"demo": Progress("Loading demo", 25, "25%")}),
             "Loading demo: 25%",
@@ -66,6 +67,23 @@ def test_a_model_lies_across_its_machines() -> None:
     assert demo.speed == "20"
 
 
+def test_a_model_is_named_again_only_if_there_are_several() -> None:
+    status = model(metrics=[PipelineMetrics(measured=SLOW_BEN)])
+    assert build_dashboard(status).machines[0].stages == ["layers 1–3"]
+    status.models.append(replace(status.models[0], name="other"))
+    dashboard = build_dashboard(status)
+    assert dashboard.machines[0].stages == ["demo: layers 1–3"]
+    assert dashboard.bottleneck == "ben limits the speed of demo"
+
+
+def test_models_show_parameters_and_quantization() -> None:
+    details = ModelDetails(parameters=361_821_120, precision="Q8_0")
+    stored = StoredModel(name="demo", details=details)
+    dashboard = build_dashboard(replace(serving_status(), stored=[stored]))
+    assert dashboard.models[0].facts == "362M parameters · Q8_0 · 2,048 tokens of context"
+    assert dashboard.model_list[0].facts.startswith("362M parameters · Q8_0")
+
+
 def test_what_a_part_of_a_model_does() -> None:
     """A machine that is gone is no machine that loads."""
     parts = pipeline(("anna", 0, 3), state="loading") + pipeline(("ben", 3, 8), state="dead")
@@ -74,7 +92,7 @@ def test_what_a_part_of_a_model_does() -> None:
     [demo] = build_dashboard(replace(status, nodes=[node("anna", half)])).models
     shown = [(part.state, part.label) for part in demo.rows[0].parts]
     assert shown == [("loading", "loading 50%"), ("failed", "offline")]
-    assert demo.notes == ["fetching from carl"]
+    assert [note.text for note in demo.notes] == ["fetching from carl"]
 
 
 def test_where_the_time_of_a_token_goes() -> None:

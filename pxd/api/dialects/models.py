@@ -26,6 +26,7 @@ from pxd.cluster.records import ModelDetails
 from pxd.models.catalog import match_model_name
 from pxd.serving.requests.find_model import make_unknown_model_error
 from pxd.settings import DEMO_MODEL
+from pxd.views.formats import format_parameter_count
 from pxd.wire import Name
 
 FOR_EVER_S = 100 * 365 * 86400
@@ -317,12 +318,11 @@ def _format_date(seconds: float) -> str:
 
 def _details_json(details: ModelDetails) -> dict[str, Any]:
     count = details.parameters
-    size = f"{count / 1e9:.1f}B" if count >= 1e9 else f"{count / 1e6:.3g}M"
     return {
         "format": details.format or "safetensors",
         "family": details.family,
         "families": [details.family] if details.family else [],
-        "parameter_size": size if count else "",
+        "parameter_size": format_parameter_count(count) if count else "",
         "quantization_level": details.precision,
     }
 

@@ -5,7 +5,7 @@ import { request } from './node.js'
 
 const EVERY_MS = 2000
 const SLOWER = 20 // At its real speed the animation would be too fast to see.
-const LOST = 'This node is not responding'
+const LOST = 'pxd is not responding'
 const TIME = new Intl.DateTimeFormat([], { month: 'short', day: 'numeric', hour: '2-digit', minute: '2-digit', second: '2-digit' })
 const MINUTE = new Intl.DateTimeFormat([], { month: 'short', day: 'numeric', hour: '2-digit', minute: '2-digit' })
 

@@ -12,7 +12,7 @@ export async function* ask(body, signal) {
   let rest = ''
   for (;;) {
     const { done, value } = await reader.read()
-    if (done) throw new Error('The connection to this node was lost')
+    if (done) throw new Error('The connection to pxd was lost')
     const lines = (rest + value).split('\n')
     rest = lines.pop()
     for (const line of lines) {

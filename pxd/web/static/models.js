@@ -9,7 +9,10 @@ const results = find('#search-results')
 
 function loadPart(name) {
   if (isSignedIn() && document.body.dataset.view === 'models')
-    load(`/page/${name}`, find(`#${name}`)).catch(error => toast(error.message))
+    load(`/page/${name}`, find(`#${name}`)).catch(error => {
+      find(`#${name} .placeholder`)?.replaceChildren('The check failed. Reload the page to try again.')
+      toast(error.message)
+    })
 }
 
 export function showModels() {

@@ -32,7 +32,7 @@ from pxd.cli.options import (
 )
 from pxd.cli.output import screen_width, show
 from pxd.cluster.model_settings import FIELDS, validate_settings
-from pxd.views.formats import sanitize, sanitize_multiline
+from pxd.views.formats import format_parameter_count, sanitize, sanitize_multiline
 from pxd.views.layout import format_layout
 from pxd.views.model_settings import (
     PRECEDENCE_NOTE,
@@ -228,10 +228,8 @@ def _print_overview(client: Client, view: SettingsView) -> None:
 def _format_details(model: StoredModel) -> str:
     details = model.details
     facts = [details.family]
-    if details.parameters >= 1e9:
-        facts.append(f"{details.parameters / 1e9:.1f}B parameters")
-    elif details.parameters:
-        facts.append(f"{details.parameters / 1e6:.3g}M parameters")
+    if details.parameters:
+        facts.append(f"{format_parameter_count(details.parameters)} parameters")
     facts.append(f"{details.format} {details.precision}".strip())
     if model.max_context:
         facts.append(f"context up to {model.max_context:,}")
