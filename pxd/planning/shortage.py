@@ -96,8 +96,10 @@ def _memory_shortage(inputs: PlanInputs, sizes: StageSizes) -> Shortage:
     else:
         # The memory suffices in sum, but no split of the layers fits the devices.
         code = "division"
-        missing_bytes = _find_extra_bytes(inputs, missing_bytes if num_placed_layers else needed)
-        needed = sum(free) + missing_bytes
+        if num_placed_layers < layers:  # `pxd show` also asks for the need of a model that fits.
+            max_bytes = missing_bytes if num_placed_layers else needed
+            missing_bytes = _find_extra_bytes(inputs, max_bytes)
+            needed = sum(free) + missing_bytes
     shortage = Shortage(
         code=code,
         layers=layers,

@@ -2,6 +2,7 @@ from pxd.planning.context import make_plan_settings
 from pxd.planning.model import DeviceOffer, ModelCost, PlanSettings, Shortage
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import PlanInputs
+from pxd.planning.shortage import find_shortage
 from pxd.views.shortage import explain_shortage, format_gib_rounded_up
 
 GIB = 2**30
@@ -127,6 +128,20 @@ def test_first_stage_that_fits_nowhere_does_not_count_the_whole_model_as_missing
     before = plan_cluster(PlanInputs(model=model, offers=fewer, settings=settings)).shortage
     assert before is not None
     assert before.missing_bytes >= found.missing_bytes
+
+
+def test_a_model_that_fits_does_not_need_all_that_is_offered() -> None:
+    model = ModelCost(
+        layer_bytes=(GIB,) * 2,
+        embedding_bytes=0,
+        lm_head_bytes=0,
+        tied=False,
+        kv_bytes_per_token=(2**19,) * 2,
+        splits=(),
+    )
+    settings = PlanSettings(min_kv_tokens=1024, max_kv_tokens=1024)
+    inputs = PlanInputs(model=model, offers=(DeviceOffer("a", 64 * GIB),), settings=settings)
+    assert find_shortage(inputs).needed_bytes == 3 * GIB
 
 
 def test_in_gib() -> None:
