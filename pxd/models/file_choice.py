@@ -218,6 +218,8 @@ def with_kv_bits(cost: ModelCost, kv_bits: KvBits) -> ModelCost:
         return quantized
     if cost.mtp_bytes:  # The head's cache is counted like the largest layer's.
         saved_per_token = max(cost.kv_bytes_per_token) - max(quantized.kv_bytes_per_token)
+        if not cost.is_paged:  # Plans count such a layer's KV twice, but the head's once.
+            saved_per_token //= 2
         quantized = replace(quantized, mtp_bytes=cost.mtp_bytes - MTP_CONTEXT * saved_per_token)
     saved_bytes = list(map(operator.sub, cache_reserve_bytes(cost), cache_reserve_bytes(quantized)))
     return replace(
