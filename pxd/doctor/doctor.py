@@ -97,8 +97,8 @@ def run_check(check: Callable[..., list[Finding]], *arguments: Any) -> list[Find
     except Exception:
         subject = check.__name__.removeprefix("check_")
         log.exception("the doctor's check of %s failed; this is a bug in pxd", subject)
-        text = "this check crashed, which is a bug in pxd; `pxd logs` has details"
-        return [findings.note(subject, text)]
+        text = "this check crashed, which is a bug in pxd"
+        return [findings.note(subject, text, "`pxd logs` has details")]
 
 
 def _in_thread(call: Callable[..., object], *arguments: object) -> Callable[[], Awaitable[object]]:
