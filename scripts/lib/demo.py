@@ -1,4 +1,4 @@
-"""Splits a real model over nodes on this machine, and kills one in the middle of an answer.
+"""Splits a real model over processes on this machine, and kills one in the middle of an answer.
 
 The model is SmolLM2-135M-Instruct: 270 MB, kept in the Hugging Face cache. Without the hub, it is
 pxd's tiny built-in one. Each of the three nodes is limited, so that it takes two to hold it.

@@ -283,7 +283,7 @@ class Host:
                 connection = self._start_connection(secured, route, dialled=True)
                 await connection.handshake_done.wait()
         except PeerIDMismatchesPubkey as error:
-            raise DialFailed("other-peer", "a different machine answers there") from error
+            raise DialFailed("other-peer", "a different pxd answers there") from error
         except Exception as error:
             log.debug("the handshake with %s failed", route.address, exc_info=True)
             raise DialFailed("not-pxd", "the program there is not pxd") from error
