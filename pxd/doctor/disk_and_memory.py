@@ -73,7 +73,7 @@ def _own_memory() -> int:
 
 def check_disk(machine: DiskAndMemory | None) -> list[Finding]:
     if machine is None:
-        return [findings.note("disk", "disk and memory could not be checked in time")]
+        return [findings.note("disk", "disk and memory could not be checked in time", "try again")]
     if machine.data_free < MIN_DATA_FREE_BYTES:
         where = formats.format_path(machine.data_dir)
         text = f"only {formats.format_size(machine.data_free)} free for keys and state in {where}"

@@ -242,7 +242,9 @@ def check_firewall(
     try. If a firewall certainly blocks a port, only this finding has the commands that open it.
     """
     if firewalls is None:
-        return [findings.note("firewall", "the firewall's rules could not be read in time")]
+        return [
+            findings.note("firewall", "the firewall's rules could not be read in time", "try again")
+        ]
     if not firewalls:
         return [findings.ok("firewall", "no firewall is active on this machine")]
     if readable := [detected for detected in firewalls if not detected.has_hidden_rules]:

@@ -23,7 +23,7 @@ JOIN_ADVICE = "run `pxd invite` on another machine, then `pxd join CODE --at HOS
 def check_loopback(probes: Sequence[MulticastResult] | None, firewalls: Firewalls) -> list[Finding]:
     """Report for each interface whether a multicast packet came back to this machine."""
     if probes is None:
-        return [findings.note("multicast", "the multicast test took too long")]
+        return [findings.note("multicast", "the multicast test took too long", "try again")]
     results = [
         findings.problem(
             "multicast",
