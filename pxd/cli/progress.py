@@ -103,11 +103,11 @@ class _ProgressLog:
 
 
 @contextlib.contextmanager
-def exit_on_ctrl_c() -> Iterator[None]:
+def exit_on_ctrl_c(note: str = "the cluster continues in the background") -> Iterator[None]:
     try:
         yield
     except KeyboardInterrupt:
-        print("pxd: stopped waiting; the cluster continues in the background", file=sys.stderr)
+        print(f"pxd: stopped waiting; {note}", file=sys.stderr)
         raise typer.Exit(130) from None
 
 

@@ -110,6 +110,7 @@ def _build_scenarios(
     """Yield a scenario for each existing kind of machine, then for each of `wanted`."""
     kinds = {offers[0].node: offers for offers in _pick_one_node_per_kind(inputs.offers)}
     label_counts = Counter(machines.get(node, "") for node in kinds)
+    label_counts.update(machine.name for machine in wanted)
     for node, offers in kinds.items():
         label = machines.get(node, "")
         new_id = _make_unique_id(inputs, node)

@@ -46,9 +46,9 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
         return _explain_max_context(model)
 
     earlier_note = f" ({earlier:,} earlier)" if earlier > context else ""
-    agent_note = (
-        f" Coding agents need {AGENT_CONTEXT:,}." if is_too_short_for_agents(model, context) else ""
-    )
+    agent_note = ""
+    if context < AGENT_CONTEXT <= model.max_context:
+        agent_note = f" Coding agents need {AGENT_CONTEXT:,}."
     if clipped := find_clipped_bottlenecks(model, members, context):
         why = (
             f"Too little memory is free on {', '.join(clipped)}, "
@@ -134,7 +134,7 @@ def _explain_memory_limit(
         causes += f", beside {', '.join(sorted(other_pinned))}"
     if absent_nodes:
         causes += f", without {', '.join(sorted(absent_nodes))}"
-    summary = f"The plan has memory for {context:,} tokens of context{earlier_note}{causes}"
+    summary = f"There is memory for {context:,} tokens of context{earlier_note}{causes}"
     vision = ""
     if model.cost and (saved := model.cost.vision_bytes):
         [size] = format_gib_rounded_up(saved)

@@ -12,6 +12,7 @@ A *lapse* is a silence that ends without a restart. It makes one event, which re
 beginning. What follows from it is no event, unless it lasts: the machine is *excused* meanwhile.
 """
 
+import textwrap
 from collections.abc import Container, Iterable, Iterator, Mapping
 from typing import Literal
 
@@ -463,7 +464,11 @@ def _observe_models(
 def _explain_outage(model: ModelView) -> str:
     # Advice would be outdated when somebody reads the event.
     reason = f"it needs {format_list(model.absent)}" if model.absent else model.reason
-    return reason[:MAX_REASON]
+    return _shorten(reason)
+
+
+def _shorten(reason: str) -> str:
+    return textwrap.shorten(reason, MAX_REASON, placeholder=" …")
 
 
 def _is_planned_move(old: SeenModel, model: ModelView, status: ClusterStatus) -> bool:
@@ -514,7 +519,7 @@ def _make_group_events(
     model: ModelView, new: SeenModel, names: Mapping[str, str], now: float
 ) -> Iterator[Event]:
     if not new.group:
-        reason = model.why_no_group[:MAX_REASON]
+        reason = _shorten(model.why_no_group)
         yield Event(at=now, kind="ungrouped", model=model.name, reason=reason)
         return
     ranks = (

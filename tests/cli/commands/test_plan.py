@@ -230,6 +230,15 @@ def test_one_more_machine_is_as_near_as_the_one_it_equals(plan: Plan) -> None:
     assert by_machine["cuda 24 GiB"]["helps"]
 
 
+def test_what_if_of_an_existing_kind_has_no_duplicate_name(tmp_path: Path) -> None:
+    path = tmp_path / "cluster.json"
+    path.write_text('{"nodes": [{"id": "a", "machine": "rtx-4090"}]}')
+    text = pxd("plan", "--model", "demo", "--cluster", str(path), "--what-if", "rtx-4090").stdout
+    _, _, rows = text.partition("one more machine")
+    assert rows.count("rtx-4090") == 1
+    assert "another like a" in rows
+
+
 def test_large_clusters_are_planned_once(tmp_path: Path) -> None:
     path = tmp_path / "cluster.json"
     path.write_text('{"nodes": [{"id": "a", "machine": "m1-8", "count": 65}]}')

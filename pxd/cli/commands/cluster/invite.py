@@ -55,7 +55,8 @@ def _print_join_commands(invitation: InvitationStatus) -> None:
 
 def _wait_until_used(client: Client, code: str) -> str:
     """Wait until the code is used, and return by whom. Exit if the code becomes invalid."""
-    with progress.exit_on_ctrl_c(), progress.open_spinner() as show_progress:
+    note = "the last code works until it is used or expires"
+    with progress.exit_on_ctrl_c(note), progress.open_spinner() as show_progress:
         while True:
             invitation = client.control("invited", InvitationStatus)
             if invitation.code != code:

@@ -30,7 +30,10 @@ def recommend(client: Client, *, show_all: bool, as_json: bool) -> None:
         return
     shown = chat_models if show_all else chat_models[:NUM_SHOWN_BY_DEFAULT]
     show(_chat_table(shown), "")
-    print("Speeds are estimates, in tokens per second, for a coding agent's session.")
+    if all(model.missing for model in shown):
+        print("None of these fits in the memory that pxd may use. `pxd invite` adds a machine.")
+    else:
+        print("Speeds are estimates, in tokens per second, for a coding agent's session.")
     if any(model.kv_bits == 8 for model in shown):
         print("* Keeps the context in 8 bits, so that more fits (`--kv-bits 8`).")
     if any(model.is_dequantized for model in shown):
@@ -52,7 +55,7 @@ def _print_first_step(models: list[Recommendation]) -> None:
         print_wrapped(f"On these machines, {first.name} is too slow for a coding agent.")
         for model in models:
             is_faster = model.prompt_tokens_per_s > first.prompt_tokens_per_s
-            if model.size <= MAX_SMALL_BYTES and is_faster:
+            if model.size < min(first.size, MAX_SMALL_BYTES) and is_faster:
                 print_wrapped(
                     f"For a quicker start, try a small one ({format_size(model.size)}): "
                     f"`pxd run {model.name}`"

@@ -3,6 +3,11 @@
 import json
 from pathlib import Path
 
+import pytest
+from msgspec.structs import replace
+
+from pxd.api_types.status import Recommendation
+from pxd.cli.commands.models.recommendations import _print_first_step
 from tests.api.fakes import LiveServer
 from tests.cli.tools import pxd, write_daemon_file
 
@@ -14,3 +19,10 @@ def test_it_says_what_fits_and_what_is_missing(server: LiveServer, default_insta
     assert "needs 60.0 GiB more" in lines[2]
     assert "`pxd run qwen3:8b`" in lines[5]
     assert json.loads(pxd("search", "--json").stdout)[0]["repository"].endswith("Qwen3-8B-4bit")
+
+
+def test_quicker_start_is_not_a_larger_download(capsys: pytest.CaptureFixture[str]) -> None:
+    first = Recommendation("small", "acme/small", "chat", 256 << 20, 1 << 30, 5.0, 0, slow=True)
+    larger = replace(first, name="larger", size=486 << 20, prompt_tokens_per_s=100.0)
+    _print_first_step([first, larger])
+    assert "`pxd run small`" in capsys.readouterr().out
