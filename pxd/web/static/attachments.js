@@ -40,7 +40,7 @@ export class Tray {
       this.ready = this.ready.then(async () => {
         const text = await readTextFile(file)
         if (text !== null) return appendTextFile(find('textarea', this.#form), name, text)
-        if (this.images.length >= LIMITS.count) throw new Error(`pxd takes at most ${LIMITS.count} images`)
+        if (this.images.length >= LIMITS.count) throw new Error(`the limit is ${LIMITS.count} images`)
         this.#show(addImage(await accepted(file), name), waiting)
       }).catch(error => toast(`${name} is not attached: ${error.message.replace(/\.$/, '')}.`)).finally(() => waiting.remove())
     }

@@ -80,5 +80,5 @@ export async function request(url, body, signal) {
     askForKey(apiKey() && 'This key does not work: it may have expired or been revoked.')
     for (const each of [OWNER, GUEST]) forget(each)
   }
-  throw new Error(result?.error?.message ?? `pxd returned HTTP ${response.status}`)
+  throw new Error(result?.error?.message ?? `The request failed with HTTP ${response.status}`)
 }
