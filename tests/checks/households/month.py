@@ -174,9 +174,10 @@ class Month:
         turn = answer.result()
         if self._stages == stages == home.stages():
             by_device = passes_by_device(home.computers, turn.first_token_at, turn.end)
-            num_reread = max(
+            # Every stage reads them. Some devices also run the second model's self-test.
+            num_reread = min(
                 sum(one.tokens for one in passes if one.tokens > MAX_DRAFT_TOKENS + 1)
-                for passes in by_device
+                for passes in by_device[: len(stages)]
             )
             seen = f"{num_reread:,} of the agent's tokens are read again"
             home.say(f"  {seen}")
