@@ -6,9 +6,11 @@ from pxd.cluster.context_limits import context_limits, find_clipped_bottlenecks
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.control.allocated_context import context_limit
+from pxd.control.inputs import schedulable_nodes
 from pxd.planning.model import AGENT_CONTEXT
 from pxd.serving.model_state.context_price import has_memory_for_context
 from pxd.views.causes import explain_degraded
+from pxd.views.formats import format_list
 from pxd.views.shortage import format_gib_rounded_up
 
 _LimitCause = Literal["llama-cpp-default", "enough-for-agents", "speed", "memory"]
@@ -143,7 +145,11 @@ def _explain_memory_limit(
         return (
             f"{summary}, not for the {model.options.context:,} of `--context`.{agent_note}{vision}"
         )
-    remedies = "Add a machine or unload another model" if other_pinned else "Add a machine"
+    remedies = "Add a machine"
+    if limited := [node.name for node in schedulable_nodes(members) if node.is_limited_by_setting]:
+        remedies = f"Raise the `memory` setting of {format_list(sorted(limited), 4)}"
+    if other_pinned:
+        remedies += " or unload another model"
     return (
         f"{summary}; the model allows {model.max_context:,}.{agent_note} "
         f"{remedies}; `{command} N` says how much memory is missing.{vision}"
