@@ -160,7 +160,7 @@ async def test_people_see_one_machine_and_the_layers_of_its_devices(clock: MockC
         *(f"cuda:{n} · RTX" for n in "01"),
         "cpu · Xeon",
     ]
-    assert machine.stages == [f"sums: layers {layers} on {label}" for label, layers in held.items()]
+    assert machine.stages == [f"layers {layers} on {label}" for label, layers in held.items()]
     *gpu_bars, cpu_bar = machine.memory
     assert all(0 < bar.percent <= 100 for bar in gpu_bars)
     assert cpu_bar.text == "cpu · 0.0 of 64.0 GiB"

@@ -1,8 +1,7 @@
 """One view of the cluster for all services of a node."""
 
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
-
-from .views import view
+from tests.serving.views import view
 
 
 def plan(*placements: str) -> Plan:
