@@ -333,8 +333,10 @@ ggml_status graph_compute(ggml_backend_t backend, ggml_cgraph *graph) {
     const ggml_tensor *mask = attention ? attention->src[3] : nullptr;
     size_t num_tokens = rope ? rope->ne[2] : 0;
     trace("graph", num_tokens, graph->n_nodes, graph->uid, mask ? mask->ne[0] : 0);
-    const ggml_tensor *first_norm = find_node(graph, "attn_norm-0");
-    if (card.is_part) first_norm = find_node(graph, "attn_norm-");
+    std::string layer = card.is_part ? "-" : "-0";
+    const ggml_tensor *first_norm = find_node(graph, "attn_norm" + layer);
+    // Qwen3.8-Flash-Next normalizes as it mixes its residual streams.
+    if (!first_norm) first_norm = find_node(graph, "hc_mixed" + layer);
     if (first_norm) trace("pass", ggml_nrows(first_norm));
     if (first_norm && is_failure_due()) card.failing.insert(backend);
     if (card.failing.contains(backend)) return GGML_STATUS_SUCCESS;
