@@ -178,6 +178,13 @@ def test_stop_waits_until_it_is_gone(server: LiveServer) -> None:
     assert done.stdout == "Unloaded demo. It is no longer pinned.\n"
 
 
+def test_stop_with_the_name_of_a_machine_says_where_to_run_it(server: LiveServer) -> None:
+    show(server, node("anna"), msgspec.structs.replace(node("ben"), name="unheard-of"))
+    done = pxd("stop", "unheard-of")
+    assert done.exit_code == 1
+    assert "unheard-of is a machine" in done.stderr
+
+
 def test_unpin_leaves_the_model_loaded(server: LiveServer) -> None:
     assert "Unpinned demo" in pxd("unpin", "demo").stdout
     assert "demo is not pinned" in pxd("unpin", "demo").stdout

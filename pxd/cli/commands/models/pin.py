@@ -15,7 +15,7 @@ from pxd.cli.commands.models.options import (
     resolve_model_source,
 )
 from pxd.cli.commands.models.pull import call_with_progress
-from pxd.cli.http_client import Client
+from pxd.cli.http_client import Client, DaemonError
 from pxd.cli.options import DataDir, Json, Node, build_help, fail, print_result, print_wrapped
 from pxd.views.formats import format_list, pluralize, sanitize
 from pxd.views.groups import describe_groups
@@ -148,7 +148,14 @@ def unpin(
 
 def unload(client: Client, name: str, *, wait: bool, as_json: bool) -> None:
     """Carry out `pxd stop MODEL`."""
-    result = client.control("models/stop", ModelChoiceResult, {"model": absolutize_if_path(name)})
+    body = {"model": absolutize_if_path(name)}
+    try:
+        result = client.control("models/stop", ModelChoiceResult, body)
+    except DaemonError as error:
+        is_unknown = error.code == "model_not_found"
+        if is_unknown and any(node.name == name for node in client.status().nodes):
+            fail(f"{name} is a machine, not a model; to stop pxd on it, run `pxd stop` there")
+        raise
     model = sanitize(result.model)
 
     def check_unloaded(status: ClusterStatus) -> str | None:
