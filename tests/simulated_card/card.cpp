@@ -268,6 +268,15 @@ const ggml_tensor *find_node(const ggml_cgraph *graph, std::string_view name_pre
     return nullptr;
 }
 
+// Prefers the RoPE of the batch's tokens: an indexer first rotates pooled keys, at other positions.
+const ggml_tensor *find_rope(const ggml_cgraph *graph) {
+    for (int i = 0; i < graph->n_nodes; i++) {
+        const ggml_tensor *node = graph->nodes[i];
+        if (node->op == GGML_OP_ROPE && strstr(node->src[1]->name, "inp_pos")) return node;
+    }
+    return find_node(graph, GGML_OP_ROPE);
+}
+
 // Ends the current pass, and returns how many seconds it takes.
 double end_pass() {
     double seconds = std::exchange(card.pass_seconds, 0);
@@ -328,7 +337,7 @@ ggml_status graph_compute(ggml_backend_t backend, ggml_cgraph *graph) {
         return GGML_STATUS_FAILED;
     }
 
-    const ggml_tensor *rope = find_node(graph, GGML_OP_ROPE);
+    const ggml_tensor *rope = find_rope(graph);
     const ggml_tensor *attention = find_node(graph, GGML_OP_FLASH_ATTN_EXT);
     const ggml_tensor *mask = attention ? attention->src[3] : nullptr;
     size_t num_tokens = rope ? rope->ne[2] : 0;
