@@ -147,7 +147,7 @@ def _explain_memory_limit(
         )
     remedies = "Add a machine"
     if limited := [node.name for node in schedulable_nodes(members) if node.is_limited_by_setting]:
-        remedies = f"Raise the `memory` setting of {format_list(sorted(limited), 4)}"
+        remedies += f" or raise the `memory` setting of {format_list(sorted(limited), 4)}"
     if other_pinned:
         remedies += " or unload another model"
     return (
