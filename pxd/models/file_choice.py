@@ -24,7 +24,7 @@ from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import inputs_from_records
 from pxd.models.catalog import CatalogEntry, Repository
 from pxd.planning.context import can_hold_model, with_exact_context
-from pxd.planning.cost.llama_cpp_cache import cache_reserve_bytes
+from pxd.planning.cost.llama_cpp_cache import bare_layer_sizes
 from pxd.planning.forecast import forecast
 from pxd.planning.model import AGENT_CONTEXT, ModelCost
 from pxd.planning.problem import with_rated_speeds
@@ -216,12 +216,12 @@ def with_kv_bits(cost: ModelCost, kv_bits: KvBits) -> ModelCost:
         quantized = replace(quantized, state_bytes=tuple(windows))
     if not cost.reserve_bytes:
         return quantized
+    old = bare_layer_sizes(cost)
+    new = bare_layer_sizes(quantized)
     if cost.mtp_bytes:  # The head's cache is counted like the largest layer's.
-        saved_per_token = max(cost.kv_bytes_per_token) - max(quantized.kv_bytes_per_token)
-        if not cost.is_paged:  # Plans count such a layer's KV twice, but the head's once.
-            saved_per_token //= 2
+        saved_per_token = max(old.kv_bytes_per_token) - max(new.kv_bytes_per_token)
         quantized = replace(quantized, mtp_bytes=cost.mtp_bytes - MTP_CONTEXT * saved_per_token)
-    saved_bytes = list(map(operator.sub, cache_reserve_bytes(cost), cache_reserve_bytes(quantized)))
+    saved_bytes = list(map(operator.sub, old.planned_overhead_bytes, new.planned_overhead_bytes))
     return replace(
         quantized,
         layer_bytes=tuple(map(operator.sub, cost.layer_bytes, saved_bytes)),

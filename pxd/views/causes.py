@@ -253,16 +253,20 @@ def _explain_no_memory(cause: Cause, model: str, members: Members) -> str:
     return "; ".join(filter(None, (*unlinked, cause.detail, shortage, *excluded, advice)))
 
 
+def name_limited_machines(members: Members) -> str:
+    """Name the machines whose `memory` setting is their limit; empty if there are none."""
+    names = sorted(node.name for node in schedulable_nodes(members) if node.is_limited_by_setting)
+    return format_list(names, 4) if names else ""
+
+
 def _advise_on_memory(cause: Cause, members: Members) -> str:
     """Say how to get more memory; empty if the message has better advice already."""
     shortage = cause.shortage
     if cause.machines or shortage is None or shortage.code not in ("memory", "division"):
         return ""
-    if limited := sorted(
-        node.name for node in schedulable_nodes(members) if node.is_limited_by_setting
-    ):
+    if limited := name_limited_machines(members):
         return (
-            f"your `memory` setting limits {format_list(limited, 4)}: raise it there with "
+            f"your `memory` setting limits {limited}: raise it there with "
             "`pxd config memory SIZE` or `--memory`, and restart pxd"
         )
     if cause.code == "crowded" or shortage.fitting_context or shortage.fits_without_vision:

@@ -77,7 +77,7 @@ def _explain_missing(shortage: Shortage, node: str, layer_limit: str) -> str:
 
 
 def _round_sizes(shortage: Shortage) -> tuple[Decimal, Decimal]:
-    """Return the free and the missing GiB. Their sum is shown as the need, so that all adds up."""
+    """Return the free and the missing GiB. The need is shown as their sum, so the three agree."""
     _, text = format_gib_rounded_up(shortage.free_bytes, shortage.missing_bytes)
     missing = Decimal(text.removesuffix(" GiB"))
     return Decimal(shortage.free_bytes / GIB).quantize(missing), missing

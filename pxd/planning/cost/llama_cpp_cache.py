@@ -80,17 +80,16 @@ def window_bytes_per_token(cost: ModelCost) -> tuple[int, ...]:
     return tuple(state // window if window else 0 for state, window in layers)
 
 
-def cache_reserve_bytes(cost: ModelCost) -> tuple[int, ...]:
-    """Return how much of each of `layer_bytes` is reserved for the cache, in a planned cost."""
+def bare_layer_sizes(cost: ModelCost) -> LayerSizes:
+    """Return the sizes of one request's cache, from the cost that plans use."""
     copies = 1 if cost.is_paged else 2
-    sizes = LayerSizes(
+    return LayerSizes(
         kv_bytes_per_token=tuple(size // copies for size in cost.kv_bytes_per_token),
         state_bytes=bare_state_bytes(cost),
         window_bytes_per_token=window_bytes_per_token(cost),
         is_paged=cost.is_paged,
         can_snapshot=cost.can_snapshot,
     )
-    return sizes.planned_overhead_bytes
 
 
 def add_cache_reserves(cost: ModelCost) -> ModelCost:

@@ -6,11 +6,9 @@ from pxd.cluster.context_limits import context_limits, find_clipped_bottlenecks
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.control.allocated_context import context_limit
-from pxd.control.inputs import schedulable_nodes
 from pxd.planning.model import AGENT_CONTEXT
 from pxd.serving.model_state.context_price import has_memory_for_context
-from pxd.views.causes import explain_degraded
-from pxd.views.formats import format_list
+from pxd.views.causes import explain_degraded, name_limited_machines
 from pxd.views.shortage import format_gib_rounded_up
 
 _LimitCause = Literal["llama-cpp-default", "enough-for-agents", "speed", "memory"]
@@ -146,8 +144,8 @@ def _explain_memory_limit(
             f"{summary}, not for the {model.options.context:,} of `--context`.{agent_note}{vision}"
         )
     remedies = "Add a machine"
-    if limited := [node.name for node in schedulable_nodes(members) if node.is_limited_by_setting]:
-        remedies += f" or raise the `memory` setting of {format_list(sorted(limited), 4)}"
+    if limited := name_limited_machines(members):
+        remedies += f" or raise the `memory` setting of {limited}"
     if other_pinned:
         remedies += " or unload another model"
     return (
