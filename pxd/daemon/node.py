@@ -10,15 +10,13 @@
 
 Order matters in `run`. Keys and bans apply before the network listens, and the models on disk are
 known before the API answers. At the end, the goodbye is sent before the nursery is cancelled.
-`_on_gossip_event` runs inside gossip, and must not block. `tests/e2e/test_cluster.py` tests the
-wiring with real daemons.
+`_on_gossip_event` runs inside gossip, and must not block. `tests/simulation/` tests whole nodes.
 """
 
 import logging
 import secrets
 import sys
-import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Literal
 
@@ -29,7 +27,6 @@ import pxd
 from pxd import identity
 from pxd.api.access.sharing import Sharing
 from pxd.api.app import create_app
-from pxd.api.http.server import serve as serve_http
 from pxd.api_types.status import (
     ClusterStatus,
     Event,
@@ -42,23 +39,17 @@ from pxd.cluster.diverged_plans import reachable_members
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, LastUsed, NodeRecord
 from pxd.daemon import startup
+from pxd.daemon.platform import Platform
 from pxd.daemon.startup import StoredIdentity
 from pxd.doctor.doctor import Doctor
 from pxd.doctor.findings import DoctorReport
-from pxd.executors.client.devices import store_speeds
-from pxd.executors.client.executor_choice import software_fingerprint
-from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.executors.client.unusable_gpu import UNUSED_GPU
 from pxd.machine import memory_budget
-from pxd.machine.memory_budget import assign_memory_offers
 from pxd.machine.process import log_output
 from pxd.machine.process.notify import notify_systemd, publish_daemon_address
 from pxd.p2p.address.address_book import has_saved_peers
-from pxd.p2p.address.announced import parse_announced
-from pxd.p2p.address.link_ends import parse_trusted_links
 from pxd.p2p.address.multiaddrs import select_ticket_addresses
 from pxd.p2p.gossip import Gossip, GossipEvent
-from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.signatures import NodeSigner
 from pxd.p2p.transport.listeners import choose_endpoint
 from pxd.serving.cluster_state.plan_sync import PlanSync
@@ -105,7 +96,7 @@ from pxd.serving.status.view import (
     with_offline_reasons,
     with_speeds,
 )
-from pxd.settings import DEFAULT_HTTP, DEFAULT_LISTEN, DEMO_MODEL, Settings, StartupError
+from pxd.settings import DEFAULT_HTTP, DEMO_MODEL, Settings, StartupError
 from pxd.store.pull_status import download_views, pull_views
 from pxd.store.stored import stored_models
 from pxd.units import parse_layers
@@ -134,18 +125,14 @@ class Node:
     """
 
     def __init__(
-        self,
-        settings: Settings,
-        stored: StoredIdentity,
-        devices: Sequence[Device],
-        executors: ReadyExecutors,
-        nursery: trio.Nursery,
+        self, settings: Settings, stored: StoredIdentity, platform: Platform, nursery: trio.Nursery
     ) -> None:
+        self._platform = platform
         self._nursery = nursery
         self.settings = settings
         self.control_token = secrets.token_urlsafe(32)
         self.sharing = Sharing(settings)
-        self._started_at = time.monotonic()
+        self._started_at = trio.current_time()
         self._http_url = ""
         self.after_stop: AfterStop = "exit"
         self._cluster_id = stored.ring.cluster
@@ -153,30 +140,20 @@ class Node:
         self._expects_peers = bool(settings.join) or settings.files.peers.exists()
 
         # Network, membership and access.
-        self.network = Libp2pNetwork(
-            node_seed=stored.node_seed,
-            new_seed=stored.new_seed,
-            cluster_key=stored.ring.key,
-            listen=choose_endpoint(settings.listen, DEFAULT_LISTEN),
-            mdns=settings.mdns,
-            peers_file=settings.files.peers,
-            join=stored.join,
-            announced=parse_announced(settings.announce),
-            trusted_links=parse_trusted_links(settings.trusted_link),
-        )
+        self.network = platform.network
         state_file = StateFile(settings.files, stored.state, stored.save_error)
         self.gossip = Gossip(
             self.network,
-            self._build_initial_record(stored.state, devices),
+            self._build_initial_record(stored.state),
             signer=NodeSigner(stored.node_seed),
             term=stored.state.term,
             seed=secrets.randbits(32),
             expects_peers=self._expects_peers,
             persist=self._persist,
+            clock=platform.clock,
         )
-        cluster = Cluster(self.gossip, state_file)
+        cluster = Cluster(self.gossip, state_file, platform.clock, stored.model_settings)
         self.cluster = cluster
-        cluster.model_settings = stored.model_settings
         self.clients = ActiveRequests(cluster.changed)
         self.access = AccessControl(
             self.network,
@@ -189,7 +166,8 @@ class Node:
         )
 
         # Models and inference.
-        first_device = devices[0] if devices else Device()
+        executors = platform.executors
+        first_device = platform.devices[0] if platform.devices else Device()
         # The lambdas below refer to parts that are built later.
         merge_runner = MergeRunner(
             cluster,
@@ -197,19 +175,20 @@ class Node:
             executors.expect_model,
             has_memory_limit=bool(settings.memory) and not first_device.has_own_memory,
         )
-        executors.borrow_memory = partial(
-            merge_runner.borrow_memory, first_device.overhead + DESCRIBE_BYTES
-        )
+        borrow_memory = partial(merge_runner.borrow_memory, first_device.overhead + DESCRIBE_BYTES)
         self.models = ModelManager(
             self.network,
             cluster,
             settings.files,
-            executors.describe,
+            partial(executors.describe, borrow_memory=borrow_memory),
             merge_runner,
             self.access.set_entry,
             lambda name, values: self.model_settings.store(name, values),
             nursery,
+            tokenizer_pool=platform.tokenizers,
+            read_cost=platform.read_cost,
         )
+        offers = MemoryOffers(cluster, settings, platform.memory)
         specs = self.models.specs
         tokenizers = self.models.tokenizers
         self.data_plane = DataPlane(
@@ -220,11 +199,10 @@ class Node:
             executors.open,
             settings,
             nursery,
+            before_load=offers.before_load,
         )
         self._context_watcher = ContextWatcher(cluster)
         self.plans = PlanSync(self.network, cluster, self._on_plan)
-        offers = MemoryOffers(cluster, settings, devices)
-        self.data_plane.stages.before_load = offers.before_load
         self._loops = (
             offers.run,
             Leader(self.network, cluster, specs, self.plans).run,
@@ -249,7 +227,7 @@ class Node:
             Drains(self.network, cluster, self.data_plane.stages, executors.keep_ready),
             FormerMembers(cluster, self.access, settings.files.former_members),
             NodeLogs(self.network, cluster, settings.files.log),
-            Restarter(self.network, cluster, self._stop_to_restart),
+            Restarter(self.network, cluster, self._stop_to_restart, platform.dry_run_start),
         )
         self.events = EventLog(cluster, self.status, settings.files.events, self._log_event)
         self._link_prober = LinkProber(self.network, cluster, self.models.store)
@@ -258,20 +236,21 @@ class Node:
         self.network.on_frame(self._on_frame, self._should_read_body)
         self.gossip.on_event(self._on_gossip_event)
 
-    def _build_initial_record(
-        self, state: identity.NodeState, devices: Sequence[Device]
-    ) -> NodeRecord:
+    def _build_initial_record(self, state: identity.NodeState) -> NodeRecord:
         """Return the record with which this node introduces itself to the cluster."""
         settings = self.settings
+        platform = self._platform
         return NodeRecord(
             id=self.network.peer_id,
             name=settings.name,
             incarnation=state.incarnation,
             pxd=pxd.__version__,
-            devices=assign_memory_offers(settings, devices),
-            software=software_fingerprint(settings, devices) if devices else "",
+            devices=platform.devices,
+            software=platform.software,
             reserved=memory_budget.DAEMON_BYTES,
-            is_limited_by_setting=memory_budget.is_limited_by_setting(settings, devices),
+            is_limited_by_setting=memory_budget.is_limited_by_setting(
+                settings, platform.memory.devices
+            ),
             max_layers=settings.max_layers,
             tensor_parallel=settings.tensor_parallel,
             fixed_layers=parse_layers(settings.layers) if settings.layers else None,
@@ -285,7 +264,7 @@ class Node:
             drain_forced=state.drain_forced,
             drained_until=state.drained_until,
             relay=settings.relay,
-            started=time.time(),
+            started=platform.clock(),
         )
 
     async def run(self, started: Callable[[StartupInfo], None]) -> None:
@@ -334,6 +313,7 @@ class Node:
         http = choose_endpoint(self.settings.http, DEFAULT_HTTP)
         app = create_app(self, page_routes)
         tls = startup.load_tls_context(self.settings)
+        serve_http = self._platform.serve_http
         server = partial(
             serve_http, app, *http, shutdown=closing, tls=tls, network=self.sharing.listener
         )
@@ -356,7 +336,7 @@ class Node:
         for loop in (*self._loops, self.operations.run):
             nursery.start_soon(loop)
         nursery.start_soon(self._context_watcher.run)
-        nursery.start_soon(correct_devices, self.cluster, partial(store_speeds, self.settings))
+        nursery.start_soon(correct_devices, self.cluster, self._platform.store_speeds)
         nursery.start_soon(retry_lost_gpus, self.cluster)
         nursery.start_soon(self._link_prober.run)
         nursery.start_soon(self._link_prober.all_reduces.run)
@@ -479,7 +459,7 @@ class Node:
     def status(self) -> ClusterStatus:
         peers = self.network.peers()
         now = trio.current_time()
-        uptime = time.monotonic() - self._started_at
+        uptime = now - self._started_at
         plan = self.cluster.plan
         nodes = node_views(
             self.gossip.members,
@@ -487,7 +467,7 @@ class Node:
             plan=plan,
             own_id=self.network.peer_id,
             routes={peer: self.network.route_of(peer) for peer in peers},
-            refused="" if peers else explain_rejection(self.network.refusals(), time.time()),
+            refused="" if peers else explain_rejection(self.network.refusals(), self.cluster.now()),
         )
         live = self.cluster.live_records()
         models = model_views(
@@ -519,7 +499,7 @@ class Node:
                 expects_peers=self._expects_peers,
                 former_members=self.cluster.record.former_members,
                 uptime=uptime,
-                now=time.time(),
+                now=self.cluster.now(),
             ),
             stored=stored_models(live, self.cluster.model_settings),
             downloads=download_views(live),
@@ -534,7 +514,7 @@ class Node:
             waits_for=self._shutdown.waits_for,
         )
         return with_other_protocols(
-            status, self.network.refusals(), self._node_names(), time.time()
+            status, self.network.refusals(), self._node_names(), self.cluster.now()
         )
 
     async def status_with_speeds(self) -> ClusterStatus:

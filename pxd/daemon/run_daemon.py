@@ -131,13 +131,15 @@ class _Daemon:
     async def _run_node(self, resources: _NodeResources) -> None:
         from pxd.daemon import startup
         from pxd.daemon.node import Node
+        from pxd.daemon.platform import make_local_platform
 
         node_identity = resources.identity
         while True:
             async with trio.open_nursery() as tasks:
-                node = Node(
-                    self._settings, node_identity, resources.devices, resources.executors, tasks
+                platform = make_local_platform(
+                    self._settings, node_identity, resources.devices, resources.executors
                 )
+                node = Node(self._settings, node_identity, platform, tasks)
                 self._node = node
                 node.cluster.report_problem(UNUSED_GPU, "; ".join(resources.unused_gpu_reasons))
                 if resources.unused_gpu_reasons:

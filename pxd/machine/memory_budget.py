@@ -8,6 +8,7 @@ does not count as RAM.
 import logging
 import math
 from collections.abc import Sequence
+from typing import NamedTuple
 
 import msgspec
 
@@ -26,14 +27,21 @@ SHARED_GPU_FREE = 0.8
 """If less than this share of a GPU is free, more than a desktop uses it."""
 
 
+class Ram(NamedTuple):
+    """The host's memory in bytes: all of it, and what other programs leave."""
+
+    total: int
+    usable: int
+
+
 def assign_memory_offers(
-    settings: Settings, devices: Sequence[Device], usable_ram: int | None = None
+    settings: Settings, devices: Sequence[Device], ram: Ram | None = None
 ) -> tuple[Device, ...]:
     """Return the devices with `offer` set: the bytes that each makes available to models.
 
     `--memory` limits the sum of the offers. GPUs with their own memory, which must come first in
     `devices`, get their share first, in proportion to their sizes. The other devices share the rest
-    of the limit, and the host's memory, of which other programs leave `usable_ram`.
+    of the limit, and the host's `ram`, which by default is read now.
 
     A CPU that gets nothing is left out. Raises `StartupError` if `--devices` asked for that CPU.
     """
@@ -49,9 +57,7 @@ def assign_memory_offers(
         for gpu, size in zip(gpus, sizes, strict=True)
     ]
     if host_devices and limit > gpu_bytes:
-        host_bytes = min(
-            compute_memory_offer(settings, host_devices[0], usable_ram), limit - gpu_bytes
-        )
+        host_bytes = min(compute_memory_offer(settings, host_devices[0], ram), limit - gpu_bytes)
         offers += _split_host_memory(host_bytes, host_devices)
     elif host_devices and settings.devices != "auto":
         raise StartupError(
@@ -98,7 +104,7 @@ def _split_host_memory(num_bytes: float, devices: Sequence[Device]) -> list[int]
     return [int(num_bytes) // len(devices)] * len(devices)
 
 
-def compute_memory_offer(settings: Settings, device: Device, usable_ram: int | None = None) -> int:
+def compute_memory_offer(settings: Settings, device: Device, ram: Ram | None = None) -> int:
     """Return the bytes that a device may offer to models.
 
     A GPU with memory of its own offers what is free, and an integrated one adds its carve-out to
@@ -106,15 +112,14 @@ def compute_memory_offer(settings: Settings, device: Device, usable_ram: int | N
     """
     if device.has_own_memory:
         return _gpu_offer(device, device.memory)
-    total = hardware.memory_total()
-    available = hardware.memory_available() if usable_ram is None else usable_ram
+    total, available = ram or Ram(hardware.memory_total(), hardware.memory_available())
     offer = hardware.memory_offer(total, available, settings.memory)
     limit = device.memory_limit  # what a GPU may use of shared memory; 0 for no limit
     if device.carve_out:
         return min(offer + device.carve_out, _gpu_offer(device, limit))
     if not limit or offer <= limit:
         return offer
-    is_starting = usable_ram is None
+    is_starting = ram is None
     if device.kind == "metal" and is_starting:
         log.info(
             "macOS lets the GPU use %.1f GiB, so no more is offered to models; `sudo sysctl "

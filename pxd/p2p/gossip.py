@@ -74,6 +74,7 @@ class Gossip:
         term: int,
         expects_peers: bool,
         persist: Persist,
+        clock: Callable[[], float] = time.time,
     ) -> None:
         """Create the state machines; `run` starts them.
 
@@ -86,6 +87,7 @@ class Gossip:
         self._membership = Membership(record, seed, signer)
         self._leadership = Leadership(record.id, term=term, expects_peers=expects_peers)
         self._persist = persist
+        self._clock = clock
         self._handlers: list[Callable[[GossipEvent], None]] = []
         self._is_running = False
         self._is_dispatching = False
@@ -141,8 +143,10 @@ class Gossip:
 
     def update(self, **changes: Unpack[RecordChanges]) -> None:
         """Change fields of this node's record and gossip it."""
+        before = self.record
         self._membership.update(**changes)
-        self._dispatch()
+        if self.record is not before:
+            self._dispatch()
 
     def reset_seniority(self) -> None:
         """Give up leadership and seniority, because this node moves to a cluster with a leader."""
@@ -306,7 +310,7 @@ class Gossip:
         if events or now >= leadership.next_wakeup or self._synced != membership.synced:
             self._synced = membership.synced
             # A ceiling that grows with time, so that a malicious member cannot use up all terms.
-            max_term = max_count(time.time())
+            max_term = max_count(self._clock())
             events += leadership.observe(
                 now, membership.members, synced=self._synced, max_term=max_term
             )

@@ -15,7 +15,7 @@ from pxd.serving.metrics import Metrics
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.head_host import HeadHost
-from pxd.serving.pipeline.stage_context import OpenExecutor
+from pxd.serving.pipeline.stage_context import BeforeLoad, OpenExecutor
 from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.settings import Settings
@@ -51,11 +51,15 @@ class DataPlane:
         open_executor: OpenExecutor,
         settings: Settings,
         nursery: trio.Nursery,
+        *,
+        before_load: BeforeLoad = trio.lowlevel.checkpoint,
     ) -> None:
         self._cluster = cluster
         self._peer_start_times: dict[str, float] = {}
         """When each live member's daemon started. A different value reveals a restart."""
-        self.stages = StageHost(network, cluster, models, tokenizers, open_executor, settings)
+        self.stages = StageHost(
+            network, cluster, models, tokenizers, open_executor, settings, before_load
+        )
         self._metrics = Metrics(log_requests=settings.log_requests)
         self.heads = HeadHost(network, self.stages, nursery, self._metrics)
         self.ingress = ChatIngress(network, cluster, tokenizers, nursery, self._metrics, settings)

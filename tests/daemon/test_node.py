@@ -8,6 +8,7 @@ import trio
 from pxd import identity
 from pxd.cluster.records import Device
 from pxd.daemon.node import Node
+from pxd.daemon.platform import make_local_platform
 from pxd.daemon.startup import load_identity
 from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.executors.client.worker_process import open_executor
@@ -22,7 +23,9 @@ async def test_a_disk_that_cannot_be_written_to_is_a_problem_of_the_node(
         [Device(executors=("mlx",))], lambda kind, _: open_executor(kind), tmp_path, nursery
     )
     device = Device(executors=("mlx",))
-    node = Node(settings, load_identity(settings), [device], executors, nursery)
+    stored = load_identity(settings)
+    platform = make_local_platform(settings, stored, [device], executors)
+    node = Node(settings, stored, platform, nursery)
     node.cluster.report_problem("audit", "plan 1.1@x: it makes less of its objective")
     write = identity.write_state
 

@@ -62,6 +62,10 @@ def _digest_files(model: Path) -> str:
     return digest.hexdigest()
 
 
+BorrowMemory = Callable[[], AbstractAsyncContextManager[None]]
+"""Makes room for a process that describes a model beside stages, if memory is limited."""
+
+
 class ReadyExecutors:
     """Opens executors, whose processes run in `nursery`.
 
@@ -110,8 +114,6 @@ class ReadyExecutors:
         """Why the preferred kind refuses some files, which saves a process the next time."""
         self._split_proofs: dict[str, dict[str, bytes]] = {}
         """Where llama.cpp has found that a model can be split, by file digest, for all variants."""
-        self.borrow_memory: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
-        """Makes room for a process that describes a model beside stages, if memory is limited."""
 
     def _find_device_for_format(self, gguf: bool) -> tuple[int, tuple[str, ...]]:
         """Return the index of the device that describes a format, and its executors for that."""
@@ -187,7 +189,11 @@ class ReadyExecutors:
             await self.prepare()
 
     async def describe(
-        self, path: Path, variant: ModelVariant = DEFAULT_VARIANT
+        self,
+        path: Path,
+        variant: ModelVariant = DEFAULT_VARIANT,
+        *,
+        borrow_memory: BorrowMemory = nullcontext,
     ) -> ModelDescription:
         """Describe the model in the directory `path`, and try its tokenizer and chat template. Its
         weights need not be complete. The result is cached for the same files.
@@ -209,7 +215,9 @@ class ReadyExecutors:
                 by_executor[kind] = ModelRefused(why)
                 continue
             try:
-                description = await self._describe_cached(kind, device, path, files_digest, variant)
+                description = await self._describe_cached(
+                    kind, device, path, files_digest, variant, borrow_memory
+                )
                 by_executor[kind] = description
                 if kind == LLAMA_CPP:
                     self._split_proofs[files_digest] = description.outcomes
@@ -225,7 +233,13 @@ class ReadyExecutors:
         return replace(merge_descriptions(by_executor), gguf=gguf)
 
     async def _describe_cached(
-        self, kind: str, device: int, path: Path, files_digest: str, variant: ModelVariant
+        self,
+        kind: str,
+        device: int,
+        path: Path,
+        files_digest: str,
+        variant: ModelVariant,
+        borrow_memory: BorrowMemory,
     ) -> ModelDescription:
         """Describe a model with one kind of executor, or return the description cached on disk."""
         digest = sha256(f"{kind} {variant.make_id(files_digest)}".encode()).hexdigest()
@@ -233,7 +247,8 @@ class ReadyExecutors:
         key = f"{path}, {describe_versions(kind)}"
         if description := hardware.load_cached(cache_file, key, ModelDescription):
             return description
-        description = await self._describe_in_worker(kind, device, path, files_digest, variant)
+        async with borrow_memory() if self._lacks_memory_for_spare else nullcontext():
+            description = await self._describe_in_worker(kind, device, path, files_digest, variant)
         try:
             cache_file.parent.mkdir(exist_ok=True)
             hardware.save_cached(cache_file, key, description)
@@ -248,29 +263,27 @@ class ReadyExecutors:
         description: ModelDescription | None = None
         inodes = await trio.to_thread.run_sync(_read_inodes, path)
         proofs = self._split_proofs.get(files_digest, {}) if kind == LLAMA_CPP else None
-        memory_guard = self.borrow_memory() if self._lacks_memory_for_spare else nullcontext()
-        async with memory_guard:
-            # A process takes hundreds of MB of each GPU that it starts, which may be full.
-            executor = await self._take_spare_or_start(kind, None if kind == LLAMA_CPP else device)
-            try:
-                with trio.move_on_after(DESCRIBE_TIMEOUT_S):
-                    description = await executor.describe(
-                        path, self._offload_directory, variant, proofs
-                    )
-            except ExecutorDied as error:
-                if executor.crashed:
-                    raise ModelRefused(
-                        f"its files crash {EXECUTOR_KINDS[kind].title}: {error}"
-                    ) from error
-                raise
-            finally:
-                is_reusable = (
-                    kind == self._spare_kind and not EXECUTOR_KINDS[kind].needs_process_per_model
+        # A process takes hundreds of MB of each GPU that it starts, which may be full.
+        executor = await self._take_spare_or_start(kind, None if kind == LLAMA_CPP else device)
+        try:
+            with trio.move_on_after(DESCRIBE_TIMEOUT_S):
+                description = await executor.describe(
+                    path, self._offload_directory, variant, proofs
                 )
-                if description is None or not is_reusable or self._lacks_memory_for_spare:
-                    await executor.aclose()
-                else:
-                    self._keep_as_spare(executor, inodes)
+        except ExecutorDied as error:
+            if executor.crashed:
+                raise ModelRefused(
+                    f"its files crash {EXECUTOR_KINDS[kind].title}: {error}"
+                ) from error
+            raise
+        finally:
+            is_reusable = (
+                kind == self._spare_kind and not EXECUTOR_KINDS[kind].needs_process_per_model
+            )
+            if description is None or not is_reusable or self._lacks_memory_for_spare:
+                await executor.aclose()
+            else:
+                self._keep_as_spare(executor, inodes)
         if description is None:
             raise ExecutorError(f"{path} could not be described in {DESCRIBE_TIMEOUT_S:g} s")
         return description

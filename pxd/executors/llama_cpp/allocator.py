@@ -1,18 +1,15 @@
 """Allocates a stage's llama.cpp context, with the length and the `Layout` that the plan gives it.
 
-A context cannot grow. If the device has less memory than planned, it gives up the tokens beyond
-64k, then the layout, and then more tokens. What it would take is known from a simulation.
+A context cannot grow. What it would take is known from a simulation.
 """
 
 import logging
-from bisect import bisect_left
-from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, NamedTuple
 
 from msgspec.structs import replace
 
 from pxd.executors.checks.probe import PROBE_TOKENS
+from pxd.executors.llama_cpp.cache_fit import Allocation, CacheFitter
 from pxd.executors.llama_cpp.context import (
     ContextCreationFailed,
     ContextOptions,
@@ -30,16 +27,14 @@ from pxd.executors.llama_cpp.sizes import (
 )
 from pxd.executors.loading.stage_memory import (
     DEFAULT_KV_TOKENS,
-    LOW_MEMORY_ADVICE,
     MEMORY_RESERVE_BYTES,
     available_host_memory,
 )
-from pxd.executors.protocol import CacheTarget, NoMemory
+from pxd.executors.protocol import CacheTarget
 from pxd.executors.runner import CacheSpec
-from pxd.planning.context import bisect_max_tokens
 from pxd.planning.cost.llama_cpp_cache import LayerSizes
-from pxd.planning.layout import fit_layout, full_gguf_layout, smallest_layout
-from pxd.planning.model import AGENT_CONTEXT, NO_LAYOUT, Layout
+from pxd.planning.layout import full_gguf_layout
+from pxd.planning.model import NO_LAYOUT
 from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.scheduler.capabilities import Capabilities
@@ -47,28 +42,9 @@ from pxd.wire import MAX_DRAFT_TOKENS
 
 log = logging.getLogger("pxd.executors")
 
-MAX_EXTRA_KV_RAM = 1 << 30
-"""In host RAM, the pool exceeds the context by half, but by at most this many bytes."""
-MAX_CHECKPOINTS = 64
-MAX_CHECKPOINT_BYTES = 4 << 30
-"""More than two checkpoints must fit into this."""
 CELL_METADATA_BYTES = 64
 LAYER_METADATA_BYTES = 256
 """Upper bounds of the bytes that llama.cpp saves beside the values."""
-
-
-class Allocation(NamedTuple):
-    """What a stage holds beside its weights."""
-
-    tokens: int  # of all requests and cached prefixes together
-    layout: Layout
-    checkpoints: int  # in the host's memory
-
-    def __str__(self) -> str:
-        return (
-            f"a cache of {self.tokens:,} tokens (batch: {self.layout.batch:,}, "
-            f"requests at once: {self.layout.requests})"
-        )
 
 
 class ContextAllocator:
@@ -102,11 +78,14 @@ class ContextAllocator:
         self._min_batch = min_batch
         self._can_snapshot = snapshots
         self._state_bytes = sum(sizes.state_bytes)
-        self._has_checkpoints = self._state_bytes > 0 or not sizes.is_paged
-        # What plans count for a context beside its `kv_bytes`.
-        self._overhead_bytes = compute_bytes + spare_bytes + sum(sizes.planned_overhead_bytes)
-        self._context_bytes = lru_cache(
-            lambda size: simulate_context_bytes(simulated, size, options)
+        simulate = lru_cache(lambda size: simulate_context_bytes(simulated, size, options))
+        self._fitter = CacheFitter(
+            sizes=sizes,
+            context_bytes=lambda allocation: simulate(self._to_context_size(allocation)),
+            overhead_bytes=compute_bytes + spare_bytes + sum(sizes.planned_overhead_bytes),
+            has_vram=has_dedicated_vram(),
+            uploads_experts=model.host_layers > 0,
+            read_free_ram=available_host_memory,
         )
 
     def allocate(self, target: CacheTarget) -> LlamaKVCache:
@@ -120,19 +99,19 @@ class ContextAllocator:
         # Leave a third of the compute budget for those.
         free_bytes = free_memory() - MEMORY_RESERVE_BYTES - self._compute_bytes // 3
         while True:
-            allocation = self._fit(target, free_bytes)
+            allocation = self._fitter.fit(target, free_bytes)
             try:
                 context = LlamaContext(
                     self._model, self._to_context_size(allocation), self._options
                 )
             except ContextCreationFailed as error:
                 log.warning("llama.cpp cannot allocate %s: %s", allocation, error)
-                # Try again with 10% less. `_fit` ends the loop when nothing fits anymore.
-                free_bytes = self._device_bytes(allocation) * 9 // 10
+                # Try again with 10% less. `fit` ends the loop when nothing fits anymore.
+                free_bytes = self._fitter.device_bytes(allocation) * 9 // 10
                 continue
             log.info("llama.cpp has allocated %s", allocation)
             cache_class = SharedPrefixCache if self._sizes.is_paged else WholeSequenceCache
-            kv_bytes = min(self._kv_budget_used(allocation, target), target.kv_bytes)
+            kv_bytes = min(self._fitter.kv_budget_used(allocation, target), target.kv_bytes)
             return cache_class(
                 context,
                 self._build_cache_spec(allocation, context.size)._replace(allocated_bytes=kv_bytes),
@@ -157,80 +136,6 @@ class ContextAllocator:
         snapshots = layout.snapshots if self._can_snapshot else 0
         layout = replace(layout, batch=min(layout.batch, max_batch()), snapshots=snapshots)
         return replace(target, kv_bytes=kv_bytes, context=context, layout=layout)
-
-    def _fit(self, target: CacheTarget, free_bytes: int) -> Allocation:
-        """Return as much of `target` as its limit and `free_bytes` hold. Raises `NoMemory`."""
-        smallest = self._fit_smallest(target, free_bytes)
-        limit_bytes = max(target.kv_bytes, self._kv_budget_used(smallest, target))
-
-        def fits(allocation: Allocation) -> bool:
-            is_within_plan = self._kv_budget_used(allocation, target) <= limit_bytes
-            return is_within_plan and self._device_bytes(allocation) <= free_bytes
-
-        layout = fit_layout(
-            target.layout,
-            lambda tried: fits(smallest._replace(layout=tried)),
-            uploads_experts=self._model.host_layers > 0,
-        )
-        allocation = _grow(smallest._replace(layout=layout), "tokens", target.context, fits)
-        # Memory that is still left caches more conversations.
-        max_checkpoints = self._max_checkpoints(allocation)
-        allocation = _grow(allocation, "checkpoints", min(16, max_checkpoints), fits)
-        allocation = _grow(allocation, "tokens", self._max_pool_tokens(target.context), fits)
-        return _grow(allocation, "checkpoints", max_checkpoints, fits)
-
-    def _fit_smallest(self, target: CacheTarget, free_bytes: int) -> Allocation:
-        """Return the smallest layout, with the context that comes before a larger one."""
-        empty = Allocation(0, smallest_layout(target.layout), 1 if self._has_checkpoints else 0)
-        tokens = bisect_max_tokens(
-            BLOCK_TOKENS,
-            max(round_up_to_blocks(target.min_context), min(target.context, AGENT_CONTEXT)),
-            lambda count: self._device_bytes(empty._replace(tokens=count)) <= free_bytes,
-        )
-        if not tokens:
-            raise NoMemory(f"the weights leave no memory for KV caches; {LOW_MEMORY_ADVICE}")
-        if tokens < target.min_context:
-            raise NoMemory(
-                f"--context asks for {target.min_context:,} tokens, but the free memory holds "
-                f"{tokens:,}; close other programs, or lower --context"
-            )
-        return empty._replace(tokens=tokens)
-
-    def _max_pool_tokens(self, context: int) -> int:
-        """Return the tokens that are worth holding for all requests and cached prefixes."""
-        if not self._sizes.is_paged:
-            return context
-        if has_dedicated_vram():
-            return 2 * context
-        affordable = MAX_EXTRA_KV_RAM // max(1, sum(self._sizes.kv_bytes_per_token))
-        return round_up_to_blocks(context + min(context // 2, affordable))
-
-    def _max_checkpoints(self, allocation: Allocation) -> int:
-        if not self._has_checkpoints:
-            return 0
-        nbytes = self._checkpoint_bytes(allocation._replace(checkpoints=1))
-        count = min(MAX_CHECKPOINTS, max(2, MAX_CHECKPOINT_BYTES // nbytes))
-        return min(count, available_host_memory() // 2 // nbytes) if has_dedicated_vram() else count
-
-    def _checkpoint_bytes(self, allocation: Allocation) -> int:
-        kv_bytes = (
-            0 if self._sizes.is_paged else allocation.tokens * sum(self._sizes.kv_bytes_per_token)
-        )
-        return allocation.checkpoints * (self._state_bytes + kv_bytes)
-
-    def _device_bytes(self, allocation: Allocation) -> int:
-        """Return the bytes that an allocation takes of the memory that holds the layers."""
-        nbytes = self._context_bytes(self._to_context_size(allocation))
-        return nbytes if has_dedicated_vram() else nbytes + self._checkpoint_bytes(allocation)
-
-    def _kv_budget_used(self, allocation: Allocation, target: CacheTarget) -> int:
-        """Return how much of `target.kv_bytes` an allocation takes."""
-        nbytes = self._device_bytes(allocation) - self._overhead_bytes
-        if has_dedicated_vram():
-            # Beside a discrete GPU, checkpoints count only beyond their own budget on the host.
-            nbytes += max(0, self._checkpoint_bytes(allocation) - target.host_bytes)
-        # Working memory that a small batch leaves is not for KV.
-        return max(nbytes, allocation.tokens * sum(self._sizes.kv_bytes_per_token))
 
     def _to_context_size(self, allocation: Allocation) -> ContextSize:
         """Convert an allocation to llama.cpp's sizes, with room for a health check's tokens."""
@@ -279,25 +184,6 @@ class ContextAllocator:
         state_bytes = self._state_bytes + CELL_METADATA_BYTES * self._model.window + metadata
         return CacheSpec(
             capabilities,
-            state_bytes=state_bytes if self._has_checkpoints else 0,
+            state_bytes=state_bytes if self._fitter.has_checkpoints else 0,
             block_bytes=kv_bytes + CELL_METADATA_BYTES * BLOCK_TOKENS + metadata,
         )
-
-
-def _grow(
-    allocation: Allocation, field: str, limit: int, fits: Callable[[Allocation], bool]
-) -> Allocation:
-    """Raise `tokens` or `checkpoints` towards `limit`, as far as the result `fits`."""
-
-    def with_value(value: Any) -> Allocation:
-        return allocation._replace(**{field: value})
-
-    step = BLOCK_TOKENS if field == "tokens" else 1
-    values = range(getattr(allocation, field) + step, limit + 1, step)
-    # Simulations take time, so try both ends first.
-    if values and fits(with_value(limit)):
-        return with_value(limit)
-    if not values or not fits(with_value(values[0])):
-        return allocation
-    count = bisect_left(values, True, key=lambda value: not fits(with_value(value)))
-    return with_value(values[count - 1])

@@ -90,12 +90,16 @@ class Cluster:
     """
 
     def __init__(
-        self, gossip: Gossip, state_file: StateFile, clock: Callable[[], float] = time.time
+        self,
+        gossip: Gossip,
+        state_file: StateFile,
+        clock: Callable[[], float] = time.time,
+        model_settings: SettingsTable | None = None,
     ) -> None:
         self.changed = ChangeSignal()
         self.plan: Plan | None = None
         """The plan in force. Only `PlanSync` sets it."""
-        self.model_settings = SettingsTable()
+        self.model_settings = model_settings or SettingsTable()
         """The settings and aliases of all models. Only `AccessControl` changes it."""
         self.banned: frozenset[str] = frozenset()
         """The peers that were kicked. Only `AccessControl` changes it."""

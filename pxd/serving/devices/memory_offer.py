@@ -18,7 +18,7 @@ from pxd.cluster.plans import spares_as_pipelines
 from pxd.cluster.records import LLAMA_CPP, Device, StageReport, device_labels
 from pxd.executors.client.devices import query_free_memory
 from pxd.machine import hardware
-from pxd.machine.memory_budget import GPU_MARGIN, assign_memory_offers
+from pxd.machine.memory_budget import GPU_MARGIN, Ram, assign_memory_offers
 from pxd.planning.model import make_device_id
 from pxd.serving.cluster_state.view import Cluster
 from pxd.settings import Settings
@@ -36,11 +36,26 @@ MIN_CHANGE_IN_SHORTAGE = 16 << 20
 REPLAN_TIMEOUT_S = 10.0
 
 
+class MemoryReader:
+    """Reads this machine's memory. `devices` are as they were measured, with `uuid` and `free`."""
+
+    def __init__(self, devices: Sequence[Device]) -> None:
+        self.devices = devices
+
+    async def read_gpus(self, devices: Sequence[Device]) -> Sequence[Device]:
+        return await query_free_memory(devices)
+
+    async def read_ram(self, gpu_weight_bytes: int) -> Ram:
+        usable = await trio.to_thread.run_sync(_measure_usable_ram, gpu_weight_bytes)
+        return Ram(hardware.memory_total(), usable)
+
+
 class MemoryOffers:
     """Publishes new offers at intervals, and before each load."""
 
-    def __init__(self, cluster: Cluster, settings: Settings, devices: Sequence[Device]) -> None:
-        """`devices` are as they were measured, with `uuid` and `free`."""
+    def __init__(self, cluster: Cluster, settings: Settings, reader: MemoryReader) -> None:
+        devices = reader.devices
+        self._reader = reader
         self._cluster = cluster
         self._settings = settings
         self._devices = list(devices)
@@ -72,13 +87,13 @@ class MemoryOffers:
             holders = self._list_holders()
             if self._is_allocating():
                 return
-            measured = await query_free_memory(self._devices) if read_gpus else None
-            ram = await trio.to_thread.run_sync(_measure_usable_ram, self._count_weight_bytes())
+            measured = await self._reader.read_gpus(self._devices) if read_gpus else None
+            ram = await self._reader.read_ram(self._count_weight_bytes())
             if self._is_allocating() or holders != self._list_holders():
                 return
             if measured is not None:
                 self._record_free_memory(measured, holders)
-            self._publish(assign_memory_offers(self._settings, self._devices, ram))
+            self._publish(ram)
 
     def _record_free_memory(self, measured: Sequence[Device], holders: list[object]) -> None:
         """While a GPU's stages stay the same, a change is other programs'. Otherwise it is ours."""
@@ -94,7 +109,8 @@ class MemoryOffers:
         self._holders = holders
         self._gpus_read_at = trio.current_time()
 
-    def _publish(self, wanted: Sequence[Device]) -> None:
+    def _publish(self, ram: Ram) -> None:
+        wanted = assign_memory_offers(self._settings, self._devices, ram)
         record = self._cluster.record
         reserved = self._count_reserved_bytes()
         # A cache that is allocated whole would be emptied, though nobody needs its memory.
@@ -109,17 +125,17 @@ class MemoryOffers:
                 )
                 if keeps_caches and (has_llama_cpp or old.has_own_memory):
                     offer = max(offer, old.offer)
-            if abs(offer - old.offer) >= self._min_change(old, grows=offer > old.offer):
+            if abs(offer - old.offer) >= self._min_change(old, ram, grows=offer > old.offer):
                 label = device_labels(devices)[index]
                 log.info("%s now offers %.1f GiB to models", label, offer / GIB)
                 devices[index] = replace(old, offer=offer, is_shared=new.is_shared)
         self._cluster.update(devices=tuple(devices))
 
-    def _min_change(self, device: Device, *, grows: bool) -> float:
+    def _min_change(self, device: Device, ram: Ram, *, grows: bool) -> float:
         is_urgent = self._is_short() if grows else self._has_stage_in("failed")
         if is_urgent:
             return MIN_CHANGE_IN_SHORTAGE
-        return GPU_MARGIN if device.has_own_memory else MIN_RAM_CHANGE * hardware.memory_total()
+        return GPU_MARGIN if device.has_own_memory else MIN_RAM_CHANGE * ram.total
 
     def _is_short(self) -> bool:
         """Whether a model lacks memory, so that a few more bytes may matter."""

@@ -23,6 +23,7 @@ from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import inputs_from_records
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription
 from pxd.models.errors import ModelError, NoSuchModel
+from pxd.models.read_cost import read_cost
 from pxd.models.rope_scaling import choose_yarn_scaling
 from pxd.p2p.network import Network
 from pxd.planning.context import MIN_CONTEXT, can_hold_model
@@ -30,8 +31,8 @@ from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.check_results import CheckResults, SelfTestResult, make_cache_key
 from pxd.serving.model_manager.merge_runner import MergeRunner
 from pxd.serving.model_manager.offline import find_missing_machines
-from pxd.serving.model_manager.specs import DescribedModel, ModelSpecs
-from pxd.serving.model_manager.tokenizers import Tokenizers
+from pxd.serving.model_manager.specs import DescribedModel, ModelSpecs, ReadCost
+from pxd.serving.model_manager.tokenizers import TokenizerPool, Tokenizers
 from pxd.serving.model_manager.unsplittable import check_fits_unsplit
 from pxd.settings import DEMO_MODEL, DataFiles
 from pxd.store.cluster_view import SetEntry
@@ -71,6 +72,9 @@ class ModelManager:
         set_entry: SetEntry,
         store_settings: Callable[[str, Mapping[str, int]], Awaitable[object]],
         nursery: trio.Nursery,
+        *,
+        tokenizer_pool: TokenizerPool | None = None,
+        read_cost: ReadCost = read_cost,
     ) -> None:
         self._cluster = cluster
         self._store_settings = store_settings
@@ -78,8 +82,10 @@ class ModelManager:
         self.open_stage = self.store.open_stage
         self.pulls = Pulls(cluster, self.store, merge_runner.run, self._check)
         self.check_results = CheckResults(files.checks)
-        self.specs = ModelSpecs(cluster, self.store, describe)
-        self.tokenizers = Tokenizers(cluster, self.store, nursery)
+        self.specs = ModelSpecs(cluster, self.store, describe, read_cost)
+        self.tokenizers = Tokenizers(
+            cluster, self.store, tokenizer_pool or TokenizerPool(), nursery
+        )
 
     async def _apply_pending_8_bit_kv(self, name: str, revision: str) -> None:
         """Set `kv_bits` to 8 if the resolver picked the model's quantization on that assumption.

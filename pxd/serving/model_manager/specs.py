@@ -21,7 +21,6 @@ from pxd.models.config import ModelConfig
 from pxd.models.errors import (
     ModelError,
 )
-from pxd.models.read_cost import read_cost
 from pxd.models.vision import Vision, read_vision, read_vision_cost
 from pxd.planning.model import ModelCost
 from pxd.serving.cluster_state.view import Cluster
@@ -30,6 +29,10 @@ from pxd.store.threads import in_thread
 from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelOptions, ModelVariant, ToolSupport
 
 log = logging.getLogger("pxd.serving.models")
+
+
+ReadCost = Callable[[Path], ModelCost]
+"""Estimates a model's cost from its files. Raises `ModelError`."""
 
 
 class DescribedModel(NamedTuple):
@@ -51,7 +54,9 @@ class ModelSpecs:
         cluster: Cluster,
         store: Store,
         describe: Callable[[Path, ModelVariant], Awaitable[ModelDescription]],
+        read_cost: ReadCost,
     ) -> None:
+        self._read_cost = read_cost
         self._cluster = cluster
         self._store = store
         self._describe = describe
@@ -131,7 +136,7 @@ class ModelSpecs:
             self._store.withdraw_tools(revision)
         if left_out := (await in_thread(ModelConfig.read, path)).left_out:
             log.warning("%s has settings that pxd ignores: %s", name, ", ".join(left_out))
-        cost = combine_costs(description, await in_thread(_read_cost, path))
+        cost = combine_costs(description, await in_thread(_try_read_cost, self._read_cost, path))
         return DescribedModel(path, revision, description, cost, vision)
 
     async def _describe_variant(
@@ -201,7 +206,7 @@ def _disable_vision(variant: ModelVariant, vision: Vision | None) -> ModelVarian
     return msgspec.structs.replace(variant, vision=vision is None)
 
 
-def _read_cost(path: Path) -> ModelCost | None:
+def _try_read_cost(read_cost: ReadCost, path: Path) -> ModelCost | None:
     try:
         return read_cost(path)
     except ModelError as error:

@@ -27,18 +27,45 @@ from pxd.store.threads import in_thread
 log = logging.getLogger("pxd.serving.models")
 
 
+class TokenizerPool:
+    """Starts tokenizer processes. An idle spare one saves the next model the startup time."""
+
+    def __init__(self) -> None:
+        self._spare: ChildProcess | None = None
+
+    def open(self, name: str, path: Path, *, run_code: bool) -> TokenizerProcess:
+        return TokenizerProcess(name, path, run_code=run_code, start=self._take_process)
+
+    async def keep_spare(self) -> None:
+        try:
+            self._spare = self._spare or await start_process()
+        except OSError as error:
+            log.warning("no tokenizer process is kept ready: %s", error)
+
+    async def aclose(self) -> None:
+        if self._spare is not None:
+            await self._spare.reap()
+
+    async def _take_process(self) -> ChildProcess:
+        spare, self._spare = self._spare, None
+        if spare is not None and spare.has_exited:
+            await spare.reap()
+        return await start_process() if spare is None or spare.has_exited else spare
+
+
 class Tokenizers:
     """Starts and stops tokenizer processes, which run in `nursery`. Methods raise `ModelError`."""
 
-    def __init__(self, cluster: Cluster, store: Store, nursery: trio.Nursery) -> None:
+    def __init__(
+        self, cluster: Cluster, store: Store, pool: TokenizerPool, nursery: trio.Nursery
+    ) -> None:
+        self._pool = pool
         self._cluster = cluster
         self._store = store
         self._nursery = nursery
         self._tokenizers: dict[tuple[str, str], TokenizerProcess] = {}
         # One lock per model: an untrusted tokenizer may take long to load.
         self._start_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
-        self._spare: ChildProcess | None = None
-        """An idle process without a tokenizer, which saves the next model the startup time."""
 
     async def run(self) -> None:
         """Follow the plan until cancelled. Start a model's tokenizer while requests wait for the
@@ -57,13 +84,12 @@ class Tokenizers:
                 }
                 for name in loading - previously_loading:
                     self._nursery.start_soon(self._load_early, name)
-                if had_tokenizers and not (self._tokenizers or loading or self._spare):
-                    await self._start_spare()
+                if had_tokenizers and not (self._tokenizers or loading):
+                    await self._pool.keep_spare()
                 await change.wait()
         finally:
-            if self._spare is not None:
-                with trio.CancelScope(shield=True):
-                    await self._spare.reap()
+            with trio.CancelScope(shield=True):
+                await self._pool.aclose()
 
     def _stop_unused(self) -> None:
         for name, revision in list(self._tokenizers):
@@ -79,18 +105,6 @@ class Tokenizers:
             await self.tokenizer(name)
         except ModelError as error:
             log.debug("the tokenizer of %s is not loaded; its request will say so: %s", name, error)
-
-    async def _start_spare(self) -> None:
-        try:
-            self._spare = await start_process()
-        except OSError as error:
-            log.warning("no tokenizer process is kept ready: %s", error)
-
-    async def _take_process(self) -> ChildProcess:
-        spare, self._spare = self._spare, None
-        if spare is not None and spare.has_exited:
-            await spare.reap()
-        return await start_process() if spare is None or spare.has_exited else spare
 
     @property
     def optional_capabilities(self) -> dict[str, list[str]]:
@@ -132,12 +146,7 @@ class Tokenizers:
         and `RemoteCodeRefused` is raised only if that fails."""
         is_remote_code = await in_thread(has_remote_code, path)
         code_directory = await self._trusted_code_directory(revision) if is_remote_code else None
-        process = TokenizerProcess(
-            name,
-            code_directory or path,
-            run_code=code_directory is not None,
-            start=self._take_process,
-        )
+        process = self._pool.open(name, code_directory or path, run_code=code_directory is not None)
         try:
             await self._nursery.start(process.run)
         except ModelError as error:

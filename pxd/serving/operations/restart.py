@@ -3,7 +3,7 @@
 import logging
 import os
 import subprocess
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 
 import msgspec
 import trio
@@ -36,8 +36,13 @@ class Restarter:
     """
 
     def __init__(
-        self, network: Network, cluster: Cluster, leave: Callable[[bool], float | None]
+        self,
+        network: Network,
+        cluster: Cluster,
+        leave: Callable[[bool], float | None],
+        dry_run: Callable[[], Awaitable[list[str]]],
     ) -> None:
+        self._dry_run = dry_run
         self._network = network
         self._cluster = cluster
         self._leave = leave
@@ -61,7 +66,7 @@ class Restarter:
 
     async def _serve(self, peer: str, request: Restart) -> Restarting:
         async with self._dry_run_lock:
-            overridden = await _dry_run_start()
+            overridden = await self._dry_run()
         max_wait_s = self._leave(request.now)
         if max_wait_s is None:
             raise CallFailed("stopping", "it is stopping; `pxd start` starts it afterwards")
@@ -73,7 +78,7 @@ class Restarter:
         )
 
 
-async def _dry_run_start() -> list[str]:
+async def dry_run_start() -> list[str]:
     """Dry-run the command that the restart will run, and return `Restarting.overridden`.
 
     Raises:

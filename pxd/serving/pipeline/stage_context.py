@@ -37,6 +37,8 @@ ExecutorConfig = tuple[str, ...]
 """Identifies a kind of executor and its optional optimizations."""
 OpenExecutor = Callable[[Path, int, str], AbstractAsyncContextManager[WorkerExecutor]]
 """Opens an executor, given the model's directory, a device index and the kind of executor."""
+BeforeLoad = Callable[[], Awaitable[None]]
+"""Makes sure that the plan is one for the memory that is free now."""
 
 
 def make_weights_key(model: ModelPlan, stage: StagePlan) -> WeightsKey:
@@ -98,6 +100,7 @@ class StageContext(ABC):
         tokenizers: Tokenizers,
         open_executor: OpenExecutor,
         settings: Settings,
+        before_load: BeforeLoad,
     ) -> None:
         self.network = network
         self.cluster = cluster
@@ -108,8 +111,7 @@ class StageContext(ABC):
         self.requires_self_test = False
         """Whether new pipelines that begin here take no requests until they pass a self-test."""
         self.backoff = CrashLoopBackoff()
-        self.before_load: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
-        """Makes sure that the plan is one for the memory that is free now."""
+        self.before_load = before_load
         self.fallbacks = Fallbacks(
             parse_fast_paths(settings.disable), speculates=settings.speculate != "off"
         )

@@ -19,7 +19,7 @@ from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.group_ranks import FirstRank, OtherRank, serve_group_calls
 from pxd.serving.pipeline.slow_node import Slowdown
 from pxd.serving.pipeline.stage import Stage
-from pxd.serving.pipeline.stage_context import Assignment, OpenExecutor, StageContext
+from pxd.serving.pipeline.stage_context import Assignment, BeforeLoad, OpenExecutor, StageContext
 from pxd.serving.pipeline.stage_report import HeadReport
 from pxd.serving.pipeline.write_budget import WriteBudget
 from pxd.settings import Settings
@@ -50,8 +50,9 @@ class StageHost(StageContext):
         tokenizers: Tokenizers,
         open_executor: OpenExecutor,
         settings: Settings,
+        before_load: BeforeLoad,
     ) -> None:
-        super().__init__(network, cluster, models, tokenizers, open_executor, settings)
+        super().__init__(network, cluster, models, tokenizers, open_executor, settings, before_load)
         self.offload_budget = WriteBudget(settings.kv_offload_bytes)
         """The bytes that the pipelines which begin here may write on each of their stages."""
         self._slowdown = Slowdown()

@@ -177,11 +177,10 @@ async def test_with_limited_memory_no_process_is_kept_beside_a_stage(
         borrowed.append(len(opened))
         yield
 
-    executors.borrow_memory = borrow
     with trio.fail_after(DEADLINE_S):
-        await executors.describe(before)
+        await executors.describe(before, borrow_memory=borrow)
         async with executors.open(model, 0, "mlx"):
-            await executors.describe(meanwhile)
+            await executors.describe(meanwhile, borrow_memory=borrow)
             assert [psutil.pid_exists(each.pid) for each in opened] == [False, True, False]
     assert borrowed == [2]
 

@@ -12,7 +12,7 @@ from pxd.executors.loading import stage_memory
 from pxd.machine import hardware
 from pxd.machine.memory_budget import GPU_MARGIN
 from pxd.serving.devices import memory_offer
-from pxd.serving.devices.memory_offer import MemoryOffers
+from pxd.serving.devices.memory_offer import MemoryOffers, MemoryReader
 from pxd.settings import Settings
 from tests.control.leader import Leader, Models, description
 
@@ -27,7 +27,7 @@ async def test_a_macs_offer_follows_large_changes_within_its_limits(
     mac = Device(kind="metal", memory_limit=21 * GIB, offer=16 * GIB)
     leader = Leader(Models(description), a=16)
     leader.record("a", devices=(mac,))
-    offers = MemoryOffers(leader.view, SETTINGS, [mac])
+    offers = MemoryOffers(leader.view, SETTINGS, MemoryReader([mac]))
     for usable, expected in [(16.5, 16), (30, 21), (10, 10), (1, 8)]:
         monkeypatch.setattr(memory_offer, "_measure_usable_ram", lambda _, gib=usable: gib * GIB)
         await offers.before_load()
@@ -40,7 +40,7 @@ async def test_a_card_offers_what_is_free_and_what_its_stages_hold(
     card = Device(kind="cuda", memory=24 * GIB, free=24 * GIB, offer=24 * GIB - GPU_MARGIN)
     leader = Leader(Models(lambda: description(6, GIB)), a=24)
     leader.record("a", devices=(card,))
-    offers = MemoryOffers(leader.view, SETTINGS, [card])
+    offers = MemoryOffers(leader.view, SETTINGS, MemoryReader([card]))
 
     async def offer_gib(free_gib: int) -> float:
         async def query(_: Sequence[Device]) -> list[Device]:

@@ -1,0 +1,147 @@
+"""Decides how large a llama.cpp cache gets. This needs no llama.cpp.
+
+If the device has less memory than planned, the cache gives up the tokens beyond 64k, then the
+layout, and then more tokens.
+"""
+
+from bisect import bisect_left
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from pxd.executors.loading.stage_memory import (
+    LOW_MEMORY_ADVICE,
+)
+from pxd.executors.protocol import CacheTarget, NoMemory
+from pxd.planning.context import bisect_max_tokens
+from pxd.planning.cost.llama_cpp_cache import LayerSizes
+from pxd.planning.layout import fit_layout, smallest_layout
+from pxd.planning.model import AGENT_CONTEXT, Layout
+from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
+
+MAX_EXTRA_KV_RAM = 1 << 30
+"""In host RAM, the pool exceeds the context by half, but by at most this many bytes."""
+MAX_CHECKPOINTS = 64
+MAX_CHECKPOINT_BYTES = 4 << 30
+"""More than two checkpoints must fit into this."""
+
+
+class Allocation(NamedTuple):
+    """What a stage holds beside its weights."""
+
+    tokens: int  # of all requests and cached prefixes together
+    layout: Layout
+    checkpoints: int  # in the host's memory
+
+    def __str__(self) -> str:
+        return (
+            f"a cache of {self.tokens:,} tokens (batch: {self.layout.batch:,}, "
+            f"requests at once: {self.layout.requests})"
+        )
+
+
+@dataclass(frozen=True, kw_only=True)
+class CacheFitter:
+    sizes: LayerSizes
+    context_bytes: Callable[[Allocation], int]  # of its cache and compute buffer
+    overhead_bytes: int  # what plans count for a context beside its `kv_bytes`
+    has_vram: bool
+    uploads_experts: bool
+    read_free_ram: Callable[[], int]
+
+    @property
+    def has_checkpoints(self) -> bool:
+        return any(self.sizes.state_bytes) or not self.sizes.is_paged
+
+    def fit(self, target: CacheTarget, free_bytes: int) -> Allocation:
+        """Return as much of `target` as its limit and `free_bytes` hold. Raises `NoMemory`."""
+        smallest = self._fit_smallest(target, free_bytes)
+        limit_bytes = max(target.kv_bytes, self.kv_budget_used(smallest, target))
+
+        def fits(allocation: Allocation) -> bool:
+            is_within_plan = self.kv_budget_used(allocation, target) <= limit_bytes
+            return is_within_plan and self.device_bytes(allocation) <= free_bytes
+
+        layout = fit_layout(
+            target.layout,
+            lambda tried: fits(smallest._replace(layout=tried)),
+            uploads_experts=self.uploads_experts,
+        )
+        allocation = _grow(smallest._replace(layout=layout), "tokens", target.context, fits)
+        # Memory that is still left caches more conversations.
+        max_checkpoints = self._max_checkpoints(allocation)
+        allocation = _grow(allocation, "checkpoints", min(16, max_checkpoints), fits)
+        allocation = _grow(allocation, "tokens", self._max_pool_tokens(target.context), fits)
+        return _grow(allocation, "checkpoints", max_checkpoints, fits)
+
+    def _fit_smallest(self, target: CacheTarget, free_bytes: int) -> Allocation:
+        """Return the smallest layout, with the context that comes before a larger one."""
+        empty = Allocation(0, smallest_layout(target.layout), 1 if self.has_checkpoints else 0)
+        tokens = bisect_max_tokens(
+            BLOCK_TOKENS,
+            max(round_up_to_blocks(target.min_context), min(target.context, AGENT_CONTEXT)),
+            lambda count: self.device_bytes(empty._replace(tokens=count)) <= free_bytes,
+        )
+        if not tokens:
+            raise NoMemory(f"the weights leave no memory for KV caches; {LOW_MEMORY_ADVICE}")
+        if tokens < target.min_context:
+            raise NoMemory(
+                f"--context asks for {target.min_context:,} tokens, but the free memory holds "
+                f"{tokens:,}; close other programs, or lower --context"
+            )
+        return empty._replace(tokens=tokens)
+
+    def _max_pool_tokens(self, context: int) -> int:
+        """Return the tokens that are worth holding for all requests and cached prefixes."""
+        if not self.sizes.is_paged:
+            return context
+        if self.has_vram:
+            return 2 * context
+        affordable = MAX_EXTRA_KV_RAM // max(1, sum(self.sizes.kv_bytes_per_token))
+        return round_up_to_blocks(context + min(context // 2, affordable))
+
+    def _max_checkpoints(self, allocation: Allocation) -> int:
+        if not self.has_checkpoints:
+            return 0
+        nbytes = self._checkpoint_bytes(allocation._replace(checkpoints=1))
+        count = min(MAX_CHECKPOINTS, max(2, MAX_CHECKPOINT_BYTES // nbytes))
+        return min(count, self.read_free_ram() // 2 // nbytes) if self.has_vram else count
+
+    def _checkpoint_bytes(self, allocation: Allocation) -> int:
+        kv_bytes = (
+            0 if self.sizes.is_paged else allocation.tokens * sum(self.sizes.kv_bytes_per_token)
+        )
+        return allocation.checkpoints * (sum(self.sizes.state_bytes) + kv_bytes)
+
+    def device_bytes(self, allocation: Allocation) -> int:
+        """Return the bytes that an allocation takes of the memory that holds the layers."""
+        nbytes = self.context_bytes(allocation)
+        return nbytes if self.has_vram else nbytes + self._checkpoint_bytes(allocation)
+
+    def kv_budget_used(self, allocation: Allocation, target: CacheTarget) -> int:
+        """Return how much of `target.kv_bytes` an allocation takes."""
+        nbytes = self.device_bytes(allocation) - self.overhead_bytes
+        if self.has_vram:
+            # Beside a discrete GPU, checkpoints count only beyond their own budget on the host.
+            nbytes += max(0, self._checkpoint_bytes(allocation) - target.host_bytes)
+        # Working memory that a small batch leaves is not for KV.
+        return max(nbytes, allocation.tokens * sum(self.sizes.kv_bytes_per_token))
+
+
+def _grow(
+    allocation: Allocation, field: str, limit: int, fits: Callable[[Allocation], bool]
+) -> Allocation:
+    """Raise `tokens` or `checkpoints` towards `limit`, as far as the result `fits`."""
+
+    def with_value(value: Any) -> Allocation:
+        return allocation._replace(**{field: value})
+
+    step = BLOCK_TOKENS if field == "tokens" else 1
+    values = range(getattr(allocation, field) + step, limit + 1, step)
+    # Simulations take time, so try both ends first.
+    if values and fits(with_value(limit)):
+        return with_value(limit)
+    if not values or not fits(with_value(values[0])):
+        return allocation
+    count = bisect_left(values, True, key=lambda value: not fits(with_value(value)))
+    return with_value(values[count - 1])
