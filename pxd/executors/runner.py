@@ -333,11 +333,9 @@ class RunnerConfig(NamedTuple):
     encode_image: EncodeImage | None = None  # only on a first stage that takes images
     step_tokens: int = 0  # the max tokens of a step; if 0, `worker/step_size.py` measures it
     mtp_head: MtpHead | None = None  # only on the last stage, and not in a TP group
-    keep_draft_states: Callable[[ForwardBatch, Mapping[int, int]], bool] | None = None
-    """Asks the runner to keep the state before each draft token of the next batch, given their
-    number by request. If it returns True, a `KVCache.truncate` right after that batch rolls back
-    state, too."""
-    runs_ahead: bool = False  # see `worker/run_ahead.py`
+    keep_draft_states: Callable[[ForwardBatch, int], bool] | None = None
+    """Asks the runner to keep the state after each of the next batch's n draft tokens. If it
+    returns True, a `KVCache.truncate` right after that batch rolls back state, too."""
     rebuild_cache: Callable[[CacheTarget], None] | None = None
     """Replaces `kv_cache` with an empty one of another size. If that fails, no cache is left."""
     set_attention_bytes: Callable[[int], None] = lambda _: None

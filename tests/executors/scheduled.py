@@ -170,7 +170,6 @@ class ScheduledPipeline:
             step, body = replace(step, tensor=tensor), bytes(hidden)
         sampled, _ = run_step(self.engines[-1], step, body)
         assert isinstance(sampled, Sampled), sampled
-        self.engines[-1].run_ahead()
         return list(sampled.tokens)
 
     def _encode(self, job: ImageJob, inputs: ImageInputs) -> None:

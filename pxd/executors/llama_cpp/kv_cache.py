@@ -66,7 +66,7 @@ class LlamaKVCache(PagedKVCache):
         sequence.length = end
         sequence.has_draft_states = self._keeps_draft_states
 
-    def keep_draft_states(self, count: int, *, is_one_call: bool, is_whole_row: bool) -> bool:
+    def keep_draft_states(self, count: int, *, is_one_call: bool) -> bool:
         """Return whether llama.cpp can roll back `count` draft tokens of the next batch.
 
         Implements `RunnerConfig.keep_draft_states`. The answer is also remembered: `commit` notes
@@ -75,9 +75,7 @@ class LlamaKVCache(PagedKVCache):
         model = self.context.model
         # KV that has left a sliding window survives only until the next `llama_decode` call.
         keeps_windows = is_one_call or not model.window
-        # Snapshots are of the states after a call's tokens, and not of the one before them.
-        has_snapshots = count <= self.context.size.snapshots and not is_whole_row
-        keeps_recurrent = has_snapshots or not model.is_recurrent
+        keeps_recurrent = count <= self.context.size.snapshots or not model.is_recurrent
         self._keeps_draft_states = keeps_windows and keeps_recurrent
         return self._keeps_draft_states
 

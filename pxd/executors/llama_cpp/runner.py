@@ -5,8 +5,7 @@ A *step* is one batch from the scheduler, and a *row* is one request's consecuti
 belongs to an embedding request, which needs the final hidden state of each of its tokens.
 """
 
-import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -16,10 +15,9 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.executors.batch_images import BatchImages
-from pxd.executors.checks.fast_paths import is_fast_path_allowed
 from pxd.executors.llama_cpp.allocator import ContextAllocator
 from pxd.executors.llama_cpp.context import Batch, ContextSize, Floats, LlamaContext
-from pxd.executors.llama_cpp.library import count_cores, find_gpus
+from pxd.executors.llama_cpp.library import count_cores
 from pxd.executors.llama_cpp.model import Embedding
 from pxd.executors.llama_cpp.mtp_head import LlamaMtpHead
 from pxd.executors.llama_cpp.sizes import max_batch
@@ -28,7 +26,6 @@ from pxd.executors.loading.threads import ThreadCount, adaptive_threads
 from pxd.executors.protocol import CacheTarget
 from pxd.executors.runner import EncodeImage, ForwardBatch, ForwardOutput, RunnerConfig
 from pxd.executors.sampling.numpy_ops import NumpyOps
-from pxd.executors.worker.async_decode import FAST_PATH, FORCE_ENV_VAR
 from pxd.models.formats.dtypes import to_float32
 from pxd.models.gguf.projector import Projector
 from pxd.scheduler.chunked_prefill import avoid_short_tail
@@ -116,7 +113,6 @@ class LlamaRunner:
             step_tokens=MAX_STEP_TOKENS if first and last else max_batch(),
             mtp_head=mtp_head,
             keep_draft_states=self._keep_draft_states,
-            runs_ahead=first and last and _is_worth_running_ahead(),
             rebuild_cache=self._rebuild_cache,
         )
 
@@ -178,13 +174,10 @@ class LlamaRunner:
         for context in filter(None, (self._context, self._mtp_head)):
             context.set_threads(count)
 
-    def _keep_draft_states(self, batch: ForwardBatch, num_drafts: Mapping[int, int]) -> bool:
-        """Return whether llama.cpp itself can roll back the draft tokens of `batch`."""
-        return self.kv_cache.keep_draft_states(
-            max(num_drafts.values()),
-            is_one_call=len(list(self._split_into_calls(batch))) == 1,
-            is_whole_row=any(row.count <= num_drafts.get(row.request, 0) for row in batch.rows),
-        )
+    def _keep_draft_states(self, batch: ForwardBatch, count: int) -> bool:
+        """Return whether llama.cpp itself can roll back `count` draft tokens of `batch`."""
+        num_calls = len(list(self._split_into_calls(batch)))
+        return self.kv_cache.keep_draft_states(count, is_one_call=num_calls == 1)
 
     def _split_into_calls(self, batch: ForwardBatch) -> Iterator[_DecodeCall]:
         """Yield a call for each group of rows, or several for a row that is too long for one."""
@@ -235,12 +228,6 @@ class LlamaRunner:
 
     def deterministic(self) -> AbstractContextManager[None]:
         return self._threads.fixed()
-
-
-def _is_worth_running_ahead() -> bool:
-    """A CPU does not idle between steps: the daemon needs one of its cores."""
-    is_forced = os.environ.get(FORCE_ENV_VAR) == "on"
-    return (bool(find_gpus()) or is_forced) and is_fast_path_allowed(FAST_PATH)
 
 
 def _split_at_images(batch: ForwardBatch) -> Iterator[tuple[int, Row, bool]]:

@@ -224,8 +224,6 @@ class Worker:
                 self._frames.send(*self._step(command, body))
                 if command.rows and self._heartbeat is not None:
                     self._heartbeat.extend()
-                if isinstance(self._engine, Engine):
-                    self._engine.run_ahead()
             elif isinstance(command, EncodeImageInputs):
                 self._encode_image(command, body)
                 del body  # Do not keep the pixels alive until the next command.

@@ -12,8 +12,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import cast
 
-from msgspec.structs import replace
-
 from pxd.executors.runner import ForwardBatch, KVCache, ModelRunner, StatefulKVCache
 from pxd.executors.worker.request_state import RequestState
 from pxd.wire import Buffer, Row, Step, Tensor
@@ -83,10 +81,7 @@ class DraftRollback:
         batch: ForwardBatch,
         requests: Mapping[int, RequestState],
     ) -> None:
-        """Before the forward pass, save what is needed to undo the step's draft tokens.
-
-        `batch` may lack a row's first token, which has run ahead and is never undone.
-        """
+        """Before the forward pass, save what is needed to undo the step's draft tokens."""
         num_drafts = {}
         for row in step.rows:
             if count := row.num_draft_tokens(requests[row.request].num_scored):
@@ -94,8 +89,9 @@ class DraftRollback:
         if not num_drafts:
             return
         keep_states = runner.config.keep_draft_states
-        backend_keeps_states = keep_states is not None and keep_states(batch, num_drafts)
-        step = replace(step, rows=batch.rows, tensor=batch.inputs)
+        backend_keeps_states = keep_states is not None and keep_states(
+            batch, max(num_drafts.values())
+        )
         for request_id, count in num_drafts.items():
             if backend_keeps_states:
                 replay = Replay.from_step(step, batch.body, request_id, snapshot=None)

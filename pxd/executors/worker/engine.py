@@ -27,7 +27,6 @@ import copy
 import dataclasses
 import logging
 from collections.abc import Callable, Collection, Sequence
-from functools import partial
 from pathlib import Path
 from typing import cast
 
@@ -63,7 +62,6 @@ from pxd.executors.worker.async_decode import AsyncDecoder, open_async_decoder
 from pxd.executors.worker.draft_rollback import DraftRollback, Replay
 from pxd.executors.worker.mtp import MtpDrafter
 from pxd.executors.worker.request_state import RequestState
-from pxd.executors.worker.run_ahead import RunAhead
 from pxd.executors.worker.step_checks import (
     check_copies,
     check_draft_tokens,
@@ -80,7 +78,7 @@ from pxd.executors.worker.step_checks import (
 )
 from pxd.executors.worker.step_errors import classify_step_error
 from pxd.executors.worker.step_size import max_step_samples, profile_max_step_tokens
-from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
+from pxd.scheduler.blocks import blocks_for
 from pxd.units import format_layer_range
 from pxd.wire import Buffer, CacheLimits, DType, Row, Step, Tensor
 
@@ -120,7 +118,6 @@ class Engine:
         """Encodings by `ImageSpan.digest`. `ImageThread` adds and evicts them as the head says."""
         self._offloader: KVOffloader | None = None
         self._async_decoder: AsyncDecoder | None = None
-        self._run_ahead = RunAhead()
         self._mtp: MtpDrafter | None = None
         self._session: int | None = None  # whose KV the cache holds
         self._cache_limits: CacheLimits | None = None
@@ -196,7 +193,6 @@ class Engine:
         Keep `_keep_only_applied_fields` in `tensor_parallel/shard_engine.py` in step with this.
         """
         runner = self._require_runner()
-        self._run_ahead.begin_step(step.rows)
         if self._async_decoder is not None:
             self._async_decoder.cancel_if_mispredicted(step, body)
         if step.session != self._session:
@@ -223,11 +219,6 @@ class Engine:
         except Exception as error:
             raise self._abort_step(runner, step, error) from error
 
-    def run_ahead(self) -> None:
-        """Use the time until the next step; see `run_ahead.py`."""
-        if (runner := self.runner) is not None:
-            self._run_ahead.run(lambda *inputs: runner.forward(self._build_batch(runner, *inputs)))
-
     def _abort_step(self, runner: ModelRunner, step: Step, error: Exception) -> StepRejected:
         """Drop the requests of a failed step, and return the exception that reports it."""
         lost = self._discard_requests(runner, step)
@@ -241,7 +232,6 @@ class Engine:
             self._requests.pop(request, None)
             self._draft_rollback.remove(request)
         if requests and self.runner is not None:
-            self._run_ahead.forget(requests)
             self._cancel_async()
             self.runner.kv_cache.free(requests)
 
@@ -320,9 +310,7 @@ class Engine:
         # A shallow copy shares the runner, but gets its own tables of requests below.
         isolated = copy.copy(self)
         self._draft_rollback.flush_backend_states(runner.kv_cache)
-        self._run_ahead.begin_step(())
         isolated._requests = {}
-        isolated._run_ahead = RunAhead()
         isolated._offloader = None
         isolated._draft_rollback = DraftRollback()
         isolated._async_decoder = None
@@ -374,7 +362,6 @@ class Engine:
 
     def _end_session(self, runner: ModelRunner) -> None:
         self._session = None
-        self._run_ahead.forget(self._requests)
         self._requests.clear()
         self._draft_rollback.clear()
         self._checkpoints.clear()
@@ -486,7 +473,17 @@ class Engine:
     def _execute(self, runner: ModelRunner, step: Step, body: Buffer) -> StepOutput:
         """Run the forward pass, record the requests' new lengths, and save checkpoints."""
         cache = runner.kv_cache
-        output = self._run_ahead.forward(step, body, partial(self._forward, runner, step))
+        pooled = {row.request for row in step.rows if self._requests[row.request].is_pooled}
+        forward_batch = self._build_batch(runner, step.rows, step.tensor, body, pooled)
+        if self._mtp is not None and step.mtp_tokens is not None:
+            forward_batch = dataclasses.replace(forward_batch, for_mtp=True)
+        is_stateful = cache.spec.state_bytes > 0
+        if is_stateful:
+            self._draft_rollback.prepare(runner, step, forward_batch, self._requests)
+        early_output = (
+            self._async_decoder.take_output() if self._async_decoder is not None else None
+        )
+        output = early_output or runner.forward(forward_batch)
         for row in step.rows:
             request = self._requests[row.request]
             request.seq_len = row.position + row.count
@@ -496,21 +493,6 @@ class Engine:
         self._checkpoints.save(step)
         return self._make_step_output(runner, step, output)
 
-    def _forward(
-        self, runner: ModelRunner, step: Step, rows: Sequence[Row], inputs: Tensor, body: Buffer
-    ) -> ForwardOutput:
-        """Compute `rows`, which are those of `step` without a token that has run ahead."""
-        pooled = {row.request for row in rows if self._requests[row.request].is_pooled}
-        forward_batch = self._build_batch(runner, rows, inputs, body, pooled)
-        if self._mtp is not None and step.mtp_tokens is not None:
-            forward_batch = dataclasses.replace(forward_batch, for_mtp=True)
-        if runner.kv_cache.spec.state_bytes > 0:
-            self._draft_rollback.prepare(runner, step, forward_batch, self._requests)
-        early_output = (
-            self._async_decoder.take_output() if self._async_decoder is not None else None
-        )
-        return early_output or runner.forward(forward_batch)
-
     def _make_step_output(
         self, runner: ModelRunner, step: Step, output: ForwardOutput
     ) -> StepOutput:
@@ -518,9 +500,6 @@ class Engine:
             results = self._sample(step, output)
             if self._mtp is not None and step.mtp_tokens is not None:
                 self._run_mtp(runner, self._mtp, step, output, results)
-            if runner.config.runs_ahead and results and len(self._requests) == 1:
-                num_blocks = len(runner.kv_cache.block_table(step.rows[0].request))
-                self._run_ahead.plan(step, results[-1], num_blocks * BLOCK_TOKENS)
             return tuple(results)
         tensor, hidden_states = runner.to_wire(output.values)
         check_finite(step.rows, tensor, hidden_states)
@@ -591,7 +570,6 @@ class Engine:
         new = (new_request.request for new_request in step.new_requests)
         involved = tuple(dict.fromkeys((*unique_request_ids(step.rows), *new)))
         lost = (*involved, *runner.kv_cache.discard(involved))
-        self._run_ahead.forget(lost)
         for request in lost:
             self._requests.pop(request, None)
             self._draft_rollback.remove(request)

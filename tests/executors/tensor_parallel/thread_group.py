@@ -64,9 +64,6 @@ class ThreadGroup:
         capabilities = Capabilities.combine([info.capabilities for info in infos])
         self.info = replace(infos[0], capabilities=capabilities)
 
-    def run_ahead(self) -> None:
-        """Do nothing, as a group decodes synchronously."""
-
     def step(self, step: Step, body: Buffer) -> Any:
         """Return the output of rank 0."""
 
