@@ -9,6 +9,7 @@ being drained, is reported once through `on_frames_lost`
 """
 
 import logging
+import math
 from collections.abc import Awaitable, Callable
 from weakref import WeakKeyDictionary
 
@@ -24,6 +25,8 @@ log = logging.getLogger("pxd.p2p")
 
 IDLE_AFTER_S = 5.0
 """Seconds without a frame after which a channel may move to another path."""
+RETRY_DIRECT_S = (0.0, 30.0, 300.0, 3600.0)
+"""The pauses between tries of a silent data port. Behind a firewall, each try delays a turn."""
 
 
 class _Channel:
@@ -39,6 +42,9 @@ class _Channel:
         self.ended = trio.Event()
         """Set when the peer has read all of `stream`, or `stream` has broken."""
         self.last_used_at = float("-inf")
+        self.num_fallbacks = 0
+        """How often in a row a libp2p stream has had to stand in for the direct channel."""
+        self.retry_direct_at = math.inf
         self.is_draining = False
         """Whether `stream` is being closed on purpose, so that no frames are lost with it."""
 
@@ -100,23 +106,27 @@ class FrameOutbox:
                 and stream.connection.relay
                 and session.has_direct_connection
             ):
-                await self._drain_relayed_stream(channel, stream)
+                await self._drain_stream(channel, stream)
             elif not channel.is_idle:
                 return stream  # Frames may still be in flight, and newer ones must not overtake.
-            elif session.connection.host == channel.host:
-                return stream  # The path has not changed.
-            else:
+            elif session.connection.host != channel.host:
                 self._on_frames_lost(session.peer)  # The old path may have died with frames in it.
+            elif (
+                isinstance(stream, Libp2pFrames) and trio.current_time() >= channel.retry_direct_at
+            ):
+                await self._drain_stream(channel, stream)
+            else:
+                return stream
             stream.close()
         return await self._open_new_stream(session, channel)
 
-    async def _drain_relayed_stream(self, channel: _Channel, stream: Libp2pFrames) -> None:
+    async def _drain_stream(self, channel: _Channel, stream: Libp2pFrames) -> None:
         """Wait until the peer has read everything, so that newer frames cannot overtake it."""
         channel.is_draining = True
         await stream.finish()
         await channel.ended.wait()
         if stream.connection.muxer.closed.is_set():
-            raise StreamClosed("lost the relay")
+            raise StreamClosed("lost the connection")
 
     async def _open_new_stream(self, session: Session, channel: _Channel) -> FrameStream:
         # Keep this line first. If the session has ended it raises, and `send` must still find the
@@ -125,6 +135,13 @@ class FrameOutbox:
         channel.stream = None
         channel.is_draining = False
         stream = await self._open_stream(session)
+        if isinstance(stream, Libp2pFrames) and not stream.connection.relay:
+            pause_s = RETRY_DIRECT_S[min(channel.num_fallbacks, len(RETRY_DIRECT_S) - 1)]
+            channel.retry_direct_at = trio.current_time() + pause_s
+            channel.num_fallbacks += 1
+        else:
+            channel.retry_direct_at = math.inf
+            channel.num_fallbacks = 0
         channel.stream = stream
         channel.ended = trio.Event()
         session.streams.add(stream)

@@ -493,9 +493,17 @@ class Head:
             self._wake.set()
 
     def cancel_requests_from(self, ingress: str) -> None:
-        for owner, request in list(self._request_ids):
-            if owner == ingress:
-                self.cancel(owner, request)
+        """End the requests of an ingress that seems gone. It is told, in case it is not."""
+        failure = Failure("unreachable", "this machine seemed to be offline")
+        for (owner, _), request_id in list(self._request_ids.items()):
+            if owner == ingress and self._scheduler is not None:
+                self._scheduler.cancel(request_id)
+                self._fail_request(request_id, failure)
+                self._wake.set()
+
+    @property
+    def is_serving(self) -> bool:
+        return self._scheduler is not None and not self._is_paused
 
     def set_stopped(self, *, is_stopped: bool) -> None:
         """Set whether the model is being unloaded, in which case its KV is offloaded at once."""

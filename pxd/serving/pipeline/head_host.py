@@ -9,7 +9,7 @@ from collections import Counter
 import trio
 
 from pxd.cluster.pipeline_status import Members
-from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spares_as_pipelines
 from pxd.p2p.network import CallFailed, Network
 from pxd.planning.pass_cost import estimate_pass_cost
 from pxd.scheduler.chunk_size import PassCost
@@ -41,6 +41,8 @@ class HeadHost:
         self._stages = stages
         self._heads: dict[str, Head] = {}
         """By pipeline id."""
+        self._planned_ids: set[str] = set()
+        self._submitted = trio.Event()
         self._outbox = Outbox(network, nursery)
         self._nursery = nursery
         self._metrics = metrics
@@ -61,6 +63,9 @@ class HeadHost:
     async def run(self) -> None:
         """Send heartbeats to ingresses, until cancelled."""
         while True:
+            self._submitted = trio.Event()
+            if not self.count_requests_by_device():
+                await self._submitted.wait()
             for tick in range(1, PROGRESS_PER_HEARTBEAT + 1):
                 await trio.sleep(HEARTBEAT_S / PROGRESS_PER_HEARTBEAT)
                 is_heartbeat_due = tick == PROGRESS_PER_HEARTBEAT
@@ -75,13 +80,16 @@ class HeadHost:
             for pipeline in model.all_pipelines
             if pipeline.head == self._network.peer_id
         }
-        spares = {
-            (model.name, spare.device_and_layers) for model in plan.models for spare in model.spares
+        loaded = {
+            _identify_first_stage(model.name, pipeline)
+            for model in plan.models
+            for pipeline in (*model.all_pipelines, *spares_as_pipelines(model))
         }
+        self._planned_ids = set(wanted)
         for pipeline_id in self._heads.keys() - wanted.keys():
             head = self._heads[pipeline_id]
             # While its stage stays loaded, the pipeline may return, and resume its session.
-            if (head.model_name, head.pipeline.stages[0].device_and_layers) not in spares:
+            if _identify_first_stage(head.model_name, head.pipeline) not in loaded:
                 self._heads.pop(pipeline_id).cancel_scope.cancel()
         for pipeline_id in wanted.keys() - self._heads.keys():
             pipeline, model = wanted[pipeline_id]
@@ -99,18 +107,30 @@ class HeadHost:
         """Update the heads. Call it whenever a record or a member's state has changed."""
         for head in self._heads.values():
             head.on_change(members)
+        # A successor's session has emptied the stage.
+        for old_id in self._heads.keys() - self._planned_ids:
+            old = self._heads[old_id]
+            planned = (self._heads[pipeline_id] for pipeline_id in self._planned_ids)
+            taken = [
+                _identify_first_stage(head.model_name, head.pipeline)
+                for head in planned
+                if head.is_serving
+            ]
+            if _identify_first_stage(old.model_name, old.pipeline) in taken:
+                self._heads.pop(old_id).cancel_scope.cancel()
 
     def on_peer_gone(self, peer: str) -> None:
         """Note that `peer` is dead, has left or has restarted, so nobody waits for its tokens."""
-        self._outbox.discard_queue(peer)
         for head in self._heads.values():
             head.cancel_requests_from(peer)
+        self._outbox.on_ingress_gone(peer)
 
     async def _submit(self, peer: str, submission: Submission) -> None:
         head = self._heads.get(submission.pipeline)
         if head is None:
             raise CallFailed("unknown-pipeline", "this machine is not the head of that pipeline")
         head.submit(peer, submission)
+        self._submitted.set()
 
     def cancel(self, peer: str, frame: Cancel) -> None:
         for head in self._heads.values():
@@ -126,6 +146,10 @@ class HeadHost:
             senders = senders[-1:]  # Only the last stage samples.
         if peer in senders:
             head.receive_frame(peer, frame)
+
+
+def _identify_first_stage(model: str, pipeline: PipelinePlan) -> object:
+    return model, pipeline.stages[0].device_and_layers
 
 
 def _price_passes(model: ModelPlan, pipeline: PipelinePlan) -> PassCost:

@@ -4,6 +4,7 @@ A head runs a pipeline, and an ingress is the node that a request's client talks
 `index` is the position of its first token, from which the ingress detects duplicates and gaps.
 """
 
+import itertools
 import logging
 
 import trio
@@ -32,6 +33,7 @@ class Outbox:
         self._nursery = nursery
         self._queues: dict[str, dict[str, Output]] = {}
         """By ingress and request. Each inner dict has its own `_flush_queue` task."""
+        self._gone: set[str] = set()
 
     def put(self, ingress: str, output: Output) -> None:
         """Queue an output. A request's outputs have no gaps, and none may follow its end."""
@@ -53,32 +55,34 @@ class Outbox:
             _pop_oldest(queue)
         queue[output.request] = output
 
-    def discard_queue(self, ingress: str) -> None:
-        """Drop all outputs for an ingress that is gone or has restarted."""
-        # The `_flush_queue` task holds the same dict, and ends when that is empty.
-        self._queues.pop(ingress, {}).clear()
+    def on_ingress_gone(self, ingress: str) -> None:
+        """Give up what is queued once a send fails. The ingress may still be connected."""
+        if ingress in self._queues:
+            self._gone.add(ingress)
 
     async def _flush_queue(self, ingress: str, queue: dict[str, Output]) -> None:
         """Send all waiting outputs, the oldest request first."""
-        has_warned = False
         while queue:
             output = _pop_oldest(queue)
             if len(output.logprobs) > MAX_LOGPROBS_PER_FRAME:
                 output, rest = _split_output(output)
                 queue[output.request] = rest
-            # Retry until it is sent, or `discard_queue` has dropped this queue.
-            while self._queues.get(ingress) is queue:
-                try:
-                    await self._network.send(ingress, output)
-                    break
-                except NetworkError as error:
-                    # Sending twice is harmless, since tokens carry their index.
-                    if not has_warned:
-                        log.warning("cannot send tokens to ingress %s: %s", ingress, error)
-                    has_warned = True
-                    await trio.sleep(RETRY_S)
-        if self._queues.get(ingress) is queue:
-            del self._queues[ingress]
+            await self._send(ingress, output)
+        del self._queues[ingress]
+        self._gone.discard(ingress)
+
+    async def _send(self, ingress: str, output: Output) -> None:
+        """Try until it is sent. Sending twice is harmless, since tokens carry their index."""
+        for num_failures in itertools.count():
+            try:
+                await self._network.send(ingress, output)
+                return
+            except NetworkError as error:
+                if ingress in self._gone:
+                    return  # It has lost the connection too, and submits again.
+                if not num_failures:
+                    log.warning("cannot send tokens to ingress %s: %s", ingress, error)
+                await trio.sleep(RETRY_S)
 
 
 def _pop_oldest(outputs: dict[str, Output]) -> Output:

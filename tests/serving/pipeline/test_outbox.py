@@ -131,7 +131,7 @@ async def test_it_tries_again_until_the_ingress_is_gone(
     ingress.places.release()
     outbox.put("x", output("a", 1, 2))
     await trio.sleep(10)
-    outbox.discard_queue("x")
+    outbox.on_ingress_gone("x")
     await trio.sleep(10)
     ingress.failures = 0
     outbox.put("x", output("new", 0, 1))
