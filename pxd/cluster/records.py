@@ -285,6 +285,14 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
         return self.decode_s * max(1.0, self.slow)
 
 
+_NO_MEASUREMENTS = {
+    name: 0
+    for name in StageReport.__struct_fields__
+    if name.startswith(("decode_", "prefill_", "token", "concurrent_", "ttft_"))
+    or name in ("progress", "kv", "kv_held", "held_tokens")
+}
+
+
 class PeerLink(msgspec.Struct, frozen=True, array_like=True):
     """The network path from this node to `peer`. 0 means not measured yet."""
 
@@ -602,6 +610,12 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     def memory(self) -> int:
         """The bytes that all devices offer to models."""
         return sum(device.offer for device in self.devices)
+
+    def without_measurements(self) -> "NodeRecord":
+        """Return the record without the figures that keep changing while all is well."""
+        replace = msgspec.structs.replace
+        stages = tuple(replace(stage, **_NO_MEASUREMENTS) for stage in self.stages)
+        return replace(self, version=0, links=(), downloads=(), free_disk=None, stages=stages)
 
     def can_send_model(self, model: str) -> bool:
         """Return whether the node can send files of a model."""

@@ -11,7 +11,8 @@ hold its routed experts.
 import copy
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
+from functools import lru_cache
 from itertools import accumulate, pairwise
 
 import msgspec
@@ -203,13 +204,25 @@ def _prefix_sums(values: Iterable[int]) -> tuple[int, ...]:
     return tuple(accumulate(values, initial=0))
 
 
+@lru_cache(maxsize=64)
+def _sum_layers(model: ModelCost) -> list[Sequence[int]]:
+    """Return the prefix sums of weights, KV, state, windows and experts."""
+    if not model.is_consistent:
+        raise ValueError("a model needs one or more layers and each value for each of them")
+    expert_bytes = model.expert_bytes
+    if model.gguf:  # The MTP head is one more layer. Its experts go to RAM with the last one's.
+        expert_bytes[-1] += min(expert_bytes[-1], model.mtp_bytes)
+    caches = model.kv_bytes_per_token, bare_state_bytes(model), window_bytes_per_token(model)
+    return [_prefix_sums(sizes) for sizes in (model.layer_bytes, *caches, expert_bytes)]
+
+
 class StageSizes:
     """Sizes of any range of a model in constant time, and which ranges fit a budget."""
 
     def __init__(self, model: ModelCost, min_kv_tokens: int) -> None:
         """Precompute the sizes. Raises ValueError unless `model.is_consistent`."""
-        if not model.is_consistent:
-            raise ValueError("a model needs one or more layers and each value for each of them")
+        # Prefix sums over the layers: the size of a range is the difference of two entries.
+        self._weights, self._kv, self._state, self._window, self._experts = _sum_layers(model)
         self.model = model
         self.min_kv_tokens = min_kv_tokens
         self.layout = NO_LAYOUT
@@ -217,15 +230,6 @@ class StageSizes:
         self._vision = model.vision_bytes
         inner = {cut for cut in model.splits if 0 < cut < model.layers}
         self.cuts: tuple[int, ...] = (0, *sorted(inner), model.layers)
-        # Prefix sums over the layers: the size of a range is the difference of two entries.
-        self._weights = _prefix_sums(model.layer_bytes)
-        self._kv = _prefix_sums(model.kv_bytes_per_token)
-        self._state = _prefix_sums(bare_state_bytes(model))
-        self._window = _prefix_sums(window_bytes_per_token(model))
-        expert_bytes = model.expert_bytes
-        if model.gguf:  # The MTP head is one more layer. Its experts go to RAM with the last one's.
-            expert_bytes[-1] += min(expert_bytes[-1], model.mtp_bytes)
-        self._experts = _prefix_sums(expert_bytes)
         # Even a stage without attention is charged for KV blocks. All stages get that minimum, so
         # that adding a layer never makes a stage smaller.
         self._min_token_bytes = 2 * model.hidden_size if 0 in model.kv_bytes_per_token else 0

@@ -171,7 +171,7 @@ class VisionCost(msgspec.Struct, frozen=True):
     """The part of that for recent ones; see `SchedulerConfig.image_cache_bytes`."""
 
 
-class ModelCost(msgspec.Struct, frozen=True, kw_only=True):
+class ModelCost(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
     """Exact sizes of a model; layers need not be equal.
 
     The per-layer fields with a default are optional: either empty, or with one entry per layer.

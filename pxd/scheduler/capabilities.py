@@ -14,7 +14,7 @@ from pxd.wire import Count
 
 def lowest_limit(limits: Iterable[int]) -> int:
     """Return the lowest of `limits`, where 0 stands for no limit."""
-    return min((limit for limit in limits if limit != 0), default=0)
+    return min(filter(None, limits), default=0)
 
 
 class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
@@ -74,10 +74,9 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     @classmethod
     def combine(cls, stages: Sequence[Self]) -> Self:
         """Return the capabilities of a pipeline of `stages`, which must not be empty."""
-        combined = {}
-        for name, rule in _RULES.items():
-            combined[name] = rule(getattr(stage, name) for stage in stages)
-        return cls(**combined)
+        columns = zip(*map(msgspec.structs.astuple, stages), strict=True)
+        fields = zip(cls.__struct_fields__, columns, strict=True)
+        return cls(**{name: _RULES[name](values) for name, values in fields})
 
 
 # By field, the function that combines the stages' values: the last item of its `Annotated`.

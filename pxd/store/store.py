@@ -354,4 +354,6 @@ class Store:
                 downloads.append(HubDownload(want.model, repository, done, total, speed))
             if tuple(downloads) != self._cluster.record.downloads:
                 self._cluster.update(downloads=tuple(downloads))
+            if not attempts:
+                await self.sync.scanned.wait()
             await trio.sleep(1.0)

@@ -179,6 +179,14 @@ class Cluster:
         """`model_settings`, with the revisions that the online machines can serve."""
         return apply_fallbacks(self.model_settings, self.live_records())
 
+    def summarize(self) -> object:
+        """Return a value that changes with the cluster, but not with its measurements."""
+        members = [
+            (member.state, member.vanished, member.record.without_measurements())
+            for member in self.members.values()
+        ]
+        return self.plan, self.model_settings, members
+
     def live_records(self) -> list[NodeRecord]:
         """Return the records of the members that are online, this node included."""
         return [member.record for member in self.members.values() if member.is_live]

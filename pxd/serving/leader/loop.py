@@ -31,6 +31,8 @@ POLL_S = 0.1
 QUIET_S = 1.0
 MAX_BURST_S = 4.0
 """A burst is over after `QUIET_S` without a change, and at the latest after `MAX_BURST_S`."""
+MEASUREMENTS_S = 30.0
+"""How long new measurements wait for a decision, if nothing else changes."""
 INTERRUPTED_S = 0.3
 """The longest wait if a model is interrupted while another node is suspected, which may have died
 of the same cause. Without a suspect, the new plan is made at once."""
@@ -56,6 +58,7 @@ class Leader:
             await nursery.start(self._describer.run)
             while True:
                 changed = self._cluster.changed.event
+                summary = self._summarize()
                 wake_at = math.inf
                 if self._cluster.leader_term:
                     wake_at = await self._reconcile()
@@ -64,7 +67,13 @@ class Leader:
                     self._describer.set_queries(())
                 with trio.move_on_at(wake_at):
                     await changed.wait()
+                    with trio.move_on_after(MEASUREMENTS_S):
+                        while self._summarize() == summary:
+                            await self._cluster.changed.event.wait()
                 await self._debounce(wake_at)
+
+    def _summarize(self) -> object:
+        return self._cluster.summarize(), dict(self._describer.specs)
 
     async def _reconcile(self) -> float:
         """Decide once and publish any new plan. Return when to decide again if nothing changes."""

@@ -114,6 +114,8 @@ class Drains:
                     # If this fails, the record says so, and the stored drain is over, too.
                     with suppress(OSError):
                         await self._save(_IN_SERVICE)
+            while not self._cluster.record.drained_until:
+                await self._cluster.changed.event.wait()
             await trio.sleep(CHECK_S)
 
     async def _serve(self, peer: str, request: Drain) -> DrainDone:

@@ -26,7 +26,9 @@ from pxd.wire import DECODE_ERRORS
 log = logging.getLogger("pxd.events")
 
 MIN_INTERVAL_S = 0.5
-MAX_INTERVAL_S = 2.0
+TICK_S = 3.0
+"""Well below `events.SLEEP_GAP_S`."""
+IDLE_INTERVAL_S = 60.0
 TOUCH_EVERY_S = 10.0
 MAX_FILE_BYTES = 16 << 20
 
@@ -63,7 +65,7 @@ class EventLog:
         self._observation: Observation | None = None
         """What the next status is compared with; None before `run` and after `close`."""
         self._saved_history = self.history
-        self._saved_at = -TOUCH_EVERY_S
+        self._history_changed = trio.Event()
         self._save_lock = trio.Lock()
         """Keeps `run` and `close` from writing the file at the same time."""
         self._last_save_failed = False
@@ -79,18 +81,28 @@ class EventLog:
             # In a task of its own, since a gap between observations counts as sleep.
             nursery.start_soon(self._keep_saved)
             while self._observation:
-                changed = self._cluster.changed.event
+                observed = self._cluster.summarize()
                 self._observe()
                 await trio.sleep(MIN_INTERVAL_S)
-                with trio.move_on_after(MAX_INTERVAL_S):
-                    await changed.wait()
+                with trio.move_on_after(IDLE_INTERVAL_S):
+                    await self._wait_for_news(observed)
+
+    async def _wait_for_news(self, observed: object) -> None:
+        """Wait for a change or a deadline, and note meanwhile that this machine is awake."""
+        cluster = self._cluster
+        while cluster.summarize() == observed:
+            with trio.move_on_after(TICK_S):
+                await cluster.changed.event.wait()
+            if not self._observation or events.is_due(self._observation, cluster.now()):
+                return
+            self._observation = msgspec.structs.replace(self._observation, at=cluster.now())
 
     async def _keep_saved(self) -> None:
         while self._observation:
-            is_due = trio.current_time() >= self._saved_at + TOUCH_EVERY_S
-            if is_due or (self.history != self._saved_history and not self._last_save_failed):
-                await self._save()
-            await trio.sleep(MIN_INTERVAL_S)
+            self._history_changed = trio.Event()
+            await self._save()
+            with trio.move_on_after(TOUCH_EVERY_S):
+                await self._history_changed.wait()
 
     def current(self) -> tuple[Event, ...]:
         """Return all events up to this moment, oldest first."""
@@ -123,6 +135,8 @@ class EventLog:
         """Adopt a new observation, and pass its new events to `on_event`."""
         before = self.history.events
         self._observation = observation
+        if observation.history != self.history:
+            self._history_changed.set()
         self.history = observation.history
         if self.history.events is not before:
             # Old events are dropped and repeats merged, so find the new ones by identity.
@@ -134,7 +148,6 @@ class EventLog:
     async def _save(self) -> None:
         async with self._save_lock:
             history = self.history
-            self._saved_at = trio.current_time()
             try:
                 await trio.to_thread.run_sync(self._write, history)
             except OSError as error:

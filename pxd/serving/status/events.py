@@ -151,6 +151,15 @@ def record_stop(before: Observation, status: ClusterStatus, now: float) -> Event
     return replace(_append_events(before.history, [stop]), running=False)
 
 
+def is_due(before: Observation, now: float) -> bool:
+    """Whether `observe` may find an event by `now`, though the cluster has not changed."""
+    is_going_down = any(
+        model.down_at and before.at < model.down_at + MIN_INTERRUPTION_S
+        for model in before.history.models.values()
+    )
+    return now - before.at > SLEEP_GAP_S or not before.machines_watched or is_going_down
+
+
 def observe(before: Observation, status: ClusterStatus, now: float) -> Observation:
     """Add the events that lead from `before` to `status`."""
     state = replace(before, at=now)

@@ -5,8 +5,6 @@ A *mask* is a set of one file's chunks, as the bits of an integer: 100 GB take 5
 
 import re
 from collections.abc import Iterable, Iterator, Mapping
-from functools import reduce
-from operator import or_
 
 from pxd.units import cdiv
 
@@ -71,4 +69,8 @@ class Chunks:
 
 
 def union(sets: Iterable[Chunks]) -> Chunks:
-    return reduce(or_, sets, Chunks())
+    masks: dict[str, int] = {}
+    for chunks in sets:
+        for file, mask in chunks.masks.items():
+            masks[file] = masks.get(file, 0) | mask
+    return Chunks(masks)
