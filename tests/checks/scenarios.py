@@ -1,0 +1,136 @@
+"""Run whole nodes through a household's day, in virtual time. Exits 1 after any fault.
+
+scripts/check scenarios 0-199          these seeds, a line each
+scripts/check scenarios 17 -v          what happened; -vv adds the daemons' logs
+scripts/check scenarios 17 --shrink    the few events that make it fail, and their timeline
+scripts/check scenarios tests/simulation/scenarios/*.json
+"""
+
+import argparse
+import os
+import signal
+import sys
+import tempfile
+import traceback
+from collections import Counter
+from collections.abc import Iterator
+from pathlib import Path
+from time import process_time
+
+import msgspec
+import pytest
+from huggingface_hub import HfApi  # noqa: F401 (imported once, before the forks)
+from msgspec.structs import replace
+
+from tests.models.fake_hub import local_hub
+from tests.simulation.household import Household
+from tests.simulation.scenario import Scenario, make_scenario
+
+MAX_CPU_S = 180
+
+
+class Result(msgspec.Struct):
+    faults: dict[str, str]
+    counts: dict[str, int]
+    seconds: float
+    cpu_s: float
+    trace: str
+    """A digest of the timeline."""
+
+
+def run(scenario: Scenario, verbosity: int = 0) -> Result:
+    """Play a scenario in a fork, so that it leaves nothing behind for the next one."""
+    with tempfile.TemporaryDirectory() as directory:
+        result_file = Path(directory, "result.json")
+        if child := os.fork():
+            os.waitpid(child, 0)
+            return msgspec.json.decode(result_file.read_bytes(), type=Result)
+        try:
+            result_file.write_bytes(
+                msgspec.json.encode(_play(scenario, Path(directory), verbosity))
+            )
+        except Exception:  # noqa: BLE001 (the fork must not return)
+            traceback.print_exc()
+        finally:
+            os._exit(0)
+
+
+def _play(scenario: Scenario, root: Path, verbosity: int) -> Result:
+    signal.signal(signal.SIGVTALRM, lambda *_: sys.exit(f"it takes over {MAX_CPU_S} s of CPU"))
+    signal.setitimer(signal.ITIMER_VIRTUAL, MAX_CPU_S, 1)
+    patch = pytest.MonkeyPatch()
+    patch.setenv("HOME", str(root))
+    patch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(root / "cache"))
+    with local_hub({}, patch) as hub:
+        house = Household(scenario, root, hub, verbosity)
+        judge = house.judge
+        try:
+            house.play()
+        except (Exception, SystemExit):  # noqa: BLE001 (it becomes a fault)
+            judge.fault("cannot-go-on", traceback.format_exc(-2))
+    return Result(
+        judge.faults, judge.counts, house.world.now, process_time(), judge.trace.hexdigest()[:12]
+    )
+
+
+def shrink(scenario: Scenario, fault: str) -> Scenario:
+    """Leave out ever smaller runs of events, as long as the `fault` stays."""
+    size = len(scenario.events)
+    while size := size // 2:
+        for start in reversed(range(0, len(scenario.events), size)):
+            events = scenario.events[:start] + scenario.events[start + size :]
+            if fault in run(replace(scenario, events=events)).faults:
+                scenario = replace(scenario, events=events)
+    return scenario
+
+
+def _read_scenarios(names: list[str]) -> Iterator[tuple[str, Scenario]]:
+    for name in names:
+        if name.endswith(".json"):
+            yield Path(name).stem, msgspec.json.decode(Path(name).read_bytes(), type=Scenario)
+        else:
+            first, _, last = name.partition("-")
+            for seed in range(int(first), int(last or first) + 1):
+                yield f"seed {seed}", make_scenario(seed)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(
+        prog="scripts/check scenarios",
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+    )
+    parser.add_argument("names", nargs="+", metavar="SEED|FIRST-LAST|FILE")
+    parser.add_argument("-v", dest="verbosity", action="count", default=0)
+    parser.add_argument("--shrink", action="store_true")
+    options = parser.parse_args()
+    if os.environ.get("PYTHONHASHSEED") != "0":  # The order of sets must repeat.
+        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+    results = []
+    for name, scenario in _read_scenarios(options.names):
+        result = run(scenario, options.verbosity)
+        results.append(result)
+        outcome = "FAILED" if result.faults else "ok"
+        print(f"{name}: {outcome}, trace {result.trace}, {_summarize([result])}", flush=True)
+        for kind, text in result.faults.items():
+            print(f"    {kind}: {text}", flush=True)
+        if result.faults and options.shrink:
+            scenario = shrink(scenario, next(iter(result.faults)))
+            run(scenario, verbosity=1)
+        if options.verbosity or options.shrink:
+            print(msgspec.json.encode(scenario).decode(), flush=True)
+    num_failed = sum(1 for result in results if result.faults)
+    print(f"{num_failed} of {len(results)} failed; {_summarize(results)}")
+    return 1 if num_failed else 0
+
+
+def _summarize(results: list[Result]) -> str:
+    counts = sum((Counter(result.counts) for result in results), Counter())
+    hours = sum(result.seconds for result in results) / 3600
+    cpu_s = sum(result.cpu_s for result in results)
+    parts = (f"{count} {name}" for name, count in sorted(counts.items()))
+    return ", ".join((f"{hours:.2f} h in {cpu_s:.1f} s of CPU", *parts))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,1 @@
+"""Runs whole nodes in virtual time; see tests/README.md."""

@@ -1,0 +1,325 @@
+"""Stands in for an executor. It takes the planner's memory and time, and computes `models.py`."""
+
+import math
+import struct
+from collections.abc import Callable
+from functools import cache
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+import numpy as np
+import trio
+from msgspec.structs import replace
+
+from pxd import wire
+from pxd.cluster.records import Device
+from pxd.executors import protocol
+from pxd.executors.llama_cpp.cache_fit import Allocation, CacheFitter
+from pxd.executors.worker.messages import Checked, Suspects
+from pxd.planning.capacity import StageSizes
+from pxd.planning.cost.llama_cpp_cache import bare_layer_sizes
+from pxd.planning.speed import DeviceSpeed, SpeedModel
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.cache_sizes import CacheSizes
+from pxd.scheduler.capabilities import Capabilities
+from tests.simulation.models import PRIME, VOCABULARY, read_name, read_weights
+
+if TYPE_CHECKING:
+    from tests.simulation.machine import Machine
+
+DISK_BYTES_PER_S = 1.2e9
+HOST_GB_PER_S = 55.0
+EMPTY_STEP_S = 0.0005
+
+
+class Executor:
+    pid = 0
+    hung = was_killed = crashed = compiling = False
+    suspects = Suspects()
+    ending = "it was killed"
+    encoding_until = -math.inf
+
+    def __init__(self, machine: "Machine", path: Path, device: Device) -> None:
+        self.machine = machine
+        self.device = device
+        self.model = read_name(path)
+        self.died = trio.Event()
+        self.held_bytes = 0
+        self.built = Capabilities()
+        self.price = cache(self._price)
+        self._path = path
+        self._cost = machine.models.costs[self.model]
+        speed = DeviceSpeed(device.tflops, device.bandwidth, HOST_GB_PER_S, device.kind == "metal")
+        self._speed = SpeedModel(self._cost, [speed])
+        self._reports, self.offload = trio.open_memory_channel(math.inf)
+        self._submitted, self._steps = trio.open_memory_channel(math.inf)
+        self._generation = 0
+        self._start_session(None)
+
+    @property
+    def place(self) -> str:
+        spec = self.spec
+        in_ram = f" ({spec.host_layers} in RAM)" if spec.host_layers else ""
+        return f"{self.machine.name} {self.device.kind} {spec.start}-{spec.end}{in_ram}"
+
+    async def load(
+        self, spec: protocol.LoadSpec, progress: Callable[[float], None]
+    ) -> protocol.StageInfo:
+        self.spec = spec
+        layers = slice(spec.start, spec.end)
+        cost = self._cost
+        self._paged = CacheSizes(
+            sum(cost.kv_bytes_per_token[layers]), sum(cost.state_bytes[layers]), cost.hidden_size
+        )
+        self._slots = self.machine.kv_on_disk[
+            spec.variant.make_id(spec.revision), spec.start, spec.end, self.device.kind
+        ]
+        self.machine.judge.on_load(self, "loads")
+        await self._work(2)
+        info = self._allocate(spec.cache_target)
+        self._weights = read_weights(self._path, spec.start, spec.end)
+        self.skip_to(spec.start)
+        for done in (0.5, 1.0):
+            await self._work(sum(cost.layer_bytes[layers]) / DISK_BYTES_PER_S / 2)
+            progress(done)
+        return info
+
+    async def rebuild(self, target: protocol.CacheTarget) -> protocol.StageInfo:
+        self.machine.judge.on_load(self, "rebuilds the cache of")
+        self._generation += 1
+        self._start_session(None)
+        await self._work(1)
+        return self._allocate(target)
+
+    async def resize(self, kv_bytes: int, *_: int) -> protocol.CacheSize:
+        await trio.sleep(0.01)
+        self._size_paged_cache(kv_bytes)
+        return protocol.CacheSize(self.built.kv_tokens, self.built.max_requests)
+
+    def _allocate(self, target: protocol.CacheTarget) -> protocol.StageInfo:
+        cost = self._cost
+        spec = self.spec
+        self.held_bytes = StageSizes(cost, 0).resident_bytes(
+            spec.start, spec.end, 1.0, spec.host_layers
+        )
+        self.held_bytes += self.device.overhead_for_format(cost.gguf)
+        # Where the device's memory is the host's, the system swaps.
+        free_bytes = self.machine.free_bytes(self.device) if self.device.has_own_memory else 1 << 50
+        if free_bytes < 0:
+            raise protocol.NoMemory("too little memory is free")
+        if cost.encoder:
+            self.built = Capabilities(kv_tokens=2 * cost.context)
+            return protocol.StageInfo(capabilities=self.built)
+        self.built = Capabilities(
+            prefix_cache=True,
+            shares_blocks=True,
+            samples_with_prefill=True,
+            cache_generation=self._generation,
+            slot_bytes=self._paged.block_bytes,
+            offload_slots=min(
+                wire.MAX_OFFLOADED_BLOCKS, spec.offload_bytes // self._paged.block_bytes
+            ),
+        )
+        if not cost.gguf:
+            self._size_paged_cache(target.kv_bytes)
+            return protocol.StageInfo(capabilities=self.built)
+        fitter = self._make_fitter()
+        allocation = fitter.fit(target, free_bytes)
+        layout = allocation.layout
+        self.held_bytes += fitter.device_bytes(allocation)
+        self.built = replace(
+            self.built,
+            kv_tokens=allocation.tokens,
+            max_requests=layout.requests,
+            batch=layout.batch,
+            snapshots=layout.snapshots,
+        )
+        allocated_bytes = min(fitter.kv_budget_used(allocation, target), target.kv_bytes)
+        return protocol.StageInfo(capabilities=self.built, allocated_bytes=allocated_bytes)
+
+    def _size_paged_cache(self, kv_bytes: int) -> None:
+        if not self._cost.encoder:
+            tokens = self._paged.num_blocks(kv_bytes) * BLOCK_TOKENS
+            self.built = replace(
+                self.built, kv_tokens=tokens, max_requests=self._paged.max_requests(kv_bytes)
+            )
+
+    def _make_fitter(self) -> CacheFitter:
+        spec = self.spec
+        layers = slice(spec.start, spec.end)
+        whole = bare_layer_sizes(self._cost)
+        sizes = whole._replace(
+            kv_bytes_per_token=whole.kv_bytes_per_token[layers],
+            state_bytes=whole.state_bytes[layers],
+        )
+        planned = StageSizes(self._cost, 0)
+
+        def context_bytes(allocation: Allocation) -> int:
+            with_layout = planned.with_layout(allocation.layout, self.device.memory_kind)
+            # The fitter adds the checkpoints itself.
+            return with_layout.kv_bytes(spec.start, spec.end, allocation.tokens) - sum(
+                sizes.state_bytes
+            )
+
+        return CacheFitter(
+            sizes=sizes,
+            context_bytes=context_bytes,
+            overhead_bytes=0,
+            has_vram=self.device.has_own_memory,
+            uploads_experts=spec.host_layers > 0,
+            read_free_ram=lambda: self.machine.free_bytes(self.machine.devices[-1]),
+        )
+
+    async def memory(self) -> protocol.MemoryReport:
+        num_blocks = sum(map(len, self.tables.values()))
+        return protocol.MemoryReport(requests=len(self.tables), held=num_blocks)
+
+    async def wait_died(self) -> str:
+        await self.died.wait()
+        self.was_killed = True
+        return self.ending
+
+    def skip_to(self, layer: int) -> None:
+        self.first_layer = layer
+        self._weight = sum(self._weights[layer - self.spec.start :]) % PRIME
+        self.price.cache_clear()
+        self._start_session(None)
+
+    def check(self, take: Callable[[Checked], None]) -> None:
+        take(Checked())
+
+    def submit(self, step: wire.Step, body: wire.Buffer, take: Callable) -> None:
+        self._submitted.send_nowait((step, body, take))
+
+    async def run(self) -> None:
+        async for step, body, take in self._steps:
+            copies = filter(None, (step.store, step.load))
+            num_blocks = sum(len(copy.blocks) for copy in copies if not copy.is_refresh)
+            seconds = EMPTY_STEP_S + num_blocks * self._paged.block_bytes / DISK_BYTES_PER_S
+            if rows := step.rows:
+                num_tokens = sum(row.count for row in rows)
+                seconds += self.price(num_tokens, len(rows), rows[0].position // 1024 * 1024)
+            await self._work(seconds)
+            if self.died.is_set():
+                return
+            try:
+                self._update_tables(step)
+                result = self._compute(step, body)
+            except KeyError:
+                ids = {"pipeline": step.pipeline, "session": step.session, "step": step.step}
+                result = wire.Nack(**ids, code="unknown-request", reason="its KV is not here")
+            self.machine.judge.on_step(self, step)
+            take(result)
+
+    async def _work(self, seconds: float) -> None:
+        machine = self.machine
+        machine.works_until = max(machine.works_until, machine.world.now + seconds)
+        await trio.sleep(seconds)
+
+    def _price(self, num_tokens: int, num_rows: int, depth: int) -> float:
+        """Return the seconds of a pass."""
+        spec = self.spec
+        estimate = self._speed.decode if num_tokens == num_rows else self._speed.prefill
+        times = estimate(num_tokens, depth + num_tokens / 2)
+        bytes_in_ram = sum(self._cost.expert_bytes[spec.start : spec.start + spec.host_layers])
+        seconds = times.layers[0, self.first_layer : spec.end].sum()
+        seconds += bytes_in_ram * times.offloaded_byte[0]
+        if spec.end == self._cost.layers:
+            seconds += times.lm_head[0]
+        return float(seconds)
+
+    def _start_session(self, session: int | None) -> None:
+        self._session = session
+        self.tables: dict[int, list[int]] = {}
+        self._blocks: dict[int, np.ndarray] = {}
+        self._scored: set[int] = set()
+
+    def _update_tables(self, step: wire.Step) -> None:
+        if step.session != self._session:
+            self._start_session(step.session)
+            if self.built.offload_slots:
+                hashes = {slot: block_hash for slot, (block_hash, _) in self._slots.items()}
+                self._reports.send_nowait(
+                    wire.OffloadedBlocks(
+                        pipeline=step.pipeline, session=step.session, blocks=hashes
+                    )
+                )
+        tables = self.tables
+        blocks = self._blocks
+        for request in step.releases:
+            tables.pop(request, None)
+        if moves := dict(step.moves):
+            blocks.update({new: blocks.pop(old) for old, new in moves.items() if old in blocks})
+            for table in tables.values():
+                table[:] = [moves.get(block, block) for block in table]
+        if step.store:
+            self._store(step, step.store)
+        for new in step.new_requests:
+            tables[new.request] = []
+            if new.sampling.logprobs:
+                self._scored.add(new.request)
+        for more in step.new_blocks:
+            tables[more.request] += more.blocks
+        for new in step.new_requests:
+            hits = zip(tables[new.request], new.hits, strict=False)
+            blocks.update({own: blocks[hit] for own, hit in hits})
+        if step.load:
+            self._restore(step, step.load)
+
+    def _store(self, step: wire.Step, copy: wire.BlockCopy) -> None:
+        for block, slot, block_hash in zip(copy.blocks, copy.slots, copy.hashes, strict=True):
+            self._slots.pop(slot, None)
+            if block in self._blocks:
+                self._slots[slot] = block_hash, self._blocks[block]
+        self._report_copy(step, copy)
+
+    def _restore(self, step: wire.Step, copy: wire.BlockCopy) -> None:
+        for block, slot in zip(copy.blocks, copy.slots, strict=True):
+            if slot in self._slots:
+                _, self._blocks[block] = self._slots[slot]
+        self._report_copy(step, copy)
+
+    def _report_copy(self, step: wire.Step, copy: wire.BlockCopy) -> None:
+        failed = tuple(slot for slot in copy.slots if slot not in self._slots)
+        self._reports.send_nowait(
+            wire.CopyDone(
+                pipeline=step.pipeline, session=step.session, event=copy.event, failed=failed
+            )
+        )
+
+    def _compute(
+        self, step: wire.Step, body: wire.Buffer
+    ) -> wire.Sampled | tuple[wire.Step, bytes]:
+        """Run the rows. A hidden state is the token, and the sum of the layers so far."""
+        values = np.frombuffer(body, np.int32).astype(np.int64)
+        hidden = values.reshape(-1, 2) if self.first_layer else np.stack([values, 0 * values], 1)
+        sampled = []
+        offset = 0
+        for row in step.rows:
+            tokens, sums = hidden[offset : offset + row.count].T
+            offset += row.count
+            sums[:] = (sums + self._append_kv(row, tokens) * self._weight) % PRIME
+            if row.num_samples:
+                token = int(sums[-1]) % VOCABULARY
+                scores = wire.Logprobs(-1.0, ((1, -1.0),)) if row.request in self._scored else None
+                vector = struct.pack("<f", token) if self._cost.encoder else b""
+                end = row.position + row.count
+                sampled.append(wire.SampledToken(row.request, end, token, scores, vector=vector))
+        if self.spec.end < self._cost.layers:
+            return replace(step, tensor=wire.Tensor("f32", hidden.shape)), hidden.astype(
+                np.int32
+            ).tobytes()
+        return wire.Sampled(
+            pipeline=step.pipeline, session=step.session, step=step.step, tokens=tuple(sampled)
+        )
+
+    def _append_kv(self, row: wire.Row, tokens: np.ndarray) -> np.ndarray:
+        table = self.tables[row.request]
+        index, within = divmod(row.position - 1, BLOCK_TOKENS)
+        before = self._blocks[table[index]][: within + 1] if row.position else [0]
+        kv = (before[-1] + np.cumsum(tokens * (row.position + 1 + np.arange(row.count)))) % PRIME
+        aligned = np.concatenate([before, kv]) if row.position % BLOCK_TOKENS else kv
+        for start in range(0, len(aligned), BLOCK_TOKENS):
+            block = table[(row.position + start) // BLOCK_TOKENS]
+            self._blocks[block] = aligned[start : start + BLOCK_TOKENS]
+        return kv

@@ -1,0 +1,323 @@
+"""Plays a scenario: the clients, the owner, and what happens to the machines."""
+
+import json
+import math
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from tests.models.fake_hub import Hub
+from tests.simulation.judge import IDLE_MOVE_S, Judge, Request, Service
+from tests.simulation.kernel import World
+from tests.simulation.machine import Machine
+from tests.simulation.models import EMBEDDER, MAIN, OTHER, SMALL, Models
+from tests.simulation.scenario import CLIENTS, COMMANDS, Event, Scenario
+
+MODEL_OF = {"small": SMALL, "pin": SMALL, "other": OTHER, "embed": EMBEDDER}
+MAX_ANSWER_S = 4000
+
+Pauses = Iterator[float]
+"""A disturbance is a generator that yields the seconds until it goes on."""
+
+
+class Household:
+    def __init__(self, scenario: Scenario, root: Path, hub: Hub, verbosity: int) -> None:
+        self.world = World(scenario.seed)
+        self.models = Models(scenario.model, hub, root, gguf=scenario.gguf)
+        self.lan: dict[str, Machine] = {}
+        """By peer id."""
+        self.judge = Judge(scenario, self.world, self.models, self.lan, verbosity)
+        self._scenario = scenario
+        self._family = {
+            name: Machine(self, name, kind, root) for name, kind in scenario.machines.items()
+        }
+        self._desk = self._family["anna"]
+        self._visitor = Machine(self, "visitor", "m4-max-64", root)
+        self._keys: dict[str, str] = {}
+        self._conversation = ""
+        self._claimed: set[str] = set()
+        """What the running disturbances need for themselves."""
+
+    def play(self) -> None:
+        world = self.world
+        judge = self.judge
+        scenario = self._scenario
+        self._set_up()
+        judge.begin(self._measure())
+        for event in scenario.events:
+            world.call_later(event.at, self._begin, event)
+        world.run(max((event.at for event in scenario.events), default=0) + 1)
+        world.run(math.inf, lambda: not self._claimed or "crash" in judge.faults)
+        world.run(5)
+        if "crash" in judge.faults:
+            return
+        self._wait_for_answers()
+        end = max(world.now, judge.crowded_until) + scenario.calm
+        while scenario.busy and world.now < end:
+            self._ask(self._desk, "agent", 2)
+            self._wait_for_answers()
+            world.run(25)
+        world.run(max(0, end - world.now))
+        service = self._measure()
+        if judge.may_await_idle(service):
+            world.run(IDLE_MOVE_S)
+            service = self._measure()
+        judge.end(service)
+
+    def _set_up(self) -> None:
+        scenario = self._scenario
+        desk = self._desk
+        others = sorted({MODEL_OF.get(event.kind, MAIN) for event in scenario.events} - {MAIN})
+        for name in (MAIN, *others):
+            self.models.upload(name)
+        for machine in self._family.values():
+            machine.start()
+            self.world.run(3)
+        self.world.run(10)
+        for name in ("agent", "guest"):
+            self._keys[name] = self._order(desk, "api-keys/create", {"name": name})["key"]
+        for name in others:
+            self._order(desk, "models/add", {"model": name})
+        for name in scenario.pulled or ([] if scenario.pinned else [desk.name]):
+            self._order(self._family[name], "models/add", {"model": MAIN})
+        self.world.run(30)
+        if scenario.pinned:
+            self._order(desk, "models/use", {"model": MAIN})
+        self._conversation = self._write(min(scenario.tokens, self._measure().context * 3 // 4))
+
+    def _measure(self) -> Service:
+        request = self._ask(self._desk, "agent", 6)
+        self._wait_for_answers()
+        self.world.run(11)
+        return self.judge.measure(request)
+
+    # Clients.
+
+    def _write(self, num_tokens: int) -> str:
+        return "".join(self.world.rng.choices("abcdefgh", k=num_tokens))
+
+    def _ask(self, machine: Machine, client: str, num_tokens: int) -> Request:
+        if client == "agent":
+            self._conversation += self._write(150)
+            prompt = self._conversation
+        else:  # A guest must not learn from the cache how the agent's prompt begins.
+            prompt = self._conversation[:128] + self._write(72)
+        request = Request(
+            machine,
+            client,
+            MODEL_OF.get(client, MAIN),
+            prompt,
+            1 if client == "embed" else num_tokens,
+            self.world.now,
+        )
+        self.judge.on_request(request)
+        machine.spawn(self._send, request)
+        return request
+
+    async def _send(self, request: Request) -> None:
+        path = "/v1/embeddings"
+        body = {"model": request.model, "input": request.prompt}
+        if request.model != EMBEDDER:
+            path = "/v1/chat/completions"
+            body = {
+                "model": request.model,
+                "messages": [{"role": "user", "content": request.prompt}],
+                "max_tokens": request.max_tokens,
+                "stream": True,
+                "stream_options": {"include_usage": True},
+            }
+        key = self._keys["agent" if request.client == "agent" else "guest"]
+        await request.machine.post(path, body, key, lambda data: _parse_response(request, data))
+        self.judge.on_response(request)
+
+    def _wait_for_answers(self) -> None:
+        if not self.world.run(MAX_ANSWER_S, lambda: not self.judge.requests):
+            raise TimeoutError(f"a request never ends: {self.judge.requests[0].notice}")
+
+    # The owner.
+
+    def _command(self, machine: Machine, path: str, body: dict) -> list[dict]:
+        """Return a list that will get the reply."""
+
+        async def run() -> None:
+            _, data = await machine.post(f"/cluster/{path}", body)
+            replies.append(json.loads(data))
+            self.judge.on_change(f"{machine.name}: {path} {body} {replies[0].get('error', '')}")
+
+        replies = []
+        machine.spawn(run)
+        return replies
+
+    def _order(self, machine: Machine, path: str, body: dict) -> dict:
+        replies = self._command(machine, path, body)
+        self.world.run(600, lambda: replies)
+        assert "error" not in replies[0], replies
+        return replies[0]
+
+    def _insist(self, machine: Machine, path: str, body: dict) -> Pauses:
+        """Repeat a command until it is accepted."""
+        for _ in range(40):
+            while not machine.is_up:
+                yield 5
+            process = machine.process
+            replies = self._command(machine, path, body)
+            while not replies and machine.process is process:
+                yield 1
+            if replies and "error" not in replies[0]:
+                return
+            if replies and path == "models/stop" and replies[0]["error"]["code"] == "unknown_model":
+                return
+            yield 15 if self._is_whole() else 120
+        self.judge.fault("command-refused", path)
+
+    def _is_whole(self) -> bool:
+        return set(self._family.values()).issubset(self._desk.list_online())
+
+    # Disturbances.
+
+    def _begin(self, event: Event) -> None:
+        machine = self._family[event.machine]
+        kind = event.kind
+        if not machine.is_up:
+            return
+        if kind in CLIENTS:
+            if all(request.client != kind for request in self.judge.requests):
+                self._ask(machine, kind, event.length)
+            return
+        claims = {"blackout": set(self._family), "game": {f"game on {machine.name}"}}
+        claim = claims.get(kind, {kind if kind in COMMANDS else machine.name})
+        if self._claimed.isdisjoint(claim):
+            self._claimed |= claim
+            self.judge.on_begin(event)
+            self._advance(getattr(self, f"_{kind}")(machine, event.length), event, claim)
+
+    def _advance(self, pauses: Pauses, event: Event, claim: set[str]) -> None:
+        self.judge.on_change()
+        if (seconds := next(pauses, None)) is None:
+            self._claimed -= claim
+            self.judge.on_end(event)
+        else:
+            self.world.call_later(seconds, self._advance, pauses, event, claim)
+
+    def _nap(self, machine: Machine, seconds: float) -> Pauses:
+        machine.is_awake = False
+        machine.process.sleep()
+        yield seconds
+        machine.process.wake()
+        machine.is_awake = True
+        yield from self._away(machine, 2)  # The Wi-Fi takes a moment.
+
+    def _away(self, machine: Machine, seconds: float) -> Pauses:
+        machine.is_away = True
+        yield seconds
+        machine.is_away = False
+        machine.network.backoff.clear()
+
+    def _deaf(self, machine: Machine, seconds: float) -> Pauses:
+        machine.is_deaf = True
+        yield seconds
+        machine.is_deaf = False
+
+    def _kill(self, machine: Machine, seconds: float) -> Pauses:
+        machine.kill()
+        yield seconds
+        machine.start()
+
+    def _power(self, machine: Machine, seconds: float) -> Pauses:
+        machine.is_awake = False
+        yield from self._kill(machine, seconds + 20)
+
+    def _quit(self, machine: Machine, seconds: float, command: str = "stop") -> Pauses:
+        self._command(machine, command, {})
+        deadline = self.world.now + machine.settings.leave_timeout + 30
+        while machine.process and self.world.now < deadline:
+            yield 1
+        if machine.process:
+            self.judge.fault("does-not-stop", machine.name)
+        yield from self._kill(machine, seconds)
+
+    def _restart(self, machine: Machine, seconds: float) -> Pauses:
+        yield from self._quit(machine, min(seconds, 30), "restart")
+
+    def _blackout(self, first: Machine, seconds: float) -> Pauses:
+        for machine in self._family.values():
+            machine.kill()
+            machine.is_awake = False
+        yield 30
+        first.start()
+        for machine in self._family.values():
+            if machine is not first:
+                yield seconds / (len(self._family) - 1)
+                machine.start()
+
+    def _game(self, machine: Machine, seconds: float) -> Pauses:
+        """Take what becomes free of the first device, up to 60 %."""
+        device = machine.devices[0]
+        for _ in range(math.ceil(seconds / 10)):
+            available = machine.game_bytes + max(0, machine.free_bytes(device))
+            machine.game_bytes = min(int(0.6 * device.memory), available)
+            yield 10
+        machine.game_bytes = 0
+
+    def _engine(self, machine: Machine, _: float) -> Pauses:
+        for executor in machine.executors[:1]:
+            machine.process.run_sync_soon(executor.died.set)
+        yield 1
+
+    def _visit(self, machine: Machine, seconds: float) -> Pauses:
+        self._visitor.start()
+        yield seconds + 60
+        self._visitor.kill()
+        self._visitor.is_awake = False
+        yield 40
+        while not self._is_whole():
+            yield 30
+        self._command(machine, "forget", {"node": "visitor"})
+
+    def _pin(self, machine: Machine, seconds: float) -> Pauses:
+        yield from self._insist(machine, "models/use", {"model": SMALL})
+        yield seconds
+        yield from self._insist(machine, "models/stop", {"model": SMALL})
+
+    def _stop(self, machine: Machine, seconds: float) -> Pauses:
+        yield from self._insist(machine, "models/stop", {"model": MAIN})
+        yield seconds
+        if self._scenario.pinned:
+            yield from self._insist(machine, "models/use", {"model": MAIN})
+
+    def _set(self, machine: Machine, seconds: float) -> Pauses:
+        yield from self._insist(
+            machine, "models/set", {"model": MAIN, "settings": {"context": 16384}}
+        )
+        yield seconds
+        yield from self._insist(
+            machine, "models/set", {"model": MAIN, "settings": {"context": None}}
+        )
+
+    def _drain(self, machine: Machine, seconds: float) -> Pauses:
+        self._command(machine, "drain", {})
+        yield seconds
+        yield from self._insist(machine, "resume", {})
+
+    def _pull(self, machine: Machine, _: float) -> Pauses:
+        yield from self._insist(machine, "models/add", {"model": MAIN})
+
+    def _update(self, machine: Machine, _: float) -> Pauses:
+        self.models.upload(MAIN)
+        yield from self._pull(machine, 0)
+
+
+def _parse_response(request: Request, data: bytes) -> None:
+    for line in data.decode().splitlines():
+        if line.startswith(": waiting: "):
+            request.notice = line.removeprefix(": waiting: ")
+        if not line.lstrip().startswith(("data: {", "{")):
+            continue
+        chunk = json.loads(line.removeprefix("data: "))
+        if error := chunk.get("error"):
+            request.error = f"{error.get('code')}: {error['message']}"
+        request.usage = chunk.get("usage") or request.usage
+        for item in chunk.get("data", ()):
+            request.tokens += map(int, item["embedding"])
+        for choice in chunk.get("choices", ()):
+            request.tokens += map(int, re.findall(r"\d+", choice["delta"].get("content") or ""))

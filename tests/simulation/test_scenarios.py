@@ -1,0 +1,35 @@
+"""Plays the scenarios that once failed. `scripts/check scenarios` plays any seed."""
+
+import os
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+SCENARIOS = Path(__file__).parent / "scenarios"
+SHORT = [SCENARIOS / "dropped-in-silence.json"]
+
+
+def play(*names: object) -> str:
+    result = subprocess.run(
+        [sys.executable, "-m", "tests.checks.scenarios", *map(str, names)],
+        cwd=SCENARIOS.parents[2],
+        env=os.environ | {"PYTHONHASHSEED": "0"},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert result.returncode == 0, result.stdout + result.stderr
+    return result.stdout
+
+
+def test_short_scenarios_keep_the_promises() -> None:
+    play(*SHORT)
+
+
+@pytest.mark.slow
+def test_a_seed_repeats_exactly() -> None:
+    [first], [second] = (re.findall(r"trace \w+", play(0)) for _ in range(2))
+    assert first == second
