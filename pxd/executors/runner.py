@@ -10,9 +10,6 @@ Terms:
 - State is what recurrent or sliding-window layers keep per request. A checkpoint is a copy of it
   for the prefix cache, and a snapshot is a copy for rolling back draft tokens.
 
-A checkpoint normally takes blocks of the KV cache. With `Capabilities.host_checkpoints`, it is a
-*host checkpoint* instead: the engine keeps it in RAM, under block ids that the cache does not have.
-
 A backend chooses how its cache changes size:
 - In place (MLX, PyTorch, SGLang): it sets `CacheSpec.sizes`, and implements `KVCache.resize`.
   Requests go on. Before the cache shrinks, the head has it `move` the blocks beyond the new size.
@@ -20,11 +17,9 @@ A backend chooses how its cache changes size:
   The cache's requests and prefixes are lost, but the weights stay loaded.
 - Not at all: it sets none of these. The cache never grows, and the stage is reloaded to shrink it.
 
-Data leaves and enters a cache through four pairs of methods:
+Data leaves and enters a cache through three pairs of methods:
 - `read`, `write`: the KV of full blocks, for offloading to disk. `write` lengthens a request.
-- `read_state`, `write_state`: a request's state as bytes, for a checkpoint.
-- `read_blocks`, `write_blocks`: blocks as plain storage, which holds those bytes. `PagedKVCache`
-  also builds `read` and `write` on them.
+- `read_state`, `write_state`: a request's state as bytes, which the engine keeps as a checkpoint.
 - `snapshot`, `restore`: a request's state in the backend's own form, for draft tokens.
 
 `tests/executors/contract/` runs the same tests on several backends. Resizing and state are tested
@@ -56,7 +51,7 @@ Indices = NDArray[np.int64]
 _NO_INPUTS = Tensor("i32", (0,))
 
 CHECKPOINT_TAG_BYTES = 16
-"""What each block of a host checkpoint holds beside state; see `kv_cache/host_checkpoints.py`."""
+"""What each block of a checkpoint holds beside state; see `kv_cache/state_checkpoints.py`."""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -173,8 +168,7 @@ class CacheSpec(NamedTuple):
         """How many blocks a checkpoint fills."""
         if not self.state_bytes:
             return 0
-        tag_bytes = CHECKPOINT_TAG_BYTES if self.capabilities.host_checkpoints else 0
-        return math.ceil(self.state_bytes / (self.block_bytes - tag_bytes))
+        return math.ceil(self.state_bytes / (self.block_bytes - CHECKPOINT_TAG_BYTES))
 
     def resized(self, num_blocks: int, max_requests: int) -> "CacheSpec":
         capabilities = replace(
@@ -212,8 +206,7 @@ class KVCache(Protocol):
         """
 
     def open(self, step: Step) -> None:
-        """Open the step's new requests with their cached prefixes, and assign its new blocks.
-        Forget the KV in `step.state_blocks`."""
+        """Open the step's new requests with their cached prefixes, and assign its new blocks."""
 
     def move(self, moves: Mapping[int, int]) -> None:
         """Renumber blocks {source: target}, all at once. The targets lose their old content."""
@@ -284,12 +277,11 @@ class StatefulKVCache(KVCache, Protocol):
     """
 
     def read_state(self, request: int) -> Buffer:
-        """A copy of the request's state, as at most `spec.state_bytes` plain bytes. Without
-        `host_checkpoints`, each value's offset must depend only on the request's length."""
+        """A copy of the request's state, as at most `spec.state_bytes` plain bytes."""
 
     def write_state(self, request: int, data: Buffer) -> None:
         """Set the state of a request that has not run yet to what `read_state` returned at the same
-        length. `data` is writable, and padded at its end."""
+        length. `data` is writable but must not change, and may be padded at its end."""
 
     def snapshot(self, request: int) -> object:
         """A copy of the request's state, which may be empty. It stays on the device, and later
@@ -297,12 +289,6 @@ class StatefulKVCache(KVCache, Protocol):
 
     def restore(self, request: int, snapshot: object) -> None:
         """Return to a snapshot, after `truncate` to its length. Each is restored at most once."""
-
-    def read_blocks(self, blocks: Sequence[int]) -> Sequence[Buffer]:
-        """The bytes that `write_blocks` has put into each block. Host checkpoints use neither."""
-
-    def write_blocks(self, blocks: Sequence[int], data: Sequence[Buffer]) -> None:
-        """Put `spec.block_bytes` arbitrary bytes into each block, which is in no block table."""
 
 
 EncodeImage = Callable[[ImageInputs], ImageEmbeddings]

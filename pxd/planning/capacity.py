@@ -233,7 +233,7 @@ class StageSizes:
         # Even a stage without attention is charged for KV blocks. All stages get that minimum, so
         # that adding a layer never makes a stage smaller.
         self._min_token_bytes = 2 * model.hidden_size if 0 in model.kv_bytes_per_token else 0
-        if model.gguf:  # llama.cpp keeps its checkpoints outside the blocks.
+        if model.gguf:  # llama.cpp does not divide its memory into blocks.
             self._min_token_bytes = 1
         self._shard_cache: dict[tuple[bool, int, int, str], StageSizes] = {}
         self._layout_cache: dict[tuple[Layout, MemoryKind], StageSizes] = {}

@@ -10,13 +10,13 @@ from msgspec.structs import replace
 
 from pxd.planning.cost.llama_cpp_cache import CPU_BATCH, bare_state_bytes
 from pxd.planning.model import AGENT_CONTEXT, NO_LAYOUT, Layout, MemoryKind, ModelCost
+from pxd.scheduler.cache_sizes import HOUSEHOLD_REQUESTS
 from pxd.wire import MAX_MTP_TOKENS
 
 SMALLEST_BATCH = 128
 """A smaller batch would cost most of the prefill speed, for a few tokens of context."""
 FULL_BATCH = 2048
 """Each pass has a fixed price, so the largest chunk of the scheduler gives the shortest session."""
-HOUSEHOLD_REQUESTS = 4
 MAX_REQUESTS = 64
 MAX_STATE_BYTES = 512 << 20
 """More than `HOUSEHOLD_REQUESTS` run at once only if their states fit into this."""

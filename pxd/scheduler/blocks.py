@@ -70,6 +70,9 @@ class BlockHashes:
 BLOCK_TOKENS = 64
 """The token positions in one KV block."""
 
+FIRST_CHECKPOINT_BLOCK = 1 << 30
+"""The blocks of checkpoints are numbered from here on, above those of any KV cache."""
+
 MAX_STATE_WINDOW = 1024
 """The largest sliding window that is kept as state. Each request takes all of its state at once,
 so short requests would waste too much memory with larger ones."""
@@ -92,8 +95,7 @@ class BlockPool:
     """
 
     def __init__(self, capacity: int, first_block: int = 0) -> None:
-        """Blocks are numbered from `first_block` on. Only a pool that begins at 0 can be
-        resized."""
+        """Blocks are numbered from `first_block` on."""
         self.capacity = capacity
         self.first_block = first_block
         self._ref_counts: dict[int, int] = {}
@@ -181,19 +183,20 @@ class BlockPool:
             oldest = next(iter(self._evictable))
             self.evict(self._hash_by_block[oldest])
         self.capacity = capacity
-        self._frontier = min(self._frontier, capacity)
-        self._empty_heap = sorted(block for block in self._empty_heap if block < capacity)
+        end = self.first_block + capacity
+        self._frontier = min(self._frontier, end)
+        self._empty_heap = sorted(block for block in self._empty_heap if block < end)
 
         taken = [*self._ref_counts, *self._evictable]
-        movable = [block for block in taken if block >= capacity and block not in immovable]
-        num_empty = capacity - sum(1 for block in taken if block < capacity)
+        movable = [block for block in taken if block >= end and block not in immovable]
+        num_empty = capacity - sum(1 for block in taken if block < end)
         num_moves = min(num_empty, max_moves)
         moves = {block: self._pop_empty() for block in movable[:num_moves]}
         self._renumber(moves)
 
         # What could not move is uncached. Held blocks stay as excess until they are dropped.
-        self.excess_blocks = {block for block in self._ref_counts if block >= capacity}
-        for block in [block for block in self._hash_by_block if block >= capacity]:
+        self.excess_blocks = {block for block in self._ref_counts if block >= end}
+        for block in [block for block in self._hash_by_block if block >= end]:
             self._evictable.pop(block, None)
             self.uncache(block)
         return moves

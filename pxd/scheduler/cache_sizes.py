@@ -1,16 +1,17 @@
 """Divides the memory of a stage's KV cache between KV blocks and per-request state.
 
-Recurrent and sliding-window layers keep a state of fixed size for each running request. If a model
-has such layers, a fifth of the budget `kv_bytes` is reserved for these states, or more if two
-states need more. The rest is divided into blocks.
+Recurrent and sliding-window layers keep a state of fixed size for each running request, and the
+prefix cache as many checkpoints of it. These get a fifth of the budget `kv_bytes`; up to a third
+for a household's requests; and whatever two requests need. The rest is divided into blocks.
 """
 
 from typing import NamedTuple
 
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 
-MIN_STATES = 2
+MIN_REQUESTS = 2
 """With one, a second person would wait for a whole answer, and drafts could not be rolled back."""
+HOUSEHOLD_REQUESTS = 4
 MAX_RUNNING = 255
 """The max requests that a pipeline runs at once."""
 
@@ -26,27 +27,37 @@ class CacheSizes(NamedTuple):
     def block_bytes(self) -> int:
         """The size of one block.
 
-        A stage without attention has no KV, but needs blocks for checkpoints. It counts a token as
-        a 16-bit hidden state, roughly one layer's KV, so that its state fills about as many blocks
-        as that of other stages.
+        A stage without attention has no KV, but offloads checkpoints in blocks. It counts a token
+        as a 16-bit hidden state, roughly one layer's KV, so that its state fills about as many
+        blocks as that of other stages.
         """
         return BLOCK_TOKENS * (self.token_bytes or 2 * self.hidden_size)
+
+    @property
+    def request_bytes(self) -> int:
+        """A request's state, and a checkpoint."""
+        return 2 * self.state_bytes
 
     def bytes_for(self, tokens: int) -> int:
         """Return the cache memory needed for `tokens`. If there is state, it gets at least 1/5."""
         paged_bytes = blocks_for(tokens) * self.block_bytes
         if not self.state_bytes:
             return paged_bytes
-        # A quarter of the blocks' bytes is a fifth of the total.
-        return paged_bytes + max(MIN_STATES * self.state_bytes, paged_bytes // 4)
+        # Half of the blocks' bytes is a third of the total, and a quarter is a fifth.
+        return paged_bytes + max(self._clamp_to_household(paged_bytes // 2), paged_bytes // 4)
 
     def max_requests(self, kv_bytes: int) -> int:
-        """How many states a fifth of `kv_bytes` holds, but at least two; 0 if there is no state."""
+        """Return how many requests get a state and a checkpoint; 0 if there is no state."""
         if not self.state_bytes:
             return 0
-        return min(max(MIN_STATES, kv_bytes // 5 // self.state_bytes), MAX_RUNNING)
+        reserved_bytes = max(self._clamp_to_household(kv_bytes // 3), kv_bytes // 5)
+        return min(reserved_bytes // self.request_bytes, MAX_RUNNING)
+
+    def _clamp_to_household(self, nbytes: int) -> int:
+        household_bytes = HOUSEHOLD_REQUESTS * self.request_bytes
+        return max(MIN_REQUESTS * self.request_bytes, min(nbytes, household_bytes))
 
     def num_blocks(self, kv_bytes: int) -> int:
         """Return how many blocks fit in `kv_bytes` beside the states of `max_requests` requests."""
-        reserved_bytes = self.max_requests(kv_bytes) * self.state_bytes
+        reserved_bytes = self.max_requests(kv_bytes) * self.request_bytes
         return max(0, kv_bytes - reserved_bytes) // self.block_bytes

@@ -9,6 +9,7 @@ from typing import Annotated, Self, get_type_hints
 
 import msgspec
 
+from pxd.scheduler.cache_sizes import MAX_RUNNING
 from pxd.wire import Count
 
 
@@ -45,7 +46,7 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """How many blocks a `pxd.wire.StateCheckpoint` fills. Live state takes none: there is memory
     for `max_requests` states, snapshots for draft tokens included."""
     host_checkpoints: Annotated[Count, lowest_limit] = 0
-    """How many checkpoints the host's memory holds; 0 if they take blocks of the KV cache."""
+    """How many checkpoints the host's memory holds; 0 for one for each of `max_requests`."""
     whole_checkpoints: Annotated[bool, any] = False
     """Whether a checkpoint also holds all KV before it, because sequences can only be copied whole.
     It then fills one more block for each block of KV, and requests have no other prefix hits."""
@@ -70,6 +71,10 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     def has_state(self) -> bool:
         """Whether the model has recurrent or sliding-window state, and so needs checkpoints."""
         return self.state_blocks > 0
+
+    @property
+    def num_checkpoints(self) -> int:
+        return self.host_checkpoints or self.max_requests or MAX_RUNNING
 
     @classmethod
     def combine(cls, stages: Sequence[Self]) -> Self:

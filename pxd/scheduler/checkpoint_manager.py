@@ -3,9 +3,8 @@
 Such layers overwrite their state with every token, so cached KV alone is not enough to skip a
 prefix. A sequence can resume only where an earlier one saved a checkpoint, a copy of that state.
 
-Checkpoints are stored in blocks with hashes of their own, so they are evicted and offloaded like
-KV. Positions count blocks: the checkpoint at position 3 is the state after 3 * `BLOCK_TOKENS`
-tokens.
+Checkpoints have their own pool of hashed blocks, so they are evicted and offloaded like KV.
+Positions count blocks: the checkpoint at position 3 is the state after 3 * `BLOCK_TOKENS` tokens.
 
 A prompt's chunks are cut so that they end at its *planned* checkpoints (`state_checkpoints.py`).
 A sequence also saves its *progress* when a chunk or its output happens to reach the end of a block,
@@ -54,7 +53,7 @@ class PlannedSave(NamedTuple):
 
     position: int
     overwritten: list[int]  # the positions of the conversation's own checkpoints that make room
-    evicted: list[BlockHash]  # the other cached blocks that are lost
+    evicted: list[BlockHash]  # the cached blocks that are lost, though they may be needed again
 
 
 class ResumePoint(NamedTuple):
@@ -73,10 +72,7 @@ def count_checkpoint_blocks(capabilities: Capabilities, position: int) -> int:
 
 
 class CheckpointManager:
-    """Finds, saves and frees the state checkpoints of a scheduler's sequences.
-
-    `checkpoint_pool` is `kv_pool` itself, unless the stages keep checkpoints in host memory.
-    """
+    """Finds, saves and frees the state checkpoints of a scheduler's sequences."""
 
     def __init__(
         self,
@@ -88,7 +84,6 @@ class CheckpointManager:
         self._capabilities = capabilities
         self._kv_pool = kv_pool
         self._pool = checkpoint_pool
-        self._has_host_pool = checkpoint_pool is not kv_pool
         self._offload = offload
         # By the hash of the KV block before the checkpoint, the oldest first.
         self._branch_points: dict[BlockHash, BranchKind] = {}
@@ -103,10 +98,6 @@ class CheckpointManager:
 
         `hashes` are those of the prompt's KV blocks, of which the first `num_matched` are cached.
         """
-        num_blocks = blocks_for(sequence.num_known_tokens) + self._capabilities.state_blocks
-        if not self._has_host_pool and num_blocks > self._kv_pool.capacity:
-            # The pool is too small for both the sequence and a checkpoint.
-            return ResumePoint(position=0, blocks=[])
         last = len(hashes)
         if not self._capabilities.whole_checkpoints:
             last = num_matched + self._offload.count_loadable(hashes[num_matched:])
@@ -194,6 +185,8 @@ class CheckpointManager:
             fits = has_room and num_needed <= pool.capacity // 2
             if not fits or not (is_harmless or self._is_worth_its_room(position, kept)):
                 return None
+        for at in set(overwritten).intersection(kept):
+            evicted += self.hashes_at(sequence, at)
         return PlannedSave(position, overwritten, evicted)
 
     def _find_saved(self, sequence: Sequence, last: int) -> list[int]:
@@ -257,15 +250,14 @@ class CheckpointManager:
         if previous in sizes and cdiv(previous, interval) == cdiv(position, interval):
             overwritten.append(previous)
         num_missing = size - self._pool.num_empty - sum(sizes.pop(at) for at in overwritten)
-        # Host memory may hold only a few. So for a planned checkpoint, a conversation that would
+        # The pool may hold only a few. So for a planned checkpoint, a conversation that would
         # fill over half of it also gives up those that it keeps, its system prompt's last.
-        may_take_kept = self._has_host_pool and position in kept
         replaced = self._choose_replaced(sequence, saved, kept)
         for at in sorted(
             sizes, key=lambda at: (at not in replaced, at == sequence.system_position)
         ):
             is_over_half = size + sum(sizes.values()) > self._pool.capacity // 2
-            may_take = at in replaced or (may_take_kept and is_over_half)
+            may_take = at in replaced or (position in kept and is_over_half)
             if num_missing <= 0 or not may_take:
                 break
             if sizes[at]:
@@ -276,15 +268,15 @@ class CheckpointManager:
     def _reusable_blocks(self, sequence: Sequence, position: int) -> list[int]:
         """Return the blocks of a checkpoint if the sequence's next save may overwrite them.
 
-        Stages run steps in order, so that includes the blocks of its saves in flight. In host
-        memory, it also includes those of its restore, which comes first within a step.
+        Stages run steps in order, so that includes the blocks of its saves in flight. It
+        also includes those of its restore, which comes first within a step.
         """
         if position in sequence.inflight_saves:
             return sequence.inflight_saves[position]
         blocks = self.find_blocks(self._pool, sequence, position)
         num_own_refs = 0
         is_restored = position in (sequence.restore_position, sequence.inflight_restore_position)
-        if self._has_host_pool and is_restored and sequence.restore_blocks:
+        if is_restored and sequence.restore_blocks:
             blocks = sequence.restore_blocks
             num_own_refs = 1
         is_shared = any(self._pool.ref_count(block) > num_own_refs for block in blocks)
@@ -332,7 +324,7 @@ class CheckpointManager:
 
     def _drop(self, sequence: Sequence, position: int) -> None:
         """Empty the `_reusable_blocks` of a checkpoint."""
-        if self._has_host_pool and position == sequence.inflight_restore_position:
+        if position == sequence.inflight_restore_position:
             self._pool.release(sequence.restore_blocks)
             sequence.restore_blocks = []
         self._pool.release(sequence.inflight_saves.pop(position, []))
@@ -391,8 +383,11 @@ class CheckpointManager:
         hashes = sequence.hashes.hash_prefix(sequence.tokens, length)
         needed: list[BlockHash] = []
         start = 0
+        # Without a disk, two side requests would cost a long conversation its last checkpoint.
+        is_tight = not self._offload.can_store and not self._count_affordable(length)
+        is_cheap = is_tight and length < LONG_CONVERSATION_BLOCKS
         for position in kept:
-            self._pool.touch(self.find_blocks(self._pool, sequence, position))
+            self._pool.touch(self.find_blocks(self._pool, sequence, position), evict_first=is_cheap)
             if not self._capabilities.whole_checkpoints:
                 needed += hashes[start:position]
             needed += self.hashes_at(sequence, position)

@@ -25,7 +25,15 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from pxd.scheduler.batch import PlannedStep
-from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHash, BlockHashes, BlockPool, blocks_for
+from pxd.scheduler.blocks import (
+    BLOCK_TOKENS,
+    FIRST_CHECKPOINT_BLOCK,
+    BlockHash,
+    BlockHashes,
+    BlockPool,
+    blocks_for,
+)
+from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.checkpoint_manager import CheckpointManager, count_checkpoint_blocks
 from pxd.scheduler.kv_offload import LoadPart, OffloadManager
 from pxd.scheduler.requests import Sequence
@@ -43,9 +51,6 @@ MAX_STEP_BLOCKS = 256
 
 MAX_PADDING_SHARE = 0.25
 """Cached prefixes give up at most this share of the pool for the padding of batches."""
-
-FIRST_HOST_BLOCK = 1 << 30
-"""The blocks of host checkpoints are numbered from here on, above those of any KV cache."""
 
 
 @dataclass(slots=True)
@@ -69,10 +74,9 @@ class KVCacheManager:
         self._config = config
         self._capabilities = config.capabilities
         self.pool = BlockPool(config.capabilities.kv_tokens // BLOCK_TOKENS)
-        self.checkpoint_pool = self.pool
-        if num_checkpoints := config.capabilities.host_checkpoints:
-            max_size = count_checkpoint_blocks(config.capabilities, self.pool.capacity)
-            self.checkpoint_pool = BlockPool(num_checkpoints * max_size, FIRST_HOST_BLOCK)
+        self.checkpoint_pool = BlockPool(
+            _size_checkpoint_pool(config.capabilities), FIRST_CHECKPOINT_BLOCK
+        )
         slots = config.capabilities.offload_slots if config.capabilities.prefix_cache else 0
         self.offload = OffloadManager(
             self.pool, self.checkpoint_pool, slots=slots, stages=config.stages
@@ -107,14 +111,18 @@ class KVCacheManager:
         """The max tokens of a sequence that runs alone."""
         return min(self.pool.capacity * BLOCK_TOKENS, MAX_CONTEXT)
 
-    def resize(self, num_blocks: int, running: Collection[Sequence]) -> None:
+    def resize(self, capabilities: Capabilities, running: Collection[Sequence]) -> None:
         """Change the capacity. Blocks beyond it move to empty blocks, while there are any."""
         # Blocks that a copy reads or fills, now or soon, must keep their numbers.
         immovable = self.offload.blocks_being_copied()
         for sequence in running:
             if sequence.must_load_checkpoint:
                 immovable.update(sequence.restore_blocks)
-        moves = self.pool.resize(num_blocks, immovable, MAX_MOVES - len(self.unsent_moves))
+        max_moves = MAX_MOVES - len(self.unsent_moves)
+        moves = self.pool.resize(capabilities.kv_tokens // BLOCK_TOKENS, immovable, max_moves)
+        moves |= self.checkpoint_pool.resize(
+            _size_checkpoint_pool(capabilities), immovable, max_moves - len(moves)
+        )
         for source, target in moves.items():
             # If a block moves twice before the stages are told, they make one move.
             self.unsent_moves[target] = self.unsent_moves.pop(source, source)
@@ -125,12 +133,13 @@ class KVCacheManager:
             for blocks in sequence.referenced_block_lists:
                 blocks[:] = (moves.get(block, block) for block in blocks)
 
+    @property
+    def excess_blocks(self) -> set[int]:
+        """The blocks that are still held beyond the capacity, since the pools have shrunk."""
+        return self.pool.excess_blocks | self.checkpoint_pool.excess_blocks
+
     def has_excess_blocks(self, sequence: Sequence) -> bool:
-        """Whether a sequence holds blocks beyond the capacity, since the pool has shrunk."""
-        return any(
-            self.pool.excess_blocks.intersection(blocks)
-            for blocks in sequence.referenced_block_lists
-        )
+        return any(map(self.excess_blocks.intersection, sequence.referenced_block_lists))
 
     def hashes(self, salt: bytes, images: tuple[ImageSpan, ...] = ()) -> BlockHashes:
         return BlockHashes(self._config.root, BLOCK_TOKENS, salt, images)
@@ -146,16 +155,6 @@ class KVCacheManager:
             hashes = self._prefix_hashes(sequence)
             num_blocks = self.checkpoints.find_latest(sequence, hashes, num_blocks).position
         return num_blocks * BLOCK_TOKENS
-
-    def watermark(self, sequence: Sequence, num_running: int) -> int:
-        """Return how many blocks must stay free when a sequence is admitted beside others.
-
-        That is one for each of them, or one would soon be preempted. A long sequence also needs
-        room for its next checkpoint.
-        """
-        state_blocks = self._capabilities.state_blocks if self.checkpoint_pool is self.pool else 0
-        is_long = len(self._prefix_hashes(sequence)) > state_blocks
-        return num_running + (state_blocks if num_running and is_long else 0)
 
     def allocate(self, sequence: Sequence, watermark: int = 0) -> bool:
         """Give a sequence the blocks for its known tokens, starting with its prefix hits.
@@ -250,8 +249,7 @@ class KVCacheManager:
         Those are `num_fresh` for KV and `num_to_load` for a checkpoint. Returns whether they can.
         """
         cached = ((self.pool, hits), (self.checkpoint_pool, checkpoint))
-        # Both pools may be the same one.
-        allocated = Counter({self.pool: num_fresh}) + Counter({self.checkpoint_pool: num_to_load})
+        allocated = Counter({self.pool: num_fresh, self.checkpoint_pool: num_to_load})
         needed = allocated + Counter({self.pool: watermark})
         for pool, blocks in cached:
             # A cached block without references counts as free, until it is held below.
@@ -582,6 +580,12 @@ class KVCacheManager:
         for block_hash in hashes:
             if self._claimed_by.get(block_hash) is sequence:
                 del self._claimed_by[block_hash]
+
+
+def _size_checkpoint_pool(capabilities: Capabilities) -> int:
+    """Return the blocks of as many checkpoints of the largest size as the stages hold."""
+    last_position = capabilities.kv_tokens // BLOCK_TOKENS
+    return capabilities.num_checkpoints * count_checkpoint_blocks(capabilities, last_position)
 
 
 def _skip_cached(sequence: Sequence, num_blocks: int) -> None:

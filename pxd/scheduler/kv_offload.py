@@ -78,17 +78,17 @@ class OffloadManager:
 
     Args:
         device: The pool of KV blocks.
-        host: The pool of checkpoints, if they have their own.
+        host: The pool of checkpoints.
         slots: The number of slots on each stage. 0 turns offloading off.
         stages: The number of stages.
     """
 
     def __init__(
-        self, device: BlockPool, host: BlockPool | None = None, *, slots: int = 0, stages: int = 1
+        self, device: BlockPool, host: BlockPool, *, slots: int = 0, stages: int = 1
     ) -> None:
         self.slots = BlockPool(slots)
         self._device_pool = device
-        self._host_pool = host or device
+        self._host_pool = host
         self._stages = range(stages)
         # What each stage's slots held when the session began; all report before anything is stored.
         self._initial_slots: dict[int, Mapping[int, BlockHash]] = {}
@@ -357,7 +357,7 @@ class OffloadManager:
         return None
 
     def _pool_of(self, block: int) -> BlockPool:
-        # Host blocks are numbered above all device blocks. Without a host pool, both are the same.
+        # Host blocks are numbered above all device blocks.
         return self._host_pool if block >= self._host_pool.first_block else self._device_pool
 
     def _block_of(self, block_hash: BlockHash) -> int | None:

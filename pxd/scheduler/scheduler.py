@@ -198,9 +198,7 @@ class Scheduler:
         )
         self.config = msgspec.structs.replace(self.config, capabilities=capabilities)
         max_running = self.config.max_running
-        self.kv_cache.resize(
-            kv_tokens // BLOCK_TOKENS, [*self._running.values(), *self._saving.values()]
-        )
+        self.kv_cache.resize(capabilities, [*self._running.values(), *self._saving.values()])
         self.pressure.configure(max_running)
         # The stages may grow at once, but shrink only after `_preempt_excess` has made room.
         self._cache_limits = CacheLimits(
@@ -231,9 +229,8 @@ class Scheduler:
         # The last one to be preempted is the first to be readmitted.
         for victim in reversed(victims):
             self._preempt(victim)
-        pool = self.kv_cache.pool
-        if not pool.excess_blocks and len(self._running) <= self.config.max_running:
-            self._cache_limits = CacheLimits(pool.capacity, self.config.max_running)
+        if not self.kv_cache.excess_blocks and len(self._running) <= self.config.max_running:
+            self._cache_limits = CacheLimits(self.kv_cache.pool.capacity, self.config.max_running)
             self._is_resize_pending = False
             self._force_step = True
         return True
@@ -439,8 +436,9 @@ class Scheduler:
             self._running[sequence.number] = sequence
 
     def _try_allocate(self, sequence: Sequence) -> bool:
+        # A block stays free for each running request, or one would soon be preempted.
         return self._num_free_request_slots > 0 and self.kv_cache.allocate(
-            sequence, self.kv_cache.watermark(sequence, len(self._running))
+            sequence, watermark=len(self._running)
         )
 
     @property
@@ -455,12 +453,11 @@ class Scheduler:
         """Choose sequences to preempt for `sequence`, among sources over their fair share."""
         num_blocks = blocks_for(sequence.num_known_tokens)
         num_running = len(self._running)
-        watermark = self.kv_cache.watermark(sequence, num_running)
         return preemption.choose_victims_for_admission(
             self._running.values(),
             sequence.request.source,
             num_blocks,
-            missing_blocks=num_blocks + watermark - self.kv_cache.pool.num_free,
+            missing_blocks=num_blocks + num_running - self.kv_cache.pool.num_free,
             missing_slots=num_running + 1 - self.pressure.max_running,
             ref_count=self.kv_cache.pool.ref_count,
         )

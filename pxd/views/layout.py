@@ -3,10 +3,11 @@
 from collections.abc import Iterator, Sequence
 
 from pxd.api_types.operations import LayoutView
-from pxd.planning.layout import HOUSEHOLD_REQUESTS, layout_on
+from pxd.planning.layout import layout_on
 from pxd.planning.model import Layout, Placement
 from pxd.planning.result import PlanInputs
 from pxd.planning.tensor_parallel.groups import parse_group_id
+from pxd.scheduler.cache_sizes import HOUSEHOLD_REQUESTS
 from pxd.views.formats import format_size, pluralize
 
 

@@ -33,13 +33,13 @@ def test_how_often_the_layers_fit_at_most() -> None:
     assert max_replicas((whole,) * 3, MODEL, SETTINGS) == 3
 
 
-def test_a_stage_must_have_room_for_the_states_of_two_requests() -> None:
+def test_a_stage_must_have_room_for_the_states_and_checkpoints_of_two_requests() -> None:
     model = replace(
         MODEL, kv_bytes_per_token=(0, 0, 0, 2), state_bytes=(500, 500, 500, 0), hidden_size=1
     )
     sizes, budget = (
         StageSizes(model, 128),
-        Budget(weight_bytes=1 << 50, kv_bytes=2256, max_layers=4),
+        Budget(weight_bytes=1 << 50, kv_bytes=4256, max_layers=4),
     )
     assert [sizes.fits(budget, start, 4) for start in range(3)] == [False, True, True]
     assert not sizes.fits(budget, 0, 3)

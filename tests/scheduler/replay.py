@@ -61,7 +61,7 @@ class Home(NamedTuple):
     tokens: int
     stages: int = 1
     requests: int = 4
-    host_checkpoints: int = 16  # If 0, the cache is like MLX's.
+    host_checkpoints: int = 16  # If 0, the cache is like MLX's, with one for each request.
     experts_in_ram: float = 0.0  # a share
     disk_gib: int = 8
 
@@ -204,10 +204,8 @@ class Replay:
 
     def _advance_to(self, when: float) -> None:
         if self.scheduler.num_waiting:
-            capabilities = self.scheduler.config.capabilities
             active = [self.turns[request_id] for request_id in self._clients]
-            extra_blocks = 2 if capabilities.host_checkpoints else 2 + capabilities.state_blocks
-            tokens = sum(len(turn.tokens) + extra_blocks * BLOCK_TOKENS for turn in active)
+            tokens = sum(len(turn.tokens) + 2 * BLOCK_TOKENS for turn in active)
             if tokens > self.home.tokens or len(active) > self.home.requests:
                 for request_id in self.scheduler.queued:
                     self.turns[request_id].queued_s += when - self.now

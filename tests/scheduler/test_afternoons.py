@@ -32,6 +32,7 @@ from tests.scheduler.replay import (
 from tests.support.markers import extended_except
 
 EXPERTS_IN_RAM = Home(HYBRID_MOE, "rtx-5070-ti", 65_536, experts_in_ram=0.68)
+TIGHT_MAC = Home(WINDOWS, "m4-pro-24", 65_536, requests=2, host_checkpoints=0)
 CONTEXT = 24_000
 NEAR = 2 * BLOCK_TOKENS
 """A request may compute this many tokens again."""
@@ -40,11 +41,10 @@ NEAR = 2 * BLOCK_TOKENS
 def choose_home(dice: random.Random) -> Home:
     model = dice.choice([HYBRID_MOE, HYBRID_DENSE, WINDOWS, DENSE, WHOLE])
     host_checkpoints = dice.choice([2, 4, 16, 64] if model is WHOLE else [0, 0, 4, 16, 64])
-    state_tokens = 0 if host_checkpoints else int(2 * model.state_bytes / model.kv_bytes)
     return Home(
         model,
         card=dice.choice(["rtx-3060-12", "rtx-5070-ti", "rtx-4090"]),
-        tokens=dice.choice([1, 1, 2, 4]) * CONTEXT + state_tokens,
+        tokens=dice.choice([1, 1, 2, 4]) * CONTEXT,
         stages=dice.choice([1, 1, 2, 3]),
         requests=dice.choice([2, 4, 8]),
         host_checkpoints=host_checkpoints,
@@ -205,16 +205,35 @@ def test_a_guests_chat_evicts_its_own_checkpoints_and_not_the_agents() -> None:
             yield (turn := agent.turn(875, 200))
             assert sum(turn.chunks) < 875 + 200 + NEAR
 
-    Replay(Home(WINDOWS, "rtx-4090", 93_504, host_checkpoints=0, disk_gib=0)).run(household())
+    Replay(TIGHT_MAC._replace(disk_gib=0)).run(household())
 
 
-def test_a_key_over_its_share_also_makes_room_for_a_guests_checkpoint() -> None:
-    agents = [Chat("owner", seed=seed).turn(5000, 400) for seed in range(3)]
-    guest = Chat("guest").turn(4000, 1)
-    # The guest's prompt fits beside the agents, but its checkpoint of 3,300 tokens does not.
-    home = Home(HYBRID_MOE, "rtx-4090", 21_500, host_checkpoints=0, disk_gib=0)
-    Replay(home).run(*map(script, agents), script(2, guest))
-    assert guest.ended_at < min(agent.ended_at for agent in agents)
+def test_short_side_requests_leave_the_agent_one_of_two_checkpoints() -> None:
+    def agent() -> Client:
+        chat = Chat("agent", 15_000)
+        yield chat.turn(15_000, 1)
+        for seed in range(1, 4):
+            yield Chat("agent", seed=seed).turn(300, 20)
+        yield (turn := chat.turn(875, 1))
+        assert sum(turn.chunks) < 875 + NEAR
+
+    Replay(TIGHT_MAC._replace(disk_gib=0)).run(agent())
+
+
+def test_branch_points_go_to_disk_if_two_checkpoints_are_too_few() -> None:
+    def agent() -> Client:
+        chat = Chat("agent", 15_000)
+        yield (task := chat.turn(15_000, 1, is_user_turn=True))
+        for _ in range(10):
+            yield chat.turn(875, 200)
+        assert replay.written_bytes < 2 * WINDOWS.state_bytes
+        for prefix in (task.tokens, task.tokens[:15_000]):
+            chat.tokens = prefix
+            yield (turn := chat.turn(300, 1))
+            assert sum(turn.chunks) < 300 + NEAR
+
+    replay = Replay(TIGHT_MAC)
+    replay.run(agent())
 
 
 def test_a_full_pool_keeps_the_checkpoints_at_which_prompts_branch_off() -> None:

@@ -101,7 +101,7 @@ class CacheBudget:
     def _fit_to_free_memory(self, sizes: CacheSizes, kv_bytes: int) -> CacheLimits:
         """Return the capacity to offer for a budget of `kv_bytes`, given the free memory."""
         advertised_bytes = self.advertised.num_blocks * sizes.block_bytes
-        advertised_bytes += self.advertised.max_running * sizes.state_bytes
+        advertised_bytes += self.advertised.max_running * sizes.request_bytes
         if kv_bytes <= advertised_bytes:
             return _limits_for(sizes, kv_bytes)
         possible_bytes = min(kv_bytes, self._available_bytes(sizes) - self._attention_bytes)

@@ -23,9 +23,7 @@ class PagedKVCache(ABC):
     `copy_blocks`. For offloading, it overrides `block_format`, `read_blocks` and `write_blocks`. To
     take memory as needed, it overrides `reserve`, `resize` and `free_memory`.
 
-    A `StatefulKVCache` needs `read_blocks` and `write_blocks` too, and adds its sizes to `spec`.
-    Checkpoints are then stored in the pool, so unwritten positions of a block may hold any bits,
-    also those of NaN.
+    A `StatefulKVCache` also adds its sizes to `spec`.
     """
 
     def __init__(self, num_blocks: int) -> None:
@@ -79,12 +77,10 @@ class PagedKVCache(ABC):
     def open(self, step: Step) -> None:
         if not self._in_scratch:
             blocks = (block for new in step.new_blocks for block in new.blocks)
-            highest = max((*blocks, *step.state_blocks), default=0)
+            highest = max(blocks, default=0)
             self.reserve(min(highest + 1, self.num_blocks))
         if pairs := self._tables.open(step.new_requests, step.new_blocks):
             self.copy_blocks(pairs)
-        # These blocks are about to hold checkpoints instead of KV.
-        self._tables.forget(step.state_blocks)
 
     def move(self, moves: Mapping[int, int]) -> None:
         # The head may have allocated a block that no step has named yet.

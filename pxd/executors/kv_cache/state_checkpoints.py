@@ -1,57 +1,78 @@
 """Saves and restores state that cannot be truncated: recurrent layers', and sliding windows'.
 
-The head decides where to save a checkpoint, and takes blocks for it from its one pool. The state is
-stored in them as bytes, so that it is evicted and offloaded like KV. A stage with less state than
-others leaves the last of these blocks empty; one without any only keeps track of them.
+The head decides where to save a checkpoint, names it by blocks, and offloads it block by block.
+Here it is one buffer in the host's memory, which is freed as soon as any of its blocks is reused.
+Those blocks are only names: their ids begin at `FIRST_CHECKPOINT_BLOCK`, beyond the KV cache's. A
+stage with less state than others leaves the last of them empty, and one without state all.
 
-The head is the pipeline's scheduler. A checkpoint's *position* is the number of tokens that its
-state has seen. A request with a cached prefix must restore the checkpoint at the prefix's end
-before it runs.
+A checkpoint's *position* is the number of tokens that its state has seen. A request with a cached
+prefix must restore the checkpoint at the prefix's end before it runs.
 
-`_part_by_block` must follow every reuse, move or loss of a block, or other bytes could be restored
-as state. `HostCheckpoints` subclasses the store.
-`tests/executors/kv_cache/test_state_checkpoints.py` runs it with the real scheduler, through prefix
-hits, resizing and offloading.
+`tests/executors/kv_cache/test_state_checkpoints.py` runs this with the real scheduler, through
+prefix hits, resizing and offloading.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import NamedTuple, cast
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import cast
 
 from pxd.executors.kv_cache.block_tables import move_keys
 from pxd.executors.protocol import StepRejected
-from pxd.executors.runner import CacheSpec, KVCache, StatefulKVCache
+from pxd.executors.runner import CHECKPOINT_TAG_BYTES, CacheSpec, KVCache, StatefulKVCache
 from pxd.executors.worker.request_state import RequestState
+from pxd.scheduler.blocks import BLOCK_TOKENS, FIRST_CHECKPOINT_BLOCK
 from pxd.wire import Buffer, Step
 
 
-class CheckpointPart(NamedTuple):
-    """Says which part of which checkpoint a block holds."""
-
-    position: int  # the checkpoint's, in tokens
-    block_index: int  # within the checkpoint
+@dataclass(eq=False)
+class _Checkpoint:
+    position: int
+    blocks: tuple[int, ...]
+    state: Buffer
+    tag: bytes
+    """A random prefix of each offloaded block. Two saves of one state may order its bytes
+    differently, so their blocks must never be mixed."""
 
 
 class StateCheckpoints:
-    """Stores checkpoints in KV blocks. `requests` is the engine's live table of requests."""
+    """Holds a stage's checkpoints. `requests` is the engine's live table of requests."""
 
     def __init__(self, cache: KVCache, requests: Mapping[int, RequestState]) -> None:
         self._requests = requests
         self._cache = cast(StatefulKVCache, cache)  # Without state, only its `spec` is used.
-        self._part_by_block: dict[int, CheckpointPart] = {}
+        self._by_block: dict[int, _Checkpoint] = {}
+        # llama.cpp restores a whole sequence only into a context with as many streams, one for each
+        # request. Files outlive contexts, so every tag begins with that number.
+        capabilities = cache.spec.capabilities
+        self._num_streams = capabilities.max_requests if capabilities.whole_checkpoints else 1
 
     @property
     def _spec(self) -> CacheSpec:
         return self._cache.spec
 
+    @property
+    def nbytes(self) -> int:
+        return sum(len(checkpoint.state) for checkpoint in set(self._by_block.values()))
+
     def clear(self) -> None:
-        self._part_by_block.clear()
+        self._by_block.clear()
 
     def move(self, moves: Mapping[int, int]) -> None:
-        move_keys(self._part_by_block, moves)
+        """Renumber blocks {source: target}, all at once. The targets lose their old content."""
+        self._forget(target for target in moves.values() if target not in moves)
+        move_keys(self._by_block, moves)
+        for checkpoint in set(self._by_block.values()):
+            checkpoint.blocks = tuple(moves.get(block, block) for block in checkpoint.blocks)
 
-    def forget_from(self, first: int) -> None:
-        """Forget the blocks from `first` on."""
-        self._forget([block for block in self._part_by_block if block >= first])
+    def drop_excess(self) -> None:
+        """Free the checkpoints that lie beyond the head's pool, once the cache has shrunk."""
+        count = self._spec.capabilities.num_checkpoints
+        self._forget(
+            block
+            for block, checkpoint in self._by_block.items()
+            if block >= FIRST_CHECKPOINT_BLOCK + count * len(checkpoint.blocks)
+        )
 
     def check(self, step: Step, seq_lens: Mapping[int, int]) -> None:
         """Check that every row continues from the right state. Raises `StepRejected`.
@@ -81,14 +102,12 @@ class StateCheckpoints:
         requests = {**self._requests, **new_requests}
         lacking_state = {number for number, request in requests.items() if request.lacks_state}
         for restore in step.restores:
-            self._check_blocks(restore.request, restore.blocks)
-            expected_parts = [
-                CheckpointPart(restore.position, index) for index in range(len(restore.blocks))
-            ]
+            found = self._by_block.get(restore.blocks[0])
             if (
                 restore.request not in lacking_state
                 or requests[restore.request].seq_len != restore.position
-                or [self._part_by_block.get(block) for block in restore.blocks] != expected_parts
+                or found is None
+                or (found.position, found.blocks) != (restore.position, restore.blocks)
             ):
                 raise bad_step_error(restore.request, f"cannot restore position {restore.position}")
             lacking_state.remove(restore.request)
@@ -109,63 +128,82 @@ class StateCheckpoints:
         spec = self._spec
         if len(set(blocks)) != len(blocks) or len(blocks) < spec.state_blocks:
             raise bad_step_error(request, f"needs {spec.state_blocks} blocks for its state")
-        if max(blocks) >= spec.num_blocks:
-            raise bad_step_error(request, f"has no block {max(blocks)} for its state")
+        if min(blocks) < FIRST_CHECKPOINT_BLOCK:
+            raise bad_step_error(request, "needs blocks outside the KV cache for its state")
 
     def open(self, step: Step) -> None:
-        """Restore the step's checkpoints, and forget those whose blocks it reuses. Call it after
-        `KVCache.open`."""
-        for allocation in step.new_blocks:
-            self._forget(allocation.blocks)
-        self._forget(step.state_blocks)
+        """Restore the step's checkpoints, and then forget those whose blocks it reuses. Call it
+        after `KVCache.open`."""
         if not self._spec.state_bytes:
             return
         for restore in step.restores:
-            if any(block not in self._part_by_block for block in restore.blocks):
-                raise ValueError("the step overwrites a checkpoint that it restores")
-            data = bytearray()
-            for block in restore.blocks[: self._spec.state_blocks]:
-                data += self._cache.read_blocks([block])[0]
-            self._cache.write_state(restore.request, data)
+            self._cache.write_state(restore.request, self._by_block[restore.blocks[0]].state)
             self._requests[restore.request].has_state = True
+        self._forget(step.state_blocks)
 
     def save(self, step: Step) -> None:
         """Save the step's checkpoints, after its rows have run."""
+        if not self._spec.state_bytes:
+            return
         for save in step.saves:
-            self.write(save.position, save.blocks, self._split_state_into_blocks(save.request))
-
-    def _split_state_into_blocks(self, request: int) -> Iterator[Buffer]:
-        """Yield a request's state as padded blocks, one at a time: a state may take a GiB."""
-        state = memoryview(self._cache.read_state(request))
-        size = self._spec.block_bytes
-        for index in range(self._spec.state_blocks):
-            yield bytearray(state[index * size : (index + 1) * size]).ljust(size, b"\0")
-
-    def write(self, position: int, blocks: Sequence[int], data: Iterable[Buffer]) -> None:
-        """Make `blocks` a checkpoint at `position`. `data` has at least the blocks in use here."""
-        for block, part in zip(blocks[: self._spec.state_blocks], data, strict=False):
-            self._cache.write_blocks([block], [part])
-        for index, block in enumerate(blocks):
-            self._part_by_block[block] = CheckpointPart(position, index)
+            state = self._cache.read_state(save.request)
+            capacity = min(len(save.blocks), self._num_blocks(save.position)) * self._payload_bytes
+            if len(state) > capacity:
+                raise RuntimeError(f"a checkpoint takes {len(state)} bytes, not {capacity}")
+            tag = bytes([self._num_streams]) + os.urandom(CHECKPOINT_TAG_BYTES - 1)
+            self._add(_Checkpoint(save.position, save.blocks, state, tag))
 
     def read(self, block: int) -> Buffer | None:
-        """The bytes of a checkpoint's block, empty if it is unused here; None for other blocks."""
-        if block not in self._part_by_block:
+        """Return a checkpoint's block as tag, payload and padding; empty if the stage has no state.
+        Return None for other blocks."""
+        if not self._spec.state_bytes and block >= FIRST_CHECKPOINT_BLOCK:
+            return b""
+        if (checkpoint := self._by_block.get(block)) is None:
             return None
-        if self._part_by_block[block].block_index >= self._spec.state_blocks:
-            return b""  # Only stages with a larger state fill this block.
-        return self._cache.read_blocks([block])[0]
+        start = checkpoint.blocks.index(block) * self._payload_bytes
+        payload = memoryview(checkpoint.state)[start : start + self._payload_bytes]
+        return (checkpoint.tag + payload).ljust(self._spec.block_bytes, b"\0")
 
-    def is_intact(self, data: Sequence[Buffer]) -> bool:  # noqa: ARG002
-        """Whether blocks that `read` returned belong together. Any thread may ask.
+    def is_intact(self, data: Sequence[Buffer]) -> bool:
+        """Whether blocks from `read` are of one save that this cache can restore. Thread-safe."""
+        if not self._spec.state_bytes:
+            return True
+        tags = {bytes(block[:CHECKPOINT_TAG_BYTES]) for block in data}
+        return len(tags) == 1 and tags.pop()[0] == self._num_streams
 
-        Only `HostCheckpoints` has to check, as two of its saves of one state may differ.
-        """
-        return True
+    def write(self, position: int, blocks: tuple[int, ...], data: Sequence[Buffer]) -> None:
+        """Make `blocks` the checkpoint at `position`, from what `read` returned."""
+        if not self._spec.state_bytes:
+            return
+        in_use = [memoryview(block) for block in data[: self._num_blocks(position)]]
+        state = bytearray().join(block[CHECKPOINT_TAG_BYTES:] for block in in_use)
+        self._add(_Checkpoint(position, blocks, state, bytes(in_use[0][:CHECKPOINT_TAG_BYTES])))
 
-    def _forget(self, blocks: Sequence[int]) -> None:
-        for block in blocks:
-            self._part_by_block.pop(block, None)
+    @property
+    def _payload_bytes(self) -> int:
+        return self._spec.block_bytes - CHECKPOINT_TAG_BYTES
+
+    def _num_blocks(self, position: int) -> int:
+        """Return how many blocks the checkpoint after `position` tokens fills on this stage."""
+        if self._spec.capabilities.whole_checkpoints:
+            # Such a checkpoint also contains all KV before it.
+            return self._spec.state_blocks + position // BLOCK_TOKENS
+        return self._spec.state_blocks
+
+    def _add(self, checkpoint: _Checkpoint) -> None:
+        """Keep a checkpoint, in place of any that had its blocks."""
+        self._forget(checkpoint.blocks)
+        capabilities = self._spec.capabilities
+        max_blocks = capabilities.num_checkpoints * self._num_blocks(capabilities.kv_tokens)
+        if self.nbytes > max_blocks * self._payload_bytes:
+            raise MemoryError("the head keeps more checkpoints than this stage has offered")
+        self._by_block.update(dict.fromkeys(checkpoint.blocks, checkpoint))
+
+    def _forget(self, blocks: Iterable[int]) -> None:
+        """Drop every checkpoint that has one of `blocks`, with all its other blocks."""
+        for checkpoint in {self._by_block[block] for block in blocks if block in self._by_block}:
+            for block in checkpoint.blocks:
+                del self._by_block[block]
 
 
 def bad_step_error(request: int, reason: str) -> StepRejected:

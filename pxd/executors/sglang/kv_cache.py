@@ -1,8 +1,7 @@
 """The KV cache on SGLang: its own memory pools, addressed by pxd's block numbers.
 
 The scheduler on the pipeline's first stage allocates the blocks. SGLang calls a block a *page*.
-Recurrent layers have fixed-size *state* for each request instead, in a second pool. A *checkpoint*
-is a copy of that state for the prefix cache, stored as raw bytes in KV blocks.
+Recurrent layers have fixed-size *state* for each request instead, in a second pool.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -41,7 +40,7 @@ class SglangKVCache(PagedKVCache):
 
     def zero_pages(self, page_ids: torch.Tensor) -> None:
         """Fill the pages int64 ``(n,)`` with zeros. Some kernels read whole pages and multiply the
-        unwritten positions by 0, so a checkpoint's bytes could become NaN in the output."""
+        unwritten positions by 0, so NaN that an earlier request left would reach the output."""
         for pages in self._pages:
             pages.index_fill_(0, page_ids, 0)
 

@@ -128,8 +128,8 @@ def _allocate_cache(stage: TorchStage, spec: LoadSpec, context: int | None) -> T
     free_bytes = free_memory(stage.device) - spec.min_working_bytes
     num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free_bytes, context)
     if not shapes:
-        # No layer stores KV, but the prefix cache still needs blocks to save copies of the state
-        # in. Make up a layer 0 whose keys give a block the right size.
+        # No layer stores KV, but checkpoints are offloaded in the format of blocks.
+        # Make up a layer 0 whose keys give a block the right size.
         key_dim = sizes.block_bytes // BLOCK_TOKENS // itemsize
         shapes = {0: KVShape(num_heads=1, key_dim=key_dim, value_dim=0)}
     is_stateless = max_requests == 0  # Only state limits the number of requests.

@@ -36,7 +36,6 @@ from pxd.executors.batch_images import BatchImages, ImageEmbeddings
 from pxd.executors.checks.fast_paths import fast_paths, reset_fast_paths
 from pxd.executors.checks.probe import build_probe_step, build_prompt_step
 from pxd.executors.kv_cache.budget import CacheBudget
-from pxd.executors.kv_cache.host_checkpoints import HostCheckpoints
 from pxd.executors.kv_cache.offload import KVOffloader, open_offloader
 from pxd.executors.kv_cache.offload_files import SlotFiles
 from pxd.executors.kv_cache.offload_thread import OffloadReporter
@@ -78,7 +77,7 @@ from pxd.executors.worker.step_checks import (
 )
 from pxd.executors.worker.step_errors import classify_step_error
 from pxd.executors.worker.step_size import max_step_samples, profile_max_step_tokens
-from pxd.scheduler.blocks import blocks_for
+from pxd.scheduler.blocks import FIRST_CHECKPOINT_BLOCK, blocks_for
 from pxd.units import format_layer_range
 from pxd.wire import Buffer, CacheLimits, DType, Row, Step, Tensor
 
@@ -134,7 +133,7 @@ class Engine:
         self._sampler = Sampler(
             runner.ops, Path(spec.path), runner.config.vocab_size, spec.scratch_bytes
         )
-        self._checkpoints = self._create_checkpoint_store(runner)
+        self._checkpoints = StateCheckpoints(runner.kv_cache, self._requests)
         self._async_decoder = self._create_async_decoder(runner, self._sampler)
         if runner.config.mtp_head is not None:
             self._mtp = MtpDrafter(runner.config.mtp_head, self._sampler)
@@ -148,11 +147,6 @@ class Engine:
         )
         runner.config.set_attention_bytes(attention_bytes)
         return self._build_stage_info(runner, spec.kv_bytes)
-
-    def _create_checkpoint_store(self, runner: ModelRunner) -> StateCheckpoints:
-        if runner.kv_cache.spec.capabilities.host_checkpoints:
-            return HostCheckpoints(runner.kv_cache, self._requests)
-        return StateCheckpoints(runner.kv_cache, self._requests)
 
     def _build_stage_info(self, runner: ModelRunner, kv_bytes: int) -> StageInfo:
         cache = runner.kv_cache.spec
@@ -246,22 +240,19 @@ class Engine:
         self._cancel_async()
         self._draft_rollback.flush_backend_states(self.runner.kv_cache)
         cache = self.runner.kv_cache
-        old_num_blocks = cache.spec.num_blocks
+        before = cache.spec
         attention_bytes = self._budget.reserve_for_attention(kv_bytes, attention_bytes)
         self.runner.config.set_attention_bytes(attention_bytes)
         size = self._budget.resize(kv_bytes, self._cache_limits)
-        limit = cache.spec.num_blocks
-        if limit < old_num_blocks:
-            self._checkpoints.forget_from(limit)
-            self._release_requests_beyond(cache, limit)
+        if cache.spec != before:
+            self._checkpoints.drop_excess()
+            self._release_requests_beyond(cache, cache.spec.num_blocks)
         return size
 
     def _release_requests_beyond(self, cache: KVCache, num_blocks: int) -> None:
         """Free requests with blocks beyond a shrunken pool, in case their releases were lost."""
-        for request_id, request in list(self._requests.items()):
-            # A checkpoint's blocks are in use until the request's state is restored from them.
-            checkpoint_blocks = request.state_blocks if request.lacks_state else ()
-            if max((*cache.block_table(request_id), *checkpoint_blocks), default=0) >= num_blocks:
+        for request_id in list(self._requests):
+            if max(cache.block_table(request_id), default=0) >= num_blocks:
                 self.release([request_id])
 
     def rebuild(self, target: CacheTarget) -> StageInfo:
@@ -279,7 +270,7 @@ class Engine:
         runner.config.rebuild_cache(target)
         self.runner = runner
         self._cache_generation += 1
-        self._checkpoints = self._create_checkpoint_store(runner)
+        self._checkpoints = StateCheckpoints(runner.kv_cache, self._requests)
         if self._offloader is not None:
             self._offloader.attach(runner.kv_cache, self._checkpoints)
         return self._build_stage_info(runner, target.kv_bytes)
@@ -376,12 +367,14 @@ class Engine:
         self._session = step.session
 
     def _move_blocks(self, runner: ModelRunner, moves: dict[int, int]) -> None:
-        """Move KV blocks. Raises `StepRejected`, after which the head must begin a new session."""
-        targets = set(moves.values())
-        if len(targets) < len(moves) or max(targets) >= runner.kv_cache.spec.num_blocks:
+        """Move blocks. Raises `StepRejected`, after which the head must begin a new session."""
+        kv_moves = {old: new for old, new in moves.items() if old < FIRST_CHECKPOINT_BLOCK}
+        is_beyond_cache = max(kv_moves.values(), default=0) >= runner.kv_cache.spec.num_blocks
+        if len(set(moves.values())) < len(moves) or is_beyond_cache:
             raise StepRejected("bad-step", "blocks cannot be moved there")
         try:
-            runner.kv_cache.move(moves)
+            if kv_moves:
+                runner.kv_cache.move(kv_moves)
         except Exception as error:
             log.exception("blocks could not be moved")
             self._session = None

@@ -10,7 +10,7 @@ import pytest
 
 from pxd.executors.protocol import StepRejected
 from pxd.executors.worker.draft_rollback import Replay
-from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.blocks import BLOCK_TOKENS, FIRST_CHECKPOINT_BLOCK
 from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, StateCheckpoint, Step, Tensor
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
 from tests.support.tiny_models import make_tiny_model
@@ -90,17 +90,23 @@ def test_caches_shrink_and_grow_under_running_requests(pipeline: ScheduledPipeli
 def test_the_latest_prefix_survives_when_the_cache_shrinks(pipeline: ScheduledPipeline) -> None:
     wanted = uncached(pipeline, TEXT[:170], 3)
     pipeline.start(offload_slots=0)
-    pipeline.run([TEXT[200:]], 1)
+    pipeline.run([TEXT[start:] for start in range(320, 326)], 1)
     pipeline.run([TEXT[:170]], 1)
     try:
-        pipeline.resize((3 + pipeline.state_blocks) * BLOCK_TOKENS)
+        pipeline.resize(3 * BLOCK_TOKENS)
         pipeline.run([], 0)
-        assert pipeline.resize((3 + pipeline.state_blocks) * BLOCK_TOKENS)
+        assert pipeline.resize(3 * BLOCK_TOKENS)
+        for engine in pipeline.engines:
+            spec = engine.runner.kv_cache.spec
+            assert (
+                engine._checkpoints.nbytes <= spec.capabilities.num_checkpoints * spec.state_bytes
+            )
         (output,) = pipeline.run([TEXT[:170]], 3)
     finally:
         for engine in pipeline.engines:
             engine.resize(1 << 26)
-    assert any(step.moves for step in pipeline.steps)
+    moved = [source for step in pipeline.steps for source, _ in step.moves]
+    assert min(moved) < FIRST_CHECKPOINT_BLOCK < max(moved)
     assert output.cached == 128
     assert_same(output, wanted)
 

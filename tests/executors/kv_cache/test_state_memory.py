@@ -31,14 +31,13 @@ def held_by_torch(engine: Any) -> int:
     groups = cache.keys, cache.values, *(layer for state in states for layer in state.values())
     storages = [tensor.untyped_storage() for tensors in groups for tensor in tensors.values()]
     for_health_checks = cache.spec.block_bytes
-    return sum({one.data_ptr(): one.nbytes() for one in storages}.values()) - for_health_checks
+    on_device = sum({one.data_ptr(): one.nbytes() for one in storages}.values())
+    return on_device + engine._checkpoints.nbytes - for_health_checks
 
 
 def held_by_mlx(engine: Any) -> int:
     mx.synchronize()
-    return mx.get_active_memory() + sum(
-        map(len, engine.runner.kv_cache._checkpoint_blocks.values())
-    )
+    return mx.get_active_memory() + engine._checkpoints.nbytes
 
 
 def max_held(path: Path, kind: str, tokens: int, long: int) -> tuple[int, int]:

@@ -49,7 +49,7 @@ class Model(PagedKVCache):
     def __init__(self, blocks: int) -> None:
         super().__init__(blocks)
         sizes = {"state_bytes": STATE_BLOCKS * BLOCK_BYTES, "block_bytes": BLOCK_BYTES}
-        self.spec, self.kv_cache = self.spec._replace(**sizes), self
+        self.spec, self.kv_cache = self.spec.resized(blocks, 17)._replace(**sizes), self
         self.pool = np.zeros((blocks + 1, BLOCK_TOKENS), np.int64)
         self.states: dict[int, int] = {}
 
@@ -83,7 +83,9 @@ class Model(PagedKVCache):
         return np.full(STATE_BLOCKS * BLOCK_TOKENS, self.states[request]).tobytes()
 
     def write_state(self, request: int, data: Buffer) -> None:
-        (self.states[request],) = set(np.frombuffer(data, np.int64).tolist())
+        (self.states[request],) = set(
+            np.frombuffer(data, np.int64, STATE_BLOCKS * BLOCK_TOKENS).tolist()
+        )
 
     def snapshot(self, request: int) -> int:
         return self.states[request]
@@ -128,6 +130,17 @@ def test_an_agents_turns_compute_only_what_is_new(tmp_path: Path) -> None:
         assert computed(pipeline, history + THINK) <= len(new) + 128
     assert sum(len(step.saves) for step in pipeline.steps) <= 3 + 10
     assert computed(pipeline, SYSTEM + message(99, 100)) <= 100 + BLOCK_TOKENS
+
+
+def test_turns_resume_up_to_the_last_token_of_the_context(tmp_path: Path) -> None:
+    pipeline = pipeline_of(tmp_path, 32)
+    pipeline.start(max_running=2)
+    history = SYSTEM + message(1, 43)
+    computed(pipeline, history)
+    for turn in range(2, 7):
+        history += message(turn, 100)
+        assert computed(pipeline, history) <= 104 + BLOCK_TOKENS
+    assert len(history) + 5 == pipeline.scheduler.kv_cache.capacity
 
 
 def test_a_short_message_may_precede_the_system_prompt(tmp_path: Path) -> None:
@@ -198,8 +211,16 @@ def test_outputs_are_right_with_little_memory(tmp_path: Path, seed: int) -> None
         prefill_chunk=dice.choice([50, 200, 2048]),
         shares_blocks=dice.random() < 0.5,
     )
+
+    def resize_now_and_then() -> None:
+        if dice.random() < 0.2:
+            kv_tokens = pipeline.infos[0].capabilities.kv_tokens
+            pipeline.scheduler.resize(kv_tokens, dice.choice([2, 3, 8]))
+
     for _ in range(6):
         prompts = [dice.choice(texts)[: dice.randint(1, 600)] for _ in range(dice.randint(1, 4))]
         count = dice.choice([1, 70])
-        outputs = pipeline.run(prompts, count, drafts=3, message_ends=frozenset([EOS]))
+        outputs = pipeline.run(
+            prompts, count, drafts=3, message_ends=frozenset([EOS]), after_step=resize_now_and_then
+        )
         assert [output.tokens for output in outputs] == [answer(each, count) for each in prompts]

@@ -18,13 +18,12 @@ The members of a batch share arrays. So `unbatch` a request before changing its 
 """
 
 import math
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any
 
 import mlx.core as mx
 
-from pxd.executors.kv_cache.block_tables import move_keys
 from pxd.executors.mlx.cache import serialization, state
 from pxd.executors.mlx.cache.prefix_cache import PrefixCache
 from pxd.executors.mlx.cache.request_caches import (
@@ -62,8 +61,6 @@ class MlxKVCache:
         self._requests: dict[int, RequestCaches] = {}
         # None if the model's caches cannot be shared between requests.
         self._prefix_cache = PrefixCache(self._requests) if spec.capabilities.prefix_cache else None
-        # Serialized recurrent state that belongs to cached prefixes, by block id.
-        self._checkpoint_blocks: dict[int, Buffer] = {}
         self._layouts: dict[int, state.CacheLayout | None] = {}  # by the number of layers that run
 
     # Batching: the runner calls these to get the caches for a forward pass.
@@ -133,14 +130,9 @@ class MlxKVCache:
         for new in step.new_requests:
             caches = self._stage.make_caches()
             self._requests[new.request] = RequestCaches(new.request, new.cached, caches)
-        # A block that is evicted, or reused for KV, loses the checkpoint that it may have held.
-        self._drop_checkpoint_blocks(step.evicted)
         for allocation in step.new_blocks:
-            self._drop_checkpoint_blocks(allocation.blocks)
             if (entry := self._requests.get(allocation.request)) is not None:
                 entry.num_blocks += len(allocation.blocks)
-        # These count as used from now on. `write_blocks` fills them later.
-        self._checkpoint_blocks.update(dict.fromkeys(step.state_blocks, b""))
         unused_tokens = self._shrink_padding_to_fit()
         if self._prefix_cache is not None:
             self._prefix_cache.copy_hits_and_compact(hits, max_garbage=unused_tokens)
@@ -160,7 +152,6 @@ class MlxKVCache:
         if not self._enforces_capacity or not self._kv_bytes_per_token:
             return math.inf
         used_blocks = sum(entry.num_blocks for entry in self._requests.values())
-        used_blocks += len(self._checkpoint_blocks)
         if self._prefix_cache is not None:
             used_blocks += self._prefix_cache.num_live_blocks
         return self.spec.capabilities.kv_tokens - used_blocks * BLOCK_TOKENS
@@ -171,7 +162,6 @@ class MlxKVCache:
 
     def move(self, moves: Mapping[int, int]) -> None:
         """Renumber blocks {old id: new id}. No KV is copied."""
-        move_keys(self._checkpoint_blocks, moves)
         if self._prefix_cache is not None:
             self._prefix_cache.move(moves)
 
@@ -222,7 +212,6 @@ class MlxKVCache:
     def clear(self) -> None:
         free_caches(self._requests.values())
         self._requests.clear()
-        self._checkpoint_blocks.clear()
         if self._prefix_cache is not None:
             self._prefix_cache.clear()
 
@@ -235,9 +224,6 @@ class MlxKVCache:
 
     def resize(self, num_blocks: int, max_requests: int) -> None:
         self.spec = self.spec.resized(num_blocks, max_requests)
-        self._drop_checkpoint_blocks(
-            [block for block in self._checkpoint_blocks if block >= num_blocks]
-        )
         if self._prefix_cache is not None:
             self._prefix_cache.evict_blocks_from(num_blocks)
         unused_tokens = self._shrink_padding_to_fit()
@@ -254,18 +240,15 @@ class MlxKVCache:
         saved_requests = self._requests
         saved_prefix_cache = self._prefix_cache
         saved_enforces_capacity = self._enforces_capacity
-        saved_checkpoint_blocks = self._checkpoint_blocks
         self._requests = {}
         self._prefix_cache = None
         self._enforces_capacity = False
-        self._checkpoint_blocks = {}
         try:
             yield 0
         finally:
             self._requests = saved_requests
             self._prefix_cache = saved_prefix_cache
             self._enforces_capacity = saved_enforces_capacity
-            self._checkpoint_blocks = saved_checkpoint_blocks
 
     # Offloading KV blocks to disk.
 
@@ -298,7 +281,7 @@ class MlxKVCache:
         serialization.append_kv_blocks(self.unbatch_request(request), layout, data)
         self.commit(request, index * BLOCK_TOKENS, (index + len(data)) * BLOCK_TOKENS)
 
-    # The state of recurrent and sliding-window layers. It is serialized into checkpoint blocks for
+    # The state of recurrent and sliding-window layers. It is serialized into checkpoints for
     # the prefix cache, and snapshotted on the device to roll back rejected draft tokens.
 
     def read_state(self, request: int) -> Buffer:
@@ -313,16 +296,6 @@ class MlxKVCache:
 
     def restore(self, request: int, snapshot: Any) -> None:
         state.restore(self.unbatch_request(request), snapshot)
-
-    def read_blocks(self, blocks: Sequence[int]) -> list[Buffer]:
-        return [self._checkpoint_blocks[block] for block in blocks]
-
-    def write_blocks(self, blocks: Sequence[int], data: Sequence[Buffer]) -> None:
-        self._checkpoint_blocks.update(zip(blocks, data, strict=True))
-
-    def _drop_checkpoint_blocks(self, blocks: Iterable[int]) -> None:
-        for block in blocks:
-            self._checkpoint_blocks.pop(block, None)
 
     def _require_prefix_cache(self) -> PrefixCache:
         if self._prefix_cache is None:

@@ -103,9 +103,9 @@ class PrefixCache:
         # Locate the hits first: this step may evict or reassign their blocks. Their KV stays in
         # place until `copy_hits_and_compact`.
         hits = {new.request: self._mirror.open(new) for new in step.new_requests}
-        self._mirror.unassign((*step.evicted, *step.state_blocks))
+        self._mirror.unassign(step.evicted)
         self._mirror.assign(step.new_blocks)
-        if step.new_blocks or step.evicted or step.state_blocks:
+        if step.new_blocks or step.evicted:
             self._recount()
         return {request: runs for request, runs in hits.items() if runs}
 
