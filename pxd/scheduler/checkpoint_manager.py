@@ -33,6 +33,9 @@ from pxd.wire import Embed, Generate, StateCheckpoint
 
 PROGRESS_INTERVAL = 2
 """The min blocks between a progress checkpoint and the checkpoint before it."""
+PROMPT_PROGRESS_RATIO = 4
+"""Within a prompt, the KV since then must also be one part in this many of a checkpoint's size. The
+device waits for each copy, which then takes about a twentieth of its time."""
 WHOLE_PROGRESS_RATIO = 64
 """A sequence that is copied whole must also have grown by one part in this many."""
 MILESTONE_STATES = 8
@@ -148,6 +151,8 @@ class CheckpointManager:
         if not capabilities.has_state or not capabilities.prefix_cache:
             return False
         interval = PROGRESS_INTERVAL
+        if position * BLOCK_TOKENS < len(sequence.tokens):
+            interval = max(interval, capabilities.state_blocks // PROMPT_PROGRESS_RATIO)
         if capabilities.whole_checkpoints:
             interval = max(interval, position // WHOLE_PROGRESS_RATIO)
         is_generation = isinstance(sequence.request.task, Generate)

@@ -156,6 +156,7 @@ class Replay:
         self.now = 0.0
         self.card_s = 0.0
         self.written_bytes = 0
+        self.num_saves = 0
         self.turns: dict[int, Turn] = {}
         block_bytes = BLOCK_TOKENS * home.model.kv_bytes
         self._slot_bytes = block_bytes // home.stages
@@ -280,6 +281,7 @@ class Replay:
         if step.load:
             for block, slot in zip(step.load.blocks, step.load.slots, strict=True):
                 self._in_memory[block] = self._on_disk[slot]
+        self.num_saves += len(step.saves)
         for save in step.saves:
             seen = hash(tuple(self.turns[save.request].tokens[: save.position]))
             self._in_memory.update(dict.fromkeys(save.blocks, seen))

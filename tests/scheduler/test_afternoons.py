@@ -76,10 +76,11 @@ def allowed_loss(home: Home, turn: Turn, computed: int) -> int:
     state_tokens = math.ceil(home.model.state_bytes / home.model.kv_bytes)
     if not state_tokens:
         return BLOCK_TOKENS
-    if home.host_checkpoints >= ROOMY_POOL_STATES:
-        return NEAR + (computed // 64 if home.model.is_copied_whole else 0)
-    # A small pool, or one that running requests fill, may have room only at the prompt's end.
     has_read_prompt = computed >= turn.num_prompt_tokens - len(GENERATION_PROMPT)
+    if home.host_checkpoints >= ROOMY_POOL_STATES:
+        interval = 0 if has_read_prompt else state_tokens // 4
+        return NEAR + interval + (computed // 64 if home.model.is_copied_whole else 0)
+    # A small pool, or one that running requests fill, may have room only at the prompt's end.
     return NEAR + computed - (turn.num_prompt_tokens if has_read_prompt else turn.rows[0].position)
 
 
@@ -192,6 +193,20 @@ def test_a_cancelled_request_leaves_its_state(host_checkpoints: int, cancel_afte
 
     chat = Chat("agent")
     Replay(EXPERTS_IN_RAM._replace(host_checkpoints=host_checkpoints, disk_gib=0)).run(agent())
+
+
+def test_large_checkpoints_are_rare_in_a_prompt_and_yet_it_resumes_nearby() -> None:
+    def agent() -> Client:
+        yield (cancelled := chat.turn(30_000, 1, cancel_after_s=20))
+        computed = sum(cancelled.chunks)
+        assert 10_000 < computed < 30_000
+        assert replay.num_saves <= computed / 2500
+        yield (following := chat.turn(20, 1))
+        assert following.rows[0].position > computed - 2560
+
+    chat = Chat("agent")
+    replay = Replay(TIGHT_MAC._replace(stages=2))
+    replay.run(agent())
 
 
 def test_a_guests_chat_evicts_its_own_checkpoints_and_not_the_agents() -> None:
