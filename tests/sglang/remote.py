@@ -11,6 +11,7 @@ import socket
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from importlib.util import find_spec
 from typing import Any
 
 import msgspec
@@ -71,7 +72,8 @@ Prepare = Callable[[], None]
 """Runs first in the worker's process."""
 
 _forks = multiprocessing.get_context("forkserver")
-_forks.set_forkserver_preload(["tests.sglang.preloaded"])
+if find_spec("sglang"):
+    _forks.set_forkserver_preload(["tests.sglang.preloaded"])
 
 
 def _serve(

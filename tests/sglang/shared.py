@@ -19,26 +19,28 @@ _lives = itertools.count(1)
 
 
 @atexit.register
-def _close_all() -> None:
-    for engine, _ in _loaded.values():
+def close_all() -> None:
+    while _loaded:
+        _, (engine, _) = _loaded.popitem()
         engine.close()
 
 
 class SharedEngine:
     """See `pxd.executors.worker.engine.Engine`."""
 
-    def __init__(self) -> None:
+    def __init__(self, kind: str = "sglang") -> None:
+        self._kind = kind
         self._engine: RemoteEngine | None = None
         self._sessions, self._session = next(_lives) << 20, 0
 
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         if self._engine is not None:
             return self._engine.load(spec, progress)
-        key = repr(spec)
+        key = f"{self._kind} {spec}"
         if key in _loaded and not _loaded[key][0].process.is_alive():
             _loaded.pop(key)[0].close()
         if key not in _loaded:
-            _loaded[key] = _open(spec, progress)
+            _loaded[key] = _open(self._kind, spec, progress)
         else:
             progress(1.0)
         _loaded.move_to_end(key)
@@ -51,7 +53,7 @@ class SharedEngine:
     def step(self, step: Step, body: Buffer) -> StepOutput:
         self._session = step.session
         step = msgspec.structs.replace(step, session=self._sessions + step.session)
-        return self._there.step(step, body)
+        return self.remote.step(step, body)
 
     def release(self, requests: tuple[int, ...]) -> None:
         """In the session of the last step; in the first, all that an earlier test had is freed."""
@@ -66,19 +68,19 @@ class SharedEngine:
         self.step(empty, b"")
 
     def memory(self) -> MemoryReport:
-        return self._there.memory()
+        return self.remote.memory()
 
     @property
-    def _there(self) -> RemoteEngine:
+    def remote(self) -> RemoteEngine:
         if self._engine is None:
             # Nothing is loaded, which is for the process to say.
-            self._engine = RemoteEngine()
+            self._engine = RemoteEngine(self._kind)
             atexit.register(self._engine.close)
         return self._engine
 
 
-def _open(spec: LoadSpec, progress: Progress) -> tuple[RemoteEngine, StageInfo]:
-    engine = RemoteEngine()
+def _open(kind: str, spec: LoadSpec, progress: Progress) -> tuple[RemoteEngine, StageInfo]:
+    engine = RemoteEngine(kind)
     try:
         return engine, engine.load(spec, progress)
     except BaseException:

@@ -53,6 +53,8 @@ def loaded(path: Path, cuts: Sequence[int], kinds: Sequence[str]) -> Iterator[Sc
         pytest.param(FAMILIES["Qwen3"], (2, 4), ["sglang"], id="Qwen3 in three stages"),
         pytest.param(FAMILIES["Qwen3.5, 3.6"], (), ["sglang"], id="Qwen3.5"),
         pytest.param(FAMILIES["Qwen3.5, 3.6 MoE"], (3,), ["sglang"], id="Qwen3.5 MoE in two"),
+        pytest.param(FAMILIES["Qwen3.5, 3.6 MoE"], (3,), ["mlx", "sglang"], id="a Mac, then a PC"),
+        pytest.param(FAMILIES["Qwen3.5, 3.6 MoE"], (3,), ["sglang", "mlx"], id="a PC, then a Mac"),
         # On PyTorch, its windows are state.
         pytest.param(FAMILIES["gpt-oss"], (2,), ["torch", "sglang"], id="gpt-oss beside PyTorch"),
     ],
