@@ -33,7 +33,7 @@ from pxd.planning.session import PROMPT_TOKENS
 from pxd.wire import MTP_CONTEXT, KvBits
 
 WEIGHT_PENALTIES = (0.0, 3.5, 5.5)
-"""By position in `CatalogEntry.gguf`: for files of four, three and two bits."""
+"""By the bits of `CatalogEntry.gguf`, from the most: for files of four, three and two bits."""
 KV_PENALTY = 0.05
 """For a KV cache of 8 bits."""
 SHORT_CONTEXT_PENALTY = 4.0
@@ -200,7 +200,11 @@ def plan_files(
         with_vision = replace(inputs, model=with_kv_bits(cost, kv_bits))
         if can_hold_model(with_vision) or not can_hold_model(inputs):
             inputs = with_vision
-    penalty = WEIGHT_PENALTIES[entry.gguf.index(repository)] if repository.is_gguf else 0.0
+    penalty = 0.0
+    if repository.is_gguf:
+        # A label, such as GGUF Q4 or GGUF IQ4, ends with the bits.
+        higher_bits = {file.label[-1] for file in entry.gguf[: entry.gguf.index(repository)]}
+        penalty = WEIGHT_PENALTIES[len(higher_bits - {repository.label[-1]})]
     return FileChoice(repository, kv_bits, inputs, _plan(inputs), penalty)
 
 
