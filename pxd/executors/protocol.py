@@ -154,6 +154,7 @@ class CacheSize(msgspec.Struct, frozen=True):
     max_requests: Count = 0
     clipped: bool = False  # the size is below the budget, because too little memory is free
     shrinking: bool = False  # the cache is still larger, because the head may be using the rest
+    step_tokens: Count = 0
 
 
 class MemoryReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -324,8 +324,8 @@ class RunnerConfig(NamedTuple):
     returns True, a `KVCache.truncate` right after that batch rolls back state, too."""
     rebuild_cache: Callable[[CacheTarget], None] | None = None
     """Replaces `kv_cache` with an empty one of another size. If that fails, no cache is left."""
-    set_attention_bytes: Callable[[int], None] = lambda _: None
-    """Takes a new `Layout.attention_bytes`."""
+    pair_bytes: int = 0
+    """What a pass takes for each query-key pair, beyond the scratch memory."""
 
 
 class ModelRunner(Protocol):

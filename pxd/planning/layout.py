@@ -9,7 +9,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from pxd.planning.cost.llama_cpp_cache import CPU_BATCH, bare_state_bytes
-from pxd.planning.model import AGENT_CONTEXT, NO_LAYOUT, Layout, MemoryKind, ModelCost
+from pxd.planning.model import NO_LAYOUT, Layout, MemoryKind, ModelCost
 from pxd.scheduler.cache_sizes import HOUSEHOLD_REQUESTS
 from pxd.wire import MAX_MTP_TOKENS
 
@@ -20,8 +20,10 @@ FULL_BATCH = 2048
 MAX_REQUESTS = 64
 MAX_STATE_BYTES = 512 << 20
 """More than `HOUSEHOLD_REQUESTS` run at once only if their states fit into this."""
-SCORE_BYTES = 32
-"""What attention takes on MLX for a query-key pair, if it keeps the scores of 16 heads."""
+PREFILL_BYTES_PER_HIDDEN_VALUE = 384
+MAX_PREFILL_BYTES = 1536 << 20
+"""What a full pass takes on Metal. Its queue holds the inputs of several layers, but of fewer if
+they are wide: Qwen3.5-9B, Qwen3.6-35B and Gemma 4 26B take 1.3 to 1.6 GiB on the simulated Mac."""
 
 # Fields of a layout with ever larger values; see `fit_layout`.
 _FIRST_STEPS = (("requests", 2), ("batch", 256), ("batch", 512))
@@ -29,7 +31,7 @@ _SNAPSHOTS = (("snapshots", MAX_MTP_TOKENS),)
 _LARGE_BATCHES = (("batch", 1024), ("batch", FULL_BATCH))
 _LAST_STEPS = (
     *(("requests", count) for count in (3, HOUSEHOLD_REQUESTS, 8, 16, 31, MAX_REQUESTS)),
-    *(("attention_bytes", mib << 20) for mib in (256, 512, 1024, 1536, 2048, 3072, 4096)),
+    *(("attention_bytes", mib << 20) for mib in (256, 512, 1024, 1536)),
 )
 
 
@@ -38,7 +40,8 @@ def full_layout(model: ModelCost, context: int) -> Layout:
     if model.encoder:
         return NO_LAYOUT
     if not model.gguf:
-        return Layout(attention_bytes=SCORE_BYTES * FULL_BATCH * min(context, AGENT_CONTEXT))
+        pass_bytes = PREFILL_BYTES_PER_HIDDEN_VALUE * model.hidden_size * min(context, FULL_BATCH)
+        return Layout(attention_bytes=min(pass_bytes, MAX_PREFILL_BYTES))
     return full_gguf_layout(
         context,
         state_bytes=sum(bare_state_bytes(model)),

@@ -329,7 +329,7 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
     snapshots: Annotated[int, msgspec.Meta(ge=0, le=31)] = 0
     """llama.cpp: the earlier recurrent states of each request, to roll back draft tokens."""
     attention_bytes: Size = 0
-    """MLX: further working memory, which keeps passes whole at the end of a long prompt."""
+    """MLX: further working memory, with which prompts are read in longer passes."""
 
 
 NO_LAYOUT = Layout()

@@ -58,6 +58,9 @@ class Capabilities(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
     """How many requests may run at once; 0 if only blocks limit that."""
     step_tokens: Annotated[Count, lowest_limit] = 0
     """The max tokens of a step that the working memory allows; 0 for no limit."""
+    halving_context: Annotated[Count, lowest_limit] = 0
+    """The context at which only half of `step_tokens` fit, because the model stores the scores of
+    attention; 0 if it does not."""
     step_samples: Annotated[Count, lowest_limit] = 0
     """The max tokens that a step samples or scores, each of which needs logits; 0 for no limit."""
     batch: Annotated[Count, lowest_limit] = 0

@@ -9,6 +9,7 @@ has two budgets:
 from collections.abc import Sequence as Items
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.memory_pressure import MIN_STEP_TOKENS
 from pxd.scheduler.requests import Sequence
 from pxd.scheduler.scheduler_config import SchedulerConfig
 from pxd.wire import find_split_bidirectional_span
@@ -47,7 +48,7 @@ def plan_prefill_chunks(
             if not has_time or num_wanted > tokens_left:
                 continue
         num_affordable = max((work_budget - work_spent) / work_per_token, min_chunk)
-        count = _size_chunk(sequence, num_affordable, min(tokens_left, config.prefill_chunk))
+        count = _size_chunk(sequence, num_affordable, min(tokens_left, _max_chunk(config, start)))
         if image := find_split_bidirectional_span(sequence.images, start + count):
             # The chunk would end inside this image. Either finish the image, or stop before it.
             has_reached_image = image.start <= start
@@ -62,6 +63,15 @@ def plan_prefill_chunks(
                 work_spent += cost.overhead  # Such a model takes a pass for each prompt.
     oldest.has_sat_out = oldest not in chunks
     return list(chunks.items())
+
+
+def _max_chunk(config: SchedulerConfig, position: int) -> int:
+    """Return the most tokens of a chunk that begins at `position`."""
+    halving = config.capabilities.halving_context
+    if not halving:
+        return config.prefill_chunk
+    tokens = config.step_tokens * halving // (halving + position)
+    return min(max(1, tokens // MIN_STEP_TOKENS) * MIN_STEP_TOKENS, config.prefill_chunk)
 
 
 def _size_chunk(sequence: Sequence, num_affordable: float, max_tokens: int) -> int:

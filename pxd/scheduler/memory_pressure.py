@@ -18,8 +18,11 @@ class MemoryPressure:
         self._good_steps = 0
         self._steps_needed = RECOVERY_STEPS
 
-    def configure(self, max_running: int) -> None:
-        """Change the configured limit on running requests, without undoing a `shrink`."""
+    def configure(self, max_tokens: int, max_running: int) -> None:
+        """Change the configured limits, without undoing a `shrink`."""
+        is_lowered = self.max_tokens < self._configured_tokens
+        self.max_tokens = min(self.max_tokens, max_tokens) if is_lowered else max_tokens
+        self._configured_tokens = max_tokens
         is_lowered = self.max_running < self._configured_running
         self.max_running = min(self.max_running, max_running) if is_lowered else max_running
         self._configured_running = max_running

@@ -31,6 +31,7 @@ import msgspec
 from pxd.scheduler import fair_share, preemption
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
+from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.chunked_prefill import plan_prefill_chunks
 from pxd.scheduler.deadlines import Deadlines
 from pxd.scheduler.image_cache import ImageCache, ImageJob, assign_encoding_keys
@@ -187,19 +188,16 @@ class Scheduler:
             self.cancel(request_id)
         return expired
 
-    def resize(self, kv_tokens: int, max_requests: int) -> list[int]:
-        """Adapt to a change of the stages' capacity.
+    def resize(self, capabilities: Capabilities) -> list[int]:
+        """Adapt to a change of the stages' `kv_tokens`, `max_requests` or `step_tokens`.
 
         Ends the requests that no longer fit even alone, and returns their numbers. Others are
         preempted only if they do not fit together.
         """
-        capabilities = msgspec.structs.replace(
-            self.config.capabilities, kv_tokens=kv_tokens, max_requests=max_requests
-        )
         self.config = msgspec.structs.replace(self.config, capabilities=capabilities)
         max_running = self.config.max_running
         self.kv_cache.resize(capabilities, [*self._running.values(), *self._saving.values()])
-        self.pressure.configure(max_running)
+        self.pressure.configure(self.config.step_tokens, max_running)
         # The stages may grow at once, but shrink only after `_preempt_excess` has made room.
         self._cache_limits = CacheLimits(
             max(self._cache_limits.num_blocks, self.kv_cache.pool.capacity),

@@ -43,7 +43,7 @@ def _list_missing(layout: Layout, wanted: Layout) -> Iterator[str]:
     if layout.snapshots < wanted.snapshots:
         yield "snapshots for drafts"
     if layout.attention_bytes < wanted.attention_bytes:
-        yield "whole passes at the end of a long prompt"
+        yield "full passes for long prompts"
 
 
 def format_layout(view: LayoutView) -> str:

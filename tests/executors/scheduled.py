@@ -17,7 +17,7 @@ from pxd.executors.worker.__main__ import run_step
 from pxd.executors.worker.engine import Engine
 from pxd.models.image_inputs import ImageInputs
 from pxd.scheduler.batch import PlannedStep
-from pxd.scheduler.capabilities import Capabilities
+from pxd.scheduler.capabilities import Capabilities, lowest_limit
 from pxd.scheduler.image_cache import ImageJob
 from pxd.scheduler.prompt_lookup import PromptLookup
 from pxd.scheduler.requests import EngineRequest
@@ -97,10 +97,15 @@ class ScheduledPipeline:
     def resize(self, tokens: int) -> bool:
         """Give each stage a budget for so many tokens. Returns whether all keep to it already."""
         sizes = [e.resize(e.runner.kv_cache.spec.sizes.bytes_for(tokens)) for e in self.engines]
-        offered = min(s.kv_tokens for s in sizes), min(s.max_requests or 256 for s in sizes)
-        config = self.scheduler.config
-        if offered != (config.capabilities.kv_tokens, config.max_running):
-            assert not self.scheduler.resize(*offered)
+        before = self.scheduler.config.capabilities
+        offered = replace(
+            before,
+            kv_tokens=min(size.kv_tokens for size in sizes),
+            max_requests=lowest_limit(size.max_requests for size in sizes),
+            step_tokens=lowest_limit(size.step_tokens for size in sizes),
+        )
+        if offered != before:
+            assert not self.scheduler.resize(offered)
         return not any(size.shrinking for size in sizes)
 
     def run(

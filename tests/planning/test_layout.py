@@ -54,11 +54,9 @@ def test_the_batch_comes_before_snapshots_if_experts_are_in_ram() -> None:
     assert "snapshots for drafts" in layout.gave_up
 
 
-def test_mlx_gets_two_states_and_working_memory_before_more_context() -> None:
-    tight = plan_layout("gemma4:26b", "m4-pro-24")
-    assert tight.requests == 2
-    assert tight.attention_bytes > 0
-    assert plan_layout("gemma4:26b", "m4-pro-48").attention_bytes == 4 << 30
+def test_mlx_gets_working_memory_before_more_context_but_only_for_one_pass() -> None:
+    assert plan_layout("qwen3.5:9b", "m4-16").attention_bytes >= 1 << 30
+    assert plan_layout("gemma4:26b", "m4-pro-48").attention_bytes == 1536 << 20
 
 
 def test_no_batch_is_reserved_that_a_slow_stage_would_not_get() -> None:

@@ -145,7 +145,9 @@ class SchedulerMachine(RuleBasedStateMachine):
         )
         for number in self.scheduler.requests:
             self.capacities[number].add(kv_tokens)
-        for number in self.scheduler.resize(kv_tokens, running):
+        before = self.scheduler.config.capabilities
+        resized = replace(before, kv_tokens=kv_tokens, max_requests=running)
+        for number in self.scheduler.resize(resized):
             answered = self.answers[number][len(self.given[number]) :]
             assert len(self.prompts[number][0]) + len(answered) >= kv_tokens
             self.ended[number] = "too long"

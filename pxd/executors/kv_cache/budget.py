@@ -38,7 +38,7 @@ class CacheBudget:
         self._loaded_bytes = kv_bytes
         # The bytes that must stay free when the cache grows.
         self._reserve_bytes = working_bytes + MEMORY_RESERVE_BYTES
-        self._attention_bytes = 0
+        self.attention_bytes = 0
         self.advertised = self._actual_limits()
 
     def is_clipped(self, kv_bytes: int) -> bool:
@@ -70,15 +70,14 @@ class CacheBudget:
             shrinking=new_actual != advertised,
         )
 
-    def reserve_for_attention(self, kv_bytes: int, planned_bytes: int) -> int:
-        """Keep the cache from growing into a layout's working memory. Return how much of that is
-        free."""
+    def reserve_for_attention(self, kv_bytes: int, planned_bytes: int) -> None:
+        """Keep the cache from growing into a layout's working memory. Set `attention_bytes` to as
+        much of that as is free."""
         sizes = self._cache.spec.sizes
-        self._attention_bytes = 0
+        self.attention_bytes = 0
         if sizes is not None and planned_bytes:
             available = self._available_bytes(sizes)
-            self._attention_bytes = fit_attention_bytes(sizes, kv_bytes, planned_bytes, available)
-        return self._attention_bytes
+            self.attention_bytes = fit_attention_bytes(sizes, kv_bytes, planned_bytes, available)
 
     def _available_bytes(self, sizes: CacheSizes) -> int:
         # Blocks with KV, of open or ended requests, have their memory already.
@@ -104,7 +103,7 @@ class CacheBudget:
         advertised_bytes += self.advertised.max_running * sizes.request_bytes
         if kv_bytes <= advertised_bytes:
             return _limits_for(sizes, kv_bytes)
-        possible_bytes = min(kv_bytes, self._available_bytes(sizes) - self._attention_bytes)
+        possible_bytes = min(kv_bytes, self._available_bytes(sizes) - self.attention_bytes)
         is_worth_growing = possible_bytes >= min(kv_bytes, MIN_GROWTH * advertised_bytes)
         return _limits_for(sizes, possible_bytes) if is_worth_growing else self.advertised
 

@@ -15,9 +15,6 @@ from numpy.typing import NDArray
 
 from pxd.executors.runner import ForwardBatch
 
-MIN_CHUNK_TOKENS = 16
-"""The smallest size into which chunks are split. MLX has another attention kernel below it."""
-
 
 class RowChunk(NamedTuple):
     """Tokens [start, end) of the batch, which belong to one row and begin at `position`."""
@@ -38,23 +35,12 @@ class RowChunk(NamedTuple):
     def num_tokens(self) -> int:
         return self.end - self.start
 
-    @property
-    def num_qk_pairs(self) -> int:
-        """The query-key pairs of its attention: its tokens times its context."""
-        return self.num_tokens * (self.position + self.num_tokens)
 
-
-def split_batch(
-    batch: ForwardBatch, max_qk_pairs: int, *, batch_decodes: bool
-) -> list[list[RowChunk]]:
+def split_batch(batch: ForwardBatch, *, batch_decodes: bool) -> list[list[RowChunk]]:
     """Return the chunks of each forward pass, in the order in which to run them.
 
     Prefills come first, and decodes last. Only the last pass can have several chunks: all decodes
     that may be batched. No chunk ends within an image whose tokens attend to each other.
-
-    Args:
-        max_qk_pairs: Chunks with more query-key pairs are split, down to `MIN_CHUNK_TOKENS`,
-            unless they begin a prompt.
     """
     prefills: list[RowChunk] = []
     draft_verifications: list[RowChunk] = []
@@ -81,9 +67,7 @@ def split_batch(
                 draft_verifications.append(chunk)
         start = end
 
-    passes: list[list[RowChunk]] = []
-    for chunk in (*prefills, *draft_verifications):
-        passes += [[part] for part in _split_chunk(chunk, max_qk_pairs, joined_to_next)]
+    passes = [[chunk] for chunk in (*prefills, *draft_verifications)]
     # Decodes come last, because they may continue where a prefill ends.
     batched = []
     for chunk in decodes:
@@ -101,24 +85,3 @@ def _find_inseparable_tokens(batch: ForwardBatch) -> NDArray[np.bool_]:
     if batch.images is None or batch.images.attention_ends is None:
         return np.zeros(len(batch.positions), bool)
     return batch.images.attention_ends > batch.positions
-
-
-def _split_chunk(
-    chunk: RowChunk, max_qk_pairs: int, joined_to_next: NDArray[np.bool_]
-) -> list[RowChunk]:
-    """Split a chunk if its attention would take too much memory."""
-    # The max tokens of a step were measured at the start of a prompt, so such a chunk fits.
-    if chunk.position == 0:
-        return [chunk]
-    seq_len = chunk.position + chunk.end - chunk.start
-    max_tokens = max(MIN_CHUNK_TOKENS, max_qk_pairs // seq_len)
-    parts = []
-    start = chunk.start
-    while start < chunk.end:
-        end = min(start + max_tokens, chunk.end)
-        while end < chunk.end and joined_to_next[end - 1]:
-            end += 1
-        position = chunk.position + start - chunk.start
-        parts.append(chunk._replace(position=position, start=start, end=end))
-        start = end
-    return parts

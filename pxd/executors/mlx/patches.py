@@ -4,11 +4,12 @@ A `Patch` names a library's attribute: `apply` replaces it for good, and `applie
 `defer_package_init` defers a package's `__init__`, so that its submodules can be imported without
 it. Functions that wrap the original have `@cache`, so that they do so only once.
 
-Tests fail if an installed release is not in `CHECKED_ON`, or if a listed name is gone.
+Tests fail if an installed release is not in `CHECKED_ON`, or if a listed name is gone. Before you
+add one of MLX or mlx-lm, also run `scripts/check mlx_full_size`.
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache, partial
 from importlib import import_module
 from types import SimpleNamespace
@@ -34,6 +35,7 @@ _ENCODERS = {name: "pixtral" if name == "mistral3" else name for name in VISION_
 
 _SET_LIMIT = Patch("resource:setrlimit")
 _ALL_SUM = Patch("mlx.core:distributed.all_sum")
+_ATTENTION = Patch("mlx.core:fast.scaled_dot_product_attention")
 _SPLIT = Patch("mlx.core:split")
 _SPLIT_SEGMENTS = Patch("mlx.nn.layers.distributed:_split")
 _LANGUAGE_MODELS = {name: Patch(f"{_VLM}.{name}.{name}:LanguageModel") for name in VISION_PACKAGES}
@@ -89,6 +91,11 @@ def splitting_with(split: Call) -> Iterator[None]:
         _SPLIT_SEGMENTS.applied(partial(split, _SPLIT_SEGMENTS.current())),
     ):
         yield
+
+
+def attending_with(attend: Call) -> AbstractContextManager[None]:
+    """Within the block, compute attention with ``attend(original, *args)``, to bound its memory."""
+    return _ATTENTION.applied(partial(attend, _ATTENTION.current()))
 
 
 def postpone_vlm() -> None:

@@ -3,9 +3,7 @@
 mlx-lm cannot mix prefills and decodes, so a batch is split into several forward passes: one for
 each prefill chunk, and one for each group of decodes. Their outputs are then put back in order.
 
-MLX is lazy, so where arrays are evaluated decides both peak memory and waiting. Attention's scratch
-memory grows with a chunk's query-key pairs (tokens times context). The limit on those starts low,
-and rises as prefills show how much memory they really take.
+MLX is lazy, so where arrays are evaluated decides both peak memory and waiting.
 
 `MlxShardedRunner` overrides `_run`, `_plan_passes` and `_merge_into_batch` to keep the ranks of a
 tensor-parallel group in lockstep. So only the last two may decide which passes run, and in what
@@ -13,14 +11,16 @@ order their rows are (`tests/executors/mlx/test_shards.py`).
 """
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, nullcontext
+from functools import partial
 from typing import NamedTuple
 
 import mlx.core as mx
 import numpy as np
 from mlx.utils import tree_flatten
 
+from pxd.executors.mlx.attention import TILE_QUERIES, attend_within, estimate_pair_bytes
 from pxd.executors.mlx.cache.kv_cache import MlxKVCache
 from pxd.executors.mlx.cache.request_caches import align_growth_to_blocks
 from pxd.executors.mlx.cache.state import compact_state, prepare_token_rollback
@@ -28,7 +28,8 @@ from pxd.executors.mlx.measure import wired_limit
 from pxd.executors.mlx.mtp_head import MlxMtpHead
 from pxd.executors.mlx.ops import MlxOps
 from pxd.executors.mlx.partial_stage import PartialMlxStage
-from pxd.executors.mlx.passes import MIN_CHUNK_TOKENS, RowChunk, split_batch
+from pxd.executors.mlx.passes import RowChunk, split_batch
+from pxd.executors.mlx.patches import attending_with
 from pxd.executors.mlx.stage import Caches, MlxStage
 from pxd.executors.mlx.tensors import from_wire, get_wire_dtype, mlx_dtype, to_wire
 from pxd.executors.mlx.vision.image_hooks import ImageHooks
@@ -84,7 +85,6 @@ class MlxRunner:
     ) -> None:
         """Wrap a loaded stage. To take images it needs `images`, and a first stage `encoder`."""
         self._image_hooks = images
-        self._encoder = encoder
         self._mtp_head = mtp_head
         self.stage = stage
         self.kv_cache = kv_cache
@@ -99,15 +99,12 @@ class MlxRunner:
             takes_images=images is not None,
             encode_image=encoder.encode if encoder is not None else None,
             mtp_head=mtp_head,
-            set_attention_bytes=self._set_attention_bytes,
+            pair_bytes=estimate_pair_bytes(stage, dtype),
         )
         self.batch_decodes = batch_decodes
         self._weight_bytes = _count_loaded_bytes(stage)
         self._num_steps = 0
         self._scratch_bytes = scratch_bytes
-        self._attention_bytes = 0
-        # The query-key pairs that fit into `scratch_bytes`. Only `_calibrate_qk_pairs` changes it.
-        self._max_qk_pairs = _estimate_max_qk_pairs(scratch_bytes, stage.hidden_size)
 
     def input_width(self, dtype: DType) -> int:
         return self.stage.input_width(mlx_dtype(dtype))
@@ -168,31 +165,31 @@ class MlxRunner:
     ) -> None:
         """Run one chunk, or several decodes as a batch, and add the output to `results`."""
         chunk = chunks[0]  # Several chunks are all decodes of one token, so one stands for all.
-        is_long_prefill = chunk.is_prefill and chunk.num_tokens >= MIN_CHUNK_TOKENS
-        with self._calibrate_qk_pairs(chunk) if is_long_prefill else nullcontext():
+        attend = partial(attend_within, self._scratch_bytes)
+        with attending_with(attend) if chunk.num_tokens > TILE_QUERIES else nullcontext():
             if len(chunks) > 1:
                 graph = self._build_decodes_graph(batch, inputs, chunks, before_pass)
             else:
                 graph = self._build_chunk_graph(batch, inputs, chunk, before_pass)
 
-            to_evaluate = [cache.state for cache in graph.caches]
-            # The logits of a prefill are never evaluated, so `lm_head` costs nothing there.
-            if chunk.needs_logits or not self.stage.is_last:
-                to_evaluate.append(graph.output)
-                results.add_output(graph.chunks, graph.output)
-            if graph.final_hidden is not None:
-                to_evaluate.append(graph.final_hidden)
-                results.final_hidden_by_row[chunk.row].append(graph.final_hidden)
+        to_evaluate = [cache.state for cache in graph.caches]
+        # The logits of a prefill are never evaluated, so `lm_head` costs nothing there.
+        if chunk.needs_logits or not self.stage.is_last:
+            to_evaluate.append(graph.output)
+            results.add_output(graph.chunks, graph.output)
+        if graph.final_hidden is not None:
+            to_evaluate.append(graph.final_hidden)
+            results.final_hidden_by_row[chunk.row].append(graph.final_hidden)
 
-            if self._must_wait_for(chunk, is_last_pass=is_last_pass):
-                mx.eval(to_evaluate)
-            else:  # The sampler or `to_wire` waits later.
-                mx.async_eval(to_evaluate)  # type: ignore[no-untyped-call]
+        if self._must_wait_for(chunk, is_last_pass=is_last_pass):
+            mx.eval(to_evaluate)
+        else:  # The sampler or `to_wire` waits later.
+            mx.async_eval(to_evaluate)  # type: ignore[no-untyped-call]
 
     def _must_wait_for(self, chunk: RowChunk, *, is_last_pass: bool) -> bool:
         """Whether to wait for a chunk's pass, which frees its activations before the next one."""
         if chunk.is_prefill:
-            return True  # `_calibrate_qk_pairs` relies on this.
+            return True
         has_few_activations = chunk.num_tokens == 1 and not self.stage.dequant_bytes_per_token
         return not (has_few_activations or is_last_pass)
 
@@ -282,35 +279,8 @@ class MlxRunner:
         }
         return ForwardOutput(values, hidden_on_host)
 
-    @contextmanager
-    def _calibrate_qk_pairs(self, chunk: RowChunk) -> Iterator[None]:
-        """Raise `_max_qk_pairs` if `chunk`, which the block must evaluate, leaves memory to spare.
-
-        For example, if it takes a quarter of the scratch memory, four times its pairs fit.
-        """
-        mx.reset_peak_memory()
-        # MLX's peak includes images that another thread encodes. It is the chunk's alone only if
-        # every image that has started by the end had already finished at the beginning.
-        images_finished_before = self._encoder.num_finished if self._encoder is not None else 0
-        yield
-        images_started_by_now = self._encoder.num_started if self._encoder is not None else 0
-        if images_started_by_now != images_finished_before:
-            return
-        peak_bytes = mx.get_peak_memory() - mx.get_active_memory()
-        if peak_bytes > 0:
-            fitting_pairs = chunk.num_qk_pairs * self._scratch_bytes // peak_bytes
-            self._max_qk_pairs = max(self._max_qk_pairs, fitting_pairs)
-
-    def _set_attention_bytes(self, nbytes: int) -> None:
-        self._attention_bytes = nbytes
-
-    def _compute_qk_pair_limit(self) -> int:
-        """Return the query-key pairs that fit into scratch and the layout's working memory."""
-        total_bytes = self._scratch_bytes + self._attention_bytes
-        return self._max_qk_pairs * total_bytes // max(self._scratch_bytes, 1)
-
     def _plan_passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
-        passes = split_batch(batch, self._compute_qk_pair_limit(), batch_decodes=self.batch_decodes)
+        passes = split_batch(batch, batch_decodes=self.batch_decodes)
         # Only the last pass can have several chunks: all decodes that may be batched.
         if len(passes[-1]) > 1:
             decodes = passes.pop()
@@ -343,15 +313,6 @@ class MlxRunner:
 
     def deterministic(self) -> AbstractContextManager[None]:
         return nullcontext()
-
-
-def _estimate_max_qk_pairs(scratch_bytes: int, hidden_size: int) -> int:
-    """Return how many query-key pairs fit into `scratch_bytes` if attention keeps its scores.
-
-    Whether it does depends on the device and the model. Scores take 16 bytes for each pair and
-    head. With hidden_size / 64 heads, that makes hidden_size / 4 bytes per pair.
-    """
-    return 4 * scratch_bytes // max(1, hidden_size)  # `hidden_size` is 0 if it is unknown.
 
 
 def _count_loaded_bytes(stage: MlxStage) -> int:

@@ -370,16 +370,7 @@ class Worker:
             if encode := runner.config.encode_image:
                 self._image_thread = ImageThread(encode, engine.encoded_images, self._frames.send)
         if spec.working_bytes:
-            # A layout's working memory also allows longer steps. At most twice as long, as the
-            # plan may take it back.
-            extra_bytes = min(spec.layout.attention_bytes, spec.scratch_bytes)
-            tokens, samples = engine.measure_steps(
-                spec.working_bytes - spec.scratch_bytes + extra_bytes
-            )
-            capabilities = msgspec.structs.replace(
-                info.capabilities, step_tokens=tokens, step_samples=samples
-            )
-            info = msgspec.structs.replace(info, capabilities=capabilities)
+            info = engine.measure_steps(info, spec.working_bytes - spec.scratch_bytes)
         memory.release()
         return info
 

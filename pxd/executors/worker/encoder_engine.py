@@ -203,7 +203,8 @@ class EncoderEngine:
         return Tensor("f32", vectors.shape), vectors.tobytes()
 
     def resize(self, _kv_bytes: int, _attention_bytes: int = 0) -> CacheSize:
-        return CacheSize(self.info.capabilities.kv_tokens)
+        capabilities = self.info.capabilities
+        return CacheSize(capabilities.kv_tokens, step_tokens=capabilities.step_tokens)
 
     def memory(self) -> MemoryReport:
         return MemoryReport(requests=0)

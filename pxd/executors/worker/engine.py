@@ -76,9 +76,9 @@ from pxd.executors.worker.step_checks import (
     unique_request_ids,
 )
 from pxd.executors.worker.step_errors import classify_step_error
-from pxd.executors.worker.step_size import max_step_samples, profile_max_step_tokens
+from pxd.executors.worker.step_size import StepProfile, max_step_samples, profile_steps
 from pxd.scheduler.blocks import FIRST_CHECKPOINT_BLOCK, blocks_for
-from pxd.units import format_layer_range
+from pxd.units import cdiv, format_layer_range
 from pxd.wire import Buffer, CacheLimits, DType, Row, Step, Tensor
 
 log = logging.getLogger("pxd.executors")
@@ -121,6 +121,8 @@ class Engine:
         self._session: int | None = None  # whose KV the cache holds
         self._cache_limits: CacheLimits | None = None
         self._cache_generation = 0
+        self._step_profile = StepProfile(limit=0)
+        self._step_bytes = 0  # without those of the layout
 
     def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         """Load layers, once. Raises `ExecutorError`, after which another load may be tried."""
@@ -142,10 +144,7 @@ class Engine:
                 spec, runner.kv_cache, self._checkpoints, self._requests, self._report
             )
         self._budget = CacheBudget(runner.kv_cache, spec.kv_bytes, spec.min_working_bytes)
-        attention_bytes = self._budget.reserve_for_attention(
-            spec.kv_bytes, spec.layout.attention_bytes
-        )
-        runner.config.set_attention_bytes(attention_bytes)
+        self._budget.reserve_for_attention(spec.kv_bytes, spec.layout.attention_bytes)
         return self._build_stage_info(runner, spec.kv_bytes)
 
     def _build_stage_info(self, runner: ModelRunner, kv_bytes: int) -> StageInfo:
@@ -241,13 +240,13 @@ class Engine:
         self._draft_rollback.flush_backend_states(self.runner.kv_cache)
         cache = self.runner.kv_cache
         before = cache.spec
-        attention_bytes = self._budget.reserve_for_attention(kv_bytes, attention_bytes)
-        self.runner.config.set_attention_bytes(attention_bytes)
+        self._budget.reserve_for_attention(kv_bytes, attention_bytes)
         size = self._budget.resize(kv_bytes, self._cache_limits)
         if cache.spec != before:
             self._checkpoints.drop_excess()
             self._release_requests_beyond(cache, cache.spec.num_blocks)
-        return size
+        step_bytes = self._step_bytes + self._budget.attention_bytes
+        return replace(size, step_tokens=self._step_profile.max_tokens(step_bytes))
 
     def _release_requests_beyond(self, cache: KVCache, num_blocks: int) -> None:
         """Free requests with blocks beyond a shrunken pool, in case their releases were lost."""
@@ -310,8 +309,8 @@ class Engine:
             dtype, width = _input_format(runner)
             return isolated.step(*build_probe_step(dtype, width, block))
 
-    def measure_steps(self, budget: int) -> tuple[int, int]:
-        """Return the `Capabilities.step_tokens` and `step_samples` that fit in `budget` bytes.
+    def measure_steps(self, info: StageInfo, budget: int) -> StageInfo:
+        """Add to `info` the limits of a step that has `budget` bytes, and those of the layout.
 
         Call this before the first step, since it clears the KV cache. Raises `StepRejected`.
         """
@@ -331,12 +330,21 @@ class Engine:
                 if error.code != "not-finite":  # which random inputs may cause
                     raise
 
-        samples = max_step_samples(config.vocab_size, budget) if config.last else 0
+        self._step_bytes = budget
+        total_bytes = budget + self._budget.attention_bytes
         try:
-            return profile_max_step_tokens(runner, budget, prefill), samples
+            self._step_profile = profile_steps(runner, total_bytes, prefill)
         finally:
             self._requests.clear()
             runner.kv_cache.clear()
+        tokens = self._step_profile.max_tokens(total_bytes)
+        capabilities = replace(
+            info.capabilities,
+            step_tokens=tokens,
+            step_samples=max_step_samples(config.vocab_size, budget) if config.last else 0,
+            halving_context=config.pair_bytes and cdiv(total_bytes, tokens * config.pair_bytes),
+        )
+        return replace(info, capabilities=capabilities)
 
     @property
     def offload_files(self) -> SlotFiles | None:

@@ -2,6 +2,7 @@
 
 Half of the working memory is for what grows with a step's tokens: activations, network buffers and
 logits. The other half is scratch space for attention and sampling, which work in pieces that fit.
+`Layout.attention_bytes` adds to the first half, for as long as the plan grants it.
 
 The bytes per token come from the peak memory of trial prefills of growing length.
 """
@@ -10,6 +11,7 @@ import logging
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 from pxd.executors.checks.cached_results import run_once
 from pxd.executors.protocol import StepRejected
@@ -34,26 +36,41 @@ LOGIT_BYTES = 10
 """A logit in float32, its copy, and the same in the model's dtype."""
 
 
-def profile_max_step_tokens(
-    runner: ModelRunner, budget: int, prefill: Callable[[int], None]
-) -> int:
-    """Measure how many tokens of a step fit in `budget` bytes. `prefill(n)` runs n tokens.
+class StepProfile(NamedTuple):
+    """What a stage's trial steps have shown."""
 
-    A trial's whole peak is charged to its tokens, so a longer one gives a closer bound.
-    """
+    limit: int  # the max tokens of a step, whatever the budget
+    token_bytes: tuple[tuple[int, int], ...] = ()  # each trial's tokens, and the bytes for one
+
+    def max_tokens(self, budget: int) -> int:
+        """Return how many tokens of a step fit in `budget` bytes: whole blocks, at least one.
+
+        A trial's whole peak is charged to its tokens, so the longest that fits is the best bound.
+        """
+        if not self.token_bytes:
+            return self.limit
+        fitting = [budget // each for count, each in self.token_bytes if count * each <= budget]
+        exceeding = [budget // each for count, each in self.token_bytes if count * each > budget]
+        tokens = min([self.limit, *fitting[-1:], *exceeding])
+        return max(tokens // BLOCK_TOKENS, 1) * BLOCK_TOKENS
+
+
+def profile_steps(runner: ModelRunner, budget: int, prefill: Callable[[int], None]) -> StepProfile:
+    """Measure steps of up to about `budget` bytes. `prefill(n)` runs n tokens."""
     if runner.config.step_tokens:
-        return runner.config.step_tokens
+        return StepProfile(runner.config.step_tokens)
     hidden_bytes = runner.config.hidden_bytes
     tokens = FIRST_TRIAL_TOKENS
     capacity = min(runner.kv_cache.spec.capabilities.kv_tokens, runner.config.max_model_len)
     if capacity < tokens:
-        return BLOCK_TOKENS
+        return StepProfile(BLOCK_TOKENS)
 
     def trial(count: int) -> tuple[int, float]:
         began = time.monotonic()
         peak_bytes = runner.ops.peak_bytes(partial(prefill, count))
         return peak_bytes, time.monotonic() - began
 
+    trials: list[tuple[int, int]] = []
     while True:
         try:
             peak_bytes, seconds = run_once(
@@ -63,11 +80,13 @@ def profile_max_step_tokens(
             if error.code != "out-of-memory":
                 raise
             # Other programs may free memory, and the head makes steps smaller if they do not.
-            return max(BLOCK_TOKENS, tokens // TRIAL_GROWTH)
+            return StepProfile(max(BLOCK_TOKENS, tokens // TRIAL_GROWTH), tuple(trials))
         is_slow = runner.ops.on_cpu and seconds > CPU_TRIAL_S
         # A peak of 0 means that the backend cannot measure it.
         token_bytes = peak_bytes // tokens or UNMEASURED_COPIES * hidden_bytes
-        max_tokens = budget // (token_bytes + FRAME_COPIES * hidden_bytes)
+        token_bytes += FRAME_COPIES * hidden_bytes
+        trials.append((tokens, token_bytes))
+        max_tokens = budget // token_bytes
         next_tokens = min(TRIAL_GROWTH * tokens, max(max_tokens, BLOCK_TOKENS), capacity)
         # Another trial is worthwhile only if it can be at least twice as long.
         if is_slow or max_tokens >= MAX_STEP_TOKENS or next_tokens < 2 * tokens:
@@ -78,8 +97,7 @@ def profile_max_step_tokens(
         log.warning(
             "a step of %d tokens takes %d MiB, more than was planned", tokens, peak_bytes >> 20
         )
-    # Round down to whole blocks, but allow at least one.
-    return min(max(max_tokens // BLOCK_TOKENS, 1) * BLOCK_TOKENS, MAX_STEP_TOKENS)
+    return StepProfile(MAX_STEP_TOKENS, tuple(trials))
 
 
 def max_step_samples(vocab_size: int, budget: int) -> int:

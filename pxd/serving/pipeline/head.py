@@ -554,7 +554,10 @@ class Head:
         capabilities = state.capabilities
         before = scheduler.config.capabilities
         resized = replace(
-            before, kv_tokens=capabilities.kv_tokens, max_requests=capabilities.max_requests
+            before,
+            kv_tokens=capabilities.kv_tokens,
+            max_requests=capabilities.max_requests,
+            step_tokens=capabilities.step_tokens,
         )
         if capabilities != resized:
             self.close_session(Failure("session-closed", "a stage has another KV cache now"))
@@ -564,7 +567,7 @@ class Head:
             return
         kv_tokens = capabilities.kv_tokens
         log.debug("pipeline %s now has a KV cache of %d tokens", self.pipeline.id, kv_tokens)
-        for request_id in scheduler.resize(kv_tokens, capabilities.max_requests):
+        for request_id in scheduler.resize(capabilities):
             reason = f"the KV cache has shrunk to {scheduler.kv_cache.capacity} tokens"
             self._fail_request(request_id, Failure.from_detail("never-fits", reason))
         self._wake.set()

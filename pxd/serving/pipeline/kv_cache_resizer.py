@@ -127,6 +127,7 @@ class KvCacheResizer:
                 self._reporter.report.capabilities,
                 kv_tokens=size.kv_tokens,
                 max_requests=size.max_requests,
+                step_tokens=size.step_tokens,
             )
             context = self._assignment.stage.context
             self._reporter.update(

@@ -29,8 +29,7 @@ from pxd.executors.worker.step_checks import sample_positions
 from pxd.models.describe import describe_files
 from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.sampling import SamplingState
-from pxd.scheduler.scheduler_config import MAX_STEP_TOKENS
-from pxd.wire import MAX_SAMPLES, Buffer, NewRequest, Step, Tensor
+from pxd.wire import Buffer, NewRequest, Step, Tensor
 from tests.checks.clients.scripted_completions import completion_for
 
 ASSISTANT_MARKER = b"<|assistant|>"
@@ -105,8 +104,8 @@ class ScriptedEngine:
     def resize(self, _kv_bytes: int, _attention_bytes: int) -> CacheSize:
         return CacheSize(KV_TOKENS)
 
-    def measure_steps(self, _budget: int) -> tuple[int, int]:
-        return MAX_STEP_TOKENS, MAX_SAMPLES
+    def measure_steps(self, info: StageInfo, _budget: int) -> StageInfo:
+        return info
 
     def skip_to(self, layer: int) -> None:
         """It runs no layers."""

@@ -9,6 +9,7 @@ from typing import Any
 
 import numpy as np
 import pytest
+from msgspec.structs import replace
 
 from pxd.executors.kv_cache.paged import PagedKVCache
 from pxd.executors.protocol import LoadSpec
@@ -214,8 +215,8 @@ def test_outputs_are_right_with_little_memory(tmp_path: Path, seed: int) -> None
 
     def resize_now_and_then() -> None:
         if dice.random() < 0.2:
-            kv_tokens = pipeline.infos[0].capabilities.kv_tokens
-            pipeline.scheduler.resize(kv_tokens, dice.choice([2, 3, 8]))
+            capabilities = pipeline.scheduler.config.capabilities
+            pipeline.scheduler.resize(replace(capabilities, max_requests=dice.choice([2, 3, 8])))
 
     for _ in range(6):
         prompts = [dice.choice(texts)[: dice.randint(1, 600)] for _ in range(dice.randint(1, 4))]

@@ -71,10 +71,10 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 @pytest.mark.parametrize("kind", ["torch", "mlx"])
 def test_the_largest_step_fills_its_budget(model: Path, kind: str) -> None:
     engine, budget = Backend(kind).engine(), 16 * MIB
-    engine.load(LoadSpec(path=str(model), start=0, end=1), lambda _: None)
-    tokens, samples = engine.measure_steps(budget)
-    assert (samples, engine.memory().requests) == (0, 0)
-    prefill = partial(Pipeline([engine]).step, [(1, 0, [7] * tokens, 0)])
+    info = engine.load(LoadSpec(path=str(model), start=0, end=1), lambda _: None)
+    limits = engine.measure_steps(info, budget).capabilities
+    assert (limits.step_samples, engine.memory().requests) == (0, 0)
+    prefill = partial(Pipeline([engine]).step, [(1, 0, [7] * limits.step_tokens, 0)])
     assert engine.runner is not None
     peak_of = peak_of_tensors if kind == "torch" else engine.runner.ops.peak_bytes
     assert budget / 8 < peak_of(prefill) < 1.25 * budget

@@ -3,16 +3,13 @@
 import subprocess
 import sys
 from pathlib import Path
-from typing import Any
 
 import mlx.core as mx
 import mlx_lm
 import numpy as np
 import pytest
 
-from pxd.executors import protocol
 from pxd.executors.backends import Backend
-from pxd.executors.mlx import passes, runner
 from pxd.executors.mlx.describe import describe
 from pxd.executors.protocol import LoadSpec
 from pxd.wire import NewRequest, Row, SamplingParams, Step, Tensor
@@ -45,26 +42,6 @@ def test_releasing_gives_the_memory_back(model: Path) -> None:
     assert held >= 900 * sum(describe(model).kv_bytes_per_token)
     engine.release((1, 2, 3))
     assert mx.get_active_memory() - before < held / 10
-
-
-@pytest.mark.parametrize("cuts", [(), (2, 4)])
-def test_a_long_prompt_is_taken_in_pieces(
-    model: Path, cuts: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    whole = Pipeline.load(model, LAYERS, cuts).generate(PROMPT, 8)
-    monkeypatch.setattr(protocol, "DEFAULT_SCRATCH_BYTES", 1)
-    monkeypatch.setattr(passes, "MIN_CHUNK_TOKENS", 4)
-    pieces: list[int] = []
-
-    def counted(*args: Any, **kwargs: Any) -> list[list[passes.RowChunk]]:
-        found = passes.split_batch(*args, **kwargs)
-        pieces.extend(chunk.end - chunk.start for chunks in found for chunk in chunks)
-        return found
-
-    pipeline = Pipeline.load(model, LAYERS, cuts)
-    monkeypatch.setattr(runner, "split_batch", counted)
-    assert pipeline.generate(PROMPT, 8, chunk=10) == whole
-    assert pieces[: len(cuts) + 4] == [10] * (len(cuts) + 1) + [4, 4, 1]
 
 
 def test_a_greedy_token_is_the_same_with_its_log_probabilities(model: Path) -> None:

@@ -76,12 +76,12 @@ def test_batches_decode_ahead_and_offload_after_images(
 def test_little_memory_and_samples_inside_an_image_change_no_logits(
     models: Models, monkeypatch: pytest.MonkeyPatch, family: str
 ) -> None:
-    """Attention in the encoder is cut into pieces, as on Metal, and the prompt into passes."""
+    """Attention in the encoder is cut into pieces, as on Metal, and so is that of the prompt."""
     monkeypatch.setattr(chunked_attention, "_find_fused_head_dim", lambda _: 64)
     monkeypatch.setattr(chunked_attention, "_MAX_FUSED_SCORES", 400)
     path = models(family)
     prompt, runner = reference_prompt(path), runner_of(path)
-    runner._max_qk_pairs, runner._scratch_bytes = 0, 0
+    runner._scratch_bytes = 0
     with ThreadPoolExecutor(1) as thread:
         results = thread.map(runner.config.encode_image, prompt.inputs.values())
         encoded = dict(zip(prompt.inputs, results, strict=True))

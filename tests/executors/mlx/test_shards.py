@@ -36,7 +36,7 @@ def test_ranks_that_would_split_batches_differently_run_the_same_passes(tmp_path
     wanted = logits(ScheduledPipeline.load(path, (0, 6)))
     grouped: Any = load_groups(path, (0, 6), "mlx", [(3, 1)])
     runner = grouped.engines[0].ranks[1].runner
-    runner.batch_decodes, runner._max_qk_pairs, runner._scratch_bytes = False, 1, 0
+    runner.batch_decodes, runner._scratch_bytes = False, 0
     assert np.abs(logits(grouped) - wanted).max() < TOLERANCE
 
 

@@ -10,7 +10,7 @@ same passes, so they first agree on the smallest that any of them needs.
 Ranks get the same batches and run in lockstep:
 - All make the same all-reduces, in the same order and shapes; `_all_gather` is one too. So whether
   to make one may depend on the batch and on gathered values, but not on what differs among ranks:
-  `_max_qk_pairs`, `batch_decodes` and the KV cache's padding. Otherwise the group breaks or hangs.
+  `batch_decodes` and the KV cache's padding. Otherwise the group breaks or hangs.
 - A pass has its rows in the same order on all ranks. Otherwise the shapes still match, and values
   of different requests are summed without any error.
 
@@ -28,7 +28,7 @@ import mlx.core as mx
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.executors.mlx.passes import MIN_CHUNK_TOKENS, RowChunk, split_batch
+from pxd.executors.mlx.passes import RowChunk, split_batch
 from pxd.executors.mlx.runner import MlxRunner
 from pxd.executors.mlx.stage import Caches
 from pxd.executors.mlx.tensor_parallel.distributed import MlxCollective
@@ -83,13 +83,9 @@ class MlxShardedRunner(MlxRunner):
 
     def _plan_passes(self, batch: ForwardBatch) -> list[list[RowChunk]]:
         """Divide the batch as `MlxRunner` does, but with the same result on all ranks."""
-        # Short chunks are never split, so a batch of only those needs no agreed limit.
-        max_qk_pairs = 0
-        if any(row.count > MIN_CHUNK_TOKENS for row in batch.rows):
-            max_qk_pairs = int(self._all_gather([self._compute_qk_pair_limit()]).min())
         # Not `self.batch_decodes`: a rank that cannot batch must still join the exchange below.
         # Only the last pass can have several chunks, which are the decodes.
-        passes = split_batch(batch, max_qk_pairs, batch_decodes=True)
+        passes = split_batch(batch, batch_decodes=True)
         if len(passes[-1]) > 1:
             decodes = passes.pop()
             passes += self._agree_on_decode_groups(decodes)

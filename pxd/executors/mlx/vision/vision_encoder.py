@@ -63,8 +63,6 @@ class MlxVisionEncoder:
             raise ModelRefused(
                 f"mlx-vlm cannot build its vision encoder: {error!r:.300}"
             ) from error
-        self.num_started = self.num_finished = 0
-        """The numbers of images whose encoding has started and finished."""
 
     @property
     def weights(self) -> Weights:
@@ -114,12 +112,10 @@ class MlxVisionEncoder:
     def encode(self, inputs: ImageInputs) -> ImageEmbeddings:
         """Return an image's embeddings, float32 ``(1 + DeepStack layers, tokens, hidden)``."""
         self._vision_models.max_score_bytes.set(self._scratch_bytes)
-        self.num_started += 1
         try:
             return self._encode(inputs)
         finally:
             mx.clear_cache()
-            self.num_finished += 1
 
     def _encode(self, inputs: ImageInputs) -> ImageEmbeddings:
         arrays = {
