@@ -1,0 +1,199 @@
+"""Runs an agent's session with the real planner, scheduler and engines, all in one process."""
+
+import random
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import mlx.core as mx
+from mlx_lm.generate import generate_step
+from mlx_lm.utils import load_model
+from msgspec.structs import replace
+
+from pxd.control.hypothetical_nodes import make_hypothetical_node
+from pxd.control.inputs import inputs_from_records
+from pxd.executors.mlx.describe import describe
+from pxd.executors.mlx.loader import load_runner
+from pxd.executors.protocol import LoadSpec, StepOutput
+from pxd.executors.worker.engine import Engine
+from pxd.models.catalog import find_catalog_entry
+from pxd.models.read_cost import read_cost, read_cost_with_vision
+from pxd.planning.capacity import StageSizes
+from pxd.planning.forecast import forecast
+from pxd.planning.machines import find_machine
+from pxd.planning.working_memory import working_bytes_on
+from pxd.serving.model_manager.specs import combine_costs
+from pxd.units import GIB, cdiv
+from pxd.wire import MAX_MTP_TOKENS, Buffer, SamplingParams, Step
+from tests.checks.mlx_full_size.priced_mlx import AMPLE_BYTES, PricedGpu
+from tests.checks.mlx_full_size.sparse_models import write_model
+from tests.executors.scheduled import ScheduledPipeline
+
+PROMPT_TOKENS = 30_000
+TURN_TOKENS = 1000
+FILE_TOKENS = 12_000
+"""Until twice this many are left of the context, each turn reads a file, which saves time."""
+OUTPUT_TOKENS = 4
+DECODED_TOKENS = 8
+MESSAGE_END = 999
+MAX_RATIO = 1.1
+MAX_TIGHT_RATIO = 1.35
+"""For reading, where the plan has no memory for full passes."""
+HEADER = """\
+| model | Macs | context | tokens a pass | 30,000 tokens, s | a token, ms | computed | peak, GiB |
+| --- | --- | --- | --- | --- | --- | --- | --- |"""
+
+
+class Mac(Engine):
+    """A loaded stage that counts its own seconds and bytes on the shared GPU."""
+
+    def __init__(self, gpu: PricedGpu, machine: str, spec: LoadSpec, planned_bytes: int) -> None:
+        super().__init__(load_runner)
+        self._gpu = gpu
+        self._machine = machine
+        self._memory_limit = spec.memory_limit
+        self._held_bytes = self.peak_bytes = 0
+        self.planned_bytes = planned_bytes
+        self.seconds = 0.0
+        with self._count():
+            info = self.load(replace(spec, memory_limit=0), lambda _: None)
+            self.info = self.measure_steps(info, spec.working_bytes - spec.scratch_bytes)
+        # Copying zeros would take most of this check's time.
+        cache: Any = self._require_runner().kv_cache
+        cache.read_state = lambda _: bytes(cache.spec.state_bytes)
+
+    def step(self, step: Step, body: Buffer) -> StepOutput:
+        if step.pipeline != "p":  # a trial step, within the load
+            return super().step(step, body)
+        with self._count():
+            return super().step(step, body)
+
+    @contextmanager
+    def _count(self) -> Iterator[None]:
+        others_bytes = mx.get_active_memory() - self._held_bytes
+        mx.set_memory_limit(others_bytes + self._memory_limit)
+        self._gpu.become(self._machine)
+        self._gpu.take_counts()
+        yield
+        mx.synchronize()
+        seconds, peak_bytes = self._gpu.take_counts()
+        self.seconds += seconds
+        self._held_bytes = mx.get_active_memory() - others_bytes
+        self.peak_bytes = max(self.peak_bytes, peak_bytes - others_bytes + self._checkpoints.nbytes)
+
+
+def load_macs(gpu: PricedGpu, machines: Sequence[str], path: Path) -> tuple[list[Mac], int]:
+    """Load the planned stages, each with the least cache for the context. Also return that."""
+    cost: Any = read_cost_with_vision(path, combine_costs(describe(path), read_cost(path)))
+    nodes = [
+        make_hypothetical_node(f"{name} {n}", find_machine(name)) for n, name in enumerate(machines)
+    ]
+    inputs = inputs_from_records("model", cost, nodes)
+    if len(machines) > 1:  # Split even a model that one of them holds.
+        max_layers = cdiv(3 * cost.layers, 4)
+        offers = (replace(offer, max_layers=max_layers) for offer in inputs.offers)
+        inputs = replace(inputs, offers=tuple(offers))
+    plan = forecast(inputs).plan
+    sizes = StageSizes(cost, plan.context)
+    macs = []
+    for stage in plan.pipelines[0].stages:
+        [node] = (node for node in nodes if node.id == stage.node)
+        [device] = node.devices
+        spec = LoadSpec(
+            path=str(path),
+            start=stage.start,
+            end=stage.end,
+            kv_bytes=sizes.min_kv_bytes(stage.start, stage.end),
+            layout=stage.layout,
+            working_bytes=working_bytes_on(cost, "metal"),
+            memory_limit=device.offer - node.reserved - device.overhead,
+        )
+        working_bytes = spec.working_bytes + stage.layout.attention_bytes
+        planned_bytes = stage.weight_bytes + spec.kv_bytes + working_bytes
+        macs.append(Mac(gpu, machines[nodes.index(node)], spec, planned_bytes))
+    return macs, plan.context
+
+
+def time_mlx_lm(gpu: PricedGpu, path: Path) -> tuple[float, float]:
+    """Return the seconds for the prompt and for a token, on one Mac with ample memory."""
+    mx.set_memory_limit(AMPLE_BYTES)
+    model, _ = load_model(path)
+    gpu.take_counts()
+    tokens = generate_step(mx.zeros(PROMPT_TOKENS, mx.int32), model)
+    next(tokens)
+    read_s, _ = gpu.take_counts()
+    for _ in range(DECODED_TOKENS):
+        next(tokens)
+    decode_s, _ = gpu.take_counts()
+    return read_s, decode_s / DECODED_TOKENS
+
+
+class Agent:
+    def __init__(self, macs: Sequence[Mac], context: int) -> None:
+        self._macs = macs
+        self._dice = random.Random(0)
+        self.pipeline = ScheduledPipeline(macs, [mac.info for mac in macs])
+        self.pipeline.start(kv_tokens=context)
+        self.tokens: list[int] = []
+        self.num_computed = 0
+
+    def take_turn(self, *lengths: int, count: int, drafts: int = MAX_MTP_TOKENS) -> list[float]:
+        """Add messages, and generate `count` tokens. Return the seconds until each step's end."""
+        for length in lengths:
+            self.tokens += [*self._dice.choices(range(1000, 21000), k=length - 1), MESSAGE_END]
+        for mac in self._macs:
+            mac.seconds = 0.0
+        times: list[float] = []
+        [output] = self.pipeline.run(
+            [list(self.tokens)],
+            count,
+            drafts=drafts,
+            sampling=SamplingParams(temperature=0),
+            message_ends=frozenset([MESSAGE_END]),
+            after_step=lambda: times.append(sum(mac.seconds for mac in self._macs)),
+        )
+        self.tokens += output.tokens
+        self.num_computed += len(self.tokens) - output.cached
+        return times
+
+
+def check_home(gpu: PricedGpu, machines: Sequence[str], model: str) -> Iterator[str]:
+    """Print a row of the table, and yield the faults."""
+    entry: Any = find_catalog_entry(model)
+    gpu.become(machines[0])
+    with TemporaryDirectory() as directory:
+        path = Path(directory)
+        write_model(entry, path)
+        macs, context = load_macs(gpu, machines, path)
+        agent = Agent(macs, context)
+        read_s = agent.take_turn(18_000, PROMPT_TOKENS - 18_000, count=1)[-1]
+        # The last steps release the request, and start no further token.
+        times = agent.take_turn(TURN_TOKENS, count=2 * DECODED_TOKENS, drafts=0)[:-3]
+        decode_s = (times[-1] - times[-1 - DECODED_TOKENS]) / DECODED_TOKENS
+        while (left := context - len(agent.tokens) - OUTPUT_TOKENS) > 0:
+            length = FILE_TOKENS if left > 2 * FILE_TOKENS else min(left, TURN_TOKENS)
+            agent.take_turn(length, count=OUTPUT_TOKENS)
+        their_read_s, their_decode_s = time_mlx_lm(gpu, path)
+
+    rows = [row for step in agent.pipeline.steps for row in step.rows]
+    pass_tokens = max(row.count for row in rows)
+    computed = agent.num_computed / len(agent.tokens)
+    peaks = (f"{mac.peak_bytes / GIB:.1f} of {mac.planned_bytes / GIB:.1f}" for mac in macs)
+    print(
+        f"| `{model}` | {' + '.join(machines)} | {context:,} | {pass_tokens:,} "
+        f"| {read_s:.1f} · {their_read_s:.1f} | {1e3 * decode_s:.1f} · {1e3 * their_decode_s:.1f} "
+        f"| {computed:.2f} | {', '.join(peaks)} |",
+        flush=True,
+    )
+    if read_s > (MAX_RATIO if pass_tokens >= 1024 else MAX_TIGHT_RATIO) * their_read_s:
+        yield "it reads more slowly than mlx-lm"
+    if decode_s > MAX_RATIO * their_decode_s:
+        yield "it decodes more slowly than mlx-lm"
+    if computed > MAX_RATIO:
+        yield "it reads the conversation again"
+    if any(mac.peak_bytes > mac.planned_bytes for mac in macs):
+        yield "a peak exceeds the plan"
+    if model.startswith("qwen") and not any(row.num_samples > 1 for row in rows):
+        yield "the MTP head made no draft"
