@@ -155,10 +155,6 @@ class Keyring(msgspec.Struct, frozen=True, kw_only=True):
         return other.order > self.order
 
 
-StoredModelChoice = tuple[Count, str, tuple[str, ...], tuple[str, ...]]
-"""A `ModelChoice`: stamp, author, names, and the models that they replace."""
-
-
 class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """What a node stores across restarts."""
 
@@ -166,14 +162,14 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     """Grows with each start, so that this node's new records win. Must never decrease."""
     term: Count = 0
     """The term of the leader election. Must never decrease."""
-    models: StoredModelChoice | None = None
-    """The cluster's pinned models. A greater stamp means a newer choice."""
+    models: tuple[Count, str, tuple[str, ...], tuple[str, ...]] | None = None
+    """Pins as protocol 21 saved them: a counter, their author, and a `ModelChoice`'s fields."""
     asked: str | None = None
     """The value of `--model`, kept until it is pinned or a user pins something else."""
     last_used: tuple[Count, str] = (0, "")
     """The stamp and the name of the chat model that was used last."""
-    baselines: object = None
-    """The last plan's `baselines` of pinned models, as plain JSON values."""
+    preferred: object = msgspec.field(default=None, name="baselines")
+    """The last plan's `preferred`, as plain JSON values. The key is that of existing files."""
     drained: bool = False
     drain_forced: bool = False
     drained_until: Annotated[float, msgspec.Meta(ge=0, le=1e11)] = 0.0
@@ -187,10 +183,9 @@ class StateChanges(TypedDict, total=False):
 
     incarnation: int
     term: int
-    models: StoredModelChoice
     asked: str | None
     last_used: tuple[int, str]
-    baselines: object
+    preferred: object
     drained: bool
     drain_forced: bool
     drained_until: float

@@ -96,6 +96,7 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
     """Its `--max-requests`."""
     endpoint: bool = False
     """Whether it offers nothing, and only answers clients."""
+    restarting: bool = False
     leaving: bool = False
     """Whether it is excluded from plans, and will stop once others have taken over."""
     quarantined: list[str] = []
@@ -282,7 +283,7 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     warning: str = ""
     """What seems wrong with the model's output."""
     degraded: str = ""
-    """Why it runs several times slower than it did; empty if it does not."""
+    """What its temporary placement lacks, and why; empty if it has its preferred one."""
     speculation: SpeculationView | None = None
     """None unless the model has an MTP head, or prompt lookup has saved steps."""
     context: int = 0

@@ -72,8 +72,8 @@ class Support(msgspec.Struct, frozen=True, array_like=True, order=True):
 Supports = Annotated[tuple[Support, ...], msgspec.Meta(max_length=MAX_SOFTWARE)]
 Stages = Annotated[tuple[StageStatus, ...], msgspec.Meta(max_length=MAX_CAUSE_ITEMS)]
 
-Lack = Literal["context", "images", "speed", "conversation", "files"]
-"""What a pipeline lacks of the one that it replaces. The first three make a model *degraded*."""
+Lack = Literal["context", "images", "speed", "conversation", "files", "placement"]
+"""What a pipeline lacks of the one that it replaces. The first three make it *temporary*."""
 
 CauseCode = Literal[
     # Temporary: these end by themselves.
@@ -119,3 +119,8 @@ class Cause(msgspec.Struct, frozen=True, omit_defaults=True):
     """For each pipeline, the stages that are not ready."""
     detail: Reason = ""
     """What an executor or a library said. It is shown, and never compared."""
+
+    @property
+    def is_unanswered(self) -> bool:
+        """Whether a node has failed to describe the model, and is asked again."""
+        return any(support.problem == "no-answer" for support in self.support)

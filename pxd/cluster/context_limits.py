@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from pxd.cluster.cache import needs_resize
 from pxd.cluster.pipeline_status import Members, PipelineStatus, pipeline_status, stage_report
 from pxd.cluster.plan_memory import iter_kv_capacities
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan
@@ -69,8 +70,8 @@ def listed_context(model: ModelPlan, plan: Plan | None, members: Members) -> int
     """Return the context that clients are told. It stays for a while when memory is lost, since an
     agent would cut its history short for good."""
     context = context_limits(model, members).advertised
-    baseline = plan.baselines.get(model.name) if plan else None
-    return max(context, baseline.context, baseline.listed_context) if baseline else context
+    preferred = plan.preferred.get(model.name) if plan else None
+    return max(context, preferred.context, preferred.listed_context) if preferred else context
 
 
 def _select_lasting_pipelines(
@@ -108,14 +109,13 @@ def _get_stage_capacity(
     # Only whole blocks are usable.
     allocated = report.capabilities.kv_tokens // BLOCK_TOKENS * BLOCK_TOKENS if report else 0
     has_cache = allocated > 0
-    # A report repeats the plan's values for which its cache was sized.
     is_resize_done = (
         report is not None
         and has_cache
-        and (report.kv_bytes, report.context) == (stage.kv_bytes, stage.context)
+        and not needs_resize(stage.cache, report.asked, report.built)
     )
     after_resize = allocated if is_resize_done else planned_capacity
-    if stage.context:  # Set only for llama.cpp: the most that the plan gives one request.
+    if stage.cache.is_fixed:  # Its pool may exceed what the plan gives one request.
         after_resize = min(after_resize, stage.context)
     now = min(allocated, after_resize) if has_cache else after_resize
     return _Capacity(now, after_resize)

@@ -1,4 +1,4 @@
-"""Holds what the members agree on about each model: its settings, its aliases and its revision.
+"""Holds what the members agree on about each model: its settings, aliases, revision and pin.
 
 Members exchange and merge whole tables, and the last writer wins (see `replicated.py`). Each field
 of a model's settings has its own timestamp, so concurrent changes to different fields all survive.
@@ -15,6 +15,13 @@ import msgspec.inspect
 from msgspec import Meta
 
 from pxd.cluster import replicated
+from pxd.cluster.model_choice import (
+    MIN_TIME_STAMP,
+    ModelChoice,
+    PinEntry,
+    derive_choice,
+    list_changed_pins,
+)
 from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.replicated import NEVER_SET_STAMP, PRE_JOIN_STAMP, next_stamp
 from pxd.settings import DEMO_MODEL
@@ -239,6 +246,16 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     entries: Annotated[tuple[SettingsEntry, ...], Meta(max_length=MAX_CONFIGURED)] = ()
     aliases: Annotated[tuple[AliasEntry, ...], Meta(max_length=MAX_ALIASES)] = ()
     names: Annotated[tuple[ModelEntry, ...], Meta(max_length=MAX_CONFIGURED)] = ()
+    pins: Annotated[tuple[PinEntry, ...], Meta(max_length=MAX_CONFIGURED)] = ()
+
+    @cached_property
+    def choice(self) -> ModelChoice:
+        return derive_choice(self.pins)
+
+    def with_choice(self, now: float, choice: ModelChoice, named: str = "") -> "SettingsTable":
+        """Return the table after a command about the `named` model. `now` is Unix time."""
+        stamp = max(MIN_TIME_STAMP, next_stamp(now, self.all_entries))
+        return self.merge(SettingsTable(pins=list_changed_pins(self.pins, choice, stamp, named)))
 
     @cached_property
     def digest(self) -> bytes:
@@ -256,7 +273,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
 
     @property
     def all_entries(self) -> tuple[replicated.Entry, ...]:
-        return *self.entries, *self.aliases, *self.names
+        return *self.entries, *self.aliases, *self.names, *self.pins
 
     @cached_property
     def sources(self) -> dict[str, str]:
@@ -348,7 +365,8 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
             msgspec.structs.replace(entry, stamp=PRE_JOIN_STAMP) for entry in self.aliases
         )
         names = tuple(msgspec.structs.replace(entry, stamp=PRE_JOIN_STAMP) for entry in self.names)
-        return SettingsTable(entries, aliases, names)
+        pins = list_changed_pins((), self.choice, PRE_JOIN_STAMP) if self.pins else ()
+        return SettingsTable(entries, aliases, names, pins)
 
     def merge(self, other: "SettingsTable", max_stamp: int = MAX_COUNT) -> "SettingsTable":
         """Return both tables merged, within the limits; see `replicated.merge`."""
@@ -360,6 +378,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
             entries[num_evicted:],
             replicated.merge(self.aliases, other.aliases, MAX_ALIASES, max_stamp),
             replicated.merge(self.names, other.names, MAX_CONFIGURED, max_stamp),
+            replicated.merge(self.pins, other.pins, MAX_CONFIGURED, max_stamp),
         )
 
 

@@ -8,6 +8,7 @@ network, so `find_plan_error` validates their structure.
 from collections.abc import Callable, Hashable, Mapping, Sequence
 
 from pxd.cluster.membership.member_list import Member
+from pxd.cluster.plan_memory import fixed_cache_bytes
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, pipeline_id
 from pxd.planning.model import covers_all_layers
 
@@ -100,7 +101,12 @@ def find_model_plan_error(model: ModelPlan) -> str:
             return "a spare is a group"
         if not spare.start < spare.end <= model.layers:
             return f"a spare holds layers [{spare.start}, {spare.end}) of {model.layers}"
-    return _find_cost_error(model) if model.all_pipelines else ""
+    if model.all_pipelines and (problem := _find_cost_error(model)):
+        return problem
+    for stage in (*model.spares, *(stage for line in model.all_pipelines for stage in line.stages)):
+        if not stage.other_ranks and fixed_cache_bytes(model, stage) > stage.kv_bytes:
+            return "a cache exceeds its bytes"
+    return ""
 
 
 def _has_duplicates(items: Sequence[Hashable]) -> bool:

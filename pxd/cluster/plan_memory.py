@@ -11,6 +11,7 @@ has several only with tensor parallelism.
 import math
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from functools import lru_cache
 
 from msgspec.structs import replace
 
@@ -26,13 +27,15 @@ from pxd.wire import MAX_CONTEXT
 BytesByDevice = Counter[str]
 """Bytes per device, by `StagePlan.device_id`."""
 
+_make_sizes = lru_cache(maxsize=64)(StageSizes)
+
 
 def get_stage_sizes(model: ModelPlan) -> StageSizes | None:
     """Return the sizes of a model's stages; None if its cost is unknown or inconsistent."""
     cost = model.cost
     if model.basis is None or cost is None or not cost.is_consistent:
         return None
-    return StageSizes(cost, model.basis.inputs.settings.min_kv_tokens)
+    return _make_sizes(cost, model.basis.inputs.settings.min_kv_tokens)
 
 
 def split_into_ranks(
@@ -93,16 +96,24 @@ def pipeline_kv_capacity(model: ModelPlan, pipeline: PipelinePlan) -> int:
 def iter_kv_capacities(model: ModelPlan, pipeline: PipelinePlan) -> Iterator[tuple[StagePlan, int]]:
     """Yield each stage or rank of a pipeline, with the number of tokens that its KV cache holds."""
     for stage in pipeline.stages:
-        if stage.context:
-            yield stage, stage.context  # llama.cpp allocates for a fixed number of tokens.
+        if stage.cache.is_fixed:
+            yield stage, stage.context
             continue
-        needs_sizes = stage.other_ranks or model.spec.cost.gguf
+        needs_sizes = stage.other_ranks or model.has_fixed_cache
         unsharded = get_stage_sizes(model) if needs_sizes else None
         for rank, sizes in split_into_ranks(model, unsharded, stage):
-            if sizes and sizes.model.gguf and rank.kv_bytes and not model.encoder:
+            if sizes and model.has_fixed_cache and rank.kv_bytes:
                 yield rank, _llama_cpp_tokens(sizes, rank)
             else:
                 yield rank, _kv_tokens(sizes.model if sizes else model.cost, rank)
+
+
+def fixed_cache_bytes(model: ModelPlan, stage: StagePlan) -> int:
+    """Return what a stage's fixed cache takes for its context and layout; 0 for other caches."""
+    _, sizes = split_into_ranks(model, get_stage_sizes(model), stage)[0]
+    if not (stage.cache.is_fixed and sizes and _has_valid_layers(sizes, stage)):
+        return 0
+    return sizes.kv_bytes(stage.start, stage.end, stage.context)
 
 
 def _llama_cpp_tokens(sizes: StageSizes, stage: StagePlan) -> int:

@@ -14,6 +14,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from pxd.cluster.cache import Cache
 from pxd.cluster.causes import Cause, Lack, MachineName, Support
 from pxd.cluster.model_entry import Revision
 from pxd.cluster.model_spec import ModelSpec
@@ -49,7 +50,7 @@ SPARE_PREFIX = "spare-"
 
 
 MAX_PENDING = 32
-MAX_BASELINES = 256
+MAX_PREFERRED = 128
 MAX_SLOWDOWN = 1000.0
 
 
@@ -104,6 +105,10 @@ class StagePlan(msgspec.Struct, frozen=True):
     context: Count = 0
     """On llama.cpp, the tokens for which it allocates its KV cache. `kv_bytes` are then a limit."""
     layout: Layout = NO_LAYOUT
+
+    @property
+    def cache(self) -> Cache:
+        return Cache(self.kv_bytes, self.context, self.layout)
 
     @property
     def cache_bytes(self) -> int:
@@ -179,6 +184,10 @@ class PipelinePlan(msgspec.Struct, frozen=True):
         return self.id.startswith(SPARE_PREFIX)
 
     @property
+    def host_layers(self) -> int:
+        return sum(stage.host_layers for stage in self.stages)
+
+    @property
     def head(self) -> str:
         """The node of the first stage."""
         return self.stages[0].node
@@ -217,6 +226,8 @@ class SuspendedPipeline(msgspec.Struct, frozen=True):
     """The longest conversation in its KV cache; 0 if a machine is known to have lost its part."""
     prefill_s: Annotated[float, msgspec.Meta(ge=0)] = 0.0
     """How long reading that again would take, by estimate."""
+    is_restarting: bool = False
+    """Whether a machine has announced its return. The KV is then on disk."""
 
 
 class Standby(msgspec.Struct, frozen=True, order=True):
@@ -318,26 +329,23 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
         return self.pipelines + self.retiring
 
     @property
+    def placements(self) -> tuple[Placement, ...]:
+        return tuple(pipeline.placement for pipeline in self.pipelines)
+
+    @property
+    def fastest_pipeline(self) -> PipelinePlan:
+        return min(self.pipelines, key=lambda pipeline: pipeline.slowdown)
+
+    @property
+    def has_fixed_cache(self) -> bool:
+        """Whether its KV cache is allocated whole, so that another size empties it."""
+        return self.spec.cost.gguf and not self.encoder
+
+    @property
     def critical_nodes(self) -> list[str]:
         """The nodes that every one of its pipelines needs."""
         nodes = [pipeline.nodes for pipeline in self.pipelines]
         return sorted(frozenset.intersection(*nodes)) if nodes else []
-
-
-class Service(msgspec.Struct, frozen=True, kw_only=True):
-    """How a model has served, on its last pipeline that was not degraded."""
-
-    context: Count
-    """The most tokens that it has had, up to an agent's."""
-    has_images: bool = False
-    pipeline: Identifier
-    placement: Placement
-    host_layers: Count
-    machines: Annotated[dict[Identifier, MachineName], msgspec.Meta(max_length=1024)]
-    """Their names by peer id, since records are dropped."""
-    session_s: Annotated[float, msgspec.Meta(ge=0)]
-    lacks: Annotated[tuple[Lack, ...], msgspec.Meta(max_length=3)] = ()
-    """What its present pipelines lack of this."""
 
 
 class Pin(msgspec.Struct, frozen=True, array_like=True):
@@ -346,19 +354,49 @@ class Pin(msgspec.Struct, frozen=True, array_like=True):
     options: ModelOptions
 
 
-class Baseline(Service, frozen=True, kw_only=True):
-    """The service that a model is held to, with these files, options and other pinned models.
+_ByMachine = Annotated[dict[Identifier, MachineName], msgspec.Meta(max_length=1024)]
 
-    Nodes save it to disk, so a new field needs a default.
-    """
 
+class PreferredPlacement(msgspec.Struct, frozen=True, kw_only=True):
+    """Where a model belongs, and how it serves there. It is saved, so new fields need defaults."""
+
+    placement: Placement
+    host_layers: Count
+    machines: _ByMachine
+    """Their names by peer id, since records are dropped."""
+    context: Count
+    """The most tokens that it has had, up to an agent's."""
+    listed_context: Count = 0
+    """What clients were last told, which may be more."""
+    has_images: bool = False
+    session_s: Annotated[float, msgspec.Meta(ge=0)]
+
+    # What it was planned for.
     revision: Revision
+    weight_bytes: Count = 0
     options: ModelOptions
     other_pins: Annotated[tuple[Pin, ...], msgspec.Meta(max_length=64)] = ()
-    listed_context: Count = 0
-    """What clients were last told, which may exceed an agent's context."""
-    former: Service | None = None
-    """A better service that it has lacked for too long to be held to it, but returns to."""
+    limits: _ByMachine = {}
+
+    lacks: Annotated[tuple[Lack, ...], msgspec.Meta(max_length=3)] = ()
+    """What the model's present placement lacks of this one, which makes that temporary."""
+    is_available: bool = False
+    """Whether the model could return from its temporary placement."""
+    lost_machines: _ByMachine = {}
+    """Those of an earlier placement, which were absent for too long. Errors still name them."""
+
+    @property
+    def is_void(self) -> bool:
+        """Whether the model is to be planned anew. `placement` still says where its KV is."""
+        return not self.machines
+
+    def void(self) -> "PreferredPlacement":
+        return msgspec.structs.replace(
+            self, machines={}, context=0, listed_context=0, has_images=False, lacks=()
+        )
+
+    def is_of(self, pipeline: PipelinePlan) -> bool:
+        return (self.placement, self.host_layers) == (pipeline.placement, pipeline.host_layers)
 
 
 class Plan(msgspec.Struct, frozen=True):
@@ -370,21 +408,21 @@ class Plan(msgspec.Struct, frozen=True):
     """Why models that requests wait for are not loaded."""
     members: Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=1024)] = ()
     """The nodes that the leader could reach. All others keep the plan that they hold."""
-    baselines: Annotated[dict[Name, Baseline], msgspec.Meta(max_length=MAX_BASELINES)] = {}
+    preferred: Annotated[
+        dict[Name, PreferredPlacement], msgspec.Meta(max_length=MAX_PREFERRED)
+    ] = {}
 
     def served_context(self, name: str) -> int:
         """Return the tokens of context that a model should keep; 0 if it has not served."""
-        return self.baselines[name].context if name in self.baselines else 0
+        return self.preferred[name].context if name in self.preferred else 0
 
     def has_served_images(self, name: str) -> bool:
         """Whether a request with images should wait for them, rather than be refused."""
-        return name in self.baselines and self.baselines[name].has_images
+        return name in self.preferred and self.preferred[name].has_images
 
-    def unmet_service(self, name: str) -> Service | None:
-        """Return how a degraded model has served before; None if it is not degraded."""
-        baseline = self.baselines.get(name)
-        services = (baseline, baseline.former) if baseline else ()
-        return next((service for service in services if service and service.lacks), None)
+    def lacks_of(self, name: str) -> tuple[Lack, ...]:
+        """Return what a model's placement lacks; nothing unless that is temporary."""
+        return self.preferred[name].lacks if name in self.preferred else ()
 
     def model(self, name: str) -> ModelPlan | None:
         """Return the model with exactly that name."""

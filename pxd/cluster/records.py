@@ -15,10 +15,11 @@ from typing import Annotated, Final, Literal, TypedDict
 
 import msgspec
 
+from pxd.cluster.cache import Cache
 from pxd.cluster.model_entry import Revision
 from pxd.cluster.plans import Epoch
 from pxd.planning.links import GroupPath
-from pxd.planning.model import NO_LAYOUT, Layout, MemoryKind
+from pxd.planning.model import MemoryKind
 from pxd.scheduler.capabilities import Capabilities
 from pxd.units import MAX_LAYERS, cdiv
 from pxd.wire import MAX_DEVICES, MAX_RANKS, Count, DeviceIndex, Identifier, Name, Reason, Shard
@@ -36,7 +37,6 @@ MAX_MODELS = 64
 MAX_LAYER_RUNS = 16
 MAX_DOWNLOADS = 4
 MAX_COPY_PROBLEM = 300
-MAX_CHOSEN = 8
 MAX_DEMANDS = 24
 MAX_QUARANTINED = MAX_DOWNGRADES = 8
 MAX_REJECTED_CUTS = 8
@@ -204,16 +204,14 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """The share of the weights that is loaded."""
     capabilities: Capabilities = Capabilities()
     """Known once it has loaded."""
-    kv_bytes: Count = 0
-    """The planned size that its `kv_tokens` result from. It lags behind a new plan."""
-    context: Count = 0
-    """The `StagePlan.context` that is in effect. It also lags behind a new plan."""
-    layout: Layout = NO_LAYOUT
-    """The `StagePlan.layout` that its executor was last given."""
-    allocated_bytes: Count = 0
-    """How much of `kv_bytes` a cache that cannot be resized has taken."""
+    asked: Cache = Cache()
+    """The cache that its executor was last asked for. It lags behind a new plan."""
+    built: Cache = Cache()
+    """What a fixed cache has really got; empty for others."""
     rebuilding: bool = False
     """That cache is about to be replaced with an empty one, so the head offloads it now."""
+    lacks_memory: bool = False
+    """Its last failure was a load for which too little memory was free."""
     restarts: Count = 0
     """How often its executor died."""
     hangs: Count = 0
@@ -480,25 +478,6 @@ class LostAnswers(msgspec.Struct, frozen=True):
     reason: Annotated[str, msgspec.Meta(max_length=MAX_FAULT_REASON)]
 
 
-Names = Annotated[tuple[Name, ...], msgspec.Meta(max_length=MAX_CHOSEN)]
-
-
-class ModelChoice(msgspec.Struct, frozen=True, array_like=True, order=True):
-    """The models that the cluster should serve.
-
-    Every node carries the greatest choice that it has seen, so the latest one counts everywhere.
-    """
-
-    stamp: Count
-    """Grows by one with each new choice; 0 if a node chose alone before it joined the cluster."""
-    by: Annotated[str, msgspec.Meta(max_length=128)]
-    """The node on which the choice was made."""
-    names: Names
-    """In the order in which they were chosen."""
-    outgoing: Names = ()
-    """Models chosen earlier, which are served until those in `names` are."""
-
-
 class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """What a node publishes about itself.
 
@@ -524,8 +503,8 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Its executors, and a digest of what else decides which models it can run."""
     reserved: Count = 0
     """The bytes of the host's memory that the daemon and its helper processes take."""
-    is_limited_by_setting: bool = False
-    """Whether `--memory` makes it offer less than it could."""
+    memory_setting: Count = 0
+    """The bytes of `--memory`, if that makes it offer less than it could; otherwise 0."""
     copy_bytes: Count = 0
     """The memory of its first device that it needs now to copy or describe a model."""
     max_layers: Count | None = None
@@ -547,8 +526,6 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The term in which it leads; 0 if it does not."""
     plan: Epoch | None = None
     """The epoch of the plan that it holds."""
-    choice: ModelChoice | None = None
-    """The latest choice of models that it has seen."""
     prepares_model: bool = False
     """It is about to pin a model, which has to be fetched or made first."""
     last_used: LastUsed = LastUsed()
@@ -575,7 +552,9 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     relay: bool = False
     """Whether members that cannot reach each other should ask it first to relay their traffic."""
     leaving: bool = False
-    """It stops once others serve in its place. It cannot lead, and takes no part in new plans."""
+    """It is about to stop, and cannot lead."""
+    restarting: bool = False
+    """It is `leaving`, but will be back at once."""
     drained: bool = False
     """It takes no part in new plans, but stays a member and answers clients."""
     drain_forced: bool = False
@@ -610,6 +589,11 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     def memory(self) -> int:
         """The bytes that all devices offer to models."""
         return sum(device.offer for device in self.devices)
+
+    @property
+    def hands_over(self) -> bool:
+        """Whether it stops once others serve in its place, and takes no part in new plans."""
+        return self.leaving and not self.restarting
 
     def without_measurements(self) -> "NodeRecord":
         """Return the record without the figures that keep changing while all is well."""
@@ -660,7 +644,6 @@ class RecordChanges(TypedDict, total=False):
     addresses: tuple[str, ...]
     devices: tuple[Device, ...]
     plan: Epoch | None
-    choice: ModelChoice
     prepares_model: bool
     last_used: LastUsed
     stages: tuple[StageReport, ...]
@@ -675,6 +658,7 @@ class RecordChanges(TypedDict, total=False):
     downloads: tuple[HubDownload, ...]
     free_disk: int
     leaving: bool
+    restarting: bool
     drained: bool
     drain_forced: bool
     drained_until: float

@@ -10,7 +10,7 @@ import math
 from msgspec.structs import replace
 
 from pxd.cluster.plan_memory import pipeline_kv_capacity, planned_context
-from pxd.cluster.plans import ModelPlan, PipelinePlan
+from pxd.cluster.plans import ModelPlan, PipelinePlan, spares_as_pipelines
 from pxd.planning.context import MAX_RAM_CONTEXT, SYSTEM_RAM_DEVICES
 
 
@@ -21,26 +21,26 @@ def with_allocated_context(model: ModelPlan, before: ModelPlan | None, needed: i
         before: The same model in the plan in force.
         needed: The tokens of context that its requests need.
     """
-    if not model.spec.cost.gguf or model.encoder:
+    if not model.has_fixed_cache:
         return model
     # The context that each pipeline has now, by its id.
     allocated = {}
     if before is not None and before.max_context == model.max_context:
         allocated = {pipeline.id: pipeline.stages[0].context for pipeline in before.all_pipelines}
 
-    pipelines = [
-        _allocate_context(model, pipeline, allocated.get(pipeline.id), needed)
-        for pipeline in model.pipelines
-    ]
-    retiring = [
-        _allocate_context(model, pipeline, allocated.get(pipeline.id), needed)
-        for pipeline in model.retiring
-    ]
+    def allocate(pipeline: PipelinePlan) -> PipelinePlan:
+        return _allocate_context(model, pipeline, allocated.get(pipeline.id), needed)
+
+    spares = (
+        _allocate_context(model, spare, spare.stages[0].context, needed=0).stages[0]
+        for spare in spares_as_pipelines(model)
+    )
     limit = max((context_limit(model, pipeline) for pipeline in model.pipelines), default=0)
     return replace(
         model,
-        pipelines=tuple(pipelines),
-        retiring=tuple(retiring),
+        pipelines=tuple(map(allocate, model.pipelines)),
+        retiring=tuple(map(allocate, model.retiring)),
+        spares=tuple(spares),
         full_context=min(model.full_context, limit),
     )
 
@@ -60,7 +60,7 @@ def _allocate_context(
 def round_up_context(model: ModelPlan | None, tokens: int) -> int:
     """Round up the context that a model's requests need, by up to a half, so that a growing
     conversation does not rebuild the cache at every turn."""
-    if model is None or not model.spec.cost.gguf:
+    if model is None or not model.has_fixed_cache:
         return tokens
     allocated = planned_context(model)
     # Rounding alone must not outgrow the existing cache.
@@ -77,7 +77,9 @@ def _round_up_to_bucket(tokens: int) -> int:
 def context_limit(model: ModelPlan, pipeline: PipelinePlan) -> int:
     """The longest context that a pipeline gets, however much memory is free."""
     in_ram = {offer.id for offer in model.offers if offer.kind in SYSTEM_RAM_DEVICES}
-    takes_ram = model.spec.cost.gguf and any(stage.device_id in in_ram for stage in pipeline.stages)
+    takes_ram = model.has_fixed_cache and any(
+        stage.device_id in in_ram for stage in pipeline.stages
+    )
     if takes_ram and not model.options.context:
         return min(model.max_context, MAX_RAM_CONTEXT)
     return model.max_context

@@ -10,6 +10,7 @@ For llama.cpp the result is only a limit. It allocates two contexts at most, and
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from itertools import chain
 
 from msgspec.structs import replace
@@ -49,6 +50,7 @@ class _PipelineCache:
         return +more  # Unary plus drops the entries that are not positive.
 
 
+@lru_cache(maxsize=1024)
 def _kv_bytes(rank: StagePlan, sizes: StageSizes | None, tokens: int) -> int:
     """Return a rank's KV bytes for `tokens`, but no less than it has."""
     return max(rank.kv_bytes, sizes.kv_bytes(rank.start, rank.end, tokens) if sizes else 0)
@@ -105,13 +107,13 @@ def _size_spares(
 ) -> tuple[tuple[StagePlan, ...], BytesByDevice]:
     """Return the model's spares with their `kv_bytes`, and the bytes that stay free.
 
-    The stages of a suspended pipeline keep their caches, unless other stages reserve that memory.
+    Fixed caches and those of a suspended pipeline stay, unless other stages reserve that memory.
     """
     suspended = {stage for entry in model.suspended for stage in entry.pipeline.placement}
     spares = []
     for spare in model.spares:
         sized = shrink_to_reserved_kv(model, spare)
-        if spare.device_and_layers in suspended:
+        if spare.cache.is_fixed or spare.device_and_layers in suspended:
             extra_bytes = min(spare.kv_bytes - sized.kv_bytes, free[spare.device_id])
             free = free - BytesByDevice({spare.device_id: extra_bytes})
             sized = sized.with_kv_bytes([sized.kv_bytes + extra_bytes])
@@ -132,7 +134,7 @@ def _collect_caches(models: Sequence[ModelPlan]) -> dict[str, _PipelineCache]:
                 caches[pipeline.id] = _PipelineCache(
                     stages=[split_into_ranks(model, sizes, stage) for stage in stages],
                     context=round_up_to_blocks(model.max_context or DEFAULT_CONTEXT),
-                    is_preallocated=sizes.model.gguf,
+                    is_preallocated=model.has_fixed_cache,
                 )
     return caches
 

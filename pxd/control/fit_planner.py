@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from pxd.cluster.causes import MAX_CAUSE_ITEMS, Cause
 from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_models, planned_context
 from pxd.cluster.plans import ModelPlan
-from pxd.control.pinned_caches import has_fixed_cache, size_pinned_caches
+from pxd.control.floors import REPAIR_WAIT_S
+from pxd.control.pinned_caches import can_lend, hold_to, shrink_to_held_kv, size_pinned_caches
 from pxd.control.several_models import (
     PlanRequest,
     longest_context,
@@ -21,6 +22,7 @@ from pxd.control.several_models import (
     with_min_context,
 )
 from pxd.control.snapshot import Snapshot
+from pxd.control.timers import Timers
 
 MAX_LOADED_MODELS = 16
 """The most models loaded at once, pinned or not. Each has its own executors and tokenizers."""
@@ -37,18 +39,22 @@ class FitPlanner:
     The pinned models are part of every plan, whether or not the `ContextByModel` name them.
     """
 
-    def __init__(self, requests: Mapping[str, PlanRequest], snapshot: Snapshot) -> None:
+    def __init__(
+        self, requests: Mapping[str, PlanRequest], snapshot: Snapshot, timers: Timers
+    ) -> None:
+        self._timers = timers
         self._requests = dict(requests)
         self._snapshot = snapshot
         self._pinned = dict.fromkeys(requests.keys() & snapshot.choice.names, SHORTEST_CONTEXT)
         self._plan_cache: dict[object, dict[str, ModelPlan]] = {}
+        self._fixed_caches: dict[object, list[ModelPlan]] = {}
         self._max_context_cache: dict[str, int] = {}
         # One model's new minimum may leave too little for another.
         while any(self._keep_served_context(name) for name in requests):
             pass
 
     def _keep_served_context(self, name: str) -> bool:
-        """Raise a model's minimum context if a new pipeline could get less than it should (rule 9).
+        """Raise a model's minimum context if a new pipeline could get less than it should (rule 8).
 
         It gets the served context if that fits at all, as with layers on a CPU, and else that of
         its floor. Otherwise it may lend that memory, as a long request gets it back. Returns
@@ -88,42 +94,85 @@ class FitPlanner:
     def plan(self, contexts: ContextByModel, *, keep_others: bool = False) -> dict[str, ModelPlan]:
         """Plan these models as if all others were unloaded or, with `keep_others`, beside them."""
         contexts = self._pinned | dict(contexts)
-        others = []
-        if keep_others:
-            others = [model for model in self._snapshot.models if model.name not in contexts]
         requests = [
             with_min_context(request, contexts[name])
             for name, request in self._requests.items()
             if name in contexts
         ]
         settings = ((request.model.name, request.basis.inputs.settings) for request in requests)
-        taken = bytes_reserved_by_models(others)
-        # `taken` is either empty or the memory of all other models, so a bool identifies it.
-        key = (tuple(settings), tuple(request.floor for request in requests), bool(taken))
+        key = tuple(settings), tuple(request.floor for request in requests), keep_others
         if key not in self._plan_cache:
-            plans = self._plan_pinned_first(requests, contexts, taken)
-            self._plan_cache[key] = {plan.name: plan for plan in plans}
+            self._plan_cache[key] = self._plan_pinned_first(requests, contexts, keep_others)
         return self._plan_cache[key]
 
     def _plan_pinned_first(
-        self, requests: list[PlanRequest], contexts: ContextByModel, taken: BytesByDevice
-    ) -> list[ModelPlan]:
-        """Plan the models on demand in the memory that `fixed_caches` leave."""
-        on_demand = [request for request in requests if request.model.name not in self._pinned]
-        fixed = self.fixed_caches(contexts) if on_demand else []
-        if not fixed:
-            return plan_models(requests, taken)
-        plans = plan_models(on_demand, taken + bytes_reserved_by_models(fixed, whole_cache=True))
-        # Further replicas and spares of the pinned models get what is left after that.
+        self, requests: list[PlanRequest], contexts: ContextByModel, keep_others: bool
+    ) -> dict[str, ModelPlan]:
+        """Place the pinned models as if there were none on demand, and then those (rule 3)."""
         pinned = [request for request in requests if request.model.name in self._pinned]
-        return plan_models(pinned, taken + bytes_reserved_by_models(plans)) + plans
+        on_demand = [request for request in requests if request.model.name not in self._pinned]
+        others = [old for old in self._snapshot.models if keep_others and old.name not in contexts]
+        alone = plan_models(
+            pinned, bytes_reserved_by_models(old for old in others if not old.on_demand)
+        )
+        result = {plan.name: plan for plan in alone}
+        if not on_demand and not others:
+            return result
+        placed = [
+            hold_to(self._requests[plan.name], plan, contexts[plan.name])
+            for plan in alone
+            if plan.pipelines
+        ]
+        taken = bytes_reserved_by_models(others)
+        fixed = bytes_reserved_by_models(self.fixed_caches(contexts), whole_cache=True)
+        attempts = []
+        for held in self._list_suspended_bytes() if keep_others else [BytesByDevice()]:
+            if fixed or held:
+                own = fixed or bytes_reserved_by_models(plan_with_min_context(placed))
+                plans = plan_models(on_demand, taken + held + own)
+                # Further replicas and spares of the pinned models get what is left after that.
+                plans += plan_models(placed, taken + bytes_reserved_by_models(plans))
+            else:
+                plans = plan_models([*placed, *on_demand], taken)
+            attempts.append(plans)
+        for plan in max(attempts, key=lambda plans: sum(1 for plan in plans if plan.pipelines)):
+            # A pinned model waits for its memory, rather than load twice.
+            wanted = result.get(plan.name, plan)
+            is_cut_down = not can_lend(plan) and plan.pipelines[:1] != wanted.pipelines[:1]
+            if plan.placements[:1] != wanted.placements[:1] or (others and is_cut_down):
+                plan = replace(wanted, pipelines=(), spares=(), state="waiting")
+            result[plan.name] = plan
+        return result
+
+    @cached_property
+    def suspended(self) -> tuple[str, ...]:
+        """The pinned models whose stages wait for a machine."""
+        models = (model for model in self._snapshot.models if model.suspended)
+        return tuple(model.name for model in models if model.name in self._unplaceable_pinned)
+
+    def _list_suspended_bytes(self) -> list[BytesByDevice]:
+        """List what the `suspended` models may keep: all, and later their weights or nothing."""
+        models = [model for model in self._snapshot.models if model.name in self.suspended]
+        members = self._snapshot.members
+        held = (
+            shrink_to_held_kv(model, members) if model.has_fixed_cache else model
+            for model in models
+        )
+        options = [bytes_reserved_by_models(held, whole_cache=True)]
+        keys = [("suspended", entry.pipeline.id) for model in models for entry in model.suspended]
+        if keys and all(self._timers.has_lasted(key, REPAIR_WAIT_S) for key in keys):
+            options += [bytes_reserved_by_models(models), BytesByDevice()]
+        return options
 
     def fixed_caches(self, contexts: ContextByModel) -> list[ModelPlan]:
-        """Return what the pinned models keep; nothing if all can resize their caches."""
-        if not any(has_fixed_cache(self._requests[name].model) for name in self._pinned):
-            return []
+        """Return what the pinned models keep; nothing if all can lend."""
         pinned = {name: contexts.get(name, SHORTEST_CONTEXT) for name in self._pinned}
-        return size_pinned_caches(self.plan(pinned).values(), pinned, self._snapshot)
+        key = tuple(pinned.values())
+        if key not in self._fixed_caches:
+            plans = self.plan(pinned).values()
+            sized = () if all(map(can_lend, plans)) else plans
+            self._fixed_caches[key] = size_pinned_caches(sized, pinned, self._snapshot)
+        return self._fixed_caches[key]
 
     def current_context(self, name: str) -> int:
         """Return a model's context in the current plan, in tokens; 0 if it is not planned."""

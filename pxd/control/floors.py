@@ -1,4 +1,4 @@
-"""Decides what a model's new pipeline must offer while a machine is absent (rule 9).
+"""Decides what a model's new pipeline must offer while a machine is absent (rule 8).
 
 If no pipeline can offer that, the model waits for the machine, and its other stages stay loaded.
 """
@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from pxd.cluster.causes import NO_MEMORY_CODES, Cause
 from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plans import ModelPlan, SuspendedPipeline
-from pxd.control.baselines import degraded_session_s
 from pxd.control.inputs import schedulable_nodes
-from pxd.control.lapses import find_absent_machines
+from pxd.control.lapses import LONG_CONVERSATION_TOKENS, find_absent_machines
+from pxd.control.moves import DEGRADED_SLOWDOWN, slower_by
 from pxd.control.rollout import NAP_S, SPARE_TTL_S
 from pxd.control.several_models import NO_FLOOR, Floor
 from pxd.control.snapshot import Snapshot
@@ -18,8 +18,6 @@ from pxd.control.timers import Timers
 
 REPAIR_WAIT_S = 90.0
 """The longest that a request which fits a repair waits for the machine instead."""
-MIN_LOST_TOKENS = 1024
-"""A conversation is worth more than that wait only if a repair loses so many of its tokens."""
 
 
 def choose_floor(variant: ModelPlan, snapshot: Snapshot, timers: Timers) -> Floor:
@@ -37,17 +35,20 @@ def choose_floor(variant: ModelPlan, snapshot: Snapshot, timers: Timers) -> Floo
     if any(_is_worth_waiting_for(entry, name, snapshot, timers) for entry in suspended):
         return Floor(lack="conversation")
 
-    baseline = snapshot.baselines.get(name)
-    if baseline is None:
+    preferred = snapshot.preferred.get(name)
+    if preferred is None:
         return NO_FLOOR
-    lacks_images = baseline.has_images and variant.why_no_images is not None
-    floor = Floor(context=baseline.context, lack="images" if lacks_images else None)
-    if find_absent_machines(baseline.machines, members):
+    may_be_booting = preferred.machines.keys() - members.keys() - snapshot.departed
+    if may_be_booting and not timers.has_lasted(("absent", name), REPAIR_WAIT_S):
+        return Floor(lack="placement")
+    lacks_images = preferred.has_images and variant.why_no_images is not None
+    floor = Floor(context=preferred.context, lack="images" if lacks_images else None)
+    if find_absent_machines(preferred.machines, members):
         if tokens := _find_prompt_to_serve(variant, suspended, snapshot, timers):
             return Floor(context=tokens)
         if _is_cut_off_from_files(name, snapshot, timers):
             return Floor(lack="files")
-        return floor._replace(session_s=degraded_session_s(baseline))
+        return floor._replace(session_s=slower_by(DEGRADED_SLOWDOWN, preferred.session_s))
     # A drain may cost a pinned model its speed, but nothing else.
     is_serving = any(pipeline_status(old, members).is_ready for old in current.all_pipelines)
     return floor if is_serving and name in snapshot.choice.names else NO_FLOOR
@@ -58,8 +59,11 @@ def _is_worth_waiting_for(
 ) -> bool:
     """Whether even a repair that loses nothing else should wait, to keep the KV cache."""
     wait_s = min(entry.prefill_s, REPAIR_WAIT_S)
-    if entry.held_tokens >= MIN_LOST_TOKENS and not snapshot.usage_of(name).is_busy:
-        wait_s = SPARE_TTL_S  # That wait costs nobody anything.
+    if not snapshot.usage_of(name).is_busy:  # A longer wait costs nobody anything.
+        if entry.is_restarting:
+            wait_s = REPAIR_WAIT_S
+        elif entry.held_tokens >= LONG_CONVERSATION_TOKENS:
+            wait_s = SPARE_TTL_S
     return not timers.has_lasted(("suspended", entry.pipeline.id), wait_s)
 
 
@@ -75,12 +79,14 @@ def _find_prompt_to_serve(
         return 0
     held_tokens = 0
     for entry in suspended:
-        if not timers.has_lasted(("suspended", entry.pipeline.id), NAP_S):
+        if not entry.is_restarting and not timers.has_lasted(
+            ("suspended", entry.pipeline.id), NAP_S
+        ):
             held_tokens = max(held_tokens, entry.held_tokens)
     lengths = (
         max(1, prompt.tokens)
         for prompt in prompts
-        if held_tokens - prompt.tokens < MIN_LOST_TOKENS
+        if held_tokens - prompt.tokens < LONG_CONVERSATION_TOKENS
         and not (prompt.has_images and variant.why_no_images)
     )
     return min(lengths, default=0)
@@ -101,8 +107,8 @@ def with_absent_machines(cause: Cause, name: str, snapshot: Snapshot) -> Cause:
     if cause.code not in (*NO_MEMORY_CODES, "awaits-machine"):
         return cause
     machines: dict[str, str] = {}
-    if baseline := snapshot.baselines.get(name):
-        machines |= baseline.machines or (baseline.former or baseline).machines
+    if preferred := snapshot.preferred.get(name):
+        machines |= preferred.machines | preferred.lost_machines
     if model := snapshot.model(name):
         for entry in model.suspended:
             machines.update(entry.machines)

@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.control.inputs import uses_missing_device
-from pxd.control.moves import is_idle, is_loading
+from pxd.control.moves import has_rested, is_loading
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
 from pxd.planning.model import MAX_REFUSAL
@@ -63,13 +63,13 @@ def _why_regrouping_waits(
 ) -> Literal["loading", "busy"] | None:
     """Return why regrouping must wait, or None if it need not.
 
-    Rule 6 of README.md: a working pipeline is regrouped only when it is idle, or when a user asks.
+    A working pipeline is regrouped only when it is idle, or when a user asks.
     """
     if basis.rebalance:
         return None
     if uses_missing_device(basis.inputs, basis.previous) or is_loading(current, snapshot):
         return "loading"
-    return "busy" if current.pipelines and not is_idle(current.name, snapshot, timers) else None
+    return "busy" if current.pipelines and not has_rested(current, snapshot, timers) else None
 
 
 def _update_failures(

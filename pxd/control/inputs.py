@@ -6,7 +6,6 @@ layer).
 """
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import NamedTuple
 
 import msgspec
 
@@ -33,18 +32,6 @@ from pxd.planning.working_memory import (
 PING_OVERHEAD_S = 0.0013
 """Time that a membership ping takes on top of the network, as both daemons have to wake up."""
 MIN_RTT_S = 1e-5
-
-
-class OfferSummary(NamedTuple):
-    """The properties of a device whose change justifies planning from scratch."""
-
-    device_id: str
-    max_layers: int | None
-    tflops_and_bandwidth: tuple[float, float] | None
-    """None while the device is slower than usual, since its speed then keeps changing."""
-
-
-OffersKey = frozenset[OfferSummary]
 
 
 def inputs_from_members(
@@ -154,15 +141,6 @@ def without_machine(inputs: PlanInputs, machine: str) -> PlanInputs:
     return msgspec.structs.replace(inputs, offers=offers, groups=())
 
 
-def offers_key(inputs: PlanInputs) -> OffersKey:
-    """Summarize the devices, except for their memory, which changes with other programs."""
-    summaries = []
-    for offer in inputs.offers:
-        speed = None if offer.slow else (offer.tflops, offer.bandwidth)
-        summaries.append(OfferSummary(offer.id, offer.max_layers, speed))
-    return frozenset(summaries)
-
-
 def participants_key(members: Members) -> frozenset[tuple[object, ...]]:
     """Return a value that changes when the schedulable nodes, or what they offer, change."""
     return frozenset(
@@ -213,7 +191,7 @@ def schedulable_nodes(members: Members) -> Iterator[NodeRecord]:
     nodes = []
     for node, member in sorted(members.items()):
         record = member.record
-        is_away = record.leaving or record.drained
+        is_away = record.hands_over or record.drained
         if member.is_live and record.devices and not is_away:
             nodes.append(node)
     unlinked = choose_unlinked(nodes, members)

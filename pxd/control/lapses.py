@@ -11,10 +11,14 @@ from msgspec.structs import replace
 from pxd.cluster.causes import MAX_CAUSE_ITEMS
 from pxd.cluster.pipeline_status import Members, head_report
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, SuspendedPipeline
+from pxd.cluster.records import StageReport
 from pxd.control.inputs import inputs_from_records, schedulable_nodes
 from pxd.control.snapshot import Snapshot
 from pxd.planning.replan import prefill_seconds
+from pxd.planning.session import PROMPT_TOKENS
 from pxd.planning.tensor_parallel.groups import devices_of
+
+LONG_CONVERSATION_TOKENS = 1024
 
 
 def update_suspended(snapshot: Snapshot) -> Plan | None:
@@ -34,7 +38,7 @@ def find_absent_machines(machines: Mapping[str, str], members: Members) -> tuple
     names = [
         name
         for node, name in machines.items()
-        if node not in members or not members[node].is_live or members[node].record.leaving
+        if node not in members or not members[node].is_live or members[node].record.hands_over
     ]
     return tuple(sorted(names)[:MAX_CAUSE_ITEMS])
 
@@ -55,7 +59,7 @@ def _resume(model: ModelPlan, members: Members) -> ModelPlan:
         # The other side of a partition may have repaired it.
         devices = devices_of(pipeline.placement)
         is_in_use = any(devices & devices_of(other.placement) for other in pipelines)
-        is_loaded = all(_is_loaded(model, stage, members) for stage in pipeline.stages)
+        is_loaded = all(find_report(model, stage, members) for stage in pipeline.stages)
         if not pipelines or (is_loaded and not is_in_use):
             pipelines.append(pipeline)
     if len(pipelines) == len(model.pipelines):
@@ -72,12 +76,13 @@ def _resume(model: ModelPlan, members: Members) -> ModelPlan:
     )
 
 
-def _is_loaded(model: ModelPlan, stage: StagePlan, members: Members) -> bool:
-    return any(
-        (report.model, report.device, report.start, report.end)
-        == (model.name, stage.device, stage.start, stage.end)
-        for report in members[stage.node].record.stages
-    )
+def find_report(model: ModelPlan, stage: StagePlan, members: Members) -> StageReport | None:
+    """Return the report on a stage's layers, in whichever pipeline they are."""
+    wanted = model.name, stage.device, stage.start, stage.end
+    for report in members[stage.node].record.stages if stage.node in members else ():
+        if (report.model, report.device, report.start, report.end) == wanted:
+            return report
+    return None
 
 
 def _suspend(model: ModelPlan, snapshot: Snapshot) -> ModelPlan:
@@ -88,10 +93,7 @@ def _suspend(model: ModelPlan, snapshot: Snapshot) -> ModelPlan:
         has_group = any(stage.other_ranks for stage in pipeline.stages)
         if not has_group and not pipeline.nodes <= online:
             suspended.setdefault(pipeline.id, _make_entry(model, pipeline, snapshot))
-    entries = (
-        replace(entry, held_tokens=0, prefill_s=0.0) if _has_lost_kv(entry, snapshot) else entry
-        for entry in suspended.values()
-    )
+    entries = (_update_entry(entry, snapshot) for entry in suspended.values())
     return replace(model, suspended=tuple(entries))
 
 
@@ -100,20 +102,26 @@ def _make_entry(model: ModelPlan, pipeline: PipelinePlan, snapshot: Snapshot) ->
     members = snapshot.members
     head = head_report(pipeline, members)
     held_tokens = head.held_tokens if head else 0
+    is_restart = any(members[node].record.restarting for node in pipeline.nodes & members.keys())
+    if is_restart and held_tokens < LONG_CONVERSATION_TOKENS:
+        # After another machine's restart, a conversation is only on disk, and its length unknown.
+        held_tokens = min(PROMPT_TOKENS, model.max_context)
     prefill_s = 0.0
     if held_tokens and model.cost and pipeline.nodes <= members.keys():
         records = [members[node].record for node in sorted(pipeline.nodes)]
         inputs = inputs_from_records(model.name, model.cost, records)
         prefill_s = prefill_seconds(inputs, pipeline.placement, held_tokens)
-    baseline = snapshot.baselines.get(model.name)
-    names = (baseline.machines if baseline else {}) | name_machines(pipeline, members)
+    preferred = snapshot.preferred.get(model.name)
+    names = (preferred.machines if preferred else {}) | name_machines(pipeline, members)
     machines = tuple((node, names[node]) for node in sorted(pipeline.nodes) if node in names)
     return SuspendedPipeline(pipeline, machines, held_tokens, prefill_s)
 
 
-def _has_lost_kv(entry: SuspendedPipeline, snapshot: Snapshot) -> bool:
-    """Whether one of its machines is known to be more than silent."""
+def _update_entry(entry: SuspendedPipeline, snapshot: Snapshot) -> SuspendedPipeline:
+    """Note whether one of its machines is known to be more than silent."""
     nodes = entry.pipeline.nodes
     known = (snapshot.members[node] for node in nodes if node in snapshot.members)
-    has_ended = any(member.state == "left" or member.vanished for member in known)
-    return has_ended or not snapshot.dismissed.isdisjoint(nodes)
+    ended = [member.record for member in known if member.state == "left" or member.vanished]
+    if not all(record.restarting for record in ended) or not snapshot.dismissed.isdisjoint(nodes):
+        return replace(entry, held_tokens=0, prefill_s=0.0, is_restarting=False)
+    return replace(entry, is_restarting=True) if ended else entry

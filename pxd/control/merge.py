@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plan_memory import pipeline_kv_capacity
-from pxd.cluster.plans import Baseline, ModelPlan, PipelinePlan, Plan
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, PreferredPlacement
 from pxd.control.fit_planner import MAX_LOADED_MODELS
 from pxd.control.snapshot import Snapshot
 from pxd.planning.replan import select_disjoint
@@ -35,25 +35,20 @@ def merge_plans(snapshot: Snapshot) -> Plan | None:
             running = _keep_running_pipelines(model, versions.get(model.name, []), members)
             if running.all_pipelines or model.name in versions:
                 versions.setdefault(model.name, []).append(running)
+    # If the owner has changed anything since the better placement served, it gets void.
+    entries = (entry for plan in (latest, *earlier) for entry in plan.preferred.items())
+    preferred = dict(sorted(entries, key=lambda entry: _rank_preferred(entry[1])))
+    snapshot = replace(snapshot, preferred=preferred)
     models = [_merge_model(candidates, snapshot) for candidates in versions.values()]
     models = [model for model in models if not _is_abandoned(model, snapshot)]
     # Earlier models get their memory first.
     models.sort(key=lambda model: not _loaded_pipelines(model, members))
-    baselines = _merge_baselines([latest, *earlier])
     # `pending` is dropped: a model that failed on one side may be serving on the other.
-    return Plan(latest.epoch, tuple(models[:MAX_MERGED_MODELS]), baselines=baselines)
+    return Plan(latest.epoch, tuple(models[:MAX_MERGED_MODELS]), preferred=preferred)
 
 
-def _merge_baselines(plans: Sequence[Plan]) -> dict[str, Baseline]:
-    """Take each model's shortest context, which the owner may have chosen on that side."""
-    merged: dict[str, Baseline] = {}
-    for plan in plans:
-        for name, baseline in plan.baselines.items():
-            versions = (merged.get(name, baseline), baseline)
-            merged[name] = min(
-                versions, key=lambda old: (old.context, old.session_s, not old.lacks)
-            )
-    return merged
+def _rank_preferred(preferred: PreferredPlacement) -> tuple[float, ...]:
+    return preferred.context, preferred.has_images, -preferred.session_s, len(preferred.lacks)
 
 
 def _is_abandoned(model: ModelPlan, snapshot: Snapshot) -> bool:
@@ -106,10 +101,10 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
     # ones retire.
     candidates = [pipeline for version in compatible for pipeline in version.pipelines]
     candidates.sort(key=lambda pipeline: not pipeline_status(pipeline, members).is_loaded)
-    fast = _drop_degraded_pipelines(best.name, candidates, snapshot)
-    placements = select_disjoint(
-        pipeline.placement for pipeline in _drop_undersized_pipelines(best, fast, snapshot)
-    )
+    usable = _drop_undersized_pipelines(best, candidates, snapshot)
+    if (preferred := snapshot.preferred.get(best.name)) and preferred.lacks:
+        usable = list(filter(preferred.is_of, usable)) or usable  # No temporary one stays.
+    placements = select_disjoint(pipeline.placement for pipeline in usable)
     retiring = [pipeline for version in compatible for pipeline in version.retiring]
     retiring += [
         pipeline
@@ -128,20 +123,6 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
     if merged.pipelines:
         return replace(merged, state="planned", cause=None)
     return merged
-
-
-def _drop_degraded_pipelines(
-    name: str, pipelines: list[PipelinePlan], snapshot: Snapshot
-) -> list[PipelinePlan]:
-    """Leave out a side's degraded repair, if another side has brought a pipeline back (rule 9)."""
-    degraded_ids: set[str] = set()
-    for plan in filter(None, (snapshot.plan, *snapshot.diverged_plans)):
-        model = plan.model(name)
-        if model and plan.unmet_service(name):
-            degraded_ids.update(pipeline.id for pipeline in model.pipelines)
-    others = [pipeline for pipeline in pipelines if pipeline.id not in degraded_ids]
-    can_serve = any(pipeline_status(pipeline, snapshot.members).is_loaded for pipeline in others)
-    return others if can_serve else pipelines
 
 
 def _drop_undersized_pipelines(

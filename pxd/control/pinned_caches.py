@@ -1,26 +1,39 @@
-"""Works out the memory that pinned GGUF models do not lend (rule 5).
-
-llama.cpp cannot resize a cache, so a loan would empty it.
-"""
+"""Works out the memory that models cannot lend without a reload (rule 5)."""
 
 from collections.abc import Iterable, Mapping
 
 from msgspec.structs import replace
 
-from pxd.cluster.pipeline_status import stage_report
+from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plan_memory import (
     shrink_to_reserved_kv,
     usable_bytes,
     with_min_kv,
 )
-from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
+from pxd.cluster.plans import ModelPlan, StagePlan
 from pxd.control.allocated_context import with_allocated_context
 from pxd.control.divide_kv import divide_kv
+from pxd.control.lapses import find_report
+from pxd.control.several_models import PlanRequest, placed_at, with_min_context
 from pxd.control.snapshot import Snapshot
 
 
-def has_fixed_cache(model: ModelPlan) -> bool:
-    return model.spec.cost.gguf and not model.encoder
+def can_lend(model: ModelPlan) -> bool:
+    """A loan would empty a fixed cache, and on a card it may push experts into RAM."""
+    cards = {offer.id for offer in model.offers if offer.host}
+    is_on_card = any(
+        device in cards for placement in model.placements for device, _, _ in placement
+    )
+    return not (model.has_fixed_cache or (is_on_card and any(model.spec.cost.expert_bytes)))
+
+
+def hold_to(request: PlanRequest, plan: ModelPlan, context: int = 0) -> PlanRequest:
+    """Return a request for `plan`, which may lend what exceeds `context` if it can."""
+    if plan.basis and not can_lend(plan):
+        context = plan.basis.inputs.settings.min_kv_tokens
+    return with_min_context(
+        replace(placed_at(request, plan.placements), current_plan=plan), context
+    )
 
 
 def size_pinned_caches(
@@ -37,22 +50,26 @@ def size_pinned_caches(
     sized = []
     for model in divide_kv(firsts, usable):
         before = snapshot.model(model.name)
-        for pipeline in with_allocated_context(model, before, contexts[model.name]).pipelines:
-            stages = tuple(
-                _size_stage(model, pipeline, stage, snapshot) for stage in pipeline.stages
-            )
-            shrunk = replace(model, pipelines=(replace(pipeline, stages=stages),))
-            sized.append(with_min_kv(shrunk, stages[0].context))
+        if model.pipelines:
+            allocated = with_allocated_context(model, before, contexts[model.name])
+            context = allocated.pipelines[0].stages[0].context
+            sized.append(with_min_kv(shrink_to_held_kv(allocated, snapshot.members), context))
     return sized
 
 
-def _size_stage(
-    model: ModelPlan, pipeline: PipelinePlan, stage: StagePlan, snapshot: Snapshot
-) -> StagePlan:
-    """Lower a stage's limit to what its executor has allocated, or else to what it reserves."""
-    reserved = shrink_to_reserved_kv(model, stage)
-    member = snapshot.members.get(stage.node)
-    report = stage_report(member.record, pipeline.id, stage.device) if member else None
-    if report is None or report.allocated_bytes <= reserved.kv_bytes:
-        return reserved
-    return stage.with_kv_bytes([min(report.allocated_bytes, stage.kv_bytes)])
+def shrink_to_held_kv(model: ModelPlan, members: Members) -> ModelPlan:
+    """Lower each stage's limit to what its executor has allocated, or else to what it reserves."""
+
+    def shrink(stage: StagePlan) -> StagePlan:
+        reserved = shrink_to_reserved_kv(model, stage)
+        report = find_report(model, stage, members)
+        if report is None or report.built.kv_bytes <= reserved.kv_bytes:
+            return reserved
+        return stage.with_kv_bytes([min(report.built.kv_bytes, stage.kv_bytes)])
+
+    pipelines = (
+        replace(line, stages=tuple(map(shrink, line.stages))) for line in model.all_pipelines
+    )
+    return replace(
+        model, pipelines=tuple(pipelines), retiring=(), spares=tuple(map(shrink, model.spares))
+    )

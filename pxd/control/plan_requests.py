@@ -9,14 +9,24 @@ from collections.abc import Callable, Mapping
 from msgspec.structs import replace
 
 from pxd.cluster.causes import Cause
-from pxd.cluster.partial_copies import lacks_vision_encoder
+from pxd.cluster.partial_copies import copies_of, lacks_vision_encoder
 from pxd.cluster.plan_memory import BytesByDevice
-from pxd.cluster.plans import ModelPlan
+from pxd.cluster.plans import ModelPlan, PreferredPlacement
 from pxd.control.describe import Description
 from pxd.control.floors import choose_floor
 from pxd.control.groups import get_tp_constraints
-from pxd.control.inputs import inputs_from_members, members_supporting, with_fixed_layers
-from pxd.control.moves import build_replan_inputs, is_return_due
+from pxd.control.inputs import (
+    find_surviving_stages,
+    inputs_from_members,
+    members_supporting,
+    placements_to_keep,
+    schedulable_nodes,
+    uses_missing_device,
+    with_fixed_layers,
+)
+from pxd.control.moves import choose_move, find_candidates, is_loading
+from pxd.control.preferred import observe
+from pxd.control.replicas import choose_num_replicas
 from pxd.control.several_models import (
     NO_FLOOR,
     PlanRequest,
@@ -24,65 +34,118 @@ from pxd.control.several_models import (
     plan_models,
     with_min_context,
 )
-from pxd.control.snapshot import ReconcilerState, Snapshot
+from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
-from pxd.planning.result import PlanInputs, ReplanInputs
+from pxd.planning.result import MAX_STORED_RANGES, PlanInputs, ReplanInputs, Spare
 
 
 def build_plan_requests(
-    described: Mapping[str, Description],
-    snapshot: Snapshot,
-    state: ReconcilerState,
-    timers: Timers,
-) -> dict[str, PlanRequest]:
-    """Return a request for each model that has a spec, in the order of `described`."""
-    variants = {
-        name: _build_variant_requests(name, description, snapshot, state, timers)
-        for name, description in described.items()
-        if description.cause is None
-    }
-    return _choose_variants(variants, snapshot)
+    described: Mapping[str, Description], snapshot: Snapshot, timers: Timers
+) -> tuple[dict[str, PlanRequest], dict[str, PreferredPlacement]]:
+    """Return a request for each model that has a spec, in the order of `described`, and the
+    preferred placements for the next plan."""
+    variants = {}
+    preferred = {name: replace(old, lacks=()) for name, old in snapshot.preferred.items()}
+    has_moved = False
+    for name, description in described.items():
+        if description.cause:
+            continue
+        requests = _build_variant_requests(name, description, snapshot, timers)
+        candidates = find_candidates(requests, snapshot)
+        move = choose_move(requests, candidates, snapshot, timers)
+        # One model moves at a time, as two may count on the same memory.
+        if move and not (has_moved and candidates.current):
+            has_moved |= candidates.current is not None
+            requests = [move]
+        variants[name] = requests
+        if (
+            observed := snapshot.preferred.get(name)
+            if move
+            else observe(name, candidates, snapshot)
+        ):
+            preferred.pop(name, None)  # The most recently used come last.
+            preferred[name] = observed
+    return _choose_variants(variants, snapshot), preferred
 
 
 def _build_variant_requests(
-    name: str, description: Description, snapshot: Snapshot, state: ReconcilerState, timers: Timers
+    name: str, description: Description, snapshot: Snapshot, timers: Timers
 ) -> list[PlanRequest]:
     """Return the request for the preferred variant, then any text-only fallback."""
     variants = _list_variants(name, description, snapshot)
     current = snapshot.model(name)
-    # Only the variant that is loaded can keep its pipelines. The other is planned from scratch.
-    main_variant = variants[0]
-    loaded_plan = None
-    for variant in variants:
-        if current and variant.variant_id == current.variant_id:
-            main_variant = variant
-            loaded_plan = current
-            break
-    inputs = _build_inputs(main_variant, snapshot)
-    basis = build_replan_inputs(main_variant, inputs, loaded_plan, snapshot, state, timers)
-    tp_constraints = get_tp_constraints(basis, loaded_plan, snapshot, timers)
-
     requests = []
     for variant in variants:
-        if variant is main_variant:
-            requests.append(PlanRequest(variant, basis, loaded_plan, tp_constraints))
-        else:
-            from_scratch = ReplanInputs(
-                inputs=_build_inputs(variant, snapshot),
-                rebalance=True,
-                max_pipelines=basis.max_pipelines,
-                on_disk=basis.on_disk,
-                stored=basis.stored,
-            )
-            requests.append(PlanRequest(variant, from_scratch, grouping=tp_constraints))
-    service = snapshot.plan.unmet_service(name) if snapshot.plan else None
-    if service and is_return_due(requests, service, snapshot, timers):
-        rebalanced = (replace(old, basis=replace(old.basis, rebalance=True)) for old in requests)
-        return [with_min_context(request, service.context) for request in rebalanced]
-    return [
-        replace(request, floor=choose_floor(request.model, snapshot, timers))
-        for request in requests
-    ]
+        # Only the variant that is loaded can keep its pipelines. The other is planned from scratch.
+        loaded = current if current and variant.variant_id == current.variant_id else None
+        basis = _build_replan_inputs(variant, loaded, snapshot, timers)
+        requests.append(
+            PlanRequest(variant, basis, loaded, floor=choose_floor(variant, snapshot, timers))
+        )
+    main = _find_loaded(requests)
+    grouping = get_tp_constraints(main.basis, main.current_plan, snapshot, timers)
+    is_wanted = name in snapshot.choice.names or snapshot.usage_of(name).is_busy
+    must_stay = not (is_wanted or main.basis.rebalance or grouping)
+    return [replace(request, grouping=grouping, must_stay=must_stay) for request in requests]
+
+
+def _find_loaded(variants: list[PlanRequest]) -> PlanRequest:
+    """Return the variant that is loaded, or else the first."""
+    return next((request for request in variants if request.current_plan), variants[0])
+
+
+def _build_replan_inputs(
+    wanted: ModelPlan, current: ModelPlan | None, snapshot: Snapshot, timers: Timers
+) -> ReplanInputs:
+    """Return the planner's starting point. `current` is the same variant in the plan in force."""
+    inputs = _build_inputs(wanted, snapshot)
+    target = choose_num_replicas(wanted, current, snapshot, timers)
+    is_loaded = current is not None and bool(current.pipelines or current.spares)
+    basis = ReplanInputs(
+        inputs=inputs,
+        max_pipelines=target.num_pipelines,
+        load=target.requests_per_pipeline,
+        on_disk=_machines_with_files(wanted, current, snapshot),
+        stored=() if is_loaded else _stored_layers(wanted, snapshot),
+    )
+    if current is None:
+        # Where it last ran, the machines have its files and its KV.
+        preferred = snapshot.preferred.get(wanted.name)
+        return replace(basis, previous=(preferred.placement,) if preferred else (), rebalance=True)
+    previous = placements_to_keep(current)
+    scales_in = target.num_pipelines == 1 < len(current.pipelines)
+    is_due = wanted.options != current.options or (scales_in and not is_loading(current, snapshot))
+    return replace(
+        basis,
+        previous=previous,
+        spares=tuple(Spare(stage.device_id, stage.start, stage.end) for stage in current.spares),
+        loaded=find_surviving_stages(inputs, current, snapshot.members),
+        rebalance=is_due and not uses_missing_device(inputs, previous),
+    )
+
+
+def _stored_layers(wanted: ModelPlan, snapshot: Snapshot) -> tuple[Spare, ...]:
+    copies = copies_of(wanted.spec.revision, schedulable_nodes(snapshot.members))
+    return tuple(
+        Spare(node, start, end)
+        for node, copy in copies.items()
+        for start, end in copy.layer_ranges
+        if start < end <= wanted.spec.cost.layers
+    )[:MAX_STORED_RANGES]
+
+
+def _machines_with_files(
+    wanted: ModelPlan, current: ModelPlan | None, snapshot: Snapshot
+) -> tuple[str, ...]:
+    machines = {
+        node
+        for node, member in snapshot.members.items()
+        for stored in member.record.models
+        if stored.is_whole and (stored.name, stored.revision) == (wanted.name, wanted.spec.revision)
+    }
+    if current is not None:
+        machines |= {standby.node for standby in current.standby}
+    return tuple(sorted(machines & snapshot.members.keys()))
 
 
 def _list_variants(name: str, description: Description, snapshot: Snapshot) -> list[ModelPlan]:
@@ -139,23 +202,19 @@ def _choose_variants(
 ) -> dict[str, PlanRequest]:
     """Choose one variant of each model.
 
-    A model gets its vision encoder unless that keeps it, or a pinned model, from fitting. A change
-    reloads all stages, so a model that serves text only gains the encoder when it may move anyway.
+    A model gets its vision encoder unless that keeps it, or a pinned model, from fitting. If its
+    pipeline can stay, `moves.py` decides, except right after the encoder's download.
     """
-    # Start with the variant that is loaded, or else the preferred one.
-    chosen = {}
-    for name, requests in variants.items():
-        loaded = [request for request in requests if request.current_plan]
-        chosen[name] = loaded[0] if loaded else requests[0]
-
+    chosen = {name: _find_loaded(requests) for name, requests in variants.items()}
     pinned = snapshot.choice.names
     pinned_first = sorted(variants, key=lambda name: name not in pinned)
     for name in pinned_first:
-        has_choice = len(variants[name]) > 1
-        if not has_choice:
+        if len(variants[name]) == 1 or chosen[name].must_stay:
             continue
         with_vision, text_only = variants[name]
-        if not _may_switch_variant(chosen[name], is_text_only=chosen[name] is text_only):
+        current = chosen[name].current_plan
+        is_just_fetched = current and current.why_no_images != chosen[name].model.why_no_images
+        if not is_just_fetched and keep_existing_pipelines(chosen[name], BytesByDevice()):
             continue
         other_pinned = [chosen[other] for other in chosen if other in pinned and other != name]
         served_context = snapshot.served_context(name)
@@ -182,18 +241,6 @@ def _choose_variant(
         if _count_unplaced([*other_pinned, with_demand(text_only)]) < num_unplaced:
             return text_only
     return with_vision
-
-
-def _may_switch_variant(request: PlanRequest, *, is_text_only: bool) -> bool:
-    """Whether a model may be reloaded with or without its vision encoder now."""
-    # A text-only model may gain its encoder when it may move anyway, or when the reason for leaving
-    # the encoder out has changed, as after its download.
-    current = request.current_plan
-    reason_changed = current is None or current.why_no_images != request.model.why_no_images
-    if is_text_only and (request.basis.rebalance or reason_changed):
-        return True
-    # Otherwise, switch only if no pipeline can stay as it is.
-    return keep_existing_pipelines(request, BytesByDevice()) is None
 
 
 def _count_unplaced(requests: list[PlanRequest]) -> int:

@@ -12,7 +12,7 @@ Invariants:
 rules.
 """
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -21,69 +21,60 @@ from pxd.cluster.diverged_plans import must_reissue, reachable_members
 from pxd.cluster.pipeline_status import is_recovering
 from pxd.cluster.plan_acceptance import find_model_plan_error
 from pxd.cluster.plan_memory import BytesByDevice, usable_bytes
-from pxd.cluster.plans import MAX_BASELINES, MAX_PENDING, Baseline, Epoch, ModelPlan, Plan
+from pxd.cluster.plans import MAX_PENDING, MAX_PREFERRED, Epoch, ModelPlan, Plan, PreferredPlacement
 from pxd.control.allocated_context import round_up_context, with_allocated_context
-from pxd.control.baselines import update_baselines
 from pxd.control.describe import Description, describe
 from pxd.control.divide_kv import divide_kv
 from pxd.control.fit_planner import SHORTEST_CONTEXT, ContextByModel, FitPlanner
 from pxd.control.floors import with_absent_machines
-from pxd.control.inputs import placements_to_keep
 from pxd.control.lapses import update_suspended
 from pxd.control.merge import merge_plans
 from pxd.control.plan_requests import build_plan_requests
+from pxd.control.preferred import void_outdated
 from pxd.control.residency import Residents, choose_residents
 from pxd.control.rollout import add_ending_models, roll_out
 from pxd.control.snapshot import Decision, ReconcilerState, Snapshot
 from pxd.control.standby import assign_standby_nodes
 from pxd.control.timers import Timers
+from pxd.planning.model import AGENT_CONTEXT
 from pxd.wire import MAX_REASON
-
-MAX_PLACEMENTS = 64
-"""For how many on-demand models the last placement is remembered."""
 
 
 def reconcile(snapshot: Snapshot, state: ReconcilerState, now: float) -> Decision:
     """Decide what all nodes are to hold. The same arguments give the same result, and are not
     changed. This may take seconds for a large cluster."""
-    timers = Timers(state.timer_starts, now)
-    state = ReconcilerState(
-        placements=dict(state.placements), full_replans=dict(state.full_replans)
-    )
+    timers = Timers(state, now)
     merged = replace(snapshot, plan=merge_plans(snapshot))
+    merged = replace(merged, preferred=(merged.plan or merged).preferred)
     merged = replace(merged, plan=update_suspended(merged))
     described = {name: describe(name, merged) for name in _list_wanted_models(merged)}
-    baselines = update_baselines(described, merged, timers)
-    if merged.plan:
-        merged = replace(merged, plan=replace(merged.plan, baselines=baselines))
-    else:
-        merged = replace(merged, saved_baselines=baselines)
-    models, pending = _plan_models(described, merged, state, timers)
+    merged = replace(merged, preferred=void_outdated(described, merged, timers))
+    models, pending, preferred = _plan_models(described, merged, timers)
     # Nodes would refuse a flawed plan (rule 1). That is a bug, and may stem from what was kept of
     # earlier plans, so plan those models again from scratch.
     invalid_names = {model.name for model in models if find_model_plan_error(model)}
     if merged.plan and invalid_names:
         others = tuple(model for model in merged.models if model.name not in invalid_names)
-        state.placements.clear()
-        without_invalid = replace(merged, plan=replace(merged.plan, models=others))
-        models, pending = _plan_models(described, without_invalid, state, timers)
+        valid = {name: preferred[name] for name in preferred if name not in invalid_names}
+        without_invalid = replace(merged, plan=replace(merged.plan, models=others), preferred=valid)
+        models, pending, preferred = _plan_models(described, without_invalid, timers)
     models = [_fail_if_invalid(model) for model in models]
-    state.timer_starts = timers.start_times
     queries = frozenset(
         query for description in described.values() for query in description.queries
     )
-    plan = _build_plan_if_changed(snapshot, models, pending, baselines)
-    return Decision(plan, state, timers.wake_at, queries)
+    plan = _build_plan_if_changed(snapshot, models, pending, preferred)
+    return Decision(plan, timers.start_times, timers.wake_at, queries)
 
 
 def _plan_models(
-    described: Mapping[str, Description], snapshot: Snapshot, state: ReconcilerState, timers: Timers
-) -> tuple[list[ModelPlan], dict[str, Cause]]:
-    """Return the models' plans, and why other models are pending."""
+    described: Mapping[str, Description], snapshot: Snapshot, timers: Timers
+) -> tuple[list[ModelPlan], dict[str, Cause], dict[str, PreferredPlacement]]:
+    """Return the models' plans, why other models are pending, and the preferred placements."""
     undescribed = {
         name: description.cause for name, description in described.items() if description.cause
     }
-    planner = FitPlanner(build_plan_requests(described, snapshot, state, timers), snapshot)
+    requests, preferred = build_plan_requests(described, snapshot, timers)
+    planner = FitPlanner(requests, snapshot, timers)
     residents = choose_residents(snapshot, planner, undescribed, timers)
     wanted = _place_residents(residents, planner, snapshot)
     for name in snapshot.choice.names:
@@ -97,12 +88,11 @@ def _plan_models(
     )
     models = roll_out(models, snapshot, timers, is_pinned_waiting=is_pinned_waiting)
     models = assign_standby_nodes(models, snapshot)
-    _update_state(state, models, described)
     pending = {
         name: with_absent_machines(cause, name, snapshot)
         for name, cause in residents.pending.items()
     }
-    return _finalize(models, residents.contexts, planner, snapshot), pending
+    return _finalize(models, residents.contexts, planner, snapshot), pending, preferred
 
 
 def _list_wanted_models(snapshot: Snapshot) -> list[str]:
@@ -132,23 +122,34 @@ def _place_residents(
         plans = planner.plan(contexts, keep_others=True)
         if all(plan.pipelines for plan in plans.values()):
             break
+    # Unless a model loads, no fixed cache is emptied merely to even out the contexts.
+    loaded = {model.name: model for model in snapshot.models if model.name in plans}
+    if len(plans) > 1 and _list_loads(plans) == _list_loads(loaded):
+        built = {
+            name: max(contexts[name], min(planner.current_context(name), AGENT_CONTEXT))
+            for name, model in loaded.items()
+            if model.has_fixed_cache and model.options == plans[name].options
+        }
+        kept = planner.plan(contexts | built, keep_others=True)
+        if _list_loads(kept) == _list_loads(plans):
+            plans = kept
     ending = tuple(
         model.name for model in snapshot.models if model.name not in plans and model.all_pipelines
     )
-    are_ending_soon = all(model.on_demand for model in snapshot.models if model.name in ending)
     placed = {}
     for name, plan in plans.items():
         on_demand = name not in snapshot.choice.names
-        # A pinned model that loaded in the memory that they leave would have to load again.
-        may_wait = are_ending_soon and not on_demand and not planner.current_context(name)
-        if ending and may_wait and plan.pipelines != planner.plan(contexts)[name].pipelines:
-            plan = replace(plan, pipelines=(), spares=(), state="waiting")
-        if not plan.pipelines and ending and planner.plan(needs)[name].pipelines:
-            # The model will fit once the ending models are gone.
-            plan = replace(plan, cause=Cause("unload", ending[:MAX_CAUSE_ITEMS]))
+        if not plan.pipelines and planner.plan(needs)[name].pipelines:
+            # The model will fit once the ending models are gone, or a suspended one yields.
+            ahead = (ending or planner.suspended)[:MAX_CAUSE_ITEMS]
+            plan = replace(plan, cause=Cause("unload" if ending else "turn", ahead))
         context = planner.max_context(name) if plan.pipelines else 0
         placed[name] = replace(plan, full_context=context, on_demand=on_demand)
     return placed
+
+
+def _list_loads(plans: Mapping[str, ModelPlan]) -> set[tuple[str, int]]:
+    return {(line.id, line.host_layers) for plan in plans.values() for line in plan.pipelines}
 
 
 def _make_placeholder_plan(name: str, description: Description) -> ModelPlan:
@@ -185,21 +186,6 @@ def _finalize(
     ]
 
 
-def _update_state(
-    state: ReconcilerState, models: Sequence[ModelPlan], candidates: Collection[str]
-) -> None:
-    """Record where the models are placed, and drop stale entries from `state`."""
-    for model in models:
-        if model.pipelines:  # A pinned model may be stopped, and come back on demand.
-            state.placements.pop(model.name, None)  # Move it to the end, as the most recent.
-            state.placements[model.name] = placements_to_keep(model)
-    for name in list(state.placements)[:-MAX_PLACEMENTS]:
-        del state.placements[name]
-    state.full_replans = {
-        name: replan for name, replan in state.full_replans.items() if name in candidates
-    }
-
-
 def _fail_if_invalid(model: ModelPlan) -> ModelPlan:
     """Mark a model as failed if nodes would refuse its plan, so that the others go on (rule 1)."""
     if not (error := find_model_plan_error(model)):
@@ -218,7 +204,7 @@ def _build_plan_if_changed(
     snapshot: Snapshot,
     models: Sequence[ModelPlan],
     pending: Mapping[str, Cause],
-    baselines: Mapping[str, Baseline],
+    preferred: Mapping[str, PreferredPlacement],
 ) -> Plan | None:
     """Return the plan to publish, or None if the current plan can stay in force."""
 
@@ -231,7 +217,7 @@ def _build_plan_if_changed(
         tuple(models),
         pending={name: pending[name] for name in sorted(pending)[:MAX_PENDING]},
         members=reachable_members(snapshot.members),
-        baselines={name: baselines[name] for name in sorted(baselines)[:MAX_BASELINES]},
+        preferred=dict(list(preferred.items())[-MAX_PREFERRED:]),
     )
     if current is None or must_reissue(current, epoch, snapshot.members):
         return plan
@@ -240,7 +226,7 @@ def _build_plan_if_changed(
     if (
         new_models == old_models
         and plan.pending == current.pending
-        and plan.baselines == current.baselines
+        and plan.preferred == current.preferred
     ):
         return None
     return plan
@@ -252,13 +238,10 @@ def _strip_volatile_fields(model: ModelPlan) -> ModelPlan:
     The planner's inputs (`basis`) change with every speed measurement. If a node did not answer,
     the wording of the cause may differ on every attempt.
     """
-    is_unanswered = model.cause and any(
-        support.problem == "no-answer" for support in model.cause.support
-    )
     return replace(
         model,
         basis=None,
         former_offers=(),
         resumes=False,
-        cause=None if is_unanswered else model.cause,
+        cause=None if model.cause and model.cause.is_unanswered else model.cause,
     )

@@ -11,8 +11,7 @@ evicted by leaving it out of the result. Contexts are in tokens.
 
 Only `timers` and the published plan carry over between calls. A timer resets unless every call
 polls it, so an early return can restart one. `tests/control/test_histories.py` checks in random
-histories that no model starves or is evicted needlessly; `tests/control/test_on_demand.py` has
-single cases.
+histories that no model starves or is evicted needlessly.
 """
 
 import math
@@ -196,12 +195,11 @@ class _Residency:
             return False
         if self._planner.explain_no_fit(name).code == "crowded":
             return False
+        has_kv = any(entry.held_tokens for entry in model.suspended)
+        if not has_kv and not self._snapshot.usage_of(name).is_busy:
+            return False  # It is repaired only for a request.
         nodes = {node for pipeline in model.all_pipelines for node in pipeline.nodes}
-        nodes.intersection_update(members)
-        # A drained node was taken out on purpose.
-        is_draining = any(members[node].record.drained for node in nodes)
-        if is_draining and not self._snapshot.usage_of(name).is_busy:
-            return False
+        is_draining = any(members[node].record.drained for node in nodes & members.keys())
         others = (other for other in self._snapshot.uses if other != name)
         wait_s = SPARE_TTL_S if model.suspended else NO_FIT_S
         if is_draining or any(map(self._waits_for_memory, others)):
@@ -267,7 +265,8 @@ class _Residency:
             return _waiting_cause(victims)
         # Nothing more has to be evicted, but earlier evictions have yet to finish.
         unloading = [model.name for model in self._snapshot.models if model.name not in granted]
-        return _waiting_cause([other for other in (*unloading, *promised) if other != name])
+        ahead = (*unloading, *promised, *planner.suspended)
+        return _waiting_cause([other for other in ahead if other != name])
 
     def _choose_victims(self, residents: list[str], needs: ContextByModel) -> list[str]:
         """Return the `residents` to evict so that `needs` fit. The most wanted ones stay."""
@@ -295,7 +294,7 @@ class _Residency:
         if waiter in self._pinned or self._is_stopping(name):
             return True
         if use.waiting_since is not None:
-            # Rule 6: a model that is loading for waiting requests is not evicted.
+            # A model that is loading for waiting requests is not evicted.
             is_first = use.waiting_since < (
                 self._snapshot.usage_of(waiter).waiting_since or math.inf
             )

@@ -15,7 +15,7 @@ Throughout, `model` is a model's entry in the new plan, and `old` its entry in t
 starts a timer on first use, and the timer resets unless every call of `roll_out` polls it.
 
 Retiring pipelines and spares get only the memory that the new pipelines leave, so each must pass
-`_MemoryLedger.try_reserve`. `tests/control/test_plan_schedules.py` checks that no node is
+`_MemoryLedger.try_reserve`. `tests/control/histories.py` checks that no node is
 overcommitted, and `tests/control/test_rollout.py` what stays for how long.
 """
 
@@ -35,8 +35,8 @@ from pxd.cluster.plan_memory import (
     usable_bytes,
 )
 from pxd.cluster.plans import SPARE_PREFIX, ModelPlan, PipelinePlan, StagePlan, SuspendedPipeline
-from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import quarantined_models
+from pxd.control.lapses import find_report
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
 
@@ -129,7 +129,8 @@ def _with_spares(
     intact = (
         entry
         for entry in _keep_suspended(model, old, timers)
-        if all(
+        if entry.is_restarting
+        or all(
             stage.device_and_layers in kept or stage.node not in online
             for stage in entry.pipeline.stages
         )
@@ -297,25 +298,21 @@ def _unused_stages(
             continue
         # Yield each stage only once.
         to_skip.add(stage.device_and_layers)
-        if _is_worth_keeping(stage, model, member.record):
+        if _is_worth_keeping(stage, model, members):
             yield stage
 
 
-def _is_worth_keeping(stage: StagePlan, model: ModelPlan, record: NodeRecord) -> bool:
+def _is_worth_keeping(stage: StagePlan, model: ModelPlan, members: Members) -> bool:
     """Whether an unused stage is still loaded, on a node that is healthy and stays."""
+    record = members[stage.node].record
     if record.drained or record.leaving or model.name in quarantined_models(record):
         return False
     if any(report.state == "failed" for report in record.stages):
         return False  # That stage may have failed for lack of memory.
     # If nothing serves, stages that are loading may soon be needed again.
     useful_states = {"ready"} if model.pipelines else {"ready", "loading", "restarting"}
-    return any(
-        (report.model, report.start, report.end) == (model.name, stage.start, stage.end)
-        and report.device == stage.device
-        and report.shard is None
-        and report.state in useful_states
-        for report in record.stages
-    )
+    report = find_report(model, stage, members)
+    return report is not None and report.shard is None and report.state in useful_states
 
 
 def is_replaced(model: ModelPlan, members: Members) -> bool:

@@ -18,8 +18,7 @@ Pipelines:
 - *guaranteed*: the result of the first phase. They are kept ones, or else one new pipeline.
 
 Results are cached, so planning must depend on its arguments alone. No device may get more than it
-offers (`tests/control/test_plan_schedules.py`). `tests/control/test_rollout.py` tests how models
-share nodes.
+offers (`tests/control/histories.py`). `tests/control/test_rollout.py` tests how models share nodes.
 """
 
 import math
@@ -53,7 +52,7 @@ from pxd.planning.context import (
 )
 from pxd.planning.layout import smallest_layout
 from pxd.planning.layout_choice import choose_layout, max_context_beside_layout
-from pxd.planning.model import StageAllocation, parse_device_id
+from pxd.planning.model import Placement, StageAllocation, parse_device_id
 from pxd.planning.planner import allocate_stage
 from pxd.planning.problem import Problem
 from pxd.planning.replan import can_serve, choose_replan_context, rated_session_seconds, replan
@@ -95,6 +94,16 @@ class PlanRequest(msgspec.Struct, frozen=True):
     grouping: TpConstraints | None = None
     """The limits on tensor-parallel (TP) groups. None unless a node has `--tp`."""
     floor: Floor = NO_FLOOR
+    must_stay: bool = False
+    """Whether the model waits if none of its previous pipelines can serve."""
+
+
+def placed_at(
+    request: PlanRequest, placements: tuple[Placement, ...], *, rebalance: bool = False
+) -> PlanRequest:
+    """Return a request for these pipelines, as far as they fit."""
+    basis = replace(request.basis, previous=placements, loaded=(), rebalance=rebalance)
+    return replace(request, basis=basis, floor=NO_FLOOR, must_stay=False)
 
 
 def plan_models(requests: Sequence[PlanRequest], reserved: BytesByDevice) -> list[ModelPlan]:
@@ -114,18 +123,16 @@ def plan_models(requests: Sequence[PlanRequest], reserved: BytesByDevice) -> lis
         request.current_plan for request, kept in zip(requests, guaranteed, strict=True) if not kept
     ]
     kept_for_recovery = bytes_reserved_by_models(filter(None, loaded), whole_cache=True)
-    is_any_suspended = any(plan and plan.suspended for plan in loaded)
     plans: list[ModelPlan] = []
     for index, request in enumerate(requests):
         later_plans = filter(None, guaranteed[index + 1 :])
         taken = reserved + bytes_reserved_by_models(plans) + bytes_reserved_by_models(later_plans)
-        plan = None
-        # The others first try to do without the memory of those stages.
-        should_try = is_any_suspended or request.basis.previous
-        if kept_for_recovery and should_try and guaranteed[index] is not None:
-            plan = _plan_model(request, taken + kept_for_recovery, guaranteed[index])
-        if plan is None or not plan.pipelines:
-            plan = _plan_model(request, taken, guaranteed[index])
+        plan = _plan_model(request, taken, guaranteed[index])
+        # New pipelines first try to do without the memory of those stages.
+        is_new = not set(plan.placements).issubset(request.basis.previous)
+        if kept_for_recovery and is_new and guaranteed[index]:
+            sparing = _plan_model(request, taken + kept_for_recovery, guaranteed[index])
+            plan = sparing if sparing.pipelines else plan
         if taken:
             plan = _blame_other_models(plan, request, requests)
         plans.append(plan)
@@ -337,9 +344,7 @@ def _plan_model_cached(
     previous = request.basis.previous
     # The planner keeps previous pipelines in order, so pass the guaranteed ones as the first.
     if guaranteed is not None:
-        previous = tuple(
-            dict.fromkeys((*(pipeline.placement for pipeline in guaranteed.pipelines), *previous))
-        )
+        previous = tuple(dict.fromkeys((*guaranteed.placements, *previous)))
     inputs = with_memory_taken(request.basis.inputs, taken)
     basis, grouping = _choose_context_and_groups(
         replace(request.basis, inputs=inputs, previous=previous), request.grouping
@@ -351,6 +356,9 @@ def _plan_model_cached(
         cause = Cause("no-memory", shortage=shortage, detail=plan.spec.why_unsplit)
         return replace(plan, state="waiting", cause=cause)
     lack = request.floor.lack
+    placements = {pipeline.placement for pipeline in cluster_plan.pipelines}
+    if lack is None and request.must_stay and placements.isdisjoint(previous):
+        lack = "placement"
     if lack is None and request.floor.session_s < math.inf:
         session_s = min(
             rated_session_seconds(

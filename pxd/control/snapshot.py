@@ -2,19 +2,16 @@
 
 import math
 from collections.abc import Hashable, Mapping
-from dataclasses import dataclass, field
 
 import msgspec
 
 from pxd.cluster.demand import ModelUse
+from pxd.cluster.model_choice import ModelChoice
 from pxd.cluster.model_entry import Revision
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.pipeline_status import Members
-from pxd.cluster.plans import Baseline, ModelPlan, Plan
-from pxd.cluster.records import ModelChoice
-from pxd.control.inputs import OffersKey
-from pxd.planning.model import Placement
+from pxd.cluster.plans import ModelPlan, Plan, PreferredPlacement
 from pxd.wire import ModelOptions, Name
 
 
@@ -36,12 +33,14 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     members: Members
     plan: Plan | None = None
     """The plan in force, which may be another leader's."""
-    saved_baselines: Mapping[str, Baseline] = {}
-    """The baselines from before the leader's restart. They count while there is no `plan`."""
+    preferred: Mapping[str, PreferredPlacement] = {}
+    """Those from before the leader's restart. `reconcile` puts the plan's in their place."""
     diverged_plans: tuple[Plan, ...] = ()
     """The plans of members that have just come back, from a partition or from sleep."""
     dismissed: frozenset[str] = frozenset()
     """The machines that will not return, as the owner has had them forgotten or kicked."""
+    departed: frozenset[str] = frozenset()
+    """The machines that were seen to stop or die. Other absent ones may be booting."""
     choice: ModelChoice
     """The pinned models: those that the owner chose to keep loaded."""
     settings: SettingsTable = SettingsTable()
@@ -55,12 +54,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
         """The models of the plan in force."""
         return self.plan.models if self.plan else ()
 
-    @property
-    def baselines(self) -> Mapping[str, Baseline]:
-        return self.plan.baselines if self.plan else self.saved_baselines
-
     def served_context(self, name: str) -> int:
-        return self.baselines[name].context if name in self.baselines else 0
+        return self.preferred[name].context if name in self.preferred else 0
 
     def model(self, name: str) -> ModelPlan | None:
         return self.plan.model(name) if self.plan else None
@@ -69,28 +64,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
         return self.uses.get(name, ModelUse())
 
 
-class FullReplan(msgspec.Struct, frozen=True):
-    """The nodes for which a model was last planned from scratch."""
-
-    offers_key: OffersKey
-    memory: Mapping[str, int]
-    """The fewest bytes that each device has offered since then."""
-    max_other_models: int
-    """The most other models that have been loaded at once since then."""
-    lost: tuple[Placement, ...] = ()
-    """The pipelines that lost a node since then. What took over was chosen in a hurry."""
-
-
-@dataclass
-class ReconcilerState:
-    """What the leader keeps between two calls. A new leader starts without any, and loses nothing
-    but time."""
-
-    timer_starts: dict[Hashable, float] = field(default_factory=dict)
-    """When each condition that `Timers` tracks began to hold."""
-    placements: dict[str, tuple[Placement, ...]] = field(default_factory=dict)
-    """Where models last ran. Those nodes have the files and the KV for a load on demand."""
-    full_replans: dict[str, FullReplan] = field(default_factory=dict)
+ReconcilerState = dict[Hashable, float]
+"""When each condition that `Timers` tracks began to hold. A new leader loses nothing but time."""
 
 
 class Decision(msgspec.Struct, frozen=True):

@@ -99,7 +99,7 @@ def _simulate_loss(
     model: ModelPlan, inputs: PlanInputs, lost_node: str, on_disk: set[str]
 ) -> list[tuple[str, int, int]]:
     """Replan without `lost_node`, and return (device id, start, end) of the stages to be loaded."""
-    previous = tuple(pipeline.placement for pipeline in model.pipelines)
+    previous = model.placements
     basis = ReplanInputs(
         inputs=without_machine(inputs, lost_node),
         previous=previous,

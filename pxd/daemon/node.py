@@ -75,7 +75,7 @@ from pxd.serving.operations.model_settings import SettingsManager
 from pxd.serving.operations.operations import Operations
 from pxd.serving.operations.remove_model import ModelRemover
 from pxd.serving.operations.restart import Restarter
-from pxd.serving.operations.served_models import ServedModels, choice_from_state
+from pxd.serving.operations.served_models import ServedModels
 from pxd.serving.pipeline.stage_host import BUSY_S
 from pxd.serving.requests.find_model import default_model
 from pxd.serving.requests.ingress import ChatIngress
@@ -212,7 +212,7 @@ class Node:
         # Administration and status.
         self.model_settings: SettingsManager = SettingsManager(cluster, self.access, self.models)
         served_models = ServedModels(
-            cluster, self.models, settings.model, self.model_settings.store
+            cluster, self.models, settings.model, self.access.change_model_settings
         )
         self.api_keys = ApiKeys(self.network, cluster, self.access)
         self.operations = Operations(
@@ -248,16 +248,13 @@ class Node:
             devices=platform.devices,
             software=platform.software,
             reserved=memory_budget.DAEMON_BYTES,
-            is_limited_by_setting=memory_budget.is_limited_by_setting(
-                settings, platform.memory.devices
-            ),
+            memory_setting=memory_budget.limiting_memory_setting(settings, platform.memory.devices),
             max_layers=settings.max_layers,
             tensor_parallel=settings.tensor_parallel,
             fixed_layers=parse_layers(settings.layers) if settings.layers else None,
             max_requests=settings.max_requests or 0,
             priority=settings.priority,
             term=state.term,
-            choice=choice_from_state(state),
             prepares_model=bool(settings.model or state.asked),
             last_used=LastUsed(*state.last_used),
             drained=state.drained,
@@ -378,6 +375,9 @@ class Node:
 
     def _request_stop(self, after_stop: AfterStop, *, now: bool) -> float:
         self.after_stop = after_stop
+        # A tensor-parallel group cannot be suspended, so its machines hand over.
+        will_resume = after_stop == "restart" and self.settings.tensor_parallel == 1
+        self.cluster.update(restarting=will_resume)
         self._stop_requested.set()
         if now:
             self._shutdown.hurry()
@@ -581,10 +581,7 @@ class Node:
         self.cluster.update(access_digest=self.access.digest, keys=ring.generation)
 
     def _reset_for_new_cluster(self) -> None:
-        """Keep this node's old pins and plans from replacing those of the cluster that it joins."""
-        if choice := self.cluster.record.choice:
-            # Stamp 0 marks this node's choice of models as the oldest.
-            self.cluster.update(choice=msgspec.structs.replace(choice, stamp=0))
+        """Keep this node's old plans from replacing those of the cluster that it joins."""
         self.events.on_joining_cluster()
         self.gossip.reset_seniority()
         self.plans.forget()

@@ -8,6 +8,7 @@ import msgspec
 from pxd import identity
 from pxd.cluster.api_keys import ApiKeyTable
 from pxd.cluster.bans import BanTable
+from pxd.cluster.model_choice import ModelChoice, list_changed_pins
 from pxd.cluster.model_settings import SettingsTable
 from pxd.p2p.address.address_book import has_saved_peers
 from pxd.p2p.transport.noise import peer_id_of
@@ -79,10 +80,13 @@ def _load_identity(settings: Settings) -> StoredIdentity:
     state = identity.read_state(files.state)
     state = msgspec.structs.replace(state, incarnation=state.incarnation + 1)
     model_settings = read_model_settings(files.model_settings)
+    if state.models and not model_settings.pins:
+        counter, _author, names, outgoing = state.models
+        pins = list_changed_pins((), ModelChoice(names, outgoing), counter)
+        model_settings = model_settings.merge(SettingsTable(pins=pins))
     if ticket and alone:
         # This node is joining its first cluster, whose settings and pins must win over its own.
         model_settings = model_settings.with_pre_join_stamps()
-        state = _mark_pins_as_oldest(state)
     # Failing to store the key is fatal. The state is not: other members know its counters.
     is_new_seed = not files.node_key.exists()
     seed = identity.load_or_create_node_key(files.node_key)
@@ -106,13 +110,6 @@ def _load_identity(settings: Settings) -> StoredIdentity:
         join=addresses,
         save_error=save_error,
     )
-
-
-def _mark_pins_as_oldest(state: identity.NodeState) -> identity.NodeState:
-    if state.models is None:
-        return state
-    _stamp, author, names, replaced = state.models
-    return msgspec.structs.replace(state, models=(0, author, names, replaced))
 
 
 def load_tls_context(settings: Settings) -> ssl.SSLContext | None:

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from pxd.cluster.cache import Cache
 from pxd.cluster.records import FastPath
 from pxd.planning.model import NO_LAYOUT, NO_SHARDING, Layout, Refusals, Sharding, Shardings
 from pxd.scheduler.capabilities import Capabilities
@@ -142,7 +143,7 @@ class StageInfo(msgspec.Struct, frozen=True, kw_only=True):
 
     capabilities: Capabilities
     clipped: bool = False  # the KV cache is below its budget, as too little memory is free
-    allocated_bytes: Count | None = None  # of a KV cache that is allocated all at once
+    built: Cache = Cache()  # empty unless the KV cache is allocated all at once
     fast_paths: tuple[FastPath, ...] = ()
     findings: ValidationResults = ValidationResults()
 

@@ -13,7 +13,7 @@ Terms:
 A backend chooses how its cache changes size:
 - In place (MLX, PyTorch, SGLang): it sets `CacheSpec.sizes`, and implements `KVCache.resize`.
   Requests go on. Before the cache shrinks, the head has it `move` the blocks beyond the new size.
-- By a rebuild (llama.cpp): it sets `CacheSpec.allocated_bytes` and `RunnerConfig.rebuild_cache`.
+- By a rebuild (llama.cpp): it sets `CacheSpec.built` and `RunnerConfig.rebuild_cache`.
   The cache's requests and prefixes are lost, but the weights stay loaded.
 - Not at all: it sets none of these. The cache never grows, and the stage is reloaded to shrink it.
 
@@ -37,6 +37,7 @@ import numpy as np
 from msgspec.structs import replace
 from numpy.typing import NDArray
 
+from pxd.cluster.cache import Cache
 from pxd.executors.batch_images import BatchImages, ImageEmbeddings
 from pxd.executors.protocol import CacheTarget
 from pxd.executors.sampling.array_ops import Array, ArrayOps
@@ -155,8 +156,8 @@ class CacheSpec(NamedTuple):
     """The size of one block, if there is state; see `CacheSizes`."""
     sizes: CacheSizes | None = None
     """How the cache divides a budget; None if it cannot be resized in place."""
-    allocated_bytes: int | None = None
-    """How much of its budget the cache has taken. Only set if changing its size needs
+    built: Cache = Cache()
+    """What the cache has got of its budget. Only set if changing its size needs
     `RunnerConfig.rebuild_cache`."""
 
     @property

@@ -73,13 +73,12 @@ def assign_memory_offers(
     )
 
 
-def is_limited_by_setting(settings: Settings, devices: Sequence[Device]) -> bool:
-    """Whether `--memory` is less than the devices would offer without it, if they were idle."""
-    if not settings.memory:
-        return False
+def limiting_memory_setting(settings: Settings, devices: Sequence[Device]) -> int:
+    """Return the bytes of `--memory` if idle devices would offer more without it, and else 0."""
+    limit = int((settings.memory or 0) * (1 << 30))
     gpu_bytes = sum(device.memory - GPU_MARGIN for device in devices if device.has_own_memory)
     ram = max((device.memory for device in devices if not device.has_own_memory), default=0)
-    return settings.memory * (1 << 30) < gpu_bytes + hardware.memory_offer(ram, ram)
+    return limit if limit < gpu_bytes + hardware.memory_offer(ram, ram) else 0
 
 
 def _is_shared(device: Device) -> bool:

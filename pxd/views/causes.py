@@ -7,6 +7,7 @@ from pxd.cluster.causes import NO_MEMORY_CODES, Cause, Lack, StageStatus, Suppor
 from pxd.cluster.context_limits import context_limits
 from pxd.cluster.missing_links import find_unreachable
 from pxd.cluster.pipeline_status import Members
+from pxd.cluster.plan_memory import planned_context
 from pxd.cluster.plans import Plan
 from pxd.control.inputs import nodes_by_software, schedulable_nodes
 from pxd.control.lapses import find_absent_machines
@@ -81,27 +82,27 @@ def _explain_code(cause: Cause, model: str, members: Members) -> str:
 
 
 def explain_degraded(name: str, plan: Plan | None, members: Members) -> str:
-    """Say what a model lacks of its earlier service, why, and what to do; empty if nothing."""
-    service = plan.unmet_service(name) if plan else None
+    """Say what a model's temporary placement lacks, why, and what to do; empty if it has none."""
     model = plan.model(name) if plan else None
-    if service is None or model is None:
+    if plan is None or model is None or not plan.lacks_of(name):
         return ""
-    context = context_limits(model, members).advertised
-    losses = []
-    if context < service.context:
-        losses.append(f"has {context:,} of its {service.context:,} tokens of context")
-    if "images" in service.lacks:
-        losses.append("takes no images")
-    if "speed" in service.lacks:
-        losses.append("is much slower by estimate")
-    if not losses:
-        return f"{name} is about to get its full context back"
-    loss = f"{name} {format_list(losses)}"
-    if absent := find_absent_machines(service.machines, members):
+    preferred = plan.preferred[name]
+    context = min(context_limits(model, members).advertised, planned_context(model))
+    losses: dict[Lack, str] = {
+        "context": f"has {context:,} of its {preferred.context:,} tokens of context",
+        "images": "takes no images",
+        "speed": "is slower by estimate",
+    }
+    lacks = format_list(text for lack, text in losses.items() if lack in preferred.lacks)
+    loss = f"{name} {lacks}, in a temporary placement"
+    if absent := find_absent_machines(preferred.machines, members):
         return f"{explain_absent(absent, members)}. Until then, {loss}. {_suggest_forget(absent)}"
+    if preferred.is_available:
+        when = "at the latest after ten idle minutes" if preferred.lacks == ("speed",) else "soon"
+        return f"{loss}. It moves back {when}"
     why = "; ".join(_explain_excluded_nodes(name, members))
     if not why:
-        why = f"memory is short on {format_list(service.machines.values())}"
+        why = f"memory is short on {format_list(preferred.machines.values())}"
     return f"{why}, so {loss}. That ends by itself once the memory is back"
 
 
@@ -112,6 +113,7 @@ def _explain_wait_for_machine(cause: Cause, model: str, members: Members) -> str
         "speed": "would be much slower",
         "conversation": "would have to read its conversation again",
         "files": "would have to download layers",
+        "placement": "would have to move",
     }
     loss = losses.get(cause.lack, "would be degraded")
     if cause.machines:
@@ -146,6 +148,9 @@ def explain_absent(names: Sequence[str], members: Members) -> str:
 
     Messages begin with this, since a narrow screen shows only their beginning.
     """
+    restarting = {member.record.name for member in members.values() if member.record.restarting}
+    if restarting.issuperset(names):
+        return "".join(make_clause(list(names), "is restarting", "are restarting"))
     said_goodbye = set()
     for member in members.values():
         if member.state == "left" or member.record.leaving:
@@ -255,7 +260,7 @@ def _explain_no_memory(cause: Cause, model: str, members: Members) -> str:
 
 def name_limited_machines(members: Members) -> str:
     """Name the machines whose `memory` setting is their limit; empty if there are none."""
-    names = sorted(node.name for node in schedulable_nodes(members) if node.is_limited_by_setting)
+    names = sorted(node.name for node in schedulable_nodes(members) if node.memory_setting)
     return format_list(names, 4) if names else ""
 
 

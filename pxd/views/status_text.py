@@ -134,6 +134,8 @@ class StatusText:
     def describe_wait(self, nodes: Sequence[NodeView]) -> tuple[str, str]:
         """Return a text such as "laptop (stopped 12 s ago)", and what to do about it."""
         states = (f"{self.node_name(node.id)} ({format_node_state(node)})" for node in nodes)
+        if all(node.restarting for node in nodes):
+            return format_list(states), "pxd is restarting there"
         return format_list(states), advise_on_absent(sum(node.is_offline for node in nodes))
 
     def _needed_machine_clauses(self) -> Iterator[str]:

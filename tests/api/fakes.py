@@ -38,9 +38,9 @@ from pxd.api_types.status import (
 )
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.bans import Ban
-from pxd.cluster.model_choice import ChoiceError, pin_model, unpin_model
+from pxd.cluster.model_choice import ChoiceError, ModelChoice, pin_model, unpin_model
 from pxd.cluster.model_settings import SettingsTable
-from pxd.cluster.records import ModelChoice, StageReport
+from pxd.cluster.records import StageReport
 from pxd.doctor.findings import DoctorReport, Finding, note, ok
 from pxd.identity import InvitationStatus, Ticket
 from pxd.models.config import ModelConfig
@@ -373,7 +373,7 @@ class FakeChoices:
 
     def __init__(self, settings: SettingsManager) -> None:
         self._settings = settings
-        self.choice = ModelChoice(1, "a", ("demo",))
+        self.choice = ModelChoice(("demo",))
         self.asked: list[tuple[str, bool]] = []
 
     async def pin(
@@ -388,12 +388,12 @@ class FakeChoices:
         self.asked.append((name, hub_only))
         if name.endswith("nonsense"):
             raise ChoiceError("bad_model", "nonsense cannot be served: no such model")
-        choice = pin_model(self.choice, "a", name, only=only)
+        choice = pin_model(self.choice, name, only=only)
         return self._chosen(name, choice)
 
     async def stop(self, name: str) -> ModelChoiceResult:
         await trio.lowlevel.checkpoint()
-        return self._chosen(name, unpin_model(self.choice, "a", name))
+        return self._chosen(name, unpin_model(self.choice, name))
 
     def is_pinned(self, name: str) -> bool:
         return name in self.choice.names

@@ -18,21 +18,15 @@ from pxd.cluster.causes import Support
 from pxd.cluster.context_limits import context_limits, listed_context
 from pxd.cluster.demand import DemandTracker
 from pxd.cluster.membership.member_list import Member
+from pxd.cluster.model_choice import ModelChoice
 from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_spec import UNKNOWN_COST, ModelSpec
 from pxd.cluster.model_status import ModelStatus, model_status, unplanned_status
 from pxd.cluster.plan_acceptance import find_plan_error
 from pxd.cluster.plan_memory import is_overcommitted, iter_kv_capacities, planned_context
-from pxd.cluster.plans import Baseline, ModelPlan, PipelinePlan, Plan, spares_as_pipelines
-from pxd.cluster.records import (
-    Device,
-    ModelChoice,
-    ModelDemand,
-    NodeRecord,
-    StageReport,
-    WaitingPrompt,
-)
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, PreferredPlacement, spares_as_pipelines
+from pxd.cluster.records import Device, ModelDemand, NodeRecord, StageReport, WaitingPrompt
 from pxd.cluster.replicated import next_stamp
 from pxd.control.reconcile import reconcile
 from pxd.control.snapshot import ReconcilerState, Snapshot, SpecQuery
@@ -93,7 +87,7 @@ class History:
         self.members = {"leader": Member(NodeRecord(id="leader", name="leader"), "alive", 0, 0)}
         self.plan: Plan | None = None
         self.memory, self.wake_at = ReconcilerState(), math.inf
-        self.choice, self.settings = ModelChoice(0, "", ()), SettingsTable()
+        self.choice, self.settings = ModelChoice(()), SettingsTable()
         self.specs: dict[SpecQuery, ModelSpec] = {}
         self.requests: list[Request] = []
         self.demands: dict[str, ModelDemand] = {}
@@ -108,7 +102,7 @@ class History:
         """Whether machines or memory may go. Otherwise no model may lack context or images."""
         self.held_tokens = 0
         """The conversation that every head reports."""
-        self.saved_baselines: dict[str, Baseline] = {}
+        self.saved_preferred: dict[str, PreferredPlacement] = {}
         self.dismissed: frozenset[str] = frozenset()
         self.log: list[str] = []
         for _ in range(self.rng.randint(1, 3)):
@@ -197,16 +191,16 @@ class History:
         assert self.step_seconds(model.name) < slow_s, "rule 9: a slow repair does not wait"
         self.work(model.name, self.rng.choice((0.5, 2.0, 30.0)))
         if self.step_seconds(model.name) >= slow_s:
-            assert self.plan.unmet_service(model.name), "rule 9: status says nothing"
+            assert self.plan.lacks_of(model.name), "rule 9: status says nothing"
         self.members[name] = asleep
         self.loading |= loading
         self.decide((old_plan,))
-        self.work(model.name, 3 * LOAD_S)
+        self.work(model.name, BACK_S + 3 * LOAD_S)
         assert 0 < self.step_seconds(model.name) < slow_s, "rule 9: a slow repair stays"
         return model.name, name
 
     def take_and_free_memory(self) -> object:
-        """Rule 10: a model that loaded without a device's memory returns between two requests."""
+        """Rule 10: a model that loaded without a device's memory returns after a minute."""
         if not (model := self.serve_alone()):
             return None
         name = self.fastest_machine(model)
@@ -218,7 +212,7 @@ class History:
         self.work(model.name, 10.0)
         has_more_context = planned_context(self.plan.model(model.name)) > planned_context(model)
         self.offer(name, memory)
-        self.work(model.name, 10.0)
+        self.work(model.name, BACK_S)
         self.disturbed_at = self.now
         self.pass_time(3 * LOAD_S)
         is_fast = 0 < self.step_seconds(model.name) < slow_s
@@ -230,7 +224,7 @@ class History:
         if not self.serve_alone() or not (joined := self.join()):
             return None
         self.offer(joined[0], 16 * GIB)
-        self.pass_time(BACK_S)
+        self.pass_time(BACK_S + 3 * LOAD_S)
         return joined, self.lose(self.plan.model(self.choice.names[0]), joined[0])
 
     def lose_machine(self) -> object:
@@ -240,7 +234,7 @@ class History:
     def lose(self, model: ModelPlan, machine: str) -> object:
         """Rule 9: serve what fits, hold only what does not, and return."""
         name = model.name
-        if self.plan.unmet_service(name) or machine not in model.critical_nodes:
+        if self.plan.lacks_of(name) or machine not in model.critical_nodes:
             return None
         how = self.rng.choice(("silent", "killed", "stopped"))
         end = self.rng.choice(("returns", "is needed", "stays away", "is forgotten"))
@@ -266,9 +260,10 @@ class History:
             if end == "is forgotten":
                 return name, machine
             if self.is_degraded(model) and now.pipelines:
-                assert machine in self.plan.unmet_service(name).machines, "rule 9: it is not named"
+                assert machine in self.plan.preferred[name].lost_machines, "rule 9: it is not named"
         self.members[machine] = present
-        self.check_return(model, is_needed=end == "is needed")
+        if end != "stays away":
+            self.check_return(model, is_needed=end == "is needed")
         return name, machine
 
     def wait_for_machine(self, model: ModelPlan, *, is_held: bool) -> None:
@@ -307,14 +302,14 @@ class History:
     def boot_tightly(self) -> object:
         """Rule 9: all machines restart, one with less memory. What fits loads at once."""
         model = self.serve_alone()
-        if not model or self.plan.unmet_service(model.name):
+        if not model or self.plan.lacks_of(model.name):
             return None
         machine = self.rng.choice(sorted(model.pipelines[0].nodes))
         memory = self.members[machine].record.memory
         gib = self.rng.choice((0.1, 0.5, 1.0, 2.0))
         self.offer(machine, max(0, memory - int(gib * GIB)))
-        saved = msgspec.json.encode(self.plan.baselines)
-        self.restart(msgspec.json.decode(saved, type=dict[str, Baseline]))
+        saved = msgspec.json.encode(self.plan.preferred)
+        self.restart(msgspec.json.decode(saved, type=dict[str, PreferredPlacement]))
         self.pass_time(2 * LOAD_S)
         is_serving = self.status(model.name).state == "serving"
         fits = self.plan_afresh(model.name)
@@ -331,7 +326,7 @@ class History:
         else:
             self.work(model.name, BACK_S + 3 * LOAD_S)
         assert not self.is_degraded(model), "rule 9: it does not return"
-        assert is_needed or not self.plan.unmet_service(model.name), "rule 9: it stays degraded"
+        assert is_needed or not self.plan.lacks_of(model.name), "rule 9: it stays degraded"
 
     def nap(self) -> object:
         """An idle conversation outlasts a nap on the same pipeline, whoever leads afterwards."""
@@ -366,11 +361,11 @@ class History:
         self.held_tokens = 0
         return name, seconds, awake_s
 
-    def restart(self, saved_baselines: dict[str, Baseline]) -> None:
+    def restart(self, saved_preferred: dict[str, PreferredPlacement]) -> None:
         self.elect()
         self.plan = None
         self.loading = {}
-        self.saved_baselines = saved_baselines
+        self.saved_preferred = saved_preferred
 
     def plan_afresh(self, name: str) -> ModelPlan:
         """Return what a cluster without a past makes of a pinned model."""
@@ -393,7 +388,7 @@ class History:
         """Pin one model and let all else end. Return its plan, if that has one pipeline."""
         name = self.disturb(["red", "green", "green", "blue"])
         self.served = {}
-        self.choice = ModelChoice(self.choice.stamp + 1, "leader", (name,))
+        self.choice = ModelChoice((name,))
         self.pass_time(MAX_WAIT_S + KEEP_ALIVE_S)
         model = self.plan.model(name)
         return (
@@ -416,13 +411,13 @@ class History:
         others = tuple(each for each in before if each != name)
         only = self.rng.random() < 0.5
         names, outgoing = ((name,), others) if only else ((*others, name), ())
-        self.choice = ModelChoice(self.choice.stamp + 1, "leader", names, outgoing)
+        self.choice = ModelChoice(names, outgoing)
         return names
 
     def unpin(self) -> object:
         self.served = {}
         name = self.disturb([*self.choice.names])
-        self.choice = replace(self.choice, names=tuple(n for n in self.choice.names if n != name))
+        self.choice = self.choice._replace(names=tuple(n for n in self.choice.names if n != name))
         return name
 
     def set_options(self) -> object:
@@ -595,9 +590,10 @@ class History:
             term=self.term,
             members=dict(self.members),
             plan=self.plan,
-            saved_baselines=self.saved_baselines,
+            preferred=self.saved_preferred,
             diverged_plans=diverged_plans,
             dismissed=self.dismissed,
+            departed=frozenset("abc"),
             choice=self.choice,
             settings=self.settings,
             uses=self.tracker.observe([self.members["leader"].record], self.now),
@@ -744,7 +740,7 @@ class History:
             assert listed >= served, f"rule 9: {model.name} had {served} tokens"
             is_ready = len(self.status(model.name).ready_pipeline_ids) == len(model.all_pipelines)
             is_steady = is_settled and is_ready and model == before.model(model.name)
-            if model.pipelines and is_steady and not self.plan.unmet_service(model.name):
+            if model.pipelines and is_steady and not self.plan.lacks_of(model.name):
                 tokens = model.basis.inputs.settings.min_kv_tokens
                 if tokens >= served:
                     self.served[model.name] = tokens, self.now
@@ -755,8 +751,8 @@ class History:
         assert not any(is_overcommitted(plan, self.members[name].record) for name in self.machines)
         for model in plan.models:
             assert model.state != "failed", model.cause
-            if not self.has_losses and (service := plan.unmet_service(model.name)):
-                assert service.lacks == ("speed",), f"rule 9: {model.name} has lost nothing"
+            if not self.has_losses and (lacks := plan.lacks_of(model.name)):
+                assert lacks == ("speed",), f"rule 9: {model.name} has lost nothing"
             if model.pipelines:
                 assert model.spec.revision == self.settings.revision_of(model.name), "rule 2"
         for old in before.models:
@@ -788,7 +784,7 @@ class History:
             )
             is_asked = old.options != new.options or (old.on_demand and is_context_reclaimed)
             # Rules 9 and 10.
-            is_degraded = before.plan.unmet_service(name)
+            is_degraded = before.plan.lacks_of(name)
             assert stays or is_asked or is_degraded, f"rule 6: {name} moves while it works"
 
 
@@ -800,9 +796,7 @@ def _summary(plan: Plan) -> str:
         for model in plan.models
     )
     pending = (f"{name} pending {cause.code}" for name, cause in plan.pending.items())
-    lacks = (
-        f"{name} lacks {old.lacks}" for name in plan.baselines if (old := plan.unmet_service(name))
-    )
+    lacks = (f"{name} lacks {old}" for name in plan.preferred if (old := plan.lacks_of(name)))
     return "; ".join((*models, *pending, *lacks))
 
 

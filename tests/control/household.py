@@ -57,7 +57,6 @@ class Household(Leader):
     def __init__(self, *pinned: str, **memory_gib: float) -> None:
         self.models = Models(description, **MODELS)
         super().__init__(self.models, **memory_gib or {"a": 4, "b": 4, "c": 4})
-        self.choose(*pinned)
         held = tuple(ModelOnDisk(name, layers=6, layer_ranges=((0, 6),)) for name in MODELS)
         self.record("a", models=(*held, ModelOnDisk("half", layers=6, layer_ranges=((0, 3),))))
         members = self.cluster.members
@@ -66,6 +65,7 @@ class Household(Leader):
             for name in members
         }
         self.followers += self.views.values()
+        self.choose(*pinned)
         settings = Settings(data_dir=Path(), name="", keep_alive=IDLE_S)
         self.loaders = {name: ModelLoader(each, settings) for name, each in self.views.items()}
         self.loads, self.answering = Counter[str](), Counter[str]()

@@ -7,12 +7,13 @@ import msgspec
 import trio
 
 from pxd.cluster.causes import Cause
+from pxd.cluster.model_choice import ModelChoice
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.pipeline_status import stage_report
 from pxd.cluster.plan_acceptance import find_plan_error
 from pxd.cluster.plan_memory import is_overcommitted
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, spares_as_pipelines
-from pxd.cluster.records import Device, ModelChoice, ModelDemand, NodeRecord, StageReport
+from pxd.cluster.records import Device, ModelDemand, NodeRecord, StageReport
 from pxd.executors.protocol import ModelDescription
 from pxd.planning.model import VisionCost
 from pxd.scheduler.capabilities import Capabilities
@@ -23,7 +24,7 @@ from pxd.serving.model_manager.specs import combine_costs
 from pxd.views.causes import explain_cause
 from pxd.wire import ModelOptions
 from tests.serving.harness import ServingCluster
-from tests.serving.views import Described, Member, configure, view
+from tests.serving.views import Described, Member, choose, configure, view
 from tests.support.memory_network import MemoryHub
 
 GIB = 1 << 30
@@ -89,9 +90,9 @@ class Leader:
         self.described.leads = 3
         self.view = view("a", gossip=self.described)
         self.changed = self.view.changed
-        self.choose("sums")
         self.plans: list[Plan] = []
         self.followers: list[Cluster] = []
+        self.choose("sums")
         self.hub = MemoryHub()
         self.network = self.hub.network("a")
         self.sync = PlanSync(self.network, self.view, self.taken)
@@ -133,7 +134,8 @@ class Leader:
         return self.view.choice
 
     def choose(self, *names: str, outgoing: tuple[str, ...] = ()) -> None:
-        self.described.update(choice=ModelChoice(self.choice.stamp + 1, "a", names, outgoing))
+        for cluster in (self.view, *self.followers):
+            choose(cluster, *names, outgoing=outgoing)
         self.changed.notify()
 
     def ask(self, name: str = "sums", **options: Any) -> None:

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.cluster.cache import Cache
 from pxd.cluster.records import LLAMA_CPP, Device, ModelDemand
 from pxd.executors.protocol import ModelDescription
 from pxd.planning.model import Layout
@@ -79,7 +80,7 @@ async def test_a_pinned_model_lends_nothing_that_it_has_allocated(
     [before] = leader.model().pipelines[0].stages
     allocated = min(before.kv_bytes, 12 << 30)
     [report] = leader.cluster.members["a"].record.stages
-    leader.record("a", stages=(replace(report, allocated_bytes=allocated),))
+    leader.record("a", stages=(replace(report, built=Cache(allocated, CONTEXT)),))
     leader.record("a", demands=(ModelDemand("other", 1, waiting=True, tokens=CONTEXT),))
     await settled_context(leader)
     [after] = leader.model().pipelines[0].stages

@@ -108,11 +108,15 @@ async def test_a_lone_placement_is_loaded_first_then_two_pipelines_follow_it(
         join(leader, "b", 24, max_layers=5)
         leader.device("a", Device(tflops=1.0, bandwidth=50.0))
         leader.device("b", Device(tflops=2.0, bandwidth=100.0))
-        await trio.sleep(10)
+        await trio.sleep(70)
+        assert serving(leader) == [["a"]], "a session would be only seconds shorter"
+        leader.device("a", Device(tflops=0.1, bandwidth=2.0))
+        await trio.sleep(70)
         assert serving(leader) == [["a", "b"]]
         leader.obey("loading")
         join(leader, "c", 24, max_layers=5)
-        await trio.sleep(10)
+        leader.device("c", Device(tflops=0.1, bandwidth=2.0))
+        await trio.sleep(70)
         assert serving(leader) == [["a", "b"]]
         leader.obey()
         await trio.sleep(10)

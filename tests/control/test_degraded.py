@@ -1,4 +1,4 @@
-"""Rule 9 as requests meet it: through `ModelLoader`, with the real leader."""
+"""Rules 7 to 9 as requests meet it: through `ModelLoader`, with the real leader."""
 
 import math
 
@@ -9,8 +9,8 @@ from trio.testing import MockClock
 
 from pxd.cluster.context_limits import listed_context
 from pxd.cluster.records import FormerMember
-from pxd.control.baselines import LISTED_S
 from pxd.control.floors import REPAIR_WAIT_S
+from pxd.control.preferred import UNAVAILABLE_S
 from pxd.control.rollout import SPARE_TTL_S
 from pxd.planning.model import VisionCost
 from pxd.serving.model_state.context_causes import explain_too_long
@@ -26,6 +26,12 @@ LONG_PROMPT = 50_000
 def split_for_context() -> Household:
     """The model fits on a, but needs b for an agent's context."""
     return Household("agent", a=10, b=6)
+
+
+def hold_conversation(house: Household) -> None:
+    for member in house.cluster.members.values():
+        stages = (replace(stage, held_tokens=LONG_PROMPT) for stage in member.record.stages)
+        member.record = replace(member.record, stages=tuple(stages))
 
 
 def set_state(house: Household, state: str) -> None:
@@ -68,7 +74,7 @@ async def test_after_an_hour_the_list_shows_what_fits_and_errors_name_the_machin
     async with split_for_context().running() as house:
         before = listed(house)
         set_state(house, "left")
-        await trio.sleep(LISTED_S - 10)
+        await trio.sleep(UNAVAILABLE_S - 10)
         assert listed(house) == before
         await trio.sleep(LOAD_S + 20)
         assert 0 < listed(house) < LONG_PROMPT
@@ -98,9 +104,7 @@ async def test_an_interrupted_answer_waits_as_long_as_its_kv_is_kept(
     state: str, wait_s: float, clock: MockClock
 ) -> None:
     async with split_for_context().running() as house:
-        for member in house.cluster.members.values():
-            stages = (replace(stage, held_tokens=LONG_PROMPT) for stage in member.record.stages)
-            member.record = replace(member.record, stages=tuple(stages))
+        hold_conversation(house)
         set_state(house, state)
         began = trio.current_time()
         loader = house.loaders["a"]
@@ -142,6 +146,7 @@ async def test_a_model_on_demand_outlasts_a_nap_beside_a_guests_model(clock: Moc
     async with Household(a=5, b=5, c=1).running() as house:
         await house.request("red", at="a")
         before = house.model("red").pipelines
+        hold_conversation(house)
         set_state(house, "dead")
         await trio.sleep(100)
         await house.request("tiny", at="a")

@@ -41,7 +41,9 @@ class Mixed(Leader):
         self.add(name, gib)
         self.record(name, software=str(id(models)))
         network = self.hub.network(name)
-        Describer(network, view(name, self.cluster.members), models)  # type: ignore[arg-type]
+        cluster = view(name, self.cluster.members)
+        cluster.model_settings = self.view.model_settings
+        Describer(network, cluster, models)  # type: ignore[arg-type]
         await self.nursery.start(network.run)
 
     @property

@@ -110,17 +110,6 @@ async def test_the_cpu_holds_only_what_the_gpus_cannot(clock: MockClock) -> None
     assert {stage.end - stage.start for stage in pipeline.stages} == {2}
 
 
-async def test_the_cpu_serves_while_a_machine_is_away(clock: MockClock) -> None:
-    leader = await planned(a=box(4, cpu=64), b=box(4))
-    leader.cluster.members["b"].state = "dead"
-    await leader.run_for(5)
-    assert devices_of(leader) == [{"a", "a#1"}]
-    leader.obey()
-    leader.cluster.members["b"].state = "alive"
-    await leader.run_for(60)
-    assert devices_of(leader) == [{"a", "b"}]
-
-
 @pytest.mark.parametrize(
     "change", [{}, {"drained": True}, {"quarantined": (Quarantine("sums", "it dies"),)}], ids=str
 )

@@ -68,5 +68,5 @@ async def test_memory_error_names_the_machine_that_its_setting_limits(clock: Moc
     leader = Leader(Models(description), a=2, b=2)
     await leader.run_for(5)
     assert leader.reason().endswith("`pxd search` lists models that fit")
-    leader.record("b", is_limited_by_setting=True)
+    leader.record("b", memory_setting=1 << 30)
     assert "your `memory` setting limits b: raise it" in leader.reason()

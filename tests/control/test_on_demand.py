@@ -4,7 +4,6 @@ import contextlib
 import math
 import random
 from functools import partial
-from typing import Any
 
 import msgspec
 import pytest
@@ -13,11 +12,8 @@ from trio.testing import MockClock
 
 from pxd.cluster.plan_memory import planned_context
 from pxd.cluster.records import FormerMember, FormerModel, ModelOnDisk
-from pxd.control import plan_requests, residency
-from pxd.control.moves import IDLE_S as MOVE_S
-from pxd.control.moves import build_replan_inputs
+from pxd.control import residency
 from pxd.control.rollout import OFFLOAD_S, PREEMPTED_GRACE_S, URGENT_OFFLOAD_S
-from pxd.planning.result import ReplanInputs
 from pxd.serving.leader.describer import Describer
 from pxd.serving.requests.find_model import default_model
 from pxd.serving.requests.generation import (
@@ -80,26 +76,6 @@ async def test_the_least_recently_used_idle_model_makes_room(clock: MockClock) -
         await house.request("four")
         await house.request("two")
         assert house.loaded() == {"two", "three", "four"}
-
-
-async def test_models_that_take_turns_do_not_move_an_idle_one(
-    clock: MockClock, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Each plan from scratch is a chance for noisy measurements to interrupt it."""
-    replanned = set()
-
-    def watched(wanted: Any, *arguments: Any) -> ReplanInputs:
-        if (basis := build_replan_inputs(wanted, *arguments)).rebalance:
-            replanned.add(wanted.name)
-        return basis
-
-    async with Household("tiny").running() as house:
-        monkeypatch.setattr(plan_requests, "build_replan_inputs", watched)
-        for name in ("red", "green", "red"):
-            await house.request(name, MOVE_S)
-        assert "tiny" not in replanned
-        await trio.sleep(IDLE_S + 10)
-        assert "tiny" in replanned
 
 
 @pytest.mark.parametrize(

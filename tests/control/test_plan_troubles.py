@@ -109,8 +109,8 @@ async def test_a_slow_node_is_replanned_around_and_not_taken_back_at_once(
     await leader.run_for(60)
     assert serving(leader) == [["a", "b"]]
     leader.obey()
-    leader.record("b", slow=6.0)
-    await leader.run_for(60)
+    leader.record("b", slow=60.0)
+    await leader.run_for(70)
     assert serving(leader) == [["a", "c"]]
     leader.obey()
     await leader.run_for(60)

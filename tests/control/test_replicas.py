@@ -7,7 +7,8 @@ from trio.testing import MockClock
 from pxd.api_types.status import EssentialNode
 from pxd.cluster.plans import Standby
 from pxd.cluster.records import Device, ModelOnDisk
-from pxd.control.moves import CROWDED_S, IDLE_S
+from pxd.control.moves import IDLE_S
+from pxd.control.replicas import CROWDED_S
 from pxd.serving.status.resilience import find_essential_nodes
 from tests.control.leader import Leader, Models, description, nodes
 

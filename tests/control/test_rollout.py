@@ -441,6 +441,6 @@ async def test_a_model_takes_the_memory_that_another_one_has_left(clock: MockClo
     leader.choose("other")
     await leader.run_for(5)
     leader.obey(a=0, b=0)
-    await leader.run_for(5)
+    await leader.run_for(70)
     assert leader.states() == {"other": "planned"}
     assert sorted(nodes(leader.model("other").pipelines)) == [["a"], ["b"]]

@@ -10,9 +10,8 @@ from trio.testing import MockClock
 
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
-from pxd.cluster.records import Device, ModelDemand
+from pxd.cluster.records import Device
 from pxd.control.inputs import inputs_from_members
-from pxd.control.moves import AWAY_S
 from pxd.planning.model import CLASSIC_RATIOS, DeviceOffer, Placement
 from pxd.planning.replan import replan
 from pxd.planning.result import PlanInputs, ReplanInputs, Spare
@@ -77,21 +76,6 @@ async def test_an_executor_that_cannot_skip_layers_loads_anew(clock: MockClock) 
     leader.device("d", Device(tflops=1.0, executors=("sglang",)))
     [placement] = await lose(leader, "bc")
     assert all(one[2] == other[1] for one, other in pairwise(placement))
-
-
-async def test_a_better_cut_follows_only_when_the_model_is_idle(clock: MockClock) -> None:
-    leader = serving((("a", 0, 5), ("b", 5, 6)), (("c", 0, 2), ("d", 2, 6)), gib=16)
-    leader.record("a", demands=(ModelDemand("sums", 1, running=True),))
-    await lose(leader, "bc")
-    [joined] = leader.model().pipelines
-    leader.device("a", Device(tflops=1.0, bandwidth=50.0))
-    leader.device("d", Device(tflops=2.0, bandwidth=100.0))
-    leader.obey()
-    await leader.run_for(4 * AWAY_S)
-    assert joined in leader.model().pipelines
-    leader.record("a", demands=(ModelDemand("sums", 1),))
-    await leader.run_for(4 * AWAY_S)
-    assert joined in leader.model().retiring
 
 
 def can_serve(stages: tuple[Spare, ...]) -> bool:

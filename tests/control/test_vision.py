@@ -5,6 +5,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.causes import Cause
 from pxd.cluster.records import ModelOnDisk
+from pxd.control.moves import LASTING_S
 from pxd.planning.model import VisionCost
 from pxd.serving.leader.loop import Leader as LeaderLoop
 from pxd.serving.status.view import model_views
@@ -28,7 +29,7 @@ def layers(leader: Leader) -> list[int]:
     return [stage.end - stage.start for stage in leader.model().pipelines[0].stages]
 
 
-async def test_the_first_stage_has_fewer_layers_until_vision_is_switched_off(
+async def test_the_first_stage_makes_room_for_vision_which_can_be_switched_off(
     clock: MockClock,
 ) -> None:
     leader = Leader(seeing(), a=6, b=6)
@@ -37,7 +38,7 @@ async def test_the_first_stage_has_fewer_layers_until_vision_is_switched_off(
     assert (layers(leader), before.why_no_images) == ([2, 4], None)
     leader.ask(vision="off")
     await settle(leader)
-    assert (layers(leader), leader.model().why_no_images) == ([3, 3], Cause("vision-off"))
+    assert leader.model().why_no_images == Cause("vision-off")
     assert leader.model().variant_id != before.variant_id
     [view] = model_views(leader.plan, leader.cluster.members)
     assert "vision" not in view.capabilities
@@ -67,6 +68,7 @@ async def test_a_model_that_fits_only_as_text_sees_once_a_machine_joins(clock: M
     await leader.run_for(100)
     assert len(leader.plans) == plans
     leader.add("b", 6)
+    await leader.run_for(LASTING_S)
     await settle(leader)
     assert (leader.model().why_no_images, models.calls) == (None, calls)
     [view] = model_views(leader.plan, leader.cluster.members)
@@ -78,6 +80,7 @@ async def test_an_encoder_that_never_fitted_is_loaded_once_memory_is_free(clock:
     await settle(leader)
     [device] = leader.cluster.members["a"].record.devices
     leader.record("a", devices=(replace(device, offer=12 * GIB),))
+    await leader.run_for(LASTING_S)
     await settle(leader)
     assert leader.model().why_no_images is None
 

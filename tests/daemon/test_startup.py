@@ -9,10 +9,9 @@ import msgspec
 import pytest
 
 from pxd import identity
-from pxd.cluster.model_choice import latest_choice
-from pxd.cluster.records import ModelChoice
+from pxd.cluster.model_choice import ModelChoice, list_changed_pins
+from pxd.cluster.model_settings import SettingsTable
 from pxd.daemon.startup import load_identity, load_tls_context
-from pxd.serving.operations.served_models import choice_from_state
 from pxd.settings import Settings, StartupError
 
 
@@ -50,12 +49,14 @@ def test_what_was_chosen_alone_gives_way_to_the_choice_of_a_cluster(tmp_path: Pa
         load_identity(settings).state, models=(7, "anna", ("tiny",), ())
     )
     identity.write_state(settings.files.state, state)
-    assert load_identity(settings).state.models == (7, "anna", ("tiny",), ())
+    updated = load_identity(settings).model_settings
+    stale = SettingsTable(pins=list_changed_pins((), ModelChoice(("unpinned",)), 6))
+    assert updated.merge(stale).choice.names == ("tiny",)
     ticket = str(identity.Ticket(b"k" * 32, ()))
-    joining = load_identity(msgspec.structs.replace(settings, join=ticket)).state
-    alone, theirs = choice_from_state(joining), ModelChoice(1, "ben", ("large",))
-    assert latest_choice([alone, None], 10) == alone
-    assert latest_choice([alone, theirs], 10) == theirs
+    joining = load_identity(msgspec.structs.replace(settings, join=ticket)).model_settings
+    theirs = SettingsTable().with_choice(1.8e9, ModelChoice(("large",)))
+    assert joining.choice.names == ("tiny",)
+    assert joining.merge(theirs).choice.names == ("large",)
 
 
 def test_a_directory_that_became_read_only_is_still_locked(

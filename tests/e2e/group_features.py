@@ -239,9 +239,9 @@ def preemption(client: Client) -> Any:
     memory = MEMORY
     # More than once, if a spare has left its memory to the cache.
     while client.layout != ONE_NODE and client.kv_tokens() > 2 * TIGHT_TOKENS:
-        report = min(client.reports(), key=lambda each: each["kv_bytes"])
+        report = min(client.reports(), key=lambda each: each["asked"]["kv_bytes"])
         memory -= (
-            report["kv_bytes"]
+            report["asked"]["kv_bytes"]
             * (1 - TIGHT_TOKENS / report["capabilities"]["kv_tokens"])
             / (1 << 30)
         )

@@ -11,7 +11,7 @@ from pxd import wire
 from pxd.cluster.membership.messages import Claim, GossipDelta, SignedRecord, Updates
 from pxd.cluster.membership.signing import sign_goodbye, sign_record
 from pxd.cluster.plans import Epoch
-from pxd.cluster.records import ModelChoice, NodeRecord
+from pxd.cluster.records import NodeRecord
 from pxd.p2p import rpc_calls
 from pxd.p2p.data_channel import channels
 from pxd.p2p.gossip import GOSSIP, Gossip
@@ -191,7 +191,6 @@ async def test_a_node_does_not_count_up_to_an_absurd_term(three: Trio) -> None:
         term=MAX_COUNT,
         leads=MAX_COUNT,
         plan=Epoch(MAX_COUNT, three.bad.peer_id, MAX_COUNT),
-        choice=ModelChoice(MAX_COUNT, "zzz", ("bad",)),
     )
     with trio.fail_after(10):
         await three.say(sign_record(record, signer(3)))

@@ -21,7 +21,7 @@ import trio
 from pxd.api_types.status import ModelView
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plans import Plan
-from pxd.cluster.records import Device, ModelChoice
+from pxd.cluster.records import Device
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import (
     CacheSize,
@@ -41,7 +41,7 @@ from pxd.serving.status.view import model_views
 from pxd.wire import DEFAULT_VARIANT, Buffer, ModelOptions, ModelVariant, Nack, Sampled, Step
 from tests.serving.conftest import inline_clock
 from tests.serving.harness import VOCABULARY, ArithmeticExecutor, ServingCluster, ServingNode
-from tests.serving.views import configure
+from tests.serving.views import choose, configure
 from tests.support.tiny_models import make_in_process
 from tests.support.torch_models import make_torch_model
 
@@ -120,13 +120,10 @@ class RandomCluster(ServingCluster):
                 node.take(plan)
 
     def serve(self, name: str, context: int) -> None:
-        before = self.members["a"].record.choice or ModelChoice(0, "", ())
-        choice = msgspec.structs.replace(
-            before, stamp=before.stamp + 1, by="a", names=(*before.names, name)
-        )
         for node in self.nodes.values():
             configure(node.view, name, {"context": context or None})
-        self.update("a", choice=choice)
+            choose(node.view, *node.view.choice.names, name)
+        self.update("a")
 
     async def check(self) -> list[ModelView]:
         """Try the context of each served model, once nothing changes any more."""

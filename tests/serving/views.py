@@ -6,6 +6,7 @@ from typing import Any
 import msgspec
 import trio
 
+from pxd.cluster.model_choice import ModelChoice
 from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.records import NodeRecord
 from pxd.identity import NodeState
@@ -18,6 +19,7 @@ class Member(msgspec.Struct):
     record: NodeRecord
     state: str = "alive"
     vanished: bool = False
+    since: float = -1e9
 
     @property
     def is_live(self) -> bool:
@@ -83,6 +85,12 @@ def view(
 def configure(cluster: Cluster, model: str, values: Mapping[str, Any]) -> None:
     """Change a model's settings in one node's view."""
     cluster.model_settings = cluster.model_settings.with_changes(NOW, model, values, {})
+
+
+def choose(cluster: Cluster, *names: str, outgoing: tuple[str, ...] = ()) -> None:
+    """Pin exactly these models in one node's view."""
+    unpinned = cluster.model_settings.with_choice(NOW, ModelChoice())
+    cluster.model_settings = unpinned.with_choice(NOW, ModelChoice(names, outgoing))
 
 
 def add_name(cluster: Cluster, model: str, revision: str = "files", source: str = "") -> None:

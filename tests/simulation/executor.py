@@ -12,6 +12,7 @@ import trio
 from msgspec.structs import replace
 
 from pxd import wire
+from pxd.cluster.cache import Cache
 from pxd.cluster.records import Device
 from pxd.executors import protocol
 from pxd.executors.llama_cpp.cache_fit import Allocation, CacheFitter
@@ -134,8 +135,8 @@ class Executor:
             batch=layout.batch,
             snapshots=layout.snapshots,
         )
-        allocated_bytes = min(fitter.kv_budget_used(allocation, target), target.kv_bytes)
-        return protocol.StageInfo(capabilities=self.built, allocated_bytes=allocated_bytes)
+        built = Cache(fitter.kv_budget_used(allocation, target), allocation.tokens, layout)
+        return protocol.StageInfo(capabilities=self.built, built=built)
 
     def _size_paged_cache(self, kv_bytes: int) -> None:
         if not self._cost.encoder:

@@ -215,6 +215,9 @@ class Judge(logging.Handler):
         if executor.model != MAIN or not self._before:
             return
         self.counts["reloads"] += 1
+        for stage in self._list_stages():
+            if stage.device is executor.device and stage.place != executor.place:
+                self._moved_at = self._world.now
         scenario = self._scenario
         if not scenario.pinned and self._was_asked(math.inf, for_main=False):
             return  # Models on demand take turns.
@@ -393,6 +396,7 @@ class Judge(logging.Handler):
             "is stopping|was stopped": ("stop", "pin"),
             "different weights": ("update",),
             "drained": ("drain",),
+            "have only part of acme/(?!main)": ("blackout",),
             "memory|needs": ("game", "pin"),
         }
         for pattern, kinds in caused_by.items():
@@ -537,9 +541,11 @@ class Judge(logging.Handler):
         return service
 
     def may_await_idle(self, service: Service) -> bool:
-        """Whether status admits a slowdown that is too small to interrupt a conversation for."""
-        slowdown = service.session_s / self._before.session_s
-        return service.is_called_worse and 1 < slowdown < 2 * MAX_SLOWDOWN
+        """Whether a known loss is too small to interrupt a conversation for."""
+        before = self._before
+        is_accepted = not self._is_context_promised() and service.places != before.places
+        is_known = service.is_called_worse or is_accepted
+        return is_known and service.session_s < 2 * MAX_SLOWDOWN * before.session_s
 
     def end(self, after: Service) -> None:
         before = self._before

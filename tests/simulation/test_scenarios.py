@@ -9,7 +9,10 @@ from pathlib import Path
 import pytest
 
 SCENARIOS = Path(__file__).parent / "scenarios"
-SHORT = [SCENARIOS / "dropped-in-silence.json"]
+SHORT = [
+    SCENARIOS / f"{name}.json"
+    for name in ("dropped-in-silence", "old-unpin", "restart-keeps-layout")
+]
 
 
 def play(*names: object) -> str:
@@ -27,6 +30,11 @@ def play(*names: object) -> str:
 
 def test_short_scenarios_keep_the_promises() -> None:
     play(*SHORT)
+
+
+@pytest.mark.slow
+def test_the_other_scenarios_keep_the_promises() -> None:
+    play(*sorted(set(SCENARIOS.glob("*.json")) - set(SHORT)))
 
 
 @pytest.mark.slow

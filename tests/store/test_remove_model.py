@@ -7,11 +7,12 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.model_choice import ChoiceError
-from pxd.cluster.records import ModelChoice, ModelDemand, StageReport
+from pxd.cluster.records import ModelDemand, StageReport
 from pxd.executors.kv_cache.offload_files import SlotFiles
 from pxd.serving.operations.remove_model import UNLOAD_TIMEOUT_S
 from pxd.views.stored import describe_removal
 from tests.models.files import write_random
+from tests.serving.views import choose
 from tests.store.home import HALVES, LAYER_BYTES, MODEL, Home, Machine
 
 
@@ -54,11 +55,12 @@ async def test_nothing_is_deleted_while_the_model_is_in_use(clock: MockClock, ho
     remove = home.anna.remover.remove
     with pytest.raises(ChoiceError, match=f"'tinny'; closest match: {MODEL}"):
         await remove("tinny")
-    home.ben.cluster.update(choice=ModelChoice(1, "ben", (MODEL,)))
+    choose(home.anna.cluster, MODEL)
     with pytest.raises(ChoiceError, match=f"`pxd stop {MODEL}` first"):
         await remove(MODEL)
     stage = StageReport(model=MODEL, pipeline="p", start=0, end=1, state="ready")
-    home.ben.cluster.update(choice=ModelChoice(2, "ben", ()), stages=(stage,))
+    choose(home.anna.cluster)
+    home.ben.cluster.update(stages=(stage,))
     with pytest.raises(ChoiceError, match="still in use"):
         await remove(MODEL)
     home.nursery.start_soon(remove, MODEL)

@@ -219,14 +219,16 @@ class Membership:
         if not self._running:
             return
         self._running = False
-        incarnation = self._table.local_record.incarnation
+        # The last record goes with the goodbye, as it says whether this node will be back.
+        record = self._table.signed_records[self.id]
+        incarnation = record.incarnation
         proof = sign_goodbye(self.id, incarnation, self._signer)
         self._table.mark_gone(now, self.id, "left", incarnation, proof)
         others = self._table.live_peers
         peers = [peer for peer in others if peer in self._connected]
         self._outbox = []
         for peer in peers or sample(self._rng, others, GOSSIP_FANOUT):
-            self._send_claim(peer, self.id)
+            self._send_claim(peer, self.id, record)
 
     def take_outbox(self) -> list[tuple[str, GossipMessage]]:
         """Return and clear the (receiver, message) pairs to send. No send may block the others."""
@@ -557,10 +559,10 @@ class Membership:
             if updates.records or updates.claims:
                 self._outbox.append((peer, GossipDelta(updates=updates)))
 
-    def _send_claim(self, peer: str, node: str) -> None:
+    def _send_claim(self, peer: str, node: str, *records: SignedRecord) -> None:
         """Send a peer the claim about a node that is not alive."""
         if claim := self._table.claim_about(node):
-            self._outbox.append((peer, GossipDelta(updates=Updates(claims=(claim,)))))
+            self._outbox.append((peer, GossipDelta(updates=Updates(records, (claim,)))))
 
     def _take_updates_for(self, peer: str) -> Updates:
         """Take the updates to piggyback on a message to `peer`, plus any claim about `peer`."""

@@ -8,6 +8,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
+from pxd.cluster.cache import Cache
 from pxd.executors.checks.probe import PROBE_TOKENS
 from pxd.executors.llama_cpp.cache_fit import Allocation, CacheFitter
 from pxd.executors.llama_cpp.context import (
@@ -111,11 +112,14 @@ class ContextAllocator:
                 continue
             log.info("llama.cpp has allocated %s", allocation)
             cache_class = SharedPrefixCache if self._sizes.is_paged else WholeSequenceCache
-            kv_bytes = min(self._fitter.kv_budget_used(allocation, target), target.kv_bytes)
-            return cache_class(
-                context,
-                self._build_cache_spec(allocation, context.size)._replace(allocated_bytes=kv_bytes),
+            cache_spec = self._build_cache_spec(allocation, context.size)
+            layout = replace(
+                allocation.layout, batch=context.size.batch, snapshots=context.size.snapshots
             )
+            built = Cache(
+                self._fitter.kv_budget_used(allocation, target), allocation.tokens, layout
+            )
+            return cache_class(context, cache_spec._replace(built=built))
 
     def _fill_in_defaults(self, target: CacheTarget) -> CacheTarget:
         """Fill in the fields that are 0, as they are for a stage that is in no plan."""

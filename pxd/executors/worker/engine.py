@@ -162,7 +162,7 @@ class Engine:
         return StageInfo(
             capabilities=capabilities,
             clipped=self._budget.is_clipped(kv_bytes),
-            allocated_bytes=cache.allocated_bytes,
+            built=cache.built,
             fast_paths=fast_paths(),
         )
 

@@ -19,12 +19,12 @@ import trio
 from pxd import identity
 from pxd.cluster.demand import DemandTracker, ModelUse
 from pxd.cluster.membership.member_list import Member
-from pxd.cluster.model_choice import latest_choice
+from pxd.cluster.model_choice import ModelChoice
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_status import ModelStatus, model_status, unplanned_status
 from pxd.cluster.partial_copies import apply_fallbacks
 from pxd.cluster.plans import ModelPlan, Plan
-from pxd.cluster.records import LastUsed, ModelChoice, NodeRecord, RecordChanges
+from pxd.cluster.records import LastUsed, NodeRecord, RecordChanges
 from pxd.identity import NodeState, StateChanges
 from pxd.p2p.gossip import Gossip
 from pxd.serving.cluster_state.fault_log import FaultLog
@@ -135,8 +135,7 @@ class Cluster:
     @property
     def choice(self) -> ModelChoice:
         """The models that people have pinned."""
-        choices = (member.record.choice for member in self.members.values())
-        return latest_choice(choices, self.max_stamp)
+        return self.model_settings.choice
 
     @property
     def last_used(self) -> LastUsed:

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_pipelines, is_overcommitted
 from pxd.cluster.plans import spares_as_pipelines
-from pxd.cluster.records import LLAMA_CPP, Device, StageReport, device_labels
+from pxd.cluster.records import Device, StageReport, device_labels
 from pxd.executors.client.devices import query_free_memory
 from pxd.machine import hardware
 from pxd.machine.memory_budget import GPU_MARGIN, Ram, assign_memory_offers
@@ -115,7 +115,7 @@ class MemoryOffers:
         reserved = self._count_reserved_bytes()
         # A cache that is allocated whole would be emptied, though nobody needs its memory.
         keeps_caches = not self._has_stage_in("loading", "restarting", "failed")
-        has_llama_cpp = any(stage.executor == LLAMA_CPP for stage in record.stages)
+        has_fixed_cache = any(stage.built.is_fixed for stage in record.stages)
         devices = list(record.devices)
         for index, (old, new) in enumerate(zip(record.devices, wanted, strict=True)):
             offer = new.offer
@@ -123,7 +123,7 @@ class MemoryOffers:
                 offer = max(
                     offer, min(old.offer, reserved[index] + record.reserved_bytes_on(index))
                 )
-                if keeps_caches and (has_llama_cpp or old.has_own_memory):
+                if keeps_caches and (has_fixed_cache or old.has_own_memory):
                     offer = max(offer, old.offer)
             if abs(offer - old.offer) >= self._min_change(old, ram, grows=offer > old.offer):
                 label = device_labels(devices)[index]
@@ -140,7 +140,7 @@ class MemoryOffers:
     def _is_short(self) -> bool:
         """Whether a model lacks memory, so that a few more bytes may matter."""
         plan = self._cluster.plan
-        if plan and any(map(plan.unmet_service, plan.baselines)):
+        if plan and any(map(plan.lacks_of, plan.preferred)):
             return True
         return any(status.state == "no_memory" for status in self._cluster.statuses().values())
 

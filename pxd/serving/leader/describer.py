@@ -100,6 +100,8 @@ class Describer:
                 with trio.move_on_after(RETRY_S if spec else UNREACHABLE_S):
                     while self._snapshot_candidates(query) == candidates:
                         await self._cluster.changed.event.wait()
+                    self.specs.pop(query, None)  # That failure says nothing about the new nodes.
+                    self._cluster.changed.notify()
 
     def _snapshot_candidates(self, query: SpecQuery) -> object:
         """Return a value that changes when other nodes can answer, or have the model's files."""

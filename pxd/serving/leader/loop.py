@@ -12,7 +12,7 @@ import math
 import msgspec
 import trio
 
-from pxd.cluster.plans import Baseline, ModelPlan, Plan
+from pxd.cluster.plans import ModelPlan, Plan, PreferredPlacement
 from pxd.control.inputs import participants_key
 from pxd.control.reconcile import reconcile
 from pxd.control.snapshot import ReconcilerState, Snapshot
@@ -89,9 +89,12 @@ class Leader:
             term=cluster.leader_term,
             members=dict(cluster.members),
             plan=cluster.plan,
-            saved_baselines={} if cluster.plan else self._read_saved_baselines(),
+            preferred={} if cluster.plan else self._read_saved_preferred(),
             diverged_plans=diverged_plans,
             dismissed=cluster.dismissed,
+            departed=frozenset(
+                former.id for former in cluster.record.former_members if former.state != "unseen"
+            ),
             choice=cluster.choice,
             settings=cluster.effective_settings,
             uses=cluster.model_uses(),
@@ -108,9 +111,11 @@ class Leader:
             await self._plan_sync.publish(decision.plan)
         return decision.wake_at
 
-    def _read_saved_baselines(self) -> dict[str, Baseline]:
+    def _read_saved_preferred(self) -> dict[str, PreferredPlacement]:
         try:
-            return msgspec.convert(self._cluster.state.baselines or {}, dict[str, Baseline])
+            return msgspec.convert(
+                self._cluster.state.preferred or {}, dict[str, PreferredPlacement]
+            )
         except msgspec.ValidationError as error:
             log.warning("cannot read how models served before the restart: %s", error)
             return {}

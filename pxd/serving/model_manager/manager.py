@@ -17,6 +17,7 @@ from pxd.api_types.status import PulledModelView
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import ModelEntry, Phase
 from pxd.cluster.model_names import shortest_unique_name
+from pxd.cluster.model_status import ModelStatus
 from pxd.cluster.partial_copies import find_fallback
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import NodeRecord
@@ -164,7 +165,20 @@ class ModelManager:
         num_crashes = sum(stage.restarts for stage in stages if stage.pipeline in status.pipelines)
         if status.state not in ("failed", "no_memory") and num_crashes <= MAX_UPDATE_CRASHES:
             return None
+        if self._is_short_of_memory(entry, status):
+            return None
         return 0.0 if model.pipelines and self.store.replaced_by(model) else UNPLANNED_UPDATE_S
+
+    def _is_short_of_memory(self, entry: ModelEntry, status: ModelStatus) -> bool:
+        """Whether the old files would lack memory too. If only the new do, they can never serve."""
+        records = self._cluster.live_records()
+        if status.state != "no_memory":
+            stages = (stage for record in records for stage in record.stages)
+            return any(stage.lacks_memory for stage in stages if stage.pipeline in status.pipelines)
+        sizes = {copy.revision: copy.size for record in records for copy in record.models}
+        growth = sizes.get(entry.next, 0) - sizes.get(entry.current, 0)
+        shortage = status.cause and status.cause.shortage
+        return growth <= 0 or not shortage or shortage.missing_bytes > growth
 
     async def judge_update(self, model: ModelPlan, warning: str, *, has_answered: bool) -> bool:
         """Take the result of a self-test. Return False if it has ended an update in failure.

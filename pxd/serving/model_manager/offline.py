@@ -18,13 +18,18 @@ class MissingMachines(NamedTuple):
     reason: str
     """Sentences that begin with the machines, and name the model."""
     lost_at: float
-    """When the last of them was lost, in seconds since the epoch; 0 if nobody saw it."""
+    """When the last of them was lost or first missed, in seconds since the epoch."""
 
 
 def offline_models(cluster: Cluster) -> dict[str, str]:
     """Return the sources, by name, of the models whose files are on offline machines."""
     known = cluster.model_settings.sources
-    names = (model.name for member in cluster.record.former_members for model in member.models)
+    names = [model.name for member in cluster.record.former_members for model in member.models]
+    # Right after a power cut, the others are no former members yet.
+    preferred = cluster.plan.preferred if cluster.plan else {}
+    names += (
+        name for name in preferred if preferred[name].machines.keys() - cluster.members.keys()
+    )
     # A model that was removed in the meantime has no source.
     sources = {name: known[name] for name in names if name in known and name != DEMO_MODEL}
     if not sources:
@@ -63,7 +68,7 @@ def find_missing_machines(cluster: Cluster, name: str) -> MissingMachines | None
             problem += f"; {advice}"
     else:
         return None
-    lost_at = max((member.at for member in holders if member.state != "unseen"), default=0.0)
+    lost_at = max(member.at for member in holders)
     return MissingMachines(names, f"{explain_absent(names, cluster.members)}. {problem}", lost_at)
 
 

@@ -6,9 +6,10 @@ from pxd.cluster.context_limits import context_limits, find_clipped_bottlenecks
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.control.allocated_context import context_limit
+from pxd.control.lapses import find_absent_machines
 from pxd.planning.model import AGENT_CONTEXT
 from pxd.serving.model_state.context_price import has_memory_for_context
-from pxd.views.causes import explain_degraded, name_limited_machines
+from pxd.views.causes import explain_absent, explain_degraded, name_limited_machines
 from pxd.views.shortage import format_gib_rounded_up
 
 _LimitCause = Literal["llama-cpp-default", "enough-for-agents", "speed", "memory"]
@@ -22,14 +23,16 @@ def is_too_short_for_agents(model: ModelPlan, context: int) -> bool:
 
 def lacks_served_context(model: ModelPlan, plan: Plan | None) -> bool:
     """Whether `explain_degraded` says why the context is short, and `explain_context` would not."""
-    service = plan.unmet_service(model.name) if plan else None
-    return service is not None and "context" in service.lacks
+    return plan is not None and "context" in plan.lacks_of(model.name)
 
 
 def explain_too_long(model: ModelPlan, plan: Plan | None, members: Members) -> str:
     """Like `explain_context`, for a prompt that exceeds it. This names an absent machine."""
     if lacks_served_context(model, plan):
         return f"{explain_degraded(model.name, plan, members)}."
+    preferred = plan.preferred.get(model.name) if plan else None
+    if preferred and (absent := find_absent_machines(preferred.lost_machines, members)):
+        return f"{explain_absent(absent, members)}. {explain_context(model, plan, members)}"
     return explain_context(model, plan, members)
 
 

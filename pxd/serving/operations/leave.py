@@ -1,7 +1,8 @@
 """Lets a node leave without interrupting service: others take over before it stops.
 
 The node's record says that it is leaving. The leader, by then another node, makes a plan without
-it, in which its pipelines retire like those of a drained node; see `pxd.control.rollout`.
+it, in which its pipelines retire like those of a drained node; see `pxd.control.rollout`. Nobody
+takes over from a node that restarts.
 
 The node waits, in this order, for other nodes to take over, for its own clients' requests, and for
 its KV cache to reach the disk. Each `_describe_*` function returns a text that completes "waiting
@@ -146,7 +147,11 @@ class GracefulShutdown:
 def describe_pending_handovers(node_id: str, plan: Plan | None, members: Members) -> str:
     """Say what other nodes must still do to take over from `node_id`; empty if nothing, or if no
     other node stays."""
-    if plan is None or not _another_node_stays(node_id, members):
+    if (
+        plan is None
+        or members[node_id].record.restarting
+        or not _another_node_stays(node_id, members)
+    ):
         return ""
     return ", ".join(
         filter(None, (_describe_model_handover(node_id, model, members) for model in plan.models))

@@ -1,6 +1,6 @@
 """Pins and unpins models.
 
-The set of pinned models is the *choice*. Every node's record carries one, and the latest wins.
+The set of pinned models is the *choice*. It is replicated with the models' settings.
 The *startup model* is the one named when this node started. It is pinned once the node has found
 its cluster, and the model's files are prepared.
 
@@ -11,8 +11,9 @@ a path. `requested` is a name or a source, as the user typed it.
 
 import logging
 import os
-from collections.abc import Awaitable, Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
+from functools import partial
 
 import msgspec
 import trio
@@ -21,15 +22,15 @@ from pxd import identity
 from pxd.api_types.operations import (
     ModelChoiceResult,
     explain_rejected_change,
-    explain_unsaved_change,
 )
 from pxd.cluster.model_choice import (
     ChoiceError,
+    ModelChoice,
     pin_model,
     unpin_model,
 )
 from pxd.cluster.model_names import shortest_unique_name
-from pxd.cluster.records import ModelChoice
+from pxd.cluster.model_settings import SettingsEntry, SettingsTable
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.catalog import match_model_name
 from pxd.models.errors import ModelError
@@ -45,57 +46,39 @@ SETTLE_S = 20.0
 """How long a command waits for this node to find its cluster. Clients must wait longer."""
 NAMES_TIMEOUT_S = 10.0
 SAVE_AGAIN_S = 10.0
-"""How soon to retry storing a choice, however often it changes meanwhile."""
+"""How soon to retry storing the state, however often it changes meanwhile."""
 # The first and the longest pause before the startup model is tried again.
 RETRY_S = 30.0
 MAX_RETRY_S = 3600.0
 
 
 class ServedModels:
-    """Changes the pinned models, and adopts other nodes' changes.
-
-    `requested` is the startup model, and `store_settings` is `SettingsManager.store`.
-    """
+    """Changes the pinned models. `requested` is the startup model."""
 
     def __init__(
         self,
         cluster: Cluster,
         manager: ModelManager,
         requested: str | None,
-        store_settings: Callable[[str, Mapping[str, object]], Awaitable[object]],
+        change_settings: Callable[[Callable[[SettingsTable], SettingsTable]], Awaitable[object]],
     ) -> None:
-        self._store_settings = store_settings
+        self._change_settings = change_settings
         self._cluster = cluster
         self._model_manager = manager
         self._startup_model = requested or cluster.state.asked
         """None once that model is pinned, or the user has chosen something else."""
         self._found_cluster = trio.Event()
-        """Set once this node has found its cluster, if there is a startup model."""
+        """Set once this node has found its cluster."""
         self._startup_scope = trio.CancelScope()
         """Cancels `_pin_startup_model`."""
         self._num_replacing = 0
         """How many commands are preparing a model that is to be the only one."""
 
     def on_change(self) -> None:
-        """Take over the latest choice, and the model last used, from the members' records.
-
-        When this node has just found its cluster, also pin the built-in model if that is the
-        startup model. `_pin_startup_model` pins any other. Both end with `_forget_startup_model`.
-        """
+        """Take over the model last used from the members' records, and notice the cluster."""
         record = self._cluster.record
-        choice = self._cluster.choice
-        requested = self._startup_model
-        has_found_cluster = record.seniority > 0
-        if requested is not None and has_found_cluster and not self._found_cluster.is_set():
+        if record.seniority > 0:
             self._found_cluster.set()
-            self._publish_preparing()
-            if requested == DEMO_MODEL:
-                self._cluster.update(choice=self._choice_with_startup_model(requested))
-                self._forget_startup_model()
-                return
-        # `by` is the node that made the choice. It is empty if nobody has chosen yet.
-        if choice.by and choice != self._cluster.record.choice:
-            self._cluster.update(choice=choice)
         last_used = self._cluster.last_used
         if last_used > record.last_used:
             self._cluster.update(last_used=last_used)
@@ -127,14 +110,6 @@ class ServedModels:
                 self._num_replacing -= 1
             self._publish_preparing()
 
-    def _choice_with_startup_model(self, name: str) -> ModelChoice:
-        """Return the choice with the startup model pinned."""
-        choice = self._cluster.choice
-        # Restarting with the same option must not stop models chosen since.
-        if name in choice.names and choice.by:
-            return choice
-        return pin_model(choice, self._cluster.me, name, only=True)
-
     async def pin(
         self,
         requested: str,
@@ -154,7 +129,6 @@ class ServedModels:
             ChoiceError: The model cannot be found or loaded, or the choice cannot be stored.
         """
         await self._wait_until_settled()
-        cluster = self._cluster
         manager = self._model_manager
         # A directory is only checked. Anything else may take an hour to fetch or make.
         is_local = requested == DEMO_MODEL or await in_thread(os.path.isdir, requested)
@@ -168,15 +142,9 @@ class ServedModels:
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
                 message = f"{shortest_unique_name(requested)} cannot be loaded: {error}"
                 raise ChoiceError("bad_model", " ".join((*notes, message))) from error
-            # Store even empty settings, or those of a node that joins later would apply.
-            if name not in cluster.model_settings.models:
-                # The choice must apply even if the disk is full. `_apply_choice` reports that.
-                with suppress(AccessError):
-                    await self._store_settings(name, {})
-            choice = pin_model(cluster.choice, cluster.me, name, only=only)
             if only:
                 self._forget_startup_model()
-            result = await self._apply_choice(name, choice, left_out)
+            result = await self._apply(partial(pin_model, only=only), name, left_out)
             return msgspec.structs.replace(result, notes=tuple(notes))
 
     async def _set_code_trust(self, source: str, *, trust: bool) -> None:
@@ -201,8 +169,7 @@ class ServedModels:
         name = self._model_manager.pulls.find(name) or name
         served = self._cluster.model_settings.sources_of((*current.names, *current.outgoing))
         name = match_model_name(name, served) or name
-        chosen = unpin_model(current, self._cluster.record.id, name)
-        return await self._apply_choice(name, chosen)
+        return await self._apply(unpin_model, name)
 
     def is_pinned(self, name: str) -> bool:
         """Whether a model is pinned, or stays loaded until its replacement is ready."""
@@ -220,25 +187,36 @@ class ServedModels:
             message = "this machine is still looking for its cluster; try again in a few seconds"
             raise ChoiceError("not_settled", message)
 
-    async def _apply_choice(
-        self, model: str, choice: ModelChoice, left_out: tuple[str, ...] = ()
+    async def _apply(
+        self,
+        command: Callable[[ModelChoice, str], ModelChoice],
+        model: str,
+        left_out: tuple[str, ...] = (),
     ) -> ModelChoiceResult:
-        """Publish and store a choice.
+        """Publish and store the choice that a `command` makes.
 
         It applies even if it cannot be stored: stopping a model is how one frees a full disk.
         """
-        changed = choice != self._cluster.choice
-        names = ", ".join(choice.names) or "no model"
-        if changed:
-            log.info("pinned: %s", names)
-            self._cluster.update(choice=choice)
-        try:
-            await self._save()
-        except OSError as error:
-            message = explain_unsaved_change(
-                f"the cluster will serve {names}", error.strerror or str(error)
+        before = self._cluster.choice
+
+        def change(table: SettingsTable) -> SettingsTable:
+            now = self._cluster.now()
+            table = table.with_choice(now, command(table.choice, model), model)
+            # Store even empty settings, or those of a node that joins later would apply.
+            return (
+                table.merge(SettingsTable((SettingsEntry(model),)))
+                if model not in table.models
+                else table
             )
-            raise ChoiceError("storage", message) from error
+
+        try:
+            await self._change_settings(change)
+        except AccessError as error:
+            raise ChoiceError("storage", str(error)) from error
+        choice = self._cluster.choice
+        changed = choice.names != before.names or set(choice.outgoing) != set(before.outgoing)
+        if changed:
+            log.info("pinned: %s", ", ".join(choice.names) or "no model")
         options = self._cluster.options_of(model)
         # `choice.outgoing` still names models that stopped long ago.
         outgoing = []
@@ -252,13 +230,17 @@ class ServedModels:
         """Prepare and pin the startup model. Report failures in the node's record, and retry."""
         pause = RETRY_S
         with self._startup_scope:
+            self._publish_preparing()
             await self._found_cluster.wait()
             await self._wait_for_names()
             while (requested := self._startup_model) is not None:
                 before = self._cluster.choice
                 try:
                     name = await self._model_manager.choose_at_start(requested)
-                    self._cluster.update(choice=self._choice_with_startup_model(name))
+                    # Restarting with the same option must not stop models chosen since.
+                    if name not in self._cluster.choice.names:
+                        with suppress(ChoiceError):  # The record says that the disk is full.
+                            await self._apply(partial(pin_model, only=True), name)
                     break
                 except (ModelError, ExecutorError, ExecutorDied, OSError, ChoiceError) as error:
                     problem = f"{shortest_unique_name(requested)} cannot be loaded: {error}"
@@ -289,15 +271,12 @@ class ServedModels:
             "asked": self._startup_model,
             "last_used": (last.stamp, last.name),
         }
-        if choice := self._cluster.record.choice:
-            changes["models"] = choice_to_state(choice)
-        if choice and (plan := self._cluster.plan):
-            pinned = {name: plan.baselines[name] for name in choice.names if name in plan.baselines}
-            changes["baselines"] = msgspec.to_builtins(pinned)
+        if plan := self._cluster.plan:
+            changes["preferred"] = msgspec.to_builtins(plan.preferred)
         await self._cluster.save(**changes)
 
     async def run(self) -> None:
-        """Pin the startup model, and save each new choice to disk, until cancelled."""
+        """Pin the startup model, and keep the state of the models saved, until cancelled."""
         async with trio.open_nursery() as nursery:
             if self._startup_model is not None:
                 nursery.start_soon(self._pin_startup_model)
@@ -306,20 +285,8 @@ class ServedModels:
                 try:
                     await self._save()
                 except OSError as error:
-                    log.error("cannot save the pinned models: %s", error)
+                    log.error("cannot save the models' placements: %s", error)
                     # Do not retry at the next change: there can be several a second.
                     await trio.sleep(SAVE_AGAIN_S)
                     continue
                 await event.wait()
-
-
-def choice_to_state(choice: ModelChoice) -> identity.StoredModelChoice:
-    """Convert a choice for the state file. `choice_from_state` relies on the order of the
-    fields."""
-    return choice.stamp, choice.by, choice.names, choice.outgoing
-
-
-def choice_from_state(state: identity.NodeState) -> ModelChoice | None:
-    if not state.models:
-        return None
-    return ModelChoice(*state.models)

@@ -16,6 +16,7 @@ from typing import Protocol
 import msgspec
 import trio
 
+from pxd.cluster.cache import needs_resize
 from pxd.cluster.pipeline_status import head_report, pipeline_status
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import (
@@ -76,11 +77,10 @@ class KvCacheResizer:
 
     async def run(self, executor: WorkerExecutor, info: StageInfo) -> None:
         """Follow the plan for as long as `executor` lives. `info` is the result of its load."""
-        can_resize_in_place = info.allocated_bytes is None
-        if can_resize_in_place:
-            await self._resize_as_needed(executor, info.clipped)
-        else:
+        if info.built.is_fixed:
             await self._rebuild_as_needed(executor)
+        else:
+            await self._resize_as_needed(executor, info.clipped)
 
     async def _resize_as_needed(self, executor: WorkerExecutor, clipped: bool) -> None:
         """Resize the KV cache whenever the plan changes its budget.
@@ -90,10 +90,7 @@ class KvCacheResizer:
         """
         shrinking = False
         while True:
-            # The report has the budget that the executor was last given. If it is current, wait.
-            report = self._reporter.report
-            stage = self._assignment.stage
-            if (report.kv_bytes, report.layout) == (stage.kv_bytes, stage.layout):
+            if self._reporter.report.asked == self._assignment.stage.cache:
                 if shrinking:
                     pause = SHRINK_POLL_S
                 else:
@@ -129,13 +126,7 @@ class KvCacheResizer:
                 max_requests=size.max_requests,
                 step_tokens=size.step_tokens,
             )
-            context = self._assignment.stage.context
-            self._reporter.update(
-                capabilities=capabilities,
-                kv_bytes=stage.kv_bytes,
-                context=context,
-                layout=stage.layout,
-            )
+            self._reporter.update(capabilities=capabilities, asked=stage.cache)
 
     async def _rebuild_as_needed(self, executor: WorkerExecutor) -> None:
         """Keep a KV cache that cannot be resized in step with the plan."""
@@ -144,9 +135,8 @@ class KvCacheResizer:
                 await self._wait_until_rebuild_is_due(executor)
                 self._reporter.update(rebuilding=True)
                 await self._wait_for_offloading()
-                target = get_kv_cache_target(
-                    self._host, self._assignment.model, self._assignment.stage
-                )
+                stage = self._assignment.stage
+                target = get_kv_cache_target(self._host, self._assignment.model, stage)
                 log.info(
                     "stage %s rebuilds its KV cache for %d tokens", self._assignment, target.context
                 )
@@ -162,10 +152,8 @@ class KvCacheResizer:
                 )
                 self._reporter.update(
                     capabilities=capabilities,
-                    kv_bytes=target.kv_bytes,
-                    context=target.context,
-                    layout=target.layout,
-                    allocated_bytes=info.allocated_bytes or 0,
+                    asked=stage.cache,
+                    built=info.built,
                     rebuilding=False,
                 )
         except ExecutorDied:
@@ -179,20 +167,17 @@ class KvCacheResizer:
 
         A larger layout waits until no request runs. More memory alone is no reason.
         """
-        built = self._reporter.report
-        num_tokens = built.capabilities.kv_tokens
+        asked = self._reporter.report.asked
+        built = self._reporter.report.built
         while True:
             self._budget_changed = trio.Event()
             target = get_kv_cache_target(self._host, self._assignment.model, self._assignment.stage)
-            exceeds_limit = 0 < target.kv_bytes < built.allocated_bytes
-            # Asking again for a context that did not fit last time would rebuild forever.
-            needs_more = target.context > max(num_tokens, built.context)
-            if exceeds_limit or needs_more or target.min_context > num_tokens:
+            is_due = needs_resize(self._assignment.stage.cache, asked, built)
+            if is_due or target.min_context > built.context:
                 return
-            self._reporter.update(kv_bytes=target.kv_bytes, context=target.context)
             self.within_budget.set()
             layout = target.layout
-            may_grow = layout.batch > built.layout.batch or layout.requests > built.layout.requests
+            may_grow = layout.batch > asked.layout.batch or layout.requests > asked.layout.requests
             if may_grow and not (await executor.memory()).requests:
                 return
             with trio.move_on_after(METRICS_INTERVAL_S if may_grow else math.inf):

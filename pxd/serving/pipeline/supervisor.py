@@ -43,6 +43,7 @@ from pxd.executors.protocol import (
     ExecutorDied,
     ExecutorError,
     LoadSpec,
+    NoMemory,
     StageInfo,
     ValidationResults,
 )
@@ -267,6 +268,7 @@ class Supervisor:
             backoff_s = BACKOFF_S[min(num_failures, len(BACKOFF_S)) - 1]
             pause = backoff_s if died else RETRY_FAILED_S
             log.error("stage %s: %s; restarting in %g s", self.assignment, reason, pause)
+            self._reporter.update(lacks_memory=isinstance(error, NoMemory))
             self._report_failure(reason, died=died)
             await workload.abort_steps("executor-died", reason)
             await trio.sleep(pause)
@@ -404,10 +406,8 @@ class Supervisor:
             load_step=None,
             progress=1.0,
             capabilities=info.capabilities,
-            kv_bytes=stage.kv_bytes,
-            layout=stage.layout,
-            context=spec.context,
-            allocated_bytes=info.allocated_bytes or 0,
+            asked=stage.cache,
+            built=info.built,
             rebuilding=False,
             fast_paths=(*selection.passed_over, *info.fast_paths),
             kv_held=0,

@@ -30,6 +30,7 @@ from pxd.views.formats import format_list
 
 OUTAGE_S = 120.0
 """How long requests wait for a model that has stopped serving. Loading does not count."""
+RETURN_S = 10.0
 
 
 _FAIL_AT_ONCE = -math.inf
@@ -214,6 +215,9 @@ class Obstacles:
         if status.cause and status.cause.code == "crowded" and not status.cause.shortage:
             return _FAIL_AT_ONCE  # The model does not fit beside the pinned ones.
         outage = self._outages.get(name)
+        if outage is None and status.cause and status.cause.is_unanswered:
+            # A machine that is just back may have the files, and the leader then asks again.
+            return max(member.since for member in self._cluster.members.values()) + RETURN_S
         if outage is None:
             return _KEEP_WAITING if status.state == "interrupted" else _FAIL_AT_ONCE
         return outage.expires_at

@@ -31,7 +31,4 @@ def describe_loaded_layouts(model: ModelPlan, members: Members) -> list[LayoutVi
 
 def _allocated_layout(pipeline_id: str, stage: StagePlan, members: Members) -> Layout:
     report = stage_report(members[stage.node].record, pipeline_id, stage.device)
-    if report is None or not report.capabilities.batch:
-        return stage.layout
-    allocated = report.capabilities
-    return Layout(allocated.batch, allocated.max_requests, allocated.snapshots)
+    return report.built.layout if report and report.built.is_fixed else stage.layout

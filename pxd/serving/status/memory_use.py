@@ -4,9 +4,8 @@ from collections import Counter
 
 from pxd.cluster.plan_memory import (
     bytes_reserved_by_models,
-    get_stage_sizes,
-    reserved_kv_bytes,
-    split_into_ranks,
+    fixed_cache_bytes,
+    shrink_to_reserved_kv,
 )
 from pxd.cluster.plans import Plan
 
@@ -21,17 +20,11 @@ def used_bytes_by_device(plan: Plan | None) -> Counter[str]:
         return Counter()
     used_bytes = bytes_reserved_by_models(plan.models)
     for model in plan.models:
-        model_sizes = get_stage_sizes(model)
         for pipeline in model.all_pipelines:
             for stage in pipeline.stages:
-                # llama.cpp allocates its whole `context` at load, which may exceed the reservation.
-                is_llama_cpp = stage.context > 0
-                _, sizes = split_into_ranks(model, model_sizes, stage)[0]
-                if is_llama_cpp and sizes and stage.start < stage.end <= sizes.model.layers:
-                    allocated = min(
-                        stage.kv_bytes, sizes.kv_bytes(stage.start, stage.end, stage.context)
-                    )
-                    used_bytes[stage.device_id] += max(
-                        0, allocated - reserved_kv_bytes(sizes, stage)
-                    )
+                # A fixed cache is allocated whole, and may exceed the reservation.
+                reserved_bytes = shrink_to_reserved_kv(model, stage).kv_bytes
+                used_bytes[stage.device_id] += max(
+                    0, fixed_cache_bytes(model, stage) - reserved_bytes
+                )
     return used_bytes

@@ -153,6 +153,7 @@ def node_views(
             max_requests=record.max_requests or None,
             endpoint=not record.devices,
             leaving=record.leaving and not is_offline,
+            restarting=record.restarting,
             quarantined=[quarantine.model for quarantine in record.quarantined],
             slow=record.slow,
             files=[] if is_offline else [held.name for held in record.models],
@@ -322,8 +323,9 @@ def _list_absent(
 ) -> tuple[str, ...]:
     if status.state != "serving":
         return status.cause.machines if status.cause else ()
-    service = plan.unmet_service(name) if plan else None
-    return find_absent_machines(service.machines, members) if service else ()
+    if plan is None or not plan.lacks_of(name):
+        return ()
+    return find_absent_machines(plan.preferred[name].machines, members)
 
 
 def _spare_views(model: ModelPlan, members: Members) -> list[SpareView]:

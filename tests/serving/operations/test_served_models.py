@@ -1,90 +1,82 @@
 """The models that are served: the last choice counts, and there is always a later one."""
 
-from collections.abc import Mapping
+from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
 
-import msgspec
 import pytest
 import trio
 import trio.testing
 
-from pxd import identity
-from pxd.cluster.model_choice import ChoiceError, latest_choice, pin_model, unpin_model
+from pxd.cluster.model_choice import (
+    MAX_CHOSEN,
+    ChoiceError,
+    ModelChoice,
+    PinEntry,
+    pin_model,
+    unpin_model,
+)
 from pxd.cluster.model_names import shortest_unique_name
-from pxd.cluster.records import MAX_CHOSEN, ModelChoice, NodeRecord
+from pxd.cluster.model_settings import SettingsTable
 from pxd.models.errors import ModelError
+from pxd.serving.operations.access_control import AccessError
 from pxd.serving.operations.served_models import (
     RETRY_S,
     SAVE_AGAIN_S,
     ServedModels,
-    choice_from_state,
-    choice_to_state,
 )
 from pxd.serving.requests.find_model import default_model
 from pxd.wire import MAX_COUNT, max_count
-from tests.serving.views import Described, Remembered, configure, view
+from tests.serving.views import Described, Remembered, choose, view
 
 NOW = 1.8e9
-NOTHING = latest_choice([None], max_count(NOW))
+NOTHING = ModelChoice()
 
 
-def test_the_latest_choice_counts() -> None:
-    first = pin_model(NOTHING, "a", "one", only=True)
-    second = pin_model(first, "b", "two", only=True)
-    assert latest_choice([second, None, first], max_count(NOW)) == second
-    assert pin_model(second, "c", "two", only=True) == second
+def test_pins_merge_by_model_and_keep_their_order() -> None:
+    common = SettingsTable().with_choice(NOW, ModelChoice(("z", "a")))
+    laptop = common
+    for names in [("z", "a", "trip"), ("z", "a"), ("z",), ()]:
+        laptop = laptop.with_choice(NOW + 1, ModelChoice(names))
+    home = common.with_choice(NOW + 2, ModelChoice(("z", "a", "home")), "home")
+    home = home.with_choice(NOW + 3, home.choice, "z")
+    assert home.merge(laptop) == laptop.merge(home)
+    assert home.merge(laptop).choice.names == ("z", "home")
 
 
-def test_a_member_cannot_make_the_last_choice_of_all() -> None:
-    """One more than the greatest number would be no record that others take."""
-    most = max_count(NOW)
-    absurd = ModelChoice(MAX_COUNT, "mallory", ("bad",))
-    driven = ModelChoice(most, "mallory", ("bad",))
-    assert latest_choice([absurd, driven], most) == driven
-    mine = pin_model(driven, "a", "good", only=True)
-    assert latest_choice([absurd, driven, mine], max_count(NOW + 0.001)) == mine
+def test_a_member_cannot_make_a_pin_that_nothing_replaces() -> None:
+    absurd = SettingsTable(pins=(PinEntry(MAX_COUNT, "bad", "pinned"),))
+    assert SettingsTable().merge(absurd, max_count(NOW)).choice == NOTHING
 
 
 def test_models_beside_each_other_and_in_place_of_each_other() -> None:
-    both = pin_model(pin_model(NOTHING, "a", "demo"), "a", "org/two")
+    both = pin_model(pin_model(NOTHING, "demo"), "org/two")
     assert (both.names, both.outgoing) == (("demo", "org/two"), ())
-    assert pin_model(both, "b", "demo") == both
-    only = pin_model(both, "a", "three", only=True)
+    assert pin_model(both, "demo") == both
+    only = pin_model(both, "three", only=True)
     assert (only.names, only.outgoing) == (("three",), ("demo", "org/two"))
-    back = pin_model(only, "a", "demo")
+    back = pin_model(only, "demo")
     assert (back.names, back.outgoing) == (("three", "demo"), ("org/two",))
-    left = unpin_model(back, "a", "org/two")
+    left = unpin_model(back, "org/two")
     assert (left.names, left.outgoing) == (("three", "demo"), ())
-    none = unpin_model(unpin_model(left, "a", "three"), "a", "demo")
-    assert (none.stamp, none.names) == (both.stamp + 5, ())
+    none = unpin_model(unpin_model(left, "three"), "demo")
+    assert none == NOTHING
     with pytest.raises(ChoiceError, match="available: none"):
-        unpin_model(none, "a", "demo")
+        unpin_model(none, "demo")
 
 
 def test_whoever_stops_the_new_model_gets_no_old_one_instead() -> None:
-    only = pin_model(NOTHING, "a", "one", only=True)
-    assert unpin_model(only, "a", "one").outgoing == ()
+    only = pin_model(NOTHING, "one", only=True)
+    assert unpin_model(only, "one").outgoing == ()
 
 
 def test_there_is_an_end_to_how_many_are_chosen() -> None:
     choice = NOTHING
     for number in range(MAX_CHOSEN):
-        choice = pin_model(choice, "a", f"m{number}")
+        choice = pin_model(choice, f"m{number}")
     with pytest.raises(ChoiceError, match="at most"):
-        pin_model(choice, "a", "one-more")
-    assert pin_model(choice, "a", "one-more", only=True).names == ("one-more",)
-    record = NodeRecord(id="a", name="a", choice=pin_model(choice, "a", "x", only=True))
-    again = msgspec.msgpack.decode(msgspec.msgpack.encode(record), type=NodeRecord)
-    assert again == record
-
-
-def test_what_is_remembered() -> None:
-    choice = ModelChoice(4, "a", ("one", "two"), ("zero",))
-    state = identity.NodeState(models=choice_to_state(choice))
-    raw = msgspec.json.encode(state)
-    assert choice_from_state(msgspec.json.decode(raw, type=identity.NodeState)) == choice
-    assert choice_from_state(identity.NodeState()) is None
+        pin_model(choice, "one-more")
+    assert pin_model(choice, "one-more", only=True).names == ("one-more",)
 
 
 class Models:
@@ -122,33 +114,41 @@ class Node:
         saved: Remembered | None = None,
     ) -> None:
         self.records = Described("a")
-        self.records.update(choice=choice, seniority=seniority)
+        self.records.update(seniority=seniority)
         self.saved, self.models = saved or Remembered(), Models()
         self.view = view("a", gossip=self.records, saved=self.saved)
+        if choice:
+            choose(self.view, *choice.names, outgoing=choice.outgoing)
         self.served_models = ServedModels(self.view, self.models, asked, self.store)  # type: ignore[arg-type]
 
-    async def store(self, name: str, values: Mapping[str, object]) -> None:
+    async def store(self, change: Callable[[SettingsTable], SettingsTable]) -> None:
         await trio.lowlevel.checkpoint()
-        configure(self.view, name, values)
+        self.view.model_settings = change(self.view.model_settings)
+        if self.saved.full:
+            raise AccessError("storage", "No space")
 
     @property
     def chosen(self) -> ModelChoice | None:
-        return self.records.record.choice
+        return self.view.choice if self.view.model_settings.pins else None
 
 
-def test_the_option_of_the_daemon_replaces_what_was_served_once_it_has_settled() -> None:
-    node = Node(ModelChoice(3, "b", ("one", "two")), seniority=0, asked="demo")
-    node.served_models.on_change()
-    assert node.chosen == ModelChoice(3, "b", ("one", "two"))
-    node.records.update(seniority=1)
-    node.served_models.on_change()
-    assert node.chosen == ModelChoice(4, "a", ("demo",), ("one", "two"))
-
-
-def test_the_option_stops_no_model_that_was_put_beside_it() -> None:
-    node = Node(ModelChoice(3, "b", ("demo", "two")), asked="demo")
-    node.served_models.on_change()
-    assert node.chosen == ModelChoice(3, "b", ("demo", "two"))
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [
+        pytest.param(("one", "two"), ModelChoice(("demo",), ("one", "two")), id="replaces"),
+        pytest.param(("demo", "two"), ModelChoice(("demo", "two")), id="keeps-later-pins"),
+    ],
+)
+async def test_the_startup_model_is_pinned_once_the_node_has_settled(
+    clock: trio.testing.MockClock, nursery: trio.Nursery, before: tuple, after: ModelChoice
+) -> None:
+    node = Node(ModelChoice(before), seniority=0, asked="demo")
+    nursery.start_soon(node.served_models.run)
+    for seniority, expected in enumerate((ModelChoice(before), after)):
+        node.records.update(seniority=seniority)
+        node.served_models.on_change()
+        await trio.sleep(1)
+        assert node.chosen == expected
 
 
 async def test_demo_never_stands_in_for_the_option_even_after_a_restart(
@@ -193,7 +193,7 @@ async def test_demo_is_no_default_while_its_replacement_is_prepared(
 
 
 async def test_a_model_that_has_ended_is_not_said_to_go_on(clock: trio.testing.MockClock) -> None:
-    node = Node(ModelChoice(3, "b", ("one",), ("zero",)))
+    node = Node(ModelChoice(("one",), ("zero",)))
     assert (await node.served_models.pin("two")).outgoing == []
 
 
@@ -202,10 +202,9 @@ async def test_a_choice_that_cannot_be_stored_is_an_error() -> None:
     node.saved.full = True
     with pytest.raises(ChoiceError, match="nothing has changed"):
         await node.served_models.pin("acme/real", trust_code=True)
-    with pytest.raises(ChoiceError, match=r"will serve real, but .*No space"):
+    with pytest.raises(ChoiceError, match="No space"):
         await node.served_models.pin("real")
-    with pytest.raises(ChoiceError, match=r"will serve no model, but .*No space"):
-        await node.served_models.stop("real")
+    assert node.chosen == ModelChoice(("real",))
 
 
 async def test_a_model_that_does_not_exist_is_not_chosen() -> None:
@@ -241,7 +240,7 @@ async def test_a_full_disk_is_tried_again_in_a_while_and_not_with_every_change(
             await super().save(**changes)
 
     tried: list[float] = []
-    node = Node(ModelChoice(3, "b", ("one",)))
+    node = Node(ModelChoice(("one",)))
     disk = Disk()
     disk.full = True
     seen = view("a", gossip=node.records, saved=disk)
@@ -275,3 +274,10 @@ async def test_a_node_chooses_nothing_before_it_has_found_its_cluster(
     node.view.changed.notify()
     await trio.sleep(1)
     assert node.chosen is not None
+
+
+def test_a_pin_from_before_the_update_does_not_undo_an_unpin() -> None:
+    old = SettingsTable(pins=(PinEntry(5, "x", "pinned"), PinEntry(5, "y", "pinned", 1)))
+    home = old.with_choice(NOW, unpin_model(old.choice, "x"), "x")
+    laptop = old.with_choice(NOW + 9, pin_model(old.choice, "z"), "z")
+    assert home.merge(laptop).choice.names == ("y", "z")

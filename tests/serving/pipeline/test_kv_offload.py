@@ -7,6 +7,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.cluster.cache import Cache
 from pxd.executors.protocol import CacheTarget, LoadSpec, StageInfo
 from pxd.scheduler.step_window import STEP_DEADLINE_S
 from pxd.serving.pipeline.kv_cache_resizer import OFFLOAD_WAIT_S
@@ -177,7 +178,7 @@ async def test_a_conversation_is_written_before_a_cache_is_rebuilt(clock: MockCl
 
     class Preallocated(OffloadExecutor):
         async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
-            self.info = replace(await super().load(spec, progress), allocated_bytes=1)
+            self.info = replace(await super().load(spec, progress), built=Cache(1, 1))
             return self.info
 
         async def rebuild(self, target: CacheTarget) -> StageInfo:

@@ -8,6 +8,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.cluster.cache import Cache
 from pxd.cluster.plans import PipelinePlan, Plan, StagePlan
 from pxd.executors.kv_cache.budget import CacheBudget
 from pxd.executors.kv_cache.paged import PagedKVCache
@@ -78,7 +79,7 @@ class Preallocated(Budgeted):
     def _allocate(self, tokens: int) -> StageInfo:
         self.pool = Pool(tokens // BLOCK_TOKENS)
         info = with_capabilities(self.info, kv_tokens=tokens, cache_generation=self.generation)
-        return replace(info, allocated_bytes=tokens)
+        return replace(info, built=Cache(tokens, tokens))
 
 
 def blocks_of(node: ServingNode) -> list[int]:

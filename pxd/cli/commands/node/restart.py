@@ -26,10 +26,10 @@ from pxd.views.formats import format_list, sanitize
 HELP = build_help(
     "Restart pxd in place, whether it runs in a terminal, in the background or as a service. "
     "It keeps its command-line options, and picks up `pxd config` changes and updates. Other "
-    "machines take over first. Also starts a stopped service.",
+    "machines wait for it. Also starts a stopped service.",
     ("pxd restart", "this machine"),
     ("pxd restart ben", "another machine"),
-    ("pxd restart --now", "do not wait for other machines"),
+    ("pxd restart --now", "do not wait for requests"),
 )
 
 
@@ -37,7 +37,7 @@ def restart(
     name: Annotated[
         str | None, typer.Argument(metavar="MACHINE", help="A name from `pxd status`.")
     ] = None,
-    now: Annotated[bool, typer.Option("--now", help="Do not wait for other machines.")] = False,
+    now: Annotated[bool, typer.Option("--now", help="Do not wait for requests.")] = False,
     data_dir: DataDir = None,
 ) -> None:
     try:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from pxd.cli.commands.node import service, start_options
-from pxd.cluster.records import ModelChoice
+from pxd.cluster.model_choice import ModelChoice
 from pxd.identity import Ticket
 from tests.api.fakes import LiveServer
 from tests.cli.tools import pxd, write_daemon_file
@@ -77,7 +77,7 @@ def test_a_model_is_chosen_once_and_not_whenever_the_service_starts(
     server: LiveServer, manager: FakeManager, default_instance: Path
 ) -> None:
     manager.starts = lambda: write_daemon_file(default_instance, server.url)
-    server.daemon.served_models.choice = ModelChoice(7, "b", ("other",))
+    server.daemon.served_models.choice = ModelChoice(("other",))
     result = pxd("service", "install", "--model", "demo")
     assert result.exit_code == 0, result.output
     assert server.daemon.served_models.choice.names == ("demo",)

@@ -1,4 +1,4 @@
-"""Rule 9, with a real model's cost on a PC and Macs."""
+"""Rules 7 to 9, with a real model's cost on a PC and Macs."""
 
 import pytest
 from msgspec.structs import replace
@@ -40,10 +40,10 @@ async def join(leader: Leader, ram_gib: float = 0, **machines: str) -> None:
 
 
 async def restart(leader: Leader) -> Leader:
-    """Return a new leader that knows only the baselines that `leader` saves."""
+    """Return a new leader that knows only the placements that `leader` saves."""
     await ServedModels(leader.view, None, None, None)._save()
     restarted = Leader(Qwen(description), a=1)
-    await restarted.view.save(baselines=leader.view.state.baselines)
+    await restarted.view.save(preferred=leader.view.state.preferred)
     return restarted
 
 
@@ -57,7 +57,7 @@ async def test_layers_wait_for_a_slow_laptop_rather_than_go_to_a_cpu(clock: Mock
     await leader.run_for(20)
     leader.obey()
     await leader.run_for(5)
-    assert leader.plan.baselines["sums"].lacks == ("speed",)
+    assert leader.plan.preferred["sums"].lacks == ("speed",)
 
 
 @pytest.mark.parametrize("head", ["a", "b"])
@@ -65,14 +65,13 @@ async def test_context_and_split_outlast_a_restart_of_all(head: str, clock: Mock
     before = Leader(Qwen(description), a=1)
     await join(before, a="rtx-3090", b="rtx-3090")
     placement = ((head, 0, 32), ("b" if head == "a" else "a", 32, 64))
-    baseline = replace(before.plan.baselines["sums"], placement=placement)
-    before.view.plan = replace(before.plan, baselines={"sums": baseline})
+    preferred = replace(before.plan.preferred["sums"], placement=placement)
+    before.view.plan = replace(before.plan, preferred={"sums": preferred})
 
     restarted = await restart(before)
     await join(restarted, a="rtx-3090")
     assert not restarted.model().pipelines
     assert "b is offline" in restarted.reason()
-    assert "would have only" in restarted.reason()
     await join(restarted, b="rtx-3090")
     assert restarted.model().pipelines[0].placement == placement
 
@@ -88,12 +87,12 @@ async def test_a_lone_pc_that_restarts_into_a_game_is_degraded_for_as_long(
     restarted = await restart(before)
     restarted.record("a", devices=(replace(gpu, offer=1 << 30), cpu), reserved=record.reserved)
     await join(restarted)
-    assert restarted.plan.baselines["sums"].lacks == ("speed",)
+    assert restarted.plan.preferred["sums"].lacks == ("speed",)
 
     restarted.record("a", devices=(gpu, cpu))
     contexts = set()
-    for _ in range(50):
-        await restarted.run_for(0.1)
+    for _ in range(7):
+        await restarted.run_for(10)
         contexts.add(restarted.model().full_context)
     assert restarted.model().pipelines[0].placement == before.model().pipelines[0].placement
     assert max(contexts) <= MAX_RAM_CONTEXT, "the CPU's memory counts for the GPU"
@@ -121,10 +120,11 @@ async def test_a_slow_first_ping_after_a_restart_moves_no_layers(
     assert restarted.model().pipelines[0].placement == pipeline.placement
 
     await join(restarted)
+    await restarted.run_for(60)
     assert restarted.model().pipelines[0].nodes == {"a"}, "the link is still slow after the load"
 
 
-async def test_a_baseline_saved_before_it_had_images_and_pins_is_read(clock: MockClock) -> None:
+async def test_a_placement_saved_before_it_had_images_and_pins_is_read(clock: MockClock) -> None:
     saved = {
         "revision": "m",
         "options": {},
@@ -137,7 +137,7 @@ async def test_a_baseline_saved_before_it_had_images_and_pins_is_read(clock: Moc
         "is_degraded": False,
     }
     leader = Leader(Qwen(description), a=1)
-    await leader.view.save(baselines={"sums": saved})
+    await leader.view.save(preferred={"sums": saved})
     await join(leader, a="rtx-3090")
     assert leader.model().cause.machines == ("b",)
 

@@ -1,0 +1,170 @@
+"""Keeps each model's `PreferredPlacement` (rule 7 of README.md).
+
+`void_outdated` runs before a model is planned, and `observe` compares what serves with it.
+"""
+
+import math
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from pxd.cluster.causes import Lack
+from pxd.cluster.context_limits import context_limits
+from pxd.cluster.pipeline_status import pipeline_status
+from pxd.cluster.plan_memory import planned_context
+from pxd.cluster.plans import ModelPlan, Pin, PreferredPlacement
+from pxd.cluster.records import NodeRecord
+from pxd.control.describe import Description
+from pxd.control.inputs import schedulable_nodes
+from pxd.control.lapses import find_absent_machines, name_machines
+from pxd.control.moves import (
+    CLEARLY_SLOWER,
+    Candidate,
+    Candidates,
+    are_pins_settled,
+    rate_gain,
+    slower_by,
+)
+from pxd.control.pinned_caches import can_lend
+from pxd.control.snapshot import Snapshot
+from pxd.control.timers import Timers
+from pxd.scheduler.blocks import BLOCK_TOKENS
+
+UNAVAILABLE_S = 3600.0
+"""How long a preferred placement may be unavailable."""
+SAME_SIZE = 0.01
+"""Files whose sizes differ by more than this share are another model, not an update."""
+
+
+def void_outdated(
+    described: Mapping[str, Description], snapshot: Snapshot, timers: Timers
+) -> dict[str, PreferredPlacement]:
+    """Return the preferred placements, with those that are to be planned anew made void."""
+    members = snapshot.members
+    removed = {entry.name for entry in snapshot.settings.names if not entry.current}
+    result = {}
+    for name, preferred in snapshot.preferred.items():
+        if name in removed:
+            continue
+        lost = preferred.lost_machines
+        is_absent = bool(find_absent_machines(preferred.machines, members))
+        if is_absent:
+            timers.keep_running(("absent", name))  # Also while the model is not planned.
+        is_unavailable = is_absent or (preferred.lacks and not preferred.is_available)
+        if is_unavailable and timers.has_lasted(("unavailable", name), UNAVAILABLE_S):
+            lost = preferred.machines
+            preferred = preferred.void()
+        # Other pins divide the memory anew. That is no reason to forget a machine that is away.
+        have_pins_changed = set(_list_other_pins(name, snapshot)) != set(preferred.other_pins)
+        is_complete = preferred.machines.keys() <= {node.id for node in schedulable_nodes(members)}
+        if (have_pins_changed and is_complete) or _has_owner_changed(name, described, snapshot):
+            preferred = preferred.void()
+        if not find_absent_machines(lost, members) or not snapshot.dismissed.isdisjoint(lost):
+            lost = {}
+        result[name] = replace(preferred, lost_machines=lost)
+    return result
+
+
+def _has_owner_changed(name: str, described: Mapping[str, Description], snapshot: Snapshot) -> bool:
+    """Whether a model has other settings or files, or its machines other limits."""
+    preferred = snapshot.preferred[name]
+    if name in described and (spec := described[name].spec).is_known:
+        size = sum(spec.cost.layer_bytes)
+        is_similar = (
+            math.isclose(size, preferred.weight_bytes, rel_tol=SAME_SIZE)
+            and max(spec.context, preferred.options.context) >= preferred.listed_context
+            and (spec.has_vision_encoder or not preferred.has_images)
+        )
+        if spec.revision != preferred.revision and not is_similar:
+            return True
+    for node, limits in preferred.limits.items():
+        if node in snapshot.members and _format_limits(snapshot.members[node].record) != limits:
+            return True
+    has_other_options = snapshot.settings.for_model(name).options != preferred.options
+    return has_other_options or not snapshot.dismissed.isdisjoint(preferred.machines)
+
+
+def _format_limits(record: NodeRecord) -> str:
+    limits = record.memory_setting, record.max_layers, record.fixed_layers, record.tensor_parallel
+    return str(limits)[:64]
+
+
+def _list_other_pins(name: str, snapshot: Snapshot) -> tuple[Pin, ...]:
+    settings = snapshot.settings
+    others = (other for other in snapshot.choice.names if other != name)
+    return tuple(
+        Pin(pin, settings.revision_of(pin), settings.for_model(pin).options) for pin in others
+    )
+
+
+def observe(name: str, candidates: Candidates, snapshot: Snapshot) -> PreferredPlacement | None:
+    """Return the placement that serves, or the preferred one if that is clearly better."""
+    members = snapshot.members
+    model = snapshot.model(name)
+    old = snapshot.preferred.get(name)
+    current = candidates.current
+    if model is None or not model.all_pipelines:
+        return old and replace(old, lacks=())
+    if current is None or model.options != snapshot.settings.for_model(name).options:
+        return old
+    pipeline = current.plan.fastest_pipeline
+    status = pipeline_status(pipeline, members)
+    if status.is_broken:
+        return old
+    if old and not old.is_void:
+        lacks = _find_lacks(model, current, candidates.preferred, old, snapshot)
+        old = replace(old, lacks=lacks, is_available=bool(lacks and candidates.preferred))
+    if (old and old.lacks) or not status.is_ready or not are_pins_settled(name, snapshot):
+        return old
+
+    listed_context = context_limits(model, members).advertised
+    context = min(current.context, listed_context, planned_context(model))
+    context -= context % BLOCK_TOKENS
+    session_s = current.session_s
+    if old and not old.is_void:
+        # Context that only a CPU's memory adds would keep the model from returning to its GPUs.
+        cpus = {offer.id for offer in model.offers if offer.fallback}
+        uses_cpu = any(stage.device_id in cpus for stage in pipeline.stages)
+        context = old.context if uses_cpu else max(context, old.context)
+        if old.is_of(pipeline):
+            session_s = old.session_s  # New measurements alone must not change the plan.
+    return PreferredPlacement(
+        placement=pipeline.placement,
+        host_layers=pipeline.host_layers,
+        machines=name_machines(pipeline, members),
+        context=context,
+        listed_context=listed_context,
+        has_images=current.has_images,
+        session_s=session_s,
+        revision=model.spec.revision,
+        weight_bytes=sum(model.spec.cost.layer_bytes),
+        options=model.options,
+        other_pins=_list_other_pins(name, snapshot),
+        limits={node: _format_limits(members[node].record) for node in sorted(pipeline.nodes)},
+        lost_machines=old.lost_machines if old else {},
+    )
+
+
+def _find_lacks(
+    model: ModelPlan,
+    current: Candidate,
+    rated: Candidate | None,
+    preferred: PreferredPlacement,
+    snapshot: Snapshot,
+) -> tuple[Lack, ...]:
+    """Compare with the `preferred` placement, which is `rated` anew if it is available."""
+    context = context_limits(model, snapshot.members).advertised
+    # Context that is only lent is not lacking.
+    if not (model.on_demand or can_lend(model)) or "context" in preferred.lacks:
+        context = min(context, current.context)
+    lacks: list[Lack] = []
+    if context < preferred.context:
+        lacks.append("context")
+    if preferred.has_images and not current.has_images:
+        lacks.append("images")
+    is_slower = current.session_s > slower_by(CLEARLY_SLOWER, (rated or preferred).session_s)
+    # It may have moved for context or images, which come before speed.
+    has_traded = rated and rate_gain(rated, current, None)
+    if is_slower and not has_traded and not preferred.is_of(current.plan.fastest_pipeline):
+        lacks.append("speed")
+    return tuple(lacks)

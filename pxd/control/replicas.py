@@ -1,0 +1,71 @@
+"""Decides how many pipelines a model should have."""
+
+from typing import NamedTuple
+
+from pxd.cluster.pipeline_status import head_report
+from pxd.cluster.plans import ModelPlan
+from pxd.cluster.records import StageReport
+from pxd.control.moves import is_idle
+from pxd.control.snapshot import Snapshot
+from pxd.control.timers import Timers
+from pxd.wire import MAX_REPLICAS
+
+CROWDED_S = 5.0
+"""How long a model's pipelines must be crowded for it to get another one."""
+CROWDED_REQUESTS = 4
+"""So many requests on each pipeline slow each other markedly on any device."""
+CROWDED_SLOWDOWN = 1.5
+"""Fewer requests also crowd a pipeline if they slow its tokens down by this factor."""
+
+
+class ReplicaTarget(NamedTuple):
+    num_pipelines: int | None
+    """None asks for as many as fit."""
+    requests_per_pipeline: int = 0
+    """Set only if this load is the reason for adding a pipeline."""
+
+
+def choose_num_replicas(
+    wanted: ModelPlan, current: ModelPlan | None, snapshot: Snapshot, timers: Timers
+) -> ReplicaTarget:
+    """Follow `--replicas`, or else autoscale: one more while crowded, and back to one when idle."""
+    if wanted.options.replicas == MAX_REPLICAS:  # `--replicas all`
+        return ReplicaTarget(None)
+    if wanted.options.replicas:
+        return ReplicaTarget(wanted.options.replicas)
+    if current is None or not current.pipelines or is_idle(current.name, snapshot, timers):
+        return ReplicaTarget(1)
+    num_pipelines = len(current.pipelines)
+    load = _crowding_load(current, snapshot)
+    if load and timers.has_lasted(("crowded", current.name, num_pipelines), CROWDED_S):
+        return ReplicaTarget(num_pipelines + 1, requests_per_pipeline=load)
+    return ReplicaTarget(num_pipelines)
+
+
+def _crowding_load(model: ModelPlan, snapshot: Snapshot) -> int:
+    """The mean requests per pipeline if they queue or slow each other markedly, else 0."""
+    members = snapshot.members
+    heads = [head for pipeline in model.pipelines if (head := head_report(pipeline, members))]
+    if not snapshot.usage_of(model.name).running or len(heads) < len(model.pipelines):
+        return 0
+    if any(head.testing for head in heads):
+        return 0  # The requests of a self-test are no real load.
+    loads = [
+        dict(members[pipeline.head].record.loads).get(pipeline.stages[0].device, 0)
+        for pipeline in model.pipelines
+    ]
+    mean = sum(loads) // len(loads)
+    if mean >= CROWDED_REQUESTS or all(map(_is_crowded, heads, loads)):
+        return max(mean, 2)  # A record may show a queue before it shows the load.
+    return 0
+
+
+def _is_crowded(head: StageReport, requests: int) -> bool:
+    """Whether requests queue on a pipeline, or so many would slow its tokens down markedly."""
+    if head.queued:
+        return True
+    if not head.token_s or head.concurrent_requests < 2:
+        return False  # The effect of concurrency has not been measured yet.
+    # The measured share by which each further request lengthens the time per token.
+    per_request = (head.concurrent_token_s / head.token_s - 1) / (head.concurrent_requests - 1)
+    return requests > 1 and 1 + per_request * (requests - 1) >= CROWDED_SLOWDOWN

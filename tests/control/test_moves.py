@@ -1,0 +1,106 @@
+"""When a pinned model moves, with caches of both kinds."""
+
+import pytest
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.cluster.plan_memory import planned_context
+from pxd.cluster.records import Device, ModelDemand
+from pxd.executors.protocol import ModelDescription
+from tests.control.leader import GIB, Leader, Models, description, nodes
+
+CONTEXT = 65_536
+
+
+@pytest.fixture(params=["paged", "fixed"])
+def models(request: pytest.FixtureRequest) -> Models:
+    def describe(layer_bytes: int = GIB, token_bytes: int = 8192) -> ModelDescription:
+        return replace(
+            description(6, layer_bytes),
+            context=CONTEXT,
+            kv_bytes_per_token=(token_bytes,) * 6,
+            gguf=request.param == "fixed",
+        )
+
+    return Models(describe, tiny=lambda: describe(1 << 20, 4), large=lambda: describe(2 * GIB, 4))
+
+
+async def settle(leader: Leader, seconds: float = 9) -> list[list[str]]:
+    for _ in range(3):
+        await leader.run_for(seconds / 3)
+        leader.obey()
+    return nodes(leader.model().pipelines)
+
+
+def add(leader: Leader, name: str, gib: float, speed: float) -> None:
+    leader.add(name, gib)
+    leader.device(name, Device(tflops=speed, bandwidth=10 * speed, executors=("llama.cpp", "mlx")))
+
+
+async def serve_on_b(models: Models, gib: float, speed: float) -> Leader:
+    leader = Leader(models, a=0.1)
+    add(leader, "b", gib, speed)
+    await settle(leader)
+    return leader
+
+
+async def test_a_major_gain_moves_a_busy_pin_after_a_minute_whatever_is_there(
+    models: Models, clock: MockClock
+) -> None:
+    leader = await serve_on_b(models, 14, 1)
+    add(leader, "c", 20, 50)
+    leader.record("a", demands=(ModelDemand("large", 1, waiting=True),))
+    await settle(leader)
+    leader.keep_busy("sums", "large")
+    assert await settle(leader, 40) == [["b"]]
+    assert await settle(leader, 60) == [["c"]]
+
+
+async def test_a_minor_gain_waits_until_a_long_conversation_has_rested(
+    models: Models, clock: MockClock
+) -> None:
+    leader = await serve_on_b(models, 14, 2)
+    [head] = leader.cluster.members["b"].record.stages
+    leader.record("b", stages=(replace(head, held_tokens=30_000),))
+    leader.keep_busy("sums")
+    add(leader, "c", 14, 3)
+    await settle(leader, 200)
+    leader.choose("sums", "tiny")
+    assert await settle(leader, 200) == [["b"]]
+    leader.keep_busy()
+    assert await settle(leader, 590) == [["b"]]
+    assert "c" in (await settle(leader, 20))[0]
+
+
+async def test_more_context_does_not_keep_a_model_on_a_far_slower_placement(
+    models: Models, clock: MockClock
+) -> None:
+    leader = await serve_on_b(models, 11, 50)
+    add(leader, "c", 40, 1)
+    leader.record("b", drained=True)
+    assert await settle(leader) == [["c"]]
+    assert leader.plan.lacks_of("sums") == ("speed",)
+    leader.record("b", drained=False)
+    assert await settle(leader, 300) == [["b"]]
+    assert not leader.plan.lacks_of("sums")
+
+
+async def test_a_pin_during_a_drain_takes_no_context(models: Models, clock: MockClock) -> None:
+    leader = await serve_on_b(models, 20, 1)
+    add(leader, "c", 11, 1)
+    leader.record("b", drained=True)
+    leader.choose("sums", "tiny")
+    await settle(leader)
+    assert planned_context(leader.model()) == CONTEXT
+
+
+async def test_a_lower_memory_setting_is_no_temporary_loss(
+    models: Models, clock: MockClock
+) -> None:
+    leader = await serve_on_b(models, 14, 2)
+    add(leader, "b", 11, 2)
+    await settle(leader)
+    assert leader.plan.lacks_of("sums") == ("context",)
+    leader.record("b", memory_setting=11 * GIB)
+    await settle(leader)
+    assert not leader.plan.lacks_of("sums")
