@@ -107,7 +107,7 @@ class Judge(logging.Handler):
         self._lan = lan
         self._verbosity = verbosity
         self._before: Service | None = None
-        self._began_at = self._changed_at = 0.0
+        self._began_at = self._changed_at = self._loaded_at = 0.0
         self._disturbances: list[Disturbance] = []
         self._all_requests: list[Request] = []
         self._num_loads = Counter[str]()
@@ -212,6 +212,7 @@ class Judge(logging.Handler):
     def on_load(self, executor: Executor, verb: str) -> None:
         text = f"{executor.place} {verb} {executor.model}"
         self.say(f"   {text}")
+        self._loaded_at = self._world.now
         if executor.model != MAIN or not self._before:
             return
         self.counts["reloads"] += 1
@@ -487,6 +488,7 @@ class Judge(logging.Handler):
                 others
                 and not self._was_asked(KEEP_ALIVE_S + 60, for_main=False)
                 and not self._list_recent(KEEP_ALIVE_S + 60)
+                and self._world.now > self._loaded_at + KEEP_ALIVE_S + 60
             ):
                 self.fault("idle-model-stays", f"{others}; {text}")
 

@@ -271,9 +271,16 @@ class Supervisor:
             self._reporter.update(lacks_memory=isinstance(error, NoMemory))
             self._report_failure(reason, died=died)
             await workload.abort_steps("executor-died", reason)
-            await trio.sleep(pause)
+            with trio.move_on_after(pause):
+                # A machine that has come back since may have the files.
+                while not (isinstance(error, ModelError) and self._has_peer_returned(started_at)):
+                    await self._host.cluster.changed.event.wait()
             if not died:
                 self._reporter.update(state="loading", progress=0.0, reason="")
+
+    def _has_peer_returned(self, since: float) -> bool:
+        members = self._host.cluster.members.values()
+        return any(member.state == "alive" and member.since > since for member in members)
 
     def _report_failure(self, reason: str, *, died: bool) -> None:
         """Publish "restarting" if the process `died`, and "failed" after any other error."""

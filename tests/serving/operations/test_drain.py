@@ -23,7 +23,8 @@ class Node:
         self.network = hub.network(name)
         self.members = members
         members[name] = Member(NodeRecord(id=name, name=f"{name}-name"))
-        self.records, self.disk = Described(name, members), Remembered()
+        self.records = Described(name, members, lambda: seen.changed.notify())
+        self.disk = Remembered()
         self.resets, self.fallbacks = 0, Fallbacks()
         self.now, self.keeps_ready = NOW, True
         seen = view(name, gossip=self.records, saved=self.disk, clock=lambda: self.now)
