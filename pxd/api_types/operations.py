@@ -16,8 +16,11 @@ class LayoutView(msgspec.Struct, frozen=True, kw_only=True):
     requests: int
     snapshots: int
     attention_bytes: int
+    draft_bytes: int = 0
     gave_up: list[str]
     """What more memory would add."""
+    drafts: str = ""
+    """Where a loaded pipeline's draft tokens come from, and why not from a drafter."""
 
 
 class NodeRef(msgspec.Struct, frozen=True, kw_only=True):

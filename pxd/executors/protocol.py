@@ -15,7 +15,15 @@ import msgspec
 
 from pxd.cluster.cache import Cache
 from pxd.cluster.records import FastPath
-from pxd.planning.model import NO_LAYOUT, NO_SHARDING, Layout, Refusals, Sharding, Shardings
+from pxd.planning.model import (
+    NO_LAYOUT,
+    NO_SHARDING,
+    DraftCost,
+    Layout,
+    Refusals,
+    Sharding,
+    Shardings,
+)
 from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.sampling import ConstraintError
 from pxd.wire import (
@@ -185,7 +193,8 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     sharding: Sharding = NO_SHARDING
     shardings: Shardings = ()  # of all the node's executors that run the model
     mtp_bytes: int = 0  # the weights and KV of the MTP head, if the executor runs one
-    lazy_bytes: int = 0  # for this and the next two, see `ModelCost`
+    draft: DraftCost | None = None  # for this and the next three, see `ModelCost`
+    lazy_bytes: int = 0
     is_paged: bool = True
     can_snapshot: bool = False
     why_no_images: Reason = ""  # why the executor runs a vision model as text only

@@ -306,6 +306,16 @@ on is dropped first. Returns the logits ``(1, vocab)`` after the last token, and
 ``(1, hidden)`` to feed back."""
 
 
+class BlockHead(Protocol):
+    """A drafter that makes all its tokens in one pass. `position` is as for `MtpHead`."""
+
+    def read(self, hidden: NDArray[np.float32], position: int) -> None:
+        """Add tokens to its KV cache, given their `ForwardOutput.mtp_hidden`."""
+
+    def draft(self, token: int, position: int) -> NDArray[np.float32] | list[int]:
+        """Return the logits ``(drafts, vocab)`` of the tokens after `token`, or its own choice."""
+
+
 class RunnerConfig(NamedTuple):
     """What the engine needs to know about a loaded stage."""
 
@@ -319,7 +329,7 @@ class RunnerConfig(NamedTuple):
     takes_images: bool = False  # it honors `ForwardBatch.images`
     encode_image: EncodeImage | None = None  # only on a first stage that takes images
     step_tokens: int = 0  # the max tokens of a step; if 0, `worker/step_size.py` measures it
-    mtp_head: MtpHead | None = None  # only on the last stage, and not in a TP group
+    mtp_head: MtpHead | BlockHead | None = None  # only on the last stage, and not in a TP group
     keep_draft_states: Callable[[ForwardBatch, int], bool] | None = None
     """Asks the runner to keep the state after each of the next batch's n draft tokens. If it
     returns True, a `KVCache.truncate` right after that batch rolls back state, too."""

@@ -28,7 +28,7 @@ from pxd.models.read_cost import scale_cost
 from pxd.models.vision import add_vision_cost
 from pxd.planning.cost.encoders import encoder_cost, max_positions
 from pxd.planning.cost.llama_cpp_cache import add_cache_reserves, is_long_enough
-from pxd.planning.model import ExecutorRefusal, ModelCost
+from pxd.planning.model import DraftCost, ExecutorRefusal, ModelCost
 
 NON_EXPERT_BITS = 8.5
 """About how many bits per weight the GGUF file of an MoE model uses outside its experts."""
@@ -138,6 +138,10 @@ class CatalogEntry(msgspec.Struct, frozen=True):
     """An encoder's limit, if that is below the number of its positions."""
     gguf: Sequence[Repository] = ()
     """Q4_K_M or its like first, then smaller ones."""
+    draft_file: str = ""
+    """OWNER/NAME:PATH of the drafter for its GGUF files, from public mentions."""
+    draft: DraftCost | None = None
+    """An estimate. Of a built-in head, without the weights, which a file's size has."""
 
     @property
     def default_repository(self) -> Repository:
@@ -152,7 +156,7 @@ class CatalogEntry(msgspec.Struct, frozen=True):
             text_config = self.config.get("text_config", self.config)
             is_looped = "loop_config" in text_config
             cuts = () if is_looped else _estimate_gguf_cuts(cost, self.config["model_type"])
-            cost = replace(cost, splits=cuts)
+            cost = replace(cost, splits=cuts, draft=self.draft)
             # With hyper-connections, several residual streams pass from layer to layer.
             num_streams = text_config.get("hc_mult") or text_config.get("hc_count", 1)
             width = cost.hidden_size * num_streams
@@ -246,6 +250,14 @@ def find_catalog_entry(name: str) -> CatalogEntry | None:
     name = normalize_model_name(name).lower()
     entries = [entry for entry in catalog() if name in (entry.name, entry.name.partition(":")[0])]
     return entries[0] if len(entries) == 1 else None
+
+
+def find_draft_file(repository: str) -> str:
+    """Return `CatalogEntry.draft_file` for any GGUF file of OWNER/NAME; empty if there is none."""
+    for entry in catalog():
+        if any(gguf.id.lower().startswith(f"{repository.lower()}:") for gguf in entry.gguf):
+            return entry.draft_file
+    return ""
 
 
 def expand_quantized_name(name: str) -> str:

@@ -28,6 +28,7 @@ from pxd.models.families.table import family_of
 from pxd.models.formats import gguf
 from pxd.models.formats.safetensors import TensorInfo
 from pxd.models.gguf.directory import (
+    DRAFT_FILE,
     LAZY_TABLE,
     MMPROJ,
     MTP_HEAD,
@@ -118,6 +119,7 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
     """The weights files that are here. The first part of a GGUF model may have no tensors."""
     missing: tuple[str, ...]
     incomplete_tensors: frozenset[str] = frozenset()
+    has_draft_file: bool = False
     yarn: Yarn | None = None
     """The rope scaling that was asked for, and that `context` includes."""
 
@@ -237,8 +239,8 @@ class ModelFiles(msgspec.Struct, frozen=True, kw_only=True):
         if vision and is_first:
             wanted |= self.vision_tensors
         from_gguf = self.format == "gguf"
-        # The last stage may use the embedding as `lm_head`, or to embed an MTP head's input.
-        last_needs_embedding = self.may_tie or self._has_mtp_head
+        # The last stage may use the embedding as `lm_head`, or to embed a drafter's input.
+        last_needs_embedding = self.may_tie or self._has_mtp_head or self.has_draft_file
         for tensor, file in self.shards.items():
             layer = layer_number(tensor, self.layer_prefix)
             if file == MMPROJ:
@@ -376,6 +378,7 @@ def _describe_gguf(directory: Path, config: ModelConfig) -> ModelFiles:
         has_exact_sizes=True,
         present_files=tuple(headers),
         missing=(),
+        has_draft_file=(directory / DRAFT_FILE).is_symlink(),
         incomplete_tensors=_read_incomplete_tensors(directory),
     )
 

@@ -293,7 +293,8 @@ class StageSizes:
         cache_bytes = round_up_to_blocks(tokens) * token_bytes + 2 * state_bytes
         if layout == NO_LAYOUT:
             return cache_bytes
-        return max(cache_bytes, self._llama_context_bytes(start, end, tokens, layout))
+        draft_bytes = layout.draft_bytes if end == self.model.layers else 0
+        return draft_bytes + max(cache_bytes, self._llama_context_bytes(start, end, tokens, layout))
 
     def _llama_context_bytes(self, start: int, end: int, tokens: int, layout: Layout) -> int:
         """Return what llama.cpp takes for a layout, beyond what plans count for any stage."""

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from msgspec.structs import replace
 
 from pxd.planning.cost.llama_cpp_cache import CPU_BATCH, bare_state_bytes
-from pxd.planning.model import NO_LAYOUT, Layout, MemoryKind, ModelCost
+from pxd.planning.model import MAX_SIZE, NO_LAYOUT, Layout, MemoryKind, ModelCost
 from pxd.scheduler.cache_sizes import HOUSEHOLD_REQUESTS
 from pxd.wire import MAX_MTP_TOKENS
 
@@ -30,6 +30,7 @@ _FIRST_STEPS = (("requests", 2), ("batch", 256), ("batch", 512))
 _SNAPSHOTS = (("snapshots", MAX_MTP_TOKENS),)
 _LARGE_BATCHES = (("batch", 1024), ("batch", FULL_BATCH))
 _LAST_STEPS = (
+    ("draft_bytes", MAX_SIZE),
     *(("requests", count) for count in (3, HOUSEHOLD_REQUESTS, 8, 16, 31, MAX_REQUESTS)),
     *(("attention_bytes", mib << 20) for mib in (256, 512, 1024, 1536)),
 )

@@ -36,10 +36,14 @@ def choose_layout(problem: Problem, placement: Placement) -> Layout:
 def wanted_layout(
     inputs: PlanInputs, placement: Placement, host_layers: Sequence[int], context: int
 ) -> Layout:
-    """Return the `full_layout`, with no larger batch than this pipeline's scheduler will send."""
+    """Return the `full_layout`, with the batch and the drafter that this pipeline can use."""
     layout = full_layout(inputs.model, context)
     if not layout.batch:
         return layout
+    draft = inputs.model.draft
+    _, last_start, _ = placement[-1]
+    if draft and last_start <= draft.first_layer:
+        layout = replace(layout, draft_bytes=draft.memory_bytes)
     return replace(layout, batch=min(layout.batch, estimate_batch(inputs, placement, host_layers)))
 
 

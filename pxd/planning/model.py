@@ -171,6 +171,16 @@ class VisionCost(msgspec.Struct, frozen=True):
     """The part of that for recent ones; see `SchedulerConfig.image_cache_bytes`."""
 
 
+class DraftCost(msgspec.Struct, frozen=True):
+    """A drafter that the last stage loads only if its `Layout` has room for it."""
+
+    memory_bytes: Size
+    file_bytes: Size
+    """Of its own file, which is stored with the last layer."""
+    first_layer: Layer
+    """It reads layers from this one on, so the last stage must have those."""
+
+
 class ModelCost(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
     """Exact sizes of a model; layers need not be equal.
 
@@ -213,6 +223,7 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
     """None if no vision encoder is loaded."""
     mtp_bytes: Size = 0
     """What an MTP head takes on the last stage. A plain step does not read it."""
+    draft: DraftCost | None = None
     lazy_bytes: Size = 0
     """A large lookup table, such as of n-grams, which is no part of `total_bytes`. llama.cpp reads
     its rows from the disk if it runs the whole file. Otherwise the first stage holds it in RAM."""
@@ -231,6 +242,10 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
     def file_bytes(self) -> int:
         """The size of the language model's weights in its files."""
         return self.total_bytes - self.reserve_bytes + self.lazy_bytes
+
+    @property
+    def draft_file_bytes(self) -> int:
+        return self.draft.file_bytes if self.draft else 0
 
     @property
     def vision_bytes(self) -> int:
@@ -330,6 +345,8 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
     """llama.cpp: the earlier recurrent states of each request, to roll back draft tokens."""
     attention_bytes: Size = 0
     """MLX: further working memory, with which prompts are read in longer passes."""
+    draft_bytes: Size = 0
+    """llama.cpp: for `ModelCost.draft`. Only the last stage takes them."""
 
 
 NO_LAYOUT = Layout()

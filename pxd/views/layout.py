@@ -3,11 +3,13 @@
 from collections.abc import Iterator, Sequence
 
 from pxd.api_types.operations import LayoutView
+from pxd.cluster.records import FastPath
 from pxd.planning.layout import layout_on
 from pxd.planning.model import Layout, Placement
 from pxd.planning.result import PlanInputs
 from pxd.planning.tensor_parallel.groups import parse_group_id
 from pxd.scheduler.cache_sizes import HOUSEHOLD_REQUESTS
+from pxd.scheduler.capabilities import Capabilities
 from pxd.views.formats import format_size, pluralize
 
 
@@ -25,12 +27,15 @@ def make_layout_view(
     for (node_id, _, _), layout in zip(placement, stages, strict=True):
         first_rank, _ = parse_group_id(node_id)[0]
         gave_up += _list_missing(layout, layout_on(wanted, kinds.get(first_rank, "cpu")))
+    if stages[-1].draft_bytes < wanted.draft_bytes:
+        gave_up.append("its drafter")
     return LayoutView(
         context=context,
         batch=min(layout.batch for layout in stages),
         requests=requests,
         snapshots=min(layout.snapshots for layout in stages),
         attention_bytes=max(layout.attention_bytes for layout in stages),
+        draft_bytes=stages[-1].draft_bytes,
         gave_up=list(dict.fromkeys(gave_up)),
     )
 
@@ -46,6 +51,16 @@ def _list_missing(layout: Layout, wanted: Layout) -> Iterator[str]:
         yield "full passes for long prompts"
 
 
+def explain_drafts(capabilities: Capabilities, last_stage: Sequence[FastPath]) -> str:
+    """Say where a pipeline's draft tokens come from."""
+    if not capabilities.can_rollback:
+        return "none, as its engine cannot undo them"
+    if capabilities.has_mtp:
+        return "from its drafter, and by prompt lookup"
+    reasons = (path.reason for path in last_stage if path.name == "mtp")
+    return "no drafter runs; " + next(reasons, "it was pulled without one that its engine can read")
+
+
 def format_layout(view: LayoutView) -> str:
     parts = [f"context of {view.context:,} tokens"]
     if view.batch:
@@ -54,6 +69,8 @@ def format_layout(view: LayoutView) -> str:
         parts.append(f"{pluralize(view.requests, 'request')} at once")
     if view.snapshots:
         parts.append(f"{pluralize(view.snapshots, 'snapshot')} for drafts")
+    if view.draft_bytes:
+        parts.append(f"{format_size(view.draft_bytes)} for its drafter")
     if view.attention_bytes:
         parts.append(f"{format_size(view.attention_bytes)} for reading long prompts")
     text = ", ".join(parts)

@@ -143,6 +143,6 @@ def reason_without_progress(status: ClusterStatus, model: ModelView) -> str:
 
 
 def _format_speculation(view: SpeculationView) -> str:
-    method = "MTP and prompt lookup" if view.mtp else "prompt lookup"
+    method = "its drafter and prompt lookup" if view.mtp else "prompt lookup"
     gain = f": {view.tokens_per_step:.1f} tokens per step" if view.tokens_per_step else ""
     return f"speculative decoding with {method}{gain}"

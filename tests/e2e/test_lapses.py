@@ -5,6 +5,7 @@ import signal
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
 
 import httpx
@@ -13,6 +14,8 @@ import pytest
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests.executors.llama_cpp.tiny import tiny_gguf
+from tests.executors.llama_cpp.tiny_drafters import LAYERS, write_with_drafter
+from tests.support.markers import extended_except
 from tests.support.netns import lan, needs_netns
 from tests.support.tiny_models import make_tiny_model
 
@@ -134,3 +137,37 @@ def test_disturbed_answers_have_the_tokens_of_undisturbed_ones(
         for lapse, victim in ((reset, tail), (reset, middle), (nap, head), (nap, tail)):
             assert check(lapse, victim) < 2 * BLOCK_TOKENS, f"{lapse.__name__} of {victim.name}"
         assert check(lose_kv_unseen, tail) > 2 * BLOCK_TOKENS
+
+
+@pytest.mark.parametrize("kind", extended_except(["mtp", "dflash", "dspark"], "dspark"))
+def test_a_draft_file_reaches_the_last_stage_and_changes_no_answer(
+    kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("llama_cpp")
+    monkeypatch.setattr(Daemon, "_hardware", b"")
+    model = str(write_with_drafter(kind, tmp_path / "model"))
+    names = (*NAMES, "dora")
+    with lan(names) as machines, ExitStack() as stack:
+
+        def start(index: int, *options: str, join: str | None = None) -> Daemon:
+            options = ("--executor", "llama.cpp", *options)
+            daemon = Daemon(tmp_path, names[index], *options, join=join, machine=machines[index])
+            stack.callback(daemon.end)
+            return daemon
+
+        plain = start(2, "--model", model, "--speculate", "off")
+        [served] = plain.wait_status(serving_on(1), "served whole")["models"]
+        assert "--speculate is off" in plain.pxd("show", served["name"]).stdout
+        expected = stream_answer(plain)
+        whole = start(3, "--model", model)
+        limit = ("--max-layers", str(LAYERS * 2 // 3))
+        first = start(0, "--model", model, *limit)
+        second = start(1, *limit, join=first.ticket())
+        first.wait_status(serving_on(2), "served split")
+        whole.wait_status(serving_on(1), "served whole")
+        for daemon in (whole, first):
+            assert "Drafts: from its drafter" in daemon.pxd("show", served["name"]).stdout
+            assert stream_answer(daemon) == expected
+            assert count_uncached(daemon, PROMPT) < 2 * BLOCK_TOKENS
+            assert stream_answer(daemon, partial(count_uncached, daemon, IDLE_PROMPT)) == expected
+        assert stream_answer(first, lambda: reset(second, [first])) == expected

@@ -62,3 +62,9 @@ def test_mlx_gets_working_memory_before_more_context_but_only_for_one_pass() -> 
 def test_no_batch_is_reserved_that_a_slow_stage_would_not_get() -> None:
     layout = plan_layout("qwen3.8:27b", "rtx-3060", "m4-pro-24")
     assert (layout.batch, layout.requests, layout.gave_up) == (512, 4, [])
+
+
+def test_a_drafter_gets_only_memory_that_the_context_leaves() -> None:
+    assert plan_layout("qwen3.8-flash-next", "dgx-spark").draft_bytes
+    assert plan_layout("deepseek-v4:flash", "m4-max-128", "m4-max-128").draft_bytes
+    assert "its drafter" in plan_layout("deepseek-v4:flash", "m4-max-128").gave_up

@@ -6,9 +6,9 @@ from pathlib import Path
 import pytest
 
 from pxd.cluster.model_names import normalize_model_name
-from pxd.models.catalog import candidate_repositories
+from pxd.models.catalog import candidate_repositories, find_draft_file
 from pxd.models.errors import NoSuchModel
-from pxd.models.gguf.directory import MMPROJ
+from pxd.models.gguf.directory import DRAFT_FILE, MMPROJ
 from pxd.store.importers.hub import import_hub
 from tests.executors.llama_cpp import tiny
 from tests.models.fake_hub import local_hub
@@ -61,3 +61,21 @@ def test_a_short_name_may_lack_its_only_size_or_have_a_quantization() -> None:
     assert candidate_repositories("qwen3") == ["qwen3"]
     for name in ("qwen3.6:35b-q8_0", "qwen3.6:35b-a3b-q8_0"):
         assert candidate_repositories(name) == ["unsloth/Qwen3.6-35B-A3B-MTP-GGUF:Q8_0"]
+
+
+def test_the_next_pull_adds_the_catalogs_draft_file_unless_it_is_damaged(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    name = "unsloth/gemma-4-26B-A4B-it-GGUF"
+    draft_repository, _, path = find_draft_file(name).partition(":")
+    write_gguf(tmp_path / "model/M-Q8_0.gguf")
+    draft_file = write_gguf(tmp_path / "draft" / path, architecture="dflash")
+    repositories = {name: tmp_path / "model", draft_repository: draft_file.parent}
+    with local_hub({name: repositories[name]}, monkeypatch):
+        source, old = import_hub(name)
+    with local_hub(repositories, monkeypatch):
+        _, new = import_hub(source, previous=old.manifest)
+    assert new.manifest.hub_paths == old.manifest.hub_paths | {DRAFT_FILE: path}
+    draft_file.write_bytes(draft_file.read_bytes()[:100])
+    with local_hub(repositories, monkeypatch):
+        assert import_hub(source)[1].manifest.revision == old.manifest.revision

@@ -62,6 +62,7 @@ class ContextAllocator:
         spare_bytes: int,
         min_batch: int,
         snapshots: bool,
+        draft_bytes: int = 0,
     ) -> None:
         """Prepare for `allocate`. This takes no memory yet.
 
@@ -71,6 +72,7 @@ class ContextAllocator:
             spare_bytes: What the plan counts for weights that are not on the device.
             min_batch: The most tokens that must run in one call, such as an image's.
             snapshots: Whether llama.cpp may roll back recurrent state.
+            draft_bytes: What a `DraftModel` takes. The runner loads it, if the layout has room.
         """
         self._model = model
         self._options = options
@@ -78,6 +80,7 @@ class ContextAllocator:
         self._compute_bytes = compute_bytes
         self._min_batch = min_batch
         self._can_snapshot = snapshots
+        self._draft_bytes = draft_bytes
         self._state_bytes = sum(sizes.state_bytes)
         simulate = lru_cache(lambda size: simulate_context_bytes(simulated, size, options))
         self._fitter = CacheFitter(
@@ -139,6 +142,8 @@ class ContextAllocator:
             )
         snapshots = layout.snapshots if self._can_snapshot else 0
         layout = replace(layout, batch=min(layout.batch, max_batch()), snapshots=snapshots)
+        if layout.draft_bytes or target.layout == NO_LAYOUT:
+            layout = replace(layout, draft_bytes=self._draft_bytes)
         return replace(target, kv_bytes=kv_bytes, context=context, layout=layout)
 
     def _to_context_size(self, allocation: Allocation) -> ContextSize:

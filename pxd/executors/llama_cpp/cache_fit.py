@@ -115,7 +115,7 @@ class CacheFitter:
 
     def device_bytes(self, allocation: Allocation) -> int:
         """Return the bytes that an allocation takes of the memory that holds the layers."""
-        nbytes = self.context_bytes(allocation)
+        nbytes = self.context_bytes(allocation) + allocation.layout.draft_bytes
         return nbytes if self.has_vram else nbytes + self._checkpoint_bytes(allocation)
 
     def kv_budget_used(self, allocation: Allocation, target: CacheTarget) -> int:
@@ -125,7 +125,8 @@ class CacheFitter:
             # Beside a discrete GPU, checkpoints count only beyond their own budget on the host.
             nbytes += max(0, self._checkpoint_bytes(allocation) - target.host_bytes)
         # Working memory that a small batch leaves is not for KV.
-        return max(nbytes, allocation.tokens * sum(self.sizes.kv_bytes_per_token))
+        kv_bytes = allocation.tokens * sum(self.sizes.kv_bytes_per_token)
+        return max(nbytes, kv_bytes + allocation.layout.draft_bytes)
 
 
 def _grow(

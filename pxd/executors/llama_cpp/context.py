@@ -11,7 +11,7 @@ outgoing ones. MTP is multi-token prediction, which llama.cpp calls "nextn".
 
 import ctypes
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple
 
@@ -58,6 +58,7 @@ class ContextOptions(NamedTuple):
     op_offload: bool = True  # whether a GPU computes long batches with the host's weights
     is_mtp: bool = False  # it runs the MTP head instead of the layers
     feeds_mtp: bool = False  # it provides `LlamaContext.mtp_hidden`
+    lender: int | None = None  # the `llama_context` whose embeddings and `lm_head` DFlash may use
 
 
 class ContextSize(NamedTuple):
@@ -130,12 +131,21 @@ class LlamaContext:
             snapshots=snapshots, batch=batch, outputs=min(size.outputs, batch)
         )
         self._buffers = _BatchBuffers(batch)
+        self._drafter_layers: Sequence[int] = ()
         if options.feeds_mtp or self.ports.reads_tokens:
             self.keep_all_rows()
 
     def keep_all_rows(self) -> None:
         """Have the last layer compute all tokens, as for an MTP head, and not only the outputs."""
         llama.llama_set_embeddings_nextn(self.pointer, True, False)  # on, and not masked
+
+    def feed_drafter(self, layers: Sequence[int], *, is_on: bool = True) -> None:
+        """Have `mtp_hidden` return the inputs of `layers` or, without any, the final state."""
+        for layer in {*self._drafter_layers, *layers}:
+            llama.llama_set_embeddings_layer_inp(self.pointer, layer, layer in layers)
+        self._drafter_layers = layers
+        keeps_all_rows = self.ports.reads_tokens or (is_on and not layers)
+        llama.llama_set_embeddings_nextn(self.pointer, keeps_all_rows, False)
 
     @cached_property
     def paged_kv(self) -> int | None:
@@ -205,7 +215,11 @@ class LlamaContext:
         return logits[batch.outputs], normed
 
     def mtp_hidden(self, tokens: int) -> Floats:
-        """Return the MTP head's input ``(tokens, hidden)`` after a batch. Needs `feeds_mtp`."""
+        """Return a drafter's input ``(tokens, width)`` after a batch; see `feed_drafter`."""
+        if layers := self._drafter_layers:
+            shape = tokens, self.model.hidden_size
+            inputs = (llama.llama_get_embeddings_layer_inp(self.pointer, layer) for layer in layers)
+            return np.hstack([np.ctypeslib.as_array(values, shape) for values in inputs])
         view = self._read_output(llama.llama_get_embeddings_nextn, tokens, self.model.output_size)
         return view.copy()
 
@@ -245,7 +259,7 @@ class LlamaContext:
         positions = batch.positions
         is_embedded = inputs.ndim == 2
         # DeepStack models take wider inputs than their hidden states; text has zeros there.
-        if is_embedded and (missing := self.model.input_size - inputs.shape[1]):
+        if is_embedded and (missing := self.model.input_size - inputs.shape[1]) > 0:
             inputs = np.pad(inputs, ((0, 0), (0, missing)))
         if is_embedded and self.model.has_mrope:
             # M-RoPE takes four positions per embedding. The first also addresses the KV cell,
@@ -341,6 +355,7 @@ def _build_context_params(size: ContextSize, options: ContextOptions) -> Any:
     params.swa_full = False
     params.pooling_type = options.pooling
     params.embeddings = bool(options.pooling)
+    params.ctx_other = options.lender
     params.op_offload = options.op_offload
     if not options.flash_attention:
         params.flash_attn_type = llama.LLAMA_FLASH_ATTN_TYPE_DISABLED

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from pxd.executors.checks.cached_results import run_once
 from pxd.executors.llama_cpp.context import ContextOptions
+from pxd.executors.llama_cpp.draft_model import DraftModel
 from pxd.executors.llama_cpp.library import llama
 from pxd.executors.llama_cpp.model import simulate
 from pxd.executors.llama_cpp.mtp_head import mtp_bytes
@@ -38,7 +39,10 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
     files = open_files(path, variant)
     header = read_model_header(path)
     model = simulate(header)
-    sizes = measure_layers(model, header, ContextOptions(variant.kv_bits, files.yarn))
+    options = ContextOptions(variant.kv_bits, files.yarn)
+    sizes = measure_layers(model, header, options)
+    head_bytes = mtp_bytes(header, sizes)
+    drafter = DraftModel(path, options)
     if model.layers > files.layers:
         splits = Splits(why_whole="its layers run several times for each token")
     elif model.has_tokenizer:  # A stage's header has none.
@@ -79,7 +83,8 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         layer_bytes=layer_bytes,
         embedding_bytes=embedding_bytes,
         lm_head_bytes=lm_head_bytes,
-        mtp_bytes=mtp_bytes(header, sizes),
+        mtp_bytes=head_bytes,
+        draft=None if head_bytes else drafter.measure(model, sizes),
         lazy_bytes=files.lazy_bytes,
         is_paged=sizes.is_paged,
         can_snapshot=sizes.can_snapshot,

@@ -6,6 +6,7 @@ layers as a small model, and *ports*: the tensors at which hidden states enter a
 model. Here, `header` is always the whole file's header, and `stage` is the one that is loaded.
 
 The last stage also loads the multi-token prediction (MTP) head, if the file has one that fits.
+For other drafters, see `draft_model.py`.
 """
 
 import os
@@ -25,6 +26,7 @@ from pxd.executors.checks.fast_paths import (
 from pxd.executors.client.unusable_gpu import fail_if_gpu_required
 from pxd.executors.llama_cpp.allocator import ContextAllocator
 from pxd.executors.llama_cpp.context import ContextOptions
+from pxd.executors.llama_cpp.draft_model import DraftModel
 from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_dedicated_vram, llama
 from pxd.executors.llama_cpp.model import (
     Embedding,
@@ -127,6 +129,8 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         has_mtp = try_fast_path("mtp", check)
         if has_mtp:
             stage = stage_with_mtp
+    drafter = DraftModel(path, options, spec.start)
+    draft_cost = drafter.measure(simulated, layer_sizes) if is_last and not mtp_head_bytes else None
 
     source = sorted(path.glob(WEIGHTS)) if stage is header else stage
     host_layers = spec.host_layers + 1 if has_mtp_on_host else spec.host_layers
@@ -148,6 +152,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         # Image tokens that attend to each other must run in one call.
         min_batch=projector.max_tokens if projector and projector.bidirectional else 0,
         snapshots=layer_sizes.can_snapshot and use_fast_path("state-snapshots"),
+        draft_bytes=draft_cost.memory_bytes if draft_cost else 0,
     )
     # If llama.cpp has no embedding table on the first stage, pxd looks up the tokens itself.
     has_vocabulary = is_whole or ports.reads_tokens
@@ -161,6 +166,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         projector=projector,
         encode_image=encoder,
         mtp_head=mtp_head,
+        drafter=drafter if draft_cost else None,
     )
 
 

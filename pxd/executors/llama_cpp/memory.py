@@ -44,12 +44,11 @@ def find_paged_kv(memory: int, *, has_state: bool) -> int | None:
     return memory if is_plain and not has_state else None
 
 
-def is_indexed_hybrid(memory: int) -> bool:
-    """Whether `memory` has recurrent state, KV and an indexer's keys, as Qwen3.8-Flash-Next has.
-
-    Its sequences are copied only whole, but their last positions can be removed.
-    """
-    return _is_instance(memory, "llama_memory_hybrid_idx")
+def can_remove_last_positions(memory: int) -> bool:
+    """Whether sequences that are copied only whole can still be shortened, as those of
+    Qwen3.8-Flash-Next and DeepSeek V4 can."""
+    classes = ("llama_memory_hybrid_idx", "llama_kv_cache_dsv4")
+    return any(_is_instance(memory, name) for name in classes)
 
 
 def _call_getter(this: int, class_name: str, method: str) -> int:

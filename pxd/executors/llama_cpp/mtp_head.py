@@ -16,7 +16,7 @@ from pxd.executors.llama_cpp.model import Embedding, LlamaModel
 from pxd.executors.llama_cpp.stage_header import count_layers
 from pxd.executors.llama_cpp.stage_ports import StagePorts
 from pxd.executors.worker.mtp import MAX_MTP_BATCH
-from pxd.models.formats.gguf import GgufHeader
+from pxd.models.formats.gguf import GgufHeader, GgufTensor
 from pxd.planning.cost.llama_cpp_cache import LayerSizes
 from pxd.wire import MTP_CONTEXT
 
@@ -36,18 +36,20 @@ ARCHITECTURES = (
 _SEQUENCE = 0
 
 
-def mtp_bytes(header: GgufHeader, sizes: LayerSizes) -> int:
-    """Return the bytes of the MTP head's weights and KV; 0 if there is none that pxd can run."""
+def head_tensors(header: GgufHeader) -> dict[str, GgufTensor]:
+    """Return the tensors of a file's MTP head; none unless it has exactly one."""
     block = f"blk.{count_layers(header)}."
-    if (
-        header.architecture not in ARCHITECTURES
-        or header.setting("nextn_predict_layers") != 1
-        or f"{block}nextn.eh_proj.weight" not in header.tensors
-    ):
+    has_one = header.setting("nextn_predict_layers") == 1
+    if not has_one or f"{block}nextn.eh_proj.weight" not in header.tensors:
+        return {}
+    return {name: tensor for name, tensor in header.tensors.items() if name.startswith(block)}
+
+
+def mtp_bytes(header: GgufHeader, sizes: LayerSizes) -> int:
+    """Return the bytes of weights and KV of an MTP head that loads with the layers; else 0."""
+    weight_bytes = sum(tensor.nbytes for tensor in head_tensors(header).values())
+    if header.architecture not in ARCHITECTURES or not weight_bytes:
         return 0
-    weight_bytes = sum(
-        tensor.nbytes for name, tensor in header.tensors.items() if name.startswith(block)
-    )
     # Count its KV per token as that of the largest decoder layer.
     return weight_bytes + MTP_CONTEXT * max(sizes.kv_bytes_per_token)
 

@@ -15,8 +15,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.executors.batch_images import BatchImages
+from pxd.executors.checks.fast_paths import record_fast_path
 from pxd.executors.llama_cpp.allocator import ContextAllocator
 from pxd.executors.llama_cpp.context import Batch, ContextSize, Floats, LlamaContext
+from pxd.executors.llama_cpp.draft_model import DraftHead, DraftModel
 from pxd.executors.llama_cpp.library import count_cores
 from pxd.executors.llama_cpp.model import Embedding
 from pxd.executors.llama_cpp.mtp_head import LlamaMtpHead
@@ -83,19 +85,22 @@ class LlamaRunner:
         projector: Projector | None,
         encode_image: EncodeImage | None,
         mtp_head: LlamaMtpHead | None,
+        drafter: DraftModel | None,
     ) -> None:
         """Allocate the KV cache.
 
         Args:
             embedding: For a first stage whose model was loaded without the vocabulary.
             projector: If given, the stage takes images.
+            drafter: In place of `mtp_head`. It is loaded with each cache that leaves room for it.
         """
         self._allocator = allocator
         self.kv_cache = allocator.allocate(target)
         self.ops = NumpyOps()
         self._layers = layers
         self._embedding = embedding
-        self._mtp_head = mtp_head
+        self._mtp_head: DraftHead | None = mtp_head
+        self._drafter = drafter
         model = self._context.model
         self._threads = ThreadCount(count_cores()).starting_at_half()
         self._has_mrope = projector is not None and projector.uses_mrope
@@ -115,14 +120,30 @@ class LlamaRunner:
             keep_draft_states=self._keep_draft_states,
             rebuild_cache=self._rebuild_cache,
         )
+        self._load_drafter()
 
     @property
     def _context(self) -> LlamaContext:
         return self.kv_cache.context
 
     def _rebuild_cache(self, target: CacheTarget) -> None:
+        if self._drafter is not None:
+            self._set_head(None)
         self._context.close()  # There may be no memory for two.
         self.kv_cache = self._allocator.allocate(target)
+        self._load_drafter()
+
+    def _load_drafter(self) -> None:
+        if self._drafter is None:
+            return
+        if self.kv_cache.spec.built.layout.draft_bytes:
+            self._set_head(self._drafter.load(self._context))
+        else:
+            record_fast_path("mtp", "the context leaves no memory for its drafter")
+
+    def _set_head(self, head: DraftHead | None) -> None:
+        self._mtp_head = head
+        self.config = self.config._replace(mtp_head=head)
 
     def input_width(self, _dtype: DType) -> int:
         return self._input_width

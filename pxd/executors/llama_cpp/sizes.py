@@ -16,7 +16,7 @@ from pxd.executors.llama_cpp.context import (
     LlamaContext,
 )
 from pxd.executors.llama_cpp.library import find_gpus, find_viewed_tensors, ggml, llama
-from pxd.executors.llama_cpp.memory import is_indexed_hybrid
+from pxd.executors.llama_cpp.memory import can_remove_last_positions
 from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.llama_cpp.stage_header import count_layers
 from pxd.executors.llama_cpp.tensor_names import is_cache_name, parse_layer_index
@@ -79,7 +79,7 @@ def measure_layers(model: LlamaModel, header: GgufHeader, options: ContextOption
         kv_bytes_per_token += _assign_unused_bytes(unused_per_token, small)
     is_paged = context.paged_kv is not None
     can_snapshot = False
-    if model.is_recurrent and (is_paged or is_indexed_hybrid(context.memory)):
+    if model.is_recurrent and (is_paged or can_remove_last_positions(context.memory)):
         # Ask for one snapshot. llama.cpp grants none if the architecture cannot roll back.
         with_snapshot = ContextSize(CELL_PADDING, 1, snapshots=1)
         can_snapshot = _simulate_context(model, with_snapshot, options).size.snapshots > 0

@@ -59,7 +59,7 @@ from pxd.executors.runner import ForwardBatch, ForwardOutput, KVCache, ModelRunn
 from pxd.executors.sampling.sampler import Sampler
 from pxd.executors.worker.async_decode import AsyncDecoder, open_async_decoder
 from pxd.executors.worker.draft_rollback import DraftRollback, Replay
-from pxd.executors.worker.mtp import MtpDrafter
+from pxd.executors.worker.mtp import Drafter, open_drafter
 from pxd.executors.worker.request_state import RequestState
 from pxd.executors.worker.step_checks import (
     check_copies,
@@ -117,7 +117,7 @@ class Engine:
         """Encodings by `ImageSpan.digest`. `ImageThread` adds and evicts them as the head says."""
         self._offloader: KVOffloader | None = None
         self._async_decoder: AsyncDecoder | None = None
-        self._mtp: MtpDrafter | None = None
+        self._mtp: Drafter | None = None
         self._session: int | None = None  # whose KV the cache holds
         self._cache_limits: CacheLimits | None = None
         self._cache_generation = 0
@@ -137,8 +137,7 @@ class Engine:
         )
         self._checkpoints = StateCheckpoints(runner.kv_cache, self._requests)
         self._async_decoder = self._create_async_decoder(runner, self._sampler)
-        if runner.config.mtp_head is not None:
-            self._mtp = MtpDrafter(runner.config.mtp_head, self._sampler)
+        self._mtp = open_drafter(runner.config.mtp_head, self._sampler)
         if spec.offload_bytes:
             self._offloader = open_offloader(
                 spec, runner.kv_cache, self._checkpoints, self._requests, self._report
@@ -266,7 +265,9 @@ class Engine:
             raise ExecutorError("there is no KV cache to rebuild")
         self._end_session(runner)
         self.runner = None  # If this fails, no step may reach the cache that it has freed.
+        self._mtp = None  # Its head may be freed with the cache.
         runner.config.rebuild_cache(target)
+        self._mtp = open_drafter(runner.config.mtp_head, self._sampler)
         self.runner = runner
         self._cache_generation += 1
         self._checkpoints = StateCheckpoints(runner.kv_cache, self._requests)
@@ -536,7 +537,7 @@ class Engine:
     def _run_mtp(
         self,
         runner: ModelRunner,
-        mtp: MtpDrafter,
+        mtp: Drafter,
         step: Step,
         output: ForwardOutput,
         results: list[StepSample],

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.executors.runner import MtpHead
+from pxd.executors.runner import BlockHead, MtpHead
 from pxd.executors.sampling.array_ops import Array
 from pxd.executors.sampling.sampler import Sampler
 from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, Drafts, NewRequest, Row, SamplingParams
@@ -75,26 +75,75 @@ class MtpDrafter:
         return output
 
     def draft(self, token: int, count: int, params: SamplingParams) -> Drafts:
-        """Draft `count` tokens to follow `token`, which was sampled after the added ones.
-
-        They are sampled with the request's own noise, so that more of them are accepted.
-        """
+        """Draft `count` tokens to follow `token`, which was sampled after the added ones."""
         start_time = time.monotonic()
         tokens = []
         # `token` is at `_next_position` in the request, and at `_num_cached` in the head's cache
         # once the queue has run. Draft number `index` is that many positions further in both.
-        # The request id 0 is a dummy.
-        state = self._sampler.open(NewRequest(0, _strip_history_params(params)))
         logits, hidden = self._run_queued_tokens(len(self._queued_tokens), [token])
         for index in range(1, count + 1):
-            [sampled] = self._sampler.sample(
-                logits, [state], positions=[self._next_position + index], requests=[0]
-            )
-            assert isinstance(sampled, int)
+            sampled = _sample(self._sampler, logits, params, self._next_position + index)
             tokens.append(sampled)
             if index < count:
                 logits, hidden = self._head([sampled], hidden, self._num_cached + index)
         return Drafts(tuple(tokens), time.monotonic() - start_time)
+
+
+class BlockDrafter:
+    """Like `MtpDrafter`, for a head that reads only hidden states, and drafts in one pass."""
+
+    def __init__(self, head: BlockHead, sampler: Sampler) -> None:
+        self._head = head
+        self._sampler = sampler
+        self.reset()
+
+    def reset(self) -> None:
+        self._next_row = (-1, 0)  # the request and the position that would continue the head's KV
+        self._num_cached = 0
+        self._queued: list[NDArray[np.float32]] = []  # the hidden state of each further token
+
+    def add(self, row: Row, tokens: Sequence[int], hidden: NDArray[np.float32]) -> None:
+        length = self._num_cached + len(self._queued) + len(tokens) + 1 + MAX_MTP_TOKENS
+        if (row.request, row.position) != self._next_row or length > MTP_CONTEXT:
+            self.reset()
+        self._next_row = (row.request, row.position + len(tokens))
+        self._queued.extend(hidden)
+        while len(self._queued) > MAX_MTP_BATCH:
+            self._read_queued()
+
+    def _read_queued(self) -> None:
+        hidden = np.stack(self._queued[:MAX_MTP_BATCH])
+        self._head.read(hidden, self._num_cached)
+        self._num_cached += len(hidden)
+        del self._queued[:MAX_MTP_BATCH]
+
+    def draft(self, token: int, _count: int, params: SamplingParams) -> Drafts:
+        """Draft a whole block, as fewer tokens would take as long."""
+        start_time = time.monotonic()
+        self._read_queued()
+        tokens = self._head.draft(token, self._num_cached)
+        if not isinstance(tokens, list):
+            _, position = self._next_row
+            rows = enumerate(tokens[:, None], position + 1)
+            tokens = [_sample(self._sampler, logits, params, index) for index, logits in rows]
+        return Drafts(tuple(tokens), time.monotonic() - start_time)
+
+
+Drafter = MtpDrafter | BlockDrafter
+
+
+def open_drafter(head: MtpHead | BlockHead | None, sampler: Sampler) -> Drafter | None:
+    if head is None:
+        return None
+    return MtpDrafter(head, sampler) if callable(head) else BlockDrafter(head, sampler)
+
+
+def _sample(sampler: Sampler, logits: Array, params: SamplingParams, position: int) -> int:
+    """Sample from ``(1, vocab)`` with the request's own noise, so that more drafts are accepted."""
+    state = sampler.open(NewRequest(0, _strip_history_params(params)))  # The id is a dummy.
+    [token] = sampler.sample(logits, [state], positions=[position], requests=[0])
+    assert isinstance(token, int)
+    return token
 
 
 def _strip_history_params(params: SamplingParams) -> SamplingParams:

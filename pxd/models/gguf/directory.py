@@ -14,13 +14,17 @@ MMPROJ = "mmproj.gguf"
 MTP_HEAD = "mtp.head"
 """A multi-token prediction (MTP) head, which drafts tokens for speculative decoding. It is in
 safetensors format, but other programs would take a *.safetensors file for the model's weights."""
+DRAFT_FILE = "draft.gguf"
+"""A GGUF model's drafter: an MTP head, or a model of the architecture `DFLASH`."""
+DFLASH = "dflash"
+"""The architecture of DFlash and DSpark."""
 
 _AUXILIARY_TYPES = {
     "adapter": "an adapter",
     "imatrix": "an importance matrix",
     "mmproj": "a vision encoder",
 }
-_DRAFT_ARCHITECTURES = ("dflash", "dspark", "eagle3", "gemma4-assistant")
+_DRAFT_ARCHITECTURES = (DFLASH, "dspark", "eagle3", "gemma4-assistant")
 LAZY_TABLE = "per_layer_token_embd.weight"
 _LAZY_ARCHITECTURES = ("deepseek41", "gemma4", "qwen4exp")
 _MIN_LAZY_BYTES = 4 << 30

@@ -177,6 +177,7 @@ def combine_costs(description: ModelDescription, file_cost: ModelCost | None) ->
         "embedding_bytes": description.embedding_bytes,
         "lm_head_bytes": description.lm_head_bytes,
         "mtp_bytes": description.mtp_bytes,
+        "draft": description.draft,
         "lazy_bytes": description.lazy_bytes,
         "is_paged": description.is_paged,
         "can_snapshot": description.can_snapshot,

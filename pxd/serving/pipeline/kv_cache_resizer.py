@@ -154,6 +154,7 @@ class KvCacheResizer:
                     capabilities=capabilities,
                     asked=stage.cache,
                     built=info.built,
+                    fast_paths=info.fast_paths,
                     rebuilding=False,
                 )
         except ExecutorDied:
@@ -178,6 +179,7 @@ class KvCacheResizer:
             self.within_budget.set()
             layout = target.layout
             may_grow = layout.batch > asked.layout.batch or layout.requests > asked.layout.requests
+            may_grow |= layout.draft_bytes > asked.layout.draft_bytes
             if may_grow and not (await executor.memory()).requests:
                 return
             with trio.move_on_after(METRICS_INTERVAL_S if may_grow else math.inf):

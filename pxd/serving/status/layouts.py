@@ -1,12 +1,14 @@
 """Reports the layouts that stages have allocated, which may be less than the plan gave them."""
 
+from msgspec.structs import replace
+
 from pxd.api_types.operations import LayoutView
 from pxd.cluster.context_limits import context_limits
 from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
 from pxd.cluster.plans import ModelPlan, StagePlan
 from pxd.planning.layout_choice import wanted_layout
 from pxd.planning.model import Layout
-from pxd.views.layout import make_layout_view
+from pxd.views.layout import explain_drafts, make_layout_view
 
 
 def describe_loaded_layouts(model: ModelPlan, members: Members) -> list[LayoutView]:
@@ -23,9 +25,12 @@ def describe_loaded_layouts(model: ModelPlan, members: Members) -> list[LayoutVi
             requests = status.capabilities.max_requests
             host_layers = [stage.host_layers for stage in pipeline.stages]
             wanted = wanted_layout(inputs, pipeline.placement, host_layers, context)
-            views.append(
-                make_layout_view(inputs, pipeline.placement, wanted, stages, context, requests)
-            )
+            wanted = replace(wanted, draft_bytes=0)  # `drafts` says why there is none.
+            view = make_layout_view(inputs, pipeline.placement, wanted, stages, context, requests)
+            last = pipeline.stages[-1]
+            report = stage_report(members[last.node].record, pipeline.id, last.device)
+            drafts = explain_drafts(status.capabilities, report.fast_paths if report else ())
+            views.append(replace(view, drafts=drafts))
     return views
 
 

@@ -120,7 +120,9 @@ def _build_recommendation(
         name=entry.name,
         repository=repository.id,
         good_at=entry.good_at,
-        size=cost.file_bytes + (cost.vision.weight_bytes if cost.vision else 0),
+        size=cost.file_bytes
+        + cost.draft_file_bytes
+        + (cost.vision.weight_bytes if cost.vision else 0),
         memory=int(cost.total_bytes * expansion) + kv_bytes + cost.vision_bytes,
         tokens_per_s=1 / estimate.token_s if estimate else 0.0,
         prompt_tokens_per_s=estimate.prompt_tokens / estimate.ttft_s if estimate else 0.0,

@@ -28,7 +28,9 @@ SMALL_FILE_NAME = re.compile(
     r"|[0-9]{1,2}_Dense/model\.safetensors|ollama\.[a-z]{3,40}"
 )
 SHARD_NAME = re.compile(r"model[A-Za-z0-9_.-]{0,200}\.safetensors")
-_WEIGHTS_NAME = re.compile(rf"{SHARD_NAME.pattern}|(model[0-9of-]{{0,20}}|mmproj)\.gguf|mtp\.head")
+_WEIGHTS_NAME = re.compile(
+    rf"{SHARD_NAME.pattern}|(model[0-9of-]{{0,20}}|mmproj|draft)\.gguf|mtp\.head"
+)
 
 Sha256 = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{64}\Z")]
 _Size = Annotated[int, msgspec.Meta(ge=0, le=MAX_MODEL_BYTES)]

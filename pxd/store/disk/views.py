@@ -21,7 +21,7 @@ from pxd.models.containment import BOOKKEEPING_DIR
 from pxd.models.describe import INCOMPLETE_TENSORS, describe_files
 from pxd.models.errors import ModelError
 from pxd.models.formats.gguf import read_parts
-from pxd.models.gguf.directory import MTP_HEAD, WEIGHTS
+from pxd.models.gguf.directory import DRAFT_FILE, MTP_HEAD, WEIGHTS
 from pxd.models.gguf.metadata_files import generate_metadata_files
 from pxd.models.shards import read_tensor_spans
 from pxd.store.core.chunks import Chunks, mask_of_bytes
@@ -114,6 +114,8 @@ def _write_if_different(path: Path, data: bytes) -> None:
 
 
 def _read_spans(path: Path) -> dict[str, tuple[int, int]]:
+    if path.name == DRAFT_FILE:
+        return {}  # It is needed whole, and its tensors are named like the model's.
     try:
         return read_tensor_spans(path)
     except ModelError:
@@ -161,7 +163,7 @@ def read_layout(directory: Path, manifest: Manifest) -> Layout:
     layers[-1] |= model_files.output_tensors
     # An empty range in the middle has just the tensors that every stage needs.
     common = manifest.metadata | chunks_of(model_files.tensors_for(1, 1))
-    return Layout(
-        tuple(common | chunks_of(tensors) for tensors in layers),
-        chunks_of(model_files.vision_tensors),
-    )
+    chunks = [common | chunks_of(tensors) for tensors in layers]
+    draft_files = (file for file in manifest.files if file.name == DRAFT_FILE)
+    chunks[-1] |= Chunks({file.sha256: file.all_chunks for file in draft_files})
+    return Layout(tuple(chunks), chunks_of(model_files.vision_tensors))

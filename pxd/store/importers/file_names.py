@@ -2,6 +2,7 @@
 
 - A large model is split into parts: NAME-00001-of-00003.gguf and so on.
 - Its projector, or vision encoder, is a separate file with "mmproj" in its name.
+- Its draft file has its name, after "mtp-", "dflash-" or "dspark-".
 - Ollama names files by digest instead, and lists them as the "layers" of a JSON manifest.
 """
 
@@ -71,11 +72,27 @@ def find_projectors(file: Path) -> list[Path]:
     best first. Raises `ModelError`."""
     if layers := read_ollama_layers(file):
         return [layers["projector"]] if "projector" in layers else []
-    # A split model is often in a folder such as Q4_K_M/, and its projector one level above.
+    beside = {path.name: path for path in _glob_beside(file, f"*{GGUF}")}
+    return [beside[name] for name in choose_projectors(file.name, beside)]
+
+
+def find_draft_files(file: Path) -> list[Path]:
+    """Return the files that are named as drafters of a GGUF file. MTP heads come first, as they
+    work in any split."""
+    patterns = ("mtp-*", "MTP/mtp-*", "dspark-*", "dflash-*")
+    return [
+        path
+        for pattern in patterns
+        for path in _glob_beside(file, pattern + GGUF)
+        if model_stem(re.sub(r"^\w+-|-shared", "", path.name)) == model_stem(file.name)
+    ]
+
+
+def _glob_beside(file: Path, pattern: str) -> list[Path]:
+    # A split model is often in a folder such as Q4_K_M/, and its other files one level above.
     in_quantization_folder = parse_quantization(file.name).lower() in file.parent.name.lower()
     folders = [file.parent, file.parent.parent] if in_quantization_folder else [file.parent]
-    beside = {path.name: path for folder in folders for path in folder.glob(f"*{GGUF}")}
-    return [beside[name] for name in choose_projectors(file.name, beside)]
+    return [path for folder in folders for path in sorted(folder.glob(pattern))]
 
 
 def choose_projectors(model: str, files: Collection[str]) -> list[str]:

@@ -14,12 +14,13 @@ from pathlib import Path, PurePosixPath
 import msgspec
 from msgspec.structs import replace
 
+from pxd.models.catalog import find_draft_file
 from pxd.models.config import MAX_CONFIG_BYTES, ModelConfig
 from pxd.models.errors import HubUnavailable, ModelError, NoSuchModel
 from pxd.models.families.table import family_of
 from pxd.models.file_patterns import MAX_FILES, METADATA_PATTERNS
 from pxd.models.formats.safetensors import check_json_size
-from pxd.models.gguf.directory import MMPROJ, MTP_HEAD
+from pxd.models.gguf.directory import DRAFT_FILE, MMPROJ, MTP_HEAD
 from pxd.models.lora.adapter_files import ADAPTER_CONFIG, ADAPTER_PATTERNS
 from pxd.models.shards import INDEX_NAME, ShardIndex
 from pxd.store.core.manifest import SHARD_NAME, SMALL_FILE_NAME, Manifest
@@ -55,9 +56,23 @@ def import_hub(
         heads = gguf.read_model(path)
     else:
         heads = _read_safetensors(repository)
+    if draft_file := _read_draft_file(name):
+        heads[DRAFT_FILE] = draft_file
     files = tuple(replace(head.file, name=name) for name, head in heads.items())
     data = {head.file.sha256: head.data for head in heads.values()}
     return source, Imported(Manifest(files), data, {})
+
+
+def _read_draft_file(name: str) -> Head | None:
+    """Read the header of the draft file that the catalog names for a GGUF repository."""
+    repository, _, path = find_draft_file(name).partition(":")
+    try:
+        return GgufRepository(Repository(repository)).read(path) if path else None
+    except HubUnavailable:
+        raise  # The list of files must not depend on luck.
+    except ModelError as error:
+        log.warning("%s does not get its draft file: %s", name, error)
+        return None
 
 
 def _matching(repository: Repository, patterns: Collection[str]) -> list[str]:

@@ -17,7 +17,14 @@ from pxd.models.errors import ChecksumError, ModelError, NoSuchModel
 from pxd.models.file_patterns import NEEDED_PATTERNS, metadata_files
 from pxd.models.formats import gguf
 from pxd.models.formats.safetensors import reject_lfs_pointer
-from pxd.models.gguf.directory import MMPROJ, is_gguf, is_projector_for, part_file_names
+from pxd.models.gguf.directory import (
+    DFLASH,
+    DRAFT_FILE,
+    MMPROJ,
+    is_gguf,
+    is_projector_for,
+    part_file_names,
+)
 from pxd.models.shards import read_tensor_spans
 from pxd.models.stamps import stamp_of
 from pxd.store.core.manifest import (
@@ -31,6 +38,7 @@ from pxd.store.disk.disk import Imported
 from pxd.store.disk.hashing import FileHasher, HashedFile
 from pxd.store.disk.views import generate_files, write_view
 from pxd.store.importers.file_names import (
+    find_draft_files,
     find_gguf_parts,
     find_projectors,
     read_ollama_layers,
@@ -115,11 +123,17 @@ def _is_needed(name: str) -> bool:
 def _list_gguf(path: Path) -> dict[str, Path]:
     parts = find_gguf_parts(resolve_gguf_path(path))
     files = dict(zip(part_file_names(len(parts)), parts, strict=True))
-    hidden_size = gguf.read_parts(parts).setting("embedding_length")
+    header = gguf.read_parts(parts)
+    hidden_size = header.setting("embedding_length")
     for projector in find_projectors(path):
         with suppress(ModelError):  # The model runs without it.
             if is_projector_for(gguf.read_header(projector), hidden_size):
                 files[MMPROJ] = projector
+                break
+    for draft_file in find_draft_files(path):
+        with suppress(ModelError):  # Likewise.
+            if gguf.read_header(draft_file).architecture in (DFLASH, header.architecture):
+                files[DRAFT_FILE] = draft_file
                 break
     if layers := read_ollama_layers(path):
         for kind, file in (layers | {"manifest": path}).items():

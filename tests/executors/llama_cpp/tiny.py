@@ -253,7 +253,26 @@ FLASH_NEXT = ROUTED | SSM | MROPE | {
 }  # fmt: skip
 FLASH_NEXT_ENDS = UNTIED | _mixer("output_hc") | {"per_layer_token_embd": (32, 2 * NGRAM_ROWS)}
 FLASH_NEXT_MTP = _mixer("nextn.hc_head") | _norms("nextn.hnorm", STREAMS)
+GLM_SPARSE = MLA | LOW_RANK_QUERIES | INDEXER | {
+    "indexer_compressor_gate": (WIDTH, 64), "indexer_compressor_ape": (64, 4),
+    "attn_kv_a_mqa": (WIDTH, 32), "attn_k_b": (64, 32, 2),
+}  # fmt: skip
+GLM_FLASH = V3 | SPARSE | SSM | LAYER_NORM | {
+    "hyper_connection.count": 4, "hyper_connection.sinkhorn_iterations": 2,
+    "hyper_connection.epsilon": 1e-6, "rope.dimension_count": 0, "attention.key_length": 32,
+    "kda.head_dim": 32, "kda.gate_lower_bound": -5.0, "attention.indexer.kpool": 4,
+    "attention.head_count_kv": [0, 0, 0, 1] * 3 + [1],
+}  # fmt: skip
 
+
+def _glm_flash(i: int) -> Shapes:
+    streams = {name: shape for name, shape in _deepseek4(0).items() if name.startswith("hc_")}
+    return streams | _deepseek(GLM_SPARSE if i % 4 == 3 else KDA | {"ssm_a": (2,)})(i)
+
+
+FIXED_DEPTH_FAMILIES = {
+    "glm-5.3-flash": Family("glm5-next", (12,), _glm_flash, GLM_FLASH, mtp=_deepseek(GLM_SPARSE)(3))
+}
 FAMILIES = {
     "llama": Family("llama", (32, 80), LLAMA, others=UNTIED | {"rope_freqs": (HEAD // 2,)}),
     "llama-tied": Family("llama", (16, 30), LLAMA, others={}),
@@ -413,7 +432,8 @@ def tiny_gguf(
 
     `settings` replace the family's, such as `context_length`. `special` are further special tokens.
     """
-    architecture, _, layer, defaults, others, mtp = (FAMILIES | LOOPED_FAMILIES)[family]
+    families = FAMILIES | LOOPED_FAMILIES | FIXED_DEPTH_FAMILIES
+    architecture, _, layer, defaults, others, mtp = families[family]
     blocks = [layer(i) if callable(layer) else layer for i in range(layers)]
     blocks += [MTP | mtp] if mtp else []
     counts = {"block_count": len(blocks)} | ({"nextn_predict_layers": 1} if mtp else {})
@@ -456,10 +476,10 @@ def write_gguf(path: Path, metadata: Mapping[str, Any], shapes: Shapes) -> Path:
             values = 1 + 0.1 * values
         else:
             values *= shape[0] ** -0.5
-            if not re.search("conv1d|_conv$|_clip|_query|_rel_bias|position", name):
+            if not re.search("conv1d|_conv$|_conv_base|_ape|_clip|_query|_rel_bias|position", name):
                 values = values.astype(np.float16)
         named = ".weight" in name or name.endswith(
-            ("bias", ".scale", "ssm_a", "ssm_d", "img_break")
+            ("bias", ".scale", "ssm_a", "ssm_d", "img_break", "_conv_base")
         )
         arrays[name if named else f"{name}.weight"] = values
     path.parent.mkdir(parents=True, exist_ok=True)

@@ -221,6 +221,7 @@ def _print_overview(client: Client, view: SettingsView) -> None:
                 print_wrapped(f"Tool calls: {tool_calls}")
     for layout in view.layouts:
         print_wrapped(f"Capacity: {sanitize(format_layout(layout))}")
+        print_wrapped(f"Drafts: {sanitize(layout.drafts)}")
     show("", build_table(*columns, width=screen_width()), "")
     print_wrapped(" ".join(filter(None, (PRECEDENCE_NOTE, explain_unreadable_defaults(view)))))
 
