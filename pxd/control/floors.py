@@ -25,7 +25,11 @@ def choose_floor(variant: ModelPlan, snapshot: Snapshot, timers: Timers) -> Floo
     name = variant.name
     members = snapshot.members
     current = snapshot.model(name) or variant
-    present = {record.id for record in schedulable_nodes(members)}
+    # A machine that is back, perhaps updated, takes part once its software has described the model.
+    described = {entry.software for entry in variant.spec.support}
+    nodes = list(schedulable_nodes(members))
+    undescribed = {node.id for node in nodes if described and node.software not in described}
+    present = {node.id for node in nodes} - undescribed
     if any(pipeline.nodes <= present for pipeline in current.pipelines):
         return NO_FLOOR  # A replica serves, or a repair has begun.
     is_unchanged = (
@@ -39,7 +43,8 @@ def choose_floor(variant: ModelPlan, snapshot: Snapshot, timers: Timers) -> Floo
     if preferred is None:
         return NO_FLOOR
     may_be_booting = preferred.machines.keys() - members.keys() - snapshot.departed
-    if may_be_booting and not timers.has_lasted(("absent", name), REPAIR_WAIT_S):
+    is_booting = may_be_booting and not timers.has_lasted(("absent", name), REPAIR_WAIT_S)
+    if is_booting or not undescribed.isdisjoint(preferred.machines):
         return Floor(lack="placement")
     lacks_images = preferred.has_images and variant.why_no_images is not None
     floor = Floor(context=preferred.context, lack="images" if lacks_images else None)

@@ -40,7 +40,6 @@ def merge_plans(snapshot: Snapshot) -> Plan | None:
     preferred = dict(sorted(entries, key=lambda entry: _rank_preferred(entry[1])))
     snapshot = replace(snapshot, preferred=preferred)
     models = [_merge_model(candidates, snapshot) for candidates in versions.values()]
-    models = [model for model in models if not _is_abandoned(model, snapshot)]
     # Earlier models get their memory first.
     models.sort(key=lambda model: not _loaded_pipelines(model, members))
     # `pending` is dropped: a model that failed on one side may be serving on the other.
@@ -49,20 +48,6 @@ def merge_plans(snapshot: Snapshot) -> Plan | None:
 
 def _rank_preferred(preferred: PreferredPlacement) -> tuple[float, ...]:
     return preferred.context, preferred.has_images, -preferred.session_s, len(preferred.lacks)
-
-
-def _is_abandoned(model: ModelPlan, snapshot: Snapshot) -> bool:
-    """Whether an idle on-demand model was waiting for stages that the other side has unloaded.
-
-    Loading it again would take memory from pipelines that serve.
-    """
-    if not model.on_demand or model.all_pipelines or snapshot.usage_of(model.name).is_busy:
-        return False
-    records = [member.record for member in snapshot.members.values()]
-    holders = {
-        record.id for record in records for stage in record.stages if stage.model == model.name
-    }
-    return not model.spares or any(spare.node not in holders for spare in model.spares)
 
 
 def _keep_running_pipelines(

@@ -237,6 +237,8 @@ class Household:
         yield from self._kill(machine, seconds)
 
     def _restart(self, machine: Machine, seconds: float) -> Pauses:
+        """Half of the restarts are those of `pxd update`."""
+        machine.version += self.world.rng.randrange(2)
         yield from self._quit(machine, min(seconds, 30), "restart")
 
     def _blackout(self, first: Machine, seconds: float) -> Pauses:

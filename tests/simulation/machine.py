@@ -58,6 +58,7 @@ class Machine:
         self.settings = Settings(data_dir=root / name, name=name)
         self.is_awake = self.is_away = self.is_deaf = False
         self.game_bytes = 0
+        self.version = 1
         self.works_until = 0.0
         self.kv_on_disk: dict[tuple, dict[int, tuple]] = defaultdict(dict)
         self._clear()
@@ -144,7 +145,7 @@ class Machine:
                 devices=assign_memory_offers(
                     self.settings, memory.devices, await memory.read_ram(0)
                 ),
-                software=self.devices[0].kind,
+                software=f"{self.devices[0].kind} {self.version}",
                 executors=_Executors(self, nursery),
                 tokenizers=TokenizerPool(),
                 memory=memory,
