@@ -188,10 +188,10 @@ class History:
         loading = {key: began for key, began in self.loading.items() if name in key}
         self.members[name] = replace(asleep, state="dead")
         self.work(model.name, REPAIR_WAIT_S - 1)
-        assert self.step_seconds(model.name) < slow_s, "rule 9: a slow repair does not wait"
+        assert self.step_seconds(model.name) < slow_s, "rule 8: a slow repair does not wait"
         self.work(model.name, self.rng.choice((0.5, 2.0, 30.0)))
         if self.step_seconds(model.name) >= slow_s:
-            assert self.plan.lacks_of(model.name), "rule 9: status says nothing"
+            assert self.plan.lacks_of(model.name), "rule 7: status says nothing"
         self.members[name] = asleep
         self.loading |= loading
         self.decide((old_plan,))
@@ -200,7 +200,7 @@ class History:
         return model.name, name
 
     def take_and_free_memory(self) -> object:
-        """Rule 10: a model that loaded without a device's memory returns after a minute."""
+        """Rule 9: a model that loaded without a device's memory returns after a minute."""
         if not (model := self.serve_alone()):
             return None
         name = self.fastest_machine(model)
@@ -216,7 +216,7 @@ class History:
         self.disturbed_at = self.now
         self.pass_time(3 * LOAD_S)
         is_fast = 0 < self.step_seconds(model.name) < slow_s
-        assert is_fast or has_more_context, "rule 10: freed memory stays unused"
+        assert is_fast or has_more_context, "rule 9: freed memory stays unused"
         return model.name, name
 
     def lose_visitor(self) -> object:
@@ -256,11 +256,11 @@ class History:
             now = self.plan.model(name)
             assert bool(now.pipelines) == bool(self.plan_afresh(name).pipelines), "rule 9"
             listed = listed_context(now, self.plan, self.members)
-            assert listed == self.context(name), "rule 9: the list shows more than fits"
+            assert listed == self.context(name), "rule 7: the list shows more than fits"
             if end == "is forgotten":
                 return name, machine
             if self.is_degraded(model) and now.pipelines:
-                assert machine in self.plan.preferred[name].lost_machines, "rule 9: it is not named"
+                assert machine in self.plan.preferred[name].lost_machines, "rule 7: it is not named"
         self.members[machine] = present
         if end != "stays away":
             self.check_return(model, is_needed=end == "is needed")
@@ -282,22 +282,22 @@ class History:
         else:
             assert not now.cause or now.cause.lack != "conversation", "a dead machine is awaited"
         self.work(name, REPAIR_WAIT_S - 1)
-        assert not serves_degraded(), "rule 9: a degraded repair does not wait"
+        assert not serves_degraded(), "rule 8: a degraded repair does not wait"
         self.pass_time(0.5)
         if self.rng.random() < 0.5:
             self.pass_time(30.0)
-            assert not serves_degraded(), "rule 9: a degraded plan is taken unasked"
+            assert not serves_degraded(), "rule 8: a degraded plan is taken unasked"
         has_images = model.why_no_images is None
         tokens = model.basis.inputs.settings.min_kv_tokens
         self.work(name, 10.0, tokens=tokens, has_images=has_images)
-        assert not serves_degraded(), "rule 9: a plan is taken for a request that does not fit it"
+        assert not serves_degraded(), "rule 8: a plan is taken for a request that does not fit it"
         if is_held:
             self.work(name, 10.0, tokens=CHAT_TOKENS)
-            assert not serves_degraded(), "rule 9: a short chat displaces a conversation"
+            assert not serves_degraded(), "rule 8: a short chat displaces a conversation"
             self.pass_time(lost_at + NAP_S - self.now)
         self.work(name, 2 * LOAD_S, tokens=CHAT_TOKENS)
         is_serving = self.status(name).state == "serving"
-        assert is_serving == bool(fits.pipelines), "rule 9: a chat that fits is not served"
+        assert is_serving == bool(fits.pipelines), "rule 8: a chat that fits is not served"
 
     def boot_tightly(self) -> object:
         """Rule 9: all machines restart, one with less memory. What fits loads at once."""
@@ -313,7 +313,7 @@ class History:
         self.pass_time(2 * LOAD_S)
         is_serving = self.status(model.name).state == "serving"
         fits = self.plan_afresh(model.name)
-        assert is_serving == bool(fits.pipelines), "rule 9: what fits is not loaded at once"
+        assert is_serving == bool(fits.pipelines), "rule 8: what fits is not loaded at once"
         self.offer(machine, memory)
         self.check_return(model, is_needed=self.rng.random() < 0.5)
         return model.name, machine, gib
@@ -326,7 +326,8 @@ class History:
         else:
             self.work(model.name, BACK_S + 3 * LOAD_S)
         assert not self.is_degraded(model), "rule 9: it does not return"
-        assert is_needed or not self.plan.lacks_of(model.name), "rule 9: it stays degraded"
+        self.pass_time(2 * BACK_S)
+        assert not self.plan.lacks_of(model.name), "rule 9: it stays temporary, though idle"
 
     def nap(self) -> object:
         """An idle conversation outlasts a nap on the same pipeline, whoever leads afterwards."""
@@ -737,7 +738,7 @@ class History:
         for model in self.models:
             served, _ = self.served.get(model.name, (0, 0.0))
             listed = listed_context(model, self.plan, self.members)
-            assert listed >= served, f"rule 9: {model.name} had {served} tokens"
+            assert listed >= served, f"rule 7: {model.name} had {served} tokens"
             is_ready = len(self.status(model.name).ready_pipeline_ids) == len(model.all_pipelines)
             is_steady = is_settled and is_ready and model == before.model(model.name)
             if model.pipelines and is_steady and not self.plan.lacks_of(model.name):
@@ -752,7 +753,7 @@ class History:
         for model in plan.models:
             assert model.state != "failed", model.cause
             if not self.has_losses and (lacks := plan.lacks_of(model.name)):
-                assert lacks == ("speed",), f"rule 9: {model.name} has lost nothing"
+                assert lacks == ("speed",), f"rule 7: {model.name} has lost nothing"
             if model.pipelines:
                 assert model.spec.revision == self.settings.revision_of(model.name), "rule 2"
         for old in before.models:
@@ -771,7 +772,7 @@ class History:
                 names = (*self.choice.names, *loaded, *(each.model for each in self.requests))
                 assert not self.fit_together(names, requests=True), f"rule 5: {name} is evicted"
                 is_loading = status.state == "loading" and use.waiting
-                assert not is_loading or self.choice.names, f"rule 6: {name} was loading"
+                assert not is_loading or self.choice.names, f"rule 4: {name} was loading"
         elif (
             use.is_busy and status.state != "failed" and use.context_needed <= planned_context(old)
         ):
@@ -783,9 +784,9 @@ class History:
                 if other.pipelines or other.name in self.choice.names
             )
             is_asked = old.options != new.options or (old.on_demand and is_context_reclaimed)
-            # Rules 9 and 10.
+            # Rule 9.
             is_degraded = before.plan.lacks_of(name)
-            assert stays or is_asked or is_degraded, f"rule 6: {name} moves while it works"
+            assert stays or is_asked or is_degraded, f"rule 9: {name} moves while it works"
 
 
 def _summary(plan: Plan) -> str:

@@ -20,6 +20,7 @@ import psutil
 from pxd.identity import Ticket
 from tests.checks.bench.processes import executors_among, wait_ended
 from tests.support import preloaded
+from tests.support.daemon_process import ON_LOOPBACK, DaemonProcess
 from tests.support.netns import Machine
 
 # What has not happened by then never will; it says nothing about how fast a machine should be.
@@ -42,6 +43,7 @@ def wait_for(condition: Callable[[], Any], what: str, deadline_s: float = DEADLI
 
 
 class Daemon:
+    launcher: Sequence[str] = preloaded.DAEMON
     # The machine and the models are the same for all of them, so only the first one examines them.
     _hardware: ClassVar[bytes] = b""
     _descriptions: ClassVar = tempfile.TemporaryDirectory(prefix="pxd-descriptions-")
@@ -69,12 +71,9 @@ class Daemon:
         self.data_dir = root / name
         self.log_path = root / f"{name}.log"
         # The reference completions come from MLX.
-        options = ("--executor", "mlx", *options)
-        shared = ("--no-mdns", "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0")
-        self._command = self._pxd("start", "--name", name, *(() if machine else shared), *options)
-        if join:
-            # With `--join` it would start anew, to hide the ticket.
-            self._environment["PXD_JOIN"] = join
+        self._options = [*(() if machine else ON_LOOPBACK), "--executor", "mlx", *options]
+        self._program = machine.command(*self.launcher) if machine else self.launcher
+        self._ticket = join
         self.data_dir.mkdir(parents=True, exist_ok=True)
         (self.data_dir / "descriptions").symlink_to(self._descriptions.name)
         if Daemon._hardware:
@@ -85,10 +84,6 @@ class Daemon:
         # Only this once: after a restart, the cluster remembers what is pinned.
         self._spawn(*(() if join or "--model" in options or not pins_demo else ("--model", demo)))
 
-    def _pxd(self, *arguments: str) -> list[str]:
-        command = [*preloaded.DAEMON, *arguments, "--data-dir", str(self.data_dir)]
-        return self.machine.command(*command) if self.machine else command
-
     def _http(self, function: Callable[..., httpx.Response], path: str, **more: Any) -> Any:
         # Without certificates, which take longer to read than most calls take.
         call = partial(function, f"{self.url}{path}", verify=False, **more)
@@ -96,28 +91,30 @@ class Daemon:
 
     def start(self, *options: str) -> None:
         """`options` override earlier ones, from now on."""
-        self._command += options
+        self._options += options
         self._spawn()
 
     def _spawn(self, *options: str) -> None:
-        with self.log_path.open("ab") as log:
-            self.process = subprocess.Popen(
-                [*self._command, *options],
-                stdout=log,
-                stderr=log,
-                stdin=subprocess.DEVNULL,
-                env=self._environment,
-            )
+        self._daemon = DaemonProcess(
+            self.name,
+            self.data_dir,
+            self.log_path,
+            [*self._options, *options],
+            pxd=self._program,
+            join=self._ticket,
+            environment=self._environment,
+        )
+        self.process = self._daemon.process
 
     def join(self, ticket: str) -> None:
         """Start again with another ticket than before."""
-        self._environment["PXD_JOIN"] = ticket
+        self._ticket = ticket
         self.start()
 
     def keep_port(self) -> None:
         """Listen where it listens now after the next start, too, as daemons with defaults do."""
         [port] = re.findall(r"/tcp/(\d+)", Ticket.parse(self.ticket()).addresses[0])
-        self._command[self._command.index("--listen") + 1] = f"127.0.0.1:{port}"
+        self._options += ["--listen", f"127.0.0.1:{port}"]
 
     @property
     def log(self) -> str:
@@ -125,18 +122,10 @@ class Daemon:
 
     @property
     def url(self) -> str:
-        def read() -> str | None:
-            if self.process.poll() is not None:
-                raise AssertionError(f"{self.name} ended: {self.log[-3000:]}")
-            try:
-                content = json.loads((self.data_dir / "daemon.json").read_text())
-            except FileNotFoundError:
-                return None
-            if not Daemon._hardware and "--devices" not in self._command:
-                Daemon._hardware = (self.data_dir / "hardware.json").read_bytes()
-            return content["http"] if content["pid"] == self.process.pid else None
-
-        return wait_for(read, f"{self.name} is up")
+        url = self._daemon.wait_for_url()
+        if not Daemon._hardware and "--devices" not in self._options:
+            Daemon._hardware = (self.data_dir / "hardware.json").read_bytes()
+        return url
 
     def status(self) -> Status:
         return (
@@ -163,7 +152,7 @@ class Daemon:
         return last
 
     def pxd(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
-        command = self._pxd(*arguments)
+        command = [*self._program, *arguments, "--data-dir", str(self.data_dir)]
         return subprocess.run(
             command, capture_output=True, text=True, timeout=DEADLINE_S, env=self._environment
         )

@@ -2,6 +2,7 @@
 
 import json
 import secrets
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -23,11 +24,8 @@ Findings = dict[str, dict[str, Any]]
 class OldDaemon(Daemon):
     """Says that it is of an earlier release."""
 
-    def _pxd(self, *arguments: str) -> list[str]:
-        command = super()._pxd(*arguments)
-        script = "import pxd; pxd.__version__ = '0.0.9'; from pxd.cli.main import main; main()"
-        at = command.index("-m")
-        return [*command[:at], "-c", script, *command[at + 2 :]]
+    script = "import pxd; pxd.__version__ = '0.0.9'; from pxd.cli.main import main; main()"
+    launcher = (sys.executable, "-c", script)
 
 
 def examine(daemon: Daemon) -> tuple[bool, Findings]:

@@ -4,7 +4,7 @@ import json
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
 from typing import Any, ClassVar
@@ -14,7 +14,8 @@ import httpx
 from tests.checks.bench.client import Client, Prompts, Result
 from tests.checks.bench.delay import Host, Switch
 from tests.checks.bench.errors import BenchError
-from tests.checks.bench.processes import Memory, Program, memory_of
+from tests.checks.bench.processes import Memory, memory_of
+from tests.support.daemon_process import ON_LOOPBACK, DaemonProcess
 
 PXD = ("-m", "pxd")
 _GET = (
@@ -40,35 +41,28 @@ class Node:
         """
         self.data_dir = root / name
         self.data_dir.mkdir(parents=True, exist_ok=True)
-        (self.data_dir / "daemon.json").unlink(missing_ok=True)
+        log = root / f"{name}.log"
+        log.unlink(missing_ok=True)
         if Node._hardware:
             (self.data_dir / "hardware.json").write_bytes(Node._hardware)
-        command = [*(host.prefix if host else ()), sys.executable, *launcher, "start"]
-        command += ["--name", name, "--no-mdns", "--data-dir", str(self.data_dir)]
         # Like the baselines, unless `options` say otherwise.
-        command += ["--executor", "mlx", *options]
-        command += ["--leave-timeout", "0", "--http", "127.0.0.1:0", "--listen"]
-        command += [f"{host.address}:8471" if host else "127.0.0.1:0"]
-        self.program = Program(
+        options = ["--executor", "mlx", *options, "--leave-timeout", "0", *ON_LOOPBACK]
+        self.program = DaemonProcess(
             name,
-            command,
-            root / f"{name}.log",
-            environment={"PXD_JOIN": join} if join else None,
+            self.data_dir,
+            log,
+            [*options, "--listen", f"{host.address}:8471"] if host else options,
+            pxd=[*(host.prefix if host else ()), sys.executable, *launcher],
+            join=join,
             pass_fds=host.pass_fds if host else (),
             core=core,
         )
         self._enter = host.attach(self.program) if host else ()
 
     def url(self) -> str:
-        return self.program.wait_for(self._url, "starting")
-
-    def _url(self) -> str | None:
-        try:
-            content = json.loads((self.data_dir / "daemon.json").read_text())
+        url = self.program.wait_for_url()
+        with suppress(FileNotFoundError):  # A machine without memory measures nothing.
             Node._hardware = Node._hardware or (self.data_dir / "hardware.json").read_bytes()
-        except (FileNotFoundError, json.JSONDecodeError):
-            return None
-        url: str = content["http"]
         return url
 
     def status(self) -> dict[str, Any]:

@@ -82,12 +82,13 @@ class Program:
         environment: Mapping[str, str] | None = None,
         pass_fds: Sequence[int] = (),
         core: int | None = None,
+        appends: bool = False,
     ) -> None:
         """With `core`, it runs only there, which needs Linux."""
         self.name = name
         self._log = log
-        with log.open("wb") as output:
-            self._process = subprocess.Popen(
+        with log.open("ab" if appends else "wb") as output:
+            self.process = subprocess.Popen(
                 command,
                 stdout=output,
                 stderr=output,
@@ -96,7 +97,7 @@ class Program:
                 env={**os.environ, **(environment or {})},
                 pass_fds=pass_fds,
             )
-        self.pid = self._process.pid
+        self.pid = self.process.pid
         if sys.platform == "linux" and core is not None:
             psutil.Process(self.pid).cpu_affinity([core])
 
@@ -106,7 +107,7 @@ class Program:
         """Poll until `find` returns something. Raises `BenchError` if the program ends before."""
         deadline = time.monotonic() + timeout_s
         while (found := find()) is None:
-            if self._process.poll() is not None:
+            if self.process.poll() is not None:
                 raise BenchError(f"{self.name} ended by itself:\n{self.tail()}")
             if time.monotonic() > deadline:
                 raise BenchError(f"{self.name}: {what} took too long:\n{self.tail()}")
@@ -126,12 +127,12 @@ class Program:
 
     @property
     def running(self) -> bool:
-        return self._process.poll() is None
+        return self.process.poll() is None
 
     def send(self, number: signal.Signals) -> None:
         """Signal the process alone, not its children."""
         if self.running:
-            self._process.send_signal(number)
+            self.process.send_signal(number)
 
     def stop(self) -> None:
         """Send SIGTERM, then SIGKILL. Works on a frozen program, too."""
@@ -139,10 +140,10 @@ class Program:
         for number in (signal.SIGTERM, signal.SIGCONT):
             self._signal(family[:1], number)
         try:
-            self._process.wait(STOP_TIMEOUT_S)
+            self.process.wait(STOP_TIMEOUT_S)
         except subprocess.TimeoutExpired:
-            self._process.kill()
-            self._process.wait()
+            self.process.kill()
+            self.process.wait()
         self._signal(family, signal.SIGKILL)
         wait_ended(family, STOP_TIMEOUT_S)
 

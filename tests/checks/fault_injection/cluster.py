@@ -2,7 +2,6 @@
 
 import json
 import signal
-import sys
 from collections.abc import Callable, Container, Sequence
 from pathlib import Path
 from typing import Any
@@ -18,8 +17,8 @@ from tests.checks.bench.errors import BenchError
 from tests.checks.bench.processes import Program, executors_among
 from tests.checks.fault_injection.served_model import ServedModel
 from tests.checks.fault_injection.testbed import NodeEnv
+from tests.support.daemon_process import PXD, DaemonProcess
 
-PXD = (sys.executable, "-m", "pxd")
 NAMES = ("ann", "bob", "cat", "dan", "eve", "fay")
 RUN_VARIABLE = "PXD_CHAOS"
 """An environment variable that daemons hand on to whatever they start."""
@@ -59,20 +58,16 @@ class Node:
 
     def launch(self, join: str = "", model: str = "") -> None:
         self.incarnation += 1
-        command = [*self.env.prefix, *PXD, "start", "--name", self.name]
-        command += ["--data-dir", str(self.env.data_dir)]
-        command += [
-            "--open",
-            "--http",
-            self.env.http,
-            "--listen",
-            self.env.listen,
-            *self.options,
-        ]
-        command += ["--model", model] if model else []
-        environment = {RUN_VARIABLE: str(self._root)} | ({"PXD_JOIN": join} if join else {})
-        log = self._root / f"{self.name}.{self.incarnation}.log"
-        self._program = Program(self.name, command, log, environment=environment)
+        options = ["--open", "--http", self.env.http, "--listen", self.env.listen, *self.options]
+        self._program = DaemonProcess(
+            self.name,
+            self.env.data_dir,
+            self.logs[-1],
+            [*options, "--model", model] if model else options,
+            pxd=[*self.env.prefix, *PXD],
+            join=join,
+            environment={RUN_VARIABLE: str(self._root)},
+        )
 
     async def start(self, join: str = "", model: str = "", *, unlike: str = "") -> None:
         """Launch it and wait until it responds, with an identity `unlike` that one. Raises
