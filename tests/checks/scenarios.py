@@ -43,7 +43,9 @@ def run(scenario: Scenario, verbosity: int = 0) -> Result:
     with tempfile.TemporaryDirectory() as directory:
         result_file = Path(directory, "result.json")
         if child := os.fork():
-            os.waitpid(child, 0)
+            _, status = os.waitpid(child, 0)
+            if not result_file.exists():
+                return Result({"cannot-go-on": f"the fork ended with {status}"}, {}, 0, 0, "")
             return msgspec.json.decode(result_file.read_bytes(), type=Result)
         try:
             result_file.write_bytes(

@@ -214,6 +214,7 @@ class Executor:
 
     async def _work(self, seconds: float) -> None:
         machine = self.machine
+        machine.worked_s += seconds
         machine.works_until = max(machine.works_until, machine.world.now + seconds)
         await trio.sleep(seconds)
 

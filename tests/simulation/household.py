@@ -43,7 +43,7 @@ class Household:
         judge = self.judge
         scenario = self._scenario
         self._set_up()
-        judge.begin(self._measure())
+        judge.begin(self._measure(with_guest=True))
         for event in scenario.events:
             world.call_later(event.at, self._begin, event)
         world.run(max((event.at for event in scenario.events), default=0) + 1)
@@ -85,8 +85,11 @@ class Household:
             self._order(desk, "models/use", {"model": MAIN})
         self._conversation = self._write(min(scenario.tokens, self._measure().context * 3 // 4))
 
-    def _measure(self) -> Service:
+    def _measure(self, *, with_guest: bool = False) -> Service:
         request = self._ask(self._desk, "agent", 6)
+        if with_guest:  # Somebody pastes a document while the agent's first prompt is read.
+            self.world.run(5)
+            self._ask(list(self._family.values())[-1], "paste", 2)
         self._wait_for_answers()
         self.world.run(11)
         return self.judge.measure(request)
@@ -101,7 +104,9 @@ class Household:
             self._conversation += self._write(150)
             prompt = self._conversation
         else:  # A guest must not learn from the cache how the agent's prompt begins.
-            prompt = self._conversation[:128] + self._write(72)
+            prompt = self._conversation[:128] + self._write(
+                min(7000, len(self._conversation)) if client == "paste" else 72
+            )
         request = Request(
             machine,
             client,
@@ -140,7 +145,7 @@ class Household:
         """Return a list that will get the reply."""
 
         async def run() -> None:
-            _, data = await machine.post(f"/cluster/{path}", body)
+            data = await machine.post(f"/cluster/{path}", body)
             replies.append(json.loads(data))
             self.judge.on_change(f"{machine.name}: {path} {body} {replies[0].get('error', '')}")
 

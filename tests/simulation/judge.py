@@ -58,6 +58,7 @@ class Request:
     usage: dict = field(default_factory=dict)
     error: str = ""
     notice: str = ""
+    earlier_work_s: float = 0.0
     stalled_s: int = 0
     """For how long no machine within its reach has worked, come or gone."""
 
@@ -117,6 +118,8 @@ class Judge(logging.Handler):
         self._moved_at = self._answered_at = -math.inf
         self._num_read = self._num_reread = 0
         self._headlines: dict[str, str] = {}
+        self._had_all_layers: set[Machine] = set()
+        self._watch()
         logging.getLogger().addHandler(self)
         logging.getLogger("pxd").setLevel(logging.INFO if verbosity > 1 else logging.WARNING)
 
@@ -144,9 +147,9 @@ class Judge(logging.Handler):
 
     def begin(self, service: Service) -> None:
         self._before = service
+        self.counts.clear()
         self._began_at = self._world.now
         self._patrol()
-        self._watch_requests()
 
     def on_change(self, text: str = "") -> None:
         self._changed_at = self._world.now
@@ -165,6 +168,8 @@ class Judge(logging.Handler):
     def on_exit(self, machine: Machine, error: BaseException | None) -> None:
         for request in [request for request in self.requests if request.machine is machine]:
             self._close(request)
+        if not error and not self._has_seen((*CRASHES, "quit", "restart", "visit"), 0):
+            self.fault("crash", f"{machine.name} has stopped unasked")
         if error:
             self.fault("crash", "".join(traceback.format_exception(error))[-2500:])
 
@@ -220,7 +225,7 @@ class Judge(logging.Handler):
             if stage.device is executor.device and stage.place != executor.place:
                 self._moved_at = self._world.now
         scenario = self._scenario
-        if not scenario.pinned and self._was_asked(math.inf, for_main=False):
+        if not scenario.pinned and self._was_asked(KEEP_ALIVE_S + 2 * IDLE_MOVE_S, for_main=False):
             return  # Models on demand take turns.
         is_awaited = not scenario.pinned and self._was_asked(0, for_main=True)
         if is_awaited and (executor.place in self._before.places or self._disturbances):
@@ -287,7 +292,7 @@ class Judge(logging.Handler):
         """KV is lost only by a move or new files, or if it could not be written to disk."""
         self.counts["tokens read again"] += self._num_reread
         since_s = self._world.now - self._answered_at
-        kinds = {known.event.kind for known in self._list_recent(since_s + NOTICE_S)}
+        kinds = {known.event.kind for known in self._list_recent(since_s + NOTICE_S)} - {"pull"}
         if self._was_asked(since_s, for_main=False) and not self._scenario.pinned:
             kinds.add("eviction")
         was_cut_off = (
@@ -296,8 +301,9 @@ class Judge(logging.Handler):
         )
         is_explained = (
             self._moved_at > self._answered_at
+            or not self._before
             or was_cut_off
-            or self._has_seen(("update",))
+            or self._has_seen(("update",), since_s + NAP_S)
             or not kinds.isdisjoint((*CRASHES, "game", "set", "pin", "eviction"))
             or (len(kinds) > 1 and not kinds.issubset(GAPS))
         )
@@ -310,6 +316,7 @@ class Judge(logging.Handler):
 
     def on_request(self, request: Request) -> None:
         self.say(f"{request.client} asks {request.machine.name}: {len(request.prompt)} tokens")
+        request.earlier_work_s = sum(machine.worked_s for machine in self._lan.values())
         self.requests.append(request)
         self._all_requests.append(request)
 
@@ -317,9 +324,16 @@ class Judge(logging.Handler):
         self.requests.remove(request)
         request.ended_at = self._world.now
 
-    def _watch_requests(self) -> None:
+    def _watch(self) -> None:
         now = self._world.now
-        self._world.call_later(1, self._watch_requests)
+        self._world.call_later(1, self._watch)
+        for machine in (machine for machine in self._lan.values() if machine.is_up):
+            if any(
+                copy.name == MAIN and copy.is_whole for copy in machine.node.cluster.record.models
+            ):
+                self._had_all_layers.add(machine)
+            elif machine in self._had_all_layers and machine.name in self._scenario.pulled:
+                self.fault("layers-lost", machine.name)
         for request in self.requests:
             online = request.machine.list_online()
             request.stalled_s += 1
@@ -352,7 +366,7 @@ class Judge(logging.Handler):
         if (
             request.client != "agent"
             or not self._scenario.pinned
-            or self._has_seen((*COMMANDS, "game"))
+            or self._has_seen({*COMMANDS, "game"} - {"pull"})
         ):
             return False
         records = [machine.node.cluster.record for machine in request.machine.list_online()]
@@ -382,11 +396,24 @@ class Judge(logging.Handler):
         counted = request.usage.get("prompt_tokens"), request.usage.get("completion_tokens", 1)
         if counted != (len(request.prompt), len(request.tokens)):
             self.fault("wrong-usage", f"{request.usage}; {text}")
-        is_first = [other for other in self._all_requests if other.client == "chat"] == [request]
-        if is_first and cached and not self._list_recent(seconds):
-            self.fault("keys-share-a-cache", text)
+        if request.client == "paste":
+            self._judge_guest(cached, text)
         if request.client == "agent":
             self._judge_rereads(text)
+        work_s = sum(machine.worked_s for machine in self._lan.values()) - request.earlier_work_s
+        is_undisturbed = (
+            not self._list_recent(seconds + NOTICE_S) and self._loaded_at < request.began_at - 60
+        )
+        if is_undisturbed and seconds > work_s + 5 + 0.02 * len(request.tokens):
+            self.fault("machines-idle", f"they worked for {work_s:.0f} s; {text}")
+
+    def _judge_guest(self, num_cached: int, text: str) -> None:
+        """Judge a key's first prompt, which came during the agent's much longer one."""
+        if num_cached:
+            self.fault("keys-share-a-cache", text)
+        holds_both = all(stage.built.max_requests > 1 for stage in self._list_stages())
+        if holds_both and self._num_read > 20_000 and not self.requests:
+            self.fault("guest-waits-for-agent", text)
 
     def _judge_error(self, request: Request) -> str:
         """Return the kind of fault, or "" if the error is true and timely."""
@@ -422,7 +449,9 @@ class Judge(logging.Handler):
             if self._can_others_take_over(request):
                 return "no-takeover"
         wait_s = NAP_S if request.tokens and not self._has_seen(("restart", "engine")) else ERROR_S
-        return "error-too-early" if self._count_absence_s() < wait_s - NOTICE_S else ""
+        return (
+            "error-too-early" if self._count_absence_s(seconds + NAP_S) < wait_s - NOTICE_S else ""
+        )
 
     # Status.
 
@@ -481,7 +510,9 @@ class Judge(logging.Handler):
             self._judge_healthy_model(main, online, text)
         is_quiet = not (self._was_asked(60, for_main=True) or self._was_asked(60, for_main=False))
         if is_quiet and not self._list_recent(SETTLE_S) and not (main and main.degraded):
-            if not re.search("^Healthy|load|lost recently|(small|other) is", headline):
+            if not re.search(
+                "^Healthy|loading|unloaded|lost recently|(small|other) is deg", headline
+            ):
                 self.fault("not-healthy-in-calm", text)
             others = {executor.model for executor in machine.executors} - {MAIN}
             if (
@@ -546,7 +577,8 @@ class Judge(logging.Handler):
         """Whether a known loss is too small to interrupt a conversation for."""
         before = self._before
         is_accepted = not self._is_context_promised() and service.places != before.places
-        is_known = service.is_called_worse or is_accepted
+        has_context = service.kv_tokens >= min(before.kv_tokens, before.context, AGENT_CONTEXT)
+        is_known = (service.is_called_worse and has_context) or is_accepted
         return is_known and service.session_s < 2 * MAX_SLOWDOWN * before.session_s
 
     def end(self, after: Service) -> None:

@@ -23,7 +23,8 @@ import sniffio
 import trio
 from trio._core import _run
 
-EPOCH = 1_800_000_000.0
+EPOCH = 3_000_000_000.0
+"""Later than the times of all files, which are real."""
 TURN_S = 1e-6
 """Time always advances, as code that sleeps for the remainder of a float expects."""
 MAX_TURNS = 2000

@@ -59,7 +59,7 @@ class Machine:
         self.is_awake = self.is_away = self.is_deaf = False
         self.game_bytes = 0
         self.version = 1
-        self.works_until = 0.0
+        self.works_until = self.worked_s = 0.0
         self.kv_on_disk: dict[tuple, dict[int, tuple]] = defaultdict(dict)
         self._clear()
 
@@ -114,8 +114,8 @@ class Machine:
 
     async def post(
         self, path: str, body: object, key: str = "", on_data: Callable[[bytes], object] = len
-    ) -> tuple[int, bytes]:
-        """Call the real ASGI app, as the owner or with an API key. Return status and body."""
+    ) -> bytes:
+        """Call the real ASGI app, as the owner or with an API key. Return the body."""
         headers = {"host": "localhost", "content-type": "application/json"}
         if key:
             headers["authorization"] = f"Bearer {key}"
@@ -134,7 +134,8 @@ class Machine:
             on_data(message.get("body", b""))
 
         await self._app(scope, receive, send)
-        return sent[0]["status"], b"".join(message["body"] for message in sent[1:])
+        assert sent[0]["status"] != 500, sent
+        return b"".join(message["body"] for message in sent[1:])
 
     async def _main(self) -> None:
         memory = _MemoryReader(self)

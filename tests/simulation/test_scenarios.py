@@ -39,5 +39,5 @@ def test_the_other_scenarios_keep_the_promises() -> None:
 
 @pytest.mark.slow
 def test_a_seed_repeats_exactly() -> None:
-    [first], [second] = (re.findall(r"trace \w+", play(0)) for _ in range(2))
+    [first], [second] = (re.findall(r"trace \w+", play(26)) for _ in range(2))
     assert first == second
