@@ -21,7 +21,7 @@ Invariants:
 - `_tokens` only grows. With the `PreparedRequest`, it is all that a new head needs to continue.
 - Every output carries the index of its first token, which reveals duplicates and gaps.
 - Every attempt ends in `_drop_attempt`, which keeps the router's loads right.
-- The limits on retries count from the last new token (`RetryBudget`).
+- The limits on retries count from the last progress (`RetryBudget`).
 
 Terms:
 - The *ingress* is this node, and the *head* is the node that schedules the chosen pipeline.
@@ -603,7 +603,8 @@ class RequestStream:
         if self._is_recovering:
             cluster = self._dispatch.cluster
             cluster.update(resumed_answers=cluster.record.resumed_answers + 1)
-        self._retry_budget = RetryBudget()
+        num_produced = self._context_needed - attempt.num_tokens
+        self._retry_budget = self._retry_budget.after_tokens(num_produced)
         self._is_recovering = False
         self._request.notice.set("")
         if not attempt.has_token:

@@ -1,4 +1,4 @@
-"""Limits how often a request is retried without producing a token."""
+"""Limits how often a request is retried without making progress."""
 
 from pxd.serving.requests.attempt import Incarnations, RequestAttempt
 from pxd.serving.requests.generation import GenerationFailed
@@ -8,12 +8,17 @@ MAX_EXECUTOR_DEATHS = 2
 MAX_ATTEMPTS_WITHOUT_PROGRESS = 15
 MAX_FAILOVERS = 3
 """How often a request may move away from silent nodes between two tokens. After that it stays."""
+MAX_EARLY_FAILURES = 4
+MIN_TOKENS_PER_ATTEMPT = 16
+"""An engine that fails within fewer tokens has read the whole conversation for next to nothing."""
+_ENGINE_FAILURES = ("executor-died", "executor-failed", "out-of-memory", "not-finite", "bad-step")
 
 
 class RetryBudget:
-    """Counts a request's failures since its last token. Each token gives it a fresh budget."""
+    """Counts a request's failures since it last made progress."""
 
-    def __init__(self) -> None:
+    def __init__(self, num_early_failures: int = 0) -> None:
+        self._num_early_failures = num_early_failures
         self.num_failures = 0
         self._max_prefilled = 0
         self._num_failovers = 0
@@ -29,6 +34,10 @@ class RetryBudget:
         """Whether the request itself may have crashed an executor."""
         return bool(self._executor_deaths)
 
+    def after_tokens(self, num_tokens: int) -> "RetryBudget":
+        """Return the new budget, once the current attempt has produced `num_tokens` in all."""
+        return RetryBudget(self._num_early_failures if num_tokens < MIN_TOKENS_PER_ATTEMPT else 0)
+
     def record_failover(self) -> None:
         """Count a move away from an unresponsive node. It may just be slow: this is no failure."""
         self._num_failovers += 1
@@ -36,6 +45,10 @@ class RetryBudget:
     def record_failure(self, attempt: RequestAttempt, failure: Failure) -> None:
         """Count a failed attempt. Raises `GenerationFailed` if the budget is used up."""
         reason = failure.message
+        if failure.code in _ENGINE_FAILURES and attempt.has_token:
+            self._num_early_failures += 1
+        if self._num_early_failures >= MAX_EARLY_FAILURES:
+            raise GenerationFailed(f"gave up, as it keeps failing after a few tokens: {reason}")
         if failure.code == "executor-died" and not attempt.has_token:
             self._executor_deaths.add((attempt.pipeline_id, attempt.incarnations))
         num_deaths = len(self._executor_deaths)

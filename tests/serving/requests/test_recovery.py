@@ -1,5 +1,8 @@
 """What must end, end: failures that repeat, words that get lost, waits that are long."""
 
+from typing import Any
+
+import msgspec
 import pytest
 import trio
 from msgspec.structs import replace
@@ -9,6 +12,7 @@ from pxd.cluster.causes import Cause
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import LostAnswers
 from pxd.executors.protocol import ExecutorError
+from pxd.executors.worker.step_checks import sample_positions
 from pxd.scheduler.sampling import ConstraintError, GrammarFailed
 from pxd.serving.pipeline import outbox
 from pxd.serving.pipeline.submission import SUBMIT, Submission
@@ -22,6 +26,7 @@ from pxd.serving.requests.generation import (
 )
 from pxd.serving.requests.lost_answers import SHOWN_S
 from pxd.serving.requests.obstacles import OUTAGE_S
+from pxd.serving.requests.retry_budget import MAX_EARLY_FAILURES, MIN_TOKENS_PER_ATTEMPT
 from pxd.wire import Buffer, Cancel, Nack, Output, Sampled, SamplingParams, Step
 from tests.serving import harness
 from tests.serving.harness import VOCABULARY, ServingCluster, next_token
@@ -52,6 +57,34 @@ async def test_a_step_that_always_fails_ends_its_request(clock: MockClock) -> No
         await cluster.until(lambda: len(cluster.nodes["b"].executors) == 2)
         assert (await ask(cluster.nodes["a"], "hello"))[0] == expected("hello", 20, 3)
         await cluster.until(lambda: cluster.nodes["c"].executors[0].caches == {})
+
+
+@pytest.mark.parametrize("interval", [2, 5, 20], ids=lambda steps: f"every-{steps}-steps")
+async def test_a_stage_that_fails_after_a_few_tokens_each_time_ends_the_request(
+    clock: MockClock, interval: int
+) -> None:
+    async with ServingCluster(*NAMES).running() as cluster:
+        await cluster.ready(cluster.publish(*NAMES))
+        executor = cluster.nodes["b"].executors[0]
+        run_step = executor.step
+        num_steps = 0
+
+        async def fail_at_intervals(step: Step, body: Buffer) -> Any:
+            nonlocal num_steps
+            if sample_positions(step.rows):
+                num_steps += 1
+                if num_steps % interval == 0:
+                    ids = {"pipeline": step.pipeline, "session": step.session, "step": step.step}
+                    return msgspec.convert(ids | {"code": "executor-failed", "reason": "bug"}, Nack)
+            return await run_step(step, body)
+
+        executor.step = fail_at_intervals
+        if interval > MIN_TOKENS_PER_ATTEMPT:
+            assert (await ask(cluster.nodes["a"], "hello", 120, ignore_eos=True))[1] == "length"
+        else:
+            with pytest.raises(GenerationFailed, match=r"after a few tokens: .*bug"):
+                await ask(cluster.nodes["a"], "hello", 120, ignore_eos=True)
+            assert num_steps == MAX_EARLY_FAILURES * interval
 
 
 async def test_an_executor_that_refuses_a_step_is_a_failure_like_any_other(
