@@ -186,7 +186,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     cors: Annotated[
         str,
         Option(
-            "Allowed CORS origins, comma-separated, or * for all.",
+            "Allowed CORS origins, comma-separated; * stands for any text.",
             "ORIGINS",
         ),
     ] = ""

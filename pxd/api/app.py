@@ -8,7 +8,7 @@ from starlette.middleware import Middleware
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 from pxd.api.access.callers import IdentifyCaller
-from pxd.api.access.cors import cors_middleware
+from pxd.api.access.cors import AllowOrigins
 from pxd.api.access.known_hosts import KnownHosts, collect_known_host_names
 from pxd.api.access.rules import GENERATE, PUBLIC, PULL, READ, RENDER, Endpoint, RuledRoute
 from pxd.api.access.sign_in import SignIn
@@ -43,13 +43,13 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
     status = StatusRoutes(daemon)
     sign_in = SignIn(daemon.control_token, daemon.settings.files.browser_sessions)
     model_files = PullAndDelete(daemon)
-    routes = []
+    model_routes = ModelRoutes(daemon).routes()
     for dialect in dialects:
         for path in (*dialect.routes, *dialect.stateful_routes):
             endpoint = InferenceEndpoint(daemon, dialect, path, salt)
-            routes.append(RuledRoute(path, endpoint.__call__, GENERATE, "POST"))
-    routes += [
-        *ModelRoutes(daemon).routes(),
+            model_routes.append(RuledRoute(path, endpoint.__call__, GENERATE, "POST"))
+    routes = [
+        *model_routes,
         RuledRoute("/api/pull", model_files.pull, PULL, "POST"),
         RuledRoute("/api/delete", model_files.delete, PULL, "DELETE"),
         *(page(daemon, sign_in, status.healthz) if page else ()),
@@ -72,7 +72,7 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
             Middleware(DiscardUnreadBody),
             Middleware(CatchExceptions),
             Middleware(NormalizePath, below_v1=below_v1),
-            *cors_middleware(daemon.settings.cors),
+            Middleware(AllowOrigins, setting=daemon.settings.cors, app_routes=model_routes),
             Middleware(KnownHosts, names=collect_known_host_names(daemon.settings)),
         ],
         exception_handlers=EXCEPTION_HANDLERS,

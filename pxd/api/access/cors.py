@@ -1,21 +1,47 @@
-"""Lets the web pages of the origins in `--cors` use the API, and no others."""
+"""Lets the origins in `--cors` use the API, and desktop apps its models. No web page has the origin
+of a desktop app."""
 
-from starlette.middleware import Middleware
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+
+from starlette.datastructures import Headers
 from starlette.middleware.cors import CORSMiddleware
 from starlette.requests import Request
+from starlette.routing import Route
+from starlette.types import ASGIApp, Receive, Scope, Send
+
+DESKTOP_APPS = "app://*,tauri://*,vscode-webview://*,vscode-file://*"
 
 
-def _parse_origins(setting: str) -> list[str]:
-    return [origin.strip() for origin in setting.split(",") if origin.strip()]
+def _is_listed(origin: str, setting: str) -> bool:
+    """Whether an origin matches one of these comma-separated patterns, where * is any text."""
+    # Brackets are those of an IPv6 address.
+    patterns = setting.replace("[", "[[]").split(",")
+    return bool(origin) and any(fnmatchcase(origin, pattern.strip()) for pattern in patterns)
 
 
-def cors_middleware(setting: str) -> list[Middleware]:
-    """Return the middleware for a comma-separated list of origins, or none for an empty list."""
-    if not (origins := _parse_origins(setting)):
-        return []
-    return [
-        Middleware(CORSMiddleware, allow_origins=origins, allow_methods=["*"], allow_headers=["*"])
-    ]
+class AllowOrigins:
+    """Middleware that adds CORS headers. Desktop apps get them only for `app_routes`."""
+
+    def __init__(self, app: ASGIApp, setting: str, app_routes: Sequence[Route]) -> None:
+        self._app = app
+        self._with_cors = CORSMiddleware(
+            app, allow_origin_regex=".+", allow_methods=["*"], allow_headers=["*"]
+        )
+        self._setting = setting
+        self._app_routes = app_routes
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        is_allowed = scope["type"] == "http" and self._is_allowed(scope)
+        app = self._with_cors if is_allowed else self._app
+        await app(scope, receive, send)
+
+    def _is_allowed(self, scope: Scope) -> bool:
+        origin = Headers(scope=scope).get("origin", "")
+        if _is_listed(origin, self._setting):
+            return True
+        matches = (route.path_regex.match(scope["path"]) for route in self._app_routes)
+        return _is_listed(origin, DESKTOP_APPS) and any(matches)
 
 
 def is_from_foreign_page(request: Request, setting: str) -> bool:
@@ -33,5 +59,4 @@ def is_from_foreign_page(request: Request, setting: str) -> bool:
     default_origin = "" if headers.get("sec-fetch-mode") == "cors" else "null"
     origin = headers.get("origin", default_origin)
     is_page = origin == "null" or origin.startswith(("http:", "https:"))
-    allowed = _parse_origins(setting)
-    return is_page and origin not in allowed and "*" not in allowed
+    return is_page and not _is_listed(origin, setting)

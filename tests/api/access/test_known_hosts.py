@@ -34,13 +34,32 @@ def test_a_client_with_a_key_may_use_any_name(http: str, refused: int) -> None:
 def test_pages_of_other_sites() -> None:
     ask = {"access-control-request-method": "POST", "access-control-request-headers": "x-api-key"}
     with live_server(FakeDaemon(cors="https://chat.example", http="0.0.0.0:0")) as server:
-        for origin, status in (("https://chat.example", 200), ("https://evil.example", 400)):
+        for origin, status in (("https://chat.example", 200), ("https://evil.example", 401)):
             url = f"{server.url}/v1/chat/completions"
             asked = httpx.options(url, headers=ask | {"origin": origin})
             told = httpx.post(url, headers={"origin": origin}, json={})
             assert (asked.status_code, told.status_code) == (status, 401)
             allowed = origin if status == 200 else None
+            assert asked.headers.get("access-control-allow-origin") == allowed
             assert told.headers.get("access-control-allow-origin") == allowed
+
+
+def test_origins_match_patterns_and_desktop_apps_reach_only_the_models() -> None:
+    with live_server(FakeDaemon(cors="chrome-extension://*, https://*.home.example")) as server:
+
+        def is_allowed(origin: str, path: str = "/api/chat") -> bool:
+            headers = {"origin": origin, "access-control-request-method": "POST"}
+            response = httpx.options(server.url + path, headers=headers)
+            return "access-control-allow-origin" in response.headers
+
+        for origin in ("chrome-extension://abc", "https://a.home.example", "tauri://localhost"):
+            assert is_allowed(origin)
+        for origin in ("null", "https://a.home.example.org", "https://myhome.example"):
+            assert not is_allowed(origin)
+        for path in ("/api/tags", "/models/a/b", "/v1/messages"):
+            assert is_allowed("app://obsidian.md", path)
+        for path in ("/api/pull", "/api/delete", "/cluster/status", "/control/stop"):
+            assert not is_allowed("app://obsidian.md", path)
 
 
 def test_a_foreign_page_cannot_make_the_node_work() -> None:
