@@ -55,7 +55,6 @@ from pxd.serving.requests.generation import (
     Tool,
     ToolCall,
 )
-from pxd.serving.requests.inputs.reasoning_effort import thinking_options
 from pxd.wire import MAX_LOGPROBS, Name
 
 
@@ -138,21 +137,6 @@ class ToolChoice(msgspec.Struct):
     allowed_tools: AllowedTools | None = None
 
 
-class OpenRouterReasoning(msgspec.Struct):
-    """OpenRouter's parameter for reasoning effort."""
-
-    effort: str | None = None
-    enabled: bool | None = None
-    max_tokens: TokenCount | None = None
-
-
-class DeepSeekThinking(msgspec.Struct):
-    """DeepSeek's and GLM's switch for reasoning. LiteLLM adds Anthropic's budget."""
-
-    type: str
-    budget_tokens: TokenCount | None = None
-
-
 class ChatRequest(ReasoningFields, kw_only=True):
     messages: Annotated[list[ChatMessage], Meta(min_length=1, max_length=MAX_MESSAGES)]
     model: Name | None = None
@@ -166,10 +150,6 @@ class ChatRequest(ReasoningFields, kw_only=True):
     tool_choice: Literal["auto", "none", "required"] | ToolChoice | None = None
     parallel_tool_calls: bool | None = None
     response_format: ResponseFormat | None = None
-    reasoning_effort: str | None = None
-    reasoning: OpenRouterReasoning | None = None
-    thinking: DeepSeekThinking | None = None
-    enable_thinking: bool | None = None
     continue_final_message: bool | None = None
     add_generation_prompt: bool | None = None
     user: Label | None = None
@@ -191,11 +171,7 @@ def parse_request(body: bytes) -> tuple[ApiRequest, "ChatFormatter"]:
     generation = request.to_generation(
         max_tokens=request.max_completion_tokens,
         constraint=response_format.to_constraint("response_format") if response_format else None,
-        options=thinking_options(_reasoning_effort(request)),
-        reasoning_budget=request.reasoning_budget(
-            request.reasoning.max_tokens if request.reasoning else None,
-            request.thinking.budget_tokens if request.thinking else None,
-        ),
+        reasoning_budget=request.reasoning_budget(),
         logprobs=_num_top_logprobs(request),
         tools=tools,
         must_call=must_call,
@@ -247,19 +223,6 @@ def _parse_tools(tools: Sequence[ChatTool], choice: Any) -> tuple[tuple[Tool, ..
         )
     chosen = choice.function or choice.custom
     return apply_tool_choice(functions, "required", [chosen.name] if chosen else [])
-
-
-def _reasoning_effort(request: ChatRequest) -> str | bool | None:
-    """Return the first reasoning setting that is present; every provider has its own field."""
-    reasoning = request.reasoning or OpenRouterReasoning()
-    settings: tuple[str | bool | None, ...] = (
-        request.reasoning_effort,
-        reasoning.effort,
-        reasoning.enabled,
-        request.enable_thinking,
-        request.thinking.type != "disabled" if request.thinking else None,
-    )
-    return next((setting for setting in settings if setting is not None), None)
 
 
 def _num_top_logprobs(request: ChatRequest) -> int | None:

@@ -31,7 +31,6 @@ from pxd.api.parsing.attachments import (
 )
 from pxd.api.parsing.client_tools import ANTHROPIC_TOOLS, build_predefined_tool, skip_server_tools
 from pxd.api.parsing.fields import EncodedFile, decode_body
-from pxd.api.parsing.keep_alive import KeepAliveFields
 from pxd.api.parsing.message_content import (
     MAX_MESSAGES,
     Piece,
@@ -41,6 +40,7 @@ from pxd.api.parsing.message_content import (
 )
 from pxd.api.parsing.response_format import build_json_constraint
 from pxd.api.parsing.sampling_params import Count, StopString, parse_stop_strings
+from pxd.api.parsing.thinking import ThinkingFields
 from pxd.api.parsing.tool_choice import MAX_TOOLS, apply_tool_choice, serialize_arguments
 from pxd.cluster.model_settings import MAX_STOPS, Probability
 from pxd.serving.requests.generation import (
@@ -51,7 +51,6 @@ from pxd.serving.requests.generation import (
     Tool,
     ToolCall,
 )
-from pxd.serving.requests.inputs.reasoning_effort import thinking_options
 from pxd.wire import Name
 
 BILLING_HEADER_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
@@ -60,7 +59,6 @@ defeat prefix caching, and each turn would prefill the whole conversation.
 """
 
 _MAX_NESTING = 8
-_NO_THINKING = ("disabled", "between_tools")
 
 
 class BlockSource(msgspec.Struct):
@@ -144,11 +142,6 @@ class AnthropicToolChoice(msgspec.Struct):
     disable_parallel_tool_use: bool = False
 
 
-class ThinkingConfig(msgspec.Struct):
-    type: str
-    budget_tokens: Count | None = None
-
-
 class OutputFormat(msgspec.Struct):
     type: Literal["json_schema"]
     schema: dict[str, Any]
@@ -159,13 +152,12 @@ class OutputConfig(msgspec.Struct):
     format: OutputFormat | None = None
 
 
-class CountRequest(KeepAliveFields, kw_only=True):
+class CountRequest(ThinkingFields, kw_only=True):
     messages: Annotated[list[Turn], Meta(min_length=1, max_length=MAX_MESSAGES)]
     model: Name | None = None
     system: Blocks | None = None
     tools: Annotated[list[AnthropicTool], Meta(max_length=MAX_TOOLS)] | None = None
     tool_choice: AnthropicToolChoice | None = None
-    thinking: ThinkingConfig | None = None
     output_config: OutputConfig | None = None
 
 
@@ -205,7 +197,7 @@ def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
         one_call=bool(tool_choice and tool_choice.disable_parallel_tool_use),
         constraint=build_json_constraint(output_format.schema) if output_format else None,
         template_options=_template_options(request),
-        reasoning_budget=request.thinking.budget_tokens if request.thinking else None,
+        reasoning_budget=request.reasoning_budget(),
     )
     parsed = ApiRequest(
         model=request.model or None,
@@ -229,11 +221,7 @@ def parse_count_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
 
 
 def _template_options(request: CountRequest) -> dict[str, Any]:
-    thinks = None if request.thinking is None else request.thinking.type not in _NO_THINKING
-    effort = request.output_config.effort if request.output_config else None
-    if thinks is False or effort is None:
-        return thinking_options(thinks)
-    return thinking_options(effort)
+    return request.template_options(request.output_config.effort if request.output_config else None)
 
 
 def _parse_tools(request: CountRequest) -> tuple[tuple[Tool, ...], bool]:

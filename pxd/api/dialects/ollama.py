@@ -19,7 +19,6 @@ from pxd.api.dialects.chat_completions import format_logprobs
 from pxd.api.errors import ApiError
 from pxd.api.parsing.attachments import image_attachment
 from pxd.api.parsing.fields import EncodedFile, decode_body
-from pxd.api.parsing.keep_alive import KeepAliveFields
 from pxd.api.parsing.message_content import MAX_MESSAGES
 from pxd.api.parsing.response_format import ANY_OBJECT, build_json_constraint
 from pxd.api.parsing.sampling_params import (
@@ -29,6 +28,7 @@ from pxd.api.parsing.sampling_params import (
     TokenCount,
     parse_stop_strings,
 )
+from pxd.api.parsing.thinking import ThinkingFields
 from pxd.api.parsing.tool_choice import (
     MAX_TOOLS,
     Arguments,
@@ -39,7 +39,6 @@ from pxd.api.parsing.tool_choice import (
 from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
 from pxd.cluster.model_settings import MAX_STOPS, Penalty, Probability, Repetition
 from pxd.serving.requests.generation import Delta, Generation, Message, Sampling, ToolCall
-from pxd.serving.requests.inputs.reasoning_effort import thinking_options
 from pxd.wire import MAX_CONTEXT, MAX_LOGPROBS, Name
 
 VERSION = "0.13.5"
@@ -63,6 +62,7 @@ class OllamaOptions(msgspec.Struct, kw_only=True):
     frequency_penalty: Penalty | None = None
     num_predict: int | None = None
     seed: int | None = None
+    think: bool | str | None = None
     mirostat: Any = None
     """Ignored, as Ollama does. In the other APIs it is llama.cpp's field, and refused."""
     stop: StopString | Annotated[list[StopString], Meta(max_length=MAX_STOPS)] | None = None
@@ -89,12 +89,11 @@ class OllamaMessage(msgspec.Struct):
     name: str | None = None
 
 
-class OllamaRequest(KeepAliveFields, kw_only=True):
+class OllamaRequest(ThinkingFields, kw_only=True):
     model: Name
     stream: bool | None = None
     format: Literal["", "json"] | dict[str, Any] | None = None
     options: dict[str, Any] | None = None
-    think: bool | str | None = None
     logprobs: bool | None = None
     top_logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
 
@@ -128,7 +127,8 @@ class OllamaRequest(KeepAliveFields, kw_only=True):
             stop=parse_stop_strings(options.stop),
             logprobs=(self.top_logprobs or 0) if self.logprobs else None,
             constraint=constraint,
-            template_options=thinking_options(self.think),
+            template_options=self.template_options(options.think),
+            reasoning_budget=self.reasoning_budget(),
             **generation_fields,
         )
         return ApiRequest(

@@ -27,7 +27,6 @@ from pxd.api.dialects.responses_tools import (
 from pxd.api.dialects.responses_types import (
     INCLUDE_LOGPROBS,
     Item,
-    ReasoningOptions,
     ResponsesRequest,
 )
 from pxd.api.errors import ApiError
@@ -41,7 +40,6 @@ from pxd.serving.requests.generation import (
     InvalidRequest,
     Message,
 )
-from pxd.serving.requests.inputs.reasoning_effort import thinking_options
 
 
 def _not_stored_error(param: str, name: str) -> InvalidRequest:
@@ -165,13 +163,11 @@ class ResponsesParser:
 def _build_generation(request: ResponsesRequest, client_tools: ClientTools) -> Generation:
     response_format = request.text.format if request.text else None
     tools, must_call = client_tools.apply_choice(request.tool_choice)
-    reasoning = request.reasoning or ReasoningOptions()
     wants_logprobs = INCLUDE_LOGPROBS in (request.include or ())
     return request.to_generation(
         max_tokens=request.max_output_tokens,
         constraint=response_format.to_constraint("text.format") if response_format else None,
-        options=thinking_options(reasoning.effort),
-        reasoning_budget=request.reasoning_budget(reasoning.max_tokens),
+        reasoning_budget=request.reasoning_budget(),
         logprobs=(request.top_logprobs or 0) if wants_logprobs else None,
         tools=tools,
         must_call=must_call,

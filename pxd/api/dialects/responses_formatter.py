@@ -21,12 +21,12 @@ from pxd.api.dialects.responses_types import (
     INCLUDE_ENCRYPTED_REASONING,
     REASONING_PREFIX,
     Item,
-    ReasoningOptions,
     ResponsesRequest,
 )
 from pxd.api.errors import ApiError
 from pxd.api.parsing.fields import first_not_none
 from pxd.api.parsing.response_format import ResponseFormat
+from pxd.api.parsing.thinking import ReasoningOptions
 from pxd.serving.requests.generation import (
     CallDelta,
     Delta,

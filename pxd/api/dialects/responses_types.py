@@ -85,13 +85,6 @@ class TextOptions(msgspec.Struct):
     format: ResponseFormat | None = None
 
 
-class ReasoningOptions(msgspec.Struct):
-    effort: str | None = None
-    summary: Label | None = None
-    max_tokens: TokenCount | None = None
-    """OpenRouter's field for the reasoning budget."""
-
-
 class ResponsesRequest(ReasoningFields, kw_only=True):
     input: str | Annotated[list[Item], Meta(max_length=MAX_MESSAGES)] | None = None
     model: Name | None = None
@@ -101,7 +94,6 @@ class ResponsesRequest(ReasoningFields, kw_only=True):
     tool_choice: Literal["auto", "none", "required"] | ResponsesToolChoice | None = None
     parallel_tool_calls: bool | None = None
     text: TextOptions | None = None
-    reasoning: ReasoningOptions | None = None
     include: list[str] | None = None
     top_logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
     previous_response_id: str | None = None

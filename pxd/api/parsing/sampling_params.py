@@ -1,13 +1,11 @@
 """Parses the sampling parameters that the dialects share."""
 
 import re
-from collections.abc import Mapping
 from typing import Annotated, Any
 
 from msgspec import Meta
 
 from pxd.api.parsing.fields import first_not_none
-from pxd.api.parsing.keep_alive import KeepAliveFields
 from pxd.api.parsing.response_format import (
     ANY_OBJECT,
     StructuredOutputs,
@@ -15,6 +13,7 @@ from pxd.api.parsing.response_format import (
     build_constraint,
     build_json_constraint,
 )
+from pxd.api.parsing.thinking import ThinkingFields
 from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
 from pxd.cluster.model_settings import (
     MAX_STOP_LENGTH,
@@ -30,7 +29,6 @@ from pxd.wire import MAX_BIASES, MAX_CONTEXT, Name, Priority, Timeout, TokenId
 _SEED_BITS = 63
 # No leading zeros: one token has one name, so no two keys mean the same.
 _TOKEN_ID = re.compile(r"0|[1-9][0-9]{0,8}")
-MAX_TEMPLATE_OPTIONS = 32
 
 StopString = Annotated[str, Meta(max_length=MAX_STOP_LENGTH)]
 TokenCount = Annotated[int, Meta(ge=-1)]
@@ -42,7 +40,7 @@ REPEAT_LAST_N = 64
 """The default penalty window of llama.cpp and Ollama."""
 
 
-class SamplingFields(KeepAliveFields, kw_only=True):
+class SamplingFields(ThinkingFields, kw_only=True):
     """The sampling fields of OpenAI, vLLM, SGLang and llama.cpp. As in vLLM, -1 means no limit."""
 
     temperature: Temperature | None = None
@@ -66,9 +64,6 @@ class SamplingFields(KeepAliveFields, kw_only=True):
     priority: Priority | None = None
     timeout: Timeout | None = None
     cache_salt: Name | None = None
-    chat_template_kwargs: (
-        Annotated[dict[Name, Any], Meta(max_length=MAX_TEMPLATE_OPTIONS)] | None
-    ) = None
 
     structured_outputs: StructuredOutputs | None = None
     guided_json: str | dict[str, Any] | None = None
@@ -85,7 +80,6 @@ class SamplingFields(KeepAliveFields, kw_only=True):
         *,
         max_tokens: int | None = None,
         constraint: Constraint | None = None,
-        options: Mapping[str, Any] | None = None,
         **generation_fields: Any,
     ) -> Generation:
         """Convert these fields to a `Generation`. Raises `InvalidRequest`.
@@ -93,7 +87,6 @@ class SamplingFields(KeepAliveFields, kw_only=True):
         Args:
             max_tokens: The limit from the dialect's own field. It overrides the fields here.
             constraint: The structured output from the dialect's own field.
-            options: Chat template options. `chat_template_kwargs` overrides them.
             generation_fields: Passed on to `Generation`.
         """
         limit = first_not_none(max_tokens, self.max_tokens, self.n_predict)
@@ -133,7 +126,7 @@ class SamplingFields(KeepAliveFields, kw_only=True):
             priority=self.priority or 0,
             timeout=self.timeout,
             cache_salt=self.cache_salt or "",
-            template_options={**(options or {}), **(self.chat_template_kwargs or {})},
+            template_options=self.template_options(),
             constraint=self._resolve_constraint(constraint),
             **generation_fields,
         )
@@ -179,17 +172,14 @@ class ReasoningFields(SamplingFields, kw_only=True):
     thinking_budget_tokens: TokenCount | None = None
     thinking_budget: TokenCount | None = None
 
-    def reasoning_budget(self, *dialect_budgets: int | None) -> int | None:
-        """Return the smallest budget that is set, in tokens. As in llama.cpp, -1 means unset."""
-        budgets = (
+    def reasoning_budget(self, *other_budgets: int | None) -> int | None:
+        return super().reasoning_budget(
             self.thinking_token_budget,
             self.reasoning_budget_tokens,
             self.thinking_budget_tokens,
             self.thinking_budget,
-            *dialect_budgets,
+            *other_budgets,
         )
-        limits = [budget for budget in budgets if budget is not None and budget >= 0]
-        return min(limits, default=None)
 
 
 def parse_stop_strings(stop: str | list[str] | None) -> tuple[str, ...] | None:

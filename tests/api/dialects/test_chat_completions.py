@@ -117,7 +117,7 @@ def test_reasoning_is_streamed_before_the_content(
 
 
 def test_options_of_the_template_arrive(server: LiveServer, client: openai.OpenAI) -> None:
-    options = {"enable_thinking": False, "budget": {"tokens": 3}}
+    options = {"enable_thinking": True, "budget": {"tokens": 3}}
     client.chat.completions.create(
         model="demo", messages=HELLO, extra_body={"chat_template_kwargs": options}
     )

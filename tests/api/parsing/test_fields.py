@@ -9,6 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pxd.api.app import DIALECTS
 from pxd.api.dialects.base import ApiRequest
 from pxd.api.dialects.chat_completions import ChatRequest, parse_request
 from pxd.api.parsing.response_format import ANY_OBJECT
@@ -161,6 +162,25 @@ def test_fields_that_change_nothing(fields: dict[str, Any]) -> None:
 def test_whether_to_think(fields: dict[str, Any], options: dict[str, Any]) -> None:
     call = chat(json.dumps({"messages": [USER]} | fields).encode())
     assert call.generation.template_options == options
+
+
+@pytest.mark.parametrize(
+    "fields",
+    [
+        {"think": False, "reasoning_effort": "high"},
+        {"reasoning_effort": "Off"},
+        {"reasoning": {"enabled": False}},
+        {"thinking": {"type": "disabled"}},
+        {"chat_template_kwargs": {"enable_thinking": False}},
+    ],
+    ids=str,
+)
+def test_every_api_turns_thinking_off(fields: dict[str, Any]) -> None:
+    body = {"model": "m", "messages": [USER], "max_tokens": 1} | fields
+    routes = {path: parse for module in DIALECTS for path, parse in module.dialect().routes.items()}
+    for path in ("/v1/chat/completions", "/v1/messages", "/api/chat"):
+        call, _ = routes[path](json.dumps(body).encode())
+        assert call.generation.template_options == {"enable_thinking": False, "thinking": False}
 
 
 @pytest.mark.parametrize(

@@ -61,12 +61,12 @@ def get_default_reasoning_budget(
     """Return the token budget of a request that sets none. None means no limit.
 
     `setting` is the model's own budget. If the chat template cannot pass a level on to the model,
-    a smaller budget stands in for a low effort, and a budget of 0 for none.
+    a smaller budget stands in for a low effort. A budget of 0 stops a model that has no switch.
     """
-    if supports_reasoning_effort:
-        return setting
     if options.get("enable_thinking") is False:
         return 0
+    if supports_reasoning_effort:
+        return setting
     if options.get("reasoning_effort") in ("minimal", "low"):
         return LOW_EFFORT_TOKENS if setting is None else min(setting, LOW_EFFORT_TOKENS)
     return setting

@@ -91,6 +91,7 @@ def test_the_cut_follows_from_the_tokens_alone(
         (None, "medium", None, False, None),
         (None, "minimal", 5000, False, 1024),
         (None, "none", None, False, 0),
+        (None, "none", None, True, 0),
         (None, "low", None, True, None),
     ],
 )
