@@ -4,8 +4,12 @@
 """
 
 import json
+import os
+import re
 import shlex
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import pairwise
+from pathlib import Path
 from urllib.parse import urlsplit
 
 import msgspec
@@ -29,6 +33,8 @@ class AgentTarget(msgspec.Struct, frozen=True, kw_only=True):
     """In tokens; 0 if it is not known."""
     vision: bool = False
     """Claude Code and Codex send images to any model. The others drop them unless they are told."""
+    arguments: tuple[str, ...] = ()
+    """The user's own, which follow the recipe's."""
 
     @property
     def host(self) -> str:
@@ -38,6 +44,11 @@ class AgentTarget(msgspec.Struct, frozen=True, kw_only=True):
     def max_output(self) -> int:
         """The max output tokens. An agent's own default can exceed the whole context."""
         return min(32_000, self.context // 4)
+
+    @property
+    def summarize_at(self) -> int:
+        """The tokens at which to summarize. The rest is for a tool's result and the summary."""
+        return self.context - min(32_000, self.context // 5)
 
 
 class Recipe(msgspec.Struct, frozen=True):
@@ -107,16 +118,41 @@ def _claude_recipe(target: AgentTarget) -> Recipe:
         "CLAUDE_CODE_DISABLE_NONESSENTIAL_TRAFFIC": "1",
     }
     if target.context:
-        env["CLAUDE_CODE_MAX_CONTEXT_TOKENS"] = str(target.context)
+        # It summarizes this far below the context that it is told.
+        reserve = min(target.max_output, 20_000) + 13_000
+        env["CLAUDE_CODE_MAX_CONTEXT_TOKENS"] = str(target.summarize_at + reserve)
         env["CLAUDE_CODE_MAX_OUTPUT_TOKENS"] = str(target.max_output)
-    return Recipe(target.host, env, ["claude", "--model", target.model])
+    mode = _avoid_claude_auto_mode(target.arguments)
+    return Recipe(target.host, env, ["claude", "--model", target.model, *mode])
+
+
+def _avoid_claude_auto_mode(arguments: Sequence[str]) -> list[str]:
+    """Return the options with which Claude Code asks the user, unless `arguments` choose a mode.
+
+    Auto mode asks the model about each command, with a prompt of 31,000 tokens that times out.
+    """
+    words = (part for word in arguments for part in re.split(r"\A(--[\w-]+)=", word) if part)
+    options = dict(pairwise(words))
+    if "--permission-mode" in options:
+        return []
+    if (settings := options.get("--settings")) is None:
+        # Unlike --permission-mode, this keeps another mode in the user's settings.json.
+        return ["--settings", json.dumps({"disableAutoMode": "disable"})]
+    # Only the last --settings counts. It is JSON, or a file that Claude Code complains of itself.
+    if os.path.isfile(settings) and os.access(settings, os.R_OK):
+        settings = Path(settings).read_text(errors="replace")
+    return [] if '"defaultMode"' in settings else ["--permission-mode", "default"]
 
 
 def _codex_recipe(target: AgentTarget) -> Recipe:
+    limits = {
+        "model_context_window": target.context,
+        "model_auto_compact_token_limit": target.summarize_at,
+    }
     settings = {
         "model": target.model,
         "model_provider": "pxd",
-        **({"model_context_window": target.context} if target.context else {}),
+        **(limits if target.context else {}),
         "model_providers.pxd.name": "pxd",
         "model_providers.pxd.base_url": f"{target.url}/v1",
         "model_providers.pxd.env_key": "PXD_API_KEY",
@@ -158,8 +194,16 @@ def _opencode_recipe(target: AgentTarget) -> Recipe:
 
 def _qwen_recipe(target: AgentTarget) -> Recipe:
     options = ["--auth-type", "openai", "--openai-base-url", f"{target.url}/v1"]
-    settings = {"model": {"generationConfig": {"modalities": {"image": True}}}}
-    files = {"QWEN_CODE_SYSTEM_DEFAULTS_PATH": json.dumps(settings)} if target.vision else {}
+    generation: dict[str, object] = {"modalities": {"image": True}} if target.vision else {}
+    model = {"generationConfig": generation}
+    if target.context:
+        # After a summary it reads five files again, which would fill a context of 64k at once.
+        model["chatCompression"] = {"maxRecentFilesToRetain": min(5, target.context // 50_000)}
+        # It summarizes 33,000 tokens below the context that it is told, or at 85 % of it.
+        generation["contextWindowSize"] = target.summarize_at + 33_000
+    # Its auto mode gives the model 10 s to judge a command. The user's settings win over these.
+    settings = {"model": model, "tools": {"approvalMode": "default"}}
+    files = {"QWEN_CODE_SYSTEM_DEFAULTS_PATH": json.dumps(settings)}
     # Some releases ignore NO_PROXY. They take a space for no proxy, and an empty text for unset.
     command = ["qwen", *options, "--model", target.model, "--proxy", " "]
     # By default, Qwen Code gives up on a completion after 15 minutes.
@@ -175,12 +219,15 @@ def _aider_recipe(target: AgentTarget) -> Recipe:
         options += [option, f"openai/{target.model}"]
     options += ["--no-show-model-warnings"]
     # This replaces the user's own entry for the model, which would have its context.
-    entry = {"supports_vision": True, "litellm_provider": "openai", "mode": "chat"}
+    entry = {"supports_vision": target.vision, "litellm_provider": "openai", "mode": "chat"}
+    env = {"AIDER_OPENAI_API_KEY": target.key}
     if target.context:
         entry["max_input_tokens"] = target.context
+        # This counts only the messages. The files in the chat need the rest.
+        env["AIDER_MAX_CHAT_HISTORY_TOKENS"] = str(target.summarize_at // 2)
     metadata = json.dumps({f"openai/{target.model}": entry}, ensure_ascii=False)
-    files = {"AIDER_MODEL_METADATA_FILE": metadata} if target.vision else {}
-    return Recipe(target.host, {"AIDER_OPENAI_API_KEY": target.key}, ["aider", *options], files)
+    files = {"AIDER_MODEL_METADATA_FILE": metadata} if target.context or target.vision else {}
+    return Recipe(target.host, env, ["aider", *options], files)
 
 
 AGENTS = {

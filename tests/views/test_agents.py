@@ -45,6 +45,24 @@ def test_a_shell_reads_what_is_printed_as_it_is_launched(name: str, tmp_path: Pa
     assert recipe.build_environment({"no_proxy": "*", "ALL_PROXY": "p"})["ALL_PROXY"] == ""
 
 
+@pytest.mark.parametrize(
+    ("arguments", "added"),
+    [
+        (("--continue",), ["--settings", '{"disableAutoMode": "disable"}']),
+        (("--permission-mode", "auto"), []),
+        (('--settings={"env": {"A": "b=c"}}',), ["--permission-mode", "default"]),
+        (("--settings", "plan.json"), []),
+    ],
+    ids=["no-choice", "own-mode", "own-settings", "mode-in-settings-file"],
+)
+def test_claude_asks_the_user_unless_told_otherwise(
+    arguments: tuple[str, ...], added: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("plan.json").write_text('{"permissions": {"defaultMode": "plan"}}')
+    assert AGENTS["claude"].recipe(replace(ODD, arguments=arguments)).command[3:] == added
+
+
 def test_the_settings_of_codex_are_also_the_top_of_its_file() -> None:
     recipe = AGENTS["codex"].recipe(ODD)
     settings = tomllib.loads("\n".join(recipe.command[2::2]))

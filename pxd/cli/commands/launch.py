@@ -98,9 +98,16 @@ def launch(
 
     context = loaded.context if loaded else 0
     vision = "vision" in (loaded or client.model(model_id)).capabilities
-    target = AgentTarget(url=daemon.url, key=key, model=model_id, context=context, vision=vision)
+    target = AgentTarget(
+        url=daemon.url,
+        key=key,
+        model=model_id,
+        context=context,
+        vision=vision,
+        arguments=tuple(arguments or ()),
+    )
     recipe = agent.recipe(target)
-    recipe = msgspec.structs.replace(recipe, command=[*recipe.command, *(arguments or ())])
+    recipe = msgspec.structs.replace(recipe, command=[*recipe.command, *target.arguments])
     variables = recipe.build_environment(os.environ)
 
     warnings = _collect_warnings(name, model_id, loaded, daemon)

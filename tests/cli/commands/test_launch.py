@@ -27,13 +27,16 @@ def test_the_agent_gets_its_arguments_and_a_key_that_outlives_sharing(
     node: LiveServer, tmp_path: Path
 ) -> None:
     program = tmp_path / "claude"
-    variables = '"$ANTHROPIC_AUTH_TOKEN" "$ANTHROPIC_API_KEY" "$CLAUDE_CODE_MAX_CONTEXT_TOKENS"'
+    variables = '"$ANTHROPIC_AUTH_TOKEN" "$ANTHROPIC_API_KEY" "$CLAUDE_CODE_MAX_OUTPUT_TOKENS"'
     program.write_text(f'#!/bin/sh\nprintf "%s\\n" {variables} "$@"; exit 7')
     program.chmod(0o755)
     own = {"PATH": str(tmp_path), "ANTHROPIC_API_KEY": "the user's"}
-    done = run("launch", "claude", "--", "--print", "a b", **own)
+    done = run("launch", "claude", "--", "--permission-mode=auto", "a b", **own)
     key, *rest = done.stdout.splitlines()
-    assert (done.returncode, rest) == (7, ["", "4096", "--model", "demo", "--print", "a b"])
+    assert (done.returncode, rest) == (
+        7,
+        ["", "1024", "--model", "demo", "--permission-mode=auto", "a b"],
+    )
     assert "4,096 tokens, and Claude Code needs 65,536" in done.stderr
 
     def printed(*options: str) -> str:
