@@ -1,65 +1,35 @@
 """Checks scripts/check clients without daemons, and without installing anything."""
 
-import json
 import sys
 from pathlib import Path
 
 import pytest
 from typer.testing import CliRunner
 
-from pxd.chat.conversation import Message, Tool, ToolCall
-from pxd.chat.output_parser import OutputParser
-from pxd.chat.tokenization.tokenizer import ChatTokenizer
-from pxd.chat.tools.tool_formats import GENERIC_FORMAT
-from pxd.models import DEMO_DIRECTORY
 from tests.checks.clients import __main__ as clients
 from tests.checks.clients import try_client as trial
-from tests.checks.clients.scripted_completions import FILE, PERSON, completion_for
+from tests.checks.clients.day import Request, judge
 from tests.checks.clients.trials import Client, Workspace
 from tests.checks.clients.try_client import Row
-
-ASKED = Message("user", "Today is Monday. " + FILE.format(path="/tmp/a.txt", word="hi"))
-
-
-def tool(name: str, *required: str) -> Tool:
-    properties = {key: {"type": "string"} for key in (*required, "timeout")}
-    schema = {"type": "object", "properties": properties, "required": list(required)}
-    return Tool(name, parameters=schema)
-
-
-TOOLS = (tool("edit", "filePath", "old", "content"), tool("write", "content", "filePath"))
-
-
-def answer(*chat: Message, tools: tuple[Tool, ...] = ()) -> str:
-    tokenizer = ChatTokenizer.load(DEMO_DIRECTORY)
-    ids = tokenizer.encode_chat(chat, tools=tools)
-    return completion_for(b"".join(map(tokenizer.vocabulary.piece, ids)).decode())
+from tests.simulated_card.card import skip_without_card
 
 
 @pytest.mark.parametrize(
-    ("tools", "name", "arguments"),
+    ("summarized_at", "last", "result"),
     [
-        (TOOLS, "write", {"filePath": "/tmp/a.txt", "content": "hi"}),
-        ((tool("look"), tool("shell", "cmd")), "shell", {"cmd": "printf hi > /tmp/a.txt"}),
+        ((50_000, 52_000), "command", "ok"),
+        ((50_000, 36_000), "command", "it summarizes too early"),
+        ((50_000, 52_000), "other", "it stops after a summary"),
+        ((65_000,), "read", "1 summaries in 3 requests"),
     ],
 )
-def test_the_script_calls_an_agents_own_tool_and_then_ends(
-    tools: tuple[Tool, ...], name: str, arguments: dict[str, str]
+def test_a_day_needs_two_late_summaries_and_an_end(
+    summarized_at: tuple[int, ...], last: str, result: str
 ) -> None:
-    _, said, [call] = OutputParser(GENERIC_FORMAT, tools).add(answer(ASKED, tools=tools))
-    assert (said, call.name, json.loads(call.arguments)) == ("", name, arguments)
-    called = Message("assistant", "", "", (ToolCall("1", call.name, call.arguments),))
-    done = Message("tool", "written", tool_call_id="1")
-    assert answer(ASKED, called, done, tools=tools) == "Done."
-
-
-def test_a_schema_is_filled_as_text_or_through_a_tool() -> None:
-    asked = Message("user", PERSON.format(name="Ada", age=36))
-    assert json.loads(answer(asked)) == {"name": "Ada", "age": 36}
-    _, _, [call] = OutputParser(GENERIC_FORMAT, TOOLS).add(
-        answer(asked, tools=(tool("result", "name", "age"),))
-    )
-    assert json.loads(call.arguments) == {"name": "Ada", "age": 36}
+    requests = []
+    for tokens in summarized_at:
+        requests += [Request("read", tokens, 0), Request("summary", 9000, 0)]
+    assert judge([*requests, Request(last, 30_000, 0)])[1] == result
 
 
 @pytest.mark.parametrize(
@@ -119,7 +89,7 @@ def test_makers_own_packages_do_their_tasks_on_real_nodes(
 ) -> None:
     """Those that development needs anyway."""
     monkeypatch.setattr(trial, "_install", lambda *_: None)
-    monkeypatch.setattr(clients, "NODES", 2)
+    skip_without_card()
     names, tools = ["anthropic", "ollama", "openai"], tmp_path / "tools"
     tools.mkdir()
     for name in names:

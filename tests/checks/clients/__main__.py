@@ -1,33 +1,37 @@
 """The command line of scripts/check clients."""
 
-import json
-import shutil
+import math
+import os
 import signal
 import sys
 import tempfile
 from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Annotated
+from unittest.mock import patch
 
 import httpx
 import msgspec
 import typer
 from platformdirs import user_cache_path
 
-from pxd.models import DEMO_DIRECTORY
-from pxd.models.describe import describe_files
 from pxd.views.agents import AGENTS
+from scripts.packaging.install_llama_cpp import Unavailable
 from tests.checks.bench.bench import say
 from tests.checks.bench.errors import BenchError
-from tests.checks.bench.nodes import cluster
+from tests.checks.bench.nodes import Cluster, split_options, started_nodes
+from tests.checks.clients.day import Day
+from tests.checks.clients.scripted_model import NUM_LAYERS, write_model
 from tests.checks.clients.trials import CLIENTS
-from tests.checks.clients.try_client import Row, try_client
+from tests.checks.clients.try_client import TASK_S, Row, try_client
+from tests.simulated_card.card import SimulatedCard
 
 KEPT = user_cache_path("pxd") / "clients"
 SCRIPTED = ("-m", "tests.checks.clients.scripted_node")
-NODES = 3
-CONTEXT = 1 << 18
-"""The bundled model's tokenizer makes several times as many tokens of a text as others."""
+MODEL = "coder"
+NODES = 2
+CARD_MIB = 96 << 10
 CELL_CHARACTERS = 100
 EXAMPLES = """
 Examples
@@ -57,8 +61,9 @@ def main(
 
     Some are to create a file, by a tool call where they have tools, and some to fill a schema. The
     model's output is scripted, so that agents finish their task; all else is as in any cluster.
-    Agents are started by `pxd launch`, against a node that asks for keys.
-    Each client has a home of its own, and neither telemetry nor updates. Some need npm."""
+    Agents are started by `pxd launch`, against a node that asks for keys. Each also plays a day in
+    its default mode, at a context of 64k: it reads files through two summaries, and runs a command.
+    Each client has a home of its own, and neither telemetry nor updates. Some need Node.js 22."""
     names = [name.strip() for name in only.split(",")] if only else list(CLIENTS)
     if unknown := [name for name in names if name not in CLIENTS]:
         raise typer.BadParameter(f"no client {', '.join(unknown)}; there are {', '.join(CLIENTS)}")
@@ -67,7 +72,7 @@ def main(
     with tempfile.TemporaryDirectory(prefix="pxd-clients-") as root:
         try:
             rows = _run(names, Path(root), KEPT if keep else Path(root) / "tools")
-        except (BenchError, httpx.HTTPError) as error:
+        except (BenchError, Unavailable, httpx.HTTPError) as error:
             print(error, file=sys.stderr)
             raise typer.Exit(2) from error
     print("\n".join(_table(rows)))
@@ -75,30 +80,39 @@ def main(
 
 
 def _run(names: Sequence[str], root: Path, tools: Path) -> list[Row]:
-    model = _with_long_context(root / "scripted")
-    say(f"==> {NODES} nodes")
-    layers = describe_files(model).layers
-    with cluster(root / "nodes", model, layers, NODES, launcher=SCRIPTED) as served:
-        # The last one does not hold the first layers.
-        url = served.nodes[-1].url()
-        name = httpx.get(f"{url}/v1/models").json()["data"][0]["id"]
-        keyed = served.nodes[-2]
+    with _scripted_cluster(root) as served:
+        keyed, keyless = served.nodes
+        url = keyless.url()
         if AGENTS.keys() & names:
             # With a URL, no port is opened.
             keyed.command("share", "--url", keyed.url())
-        return [
-            try_client(each, CLIENTS[each], root, tools, url, keyed.data_dir, name)
-            for each in names
-        ]
+        rows = []
+        for name in names:
+            where = (tools, url, keyed.data_dir, MODEL)
+            rows.append(try_client(name, CLIENTS[name], root, *where))
+            if name in AGENTS:
+                day = Day(root / "card")
+                rows.append(try_client(name, CLIENTS[name], root / "days", *where, day))
+        return rows
 
 
-def _with_long_context(model: Path) -> Path:
-    """Copy the bundled model, whose context is too short for their prompts."""
-    shutil.copytree(DEMO_DIRECTORY, model)
-    settings = json.loads((model / "config.json").read_text())
-    settings["max_position_embeddings"] = CONTEXT
-    (model / "config.json").write_text(json.dumps(settings))
-    return model
+@contextmanager
+def _scripted_cluster(root: Path) -> Iterator[Cluster]:
+    say(f"==> {NODES} nodes")
+    card = SimulatedCard(root / "card", CARD_MIB, computes=False, reads_weights=False)
+    model = root / "model" / f"{MODEL}.gguf"
+    write_model(model, card.directory / "tokenizer.json")
+    site = {"PYTHONPATH": str(Path(__file__).with_name("scripted_site"))}
+    options = ["--executor", "llama.cpp", *split_options(model, NUM_LAYERS, NODES)]
+    with ExitStack() as stack:
+        with patch.dict(os.environ, card.environment() | site):
+            nodes = started_nodes(stack, root / "nodes", NODES, options, launcher=SCRIPTED)
+        # The usual wait is too short for the check of so large a model on a busy host.
+        nodes[0].program.wait_for(lambda: card.passes(0, math.inf) or None, "loading", TASK_S)
+        served = Cluster(nodes)
+        served.wait()
+        with card.hurried():
+            yield served
 
 
 def _table(rows: Sequence[Row]) -> Iterator[str]:

@@ -16,22 +16,19 @@ _TASK = re.compile(
 
 
 def completion_for(prompt: str) -> str:
-    """`prompt` is written with the bundled model's template. That knows no tools, so pxd offers
-    them, and their results, as text."""
+    """`prompt` is written with the template of Qwen3.6."""
     tasks = [*_TASK.finditer(prompt)]
     if not tasks:
         return "I know of no task."
     task = tasks[-1]
     if "<tool_response>" in prompt[task.end() :]:
         return "Done."
-    *_, offered = ["", *re.findall(r"<tools>\n(.*?)\n</tools>", prompt, re.DOTALL)]
-    tools = [json.loads(line)["function"] for line in offered.splitlines()]
     path, word = task["path"], task["word"]
     if path:
         # What aider reads a file from.
-        return _call(tools, _writing(path, word)) or f"{path}\n```\n{word}\n```"
+        return call_tool(prompt, _writing(path, word)) or f"{path}\n```\n{word}\n```"
     person = {"name": task["name"], "age": int(task["age"])}
-    return _call(tools, [person]) or json.dumps(person)
+    return call_tool(prompt, [person]) or json.dumps(person)
 
 
 def _writing(path: str, word: str) -> Iterator[dict[str, Any]]:
@@ -42,12 +39,22 @@ def _writing(path: str, word: str) -> Iterator[dict[str, Any]]:
         yield {name: f"printf {word} > {path}"}
 
 
-def _call(tools: list[dict[str, Any]], choices: Iterable[dict[str, Any]]) -> str:
+def call_tool(prompt: str, choices: Iterable[dict[str, Any]]) -> str:
     """Call the first tool that takes one of these arguments and needs no others."""
+    offered = re.search(r"<tools>\n(.*?)\n</tools>", prompt, re.DOTALL)
+    tools = [json.loads(line)["function"] for line in offered[1].split("\n")] if offered else []
     for arguments in choices:
         for tool in tools:
-            schema = tool["parameters"]
-            if set(schema.get("required", ())) <= arguments.keys() <= schema["properties"].keys():
-                call = {"name": tool["name"], "arguments": arguments}
-                return f"<tool_call>\n{json.dumps(call)}\n</tool_call>"
+            schema = tool.get("parameters", {})
+            if (
+                set(schema.get("required", ()))
+                <= arguments.keys()
+                <= set(schema.get("properties", ()))
+            ):
+                return _format_call(tool["name"], arguments)
     return ""
+
+
+def _format_call(name: str, arguments: dict[str, Any]) -> str:
+    parameters = (f"<parameter={key}>\n{value}\n</parameter>\n" for key, value in arguments.items())
+    return f"<tool_call>\n<function={name}>\n{''.join(parameters)}</function>\n</tool_call>"

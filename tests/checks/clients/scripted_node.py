@@ -1,22 +1,49 @@
-"""Runs pxd with stages that compute nothing: the last one returns `scripted_completions`."""
+"""Runs pxd with a model that says `scripted_completions`, on a simulated card.
 
-import sys
+Only the logits are replaced, in `scripted_site`. So templates, caches, drafts and parsers are pxd's
+own. The card's directory holds what the check, the daemons and the executors tell each other.
+"""
+
+import json
+import os
+from pathlib import Path
 from typing import Any
 
-from pxd.cli.main import main
-from pxd.daemon import run_daemon
-from pxd.executors.client.worker_process import WorkerExecutor, open_executor
+from tokenizers import Tokenizer
+
+from pxd.cli.main import hide_torch, main
+from tests.checks.clients.day import Day, Request
+from tests.checks.clients.scripted_completions import completion_for
 
 
-def open_scripted(_kind: str, **_: Any) -> WorkerExecutor:
-    command = [sys.executable, "-m", "tests.checks.clients.scripted_engine"]
-    return WorkerExecutor(command, label="scripted executor")
+def script_requests(directory: Path) -> None:
+    from pxd.serving.requests.recovery import RequestStream
 
+    tokenizer = Tokenizer.from_file(str(directory / "tokenizer.json"))
+    day = Day(directory)
+    kinds = {}
+    begin = RequestStream.__init__
+    end = RequestStream.__aexit__
 
-# There is no such executor: nobody should be able to serve one by an option.
-if getattr(run_daemon, "open_executor", None) is not open_executor:
-    raise ImportError("the daemon no longer takes open_executor from here")
-setattr(run_daemon, "open_executor", open_scripted)  # noqa: B010
+    def begin_scripted(stream: RequestStream, *arguments: Any) -> None:
+        begin(stream, *arguments)
+        prompt = tokenizer.decode(list(stream.prompt_ids), skip_special_tokens=False)
+        kinds[stream.id], text = day.answer(prompt) if day.is_on else ("", completion_for(prompt))
+        thought = "Next step.\n</think>\n\n" if prompt.endswith("<think>\n") else ""
+        tokens = tokenizer.encode(f"{thought}{text}<|im_end|>").ids
+        script = directory / f"{stream.sampling.seed}.json"
+        script.write_text(json.dumps([stream.prompt_tokens, tokens]))
+
+    async def end_recorded(stream: RequestStream, *arguments: Any) -> None:
+        if (kind := kinds.pop(stream.id, "")) and day.is_on:
+            day.record(Request(kind, stream.prompt_tokens, stream.cached_tokens))
+        await end(stream, *arguments)
+
+    setattr(RequestStream, "__init__", begin_scripted)  # noqa: B010
+    setattr(RequestStream, "__aexit__", end_recorded)  # noqa: B010
+
 
 if __name__ == "__main__":
+    hide_torch()
+    script_requests(Path(os.environ["CARD_DIR"]))
     main()

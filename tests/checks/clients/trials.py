@@ -7,6 +7,8 @@ from pathlib import Path
 
 import msgspec
 
+from tests.checks.clients import day
+
 PROGRAMS = Path(__file__).parent / "programs"
 
 
@@ -20,6 +22,15 @@ class Workspace(msgspec.Struct, frozen=True, kw_only=True):
     """The data directory of a node that asks for keys; that at `url` does not."""
     model: str
     task: str
+
+    @property
+    def project(self) -> Path:
+        return self.home.with_name("work")
+
+    @property
+    def is_day(self) -> bool:
+        """For a day, an agent is in its default mode. Otherwise, it may write without asking."""
+        return self.task == day.TASK
 
 
 class Client(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,12 +55,22 @@ def _launch(workspace: Workspace, agent: str, *arguments: str) -> list[str]:
 
 
 def _claude(workspace: Workspace) -> list[str]:
-    return _launch(workspace, "claude", "--permission-mode", "acceptEdits", "--print")
+    if not workspace.is_day:
+        return _launch(workspace, "claude", "--permission-mode", "acceptEdits", "--print")
+    (workspace.project / day.RULES).rename(workspace.project / "CLAUDE.md")
+    projects = {str(workspace.project): {"hasTrustDialogAccepted": True}}
+    settings = {"hasCompletedOnboarding": True, "projects": projects}
+    _write(workspace.home / ".claude.json", json.dumps(settings))
+    # With --print, it would start in another mode than people get.
+    terminal = [sys.executable, str(PROGRAMS / "until_asked.py")]
+    return [*terminal, *_launch(workspace, "claude")]
 
 
 def _codex(workspace: Workspace) -> list[str]:
     options = ["-c", "check_for_update_on_startup=false", "-c", "analytics.enabled=false"]
-    options += ["--skip-git-repo-check", "--dangerously-bypass-approvals-and-sandbox"]
+    options += ["--skip-git-repo-check"]
+    if not workspace.is_day:
+        options += ["--dangerously-bypass-approvals-and-sandbox"]
     return _launch(workspace, "codex", "exec", *options)
 
 
@@ -68,13 +89,27 @@ def _qwen(workspace: Workspace) -> list[str]:
     _write(workspace.home / ".qwen/settings.json", json.dumps(settings))
     # It would look for this machine behind the proxy, too.
     proxies = ["http_proxy=", "https_proxy="]
-    return ["env", *proxies, *_launch(workspace, "qwen", "--yolo", "--prompt")]
+    mode = [] if workspace.is_day else ["--yolo"]
+    return ["env", *proxies, *_launch(workspace, "qwen", *mode, "--prompt")]
 
 
 def _aider(workspace: Workspace) -> list[str]:
-    options = ["--edit-format", "whole", "--yes-always", "--no-git", "--analytics-disable"]
+    options = ["--no-git", "--analytics-disable"]
     options += ["--no-check-update", "--no-show-release-notes"]
-    return _launch(workspace, "aider", *options, "--message")
+    if not workspace.is_day:
+        return _launch(workspace, "aider", *options, "--yes-always", "--message")
+    # It has no tools, so its user adds some files to the chat, and pastes the others.
+    pasted = (day.source_file(number).replace("\n", "; ") for number in range(2, 15))
+    _write(workspace.home / "typed", "\n".join([*pasted, "/exit\n"]))
+    options += [
+        "--no-fancy-input",
+        "--read",
+        day.RULES,
+        day.NOTES,
+        *(f"part{number}.py" for number in range(2)),
+    ]
+    *launch, _task = _launch(workspace, "aider", *options)
+    return ["sh", "-c", 'exec "$@" <"$HOME/typed"', "sh", *launch]
 
 
 def _llm(workspace: Workspace) -> list[str]:
@@ -106,7 +141,7 @@ def _python(program: str) -> Callable[[Workspace], list[str]]:
 
 
 def _write(path: Path, text: str) -> None:
-    path.parent.mkdir(parents=True)
+    path.parent.mkdir(parents=True, exist_ok=True)
     path.write_text(text)
 
 

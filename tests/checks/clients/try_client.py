@@ -15,12 +15,13 @@ import msgspec
 
 from tests.checks.bench.bench import say
 from tests.checks.bench.errors import BenchError
+from tests.checks.clients.day import TASK, Day, judge
 from tests.checks.clients.scripted_completions import FILE, PERSON
 from tests.checks.clients.trials import Client, Workspace
 
 UV = str(Path(sys.executable).parent / "uv")
 INSTALL_S = 1800.0
-TASK_S = 600.0
+TASK_S = 900.0
 NOWHERE = "http://127.0.0.1:9"
 SAID_CHARACTERS = 2000
 OUTPUT, ERRORS = "output", "errors"
@@ -37,9 +38,16 @@ class Row(msgspec.Struct, frozen=True):
 
 
 def try_client(
-    name: str, client: Client, root: Path, tools: Path, url: str, keyed_node: Path, model: str
+    name: str,
+    client: Client,
+    root: Path,
+    tools: Path,
+    url: str,
+    keyed_node: Path,
+    model: str,
+    day: Day | None = None,
 ) -> Row:
-    """Run it below `root`. In `tools`, it is installed unless it is there already."""
+    """Run it below `root`, for a small task or a `day`. It is installed in `tools`, if need be."""
     say(f"==> {name}")
     tools /= client.package.replace("/", "-")
     home, work = root / name / "home", root / name / "work"
@@ -47,6 +55,10 @@ def try_client(
         directory.mkdir(parents=True)
     file, word, person = work / "hello.txt", secrets.token_hex(4), {"name": "Ada", "age": 36}
     task = PERSON.format(**person) if client.fills else FILE.format(path=file, word=word)
+    did = "fills a schema" if client.fills else "creates a file"
+    if day:
+        task = TASK
+        did = "a day"
     version = "?"
     try:
         _install(client, tools)
@@ -54,13 +66,17 @@ def try_client(
         workspace = Workspace(
             tools=tools, home=home, url=url, keyed_node=keyed_node, model=model, task=task
         )
-        output = _run(client, workspace, work)
-        found, wanted = (_object(output), person) if client.fills else (_text(file), word)
-        result = "ok" if found == wanted else f"{found!r} instead of {wanted!r}"
+        if day:
+            with day.played_in(work):
+                _run(client, workspace, work)
+            did, result = judge(day.requests())
+        else:
+            output = _run(client, workspace, work)
+            found, wanted = (_object(output), person) if client.fills else (_text(file), word)
+            result = "ok" if found == wanted else f"{found!r} instead of {wanted!r}"
     except BenchError as error:
         result = str(error)
     say(f"    {result}" if result == "ok" else f"{_said(home)[-SAID_CHARACTERS:]}\n    {result}")
-    did = "fills a schema" if client.fills else "creates a file"
     return Row(name, version, client.dialect, did, result)
 
 
@@ -71,6 +87,9 @@ def _install(client: Client, tools: Path) -> None:
     packages = [client.package, *client.more]
     if client.npm:
         tools.mkdir(parents=True, exist_ok=True)
+        if not client.more:
+            # Otherwise npm takes an old release for an old Node.js.
+            packages = [f"{client.package}@latest"]
         _fetch("npm", "install", "--no-fund", "--no-audit", "--prefix", str(tools), *packages)
     else:
         _fetch(UV, "venv", "--clear", "--python", sys.executable, str(tools))
