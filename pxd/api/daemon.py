@@ -1,5 +1,6 @@
 """Defines what the HTTP API needs from the daemon; `pxd.daemon.node.Node` provides it."""
 
+from collections.abc import Sequence
 from typing import Protocol
 
 from pxd.api.access.sharing import Sharing
@@ -9,6 +10,7 @@ from pxd.api_types.status import (
     Recommendation,
     SearchResult,
     StartupInfo,
+    StoredModel,
 )
 from pxd.doctor.findings import DoctorReport
 from pxd.identity import InvitationStatus, Ticket
@@ -57,6 +59,9 @@ class Daemon(Protocol):
 
     async def status_with_speeds(self) -> ClusterStatus:
         """Like `status`, with the speed of each pipeline and the price of an agent's context."""
+
+    async def forecast_contexts(self, models: Sequence[StoredModel]) -> dict[str, int]:
+        """Return the tokens of context that these models would get if they were loaded, by name."""
 
     def metrics(self) -> bytes:
         """Return this node's metrics in the Prometheus text format."""

@@ -15,7 +15,6 @@ known before the API answers. At the end, the goodbye is sent before the nursery
 
 import logging
 import secrets
-import sys
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Literal
@@ -55,7 +54,6 @@ from pxd.p2p.transport.listeners import choose_endpoint
 from pxd.serving.cluster_state.plan_sync import PlanSync
 from pxd.serving.cluster_state.view import Cluster, StateFile
 from pxd.serving.data_plane import DataPlane
-from pxd.serving.devices.keep_awake import keep_awake
 from pxd.serving.devices.lost_gpus import retry_lost_gpus
 from pxd.serving.devices.memory_offer import MemoryOffers
 from pxd.serving.devices.speeds import correct_devices
@@ -64,6 +62,7 @@ from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.merge_runner import MergeRunner
 from pxd.serving.model_manager.offline import offline_models
 from pxd.serving.model_state.context_watcher import ContextWatcher
+from pxd.serving.model_state.unloaded_context import UnloadedContexts
 from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drains
@@ -202,6 +201,7 @@ class Node:
             before_load=offers.before_load,
         )
         self._context_watcher = ContextWatcher(cluster)
+        self.forecast_contexts = UnloadedContexts(self.network, cluster, self.models.specs).forecast
         self.plans = PlanSync(self.network, cluster, self._on_plan)
         self._loops = (
             offers.run,
@@ -339,14 +339,15 @@ class Node:
         nursery.start_soon(self._link_prober.all_reduces.run)
         nursery.start_soon(partial(self.events.run, expects_peers=self._expects_peers))
         nursery.start_soon(self._stop_if_identity_is_cloned)
-        if sys.platform == "darwin":
-            stages = self.data_plane.stages
-            nursery.start_soon(keep_awake, lambda: self.clients.count > 0 or stages.is_busy())
+
+    def is_busy(self) -> bool:
+        """Whether this node works on a request, or on a model's files."""
+        has_requests = self.clients.count > 0 or self.data_plane.stages.is_busy()
+        return has_requests or self.models.store.is_busy
 
     async def restart_when_idle(self) -> None:
         """Restart between requests and pulls, unless the node could not start again."""
-        store = self.models.store
-        while self.clients.count or self.data_plane.stages.is_busy() or store.status_text:
+        while self.is_busy():
             with trio.move_on_after(BUSY_S):
                 await self.cluster.changed.event.wait()
         try:

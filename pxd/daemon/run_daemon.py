@@ -132,6 +132,7 @@ class _Daemon:
         from pxd.daemon import startup
         from pxd.daemon.node import Node
         from pxd.daemon.platform import make_local_platform
+        from pxd.serving.devices.keep_awake import keep_awake
 
         node_identity = resources.identity
         while True:
@@ -144,6 +145,7 @@ class _Daemon:
                 node.cluster.report_problem(UNUSED_GPU, "; ".join(resources.unused_gpu_reasons))
                 if resources.unused_gpu_reasons:
                     tasks.start_soon(_restart_for_late_gpu, node, self._settings, resources)
+                tasks.start_soon(keep_awake, node.is_busy)
                 await node.run(self._on_started)
             if node.after_stop != "new-identity":
                 return

@@ -45,6 +45,8 @@ FIRST_SCAN_S = 25.0
 """How long the start of a node waits for a slow disk."""
 DISK_TIMEOUT_S = 60.0
 PROGRESS_S = 0.5
+MAX_BUSY_FAILURES = 40
+"""After about ten minutes without the hub, a download no longer keeps the machine awake."""
 NUM_SPEED_SAMPLES = 15
 """A download's speed is the average of so many seconds."""
 REPAIRING = "its download does not match its SHA-256, and is being repaired"
@@ -76,6 +78,15 @@ class Store:
     @property
     def is_transferring(self) -> bool:
         return self._server.is_sending or self.sources.receiver.is_receiving
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether files are being examined, sent, or fetched with some hope of success."""
+        attempts = self.sync.attempts.values()
+        is_fetching = any(
+            not attempt.problem and attempt.num_failures < MAX_BUSY_FAILURES for attempt in attempts
+        )
+        return is_fetching or self.is_transferring or bool(self._activities)
 
     @property
     def status_text(self) -> str:

@@ -35,6 +35,7 @@ from pxd.api_types.status import (
     RemovedModel,
     SearchResult,
     StartupInfo,
+    StoredModel,
 )
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.bans import Ban
@@ -513,6 +514,9 @@ class FakeDaemon:
     async def doctor(self) -> DoctorReport:
         await trio.lowlevel.checkpoint()
         return self.examined
+
+    async def forecast_contexts(self, models: Sequence[StoredModel]) -> dict[str, int]:
+        return {model.name: model.max_context for model in models}
 
     async def planning(self, model: str) -> Planning | None:
         return self.other_plans.get(model, self.plans)

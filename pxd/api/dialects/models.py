@@ -51,6 +51,7 @@ class _ListedModel(msgspec.Struct, frozen=True):
     """The model, if this entry is one of its aliases."""
     revision: str = ""
     details: ModelDetails = ModelDetails()
+    stored: StoredModel | None = None
 
 
 class ShowRequest(msgspec.Struct):
@@ -86,17 +87,19 @@ class ModelRoutes:
             for model in sorted(planned, key=lambda model: model.on_demand)
         }
         for model in status.stored:
-            listed = by_name.get(model.name) or self._describe_stored_model(model)
+            listed = by_name.get(model.name) or _ListedModel(
+                model.name, model.source, model.size, model.capabilities, 0, "on_disk"
+            )
             by_name[model.name] = msgspec.structs.replace(
-                listed, revision=model.revision, details=model.details
+                listed, revision=model.revision, details=model.details, stored=model
             )
         usable = usable_models(request, status)
         # The order is: the default, pinned models, those loaded on demand, stored ones, the demo.
         names = sorted(by_name, key=lambda name: (name != status.default_model, name == DEMO_MODEL))
         return [by_name[name] for name in names if name in usable]
 
-    def _list_models_and_aliases(self, request: Request) -> list[_ListedModel]:
-        models = self._list_usable_models(request)
+    async def _list_models_and_aliases(self, request: Request) -> list[_ListedModel]:
+        models = await self._with_contexts(self._list_usable_models(request))
         aliases = self._daemon.model_settings.aliases()
         alias_entries = []
         for model in models:
@@ -106,40 +109,41 @@ class ModelRoutes:
                     alias_entries.append(entry)
         return models + alias_entries
 
-    def _describe_stored_model(self, model: StoredModel) -> _ListedModel:
-        """List a model that is not loaded, with the context that it would get if memory allows."""
-        context = self._daemon.model_settings.table.for_model(model.name).options.context
-        context = context or model.max_context
-        return _ListedModel(
-            model.name, model.source, model.size, model.capabilities, context, "on_disk"
-        )
+    async def _with_contexts(self, models: list[_ListedModel]) -> list[_ListedModel]:
+        """Give the models that have no pipeline the context that they would get."""
+        unloaded = [model.stored for model in models if model.stored and not model.context]
+        contexts = await self._daemon.forecast_contexts(unloaded)
+        return [
+            msgspec.structs.replace(model, context=contexts.get(model.name, model.context))
+            for model in models
+        ]
 
-    def _find_model(self, request: Request, name: str) -> _ListedModel:
+    async def _find_model(self, request: Request, name: str) -> _ListedModel:
         models = {model.name: model for model in self._list_usable_models(request)}
         sources = {model.name: model.source for model in models.values()}
         match = match_model_name(self._daemon.model_settings.resolve(name), sources)
         if match is None:
             raise make_unknown_model_error(name, models)
-        return models[match]
+        [model] = await self._with_contexts([models[match]])
+        return model
 
     async def list_models(self, request: Request) -> Response:
         models = [
             self._format_for_openai(request, model)
-            for model in self._list_models_and_aliases(request)
+            for model in await self._list_models_and_aliases(request)
         ]
         page_bounds = {"first_id": models[0]["id"], "last_id": models[-1]["id"]} if models else {}
         return json_response({"object": "list", "data": models, "has_more": False, **page_bounds})
 
     async def get_model(self, request: Request) -> Response:
-        return json_response(
-            self._format_for_openai(request, self._find_model(request, request.path_params["id"]))
-        )
+        model = await self._find_model(request, request.path_params["id"])
+        return json_response(self._format_for_openai(request, model))
 
     def _format_for_openai(self, request: Request, model: _ListedModel) -> dict[str, Any]:
         """Describe a model with OpenAI's and Anthropic's fields.
 
         `parent` is vLLM's field for an adapter's base model. The context length appears under every
-        name that clients look for. It is null while a planned model has no pipeline.
+        name that clients look for. It is null while the model's files are unknown.
         """
         context_fields = ("context_length", "context_window", "max_model_len", "max_input_tokens")
         entry = {
@@ -170,7 +174,7 @@ class ModelRoutes:
         return json_response({"version": VERSION})
 
     async def tags(self, request: Request) -> Response:
-        models = self._list_models_and_aliases(request)
+        models = await self._list_models_and_aliases(request)
         return json_response({"models": [self._format_for_ollama(model) for model in models]})
 
     async def ps(self, request: Request) -> Response:
@@ -209,7 +213,7 @@ class ModelRoutes:
 
     async def show(self, request: Request) -> Response:
         body = decode_body(await read_json_body(request), ShowRequest)
-        model = self._find_model(request, body.model or body.name)
+        model = await self._find_model(request, body.model or body.name)
         view = await self._daemon.model_settings.show(model.name)
         # The user's settings override the defaults from the model's files.
         values = view.files | msgspec.to_builtins(view.settings)

@@ -5,6 +5,7 @@ Sizes are in bytes.
 """
 
 import logging
+import math
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
@@ -69,10 +70,16 @@ class MemoryOffers:
     async def run(self) -> None:
         while self._devices:
             await trio.sleep(CHECK_S)
-            is_shared = any(device.is_shared for device in self._cluster.record.devices)
-            interval_s = SHARED_GPU_CHECK_S if is_shared or self._is_short() else GPU_CHECK_S
-            is_due = trio.current_time() >= self._gpus_read_at + interval_s
+            is_due = trio.current_time() >= self._gpus_read_at + self._gpu_check_interval_s()
             await self._update(read_gpus=is_due or self._list_holders() != self._holders)
+
+    def _gpu_check_interval_s(self) -> float:
+        """Reading a GPU's memory wakes it, unless a stage or another program keeps it awake."""
+        record = self._cluster.record
+        if any(device.is_shared for device in record.devices) or self._is_short():
+            return SHARED_GPU_CHECK_S
+        is_used = any(record.devices[stage.device].kind != "cpu" for stage in record.stages)
+        return GPU_CHECK_S if is_used else math.inf
 
     async def before_load(self) -> None:
         """Update the offers and, if the plan exceeds them now, wait for the next one."""

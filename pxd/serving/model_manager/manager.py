@@ -83,7 +83,7 @@ class ModelManager:
         self.open_stage = self.store.open_stage
         self.pulls = Pulls(cluster, self.store, merge_runner.run, self._check)
         self.check_results = CheckResults(files.checks)
-        self.specs = ModelSpecs(cluster, self.store, describe, read_cost)
+        self.specs = ModelSpecs(cluster, self.store, describe, read_cost, files.descriptions)
         self.tokenizers = Tokenizers(
             cluster, self.store, tokenizer_pool or TokenizerPool(), nursery
         )

@@ -6,7 +6,7 @@ the set of options that change how a model is loaded.
 """
 
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -17,10 +17,12 @@ from pxd.chat.tokenization.tokenizer import check_tokenizer
 from pxd.cluster.causes import Cause
 from pxd.cluster.model_spec import ModelSpec
 from pxd.executors.protocol import ExecutorError, ModelDescription
+from pxd.machine.hardware import load_cached, save_cached
 from pxd.models.config import ModelConfig
 from pxd.models.errors import (
     ModelError,
 )
+from pxd.models.read_cost import read_cost_with_vision
 from pxd.models.vision import Vision, read_vision, read_vision_cost
 from pxd.planning.model import ModelCost
 from pxd.serving.cluster_state.view import Cluster
@@ -55,8 +57,10 @@ class ModelSpecs:
         store: Store,
         describe: Callable[[Path, ModelVariant], Awaitable[ModelDescription]],
         read_cost: ReadCost,
+        costs_directory: Path,
     ) -> None:
         self._read_cost = read_cost
+        self._costs_directory = costs_directory
         self._cluster = cluster
         self._store = store
         self._describe = describe
@@ -128,6 +132,33 @@ class ModelSpecs:
         download."""
         return [record.id for record in self._cluster.live_records() if record.can_send_model(name)]
 
+    def sort_by_last_check(self, name: str, nodes: Iterable[str]) -> list[str]:
+        """Put first the nodes that have pulled or pinned a model, and so have described it. Of the
+        others, this node is the first."""
+        entry = self._cluster.model_settings.entry_of(name)
+        stamps = {claim.node: claim.stamp for claim in entry.claims} if entry else {}
+        return sorted(nodes, key=lambda node: (-stamps.get(node, 0), node != self._cluster.me))
+
+    def estimate(self, revision: str) -> ModelSpec:
+        """Return a stored model's sizes without an executor: as last described here, or else from
+        its headers. Blocks."""
+        if revision not in self._store.disk.views:
+            raise ModelError("its files are not on this machine")
+        path = self._store.disk.view_directory(revision)
+        saved = load_cached(self._costs_directory / revision, None, ModelCost)
+        cost = saved or self._read_cost(path)
+        with_vision = read_cost_with_vision(path, cost)
+        if isinstance(with_vision, str):
+            return ModelSpec(cost=cost)
+        return ModelSpec(cost=cost, cost_with_vision=with_vision)
+
+    def _save_cost(self, revision: str, cost: ModelCost) -> None:
+        try:
+            self._costs_directory.mkdir(exist_ok=True)
+            save_cached(self._costs_directory / revision, "", cost)
+        except OSError as error:
+            log.info("cannot save the sizes of a model: %s", error)
+
     async def _describe_files(self, name: str, path: Path, revision: str) -> DescribedModel:
         await in_thread(check_tokenizer, path)
         vision = await in_thread(read_vision, path)
@@ -137,6 +168,7 @@ class ModelSpecs:
         if left_out := (await in_thread(ModelConfig.read, path)).left_out:
             log.warning("%s has settings that pxd ignores: %s", name, ", ".join(left_out))
         cost = combine_costs(description, await in_thread(_try_read_cost, self._read_cost, path))
+        await in_thread(self._save_cost, revision, cost)
         return DescribedModel(path, revision, description, cost, vision)
 
     async def _describe_variant(

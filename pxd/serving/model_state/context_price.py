@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from pxd.api_types.status import ContextPrice
 from pxd.cluster.pipeline_status import Members
-from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_pipelines
+from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_pipelines, planned_context
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.control.inputs import (
     inputs_from_members,
@@ -69,15 +69,22 @@ def _build_planner_inputs(
     inputs = inputs_from_members(model.name, cost, members_supporting(model.support, members))
     if not model.on_demand:
         inputs = with_fixed_layers(inputs, members)
+    return with_memory_taken(inputs, bytes_kept_by_pinned(plan, model.name))
+
+
+def bytes_kept_by_pinned(plan: Plan | None, name: str) -> BytesByDevice:
+    """Return the memory that other pinned models do not lend to the model `name`."""
     models = plan.models if plan else ()
-    pinned = (other for other in models if not other.on_demand and other.name != model.name)
-    return with_memory_taken(inputs, sum(map(_min_reservations, pinned), BytesByDevice()))
+    pinned = (other for other in models if not other.on_demand and other.name != name)
+    return sum(map(_min_reservations, pinned), BytesByDevice())
 
 
 def _min_reservations(model: ModelPlan) -> BytesByDevice:
     """Return what one pipeline of the model reserves at the shortest context that it may have."""
     if model.basis is not None and not model.encoder:
-        inputs = with_exact_context(model.basis.inputs, model.options.context or MIN_CONTEXT)
+        # llama.cpp cannot shrink its cache.
+        shortest = planned_context(model) if model.spec.cost.gguf else MIN_CONTEXT
+        inputs = with_exact_context(model.basis.inputs, model.options.context or shortest)
         model = replace(model, basis=replace(model.basis, inputs=inputs))
     return bytes_reserved_by_pipelines(model, model.pipelines[:1])
 

@@ -1,12 +1,14 @@
-"""When a Mac may sleep. `tests/e2e/test_as_mac.py` has a real process for `caffeinate`."""
+"""When a machine may sleep. `tests/e2e/test_as_mac.py` has a real process for `caffeinate`."""
 
 import pytest
 import trio
 
-from pxd.serving.devices.keep_awake import LINGER_S, POLL_S, keep_awake
+from pxd.serving.devices.keep_awake import LINGER_S, RETRY_S, keep_awake
 
 
-class FakeCaffeinate:
+class FakeInhibitor:
+    stdin = None
+
     def __init__(self) -> None:
         self.code: int | None = None
 
@@ -23,11 +25,11 @@ class FakeCaffeinate:
 async def test_it_may_sleep_only_a_while_after_the_last_request(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery
 ) -> None:
-    started: list[FakeCaffeinate] = []
+    started: list[FakeInhibitor] = []
     busy = False
 
-    async def start(*_: object, **__: object) -> FakeCaffeinate:
-        started.append(FakeCaffeinate())
+    async def start(*_: object, **__: object) -> FakeInhibitor:
+        started.append(FakeInhibitor())
         return started[-1]
 
     async def after(seconds: float) -> list[bool]:
@@ -39,18 +41,20 @@ async def test_it_may_sleep_only_a_while_after_the_last_request(
     assert await after(600) == []
     busy = True
     assert await after(600) == [True]
-    started[0].kill()
-    assert await after(3 * POLL_S) == [False, True]
+    started[0].code = 1
+    assert await after(RETRY_S / 2) == [False], "a refusal is not retried at once"
+    assert await after(RETRY_S) == [False, True]
     busy = False
     assert await after(LINGER_S / 2) == [False, True]
     assert await after(LINGER_S) == [False, False]
 
 
-async def test_without_caffeinate_it_says_so(
+async def test_without_an_inhibitor_it_says_so_once(
     autojump_clock: trio.abc.Clock,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     monkeypatch.setenv("PATH", "/nowhere")
-    await keep_awake(lambda: True)
-    assert "may fall asleep" in caplog.text
+    with caplog.at_level("INFO"), trio.move_on_after(3 * RETRY_S):
+        await keep_awake(lambda: True)
+    assert caplog.text.count("may fall asleep") == 1

@@ -2,8 +2,10 @@
 
 from collections.abc import Sequence
 from pathlib import Path
+from unittest.mock import AsyncMock, call
 
 import pytest
+import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
@@ -61,6 +63,22 @@ async def test_a_card_offers_what_is_free_and_what_its_stages_hold(
     leader.record("a", stages=(*leader.view.record.stages, second))
     assert await offer_gib(4) == 10
     assert await offer_gib(0) > 6, "the model keeps what it reserves"
+
+
+@pytest.mark.parametrize("user", ["nobody", "a-model", "another-program"])
+async def test_a_card_that_nobody_uses_is_not_woken(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch, user: str
+) -> None:
+    card = Device(kind="cuda", memory=24 * GIB, is_shared=user == "another-program")
+    stage = StageReport(model="m", pipeline="p", start=0, end=4, state="loading")
+    leader = Leader(Models(description), a=24)
+    leader.record("a", devices=(card,), stages=(stage,) if user == "a-model" else ())
+    offers = MemoryOffers(leader.view, SETTINGS, MemoryReader([card]))
+    update = AsyncMock()
+    monkeypatch.setattr(offers, "_update", update)
+    with trio.move_on_after(600):
+        await offers.run()
+    assert (call(read_gpus=True) in update.mock_calls) == (user != "nobody")
 
 
 def test_promised_memory_need_not_be_free(monkeypatch: pytest.MonkeyPatch) -> None:
