@@ -28,6 +28,8 @@ def _cached_digest(file: Path, _change_time: int) -> str:
 class Hub(ThreadingHTTPServer):
     """Serves repositories from directories and remembers which files were asked for."""
 
+    request_queue_size = 64
+
     def __init__(self, repositories: dict[str, Path], host: str = "127.0.0.1") -> None:
         super().__init__((host, 0), HubHandler)
         self.repositories = repositories

@@ -52,13 +52,15 @@ async def test_a_download_outlasts_an_outage_a_restart_and_a_squashed_history(
     await home.anna.manager.pull(MODEL)
     await trio.sleep(60)
     assert home.anna.manager.view_pull(MODEL).state == "fetching"
-    assert [download.speed for download in home.anna.cluster.record.downloads] == [0]
+    [download] = home.anna.cluster.record.downloads
+    assert (download.speed, download.done > CHUNK_BYTES) == (0, True)
+    home.hub.sent = 0
     await home.anna.stop()
     home.upload()
     home.hub.fails_after = None
     await home.anna.start()
     await home.anna.manager.wait_until_pulled(MODEL)
-    assert home.hub.sent < 4 * LAYER_BYTES + 2 * CHUNK_BYTES
+    assert home.hub.sent <= download.total - download.done
 
 
 async def test_layers_of_two_uploads_are_not_mixed(clock: MockClock, home: Home) -> None:

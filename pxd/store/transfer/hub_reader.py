@@ -29,6 +29,8 @@ class HubReader:
         self._buffer = memoryview(b"")
         self._buffer_offset = 0  # where in the file the buffer begins
         self._response_end = 0  # where in the file the response ends; 0 if none is open
+        self._cdn_link = ""
+        """Where the hub has last redirected to. It allows only 3,000 redirects in five minutes."""
         self.supports_ranges = True
         """Some mirrors answer every request with the whole file."""
 
@@ -91,12 +93,16 @@ class HubReader:
 
         self.close()
         file = self._hub
-        url = hf_hub_url(file.repository, file.path, revision=file.commit)
-        headers = build_hf_headers()
+        url = self._cdn_link or hf_hub_url(file.repository, file.path, revision=file.commit)
+        headers = build_hf_headers(token=False if self._cdn_link else None)
         headers |= {"Accept-Encoding": "identity", "Range": f"bytes={start}-{end - 1}"}
         timeout = constants.HF_HUB_DOWNLOAD_TIMEOUT
         stream = get_session().stream("GET", url, headers=headers, timeout=timeout)
         response = self._response.enter_context(stream)
+        if self._cdn_link and response.is_client_error:  # Links expire.
+            self._cdn_link = ""
+            self._request(start, end, may_search=may_search)
+            return
         # The hub describes the file, and then redirects to its CDN.
         hub_headers = (response.history or [response])[0].headers
         etag = hub_headers.get("x-linked-etag") or hub_headers.get("etag", "")
@@ -107,7 +113,7 @@ class HubReader:
             self._hub = self._find_in_latest_commit()
             self._request(start, end, may_search=False)
             return
-        if response.status_code == 404 or is_other_file:
+        if response.status_code == 404 or (is_other_file and not self._cdn_link):
             raise ModelError(
                 f"Hugging Face no longer has this revision of {file.path}; `pxd pull` the model "
                 "again to get the latest one"
@@ -126,6 +132,8 @@ class HubReader:
             raise HubUnavailable(
                 f"Hugging Face sent something other than {file.path}; check any proxy or mirror"
             )
+        if response.history:
+            self._cdn_link = str(response.url)
         self._body = response.iter_bytes()
         self._buffer_offset = start
         self._response_end = end

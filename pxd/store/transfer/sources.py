@@ -2,15 +2,14 @@
 
 import logging
 import math
-import threading
-import time
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from contextlib import closing
 from functools import partial
 from typing import NamedTuple, TypeVar
 
 import trio
 
-from pxd.models.errors import ChecksumError, HubUnavailable, ModelError
+from pxd.models.errors import ChecksumError, ModelError
 from pxd.models.file_patterns import MAX_FILES
 from pxd.p2p.network import Method, Network, NetworkError
 from pxd.store.cluster_view import ClusterView
@@ -19,7 +18,7 @@ from pxd.store.core.manifest import File, Manifest
 from pxd.store.disk.blob import Blob, proof_size, unseal_proof
 from pxd.store.threads import in_thread
 from pxd.store.transfer.chunk_receiver import ChunkReceiver
-from pxd.store.transfer.hub_reader import HubReader
+from pxd.store.transfer.hub_stream import HubStream, Pace
 from pxd.store.transfer.protocol import (
     GET_MANIFEST,
     GET_OFFERS,
@@ -37,9 +36,6 @@ AVOID_S = 60.0
 MAX_IN_FLIGHT = 4
 CHUNKS_PER_BATCH = 32
 """Each batch waits for the disk. A node that is killed loses at most two."""
-BATCH_S = 1.0
-"""On a slow line, a batch from the hub ends after this time."""
-CHUNKS_PER_HUB_REQUEST = 1024
 HUB = "Hugging Face"
 
 RequestT = TypeVar("RequestT")
@@ -69,6 +65,7 @@ class Sources:
         self._idle_peers: set[str] = set()
         """Any other peer may be serving requests, and is asked for one chunk at a time."""
         self._failed_at: dict[str, float] = {}
+        self._hub_pace = Pace()
         self._seconds_per_chunk: dict[str, float] = {}
 
     async def _ask_all(
@@ -182,31 +179,25 @@ class Sources:
         seconds: float,
     ) -> None:
         deadline = trio.current_time() + seconds
-        hub = _HubStream(file)
-        try:
+        with closing(HubStream(file, self._hub_pace)) as hub:
             for whole_run, source in runs:
-                max_chunks = CHUNKS_PER_HUB_REQUEST if source == HUB else CHUNKS_PER_BATCH
-                for run in split_run(whole_run, max_chunks):
-                    if source == HUB:
-                        await self._download(hub, run, send)
-                    else:
+                for run in [whole_run] if source == HUB else split_run(whole_run, CHUNKS_PER_BATCH):
+                    if source != HUB:
                         await send(await self._read_node(source, blob, run))
-                    # Without range requests, the next call would have to start at byte 0.
-                    if trio.current_time() > deadline and hub.supports_ranges:
+                    elif not await self._download(hub, run, send, deadline):
                         return
-        finally:
-            # A cancelled read may hang in its thread until it times out.
-            trio.lowlevel.start_thread_soon(hub.close, lambda _: None)
+                    # Without range requests, the next call would have to start at byte 0.
+                    if trio.current_time() > deadline and hub.supports_ranges is not False:
+                        return
 
-    async def _download(self, hub: "_HubStream", run: range, send: Consumer) -> None:
-        while run:
-            try:
-                batch = await in_thread(hub.read_some, run)
-            except ModelError:
-                self._failed_at[HUB] = trio.current_time()
-                raise
-            await send(batch)
-            run = run[len(batch.run) :]
+    async def _download(self, hub: HubStream, run: range, send: Consumer, deadline: float) -> bool:
+        try:
+            return await hub.read(
+                run, lambda part, data: send(Batch(part, data, b"", HUB)), deadline
+            )
+        except ModelError:
+            self._failed_at[HUB] = trio.current_time()
+            raise
 
     async def _read_node(self, node: str, blob: Blob, run: range) -> Batch:
         if node == self._cluster.me:
@@ -245,44 +236,6 @@ class Sources:
         if errors:
             raise self._blame(peer, errors[0])
         return b"".join(pieces[start] for start in sorted(pieces))
-
-
-class _HubStream:
-    """Cuts the hub's responses into batches. Blocks."""
-
-    def __init__(self, file: File) -> None:
-        self._file = file
-        self._reader = HubReader(file.hub, file.size, file.sha256) if file.hub else None
-        self._error: HubUnavailable | None = None
-        self._lock = threading.Lock()
-
-    @property
-    def supports_ranges(self) -> bool:
-        return self._reader is None or self._reader.supports_ranges
-
-    def read_some(self, run: range) -> Batch:
-        """Read the first chunks of `run`. If the connection breaks, the next call raises that."""
-        if self._reader is None:
-            raise ModelError(f"no online machine has all of {self._file.name}")
-        end = sum(self._file.span(run))
-        deadline = time.monotonic() + BATCH_S
-        chunks: list[bytes] = []
-        with self._lock:
-            for chunk in split_run(run[:CHUNKS_PER_BATCH], 1):
-                if self._error or (chunks and time.monotonic() > deadline):
-                    break
-                try:
-                    chunks.append(self._reader.read(*self._file.span(chunk), read_ahead_to=end))
-                except HubUnavailable as error:
-                    self._error = error
-        if self._error and not chunks:
-            raise self._error
-        return Batch(run[: len(chunks)], b"".join(chunks), b"", HUB)
-
-    def close(self) -> None:
-        with self._lock:
-            if self._reader:
-                self._reader.close()
 
 
 def offers_of(file: File, offers: Offers) -> dict[str, Offer]:

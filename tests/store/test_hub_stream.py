@@ -1,0 +1,109 @@
+"""Downloads over several connections, from a hub that redirects to its CDN."""
+
+import math
+import random
+import threading
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from pxd.models.errors import HubUnavailable
+from pxd.store.core.chunks import CHUNK_BYTES
+from pxd.store.core.manifest import File, HubPath
+from pxd.store.transfer.hub_stream import MAX_CONNECTIONS, PIECE_S, HubStream, Pace
+from tests.models.fake_hub import COMMIT, Hub, HubHandler, local_hub
+
+CONTENT = random.Random(0).randbytes(120 * CHUNK_BYTES + 5)
+FILE = File(
+    name="a.gguf",
+    size=len(CONTENT),
+    sha256="0" * 64,
+    header_size=0,
+    hub=HubPath("acme/a", COMMIT, "a.gguf"),
+)
+
+
+class Cdn(HubHandler):
+    server: Any
+
+    def do_GET(self) -> None:
+        hub = self.server
+        if "/resolve/" not in self.path:
+            self._fail(404, "")
+            return
+        if "?" not in self.path:
+            hub.num_redirects += 1
+            self.send_response(302)
+            self.send_header("Location", f"http://localhost:{hub.server_port}{self.path}?signed")
+            self.send_header("Content-Length", "0")
+            self.end_headers()
+            return
+        with hub.lock:
+            hub.tokens.append(self.headers["Authorization"])
+            number = len(hub.tokens)
+        if 1 < number <= 1 + hub.together.parties:
+            hub.together.wait()
+        if number == hub.expires_at:
+            self._fail(403, "")
+        else:
+            super().do_GET()
+
+
+@pytest.fixture
+def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
+    (tmp_path / FILE.name).write_bytes(CONTENT)
+    monkeypatch.setenv("HF_TOKEN", "secret")
+    with local_hub({"acme/a": tmp_path}, monkeypatch) as server:
+        server.RequestHandlerClass = Cdn
+        vars(server).update(num_redirects=0, tokens=[], expires_at=0)
+        vars(server).update(lock=threading.Lock(), together=threading.Barrier(1))
+        yield server
+
+
+async def download(received: bytearray, pace: Pace, deadline: float = math.inf) -> bool:
+    async def append(run: range, data: bytes) -> None:
+        assert FILE.span(run) == (len(received), len(data))
+        received.extend(data)
+
+    with closing(HubStream(FILE, pace)) as stream:
+        rest = range(len(received) // CHUNK_BYTES, FILE.num_chunks)
+        return await stream.read(rest, append, deadline)
+
+
+async def test_connections_work_at_once_and_keep_their_links_until_they_expire(hub: Any) -> None:
+    hub.together = threading.Barrier(MAX_CONNECTIONS, timeout=60)
+    hub.expires_at = MAX_CONNECTIONS + 3
+    received = bytearray()
+    assert await download(received, Pace())
+    assert (received == CONTENT, hub.sent) == (True, len(CONTENT))
+    assert hub.num_redirects == MAX_CONNECTIONS + 1
+    assert not any(hub.tokens), "the user's token is only for the hub"
+
+
+async def test_a_mirror_without_ranges_is_read_once_however_long_it_takes(hub: Any) -> None:
+    hub.supports_ranges = False
+    received = bytearray()
+    assert await download(received, Pace(), deadline=-math.inf)
+    assert (received == CONTENT, hub.sent) == (True, len(CONTENT))
+
+
+async def test_a_failed_download_resumes_with_fewer_connections(hub: Any) -> None:
+    hub.fails_after = len(CONTENT) // 2
+    received = bytearray()
+    pace = Pace()
+    assert not await download(received, pace, deadline=-math.inf)
+    with pytest.raises(HubUnavailable):
+        await download(received, pace)
+    assert pace.num_connections < MAX_CONNECTIONS
+    hub.fails_after = None
+    assert await download(received, pace)
+    assert (received == CONTENT, pace.num_connections) == (True, MAX_CONNECTIONS)
+
+
+def test_pieces_shrink_on_a_slow_line() -> None:
+    pace = Pace(piece_chunks=64)
+    pace.record_piece(64, 32 * PIECE_S)
+    assert pace.piece_chunks == 2
