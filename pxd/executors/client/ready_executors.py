@@ -40,7 +40,6 @@ SPARE_LIFETIME_S = 3600.0
 """How long to keep a process after the last use of its kind."""
 RESPAWN_DELAY_S = 1.0
 """The wait after a stage ends before a new process is prepared. Another stage may follow first."""
-DESCRIBE_TIMEOUT_S = 180.0
 NO_LLAMA_CPP = f"GGUF needs llama.cpp; {INSTALL_LLAMA_CPP_HINT}, then run `pxd restart`"
 ONLY_GGUF = "it runs only GGUF; for safetensors, start it without `--executor` and `--devices`"
 Inodes = list[tuple[int, int]]
@@ -266,10 +265,7 @@ class ReadyExecutors:
         # A process takes hundreds of MB of each GPU that it starts, which may be full.
         executor = await self._take_spare_or_start(kind, None if kind == LLAMA_CPP else device)
         try:
-            with trio.move_on_after(DESCRIBE_TIMEOUT_S):
-                description = await executor.describe(
-                    path, self._offload_directory, variant, proofs
-                )
+            description = await executor.describe(path, self._offload_directory, variant, proofs)
         except ExecutorDied as error:
             if executor.crashed:
                 raise ModelRefused(
@@ -284,8 +280,6 @@ class ReadyExecutors:
                 await executor.aclose()
             else:
                 self._keep_as_spare(executor, inodes)
-        if description is None:
-            raise ExecutorError(f"{path} could not be described in {DESCRIBE_TIMEOUT_S:g} s")
         return description
 
     async def _take_spare_or_start(

@@ -31,6 +31,7 @@ from types import TracebackType
 from typing import NamedTuple, Self, TypeVar
 
 import msgspec
+import psutil
 import trio
 
 from pxd.cluster.records import Device
@@ -106,6 +107,10 @@ from pxd.wire import (
 log = logging.getLogger("pxd.executors")
 
 REPLY_TIMEOUT_S = 600.0
+DESCRIBE_TIMEOUT_S = 300.0
+"""On a busy machine, a second counts only by the share of a core that the worker got in it."""
+MIN_CPU_SHARE = 0.1
+MAX_DESCRIBE_S = DESCRIBE_TIMEOUT_S / MIN_CPU_SHARE
 POLL_INTERVAL_S = 1.0
 OVERDUE_SHARE = 0.8
 """A reply is overdue after this share of its time limit."""
@@ -235,8 +240,31 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         variant: ModelVariant = DEFAULT_VARIANT,
         outcomes: dict[str, bytes] | None = None,
     ) -> ModelDescription:
-        command = Describe(str(path), offload_directory, variant, outcomes)
-        return (await self._request(command, Described)).description
+        """Inspect a model. Raises `ExecutorDied`, or `ExecutorError`, also if it takes too long."""
+        call = CommandCall(None, None)
+        self._enqueue(Describe(str(path), offload_directory, variant, outcomes), b"", call)
+        spent_s = 0.0
+        while not call.done.is_set():
+            if spent_s >= DESCRIBE_TIMEOUT_S:
+                raise ExecutorError(f"{path} could not be described in {DESCRIBE_TIMEOUT_S:g} s")
+            cpu_s_before = self._read_cpu_seconds()
+            with trio.move_on_after(POLL_INTERVAL_S):
+                await call.done.wait()
+            share = (self._read_cpu_seconds() - cpu_s_before) / POLL_INTERVAL_S
+            is_starved = 0 < share < 1
+            spent_s += POLL_INTERVAL_S * (max(share, MIN_CPU_SHARE) if is_starved else 1)
+            self._silent_s = 0.0
+        return self._get_reply(call, Described).description
+
+    def _read_cpu_seconds(self) -> float:
+        """Return the CPU time of the process and its descendants; 0 if one has just ended."""
+        try:
+            process = psutil.Process(self.pid)
+            family = (process, *process.children(recursive=True))
+            times = [member.cpu_times() for member in family]
+        except psutil.Error:
+            return 0.0
+        return sum(cpu.user + cpu.system for cpu in times)
 
     async def measure(self) -> Device:
         return (await self._request(Measure(), Measured)).device
@@ -325,6 +353,9 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         call = CommandCall(progress, num_tokens)
         self._enqueue(command, b"", call, sockets)
         await call.done.wait()
+        return self._get_reply(call, expected)
+
+    def _get_reply(self, call: CommandCall, expected: type[ReplyT]) -> ReplyT:
         if isinstance(call.reply, Failed):
             raise _to_error(call.reply)
         if not isinstance(call.reply, expected):

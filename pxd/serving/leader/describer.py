@@ -16,17 +16,17 @@ from pxd.cluster.causes import Support
 from pxd.cluster.model_spec import ModelSpec
 from pxd.control.inputs import nodes_by_software
 from pxd.control.snapshot import SpecQuery
-from pxd.executors.client.ready_executors import DESCRIBE_TIMEOUT_S
+from pxd.executors.client.worker_process import MAX_DESCRIBE_S
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.models.errors import ModelError
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError, PeerUnreachable
 from pxd.serving.cluster_state.view import Cluster
-from pxd.serving.model_manager.specs import ModelSpecs
+from pxd.serving.model_manager.specs import ModelSpecs, sort_by_last_check
 from pxd.wire import MAX_REASON
 
 GOSSIP_WAIT_S = 10.0
 """How long a node that is asked waits to hear of the model from the others' records."""
-ASK_TIMEOUT_S = 2 * DESCRIBE_TIMEOUT_S + GOSSIP_WAIT_S
+ASK_TIMEOUT_S = 2 * MAX_DESCRIBE_S + GOSSIP_WAIT_S
 """A node may describe the model with two executors."""
 RETRY_S = 30.0
 UNREACHABLE_S = 5.0
@@ -105,16 +105,14 @@ class Describer:
 
     def _snapshot_candidates(self, query: SpecQuery) -> object:
         """Return a value that changes when other nodes can answer, or have the model's files."""
-        return self._find_nodes_with_software(query.software), self._models.holders(query.model)
+        return self._find_candidates(query), self._models.holders(query.model)
 
-    def _find_nodes_with_software(self, software: str) -> list[str]:
-        """Return the ids of the alive nodes that have this software, this node first."""
+    def _find_candidates(self, query: SpecQuery) -> list[str]:
+        """Return the alive nodes that have the software, first those that know the answer."""
         members = self._cluster.members
-        me = self._cluster.me
-        nodes = (record.id for record in nodes_by_software(members).get(software, []))
-        return sorted(
-            (node for node in nodes if members[node].state == "alive"), key=lambda node: node != me
-        )
+        records = nodes_by_software(members).get(query.software, [])
+        alive = (record.id for record in records if members[record.id].state == "alive")
+        return sort_by_last_check(self._cluster, query.model, alive)
 
     async def _query_nodes(self, query: SpecQuery, *, is_first_try: bool) -> ModelSpec | None:
         """Ask up to `MAX_NODES_PER_QUERY` nodes in turn, and return the first valid description.
@@ -124,7 +122,7 @@ class Describer:
         waiting.
         """
         problems = []
-        for node in self._find_nodes_with_software(query.software)[:MAX_NODES_PER_QUERY]:
+        for node in self._find_candidates(query)[:MAX_NODES_PER_QUERY]:
             try:
                 spec = await self._query_node(node, query)
             except (NetworkError, ModelError, ExecutorDied, OSError) as error:

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from pxd.cluster.records import LLAMA_CPP
 from pxd.executors.client.executor_choice import installed_kinds
 from pxd.executors.client.gpu_visibility import device_environment
-from pxd.executors.client.ready_executors import DESCRIBE_TIMEOUT_S
 from pxd.executors.client.worker_process import open_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription
 from pxd.models.errors import ModelError
@@ -35,11 +34,8 @@ def read_planned_cost(directory: Path) -> ModelCost:
 
 async def _describe_gguf(directory: Path) -> ModelDescription:
     try:
-        with trio.fail_after(DESCRIBE_TIMEOUT_S):
-            async with open_executor(LLAMA_CPP, environment=device_environment(None)) as executor:
-                description = await executor.describe(directory, variant=ModelVariant(vision=False))
+        async with open_executor(LLAMA_CPP, environment=device_environment(None)) as executor:
+            description = await executor.describe(directory, variant=ModelVariant(vision=False))
     except (ExecutorError, ExecutorDied) as error:
         raise ModelError(str(error)) from error
-    except trio.TooSlowError as error:
-        raise ModelError(f"llama.cpp could not inspect it in {DESCRIBE_TIMEOUT_S:g} s") from error
     return replace(description, gguf=True)

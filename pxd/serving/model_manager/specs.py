@@ -132,13 +132,6 @@ class ModelSpecs:
         download."""
         return [record.id for record in self._cluster.live_records() if record.can_send_model(name)]
 
-    def sort_by_last_check(self, name: str, nodes: Iterable[str]) -> list[str]:
-        """Put first the nodes that have pulled or pinned a model, and so have described it. Of the
-        others, this node is the first."""
-        entry = self._cluster.model_settings.entry_of(name)
-        stamps = {claim.node: claim.stamp for claim in entry.claims} if entry else {}
-        return sorted(nodes, key=lambda node: (-stamps.get(node, 0), node != self._cluster.me))
-
     def estimate(self, revision: str) -> ModelSpec:
         """Return a stored model's sizes without an executor: as last described here, or else from
         its headers. Blocks."""
@@ -196,6 +189,14 @@ class ModelSpecs:
             return msgspec.structs.replace(combine_costs(description, model.cost), vision=encoder)
         except (ExecutorError, ModelError) as error:
             return _vision_refused(f"its vision encoder cannot be loaded: {error}")
+
+
+def sort_by_last_check(cluster: Cluster, name: str, nodes: Iterable[str]) -> list[str]:
+    """Put first the nodes that have pulled or pinned a model, and so have described it. Of the
+    others, this node is the first."""
+    entry = cluster.model_settings.entry_of(name)
+    stamps = {claim.node: claim.stamp for claim in entry.claims} if entry else {}
+    return sorted(nodes, key=lambda node: (-stamps.get(node, 0), node != cluster.me))
 
 
 def _vision_refused(reason: str) -> Cause:

@@ -22,7 +22,7 @@ from pxd.planning.forecast import forecast
 from pxd.planning.model import AGENT_CONTEXT
 from pxd.planning.result import PlanInputs
 from pxd.serving.cluster_state.view import Cluster
-from pxd.serving.model_manager.specs import ModelSpecs
+from pxd.serving.model_manager.specs import ModelSpecs, sort_by_last_check
 from pxd.serving.model_state.context_price import bytes_kept_by_pinned
 from pxd.store.threads import in_thread
 
@@ -98,7 +98,7 @@ class UnloadedContexts:
             return self._spec_by_revision[model.revision]
         holders = [copy.node for copy in model.copies]
         request = _Estimate(model.revision)
-        for node in self._specs.sort_by_last_check(model.name, holders):
+        for node in sort_by_last_check(self._cluster, model.name, holders):
             try:
                 if node == self._cluster.me:
                     spec = await self._serve(node, request)

@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from pxd.cluster.records import Device
-from pxd.executors.client import ready_executors
+from pxd.executors.client import ready_executors, worker_process
 from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import ExecutorError
@@ -152,11 +152,25 @@ async def test_a_process_that_failed_is_not_used_again(
 ) -> None:
     with trio.fail_after(DEADLINE_S):
         with monkeypatch.context() as patch:
-            patch.setattr(ready_executors, "DESCRIBE_TIMEOUT_S", 0.0)
+            patch.setattr(worker_process, "DESCRIBE_TIMEOUT_S", 0.0)
             with pytest.raises(ExecutorError, match="could not be described in 0 s"):
                 await executors.describe(model)
         assert await opened[0].wait_died() == "it was stopped"
         assert (await executors.describe(model)).context == opened[1].pid
+
+
+@pytest.mark.parametrize(
+    ("cpu_share", "factor"), [(0, 1), (0.25, 4), (2, 1)], ids=["hung", "starved", "endless"]
+)
+async def test_waiting_for_a_core_does_not_count_against_a_check(
+    autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch, cpu_share: float, factor: int
+) -> None:
+    executor = WorkerExecutor([])
+    monkeypatch.setattr(executor, "_enqueue", lambda *_: None)
+    monkeypatch.setattr(executor, "_read_cpu_seconds", lambda: cpu_share * trio.current_time())
+    with pytest.raises(ExecutorError, match="could not be described"):
+        await executor.describe(Path())
+    assert trio.current_time() == factor * worker_process.DESCRIBE_TIMEOUT_S
 
 
 async def test_with_limited_memory_no_process_is_kept_beside_a_stage(

@@ -1,0 +1,48 @@
+"""A model that is not loaded lists the context that it would get."""
+
+import trio
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.cluster.records import Device
+from pxd.serving.model_manager.specs import sort_by_last_check
+from pxd.serving.model_state.unloaded_context import UnloadedContexts
+from pxd.store.stored import stored_models
+from tests.store.home import LAYERS, MODEL, Home
+
+NATIVE_CONTEXT = 1 << 18
+TOKENS_PER_GIB = 1 << 12
+
+
+async def test_the_context_follows_the_memory_by_the_sizes_that_the_pull_found(
+    clock: MockClock, home: Home
+) -> None:
+    home.upload()
+    home.ben.describe.return_value = replace(
+        home.ben.describe.return_value,
+        layers=LAYERS,
+        context=NATIVE_CONTEXT,
+        layer_bytes=(1000,) * LAYERS,
+        kv_bytes_per_token=((1 << 30) // TOKENS_PER_GIB // LAYERS,) * LAYERS,
+        splits=(),
+    )
+    await home.ben.pull()
+    await home.ben.stop()
+    await home.ben.start()
+    await trio.sleep(1)
+    cluster = home.anna.cluster
+    assert sort_by_last_check(cluster, MODEL, ["carl", "anna", "ben"]) == ["ben", "anna", "carl"]
+    contexts, _ = (
+        UnloadedContexts(machine.network, machine.cluster, machine.manager.specs)
+        for machine in (home.anna, home.ben)
+    )
+    stored = [
+        replace(model, max_context=NATIVE_CONTEXT)
+        for model in stored_models(cluster.live_records())
+    ]
+    for gib in (40, 8):
+        device = Device(kind="cuda", offer=gib << 30, tflops=1, bandwidth=1, executors=("torch",))
+        cluster.update(devices=(device,))
+        listed = await contexts.forecast(stored)
+        assert gib - 1 < listed[MODEL] / TOKENS_PER_GIB < gib
+    assert (home.anna.describe.call_count, home.ben.describe.call_count) == (0, 1)
