@@ -541,6 +541,10 @@ class StopResult(msgspec.Struct, frozen=True):
     within: float
 
 
+TOY = "trying things out"
+"""The `good_at` of a model that is too small for a chat."""
+
+
 class Recommendation(msgspec.Struct, frozen=True):
     """What to expect of a well-known model if the cluster served nothing else."""
 

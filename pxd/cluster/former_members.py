@@ -29,6 +29,8 @@ def make_former_member(
     record: NodeRecord, state: FormerState, incarnation: int, at: float
 ) -> FormerMember:
     """Build the entry for a node that has gone, from its last record. `at` is Unix time."""
+    if record.leaves_for_good:
+        return FormerMember(record.id, incarnation, "forgotten", at)
     device = record.devices[0] if record.devices else None
     device_label = f"{device.kind}: {device.name}".removesuffix(": ")[:64] if device else ""
     models = (

@@ -551,6 +551,8 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The bytes that weights may still take on the disk of its store, beside the reserve."""
     relay: bool = False
     """Whether members that cannot reach each other should ask it first to relay their traffic."""
+    leaves_for_good: bool = False
+    """It is being uninstalled, so the others forget it once it has gone."""
     leaving: bool = False
     """It is about to stop, and cannot lead."""
     restarting: bool = False
@@ -657,6 +659,7 @@ class RecordChanges(TypedDict, total=False):
     models: tuple[ModelOnDisk, ...]
     downloads: tuple[HubDownload, ...]
     free_disk: int
+    leaves_for_good: bool
     leaving: bool
     restarting: bool
     drained: bool

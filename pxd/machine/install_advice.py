@@ -40,4 +40,7 @@ def how_to_add(component: str) -> str:
     if component == "mlx":  # MLX is a plain dependency, and has no extra.
         return "reinstall pxd with its dependencies"
     extra = component.replace(".", "-")
-    return f"reinstall pxd with the extra `{extra}` (see `pxd help faq`)"
+    return (
+        f"run `scripts/install {component}` in a clone of pxd, or reinstall pxd with the extra "
+        f"`{extra}` (see `pxd help faq`)"
+    )

@@ -1,8 +1,9 @@
 """Says what to do about a name that means no model of the cluster."""
 
+import re
 from collections.abc import Collection
 
-from pxd.cluster.model_names import find_similar_names, suggest_names
+from pxd.cluster.model_names import MAX_SUGGESTIONS, find_similar_names, suggest_names
 from pxd.cluster.records import NodeRecord
 from pxd.models.catalog import catalog, find_catalog_entry, match_model_name
 from pxd.models.file_choice import can_hold_any_files
@@ -23,17 +24,29 @@ def unknown_model_advice(
     similar = _find_similar_that_fit(requested, nodes)
     if absent := [name for name in similar if not match_model_name(name, known_models)]:
         advice.append(f"`pxd pull NAME` downloads {' or '.join(absent)}")
-    advice.append("`pxd search WORDS` searches Hugging Face")
+    # Hugging Face writes gemma3:12b as gemma-3-12b.
+    words = re.findall(r"[a-z]{3,}|[a-z0-9]+(?:\.[0-9]+[bm]?)?", _basename(requested))
+    advice.append(f"`pxd search {' '.join(words) or 'WORDS'}` searches Hugging Face")
     if requested.startswith("/") or requested.endswith(GGUF):
         advice.append("a file on another machine needs a `pxd pull` there")
     return "; ".join(advice)
+
+
+def _basename(name: str) -> str:
+    return name.rpartition("/")[2].lower().removesuffix(":latest").removesuffix(GGUF)[:64]
+
+
+def _find_relatives(requested: str, names: Collection[str]) -> list[str]:
+    """Return other sizes and versions of a model's family, such as "qwen"."""
+    family = re.split("[^a-z]", _basename(requested))[0]
+    return [name for name in names if re.split("[^a-z]", name)[0] == family][:MAX_SUGGESTIONS]
 
 
 def _find_similar_that_fit(requested: str, nodes: Collection[NodeRecord]) -> list[str]:
     # Planning takes time, so only models with a similar name are planned.
     entries = {entry.name: entry for entry in catalog()}
     while True:
-        similar = find_similar_names(requested, entries)
+        similar = find_similar_names(requested, entries) or _find_relatives(requested, entries)
         too_large = [name for name in similar if not can_hold_any_files(entries[name], nodes)]
         if not too_large:
             return similar

@@ -139,7 +139,7 @@ class Overview:
         states = Column(
             "state", node_cells(lambda node: _draw_state(node.state, format_node_state(node)))
         )
-        layers = Column("layers", [self._draw_layers(row, bar_width) for row in rows], min_width=26)
+        layers = Column("layers", [self._draw_layers(row, bar_width) for row in rows], min_width=31)
         return build_table(
             names,
             states,
@@ -195,9 +195,9 @@ class Overview:
         text.append(f" {format_layer_range(stage.start, stage.end)} ")
         if stage.shard:
             text.append(f"{format_shard(stage)} ")
-        # A narrow screen cuts the end, so what matters least comes last.
         if show_model:
-            text.append(f"{sanitize(stage.model)} ")
+            # On the same line, it would push the state off a narrow screen.
+            text = Text(f"{sanitize(stage.model)}\n").append(text)
         text.append(format_stage_state(stage.state, stage, brief=False), color)
         if stage.executor:
             text.append(f" {sanitize(stage.executor)}", GREY)

@@ -18,7 +18,7 @@ def test_a_wheel_names_one_of_its_extras(
     assert install_advice.how_to_add(component) == f"run `scripts/install {component}`"
     monkeypatch.setattr(install_advice, "_ROOT", tmp_path / "env/site-packages")
     monkeypatch.setattr(sys, "prefix", str(tmp_path / "env"))
-    named = install_advice.how_to_add(component).split("`")[1]
+    named = install_advice.how_to_add(component).split("`")[3]
     assert named in tomllib.loads(PYPROJECT.read_text())["project"]["optional-dependencies"]
 
 

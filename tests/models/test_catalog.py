@@ -199,6 +199,12 @@ def test_a_hint_offers_only_models_that_fit(requested: str) -> None:
     assert all(choose_files(entry, records(mac(6))).plan.pipelines for entry in offered(6))
 
 
+def test_a_hint_offers_relatives_and_a_search() -> None:
+    advice = unknown_model_advice("qwen2.5-coder:7b", (), records(mac(6)))
+    assert "qwen3:4b" in advice
+    assert "`pxd search qwen 2.5 coder 7b`" in advice
+
+
 def test_a_hint_does_not_advise_to_pull_what_does_not_fit() -> None:
     assert "pxd pull glm-5.3" in unknown_model_advice("glm-5.3", (), records(mac(400)))
     assert "pxd pull" not in unknown_model_advice("glm-5.3", (), records(mac(24)))

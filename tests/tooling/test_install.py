@@ -72,7 +72,7 @@ UV = """
 while [ "$1" != --target ]; do shift; done
 mkdir -p "$2/nvidia/cu13/bin" && cp "$HOME/bin/fake-nvcc" "$2/nvidia/cu13/bin/nvcc"
 """
-TOOLS = "awk cat chmod cp fold head ln mkdir mktemp mv rm sed sort tail tee"
+TOOLS = "awk cat chmod cksum cp find fold head ln mkdir mktemp mv rm sed sort tail tee"
 
 
 class Linux:
@@ -100,10 +100,11 @@ class Linux:
         lines = "".join(f"echo '{capability}, {driver}'; " for capability in capabilities)
         write_commands(self.bin, {"nvidia-smi": lines or "echo version mismatch; exit 18"})
 
-    def install(self, *arguments: str, status: int = 0) -> tuple[list[str], str]:
+    def install(self, *arguments: str, status: int = 0, **more: str) -> tuple[list[str], str]:
         """Returns PyTorch's build and the extras of each setup, and what the user reads."""
         (setups := self.home / "setups").write_text("")
         variables = {"PATH": self.bin, "HOME": self.home, "PXD_SOURCE": self.home / "source"}
+        variables |= more
         command = ["/bin/sh", str(INSTALL), *arguments]
         done = subprocess.run(command, capture_output=True, text=True, timeout=300, env=variables)
         assert done.returncode == status, done.stderr
@@ -147,6 +148,17 @@ def test_an_update_keeps_the_arguments_and_follows_the_driver(tmp_path: Path) ->
     assert machine.install("sglang")[0] == ["cu130 vlm torch", "sglang"]
     machine.has("")
     assert machine.install()[0] == ["cu130 vlm torch", "sglang"]
+
+
+def test_an_update_installs_only_if_the_source_or_the_gpu_has_changed(tmp_path: Path) -> None:
+    machine = Linux(tmp_path)
+    machine.install("vlm")
+    assert machine.install(PXD_IF_CHANGED="1")[0] == []
+    machine.has("580.95", "8.9")
+    assert machine.install(PXD_IF_CHANGED="1")[0] == ["cu130 vlm torch"]
+    write_commands(tmp_path / "source/pxd", {"new.py": ""})
+    assert "Updated" in machine.install(PXD_IF_CHANGED="1")[1]
+    assert "Nothing to update" in machine.install(PXD_IF_CHANGED="1")[1]
 
 
 def test_a_broken_update_fails_and_goes_back(tmp_path: Path) -> None:

@@ -123,9 +123,12 @@ class JoinBody(msgspec.Struct, forbid_unknown_fields=True):
 
 class StopBody(msgspec.Struct, forbid_unknown_fields=True):
     now: bool = False
+    for_good: bool = False
+    """Whether the other machines are to forget this one."""
 
 
-class RestartBody(StopBody):
+class RestartBody(msgspec.Struct, forbid_unknown_fields=True):
+    now: bool = False
     node: Identifier | None = None
     """As in `NodeBody`; None for this node."""
 
@@ -302,6 +305,8 @@ class _Handlers:
         return msgspec.structs.asdict(removed) | {"message": " ".join(describe_removal(removed))}
 
     async def stop_node(self, body: StopBody) -> object:
+        if body.for_good:
+            self._daemon.operations.former_members.ask_to_be_forgotten()
         return StopResult(self._daemon.stop(now=body.now))
 
     async def restart_node(self, body: RestartBody) -> object:

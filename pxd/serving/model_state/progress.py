@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from pxd.api_types.status import Progress, PulledModelView
 from pxd.cluster.pipeline_status import stage_report
@@ -83,6 +84,19 @@ class ModelProgress:
         name_without_owner = name.split("/")[-1]
         label = f"{phase.verb} {sanitize(name_without_owner)}"
         return estimator.update(now, label, phase.done, amount=phase.amount, step=phase.step)
+
+    def poll_for_request(self, name: str) -> Progress | None:
+        """Like `poll`, but name a lost machine that had the model. A chat shows nothing else."""
+        progress = self.poll(name)
+        if progress is None or not progress.label:
+            return progress
+        for member in self._cluster.members.values():
+            record = member.record
+            if not member.is_live and any(stage.model == name for stage in record.stages):
+                state = "stopped" if member.state == "left" else "offline"
+                label = f"{sanitize(record.name)} is {state}. {progress.label}"
+                return replace(progress, label=label)
+        return progress
 
     def _get_phase(self, name: str) -> _Phase | None:
         """Return what is being done to a model or file; None if nothing.

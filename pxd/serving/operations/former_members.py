@@ -99,6 +99,10 @@ class FormerMembers:
             raise AccessError("storage", message) from error
         return node
 
+    def ask_to_be_forgotten(self) -> None:
+        """Tell the others that this node will not return once it has stopped."""
+        self._cluster.update(leaves_for_good=True)
+
     def _merge_and_publish(self) -> None:
         """Merge what this node and others know of former members, and publish the result."""
         cluster = self._cluster

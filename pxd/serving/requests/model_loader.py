@@ -275,7 +275,7 @@ class ModelLoader:
 
             if obstacle.starts_load or hold.state != "released":
                 hold.set("waiting", tokens)  # First, since only an awaited model has progress.
-            progress = None if obstacle.awaits_turn else self.progress.poll(name)
+            progress = None if obstacle.awaits_turn else self.progress.poll_for_request(name)
             report_wait(obstacle.text, progress)
             next_report_at = now + PROGRESS_EVERY_S if progress else math.inf
             with trio.move_on_at(min(give_up_at, deadline, stalled_at, next_report_at)):

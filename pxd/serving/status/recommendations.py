@@ -9,7 +9,7 @@ from collections.abc import Iterator, Sequence
 
 from msgspec.structs import replace
 
-from pxd.api_types.status import Recommendation, StoredModel
+from pxd.api_types.status import TOY, Recommendation, StoredModel
 from pxd.cluster.model_names import resolve_model_name, shortest_unique_name
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.records import NodeRecord
@@ -43,11 +43,12 @@ def recommend(members: Members) -> list[Recommendation]:
         choice = _replan_with_measured_links(choice, members)
         model = _build_recommendation(entry, choice, members)
         penalty = 0.0 if model.encoder else choice.penalty
-        # Text models first; then by the bytes of memory missing; then those with the context and
-        # the tools for an agent; then by position in the catalog, moved down by the files' penalty.
+        # Text models first; then by the bytes of memory missing; toys last; then those with the
+        # context and the tools for an agent; then by position in the catalog, plus the penalty.
         sort_keys[model] = (
             model.encoder,
             model.missing,
+            entry.good_at == TOY,
             model.context < AGENT_CONTEXT or "tools" not in entry.good_at,
             index + penalty,
         )

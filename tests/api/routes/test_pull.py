@@ -81,7 +81,7 @@ def test_what_cannot_be_had() -> None:
             ollama.Client(server.url).pull("acme/nonsense")
         with pytest.raises(ollama.ResponseError, match="no such model"):
             list(ollama.Client(server.url).pull("acme/nonsense", stream=True))
-        with pytest.raises(ollama.ResponseError, match="pxd search WORDS"):
+        with pytest.raises(ollama.ResponseError, match=r"pxd search [a-z]"):
             ollama.Client(server.url).pull("llama2")
         # As a proxy does it for somebody elsewhere.
         headers = {"x-forwarded-for": "203.0.113.5"}

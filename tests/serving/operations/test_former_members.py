@@ -71,6 +71,14 @@ async def test_a_machine_that_went_while_this_node_was_off(
     assert await Observer("anna", tmp_path).sees(CARL).shows(20) == {"ben": ("dead?", 20)}
 
 
+async def test_an_uninstalled_machine_is_forgotten(clock: MockClock, tmp_path: Path) -> None:
+    ben = Observer("ben", tmp_path)
+    ben.former.ask_to_be_forgotten()
+    anna = Observer("anna", tmp_path).sees(ben.cluster.record, "left")
+    assert await anna.shows() == {}
+    assert anna.cluster.dismissed == {ben.cluster.me}
+
+
 def test_the_list_is_bounded_and_keeps_the_dead() -> None:
     stopped = [
         make_former_member(NodeRecord(id=str(n), name="x"), "left", 0, 9 + n) for n in range(99)

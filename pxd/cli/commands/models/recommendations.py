@@ -2,7 +2,7 @@
 
 from rich.console import RenderableType
 
-from pxd.api_types.status import Recommendation
+from pxd.api_types.status import TOY, Recommendation
 from pxd.cli.http_client import Client
 from pxd.cli.options import print_json, print_wrapped
 from pxd.cli.output import screen_width, show
@@ -55,7 +55,8 @@ def _print_first_step(models: list[Recommendation]) -> None:
         print_wrapped(f"On these machines, {first.name} is too slow for a coding agent.")
         for model in models:
             is_faster = model.prompt_tokens_per_s > first.prompt_tokens_per_s
-            if model.size < min(first.size, MAX_SMALL_BYTES) and is_faster:
+            is_small = model.size < min(first.size, MAX_SMALL_BYTES)
+            if is_small and is_faster and model.good_at != TOY:
                 print_wrapped(
                     f"For a quicker start, try a small one ({format_size(model.size)}): "
                     f"`pxd run {model.name}`"

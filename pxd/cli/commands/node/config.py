@@ -91,9 +91,17 @@ def _show_options(options: dict[str, ConfigOption], saved: dict[str, object]) ->
     show(build_table(*columns, width=Console().width if sys.stdout.isatty() else PIPE_WIDTH))
 
 
+def _format_gib(gib: float) -> str:
+    """Use the unit in which a size is shortest, as the user has probably written it."""
+    units = {"GiB": 1 << 30, "GB": 10**9, "MiB": 1 << 20, "MB": 10**6}
+    amounts = {unit: f"{gib * units['GiB'] / size:g}" for unit, size in units.items()}
+    unit = min(amounts, key=lambda unit: (len(amounts[unit]), "." in amounts[unit]))
+    return f"{amounts[unit]} {unit}"
+
+
 def _format_value(value: object, option: Option) -> str:
     if option.parse and isinstance(value, float):
-        return f"{value:.4g} GiB" if option.parse is parse_size else f"{value:g} s"
+        return _format_gib(value) if option.parse is parse_size else f"{value:g} s"
     if isinstance(value, str | None):
         return value or "-"
     return f"{value:g}" if isinstance(value, float) else json.dumps(value)

@@ -12,7 +12,7 @@ import typer
 from pxd.cli.commands.node.config_file import read_config
 from pxd.cli.commands.node.service_managers import service_manager
 from pxd.cli.commands.node.start_options import SINGLE_FILE
-from pxd.cli.commands.node.stop import stop
+from pxd.cli.commands.node.stop import stop_and_wait
 from pxd.cli.find_daemon import NotRunning, configured_data_dir, read_daemon_file
 from pxd.cli.options import CommandError, build_help, fail, print_wrapped
 from pxd.machine.install_advice import is_from_installer
@@ -77,7 +77,9 @@ def update() -> None:
             fail(
                 f"`git pull` failed in {source}, where pxd was installed from; see the error above"
             )
-    os.execve("/bin/sh", ["sh", str(script)], {**os.environ, "PXD_SOURCE": source})
+    os.execve(
+        "/bin/sh", ["sh", str(script)], {**os.environ, "PXD_SOURCE": source, "PXD_IF_CHANGED": "1"}
+    )
 
 
 def uninstall(
@@ -90,11 +92,10 @@ def uninstall(
     data_dirs = [
         path for path in {configured_data_dir(), SERVICE_DATA_DIR} if os.access(path, os.W_OK)
     ]
+    have_left = [_leave_cluster(path, should_ask=delete is None) for path in data_dirs]
     manager = service_manager()
     if manager.definition.exists():
         manager.uninstall()
-    for path in data_dirs:
-        _stop_if_running(path, should_ask=delete is None)
     for path in data_dirs:
         if models_dir := read_config(path).get("models_dir"):
             _delete_data_dir(DataFiles(path, models_dir).store, "models", delete=delete)
@@ -103,20 +104,27 @@ def uninstall(
     if command and Path(command).resolve().is_relative_to(install_dir):
         os.unlink(command)
     shutil.rmtree(install_dir)
+    engine_cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "pxd-llama.cpp")
     hub = os.environ.get("HF_HOME") or "~/.cache/huggingface"
     print_wrapped(f"pxd is uninstalled. Models that other programs downloaded are still in {hub}.")
+    if engine_cache.exists():
+        print_wrapped(f"llama.cpp stays in {engine_cache} for a later install; you may delete it.")
+    if not all(have_left):
+        print_wrapped("If this machine was in a cluster, run `pxd forget NAME` on another one.")
     if SINGLE_FILE:
         print(f"To finish, delete {SINGLE_FILE}.")
 
 
-def _stop_if_running(path: Path, *, should_ask: bool) -> None:
+def _leave_cluster(path: Path, *, should_ask: bool) -> bool:
+    """Stop pxd, and have the other machines forget this one. Return False if it is not running."""
     try:
         pid = read_daemon_file(path).pid
     except NotRunning:
-        return
+        return False
     if should_ask:
         typer.confirm(f"pxd is running (process {pid}). Stop it?", default=True, abort=True)
-    stop(data_dir=path)
+    stop_and_wait(None, path, for_good=True)
+    return True
 
 
 def _delete_data_dir(path: Path, what: str, *, delete: bool | None) -> None:

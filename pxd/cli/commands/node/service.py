@@ -28,10 +28,11 @@ from pxd.cli.commands.node.start_options import (
     build_typer_parameters,
     find_explicit_options,
 )
+from pxd.cli.commands.node.stop import stop_and_wait
 from pxd.cli.find_daemon import NEEDS_SUDO, NotRunning, read_daemon_file
 from pxd.cli.options import CommandError, UsageError, build_help, fail, print_wrapped
 from pxd.machine.install_advice import is_from_wheel
-from pxd.settings import SERVICE_ADDRESS, SERVICE_DATA_DIR, data_dir_option
+from pxd.settings import SERVICE_ADDRESS, SERVICE_DATA_DIR
 
 INSTALL_HELP = build_help(
     "Install and start a service that runs pxd at boot. With sudo, it is a system-wide "
@@ -70,11 +71,9 @@ def install(context: typer.Context, **options: Any) -> None:
     if is_system_wide:
         _check_readable_by_all(command[0])
     manager = service_manager()
-    if not manager.definition.exists():
-        _check_no_node_running(settings.data_dir)
     if settings.join:
         move_ticket_to_environment(settings.join)  # May restart this command from the top.
-    note = manager.install(command, settings.join)
+    note = manager.install(command, settings.join, lambda: _take_over(manager, settings.data_dir))
     when = note or "It will start at boot."
     print_wrapped(f"The service is running. {when} `pxd status` shows the cluster.")
     if settings.model:
@@ -94,13 +93,18 @@ def _check_readable_by_all(program: str) -> None:
         fail(f"the service would not be able to read {program}; {remedy}")
 
 
-def _check_no_node_running(data_dir: Path) -> None:
+def _take_over(manager: ServiceManager, data_dir: Path) -> None:
+    """Stop a pxd that runs outside the service."""
     try:
         pid = read_daemon_file(data_dir).pid
     except NotRunning:
         return
-    stop = f"pxd stop{data_dir_option(data_dir)}"
-    fail(f"pxd is already running (process {pid}); stop it first with `{stop}`")
+    if pid != manager.pid():
+        print_wrapped(
+            "The service takes over from the running pxd. It uses the options of this command and "
+            "of `pxd config`, not those of an earlier `pxd start`."
+        )
+        stop_and_wait(None, data_dir)
 
 
 # Typer reads the options from the signature. A service has no --data-dir, so that other commands

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -88,7 +88,12 @@ class ServiceManager(Protocol):
     log_command: str
     """Shows what the manager has logged, which includes crashes before pxd's own log opens."""
 
-    def install(self, command: Sequence[str], ticket: str | None) -> str:
+    def install(
+        self,
+        command: Sequence[str],
+        ticket: str | None,
+        before_start: Callable[[], None] = lambda: None,
+    ) -> str:
         """Define the service, and start it. Return a note if it will not start at boot."""
 
     def restart(self) -> None: ...
@@ -146,7 +151,12 @@ class Systemd:
             target="multi-user.target" if self._is_system_wide else "default.target",
         )
 
-    def install(self, command: Sequence[str], ticket: str | None) -> str:
+    def install(
+        self,
+        command: Sequence[str],
+        ticket: str | None,
+        before_start: Callable[[], None] = lambda: None,
+    ) -> str:
         try:
             _run(*self._systemctl, "daemon-reload")
         except CommandError as error:
@@ -161,6 +171,7 @@ class Systemd:
         self.definition.write_text(self.unit(command), encoding="utf-8")
         _run(*self._systemctl, "daemon-reload")
         _run(*self._systemctl, "enable", "pxd")
+        before_start()
         self.restart()
         if self._is_system_wide:
             return ""
@@ -242,7 +253,12 @@ class Launchd:
             **user,
         }
 
-    def install(self, command: Sequence[str], ticket: str | None) -> str:
+    def install(
+        self,
+        command: Sequence[str],
+        ticket: str | None,
+        before_start: Callable[[], None] = lambda: None,
+    ) -> str:
         self._log.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.NamedTemporaryFile() as file:
             plistlib.dump(self.job(command, ticket), file)
@@ -252,6 +268,7 @@ class Launchd:
             except CommandError as error:
                 remedy = "without them, use `pxd start --detach`"
                 raise CommandError(f"this needs administrator rights; {remedy}. {error}") from error
+        before_start()
         self.restart()
         return ""
 

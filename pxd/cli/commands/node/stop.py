@@ -46,7 +46,20 @@ def stop(
     losses = []
     with suppress(CommandError):  # A node whose status fails must still stop.
         losses = describe_models_going_down(client.status())
-    timeout_s = client.control("stop", StopResult, {"now": now}).within + EXIT_GRACE_S
+    stop_and_wait(node, data_dir, now=now)
+    text = f"pxd at {daemon.url} is stopped. `pxd start` starts it again."
+    print_result({"stopped": daemon.url}, "\n".join([text, *losses]), as_json=as_json)
+
+
+def stop_and_wait(
+    node: Node, data_dir: DataDir, *, now: bool = False, for_good: bool = False
+) -> None:
+    """Stop pxd. With `for_good`, the other machines forget this one. Raises `CommandError`."""
+    daemon = find_daemon_with_token(node, data_dir)
+    client = Client(node, data_dir)
+    # An older pxd, which refuses unknown fields, must still stop.
+    body = {"now": now, "for_good": True} if for_good else {"now": now}
+    timeout_s = client.control("stop", StopResult, body).within + EXIT_GRACE_S
     deadline = time.monotonic() + timeout_s
     with progress.open_spinner() as show_progress:
         while daemon.pid is not None and is_process_running(daemon.pid):
@@ -56,8 +69,6 @@ def stop(
                 if text := describe_shutdown_wait(client.status()):
                     show_progress(text)
             time.sleep(POLL_S)
-    text = f"pxd at {daemon.url} is stopped. `pxd start` starts it again."
-    print_result({"stopped": daemon.url}, "\n".join([text, *losses]), as_json=as_json)
 
 
 def describe_models_going_down(status: ClusterStatus) -> list[str]:

@@ -24,8 +24,11 @@ class FakeManager:
         self.ticket: str | None = None
         self.starts: Callable[[], None] = lambda: None
 
-    def install(self, command: Sequence[str], ticket: str | None) -> str:
+    def install(
+        self, command: Sequence[str], ticket: str | None, before_start: Callable[[], None]
+    ) -> str:
         self.definition.touch()
+        before_start()
         self.starts()
         self.command, self.ticket = command, ticket
         return "It runs only while you are logged in."
@@ -105,14 +108,15 @@ def test_a_service_starts_the_single_file_and_not_what_it_unpacked(
     assert manager.command[:2] == ["/usr/local/bin/pxd", "start"]
 
 
-def test_a_node_that_runs_already_is_not_doubled(
-    manager: FakeManager, default_instance: Path
+def test_the_service_takes_over_from_a_running_node(
+    manager: FakeManager, default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    steps: list[object] = []
+    monkeypatch.setattr(service, "stop_and_wait", lambda _, data_dir: steps.append(data_dir))
+    manager.starts = lambda: steps.append("start")
     write_daemon_file(default_instance, "http://127.0.0.1:1")
-    result = pxd("service", "install")
-    assert result.exit_code == 1
-    assert f"`pxd stop --data-dir {default_instance}`" in result.stderr
-    assert not manager.definition.exists()
+    assert pxd("service", "install").exit_code == 0
+    assert steps == [default_instance, "start"]
 
 
 def test_bad_options_are_refused_before_anything_is_installed(manager: FakeManager) -> None:
