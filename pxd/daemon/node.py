@@ -15,7 +15,7 @@ known before the API answers. At the end, the goodbye is sent before the nursery
 
 import logging
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Literal
 
@@ -33,6 +33,7 @@ from pxd.api_types.status import (
     Recommendation,
     SearchResult,
     StartupInfo,
+    StoredModel,
 )
 from pxd.cluster.diverged_plans import reachable_members
 from pxd.cluster.plans import Plan
@@ -62,7 +63,6 @@ from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.merge_runner import MergeRunner
 from pxd.serving.model_manager.offline import offline_models
 from pxd.serving.model_state.context_watcher import ContextWatcher
-from pxd.serving.model_state.unloaded_context import UnloadedContexts
 from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drains
@@ -201,7 +201,6 @@ class Node:
             before_load=offers.before_load,
         )
         self._context_watcher = ContextWatcher(cluster)
-        self.forecast_contexts = UnloadedContexts(self.network, cluster, self.models.specs).forecast
         self.plans = PlanSync(self.network, cluster, self._on_plan)
         self._loops = (
             offers.run,
@@ -526,6 +525,9 @@ class Node:
         models = await trio.to_thread.run_sync(with_speeds, status.models, plan, members)
         pulls = await trio.to_thread.run_sync(list, suggest_better_files(status.stored, members))
         return msgspec.structs.replace(status, models=models, better_files=pulls)
+
+    async def forecast_contexts(self, models: Sequence[StoredModel]) -> dict[str, int]:
+        return await self.models.unloaded_contexts.forecast(models)
 
     def metrics(self) -> bytes:
         return self.data_plane.metrics()

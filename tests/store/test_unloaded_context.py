@@ -6,7 +6,6 @@ from trio.testing import MockClock
 
 from pxd.cluster.records import Device
 from pxd.serving.model_manager.specs import sort_by_last_check
-from pxd.serving.model_state.unloaded_context import UnloadedContexts
 from pxd.store.stored import stored_models
 from tests.store.home import LAYERS, MODEL, Home
 
@@ -32,10 +31,7 @@ async def test_the_context_follows_the_memory_by_the_sizes_that_the_pull_found(
     await trio.sleep(1)
     cluster = home.anna.cluster
     assert sort_by_last_check(cluster, MODEL, ["carl", "anna", "ben"]) == ["ben", "anna", "carl"]
-    contexts, _ = (
-        UnloadedContexts(machine.network, machine.cluster, machine.manager.specs)
-        for machine in (home.anna, home.ben)
-    )
+    contexts = home.anna.manager.unloaded_contexts
     stored = [
         replace(model, max_context=NATIVE_CONTEXT)
         for model in stored_models(cluster.live_records())

@@ -34,6 +34,7 @@ from pxd.serving.model_manager.merge_runner import MergeRunner
 from pxd.serving.model_manager.offline import find_missing_machines
 from pxd.serving.model_manager.specs import DescribedModel, ModelSpecs, ReadCost
 from pxd.serving.model_manager.tokenizers import TokenizerPool, Tokenizers
+from pxd.serving.model_manager.unloaded_context import UnloadedContexts
 from pxd.serving.model_manager.unsplittable import check_fits_unsplit
 from pxd.settings import DEMO_MODEL, DataFiles
 from pxd.store.cluster_view import SetEntry
@@ -84,6 +85,7 @@ class ModelManager:
         self.pulls = Pulls(cluster, self.store, merge_runner.run, self._check)
         self.check_results = CheckResults(files.checks)
         self.specs = ModelSpecs(cluster, self.store, describe, read_cost, files.descriptions)
+        self.unloaded_contexts = UnloadedContexts(network, cluster, self.specs)
         self.tokenizers = Tokenizers(
             cluster, self.store, tokenizer_pool or TokenizerPool(), nursery
         )
