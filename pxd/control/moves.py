@@ -140,9 +140,9 @@ def _is_move_due(current: Candidate, best: Candidate, snapshot: Snapshot, timers
 
 
 def rate_gain(old: Candidate, new: Candidate, preferred: PreferredPlacement | None) -> Gain:
-    if new.session_s >= slower_by(DEGRADED_SLOWDOWN, old.session_s) and not (
-        preferred and preferred.lacks
-    ):
+    """Rate a move from `old` to `new`. `preferred` says what `old` has lost."""
+    is_temporary = preferred is not None and bool(preferred.lacks)
+    if not is_temporary and new.session_s >= slower_by(DEGRADED_SLOWDOWN, old.session_s):
         return Gain.NONE
     gains_images = new.has_images and not old.has_images
     if preferred and "context" not in preferred.lacks:

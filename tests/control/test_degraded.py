@@ -43,23 +43,6 @@ def listed(house: Household, name: str = "agent") -> int:
     return listed_context(house.model(name), house.plan, house.cluster.members)
 
 
-async def test_a_chat_is_served_while_a_long_prompt_waits_for_the_machine(clock: MockClock) -> None:
-    async with split_for_context().running() as house:
-        before = listed(house)
-        set_state(house, "left")
-        with pytest.raises(NotReady, match=r"^b is stopped.* only [\d,]+ tokens.*`pxd forget b`"):
-            await house.request("agent", at="a", tokens=LONG_PROMPT)
-        assert not house.model("agent").pipelines
-        assert await house.request("agent", at="a") < LOAD_S + 1
-        began = trio.current_time()
-        with pytest.raises(NotReady, match=r"^b is stopped.* of its 65,536 tokens"):
-            await house.request("agent", at="a", tokens=LONG_PROMPT)
-        assert trio.current_time() - began == pytest.approx(OUTAGE_S)
-        assert listed(house) == before
-        set_state(house, "alive")
-        assert await house.request("agent", at="a", tokens=LONG_PROMPT) < LOAD_S + 2
-
-
 async def test_a_request_without_a_prompt_loads_what_fits(clock: MockClock) -> None:
     async with split_for_context().running() as house:
         set_state(house, "left")

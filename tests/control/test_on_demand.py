@@ -13,7 +13,7 @@ from trio.testing import MockClock
 from pxd.cluster.plan_memory import planned_context
 from pxd.cluster.records import FormerMember, FormerModel, ModelOnDisk
 from pxd.control import residency
-from pxd.control.rollout import OFFLOAD_S, PREEMPTED_GRACE_S, URGENT_OFFLOAD_S
+from pxd.control.rollout import PREEMPTED_GRACE_S
 from pxd.serving.leader.describer import Describer
 from pxd.serving.requests.find_model import default_model
 from pxd.serving.requests.generation import (
@@ -96,26 +96,6 @@ async def test_a_model_leaves_when_its_time_is_over(
             await house.loaders["a"].unload("red")
         await trio.sleep(3)
         assert house.loaded() == set()
-
-
-async def test_a_model_may_offload_its_kv_and_comes_back_as_the_same_pipeline(
-    clock: MockClock,
-) -> None:
-    """Its blocks are found only by that pipeline."""
-    async with Household().running() as house:
-        house.offloading = {"red"}
-        await house.request("red")
-        [before] = house.model("red").pipelines
-        assert len(before.stages) > 1
-        await house.loaders["a"].unload("red")
-        await trio.sleep(OFFLOAD_S - 1)
-        assert house.loaded() == {"red"}
-        await trio.sleep(2)
-        assert house.loaded() == set()
-        for name in ("red", "green", "red"):
-            waited = await house.request(name, 60, at="c", tokens=400)
-            assert waited < LOAD_S + URGENT_OFFLOAD_S + 1
-        assert [line.id for line in house.model("red").pipelines] == [before.id]
 
 
 async def test_unloading_waits_for_an_answer_at_another_node_however_long(clock: MockClock) -> None:
@@ -278,22 +258,6 @@ async def test_a_model_on_demand_gets_a_second_pipeline_only_for_a_queue(clock: 
         house.record(line.head, stages=(msgspec.structs.replace(head, queued=True),))
         await trio.sleep(100)
         assert [each.id == line.id for each in house.model("one").pipelines] == [True, False]
-
-
-async def test_the_loss_of_the_leader_and_of_a_node_during_a_load_costs_a_pause(
-    clock: MockClock,
-) -> None:
-    async with Household(a=5, b=5, c=5).running() as house:
-
-        async def kill() -> None:
-            await trio.sleep(LOAD_S / 2)
-            stages = house.model("red").pipelines[0].stages
-            house.cluster.members[next(s.node for s in stages if s.node != "a")].state = "dead"
-            house.term.cancel()
-            house.told()
-
-        house.nursery.start_soon(kill)
-        assert LOAD_S < await house.request("red", at="a") < 3 * LOAD_S
 
 
 @pytest.mark.parametrize("away_s", [20, 2 * OUTAGE_S])

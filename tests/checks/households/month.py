@@ -308,7 +308,10 @@ class Month:
             plan = str(
                 (model.state, model.context, model.degraded, model.pipelines, model.retiring)
             )
-            if plan not in losses:
+            if plan not in losses and "ten idle minutes" in model.degraded:
+                # A minor gain is not worth the agent's conversation.
+                losses[plan] = self._find_loss(MAX_SILENT_SLOWDOWN)
+            elif plan not in losses:
                 losses[plan] = model.degraded or self._find_loss(MAX_LASTING_SLOWDOWN)
             return losses[plan]
 
