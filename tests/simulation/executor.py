@@ -3,7 +3,7 @@
 import math
 import struct
 from collections.abc import Callable
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -53,7 +53,7 @@ class Executor:
         speed = DeviceSpeed(device.tflops, device.bandwidth, HOST_GB_PER_S, device.kind == "metal")
         self._speed = SpeedModel(self._cost, [speed])
         self._reports, self.offload = trio.open_memory_channel(math.inf)
-        self._submitted, self._steps = trio.open_memory_channel(math.inf)
+        self._submitted, self._commands = trio.open_memory_channel(math.inf)
         self._generation = 0
         self._start_session(None)
 
@@ -93,7 +93,9 @@ class Executor:
         return self._allocate(target)
 
     async def resize(self, kv_bytes: int, *_: int) -> protocol.CacheSize:
-        await trio.sleep(0.01)
+        is_next = trio.Event()
+        self._submitted.send_nowait(partial(_reply, is_next.set))
+        await is_next.wait()
         self._size_paged_cache(kv_bytes)
         return protocol.CacheSize(self.built.kv_tokens, self.built.max_requests)
 
@@ -187,30 +189,34 @@ class Executor:
         self._start_session(None)
 
     def check(self, take: Callable[[Checked], None]) -> None:
-        take(Checked())
+        self._submitted.send_nowait(partial(_reply, take, Checked()))
 
     def submit(self, step: wire.Step, body: wire.Buffer, take: Callable) -> None:
-        self._submitted.send_nowait((step, body, take))
+        self._submitted.send_nowait(partial(self._run_step, step, body, take))
 
     async def run(self) -> None:
-        async for step, body, take in self._steps:
-            copies = filter(None, (step.store, step.load))
-            num_blocks = sum(len(copy.blocks) for copy in copies if not copy.is_refresh)
-            seconds = EMPTY_STEP_S + num_blocks * self._paged.block_bytes / DISK_BYTES_PER_S
-            if rows := step.rows:
-                num_tokens = sum(row.count for row in rows)
-                seconds += self.price(num_tokens, len(rows), rows[0].position // 1024 * 1024)
-            await self._work(seconds)
-            if self.died.is_set():
-                return
-            try:
-                self._update_tables(step)
-                result = self._compute(step, body)
-            except KeyError:
-                ids = {"pipeline": step.pipeline, "session": step.session, "step": step.step}
-                result = wire.Nack(**ids, code="unknown-request", reason="its KV is not here")
-            self.machine.judge.on_step(self, step)
-            take(result)
+        """Run commands in order, as the daemon times a step from the reply before it."""
+        async for command in self._commands:
+            await command()
+
+    async def _run_step(self, step: wire.Step, body: wire.Buffer, take: Callable) -> None:
+        copies = filter(None, (step.store, step.load))
+        num_blocks = sum(len(copy.blocks) for copy in copies if not copy.is_refresh)
+        seconds = EMPTY_STEP_S + num_blocks * self._paged.block_bytes / DISK_BYTES_PER_S
+        if rows := step.rows:
+            num_tokens = sum(row.count for row in rows)
+            seconds += self.price(num_tokens, len(rows), rows[0].position // 1024 * 1024)
+        await self._work(seconds)
+        if self.died.is_set():
+            return
+        try:
+            self._update_tables(step)
+            result = self._compute(step, body)
+        except KeyError:
+            ids = {"pipeline": step.pipeline, "session": step.session, "step": step.step}
+            result = wire.Nack(**ids, code="unknown-request", reason="its KV is not here")
+        self.machine.judge.on_step(self, step)
+        take(result)
 
     async def _work(self, seconds: float) -> None:
         machine = self.machine
@@ -325,3 +331,8 @@ class Executor:
             block = table[(row.position + start) // BLOCK_TOKENS]
             self._blocks[block] = aligned[start : start + BLOCK_TOKENS]
         return kv
+
+
+async def _reply(take: Callable, *result: object) -> None:
+    await trio.sleep(0.01)
+    take(*result)

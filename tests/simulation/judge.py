@@ -465,6 +465,7 @@ class Judge(logging.Handler):
         if (
             is_settled
             and is_slow
+            and any(request.client == "agent" for request in self.requests)
             and all(stage.tables and stage in stage.machine.executors for stage in stages)
         ):
             self.fault("stays-much-slower", ", ".join(self._list_places()))
