@@ -21,7 +21,7 @@ HOMES = (
     "m4-16,m4-24=gemma4:26b",
     "m4-pro-48=qwen3.6:35b",
     "m5-pro-48=qwen3.6:35b",
-    "m4-pro-24,m4-pro-24=qwen3.6:35b",
+    "m4-16,m4-24=qwen3.6:35b",
     "m4-16,m4-16,m4-16=qwen3.6:35b",
 )
 

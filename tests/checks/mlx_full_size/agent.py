@@ -195,5 +195,6 @@ def check_home(gpu: PricedGpu, machines: Sequence[str], model: str) -> Iterator[
         yield "it reads the conversation again"
     if any(mac.peak_bytes > mac.planned_bytes for mac in macs):
         yield "a peak exceeds the plan"
-    if model.startswith("qwen") and not any(row.num_samples > 1 for row in rows):
-        yield "the MTP head made no draft"
+    has_drafted = any(row.num_samples > 1 for row in rows)
+    if model.startswith("qwen") and not (has_drafted and macs[-1]._mtp):
+        yield "the MTP head made no draft, or has failed"

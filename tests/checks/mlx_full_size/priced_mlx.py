@@ -89,6 +89,8 @@ def _pose_as_metal(core: Any, host: Any) -> None:
         def run(inputs: list[mx.array], output_shapes: list[Any], **_: Any) -> Any:
             if name.startswith("mrope_apply"):  # The MTP head rotates its queries and keys.
                 return [-array for array in inputs[: len(output_shapes)]]
+            if name.startswith("short_block"):  # Its experts, for tokens that need only their KV.
+                return [mx.zeros(shape, inputs[0].dtype) for shape in output_shapes]
             assert name.startswith("gated_delta"), f"no stand-in for the kernel {name}"
             return core.fast.gated_delta_update(*inputs[:6])
 
