@@ -424,7 +424,8 @@ class Judge(logging.Handler):
             "is stopping|was stopped": ("stop", "pin"),
             "different weights": ("update",),
             "drained": ("drain",),
-            "have only part of acme/(?!main)": ("blackout",),
+            # For 15 s after its start, a node does not say who is missing.
+            "have only part of acme/(?!main)": (*CRASHES, "quit", "restart"),
             "memory|needs": ("game", "pin"),
         }
         for pattern, kinds in caused_by.items():
