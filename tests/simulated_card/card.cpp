@@ -18,6 +18,8 @@
 // CARD_SPEEDUP A pass takes only its price divided by this.
 // CARD_MS      Further milliseconds for a pass and for each of its tokens, as in "6,0.2". They let
 //              a small model stand in for a large one.
+// CARD_ACCEPT  The chance that a drafter's token is right, if those before it are. Invented tokens
+//              are then random, so prompt lookup finds nothing.
 // CARD_PART    If set, the card has only a part of the model, as with llama.cpp's RPC. It then charges
 //              each graph, and computes while the host goes on, so that devices can overlap.
 //
@@ -84,7 +86,10 @@ struct Card {
     std::set<ggml_backend_t> failed;
     FILE *trace_file = nullptr;
     int last_position = 0;
-    bool last_graph_was_mtp = false;
+    double acceptance = 0;
+    std::set<ggml_backend_t> drafters;
+    bool last_graph_was_draft = false;
+    std::vector<int> drafts;  // since the model's last logits
 };
 
 // Never destroyed: buffers may be freed while the process exits.
@@ -153,6 +158,16 @@ int invent_token(uint64_t position) {
     return FIRST_WORD + (hash >> 40) % NUM_WORDS;
 }
 
+// With CARD_ACCEPT, the model agrees with the drafts by chance. Positions would not do: those of
+// pxd's drafter begin anew after a prefix hit.
+int invent_random_token(size_t row) {
+    static std::mt19937 random;
+    int word = FIRST_WORD + random() % NUM_WORDS;
+    if (card.last_graph_was_draft) return card.drafts.emplace_back(word);
+    bool agrees = row < card.drafts.size() && std::bernoulli_distribution(card.acceptance)(random);
+    return agrees ? card.drafts[row] : word;
+}
+
 // Each row is noise with one clear winner. The noise gives a sampler its usual work.
 void invent_logits(float *logits, size_t num_rows, size_t vocab_size) {
     static std::mt19937 random;
@@ -162,20 +177,31 @@ void invent_logits(float *logits, size_t num_rows, size_t vocab_size) {
 
     for (size_t row = 0; row < num_rows; row++) {
         int token = invent_token(card.last_position - (num_rows - 1 - row));
-        bool is_wrong_draft = card.last_graph_was_mtp && random() % 4 == 0;
+        bool is_wrong_draft = card.last_graph_was_draft && random() % 4 == 0;
         if (is_wrong_draft) token++;
+        if (card.acceptance > 0) token = invent_random_token(row);
         memcpy(logits + row * vocab_size, noise.data(), vocab_size * sizeof(float));
         logits[row * vocab_size + token] = 30;
     }
+    if (!card.last_graph_was_draft) card.drafts.clear();
+    // The first row of DFlash's block is no draft.
+    if (card.drafts.size() > 3) card.drafts.erase(card.drafts.begin());
 }
 
 // ---- Buffers.
 
 void read_tensor(Buffer buffer, const ggml_tensor *tensor, void *data, size_t offset, size_t size) {
     size_t width = tensor->ne[0];
+    bool is_output = strcmp(tensor->name, "result_output") == 0;
+    if (card.last_graph_was_draft) {  // DSpark's logits have no name.
+        is_output = tensor->flags & GGML_TENSOR_FLAG_OUTPUT && !strstr(tensor->name, "nextn");
+    }
     if (card.computes) {
         engine.buffer.get_tensor(buffer, tensor, data, offset, size);
-    } else if (strcmp(tensor->name, "result_output") == 0 && width > FIRST_WORD + NUM_WORDS) {
+    } else if (is_output && tensor->type == GGML_TYPE_I32) {
+        // llama-server has the card choose a draft's candidates.
+        std::fill_n(static_cast<int32_t *>(data), size / sizeof(int32_t), invent_random_token(0));
+    } else if (is_output && width > FIRST_WORD + NUM_WORDS) {
         invent_logits(static_cast<float *>(data), size / sizeof(float) / width, width);
     } else {
         memset(data, 0, size);
@@ -346,6 +372,11 @@ ggml_status graph_compute(ggml_backend_t backend, ggml_cgraph *graph) {
     const ggml_tensor *first_norm = find_node(graph, "attn_norm" + layer);
     // Qwen3.8-Flash-Next normalizes as it mixes its residual streams.
     if (!first_norm) first_norm = find_node(graph, "hc_mixed" + layer);
+    bool is_block_drafter = find_node(graph, "inp_g_embeddings");
+    bool is_mtp = find_node(graph, "mtp_");
+    if (is_block_drafter || is_mtp) card.drafters.insert(backend);
+    card.last_graph_was_draft = card.drafters.contains(backend);
+    if (card.last_graph_was_draft) first_norm = nullptr;
     if (first_norm) trace("pass", ggml_nrows(first_norm));
     if (first_norm && is_failure_due()) card.failing.insert(backend);
     if (card.failing.contains(backend)) return GGML_STATUS_SUCCESS;
@@ -355,7 +386,6 @@ ggml_status graph_compute(ggml_backend_t backend, ggml_cgraph *graph) {
         const auto *positions = static_cast<const int32_t *>(rope->src[1]->data);
         card.last_position = positions[num_tokens - 1];
     }
-    card.last_graph_was_mtp = !first_norm && find_node(graph, "mtp_");
     if (first_norm) {
         card.pass_tokens = ggml_nrows(first_norm);
         card.pass_seconds += (card.ms_per_graph + card.ms_per_token * card.pass_tokens) / 1000;
@@ -467,6 +497,7 @@ ggml_backend_t init_backend(Device device, const char *options) {
     engine.graph_compute = std::exchange(backend->iface.graph_compute, graph_compute);
     engine.synchronize = std::exchange(backend->iface.synchronize, synchronize);
     card.failed.erase(backend);  // An earlier one may have had this address.
+    card.drafters.erase(backend);
     trace("context");
     return backend;
 }
@@ -541,6 +572,7 @@ bool configure() {
     card.name = getenv_or("CARD_NAME", "Vulkan0");
     card.pci_id = "0000:0" + std::to_string(index + 1) + ":00.0";
     card.computes = getenv_or("CARD_ENGINE", "cpu") != "none";
+    card.acceptance = std::stod(getenv_or("CARD_ACCEPT", "0"));
     card.is_part = getenv("CARD_PART") != nullptr;
     sscanf(getenv_or("CARD_MS", "0,0").c_str(), "%f,%f", &card.ms_per_graph, &card.ms_per_token);
     double tflops, bandwidth, host_bandwidth;

@@ -119,6 +119,10 @@ class SimulatedCard:
             self._settings["LD_PRELOAD"] = str(self._library.with_name("no_weights.so"))
             self._settings["PYTHONPATH"] = str(Path(__file__).with_name("sparse_site"))
 
+    def accept_drafts(self, chance: float) -> None:
+        """In new processes, let a drafter's token be right by this chance; see `CARD_ACCEPT`."""
+        self._settings["CARD_ACCEPT"] = str(chance)
+
     def environment(self) -> dict[str, str]:
         """Return the variables that give this card to a daemon, or another Python process."""
         search_path = [str(self._library.parent), os.environ.get("LD_LIBRARY_PATH")]

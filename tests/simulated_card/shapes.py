@@ -445,6 +445,7 @@ def _tokenizer_metadata(vocab_size: int, template: str) -> dict[str, Any]:
         "tokenizer.ggml.merges": [f"Ġ{word[:-1]} {word[-1]}" for word in WORDS],
         "tokenizer.ggml.bos_token_id": tokens.index("<|endoftext|>"),
         "tokenizer.ggml.eos_token_id": tokens.index("<|im_end|>"),
+        "tokenizer.ggml.mask_token_id": tokens.index("<|endoftext|>"),
         "tokenizer.ggml.add_bos_token": False,
         "tokenizer.chat_template": template,
     }
@@ -478,6 +479,39 @@ def write_real_size(name: str, path: Path, size: int | None = None) -> Path:
         tensors |= _requantize(tensors, size)
     template = llama_cpp_source() / "models/templates" / f"{TEMPLATES[model.architecture]}.jinja"
     return write_sparse_gguf(model, path, template.read_text(), lambda key, _: tensors[key].type)
+
+
+def write_draft_file(name: str, model_file: Path) -> None:
+    """Write the draft file of Flash-Next or DeepSeek V4 beside it, in about its real size."""
+    model = catalog_shape(name, real_size=True)
+    assert model is not None
+    width = model.width
+    if model.architecture == "qwen4exp":
+        prefix = "mtp"
+        settings = {key: value for key, value in model.settings.items() if "ple." not in key}
+        settings["attention.compress_ratios"] = [*settings["attention.compress_ratios"], 4]
+        settings["nextn_predict_layers"] = 1
+        head = model.layers[3] | _mixer("nextn.hc_head", 4 * width, 320)
+        head |= {"nextn.eh_proj": (2 * width, width), "nextn.enorm": (width,)}
+        layers: list[Shapes] = [*[{}] * len(model.layers), head | {"nextn.hnorm": (4 * width,)}]
+        others: Shapes = {"output": (width, model.vocab_size), "output_norm": ()}
+    elif model.architecture == "deepseek4":
+        prefix = "dspark"
+        model = model._replace(architecture="dflash")
+        settings = model.settings | {"block_size": 5, "target_layers": [41, 42, 43]}
+        settings["attention.compress_ratios"] = [0] * 3
+        layers = [{k: v for k, v in model.layers[3].items() if "compressor" not in k}] * 3
+        others = model.other_tensors | {"token_embd": (), "output": ()}
+        others |= {"fc": (3 * width, width), "enc.output_norm": (width,)}
+        others |= dict.fromkeys(("markov_w1", "markov_w2"), (256, model.vocab_size))
+    else:
+        return
+    drafter = model._replace(settings=settings, layers=layers, other_tensors=others)
+    write_sparse_gguf(
+        drafter,
+        model_file.with_name(f"{prefix}-{model_file.name}"),
+        choose_type=lambda *tensor: F32 if _smallest_type(*tensor) == F32 else Q4_0,
+    )
 
 
 def _type_in_q4(name: str, shape: tuple[int, ...], *, has_experts: bool) -> int:

@@ -15,6 +15,9 @@ import typer
 from rich.console import Console
 from rich.table import Table
 
+from pxd.models.formats.gguf import read_header
+from pxd.store.importers.file_names import find_draft_files
+from pxd.wire import MAX_MTP_TOKENS
 from scripts.packaging.install_llama_cpp import Unavailable
 from tests.checks import netns
 from tests.checks.bench.bench import say
@@ -61,7 +64,7 @@ def card(
     machines: Annotated[str, typer.Option(help="As for scripts/households.")] = "rtx-5070-ti:64",
     model: Annotated[str, typer.Option(help="A model of the catalog.")] = "qwen3.6:35b",
     kv_bits: Annotated[int, typer.Option(help="16 or 8.")] = 16,
-    drafts: Annotated[bool, typer.Option(help="Whether pxd may speculate.")] = True,
+    drafts: Annotated[bool, typer.Option(help="Whether the servers may speculate.")] = True,
     servers: Annotated[
         str, typer.Option(help="The columns. Default: pxd,untuned,tuned, or pxd,rpc for a split.")
     ] = "",
@@ -105,6 +108,8 @@ def card(
         try:
             file = write_stand_in(model, Path(root, "model", f"{MODEL}.gguf"))
             home = Home(parse_household(machines), model, file, kv_bits, links.split(","))
+            if drafts:
+                llama = f"{_draft_options(file)} {llama}"
             rpc_layers = [int(count) for count in layers.split(",") if count]
             # Each scenario gets a new server, as leftovers in its caches would change the result.
             for name, scenario in product(names, scenarios):
@@ -130,6 +135,15 @@ def card(
         "Times without a unit are seconds that the busiest card has charged, unless on the clock."
     )
     _print_table(columns)
+
+
+def _draft_options(file: Path) -> str:
+    """Return the options with which llama-server uses the drafter that pxd does."""
+    length = f"--spec-draft-n-max {MAX_MTP_TOKENS} --spec-draft-p-min 0"
+    if draft_files := find_draft_files(file):
+        return f"-md {draft_files[0]} {length}"
+    has_head = read_header(file).setting("nextn_predict_layers")
+    return f"--spec-type draft-mtp {length}" if has_head else ""
 
 
 def _serve_on_one_machine(

@@ -75,25 +75,42 @@ def session(server: Server, tokens: int = PROMPT_TOKENS, output_tokens: int = 10
             f"  the last turn's passes{where}",
             _format_sizes(_passes_until_answer(server, turns[-1])),
         )
-        yield f"a decoded token{where}, ms", _time_decoding(chat, output_tokens)
+        answer = chat.send(20, output_tokens)
+        yield f"a decoded token{where}, ms", _ms_per_token(answer, output_tokens)
+        yield from _describe_steps(server, [answer], output_tokens, where)
 
 
 def decode(server: Server, tokens: int = 1000, output_tokens: int = 500) -> Rows:
     """On the clock: the median of some long answers to a short prompt."""
     chat = _open_chat(server)
     chat.send(tokens, 100)
-    milliseconds = [_time_decoding(chat, output_tokens) for _ in range(NUM_ANSWERS)]
+    answers = [chat.send(20, output_tokens) for _ in range(NUM_ANSWERS)]
+    milliseconds = [_ms_per_token(answer, output_tokens) for answer in answers]
     yield f"a decoded token after {tokens:,}, ms", median(milliseconds)
     yield "  in each answer", " ".join(f"{each:.2f}" for each in milliseconds)
+    yield from _describe_steps(server, answers, output_tokens)
+
+
+def _describe_steps(server: Server, answers: list[Turn], num_tokens: int, where: str = "") -> Rows:
+    """Count the drafts in the card's passes, in the same way for all servers."""
+    spans = [(answer.first_token_at, answer.token_times[-1]) for answer in answers]
+    passes = [one for span in spans for one in server.passes(*span)]
+    sizes = [one.tokens for one in passes if one.tokens]
+    if num_drafts := sum(sizes) - len(sizes):
+        num_accepted = len(answers) * (num_tokens - 1) - len(sizes)
+        yield f"  accepted drafts{where}", f"{num_accepted / num_drafts:.0%} of {num_drafts:,}"
+        seconds = sum(end - start for start, end in spans)
+        yield f"  a step{where}, ms", 1000 * seconds / len(sizes)
+        card_ms = 1000 * card_seconds(passes) / len(sizes)
+        yield f"  the busiest card's part{where}", f"{card_ms:.2f}"
 
 
 def _seconds_to_first_token(turn: Turn) -> float:
     return turn.first_token_at - turn.start
 
 
-def _time_decoding(chat: Chat, num_tokens: int) -> float:
+def _ms_per_token(turn: Turn, num_tokens: int) -> float:
     """Return the mean milliseconds for each token of an answer after its first."""
-    turn = chat.send(20, num_tokens)
     return 1000 * (turn.token_times[-1] - turn.first_token_at) / (num_tokens - 1)
 
 

@@ -29,6 +29,8 @@ NO_HUB = "http://127.0.0.1:9"
 RPC_PORT = 50052
 RPC_CARD_MIB = 1 << 20
 """llama.cpp's RPC is not held to the machines' memory."""
+DRAFT_CHANCE = 0.83
+"""That a draft token is right if those before it are. Of three, 70 % are then accepted."""
 
 
 class Link(NamedTuple):
@@ -98,6 +100,7 @@ def _open_computers(home: Home) -> Iterator[list[Computer]]:
         computers: list[Computer] = []
         for host, hardware in zip(hosts, home.machines, strict=True):
             computer = Computer(root, host, hardware, NO_HUB)
+            computer.card.accept_drafts(DRAFT_CHANCE)
             stack.callback(computer.power_off)
             computers.append(computer)
         yield computers

@@ -109,7 +109,6 @@ class Computer:
         save_option(self._data_dir, "leave-timeout", str(SHUTDOWN_S))
         self._write_meminfo()
         self.card = self._install_cards(root / "cards" / self.name, speedup)
-        self._environment |= self.card.environment()
         self.take_from_card(0)
         self._peak_bytes: Counter[int] = Counter()  # by card
         self.num_buffers = 0
@@ -190,7 +189,7 @@ class Computer:
         command = self.host.command("sh", "-c", _ISOLATE, str(self._home), sys.executable)
         result = subprocess.run(
             [*command, "-m", "pxd", *arguments],
-            env=self._environment,
+            env=self._environment | self.card.environment(),
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,

@@ -12,6 +12,7 @@ from tests.simulated_card.shapes import (
     F32,
     SHAPES,
     catalog_shape,
+    write_draft_file,
     write_header,
     write_real_size,
     write_sparse_gguf,
@@ -29,9 +30,10 @@ def find_stand_in(name: str) -> CatalogEntry:
 
 
 def write_stand_in(name: str, path: Path, size: int | None = None) -> Path:
-    """Like `write_real_size`, with a vision encoder that costs what the catalog says."""
+    """Like `write_real_size`, with a draft file and a vision encoder of the catalog's sizes."""
     entry = find_stand_in(name)
     header = read_header(write_real_size(entry.name, path, size))
+    write_draft_file(entry.name, path)
     if real := entry.cost_with_vision(entry.gguf[0]):
         file = path.with_name("mmproj-F16.gguf")
         write_projector(PROJECTORS[header.architecture], file, real.hidden_size)
