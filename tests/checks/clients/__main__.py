@@ -1,6 +1,5 @@
 """The command line of scripts/check clients."""
 
-import math
 import os
 import signal
 import sys
@@ -108,7 +107,8 @@ def _scripted_cluster(root: Path) -> Iterator[Cluster]:
         with patch.dict(os.environ, card.environment() | site):
             nodes = started_nodes(stack, root / "nodes", NODES, options, launcher=SCRIPTED)
         # The usual wait is too short for the check of so large a model on a busy host.
-        nodes[0].program.wait_for(lambda: card.passes(0, math.inf) or None, "loading", TASK_S)
+        first = nodes[0].program
+        first.wait_for(lambda: f"{MODEL} is loaded" in first.tail() or None, "loading", TASK_S)
         served = Cluster(nodes)
         served.wait()
         with card.hurried():

@@ -99,15 +99,11 @@ def _aider(workspace: Workspace) -> list[str]:
     if not workspace.is_day:
         return _launch(workspace, "aider", *options, "--yes-always", "--message")
     # It has no tools, so its user adds some files to the chat, and pastes the others.
-    pasted = (day.source_file(number).replace("\n", "; ") for number in range(2, 15))
-    _write(workspace.home / "typed", "\n".join([*pasted, "/exit\n"]))
-    options += [
-        "--no-fancy-input",
-        "--read",
-        day.RULES,
-        day.NOTES,
-        *(f"part{number}.py" for number in range(2)),
-    ]
+    pasted = [day.source_file(number).replace("\n", "; ") for number in range(2, 10)]
+    # aider 0.86.2 throws its own summaries away, so the user does as the guide says.
+    typed = [*pasted, "/clear"] * day.NUM_SUMMARIES
+    _write(workspace.home / "typed", "\n".join([*typed, day.TASK, "/exit\n"]))
+    options += ["--no-fancy-input", "--read", day.RULES, day.NOTES, "part0.py", "part1.py"]
     *launch, _task = _launch(workspace, "aider", *options)
     return ["sh", "-c", 'exec "$@" <"$HOME/typed"', "sh", *launch]
 
