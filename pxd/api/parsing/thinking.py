@@ -5,7 +5,7 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
-from pxd.api.parsing.fields import Label, first_not_none
+from pxd.api.parsing.fields import Label
 from pxd.api.parsing.keep_alive import KeepAliveFields
 from pxd.serving.requests.generation import InvalidRequest
 from pxd.serving.requests.inputs.reasoning_effort import thinking_options
@@ -66,7 +66,8 @@ class ThinkingFields(KeepAliveFields, kw_only=True):
         )
         switches = map(variables.get, ("enable_thinking", "thinking", "reasoning_effort"))
         is_off = any(map(_is_off, (*efforts, *switches)))
-        return thinking_options(False if is_off else first_not_none(*efforts)) | variables
+        first = next((setting for setting in efforts if setting is not None), None)
+        return thinking_options(False if is_off else first) | variables
 
     def reasoning_budget(self, *other_budgets: int | None) -> int | None:
         """Return the smallest budget that is set, in tokens."""

@@ -11,7 +11,8 @@ from typing import Any
 
 from tokenizers import Tokenizer
 
-from pxd.cli.main import hide_torch, main
+from pxd.cli.main import main
+from pxd.patches import hide_torch
 from tests.checks.clients.day import Day, Request
 from tests.checks.clients.scripted_completions import completion_for
 
