@@ -139,9 +139,19 @@ def _avoid_claude_auto_mode(arguments: Sequence[str]) -> list[str]:
         # Unlike --permission-mode, this keeps another mode in the user's settings.json.
         return ["--settings", json.dumps({"disableAutoMode": "disable"})]
     # Only the last --settings counts. It is JSON, or a file that Claude Code complains of itself.
-    if os.path.isfile(settings) and os.access(settings, os.R_OK):
-        settings = Path(settings).read_text(errors="replace")
-    return [] if '"defaultMode"' in settings else ["--permission-mode", "default"]
+    if '"defaultMode"' in (_read_if_readable(settings) or settings):
+        return []
+    # The option wins over these files, so it repeats a stricter mode of theirs.
+    home = os.environ.get("CLAUDE_CONFIG_DIR") or os.path.expanduser("~/.claude")
+    paths = (".claude/settings.local.json", ".claude/settings.json", f"{home}/settings.json")
+    saved = re.search(r'"defaultMode"\s*:\s*"(\w+)"', "".join(map(_read_if_readable, paths)))
+    mode = saved[1] if saved and saved[1] in ("plan", "dontAsk") else "default"
+    return ["--permission-mode", mode]
+
+
+def _read_if_readable(path: str) -> str:
+    is_readable = os.path.isfile(path) and os.access(path, os.R_OK)
+    return Path(path).read_text(errors="replace") if is_readable else ""
 
 
 def _codex_recipe(target: AgentTarget) -> Recipe:

@@ -59,8 +59,20 @@ def test_claude_asks_the_user_unless_told_otherwise(
     arguments: tuple[str, ...], added: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("CLAUDE_CONFIG_DIR", str(tmp_path))
     Path("plan.json").write_text('{"permissions": {"defaultMode": "plan"}}')
     assert AGENTS["claude"].recipe(replace(ODD, arguments=arguments)).command[3:] == added
+
+
+@pytest.mark.parametrize(("saved", "mode"), [("plan", "plan"), ("auto", "default")])
+def test_claude_keeps_a_stricter_saved_mode(
+    saved: str, mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("CLAUDE_CONFIG_DIR", str(tmp_path))
+    Path("settings.json").write_text(json.dumps({"permissions": {"defaultMode": saved}}))
+    recipe = AGENTS["claude"].recipe(replace(ODD, arguments=("--settings", "{}")))
+    assert recipe.command[3:] == ["--permission-mode", mode]
 
 
 def test_the_settings_of_codex_are_also_the_top_of_its_file() -> None:

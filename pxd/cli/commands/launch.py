@@ -111,6 +111,11 @@ def launch(
     variables = recipe.build_environment(os.environ)
 
     warnings = _collect_warnings(name, model_id, loaded, daemon)
+    if name == "qwen" and os.path.isfile(defaults := _locate_qwen_defaults()):
+        # It reads only one such file, and this one may have a sandbox or exclude tools.
+        [settings] = recipe.files.values()
+        warnings.append(f"{defaults} is used instead of pxd's defaults. It should have: {settings}")
+        recipe = msgspec.structs.replace(recipe, files={})
     if as_json:
         details = {"model": model_id, "context": context or None, "warnings": warnings}
         print_json({"env": variables, "command": recipe.command, "files": recipe.files} | details)
@@ -128,6 +133,15 @@ def launch(
         variable: str(_write_settings(text, data_dir)) for variable, text in recipe.files.items()
     }
     _exec_agent(program, recipe.command, variables | paths)
+
+
+def _locate_qwen_defaults() -> str:
+    is_mac = sys.platform == "darwin"
+    directory = "/Library/Application Support/QwenCode" if is_mac else "/etc/qwen-code"
+    if system_settings := os.environ.get("QWEN_CODE_SYSTEM_SETTINGS_PATH"):
+        directory = os.path.dirname(system_settings)
+    standard = os.path.join(directory, "system-defaults.json")
+    return os.environ.get("QWEN_CODE_SYSTEM_DEFAULTS_PATH") or standard
 
 
 def _collect_warnings(

@@ -52,6 +52,18 @@ def test_the_agent_gets_its_arguments_and_a_key_that_outlives_sharing(
     assert "not shared" in pxd("share", "--off").stdout
 
 
+def test_qwen_keeps_an_existing_defaults_file(
+    node: LiveServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    defaults = tmp_path / "defaults.json"
+    monkeypatch.setenv("QWEN_CODE_SYSTEM_DEFAULTS_PATH", str(defaults))
+    assert json.loads(pxd("launch", "qwen", "--json").stdout)["files"]
+    defaults.write_text('{"tools": {"sandbox": true}}')
+    recipe = json.loads(pxd("launch", "qwen", "--json").stdout)
+    assert not recipe["files"]
+    assert "contextWindowSize" in recipe["warnings"][-1]
+
+
 def test_the_shell_cannot_send_the_prompt_elsewhere(node: LiveServer, tmp_path: Path) -> None:
     program = tmp_path / "claude"
     program.write_text('#!/bin/sh\necho "$CLAUDE_CODE_USE_BEDROCK|$HTTP_PROXY|$no_proxy"')
