@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Annotated
 
@@ -14,7 +15,7 @@ from pxd.cli.commands.node.service_managers import service_manager
 from pxd.cli.commands.node.start_options import SINGLE_FILE
 from pxd.cli.commands.node.stop import stop_and_wait
 from pxd.cli.find_daemon import NotRunning, configured_data_dir, read_daemon_file
-from pxd.cli.options import CommandError, build_help, fail, print_wrapped
+from pxd.cli.options import CommandError, build_help, fail, print_wrapped, warn
 from pxd.machine.install_advice import is_from_installer
 from pxd.settings import SERVICE_DATA_DIR, DataFiles
 from pxd.store.disk.space import used_bytes
@@ -97,6 +98,9 @@ def uninstall(
     if manager.definition.exists():
         manager.uninstall()
     for path in data_dirs:
+        with suppress(NotRunning):  # It still runs if it could not leave, and is not the service.
+            stop_and_wait(None, path)
+    for path in data_dirs:
         if models_dir := read_config(path).get("models_dir"):
             _delete_data_dir(DataFiles(path, models_dir).store, "models", delete=delete)
         _delete_data_dir(path, "keys and models", delete=delete)
@@ -116,14 +120,18 @@ def uninstall(
 
 
 def _leave_cluster(path: Path, *, should_ask: bool) -> bool:
-    """Stop pxd, and have the other machines forget this one. Return False if it is not running."""
+    """Stop pxd, and have the other machines forget this one. Return whether that worked."""
     try:
         pid = read_daemon_file(path).pid
     except NotRunning:
         return False
     if should_ask:
         typer.confirm(f"pxd is running (process {pid}). Stop it?", default=True, abort=True)
-    stop_and_wait(None, path, for_good=True)
+    try:
+        stop_and_wait(None, path, for_good=True)
+    except CommandError as error:
+        warn(f"pxd could not leave its cluster: {error}")
+        return False
     return True
 
 

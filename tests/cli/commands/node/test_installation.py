@@ -8,8 +8,10 @@ from unittest.mock import Mock
 
 import pytest
 
+from pxd.cli.commands.node import installation
 from pxd.cli.commands.node.installation import update
 from pxd.cli.options import CommandError
+from pxd.settings import DataFiles
 from tests.cli.tools import write_daemon_file
 
 COMMAND = """
@@ -71,6 +73,23 @@ def test_uninstall_stops_nothing_without_consent(home: Path) -> None:
     write_daemon_file(home.parent.parent / "data", "http://127.0.0.1:1")
     result = pxd(home, "uninstall", typed="n\n")
     assert ("Stop it?" in result.stdout, result.returncode, home.exists()) == (True, 1, True)
+
+
+def test_uninstall_lets_the_service_manager_stop_a_daemon_that_does_not_answer(
+    home: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    data_dir = tmp_path / "data"
+    write_daemon_file(data_dir, "http://127.0.0.1:1")
+    manager = Mock()
+    monkeypatch.setenv("PXD_DATA_DIR", str(data_dir))
+    monkeypatch.setattr(installation, "SERVICE_DATA_DIR", data_dir)
+    monkeypatch.setattr(installation, "_find_install_dir", lambda: home)
+    monkeypatch.setattr(installation, "service_manager", lambda: manager)
+    with pytest.raises(CommandError):  # Nothing is deleted while it runs.
+        installation.uninstall(delete=False)
+    manager.uninstall = DataFiles(data_dir).daemon.unlink
+    installation.uninstall(delete=False)
+    assert not home.exists()
 
 
 def test_what_something_else_installed_is_left_alone(home: Path) -> None:
