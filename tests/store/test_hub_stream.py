@@ -13,7 +13,13 @@ import pytest
 from pxd.models.errors import HubUnavailable
 from pxd.store.core.chunks import CHUNK_BYTES
 from pxd.store.core.manifest import File, HubPath
-from pxd.store.transfer.hub_stream import MAX_CONNECTIONS, PIECE_S, HubStream, Pace
+from pxd.store.transfer.hub_stream import (
+    GROW_AFTER_FAILURE_S,
+    MAX_CONNECTIONS,
+    PIECE_S,
+    HubStream,
+    Pace,
+)
 from tests.models.fake_hub import COMMIT, Hub, HubHandler, local_hub
 
 CONTENT = random.Random(0).randbytes(120 * CHUNK_BYTES + 5)
@@ -97,8 +103,10 @@ async def test_a_failed_download_resumes_with_fewer_connections(hub: Any) -> Non
     assert not await download(received, pace, deadline=-math.inf)
     with pytest.raises(HubUnavailable):
         await download(received, pace)
-    assert pace.num_connections < MAX_CONNECTIONS
     hub.fails_after = None
+    await download(received, pace, deadline=-math.inf)
+    assert pace.num_connections < MAX_CONNECTIONS
+    pace.grow_at -= GROW_AFTER_FAILURE_S
     assert await download(received, pace)
     assert (received == CONTENT, pace.num_connections) == (True, MAX_CONNECTIONS)
 

@@ -19,6 +19,7 @@ from pxd.store.threads import in_thread
 from pxd.store.transfer.hub_reader import HubReader
 
 MAX_CONNECTIONS = 8
+GROW_AFTER_FAILURE_S = 300.0
 PIECE_S = 3.0
 FIRST_PIECE_CHUNKS = 4
 MAX_PIECE_CHUNKS = 64
@@ -30,6 +31,8 @@ class Pace:
 
     num_connections: int = MAX_CONNECTIONS
     piece_chunks: int = FIRST_PIECE_CHUNKS
+    grow_at: float = 0.0
+    """The `time.monotonic()` from which connections may be added again."""
 
     def record_piece(self, num_chunks: int, seconds: float) -> None:
         in_time = int(num_chunks * PIECE_S / max(seconds, 1e-3))
@@ -96,8 +99,10 @@ class HubStream:
         if error:
             # The server may limit a client's connections.
             pace.num_connections = max(1, pace.num_connections // 2)
+            pace.grow_at = time.monotonic() + GROW_AFTER_FAILURE_S
             raise error
-        pace.num_connections = min(MAX_CONNECTIONS, 2 * pace.num_connections)
+        if time.monotonic() >= pace.grow_at:
+            pace.num_connections = min(MAX_CONNECTIONS, 2 * pace.num_connections)
         return not run
 
     async def _fetch(self, piece: _Piece) -> None:
