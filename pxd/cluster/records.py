@@ -173,6 +173,8 @@ class FastPath(msgspec.Struct, frozen=True):
 
 VISION_ENCODER = "the vision encoder"
 """The `FastPath` of a stage that serves only text, because it could not load this."""
+LOST_DRAFTER = FastPath("mtp", "its drafter failed while serving; `pxd logs` has the error")
+"""The stage still reports `has_mtp`, as other capabilities would end the pipeline's session."""
 
 
 class StageReport(msgspec.Struct, frozen=True, kw_only=True):

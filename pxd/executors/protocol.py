@@ -172,6 +172,7 @@ class MemoryReport(msgspec.Struct, frozen=True, kw_only=True):
     requests: int  # open requests
     held: Count = 0  # blocks of those requests
     kept: Count = 0  # blocks of requests that have ended
+    has_lost_drafter: bool = False  # it has failed since the cache was built
 
 
 class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):

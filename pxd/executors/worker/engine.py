@@ -292,7 +292,10 @@ class Engine:
             return MemoryReport(requests=0)
         cache = self.runner.kv_cache
         held, kept = cache.usage()
-        return MemoryReport(requests=len(self._requests), held=held, kept=kept)
+        is_lost = self._mtp is None and self.runner.config.mtp_head is not None
+        return MemoryReport(
+            requests=len(self._requests), held=held, kept=kept, has_lost_drafter=is_lost
+        )
 
     def probe(self) -> StepOutput:
         """Run `build_probe_step` like any other step, but isolated from all requests and their KV.

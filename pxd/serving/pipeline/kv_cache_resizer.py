@@ -18,6 +18,7 @@ import trio
 
 from pxd.cluster.cache import needs_resize
 from pxd.cluster.pipeline_status import head_report, pipeline_status
+from pxd.cluster.records import LOST_DRAFTER
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import (
     ExecutorDied,
@@ -197,7 +198,7 @@ class KvCacheResizer:
                 await changed.wait()
 
     async def report_usage(self, executor: WorkerExecutor) -> None:
-        """Report the executor's KV memory whenever steps may have changed it."""
+        """Report the executor's KV memory, and a lost drafter, after steps have run."""
         while True:
             await trio.sleep(METRICS_INTERVAL_S)
             # The daemons of a group's other ranks do not see the steps that release blocks.
@@ -212,4 +213,7 @@ class KvCacheResizer:
             except ExecutorError as error:
                 log.warning("stage %s does not report its memory: %s", self._assignment, error)
             else:
-                self._reporter.update(kv_held=memory.held)
+                paths = self._reporter.report.fast_paths
+                if memory.has_lost_drafter:
+                    paths = tuple(LOST_DRAFTER if path.name == "mtp" else path for path in paths)
+                self._reporter.update(kv_held=memory.held, fast_paths=paths)

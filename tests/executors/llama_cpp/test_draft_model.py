@@ -4,16 +4,20 @@ import json
 import weakref
 from collections.abc import Sequence
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import numpy as np
 import pytest
+from trio.testing import MockClock
 
 pytest.importorskip("llama_cpp")
 
 from pxd.executors.llama_cpp.describe import describe
-from pxd.executors.protocol import CacheTarget, StageInfo
+from pxd.executors.protocol import CacheTarget, ExecutorDied, StageInfo
 from pxd.models.formats.gguf import read_header
 from pxd.planning.model import Layout
+from pxd.serving.pipeline.kv_cache_resizer import KvCacheResizer
+from pxd.views.layout import explain_drafts
 from pxd.wire import SamplingParams
 from tests.executors.llama_cpp.answers import Reference, message
 from tests.executors.llama_cpp.tiny import tiny_gguf
@@ -136,3 +140,21 @@ def test_the_drafter_yields_to_the_context_and_returns_without_a_reload(tmp_path
     pipeline.start()
     pipeline.run([PROMPT[:20]], 8, drafts=3)
     assert any(step.rows[0].num_samples == 4 for step in pipeline.steps if step.rows)
+
+
+async def test_show_tells_of_a_drafter_that_fails_while_serving(
+    autojump_clock: MockClock, tmp_path: Path
+) -> None:
+    pipeline = load(write_with_drafter("dflash", tmp_path))
+    [engine], [info] = pipeline.engines, pipeline.infos
+    healthy = engine.memory()
+    engine.runner.config.mtp_head.draft = Mock(side_effect=MemoryError)
+    pipeline.run([PROMPT[:20]], 5, drafts=3)
+
+    reporter = Mock(report=Mock(fast_paths=info.fast_paths))
+    resizer = KvCacheResizer(Mock(), reporter, Mock(assignment=Mock(is_rank_zero=False)))
+    replies = AsyncMock(side_effect=[healthy, engine.memory(), ExecutorDied("stopped")])
+    await resizer.report_usage(Mock(memory=replies))
+    before, after = (call.kwargs["fast_paths"] for call in reporter.update.call_args_list)
+    assert "from its drafter" in explain_drafts(info.capabilities, before)
+    assert "failed while serving" in explain_drafts(info.capabilities, after)
