@@ -101,7 +101,6 @@ def cases(
 
     blocks = blocks_for(length) + 2
     pipeline.start(kv_tokens=blocks * BLOCK_TOKENS, offload_slots=0, max_in_flight=1)
-    # The long one comes first: beside another, it would wait for room for a checkpoint.
     _, error = run(prompt, text(2, BLOCK_TOKENS - 8))
     assert sum(len(step.new_requests) for step in pipeline.steps) > 2, "no preemption"
     yield "preempted", error

@@ -183,7 +183,9 @@ def test_blocks_and_the_state_of_all_requests_fit_into_the_budget(tmp_path: Path
         tensor for tensors in (*states, cache.keys, cache.values) for tensor in tensors.values()
     ]
     spare = cache.spec.block_bytes  # for health checks
-    assert 0.9 * budget < sum(one.untyped_storage().nbytes() for one in held) - spare <= budget
+    held_bytes = sum(one.untyped_storage().nbytes() for one in held) - spare
+    checkpoint_bytes = info.capabilities.num_checkpoints * cache.spec.state_bytes
+    assert 0.9 * budget < held_bytes + checkpoint_bytes <= budget
     with pytest.raises(StepRejected, match="room for the state of"):
         pipeline.step([(info.capabilities.max_requests, 0, [1, 2], 1)])
     pipeline.release(range(info.capabilities.max_requests))
