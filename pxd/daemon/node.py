@@ -39,7 +39,7 @@ from pxd.cluster.diverged_plans import reachable_members
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, LastUsed, NodeRecord
 from pxd.daemon import startup
-from pxd.daemon.platform import Platform
+from pxd.daemon.node_platform import Platform
 from pxd.daemon.startup import StoredIdentity
 from pxd.doctor.doctor import Doctor
 from pxd.doctor.findings import DoctorReport

@@ -131,7 +131,7 @@ class _Daemon:
     async def _run_node(self, resources: _NodeResources) -> None:
         from pxd.daemon import startup
         from pxd.daemon.node import Node
-        from pxd.daemon.platform import make_local_platform
+        from pxd.daemon.node_platform import make_local_platform
         from pxd.serving.devices.keep_awake import keep_awake
 
         node_identity = resources.identity

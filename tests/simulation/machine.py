@@ -15,7 +15,7 @@ from pxd import identity
 from pxd.cluster.records import Device
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.daemon.node import Node
-from pxd.daemon.platform import Platform
+from pxd.daemon.node_platform import Platform
 from pxd.daemon.startup import load_identity
 from pxd.executors.protocol import ModelDescription
 from pxd.machine.memory_budget import Ram, assign_memory_offers
