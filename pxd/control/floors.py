@@ -117,4 +117,5 @@ def with_absent_machines(cause: Cause, name: str, snapshot: Snapshot) -> Cause:
     if model := snapshot.model(name):
         for entry in model.suspended:
             machines.update(entry.machines)
-    return replace(cause, machines=find_absent_machines(machines, snapshot.members))
+    expected = {node: machines[node] for node in machines if node not in snapshot.dismissed}
+    return replace(cause, machines=find_absent_machines(expected, snapshot.members))

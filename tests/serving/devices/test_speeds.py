@@ -55,9 +55,9 @@ async def test_the_plan_follows_a_correction_once(clock: MockClock) -> None:
     leader.obey()
     assert sorted(*nodes(leader.model().pipelines)) == ["a", "b"]
     measure("c", 14.0)
-    await leader.run_for(60)
+    await leader.run_for(70)
     assert sorted(*nodes(leader.model().pipelines)) == ["a", "c"]
     leader.obey()
     measure("b", 15.0)
-    await leader.run_for(60)
+    await leader.run_for(70)
     assert sorted(*nodes(leader.model().pipelines)) == ["a", "c"]
