@@ -56,9 +56,7 @@ CAUSES = {
     "unreachable",
     "session-closed",
 }
-WAYS = CAUSES | {
-    *("stop", "length", "cancelled", "nobody's", "not-ready", "overloaded", "never-fits")
-}
+WAYS = CAUSES | {*("stop", "length", "cancelled", "not-ready", "overloaded", "never-fits")}
 
 
 class Watched:
@@ -148,9 +146,8 @@ class Watched:
             self.head.cancel(*key)
 
     def an_ingress_is_gone(self, peer: str) -> None:
-        for key in [key for key in self.alive if key[0] == peer]:
-            self.end(key, "nobody's")
         self.head.cancel_requests_from(peer)
+        assert all(owner != peer for owner, _ in self.alive), "it is told, in case it is not gone"
 
     def a_step_returns(self, last: bool) -> None:
         """With `last`, every request in it has come to its end."""

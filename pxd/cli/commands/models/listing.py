@@ -112,16 +112,13 @@ def list_models(
 
 
 def _has_pinned_models(root: Path) -> bool:
-    from pxd.identity import IdentityError, read_state
+    from pxd.identity import IdentityError
+    from pxd.serving.operations.access_files import read_model_settings
 
     try:
-        choice = read_state(DataFiles(root).state).models
+        return bool(read_model_settings(DataFiles(root).model_settings).choice.names)
     except IdentityError as error:
         fail(str(error))
-    if choice is None:
-        return False
-    _stamp, _author, names, _replaced = choice
-    return bool(names)
 
 
 def _list_own_disk(root: Path, name_filter: str, *, as_json: bool) -> None:
