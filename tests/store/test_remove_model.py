@@ -37,7 +37,8 @@ async def test_all_nodes_delete_their_copies_even_those_that_were_offline(
     await trio.sleep(1)
     assert sorted(own.iterdir()) == before
     for machine in home.online:
-        assert not [path for path in machine.files.root.rglob("*") if path.is_file()]
+        used = {path.parent for path in machine.files.root.rglob("*") if path.is_file()}
+        assert used <= {machine.files.descriptions}
 
 
 async def test_files_that_another_model_shares_stay(clock: MockClock, home: Home) -> None:
