@@ -99,6 +99,9 @@ async def test_it_runs_in_chunks_while_others_go_on(
     model: Path, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(harness, "CONTEXT", CONTEXT)
+    # A prefill never needs the last layer's attention. MLX skips it unless it is sliced, which
+    # would take this CPU many minutes.
+    monkeypatch.setattr("pxd.executors.mlx.attention._is_fused", lambda *_, **__: True)
     tokenizer = ChatTokenizer.load(model)
     tokens = tokenizer.encode_chat((Message("user", PROMPT),))
     assert len(tokens) > 100_000
