@@ -105,7 +105,7 @@ def convert_like_mlx_vlm(source: Path, target: Path, *, quantized: bool) -> None
     weights = {}
     for model in (
         check_weights(source, describe_files(source)),
-        runner_of(source)._encoder._model,
+        runner_of(source).config.encode_image.__self__._model,
     ):
         if quantized:
             nn.quantize(model, 32, 4, class_predicate=lambda _, module: _can_quantize(module))
