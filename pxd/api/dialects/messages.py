@@ -19,6 +19,7 @@ from pxd.api.dialects.base import (
     ResponseFormatter,
 )
 from pxd.api.dialects.messages_formatter import (
+    THREAD_UNSUPPORTED,
     MessagesFormatter,
     TokenCountFormatter,
     format_error_body,
@@ -152,6 +153,10 @@ class OutputConfig(msgspec.Struct):
     format: OutputFormat | None = None
 
 
+class Thread(msgspec.Struct):
+    previous_message_id: str | None = None
+
+
 class CountRequest(ThinkingFields, kw_only=True):
     messages: Annotated[list[Turn], Meta(min_length=1, max_length=MAX_MESSAGES)]
     model: Name | None = None
@@ -159,6 +164,7 @@ class CountRequest(ThinkingFields, kw_only=True):
     tools: Annotated[list[AnthropicTool], Meta(max_length=MAX_TOOLS)] | None = None
     tool_choice: AnthropicToolChoice | None = None
     output_config: OutputConfig | None = None
+    thread: Thread | None = None
 
 
 class MessagesRequest(CountRequest, kw_only=True):
@@ -246,6 +252,9 @@ def _parse_tools(request: CountRequest) -> tuple[tuple[Tool, ...], bool]:
 
 
 def _parse_chat(request: CountRequest) -> tuple[Message, ...]:
+    if request.thread and request.thread.previous_message_id:
+        reason = "thread: pxd stores no threads; send the whole conversation"
+        raise InvalidRequest(reason, "thread", THREAD_UNSUPPORTED)
     blocks = request.system
     if isinstance(blocks, str):
         blocks = [ContentBlock(type="text", text=blocks)]

@@ -21,6 +21,9 @@ _MAX_BARE_PINGS = 24
 _STOP_REASONS = {"stop": "end_turn", "length": "max_tokens", "tool_calls": "tool_use"}
 _UNUSED_FIELDS = {"container": None, "stop_details": None}
 
+THREAD_UNSUPPORTED = "thread_unsupported_request"
+"""The error code at which Anthropic's tool runner sends the whole conversation instead."""
+
 _ERROR_TYPES = {
     401: "authentication_error",
     403: "permission_error",
@@ -203,4 +206,7 @@ def format_error_body(error: ApiError) -> dict[str, Any]:
         # The prompt must leave room for one output token.
         sizes = f"{overflow.tokens} tokens > {overflow.context - 1} maximum"
         message = f"prompt is too long: {sizes}.{overflow.advice}"
-    return {"type": "error", "error": {"type": kind, "message": message}}
+    body: dict[str, Any] = {"type": kind, "message": message}
+    if error.code == THREAD_UNSUPPORTED:
+        body["details"] = {"error_code": error.code}
+    return {"type": "error", "error": body}

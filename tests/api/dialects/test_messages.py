@@ -35,6 +35,13 @@ def test_the_line_may_begin_a_longer_text(server: LiveServer, claude: anthropic.
     assert server.daemon.ingress.calls[0][1][0] == Message("system", "Be brief.")
 
 
+def test_the_rest_of_a_thread_is_not_answered_alone(claude: anthropic.Anthropic) -> None:
+    body = {"thread": {"type": "continue", "previous_message_id": "msg_1"}}
+    with pytest.raises(anthropic.BadRequestError) as raised:
+        claude.messages.create(model="demo", max_tokens=5, messages=HELLO, extra_body=body)
+    assert raised.value.body["error"]["details"] == {"error_code": "thread_unsupported_request"}
+
+
 def test_blocks(server: LiveServer, claude: anthropic.Anthropic) -> None:
     paper = {"type": "text", "media_type": "text/plain", "data": "A paper."}
     failed = {"type": "tool_result", "tool_use_id": "a", "is_error": True, "content": "no file"}

@@ -20,4 +20,4 @@ runner = Anthropic(base_url=url, api_key="none").beta.messages.tool_runner(
     tools=[write_file],
     messages=[{"role": "user", "content": task}],
 )
-print(runner.until_done().content[0].text)
+print(runner.until_done().content[-1].text)
