@@ -539,6 +539,7 @@ class Judge(logging.Handler):
             elif (
                 self._scenario.gguf
                 and self._scenario.pinned
+                and self._is_context_promised()  # Otherwise it grows when a request needs that.
                 and built[0].kv_tokens < min(main.context, AGENT_CONTEXT)
             ):
                 self.fault("status-of-context", f"{built[0].kv_tokens} tokens are built; {text}")
