@@ -383,7 +383,7 @@ class PreferredPlacement(msgspec.Struct, frozen=True, kw_only=True):
     is_available: bool = False
     """Whether the model could return from its temporary placement."""
     lost_machines: _ByMachine = {}
-    """Those of an earlier placement, which were absent for too long. Errors still name them."""
+    """Machines of an earlier placement that stayed away too long. Errors still name them."""
 
     @property
     def is_void(self) -> bool:

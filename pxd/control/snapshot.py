@@ -34,7 +34,7 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     plan: Plan | None = None
     """The plan in force, which may be another leader's."""
     preferred: Mapping[str, PreferredPlacement] = {}
-    """Those from before the leader's restart. `reconcile` puts the plan's in their place."""
+    """The saved placements, by model. `reconcile` replaces them with those of the plan."""
     diverged_plans: tuple[Plan, ...] = ()
     """The plans of members that have just come back, from a partition or from sleep."""
     dismissed: frozenset[str] = frozenset()

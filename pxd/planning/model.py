@@ -176,7 +176,7 @@ class DraftCost(msgspec.Struct, frozen=True):
 
     memory_bytes: Size
     file_bytes: Size
-    """Of its own file, which is stored with the last layer."""
+    """The size of the draft file, which is stored with the last layer."""
     first_layer: Layer
     """It reads layers from this one on, so the last stage must have those."""
 

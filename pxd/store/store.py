@@ -81,7 +81,7 @@ class Store:
 
     @property
     def is_busy(self) -> bool:
-        """Whether files are being examined, sent, or fetched with some hope of success."""
+        """Whether files are being described, sent, or fetched with some hope of success."""
         attempts = self.sync.attempts.values()
         is_fetching = any(
             not attempt.problem and attempt.num_failures < MAX_BUSY_FAILURES for attempt in attempts

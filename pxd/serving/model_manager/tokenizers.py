@@ -47,7 +47,8 @@ class TokenizerPool:
             await self._spare.reap()
 
     async def _take_process(self) -> ChildProcess:
-        spare, self._spare = self._spare, None
+        spare = self._spare
+        self._spare = None
         if spare is not None and spare.has_exited:
             await spare.reap()
         return await start_process() if spare is None or spare.has_exited else spare
