@@ -58,11 +58,8 @@ def build_plan_requests(
             has_moved |= candidates.current is not None
             requests = [move]
         variants[name] = requests
-        if (
-            observed := snapshot.preferred.get(name)
-            if move
-            else observe(name, candidates, snapshot)
-        ):
+        observed = snapshot.preferred.get(name) if move else observe(name, candidates, snapshot)
+        if observed:
             preferred.pop(name, None)  # The most recently used come last.
             preferred[name] = observed
     return _choose_variants(variants, snapshot), preferred

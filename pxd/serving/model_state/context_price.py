@@ -83,7 +83,7 @@ def _min_reservations(model: ModelPlan) -> BytesByDevice:
     """Return what one pipeline of the model reserves at the shortest context that it may have."""
     if model.basis is not None and not model.encoder:
         # llama.cpp cannot shrink its cache.
-        shortest = planned_context(model) if model.spec.cost.gguf else MIN_CONTEXT
+        shortest = planned_context(model) if model.has_fixed_cache else MIN_CONTEXT
         inputs = with_exact_context(model.basis.inputs, model.options.context or shortest)
         model = replace(model, basis=replace(model.basis, inputs=inputs))
     return bytes_reserved_by_pipelines(model, model.pipelines[:1])
