@@ -1,11 +1,13 @@
 """Adds llama.cpp to the environment of the Python that runs this, in the build that suits the GPU.
 
-It takes the wheel from llama-cpp-python's own index, or else builds it from PyPI's source. Wheels
-are kept in ~/.cache/pxd-llama.cpp. Progress goes to stderr, and what the user should know at the
-end to stdout. The exit status is 1 if no llama.cpp could be had.
+It tries llama.cpp's own archive, then the wheel from llama-cpp-python's index, then a build from
+PyPI's source. Each becomes a wheel in ~/.cache/pxd-llama.cpp, and replaces the installed one only
+after it has run a tiny model. Progress goes to stderr, and what the user should know at the end to
+stdout. The exit status is 1 if no llama.cpp could be had.
 """
 
 import argparse
+import base64
 import ctypes.util
 import fcntl
 import hashlib
@@ -13,39 +15,55 @@ import os
 import platform
 import re
 import shutil
+import signal
 import subprocess
 import sys
-from contextlib import suppress
-from http.client import HTTPException
+import tarfile
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from importlib import metadata
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import NamedTuple
 from urllib.parse import unquote, urljoin, urlsplit
-from urllib.request import urlopen
+from zipfile import ZipFile
 
+import httpx
 from packaging.tags import parse_tag, sys_tags
+from packaging.version import Version
+from tqdm import tqdm
 
 from pxd.cluster.records import LLAMA_CPP
 from pxd.executors.client.environments import resolve_worker_python
 from pxd.executors.client.gpu_visibility import device_environment
-from pxd.executors.client.unusable_gpu import detect_gpu_vendor
+from pxd.executors.client.unusable_gpu import detect_gpu_vendor, is_gpu_full
 from pxd.machine import hardware
 
 PINS = Path(__file__).with_name("constraints.txt")
 RECIPE = Path(__file__).with_name("llama_cpp.cmake")
+ARCHIVES = Path(__file__).with_name("llama_cpp_archives.txt")
+PROBE = Path(__file__).with_name("probe_llama_cpp.py")
 INDEX = "https://abetlen.github.io/llama-cpp-python/whl"
 PYPI = "https://pypi.org/simple"
-CONNECT_S, READ_S, PROBE_S = 5, 60, 180
+CONNECT_S = 5
+READ_S = 60
+PROBE_S = 300  # NVIDIA's driver may first compile the kernels.
+MIN_ARCHIVE_DRIVER = Version("570")  # for CUDA 12.8
 UV = str(Path(sys.executable).with_name("uv"))
 TOOLKITS = ("/usr/local/cuda/bin", "/opt/rocm/bin")
-_BUILDS = {
-    "cu": ("nvcc", "-DGGML_CUDA=ON"),
-    "rocm": ("hipcc", "-DGGML_HIP=ON"),
-    "vulkan": ("glslc", "-DGGML_VULKAN=ON"),
-    "metal": ("c++", "-DGGML_METAL=ON"),
-    "cpu": ("c++", ""),
-}
-"""The compiler and the option of each backend, by its name in the index without the release."""
-_PROBE = "from pxd.executors.llama_cpp.measure import measure; measure()"
+_GGML_NAMES = {"cu125": "cuda", "cu130": "cuda", "rocm72": "hip"}
+_COMPILERS = {"cuda": "nvcc", "hip": "hipcc", "vulkan": "glslc"}
+
+
+class RemoteFile(NamedTuple):
+    url: str
+    digests: Sequence[str]
+    """The SHA-256 digests that it may have."""
+
+    @property
+    def name(self) -> str:
+        return unquote(urlsplit(self.url).path).rpartition("/")[2]
 
 
 class Unavailable(Exception):
@@ -80,6 +98,27 @@ def find_backends() -> list[str]:
     return [*backends, "cpu"]
 
 
+def ggml_name(backend: str) -> str:
+    """Translate the index's name of a backend into that of ggml's library and CMake option."""
+    return _GGML_NAMES.get(backend, backend)
+
+
+def find_archives(backend: str) -> list[RemoteFile]:
+    """Return the files of llama.cpp's own build, or none if it does not suit this system."""
+    name = ggml_name(backend)
+    if name == "cuda":
+        driver = re.match(r"\d+", hardware.nvidia_driver())
+        if not driver or Version(driver[0]) < MIN_ARCHIVE_DRIVER:
+            return []
+    glibc = Version(platform.libc_ver()[1] or "0")
+    files = []
+    for line in re.findall(r"^\w.*", ARCHIVES.read_text(), re.M):
+        *target, min_glibc, digest, url = line.split()
+        if target == [platform.system(), platform.machine(), name] and glibc >= Version(min_glibc):
+            files.append(RemoteFile(url, [digest]))
+    return files
+
+
 def cache_of(backend: str, *, portable: bool) -> Path:
     """A build uses all instructions of this machine's processors, unless it is `portable`."""
     flags = []
@@ -91,58 +130,116 @@ def cache_of(backend: str, *, portable: bool) -> Path:
     return root / "pxd-llama.cpp" / f"{pinned()[0]}-{backend}-{digest[:12]}"
 
 
-def download(index: str, suffix: str, directory: Path) -> Path:
-    """Fetch the pinned release's source or this platform's wheel. Raises `Unavailable`."""
-    page, start, tags = (
-        f"{index}/llama-cpp-python/",
-        f"llama_cpp_python-{pinned()[0]}",
-        {*sys_tags()},
-    )
+@contextmanager
+def _get(url: str, connect_s: float) -> Iterator[httpx.Response]:
+    """Stream a response. Raises `Unavailable`, also for an error while its body is read."""
+    host = urlsplit(url).netloc
+    timeout = httpx.Timeout(READ_S, connect=connect_s)
+    tls = httpx.create_ssl_context()
+    tls.load_default_certs()  # A company's proxy has its own authority.
     try:
-        with urlopen(page, timeout=READ_S if index == PYPI else CONNECT_S) as response:
-            links = re.findall(r'href="([^"]+)"', response.read().decode(errors="replace"))
-        for link in links:
-            name = unquote(urlsplit(link).path).rpartition("/")[2]
-            wheel = re.fullmatch(rf"{re.escape(start)}-(\w+-\w+-[\w.]+){re.escape(suffix)}", name)
-            if name == start + suffix or (wheel and tags & parse_tag(wheel[1])):
-                say(f"fetching {name}")
-                with (
-                    urlopen(urljoin(page, link), timeout=READ_S) as response,
-                    (directory / name).open("wb") as file,
-                ):
-                    shutil.copyfileobj(response, file)
-                    if getattr(response, "length", None):
-                        raise Unavailable(f"the download of {name} broke off")
-                return directory / name
-    except (OSError, HTTPException) as error:
-        raise Unavailable(f"{urlsplit(index).netloc} cannot be reached") from error
+        with httpx.stream("GET", url, timeout=timeout, verify=tls, follow_redirects=True) as reply:
+            if not reply.is_success:
+                raise Unavailable(f"{host} answers with status {reply.status_code}")
+            try:
+                yield reply
+            except httpx.HTTPError as error:
+                raise Unavailable(f"the download from {host} broke off") from error
+    except httpx.HTTPError as error:
+        raise Unavailable(f"{host} cannot be reached") from error
+
+
+def find_in_index(index: str, suffix: str, connect_s: float) -> RemoteFile:
+    """Find the pinned release's source or this platform's wheel. Raises `Unavailable`."""
+    page = f"{index}/llama-cpp-python/"
+    start = f"llama_cpp_python-{pinned()[0]}"
+    with _get(page, connect_s) as response:
+        links = re.findall(r'href="([^"]+)"', response.read().decode(errors="replace"))
+    for link in links:
+        file = RemoteFile(urljoin(page, link), re.findall(r"#sha256=(\w+)", link))
+        wheel = re.fullmatch(rf"{re.escape(start)}-(\w+-\w+-[\w.]+){re.escape(suffix)}", file.name)
+        if file.name == start + suffix or (wheel and parse_tag(wheel[1]) & set(sys_tags())):
+            return file
     raise Unavailable(f"{urlsplit(index).netloc} does not have it for this platform")
 
 
+def download(file: RemoteFile, directory: Path, connect_s: float = READ_S) -> Path:
+    """Fetch a file into `directory`, and check its hash. Raises `Unavailable`."""
+    if not file.digests:
+        raise Unavailable(f"the index names no hash for {file.name}")
+    path = directory / file.name
+    with _get(file.url, connect_s) as response, path.open("wb") as output:
+        say(f"fetching {file.name}")
+        size = int(response.headers.get("Content-Length", 0))
+        with tqdm(total=size, unit="B", unit_scale=True, mininterval=0.5) as progress:
+            for chunk in response.iter_bytes():
+                progress.update(output.write(chunk))
+    if _sha256(path).hex() not in file.digests:
+        raise Unavailable(f"{file.name} has the wrong hash")
+    return path
+
+
+def _sha256(path: Path) -> bytes:
+    with path.open("rb") as file:
+        return hashlib.file_digest(file, "sha256").digest()
+
+
 def download_source(directory: Path) -> Path:
-    """Fetch the pinned source archive, and check its hash. Raises `Unavailable`."""
-    source = download(PYPI, ".tar.gz", directory)
-    if hashlib.sha256(source.read_bytes()).hexdigest() not in pinned()[1]:
-        raise Unavailable(f"its source does not have the hash that {PINS.name} names")
-    return source
+    """Fetch the pinned source archive. Raises `Unavailable`."""
+    url = find_in_index(PYPI, ".tar.gz", READ_S).url
+    return download(RemoteFile(url, pinned()[1]), directory)
+
+
+def _build_command(source: Path, directory: Path) -> list[str]:
+    command = [UV, "build", "--wheel", "--python", sys.executable, "--out-dir", str(directory)]
+    return [*command, "--build-constraints", str(PINS), str(source)]
+
+
+def repack(archives: list[RemoteFile], directory: Path) -> Path:
+    """Make a wheel of the binding's Python and the archives' libraries. Raises `Unavailable`."""
+    for file in archives:
+        with tarfile.open(download(file, directory, CONNECT_S)) as archive:
+            # It has the pinned hash, so its paths can be trusted.
+            archive.extraction_filter = lambda member, _: member
+            archive.extractall(directory / "unpacked")
+    command = _build_command(download_source(directory), directory / "binding")
+    if subprocess.run([*command, "--quiet", "-Cwheel.cmake=false"], cwd=directory).returncode:
+        raise Unavailable("uv cannot build its Python binding")
+    [binding] = directory.glob("binding/*.whl")
+    libraries = set(directory.glob("unpacked/*/lib*"))
+    libraries -= set(directory.glob("unpacked/*/libllama-*"))  # These belong to its programs.
+    with ZipFile(binding) as old, ZipFile(directory / binding.name, "w") as new:
+        [record_name] = [name for name in old.namelist() if name.endswith("/RECORD")]
+        record = old.read(record_name).decode()
+        for member in old.infolist():
+            if member.filename != record_name:
+                new.writestr(member, old.read(member))
+        for library in sorted(libraries):
+            name = f"llama_cpp/lib/{library.name}"
+            os.utime(library)  # A zip file has no dates before 1980.
+            new.write(library, name)
+            digest = base64.urlsafe_b64encode(_sha256(library)).rstrip(b"=").decode()
+            record += f"{name},sha256={digest},{library.stat().st_size}\n"
+        new.writestr(record_name, record)
+    return directory / binding.name
 
 
 def build(backend: str, directory: Path, log: Path, *, portable: bool) -> Path:
     """Build the wheel in `directory`. Raises `Unavailable`."""
-    compiler, option = _BUILDS[backend.rstrip("0123456789")]
+    compiler = _COMPILERS.get(ggml_name(backend), "c++")
     path = os.pathsep.join([*os.get_exec_path(), *TOOLKITS])
     for program in ("c++", compiler):
         if not shutil.which(program, path=path):
             raise Unavailable(f"building it needs the compiler {program}")
     source = download_source(directory)
     say(f"building llama.cpp for {backend}, once; for a CPU that takes 4 minutes on two cores")
+    options = [f"-DGGML_{ggml_name(backend).upper()}=ON"]
+    if portable:
+        options += ["-DGGML_NATIVE=OFF", "-DGGML_OPENMP=OFF"]
+    variables = {"PATH": path, "CMAKE_ARGS": " ".join(options)}
     # CMAKE_ARGS is split at spaces, which the checkout's path may have.
-    recipe = shutil.copy(RECIPE, directory)
-    options = [f"-DCMAKE_PROJECT_INCLUDE={recipe}", option]
-    options += ["-DGGML_NATIVE=OFF", "-DGGML_OPENMP=OFF"] * portable
-    variables = {"PATH": path, "CMAKE_ARGS": " ".join(filter(None, options))}
-    command = [UV, "build", "--wheel", "--python", sys.executable, "--out-dir", str(directory)]
-    command += ["--build-constraints", str(PINS), str(source)]
+    recipe = f"-Ccmake.define.CMAKE_PROJECT_INCLUDE={RECIPE.resolve()}"
+    command = [*_build_command(source, directory), recipe]
     shown = 0
     with (
         log.open("wb") as file,
@@ -169,65 +266,102 @@ def _uv_pip(*arguments: str) -> None:
         raise Unavailable("uv cannot install it")
 
 
-def install(wheel: Path, *, needs_gpu: bool) -> None:
-    """Install a wheel, and let it multiply matrices. Raises `Unavailable` if that fails."""
-    _uv_pip("install", "--constraint", str(PINS), "diskcache")
-    _uv_pip("install", "--reinstall", "--no-deps", "--compile-bytecode", str(wheel))
-    # A GPU's wheel runs experts on the CPU, perhaps with instructions that this one lacks.
-    _probe(gpu=None)
-    if needs_gpu:
-        _probe(gpu=0)
-
-
-def _probe(gpu: int | None) -> None:
+def probe(backend: str, *, on_gpu: bool, packages: Path | None = None) -> None:
+    """Run a tiny model on the llama.cpp in `packages`, or the installed. Raises `Unavailable`."""
     python, variables = resolve_worker_python(LLAMA_CPP)
-    variables |= device_environment(gpu)
-    try:
-        command = [python, "-P", "-c", _PROBE]
-        done = subprocess.run(command, env=variables, capture_output=True, timeout=PROBE_S)
-    except subprocess.TimeoutExpired as error:
-        raise Unavailable("it hangs here") from error
-    if done.returncode:
-        *_, why = (
-            f"status {done.returncode}\n{done.stderr.decode(errors='replace')}".strip().splitlines()
-        )
-        raise Unavailable(f"it does not work here: {why[-300:]}")
+    if packages:
+        variables["PYTHONPATH"] = f"{packages}{os.pathsep}{variables['PYTHONPATH']}"
+    command = [python, "-P", str(PROBE), ggml_name(backend)]
+    # A GPU's build runs experts on the CPU, perhaps with instructions that this one lacks.
+    for gpu in (None, 0) if on_gpu else (None,):
+        variables |= device_environment(gpu)
+        try:
+            done = subprocess.run(command, env=variables, capture_output=True, timeout=PROBE_S)
+        except subprocess.TimeoutExpired as error:
+            raise Unavailable("it hangs here") from error
+        if done.returncode == 0:
+            continue
+        errors = done.stderr.decode(errors="replace").strip()
+        if gpu is not None and (is_gpu_full(errors) or "failed to allocate" in errors):
+            say("llama.cpp finds the GPU, which is too full for a test")
+            continue
+        why = errors.rpartition("\n")[2][-300:]
+        if done.returncode < 0:
+            why = f"{why} ({signal.strsignal(-done.returncode)})".strip()
+        raise Unavailable(f"it does not work here: {why}")
 
 
-def add(backend: str, *, portable: bool, may_build: bool = True) -> None:
-    """Install a backend from the cache, the index or its source. Raises `Unavailable`."""
-    cache, reasons = cache_of(backend, portable=portable), []
+def install(wheel: Path, backend: str, scratch: Path, *, on_gpu: bool) -> None:
+    """Probe a wheel in `scratch`, and only then install it. Raises `Unavailable`."""
+    _uv_pip("install", "--constraint", str(PINS), "diskcache")
+    _uv_pip("install", "--no-deps", "--target", str(scratch / "trial"), str(wheel))
+    probe(backend, on_gpu=on_gpu, packages=scratch / "trial")
+    _uv_pip("install", "--reinstall", "--no-deps", "--compile-bytecode", str(wheel))
+
+
+class Source(NamedTuple):
+    name: str
+    cache: Path
+    make_wheel: Callable[[Path], Path] | None
+    """Takes an empty directory. Without it, only a cached wheel is tried."""
+
+
+def add(backend: str, *, portable: bool, may_build: bool) -> None:
+    """Install a backend from the first source that works. Raises `Unavailable`."""
+    cache = cache_of(backend, portable=portable)
     cache.mkdir(parents=True, exist_ok=True)
-    with (cache / "lock").open("w") as lock, TemporaryDirectory() as scratch:
+
+    def compile_wheel(directory: Path) -> Path:
+        return build(backend, directory, cache / "build.log", portable=portable)
+
+    reasons = []
+    with (cache / "lock").open("w") as lock, ThreadPoolExecutor() as pool:
         fcntl.flock(lock, fcntl.LOCK_EX)
-        # An own build is there only if the index's was no use.
-        origins = ("built", "fetched") if any(cache.glob("built/*.whl")) else ("fetched", "built")
-        # The index's wheels may need libraries that other machines lack, such as OpenMP's.
-        for origin in ("built",) if portable else origins:
+        sources = [Source("own build", cache / "built", compile_wheel if may_build else None)]
+        # Prebuilt ones need libraries that other machines may lack, such as OpenMP's.
+        if not portable:
+            sources = [*_prebuilt_sources(backend, cache, pool), *sources]
+        for source in sources:
+            wheel = next(source.cache.glob("*.whl"), None)
             try:
-                if (wheel := next(cache.glob(f"{origin}/*.whl"), None)) is None:
-                    (directory := Path(scratch, origin)).mkdir()
-                    if origin == "fetched":
-                        download(f"{INDEX}/{backend}", ".whl", directory)
-                    elif may_build:
-                        build(backend, directory, cache / "build.log", portable=portable)
-                    else:
-                        continue
-                    wheel = _keep(next(directory.glob("*.whl")), cache / origin)
-                say(f"installing llama.cpp for {backend}")
-                install(wheel, needs_gpu=backend not in ("cpu", "metal"))
-            except Unavailable as error:
-                say(f"llama.cpp for {backend}: {error}")
+                # /tmp may be too small for CUDA's libraries, or forbid running them.
+                with TemporaryDirectory(dir=cache, prefix=".") as scratch:
+                    if wheel is None:
+                        if source.make_wheel is None:
+                            continue
+                        wheel = source.make_wheel(Path(scratch))
+                        source.cache.mkdir(exist_ok=True)
+                        wheel = wheel.rename(source.cache / wheel.name)
+                    say(f"testing llama.cpp for {backend} ({source.name})")
+                    install(wheel, backend, Path(scratch), on_gpu=backend != "cpu" and not portable)
+            except (Unavailable, OSError, EOFError, tarfile.TarError) as error:
+                say(f"llama.cpp for {backend} ({source.name}): {error}")
                 reasons.append(str(error))
             else:
                 return
-    raise Unavailable(", and ".join(reasons))
+    raise Unavailable(", and ".join(dict.fromkeys(reasons)))
 
 
-def _keep(wheel: Path, directory: Path) -> Path:
-    """Move a wheel into the cache, where no part of one may have its name."""
-    directory.mkdir(exist_ok=True)
-    return Path(shutil.move(wheel, directory / "partial")).rename(directory / wheel.name)
+def _prebuilt_sources(backend: str, cache: Path, pool: ThreadPoolExecutor) -> Iterator[Source]:
+    # Asked at once, so that a network that drops all packets costs one timeout instead of two.
+    listed = pool.submit(find_in_index, f"{INDEX}/{backend}", ".whl", CONNECT_S)
+    if archives := find_archives(backend):
+        directory = cache / f"archive-{archives[0].digests[0][:12]}"
+        yield Source("its makers' archive", directory, lambda scratch: repack(archives, scratch))
+    yield Source("wheel", cache / "fetched", lambda scratch: download(listed.result(), scratch))
+
+
+def find_working_release(backend: str) -> str | None:
+    """Return the release of the installed build, if that runs on `backend`."""
+    try:
+        installed = metadata.distribution("llama-cpp-python")
+        library = f"libggml-{ggml_name(backend)}"
+        if not any(file.name.startswith(library) for file in installed.files or ()):
+            return None
+        probe(backend, on_gpu=backend != "cpu")
+    except (metadata.PackageNotFoundError, Unavailable):
+        return None
+    return installed.version
 
 
 def main(arguments: list[str]) -> int:
@@ -241,13 +375,18 @@ def main(arguments: list[str]) -> int:
             add(backend, portable=options.portable, may_build=not options.no_build)
         except (Unavailable, OSError) as error:
             failures.append(f"for {backend}, {error}")
-            continue
+            release = find_working_release(backend)
+            if release is None:
+                continue
+            if release != pinned()[0]:
+                break  # The update fails, rather than lose a GPU that works.
+            print(f"llama.cpp keeps its installed build: {'; '.join(failures)}.")
+            return 0
         if failures:
             where = "the CPU" if backend == "cpu" else backend
             print(f"llama.cpp runs GGUF models on {where}: {'; '.join(failures)}.", end=" ")
             print("`scripts/install llama.cpp` tries again.")
         return 0
-    subprocess.run([UV, "pip", "uninstall", "-qq", "--python", sys.executable, "llama-cpp-python"])
     print(f"llama.cpp could not be installed: {'; '.join(failures)}.")
     print("`scripts/install llama.cpp` tries again.")
     return 1

@@ -38,7 +38,7 @@ def compile_backend(output: Path, *arguments: str | Path) -> None:
     unfinished = output.with_suffix(".partial")
     command: list[str | Path] = ["c++", "-shared", "-fPIC", "-DNDEBUG", "-o", unfinished]
     command += [f"-I{ggml}/include", f"-I{ggml}/src", f"-L{libraries}", f"-Wl,-rpath,{libraries}"]
-    subprocess.run([*command, *arguments, "-lggml", "-lggml-base", "-lggml-cpu"], check=True)
+    subprocess.run([*command, *arguments, "-lggml", "-lggml-base"], check=True)
     unfinished.rename(output)
 
 

@@ -396,6 +396,19 @@ ggml_status graph_compute(ggml_backend_t backend, ggml_cgraph *graph) {
 
 // ---- Engines.
 
+// The CPU's backend. A build that does not link it has it beside libggml.
+ggml_backend_reg_t cpu_registry() {
+    if (!ggml_backend_reg_by_name("CPU")) {
+        Dl_info library;
+        GGML_ASSERT(dladdr((void *)ggml_backend_load_all_from_path, &library));
+        ggml_backend_load_all_from_path(fs::path(library.dli_fname).parent_path().c_str());
+    }
+    return ggml_backend_reg_by_name("CPU");
+}
+
+// Its device before the card wraps it.
+const ggml_backend_device plain_cpu = *ggml_backend_reg_dev_get(cpu_registry(), 0);
+
 Buffer map_buffer(BufferType type, size_t size) {
     int flags = MAP_PRIVATE | MAP_ANONYMOUS | MAP_NORESERVE;
     void *memory = mmap(nullptr, size, PROT_READ | PROT_WRITE, flags, -1, 0);
@@ -414,8 +427,9 @@ bool offload_op(Device, const ggml_tensor *op) {
 
 ggml_backend_t init_cpu_backend(Device device, const char *) {
     static ggml_guid not_the_cpu = {1};
-    ggml_backend_t backend = ggml_backend_cpu_init();
-    ggml_backend_cpu_set_n_threads(backend, 1);
+    ggml_backend_t backend = plain_cpu.iface.init_backend(device, nullptr);
+    void *set_threads = ggml_backend_reg_get_proc_address(plain_cpu.reg, "ggml_backend_set_n_threads");
+    reinterpret_cast<ggml_backend_set_n_threads_t>(set_threads)(backend, 1);
     backend->guid = &not_the_cpu;
     backend->device = device;
     // An event is the time at which the graphs before it end.
@@ -426,7 +440,7 @@ ggml_backend_t init_cpu_backend(Device device, const char *) {
 
 // The CPU's kernels, behind buffers that ggml takes for a device's.
 ggml_backend_reg_t cpu_engine() {
-    static ggml_backend_device device = *ggml_backend_reg_dev_get(ggml_backend_cpu_reg(), 0);
+    static ggml_backend_device device = plain_cpu;
 
     static ggml_backend_buffer_type on_card = *ggml_backend_cpu_buffer_type();
     on_card.device = &device;
@@ -524,7 +538,7 @@ ggml_backend_reg_t wrap_engine(const std::string &name) {
 
 // With the engine "none", the CPU does not compute the experts in the host's RAM either.
 void skip_experts_on_host() {
-    static ggml_backend_device_i &cpu = ggml_backend_reg_dev_get(ggml_backend_cpu_reg(), 0)->iface;
+    static ggml_backend_device_i &cpu = ggml_backend_reg_dev_get(cpu_registry(), 0)->iface;
     static auto init_cpu = cpu.init_backend;
     cpu.init_backend = [](Device device, const char *options) {
         ggml_backend_t backend = init_cpu(device, options);
@@ -540,7 +554,7 @@ void skip_experts_on_host() {
 
 // Gives the CPU the card's buffers and prices, so that a stage on it takes neither RAM nor time.
 void wrap_cpu() {
-    ggml_backend_reg_t registry = ggml_backend_cpu_reg();
+    ggml_backend_reg_t registry = cpu_registry();
     ggml_backend_device_i &cpu = ggml_backend_reg_dev_get(registry, 0)->iface;
     engine.device = cpu;
     cpu.init_backend = init_backend;

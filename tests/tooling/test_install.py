@@ -210,6 +210,7 @@ def test_one_line_names_all_missing_packages(tmp_path: Path) -> None:
         pytest.param("blocked/llama_cpp_python-2.0-py3-none-linux_x86_64", 1, id="blocked-host"),
         pytest.param("open/llama_cpp_python-1.0-py3-none-linux_x86_64", 1, id="old-release"),
         pytest.param("open/llama_cpp_python-2.0-py3-none-linux_aarch64", 1, id="other-processor"),
+        pytest.param("open/archive", 0, id="only-the-archive"),
     ],
 )
 def test_lack_of_wheel_and_compiler_is_known_before_the_download(
@@ -219,6 +220,8 @@ def test_lack_of_wheel_and_compiler_is_known_before_the_download(
     packaging = tmp_path / "source/scripts/packaging"
     shutil.copy(INSTALL.parent / "packaging/check_system", packaging)
     (packaging / "constraints.txt").write_text("llama-cpp-python==2.0 \\\n")
+    archive = link if link.endswith("archive") else "blocked/archive"
+    (packaging / "llama_cpp_archives.txt").write_text(f"Linux x86_64 cpu 2.35 0 {archive}\n")
     write_commands(tmp_path / ".cache/pxd-llama.cpp/1.0-cpu-0/fetched", {"outdated.whl": ""})
     (machine.bin / "c++").unlink()
     (machine.bin / "bash").symlink_to("/bin/bash")

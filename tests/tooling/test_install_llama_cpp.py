@@ -1,40 +1,96 @@
-"""Where llama.cpp comes from, with stand-ins for the indexes, for uv and for the GPU."""
+"""Where llama.cpp comes from. A local server stands in for the download sites."""
 
 import hashlib
 import os
+import platform
+import shutil
+import subprocess
+import tarfile
+import threading
+from collections.abc import Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from zipfile import ZipFile
 
 import pytest
 
 from scripts.packaging import install_llama_cpp as script
+from tests.simulated_card.build import ggml_source, installed_libraries
+from tests.simulated_card.card import SimulatedCard, skip_without_card
 from tests.tooling.fake_commands import write_commands
 
-START = f"llama_cpp_python-{script.pinned()[0]}"
+RELEASE = script.pinned()[0]
+START = f"llama_cpp_python-{RELEASE}"
 WHEEL = f"{START}-py3-none-any.whl"
 UV = f"""
-[ "$1" = build ] || exit 0
-echo "$CMAKE_ARGS" >>"$XDG_CACHE_HOME/builds"
-echo '[1/2] Building'
-echo built >{WHEEL}
+PATH=/usr/bin:/bin
+case $* in
+*wheel.cmake=false*) mkdir binding && cp "$XDG_CACHE_HOME/binding.zip" binding/{WHEEL} ;;
+*) echo "$CMAKE_ARGS" >>"$XDG_CACHE_HOME/builds"; echo '[1/2] Building'; echo built >{WHEEL} ;;
+esac
 """
 
 
-class Machine:
-    """It has an NVIDIA GPU. Wheels hold a word that says where they came from."""
+class Handler(SimpleHTTPRequestHandler):
+    def copyfile(self, source, outputfile) -> None:
+        outputfile.write(source.read(20 if self.path.endswith("?cut") else -1))
 
-    def __init__(self, directory: Path) -> None:
-        self.directory, self.installed, self.works = directory, "", {"cu130", "cpu", "built"}
+
+class Site:
+    def __init__(self, directory: Path, url: str) -> None:
+        self.directory = directory
+        self.url = url
 
     def publish(self, index: str, names: list[str], content: str) -> None:
-        (page := self.directory / index / "llama-cpp-python").mkdir(parents=True)
-        (page / "index.html").write_text("".join(f'<a href="{name}#sha256=0">' for name in names))
+        page = self.directory / index / "llama-cpp-python"
+        page.mkdir(parents=True)
+        digest = hashlib.sha256(content.encode()).hexdigest()
+        links = [f'<a href="{name}#sha256={digest}">' for name in names]
+        (page / "index.html").write_text("".join(links))
         for name in names:
             (page / name).write_text(content if name.startswith(START) else "another release")
 
-    def install(self, wheel: Path, **_: bool) -> None:
-        self.installed = wheel.read_text().strip()
-        if self.installed not in self.works:
+    def publish_archive(self, backend: str, libraries: Path, query: str = "") -> Path:
+        path = self.directory / f"{libraries.name}.tar.gz"
+        with tarfile.open(path, "w:gz", compresslevel=1) as archive:
+            archive.add(libraries, libraries.name)
+        digest = hashlib.sha256(path.read_bytes()).hexdigest()
+        target = f"{platform.system()} {platform.machine()} {backend} 0"
+        with script.ARCHIVES.open("a") as pins:
+            print(target, digest, f"{self.url}/{path.name}{query}", file=pins)
+        return path
+
+
+@pytest.fixture
+def site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Site]:
+    monkeypatch.setattr(script, "ARCHIVES", tmp_path / "archives.txt")
+    script.ARCHIVES.touch()
+    with ThreadingHTTPServer(("127.0.0.1", 0), partial(Handler, directory=tmp_path)) as server:
+        threading.Thread(target=server.serve_forever, args=[0.01]).start()
+        yield Site(tmp_path, f"http://127.0.0.1:{server.server_port}")
+        server.shutdown()
+
+
+class Machine:
+    """It has an NVIDIA GPU, and stand-ins for uv and the probe. Wheels say where they came from."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.installed = ""
+        self.libraries: list[str] = []
+        self.works = {"archive", "cu130", "cpu", "built"}
+
+    def install(self, wheel: Path, *_: object, **__: bool) -> None:
+        if wheel.parent.name.startswith("archive"):
+            origin = "archive"
+            with ZipFile(wheel) as files:
+                self.libraries = [name for name in files.namelist() if "/lib/" in name]
+        else:
+            origin = wheel.read_text().strip()
+        if origin not in self.works:
             raise script.Unavailable("it finds no GPU")
+        self.installed = origin
 
     @property
     def builds(self) -> list[str]:
@@ -43,20 +99,22 @@ class Machine:
 
 
 @pytest.fixture
-def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
-    machine, real_open = Machine(tmp_path), script.urlopen
-    write_commands(tmp_path / "bin", {"uv": UV, "c++": ""})
-    machine.publish("pypi", [f"{START}.tar.gz"], "source")
-    pins = script.pinned()[0], [hashlib.sha256(b"source").hexdigest()]
+def machine(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
+    machine = Machine(tmp_path)
+    write_commands(tmp_path / "bin", {"uv": UV, "c++": "", "nvidia-smi": "echo 580.95.05"})
+    write_commands(tmp_path / "llama-b1", {"libllama.so": "", "llama-server": ""})
+    with ZipFile(tmp_path / "binding.zip", "w") as binding:
+        binding.writestr(f"{START}.dist-info/RECORD", "")
+    site.publish("pypi", [f"{START}.tar.gz"], "source")
     changes = {
-        "INDEX": (tmp_path / "index").as_uri(),
-        "PYPI": (tmp_path / "pypi").as_uri(),
+        "INDEX": f"{site.url}/index",
+        "PYPI": f"{site.url}/pypi",
         "UV": str(tmp_path / "bin/uv"),
         "TOOLKITS": (),
-        "pinned": lambda: pins,
+        "pinned": lambda: (RELEASE, [hashlib.sha256(b"source").hexdigest()]),
         "install": machine.install,
         "find_backends": lambda: ["cu130", "cpu"],
-        "urlopen": lambda url, **_: real_open(url + "index.html" * url.endswith("/")),
+        "find_working_release": lambda _: None,
     }
     for name, value in changes.items():
         monkeypatch.setattr(script, name, value)
@@ -65,16 +123,71 @@ def machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Machine:
     return machine
 
 
+def test_the_archive_comes_first_with_its_cuda_runtime(machine: Machine, site: Site) -> None:
+    site.publish("index/cu130", [WHEEL], "cu130")
+    write_commands(site.directory / "cudart", {"libcudart.so.12": ""})
+    site.publish_archive("cuda", site.directory / "llama-b1")
+    site.publish_archive("cuda", site.directory / "cudart")
+    assert (script.main([]), machine.installed) == (0, "archive")
+    assert machine.libraries == ["llama_cpp/lib/libcudart.so.12", "llama_cpp/lib/libllama.so"]
+
+
+@pytest.mark.parametrize("fault", ["wrong hash", "broke off", "status 404", "finds no GPU"])
+def test_a_bad_archive_leads_to_the_wheel(
+    machine: Machine, site: Site, fault: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    site.publish("index/cu130", [WHEEL], "cu130")
+    query = "?cut" if fault == "broke off" else ""
+    archive = site.publish_archive("cuda", site.directory / "llama-b1", query)
+    if fault == "wrong hash":
+        archive.write_bytes(archive.read_bytes() + b"\0")
+    elif fault == "status 404":
+        archive.unlink()
+    elif fault == "finds no GPU":
+        machine.works.remove("archive")
+    assert (script.main([]), machine.installed) == (0, "cu130")
+    assert fault in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("glibc", "driver", "num_files"),
+    [("2.39", "570.86.10", 2), ("2.36", "580.95", 0), ("2.41", "550.54", 0), ("2.41", "", 0)],
+)
+def test_the_cuda_archive_needs_a_new_system_and_driver(
+    glibc: str, driver: str, num_files: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(platform, "system", lambda: "Linux")
+    monkeypatch.setattr(platform, "machine", lambda: "x86_64")
+    monkeypatch.setattr(platform, "libc_ver", lambda: ("glibc", glibc))
+    monkeypatch.setattr(script.hardware, "nvidia_driver", lambda: driver)
+    assert len(script.find_archives("cu130")) == num_files
+
+
 def test_the_wheel_for_the_gpu_is_taken_if_it_works(
-    machine: Machine, capsys: pytest.CaptureFixture[str]
+    machine: Machine, site: Site, capsys: pytest.CaptureFixture[str]
 ) -> None:
     others = ["llama_cpp_python-0.1.0-py3-none-any.whl", f"{START}-py3-none-win_amd64.whl"]
     for backend in ("cu130", "cpu"):
-        machine.publish(f"index/{backend}", [*others, WHEEL], backend)
+        site.publish(f"index/{backend}", [*others, WHEEL], backend)
     assert (script.main([]), machine.installed, capsys.readouterr().out) == (0, "cu130", "")
     machine.works.remove("cu130")
     assert (script.main([]), machine.installed, machine.builds) == (0, "cpu", [])
     assert "on the CPU: for cu130, it finds no GPU" in capsys.readouterr().out
+
+
+def test_a_wheel_with_another_hash_than_its_index_is_refused(machine: Machine, site: Site) -> None:
+    site.publish("index/cpu", [WHEEL], "cpu")
+    (site.directory / "index/cpu/llama-cpp-python" / WHEEL).write_text("cpu\n")
+    assert (script.main([]), machine.installed) == (0, "built")
+
+
+@pytest.mark.parametrize(("installed", "status"), [(RELEASE, 0), ("0.1.0", 1)])
+def test_a_working_gpu_build_is_not_replaced_by_the_cpu_build(
+    machine: Machine, site: Site, installed: str, status: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    site.publish("index/cpu", [WHEEL], "cpu")
+    monkeypatch.setattr(script, "find_working_release", lambda _: installed)
+    assert (script.main([]), machine.installed) == (status, "")
 
 
 def test_without_the_index_it_is_built_once_for_each_backend(
@@ -86,11 +199,11 @@ def test_without_the_index_it_is_built_once_for_each_backend(
     assert "50 %" in said.err
     write_commands(machine.directory / "bin", {"nvcc": ""})
     assert (script.main([]), capsys.readouterr().out) == (0, "")
-    assert ["-DGGML_CUDA=ON" in each for each in machine.builds] == [False, True]
+    assert ["-DGGML_CUDA=ON" in options for options in machine.builds] == [False, True]
 
 
-def test_a_portable_wheel_is_always_built(machine: Machine) -> None:
-    machine.publish("index/cpu", [WHEEL], "cpu")
+def test_a_portable_wheel_is_always_built(machine: Machine, site: Site) -> None:
+    site.publish("index/cpu", [WHEEL], "cpu")
     assert (script.main(["--portable"]), machine.installed) == (0, "built")
     assert "-DGGML_OPENMP=OFF" in machine.builds[0]
 
@@ -103,9 +216,75 @@ def test_a_source_with_another_hash_is_not_built(
     assert "`scripts/install llama.cpp`" in capsys.readouterr().out
 
 
-def test_a_gpu_wheel_that_crashes_on_the_cpu_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    crash = "import os; assert os.environ['CUDA_VISIBLE_DEVICES'] != '-1', 'illegal instruction'"
-    monkeypatch.setattr(script, "_uv_pip", lambda *_: None)
-    monkeypatch.setattr(script, "_PROBE", crash)
-    with pytest.raises(script.Unavailable, match="illegal instruction"):
-        script.install(Path(WHEEL), needs_gpu=True)
+def test_a_gpu_wheel_that_crashes_on_the_cpu_is_not_installed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    commands: list[tuple[str, ...]] = []
+    monkeypatch.setattr(script, "_uv_pip", lambda *arguments: commands.append(arguments))
+    monkeypatch.setattr(script, "PROBE", tmp_path / "probe.py")
+    script.PROBE.write_text(
+        "import os, signal\n"
+        "if os.environ['CUDA_VISIBLE_DEVICES'] == '-1': signal.raise_signal(signal.SIGILL)"
+    )
+    with pytest.raises(script.Unavailable, match="Illegal instruction"):
+        script.install(Path(WHEEL), "cu130", tmp_path, on_gpu=True)
+    assert all("--target" in command for command in commands if WHEEL in command)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", ["metal", "full", "found no GPU", "wrong answers"])
+def test_the_probe_rejects_a_missing_or_wrong_gpu_but_not_a_full_one(
+    state: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    skip_without_card()
+    card = SimulatedCard(
+        tmp_path, 512, computes=state != "wrong answers", is_metal=state == "metal"
+    )
+    for name, value in card.environment().items():
+        monkeypatch.setenv(name, value)
+    if state == "full":
+        card.take(512)
+    elif state == "found no GPU":
+        card.lose()
+    if state in ("metal", "full"):
+        script.probe("vulkan", on_gpu=True)
+    else:
+        with pytest.raises(script.Unavailable, match=state):
+            script.probe("vulkan", on_gpu=True)
+
+
+def copy_with_loadable_backend(target: Path) -> None:
+    """Give the installed libraries the layout of llama.cpp's archives for Linux, in seconds."""
+    shutil.copytree(installed_libraries(), target)
+    if not (target / "libggml-cpu.so.1").exists():
+        return  # They came from such an archive.
+    ggml = ggml_source()
+    command = ["c++", "-shared", "-fPIC", "-DNDEBUG", f"-I{ggml}/include", "-Wl,-rpath,$ORIGIN"]
+    registry = [ggml / "src/ggml-backend-reg.cpp", ggml / "src/ggml-backend-dl.cpp"]
+    options = ["-std=c++17", "-Wl,-soname,libggml.so.1", "-o", "libggml.so.1", "libggml-base.so"]
+    subprocess.run([*command, *registry, *options], cwd=target, check=True)
+    (target / "variant.cpp").write_text(
+        '#include "ggml-cpu.h"\n'
+        'extern "C" void *ggml_backend_init() { return ggml_backend_cpu_reg(); }\n'
+        'extern "C" int ggml_backend_score() { return 1; }\n'
+    )
+    options = ["variant.cpp", "-o", "libggml-cpu-variant.so", "libggml-cpu.so"]
+    subprocess.run([*command, *options], cwd=target, check=True)
+    (target / "libggml.so").unlink()
+    (target / "libggml.so").symlink_to("libggml.so.1")
+
+
+@pytest.mark.slow
+def test_an_archive_with_loadable_backends_runs_a_model(site: Site, tmp_path: Path) -> None:
+    skip_without_card()
+    copy_with_loadable_backend(tmp_path / "llama-b1")
+    site.publish_archive("cpu", tmp_path / "llama-b1")
+    scratch = tmp_path / "scratch"
+    scratch.mkdir()
+    with ZipFile(script.repack(script.find_archives("cpu"), scratch)) as wheel:
+        wheel.extractall(tmp_path / "packages")
+    script.probe("cpu", on_gpu=False, packages=tmp_path / "packages")
+    for backend in tmp_path.glob("packages/llama_cpp/lib/libggml-cpu-*.so"):
+        backend.unlink()
+    with pytest.raises(script.Unavailable, match="no backend that runs on this CPU"):
+        script.probe("cpu", on_gpu=False, packages=tmp_path / "packages")

@@ -9,7 +9,7 @@ import os
 import re
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from contextvars import ContextVar
 from types import SimpleNamespace
 from typing import Any
@@ -24,6 +24,7 @@ log = logging.getLogger("pxd.executors")
 
 llama: Any = llama_cpp
 ggml: Any = SimpleNamespace()
+LIBRARY_DIRECTORY = llama._base_path
 
 _POINTER = ctypes.c_void_p
 _SIZE = ctypes.c_size_t
@@ -100,8 +101,9 @@ declare("ggml_backend_dev_get", _POINTER, _SIZE)
 declare("ggml_backend_dev_type", ctypes.c_int, _POINTER)
 declare("ggml_backend_dev_memory", None, _POINTER, ctypes.POINTER(_SIZE), ctypes.POINTER(_SIZE))
 declare("ggml_threadpool_params_init", None, ctypes.POINTER(ThreadPoolParams), ctypes.c_int)
-declare("ggml_threadpool_new", _POINTER, ctypes.POINTER(ThreadPoolParams))
-declare("ggml_threadpool_free", None, _POINTER)
+declare("ggml_backend_load_all_from_path", None, ctypes.c_char_p)
+declare("ggml_backend_reg_by_name", _POINTER, ctypes.c_char_p)
+declare("ggml_backend_reg_get_proc_address", _POINTER, _POINTER, ctypes.c_char_p)
 attach_thread_pool = declare("llama_attach_threadpool", None, _POINTER, _POINTER, _POINTER)
 declare("ggml_set_output", None, _POINTER)
 declare("ggml_set_input", None, _POINTER)
@@ -247,6 +249,32 @@ def _on_abort(message: bytes) -> None:
     log.error("%s", format_abort_message(message))
 
 
+def _load_backends() -> None:
+    """Load the backends of a build that does not link them, as llama.cpp's archives for Linux."""
+    # Its own CUDA libraries go before those on the search path, and cublasLt before cublas.
+    for path in sorted(LIBRARY_DIRECTORY.glob("libcu*"), reverse=True):
+        ctypes.CDLL(path)
+    ggml.ggml_backend_load_all_from_path(bytes(LIBRARY_DIRECTORY))
+    if not ggml.ggml_backend_reg_by_name(b"CPU"):
+        raise ImportError(f"{LIBRARY_DIRECTORY} has no backend that runs on this CPU")
+    # With a second reference, a forked child unregisters a GPU without running its destructors.
+    for path in LIBRARY_DIRECTORY.glob("libggml-*.so"):
+        with suppress(OSError):  # It was not loaded.
+            ctypes.CDLL(path, os.RTLD_NOLOAD)
+
+
+def _declare_for_cpu(name: str, result: Any, *arguments: Any) -> None:
+    """Add a function of the CPU backend to `ggml`."""
+    registry = ggml.ggml_backend_reg_by_name(b"CPU")
+    address = ggml.ggml_backend_reg_get_proc_address(registry, name.encode())
+    setattr(ggml, name, ctypes.CFUNCTYPE(result, *arguments)(address))
+
+
 declare("ggml_set_abort_callback", _POINTER, AbortCallback)(_on_abort)
 llama.llama_log_set(on_log, None)
+if not ggml.ggml_backend_reg_by_name(b"CPU"):
+    _load_backends()
 llama.llama_backend_init()
+_declare_for_cpu("ggml_threadpool_new", _POINTER, ctypes.POINTER(ThreadPoolParams))
+_declare_for_cpu("ggml_threadpool_free", None, _POINTER)
+_declare_for_cpu("ggml_backend_set_n_threads", None, _POINTER, ctypes.c_int)

@@ -49,7 +49,6 @@ class _InitParams(ctypes.Structure):
 declare("ggml_backend_dev_get_props", None, _POINTER, ctypes.POINTER(_Properties))
 declare("ggml_backend_dev_by_type", _POINTER, _INT)
 declare("ggml_backend_dev_init", _POINTER, _POINTER, _TEXT)
-declare("ggml_backend_cpu_set_n_threads", None, _POINTER, _INT)
 declare("ggml_init", _POINTER, _InitParams)
 declare("ggml_free", None, _POINTER)
 declare("ggml_new_tensor_2d", _POINTER, _POINTER, _INT, ctypes.c_int64, ctypes.c_int64)
@@ -97,7 +96,7 @@ def measure() -> Device:
     if not backend:
         raise ExecutorError(f"it cannot start {initial.name.decode()}")
     if not gpus:
-        ggml.ggml_backend_cpu_set_n_threads(backend, count_cores())
+        ggml.ggml_backend_set_n_threads(backend, count_cores())
     with ExitStack() as buffers:
 
         def make_matmul(rows: int, inputs: int, outputs: int, dtype: str) -> Callable[[], None]:
