@@ -35,7 +35,7 @@ PROGRESS_INTERVAL = 2
 """The min blocks between a progress checkpoint and the checkpoint before it."""
 PROMPT_PROGRESS_RATIO = 4
 """Within a prompt, the KV since then must also be one part in this many of a checkpoint's size. The
-device waits for each copy, which then takes about a twentieth of its time."""
+device waits for each copy."""
 WHOLE_PROGRESS_RATIO = 64
 """A sequence that is copied whole must also have grown by one part in this many."""
 MILESTONE_STATES = 8

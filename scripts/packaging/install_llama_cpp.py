@@ -22,22 +22,24 @@ import tarfile
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from http.client import HTTPException, HTTPResponse, IncompleteRead
 from importlib import metadata
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
+from urllib.error import HTTPError
 from urllib.parse import unquote, urljoin, urlsplit
+from urllib.request import urlopen
 from zipfile import ZipFile
 
-import httpx
 from packaging.tags import parse_tag, sys_tags
 from packaging.version import Version
 from tqdm import tqdm
 
 from pxd.cluster.records import LLAMA_CPP
 from pxd.executors.client.environments import resolve_worker_python
-from pxd.executors.client.gpu_visibility import device_environment
-from pxd.executors.client.unusable_gpu import detect_gpu_vendor, is_gpu_full
+from pxd.executors.client.gpu_visibility import are_all_gpus_hidden, device_environment
+from pxd.executors.client.unusable_gpu import detect_gpu_vendor
 from pxd.machine import hardware
 
 PINS = Path(__file__).with_name("constraints.txt")
@@ -54,6 +56,11 @@ UV = str(Path(sys.executable).with_name("uv"))
 TOOLKITS = ("/usr/local/cuda/bin", "/opt/rocm/bin")
 _GGML_NAMES = {"cu125": "cuda", "cu130": "cuda", "rocm72": "hip"}
 _COMPILERS = {"cuda": "nvcc", "hip": "hipcc", "vulkan": "glslc"}
+_GPU_FULL = re.compile(
+    "out of memory|no memory left|insufficient memory|OutOfDeviceMemory|resource allocation failed"
+    r"|(unable|failed) to allocate [^\n]*buffer",
+    re.IGNORECASE,
+)
 
 
 class RemoteFile(NamedTuple):
@@ -68,6 +75,10 @@ class RemoteFile(NamedTuple):
 
 class Unavailable(Exception):
     """Says why a backend cannot be had in one way."""
+
+
+class BrokenDownload(Unavailable):
+    """Another attempt may well succeed."""
 
 
 def say(text: str) -> None:
@@ -131,29 +142,29 @@ def cache_of(backend: str, *, portable: bool) -> Path:
 
 
 @contextmanager
-def _get(url: str, connect_s: float) -> Iterator[httpx.Response]:
-    """Stream a response. Raises `Unavailable`, also for an error while its body is read."""
+def _get(url: str, timeout_s: float) -> Iterator[HTTPResponse]:
+    """Open a URL. Raises `Unavailable`, also for an error while its body is read."""
     host = urlsplit(url).netloc
-    timeout = httpx.Timeout(READ_S, connect=connect_s)
-    tls = httpx.create_ssl_context()
-    tls.load_default_certs()  # A company's proxy has its own authority.
     try:
-        with httpx.stream("GET", url, timeout=timeout, verify=tls, follow_redirects=True) as reply:
-            if not reply.is_success:
-                raise Unavailable(f"{host} answers with status {reply.status_code}")
-            try:
-                yield reply
-            except httpx.HTTPError as error:
-                raise Unavailable(f"the download from {host} broke off") from error
-    except httpx.HTTPError as error:
+        response = urlopen(url, timeout=timeout_s)
+    except HTTPError as error:
+        error.close()
+        raise Unavailable(f"{host} answers with status {error.code}") from error
+    except (OSError, HTTPException) as error:
         raise Unavailable(f"{host} cannot be reached") from error
+    with response:
+        try:
+            yield response
+        except (OSError, HTTPException) as error:
+            cause = getattr(error, "strerror", None) or "no more data came"
+            raise BrokenDownload(f"the download from {host} broke off ({cause})") from error
 
 
-def find_in_index(index: str, suffix: str, connect_s: float) -> RemoteFile:
+def find_in_index(index: str, suffix: str, timeout_s: float) -> RemoteFile:
     """Find the pinned release's source or this platform's wheel. Raises `Unavailable`."""
     page = f"{index}/llama-cpp-python/"
     start = f"llama_cpp_python-{pinned()[0]}"
-    with _get(page, connect_s) as response:
+    with _get(page, timeout_s) as response:
         links = re.findall(r'href="([^"]+)"', response.read().decode(errors="replace"))
     for link in links:
         file = RemoteFile(urljoin(page, link), re.findall(r"#sha256=(\w+)", link))
@@ -163,17 +174,18 @@ def find_in_index(index: str, suffix: str, connect_s: float) -> RemoteFile:
     raise Unavailable(f"{urlsplit(index).netloc} does not have it for this platform")
 
 
-def download(file: RemoteFile, directory: Path, connect_s: float = READ_S) -> Path:
+def download(file: RemoteFile, directory: Path) -> Path:
     """Fetch a file into `directory`, and check its hash. Raises `Unavailable`."""
     if not file.digests:
         raise Unavailable(f"the index names no hash for {file.name}")
     path = directory / file.name
-    with _get(file.url, connect_s) as response, path.open("wb") as output:
+    with _get(file.url, READ_S) as response, path.open("wb") as output:
         say(f"fetching {file.name}")
-        size = int(response.headers.get("Content-Length", 0))
-        with tqdm(total=size, unit="B", unit_scale=True, mininterval=0.5) as progress:
-            for chunk in response.iter_bytes():
+        with tqdm(total=response.length, unit="B", unit_scale=True, mininterval=0.5) as progress:
+            while chunk := response.read(1 << 16):
                 progress.update(output.write(chunk))
+        if response.length:
+            raise IncompleteRead(b"")
     if _sha256(path).hex() not in file.digests:
         raise Unavailable(f"{file.name} has the wrong hash")
     return path
@@ -197,8 +209,10 @@ def _build_command(source: Path, directory: Path) -> list[str]:
 
 def repack(archives: list[RemoteFile], directory: Path) -> Path:
     """Make a wheel of the binding's Python and the archives' libraries. Raises `Unavailable`."""
+    with _get(archives[0].url, CONNECT_S):
+        pass  # An unreachable host must not cost the download's longer timeout.
     for file in archives:
-        with tarfile.open(download(file, directory, CONNECT_S)) as archive:
+        with tarfile.open(download(file, directory)) as archive:
             # It has the pinned hash, so its paths can be trusted.
             archive.extraction_filter = lambda member, _: member
             archive.extractall(directory / "unpacked")
@@ -282,7 +296,7 @@ def probe(backend: str, *, on_gpu: bool, packages: Path | None = None) -> None:
         if done.returncode == 0:
             continue
         errors = done.stderr.decode(errors="replace").strip()
-        if gpu is not None and (is_gpu_full(errors) or "failed to allocate" in errors):
+        if done.stdout.splitlines()[-1:] == [b"found a GPU"] and _GPU_FULL.search(errors):
             say("llama.cpp finds the GPU, which is too full for a test")
             continue
         why = errors.rpartition("\n")[2][-300:]
@@ -314,9 +328,11 @@ def add(backend: str, *, portable: bool, may_build: bool) -> None:
     def compile_wheel(directory: Path) -> Path:
         return build(backend, directory, cache / "build.log", portable=portable)
 
-    reasons = []
+    failures: list[Exception] = []
     with (cache / "lock").open("w") as lock, ThreadPoolExecutor() as pool:
         fcntl.flock(lock, fcntl.LOCK_EX)
+        for leftover in cache.glob(".scratch*"):  # of a run that was killed
+            shutil.rmtree(leftover)
         sources = [Source("own build", cache / "built", compile_wheel if may_build else None)]
         # Prebuilt ones need libraries that other machines may lack, such as OpenMP's.
         if not portable:
@@ -325,7 +341,7 @@ def add(backend: str, *, portable: bool, may_build: bool) -> None:
             wheel = next(source.cache.glob("*.whl"), None)
             try:
                 # /tmp may be too small for CUDA's libraries, or forbid running them.
-                with TemporaryDirectory(dir=cache, prefix=".") as scratch:
+                with TemporaryDirectory(dir=cache, prefix=".scratch") as scratch:
                     if wheel is None:
                         if source.make_wheel is None:
                             continue
@@ -336,10 +352,12 @@ def add(backend: str, *, portable: bool, may_build: bool) -> None:
                     install(wheel, backend, Path(scratch), on_gpu=backend != "cpu" and not portable)
             except (Unavailable, OSError, EOFError, tarfile.TarError) as error:
                 say(f"llama.cpp for {backend} ({source.name}): {error}")
-                reasons.append(str(error))
-            else:
-                return
-    raise Unavailable(", and ".join(dict.fromkeys(reasons)))
+                failures.append(error)
+                continue
+            if any(isinstance(failure, BrokenDownload) for failure in failures):
+                print("The download of a better llama.cpp broke off. `pxd update` tries again.")
+            return
+    raise Unavailable(", and ".join(dict.fromkeys(map(str, failures))))
 
 
 def _prebuilt_sources(backend: str, cache: Path, pool: ThreadPoolExecutor) -> Iterator[Source]:
@@ -348,7 +366,7 @@ def _prebuilt_sources(backend: str, cache: Path, pool: ThreadPoolExecutor) -> It
     if archives := find_archives(backend):
         directory = cache / f"archive-{archives[0].digests[0][:12]}"
         yield Source("its makers' archive", directory, lambda scratch: repack(archives, scratch))
-    yield Source("wheel", cache / "fetched", lambda scratch: download(listed.result(), scratch))
+    yield Source("wheel", cache / "index", lambda scratch: download(listed.result(), scratch))
 
 
 def find_working_release(backend: str) -> str | None:
@@ -358,7 +376,9 @@ def find_working_release(backend: str) -> str | None:
         library = f"libggml-{ggml_name(backend)}"
         if not any(file.name.startswith(library) for file in installed.files or ()):
             return None
-        probe(backend, on_gpu=backend != "cpu")
+        # After an update of the driver, the GPU is away only until the machine restarts.
+        lacks_driver = ggml_name(backend) == "cuda" and not hardware.nvidia_driver()
+        probe(backend, on_gpu=not (backend == "cpu" or lacks_driver or are_all_gpus_hidden()))
     except (metadata.PackageNotFoundError, Unavailable):
         return None
     return installed.version

@@ -146,7 +146,9 @@ def test_a_bad_archive_leads_to_the_wheel(
     elif fault == "finds no GPU":
         machine.works.remove("archive")
     assert (script.main([]), machine.installed) == (0, "cu130")
-    assert fault in capsys.readouterr().err
+    said = capsys.readouterr()
+    assert fault in said.err
+    assert ("tries again" in said.out) == (fault == "broke off")
 
 
 @pytest.mark.parametrize(
