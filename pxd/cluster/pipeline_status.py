@@ -14,7 +14,7 @@ from pxd.cluster.causes import MAX_CAUSE_ITEMS, StageCondition, StageStatus
 from pxd.cluster.missing_links import find_unreachable
 from pxd.cluster.plan_acceptance import Members as Members
 from pxd.cluster.plans import ModelPlan, PipelinePlan, RankPlan, StagePlan
-from pxd.cluster.records import NodeRecord, StageReport
+from pxd.cluster.records import LOST_DRAFTER, NodeRecord, StageReport
 from pxd.scheduler.capabilities import Capabilities, lowest_limit
 
 _LOST_STATES = ("dead", "left", "drained", "unlinked")
@@ -37,6 +37,8 @@ class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Combined over all ranks, within the nodes' `--max-requests`. Empty unless ready."""
     warning: str
     """What looks wrong with the model, although it serves."""
+    why_no_drafter: str
+    """Empty if the last stage runs one. Valid only while ready."""
 
     @property
     def has_failed(self) -> bool:
@@ -177,7 +179,15 @@ def pipeline_status(
         ],
         capabilities=_combine_capabilities(reports, pipeline, members) if ready else Capabilities(),
         warning="; ".join(warnings) if ready else "",
+        why_no_drafter=why_no_drafter(stages[-1].reports[0]) if ready else "",
     )
+
+
+def why_no_drafter(report: StageReport) -> str:
+    if report.capabilities.has_mtp and LOST_DRAFTER not in report.fast_paths:
+        return ""
+    reasons = (path.reason for path in report.fast_paths if path.name == "mtp" and path.reason)
+    return next(reasons, "it was pulled without one that its engine can read")
 
 
 def may_keep_kv(pipeline: PipelinePlan, status: PipelineStatus, members: Members) -> bool:

@@ -38,12 +38,12 @@ def storable_layers(record: NodeRecord, model: str, cost: ModelCost) -> int | No
     room = disk_budget(record, stored.revision if stored else "")
     budget_bytes = USABLE_SHARE * (room + (stored.managed_bytes if stored else 0))
     vision_bytes = cost.vision.weight_bytes if cost.vision else 0
-    extra_bytes = cost.lazy_bytes + vision_bytes + cost.draft_file_bytes
+    extra_bytes = cost.lazy_bytes + vision_bytes
     if not cost.layers or cost.total_bytes + extra_bytes <= budget_bytes:
         return None
     sizes = list(cost.layer_bytes)
     sizes[0] += cost.embedding_bytes + cost.lazy_bytes + vision_bytes
-    sizes[-1] += cost.lm_head_bytes + cost.mtp_bytes + cost.draft_file_bytes
+    sizes[-1] += cost.lm_head_bytes + cost.mtp_bytes
     # Start with the longest range that is on disk already. Add a layer as long as every range of
     # that length fits.
     num_layers = (

@@ -69,7 +69,8 @@ def _scan_stamps(directory: Path, *, is_top: bool = True) -> Iterator[tuple[str,
     own."""
     with os.scandir(directory) as entries:
         for entry in entries:
-            yield entry.path, file_stamp(entry.stat())
+            if stamp := stamp_of(Path(entry)):  # The link to a draft file may lead nowhere.
+                yield entry.path, stamp
             if entry.is_symlink():
                 yield entry.path, file_stamp(entry.stat(follow_symlinks=False))
             if is_top and entry.name.endswith(_READ_FOLDERS) and entry.is_dir():

@@ -65,8 +65,7 @@ class Checker:
         self._passes: defaultdict[Blob, _Pass] = defaultdict(_Pass)
         self._watched: set[str] = set()
 
-    def attempts(self, revision: str) -> list[Attempt]:
-        blobs = self._disk.blobs_of(revision)
+    def attempts(self, blobs: list[Blob]) -> list[Attempt]:
         return [self._passes[blob].attempt for blob in blobs if blob in self._passes]
 
     def proven_fraction(self, revision: str) -> float:
@@ -130,10 +129,11 @@ class Checker:
             held.missing_bytes and not held.problem for held in copies
         )
         for blob in unproven:
+            use_hub = has_arrived and not copy.manifest.draft[blob.file.sha256]
             await self._sources.learn_proof(blob, offers)
             async with self._passes[blob].lock:
                 if proof_state([blob]) != "proven" and self._has_most(blob, offers):
-                    await self._prove(blob, files[blob.file.sha256], offers, use_hub=has_arrived)
+                    await self._prove(blob, files[blob.file.sha256], offers, use_hub=use_hub)
 
     def _has_most(self, blob: Blob, offers: Offers) -> bool:
         mine = blob.present.bit_count(), self._cluster.me

@@ -10,6 +10,7 @@ from itertools import accumulate
 import msgspec
 from msgspec.structs import replace
 
+from pxd.cluster.model_entry import Phase
 from pxd.cluster.partial_copies import copies_of, find_fallback
 from pxd.cluster.records import (
     MAX_COPY_PROBLEM,
@@ -109,6 +110,7 @@ class Inventory:
             if copy.name and revision not in named:
                 listed.append((copy.name, revision))
 
+        updates = {entry.next for entry in situation.entries if entry.phase == Phase.FETCHING}
         models = []
         counted: set[tuple[str, Blob]] = set()
         for name, revision in sorted(listed, key=lambda item: item[0] not in planned):
@@ -121,25 +123,29 @@ class Inventory:
             chunks = Chunks({blob.file.sha256: blob.present for blob in blobs})
             wants = (want for want in decision.wants if want.revision == revision)
             needs = (want for want in wants if want.priority < Priority.STANDBY)
+            missing = union(map(holdings.missing, needs))
+            awaits_draft = revision in updates and bool(missing & holdings.draft_of(revision))
             model = replace(
-                self._describe(revision, holdings),
+                self._describe(revision, holdings, awaits_draft=awaits_draft),
                 name=name,
                 is_fallback=(name, revision) in fallbacks,
-                proof=proof_state(blobs),
+                proof=proof_state(self._disk.required_blobs(revision)),
                 problem=problems.get(revision, "")[:MAX_COPY_PROBLEM],
                 managed_bytes=space.used_bytes(blob.own_path for blob in unshared),
                 external_bytes=sum(blob.file.size for blob in unshared if blob.is_borrowed),
                 spare_bytes=(spare & chunks).num_bytes,
-                missing_bytes=union(map(holdings.missing, needs)).num_bytes,
+                missing_bytes=missing.num_bytes,
             )
             spare -= chunks
             models.append(model)
         return [self._withdraw_tools(model) for model in (*models, describe_demo())]
 
-    def _describe(self, revision: str, holdings: Holdings) -> ModelOnDisk:
+    def _describe(self, revision: str, holdings: Holdings, *, awaits_draft: bool) -> ModelOnDisk:
         if (view := self._disk.views.get(revision)) is None:
             return ModelOnDisk("", revision)
-        ranges = view.layout.layer_ranges(holdings.present)
+        # An update lists its last layer after its draft file, so the old files serve until then.
+        layers = view.layout.layers[:-1] if awaits_draft else view.layout.layers
+        ranges = view.layout._replace(layers=layers).layer_ranges(holdings.present)
         longest = sorted(ranges, key=lambda layers: layers[0] - layers[1])[:MAX_LAYER_RUNS]
         return replace(
             view.summary,

@@ -73,7 +73,8 @@ def _view_whole_copy(
         return None
     if holdings.has_lost_files(revision) and want not in store.sync.attempts:
         return view(state="failed", reason=str(store.sync.explain_missing(want)))
-    if not copy.manifest.all_chunks <= holdings.present or want in store.sync.attempts:
+    expected = copy.manifest.all_chunks - holdings.given_up(want)
+    if not expected <= holdings.present or want in store.sync.attempts:
         attempt = store.sync.attempts.get(want, Attempt())
         done, total = store.measure(want)
         if attempt.problem:
@@ -82,7 +83,7 @@ def _view_whole_copy(
     # Requests find a model by the node's record, so a pull ends only once that shows it.
     published = copies_of(revision, [cluster.record]).get(cluster.me)
     is_listed = published is None or published.is_whole
-    if proof_state(store.disk.blobs_of(revision)) != "proven" or not is_listed:
+    if proof_state(store.disk.required_blobs(revision)) != "proven" or not is_listed:
         fraction = store.checker.proven_fraction(revision)
         return view(state="fetching", progress=fraction, reason=CHECKING_WEIGHTS)
     return None

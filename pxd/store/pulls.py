@@ -235,7 +235,7 @@ class Pulls:
             await request.check(name, revision)
             # The user may have overwritten the old files, and then there is no way back to them.
             old = self._cluster.model_settings.entry_of(name)
-            for blob in self._disk.blobs_of(old.current if old else ""):
+            for blob in self._disk.required_blobs(old.current if old else ""):
                 await in_thread(blob.verify)
             await self._sync.scan()
             await self._move_name(name, source, revision, request)
@@ -274,7 +274,9 @@ class Pulls:
     async def _keep_whole(self, name: str, revision: str, request: Request) -> None:
         """Have this node keep all files. A split model that does not fit stays split."""
         await self._sync.scan()
-        needed = self._disk.holdings().missing(Want(Priority.PULL, name, revision, "all")).num_bytes
+        holdings = self._disk.holdings()
+        missing = holdings.missing(Want(Priority.PULL, name, revision, "all"))
+        needed = (missing - holdings.draft_of(revision)).num_bytes
         room = disk_budget(self._cluster.record, revision)
         if needed <= room:
             await self._sync.change_disk(self._set_whole, [revision], True)

@@ -208,9 +208,14 @@ class Store:
 
         def verify() -> None:
             for blob in blobs:
-                blob.verify(on_read)
-                if reread:
-                    blob.scrub(on_read)
+                try:
+                    blob.verify(on_read)
+                    if reread:
+                        blob.scrub(on_read)
+                except OSError as error:
+                    if blob in self.disk.required_blobs(revision):
+                        raise
+                    log.warning("a draft file cannot be read: %s", error)
 
         try:
             await in_thread(verify)
@@ -242,12 +247,15 @@ class Store:
         holdings = self.disk.holdings()
         holdings = holdings._replace(present=holdings.present & present_before)
         blobs = self.disk.blobs_of(want.revision)
-        proof = proof_state(blobs)
-        if not holdings.satisfies(want) or not all(blob.is_verified for blob in blobs):
+        required = self.disk.required_blobs(want.revision)
+        proof = proof_state(required)
+        if not holdings.satisfies(want) or not all(blob.is_verified for blob in required):
             return None
         # A stage may serve before the proof. What is made of all files would keep their damage.
         if (want.part, proof) in (("layers", "refuted"), ("all", "refuted"), ("all", "unproven")):
             return None
+        if not holdings.draft_of(want.revision) <= holdings.present:
+            blobs = required
         return await in_thread(StageFiles, self.disk.view_directory(want.revision), blobs)
 
     def _report_wait(self, want: Want, progress: Progress) -> None:
@@ -259,12 +267,13 @@ class Store:
         step = attempt.step
         if done == total and (problem := self.proof_problem(want.revision)):
             raise ModelError(problem)
-        if proof_state(self.disk.blobs_of(want.revision)) == "refuted":
+        if proof_state(self.disk.required_blobs(want.revision)) == "refuted":
             step = REPAIRING
         progress("fetch", done / total if want.revision in self.disk.views else 0.0, step)
 
     def proof_problem(self, revision: str) -> str:
-        return next(filter(None, (work.problem for work in self.checker.attempts(revision))), "")
+        attempts = self.checker.attempts(self.disk.required_blobs(revision))
+        return next(filter(None, (work.problem for work in attempts)), "")
 
     def measure(self, want: Want) -> tuple[int, int]:
         """Return the bytes of a want that are here, and all its bytes: at least 1."""
@@ -278,8 +287,9 @@ class Store:
     def retry_now(self, revision: str) -> None:
         """Forget past failures, because a user has asked again."""
         fetches = [work for want, work in self.sync.attempts.items() if want.revision == revision]
-        for attempt in (*fetches, *self.checker.attempts(revision)):
+        for attempt in (*fetches, *self.checker.attempts(self.disk.blobs_of(revision))):
             attempt.advance("")
+        self.disk.without_draft = {key for key in self.disk.without_draft if key[0] != revision}
         self.sync.wake()
 
     def withdraw_tools(self, revision: str) -> None:

@@ -296,8 +296,21 @@ class Sync:
                 level = logging.INFO if want.priority == Priority.SUCCESSOR else logging.WARNING
                 log.log(level, "fetching %s will be retried: %s", want.model, error)
             attempt.fail(error)
+            self._give_up_draft(want, attempt)
         del self._turns[want.model]
         self.wake()
+
+    def _give_up_draft(self, want: Want, attempt: Attempt) -> None:
+        """End a failing want that lacks only its draft file, until the next pull or start."""
+        holdings = self._disk.holdings()
+        missing = holdings.missing(want)
+        # Requests wait for metadata and stages, so only a pull outlasts an outage of the hub.
+        failure = attempt.problem if want.priority == Priority.PULL else attempt.lasting_error
+        is_final = failure or want.priority == Priority.METADATA
+        if is_final and missing and missing <= holdings.draft_of(want.revision):
+            log.warning("%s goes without its draft file: %s", want.model, attempt.error)
+            self._disk.without_draft = self._disk.without_draft | {(want.revision, want.priority)}
+            attempt.advance("")
 
     async def _fetch(self, turn: _Turn, attempt: Attempt) -> None:
         disk = self._disk

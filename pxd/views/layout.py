@@ -3,7 +3,6 @@
 from collections.abc import Iterator, Sequence
 
 from pxd.api_types.operations import LayoutView
-from pxd.cluster.records import LOST_DRAFTER, FastPath
 from pxd.planning.layout import layout_on
 from pxd.planning.model import Layout, Placement
 from pxd.planning.result import PlanInputs
@@ -51,14 +50,13 @@ def _list_missing(layout: Layout, wanted: Layout) -> Iterator[str]:
         yield "full passes for long prompts"
 
 
-def explain_drafts(capabilities: Capabilities, last_stage: Sequence[FastPath]) -> str:
+def explain_drafts(capabilities: Capabilities, why_no_drafter: str) -> str:
     """Say where a pipeline's draft tokens come from."""
     if not capabilities.can_rollback:
         return "none, as its engine cannot undo them"
-    if capabilities.has_mtp and LOST_DRAFTER not in last_stage:
-        return "from its drafter, and by prompt lookup"
-    reasons = (path.reason for path in last_stage if path.name == "mtp")
-    return "no drafter runs; " + next(reasons, "it was pulled without one that its engine can read")
+    if why_no_drafter:
+        return f"no drafter runs; {why_no_drafter}"
+    return "from its drafter, and by prompt lookup"
 
 
 def format_layout(view: LayoutView) -> str:

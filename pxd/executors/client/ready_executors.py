@@ -30,7 +30,7 @@ from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription
 from pxd.machine import hardware
 from pxd.models.containment import model_paths
 from pxd.models.file_patterns import metadata_files
-from pxd.models.gguf.directory import is_gguf
+from pxd.models.gguf.directory import DRAFT_FILE, is_gguf
 from pxd.views.causes import NO_EXECUTOR
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
@@ -55,6 +55,8 @@ def _read_inodes(model: Path) -> Inodes:
 def _digest_files(model: Path) -> str:
     """Identify a view by its path, which has the revision, and by the JSON that pxd generates."""
     digest = sha256(os.fsencode(model))
+    if os.path.exists(model / DRAFT_FILE):  # It may come later.
+        digest.update(DRAFT_FILE.encode())
     for path in metadata_files(model):
         if not path.is_symlink():
             digest.update(path.read_bytes())

@@ -65,7 +65,7 @@ from pxd.executors.protocol import (
     Progress,
 )
 from pxd.models.formats.gguf import GgufHeader
-from pxd.models.gguf.directory import WEIGHTS, lazy_table_bytes, read_model_header
+from pxd.models.gguf.directory import DRAFT_FILE, WEIGHTS, lazy_table_bytes, read_model_header
 from pxd.models.gguf.projector import Projector
 
 
@@ -130,7 +130,12 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         if has_mtp:
             stage = stage_with_mtp
     drafter = DraftModel(path, options, spec.start)
-    draft_cost = drafter.measure(simulated, layer_sizes) if is_last and not mtp_head_bytes else None
+    draft_cost = None
+    if is_last and not mtp_head_bytes:
+        if DRAFT_FILE in files.incomplete_tensors:
+            record_fast_path("mtp", "its draft file is missing or damaged; pull and load it again")
+        else:
+            draft_cost = drafter.measure(simulated, layer_sizes)
 
     source = sorted(path.glob(WEIGHTS)) if stage is header else stage
     host_layers = spec.host_layers + 1 if has_mtp_on_host else spec.host_layers

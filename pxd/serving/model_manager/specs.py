@@ -45,6 +45,7 @@ class DescribedModel(NamedTuple):
     description: ModelDescription
     cost: ModelCost
     vision: Vision | None
+    has_draft: bool = False
 
 
 class ModelSpecs:
@@ -74,10 +75,12 @@ class ModelSpecs:
         path = await self._store.metadata(name, revision)
         async with self._describe_lock:
             model = self._described.get(name)
-            if model is None or model.revision != revision:
+            holdings = self._store.disk.holdings()
+            has_draft = bool(holdings.draft_of(revision) & holdings.present)
+            if model is None or (model.revision, model.has_draft) != (revision, has_draft):
                 with self._store.show_status(name, "testing whether it runs here"):
                     model = await self._describe_files(name, path, revision)
-                    self._described[name] = model
+                    self._described[name] = model._replace(has_draft=has_draft)
             return model
 
     async def check(self, name: str, revision: str = "") -> DescribedModel | None:

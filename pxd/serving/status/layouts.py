@@ -27,9 +27,7 @@ def describe_loaded_layouts(model: ModelPlan, members: Members) -> list[LayoutVi
             wanted = wanted_layout(inputs, pipeline.placement, host_layers, context)
             wanted = replace(wanted, draft_bytes=0)  # `drafts` says why there is none.
             view = make_layout_view(inputs, pipeline.placement, wanted, stages, context, requests)
-            last = pipeline.stages[-1]
-            report = stage_report(members[last.node].record, pipeline.id, last.device)
-            drafts = explain_drafts(status.capabilities, report.fast_paths if report else ())
+            drafts = explain_drafts(status.capabilities, status.why_no_drafter)
             views.append(replace(view, drafts=drafts))
     return views
 

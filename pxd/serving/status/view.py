@@ -29,7 +29,7 @@ from pxd.cluster.drained_nodes import find_models_blocking_drain
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.missing_links import find_unreachable
 from pxd.cluster.model_status import ModelStatus, model_status
-from pxd.cluster.pipeline_status import Members, head_report, pipeline_status, stage_report
+from pxd.cluster.pipeline_status import Members, head_report, pipeline_status
 from pxd.cluster.plans import (
     GroupingPlan,
     ModelPlan,
@@ -37,7 +37,7 @@ from pxd.cluster.plans import (
     Plan,
     StagePlan,
 )
-from pxd.cluster.records import LOST_DRAFTER, KvUsage, NodeRecord, device_labels
+from pxd.cluster.records import KvUsage, NodeRecord, device_labels
 from pxd.control.inputs import (
     timed_all_reduce_s,
 )
@@ -405,10 +405,8 @@ def _explain_exclusion_by_fixed_layers(plan: Plan | None, node: str) -> list[str
 def _speculation_view(model: ModelPlan, members: Members) -> SpeculationView | None:
     for pipeline in model.pipelines:
         head = head_report(pipeline, members)
-        has_mtp = pipeline_status(pipeline, members).capabilities.has_mtp
-        last = pipeline.stages[-1]
-        if has_mtp and (tail := stage_report(members[last.node].record, pipeline.id, last.device)):
-            has_mtp = LOST_DRAFTER not in tail.fast_paths
+        status = pipeline_status(pipeline, members)
+        has_mtp = status.is_ready and not status.why_no_drafter
         if head is not None and (has_mtp or head.tokens_per_step > 1):
             return SpeculationView(tokens_per_step=round(head.tokens_per_step, 2), mtp=has_mtp)
     return None

@@ -14,6 +14,7 @@ import msgspec
 from pxd.cluster.model_entry import ModelEntry
 from pxd.models.errors import ModelError
 from pxd.models.file_patterns import MAX_FILES, MAX_METADATA_BYTES
+from pxd.models.gguf.directory import DRAFT_FILE
 from pxd.store.core.chunks import CHUNK_BYTES, Chunks, mask_of_bytes, runs_of, union
 from pxd.units import cdiv
 
@@ -97,6 +98,12 @@ class Manifest(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     def metadata(self) -> Chunks:
         """The small files, and the headers of the weights."""
         return Chunks({file.sha256: file.header_chunks for file in self.files})
+
+    @cached_property
+    def draft(self) -> Chunks:
+        """The draft file. It is in no `Layout`, as the model is complete without it."""
+        others = {file.sha256: file.all_chunks for file in self.files if file.name != DRAFT_FILE}
+        return self.all_chunks - Chunks(others)
 
     @property
     def hub_paths(self) -> dict[str, str]:

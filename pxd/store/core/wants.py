@@ -60,6 +60,8 @@ class Holdings(NamedTuple):
     """What is present in other programs' files."""
     lost: Chunks
     """What was there, until their owner changed or deleted them."""
+    without_draft: Collection[tuple[str, Priority]]
+    """The revisions and priorities of the wants that have given up on their draft file."""
 
     def parts_of(self, want: Want) -> list[Chunks]:
         """Return the chunks of a want, as far as they are known, in parts that are of use alone."""
@@ -68,10 +70,21 @@ class Holdings(NamedTuple):
         manifest = self.copies[want.revision].manifest
         layout = self.layouts.get(want.revision)
         if want.part == "metadata" or layout is None:
-            return [manifest.metadata]
+            return [manifest.metadata - self.given_up(want)]
+        draft = manifest.draft - self.given_up(want)
         if want.part == "all":
-            return [*layout.layers, layout.vision, manifest.all_chunks]
-        return layout.parts(want.start, want.end, vision=want.vision)
+            return [*layout.layers, layout.vision, manifest.all_chunks - manifest.draft, draft]
+        parts = layout.parts(want.start, want.end, vision=want.vision)
+        return [*parts, draft] if want.end == len(layout.layers) else parts
+
+    def draft_of(self, revision: str) -> Chunks:
+        return self.copies[revision].manifest.draft if revision in self.copies else Chunks()
+
+    def given_up(self, want: Want) -> Chunks:
+        """Return the missing chunks of a draft file that a want does without."""
+        missing = self.draft_of(want.revision) - self.present
+        has_failed = (want.revision, want.priority) in self.without_draft
+        return missing if has_failed else missing & self.lost
 
     def missing(self, want: Want) -> Chunks:
         return union(self.parts_of(want)) - self.present
@@ -91,11 +104,13 @@ class Holdings(NamedTuple):
 
     def has_unknown_layers(self, revision: str) -> bool:
         """Whether its weights and headers are here, but its view could not be built."""
-        has_metadata = self.copies[revision].manifest.metadata <= self.present
+        manifest = self.copies[revision].manifest
+        has_metadata = manifest.metadata - manifest.draft <= self.present
         return revision not in self.layouts and has_metadata and bool(self.weights_of(revision))
 
     def has_lost_files(self, revision: str) -> bool:
-        return bool(self.copies[revision].manifest.all_chunks & self.lost)
+        manifest = self.copies[revision].manifest
+        return bool((manifest.all_chunks - manifest.draft) & self.lost)
 
 
 class Situation(NamedTuple):
@@ -344,9 +359,11 @@ def take_at_least(parts: Iterable[Chunks], num_bytes: int) -> Chunks:
 def next_fetch(want: Want, holdings: Holdings, room: int) -> Chunks:
     """Return the missing chunks to fetch now: whole layers, within `room` bytes.
 
-    Two full disks can thus swap their layers one by one.
+    Two full disks can thus swap their layers one by one. A draft file comes after all else.
     """
-    parts = [part - holdings.present for part in holdings.parts_of(want)]
+    missing = holdings.missing(want)
+    due = missing - holdings.draft_of(want.revision) or missing
+    parts = [part & due for part in holdings.parts_of(want)]
     fitting = Chunks()
     for part in parts:
         if (fitting | part).num_bytes <= room:

@@ -20,10 +20,10 @@ from msgspec.structs import replace
 
 from pxd.cluster.records import ModelOnDisk
 from pxd.models.describe import INCOMPLETE_TENSORS, describe_files
-from pxd.models.errors import ModelError
+from pxd.models.errors import ChecksumError, ModelError
 from pxd.store.core.chunks import Chunks, runs_of
 from pxd.store.core.manifest import Copy, File, Manifest
-from pxd.store.core.wants import Holdings
+from pxd.store.core.wants import Holdings, Priority
 from pxd.store.disk import space, views, writes
 from pxd.store.disk.blob import Blob
 from pxd.store.disk.capabilities import read_capabilities
@@ -61,6 +61,7 @@ class Disk:
         self.views: dict[str, views.View] = {}
         self.view_errors: dict[str, str] = {}
         """Why a revision has no view, although its metadata is here."""
+        self.without_draft: set[tuple[str, Priority]] = set()
         self._view_inputs: dict[str, tuple[object, object]] = {}
         self._indexed: dict[str, list[int]] = {}
         """The revisions whose view is only an index so far, with the chunks that they had."""
@@ -128,13 +129,22 @@ class Disk:
             elif hashed:
                 blob.borrow(hashed)
             elif file.header_chunks & ~blob.present:
-                _write_head(blob, imported.heads[file.sha256])
+                try:
+                    _write_head(blob, imported.heads[file.sha256])
+                except ChecksumError:
+                    if not imported.manifest.draft[file.sha256]:  # `Sync` tries that again.
+                        raise
 
     def blobs_of(self, revision: str) -> list[Blob]:
         blobs = self.blobs
         copy = self.copies.get(revision)
         digests = dict.fromkeys(file.sha256 for file in copy.manifest.files) if copy else {}
         return [blobs[sha256] for sha256 in digests if sha256 in blobs]
+
+    def required_blobs(self, revision: str) -> list[Blob]:
+        """Return all but the draft file."""
+        draft = copy.manifest.draft if (copy := self.copies.get(revision)) else Chunks()
+        return [blob for blob in self.blobs_of(revision) if not draft[blob.file.sha256]]
 
     def holdings(self) -> Holdings:
         blobs = self.blobs.items()
@@ -145,6 +155,7 @@ class Disk:
             Chunks({sha256: blob.own_chunks for sha256, blob in blobs}),
             Chunks({sha256: blob.present for sha256, blob in blobs if blob.is_borrowed}),
             Chunks({sha256: blob.lost for sha256, blob in blobs}),
+            self.without_draft,
         )
 
     def is_building(self, revision: str) -> bool:
@@ -174,12 +185,14 @@ class Disk:
         revision = manifest.revision
         blobs = self.blobs_of(revision)
         present = Chunks({blob.file.sha256: blob.present for blob in blobs})
+        refuted = {blob.file.sha256: blob.present for blob in blobs if blob.proof == "refuted"}
+        present -= manifest.draft & Chunks(refuted)
         headers = [(blob.path, blob.num_faults) for blob in blobs]
         old_headers, old_present = self._view_inputs.get(revision, (None, None))
         view = self.views.get(revision)
         error = ""
         try:
-            if not manifest.metadata <= present:
+            if not manifest.metadata - manifest.draft <= present:
                 view = None
             elif view is None or headers != old_headers or not view.directory.is_dir():
                 view = self._build_view(manifest, present)

@@ -114,8 +114,6 @@ def _write_if_different(path: Path, data: bytes) -> None:
 
 
 def _read_spans(path: Path) -> dict[str, tuple[int, int]]:
-    if path.name == DRAFT_FILE:
-        return {}  # It is needed whole, and its tensors are named like the model's.
     try:
         return read_tensor_spans(path)
     except ModelError:
@@ -125,10 +123,13 @@ def _read_spans(path: Path) -> dict[str, tuple[int, int]]:
 
 
 def note_incomplete_tensors(directory: Path, manifest: Manifest, present: Chunks) -> None:
-    """Tell executors which tensors are holes."""
+    """Tell executors which tensors are holes. A draft file is listed as if it were one tensor."""
     names = []
     for file in manifest.files:
-        if missing := file.all_chunks & ~present[file.sha256]:
+        missing = file.all_chunks & ~present[file.sha256]
+        if missing and file.name == DRAFT_FILE:
+            names.append(DRAFT_FILE)
+        elif missing:
             spans = _read_spans(directory / file.name)
             names += [name for name, span in spans.items() if mask_of_bytes(*span) & missing]
     _write_if_different(directory / INCOMPLETE_TENSORS, msgspec.json.encode(names))
@@ -140,7 +141,7 @@ def read_layout(directory: Path, manifest: Manifest) -> Layout:
     spans = defaultdict(list)
     work = 0
     for file in manifest.files:
-        if file.is_weights:
+        if file.is_weights and file.name != DRAFT_FILE:
             for name, span in _read_spans(directory / file.name).items():
                 spans[name].append((file.sha256, span))
                 work += file.num_chunks
@@ -162,8 +163,6 @@ def read_layout(directory: Path, manifest: Manifest) -> Layout:
     layers[0] |= model_files.input_tensors
     layers[-1] |= model_files.output_tensors
     # An empty range in the middle has just the tensors that every stage needs.
-    common = manifest.metadata | chunks_of(model_files.tensors_for(1, 1))
+    common = (manifest.metadata - manifest.draft) | chunks_of(model_files.tensors_for(1, 1))
     chunks = [common | chunks_of(tensors) for tensors in layers]
-    draft_files = (file for file in manifest.files if file.name == DRAFT_FILE)
-    chunks[-1] |= Chunks({file.sha256: file.all_chunks for file in draft_files})
     return Layout(tuple(chunks), chunks_of(model_files.vision_tensors))

@@ -12,12 +12,13 @@ from trio.testing import MockClock
 
 pytest.importorskip("llama_cpp")
 
+from pxd.cluster import pipeline_status
+from pxd.cluster.records import LOST_DRAFTER
 from pxd.executors.llama_cpp.describe import describe
 from pxd.executors.protocol import CacheTarget, ExecutorDied, StageInfo
 from pxd.models.formats.gguf import read_header
 from pxd.planning.model import Layout
 from pxd.serving.pipeline.kv_cache_resizer import KvCacheResizer
-from pxd.views.layout import explain_drafts
 from pxd.wire import SamplingParams
 from tests.executors.llama_cpp.answers import Reference, message
 from tests.executors.llama_cpp.tiny import tiny_gguf
@@ -156,5 +157,5 @@ async def test_show_tells_of_a_drafter_that_fails_while_serving(
     replies = AsyncMock(side_effect=[healthy, engine.memory(), ExecutorDied("stopped")])
     await resizer.report_usage(Mock(memory=replies))
     before, after = (call.kwargs["fast_paths"] for call in reporter.update.call_args_list)
-    assert "from its drafter" in explain_drafts(info.capabilities, before)
-    assert "failed while serving" in explain_drafts(info.capabilities, after)
+    reports = (Mock(capabilities=info.capabilities, fast_paths=paths) for paths in (before, after))
+    assert [*map(pipeline_status.why_no_drafter, reports)] == ["", LOST_DRAFTER.reason]

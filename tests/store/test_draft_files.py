@@ -1,0 +1,94 @@
+"""A model is complete without its draft file."""
+
+from pathlib import Path
+
+import numpy as np
+import pytest
+import trio
+from trio.testing import MockClock
+
+from pxd.cluster.model_entry import Phase
+from pxd.models.catalog import find_draft_file
+from pxd.models.describe import describe_files
+from pxd.models.gguf.directory import DRAFT_FILE
+from tests.models import fake_hub
+from tests.models.gguf_files import write_gguf
+from tests.store.home import Home, Machine
+
+REPOSITORY = "unsloth/gemma-4-26B-A4B-it-GGUF"
+FILE_BYTES = 8 << 20
+
+
+def write(path: Path, architecture: str = "llama") -> Path:
+    filler = np.ones(FILE_BYTES // 4, np.float32)
+    return write_gguf(path, lambda file: file.add_tensor("blk.0.x", filler), "smollm", architecture)
+
+
+def publish_model(home: Home) -> None:
+    home.hub.publish(REPOSITORY, write(home.root / "model/M-Q8_0.gguf").parent)
+
+
+def publish_draft_file(home: Home) -> Path:
+    repository, _, path = find_draft_file(REPOSITORY).partition(":")
+    file = write(home.root / "draft" / path, "dflash")
+    home.hub.publish(repository, home.root / "draft")
+    return file
+
+
+async def load_holes(machine: Machine, name: str) -> frozenset[str]:
+    machine.home.place({machine.name: (0, 1)}, name)
+    return describe_files(await machine.load(name)).incomplete_tensors
+
+
+@pytest.mark.parametrize("fault", ["deleted", "overwritten"])
+async def test_a_lost_draft_file_blocks_no_stage(clock: MockClock, home: Home, fault: str) -> None:
+    file = write(home.root / "own/dflash-M.gguf", "dflash")
+    name = await home.anna.pull(write(home.root / "own/M.gguf"))
+    if fault == "deleted":
+        file.unlink()
+    else:
+        file.write_bytes(bytes(file.stat().st_size))
+    for machine in (home.anna, home.ben):
+        assert await load_holes(machine, name) == {DRAFT_FILE}
+    assert home.anna.copy(name).is_whole
+
+
+@pytest.mark.parametrize("fault", ["404", "wrong-hash"])
+async def test_a_failed_download_of_a_draft_file_is_left_to_the_next_pull(
+    clock: MockClock, home: Home, fault: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    publish_model(home)
+    file = publish_draft_file(home)
+    name = await home.anna.manager.choose(REPOSITORY, [])
+    with monkeypatch.context() as patch:
+        digests = {path: fake_hub._digest(path) for path in home.root.glob("*/*.gguf")}
+        patch.setattr(fake_hub, "_digest", digests.get)
+        if fault == "404":
+            file.unlink()
+        else:
+            file.write_bytes(file.read_bytes()[:-4] + b"oops")
+        await load_holes(home.ben, name)
+        await trio.sleep(60)
+        assert await load_holes(home.ben, name) == {DRAFT_FILE}
+    publish_draft_file(home)
+    await home.ben.pull(name)
+    await trio.sleep(60)
+    assert not await load_holes(home.ben, name)
+
+
+async def test_an_update_downloads_only_the_draft_file_while_the_old_files_serve(
+    clock: MockClock, home: Home
+) -> None:
+    publish_model(home)
+    name = await home.anna.pull(REPOSITORY)
+    file = publish_draft_file(home)
+    home.hub.sent = 0
+    home.hub.fails_after = FILE_BYTES * 3 // 4  # Too little for the weights, too.
+    await home.anna.manager.pull(name)
+    await trio.sleep(60)
+    assert home.table.entry_of(name).phase == Phase.FETCHING
+    home.hub.fails_after = None
+    home.hub.paths.clear()
+    await home.anna.manager.wait_until_pulled(name)
+    assert not await load_holes(home.anna, name)
+    assert all(file.name in path for path in home.hub.paths)
