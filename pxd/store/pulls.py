@@ -320,7 +320,8 @@ class Pulls:
         holdings = self._disk.holdings()
         missing = holdings.missing(Want(Priority.PULL, name, revision, "all"))
         replaced = {old.next} if keep_old else {old.next, *holdings.revisions_of(old)}
-        takes_all = is_pull and missing.num_bytes <= disk_budget(cluster.record, revision, replaced)
+        needed = (missing - holdings.draft_of(revision)).num_bytes
+        takes_all = is_pull and needed <= disk_budget(cluster.record, revision, replaced)
         num_layers = len(holdings.layouts[revision].layers)
         planned = cluster.get_model_plan(name)
         shares = updates.assign_shares(

@@ -312,7 +312,7 @@ class Store:
             for layers in copy.layer_ranges
         ]
         for entry in self._cluster.effective_settings.names:
-            for blob in damaged.intersection(self.disk.blobs_of(entry.served)):
+            for blob in damaged.intersection(self.disk.required_blobs(entry.served)):
                 await on_damage(
                     entry.name, f"{describe_origin(blob.file)} did not match its digest"
                 )

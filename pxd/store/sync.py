@@ -177,6 +177,7 @@ class Sync:
     async def _watch_cluster(self) -> None:
         old_needs: object = None
         old_supply: object = None
+        old_entries: object = None
         while True:
             changed = self._cluster.changed.event
             now = self._situation()
@@ -186,6 +187,8 @@ class Sync:
                 for record in now.records
                 for copy in record.models
             ]
+            if now.entries != old_entries:  # A pull on any machine asks for draft files again.
+                self._disk.without_draft = set()
             if (needs, supply) != (old_needs, old_supply):
                 for attempt in self.attempts.values():
                     attempt.retry_at = min(attempt.retry_at, trio.current_time() + BACKOFF_S[1])
@@ -195,6 +198,7 @@ class Sync:
                     turn.scope.cancel()
             old_needs = needs
             old_supply = supply
+            old_entries = now.entries
             await changed.wait()
 
     def _situation(self) -> Situation:
@@ -355,11 +359,13 @@ class Sync:
     async def _fit_on_disk(self, want: Want) -> Chunks:
         """Make room for a want, and return as much of it as fits. Raises `DiskFull`."""
         disk = self._disk
-        needed = disk.holdings().missing(want).num_bytes
+        missing = disk.holdings().missing(want)
+        # A draft file takes only free room.
+        needed = (missing - disk.holdings().draft_of(want.revision)).num_bytes
         room = await self._measure_room(want)
         if needed > room and want.priority == Priority.SUCCESSOR:
             raise space.no_room_error(want.model, needed, room)
-        if needed > room:
+        if needed > max(room, 0):
             shortage = needed - room
 
             def choose(parts: list[Chunks]) -> Chunks:
@@ -372,7 +378,7 @@ class Sync:
             room = await self._measure_room(want)
         if chunks := next_fetch(want, disk.holdings(), room):
             return chunks
-        raise space.no_room_error(want.model, needed, room)
+        raise space.no_room_error(want.model, needed or missing.num_bytes, room)
 
     async def _measure_room(self, want: Want) -> int:
         """Return the bytes that a want may take, beside what other models are fetching."""

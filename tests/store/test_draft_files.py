@@ -71,7 +71,8 @@ async def test_a_failed_download_of_a_draft_file_is_left_to_the_next_pull(
         await trio.sleep(60)
         assert await load_holes(home.ben, name) == {DRAFT_FILE}
     publish_draft_file(home)
-    await home.ben.pull(name)
+    # Only a pull on the machine with the wrong bytes has those fetched again at once.
+    await (home.anna if fault == "404" else home.ben).pull(name)
     await trio.sleep(60)
     assert not await load_holes(home.ben, name)
 
@@ -92,3 +93,15 @@ async def test_an_update_downloads_only_the_draft_file_while_the_old_files_serve
     await home.anna.manager.wait_until_pulled(name)
     assert not await load_holes(home.anna, name)
     assert all(file.name in path for path in home.hub.paths)
+
+
+async def test_a_model_stays_whole_if_its_new_draft_file_does_not_fit(
+    clock: MockClock, home: Home
+) -> None:
+    publish_model(home)
+    home.anna.capacity = FILE_BYTES * 3 // 2
+    name = await home.anna.pull(REPOSITORY)
+    publish_draft_file(home)
+    await home.anna.pull(name)
+    assert all(copy.is_whole for copy in home.anna.store.disk.copies.values())
+    assert await load_holes(home.anna, name) == {DRAFT_FILE}

@@ -55,8 +55,9 @@ def _read_inodes(model: Path) -> Inodes:
 def _digest_files(model: Path) -> str:
     """Identify a view by its path, which has the revision, and by the JSON that pxd generates."""
     digest = sha256(os.fsencode(model))
-    if os.path.exists(model / DRAFT_FILE):  # It may come later.
-        digest.update(DRAFT_FILE.encode())
+    # A draft file, or its header, may come later.
+    with suppress(OSError), (model / DRAFT_FILE).open("rb") as draft:
+        digest.update(draft.read(1024))
     for path in metadata_files(model):
         if not path.is_symlink():
             digest.update(path.read_bytes())

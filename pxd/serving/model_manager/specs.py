@@ -45,7 +45,8 @@ class DescribedModel(NamedTuple):
     description: ModelDescription
     cost: ModelCost
     vision: Vision | None
-    has_draft: bool = False
+    has_headers: bool = True
+    """False if that of its draft file was missing."""
 
 
 class ModelSpecs:
@@ -76,11 +77,12 @@ class ModelSpecs:
         async with self._describe_lock:
             model = self._described.get(name)
             holdings = self._store.disk.holdings()
-            has_draft = bool(holdings.draft_of(revision) & holdings.present)
-            if model is None or (model.revision, model.has_draft) != (revision, has_draft):
+            copy = holdings.copies.get(revision)
+            has_headers = copy is None or copy.manifest.metadata <= holdings.present
+            if model is None or (model.revision, model.has_headers) != (revision, has_headers):
                 with self._store.show_status(name, "testing whether it runs here"):
                     model = await self._describe_files(name, path, revision)
-                    self._described[name] = model._replace(has_draft=has_draft)
+                    self._described[name] = model._replace(has_headers=has_headers)
             return model
 
     async def check(self, name: str, revision: str = "") -> DescribedModel | None:
