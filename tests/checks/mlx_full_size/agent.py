@@ -68,7 +68,11 @@ class Mac(Engine):
         if step.pipeline != "p":  # a trial step, within the load
             return super().step(step, body)
         with self._count():
-            return super().step(step, body)
+            output = super().step(step, body)
+            if not self._require_runner().config.last:
+                # Hidden states that are freed after this block would count as held for good.
+                output = _copy_hidden_states(output)
+        return output
 
     @contextmanager
     def _count(self) -> Iterator[None]:
@@ -82,6 +86,11 @@ class Mac(Engine):
         self.seconds += seconds
         self._held_bytes = mx.get_active_memory() - others_bytes
         self.peak_bytes = max(self.peak_bytes, peak_bytes - others_bytes + self._checkpoints.nbytes)
+
+
+def _copy_hidden_states(output: Any) -> StepOutput:
+    tensor, hidden = output
+    return tensor, bytes(hidden)
 
 
 def load_macs(gpu: PricedGpu, machines: Sequence[str], path: Path) -> tuple[list[Mac], int]:
