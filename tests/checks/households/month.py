@@ -241,7 +241,8 @@ class Month:
         self._home.wait_for_everybody()
         eventually(lambda: "`pxd start` there" not in _explanation(self._home.model()))
         self._check_without(pc, "other programs")
-        self._stages = self._home.stages() or self._stages
+        if self._home.stages() not in ([], self._stages):
+            self._stages = []  # It has moved, and the agent has not spoken there.
         pc.take_from_card(0)
         self._check_as_it_was("the game")
 
