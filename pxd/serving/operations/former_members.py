@@ -64,7 +64,9 @@ class FormerMembers:
                 self._not_yet_seen = ()
             self._merge_and_publish()
             try:
-                await self._save()
+                # Machines that stop together must wait for each other when they start again.
+                if not self._cluster.record.leaving:
+                    await self._save()
             except OSError as error:
                 log.error("cannot save which machines are offline: %s", error)
                 await trio.sleep(SAVE_AGAIN_S)

@@ -71,6 +71,16 @@ async def test_a_machine_that_went_while_this_node_was_off(
     assert await Observer("anna", tmp_path).sees(CARL).shows(20) == {"ben": ("dead?", 20)}
 
 
+async def test_machines_that_stop_together_expect_each_other_back(
+    clock: MockClock, tmp_path: Path
+) -> None:
+    anna = Observer("anna", tmp_path).sees(BEN)
+    await anna.shows()
+    anna.cluster.update(leaving=True)
+    await anna.sees(BEN, "left").shows()
+    assert await Observer("anna", tmp_path).shows(20) == {"ben": ("dead?", 20)}
+
+
 async def test_an_uninstalled_machine_is_forgotten(clock: MockClock, tmp_path: Path) -> None:
     ben = Observer("ben", tmp_path)
     ben.former.ask_to_be_forgotten()
