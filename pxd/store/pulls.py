@@ -274,9 +274,7 @@ class Pulls:
     async def _keep_whole(self, name: str, revision: str, request: Request) -> None:
         """Have this node keep all files. A split model that does not fit stays split."""
         await self._sync.scan()
-        holdings = self._disk.holdings()
-        missing = holdings.missing(Want(Priority.PULL, name, revision, "all"))
-        needed = (missing - holdings.draft_of(revision)).num_bytes
+        needed = self._disk.holdings().required_bytes(Want(Priority.PULL, name, revision, "all"))
         room = disk_budget(self._cluster.record, revision)
         if needed <= room:
             await self._sync.change_disk(self._set_whole, [revision], True)
@@ -318,9 +316,10 @@ class Pulls:
         keep_old = has_old_files and revision != old.current and not request.replace
 
         holdings = self._disk.holdings()
-        missing = holdings.missing(Want(Priority.PULL, name, revision, "all"))
+        whole = Want(Priority.PULL, name, revision, "all")
+        missing = holdings.missing(whole)
         replaced = {old.next} if keep_old else {old.next, *holdings.revisions_of(old)}
-        needed = (missing - holdings.draft_of(revision)).num_bytes
+        needed = holdings.required_bytes(whole)
         takes_all = is_pull and needed <= disk_budget(cluster.record, revision, replaced)
         num_layers = len(holdings.layouts[revision].layers)
         planned = cluster.get_model_plan(name)

@@ -360,8 +360,7 @@ class Sync:
         """Make room for a want, and return as much of it as fits. Raises `DiskFull`."""
         disk = self._disk
         missing = disk.holdings().missing(want)
-        # A draft file takes only free room.
-        needed = (missing - disk.holdings().draft_of(want.revision)).num_bytes
+        needed = disk.holdings().required_bytes(want)
         room = await self._measure_room(want)
         if needed > room and want.priority == Priority.SUCCESSOR:
             raise space.no_room_error(want.model, needed, room)

@@ -106,6 +106,10 @@ class Manifest(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return self.all_chunks - Chunks(others)
 
     @property
+    def required_metadata(self) -> Chunks:
+        return self.metadata - self.draft
+
+    @property
     def hub_paths(self) -> dict[str, str]:
         """The path in its repository of each file that came from the hub, by the file's name."""
         return {file.name: file.hub.path for file in self.files if file.hub}

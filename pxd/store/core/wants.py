@@ -89,6 +89,10 @@ class Holdings(NamedTuple):
     def missing(self, want: Want) -> Chunks:
         return union(self.parts_of(want)) - self.present
 
+    def required_bytes(self, want: Want) -> int:
+        """Return the room that a want still needs. Its draft file takes only what is free."""
+        return (self.missing(want) - self.draft_of(want.revision)).num_bytes
+
     def satisfies(self, want: Want) -> bool:
         if want.part == "manifest":
             return want.revision in self.copies
@@ -104,8 +108,7 @@ class Holdings(NamedTuple):
 
     def has_unknown_layers(self, revision: str) -> bool:
         """Whether its weights and headers are here, but its view could not be built."""
-        manifest = self.copies[revision].manifest
-        has_metadata = manifest.metadata - manifest.draft <= self.present
+        has_metadata = self.copies[revision].manifest.required_metadata <= self.present
         return revision not in self.layouts and has_metadata and bool(self.weights_of(revision))
 
     def has_lost_files(self, revision: str) -> bool:

@@ -192,7 +192,7 @@ class Disk:
         view = self.views.get(revision)
         error = ""
         try:
-            if not manifest.metadata - manifest.draft <= present:
+            if not manifest.required_metadata <= present:
                 view = None
             elif view is None or headers != old_headers or not view.directory.is_dir():
                 view = self._build_view(manifest, present)

@@ -163,6 +163,6 @@ def read_layout(directory: Path, manifest: Manifest) -> Layout:
     layers[0] |= model_files.input_tensors
     layers[-1] |= model_files.output_tensors
     # An empty range in the middle has just the tensors that every stage needs.
-    common = (manifest.metadata - manifest.draft) | chunks_of(model_files.tensors_for(1, 1))
+    common = manifest.required_metadata | chunks_of(model_files.tensors_for(1, 1))
     chunks = [common | chunks_of(tensors) for tensors in layers]
     return Layout(tuple(chunks), chunks_of(model_files.vision_tensors))
