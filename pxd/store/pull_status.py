@@ -50,6 +50,12 @@ def pull_view(cluster: ClusterView, store: Store, entry: ModelEntry) -> PulledMo
         if {share.node for share in entry.shares} - {record.id for record in records}:
             reason = "a machine that fetches a part is offline"
         return view(state="fetching", progress=done, reason=reason)
+    if store.disk.holdings().given_up(Want(Priority.PULL, entry.name, entry.pulled, "all")):
+        note = (
+            f"{entry.name} lacks its draft file, and may answer more slowly. "
+            f"`pxd pull {entry.name}` tries again."
+        )
+        view = partial(view, notes=(note,))
     if entry.phase == Phase.DONE:
         return view(state="here", progress=1.0)
     if not is_complete(entry.next, cluster.live_records()):

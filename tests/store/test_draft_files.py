@@ -91,6 +91,7 @@ async def test_an_update_downloads_only_the_draft_file_while_the_old_files_serve
     home.hub.fails_after = None
     home.hub.paths.clear()
     await home.anna.manager.wait_until_pulled(name)
+    assert not home.anna.manager.view_pull(name).notes
     assert not await load_holes(home.anna, name)
     assert all(file.name in path for path in home.hub.paths)
 
@@ -103,5 +104,7 @@ async def test_a_model_stays_whole_if_its_new_draft_file_does_not_fit(
     name = await home.anna.pull(REPOSITORY)
     publish_draft_file(home)
     await home.anna.pull(name)
+    [note] = home.anna.manager.view_pull(name).notes
+    assert "lacks its draft file" in note
     assert all(copy.is_whole for copy in home.anna.store.disk.copies.values())
     assert await load_holes(home.anna, name) == {DRAFT_FILE}

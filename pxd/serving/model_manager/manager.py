@@ -255,7 +255,8 @@ class ModelManager:
             if not isinstance(error, NoSuchModel):
                 message = f"{shortest_unique_name(requested)} is not available: {error}"
             raise ChoiceError("bad_model", " ".join((*request.notes, message))) from error
-        return msgspec.structs.replace(self.view_pull(name), notes=tuple(request.notes))
+        view = self.view_pull(name)
+        return msgspec.structs.replace(view, notes=(*request.notes, *view.notes))
 
     def view_pull(self, name: str) -> PulledModelView:
         if name == DEMO_MODEL:

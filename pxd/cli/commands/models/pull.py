@@ -113,7 +113,11 @@ def pull_model(client: Client, body: object, *, wait: bool, quiet: bool) -> Pull
     status = progress.poll_until_done(
         client, lambda status: _pull_progress(status, added.name), quiet=quiet
     )
-    return _find_pull(status, added.name)
+    pulled = _find_pull(status, added.name)
+    for note in pulled.notes:
+        if note not in added.notes:
+            typer.echo(sanitize(note), err=True)
+    return pulled
 
 
 def rm(
