@@ -25,3 +25,9 @@ class NoSuchModel(ModelError):
 
 class HubUnavailable(ModelError):
     """The hub or the connection to it has failed, and may work again later."""
+
+
+class RateLimited(HubUnavailable):
+    def __init__(self, wait_s: float) -> None:
+        super().__init__("Hugging Face limits requests (HTTP status 429); wait, or set HF_TOKEN")
+        self.wait_s = wait_s

@@ -9,8 +9,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import trio
+from trio.testing import MockClock
 
-from pxd.models.errors import HubUnavailable
+from pxd.models.errors import HubUnavailable, RateLimited
 from pxd.store.core.chunks import CHUNK_BYTES
 from pxd.store.core.manifest import File, HubPath
 from pxd.store.transfer.hub_stream import (
@@ -52,8 +54,12 @@ class Cdn(HubHandler):
             number = len(hub.tokens)
         if 1 < number <= 1 + hub.together.parties:
             hub.together.wait()
-        if number == hub.expires_at:
-            self._fail(403, "")
+        if number in hub.refusals:
+            status, *headers = hub.refusals[number]
+            self.send_response(status)
+            for header in (*headers, ("Content-Length", "0")):
+                self.send_header(*header)
+            self.end_headers()
         else:
             super().do_GET()
 
@@ -64,7 +70,7 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     monkeypatch.setenv("HF_TOKEN", "secret")
     with local_hub({"acme/a": tmp_path}, monkeypatch) as server:
         server.RequestHandlerClass = Cdn
-        vars(server).update(num_redirects=0, tokens=[], expires_at=0)
+        vars(server).update(num_redirects=0, tokens=[], refusals={})
         vars(server).update(lock=threading.Lock(), together=threading.Barrier(1))
         yield server
 
@@ -81,7 +87,7 @@ async def download(received: bytearray, pace: Pace, deadline: float = math.inf) 
 
 async def test_connections_work_at_once_and_keep_their_links_until_they_expire(hub: Any) -> None:
     hub.together = threading.Barrier(MAX_CONNECTIONS, timeout=60)
-    hub.expires_at = MAX_CONNECTIONS + 3
+    hub.refusals[MAX_CONNECTIONS + 3] = (403,)
     received = bytearray()
     assert await download(received, Pace())
     assert (received == CONTENT, hub.sent) == (True, len(CONTENT))
@@ -109,6 +115,41 @@ async def test_a_failed_download_resumes_with_fewer_connections(hub: Any) -> Non
     pace.grow_at -= GROW_AFTER_FAILURE_S
     assert await download(received, pace)
     assert (received == CONTENT, pace.num_connections) == (True, MAX_CONNECTIONS)
+
+
+async def test_an_outage_and_a_stray_error_cost_no_connections(hub: Any) -> None:
+    hub.refusals = {1: (503,), 5: (503,)}
+    received = bytearray()
+    pace = Pace()
+    with pytest.raises(HubUnavailable):
+        await download(received, pace)
+    assert await download(received, pace)
+    assert (received == CONTENT, pace.num_connections) == (True, MAX_CONNECTIONS)
+
+
+@pytest.mark.parametrize(
+    ("header", "wait_s"),
+    [
+        (("Retry-After", "30"), 30),
+        (("Retry-After", "86400"), 300),
+        (("Retry-After", "soon"), 0),
+        (("RateLimit", '"resolvers";r=0;t=55'), 55),
+    ],
+)
+async def test_a_rate_limit_is_waited_out(
+    autojump_clock: MockClock, hub: Any, header: tuple[str, str], wait_s: int
+) -> None:
+    hub.refusals[2] = (429, header)
+    received = bytearray()
+    pace = Pace(num_connections=1)
+    with pytest.raises(RateLimited):
+        await download(received, pace)
+    if wait_s:
+        with pytest.raises(RateLimited):
+            await download(received, pace, deadline=wait_s - 1)
+    assert (len(hub.tokens), hub.num_redirects) == (2, 1)
+    assert await download(received, pace)
+    assert (received == CONTENT, trio.current_time()) == (True, wait_s)
 
 
 def test_pieces_shrink_on_a_slow_line() -> None:

@@ -1,11 +1,13 @@
 """Translates the exceptions of huggingface_hub into errors that tell the user what to do."""
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
-from pxd.models.errors import HubUnavailable, ModelError, NoSuchModel
+from pxd.models.errors import HubUnavailable, ModelError, NoSuchModel, RateLimited
 
+MAX_WAIT_S = 300
+"""The window of the hub's rate limit."""
 _SECRET_IN_URL = re.compile(r"(?<=://)[^/\s@]+@|(?<=\w)\?[^\s'\"]+=[^\s'\"]+")
 
 
@@ -37,7 +39,9 @@ def translate_hub_errors(name: str) -> Iterator[None]:
         raise HubUnavailable("the connection to Hugging Face broke off") from error
     except errors.HfHubHTTPError as error:
         status = error.response.status_code
-        kind = HubUnavailable if status >= 500 or status in (408, 429) else ModelError
+        if status == 429:
+            raise RateLimited(_parse_wait(error.response.headers)) from error
+        kind = HubUnavailable if status >= 500 or status == 408 else ModelError
         raise kind(
             f"{name} could not be downloaded: Hugging Face responded with HTTP status {status}; "
             "check HF_TOKEN and any proxy or mirror, or try again later"
@@ -50,6 +54,13 @@ def translate_hub_errors(name: str) -> Iterator[None]:
         # The client may raise anything, and a broken download must not end the daemon.
         reason = f"{type(error).__name__}: {redact_error(error)}"
         raise ModelError(f"{name} could not be downloaded: {reason}") from error
+
+
+def _parse_wait(headers: Mapping[str, str]) -> int:
+    """Return the seconds that `Retry-After`, or the hub's `RateLimit`, asks for; else 0."""
+    seconds = re.match(r"(\d{1,9})", headers.get("retry-after", ""))
+    seconds = seconds or re.search(r"\br=0; *t=(\d{1,9})", headers.get("ratelimit", ""))
+    return min(int(seconds[1]), MAX_WAIT_S) if seconds else 0
 
 
 def _unreachable_error(error: Exception) -> ModelError:

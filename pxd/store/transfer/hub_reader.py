@@ -99,7 +99,8 @@ class HubReader:
         timeout = constants.HF_HUB_DOWNLOAD_TIMEOUT
         stream = get_session().stream("GET", url, headers=headers, timeout=timeout)
         response = self._response.enter_context(stream)
-        if self._cdn_link and response.is_client_error:  # Links expire.
+        may_have_expired = response.is_client_error and response.status_code != 429
+        if self._cdn_link and may_have_expired:
             self._cdn_link = ""
             self._request(start, end, may_search=may_search)
             return

@@ -5,6 +5,7 @@ SHA-256 can be computed on the way. A piece takes a few seconds, whatever the li
 bounds what a failure or a cancellation loses, and how many requests the server gets.
 """
 
+import math
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -12,7 +13,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from pxd.models.errors import HubUnavailable, ModelError
+from pxd.models.errors import HubUnavailable, ModelError, RateLimited
 from pxd.store.core.chunks import split_run
 from pxd.store.core.manifest import File
 from pxd.store.threads import in_thread
@@ -21,7 +22,6 @@ from pxd.store.transfer.hub_reader import HubReader
 MAX_CONNECTIONS = 8
 GROW_AFTER_FAILURE_S = 300.0
 PIECE_S = 3.0
-FIRST_PIECE_CHUNKS = 4
 MAX_PIECE_CHUNKS = 64
 
 
@@ -30,9 +30,11 @@ class Pace:
     """What a node's downloads have learned about the line and the server."""
 
     num_connections: int = MAX_CONNECTIONS
-    piece_chunks: int = FIRST_PIECE_CHUNKS
+    piece_chunks: int = 1
     grow_at: float = 0.0
     """The `time.monotonic()` from which connections may be added again."""
+    resume_at: float = -math.inf
+    """The time on trio's clock until which the server wants no request."""
 
     def record_piece(self, num_chunks: int, seconds: float) -> None:
         in_time = int(num_chunks * PIECE_S / max(seconds, 1e-3))
@@ -76,10 +78,15 @@ class HubStream:
         pieces: deque[_Piece] = deque()
         error = None
         is_late = False
+        now = trio.current_time()
+        if pace.resume_at > max(now, deadline):  # Peers may get the chunks meanwhile.
+            raise RateLimited(pace.resume_at - now)
+        await trio.sleep_until(pace.resume_at)
         async with trio.open_nursery() as nursery:
             while error is None:
                 max_pieces = pace.num_connections if self.supports_ranges else 1
-                while run and not is_late and len(pieces) < max_pieces:
+                may_begin = not is_late and not any(piece.error for piece in pieces)
+                while run and may_begin and len(pieces) < max_pieces:
                     idle = self._idle_readers
                     reader = idle.pop() if idle else HubReader(file.hub, file.size, file.sha256)
                     # The others wait for the first response, so that one is short.
@@ -97,9 +104,10 @@ class HubStream:
                 is_late = bool(self.supports_ranges) and trio.current_time() > deadline
             nursery.cancel_scope.cancel()
         if error:
-            # The server may limit a client's connections.
-            pace.num_connections = max(1, pace.num_connections // 2)
-            pace.grow_at = time.monotonic() + GROW_AFTER_FAILURE_S
+            # The server may limit a client's connections, unless it fails the first one, too.
+            if self.supports_ranges:
+                pace.num_connections = max(1, pace.num_connections // 2)
+                pace.grow_at = time.monotonic() + GROW_AFTER_FAILURE_S
             raise error
         if time.monotonic() >= pace.grow_at:
             pace.num_connections = min(MAX_CONNECTIONS, 2 * pace.num_connections)
@@ -111,6 +119,8 @@ class HubStream:
             await in_thread(self._read_piece, piece)
         except ModelError as error:
             piece.error = error
+            if isinstance(error, RateLimited):
+                self._pace.resume_at = max(self._pace.resume_at, trio.current_time() + error.wait_s)
         else:
             if self.supports_ranges is not None:
                 self._pace.record_piece(piece.num_chunks, time.monotonic() - started_at)
@@ -129,8 +139,9 @@ class HubStream:
                 span = self._file.span(chunk)
                 try:
                     piece.data += reader.read(*span, read_ahead_to=end)
-                except HubUnavailable:
-                    if not piece.num_chunks or self._is_closed:
+                except HubUnavailable as error:
+                    is_first = self.supports_ranges is None
+                    if is_first or self._is_closed or isinstance(error, RateLimited):
                         raise
                     # One broken connection should not cost what the others have read ahead.
                     reader.close()
