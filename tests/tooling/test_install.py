@@ -161,12 +161,12 @@ def test_an_update_installs_only_if_the_source_or_the_gpu_has_changed(tmp_path: 
     assert "Nothing to update" in machine.install(PXD_IF_CHANGED="1")[1]
 
 
-def test_an_update_tries_again_after_a_fallback_to_the_cpu(tmp_path: Path) -> None:
+def test_an_update_tries_again_only_after_a_broken_download(tmp_path: Path) -> None:
     machine = Linux(tmp_path)
     fallback = """echo '; printf %s "$FALLBACK"' >>"$PXD_VENV/bin/python" """
     write_commands(tmp_path / "source/scripts", {"setup": SETUP + fallback})
-    machine.install(FALLBACK="llama.cpp runs GGUF models on the CPU")
-    assert "Updated" in machine.install(PXD_IF_CHANGED="1")[1]
+    machine.install(FALLBACK="the download broke off")
+    assert "Updated" in machine.install(PXD_IF_CHANGED="1", FALLBACK="it does not work here")[1]
     assert "Nothing to update" in machine.install(PXD_IF_CHANGED="1")[1]
 
 
