@@ -25,7 +25,8 @@ def unknown_model_advice(
     if absent := [name for name in similar if not match_model_name(name, known_models)]:
         advice.append(f"`pxd pull NAME` downloads {' or '.join(absent)}")
     # Hugging Face writes gemma3:12b as gemma-3-12b.
-    words = re.findall(r"[a-z]{3,}|[a-z0-9]+(?:\.[0-9]+[bm]?)?", _basename(requested))
+    unquantized = re.sub(r"[-:](i?q\d\w*|fp16)$", "", _basename(requested))
+    words = re.findall(r"[a-z]{3,}|[a-z0-9]+(?:\.[0-9]+[bm]?)?", unquantized)
     advice.append(f"`pxd search {' '.join(words) or 'WORDS'}` searches Hugging Face")
     if requested.startswith("/") or requested.endswith(GGUF):
         advice.append("a file on another machine needs a `pxd pull` there")
@@ -45,8 +46,14 @@ def _find_relatives(requested: str, names: Collection[str]) -> list[str]:
 def _find_similar_that_fit(requested: str, nodes: Collection[NodeRecord]) -> list[str]:
     # Planning takes time, so only models with a similar name are planned.
     entries = {entry.name: entry for entry in catalog()}
+    prefix = _basename(requested).partition(":")[0] + ":"
     while True:
-        similar = find_similar_names(requested, entries) or _find_relatives(requested, entries)
+        other_sizes = [name for name in entries if name.startswith(prefix)][:MAX_SUGGESTIONS]
+        similar = (
+            other_sizes
+            or find_similar_names(requested, entries)
+            or _find_relatives(requested, entries)
+        )
         too_large = [name for name in similar if not can_hold_any_files(entries[name], nodes)]
         if not too_large:
             return similar

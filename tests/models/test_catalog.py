@@ -205,6 +205,11 @@ def test_a_hint_offers_relatives_and_a_search() -> None:
     assert "`pxd search qwen 2.5 coder 7b`" in advice
 
 
+def test_a_hint_prefers_other_sizes_and_searches_for_no_quantization() -> None:
+    advice = unknown_model_advice("qwen3:1.7b-q4_K_M", (), records(mac(64)))
+    assert "qwen3:8b or qwen3:4b or qwen3:0.6b; `pxd search qwen 3 1.7b`" in advice
+
+
 def test_a_hint_does_not_advise_to_pull_what_does_not_fit() -> None:
     assert "pxd pull glm-5.3" in unknown_model_advice("glm-5.3", (), records(mac(400)))
     assert "pxd pull" not in unknown_model_advice("glm-5.3", (), records(mac(24)))
