@@ -21,7 +21,7 @@ import msgspec
 
 from pxd.wire import DECODE_ERRORS, Count
 
-log = logging.getLogger("pxd.identity")
+log = logging.getLogger(__name__)
 
 KEY_BYTES = 32
 TICKET_PREFIX = "pxd1"

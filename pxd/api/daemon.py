@@ -15,11 +15,11 @@ from pxd.api_types.status import (
 from pxd.doctor.findings import DoctorReport
 from pxd.identity import InvitationStatus, Ticket
 from pxd.serving.model_manager.manager import ModelManager
-from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.leave import ActiveRequests
 from pxd.serving.operations.model_settings import SettingsManager
 from pxd.serving.operations.operations import Operations
+from pxd.serving.operations.replicated_state import ReplicatedState
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.serving.requests.model_loader import ModelLoader
 from pxd.serving.status.event_log import EventLog
@@ -35,7 +35,7 @@ class Daemon(Protocol):
     """Whether other machines reach the API."""
     clients: ActiveRequests
     """Counts the requests of this node's clients."""
-    access: AccessControl
+    replicated_state: ReplicatedState
     """The cluster's own key, and the bans."""
     operations: Operations
     events: EventLog

@@ -11,8 +11,8 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, ExceptionHandler, Message, Receive, Scope, Send
 
 from pxd.cluster.model_choice import ChoiceError
-from pxd.serving.operations.access_control import AccessError
 from pxd.serving.operations.find_node import NodeCallError
+from pxd.serving.operations.replicated_state import AccessError
 from pxd.serving.requests.generation import (
     CannotLoad,
     ContextExceeded,
@@ -27,7 +27,7 @@ from pxd.serving.requests.generation import (
     UnknownModel,
 )
 
-log = logging.getLogger("pxd.api")
+log = logging.getLogger(__name__)
 
 INVALID_REQUEST_ERROR = "invalid_request_error"
 SERVER_ERROR = "server_error"

@@ -563,7 +563,7 @@ class Recommendation(msgspec.Struct, frozen=True):
     """The tokens that a request could have; 0 if it does not fit."""
     prompt_tokens_per_s: float = 0.0
     """The estimated prefill speed for the first prompt of an agent's session."""
-    session_s: float = 0.0
+    workload_s: float = msgspec.field(default=0.0, name="session_s")
     """The estimated duration of an agent's session."""
     quantization: str = ""
     kv_bits: int = 16

@@ -123,7 +123,7 @@ def _get_stage_capacity(
 
 def find_clipped_bottlenecks(model: ModelPlan, members: Members, context: int) -> list[str]:
     """Name the nodes whose clipped KV caches limit the model to `context`."""
-    if model.basis is None:  # The plan does not say what memory it was made for.
+    if model.replan_inputs is None:  # The plan does not say what memory it was made for.
         return []
     names = set()
     for pipeline in model.pipelines:

@@ -39,7 +39,7 @@ def is_stopped_by_drain(model: ModelPlan, members: Members) -> bool:
         node for node, member in members.items() if member.is_live and member.record.drain_forced
     }
     # Find the nodes on which the model ran before.
-    placements = model.basis.previous if model.basis else ()
+    placements = model.replan_inputs.previous if model.replan_inputs else ()
     previous_nodes = {
         parse_device_id(device_id)[0]
         for placement in placements

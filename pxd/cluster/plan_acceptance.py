@@ -115,7 +115,7 @@ def _has_duplicates(items: Sequence[Hashable]) -> bool:
 
 def _find_cost_error(model: ModelPlan) -> str:
     """Check that every table of per-layer sizes in the plan has one entry for each layer."""
-    planned_cost = model.basis.inputs.model if model.basis else None
+    planned_cost = model.replan_inputs.inputs.model if model.replan_inputs else None
     for cost in (model.spec.cost, model.spec.cost_with_vision, planned_cost):
         if cost is None:
             continue

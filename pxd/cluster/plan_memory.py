@@ -3,9 +3,9 @@
 A stage reserves its weights, its overheads, its layout, and KV cache for its planned context.
 Its cache may grow into free memory, but shrinks back when another stage needs that.
 
-Sizes are computed from the planner's inputs, which each model's plan carries in `model.basis`.
-That is None for a model that never reached the planner. A *rank* is one device of a stage, which
-has several only with tensor parallelism.
+Sizes are computed from the planner's inputs, which each model's plan carries in
+`model.replan_inputs`. That is None for a model that never reached the planner. A *rank* is one
+device of a stage, which has several only with tensor parallelism.
 """
 
 import math
@@ -33,9 +33,9 @@ _make_sizes = lru_cache(maxsize=64)(StageSizes)
 def get_stage_sizes(model: ModelPlan) -> StageSizes | None:
     """Return the sizes of a model's stages; None if its cost is unknown or inconsistent."""
     cost = model.cost
-    if model.basis is None or cost is None or not cost.is_consistent:
+    if model.replan_inputs is None or cost is None or not cost.is_consistent:
         return None
-    return _make_sizes(cost, model.basis.inputs.settings.min_kv_tokens)
+    return _make_sizes(cost, model.replan_inputs.inputs.settings.min_kv_tokens)
 
 
 def split_into_ranks(
@@ -168,13 +168,13 @@ def bytes_reserved_by_pipelines(
         reservations[stage.device_id] += (
             stage.kv_bytes if whole_cache else reserved_kv_bytes(sizes, stage)
         )
-        if model.basis is None or sizes is None or not _has_valid_layers(sizes, stage):
+        if model.replan_inputs is None or sizes is None or not _has_valid_layers(sizes, stage):
             continue
         # A device that was not among the planner's inputs gets the default overheads.
         offer = offers.get(stage.device_id) or DeviceOffer(stage.device_id, 0)
         weights = sizes.resident_bytes(stage.start, stage.end, offer.expansion, stage.host_layers)
         reservations[stage.device_id] += weights + offer.overhead
-        reservations[stage.device_id] += model.basis.inputs.settings.working_bytes
+        reservations[stage.device_id] += model.replan_inputs.inputs.settings.working_bytes
         # A GPU's lazy table and offloaded experts count against the memory of its host.
         host = offers.get(offer.host or "")
         if table_bytes := sizes.model.loaded_table_bytes(stage.start, stage.end):

@@ -267,10 +267,10 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     requests. Both have only retiring pipelines."""
     cause: Cause | None = None
     """Why it has no pipelines, unless it is stopped."""
-    basis: ReplanInputs | None = None
+    replan_inputs: ReplanInputs | None = None
     """The planner's inputs, from which the memory of its stages follows."""
     former_offers: Annotated[tuple[DeviceOffer, ...], msgspec.Meta(max_length=1024)] = ()
-    """The devices of retiring and spare stages that `basis` lacks, as after a drain."""
+    """The devices of retiring and spare stages that `replan_inputs` lacks, as after a drain."""
     full_context: Count = 0
     """The tokens that a request can have. Other models may have to give back memory for that."""
     retiring: Annotated[tuple[PipelinePlan, ...], msgspec.Meta(max_length=1024)] = ()
@@ -292,7 +292,7 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def offers(self) -> tuple[DeviceOffer, ...]:
         """The devices as its stages were sized for them."""
-        return self.basis.inputs.offers + self.former_offers if self.basis else ()
+        return self.replan_inputs.inputs.offers + self.former_offers if self.replan_inputs else ()
 
     @property
     def variant_id(self) -> str:
@@ -369,7 +369,7 @@ class PreferredPlacement(msgspec.Struct, frozen=True, kw_only=True):
     listed_context: Count = 0
     """What clients were last told, which may be more."""
     has_images: bool = False
-    session_s: Annotated[float, msgspec.Meta(ge=0)]
+    workload_s: Annotated[float, msgspec.Meta(ge=0)] = msgspec.field(name="session_s")
 
     # What it was planned for.
     revision: Revision

@@ -99,7 +99,9 @@ class FitPlanner:
             for name, request in self._requests.items()
             if name in contexts
         ]
-        settings = ((request.model.name, request.basis.inputs.settings) for request in requests)
+        settings = (
+            (request.model.name, request.replan_inputs.inputs.settings) for request in requests
+        )
         key = tuple(settings), tuple(request.floor for request in requests), keep_others
         if key not in self._plan_cache:
             self._plan_cache[key] = self._plan_pinned_first(requests, contexts, keep_others)
@@ -182,7 +184,7 @@ class FitPlanner:
     def min_context(self, name: str) -> int:
         """Return the tokens of context that a model gets whatever its requests need."""
         request = self._requests.get(name)
-        return request.basis.inputs.settings.min_kv_tokens if request else 0
+        return request.replan_inputs.inputs.settings.min_kv_tokens if request else 0
 
     def max_context(self, name: str) -> int:
         """Return a model's context in tokens if all other models free what memory they can; 0 if

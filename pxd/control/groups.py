@@ -34,17 +34,17 @@ FORGET_S = 6 * 3600.0
 
 
 def get_tp_constraints(
-    basis: ReplanInputs, current: ModelPlan | None, snapshot: Snapshot, timers: Timers
+    replan_inputs: ReplanInputs, current: ModelPlan | None, snapshot: Snapshot, timers: Timers
 ) -> TpConstraints | None:
     """Return the constraints on a model's TP groups, or None if no node has `--tp`.
 
     `current` is the same variant of the model in the plan in force.
     """
-    if all(offer.ranks == 1 for offer in basis.inputs.offers):
+    if all(offer.ranks == 1 for offer in replan_inputs.inputs.offers):
         return None
     if current is None:
         return TpConstraints()
-    wait_reason = _why_regrouping_waits(basis, current, snapshot, timers)
+    wait_reason = _why_regrouping_waits(replan_inputs, current, snapshot, timers)
     failures = _update_failures(current, snapshot, timers)
     tls_only_groups = [failure.devices for failure in failures if not failure.expired]
     if wait_reason == "busy":
@@ -59,15 +59,17 @@ def get_tp_constraints(
 
 
 def _why_regrouping_waits(
-    basis: ReplanInputs, current: ModelPlan, snapshot: Snapshot, timers: Timers
+    replan_inputs: ReplanInputs, current: ModelPlan, snapshot: Snapshot, timers: Timers
 ) -> Literal["loading", "busy"] | None:
     """Return why regrouping must wait, or None if it need not.
 
     A working pipeline is regrouped only when it is idle, or when a user asks.
     """
-    if basis.rebalance:
+    if replan_inputs.rebalance:
         return None
-    if uses_missing_device(basis.inputs, basis.previous) or is_loading(current, snapshot):
+    if uses_missing_device(replan_inputs.inputs, replan_inputs.previous) or is_loading(
+        current, snapshot
+    ):
         return "loading"
     return "busy" if current.pipelines and not has_rested(current, snapshot, timers) else None
 

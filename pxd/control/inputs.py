@@ -21,7 +21,7 @@ from pxd.planning.context import make_plan_settings
 from pxd.planning.links import Link
 from pxd.planning.model import DeviceOffer, MeasuredSpeed, ModelCost, Placement, make_device_id
 from pxd.planning.replan import select_disjoint
-from pxd.planning.result import PlanInputs, Spare
+from pxd.planning.result import LoadedRange, PlanInputs
 from pxd.planning.tensor_parallel.groups import devices_of
 from pxd.planning.working_memory import (
     helper_bytes,
@@ -84,7 +84,7 @@ def uses_missing_device(inputs: PlanInputs, placements: Iterable[Placement]) -> 
 
 def find_surviving_stages(
     inputs: PlanInputs, current: ModelPlan, members: Members
-) -> tuple[Spare, ...]:
+) -> tuple[LoadedRange, ...]:
     """Return the stages that are still ready while a model recovers from the loss of a node.
 
     Returns nothing at other times, so that a plan that is loading is not given up for a worse one.
@@ -100,7 +100,7 @@ def find_surviving_stages(
         for report in members[node].record.stages
         if report.model == current.name and report.state == "ready" and report.shard is None
     }
-    return tuple(Spare(*stage) for stage in sorted(planned & ready))
+    return tuple(LoadedRange(*stage) for stage in sorted(planned & ready))
 
 
 def _is_recovering_from_loss(inputs: PlanInputs, current: ModelPlan, members: Members) -> bool:
@@ -109,8 +109,11 @@ def _is_recovering_from_loss(inputs: PlanInputs, current: ModelPlan, members: Me
     statuses = [pipeline_status(pipeline, members) for pipeline in current.all_pipelines]
     if any(status.is_loaded for status in statuses):
         return False
-    # `basis.loaded` is what `find_surviving_stages` returned when the current plan was made.
-    was_built_from_survivors = current.basis is not None and bool(current.basis.loaded)
+    # `replan_inputs.loaded` is what `find_surviving_stages` returned when the current plan was
+    # made.
+    was_built_from_survivors = current.replan_inputs is not None and bool(
+        current.replan_inputs.loaded
+    )
     return was_built_from_survivors or any(status.is_lost for status in statuses)
 
 
@@ -124,7 +127,7 @@ def placements_to_keep(current: ModelPlan) -> tuple[Placement, ...]:
             )
         )
     # The model has no pipeline left. Carry its earlier ones forward, in case a lost node returns.
-    return current.basis.previous if current.basis is not None else ()
+    return current.replan_inputs.previous if current.replan_inputs is not None else ()
 
 
 def with_memory_taken(inputs: PlanInputs, reservations: BytesByDevice) -> PlanInputs:

@@ -15,8 +15,8 @@ from pxd.cluster.records import StageReport
 from pxd.control.inputs import inputs_from_records, schedulable_nodes
 from pxd.control.snapshot import Snapshot
 from pxd.planning.replan import prefill_seconds
-from pxd.planning.session import PROMPT_TOKENS
 from pxd.planning.tensor_parallel.groups import devices_of
+from pxd.planning.workload import PROMPT_TOKENS
 
 LONG_CONVERSATION_TOKENS = 1024
 

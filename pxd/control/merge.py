@@ -47,7 +47,7 @@ def merge_plans(snapshot: Snapshot) -> Plan | None:
 
 
 def _rank_preferred(preferred: PreferredPlacement) -> tuple[float, ...]:
-    return preferred.context, preferred.has_images, -preferred.session_s, len(preferred.lacks)
+    return preferred.context, preferred.has_images, -preferred.workload_s, len(preferred.lacks)
 
 
 def _keep_running_pipelines(

@@ -25,7 +25,7 @@ from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
 from pxd.planning.model import AGENT_CONTEXT, Placement
 from pxd.planning.problem import with_rated_speeds
-from pxd.planning.replan import CONTEXT_GAIN, rated_session_seconds
+from pxd.planning.replan import CONTEXT_GAIN, rated_workload_seconds
 
 LASTING_S = 60.0
 """How long a gain must last to count."""
@@ -36,7 +36,7 @@ CLEARLY_SLOWER = 1.3
 MAJOR_GAIN = 2.0
 DEGRADED_SLOWDOWN = 3.0
 MIN_DIFFERENCE_S = 30.0
-"""Sessions that differ by less count as equal. That of a tiny model is all network latency."""
+"""Workloads that differ by less count as equal. That of a tiny model is all network latency."""
 
 
 class Gain(IntEnum):
@@ -46,13 +46,13 @@ class Gain(IntEnum):
 
 
 class Candidate(NamedTuple):
-    """A way to serve a model. Sessions are those of its fastest pipeline, in seconds."""
+    """A way to serve a model. Workloads are those of its fastest pipeline, in seconds."""
 
     plan: ModelPlan
     context: int
     """Up to an agent's."""
-    session_s: float
-    moved_session_s: float
+    workload_s: float
+    moved_workload_s: float
     """Includes reading the conversation again."""
 
     @property
@@ -68,9 +68,9 @@ class Candidates(NamedTuple):
     best: Candidate | None = None
 
 
-def slower_by(factor: float, session_s: float) -> float:
-    """Return the seconds from which on a session counts as `factor` times slower."""
-    return max(factor * session_s, session_s + MIN_DIFFERENCE_S)
+def slower_by(factor: float, workload_s: float) -> float:
+    """Return the seconds from which on the workload counts as `factor` times slower."""
+    return max(factor * workload_s, workload_s + MIN_DIFFERENCE_S)
 
 
 def is_loading(model: ModelPlan, snapshot: Snapshot) -> bool:
@@ -142,7 +142,7 @@ def _is_move_due(current: Candidate, best: Candidate, snapshot: Snapshot, timers
 def rate_gain(old: Candidate, new: Candidate, preferred: PreferredPlacement | None) -> Gain:
     """Rate a move from `old` to `new`. `preferred` says what `old` has lost."""
     is_temporary = preferred is not None and bool(preferred.lacks)
-    if not is_temporary and new.session_s >= slower_by(DEGRADED_SLOWDOWN, old.session_s):
+    if not is_temporary and new.workload_s >= slower_by(DEGRADED_SLOWDOWN, old.workload_s):
         return Gain.NONE
     gains_images = new.has_images and not old.has_images
     if preferred and "context" not in preferred.lacks:
@@ -151,13 +151,13 @@ def rate_gain(old: Candidate, new: Candidate, preferred: PreferredPlacement | No
         old.context < preferred.context <= new.context or (gains_images and preferred.has_images)
     ):
         return Gain.MAJOR
-    is_halved = old.session_s >= slower_by(MAJOR_GAIN, new.moved_session_s)
+    is_halved = old.workload_s >= slower_by(MAJOR_GAIN, new.moved_workload_s)
     if is_halved or new.context >= MAJOR_GAIN * old.context:
         return Gain.MAJOR
     is_better = (
         gains_images
         or new.context >= (1 + CONTEXT_GAIN) * old.context
-        or old.session_s > slower_by(CLEARLY_SLOWER, new.session_s)
+        or old.workload_s > slower_by(CLEARLY_SLOWER, new.workload_s)
         or len(new.plan.pipelines) > len(old.plan.pipelines)
     )
     return Gain.MINOR if is_better else Gain.NONE
@@ -167,8 +167,10 @@ def find_candidates(variants: Sequence[PlanRequest], snapshot: Snapshot) -> Cand
     """Plan a model's placements. `variants` has the one with the vision encoder first."""
     first = variants[0]
     for request in variants:
-        is_autoscaled = not request.model.options.replicas and request.basis.max_pipelines != 1
-        if request.current_plan and (is_autoscaled or request.basis.rebalance):
+        is_autoscaled = (
+            not request.model.options.replicas and request.replan_inputs.max_pipelines != 1
+        )
+        if request.current_plan and (is_autoscaled or request.replan_inputs.rebalance):
             return Candidates()
     search = _Search(variants, snapshot)
     current = search.plan_current()
@@ -210,7 +212,7 @@ class _Search:
             if not (request.current_plan and request.current_plan.all_pipelines):
                 continue
             for context in (self._wanted, self._needed):
-                if current := self._plan_at(request, request.basis.previous, context):
+                if current := self._plan_at(request, request.replan_inputs.previous, context):
                     # Beside other models, a fixed cache may be small because it has made room.
                     should_grow = self.lacks or self._snapshot.choice.names == (self._name,)
                     if current.plan.has_fixed_cache and should_grow:
@@ -228,7 +230,7 @@ class _Search:
         if found is None or found.plan.fastest_pipeline.host_layers > preferred.host_layers:
             return None
         if is_load:  # Machines that have just booted answer their first pings late.
-            return found._replace(session_s=min(found.session_s, preferred.session_s))
+            return found._replace(workload_s=min(found.workload_s, preferred.workload_s))
         return found
 
     def plan_from_scratch(self, old: Candidate) -> Iterator[Candidate]:
@@ -242,7 +244,7 @@ class _Search:
                     continue
                 fresh = placed_at(request, old.plan.placements, rebalance=True)
                 new = self._plan(replace(fresh, current_plan=None), context)
-                if new and new.session_s < slower_by(DEGRADED_SLOWDOWN, old.session_s):
+                if new and new.workload_s < slower_by(DEGRADED_SLOWDOWN, old.workload_s):
                     yield new
 
     def _plan_at(
@@ -253,17 +255,19 @@ class _Search:
 
     def _plan(self, request: PlanRequest, context: int) -> Candidate | None:
         # Only stages that run have timings, so no placement is rated by them.
-        basis = replace(request.basis, inputs=with_rated_speeds(request.basis.inputs))
+        replan_inputs = replace(
+            request.replan_inputs, inputs=with_rated_speeds(request.replan_inputs.inputs)
+        )
         [plan] = plan_models(
-            [with_min_context(replace(request, basis=basis), context)], self._taken
+            [with_min_context(replace(request, replan_inputs=replan_inputs), context)], self._taken
         )
         return _rate(plan) if plan.pipelines else None
 
 
 @lru_cache(maxsize=64)
 def _rate(plan: ModelPlan) -> Candidate:
-    assert plan.basis is not None, "plans are made from a basis"
-    inputs = plan.basis.inputs
+    assert plan.replan_inputs is not None, "a plan keeps its inputs"
+    inputs = plan.replan_inputs.inputs
     pipeline = plan.fastest_pipeline
     # Experts stay in RAM though their card may have room by now, so it counts with what it holds.
     held = bytes_reserved_by_pipelines(plan, [pipeline])
@@ -272,10 +276,10 @@ def _rate(plan: ModelPlan) -> Candidate:
         replace(offer, memory=held[offer.id], taken=0) if offer.id in cards else offer
         for offer in inputs.offers
     )
-    session = replace(inputs, offers=offers), pipeline.placement, plan.max_context
+    workload = replace(inputs, offers=offers), pipeline.placement, plan.max_context
     return Candidate(
         plan,
         context=min(inputs.settings.min_kv_tokens, AGENT_CONTEXT, plan.max_context),
-        session_s=rated_session_seconds(*session),
-        moved_session_s=rated_session_seconds(*session, is_repair=True),
+        workload_s=rated_workload_seconds(*workload),
+        moved_workload_s=rated_workload_seconds(*workload, is_repair=True),
     )

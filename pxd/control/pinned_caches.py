@@ -29,8 +29,8 @@ def can_lend(model: ModelPlan) -> bool:
 
 def hold_to(request: PlanRequest, plan: ModelPlan, context: int = 0) -> PlanRequest:
     """Return a request for `plan`, which may lend what exceeds `context` if it can."""
-    if plan.basis and not can_lend(plan):
-        context = plan.basis.inputs.settings.min_kv_tokens
+    if plan.replan_inputs and not can_lend(plan):
+        context = plan.replan_inputs.inputs.settings.min_kv_tokens
     return with_min_context(
         replace(placed_at(request, plan.placements), current_plan=plan), context
     )

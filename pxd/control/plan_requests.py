@@ -36,7 +36,7 @@ from pxd.control.several_models import (
 )
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
-from pxd.planning.result import MAX_STORED_RANGES, PlanInputs, ReplanInputs, Spare
+from pxd.planning.result import MAX_STORED_RANGES, LoadedRange, PlanInputs, ReplanInputs
 
 
 def build_plan_requests(
@@ -75,14 +75,16 @@ def _build_variant_requests(
     for variant in variants:
         # Only the variant that is loaded can keep its pipelines. The other is planned from scratch.
         loaded = current if current and variant.variant_id == current.variant_id else None
-        basis = _build_replan_inputs(variant, loaded, snapshot, timers)
+        replan_inputs = _build_replan_inputs(variant, loaded, snapshot, timers)
         requests.append(
-            PlanRequest(variant, basis, loaded, floor=choose_floor(variant, snapshot, timers))
+            PlanRequest(
+                variant, replan_inputs, loaded, floor=choose_floor(variant, snapshot, timers)
+            )
         )
     main = _find_loaded(requests)
-    grouping = get_tp_constraints(main.basis, main.current_plan, snapshot, timers)
+    grouping = get_tp_constraints(main.replan_inputs, main.current_plan, snapshot, timers)
     is_wanted = name in snapshot.choice.names or snapshot.usage_of(name).is_busy
-    must_stay = not (is_wanted or main.basis.rebalance or grouping)
+    must_stay = not (is_wanted or main.replan_inputs.rebalance or grouping)
     return [replace(request, grouping=grouping, must_stay=must_stay) for request in requests]
 
 
@@ -98,7 +100,7 @@ def _build_replan_inputs(
     inputs = _build_inputs(wanted, snapshot)
     target = choose_num_replicas(wanted, current, snapshot, timers)
     is_loaded = current is not None and bool(current.pipelines or current.spares)
-    basis = ReplanInputs(
+    replan_inputs = ReplanInputs(
         inputs=inputs,
         max_pipelines=target.num_pipelines,
         load=target.requests_per_pipeline,
@@ -108,23 +110,27 @@ def _build_replan_inputs(
     if current is None:
         # Where it last ran, the machines have its files and its KV.
         preferred = snapshot.preferred.get(wanted.name)
-        return replace(basis, previous=(preferred.placement,) if preferred else (), rebalance=True)
+        return replace(
+            replan_inputs, previous=(preferred.placement,) if preferred else (), rebalance=True
+        )
     previous = placements_to_keep(current)
     scales_in = target.num_pipelines == 1 < len(current.pipelines)
     is_due = wanted.options != current.options or (scales_in and not is_loading(current, snapshot))
     return replace(
-        basis,
+        replan_inputs,
         previous=previous,
-        spares=tuple(Spare(stage.device_id, stage.start, stage.end) for stage in current.spares),
+        spares=tuple(
+            LoadedRange(stage.device_id, stage.start, stage.end) for stage in current.spares
+        ),
         loaded=find_surviving_stages(inputs, current, snapshot.members),
         rebalance=is_due and not uses_missing_device(inputs, previous),
     )
 
 
-def _stored_layers(wanted: ModelPlan, snapshot: Snapshot) -> tuple[Spare, ...]:
+def _stored_layers(wanted: ModelPlan, snapshot: Snapshot) -> tuple[LoadedRange, ...]:
     copies = copies_of(wanted.spec.revision, schedulable_nodes(snapshot.members))
     return tuple(
-        Spare(node, start, end)
+        LoadedRange(node, start, end)
         for node, copy in copies.items()
         for start, end in copy.layer_ranges
         if start < end <= wanted.spec.cost.layers

@@ -120,14 +120,14 @@ def observe(name: str, candidates: Candidates, snapshot: Snapshot) -> PreferredP
     listed_context = context_limits(model, members).advertised
     context = min(current.context, listed_context, planned_context(model))
     context -= context % BLOCK_TOKENS
-    session_s = current.session_s
+    workload_s = current.workload_s
     if old and not old.is_void:
         # Context that only a CPU's memory adds would keep the model from returning to its GPUs.
         cpus = {offer.id for offer in model.offers if offer.fallback}
         uses_cpu = any(stage.device_id in cpus for stage in pipeline.stages)
         context = old.context if uses_cpu else max(context, old.context)
         if old.is_of(pipeline):
-            session_s = old.session_s  # New measurements alone must not change the plan.
+            workload_s = old.workload_s  # New measurements alone must not change the plan.
     return PreferredPlacement(
         placement=pipeline.placement,
         host_layers=pipeline.host_layers,
@@ -135,7 +135,7 @@ def observe(name: str, candidates: Candidates, snapshot: Snapshot) -> PreferredP
         context=context,
         listed_context=listed_context,
         has_images=current.has_images,
-        session_s=session_s,
+        workload_s=workload_s,
         revision=model.spec.revision,
         weight_bytes=sum(model.spec.cost.layer_bytes),
         options=model.options,
@@ -162,7 +162,7 @@ def _find_lacks(
         lacks.append("context")
     if preferred.has_images and not current.has_images:
         lacks.append("images")
-    is_slower = current.session_s > slower_by(CLEARLY_SLOWER, (rated or preferred).session_s)
+    is_slower = current.workload_s > slower_by(CLEARLY_SLOWER, (rated or preferred).workload_s)
     # It may have moved for context or images, which come before speed.
     has_traded = rated and rate_gain(rated, current, None)
     if is_slower and not has_traded and not preferred.is_of(current.plan.fastest_pipeline):

@@ -235,12 +235,12 @@ def _build_plan_if_changed(
 def _strip_volatile_fields(model: ModelPlan) -> ModelPlan:
     """Strip the fields whose change does not justify a new plan.
 
-    The planner's inputs (`basis`) change with every speed measurement. If a node did not answer,
-    the wording of the cause may differ on every attempt.
+    The planner's inputs (`replan_inputs`) change with every speed measurement. If a node did not
+    answer, the wording of the cause may differ on every attempt.
     """
     return replace(
         model,
-        basis=None,
+        replan_inputs=None,
         former_offers=(),
         resumes=False,
         cause=None if model.cause and model.cause.is_unanswered else model.cause,

@@ -5,9 +5,9 @@ possible. Then it plans each model in full, with the memory that is neither plan
 guaranteed to the others. So every model gets its first pipeline before any gets a second one.
 
 A *request* here is always a `PlanRequest`: one model to plan. Its settings allow a range of
-contexts, from `min_kv_tokens` to `max_kv_tokens`. In the `basis` (the planner's inputs) of a
-finished plan, both are the chosen context. If memory is short, all models aim at the same context,
-unless a user's setting or a client's long prompt has raised a model's minimum.
+contexts, from `min_kv_tokens` to `max_kv_tokens`. In the `replan_inputs` (the planner's inputs) of
+a finished plan, both are the chosen context. If memory is short, all models aim at the same
+context, unless a user's setting or a client's long prompt has raised a model's minimum.
 
 Memory, in bytes by device:
 - `reserved`: what the caller has set aside, such as for models that are still unloading.
@@ -55,8 +55,8 @@ from pxd.planning.layout_choice import choose_layout, max_context_beside_layout
 from pxd.planning.model import Placement, StageAllocation, parse_device_id
 from pxd.planning.planner import allocate_stage
 from pxd.planning.problem import Problem
-from pxd.planning.replan import can_serve, choose_replan_context, rated_session_seconds, replan
-from pxd.planning.result import ClusterPlan, ReplanInputs, Spare
+from pxd.planning.replan import can_serve, choose_replan_context, rated_workload_seconds, replan
+from pxd.planning.result import ClusterPlan, LoadedRange, ReplanInputs
 from pxd.planning.shortage import with_vision_saving
 from pxd.planning.tensor_parallel.goal import TpConstraints
 from pxd.planning.tensor_parallel.requested import choose_groups
@@ -72,8 +72,8 @@ class Floor(NamedTuple):
 
     context: int = 0
     """`FitPlanner` checks this, as the model may lend some of it."""
-    session_s: float = math.inf
-    """Its session must be shorter."""
+    workload_s: float = math.inf
+    """Its workload must be shorter."""
     lack: Lack | None = None
     """Set if no pipeline will do, since each would lack this."""
 
@@ -86,9 +86,9 @@ class PlanRequest(msgspec.Struct, frozen=True):
 
     model: ModelPlan
     """The model's plan, still without pipelines."""
-    basis: ReplanInputs
-    """The planner's inputs, as if the model had all nodes to itself. `basis.previous` lists the
-    pipelines that it had before."""
+    replan_inputs: ReplanInputs
+    """The planner's inputs, as if the model had all nodes to itself. `replan_inputs.previous` lists
+    the pipelines that it had before."""
     current_plan: ModelPlan | None = None
     """Its entry in the cluster's current plan, unless that is for other weights or options."""
     grouping: TpConstraints | None = None
@@ -102,8 +102,10 @@ def placed_at(
     request: PlanRequest, placements: tuple[Placement, ...], *, rebalance: bool = False
 ) -> PlanRequest:
     """Return a request for these pipelines, as far as they fit."""
-    basis = replace(request.basis, previous=placements, loaded=(), rebalance=rebalance)
-    return replace(request, basis=basis, floor=NO_FLOOR, must_stay=False)
+    replan_inputs = replace(
+        request.replan_inputs, previous=placements, loaded=(), rebalance=rebalance
+    )
+    return replace(request, replan_inputs=replan_inputs, floor=NO_FLOOR, must_stay=False)
 
 
 def plan_models(requests: Sequence[PlanRequest], reserved: BytesByDevice) -> list[ModelPlan]:
@@ -129,7 +131,7 @@ def plan_models(requests: Sequence[PlanRequest], reserved: BytesByDevice) -> lis
         taken = reserved + bytes_reserved_by_models(plans) + bytes_reserved_by_models(later_plans)
         plan = _plan_model(request, taken, guaranteed[index])
         # New pipelines first try to do without the memory of those stages.
-        is_new = not set(plan.placements).issubset(request.basis.previous)
+        is_new = not set(plan.placements).issubset(request.replan_inputs.previous)
         if kept_for_recovery and is_new and guaranteed[index]:
             sparing = _plan_model(request, taken + kept_for_recovery, guaranteed[index])
             plan = sparing if sparing.pipelines else plan
@@ -148,7 +150,7 @@ def _blame_other_models(
         return plan
     if request.floor != NO_FLOOR and (cause := _plan_model(request, BytesByDevice()).cause):
         return replace(plan, cause=cause)  # It would wait for its lost machine in any case.
-    if not others or not can_hold_model(request.basis.inputs):
+    if not others or not can_hold_model(request.replan_inputs.inputs):
         return plan
     cause = replace(plan.cause, code="crowded", models=others[:MAX_CAUSE_ITEMS])
     return replace(plan, cause=cause)
@@ -167,10 +169,10 @@ def longest_context(request: PlanRequest, taken: BytesByDevice) -> int:
     if no current one can stay. Returns 0 if the model does not fit.
     """
     contexts = [0]
-    max_tokens = request.basis.inputs.settings.max_kv_tokens
+    max_tokens = request.replan_inputs.inputs.settings.max_kv_tokens
     kept = keep_existing_pipelines(request, taken)
-    if kept and kept.basis:
-        problem = Problem(kept.basis.inputs)
+    if kept and kept.replan_inputs:
+        problem = Problem(kept.replan_inputs.inputs)
         contexts += [
             min(
                 max_context_beside_layout(problem, pipeline.placement, max_tokens),
@@ -181,7 +183,7 @@ def longest_context(request: PlanRequest, taken: BytesByDevice) -> int:
     # This estimate for a new pipeline ignores TP groups.
     keeps_tp_pipelines = kept is not None and request.grouping is not None
     if not keeps_tp_pipelines:
-        inputs = choose_context(with_memory_taken(request.basis.inputs, taken))
+        inputs = choose_context(with_memory_taken(request.replan_inputs.inputs, taken))
         contexts.append(inputs.settings.min_kv_tokens if can_hold_model(inputs) else 0)
     return max(contexts)
 
@@ -191,7 +193,7 @@ def with_min_context(request: PlanRequest, tokens: int) -> PlanRequest:
 
     This changes the planner's input. `with_min_kv` instead grows the KV caches of a finished plan.
     """
-    settings = request.basis.inputs.settings
+    settings = request.replan_inputs.inputs.settings
     low = max(settings.min_kv_tokens, min(round_up_to_blocks(tokens), settings.max_kv_tokens))
     return _with_settings(request, min_kv_tokens=low)
 
@@ -201,7 +203,7 @@ def _with_common_context(
 ) -> list[PlanRequest]:
     """Limit the contexts to the longest for which all models fit into the sum of all memory. Those
     that do not fit with any are left out of the sum."""
-    all_offers = (offer for request in requests for offer in request.basis.inputs.offers)
+    all_offers = (offer for request in requests for offer in request.replan_inputs.inputs.offers)
     offers = {offer.id: offer for offer in all_offers if not offer.fallback}
     memory = sum(
         max(0, offer.memory - offer.reserved - reserved[offer.id]) for offer in offers.values()
@@ -213,7 +215,7 @@ def _with_common_context(
             fitting.append(request)
     if len(fitting) <= 1:
         return list(requests)
-    max_tokens = max(request.basis.inputs.settings.max_kv_tokens for request in requests)
+    max_tokens = max(request.replan_inputs.inputs.settings.max_kv_tokens for request in requests)
 
     def all_fit(tokens: int) -> bool:
         return sum(_min_bytes(request, tokens) for request in fitting) <= memory
@@ -224,7 +226,7 @@ def _with_common_context(
 
 def _min_bytes(request: PlanRequest, tokens: int) -> int:
     """Return the memory that a model needs on one node when it aims at a context of `tokens`."""
-    inputs = _with_max_context(request, tokens).basis.inputs
+    inputs = _with_max_context(request, tokens).replan_inputs.inputs
     model = inputs.model
     settings = inputs.settings
     weights = (model.total_bytes * offer.expansion + offer.overhead for offer in inputs.offers)
@@ -233,20 +235,24 @@ def _min_bytes(request: PlanRequest, tokens: int) -> int:
 
 
 def _with_shortest_context(request: PlanRequest) -> PlanRequest:
-    return _with_settings(request, max_kv_tokens=request.basis.inputs.settings.min_kv_tokens)
+    return _with_settings(
+        request, max_kv_tokens=request.replan_inputs.inputs.settings.min_kv_tokens
+    )
 
 
 def _with_max_context(request: PlanRequest, tokens: int) -> PlanRequest:
     """Lower the request's maximum context to `tokens`, but not below its minimum."""
-    settings = request.basis.inputs.settings
+    settings = request.replan_inputs.inputs.settings
     high = max(settings.min_kv_tokens, min(settings.max_kv_tokens, tokens))
     return _with_settings(request, max_kv_tokens=high)
 
 
 def _with_settings(request: PlanRequest, **changes: int) -> PlanRequest:
-    basis = request.basis
-    inputs = replace(basis.inputs, settings=replace(basis.inputs.settings, **changes))
-    return replace(request, basis=replace(basis, inputs=inputs))
+    replan_inputs = request.replan_inputs
+    inputs = replace(
+        replan_inputs.inputs, settings=replace(replan_inputs.inputs.settings, **changes)
+    )
+    return replace(request, replan_inputs=replace(replan_inputs, inputs=inputs))
 
 
 def _guarantee_pipelines(
@@ -260,7 +266,7 @@ def _guarantee_pipelines(
     """
     plans = _reserve_pipelines(requests, reserved, first_only=False)
     if all(
-        plan is not None and (request.basis.previous or _has_target_context(plan, request))
+        plan is not None and (request.replan_inputs.previous or _has_target_context(plan, request))
         for request, plan in zip(requests, plans, strict=True)
     ):
         return plans
@@ -295,8 +301,10 @@ def _reserve_pipelines(
 
 
 def _has_target_context(plan: ModelPlan, request: PlanRequest) -> bool:
-    assert plan.basis is not None, "plans are made from a basis"
-    return plan.basis.inputs.settings.min_kv_tokens >= target_context(request.basis.inputs.settings)
+    assert plan.replan_inputs is not None, "a plan keeps its inputs"
+    return plan.replan_inputs.inputs.settings.min_kv_tokens >= target_context(
+        request.replan_inputs.inputs.settings
+    )
 
 
 def _with_first_pipeline(plan: ModelPlan) -> ModelPlan:
@@ -309,23 +317,25 @@ def _with_first_pipeline(plan: ModelPlan) -> ModelPlan:
 def keep_existing_pipelines(request: PlanRequest, reserved: BytesByDevice) -> ModelPlan | None:
     """Return a plan with the existing pipelines that can stay unchanged, or None if none can."""
     pipelines = request.current_plan.all_pipelines if request.current_plan else ()
-    existing = [pipeline for pipeline in pipelines if pipeline.placement in request.basis.previous]
+    existing = [
+        pipeline for pipeline in pipelines if pipeline.placement in request.replan_inputs.previous
+    ]
     if not existing:
         return None
-    inputs = with_memory_taken(request.basis.inputs, reserved)
+    inputs = with_memory_taken(request.replan_inputs.inputs, reserved)
     constraints = request.grouping
     if constraints is not None:
         # "loading" is only a switch here, whether or not stages load: with it, the planner forms no
         # new TP group across nodes. The reason that it then reports is discarded below.
         constraints = replace(constraints, wait_reason="loading")
-    basis, _ = _choose_context_and_groups(
-        replace(request.basis, inputs=inputs, rebalance=False), constraints
+    replan_inputs, _ = _choose_context_and_groups(
+        replace(request.replan_inputs, inputs=inputs, rebalance=False), constraints
     )
-    problem = Problem(basis.inputs)
+    problem = Problem(replan_inputs.inputs)
     kept = tuple(pipeline for pipeline in existing if can_serve(problem, pipeline.placement))
-    plan = replace(request.model, basis=basis, pipelines=kept)
+    plan = replace(request.model, replan_inputs=replan_inputs, pipelines=kept)
     # Kept stages still have the old plan's KV bytes, which may be too few for the new minimum.
-    return with_min_kv(plan, request.basis.inputs.settings.min_kv_tokens) if kept else None
+    return with_min_kv(plan, request.replan_inputs.inputs.settings.min_kv_tokens) if kept else None
 
 
 def _plan_model(
@@ -341,32 +351,32 @@ def _plan_model_cached(
 ) -> ModelPlan:
     """Plan a model. This is cached because most calls of `reconcile` repeat the last one."""
     taken = BytesByDevice(dict(reserved))
-    previous = request.basis.previous
+    previous = request.replan_inputs.previous
     # The planner keeps previous pipelines in order, so pass the guaranteed ones as the first.
     if guaranteed is not None:
         previous = tuple(dict.fromkeys((*guaranteed.placements, *previous)))
-    inputs = with_memory_taken(request.basis.inputs, taken)
-    basis, grouping = _choose_context_and_groups(
-        replace(request.basis, inputs=inputs, previous=previous), request.grouping
+    inputs = with_memory_taken(request.replan_inputs.inputs, taken)
+    replan_inputs, grouping = _choose_context_and_groups(
+        replace(request.replan_inputs, inputs=inputs, previous=previous), request.grouping
     )
-    cluster_plan = replan(basis)
-    plan = replace(request.model, basis=basis, grouping=grouping)
+    cluster_plan = replan(replan_inputs)
+    plan = replace(request.model, replan_inputs=replan_inputs, grouping=grouping)
     if cluster_plan.shortage is not None:
-        shortage = with_vision_saving(cluster_plan.shortage, basis.inputs, plan.spec.cost)
+        shortage = with_vision_saving(cluster_plan.shortage, replan_inputs.inputs, plan.spec.cost)
         cause = Cause("no-memory", shortage=shortage, detail=plan.spec.why_unsplit)
         return replace(plan, state="waiting", cause=cause)
     lack = request.floor.lack
     placements = {pipeline.placement for pipeline in cluster_plan.pipelines}
     if lack is None and request.must_stay and placements.isdisjoint(previous):
         lack = "placement"
-    if lack is None and request.floor.session_s < math.inf:
-        session_s = min(
-            rated_session_seconds(
-                basis.inputs, pipeline.placement, plan.max_context, is_repair=True
+    if lack is None and request.floor.workload_s < math.inf:
+        workload_s = min(
+            rated_workload_seconds(
+                replan_inputs.inputs, pipeline.placement, plan.max_context, is_repair=True
             )
             for pipeline in cluster_plan.pipelines
         )
-        if session_s >= request.floor.session_s:
+        if workload_s >= request.floor.workload_s:
             lack = "speed"
     if lack:
         context = cluster_plan.context if lack == "context" else 0
@@ -377,36 +387,36 @@ def _plan_model_cached(
 
 @lru_cache(maxsize=MAX_CACHED_PLANS)
 def _choose_context_and_groups(
-    basis: ReplanInputs, constraints: TpConstraints | None
+    replan_inputs: ReplanInputs, constraints: TpConstraints | None
 ) -> tuple[ReplanInputs, GroupingPlan | None]:
     """Decide on the context and the groups."""
     if constraints is None:
-        return choose_replan_context(basis), None
-    choice = choose_groups(basis, constraints)
-    return choice.basis, GroupingPlan(constraints.failures, choice.why_no_group)
+        return choose_replan_context(replan_inputs), None
+    choice = choose_groups(replan_inputs, constraints)
+    return choice.replan_inputs, GroupingPlan(constraints.failures, choice.why_no_group)
 
 
 def _with_pipelines(
     plan: ModelPlan, cluster_plan: ClusterPlan, current: ModelPlan | None
 ) -> ModelPlan:
     """Convert the planner's result to pipelines and spares that nodes can load."""
-    assert plan.basis is not None, "plans are made from a basis"
-    problem = Problem(plan.basis.inputs)
+    assert plan.replan_inputs is not None, "a plan keeps its inputs"
+    problem = Problem(plan.replan_inputs.inputs)
     # Moving experts back to the GPU reloads a stage, so they stay in RAM until a rebalance.
     host_layers: dict[tuple[str, int, int], int] = {}
-    if current and not plan.basis.rebalance:
+    if current and not plan.replan_inputs.rebalance:
         for pipeline in (*current.all_pipelines, *spares_as_pipelines(current)):
             for stage in pipeline.stages:
                 host_layers[stage.device_and_layers] = stage.host_layers
 
-    # A pipeline's slowdown is its session time as a multiple of the fastest pipeline's.
+    # A pipeline's slowdown is its workload time as a multiple of the fastest pipeline's.
     old_slowdowns = {old.id: old.slowdown for old in current.pipelines} if current else {}
-    shortest_s = min(estimate.session_s for estimate in cluster_plan.estimates)
+    shortest_s = min(estimate.workload_s for estimate in cluster_plan.estimates)
     pipelines = []
     for allocation, estimate in zip(cluster_plan.pipelines, cluster_plan.estimates, strict=True):
         stages = tuple(_build_stage(problem, stage, host_layers) for stage in allocation.stages)
         new_id = pipeline_id(plan.name, plan.variant_id, stages)
-        slowdown = min(estimate.session_s / shortest_s, MAX_SLOWDOWN)
+        slowdown = min(estimate.workload_s / shortest_s, MAX_SLOWDOWN)
         slowdown = _stabilize_slowdown(slowdown, old_slowdowns.get(new_id, 1.0))
         pipelines.append(PipelinePlan(new_id, stages, slowdown))
     spares = tuple(
@@ -417,7 +427,7 @@ def _with_pipelines(
     return replace(plan, pipelines=tuple(pipelines), spares=spares)
 
 
-def _allocate_spare(problem: Problem, spare: Spare) -> StageAllocation:
+def _allocate_spare(problem: Problem, spare: LoadedRange) -> StageAllocation:
     stage = (spare.node, spare.start, spare.end)
     return allocate_stage(problem.with_layout(choose_layout(problem, (stage,))), *stage)
 

@@ -43,7 +43,11 @@ def takeover_inputs(
     inputs = with_memory_taken(inputs, taken)
     settings = make_plan_settings(inputs.model, model.options.context)
     # A model that is still loading will have served with what it is planned for.
-    planned = min(model.basis.inputs.settings.min_kv_tokens, AGENT_CONTEXT) if model.basis else 0
+    planned = (
+        min(model.replan_inputs.inputs.settings.min_kv_tokens, AGENT_CONTEXT)
+        if model.replan_inputs
+        else 0
+    )
     min_tokens = max(settings.min_kv_tokens, served_context or planned)
     return replace(inputs, settings=replace(settings, min_kv_tokens=min_tokens))
 
@@ -54,16 +58,18 @@ def _choose_standby(
     """Return the layers that each machine should store for `model`."""
     if model.on_demand or model.options.replicas == 1:  # `--replicas 1` turns standby off.
         return ()
-    if model.basis is None or not model.critical_nodes:
+    if model.replan_inputs is None or not model.critical_nodes:
         return ()
-    inputs = takeover_inputs(model.basis.inputs, model, models, snapshot.served_context(model.name))
+    inputs = takeover_inputs(
+        model.replan_inputs.inputs, model, models, snapshot.served_context(model.name)
+    )
     if not any(can_hold_model(without_machine(inputs, node)) for node in model.critical_nodes):
         return ()
     current = snapshot.model(model.name)
     if current and current.standby and _layout_key(snapshot.models) == _layout_key(models):
         return current.standby  # New speed measurements alone must not start downloads.
 
-    on_disk = set(model.basis.on_disk)
+    on_disk = set(model.replan_inputs.on_disk)
     inputs = _limit_candidates(inputs, model.critical_nodes, on_disk)
     standby: dict[str, Standby] = {}
     for lost_node in model.critical_nodes:
@@ -100,14 +106,14 @@ def _simulate_loss(
 ) -> list[tuple[str, int, int]]:
     """Replan without `lost_node`, and return (device id, start, end) of the stages to be loaded."""
     previous = model.placements
-    basis = ReplanInputs(
+    replan_inputs = ReplanInputs(
         inputs=without_machine(inputs, lost_node),
         previous=previous,
         max_pipelines=1,
         on_disk=tuple(sorted(on_disk)),
     )
     new_stages: list[tuple[str, int, int]] = []
-    for pipeline in replan(choose_replan_context(basis)).pipelines:
+    for pipeline in replan(choose_replan_context(replan_inputs)).pipelines:
         new_stages.extend(set(pipeline.placement).difference(*previous))
     return new_stages
 
@@ -118,8 +124,11 @@ def _layout_key(models: Sequence[ModelPlan]) -> object:
         (
             [pipeline.id for pipeline in model.pipelines],
             model.options,
-            [(offer.id, offer.memory, offer.max_layers) for offer in model.basis.inputs.offers],
+            [
+                (offer.id, offer.memory, offer.max_layers)
+                for offer in model.replan_inputs.inputs.offers
+            ],
         )
         for model in models
-        if model.basis is not None and not model.on_demand
+        if model.replan_inputs is not None and not model.on_demand
     ]

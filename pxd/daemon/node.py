@@ -6,7 +6,7 @@
 - `cluster`: this node's view of all those records.
 - `plans`: receives the leader's plan, which says which node runs which layers.
 - `data_plane`: runs this node's layers, and takes requests through them.
-- `access`: the cluster key and the bans.
+- `replicated_state`: the keys, bans, pins, aliases and model settings.
 
 Order matters in `run`. Keys and bans apply before the network listens, and the models on disk are
 known before the API answers. At the end, the goodbye is sent before the nursery is cancelled.
@@ -59,11 +59,10 @@ from pxd.serving.devices.lost_gpus import retry_lost_gpus
 from pxd.serving.devices.memory_offer import MemoryOffers
 from pxd.serving.devices.speeds import correct_devices
 from pxd.serving.leader.loop import Leader
+from pxd.serving.model_manager.helper_processes import HelperProcesses
 from pxd.serving.model_manager.manager import ModelManager
-from pxd.serving.model_manager.merge_runner import MergeRunner
 from pxd.serving.model_manager.offline import offline_models
 from pxd.serving.model_state.context_watcher import ContextWatcher
-from pxd.serving.operations.access_control import AccessControl
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drains
 from pxd.serving.operations.find_node import NodeCallError
@@ -73,6 +72,7 @@ from pxd.serving.operations.logs import NodeLogs
 from pxd.serving.operations.model_settings import SettingsManager
 from pxd.serving.operations.operations import Operations
 from pxd.serving.operations.remove_model import ModelRemover
+from pxd.serving.operations.replicated_state import ReplicatedState
 from pxd.serving.operations.restart import Restarter
 from pxd.serving.operations.served_models import ServedModels
 from pxd.serving.pipeline.stage_host import BUSY_S
@@ -104,7 +104,7 @@ from pxd.views.formats import disambiguate_names
 from pxd.web.routes import page_routes
 from pxd.wire import Buffer, Filler, Frame, Weights
 
-log = logging.getLogger("pxd.node")
+log = logging.getLogger(__name__)
 
 AfterStop = Literal["exit", "restart", "new-identity"]
 """What the process does once `Node.run` has returned. It continues with a new identity if another
@@ -154,7 +154,7 @@ class Node:
         cluster = Cluster(self.gossip, state_file, platform.clock, stored.model_settings)
         self.cluster = cluster
         self.clients = ActiveRequests(cluster.changed)
-        self.access = AccessControl(
+        self.replicated_state = ReplicatedState(
             self.network,
             cluster,
             settings.files,
@@ -168,20 +168,22 @@ class Node:
         executors = platform.executors
         first_device = platform.devices[0] if platform.devices else Device()
         # The lambdas below refer to parts that are built later.
-        merge_runner = MergeRunner(
+        helper_processes = HelperProcesses(
             cluster,
             lambda: self.data_plane.stages.wait_until_shrunk(),
             executors.expect_model,
             has_memory_limit=bool(settings.memory) and not first_device.has_own_memory,
         )
-        borrow_memory = partial(merge_runner.borrow_memory, first_device.overhead + DESCRIBE_BYTES)
+        borrow_memory = partial(
+            helper_processes.borrow_memory, first_device.overhead + DESCRIBE_BYTES
+        )
         self.models = ModelManager(
             self.network,
             cluster,
             settings.files,
             partial(executors.describe, borrow_memory=borrow_memory),
-            merge_runner,
-            self.access.set_entry,
+            helper_processes,
+            self.replicated_state.set_entry,
             lambda name, values: self.model_settings.store(name, values),
             nursery,
             tokenizer_pool=platform.tokenizers,
@@ -209,11 +211,13 @@ class Node:
         )
 
         # Administration and status.
-        self.model_settings: SettingsManager = SettingsManager(cluster, self.access, self.models)
-        served_models = ServedModels(
-            cluster, self.models, settings.model, self.access.change_model_settings
+        self.model_settings: SettingsManager = SettingsManager(
+            cluster, self.replicated_state, self.models
         )
-        self.api_keys = ApiKeys(self.network, cluster, self.access)
+        served_models = ServedModels(
+            cluster, self.models, settings.model, self.replicated_state.change_model_settings
+        )
+        self.api_keys = ApiKeys(self.network, cluster, self.replicated_state)
         self.operations = Operations(
             served_models,
             ModelRemover(
@@ -224,7 +228,7 @@ class Node:
                 settings.files.kv_offload,
             ),
             Drains(self.network, cluster, self.data_plane.stages, executors.keep_ready),
-            FormerMembers(cluster, self.access, settings.files.former_members),
+            FormerMembers(cluster, self.replicated_state, settings.files.former_members),
             NodeLogs(self.network, cluster, settings.files.log),
             Restarter(self.network, cluster, self._stop_to_restart, platform.dry_run_start),
         )
@@ -272,7 +276,9 @@ class Node:
             StartupError: A port is taken.
         """
         log_output.set_node_name_lookup(self._node_names)
-        await self._apply_keys_and_bans(self.access.ring, self.access.bans.banned)
+        await self._apply_keys_and_bans(
+            self.replicated_state.ring, self.replicated_state.bans.banned
+        )
         closing = trio.Event()
         http_done = trio.Event()
         try:
@@ -322,7 +328,7 @@ class Node:
         other members are scheduled.
         """
         nursery = self._nursery
-        nursery.start_soon(self.access.run)
+        nursery.start_soon(self.replicated_state.run)
         nursery.start_soon(self.data_plane.run)
         nursery.start_soon(self.plans.run)
         self._publish_addresses()
@@ -386,7 +392,7 @@ class Node:
     def _node_names(self) -> dict[str, str]:
         """Return names by peer id as the status shows them, and the last names of former nodes."""
         return (
-            {ban.peer: ban.name for ban in self.access.banned()}
+            {ban.peer: ban.name for ban in self.replicated_state.banned()}
             | {peer: machine.name for peer, machine in self.events.history.machines.items()}
             | disambiguate_names(self.cluster.node_names())
         )
@@ -407,7 +413,7 @@ class Node:
 
     def ticket(self) -> str:
         """Return the text with which another machine can join; it contains the cluster key."""
-        ring = self.access.ring
+        ring = self.replicated_state.ring
         network = self.network
         addresses = (*select_ticket_addresses(network.addresses()), *network.circuit_addresses())
         return str(identity.Ticket(ring.key, addresses, ring.cluster, ring.generation))
@@ -453,7 +459,7 @@ class Node:
     async def join(self, ticket: identity.Ticket) -> None:
         """Move this running node to the ticket's cluster."""
         alone = not has_saved_peers(self.settings.files.peers)
-        await self.access.adopt_ticket(ticket, alone=alone and not self.network.peers())
+        await self.replicated_state.adopt_ticket(ticket, alone=alone and not self.network.peers())
         self.network.join(ticket.addresses)
 
     def status(self) -> ClusterStatus:
@@ -568,7 +574,7 @@ class Node:
         alive = reachable_members(self.cluster.members)
         self.network.use_relays(frozenset(relays), frozenset(alive))
         self.plans.on_change()
-        self.access.on_change()
+        self.replicated_state.on_change()
         self.api_keys.on_change()
         self.data_plane.on_change()
         self.cluster.changed.notify()
@@ -581,7 +587,7 @@ class Node:
         self.network.set_keys(ring)
         self.gossip.expel(banned)
         await self.network.set_banned(banned)
-        self.cluster.update(access_digest=self.access.digest, keys=ring.generation)
+        self.cluster.update(access_digest=self.replicated_state.digest, keys=ring.generation)
 
     def _reset_for_new_cluster(self) -> None:
         """Keep this node's old plans from replacing those of the cluster that it joins."""

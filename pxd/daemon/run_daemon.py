@@ -39,7 +39,7 @@ if TYPE_CHECKING:
     from pxd.daemon.node import Node
     from pxd.daemon.startup import StoredIdentity
 
-log = logging.getLogger("pxd.node")
+log = logging.getLogger(__name__)
 
 TRIM_EVERY_S = 10.0
 DRIVER_CHECK_S = 30.0

@@ -20,7 +20,7 @@ from pxd.serving.operations.access_files import (
 )
 from pxd.settings import Settings, StartupError
 
-log = logging.getLogger("pxd.node")
+log = logging.getLogger(__name__)
 
 
 class StoredIdentity(msgspec.Struct, frozen=True):

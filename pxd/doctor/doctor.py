@@ -62,7 +62,7 @@ from pxd.serving.cluster_state.view import Cluster
 from pxd.settings import DEFAULT_LISTEN, Settings, parse_endpoint
 from pxd.views import formats
 
-log = logging.getLogger("pxd.doctor")
+log = logging.getLogger(__name__)
 
 DEADLINE_S = 9.0
 """Time limit for all checks that wait for something, so that the report comes within 10 s."""

@@ -25,7 +25,7 @@ import pxd
 from pxd.identity import write_private
 from pxd.wire import DECODE_ERRORS
 
-log = logging.getLogger("pxd.hardware")
+log = logging.getLogger(__name__)
 
 MEMORY_SHARE = 0.75
 """The share of a machine's memory that its node offers to models by default."""

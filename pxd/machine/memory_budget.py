@@ -16,7 +16,7 @@ from pxd.cluster.records import Device
 from pxd.machine import hardware
 from pxd.settings import Settings, StartupError
 
-log = logging.getLogger("pxd.node")
+log = logging.getLogger(__name__)
 
 DAEMON_BYTES = 112 << 20
 """Memory of the daemon and the page's Markdown renderer, from `scripts/check memory_limit`."""

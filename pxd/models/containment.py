@@ -15,7 +15,7 @@ from pathlib import Path
 from pxd.models.errors import ModelError
 
 BOOKKEEPING_DIR = ".pxd"
-"""Marks a view: a directory of links that pxd has made."""
+"""Marks a model directory: a directory of links that pxd has made."""
 
 _READ_PATTERNS = ("*", "*/config.json", "*/model.safetensors", "additional_chat_templates/*")
 """All that pxd and its libraries may open in a model's directory."""
@@ -24,8 +24,9 @@ _SHARED_BLOB = re.compile(r"[0-9a-f]{2}/[0-9a-f]{64}")
 
 
 def check_directory(directory: Path) -> None:
-    """Call `check_file` for all files of a directory, unless it is a view. Raises `ModelError`."""
-    for path in () if is_view(directory) else _list_readable_paths(directory):
+    """Call `check_file` for all files of a directory, unless it is a model directory. Raises
+    `ModelError`."""
+    for path in () if is_model_directory(directory) else _list_readable_paths(directory):
         check_file(path, directory)
 
 
@@ -47,9 +48,9 @@ def check_file(path: Path, directory: Path) -> None:
 
 def model_paths(directory: Path) -> list[Path]:
     """Return what a sandbox must allow to read a model: its directory, and the targets of its
-    permitted links. Those are the files of a view, or blobs in the hub's cache."""
+    permitted links. Those are the files of a model directory, or blobs in the hub's cache."""
     root = _realpath(directory)
-    if is_view(directory):
+    if is_model_directory(directory):
         return [root, *map(_realpath, filter(os.path.islink, _list_readable_paths(directory)))]
     if (blobs := _find_blobs_directory(root)) is None:
         return [root]
@@ -58,7 +59,7 @@ def model_paths(directory: Path) -> list[Path]:
     return [root, blobs, *sorted(target for target in linked_blobs if target.parent != blobs)]
 
 
-def is_view(directory: Path) -> bool:
+def is_model_directory(directory: Path) -> bool:
     """Return whether pxd has made a directory. Importers refuse those that only look like it, and
     no other node can send a link."""
     return os.path.isdir(directory / BOOKKEEPING_DIR)

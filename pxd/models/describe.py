@@ -65,10 +65,10 @@ from pxd.planning.cost.vision import count_vision_parameters
 from pxd.units import cdiv
 from pxd.wire import DECODE_ERRORS
 
-log = logging.getLogger("pxd.models")
+log = logging.getLogger(__name__)
 
 INCOMPLETE_TENSORS = f"{BOOKKEEPING_DIR}/incomplete"
-"""In a view, lists the tensors whose data is not on this node."""
+"""In a model directory, lists the tensors whose data is not on this node."""
 MAX_LISTED_FILES = 8
 
 # Tensors that code computes itself, and scales of activations and caches, unused here.

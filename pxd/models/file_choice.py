@@ -29,7 +29,7 @@ from pxd.planning.forecast import forecast
 from pxd.planning.model import AGENT_CONTEXT, ModelCost
 from pxd.planning.problem import with_rated_speeds
 from pxd.planning.result import ClusterPlan, PlanInputs
-from pxd.planning.session import PROMPT_TOKENS
+from pxd.planning.workload import PROMPT_TOKENS
 from pxd.wire import MTP_CONTEXT, KvBits
 
 WEIGHT_PENALTIES = (0.0, 3.5, 5.5)
@@ -41,10 +41,10 @@ SHORT_CONTEXT_PENALTY = 4.0
 quarter."""
 CPU_STAGE_PENALTY = 9.0
 """For files that the GPUs cannot hold without a stage on a CPU."""
-ACCEPTABLE_SESSION_S = 720.0
+ACCEPTABLE_WORKLOAD_S = 720.0
 SLOW_PENALTY = 7.0
-"""Each doubling of the session time adds a penalty of 1. Above `ACCEPTABLE_SESSION_S`, it adds this
-much more."""
+"""Each doubling of the session time adds a penalty of 1. Above `ACCEPTABLE_WORKLOAD_S`, it adds
+this much more."""
 KV_8_BIT_SHARE = 8.5 / 16
 """The size of an 8-bit KV cache, with its scales, relative to one of 16 bits."""
 
@@ -59,10 +59,12 @@ class FileChoice(NamedTuple):
     weight_penalty: float
 
     @property
-    def session_s(self) -> float:
+    def workload_s(self) -> float:
         """The time of an agent's session, scaled up to full size if the context is short."""
         estimate = self.plan.fastest
-        return estimate.session_s * PROMPT_TOKENS / estimate.prompt_tokens if estimate else math.inf
+        return (
+            estimate.workload_s * PROMPT_TOKENS / estimate.prompt_tokens if estimate else math.inf
+        )
 
     @property
     def num_stages(self) -> int:
@@ -97,7 +99,7 @@ class FileChoice(NamedTuple):
         """Ranks the models, in places of the catalog; infinite if it does not fit."""
         if not self.plan.pipelines:
             return math.inf
-        doublings = math.log2(self.session_s / ACCEPTABLE_SESSION_S)
+        doublings = math.log2(self.workload_s / ACCEPTABLE_WORKLOAD_S)
         kv_penalty = KV_PENALTY if self.kv_bits == 8 else 0.0
         return self._quality_penalty + kv_penalty + doublings + SLOW_PENALTY * max(0.0, doublings)
 

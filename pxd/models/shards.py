@@ -17,7 +17,7 @@ from typing import Any
 import msgspec
 
 from pxd.models.config import ModelConfig, read_json
-from pxd.models.containment import is_view
+from pxd.models.containment import is_model_directory
 from pxd.models.errors import ModelError
 from pxd.models.file_patterns import MAX_FILES
 from pxd.models.formats import gguf
@@ -159,7 +159,7 @@ def _check_duplicate_tensor(
     directory: Path, tensor: str, first: str, second: str, read_spans: _ReadSpans
 ) -> None:
     """Raise `ModelError` if two files have different data for a tensor: loaders may use either."""
-    if is_view(directory):
+    if is_model_directory(directory):
         return  # checked at its source; data may be missing here
     digests = {_hash_tensor(directory / file, tensor, read_spans) for file in (first, second)}
     if len(digests) > 1:

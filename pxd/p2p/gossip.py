@@ -36,7 +36,7 @@ from pxd.cluster.records import NodeRecord, RecordChanges
 from pxd.p2p.network import Method, Network, NetworkError
 from pxd.wire import max_count
 
-log = logging.getLogger("pxd.p2p.gossip")
+log = logging.getLogger(__name__)
 
 GossipEvent = MemberEvent | LeadershipEvent
 Persist = Callable[[int, int], Awaitable[None]]

@@ -64,7 +64,7 @@ from pxd.p2p.transport.noise import Libp2pIdentity
 from pxd.p2p.transport.tcp import CONTROL_MSS, DATA_MSS, clamp_mss
 from pxd.planning.links import GroupPath
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 CAST_TIMEOUT_S = 3.0
 DISCONNECT_TIMEOUT_S = 3.0

@@ -24,7 +24,7 @@ from pxd.p2p.transport.multistream import encode_protocol_request, expect_protoc
 from pxd.p2p.transport.yamux import INITIAL_WINDOW, StreamClosed, YamuxStream
 from pxd.wire import DECODE_ERRORS, Identifier, Reason
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 PROTOCOL = "/pxd/call/1"
 

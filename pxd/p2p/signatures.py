@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from libp2p.crypto.keys import KeyType
 from libp2p.peer.id import ID
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 KEYS_REMEMBERED = 8192
 _LONGEST_ID = 128

@@ -12,8 +12,8 @@ import numpy as np
 
 from pxd.planning.problem import Problem
 from pxd.planning.result import PipelineEstimate, StageEstimate
-from pxd.planning.session import SessionTimer, TimedPipeline
 from pxd.planning.speed import Floats
+from pxd.planning.workload import TimedPipeline, WorkloadTimer
 
 
 class Batching(NamedTuple):
@@ -60,10 +60,10 @@ def _round_seconds(seconds: Floats, num_batches: int, hops: float) -> float:
 
 
 def _max_requests(problem: Problem, order: Sequence[int], ends: Sequence[int]) -> int:
-    """The number of requests of the workload's length that fit the KV cache at once; at least
+    """The number of requests of the request mix's length that fit the KV cache at once; at least
     one."""
     if problem.sizes.layout.requests:
-        return min(problem.sizes.layout.requests, problem.workload.max_requests)
+        return min(problem.sizes.layout.requests, problem.request_mix.max_requests)
     stages = zip(order, (0, *ends), ends, strict=False)
     return min(
         int(problem.max_requests(problem.class_index[node])[start, end])
@@ -72,9 +72,9 @@ def _max_requests(problem: Problem, order: Sequence[int], ends: Sequence[int]) -
 
 
 def estimate_pipeline(
-    problem: Problem, timer: SessionTimer, pipeline: TimedPipeline
+    problem: Problem, timer: WorkloadTimer, pipeline: TimedPipeline
 ) -> PipelineEstimate:
-    """Estimate a pipeline's session time, latencies and peak throughput."""
+    """Estimate a pipeline's workload time, latencies and peak throughput."""
     order = pipeline.order
     ends = pipeline.ends
     decode_s = problem.stage_seconds(timer.decode_times, order, ends)
@@ -82,8 +82,8 @@ def estimate_pipeline(
     tokens_per_s, num_requests = _estimate_peak(problem, order, ends)
     hops = problem.hop_seconds(order)
     return PipelineEstimate(
-        session_s=timer.session_seconds(order, ends),
-        prompt_tokens=timer.session.prompt,
+        workload_s=timer.workload_seconds(order, ends),
+        prompt_tokens=timer.workload.prompt,
         ttft_s=timer.prompt_seconds(order, ends),
         token_s=float(decode_s.sum()) + sum(hops),
         tokens_per_s=tokens_per_s,

@@ -1,9 +1,9 @@
-"""Finds the pipeline with the shortest session, as `session.py` estimates it.
+"""Finds the pipeline with the shortest workload, as `workload.py` estimates it.
 
 This module chooses the devices; `stage_graph.py` splits the layers among them.
 
 A set of machines counts only if it beats the plans of all its subsets by `MACHINE_GAIN`. That does
-not depend on the machines outside the set, so another machine can never lengthen the session.
+not depend on the machines outside the set, so another machine can never lengthen the workload.
 In a large cluster, only the most promising machines are tried.
 
 A node is a device or tensor-parallel group, given as an index into `Problem.node_ids`.
@@ -17,12 +17,12 @@ from itertools import chain, combinations
 from msgspec.structs import replace
 
 from pxd.planning.problem import Problem
-from pxd.planning.session import SessionTimer, TimedPipeline
 from pxd.planning.stage_graph import ALMOST_ONE, NO_PIPELINE, StageGraph
 from pxd.planning.strategies.farthest import find_farthest_chain
+from pxd.planning.workload import TimedPipeline, WorkloadTimer
 
 MACHINE_GAIN = 1.05
-"""How many times faster a session must get for another machine to be used."""
+"""How many times faster the workload must get for another machine to be used."""
 MAX_EXACT_MACHINES = 6
 """Up to this many machines, every subset is tried."""
 MAX_PERMUTED_MACHINES = 3
@@ -43,19 +43,19 @@ def group_by_machine(problem: Problem, nodes: Iterable[int]) -> list[Machine]:
     return [tuple(devices) for devices in machines.values()]
 
 
-class SessionSearch:
+class WorkloadSearch:
     """Searches among the nodes of one problem. Results are cached between searches."""
 
     def __init__(self, problem: Problem) -> None:
         self._problem = problem
-        self.timer = SessionTimer(problem)
+        self.timer = WorkloadTimer(problem)
         self._cache: dict[tuple[tuple[Machine, ...], float], TimedPipeline] = {}
         self._graph = StageGraph(problem, self.timer)
-        session_s_by_class = self.timer.serial_times.plus(
+        workload_s_by_class = self.timer.serial_times.plus(
             self.timer.num_chunks - 1, self.timer.chunk_times
         ).whole_model_s
-        self._solo_session_s = [float(session_s_by_class[row]) for row in problem.class_index]
-        """The session on each node alone, if it had the memory."""
+        self._solo_workload_s = [float(workload_s_by_class[row]) for row in problem.class_index]
+        """The workload on each node alone, if it had the memory."""
 
     def find_fastest(
         self, nodes: Iterable[int], *, machine_gain: float = MACHINE_GAIN
@@ -64,7 +64,7 @@ class SessionSearch:
 
         Args:
             machine_gain: How many times faster a machine that is not needed for its memory must
-                make the session.
+                make the workload.
         """
         machines = group_by_machine(self._problem, nodes)
         if len(machines) <= MAX_EXACT_MACHINES:
@@ -110,7 +110,7 @@ class SessionSearch:
         """Yield the sets of devices to try on these machines.
 
         If the GPUs hold the model, they come first, and then again with the CPUs that may help.
-        Like another machine, those CPUs must shorten the session by `MACHINE_GAIN`.
+        Like another machine, those CPUs must shorten the workload by `MACHINE_GAIN`.
         """
         cpus = self._problem.fallback_cpus
         gpus = [
@@ -121,10 +121,10 @@ class SessionSearch:
             yield machines
             return
         yield gpus
-        limit_s = MAX_CPU_SLOWDOWN * max(self._solo_session_s[node] for node in chain(*gpus))
+        limit_s = MAX_CPU_SLOWDOWN * max(self._solo_workload_s[node] for node in chain(*gpus))
         with_cpus = []
         for cards, machine in zip(gpus, machines, strict=True):
-            is_cpu_too_slow = self._solo_session_s[machine[-1]] > limit_s
+            is_cpu_too_slow = self._solo_workload_s[machine[-1]] > limit_s
             if is_cpu_too_slow or self._fits_without_offloading(cards):
                 with_cpus.append(cards)
             else:
@@ -182,7 +182,7 @@ class SessionSearch:
         problem = self._problem
         if not problem.can_hold(problem.node_ids[node], 0, problem.model.layers):
             return NO_PIPELINE
-        seconds = self.timer.session_seconds((node,), (problem.last_cut_index,))
+        seconds = self.timer.workload_seconds((node,), (problem.last_cut_index,))
         return (
             TimedPipeline(seconds, (node,), (problem.last_cut_index,))
             if seconds < limit_s
@@ -203,7 +203,7 @@ class SessionSearch:
     def _shortlists(self, machines: list[Machine]) -> Iterator[tuple[Machine, ...]]:
         """Yield four sets of machines to search in a large cluster: the fastest, the largest, and
         the best neighbors of the very fastest and of the very largest."""
-        fastest = sorted(machines, key=lambda machine: self._solo_session_s[machine[0]])
+        fastest = sorted(machines, key=lambda machine: self._solo_workload_s[machine[0]])
         # Machines that hold all weights count as equally large, so speed decides among them.
         largest = sorted(fastest, key=lambda machine: -min(1.0, self._weight_share(machine)))
         near_fastest = self._rank_partners(fastest[0], machines)
@@ -218,7 +218,7 @@ class SessionSearch:
         for machine in machines:
             hop_s, _ = self.timer.serial_hop_seconds((anchor[0], machine[0]))
             network_s = hop_s / min(1.0, self._weight_share(machine))
-            seconds[machine] = self._solo_session_s[machine[0]] + network_s
+            seconds[machine] = self._solo_workload_s[machine[0]] + network_s
         return sorted(machines, key=lambda machine: seconds[machine])
 
     def _count_machines_needed(self, machines: Sequence[Machine]) -> int:

@@ -36,7 +36,7 @@ def forecast(inputs: PlanInputs, pipelines: int | None = 1) -> Forecast:
     # Besides forming any groups, `choose_groups` picks the target context. It returns a copy of
     # the planner's inputs with both filled in.
     grouping = choose_groups(ReplanInputs(inputs=inputs, max_pipelines=pipelines), TpConstraints())
-    resolved = grouping.basis
+    resolved = grouping.replan_inputs
     plan = replan(resolved)
     if not plan.pipelines:
         return Forecast(plan, grouping)

@@ -16,7 +16,8 @@ from pxd.wire import MAX_MTP_TOKENS
 SMALLEST_BATCH = 128
 """A smaller batch would cost most of the prefill speed, for a few tokens of context."""
 FULL_BATCH = 2048
-"""Each pass has a fixed price, so the largest chunk of the scheduler gives the shortest session."""
+"""Each pass has a fixed price, so the largest chunk of the scheduler gives the shortest
+workload."""
 MAX_REQUESTS = 64
 MAX_STATE_BYTES = 512 << 20
 """More than `HOUSEHOLD_REQUESTS` run at once only if their states fit into this."""

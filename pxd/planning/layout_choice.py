@@ -11,17 +11,17 @@ from functools import cache
 from msgspec.structs import replace
 
 from pxd.planning.context import max_context_within
-from pxd.planning.fastest import SessionSearch
+from pxd.planning.fastest import WorkloadSearch
 from pxd.planning.layout import fit_layout, full_layout
 from pxd.planning.model import NO_LAYOUT, Layout, Placement
 from pxd.planning.pass_cost import estimate_batch
 from pxd.planning.problem import Problem
 from pxd.planning.result import PlanInputs
-from pxd.planning.session import SessionTimer, TimedPipeline, as_placement
 from pxd.planning.stage_graph import ALMOST_ONE
+from pxd.planning.workload import TimedPipeline, WorkloadTimer, as_placement
 
 MAX_SHIFT_COST = 1.15
-"""How many times longer a session may get because layers move to make room for a layout."""
+"""How many times longer the workload may get because layers move to make room for a layout."""
 
 
 def choose_layout(problem: Problem, placement: Placement) -> Layout:
@@ -60,7 +60,7 @@ def make_room_for_layout(
     def cut_for(layout: Layout) -> TimedPipeline | None:
         if _holds(problem, placement, layout):
             return pipeline
-        search = SessionSearch(problem.with_layout(layout))
+        search = WorkloadSearch(problem.with_layout(layout))
         limit_s = pipeline.seconds * MAX_SHIFT_COST
         in_order = search.find_in_order(pipeline.order, limit_s)
         if keeps_order:
@@ -71,7 +71,7 @@ def make_room_for_layout(
     wanted = _wanted_layout(problem, placement)
     layout = fit_layout(wanted, lambda tried: cut_for(tried) is not None)
     shifted = cut_for(layout) or pipeline
-    return SessionTimer(problem).time_pipeline(shifted.order, shifted.ends)
+    return WorkloadTimer(problem).time_pipeline(shifted.order, shifted.ends)
 
 
 def max_context_beside_layout(problem: Problem, placement: Placement, high: int) -> int:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from pxd.planning.model import Placement, can_follow
 from pxd.planning.problem import Problem
-from pxd.planning.session import SessionTimer
+from pxd.planning.workload import WorkloadTimer
 
 BEAM_WIDTH = 32
 """How many partial pipelines that end at the same layer are extended."""
@@ -96,8 +96,8 @@ def _estimate_decode_seconds(problem: Problem, node_id: str, start: int, end: in
 
 
 def _choose_best(problem: Problem, candidates: list[_PartialPipeline]) -> _PartialPipeline:
-    """Prefer few stages, which leaves nodes for a second pipeline, and then a short session."""
+    """Prefer few stages, which leaves nodes for a second pipeline, and then a short workload."""
     min_stages = min(len(pipeline.stages) for pipeline in candidates)
     shortest = [pipeline for pipeline in candidates if len(pipeline.stages) == min_stages]
-    timer = SessionTimer(problem)
+    timer = WorkloadTimer(problem)
     return min(shortest, key=lambda pipeline: timer.time_placement(pipeline.to_placement()).seconds)

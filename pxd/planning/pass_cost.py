@@ -10,8 +10,8 @@ from pxd.planning.layout import FULL_BATCH
 from pxd.planning.model import Placement
 from pxd.planning.problem import FALLBACK_BANDWIDTH, fill_in_speeds
 from pxd.planning.result import PlanInputs
-from pxd.planning.session import PROMPT_TOKENS
 from pxd.planning.speed import DeviceSpeed, SpeedModel
+from pxd.planning.workload import PROMPT_TOKENS
 from pxd.scheduler.chunk_size import CPU_OVERHEAD, MAX_STEP_S, PassCost
 from pxd.scheduler.chunked_prefill import LLAMA_CPP_BATCH_TOKENS
 from pxd.wire import MAX_CONTEXT

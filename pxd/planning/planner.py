@@ -1,6 +1,6 @@
 """Divides nodes into as many pipelines as they hold. `replan.py` takes replicas from here.
 
-The `auto` strategy maximizes the sessions per hour of all pipelines together.
+The `auto` strategy maximizes the workloads per hour of all pipelines together.
 
 The classic allocators are Parallax's `greedy` and `dp`, in `strategies/`. A node is a device or
 tensor-parallel group, given by its id or as an index into `Problem.node_ids`.
@@ -13,19 +13,19 @@ from msgspec.structs import replace
 
 from pxd.planning.context import choose_context
 from pxd.planning.estimate import estimate_pipeline
-from pxd.planning.fastest import SessionSearch
+from pxd.planning.fastest import WorkloadSearch
 from pxd.planning.fixed_layers import build_fixed_pipelines, has_fixed_layers
 from pxd.planning.layout import layout_on
 from pxd.planning.layout_choice import choose_layout
 from pxd.planning.model import Allocation, Placement, StageAllocation
 from pxd.planning.problem import Problem, fill_in_speeds
 from pxd.planning.result import ClusterPlan, PlanInputs, Strategy
-from pxd.planning.session import SessionTimer, TimedPipeline, as_placement, sessions_per_hour
 from pxd.planning.shortage import find_shortage
 from pxd.planning.spares import LoadedRanges, assign_spares
 from pxd.planning.strategies.dynamic import allocate_dp
 from pxd.planning.strategies.given_order import split_exactly
 from pxd.planning.strategies.greedy import allocate_greedy
+from pxd.planning.workload import TimedPipeline, WorkloadTimer, as_placement, workloads_per_hour
 
 MAX_SEARCHED_NODES = 100
 """More nodes are divided by the classic allocators alone, which bounds the planner's run time."""
@@ -52,7 +52,7 @@ def plan_cluster(inputs: PlanInputs, strategy: Strategy = "auto") -> ClusterPlan
 def plan_fixed_layers(problem: Problem, kept: Sequence[Placement] = ()) -> ClusterPlan:
     """Plan nodes that have `--layers`, using `build_fixed_pipelines`. The plan has no spares."""
     placements = build_fixed_pipelines(problem.inputs, problem.sizes, kept)
-    pipelines = list(map(SessionTimer(problem).time_placement, placements))
+    pipelines = list(map(WorkloadTimer(problem).time_placement, placements))
     return replace(build_cluster_plan(problem, pipelines, kept=placements), spares=())
 
 
@@ -74,7 +74,7 @@ def plan_in_given_order(inputs: PlanInputs, order: Sequence[str]) -> ClusterPlan
         ranges = split_exactly(problem.sizes, budgets, speeds)
         if ranges is not None:
             placement = tuple((node, *span) for node, span in zip(order, ranges, strict=True))
-            pipelines = [SessionTimer(problem).time_placement(placement)]
+            pipelines = [WorkloadTimer(problem).time_placement(placement)]
     return build_cluster_plan(problem, pipelines)
 
 
@@ -85,7 +85,7 @@ def divide_into_pipelines(
 
     Reaching the `wanted` number of pipelines matters more than their speed.
     """
-    search = SessionSearch(problem)
+    search = WorkloadSearch(problem)
     # Taking the fastest nodes first may strand the rest, which the classic allocators avoid.
     plans = [
         [_recut(search, pipeline) for pipeline in run_classic_allocator(problem, nodes, strategy)]
@@ -93,16 +93,16 @@ def divide_into_pipelines(
     ]
     if len(nodes) <= MAX_SEARCHED_NODES or not any(plans):
         plans.insert(0, _take_fastest_repeatedly(search, nodes))
-    best = max(plans, key=lambda plan: (min(len(plan), wanted), sessions_per_hour(plan)))
+    best = max(plans, key=lambda plan: (min(len(plan), wanted), workloads_per_hour(plan)))
     return sorted(best)
 
 
-def _recut(search: SessionSearch, pipeline: TimedPipeline) -> TimedPipeline:
-    """Move the boundaries of a pipeline's stages to where its session is shortest."""
+def _recut(search: WorkloadSearch, pipeline: TimedPipeline) -> TimedPipeline:
+    """Move the boundaries of a pipeline's stages to where its workload is shortest."""
     return search.find_in_order(pipeline.order, pipeline.seconds) or pipeline
 
 
-def _take_fastest_repeatedly(search: SessionSearch, nodes: Sequence[int]) -> list[TimedPipeline]:
+def _take_fastest_repeatedly(search: WorkloadSearch, nodes: Sequence[int]) -> list[TimedPipeline]:
     pipelines = []
     while pipeline := search.find_fastest(nodes, machine_gain=math.inf):
         pipelines.append(pipeline)
@@ -118,7 +118,7 @@ def run_classic_allocator(
     offers = [offer for offer in problem.inputs.offers if offer.id in node_ids]
     allocator = allocate_greedy if strategy == "greedy" else allocate_dp
     placements = allocator(problem.model, offers, problem.inputs.settings)
-    return list(map(SessionTimer(problem).time_placement, placements))
+    return list(map(WorkloadTimer(problem).time_placement, placements))
 
 
 def build_cluster_plan(
@@ -136,7 +136,7 @@ def build_cluster_plan(
     """
     offers = problem.inputs.offers
     sizes = problem.sizes
-    timer = SessionTimer(problem)
+    timer = WorkloadTimer(problem)
     placements = {timer.time_placement(placement): placement for placement in kept}
     allocations = []
     estimates = []
@@ -145,7 +145,7 @@ def build_cluster_plan(
         layout = choose_layout(problem, placement)
         laid_out = problem.with_layout(layout)
         estimates.append(
-            estimate_pipeline(laid_out, SessionTimer(laid_out, layout.batch), pipeline)
+            estimate_pipeline(laid_out, WorkloadTimer(laid_out, layout.batch), pipeline)
         )
         stages = [
             allocate_stage(laid_out, node_id, start, end) for node_id, start, end in placement
@@ -158,7 +158,7 @@ def build_cluster_plan(
         pipelines=tuple(allocations),
         estimates=tuple(estimates),
         spares=assign_spares(problem, pipelines, unused, loaded_ranges or {}),
-        objective=sessions_per_hour(pipelines),
+        objective=workloads_per_hour(pipelines),
         context=sizes.min_kv_tokens if pipelines else 0,
         shortage=None if pipelines else find_shortage(replace(problem.inputs, model=problem.model)),
     )

@@ -98,7 +98,7 @@ class Problem:
     def __init__(self, inputs: PlanInputs, layout: Layout = NO_LAYOUT) -> None:
         self.model = model = _with_fewer_cuts(inputs.model)
         self.inputs = inputs
-        self.workload = inputs.workload
+        self.request_mix = inputs.request_mix
         bare_sizes = StageSizes(model, inputs.settings.min_kv_tokens)
         self.sizes = bare_sizes.with_layout(layout)
         self.cuts = self.sizes.cuts
@@ -150,7 +150,7 @@ class Problem:
         )
         """A label for each node. Nodes with the same label are interchangeable."""
 
-        self.prompt_tokens, self.output_tokens = _clip_workload(inputs)
+        self.prompt_tokens, self.output_tokens = _clip_request_mix(inputs)
         self._speed_model = SpeedModel(
             model, [node_class.speed for node_class in self.node_classes]
         )
@@ -244,8 +244,8 @@ class Problem:
         return free
 
     def max_requests(self, row: int) -> npt.NDArray[np.int16]:
-        """How many of the workload's requests a stage's KV cache holds at once, but at least one:
-        (from cut, to cut)."""
+        """How many of the request mix's requests a stage's KV cache holds at once, but at least
+        one: (from cut, to cut)."""
         if row not in self._max_requests_cache:
             budget = self.node_classes[row].budget
             free = self._free_bytes(budget)
@@ -253,7 +253,7 @@ class Problem:
                 free += self._offloaded_bytes(budget) * budget.expansion
             needed = np.maximum(_range_sums(self.request_bytes), 1e-9)
             requests = np.clip(
-                np.minimum(budget.kv_bytes, free) / needed, 1, self.workload.max_requests
+                np.minimum(budget.kv_bytes, free) / needed, 1, self.request_mix.max_requests
             )
             self._max_requests_cache[row] = requests.astype(np.int16)
         return self._max_requests_cache[row]
@@ -329,8 +329,8 @@ class Problem:
         )
 
     def decode_times(self, batch: int, depth: float | None = None) -> StepTimes:
-        """A decode step of `batch` requests of `depth` tokens. By default they are the workload's,
-        half-way through their outputs."""
+        """A decode step of `batch` requests of `depth` tokens. By default they are the request
+        mix's, half-way through their outputs."""
         if depth is None:
             depth = self.prompt_tokens + self.output_tokens / 2
         if (batch, depth) not in self._decode_cache:
@@ -461,10 +461,10 @@ def _with_fewer_cuts(model: ModelCost) -> ModelCost:
     return msgspec.structs.replace(model, splits=model.splits[::stride]) if stride > 1 else model
 
 
-def _clip_workload(inputs: PlanInputs) -> tuple[int, int]:
-    """(prompt, output) of the workload, shortened to what the model's context holds."""
-    prompt = inputs.workload.prompt
-    output = inputs.workload.output
+def _clip_request_mix(inputs: PlanInputs) -> tuple[int, int]:
+    """(prompt, output) of the request mix, shortened to what the model's context holds."""
+    prompt = inputs.request_mix.prompt
+    output = inputs.request_mix.output
     context = inputs.model.context or prompt + output
     if prompt + output <= context:
         return prompt, output

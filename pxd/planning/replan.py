@@ -5,19 +5,20 @@ may change. It keeps the pipelines that still fit, repairs those that lost a nod
 up to the wanted number. Moving layers means loading them again, so each kind of move must win by
 one of the `*_GAIN` margins below.
 
-The first pipeline is chosen for the shortest session: the estimated time of a coding agent's
+The first pipeline is chosen for the shortest workload: the estimated time of a coding agent's
 conversation (`fastest.py`). Further ones are made of the nodes that are left
 (`planner.py`). After the loss of a node, serving again soon comes first.
 
 Terms:
-- `basis` is always the `ReplanInputs`. Its `rebalance` flag allows moving pipelines that work.
+- `replan_inputs` is always the `ReplanInputs`. Its `rebalance` flag allows moving pipelines that
+  work.
 - A node is a device or a tensor-parallel (TP) group; a machine may have several. `node` is always
   its index in `Problem.node_ids`, and `node_id` its string id.
 - A fallback is the CPU of a machine that also has a GPU.
 - A cut is a layer boundary at which the model may be split. `Problem.cuts` lists them.
 - A `Placement` is a pipeline as (node id, start layer, end layer) per stage. It outlives a plan.
 - A `TimedPipeline` is a pipeline within one `Problem`: node indices (`order`), the cut indices at
-  which their stages end (`ends`), and the `seconds` of a session.
+  which their stages end (`ends`), and the `seconds` of the workload.
 """
 
 import math
@@ -35,7 +36,7 @@ from pxd.planning.context import (
     target_context,
     with_exact_context,
 )
-from pxd.planning.fastest import MACHINE_GAIN, SessionSearch, group_by_machine
+from pxd.planning.fastest import MACHINE_GAIN, WorkloadSearch, group_by_machine
 from pxd.planning.fixed_layers import has_fixed_layers
 from pxd.planning.layout_choice import make_room_for_layout
 from pxd.planning.loaded_stages import join_loaded_stages
@@ -43,19 +44,19 @@ from pxd.planning.model import AGENT_CONTEXT, Placement, covers_all_layers, node
 from pxd.planning.planner import build_cluster_plan, divide_into_pipelines, plan_fixed_layers
 from pxd.planning.problem import Problem, with_rated_speeds
 from pxd.planning.result import ClusterPlan, PlanInputs, ReplanInputs
-from pxd.planning.session import (
-    PROMPT_TOKENS,
-    SessionTimer,
-    TimedPipeline,
-    as_placement,
-    sessions_per_hour,
-)
 from pxd.planning.spares import LoadedRanges
 from pxd.planning.stored_layers import follow_disks
 from pxd.planning.tensor_parallel.groups import devices_of
+from pxd.planning.workload import (
+    PROMPT_TOKENS,
+    TimedPipeline,
+    WorkloadTimer,
+    as_placement,
+    workloads_per_hour,
+)
 
 MOVE_GAIN = 1.1
-"""How many times faster a session must get for loaded layers to be moved."""
+"""How many times faster the workload must get for loaded layers to be moved."""
 FETCH_GAIN = 2.0
 """How many times faster it must get for interrupted requests to wait for files, or for one
 more machine."""
@@ -72,80 +73,84 @@ HEAVY_LOAD = 8
 """With so many requests on each, pipelines are taken apart if that makes more of them."""
 
 
-def choose_replan_context(basis: ReplanInputs) -> ReplanInputs:
-    """Return `basis` with its context fixed to one number of tokens. Call this before `replan`.
+def choose_replan_context(replan_inputs: ReplanInputs) -> ReplanInputs:
+    """Return `replan_inputs` with its context fixed to one number of tokens. Call this before
+    `replan`.
 
     That is the longest context that a new plan would get, shortened to what all previous pipelines
     that can still serve hold. Only with `rebalance` do they give way to a longer context. A
     pipeline that lies on the machines' disks gives way to one that is clearly longer.
     """
-    inputs = choose_context(basis.inputs)
-    settings = basis.inputs.settings
+    inputs = choose_context(replan_inputs.inputs)
+    settings = replan_inputs.inputs.settings
     best_tokens = inputs.settings.min_kv_tokens
     shortest = with_exact_context(inputs, settings.min_kv_tokens)
     problem = Problem(shortest)
     servable = (
         placement
-        for placement in _previous_and_joined_pipelines(problem, basis)
+        for placement in _previous_and_joined_pipelines(problem, replan_inputs)
         if can_serve(problem, placement)
     )
     kept_tokens = [
         max_context_of_placement(shortest, placement, best_tokens) for placement in servable
     ]
-    may_move = basis.rebalance or not kept_tokens
+    may_move = replan_inputs.rebalance or not kept_tokens
     if not kept_tokens:
         stored_tokens = (
             max_context_of_placement(shortest, placement, best_tokens)
-            for placement in _stored_pipelines(problem, basis)
+            for placement in _stored_pipelines(problem, replan_inputs)
         )
         kept_tokens = [max(stored_tokens, default=best_tokens)]
     # Growing must beat even the best kept pipeline. Otherwise use a context that all of them hold.
     min_gain = 0.0 if best_tokens == target_context(settings) else CONTEXT_GAIN
     should_grow = may_move and best_tokens > max(kept_tokens) * (1 + min_gain)
     return replace(
-        basis, inputs=with_exact_context(inputs, best_tokens if should_grow else min(kept_tokens))
+        replan_inputs,
+        inputs=with_exact_context(inputs, best_tokens if should_grow else min(kept_tokens)),
     )
 
 
-def replan(basis: ReplanInputs) -> ClusterPlan:
-    """Return the plan for `basis`, whose context must already be decided.
+def replan(replan_inputs: ReplanInputs) -> ClusterPlan:
+    """Return the plan for `replan_inputs`, whose context must already be decided.
 
     Every node computes the same result. Pipelines that their nodes can still serve are kept
     exactly. They are replaced only with `rebalance`, under a heavy load, or to use a TP group.
     Raises ValueError as `planner.plan_cluster` does.
     """
-    problem = Problem(basis.inputs)
-    previous = _previous_and_joined_pipelines(problem, basis)
+    problem = Problem(replan_inputs.inputs)
+    previous = _previous_and_joined_pipelines(problem, replan_inputs)
     servable = select_disjoint(placement for placement in previous if can_serve(problem, placement))
-    if has_fixed_layers(basis.inputs):
+    if has_fixed_layers(replan_inputs.inputs):
         # `--layers` dictates each node's range, so there is nothing to search for.
         return plan_fixed_layers(problem, servable)
-    replanner = _Replanner(problem, basis)
+    replanner = _Replanner(problem, replan_inputs)
     broken = [placement for placement in previous if placement not in servable]
     pipelines = replanner.choose_pipelines(servable, broken)
     plan = build_cluster_plan(problem, pipelines, replanner.loaded_ranges, servable)
     # Unused nodes become spares only if the model is to have as many pipelines as fit.
-    return plan if basis.max_pipelines is None else replace(plan, spares=())
+    return plan if replan_inputs.max_pipelines is None else replace(plan, spares=())
 
 
 class _Replanner:
     """Keeps, repairs and adds pipelines for one call of `replan`."""
 
-    def __init__(self, problem: Problem, basis: ReplanInputs) -> None:
+    def __init__(self, problem: Problem, replan_inputs: ReplanInputs) -> None:
         self._problem = problem
-        self._basis = basis
-        self._search = SessionSearch(problem)
+        self._replan_inputs = replan_inputs
+        self._search = WorkloadSearch(problem)
         self._timer = self._search.timer
         # Copies of an encoder would take memory from the models beside it, and it loads in seconds.
         if problem.model.encoder:
             self._num_wanted = 1
         else:
-            self._num_wanted = basis.max_pipelines or len(problem.node_ids)
+            self._num_wanted = replan_inputs.max_pipelines or len(problem.node_ids)
         self.loaded_ranges: defaultdict[str, set[tuple[int, int]]] = defaultdict(set)
         """The layer ranges of each node in the previous plan, as a stage or as a spare."""
-        for node_id, start, end in (stage for placement in basis.previous for stage in placement):
+        for node_id, start, end in (
+            stage for placement in replan_inputs.previous for stage in placement
+        ):
             self.loaded_ranges[node_id].add((start, end))
-        for spare in basis.spares:
+        for spare in replan_inputs.spares:
             self.loaded_ranges[spare.node].add((spare.start, spare.end))
 
     def choose_pipelines(
@@ -160,19 +165,19 @@ class _Replanner:
         4. With `rebalance` or an unused TP group, take a plan from scratch if it is clearly better.
         5. If a heavy load still lacks a replica, split the pipelines into smaller ones.
         """
-        basis = self._basis
+        replan_inputs = self._replan_inputs
         kept = [self._timer.time_placement(placement) for placement in servable]
         if len(kept) > self._num_wanted:
             kept = sorted(kept, key=lambda pipeline: pipeline.seconds)[: self._num_wanted]
         has_unused_groups = self._problem.groups and not any(map(self._has_group, kept))
-        if not kept and (basis.rebalance or not broken):
+        if not kept and (replan_inputs.rebalance or not broken):
             return self._plan_from_scratch()
         pipelines = self._add_replicas(self._add_repaired(kept, broken))
-        if basis.rebalance or has_unused_groups:
+        if replan_inputs.rebalance or has_unused_groups:
             fresh = self._plan_from_scratch()
             if self._is_better(fresh, pipelines):
                 return fresh
-        if basis.load >= HEAVY_LOAD and len(pipelines) < self._num_wanted:
+        if replan_inputs.load >= HEAVY_LOAD and len(pipelines) < self._num_wanted:
             return self._split_into_replicas(pipelines)
         return pipelines
 
@@ -187,7 +192,7 @@ class _Replanner:
             return pipelines
         nodes = sorted(node for pipeline in pipelines for node in pipeline.order)
         replicas = self._divide_into_replicas(nodes, self._num_wanted)
-        is_faster = sessions_per_hour(replicas) > sessions_per_hour(pipelines)
+        is_faster = workloads_per_hour(replicas) > workloads_per_hour(pipelines)
         if len(replicas) > len(pipelines) and is_faster:
             return replicas
         return pipelines
@@ -197,7 +202,7 @@ class _Replanner:
     ) -> bool:
         """Return whether the `fresh` pipelines are worth replacing `pipelines`.
 
-        Gaining a TP group counts most, then the number of pipelines, then the shortest session.
+        Gaining a TP group counts most, then the number of pipelines, then the shortest workload.
         """
         if any(map(self._has_group, fresh)) and not any(map(self._has_group, pipelines)):
             return True
@@ -238,15 +243,15 @@ class _Replanner:
         """Leave layers on the disks that have them, unless `fastest` would be worth moving loaded
         ones."""
         problem = self._problem
-        holders = {layers.node for layers in self._basis.stored}
-        if holders.issubset(self._basis.on_disk):
+        holders = {layers.node for layers in self._replan_inputs.stored}
+        if holders.issubset(self._replan_inputs.on_disk):
             return fastest
         nodes = [node for node in self._free_nodes([]) if problem.machine_of(node) in holders]
         starts = [fastest]
         if not {*fastest.order} <= {*nodes} and (on_holders := self._search.find_fastest(nodes)):
             starts.insert(0, on_holders)
         for start in starts:
-            for pipeline in follow_disks(problem, self._timer, start, self._basis.stored):
+            for pipeline in follow_disks(problem, self._timer, start, self._replan_inputs.stored):
                 if not self._is_better([fastest], [pipeline]):
                     return pipeline
         return fastest
@@ -262,10 +267,10 @@ class _Replanner:
         return redivided if len(redivided) > len(pipelines) else pipelines
 
     def _find_fastest_pipeline(self, min_gain: float) -> TimedPipeline | None:
-        """Return the pipeline with the shortest session, or None if the model does not fit.
+        """Return the pipeline with the shortest workload, or None if the model does not fit.
 
         Machines that lack the model's files, or whose memory is not needed, take part only if that
-        makes the session `min_gain` times as fast.
+        makes the workload `min_gain` times as fast.
         """
         problem = self._problem
         nodes = self._free_nodes([])
@@ -285,7 +290,7 @@ class _Replanner:
         return pipeline
 
     def _keep_previous_order(self, pipeline: TimedPipeline) -> TimedPipeline:
-        """Put the nodes in the order of the layers that they hold, unless that slows the session
+        """Put the nodes in the order of the layers that they hold, unless that slows the workload
         by more than `MOVE_GAIN`. They then fetch only the layers around the new boundaries."""
         node_ids = self._problem.node_ids
         if not self._has_previous_order(pipeline):
@@ -308,7 +313,7 @@ class _Replanner:
         problem = self._problem
         return (
             problem.node_ids[node] in self.loaded_ranges
-            or problem.machine_of(node) in self._basis.on_disk
+            or problem.machine_of(node) in self._replan_inputs.on_disk
         )
 
     def _add_repaired(
@@ -340,7 +345,7 @@ class _Replanner:
         return repaired if is_good_enough else [new]
 
     def _penalized_seconds(self, pipeline: TimedPipeline) -> float:
-        """The seconds of a session, with a penalty if files must be fetched first."""
+        """The seconds of the workload, with a penalty if files must be fetched first."""
         penalty = 1.0 if all(map(self._has_files, pipeline.order)) else FETCH_GAIN
         return pipeline.seconds * penalty
 
@@ -402,9 +407,9 @@ class _Replanner:
             return pipelines
         extra_pipelines = self._divide_into_replicas(self._free_nodes(pipelines), num_missing)
         # `load` is the number of requests per pipeline if crowding calls for the replica, else 0.
-        if self._basis.load:
+        if self._replan_inputs.load:
             # A crowded pipeline counts as `load` times slower. A replica must clearly beat that.
-            limit_s = self._basis.load / REPLICA_GAIN * min(pipelines).seconds
+            limit_s = self._replan_inputs.load / REPLICA_GAIN * min(pipelines).seconds
             extra_pipelines = [
                 pipeline for pipeline in extra_pipelines if pipeline.seconds < limit_s
             ]
@@ -466,7 +471,7 @@ class _Replanner:
         """Make room for the layouts, and let `nodes` keep their layers where that costs little.
 
         First swap interchangeable nodes, which is free. Then shift the stage boundaries, unless
-        that slows the session by more than `MOVE_GAIN`.
+        that slows the workload by more than `MOVE_GAIN`.
         """
         pipelines = list(map(self._make_room_for_layout, pipelines))
         if not self.loaded_ranges:
@@ -494,15 +499,17 @@ def select_disjoint(placements: Iterable[Placement]) -> list[Placement]:
     return kept
 
 
-def _previous_and_joined_pipelines(problem: Problem, basis: ReplanInputs) -> list[Placement]:
+def _previous_and_joined_pipelines(
+    problem: Problem, replan_inputs: ReplanInputs
+) -> list[Placement]:
     """Return the previous pipelines, plus new ones joined from stages that are already loaded.
 
     A joined pipeline replaces any previous one that shares a node with it. Those are broken or
     still loading.
     """
-    loaded = {(stage.node, stage.start, stage.end) for stage in basis.loaded}
+    loaded = {(stage.node, stage.start, stage.end) for stage in replan_inputs.loaded}
     serving_ids: set[str] = set()
-    for placement in basis.previous:
+    for placement in replan_inputs.previous:
         if loaded.issuperset(placement) and can_serve(problem, placement):
             serving_ids |= node_ids_of(placement)
     orphaned = [
@@ -510,17 +517,17 @@ def _previous_and_joined_pipelines(problem: Problem, basis: ReplanInputs) -> lis
     ]
     joined = join_loaded_stages(problem, orphaned)
     joined_ids = {node_id for placement in joined for node_id in node_ids_of(placement)}
-    untouched = [old for old in basis.previous if joined_ids.isdisjoint(node_ids_of(old))]
+    untouched = [old for old in replan_inputs.previous if joined_ids.isdisjoint(node_ids_of(old))]
     return untouched + joined
 
 
-def _stored_pipelines(problem: Problem, basis: ReplanInputs) -> list[Placement]:
+def _stored_pipelines(problem: Problem, replan_inputs: ReplanInputs) -> list[Placement]:
     """Return the pipelines that the layers form on machines that have only some of them."""
     stages = (
         (node_id, layers.start, layers.end)
-        for layers in basis.stored
+        for layers in replan_inputs.stored
         for node, node_id in enumerate(problem.node_ids)
-        if layers.node == problem.machine_of(node) and layers.node not in basis.on_disk
+        if layers.node == problem.machine_of(node) and layers.node not in replan_inputs.on_disk
     )
     return join_loaded_stages(problem, stages)
 
@@ -546,10 +553,10 @@ def can_serve(problem: Problem, placement: Placement) -> bool:
 
 
 @lru_cache(maxsize=128)
-def rated_session_seconds(
+def rated_workload_seconds(
     inputs: PlanInputs, placement: Placement, context: int, *, is_repair: bool = False
 ) -> float:
-    """Estimate a session of `context` tokens; infinite if `placement` cannot serve.
+    """Estimate the workload of `context` tokens; infinite if `placement` cannot serve.
 
     Unlike a plan's own estimate, this compares across plans: it depends neither on the context
     that they reserve, nor on which stages have been timed. A repair comes half-way through a
@@ -558,10 +565,10 @@ def rated_session_seconds(
     problem = Problem(with_rated_speeds(inputs))
     if not can_serve(problem, placement):
         return math.inf
-    timer = SessionTimer(problem, context=context)
+    timer = WorkloadTimer(problem, context=context)
     seconds, order, ends = timer.time_placement(placement)
     if is_repair:
-        num_prompts = timer.session.mean_context / timer.session.prompt
+        num_prompts = timer.workload.mean_context / timer.workload.prompt
         seconds += num_prompts * timer.prompt_seconds(order, ends)
     return float(seconds)
 
@@ -571,9 +578,9 @@ def prefill_seconds(inputs: PlanInputs, placement: Placement, tokens: int) -> fl
     problem = Problem(inputs)
     if not can_serve(problem, placement):
         return 0.0
-    timer = SessionTimer(problem, context=tokens * AGENT_CONTEXT // PROMPT_TOKENS)
+    timer = WorkloadTimer(problem, context=tokens * AGENT_CONTEXT // PROMPT_TOKENS)
     _, order, ends = timer.time_placement(placement)
-    return timer.prompt_seconds(order, ends) * tokens / timer.session.prompt
+    return timer.prompt_seconds(order, ends) * tokens / timer.workload.prompt
 
 
 def _claim_equivalent_nodes(

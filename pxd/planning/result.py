@@ -21,7 +21,7 @@ from pxd.planning.tensor_parallel.groups import Group
 Strategy = Literal["auto", "greedy", "dp"]
 
 
-class Workload(msgspec.Struct, frozen=True, kw_only=True):
+class RequestMix(msgspec.Struct, frozen=True, kw_only=True):
     """The requests by which throughput is estimated: `prompt` and `output` in tokens.
 
     A pipeline never runs more than `max_requests` at once.
@@ -46,13 +46,13 @@ class StageEstimate(msgspec.Struct, frozen=True):
 class PipelineEstimate(msgspec.Struct, frozen=True):
     """The expected speed of one pipeline.
 
-    `session_s` is an agent's session alone on it (`session.py`), `ttft_s` the session's first
+    `workload_s` is an agent's workload alone on it (`workload.py`), `ttft_s` the workload's first
     prompt of `prompt_tokens`, and `token_s` its mean time per output token. `bottleneck` is the
     index of the stage that takes most of that time. `tokens_per_s` is the peak throughput, with
-    `requests` of the workload at once.
+    `requests` of the request mix at once.
     """
 
-    session_s: float
+    workload_s: float
     prompt_tokens: int
     ttft_s: float
     token_s: float
@@ -62,15 +62,8 @@ class PipelineEstimate(msgspec.Struct, frozen=True):
     stages: tuple[StageEstimate, ...]
 
 
-class Spare(msgspec.Struct, frozen=True):
-    """A node that no pipeline needs.
-
-    Where it has a range it can stand in for a stage at once; start = end = 0 means that the node
-    can hold nothing of this model that would be of use.
-
-    `ReplanInputs` also uses this struct for any range of layers [start, end) that a node has
-    loaded.
-    """
+class LoadedRange(msgspec.Struct, frozen=True):
+    """The layers [start, end) that a node holds."""
 
     node: NodeId
     start: Layer
@@ -80,13 +73,14 @@ class Spare(msgspec.Struct, frozen=True):
 class ClusterPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Node-disjoint pipelines, one estimate for each, and the nodes left over.
 
-    `objective` is the sessions per hour of all pipelines together.
+    `objective` is the workloads per hour of all pipelines together.
     Each pipeline holds `context` tokens. Without pipelines `shortage` says why.
     """
 
     pipelines: tuple[Allocation, ...] = ()
     estimates: tuple[PipelineEstimate, ...] = ()
-    spares: tuple[Spare, ...] = ()
+    spares: tuple[LoadedRange, ...] = ()
+    """The nodes that no pipeline needs. The range is empty if nothing of use fits the node."""
     objective: float = 0.0
     context: int = 0
     shortage: Shortage | None = None
@@ -94,7 +88,7 @@ class ClusterPlan(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def fastest(self) -> PipelineEstimate | None:
         """The estimate of the pipeline that a single conversation gets."""
-        return min(self.estimates, key=lambda estimate: estimate.session_s, default=None)
+        return min(self.estimates, key=lambda estimate: estimate.workload_s, default=None)
 
 
 class PlanInputs(msgspec.Struct, frozen=True, kw_only=True):
@@ -104,7 +98,7 @@ class PlanInputs(msgspec.Struct, frozen=True, kw_only=True):
     offers: Annotated[tuple[DeviceOffer, ...], msgspec.Meta(max_length=1024)]
     settings: PlanSettings
     links: Annotated[tuple[Link, ...], msgspec.Meta(max_length=65536)] = ()
-    workload: Workload = Workload()
+    request_mix: RequestMix = RequestMix()
     groups: Annotated[tuple[Group, ...], msgspec.Meta(max_length=1024)] = ()
     """The TP groups. Each replaces the offers of its ranks, and no offer is in two groups."""
 
@@ -118,9 +112,9 @@ class ReplanInputs(msgspec.Struct, frozen=True, kw_only=True):
     inputs: PlanInputs
     previous: Annotated[tuple[Placement, ...], msgspec.Meta(max_length=1024)] = ()
     """The pipelines of the previous plan."""
-    spares: Annotated[tuple[Spare, ...], msgspec.Meta(max_length=1024)] = ()
+    spares: Annotated[tuple[LoadedRange, ...], msgspec.Meta(max_length=1024)] = ()
     """The layer ranges that other nodes keep loaded."""
-    loaded: Annotated[tuple[Spare, ...], msgspec.Meta(max_length=4096)] = ()
+    loaded: Annotated[tuple[LoadedRange, ...], msgspec.Meta(max_length=4096)] = ()
     """After the loss of a node, the ready stages. Those that cover the model become pipelines."""
     rebalance: bool = False
     """Whether a plan from scratch may replace working pipelines, if it gains enough."""
@@ -131,5 +125,5 @@ class ReplanInputs(msgspec.Struct, frozen=True, kw_only=True):
     """The requests on each pipeline, if they are the reason why another one is wanted."""
     on_disk: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=1024)] = ()
     """The machines that have the model's files, or fetch them to stand by."""
-    stored: Annotated[tuple[Spare, ...], msgspec.Meta(max_length=MAX_STORED_RANGES)] = ()
+    stored: Annotated[tuple[LoadedRange, ...], msgspec.Meta(max_length=MAX_STORED_RANGES)] = ()
     """While nothing of the model is loaded, the layers on each machine's disk."""

@@ -5,8 +5,8 @@ from collections.abc import Set as AbstractSet
 from dataclasses import dataclass
 
 from pxd.planning.problem import Problem
-from pxd.planning.result import Spare
-from pxd.planning.session import TimedPipeline, as_placement
+from pxd.planning.result import LoadedRange
+from pxd.planning.workload import TimedPipeline, as_placement
 
 LoadedRanges = Mapping[str, AbstractSet[tuple[int, int]]]
 """The ranges of layers that nodes have loaded."""
@@ -18,7 +18,7 @@ class _Stage:
 
     start: int
     end: int
-    session_s: float
+    workload_s: float
     weight_bytes: int
     num_spares: int = 0
 
@@ -28,7 +28,7 @@ def assign_spares(
     pipelines: Sequence[TimedPipeline],
     nodes: Sequence[str],
     loaded_ranges: LoadedRanges,
-) -> tuple[Spare, ...]:
+) -> tuple[LoadedRange, ...]:
     """Return a spare for each of `nodes`, with an empty range if the node can back up no stage.
 
     A spare keeps a stage's layers loaded, so that it can take over at once.
@@ -46,11 +46,11 @@ def assign_spares(
     for node in ordered_nodes:
         candidates = [stage for stage in stages if _can_back_up(problem, node, stage)]
         if not candidates:
-            spares.append(Spare(node, start=0, end=0))
+            spares.append(LoadedRange(node, start=0, end=0))
             continue
         chosen = _choose_stage(candidates, loaded_ranges.get(node, ()))
         chosen.num_spares += 1
-        spares.append(Spare(node, chosen.start, chosen.end))
+        spares.append(LoadedRange(node, chosen.start, chosen.end))
     return tuple(spares)
 
 
@@ -69,7 +69,7 @@ def _choose_stage(stages: list[_Stage], loaded: Container[tuple[int, int]]) -> _
         key=lambda stage: (
             (stage.start, stage.end) not in loaded,  # Prefer layers that need no loading,
             stage.num_spares,  # then the least protected stage,
-            stage.session_s,  # then the fastest pipeline,
+            stage.workload_s,  # then the fastest pipeline,
             -stage.weight_bytes,  # then the stage that takes longest to load.
             stage.start,
         ),

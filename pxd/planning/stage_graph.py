@@ -1,6 +1,6 @@
 """Finds the best order and cuts for some devices, as a shortest path through their stages.
 
-The objective is the time of a coding agent's session (`session.py`):
+The objective is the time of a coding agent's workload (`workload.py`):
 
     sum of the serial costs of all stages and hops + (num_chunks - 1) * slowest chunk cost
 
@@ -21,8 +21,8 @@ from typing import NamedTuple
 import numpy as np
 
 from pxd.planning.problem import Problem
-from pxd.planning.session import SessionTimer, TimedPipeline
 from pxd.planning.speed import Floats
+from pxd.planning.workload import TimedPipeline, WorkloadTimer
 
 ALMOST_ONE = 1 - 1e-9
 """A time must be below this multiple of another to count as shorter."""
@@ -57,7 +57,7 @@ class _Costs(NamedTuple):
 class StageGraph:
     """Cuts pipelines for one problem. Its tables are shared between calls."""
 
-    def __init__(self, problem: Problem, timer: SessionTimer) -> None:
+    def __init__(self, problem: Problem, timer: WorkloadTimer) -> None:
         self._problem = problem
         self._timer = timer
         # The hop times of a pair of nodes are [the hop onward, the token's way back].
@@ -88,7 +88,7 @@ class StageGraph:
                         successor = next_level.setdefault(key, _Vertex(node, vertex.head_node))
                         successor.predecessors.append(vertex)
             level = next_level
-        return self._find_shortest_session(vertices, limit_s)
+        return self._find_shortest_workload(vertices, limit_s)
 
     def search_fixed_order(self, nodes: Sequence[int], limit_s: float) -> TimedPipeline:
         """Like `search_any_order`, but keep the order of `nodes`. Any but the first may be left
@@ -96,10 +96,10 @@ class StageGraph:
         vertices: list[_Vertex] = []
         for node in nodes:
             vertices.append(_Vertex(node, nodes[0], list(vertices)))
-        return self._find_shortest_session(vertices, limit_s)
+        return self._find_shortest_workload(vertices, limit_s)
 
-    def _find_shortest_session(self, vertices: Sequence[_Vertex], limit_s: float) -> TimedPipeline:
-        """Return the path with the shortest session below `limit_s` seconds, or `NO_PIPELINE`."""
+    def _find_shortest_workload(self, vertices: Sequence[_Vertex], limit_s: float) -> TimedPipeline:
+        """Return the path with the shortest workload below `limit_s` seconds, or `NO_PIPELINE`."""
         timer = self._timer
         num_later_chunks = timer.num_chunks - 1
         # No pipeline's slowest chunk cost is below `min_chunk_s`. Cut -1 is the end of the model.
@@ -115,7 +115,7 @@ class StageGraph:
             )
             if serial_s + num_later_chunks * min_chunk_s >= limit_s:
                 continue  # Even perfectly balanced, no path under this limit could win.
-            seconds = timer.session_seconds(order, ends)
+            seconds = timer.workload_seconds(order, ends)
             if seconds < limit_s:
                 best = TimedPipeline(seconds, order, ends)
                 limit_s = seconds * ALMOST_ONE

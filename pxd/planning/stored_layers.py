@@ -6,12 +6,12 @@ from collections.abc import Sequence
 import numpy as np
 
 from pxd.planning.problem import Problem
-from pxd.planning.result import Spare
-from pxd.planning.session import SessionTimer, TimedPipeline
+from pxd.planning.result import LoadedRange
+from pxd.planning.workload import TimedPipeline, WorkloadTimer
 
 
 def follow_disks(
-    problem: Problem, timer: SessionTimer, pipeline: TimedPipeline, stored: Sequence[Spare]
+    problem: Problem, timer: WorkloadTimer, pipeline: TimedPipeline, stored: Sequence[LoadedRange]
 ) -> list[TimedPipeline]:
     """Return pipelines of the same devices, in the order of the layers that their machines store.
 

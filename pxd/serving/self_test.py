@@ -35,7 +35,7 @@ from pxd.serving.pipeline.submission import Submission
 from pxd.serving.requests.attempt import RequestAttempt
 from pxd.wire import SamplingParams
 
-log = logging.getLogger("pxd.serving.selftest")
+log = logging.getLogger(__name__)
 
 RETRY_S = 10.0
 TIMEOUT_S = 300.0

@@ -30,7 +30,7 @@ from pxd.store.sync import MAX_SILENT_FAILURES, TURN_S, Attempt, Sync
 from pxd.store.threads import in_thread
 from pxd.store.transfer.sources import HUB, Batch, Offers, Sources, offers_of
 
-log = logging.getLogger("pxd.store")
+log = logging.getLogger(__name__)
 
 MAX_MISMATCHES = 3
 """Each costs a whole download, so after so many, only a command starts another."""

@@ -32,7 +32,7 @@ from pxd.store.disk.hashing import FileHasher
 from pxd.store.importers.local import import_path
 from pxd.store.threads import in_thread
 
-log = logging.getLogger("pxd.store")
+log = logging.getLogger(__name__)
 
 MAX_BYTES = 12 << 10
 """How much of a record its models may take."""
@@ -141,16 +141,16 @@ class Inventory:
         return [self._withdraw_tools(model) for model in (*models, describe_demo())]
 
     def _describe(self, revision: str, holdings: Holdings, *, awaits_draft: bool) -> ModelOnDisk:
-        if (view := self._disk.views.get(revision)) is None:
+        if (directory := self._disk.directories.get(revision)) is None:
             return ModelOnDisk("", revision)
         # An update lists its last layer after its draft file, so the old files serve until then.
-        layers = view.layout.layers[:-1] if awaits_draft else view.layout.layers
-        ranges = view.layout._replace(layers=layers).layer_ranges(holdings.present)
+        layers = directory.layout.layers[:-1] if awaits_draft else directory.layout.layers
+        ranges = directory.layout._replace(layers=layers).layer_ranges(holdings.present)
         longest = sorted(ranges, key=lambda layers: layers[0] - layers[1])[:MAX_LAYER_RUNS]
         return replace(
-            view.summary,
+            directory.summary,
             layer_ranges=tuple(sorted(longest)),
-            lacks_vision=not view.layout.vision <= holdings.present,
+            lacks_vision=not directory.layout.vision <= holdings.present,
         )
 
     def _withdraw_tools(self, model: ModelOnDisk) -> ModelOnDisk:

@@ -49,7 +49,7 @@ from pxd.store.threads import in_thread
 from pxd.views.stored import format_disk_size
 from pxd.wire import MAX_COUNT, MAX_NAME
 
-log = logging.getLogger("pxd.store")
+log = logging.getLogger(__name__)
 
 MAX_NAMES = 2 * MAX_MODELS
 STAYS_SPLIT = "This machine has no room for all of {}, so it stays split."

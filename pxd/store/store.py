@@ -39,7 +39,7 @@ from pxd.store.transfer.sources import Sources
 from pxd.views.progress import CHECKING_WEIGHTS
 from pxd.views.stored import explain_no_files
 
-log = logging.getLogger("pxd.store")
+log = logging.getLogger(__name__)
 
 FIRST_SCAN_S = 25.0
 """How long the start of a node waits for a slow disk."""
@@ -225,7 +225,7 @@ class Store:
     async def _wait_for(self, want: Want, progress: Progress) -> StageFiles:
         scanned = self.sync.scanned
         while (files := await self._open_if_ready(want)) is None:
-            if error := self.disk.view_errors.get(want.revision):
+            if error := self.disk.directory_errors.get(want.revision):
                 raise ModelError(error)
             if want not in self.sync.attempts and not self.disk.holdings().satisfies(want):
                 self.sync.wake()
@@ -240,7 +240,7 @@ class Store:
         return files
 
     async def _open_if_ready(self, want: Want) -> StageFiles | None:
-        # The view may still list as holes the chunks that arrive during the refresh.
+        # The model directory may still list as holes the chunks that arrive during the refresh.
         present_before = self.disk.holdings().present
         await self._refresh(want)
         await self.sync.wait_for_deletions()
@@ -256,7 +256,7 @@ class Store:
             return None
         if not holdings.draft_of(want.revision) <= holdings.present:
             blobs = required
-        return await in_thread(StageFiles, self.disk.view_directory(want.revision), blobs)
+        return await in_thread(StageFiles, self.disk.directory_path(want.revision), blobs)
 
     def _report_wait(self, want: Want, progress: Progress) -> None:
         """Report how far a want is. Raises `ModelError` if waiting will not help."""
@@ -269,7 +269,7 @@ class Store:
             raise ModelError(problem)
         if proof_state(self.disk.required_blobs(want.revision)) == "refuted":
             step = REPAIRING
-        progress("fetch", done / total if want.revision in self.disk.views else 0.0, step)
+        progress("fetch", done / total if want.revision in self.disk.directories else 0.0, step)
 
     def proof_problem(self, revision: str) -> str:
         attempts = self.checker.attempts(self.disk.required_blobs(revision))

@@ -42,14 +42,15 @@ from pxd.store.threads import in_thread
 from pxd.store.transfer.server import FileServer
 from pxd.store.transfer.sources import HUB, Batch, Offers, Sources
 
-log = logging.getLogger("pxd.store")
+log = logging.getLogger(__name__)
 
 TURN_S = 20.0
 """After this time, the node's record is updated, and peers are asked again."""
 RESCAN_S = 10.0
 """How often to look at the disk: users delete and replace files."""
 FIRST_BUILD_S = 20.0
-"""How long the first scan waits for the views that have no index, as after an update of pxd."""
+"""How long the first scan waits for the model directories that have no index, as after an update of
+pxd."""
 BACKOFF_S = (0.5, 1.0, 2.0, 5.0, 10.0, 20.0)
 MAX_SILENT_FAILURES = 4
 """Peers connect, and make room, within seconds. Who waits is told only of later failures."""
@@ -325,7 +326,7 @@ class Sync:
         manifest = disk.copies[want.revision].manifest
         if not (missing := disk.holdings().missing(want)):
             await in_thread(disk.refresh, want.revision)
-            if error := disk.view_errors.get(want.revision):
+            if error := disk.directory_errors.get(want.revision):
                 raise ModelError(error)
             return
         files = {file.sha256: file for file in manifest.files if missing[file.sha256]}

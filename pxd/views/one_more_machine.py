@@ -35,7 +35,7 @@ class WhatIfCandidate(msgspec.Struct, frozen=True):
     helps: bool
     """Whether it makes the model fit, adds to an agent's context, or shortens the session."""
     context: int
-    session_s: float | None
+    workload_s: float | None = msgspec.field(name="session_s")
     missing_gib: float | None
     """How much memory is still missing if the model does not fit even then."""
 
@@ -80,7 +80,7 @@ def evaluate_extra_machines(
                 fits=shortage is None,
                 helps=_is_improvement(plan, new_plan),
                 context=new_plan.context,
-                session_s=new_plan.fastest.session_s if new_plan.fastest else None,
+                workload_s=new_plan.fastest.workload_s if new_plan.fastest else None,
                 missing_gib=None if shortage is None else shortage.missing_bytes / GIB,
             )
         )
@@ -95,13 +95,13 @@ def adds_context(before: int, after: int) -> bool:
 def _is_improvement(old_plan: ClusterPlan, new_plan: ClusterPlan) -> bool:
     if old_plan.fastest is None or new_plan.fastest is None:
         return new_plan.fastest is not None
-    is_faster = new_plan.fastest.session_s * MACHINE_GAIN < old_plan.fastest.session_s
+    is_faster = new_plan.fastest.workload_s * MACHINE_GAIN < old_plan.fastest.workload_s
     return is_faster or adds_context(old_plan.context, new_plan.context)
 
 
 def _sort_key(candidate: WhatIfCandidate) -> tuple[float, int, float, str]:
     context = min(candidate.context, AGENT_CONTEXT)
-    return candidate.missing_gib or 0, -context, candidate.session_s or 0, candidate.machine
+    return candidate.missing_gib or 0, -context, candidate.workload_s or 0, candidate.machine
 
 
 def _build_scenarios(

@@ -6,9 +6,9 @@ from rich.table import Table
 from rich.text import Text
 
 from pxd.planning.model import Allocation
-from pxd.planning.result import PipelineEstimate, Spare
-from pxd.planning.session import TURNS
+from pxd.planning.result import LoadedRange, PipelineEstimate
 from pxd.planning.tensor_parallel.groups import devices_of
+from pxd.planning.workload import TURNS
 from pxd.units import format_layer_range
 from pxd.views.formats import (
     GIB,
@@ -159,7 +159,9 @@ class PlanView:
         """Say why `--tp` forms no group."""
         choice = self._report.grouping
         if choice and (why := explain_no_group(choice.why_no_group, self._query.names)):
-            yield Text("\n" + format_no_group_note(why, has_group=bool(choice.basis.inputs.groups)))
+            yield Text(
+                "\n" + format_no_group_note(why, has_group=bool(choice.replan_inputs.inputs.groups))
+            )
 
     def _format_speeds(self, pipeline: Allocation, estimate: PipelineEstimate) -> list[str]:
         """Return lines with the pipeline's estimated speed and, if it runs, its measured one."""
@@ -179,7 +181,7 @@ class PlanView:
     def _render_pipeline(
         self, number: int, pipeline: Allocation, estimate: PipelineEstimate, width: int
     ) -> RenderResult:
-        heading = f"estimated: {format_estimated_time(estimate.session_s)} for a session"
+        heading = f"estimated: {format_estimated_time(estimate.workload_s)} for a session"
         lines = self._format_speeds(pipeline, estimate)
         yield Text()
         yield Text().append(f"pipeline {number + 1}  ", "bold").append(heading)
@@ -295,24 +297,24 @@ class PlanView:
 
     def _describe_effect(self, candidate: WhatIfCandidate) -> str:
         """Say what one more machine would change."""
-        if candidate.session_s is None:
+        if candidate.workload_s is None:
             return f"not enough: still {format_size((candidate.missing_gib or 0) * GIB)} missing"
         now = self._plan.fastest
-        session = f"{format_estimated_time(candidate.session_s)} for a session"
+        session = f"{format_estimated_time(candidate.workload_s)} for a session"
         if not candidate.helps:
             return "would not help one conversation"
         if now is None:
             return f"helps: it fits; {session}"
         if adds_context(self._plan.context, candidate.context):
             return f"helps: context of {candidate.context:,} tokens; {session}"
-        return f"helps: {session}, {1 - candidate.session_s / now.session_s:.0%} less"
+        return f"helps: {session}, {1 - candidate.workload_s / now.workload_s:.0%} less"
 
 
 def _bar_width(width: int) -> int:
     return min(16, max(6, width // 8))
 
 
-def _describe_spare(spare: Spare) -> str:
+def _describe_spare(spare: LoadedRange) -> str:
     if spare.end == spare.start:
         return "holds nothing useful"
     return f"can stand in for {format_layer_range(spare.start, spare.end)}"

@@ -24,7 +24,7 @@ from pxd.planning.model import (
     parse_device_id,
 )
 from pxd.planning.planner import plan_cluster, plan_in_given_order
-from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Spare, Strategy
+from pxd.planning.result import ClusterPlan, LoadedRange, PipelineEstimate, PlanInputs, Strategy
 from pxd.planning.shortage import with_vision_saving
 from pxd.planning.tensor_parallel.goal import GroupingChoice
 from pxd.planning.tensor_parallel.groups import Group, parse_group_id
@@ -248,8 +248,8 @@ def _settings_json(report: PlanReport) -> dict[str, Any]:
         "kv_bits": report.query.kv_bits,
         "param_ratio": inputs.settings.weight_share if by_ratios else None,
         "kv_ratio": inputs.settings.kv_share if by_ratios else None,
-        "prompt_tokens": inputs.workload.prompt,
-        "output_tokens": inputs.workload.output,
+        "prompt_tokens": inputs.request_mix.prompt,
+        "output_tokens": inputs.request_mix.output,
     }
 
 
@@ -261,7 +261,7 @@ def _stages_json(report: PlanReport, pipeline: Allocation) -> list[dict[str, Any
     return stages
 
 
-def _spare_json(query: PlanQuery, spare: Spare) -> dict[str, Any]:
+def _spare_json(query: PlanQuery, spare: LoadedRange) -> dict[str, Any]:
     location = query.locate(spare.node).to_json()
     if spare.end > spare.start:
         return {**location, "start": spare.start, "end": spare.end}
@@ -270,7 +270,7 @@ def _spare_json(query: PlanQuery, spare: Spare) -> dict[str, Any]:
 
 def _predictions_json(query: PlanQuery, plan: ClusterPlan) -> dict[str, Any]:
     return {
-        "session_s": plan.fastest.session_s if plan.fastest else None,
+        "session_s": plan.fastest.workload_s if plan.fastest else None,
         "tokens_per_s": sum(estimate.tokens_per_s for estimate in plan.estimates),
         "objective": plan.objective,
         "pipelines": [
@@ -281,7 +281,7 @@ def _predictions_json(query: PlanQuery, plan: ClusterPlan) -> dict[str, Any]:
 
 
 def find_group(report: PlanReport, name: str) -> Group | None:
-    groups = report.grouping.basis.inputs.groups if report.grouping else ()
+    groups = report.grouping.replan_inputs.inputs.groups if report.grouping else ()
     return next((group for group in groups if group.id == name), None)
 
 
@@ -303,7 +303,7 @@ def _metrics_json(
 ) -> dict[str, Any]:
     """Convert an estimate to JSON. `tokens_per_s` is the rate with `requests` running at once."""
     return {
-        "session_s": estimate.session_s,
+        "session_s": estimate.workload_s,
         "prompt_tokens": estimate.prompt_tokens,
         "ttft_ms": estimate.ttft_s * 1e3,
         "token_ms": estimate.token_s * 1e3,

@@ -24,7 +24,7 @@ from pygments.util import ClassNotFound
 from pxd.docs import anchor_of
 from pxd.web.markdown_process import Rendered
 
-log = logging.getLogger("pxd.page")
+log = logging.getLogger(__name__)
 
 MAX_HIGHLIGHTED_CHARS = 16 << 10
 """Code blocks with more characters are not highlighted, since that takes time."""

@@ -17,7 +17,7 @@ from pxd.machine.process.fork_server import ForkServer
 from pxd.machine.process.worker_socket import FrameSocket
 from pxd.wire import Limits
 
-log = logging.getLogger("pxd.page")
+log = logging.getLogger(__name__)
 
 FRAME_LIMITS = Limits(header=4 << 20, body=0)
 IDLE_TIMEOUT_S = 30.0

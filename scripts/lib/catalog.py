@@ -56,6 +56,7 @@ VISION = (
     "temporal_patch_size",
 )  # fmt: skip
 """What plans need of a vision encoder's settings."""
+LINE_WIDTH = 240
 CACHES = "caches.json"
 """What a dry run found of KV and state."""
 MAX_RULES = 16
@@ -268,6 +269,25 @@ def _stored_cost(repository: str, directory: Path) -> Config:
     return stored
 
 
+def format_json(value: Any, indent: str = "") -> str:
+    """Lay out JSON for diffs: what does not fit a line is nested, and short items share lines."""
+    text = json.dumps(value)
+    if len(text) <= LINE_WIDTH or not isinstance(value, dict | list):
+        return text
+    inner = indent + " "
+    if isinstance(value, dict):
+        items = [f"{json.dumps(key)}: {format_json(item, inner)}" for key, item in value.items()]
+    else:
+        items = [format_json(item, inner) for item in value]
+    lines = items[:1]
+    for item in items[1:]:
+        if len(lines[-1]) + len(item) <= LINE_WIDTH:
+            lines[-1] += f", {item}"
+        else:
+            lines.append(item)
+    return text[0] + f",\n{inner}".join(lines) + text[-1]
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m scripts.lib.catalog", description=__doc__)
     parser.add_argument("names", nargs="*", help="only these models")
@@ -300,8 +320,7 @@ def main() -> None:
             repository["executors"] = [kind for kind in EXECUTORS if (directory / kind).exists()]
             if given.hub:
                 repository["cost"] = _stored_cost(repository["id"], directory)
-    lines = ",\n".join(f"  {json.dumps(entry)}" for entry in entries)
-    PATH.write_text(f"[\n{lines}\n]\n")
+    PATH.write_text(format_json(entries) + "\n")
 
 
 if __name__ == "__main__":

@@ -47,12 +47,12 @@ from pxd.identity import InvitationStatus, Ticket
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
 from pxd.serving.cluster_state.view import ChangeSignal
-from pxd.serving.operations.access_control import MAX_GRACE_S, AccessError
 from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drain
 from pxd.serving.operations.find_node import NodeCallError
 from pxd.serving.operations.leave import ActiveRequests
 from pxd.serving.operations.model_settings import SettingsManager
+from pxd.serving.operations.replicated_state import MAX_GRACE_S, AccessError
 from pxd.serving.requests.generation import (
     NO_KEY,
     Delta,
@@ -297,7 +297,7 @@ def report(*more: Finding) -> DoctorReport:
     )
 
 
-class FakeAccessControl:
+class FakeReplicatedState:
     """Remembers what it was asked to do; knows ben, and refuses what the real one would."""
 
     def __init__(self) -> None:
@@ -477,10 +477,12 @@ class FakeDaemon:
             **{"data_dir": Path("/nonexistent/fake"), "name": "anna"} | settings
         )
         self.sharing = Sharing(self.settings)
-        self.access = FakeAccessControl()
-        self.api_keys = ApiKeys(MemoryHub().network("anna"), view("anna"), self.access)
+        self.replicated_state = FakeReplicatedState()
+        self.api_keys = ApiKeys(MemoryHub().network("anna"), view("anna"), self.replicated_state)
         self.drains = FakeDrains()
-        self.model_settings = SettingsManager(self.access.view, self.access, FakeModelFiles())
+        self.model_settings = SettingsManager(
+            self.replicated_state.view, self.replicated_state, FakeModelFiles()
+        )
         self.served_models = FakeChoices(self.model_settings)
         self.models = FakePulls()
         self.remover = FakeRemover()

@@ -129,7 +129,7 @@ def test_flaws_are_named(changes: dict[str, object], words: str) -> None:
 def test_every_layer_has_its_cost() -> None:
     def costing(**changes: object) -> ModelPlan:
         cost = model_of(8, **changes)
-        return msgspec.structs.replace(GOOD, basis=ReplanInputs(inputs=inputs_of(cost, ())))
+        return msgspec.structs.replace(GOOD, replan_inputs=ReplanInputs(inputs=inputs_of(cost, ())))
 
     assert find_plan_error(plan(costing())) == ""
     assert "its cost" in find_plan_error(plan(costing(layer_flops=(1,) * 7)))

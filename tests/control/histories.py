@@ -288,7 +288,7 @@ class History:
             self.pass_time(30.0)
             assert not serves_degraded(), "rule 8: a degraded plan is taken unasked"
         has_images = model.why_no_images is None
-        tokens = model.basis.inputs.settings.min_kv_tokens
+        tokens = model.replan_inputs.inputs.settings.min_kv_tokens
         self.work(name, 10.0, tokens=tokens, has_images=has_images)
         assert not serves_degraded(), "rule 8: a plan is taken for a request that does not fit it"
         if is_held:
@@ -321,7 +321,7 @@ class History:
     def check_return(self, model: ModelPlan, *, is_needed: bool) -> None:
         """All is back. So is the model, although it is busy."""
         if is_needed:
-            tokens = model.basis.inputs.settings.min_kv_tokens
+            tokens = model.replan_inputs.inputs.settings.min_kv_tokens
             self.work(model.name, 3 * LOAD_S, tokens=tokens, has_images=not model.why_no_images)
         else:
             self.work(model.name, BACK_S + 3 * LOAD_S)
@@ -382,7 +382,7 @@ class History:
     def is_degraded(self, before: ModelPlan) -> bool:
         """Whether a model has lost context or images since its plan `before`."""
         lacks_images = self.plan.model(before.name).why_no_images and not before.why_no_images
-        tokens = before.basis.inputs.settings.min_kv_tokens
+        tokens = before.replan_inputs.inputs.settings.min_kv_tokens
         return bool(lacks_images) or self.context(before.name) < tokens
 
     def serve_alone(self) -> ModelPlan | None:
@@ -742,7 +742,7 @@ class History:
             is_ready = len(self.status(model.name).ready_pipeline_ids) == len(model.all_pipelines)
             is_steady = is_settled and is_ready and model == before.model(model.name)
             if model.pipelines and is_steady and not self.plan.lacks_of(model.name):
-                tokens = model.basis.inputs.settings.min_kv_tokens
+                tokens = model.replan_inputs.inputs.settings.min_kv_tokens
                 if tokens >= served:
                     self.served[model.name] = tokens, self.now
 

@@ -46,9 +46,13 @@ async def test_requests_do_not_wait_for_a_model_that_a_drain_has_stopped(clock: 
         await cluster.ready(plan)
         [model], a = plan.models, cluster.nodes["a"]
         inputs = PlanInputs(model=model_of(LAYERS), offers=(), settings=PlanSettings())
-        basis = ReplanInputs(inputs=inputs, previous=(model.pipelines[0].placement,))
+        replan_inputs = ReplanInputs(inputs=inputs, previous=(model.pipelines[0].placement,))
         waiting = replace(
-            model, pipelines=(), state="waiting", cause=Cause("no-memory"), basis=basis
+            model,
+            pipelines=(),
+            state="waiting",
+            cause=Cause("no-memory"),
+            replan_inputs=replan_inputs,
         )
 
         cluster.update("b", drained=True)

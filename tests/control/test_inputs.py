@@ -42,7 +42,7 @@ def test_quantised_weights_take_more_where_pytorch_holds_them() -> None:
     plan = ModelPlan(
         name="m",
         spec=ModelSpec(cost=cost),
-        basis=ReplanInputs(inputs=inputs),
+        replan_inputs=ReplanInputs(inputs=inputs),
     )
     line = PipelinePlan("p", (StagePlan("mlx", 1, 3, 5), StagePlan("torch", 1, 3, 5)))
     taken = [

@@ -378,7 +378,7 @@ async def test_models_share_nodes_by_what_is_left_over(clock: MockClock) -> None
     assert leader.states() == {"sums": "planned", "other": "planned"}
     assert set(leader.model().pipelines) == set(before.pipelines)
     assert sorted(nodes(leader.model("other").pipelines)) == [["a"], ["b"]]
-    offer = leader.model("other").basis.inputs.offers[0]  # type: ignore[union-attr]
+    offer = leader.model("other").replan_inputs.inputs.offers[0]  # type: ignore[union-attr]
     assert offer.taken > 6 * GIB
 
 

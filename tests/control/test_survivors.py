@@ -14,7 +14,7 @@ from pxd.cluster.records import Device
 from pxd.control.inputs import inputs_from_members
 from pxd.planning.model import CLASSIC_RATIOS, DeviceOffer, Placement
 from pxd.planning.replan import replan
-from pxd.planning.result import PlanInputs, ReplanInputs, Spare
+from pxd.planning.result import LoadedRange, PlanInputs, ReplanInputs
 from pxd.serving.model_manager.specs import combine_costs
 from tests.control.leader import GIB, Leader, Models, description
 
@@ -37,7 +37,9 @@ def serving(*placements: Placement, spares: Placement = (), gib: float = 7) -> L
         spec=ModelSpec(revision="f", context=512, cost=COST),
         pipelines=tuple(PipelinePlan(pipeline_id("sums", "f", line), line) for line in lines),
         spares=tuple(StagePlan(*link) for link in spares),
-        basis=ReplanInputs(inputs=inputs_from_members("sums", COST, leader.cluster.members)),
+        replan_inputs=ReplanInputs(
+            inputs=inputs_from_members("sums", COST, leader.cluster.members)
+        ),
     )
     leader.view.plan = Plan(Epoch(2, "b", 1), (model,))
     leader.plans.append(leader.view.plan)
@@ -78,7 +80,7 @@ async def test_an_executor_that_cannot_skip_layers_loads_anew(clock: MockClock) 
     assert all(one[2] == other[1] for one, other in pairwise(placement))
 
 
-def can_serve(stages: tuple[Spare, ...]) -> bool:
+def can_serve(stages: tuple[LoadedRange, ...]) -> bool:
     """Try all orders of the stages."""
     for count in range(1, len(stages) + 1):
         for order in permutations(stages, count):
@@ -91,17 +93,17 @@ def can_serve(stages: tuple[Spare, ...]) -> bool:
 
 CUTS = (0, 1, 3, 4, 6)
 ranges = st.sets(st.sampled_from(CUTS), min_size=2, max_size=2).map(sorted)
-stages = st.builds(lambda node, span: Spare(node, *span), st.sampled_from("abcd"), ranges)
+stages = st.builds(lambda node, span: LoadedRange(node, *span), st.sampled_from("abcd"), ranges)
 
 
 @settings(max_examples=60, deadline=None)
 @given(st.sets(stages, min_size=3, max_size=6).map(tuple))
-def test_whatever_covers_the_model_serves_without_loading(loaded: tuple[Spare, ...]) -> None:
+def test_whatever_covers_the_model_serves_without_loading(loaded: tuple[LoadedRange, ...]) -> None:
     """The model cannot be cut everywhere, and a node may hold several stages."""
     offers = tuple(DeviceOffer(node, 9 * GIB) for node in "abcd")
     inputs = PlanInputs(
         model=replace(COST, splits=CUTS[1:-1]), offers=offers, settings=CLASSIC_RATIOS
     )
     plan = replan(ReplanInputs(inputs=inputs, previous=((("dead", 0, 6),),), loaded=loaded))
-    placements = [{Spare(*link) for link in line.placement} for line in plan.pipelines]
+    placements = [{LoadedRange(*link) for link in line.placement} for line in plan.pipelines]
     assert any(placement <= set(loaded) for placement in placements) == can_serve(loaded)

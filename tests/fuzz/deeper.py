@@ -48,8 +48,8 @@ from pxd.models.errors import ModelError
 from pxd.p2p.connect.key_proof import Admission, Hello, KeyProof, ProofFailed, ProofTranscript, Role
 from pxd.p2p.transport.multistream import accept_protocol, select_protocol
 from pxd.p2p.transport.yamux import StreamClosed
-from pxd.serving.operations.access_control import AccessState
 from pxd.serving.operations.access_files import read_bans
+from pxd.serving.operations.replicated_state import AccessState
 from pxd.serving.requests.generation import Message
 from pxd.wire import DECODE_ERRORS, max_count
 from tests.chat.template_tokenizers import THINKING_TEMPLATE, tokenizer_with

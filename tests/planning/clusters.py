@@ -11,8 +11,8 @@ from pxd.planning.links import Link
 from pxd.planning.model import DeviceOffer, ModelCost, Placement, PlanSettings
 from pxd.planning.problem import Problem
 from pxd.planning.replan import can_serve, replan
-from pxd.planning.result import ClusterPlan, PlanInputs, ReplanInputs, Spare, Workload
-from pxd.planning.session import SessionTimer, sessions_per_hour
+from pxd.planning.result import ClusterPlan, LoadedRange, PlanInputs, ReplanInputs, RequestMix
+from pxd.planning.workload import WorkloadTimer, workloads_per_hour
 
 GIB = 1 << 30
 SETTINGS = PlanSettings(weight_share=0.75, kv_share=0.2)
@@ -54,14 +54,14 @@ def inputs_of(
     model: ModelCost,
     offers: Sequence[DeviceOffer],
     links: Sequence[Link] = (),
-    workload: Workload | None = None,
+    request_mix: RequestMix | None = None,
 ) -> PlanInputs:
     return PlanInputs(
         model=model,
         offers=tuple(offers),
         settings=SETTINGS,
         links=tuple(links),
-        workload=workload or Workload(),
+        request_mix=request_mix or RequestMix(),
     )
 
 
@@ -120,7 +120,7 @@ def replanned(
     previous: Sequence[Placement],
     inputs: PlanInputs,
     *,
-    spares: Sequence[Spare] = (),
+    spares: Sequence[LoadedRange] = (),
     rebalance: bool = False,
 ) -> ClusterPlan:
     return replan(
@@ -170,6 +170,6 @@ def objective_of(inputs: PlanInputs, placements: Sequence[Placement]) -> float:
         if not can_serve(problem, placement):
             nodes = ", ".join(node for node, _, _ in placement)
             raise ValueError(f"the nodes {nodes} cannot serve the layers they are given")
-    return sessions_per_hour(
-        [SessionTimer(problem).time_placement(placement) for placement in placements]
+    return workloads_per_hour(
+        [WorkloadTimer(problem).time_placement(placement) for placement in placements]
     )

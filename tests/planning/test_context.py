@@ -107,7 +107,7 @@ def test_routed_experts_move_to_the_host_for_an_agents_context_each_at_its_price
     ]
     # KV takes 4 GiB, and each layer sheds 960 MiB.
     assert [made.pipelines[0].stages[0].host_layers for made in plans] == [0, 1, 6]
-    none, one, six = (made.estimates[0].session_s for made in plans)
+    none, one, six = (made.estimates[0].workload_s for made in plans)
     assert (six - none) / (one - none) == pytest.approx(6)
 
 

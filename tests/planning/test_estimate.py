@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from pxd.planning.links import HOP_S, Link
 from pxd.planning.model import DeviceOffer, MeasuredSpeed, ModelCost
 from pxd.planning.planner import plan_cluster
-from pxd.planning.result import PipelineEstimate, PlanInputs, Workload
+from pxd.planning.result import PipelineEstimate, PlanInputs, RequestMix
 from pxd.planning.speed import BANDWIDTH_EFFICIENCY, STAGE_OVERHEAD_S
 from tests.planning.clusters import SETTINGS, replanned
 from tests.planning.published_speeds import accuracy, read_rows
@@ -60,7 +60,7 @@ def estimated(
         offers=offers,
         settings=replace(SETTINGS, min_kv_tokens=round(prompt * 65_536 / 30_000)),
         links=tuple(links) if rtt else (),
-        workload=Workload(prompt=1000, output=100, max_requests=4),
+        request_mix=RequestMix(prompt=1000, output=100, max_requests=4),
     )
     placement = tuple((offer.id, start, end) for offer, start, end in stages)
     (estimate,) = replanned([placement], inputs).estimates
@@ -183,7 +183,7 @@ def test_unknown_speeds_are_the_mean_of_known_ones() -> None:
 def test_a_session_is_a_prompt_and_thirty_turns() -> None:
     estimate = estimated(model(1, hidden_size=1), (node("a"), 0, 1), prompt=30_000)
     turn = (875 * MS + READ + OVER) + 214 * (MS + OVER)
-    assert estimate.session_s == pytest.approx(15 * (2000 * MS + READ + OVER) + 30 * turn)
+    assert estimate.workload_s == pytest.approx(15 * (2000 * MS + READ + OVER) + 30 * turn)
 
 
 @pytest.mark.parametrize("depth", [0, 5000])

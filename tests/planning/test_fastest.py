@@ -12,7 +12,7 @@ from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records, without_machine
 from pxd.models.catalog import find_catalog_entry
 from pxd.planning.context import choose_context
-from pxd.planning.fastest import SessionSearch
+from pxd.planning.fastest import WorkloadSearch
 from pxd.planning.forecast import forecast
 from pxd.planning.links import Link
 from pxd.planning.machines import find_machine
@@ -20,8 +20,8 @@ from pxd.planning.model import ModelCost
 from pxd.planning.planner import plan_cluster
 from pxd.planning.problem import Problem
 from pxd.planning.replan import choose_replan_context, replan
-from pxd.planning.result import PlanInputs, ReplanInputs, Spare
-from pxd.planning.session import SessionTimer
+from pxd.planning.result import LoadedRange, PlanInputs, ReplanInputs
+from pxd.planning.workload import WorkloadTimer
 
 MACHINES = (
     *("cpu", "m1-8", "m4-16", "m4-pro-24", "m4-max-64", "ryzen-ai-max-395-128"),
@@ -66,22 +66,22 @@ def households(draw: st.DrawFn, max_machines: int) -> PlanInputs:
     return replace(inputs_from_records("", cost, nodes, context), links=tuple(links))
 
 
-def session_s(inputs: PlanInputs) -> float:
+def workload_s(inputs: PlanInputs) -> float:
     estimate = forecast(inputs).plan.fastest
-    return estimate.session_s if estimate else math.inf
+    return estimate.workload_s if estimate else math.inf
 
 
 def searched_s(inputs: PlanInputs) -> float:
     """The session that the search finds, before a layout takes its memory."""
     problem = Problem(inputs)
-    pipeline = SessionSearch(problem).find_fastest(range(len(problem.node_ids)))
+    pipeline = WorkloadSearch(problem).find_fastest(range(len(problem.node_ids)))
     return pipeline.seconds if pipeline else math.inf
 
 
 def brute_force(inputs: PlanInputs) -> float:
     """The shortest session of all orders of all devices, with all cuts."""
     problem = Problem(inputs)
-    timer = SessionTimer(problem)
+    timer = WorkloadTimer(problem)
     best = math.inf
     for count in range(1, len(problem.node_ids) + 1):
         for inner in combinations(range(1, problem.last_cut_index), count - 1):
@@ -89,7 +89,7 @@ def brute_force(inputs: PlanInputs) -> float:
             for order in permutations(range(len(problem.node_ids)), count):
                 stages = zip(order, (0, *inner), ends, strict=True)
                 if all(problem.fit_table(problem.class_index[node])[a, b] for node, a, b in stages):
-                    best = min(best, timer.session_seconds(order, ends))
+                    best = min(best, timer.workload_seconds(order, ends))
     return best
 
 
@@ -99,7 +99,7 @@ def test_another_machine_never_lengthens_the_session(
     inputs: PlanInputs, data: st.DataObject
 ) -> None:
     added = data.draw(st.sampled_from(inputs.offers)).node
-    assert session_s(inputs) <= session_s(without_machine(inputs, added)) * (1 + 1e-9)
+    assert workload_s(inputs) <= workload_s(without_machine(inputs, added)) * (1 + 1e-9)
 
 
 @FEW_EXAMPLES
@@ -142,7 +142,7 @@ def test_a_slow_machine_gets_only_what_the_pc_cannot_hold(
         sum(end - start for node, start, end in pipeline.placement if node != "0")
         == layers_elsewhere
     )
-    assert session_s(inputs) == pytest.approx(seconds, rel=0.1)
+    assert workload_s(inputs) == pytest.approx(seconds, rel=0.1)
 
 
 @pytest.mark.parametrize(("machine", "stages"), [("m4-pro-48", 2), ("dgx-spark", 1)])
@@ -171,7 +171,7 @@ def test_a_hybrid_is_cut_anywhere_but_each_stage_has_both_kinds_of_layers(max_la
 def test_the_order_is_chosen_together_with_the_layout() -> None:
     inputs = household("gemma4:31b", "rtx-4060-ti-16", "m4-pro-24")
     problem = Problem(choose_context(inputs))
-    bare = SessionSearch(problem).find_fastest(range(len(problem.node_ids)))
+    bare = WorkloadSearch(problem).find_fastest(range(len(problem.node_ids)))
     assert bare is not None
     [pipeline] = forecast(inputs).plan.pipelines
     assert [problem.node_index[stage.node] for stage in pipeline.stages] == [*bare.order[::-1]]
@@ -188,7 +188,7 @@ def test_a_stage_of_an_irregular_hybrid_need_not_span_its_longest_gap() -> None:
 def test_a_restart_does_not_swap_stored_layers_for_a_little_more_context() -> None:
     inputs = household("gemma4:31b", "rtx-3060", "m4-pro-24")
     placement = ("0", 0, 20), ("1", 20, 60)
-    stored = tuple(Spare(*stage) for stage in placement)
-    basis = ReplanInputs(inputs=inputs, rebalance=True, max_pipelines=1, stored=stored)
-    [pipeline] = replan(choose_replan_context(basis)).pipelines
+    stored = tuple(LoadedRange(*stage) for stage in placement)
+    replan_inputs = ReplanInputs(inputs=inputs, rebalance=True, max_pipelines=1, stored=stored)
+    [pipeline] = replan(choose_replan_context(replan_inputs)).pipelines
     assert pipeline.placement == placement

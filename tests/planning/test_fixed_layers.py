@@ -35,9 +35,9 @@ def planned(
     *offers: DeviceOffer, previous: Sequence[Placement] = (), model: ModelCost = MODEL
 ) -> tuple[tuple[Placement, ...], str]:
     inputs = PlanInputs(model=model, offers=offers, settings=make_plan_settings(model))
-    basis = choose_replan_context(ReplanInputs(inputs=inputs, previous=tuple(previous)))
-    plan = replan(basis)
-    objective_of(basis.inputs, placements_of(plan))  # Raises unless they fit.
+    replan_inputs = choose_replan_context(ReplanInputs(inputs=inputs, previous=tuple(previous)))
+    plan = replan(replan_inputs)
+    objective_of(replan_inputs.inputs, placements_of(plan))  # Raises unless they fit.
     assert not plan.spares
     return placements_of(plan), explain_shortage(plan.shortage, {}) if plan.shortage else ""
 

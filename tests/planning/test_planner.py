@@ -12,7 +12,7 @@ from pxd.planning.links import Link
 from pxd.planning.model import DeviceOffer, MeasuredSpeed
 from pxd.planning.planner import plan_cluster, plan_in_given_order
 from pxd.planning.result import ClusterPlan, PlanInputs
-from pxd.planning.session import Session
+from pxd.planning.workload import Workload
 from tests.planning.clusters import (
     check_plan,
     inputs_of,
@@ -103,7 +103,7 @@ def test_measured_speeds_replace_rooflines() -> None:
 def test_who_has_not_measured_itself_is_as_far_off_as_the_others() -> None:
     model, (known, unknown) = model_of(5), offers_of(["a100-40g", "a100-40g"])
     plain = plan_cluster(inputs_of(model, (unknown,))).estimates[0].token_s
-    depth = round(Session.scaled_to(1024).mean_context)
+    depth = round(Workload.scaled_to(1024).mean_context)
     slow = msgspec.structs.replace(
         known, measured=MeasuredSpeed(0, 5, 3 * plain, decode_depth=depth)
     )

@@ -15,7 +15,14 @@ from pxd.planning.links import Link
 from pxd.planning.model import AGENT_CONTEXT, DeviceOffer, Placement
 from pxd.planning.planner import plan_cluster
 from pxd.planning.replan import MOVE_GAIN, replan
-from pxd.planning.result import ClusterPlan, PlanInputs, ReplanInputs, Spare, Strategy, Workload
+from pxd.planning.result import (
+    ClusterPlan,
+    LoadedRange,
+    PlanInputs,
+    ReplanInputs,
+    RequestMix,
+    Strategy,
+)
 from tests.planning.clusters import (
     GIB,
     check_plan,
@@ -38,7 +45,7 @@ def without(inputs: PlanInputs, node: str) -> PlanInputs:
 
 
 def loaded(
-    plan: ClusterPlan, held: Sequence[Placement], spares: Sequence[Spare] = ()
+    plan: ClusterPlan, held: Sequence[Placement], spares: Sequence[LoadedRange] = ()
 ) -> dict[str, int]:
     """How many layers each node of a plan has to load that it does not hold yet."""
     there = {
@@ -50,8 +57,8 @@ def loaded(
     return {node: count for node, count in found.items() if count}
 
 
-def session_s(plan: ClusterPlan) -> float:
-    return plan.fastest.session_s if plan.fastest else math.inf
+def workload_s(plan: ClusterPlan) -> float:
+    return plan.fastest.workload_s if plan.fastest else math.inf
 
 
 def uses(placement: Placement, node: str) -> bool:
@@ -109,9 +116,9 @@ def test_the_objective_of_pipelines_is_that_of_their_plan(inputs: PlanInputs) ->
 @given(random_inputs(), st.sampled_from(("greedy", "dp")))
 def test_a_rebalance_leaves_nothing_large_to_gain(inputs: PlanInputs, strategy: Strategy) -> None:
     before = plan_cluster(inputs, strategy)
-    basis = ReplanInputs(inputs=inputs, max_pipelines=1, rebalance=True)
-    after = replan(msgspec.structs.replace(basis, previous=placements_of(before)))
-    assert session_s(after) <= min(session_s(before), 1.3 * session_s(replan(basis)))
+    replan_inputs = ReplanInputs(inputs=inputs, max_pipelines=1, rebalance=True)
+    after = replan(msgspec.structs.replace(replan_inputs, previous=placements_of(before)))
+    assert workload_s(after) <= min(workload_s(before), 1.3 * workload_s(replan(replan_inputs)))
 
 
 def test_no_objective_without_memory_or_without_the_node() -> None:
@@ -134,7 +141,7 @@ def test_a_small_gain_is_not_worth_loading_anything() -> None:
     uneven = ((("rtx4090-0", 0, 5), ("rtx4090-1", 5, 8)),)
     kept = replanned(uneven, for_agents(PAIR), rebalance=True)
     assert placements_of(kept) == uneven
-    assert 1 < session_s(kept) / session_s(replanned((), for_agents(PAIR))) < MOVE_GAIN
+    assert 1 < workload_s(kept) / workload_s(replanned((), for_agents(PAIR))) < MOVE_GAIN
 
 
 SLOW_AND_FAST = inputs_of(
@@ -157,7 +164,7 @@ def joined(previous: PlanInputs, machine: str, *, rebalance: bool = True) -> Clu
 
 def test_a_node_that_makes_a_pipeline_much_faster_is_put_into_it() -> None:
     plan = joined(CROWDED, "rtx5090")
-    assert session_s(plan) * MOVE_GAIN < session_s(plan_cluster(CROWDED))
+    assert workload_s(plan) * MOVE_GAIN < workload_s(plan_cluster(CROWDED))
     (placement,) = placements_of(plan)
     assert uses(placement, "new")
 
@@ -170,7 +177,9 @@ def test_without_a_rebalance_it_stands_by() -> None:
 
 def test_a_pipeline_that_gains_little_is_left_alone() -> None:
     # Of two layers on the fastest card, a second card can only take one at the price of a hop.
-    inputs = inputs_of(model_of(2), (offer("old", "a100-80g"),), workload=Workload(max_requests=1))
+    inputs = inputs_of(
+        model_of(2), (offer("old", "a100-80g"),), request_mix=RequestMix(max_requests=1)
+    )
     assert (("old", 0, 2),) in placements_of(joined(inputs, "rtx4090"))
 
 
@@ -240,7 +249,7 @@ def test_pipelines_of_another_model_are_planned_anew() -> None:
     assert plan.pipelines
 
 
-def basis_of(inputs: PlanInputs, *, rebalance: bool) -> ReplanInputs:
+def replan_inputs_of(inputs: PlanInputs, *, rebalance: bool) -> ReplanInputs:
     """After the first node's death, with the second best plan before it."""
     before = plan_cluster(inputs, "greedy")
     left = without(inputs, inputs.offers[0].id)
@@ -252,17 +261,19 @@ def basis_of(inputs: PlanInputs, *, rebalance: bool) -> ReplanInputs:
 def test_everybody_decides_the_same(
     inputs: PlanInputs, rebalance: bool, shuffler: random.Random
 ) -> None:
-    basis = basis_of(inputs, rebalance=rebalance)
-    received = msgspec.msgpack.decode(msgspec.msgpack.encode(basis), type=ReplanInputs)
-    assert received == basis
-    decided = replan(basis)
+    replan_inputs = replan_inputs_of(inputs, rebalance=rebalance)
+    received = msgspec.msgpack.decode(msgspec.msgpack.encode(replan_inputs), type=ReplanInputs)
+    assert received == replan_inputs
+    decided = replan(replan_inputs)
     assert replan(received) == decided
-    offers, links, spares = list(inputs.offers[1:]), list(inputs.links), list(basis.spares)
+    offers, links, spares = list(inputs.offers[1:]), list(inputs.links), list(replan_inputs.spares)
     for each in (offers, links, spares):
         shuffler.shuffle(each)
     shuffled = ReplanInputs(
-        inputs=msgspec.structs.replace(basis.inputs, offers=tuple(offers), links=tuple(links)),
-        previous=basis.previous,
+        inputs=msgspec.structs.replace(
+            replan_inputs.inputs, offers=tuple(offers), links=tuple(links)
+        ),
+        previous=replan_inputs.previous,
         spares=tuple(spares),
         rebalance=rebalance,
     )
@@ -281,8 +292,8 @@ def test_other_bandwidths_and_distances_alone_move_nothing(
         Link(a, b, data.draw(rtts), data.draw(bandwidths)) for a, b in combinations(names, 2)
     )
     measured = msgspec.structs.replace(inputs, links=links)
-    basis = ReplanInputs(inputs=measured, previous=placements_of(plan), spares=plan.spares)
-    after = replan(basis)
+    replan_inputs = ReplanInputs(inputs=measured, previous=placements_of(plan), spares=plan.spares)
+    after = replan(replan_inputs)
     assert placements_of(after) == placements_of(plan)
     assert after.spares == plan.spares
 
@@ -292,14 +303,14 @@ def test_nodes_get_the_layers_that_they_hold_unless_others_are_much_better() -> 
     one, other = (offer.id for offer in inputs.offers)
 
     for cut in (9, 10, 11):
-        held = [Spare(one, 0, cut), Spare(other, cut, 20), Spare(other, 0, 2)]
+        held = [LoadedRange(one, 0, cut), LoadedRange(other, cut, 20), LoadedRange(other, 0, 2)]
         assert placements_of(replanned((), inputs, spares=held)) == (
             ((one, 0, cut), (other, cut, 20)),
         )
     # It does not matter which of two equal nodes has which half.
-    swapped = [Spare(other, 0, 11), Spare(one, 11, 20)]
+    swapped = [LoadedRange(other, 0, 11), LoadedRange(one, 11, 20)]
     assert not loaded(replanned((), inputs, spares=swapped), [], swapped)
-    even = [Spare("fast", 0, 10), Spare("slow", 10, 20)]
+    even = [LoadedRange("fast", 0, 10), LoadedRange("slow", 10, 20)]
     assert placements_of(replanned((), SLOW_AND_FAST, spares=even)) == (
         (("fast", 0, 19), ("slow", 19, 20)),
     )
@@ -312,7 +323,7 @@ def test_stages_do_not_swap_their_layers_for_a_somewhat_faster_link() -> None:
     previous = ((("a", 0, 3), ("b", 3, 6), ("c", 6, 9)),)
     kept = replanned(previous, inputs, rebalance=True)
     assert placements_of(kept) == previous
-    assert session_s(kept) / session_s(replanned((), inputs)) > MOVE_GAIN
+    assert workload_s(kept) / workload_s(replanned((), inputs)) > MOVE_GAIN
 
 
 @pytest.mark.parametrize("order", ["abc", "bca", "cab"])
@@ -332,6 +343,6 @@ def test_a_restart_leaves_layers_on_their_disks(first: str, cut: int) -> None:
     offers = [msgspec.structs.replace(offer(name, "a100-80g"), max_layers=20) for name in "abc"]
     inputs = inputs_of(model_of(32), offers)
     placement = (first, 0, cut), ("c", cut, 32)
-    stored = tuple(Spare(*stage) for stage in placement)
-    basis = ReplanInputs(inputs=inputs, rebalance=True, max_pipelines=1, stored=stored)
-    assert [*placements_of(replan(basis))] == [placement]
+    stored = tuple(LoadedRange(*stage) for stage in placement)
+    replan_inputs = ReplanInputs(inputs=inputs, rebalance=True, max_pipelines=1, stored=stored)
+    assert [*placements_of(replan(replan_inputs))] == [placement]

@@ -4,8 +4,8 @@ from collections.abc import Sequence
 
 from pxd.planning.model import DeviceOffer, ModelCost, Placement
 from pxd.planning.problem import Problem
-from pxd.planning.session import SessionTimer
 from pxd.planning.spares import LoadedRanges, assign_spares
+from pxd.planning.workload import WorkloadTimer
 from tests.planning.clusters import GIB, inputs_of, model_of, offer
 
 EIGHT = model_of(8)
@@ -22,7 +22,7 @@ def standing(
     """What the spares hold beside pipelines of cards that hold five layers each."""
     used = [offer(node, "rtx4090") for placement in placements for node, _, _ in placement]
     problem = Problem(inputs_of(model, (*used, *spares)))
-    cuts = [SessionTimer(problem).time_placement(placement) for placement in placements]
+    cuts = [WorkloadTimer(problem).time_placement(placement) for placement in placements]
     found = assign_spares(problem, cuts, [spare.id for spare in spares], held)
     return {spare.node: (spare.start, spare.end) for spare in found}
 

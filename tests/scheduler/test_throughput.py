@@ -9,8 +9,8 @@ from pxd.planning.estimate import estimate_pipeline
 from pxd.planning.links import Link
 from pxd.planning.model import DeviceOffer, ModelCost
 from pxd.planning.problem import Problem
-from pxd.planning.result import PlanInputs, Workload
-from pxd.planning.session import SessionTimer
+from pxd.planning.result import PlanInputs, RequestMix
+from pxd.planning.workload import WorkloadTimer
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.scheduler import Scheduler
 from pxd.wire import SampledToken
@@ -39,13 +39,13 @@ def problem(stages: int, rtt: float, speeds: Sequence[float]) -> Problem:
         hidden_size=1024,
         splits=tuple(range(1, LAYERS)),
     )
-    workload = Workload(prompt=PROMPT, output=OUTPUT, max_requests=48)
+    request_mix = RequestMix(prompt=PROMPT, output=OUTPUT, max_requests=48)
     inputs = PlanInputs(
         model=model,
         offers=tuple(offers),
         settings=SETTINGS,
         links=tuple(links),
-        workload=workload,
+        request_mix=request_mix,
     )
     return Problem(inputs)
 
@@ -106,7 +106,7 @@ def test_the_planners_throughput_is_reached(speeds: tuple[float, ...], rtt: floa
     order = range(len(speeds))
     ends = [LAYERS * (place + 1) // len(speeds) for place in order]
     ends = [given.cut_index[end] for end in ends]
-    timer = SessionTimer(given)
+    timer = WorkloadTimer(given)
     promised = estimate_pipeline(given, timer, timer.time_pipeline(order, ends))
     reached = tokens_per_s(given, order, ends, promised.requests)
     assert reached == pytest.approx(promised.tokens_per_s, rel=0.05)

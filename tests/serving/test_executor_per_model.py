@@ -210,8 +210,8 @@ async def test_a_refusal_in_the_plan_starts_no_sglang(clock: MockClock) -> None:
         node, plan = node_with(cluster), cluster.make_plan("a")
         refusals = (ExecutorRefusal("sglang", "MLX's format"),)
         cost = combine_costs(replace(description(), refusals=refusals), None)
-        basis = ReplanInputs(inputs=inputs_from_members("sums", cost, {}))
-        node.take(plan := Plan(plan.epoch, (replace(plan.models[0], basis=basis),)))
+        replan_inputs = ReplanInputs(inputs=inputs_from_members("sums", cost, {}))
+        node.take(plan := Plan(plan.epoch, (replace(plan.models[0], replan_inputs=replan_inputs),)))
         await cluster.ready(plan)
         assert kinds(node) == ["torch"]
         [report] = cluster.members["a"].record.stages

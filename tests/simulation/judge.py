@@ -17,7 +17,7 @@ from pxd.api_types.status import ClusterStatus, ModelView
 from pxd.control.inputs import inputs_from_records
 from pxd.planning.context import can_hold_model
 from pxd.planning.model import AGENT_CONTEXT
-from pxd.planning.session import TURNS, Session
+from pxd.planning.workload import TURNS, Session
 from pxd.views.status_text import StatusText
 from pxd.wire import Step
 from tests.simulation.executor import Executor
@@ -38,7 +38,7 @@ IDLE_MOVE_S = NAP_S + SETTLE_S
 MAX_STALL_S = 12
 """How long a request may wait for machines that are all there, and have nothing to do."""
 MAX_SLOWDOWN = 1.45
-"""The promised 30 %, and the error of `_estimate_session_s`."""
+"""The promised 30 %, and the error of `_estimate_workload_s`."""
 GUEST_TOKENS = 512
 """Positions beyond this are the agent's."""
 MAX_REREAD_TOKENS = 4096
@@ -76,7 +76,7 @@ class Service:
 
     places: list[str]
     context: int
-    session_s: float
+    workload_s: float
     kv_tokens: int
     batch: int
     max_requests: int
@@ -262,7 +262,7 @@ class Judge(logging.Handler):
         if self._was_asked(since_s, for_main=False) or not self._scenario.pinned:
             wait_s = min(wait_s, TAKEOVER_S - NOTICE_S)
         if self._was_asked(since_s, for_main=True):
-            wait_s = min(TAKEOVER_S - NOTICE_S, self._before.session_s / 20)
+            wait_s = min(TAKEOVER_S - NOTICE_S, self._before.workload_s / 20)
         return self._count_absence_s() > wait_s
 
     def on_step(self, executor: Executor, step: Step) -> None:
@@ -462,7 +462,7 @@ class Judge(logging.Handler):
             not self._list_recent(SETTLE_S) and self._world.now > self.crowded_until + SETTLE_S
         )
         stages = self._list_stages()
-        is_slow = _estimate_session_s(stages) > 2 * MAX_SLOWDOWN * self._before.session_s
+        is_slow = _estimate_workload_s(stages) > 2 * MAX_SLOWDOWN * self._before.workload_s
         if (
             is_settled
             and is_slow
@@ -563,7 +563,7 @@ class Judge(logging.Handler):
         service = Service(
             places=self._list_places(),
             context=main.context,
-            session_s=round(_estimate_session_s(stages)),
+            workload_s=round(_estimate_workload_s(stages)),
             kv_tokens=min(stage.built.kv_tokens for stage in stages),
             batch=min(stage.built.batch for stage in stages),
             max_requests=min(stage.built.max_requests for stage in stages),
@@ -582,7 +582,7 @@ class Judge(logging.Handler):
         is_accepted = not self._is_context_promised() and service.places != before.places
         has_context = service.kv_tokens >= min(before.kv_tokens, before.context, AGENT_CONTEXT)
         is_known = (service.is_called_worse and has_context) or is_accepted
-        return is_known and service.session_s < 2 * MAX_SLOWDOWN * before.session_s
+        return is_known and service.workload_s < 2 * MAX_SLOWDOWN * before.workload_s
 
     def end(self, after: Service) -> None:
         before = self._before
@@ -605,7 +605,7 @@ class Judge(logging.Handler):
             and is_layout_smaller
             and self._scenario.gguf
             and not may_lend,
-            "speed-not-back": after.session_s > MAX_SLOWDOWN * before.session_s,
+            "speed-not-back": after.workload_s > MAX_SLOWDOWN * before.workload_s,
             "still-called-worse": after.is_called_worse,
             "models-differ": (after.pinned, after.stored) != (before.pinned, before.stored),
             "old-revision": not after.is_latest,
@@ -631,7 +631,7 @@ def _is_answer_of(weight: int, request: Request) -> bool:
     return request.tokens == expected_answer(request.prompt, len(request.tokens), weight)
 
 
-def _estimate_session_s(stages: list[Executor]) -> float:
+def _estimate_workload_s(stages: list[Executor]) -> float:
     """Price an agent's session. All stages read a long prompt at once, and decode in turn."""
     session = Session.scaled_to(AGENT_CONTEXT)
     depth = round(session.mean_context)

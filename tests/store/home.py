@@ -24,8 +24,8 @@ from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import ModelDemand, ModelOnDisk, NodeRecord
 from pxd.models.shards import read_tensor_spans
+from pxd.serving.model_manager.helper_processes import HelperProcesses
 from pxd.serving.model_manager.manager import ModelManager
-from pxd.serving.model_manager.merge_runner import MergeRunner
 from pxd.serving.operations.remove_model import ModelRemover
 from pxd.settings import DataFiles
 from pxd.store import sync
@@ -122,7 +122,7 @@ class Machine:
             cluster,
             self.files,
             self.describe,
-            MergeRunner(cluster),
+            HelperProcesses(cluster),
             set_entry,
             self.store_settings,
             self.nursery,

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.model_entry import ModelEntry
-from pxd.store.disk import views
+from pxd.store.disk import model_directory
 from pxd.store.stored import stored_models
 from tests.models.files import write_random
 from tests.store.home import LAYER_BYTES, LAYERS, MODEL, Home, intact_layers
@@ -103,7 +103,9 @@ async def test_old_files_stay_while_their_view_cannot_be_built(
     home.upload(seed=1)
     await update_without_ben(home)
     shutil.rmtree(home.ben.files.store / "views")
-    monkeypatch.setattr(views, "write_view", Mock(side_effect=OSError("Too many open files")))
+    monkeypatch.setattr(
+        model_directory, "write_links", Mock(side_effect=OSError("Too many open files"))
+    )
     home.ben.come_back()
     await home.ben.start()
     await trio.sleep(30)

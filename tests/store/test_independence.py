@@ -11,7 +11,7 @@ from trio.testing import MockClock
 
 from pxd.models.errors import ModelError
 from pxd.models.stamps import stamp_of
-from pxd.store.disk import views
+from pxd.store.disk import model_directory
 from pxd.store.transfer.sources import Sources
 from tests.models.files import write_random
 from tests.store.home import HALVES, LAYERS, MODEL, Home, intact_layers
@@ -58,7 +58,9 @@ async def test_a_start_lists_all_models_and_builds_only_the_views_that_are_opene
     await trio.sleep(15)
     listed = home.ben.cluster.record.models
     await home.ben.stop()
-    monkeypatch.setattr(views, "read_layout", read_layout := Mock(wraps=views.read_layout))
+    monkeypatch.setattr(
+        model_directory, "read_layout", read_layout := Mock(wraps=model_directory.read_layout)
+    )
     await home.ben.start()
     assert home.ben.cluster.record.models == listed
     directory = await home.ben.load()

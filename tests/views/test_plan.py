@@ -20,7 +20,13 @@ from pxd.planning.model import (
     Shortage,
     StageAllocation,
 )
-from pxd.planning.result import ClusterPlan, PipelineEstimate, PlanInputs, Spare, StageEstimate
+from pxd.planning.result import (
+    ClusterPlan,
+    LoadedRange,
+    PipelineEstimate,
+    PlanInputs,
+    StageEstimate,
+)
 from pxd.views.formats import GIB, format_latency, format_rate
 from pxd.views.groups import format_group
 from pxd.views.one_more_machine import WhatIfCandidate, WhatIfResult
@@ -46,7 +52,7 @@ def stage(node: str, start: int, end: int, used: float) -> StageAllocation:
 
 def fitting() -> PlanReport:
     estimate = PipelineEstimate(
-        session_s=251.0,
+        workload_s=251.0,
         prompt_tokens=30_000,
         ttft_s=12.345,
         token_s=0.03321,
@@ -58,7 +64,7 @@ def fitting() -> PlanReport:
     plan = ClusterPlan(
         pipelines=(Allocation((stage("a", 0, 10, 14.2), stage("b", 10, 40, 38.9))),),
         estimates=(estimate,),
-        spares=(Spare("c", 0, 10),),
+        spares=(LoadedRange("c", 0, 10),),
     )
     more = WhatIfResult(
         [
@@ -87,7 +93,7 @@ def short() -> PlanReport:
             WhatIfCandidate("t4", None, False, False, 0, None, 4.5),
         ]
     )
-    spares = tuple(Spare(name, 0, 0) for name in "abc")
+    spares = tuple(LoadedRange(name, 0, 0) for name in "abc")
     plan = ClusterPlan(spares=spares, shortage=shortage)
     return msgspec.structs.replace(fitting(), plan=plan, one_more=more)
 

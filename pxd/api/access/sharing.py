@@ -27,7 +27,7 @@ from pxd.p2p.address.own_addresses import local_addresses, reachable_hosts
 from pxd.settings import DEFAULT_HTTP, Settings, StartupError, is_loopback, parse_endpoint
 from pxd.wire import DECODE_ERRORS
 
-log = logging.getLogger("pxd.api")
+log = logging.getLogger(__name__)
 
 BaseUrl = Annotated[str, msgspec.Meta(max_length=256)]
 

@@ -30,7 +30,7 @@ from pxd.api.errors import ApiError, forbidden
 from pxd.identity import write_private
 from pxd.wire import DECODE_ERRORS
 
-log = logging.getLogger("pxd.api")
+log = logging.getLogger(__name__)
 
 PAGE_HEADER = "X-Pxd-Page"
 LINK_S = 300.0

@@ -23,7 +23,7 @@ from pxd.api.http.http_connection import MAX_CONNECTIONS, HttpConnection
 from pxd.machine.process.open_files import scale_connection_limit
 from pxd.p2p.transport.tcp import DATA_MSS, clamp_mss
 
-log = logging.getLogger("pxd.api")
+log = logging.getLogger(__name__)
 
 KEYLESS_WEIGHT = 8
 """When one must be evicted, a connection without a key counts as this many with a key."""

@@ -14,7 +14,7 @@ import msgspec
 from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
 from pxd.serving.requests.generation import Tool
 
-log = logging.getLogger("pxd.api")
+log = logging.getLogger(__name__)
 
 
 class Grammar(msgspec.Struct):

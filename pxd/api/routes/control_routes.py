@@ -154,7 +154,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         _post("stop", StopBody, handlers.stop_node, status=202),
         _post("restart", RestartBody, handlers.restart_node, status=202),
         _post("logs", LogsBody, lambda body: daemon.operations.logs.read(body.node, body.query)),
-        _post("key/rotate", RotateBody, lambda body: daemon.access.rotate(body.grace)),
+        _post("key/rotate", RotateBody, lambda body: daemon.replicated_state.rotate(body.grace)),
         _get("api-keys", lambda: daemon.api_keys.views()),
         _post("api-keys/create", CreateKeyBody, handlers.create_key),
         _post("api-keys/revoke", KeyBody, lambda body: daemon.api_keys.revoke(body.name)),
@@ -162,9 +162,13 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         _get("sharing", handlers.get_sharing_status),
         _post("sharing/on", ShareBody, lambda body: daemon.sharing.share(body.url)),
         _post("sharing/off", EmptyBody, lambda _: daemon.sharing.stop()),
-        _post("kick", KickBody, lambda body: daemon.access.kick(body.node, rotate=body.rotate)),
+        _post(
+            "kick",
+            KickBody,
+            lambda body: daemon.replicated_state.kick(body.node, rotate=body.rotate),
+        ),
         _post("forget", NodeBody, lambda body: daemon.operations.former_members.forget(body.node)),
-        _post("pardon", NodeBody, lambda body: daemon.access.unban(body.node)),
+        _post("pardon", NodeBody, lambda body: daemon.replicated_state.unban(body.node)),
         _post("drain", DrainBody, handlers.drain),
         _post(
             "resume", ResumeBody, lambda body: daemon.operations.drains.set(body.node, Drain(False))
@@ -225,7 +229,7 @@ class _Handlers:
         return {}
 
     async def list_bans(self) -> object:
-        banned = self._daemon.access.banned()
+        banned = self._daemon.replicated_state.banned()
         return {"bans": [{"id": ban.peer, "name": ban.name, "by": ban.by} for ban in banned]}
 
     async def create_key(self, body: CreateKeyBody) -> object:

@@ -48,7 +48,7 @@ if TYPE_CHECKING:
     from pxd.chat.images.gguf_images import GgufImageProcessor
     from pxd.chat.images.image_processor import ModelImageProcessor
 
-log = logging.getLogger("pxd.chat.chat_worker")
+log = logging.getLogger(__name__)
 
 FRAME_LIMITS = Limits(header=128 << 20, body=0)
 """A request of 16 MiB can grow to a few times that size here, and large vocabularies take several

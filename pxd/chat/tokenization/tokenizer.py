@@ -54,7 +54,7 @@ if TYPE_CHECKING:
     from pxd.chat.images.gguf_images import GgufImageProcessor
     from pxd.chat.images.image_processor import ModelImageProcessor
 
-log = logging.getLogger("pxd.models")
+log = logging.getLogger(__name__)
 
 _COMPANION_FILES = ("*.json", "*.jinja", "merges.txt")
 

@@ -74,7 +74,7 @@ from pxd.models.errors import ModelError
 from pxd.models.image_inputs import ImageInputs
 from pxd.wire import ImageSpan, WireError, encode, read_frame
 
-log = logging.getLogger("pxd.models")
+log = logging.getLogger(__name__)
 
 # Limits of one job: memory in bytes, and CPU time in seconds.
 MAX_MEMORY_BYTES = 2 << 30

@@ -187,8 +187,10 @@ def find_on_disk(asked: str, files: DataFiles) -> CheckedModel:
     if blobs and all(
         blob.present == blob.file.all_chunks and not blob.is_borrowed for blob in blobs
     ):
-        view = disk.view_directory(revision)
-        return CheckedModel(name, weight_files(view)[0] if is_gguf(view) else view)
+        model_directory = disk.directory_path(revision)
+        return CheckedModel(
+            name, weight_files(model_directory)[0] if is_gguf(model_directory) else model_directory
+        )
     sources = candidate_repositories(table.sources.get(name, name))
     for source in (asked,) if asked.startswith("/") else sources:
         local = find_local_model(source)

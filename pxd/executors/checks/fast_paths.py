@@ -14,7 +14,7 @@ from pxd.cluster.records import MAX_FAST_PATH_REASON, FastPath
 from pxd.executors.worker.messages import Suspects
 from pxd.settings import FastPathName
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 _outcomes: dict[str, FastPath] = {}
 _disabled: dict[str, FastPath] = {}

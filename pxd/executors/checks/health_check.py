@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from pxd.executors.worker.encoder_engine import EncoderEngine
     from pxd.executors.worker.engine import Engine
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 MAX_FAULT_CHARACTERS = 1000
 # The same shapes give the same bits on a CPU. GPU kernels may add in another order each time.

@@ -25,7 +25,7 @@ from pxd.executors.protocol import Mismatch
 from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner
 from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 TOLERANCE_FLOAT32 = 0.001
 TOLERANCE = 0.03

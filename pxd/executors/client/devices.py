@@ -47,7 +47,7 @@ from pxd.machine import hardware
 from pxd.settings import ExecutorChoice, Settings, StartupError, parse_devices
 from pxd.wire import MAX_DEVICES
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 MAX_ERROR_CHARACTERS = 300
 FREE_MEMORY_TIMEOUT_S = 30.0

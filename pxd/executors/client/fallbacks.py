@@ -111,8 +111,9 @@ class Fallbacks:
         if len(kinds) < 2:
             return Selection(kinds[0] if kinds else "", left_out=left_out)
         preferred, fallback = kinds
-        # `basis` has the planner's inputs, which list the executors that have refused the model.
-        refusals = model.basis.inputs.model.refusals if model.basis else ()
+        # `replan_inputs` has the planner's inputs, which list the executors that have refused the
+        # model.
+        refusals = model.replan_inputs.inputs.model.refusals if model.replan_inputs else ()
         refused = {refusal.executor: refusal.reason for refusal in refusals}
         if preferred in refused:
             why = FastPath(

@@ -34,7 +34,7 @@ from pxd.models.gguf.directory import DRAFT_FILE, is_gguf
 from pxd.views.causes import NO_EXECUTOR
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 SPARE_LIFETIME_S = 3600.0
 """How long to keep a process after the last use of its kind."""

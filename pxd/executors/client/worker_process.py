@@ -104,7 +104,7 @@ from pxd.wire import (
     read_frame,
 )
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 REPLY_TIMEOUT_S = 600.0
 DESCRIBE_TIMEOUT_S = 300.0

@@ -31,7 +31,7 @@ from pxd.executors.worker.request_state import RequestState
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import BlockCopy, CopyDone, Step
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 
 class _BlockToLoad(NamedTuple):

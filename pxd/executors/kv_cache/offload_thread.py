@@ -21,7 +21,7 @@ from pxd.executors.kv_cache.offload_files import SlotFiles
 from pxd.scheduler.blocks import BlockHash
 from pxd.wire import Buffer, CopyDone, OffloadedBlocks
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 OffloadReporter = Callable[[CopyDone | OffloadedBlocks], None]
 

@@ -20,7 +20,7 @@ from pxd.executors.loading.stage_memory import available_host_memory
 from pxd.executors.protocol import NoMemory
 from pxd.machine import hardware
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 llama: Any = llama_cpp
 ggml: Any = SimpleNamespace()

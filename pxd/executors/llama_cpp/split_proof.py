@@ -41,7 +41,7 @@ from pxd.executors.llama_cpp.stage_ports import (
 from pxd.executors.protocol import StageRejected
 from pxd.models.formats.gguf import GgufHeader
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 NEVER_SPLIT = {"graniteswitch": "special tokens choose the adapters of all its layers"}
 """Architectures that could pass the proof and still differ, with the reason."""

@@ -16,7 +16,7 @@ from contextlib import ExitStack, contextmanager
 
 from pxd.models.formats.gguf import GgufHeader, encode_header
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 BUFFER_BYTES = 1 << 20
 _IOFBF = 0  # `setvbuf`'s mode for full buffering

@@ -11,7 +11,7 @@ from pxd.models.describe import ModelFiles
 from pxd.planning.model import AGENT_CONTEXT
 from pxd.scheduler.cache_sizes import CacheSizes
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 MEMORY_RESERVE_BYTES = 4 << 20
 """Bytes that are left free beside a stage's working memory. Plans leave more, for its helpers."""

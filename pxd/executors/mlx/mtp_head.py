@@ -37,7 +37,7 @@ from pxd.models.gguf.directory import MTP_HEAD
 from pxd.models.shards import tensor_name
 from pxd.wire import MTP_CONTEXT
 
-log = logging.getLogger("pxd.executors.mlx")
+log = logging.getLogger(__name__)
 
 _MTP_PREFIX = re.compile(r"^(\w+\.)*?mtp\.")
 

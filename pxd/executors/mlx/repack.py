@@ -33,7 +33,7 @@ from pxd.models.formats.reader import find_quantized
 from pxd.models.formats.safetensors import TensorInfo
 from pxd.models.formats.stored_weight import StoredWeight
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 Weights = dict[str, mx.array]
 

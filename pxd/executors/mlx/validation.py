@@ -27,7 +27,7 @@ from pxd.executors.runner import CacheSpec, ForwardBatch, ForwardOutput
 from pxd.scheduler.capabilities import Capabilities
 from pxd.settings import FastPathName
 
-log = logging.getLogger("pxd.executors.mlx")
+log = logging.getLogger(__name__)
 
 
 def supports_batches(stage: MlxStage, dtype: mx.Dtype) -> bool:

@@ -52,7 +52,7 @@ from pxd.wire import (
     ModelVariant,
 )
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 CUDA_GRAPHS: Final = "cuda-graphs"
 PROMPT_LENGTHS = (BLOCK_TOKENS + 5, 24, 8)

@@ -24,7 +24,7 @@ from pxd.executors.worker.step_errors import classify_step_error
 from pxd.machine.process.worker_socket import FrameSocket
 from pxd.wire import MAX_REASON, Buffer, NackCode, Step
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 HANDSHAKE_TIMEOUT_S = 20.0
 STEP_TIMEOUT_S = MAX_TIMEOUT_S

@@ -64,7 +64,7 @@ from pxd.models.vision import Vision
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
 
-log = logging.getLogger("pxd.executors.torch")
+log = logging.getLogger(__name__)
 
 
 def load_runner(

@@ -22,7 +22,7 @@ from pxd.executors.torch.repack import (
     LazyTensors,
     wrap_quantized_weights,
 )
-from pxd.models.containment import is_view
+from pxd.models.containment import is_model_directory
 from pxd.models.describe import ModelFiles
 from pxd.models.formats.quant_config import QuantConfig
 from pxd.models.formats.safetensors import data_offset, read_header
@@ -153,7 +153,7 @@ class _SafetensorsFile:
             before = self._stat_at_open
             changed = now.st_ino == before.st_ino and now.st_mtime_ns != before.st_mtime_ns
             # pxd itself writes other layers into the files of a view, and the daemon watches them.
-            if changed and not is_view(self._path.parent):
+            if changed and not is_model_directory(self._path.parent):
                 raise self._changed_error()
 
     def _changed_error(self) -> ExecutorError:

@@ -36,7 +36,7 @@ from pxd.executors.torch.runner import TorchRunner
 from pxd.executors.torch.stage import TorchStage
 from pxd.executors.torch.tensors import from_wire
 
-log = logging.getLogger("pxd.executors.torch")
+log = logging.getLogger(__name__)
 
 CHECK_NAME = "comparison with the model's own code"
 CHUNKS = (Span(prompt=0, start=0, end=9), Span(prompt=0, start=9, end=12))

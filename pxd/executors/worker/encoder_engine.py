@@ -39,7 +39,7 @@ from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.sampling import Pooler
 from pxd.wire import MAX_VECTORS, Buffer, EncoderPass, Step, Tensor
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 Integers = NDArray[np.int64]
 

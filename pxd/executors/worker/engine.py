@@ -81,7 +81,7 @@ from pxd.scheduler.blocks import FIRST_CHECKPOINT_BLOCK, blocks_for
 from pxd.units import cdiv, format_layer_range
 from pxd.wire import Buffer, CacheLimits, DType, Row, Step, Tensor
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 LoadRunner = Callable[[LoadSpec, Progress], ModelRunner]
 """Loads a stage. Raises `ExecutorError` with a reason that a person can act on."""

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from pxd.executors.sampling.array_ops import ArrayOps
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 INTERVAL_S = 0.5
 KEEP_ALIVE_S = 180.0

@@ -21,7 +21,7 @@ from pxd.machine.process import memory
 from pxd.models.image_inputs import ImageInputs
 from pxd.wire import MAX_REASON, Buffer
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 
 class ImageThread:

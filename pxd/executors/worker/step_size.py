@@ -20,7 +20,7 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.scheduler_config import MAX_STEP_TOKENS
 from pxd.wire import MAX_DRAFT_TOKENS
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 FIRST_TRIAL_TOKENS = 16
 """The tokens of the first trial step."""

@@ -24,7 +24,7 @@ import pxd
 from pxd.machine.process.scratch import private_temporary_directory
 from pxd.machine.process.worker_socket import socket_pair
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 PACKAGE_ROOT = Path(pxd.__file__).resolve().parent.parent
 EXIT_GRACE_S = 2.0

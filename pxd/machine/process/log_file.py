@@ -37,7 +37,7 @@ class LogFileHandler(logging.Handler):
             text = self.format(record)
             if self._num_lost_lines:
                 message = f"{self._num_lost_lines} lines could not be written to this file"
-                gap = logging.LogRecord("pxd.node", logging.WARNING, "", 0, message, None, None)
+                gap = logging.LogRecord(__name__, logging.WARNING, "", 0, message, None, None)
                 text = f"{self.format(gap)}\n{text}"
             self._append(f"{text}\n".encode(errors="replace"))
             self._num_lost_lines = 0

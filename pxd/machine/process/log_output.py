@@ -60,7 +60,7 @@ def _escape_unprintable(text: str) -> str:
 
 
 class TextFormatter(logging.Formatter):
-    """Formats a line as `2026-11-21 10:00:30.123 WARNING pxd.node: message`.
+    """Formats a line as `2026-11-21 10:00:30.123 WARNING pxd.daemon.node: message`.
 
     For a terminal, the format is `10:00:30 message`. A traceback follows, indented.
     """
@@ -163,7 +163,7 @@ def log_fatal(message: str, error: BaseException | None = None) -> None:
     trace = (type(error), error, error.__traceback__) if error else None
     for handler in _find_tee_handlers():
         if handler.file and not handler.stderr_is_file:
-            record = logging.LogRecord("pxd.node", logging.ERROR, "", 0, message, None, trace)
+            record = logging.LogRecord(__name__, logging.ERROR, "", 0, message, None, trace)
             handler.file.handle(record)
 
 

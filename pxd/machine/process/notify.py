@@ -13,7 +13,7 @@ import msgspec
 from pxd.identity import write_private
 from pxd.settings import SERVICE_ADDRESS, DataFiles
 
-log = logging.getLogger("pxd.node")
+log = logging.getLogger(__name__)
 
 
 def notify_systemd(state: str) -> bool:

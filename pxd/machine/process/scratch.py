@@ -13,7 +13,7 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
-log = logging.getLogger("pxd.executors")
+log = logging.getLogger(__name__)
 
 ENV_VAR = "PXD_SCRATCH"
 """The environment variable that tells an executor its directory."""

@@ -13,7 +13,7 @@ from pxd.p2p.address.multiaddrs import Address, parse_peer_addresses
 from pxd.p2p.bounded_dict import BoundedDict
 from pxd.wire import DECODE_ERRORS
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 MAX_PEERS = 1024
 """The maximum number of peers that are remembered."""

@@ -21,7 +21,7 @@ from pxd.p2p.address.announced import AnnouncedAddress
 from pxd.p2p.address.multiaddrs import strip_zone
 from pxd.p2p.address.network_monitor import POLL_INTERVAL_S, NetworkChange, NetworkMonitor
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 HOST_INTERNAL_INTERFACE = re.compile(
     r"docker|br-[0-9a-f]{12}$|veth|virbr|vmnet|vmenet|vboxnet|lxcbr|lxdbr|podman|cni|flannel|cali|kube"

@@ -18,7 +18,7 @@ from pxd.p2p.connect.host import Connection, DialFailed, Host
 from pxd.p2p.connect.sessions import Sessions
 from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 PROTOCOL = "/pxd/copied/1"
 """Opening a stream of this protocol is the whole message."""

@@ -38,7 +38,7 @@ from pxd.p2p.transport.noise import NOISE, Libp2pIdentity, NoiseConnection, TcpS
 from pxd.p2p.transport.tcp import find_root_cause
 from pxd.p2p.transport.yamux import MAX_WINDOW, StreamClosed, Yamux, YamuxStream
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 ADMISSION_TIMEOUT_S = 5.0
 RELAYED_ADMISSION_TIMEOUT_S = 15.0

@@ -29,7 +29,7 @@ from pxd.p2p.transport.noise import TcpStream, Transport
 from pxd.p2p.transport.yamux import StreamClosed
 from pxd.wire import Buffer
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 CODE_DIGITS = 9
 PREFIX_DIGITS = 2

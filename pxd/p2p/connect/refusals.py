@@ -14,7 +14,7 @@ from pxd.p2p.bounded_dict import BoundedDict
 CAPACITY = 256
 LOG_INTERVAL_S = 600.0
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 _INVITE_AGAIN = (
     "if it is meant to join, run `pxd invite` on a member, and `pxd join CODE` on the other "

@@ -21,7 +21,7 @@ from pxd.p2p.connect.host import Connection, Route
 from pxd.p2p.data_channel.tls import FrameStream
 from pxd.p2p.network import PeerHandler, PeerUnreachable
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 REDUNDANT_GRACE_S = 10.0
 """Seconds for both ends to settle on one connection before the others are closed."""

@@ -44,7 +44,7 @@ from pxd.p2p.data_channel.tls import (
 from pxd.p2p.network import CallFailed, Method, NetworkError, PeerUnreachable, StartSoon
 from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 PROTOCOL = "/pxd/frames/1"
 CALL_TIMEOUT_S = 5.0

@@ -25,7 +25,7 @@ from pxd.p2p.data_channel.tls import FrameStream
 from pxd.p2p.network import FrameFilter, FrameHandler
 from pxd.p2p.transport.yamux import StreamClosed
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 
 class _LoopbackQueue:

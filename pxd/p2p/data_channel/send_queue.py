@@ -21,7 +21,7 @@ from pxd.p2p.data_channel.tls import FrameStream, Libp2pFrames
 from pxd.p2p.network import NetworkError, PeerUnreachable, StartSoon
 from pxd.p2p.transport.yamux import StreamClosed
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 IDLE_AFTER_S = 5.0
 """Seconds without a frame after which a channel may move to another path."""

@@ -15,7 +15,7 @@ from pxd.p2p.connect.host import DialFailed
 from pxd.p2p.connect.sessions import Sessions
 from pxd.p2p.network import StartSoon
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 FIRST_DELAY = 0.5
 MAX_DELAY = 30.0

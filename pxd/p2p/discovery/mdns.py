@@ -36,7 +36,7 @@ from pxd.p2p.address.own_addresses import (
 from pxd.p2p.bounded_dict import BoundedDict
 from pxd.p2p.connect.key_proof import Admission
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 SERVICE = "_pxd._tcp.local."
 LOOKUP_TIMEOUT_MS = 3000

@@ -15,7 +15,7 @@ from pxd.p2p.bounded_dict import BoundedDict
 from pxd.p2p.connect.host import DialFailed, Host
 from pxd.p2p.connect.sessions import Sessions
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 
 ATTEMPT_DELAYS_S = (0.0, 2.0, 10.0)

@@ -24,7 +24,7 @@ from pxd.p2p.network import CallFailed, Method
 from pxd.p2p.transport.noise import Libp2pIdentity, TcpStream
 from pxd.p2p.transport.tcp import find_root_cause
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 MAX_ADDRESSES = 16
 PROBE_TIMEOUT = 3.0

@@ -30,7 +30,7 @@ from pxd.p2p.network import CallFailed, Method, NetworkError, StartSoon
 from pxd.p2p.transport.noise import TcpStream
 from pxd.p2p.transport.tcp import CONTROL_MSS, clamp_mss
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 MAX_HOSTS = 4
 """How many peers are asked for this node's public address, and so how many it may have."""

@@ -31,7 +31,7 @@ from pxd.p2p.connect.sessions import Sessions
 from pxd.p2p.rpc_calls import pack, read_message
 from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 HOP_PROTOCOL = "/pxd/relay/hop/1"
 """From the caller to the relay."""

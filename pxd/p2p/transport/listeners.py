@@ -7,7 +7,7 @@ import trio
 
 from pxd.settings import parse_endpoint
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 
 def choose_endpoint(configured: str | None, default: str) -> tuple[str, int]:

@@ -33,7 +33,7 @@ from typing import Protocol
 
 import trio
 
-log = logging.getLogger("pxd.p2p")
+log = logging.getLogger(__name__)
 
 _VERSION = 0
 _CONNECTION_ID = 0

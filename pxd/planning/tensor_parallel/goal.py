@@ -89,5 +89,5 @@ class TpConstraints(msgspec.Struct, frozen=True, kw_only=True):
 class GroupingChoice(msgspec.Struct, frozen=True):
     """The planner's inputs with groups and context filled in, and why any device is ungrouped."""
 
-    basis: ReplanInputs
+    replan_inputs: ReplanInputs
     why_no_group: NoGroupReason | None = None

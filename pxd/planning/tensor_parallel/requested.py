@@ -26,43 +26,43 @@ def is_tp_requested(inputs: PlanInputs) -> bool:
     return not inputs.model.encoder and any(offer.ranks > 1 for offer in inputs.offers)
 
 
-def choose_groups(basis: ReplanInputs, constraints: TpConstraints) -> GroupingChoice:
-    """Fill in the groups and the context of the planner's inputs, `basis`.
+def choose_groups(replan_inputs: ReplanInputs, constraints: TpConstraints) -> GroupingChoice:
+    """Fill in the groups and the context of the planner's inputs, `replan_inputs`.
 
     The context is chosen last, because it depends on the groups' memory. Groups of the previous
     pipelines stay as they are.
     """
-    inputs = basis.inputs
+    inputs = replan_inputs.inputs
     if not is_tp_requested(inputs):
-        return GroupingChoice(choose_replan_context(basis))
+        return GroupingChoice(choose_replan_context(replan_inputs))
     requesting = {offer.id: offer for offer in inputs.offers if offer.ranks > 1}
     builder = TpGroupBuilder(inputs, requesting, constraints.tls_only_devices)
     groups: list[Group] = []
     free = dict(requesting)
-    for group in _rebuild_previous_groups(basis, requesting, builder):
+    for group in _rebuild_previous_groups(replan_inputs, requesting, builder):
         _claim_group(group, groups, free, constraints)
 
     for compatible in builder.compatible_sets():
         available = [offer for offer in compatible if offer.id in free]
         for members in _find_partner_sets(available, builder):
-            if _must_wait(members, basis, constraints):
+            if _must_wait(members, replan_inputs, constraints):
                 continue
             if new_group := builder.build_group(members):
                 _claim_group(new_group, groups, free, constraints)
     grouped = replace(inputs, groups=tuple(groups))
     why = _explain_ungrouped(inputs, constraints, [*free.values()]) if free else None
     if groups and can_hold_model(grouped):
-        basis = replace(basis, inputs=grouped)
+        replan_inputs = replace(replan_inputs, inputs=grouped)
     elif groups:
         why = NoGroupReason("tp-layers" if has_fixed_layers(inputs) else "tp-memory")
-    return GroupingChoice(choose_replan_context(basis), why_no_group=why)
+    return GroupingChoice(choose_replan_context(replan_inputs), why_no_group=why)
 
 
 def _rebuild_previous_groups(
-    basis: ReplanInputs, requesting: dict[str, DeviceOffer], builder: TpGroupBuilder
+    replan_inputs: ReplanInputs, requesting: dict[str, DeviceOffer], builder: TpGroupBuilder
 ) -> Iterator[Group]:
     """Yield the previous groups whose devices still ask for that size and for the same layers."""
-    for placement in basis.previous:
+    for placement in replan_inputs.previous:
         for node_id, _, _ in placement:
             ranks = parse_group_id(node_id)
             if any(device_id not in requesting for device_id, _ in ranks):
@@ -77,7 +77,7 @@ def _rebuild_previous_groups(
 
 
 def _must_wait(
-    members: Sequence[DeviceOffer], basis: ReplanInputs, constraints: TpConstraints
+    members: Sequence[DeviceOffer], replan_inputs: ReplanInputs, constraints: TpConstraints
 ) -> bool:
     """Whether grouping these devices now would disturb stages that are loading or serving."""
     if constraints.wait_reason == "loading":
@@ -85,10 +85,12 @@ def _must_wait(
         return len({offer.node for offer in members}) > 1
     if constraints.wait_reason == "busy":
         # A busy model gets a group only as an extra pipeline, on unused devices.
-        wants_all_replicas = not basis.max_pipelines
+        wants_all_replicas = not replan_inputs.max_pipelines
         if not wants_all_replicas:
             return True
-        serving_ids = {node_id for placement in basis.previous for node_id, _, _ in placement}
+        serving_ids = {
+            node_id for placement in replan_inputs.previous for node_id, _, _ in placement
+        }
         return any(offer.id in serving_ids for offer in members)
     return False
 

@@ -8,7 +8,7 @@ import msgspec
 
 from pxd.cluster.records import MAX_FAULT_REASON, MAX_FAULTS, Fault, FaultKind
 
-log = logging.getLogger("pxd.serving")
+log = logging.getLogger(__name__)
 
 RETENTION_S = 3600.0
 

@@ -22,7 +22,7 @@ from pxd.cluster.plans import Epoch, Plan, PlanStore
 from pxd.p2p.network import Method, Network, NetworkError
 from pxd.serving.cluster_state.view import Cluster
 
-log = logging.getLogger("pxd.serving.plansync")
+log = logging.getLogger(__name__)
 
 PUSH_TIMEOUT_S = 2.0
 """How long the leader's next plan waits for a frozen node, which pulls the plan later."""

@@ -100,9 +100,9 @@ class Cluster:
         self.plan: Plan | None = None
         """The plan in force. Only `PlanSync` sets it."""
         self.model_settings = model_settings or SettingsTable()
-        """The settings and aliases of all models. Only `AccessControl` changes it."""
+        """The settings and aliases of all models. Only `ReplicatedState` changes it."""
         self.banned: frozenset[str] = frozenset()
-        """The peers that were kicked. Only `AccessControl` changes it."""
+        """The peers that were kicked. Only `ReplicatedState` changes it."""
         self._gossip = gossip
         self._state_file = state_file
         self._clock = clock

@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import trio
 
-log = logging.getLogger("pxd.serving")
+log = logging.getLogger(__name__)
 
 POLL_S = 1.0
 LINGER_S = 60.0

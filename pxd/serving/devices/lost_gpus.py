@@ -12,7 +12,7 @@ from pxd.executors.client.worker_process import measure_device
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.serving.cluster_state.view import Cluster
 
-log = logging.getLogger("pxd.serving.devices")
+log = logging.getLogger(__name__)
 
 RETRY_S = 60.0
 

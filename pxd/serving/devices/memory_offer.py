@@ -25,7 +25,7 @@ from pxd.serving.cluster_state.view import Cluster
 from pxd.settings import Settings
 from pxd.units import GIB
 
-log = logging.getLogger("pxd.serving.devices")
+log = logging.getLogger(__name__)
 
 CHECK_S = 5.0
 GPU_CHECK_S = 60.0

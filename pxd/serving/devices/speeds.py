@@ -15,7 +15,7 @@ from pxd.cluster.records import Device, StageReport
 from pxd.planning.model import ModelCost
 from pxd.serving.cluster_state.view import Cluster
 
-log = logging.getLogger("pxd.serving.devices")
+log = logging.getLogger(__name__)
 
 CHECK_S = 10.0
 MIN_SPEEDUP = 1.5
@@ -65,8 +65,12 @@ async def correct_devices(cluster: Cluster, store: Callable[[tuple[Device, ...]]
         devices = list(cluster.record.devices)
         for report in cluster.record.stages:
             model = cluster.get_model_plan(report.model)
-            if model is not None and model.basis is not None and report.device < len(devices):
-                cost = model.basis.inputs.model
+            if (
+                model is not None
+                and model.replan_inputs is not None
+                and report.device < len(devices)
+            ):
+                cost = model.replan_inputs.inputs.model
                 devices[report.device] = correct_device_speeds(devices[report.device], report, cost)
         updated = tuple(devices)
         if updated != cluster.record.devices:

@@ -24,7 +24,7 @@ from pxd.serving.model_manager.specs import ModelSpecs
 from pxd.units import format_layer_range
 from pxd.views.causes import explain_cause
 
-log = logging.getLogger("pxd.serving.planner")
+log = logging.getLogger(__name__)
 
 POLL_S = 0.1
 """How often to check whether a burst of changes is over."""

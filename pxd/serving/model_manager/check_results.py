@@ -10,7 +10,7 @@ import trio
 
 from pxd.machine import hardware
 
-log = logging.getLogger("pxd.serving.models")
+log = logging.getLogger(__name__)
 
 ResultT = TypeVar("ResultT", bound=msgspec.Struct)
 

@@ -30,7 +30,7 @@ from pxd.p2p.network import Network
 from pxd.planning.context import MIN_CONTEXT, can_hold_model
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.check_results import CheckResults, SelfTestResult, make_cache_key
-from pxd.serving.model_manager.merge_runner import MergeRunner
+from pxd.serving.model_manager.helper_processes import HelperProcesses
 from pxd.serving.model_manager.offline import find_missing_machines
 from pxd.serving.model_manager.specs import DescribedModel, ModelSpecs, ReadCost
 from pxd.serving.model_manager.tokenizers import TokenizerPool, Tokenizers
@@ -45,7 +45,7 @@ from pxd.store.threads import in_thread
 from pxd.views.causes import explain_cause
 from pxd.wire import ModelOptions, ModelVariant
 
-log = logging.getLogger("pxd.serving.models")
+log = logging.getLogger(__name__)
 
 MAX_UPDATE_CRASHES = 2
 """Fewer than would quarantine the model, and with it the old files."""
@@ -70,7 +70,7 @@ class ModelManager:
         cluster: Cluster,
         files: DataFiles,
         describe: Callable[[Path, ModelVariant], Awaitable[ModelDescription]],
-        merge_runner: MergeRunner,
+        helper_processes: HelperProcesses,
         set_entry: SetEntry,
         store_settings: Callable[[str, Mapping[str, int]], Awaitable[object]],
         nursery: trio.Nursery,
@@ -82,7 +82,7 @@ class ModelManager:
         self._store_settings = store_settings
         self.store = Store(network, cluster, files.store, set_entry)
         self.open_stage = self.store.open_stage
-        self.pulls = Pulls(cluster, self.store, merge_runner.run, self._check)
+        self.pulls = Pulls(cluster, self.store, helper_processes.merge, self._check)
         self.check_results = CheckResults(files.checks)
         self.specs = ModelSpecs(cluster, self.store, describe, read_cost, files.descriptions)
         self.unloaded_contexts = UnloadedContexts(network, cluster, self.specs)

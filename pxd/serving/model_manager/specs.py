@@ -30,7 +30,7 @@ from pxd.store.store import Store
 from pxd.store.threads import in_thread
 from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelOptions, ModelVariant, ToolSupport
 
-log = logging.getLogger("pxd.serving.models")
+log = logging.getLogger(__name__)
 
 
 ReadCost = Callable[[Path], ModelCost]
@@ -140,9 +140,9 @@ class ModelSpecs:
     def estimate(self, revision: str) -> ModelSpec:
         """Return a stored model's sizes without an executor: as last described here, or else from
         its headers. Blocks."""
-        if revision not in self._store.disk.views:
+        if revision not in self._store.disk.directories:
             raise ModelError("its files are not on this machine")
-        path = self._store.disk.view_directory(revision)
+        path = self._store.disk.directory_path(revision)
         saved = load_cached(self._costs_directory / revision, None, ModelCost)
         cost = saved or self._read_cost(path)
         with_vision = read_cost_with_vision(path, cost)

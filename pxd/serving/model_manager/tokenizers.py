@@ -24,7 +24,7 @@ from pxd.store.importers.remote_code import find_remote_code
 from pxd.store.store import Store
 from pxd.store.threads import in_thread
 
-log = logging.getLogger("pxd.serving.models")
+log = logging.getLogger(__name__)
 
 
 class TokenizerPool:

@@ -26,7 +26,7 @@ from pxd.serving.model_manager.specs import ModelSpecs, sort_by_last_check
 from pxd.serving.model_state.context_price import bytes_kept_by_pinned
 from pxd.store.threads import in_thread
 
-log = logging.getLogger("pxd.serving.models")
+log = logging.getLogger(__name__)
 
 MAX_WAIT_S = 2.0
 

@@ -1,8 +1,8 @@
 """Estimates what a longer context would cost a model: speed, or memory that is missing.
 
 It runs the planner for both contexts, on the current machines, and compares the estimated step
-times. Nothing is loaded or changed. Contexts are in tokens. `model.basis` holds the inputs from
-which the model was planned; without it there is nothing to compare.
+times. Nothing is loaded or changed. Contexts are in tokens. `model.replan_inputs` holds the inputs
+from which the model was planned; without it there is nothing to compare.
 """
 
 from functools import lru_cache
@@ -25,9 +25,9 @@ from pxd.planning.forecast import forecast
 from pxd.planning.model import ModelCost
 from pxd.planning.problem import Problem, with_rated_speeds
 from pxd.planning.result import PlanInputs
-from pxd.planning.session import SessionTimer
 from pxd.planning.shortage import find_shortage
 from pxd.planning.speed import PREFILL_CHUNK
+from pxd.planning.workload import WorkloadTimer
 
 
 class _StepTimes(NamedTuple):
@@ -43,9 +43,9 @@ def estimate_context_price(
     Assumes that other models give back all the memory that they can. Returns None if `tokens` is
     not longer, or if the cost is unknown.
     """
-    if model.basis is None or model.encoder or not 0 < old_tokens < tokens:
+    if model.replan_inputs is None or model.encoder or not 0 < old_tokens < tokens:
         return None
-    inputs = _build_planner_inputs(model, model.basis.inputs.model, plan, members)
+    inputs = _build_planner_inputs(model, model.replan_inputs.inputs.model, plan, members)
     return _compare_plans(with_rated_speeds(inputs), tokens, old_tokens)
 
 
@@ -53,11 +53,11 @@ def has_memory_for_context(
     model: ModelPlan, plan: Plan | None, members: Members, tokens: int
 ) -> bool:
     """Whether the machines have memory for a context of `tokens`, at whatever speed."""
-    if model.basis is None or model.encoder:
+    if model.replan_inputs is None or model.encoder:
         return False
     return can_hold_model(
         with_exact_context(
-            _build_planner_inputs(model, model.basis.inputs.model, plan, members), tokens
+            _build_planner_inputs(model, model.replan_inputs.inputs.model, plan, members), tokens
         )
     )
 
@@ -81,11 +81,11 @@ def bytes_kept_by_pinned(plan: Plan | None, name: str) -> BytesByDevice:
 
 def _min_reservations(model: ModelPlan) -> BytesByDevice:
     """Return what one pipeline of the model reserves at the shortest context that it may have."""
-    if model.basis is not None and not model.encoder:
+    if model.replan_inputs is not None and not model.encoder:
         # llama.cpp cannot shrink its cache.
         shortest = planned_context(model) if model.has_fixed_cache else MIN_CONTEXT
-        inputs = with_exact_context(model.basis.inputs, model.options.context or shortest)
-        model = replace(model, basis=replace(model.basis, inputs=inputs))
+        inputs = with_exact_context(model.replan_inputs.inputs, model.options.context or shortest)
+        model = replace(model, replan_inputs=replace(model.replan_inputs, inputs=inputs))
     return bytes_reserved_by_pipelines(model, model.pipelines[:1])
 
 
@@ -114,9 +114,9 @@ def _estimate_step_times(inputs: PlanInputs, context: int, depth: float) -> _Ste
     plan, grouping = forecast(with_exact_context(inputs, context))
     if not plan.pipelines:
         return None
-    problem = Problem(grouping.basis.inputs)
+    problem = Problem(grouping.replan_inputs.inputs)
     # The planner's form of a pipeline: its nodes in `order`, and where each stage `ends`.
-    pipeline = SessionTimer(problem).time_placement(plan.pipelines[0].placement)
+    pipeline = WorkloadTimer(problem).time_placement(plan.pipelines[0].placement)
     decode_s_by_stage = problem.stage_seconds(
         problem.decode_times(1, depth), pipeline.order, pipeline.ends
     )

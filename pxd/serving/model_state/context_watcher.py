@@ -10,7 +10,7 @@ from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_state.context_causes import explain_context, is_too_short_for_agents
 from pxd.wire import ModelOptions
 
-log = logging.getLogger("pxd.serving.context")
+log = logging.getLogger(__name__)
 
 
 class _ModelContext(NamedTuple):

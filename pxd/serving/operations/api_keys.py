@@ -1,7 +1,7 @@
 """Creates, lists and revokes API keys, and counts their use.
 
-The keys travel among the members with the cluster key; see `pxd.serving.operations.access_control`.
-Each node counts what it did for a key since it started.
+The keys travel among the members with the cluster key; see
+`pxd.serving.operations.replicated_state`. Each node counts what it did for a key since it started.
 """
 
 import secrets
@@ -20,7 +20,7 @@ from pxd.cluster.replicated import next_stamp
 from pxd.identity import write_private
 from pxd.p2p.network import Method, Network, NetworkError
 from pxd.serving.cluster_state.view import Cluster
-from pxd.serving.operations.access_control import AccessControl, AccessError
+from pxd.serving.operations.replicated_state import AccessError, ReplicatedState
 from pxd.serving.requests.generation import KeyRevoked
 from pxd.wire import Count
 
@@ -40,10 +40,12 @@ GET_USAGE: Method[None, KeyUsageList] = Method("api-keys.used", type(None), KeyU
 
 
 class ApiKeys:
-    def __init__(self, network: Network, cluster: Cluster, access: AccessControl) -> None:
+    def __init__(
+        self, network: Network, cluster: Cluster, replicated_state: ReplicatedState
+    ) -> None:
         self._network = network
         self._cluster = cluster
-        self._access = access
+        self._replicated_state = replicated_state
         # Usage at this node, by the key's hash.
         self._requests: Counter[bytes] = Counter()
         self._tokens: Counter[bytes] = Counter()
@@ -55,7 +57,7 @@ class ApiKeys:
 
     def find(self, secret: str) -> ApiKey | None:
         """Return the valid key with this secret, or None."""
-        return self._access.api_keys.find(secret, self._cluster.now())
+        return self._replicated_state.api_keys.find(secret, self._cluster.now())
 
     @contextmanager
     def until_revoked(self, key: ApiKey | None) -> Iterator[None]:
@@ -73,7 +75,9 @@ class ApiKeys:
     def on_change(self) -> None:
         """Cancel the `until_revoked` blocks of keys that are no longer valid."""
         if self._key_hash_by_scope:
-            valid = {key.hash for key in self._access.api_keys.valid_keys(self._cluster.now())}
+            valid = {
+                key.hash for key in self._replicated_state.api_keys.valid_keys(self._cluster.now())
+            }
             for scope, key_hash in self._key_hash_by_scope.items():
                 if key_hash not in valid:
                     scope.cancel()
@@ -104,7 +108,7 @@ class ApiKeys:
             AccessError: The name is taken, the table is full, or the key cannot be stored.
         """
         now = self._cluster.now()
-        table = self._access.api_keys
+        table = self._replicated_state.api_keys
         if any(key.name == name for key in table.valid_keys(now)):
             raise AccessError(
                 "exists", f"a key named {name!r} already exists; revoke it, or choose another name"
@@ -126,7 +130,7 @@ class ApiKeys:
             shares_cache=shares_cache,
             no_load=no_load,
         )
-        confirmations = await self._access.change_api_keys(key)
+        confirmations = await self._replicated_state.change_api_keys(key)
         return NewApiKey(name=name, key=secret, confirmations=confirmations)
 
     async def launch_key(self, path: Path) -> str:
@@ -139,7 +143,7 @@ class ApiKeys:
                     if self.find(secret):
                         return secret
                 name = f"{LAUNCH_PREFIX}{self._cluster.record.name[:48]}"
-                valid = self._access.api_keys.valid_keys(self._cluster.now())
+                valid = self._replicated_state.api_keys.valid_keys(self._cluster.now())
                 if any(key.name == name for key in valid):
                     name += f"-{secrets.token_hex(2)}"
                 created = await self.create(
@@ -153,7 +157,7 @@ class ApiKeys:
 
     async def revoke(self, name: str) -> RevokedApiKey:
         """Revoke the key with this name for good. Raises `AccessError`."""
-        valid = self._access.api_keys.valid_keys(self._cluster.now())
+        valid = self._replicated_state.api_keys.valid_keys(self._cluster.now())
         # Two members may have used a name at the same time.
         matching = [key for key in valid if key.name == name]
         if not matching:
@@ -162,7 +166,9 @@ class ApiKeys:
                 "unknown_key", f"there is no API key {name!r}; existing keys: {names}"
             )
         revoked = (msgspec.structs.replace(key, revoked=True) for key in matching)
-        return RevokedApiKey(name=name, confirmations=await self._access.change_api_keys(*revoked))
+        return RevokedApiKey(
+            name=name, confirmations=await self._replicated_state.change_api_keys(*revoked)
+        )
 
     async def views(self) -> list[ApiKeyView]:
         """List the valid keys, with their usage summed over all members that respond."""
@@ -194,11 +200,11 @@ class ApiKeys:
                 requests=requests[key.hash],
                 tokens=tokens[key.hash],
             )
-            for key in self._access.api_keys.valid_keys(self._cluster.now())
+            for key in self._replicated_state.api_keys.valid_keys(self._cluster.now())
         ]
 
     async def _serve_usage(self, _peer: str, _request: None) -> KeyUsageList:
-        valid = self._access.api_keys.valid_keys(self._cluster.now())
+        valid = self._replicated_state.api_keys.valid_keys(self._cluster.now())
         return tuple(
             KeyUsage(key.hash, self._requests[key.hash], self._tokens[key.hash]) for key in valid
         )

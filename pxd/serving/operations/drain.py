@@ -20,7 +20,7 @@ from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.find_node import NodeCallError, find_member
 from pxd.serving.pipeline.stage_host import StageHost
 
-log = logging.getLogger("pxd.serving.drain")
+log = logging.getLogger(__name__)
 
 ASK_TIMEOUT_S = 5.0
 # How often members may make this node write to its disk.

@@ -18,11 +18,11 @@ from pxd.cluster.former_members import make_former_member, make_tombstone, merge
 from pxd.cluster.records import FormerMember
 from pxd.identity import write_private
 from pxd.serving.cluster_state.view import Cluster
-from pxd.serving.operations.access_control import AccessControl, AccessError
 from pxd.serving.operations.find_node import resolve_node
+from pxd.serving.operations.replicated_state import AccessError, ReplicatedState
 from pxd.wire import DECODE_ERRORS
 
-log = logging.getLogger("pxd.serving.former_members")
+log = logging.getLogger(__name__)
 
 RECONNECT_S = 15.0
 """How long after its start a node waits for the members that it knew, before they are offline."""
@@ -37,9 +37,9 @@ class _FileContents(msgspec.Struct, frozen=True):
 
 
 class FormerMembers:
-    def __init__(self, cluster: Cluster, access: AccessControl, path: Path) -> None:
+    def __init__(self, cluster: Cluster, replicated_state: ReplicatedState, path: Path) -> None:
         self._cluster = cluster
-        self._access = access
+        self._replicated_state = replicated_state
         self._path = path
         self._stored = _read(path)
         """What the file holds now."""
@@ -109,9 +109,9 @@ class FormerMembers:
         """Merge what this node and others know of former members, and publish the result."""
         cluster = self._cluster
         now = cluster.now()
-        if self._cluster_id != self._access.ring.cluster:
+        if self._cluster_id != self._replicated_state.ring.cluster:
             # This node is in another cluster now, so the old one's members do not matter.
-            self._cluster_id = self._access.ring.cluster
+            self._cluster_id = self._replicated_state.ring.cluster
             self._former = ()
             self._not_yet_seen = ()
         others = [member for peer, member in cluster.members.items() if peer != cluster.me]
@@ -129,7 +129,7 @@ class FormerMembers:
         reported = [entry for member in others for entry in member.record.former_members]
         live = [cluster.record, *(member.record for member in others if member.is_live)]
         self._former = merge(
-            (*self._former, *observed, *reported), live, self._access.bans.banned, now
+            (*self._former, *observed, *reported), live, self._replicated_state.bans.banned, now
         )
         self._not_yet_seen = tuple(
             entry for entry in self._not_yet_seen if entry.id not in cluster.members

@@ -22,7 +22,7 @@ from pxd.machine.process.notify import notify_systemd
 from pxd.serving.cluster_state.view import ChangeSignal, Cluster
 from pxd.serving.requests.generation import NotReady
 
-log = logging.getLogger("pxd.serving.shutdown")
+log = logging.getLogger(__name__)
 
 CLIENTS_GRACE_S = 2.0
 """How long this node's clients have to finish, if no other node stays to serve them."""

@@ -1,4 +1,4 @@
-"""Shows and changes the settings and aliases of models. `AccessControl` replicates them.
+"""Shows and changes the settings and aliases of models. `ReplicatedState` replicates them.
 
 An alias is a second name for a model. Throughout, `requested_name` is what the user typed, which
 may be an alias or a short form, and `name` is the model's exact name.
@@ -22,7 +22,7 @@ from pxd.models.name_advice import unknown_model_advice
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.unsplittable import explain_unsplittable
-from pxd.serving.operations.access_control import AccessControl
+from pxd.serving.operations.replicated_state import ReplicatedState
 from pxd.serving.status.layouts import describe_loaded_layouts
 from pxd.store.core.names import active_aliases, resolve_alias
 
@@ -35,9 +35,11 @@ class SettingsManager:
     """The settings and aliases that all nodes share. Methods raise `ChoiceError` for bad input,
     and then nothing has changed."""
 
-    def __init__(self, cluster: Cluster, access: AccessControl, manager: ModelManager) -> None:
+    def __init__(
+        self, cluster: Cluster, replicated_state: ReplicatedState, manager: ModelManager
+    ) -> None:
         self._cluster = cluster
-        self._access = access
+        self._replicated_state = replicated_state
         self._model_manager = manager
 
     @property
@@ -155,7 +157,7 @@ class SettingsManager:
             aliases=targets or {},
         )
         try:
-            return await self._access.change_model_settings(change)
+            return await self._replicated_state.change_model_settings(change)
         except ValueError as error:
             raise ChoiceError(
                 "full", f"{error}; `pxd set MODEL --unset all` frees space"

@@ -14,7 +14,7 @@ from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.find_node import NodeCallError, find_member
 
-log = logging.getLogger("pxd.node")
+log = logging.getLogger(__name__)
 
 CHECK_TIMEOUT_S = 300.0
 """This is long, because a new single-file build has to unpack itself first."""

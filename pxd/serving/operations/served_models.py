@@ -36,11 +36,11 @@ from pxd.models.catalog import match_model_name
 from pxd.models.errors import ModelError
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.manager import ModelManager
-from pxd.serving.operations.access_control import AccessError
+from pxd.serving.operations.replicated_state import AccessError
 from pxd.settings import DEMO_MODEL
 from pxd.store.threads import in_thread
 
-log = logging.getLogger("pxd.serving.choice")
+log = logging.getLogger(__name__)
 
 SETTLE_S = 20.0
 """How long a command waits for this node to find its cluster. Clients must wait longer."""

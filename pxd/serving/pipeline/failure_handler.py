@@ -37,7 +37,7 @@ from pxd.serving.devices.lost_gpus import mark_gpu_lost
 from pxd.serving.pipeline.crash_loop import MAX_CRASHES, MAX_FAILED_LOADS
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 
-log = logging.getLogger("pxd.serving.stage")
+log = logging.getLogger(__name__)
 
 MAX_DETAIL = 1500
 """A failure's reason is cut to this many characters, so that advice fits after it."""

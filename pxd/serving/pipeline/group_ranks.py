@@ -60,7 +60,7 @@ from pxd.wire import (
     ToHead,
 )
 
-log = logging.getLogger("pxd.serving.stage")
+log = logging.getLogger(__name__)
 
 CALL_TIMEOUT_S = 10.0
 JOIN_TIMEOUT_S = {"tls": 120.0, "nccl": 120.0, "ring": 30.0, "jaccl": 30.0}

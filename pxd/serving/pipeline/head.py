@@ -70,7 +70,7 @@ from pxd.wire import (
     scored_tokens,
 )
 
-log = logging.getLogger("pxd.serving.head")
+log = logging.getLogger(__name__)
 
 OFFLOAD_INDEX_WAIT_S = 3.0
 """How long a session waits, after its first step, to learn which blocks the stages have offloaded.

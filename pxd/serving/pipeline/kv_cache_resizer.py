@@ -29,7 +29,7 @@ from pxd.serving.pipeline.memory_budget import get_kv_cache_target
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.serving.pipeline.stage_report import METRICS_INTERVAL_S, StageReporter
 
-log = logging.getLogger("pxd.serving.stage")
+log = logging.getLogger(__name__)
 
 SHRINK_POLL_S = 0.1
 OFFLOAD_WAIT_S = 10.0

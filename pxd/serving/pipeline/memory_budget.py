@@ -24,12 +24,14 @@ class MemoryLimits(NamedTuple):
 
 def get_memory_limits(host: StageContext, assignment: Assignment) -> MemoryLimits:
     record = host.cluster.record
-    basis = assignment.model.basis  # The planner's inputs, which have the model's sizes.
+    replan_inputs = (
+        assignment.model.replan_inputs
+    )  # The planner's inputs, which have the model's sizes.
     index = assignment.stage.device
-    if basis is None or index >= len(record.devices):
+    if replan_inputs is None or index >= len(record.devices):
         return MemoryLimits()
     device = record.devices[index]
-    cost = basis.inputs.model
+    cost = replan_inputs.inputs.model
     usable = device.offer - record.reserved_bytes_on(index) - device.overhead_for_format(cost.gguf)
     return MemoryLimits(working_bytes_on(cost, device.kind), max(0, usable))
 

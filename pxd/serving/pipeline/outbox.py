@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from pxd.p2p.network import Network, NetworkError
 from pxd.wire import Output
 
-log = logging.getLogger("pxd.serving.head")
+log = logging.getLogger(__name__)
 
 RETRY_S = 0.5
 MAX_LOGPROBS_PER_FRAME = 1 << 12

@@ -42,7 +42,7 @@ from pxd.wire import (
     ToHead,
 )
 
-log = logging.getLogger("pxd.serving.stage")
+log = logging.getLogger(__name__)
 
 RETRY_REPORT_S = 0.5
 
@@ -70,7 +70,7 @@ def _make_nack(step: Step, code: NackCode, reason: str) -> Nack:
 
 
 class Stage:
-    """Runs the steps of one stage, as the `Workload` of its `supervisor`.
+    """Runs the steps of one stage, as the `StepRunner` of its `supervisor`.
 
     The head is told whenever frames may have been lost here, and when the session is.
     """
@@ -126,7 +126,7 @@ class Stage:
             self.finished.set()
 
     def start(self, nursery: trio.Nursery, executor: WorkerExecutor) -> None:
-        """Report that the layers are loaded, and start forwarding results; see `Workload`."""
+        """Report that the layers are loaded, and start forwarding results; see `StepRunner`."""
         self._report_loaded()
         nursery.start_soon(self._forward_results)
         nursery.start_soon(self._report_losses)
@@ -136,7 +136,7 @@ class Stage:
         self.reporter.update(state="ready", reason="")
 
     async def abort_steps(self, code: NackCode, reason: str) -> None:
-        """End the session, because the executor has ended; see `Workload`."""
+        """End the session, because the executor has ended; see `StepRunner`."""
         self._running.clear()
         await self._end_session(code, reason)
 

@@ -25,7 +25,7 @@ from pxd.serving.pipeline.write_budget import WriteBudget
 from pxd.settings import Settings
 from pxd.wire import Buffer, Frame, Resend, Step
 
-log = logging.getLogger("pxd.serving.stage")
+log = logging.getLogger(__name__)
 SHRINK_TIMEOUT_S = 60.0
 """How long other stages wait for the memory of KV caches that shrink."""
 BUSY_S = 5.0

@@ -12,7 +12,7 @@ baseline from the load. A cycle ends in one of three ways:
 Invariants:
 
 - `executor` is set only while the layers are loaded and validated.
-- `Workload.abort_steps` is called between any two cycles, so the scheduler learns of lost steps.
+- `StepRunner.abort_steps` is called between any two cycles, so the scheduler learns of lost steps.
 - `kv_resizer.within_budget` is set whenever there is no process, as other stages wait for it.
 
 In `tests/serving/pipeline/`, see `test_executor_trouble.py` for deaths and hangs,
@@ -66,7 +66,7 @@ from pxd.wire import (
     Tensor,
 )
 
-log = logging.getLogger("pxd.serving.stage")
+log = logging.getLogger(__name__)
 
 RETRY_FAILED_S = 30.0
 """The pause after a failure other than the executor's death."""
@@ -83,7 +83,7 @@ EXECUTOR_FAULT_CODES = ("executor-failed", "not-finite")
 """The codes of failed steps that may point to a faulty device or fast path."""
 
 
-class Workload(Protocol):
+class StepRunner(Protocol):
     """The user of a supervisor's executor: a `Stage`."""
 
     def start(self, nursery: trio.Nursery, executor: WorkerExecutor, /) -> None:
@@ -232,13 +232,13 @@ class Supervisor:
             self.health_check_error = result.fault
             self._serving_scope.cancel()
 
-    async def run(self, workload: Workload) -> None:
+    async def run(self, step_runner: StepRunner) -> None:
         """Load, serve and restart, until cancelled."""
         num_failures = 0
         while True:
             started_at = trio.current_time()
             try:
-                await self._load_and_serve(workload)
+                await self._load_and_serve(step_runner)
                 continue  # A reload.
             except (ExecutorDied, ExecutorError, ModelError) as failure:
                 error: Exception = failure
@@ -258,7 +258,7 @@ class Supervisor:
                 self._reporter.update(
                     state="loading", progress=0.0, reason="", capabilities=Capabilities()
                 )
-                await workload.abort_steps("session-closed", reason)
+                await step_runner.abort_steps("session-closed", reason)
                 continue
 
             was_stable = trio.current_time() - started_at > STABLE_AFTER_S
@@ -270,7 +270,7 @@ class Supervisor:
             log.error("stage %s: %s; restarting in %g s", self.assignment, reason, pause)
             self._reporter.update(lacks_memory=isinstance(error, NoMemory))
             self._report_failure(reason, died=died)
-            await workload.abort_steps("executor-died", reason)
+            await step_runner.abort_steps("executor-died", reason)
             with trio.move_on_after(pause):
                 # A machine that has come back since may have the files.
                 while not (isinstance(error, ModelError) and self._has_peer_returned(started_at)):
@@ -296,7 +296,7 @@ class Supervisor:
             reason=reason[:MAX_REASON],
         )
 
-    async def _load_and_serve(self, workload: Workload) -> None:
+    async def _load_and_serve(self, step_runner: StepRunner) -> None:
         """Run one cycle. Return if the stage is to be reloaded, and raise if it has failed."""
         self._attempt = None
 
@@ -309,9 +309,9 @@ class Supervisor:
         ) as weights:
             await self._host.before_load()
             self._report_progress("load", FETCH_SHARE)
-            await self._run_executor(workload, weights)
+            await self._run_executor(step_runner, weights)
 
-    async def _run_executor(self, workload: Workload, weights: StageFiles) -> None:
+    async def _run_executor(self, step_runner: StepRunner, weights: StageFiles) -> None:
         model_dir = weights.directory
         selection = self._select_executor()
         attempt = self._attempt = LoadAttempt(selection)
@@ -327,7 +327,7 @@ class Supervisor:
                 try:
                     attempt.info = await self._load(executor, selection, model_dir, weights)
                     if attempt.info:
-                        await self._serve(executor, selection, attempt.info, workload, weights)
+                        await self._serve(executor, selection, attempt.info, step_runner, weights)
                 finally:
                     self.executor = None
                     if executor.hung:
@@ -337,7 +337,7 @@ class Supervisor:
 
         self._reporter.update(state="loading", progress=0.0, capabilities=Capabilities())
         why = f"it is reloading {self._reload_reason}"
-        await workload.abort_steps("session-closed", why)
+        await step_runner.abort_steps("session-closed", why)
         if self._may_be_corrupt:
             await self._host.delete_offloaded_kv(self.assignment.model.name)
 
@@ -471,14 +471,14 @@ class Supervisor:
         executor: WorkerExecutor,
         selection: Selection,
         info: StageInfo,
-        workload: Workload,
+        step_runner: StepRunner,
         weights: StageFiles,
     ) -> None:
         """Serve until `reload`. Raises `ExecutorDied` after a death or a failed health check."""
         exit_reason = "it was stopped"
         async with trio.open_nursery() as nursery:
             self._serving_scope = nursery.cancel_scope
-            workload.start(nursery, executor)
+            step_runner.start(nursery, executor)
             nursery.start_soon(self.kv_resizer.report_usage, executor)
             if weights.are_mapped:
                 nursery.start_soon(self._watch_files, weights)

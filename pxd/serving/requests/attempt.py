@@ -19,7 +19,7 @@ from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests.attempt_progress import AttemptProgress
 from pxd.wire import Failure, Output
 
-log = logging.getLogger("pxd.serving.ingress")
+log = logging.getLogger(__name__)
 
 # The estimated memory of a buffered output: the object, each token, and each log probability.
 OUTPUT_BYTES = 240

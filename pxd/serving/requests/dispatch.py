@@ -28,7 +28,7 @@ from pxd.serving.requests.routing.choose_pipeline import Router, RoutingHints
 from pxd.serving.requests.throttle import Throttle
 from pxd.wire import Cancel, Failure, Output
 
-log = logging.getLogger("pxd.serving.ingress")
+log = logging.getLogger(__name__)
 
 SUBMIT_TIMEOUT_S = 10.0
 MAX_ORPHAN_CANCELLATIONS = 64

@@ -89,7 +89,7 @@ from pxd.wire import (
     Task,
 )
 
-log = logging.getLogger("pxd.serving.ingress")
+log = logging.getLogger(__name__)
 
 
 class ChatIngress:

@@ -83,7 +83,7 @@ from pxd.wire import (
     scored_tokens,
 )
 
-log = logging.getLogger("pxd.serving.ingress")
+log = logging.getLogger(__name__)
 
 STALL_S = 20.0
 """An attempt fails if its head sends nothing for this long, which is four heartbeats."""

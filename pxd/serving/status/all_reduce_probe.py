@@ -28,7 +28,7 @@ from pxd.p2p.network import CallFailed, Method, NetworkError, PeerUnreachable
 from pxd.planning.links import GroupPath
 from pxd.serving.cluster_state.view import Cluster
 
-log = logging.getLogger("pxd.serving.prober")
+log = logging.getLogger(__name__)
 
 MAX_PEERS = 8
 """How many of the nearest nodes one node times."""

@@ -23,7 +23,7 @@ from pxd.serving.status import events
 from pxd.serving.status.events import EventHistory, Observation
 from pxd.wire import DECODE_ERRORS
 
-log = logging.getLogger("pxd.events")
+log = logging.getLogger(__name__)
 
 MIN_INTERVAL_S = 0.5
 TICK_S = 3.0

@@ -13,9 +13,9 @@ from pxd.views.layout import explain_drafts, make_layout_view
 
 def describe_loaded_layouts(model: ModelPlan, members: Members) -> list[LayoutView]:
     """Return the layout of each of a model's pipelines that is ready."""
-    if model.basis is None or model.encoder:
+    if model.replan_inputs is None or model.encoder:
         return []
-    inputs = model.basis.inputs
+    inputs = model.replan_inputs.inputs
     context = context_limits(model, members).advertised
     views = []
     for pipeline in model.pipelines:

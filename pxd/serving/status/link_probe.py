@@ -21,7 +21,7 @@ from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.status.all_reduce_probe import AllReduceProber
 from pxd.store.store import Store
 
-log = logging.getLogger("pxd.serving.prober")
+log = logging.getLogger(__name__)
 
 FIRST_PROBE_S = 1.0
 """Pause before a probe while this node has published no links: the first plan with it needs

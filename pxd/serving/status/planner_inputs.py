@@ -52,18 +52,18 @@ class Planning(msgspec.Struct, frozen=True):
 def export_planner_inputs(plan: Plan | None, members: Members, name: str = "") -> Planning | None:
     """Return the current inputs for the model `name`, or for another if that one is not planned.
     Returns None if the cluster has no plan yet."""
-    # Only a model with a `basis` has the inputs that its plan was made from.
+    # Only a model with a `replan_inputs` has the inputs that its plan was made from.
     models = sorted(
         plan.models if plan else (), key=lambda model: (model.name != name, bool(model.encoder))
     )
-    model = next((model for model in models if model.basis), None)
-    if model is None or model.basis is None:
+    model = next((model for model in models if model.replan_inputs), None)
+    if model is None or model.replan_inputs is None:
         return _export_without_model(members) if plan else None
     capable_members = members_supporting(model.support, members)
     inputs = inputs_from_members(
-        model.name, model.basis.inputs.model, capable_members, model.options.context
+        model.name, model.replan_inputs.inputs.model, capable_members, model.options.context
     )
-    if has_fixed_layers(model.basis.inputs):
+    if has_fixed_layers(model.replan_inputs.inputs):
         inputs = with_fixed_layers(inputs, members)
     with_metrics = zip(model.pipelines, collect_pipeline_speeds(model, members), strict=True)
     measured = [(pipeline.placement, metrics.measured) for pipeline, metrics in with_metrics]

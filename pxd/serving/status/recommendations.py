@@ -16,7 +16,7 @@ from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import inputs_from_members, schedulable_nodes
 from pxd.models.catalog import CatalogEntry, catalog
 from pxd.models.file_choice import (
-    ACCEPTABLE_SESSION_S,
+    ACCEPTABLE_WORKLOAD_S,
     FileChoice,
     choose_files,
     find_better_repository,
@@ -127,14 +127,14 @@ def _build_recommendation(
         memory=int(cost.total_bytes * expansion) + kv_bytes + cost.vision_bytes,
         tokens_per_s=1 / estimate.token_s if estimate else 0.0,
         prompt_tokens_per_s=estimate.prompt_tokens / estimate.ttft_s if estimate else 0.0,
-        session_s=estimate.session_s if estimate else 0.0,
+        workload_s=estimate.workload_s if estimate else 0.0,
         # At least 1 byte, since 0 means that the model fits.
         missing=max(1, plan.shortage.missing_bytes) if plan.shortage else 0,
         context=min(plan.context, cost.context),
         quantization=repository.label,
         kv_bits=choice.kv_bits,
         needs_cpu=any(stage.host_layers or stage.node in cpu_offer_ids for stage in stages),
-        slow=not cost.encoder and choice.session_s > ACCEPTABLE_SESSION_S,
+        slow=not cost.encoder and choice.workload_s > ACCEPTABLE_WORKLOAD_S,
         measured_tokens_per_s=0.0 if cost.encoder else max(measured_tokens_per_s, default=0.0),
         is_dequantized=expansion > 1,
         encoder=cost.encoder,

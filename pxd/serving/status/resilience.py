@@ -34,11 +34,11 @@ def standby_views(model: ModelPlan, members: Members) -> list[StandbyView]:
 
 def find_essential_nodes(model: ModelPlan, plan: Plan, members: Members) -> list[EssentialNode]:
     """Return the machines whose loss the others could not make up for by themselves."""
-    if model.basis is None:
+    if model.replan_inputs is None:
         return []
     # Build the planner's inputs for a takeover, from the nodes whose software runs the model.
     capable_members = members_supporting(model.support, members)
-    inputs = inputs_from_members(model.name, model.basis.inputs.model, capable_members)
+    inputs = inputs_from_members(model.name, model.replan_inputs.inputs.model, capable_members)
     if not (model.on_demand or model.encoder):
         inputs = with_fixed_layers(inputs, members)
     inputs = takeover_inputs(inputs, model, plan.models, plan.served_context(model.name))

@@ -15,9 +15,9 @@ from pxd.planning.links import Links
 
 def collect_pipeline_speeds(model: ModelPlan, members: Members) -> list[PipelineMetrics]:
     """Return the measured speeds of each of a model's pipelines."""
-    if model.basis is None:
+    if model.replan_inputs is None:
         return [PipelineMetrics() for _ in model.pipelines]
-    cost = model.basis.inputs.model
+    cost = model.replan_inputs.inputs.model
     inputs = inputs_from_members(model.name, cost, members)
     links = Links(inputs.links, inputs.offers)
     token_bytes = cost.hidden_size * cost.activation_bytes

@@ -22,9 +22,9 @@ def find_undersized_nodes(plan: Plan) -> dict[str, str]:
     """Return an explanation for each node that can hold no layer of any planned model."""
     shortfalls_by_node: defaultdict[str, list[_Shortfall]] = defaultdict(list)
     for model in plan.models:
-        if model.basis is None:
+        if model.replan_inputs is None:
             continue
-        inputs = model.basis.inputs
+        inputs = model.replan_inputs.inputs
         sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
         layer_sizes = (
             (sizes.weight_bytes(layer, layer + 1), sizes.min_kv_bytes(layer, layer + 1))

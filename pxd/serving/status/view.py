@@ -5,7 +5,7 @@ and from the *records* that the members gossip about themselves. `node_views` an
 build the views, and the `with_*` functions return copies with more detail.
 
 Records use 0 for an unknown or unset number, and views mostly None: hence the `or None`. A model's
-`basis` holds the inputs from which it was planned, if there are any.
+`replan_inputs` holds the inputs from which it was planned, if there are any.
 """
 
 import math
@@ -366,9 +366,9 @@ def _can_extend_context(model: ModelPlan, members: Members) -> bool:
 
 
 def _weight_bytes(model: ModelPlan) -> int:
-    if model.basis is None:
+    if model.replan_inputs is None:
         return 0
-    cost = model.basis.inputs.model
+    cost = model.replan_inputs.inputs.model
     return cost.file_bytes + (cost.vision.weight_bytes if cost.vision else 0)
 
 
@@ -391,9 +391,13 @@ def _explain_exclusion_by_fixed_layers(plan: Plan | None, node: str) -> list[str
     notes = []
     for model in plan.models if plan else ():
         # A model without pipelines reports a shortage instead.
-        if not model.pipelines or model.basis is None or not has_fixed_layers(model.basis.inputs):
+        if (
+            not model.pipelines
+            or model.replan_inputs is None
+            or not has_fixed_layers(model.replan_inputs.inputs)
+        ):
             continue
-        is_offered = any(offer.node == node for offer in model.basis.inputs.offers)
+        is_offered = any(offer.node == node for offer in model.replan_inputs.inputs.offers)
         if is_offered and not any(node in pipeline.nodes for pipeline in model.pipelines):
             notes.append(
                 f"it holds none of {model.name}: only machines whose `--layers` together cover a "

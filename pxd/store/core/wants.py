@@ -107,7 +107,7 @@ class Holdings(NamedTuple):
         return [revision for revision, copy in self.copies.items() if copy.belongs_to(entry)]
 
     def has_unknown_layers(self, revision: str) -> bool:
-        """Whether its weights and headers are here, but its view could not be built."""
+        """Whether its weights and headers are here, but its model directory could not be built."""
         has_metadata = self.copies[revision].manifest.required_metadata <= self.present
         return revision not in self.layouts and has_metadata and bool(self.weights_of(revision))
 

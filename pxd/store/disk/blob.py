@@ -37,7 +37,7 @@ from pxd.store.disk import writes
 from pxd.store.disk.hashing import DIGEST_BYTES, FileHasher, HashedFile, RunningHash, hash_chunks
 from pxd.wire import DECODE_ERRORS, Buffer
 
-log = logging.getLogger("pxd.store")
+log = logging.getLogger(__name__)
 
 CHUNKS_PER_CHECK = 16
 DIGESTS_PER_READ = 1 << 16

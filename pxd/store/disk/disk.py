@@ -2,7 +2,7 @@
 
 manifests/REVISION.json   a `Copy`: the list of files. It is written before any of them.
 blobs/SHA256*             see `blob.py`; the only weights that pxd writes or deletes
-views/REVISION/           see `views.py`
+views/REVISION/           see `model_directory.py`
 scratch/                  emptied at each start
 """
 
@@ -24,14 +24,15 @@ from pxd.models.errors import ChecksumError, ModelError
 from pxd.store.core.chunks import Chunks, runs_of
 from pxd.store.core.manifest import Copy, File, Manifest
 from pxd.store.core.wants import Holdings, Priority
-from pxd.store.disk import space, views, writes
+from pxd.store.disk import model_directory, space, writes
 from pxd.store.disk.blob import Blob
 from pxd.store.disk.capabilities import read_capabilities
 from pxd.store.disk.details import read_details
 from pxd.store.disk.hashing import FileHasher, HashedFile
+from pxd.store.disk.model_directory import ModelDirectory
 from pxd.wire import DECODE_ERRORS, MAX_COUNT
 
-log = logging.getLogger("pxd.store")
+log = logging.getLogger(__name__)
 
 
 class Imported(NamedTuple):
@@ -58,15 +59,16 @@ class Disk:
         self.hasher = FileHasher()
         self.copies: dict[str, Copy] = {}
         self.blobs: dict[str, Blob] = {}
-        self.views: dict[str, views.View] = {}
-        self.view_errors: dict[str, str] = {}
-        """Why a revision has no view, although its metadata is here."""
+        self.directories: dict[str, ModelDirectory] = {}
+        self.directory_errors: dict[str, str] = {}
+        """Why a revision has no model directory, although its metadata is here."""
         self.without_draft: set[tuple[str, Priority]] = set()
-        self._view_inputs: dict[str, tuple[object, object]] = {}
+        self._directory_inputs: dict[str, tuple[object, object]] = {}
         self._indexed: dict[str, list[int]] = {}
-        """The revisions whose view is only an index so far, with the chunks that they had."""
+        """The revisions whose model directory is only an index so far, with the chunks that they
+        had."""
         self._build_locks: defaultdict[str, threading.Lock] = defaultdict(threading.Lock)
-        self._views_lock = threading.Lock()
+        self._directories_lock = threading.Lock()
 
     def load(self) -> None:
         """Read what an earlier run has stored. This changes no file."""
@@ -77,8 +79,8 @@ class Disk:
                 if copy.manifest.revision != path.stem:
                     raise ModelError("it does not match its digest")
                 self._register(copy)
-                if view := views.read_index(self.view_directory(path.stem)):
-                    self._set_view(path.stem, view, "")
+                if directory := model_directory.read_index(self.directory_path(path.stem)):
+                    self._set_directory(path.stem, directory, "")
                     self._indexed[path.stem] = [blob.present for blob in self.blobs_of(path.stem)]
             except (ModelError, OSError, *DECODE_ERRORS) as error:
                 log.warning("%s is not used: %s", path, error)
@@ -150,7 +152,7 @@ class Disk:
         blobs = self.blobs.items()
         return Holdings(
             self.copies,
-            {revision: view.layout for revision, view in self.views.items()},
+            {revision: directory.layout for revision, directory in self.directories.items()},
             Chunks({sha256: blob.present for sha256, blob in blobs}),
             Chunks({sha256: blob.own_chunks for sha256, blob in blobs}),
             Chunks({sha256: blob.present for sha256, blob in blobs if blob.is_borrowed}),
@@ -169,8 +171,8 @@ class Disk:
         return any(blob.is_stalled for blob in self.blobs_of(revision))
 
     def refresh(self, revision: str, *, to_open: bool = False) -> None:
-        """Notice changes to a revision's files, and bring its view up to date. While they are
-        unchanged, an index will do, except `to_open` them."""
+        """Notice changes to a revision's files, and bring its model directory up to date. While
+        they are unchanged, an index will do, except `to_open` them."""
         for blob in self.blobs_of(revision):
             blob.refresh()
         with self._build_locks[revision]:
@@ -179,61 +181,63 @@ class Disk:
                 return
             self._indexed.pop(revision, None)
             if copy := self.copies.get(revision):
-                self._update_view(copy.manifest)
+                self._update_directory(copy.manifest)
 
-    def _update_view(self, manifest: Manifest) -> None:
+    def _update_directory(self, manifest: Manifest) -> None:
         revision = manifest.revision
         blobs = self.blobs_of(revision)
         present = Chunks({blob.file.sha256: blob.present for blob in blobs})
         refuted = {blob.file.sha256: blob.present for blob in blobs if blob.proof == "refuted"}
         present -= manifest.draft & Chunks(refuted)
         headers = [(blob.path, blob.num_faults) for blob in blobs]
-        old_headers, old_present = self._view_inputs.get(revision, (None, None))
-        view = self.views.get(revision)
+        old_headers, old_present = self._directory_inputs.get(revision, (None, None))
+        directory = self.directories.get(revision)
         error = ""
         try:
             if not manifest.required_metadata <= present:
-                view = None
-            elif view is None or headers != old_headers or not view.directory.is_dir():
-                view = self._build_view(manifest, present)
+                directory = None
+            elif directory is None or headers != old_headers or not directory.path.is_dir():
+                directory = self._build_directory(manifest, present)
             elif present.masks != old_present:
-                views.note_incomplete_tensors(view.directory, manifest, present)
+                model_directory.note_incomplete_tensors(directory.path, manifest, present)
         except Exception as failure:
             # A start may read all models, so one of them could keep the node from ever running.
-            if not isinstance(failure, ModelError | OSError) and not self.view_errors.get(revision):
+            if not isinstance(failure, ModelError | OSError) and not self.directory_errors.get(
+                revision
+            ):
                 log.exception("cannot read %s; this is a bug in pxd", revision)
-            view = None
+            directory = None
             error = str(failure) or type(failure).__name__
-        self._view_inputs[revision] = headers, present.masks
-        self._set_view(revision, view, error)
+        self._directory_inputs[revision] = headers, present.masks
+        self._set_directory(revision, directory, error)
 
-    def _set_view(self, revision: str, view: views.View | None, error: str) -> None:
-        with self._views_lock:
-            self.view_errors = self.view_errors | {revision: error}
-            others = {key: other for key, other in self.views.items() if key != revision}
-            self.views = others | {revision: view} if view else others
+    def _set_directory(self, revision: str, directory: ModelDirectory | None, error: str) -> None:
+        with self._directories_lock:
+            self.directory_errors = self.directory_errors | {revision: error}
+            others = {key: other for key, other in self.directories.items() if key != revision}
+            self.directories = others | {revision: directory} if directory else others
 
-    def _build_view(self, manifest: Manifest, present: Chunks) -> views.View:
-        directory = self.view_directory(manifest.revision)
+    def _build_directory(self, manifest: Manifest, present: Chunks) -> ModelDirectory:
+        path = self.directory_path(manifest.revision)
         files = {file.name: self.blobs[file.sha256].path for file in manifest.files if file.size}
         texts = {file.name: "" for file in manifest.files if not file.size}
-        texts |= views.generate_files(Path(describe_origin(manifest.files[0])), files)
-        views.write_view(directory, files, texts)
+        texts |= model_directory.generate_files(Path(describe_origin(manifest.files[0])), files)
+        model_directory.write_links(path, files, texts)
         try:
-            layout = views.read_layout(directory, manifest)
+            layout = model_directory.read_layout(path, manifest)
         except ModelError:
             # The list of an earlier run may be what is damaged.
-            (directory / INCOMPLETE_TENSORS).unlink(missing_ok=True)
-            layout = views.read_layout(directory, manifest)
-        views.note_incomplete_tensors(directory, manifest, present)
-        view = views.View(directory, layout, summarize(directory, manifest.revision))
+            (path / INCOMPLETE_TENSORS).unlink(missing_ok=True)
+            layout = model_directory.read_layout(path, manifest)
+        model_directory.note_incomplete_tensors(path, manifest, present)
+        directory = ModelDirectory(path, layout, summarize(path, manifest.revision))
         try:
-            views.write_index(view)
+            model_directory.write_index(directory)
         except OSError as error:  # A node with a full disk still serves.
-            log.info("%s will be read again at the next start: %s", directory, error)
-        return view
+            log.info("%s will be read again at the next start: %s", path, error)
+        return directory
 
-    def view_directory(self, revision: str) -> Path:
+    def directory_path(self, revision: str) -> Path:
         return self.root / "views" / revision
 
     def drop(self, chunks: Chunks) -> None:
@@ -246,7 +250,7 @@ class Disk:
         shared = {file.sha256 for copy in others.values() for file in copy.manifest.files}
         unshared = [blob for blob in self.blobs_of(revision) if blob.file.sha256 not in shared]
         freed = space.used_bytes(blob.own_path for blob in unshared)
-        self._set_view(revision, None, "")
+        self._set_directory(revision, None, "")
         for directory in self.root.glob(f"views/{revision}*"):
             shutil.rmtree(directory)
         for blob in unshared:
@@ -256,7 +260,7 @@ class Disk:
         writes.delete(self.root / "manifests" / f"{revision}.json")
         self.copies = others
         self.blobs = {sha256: blob for sha256, blob in self.blobs.items() if sha256 in shared}
-        self._view_inputs.pop(revision, None)
+        self._directory_inputs.pop(revision, None)
         self._indexed.pop(revision, None)
         return freed
 

@@ -30,7 +30,7 @@ from pxd.store.importers.hub_repository import Head, Repository
 from pxd.store.transfer.hub_errors import translate_hub_errors
 from pxd.wire import DECODE_ERRORS
 
-log = logging.getLogger("pxd.store")
+log = logging.getLogger(__name__)
 
 NUM_THREADS = 8
 _MLX_REPO_NAME = re.compile(r"([^/]+/[^/]+?)(?:-MLX)?-(\dbit|bf16|mxfp\d|nvfp4)(?:-[\w-]+)?", re.I)

@@ -36,7 +36,7 @@ from pxd.store.importers.file_names import (
 from pxd.store.importers.hub_repository import Head, Repository
 from pxd.store.importers.local_models import DEFAULT_QUANTIZATION
 
-log = logging.getLogger("pxd.models")
+log = logging.getLogger(__name__)
 
 DEFAULT_TAGS = (DEFAULT_QUANTIZATION, "Q8_0")
 """What llama.cpp tries for a name without a tag, before it takes the first model."""
@@ -108,7 +108,7 @@ class GgufRepository:
         return None
 
     def read_model(self, first_part: str, preferred_projector: str = "") -> dict[str, Head]:
-        """Return the parts of a model and its projector, by their names in a view."""
+        """Return the parts of a model and its projector, by their names in a model directory."""
         parts = [self.read(str(path)) for path in all_part_paths(Path(first_part))]
         heads = dict(zip(part_file_names(len(parts)), parts, strict=True))
         hidden_size = read_metadata_value(self.header(first_part), ".embedding_length", int)

@@ -24,7 +24,7 @@ from pxd.store.transfer.hub_errors import translate_hub_errors
 from pxd.store.transfer.hub_reader import API_TIMEOUT_S, HubReader
 from pxd.units import cdiv
 
-log = logging.getLogger("pxd.store")
+log = logging.getLogger(__name__)
 
 RETRY_PAUSES_S = (0.5, 2.0, 5.0)
 DOWNLOAD_BYTES = 8 << 20

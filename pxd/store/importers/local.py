@@ -36,7 +36,7 @@ from pxd.store.core.manifest import (
 )
 from pxd.store.disk.disk import Imported
 from pxd.store.disk.hashing import FileHasher, HashedFile
-from pxd.store.disk.views import generate_files, write_view
+from pxd.store.disk.model_directory import generate_files, write_links
 from pxd.store.importers.file_names import (
     find_draft_files,
     find_gguf_parts,
@@ -89,7 +89,8 @@ def _hash_weights(path: Path, hasher: FileHasher) -> HashedFile:
 
 
 def list_files(path: Path) -> dict[str, Path]:
-    """Check a model without reading its weights, and return its files by their names in a view."""
+    """Check a model without reading its weights, and return its files by their names in a model
+    directory."""
     if os.path.isdir(path):
         return _list_directory(path)
     if not os.path.exists(path):
@@ -148,7 +149,8 @@ def check_untrusted_directory(directory: Path) -> None:
     check_directory(directory)
     if not os.path.lexists(directory / BOOKKEEPING_DIR):
         return
-    # `check_directory` lets a view link anywhere, but anybody can make a folder look like one.
+    # `check_directory` lets a model directory link anywhere, but anybody can make a folder look
+    # like one.
     blobs = directory.resolve().parent.parent / "blobs"
     links = (path for path in directory.rglob("*") if path.is_symlink())
     is_contained = all(Path(os.path.realpath(link)).parent == blobs for link in links)
@@ -161,9 +163,9 @@ def check_untrusted_directory(directory: Path) -> None:
 
 
 def write_directory(path: Path, target: Path) -> None:
-    """Make `target` a view of a GGUF model, without a store. Also raises `OSError`."""
+    """Make `target` a model directory of a GGUF model, without a store. Also raises `OSError`."""
     files = _list_gguf(path)
-    write_view(target, files, generate_files(path, files))
+    write_links(target, files, generate_files(path, files))
 
 
 def why_unusable(source: str) -> str:

@@ -47,6 +47,6 @@ def _prepare(source: str, scratch: Path) -> Path:
     disk.add(imported)
     disk.fill(imported)
     disk.refresh(revision)
-    if error := disk.view_errors[revision]:
+    if error := disk.directory_errors[revision]:
         raise ModelError(error)
-    return disk.view_directory(revision)
+    return disk.directory_path(revision)

@@ -25,7 +25,7 @@ def find_remote_code(disk: Disk, source: str, revision: str) -> Path:
             raise ModelError(f"{source} has changed; `pxd pull {source}` switches to the new files")
         return Path(source)
     key = hashlib.sha256(source.encode()).hexdigest()[:16]
-    directory = disk.view_directory(revision).with_suffix(f".code-{key}")
+    directory = disk.directory_path(revision).with_suffix(f".code-{key}")
     if not directory.is_dir():
         hub = next(filter(None, (blob.file.hub for blob in disk.blobs_of(revision))), None)
         with translate_disk_errors(source):

@@ -35,7 +35,7 @@ from pxd.store.importers.local import import_path
 from pxd.store.importers.local_models import HUB, find_local_model
 from pxd.store.threads import in_thread
 
-log = logging.getLogger("pxd.store")
+log = logging.getLogger(__name__)
 
 
 class SourceResolver:

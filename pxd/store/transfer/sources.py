@@ -28,7 +28,7 @@ from pxd.store.transfer.protocol import (
 )
 from pxd.wire import MAX_WEIGHTS_BYTES
 
-log = logging.getLogger("pxd.store")
+log = logging.getLogger(__name__)
 
 ASK_TIMEOUT_S = 10.0
 AVOID_S = 60.0

@@ -94,7 +94,7 @@ def test_a_model_may_be_named_as_clients_do(server: LiveServer, name: str, statu
 
 
 def test_aliases_are_listed_and_show_tells_the_settings_that_count(server: LiveServer) -> None:
-    view, client = server.daemon.access.view, ollama.Client(server.url)
+    view, client = server.daemon.replicated_state.view, ollama.Client(server.url)
     values = {"system": "Be brief.", "top_k": 5, "max_tokens": 9, "stop": ("\n", "END")}
     view.model_settings = view.model_settings.with_changes(
         1, "demo", values, {"a": "demo", "b": "gone"}

@@ -56,7 +56,7 @@ def stocked(server: LiveServer) -> LiveServer:
         StoredModel(name=name, size=5, max_context=4096, complete=name != "half")
         for name in ("demo", "red", "blue", "half")
     ]
-    add_name(server.daemon.access.view, "red")
+    add_name(server.daemon.replicated_state.view, "red")
     loaded = replace(status.models[0], on_demand=True, expires_in=100.0)
     server.daemon.cluster = replace(status, models=[loaded], stored=stored)
     return server

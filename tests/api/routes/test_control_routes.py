@@ -104,7 +104,7 @@ def test_rotation(server: LiveServer) -> None:
         },
         "superseded": False,
     }
-    assert server.daemon.access.grace == 3600
+    assert server.daemon.replicated_state.grace == 3600
 
 
 def test_kick_list_and_pardon(server: LiveServer) -> None:
@@ -139,4 +139,4 @@ def test_keys_and_bans_that_cannot_be_changed(
 ) -> None:
     response = post(server, path, body)
     assert (response.status_code, response.json()["error"]["code"]) == (status, code)
-    assert (server.daemon.access.grace, server.daemon.access.bans) == (None, [])
+    assert (server.daemon.replicated_state.grace, server.daemon.replicated_state.bans) == (None, [])

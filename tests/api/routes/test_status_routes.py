@@ -207,7 +207,7 @@ def test_control_is_refused(server: LiveServer, headers: dict[str, str | bytes])
         assert (response.status_code, response.json()["error"]["code"]) == refusal
         assert TICKET not in response.text
     assert not server.daemon.stopped.is_set()
-    assert (server.daemon.access.grace, server.daemon.access.bans) == (None, [])
+    assert (server.daemon.replicated_state.grace, server.daemon.replicated_state.bans) == (None, [])
     assert not server.daemon.drains.drained
     assert server.daemon.served_models.choice.names == ("demo",)
 

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from statistics import mean, median
 
-from pxd.planning.session import PROMPT_TOKENS, TURN_INPUT_TOKENS, TURN_OUTPUT_TOKENS
+from pxd.planning.workload import PROMPT_TOKENS, TURN_INPUT_TOKENS, TURN_OUTPUT_TOKENS
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests.checks.bench.card_servers import KEYS, MODEL, Server
 from tests.checks.households.computer import card_seconds

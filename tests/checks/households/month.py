@@ -11,7 +11,7 @@ from itertools import chain, pairwise
 
 from pxd.api_types.status import ModelView
 from pxd.planning.model import AGENT_CONTEXT
-from pxd.planning.session import PROMPT_TOKENS, TURN_INPUT_TOKENS
+from pxd.planning.workload import PROMPT_TOKENS, TURN_INPUT_TOKENS
 from pxd.wire import MAX_DRAFT_TOKENS
 from tests.checks.households.computer import Computer, Failure, Refusal, passes_by_device
 from tests.checks.households.household import (

@@ -13,7 +13,7 @@ from pxd.executors.protocol import ExecutorError
 from pxd.models.formats.errors import ModelError
 from scripts.packaging.llama_cpp_source import llama_cpp_source
 from tests.executors.llama_cpp.plain import batch_logits
-from tests.models.views import make_view
+from tests.models.model_directory import make_model_directory
 from tests.simulated_card.build import installed_libraries
 
 TABLE = Path(llama_cpp.__file__).with_name("ARCHITECTURES.md")
@@ -53,7 +53,9 @@ def generate(generator: Path, architecture: str, file: Path) -> bool:
 def check_model(file: Path) -> tuple[object, ...]:
     """Compare a model's logits in one, two and three stages. Return the table's cells."""
     try:
-        description = Backend("llama.cpp").describe(make_view(file, file.parent / "linked"))
+        description = Backend("llama.cpp").describe(
+            make_model_directory(file, file.parent / "linked")
+        )
     except (ExecutorError, ModelError) as error:
         if "it is a diffusion model" in str(error):
             return "", "", "refused: it is a diffusion model"

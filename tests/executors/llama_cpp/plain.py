@@ -14,7 +14,7 @@ from pxd.executors.loading.threads import ThreadCount
 from pxd.executors.runner import ForwardBatch, ForwardOutput
 from pxd.wire import DEFAULT_VARIANT, ModelVariant
 from tests.executors.pipeline import Pipeline
-from tests.models.views import make_view
+from tests.models.model_directory import make_model_directory
 
 
 class PlainLlama:
@@ -54,7 +54,7 @@ def load_stages(
     # Earlier stages are in reference cycles, and the collector does not see llama.cpp's memory.
     # Gigabytes of them would slow down every fork of the split proofs.
     gc.collect()
-    directory = make_view(file, file.parent / "linked")
+    directory = make_model_directory(file, file.parent / "linked")
     pipeline, logits = Pipeline.load(directory, layers, cuts, ("llama.cpp",), variant), []
     for engine in pipeline.engines:
         runner: Any = engine.runner

@@ -15,7 +15,7 @@ from pxd.executors.protocol import ModelRefused
 from pxd.wire import EncoderPass
 from tests.executors.llama_cpp.write_encoders import ENCODERS, FILES, QUERY, TEXTS
 from tests.executors.worker.encoder_runs import load, run
-from tests.models.views import make_view
+from tests.models.model_directory import make_model_directory
 
 
 @pytest.mark.parametrize("name", [name for name in ENCODERS if name != "bert-reranker"])
@@ -23,7 +23,7 @@ def test_the_file_computes_what_the_original_does(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     monkeypatch.setattr(encoder, "CALL_TOKENS", 32)  # so that texts take several calls
-    directory = make_view(FILES / f"{name}.gguf", tmp_path)
+    directory = make_model_directory(FILES / f"{name}.gguf", tmp_path)
     assert not Backend("llama.cpp").describe(directory).splits
     texts = [TextPair(QUERY, text) if "reranker" in name else text for text in TEXTS]
     tokenizer, engine = ChatTokenizer.load(directory), load("llama.cpp", directory)
@@ -34,4 +34,4 @@ def test_the_file_computes_what_the_original_does(
 
 def test_a_reranker_that_has_lost_its_pooler_is_refused(tmp_path: Path) -> None:
     with pytest.raises(ModelRefused, match="pooler"):
-        Backend("llama.cpp").describe(make_view(FILES / "bert-reranker.gguf", tmp_path))
+        Backend("llama.cpp").describe(make_model_directory(FILES / "bert-reranker.gguf", tmp_path))

@@ -24,7 +24,7 @@ from pxd.models.vision import read_vision
 from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.plain import PlainLlama, load_stages
 from tests.executors.llama_cpp.tiny_vision import MODELS, tiny_seeing_gguf
-from tests.models.views import make_view
+from tests.models.model_directory import make_model_directory
 
 LAYERS, SEEING = 8, ModelVariant(vision=True)
 PROMPT = "<|im_start|>user\nLook: {0} and {0} Well?<|im_end|>\n<|im_start|>assistant\n"
@@ -70,7 +70,7 @@ def evaluate(plain: PlainLlama, mmproj: Path, prompt: str, images: Sequence[Imag
 @pytest.mark.parametrize("name", extended_except(MODELS, "idefics3", "gemma3", "qwen3vl_merger"))
 def test_images_give_the_logits_of_llama_cpp(tmp_path: Path, name: str) -> None:
     file = tiny_seeing_gguf(name, LAYERS, tmp_path)
-    directory = make_view(file, tmp_path / "linked")
+    directory = make_model_directory(file, tmp_path / "linked")
     # llama.cpp puts a border around Gemma 3's images instead of stretching them.
     images = [random_image(*size) for size in ((150, 150 if name == "gemma3" else 101), (45, 45))]
     plain = PlainLlama(file)
@@ -109,7 +109,7 @@ def test_every_kind_of_projector_is_tested() -> None:
 )
 def test_llama_cpp_keeps_the_size_that_pxd_chooses(tmp_path: Path, name: str) -> None:
     file = tiny_seeing_gguf(name, LAYERS, tmp_path)
-    directory = make_view(file, tmp_path / "linked")
+    directory = make_model_directory(file, tmp_path / "linked")
     processor = ChatTokenizer.load(directory).image_processor(directory)
     first: Any = load_stages(file, LAYERS, (), SEEING)[0].engines[0]
     for size in (1, 1), (1, 190), (3000, 15), (63, 65), (333, 31):
@@ -130,7 +130,7 @@ def test_text_works_without_an_encoder_that_cannot_run(
 ) -> None:
     file, mmproj = tiny_seeing_gguf("idefics3", 2, tmp_path), tmp_path / "mmproj-model.gguf"
     mmproj.write_bytes(mmproj.read_bytes().replace(old, new))
-    directory = make_view(file, tmp_path / "linked")
+    directory = make_model_directory(file, tmp_path / "linked")
     vision = read_vision(directory)
     assert vision
     assert why in vision.refusal + Backend("llama.cpp").describe(directory, SEEING).why_no_images

@@ -30,7 +30,7 @@ from pxd.store.importers.preview import preview
 from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.plain import PlainLlama, batch_logits, load_stages
 from tests.executors.llama_cpp.tiny import FAMILIES, HEAD, SHORT_WINDOW, short_window, tiny_gguf
-from tests.models.views import make_view
+from tests.models.model_directory import make_model_directory
 
 MIN_STAGES = {
     "deepseek-v3": 55, "deepseek4": 39, "gemma3": 22, "gemma4": 46, "gemma4-experts": 28,
@@ -109,7 +109,7 @@ def test_a_looped_model_runs_whole_with_kv_for_each_pass(
     tmp_path: Path, family: str, passes: tuple[int, ...]
 ) -> None:
     file = tiny_gguf(family, 8, tmp_path)
-    description = Backend("llama.cpp").describe(make_view(file, tmp_path / "linked"))
+    description = Backend("llama.cpp").describe(make_model_directory(file, tmp_path / "linked"))
     assert not description.splits
     assert "several times" in description.unsupported
     assert description.kv_bytes_per_token == tuple(count * 2 * 2 * HEAD for count in passes)
@@ -214,7 +214,7 @@ def test_the_proof_finds_what_llama_cpp_derives(
 
 
 def test_proofs_are_remembered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    directory = make_view(tiny_gguf("llama", 3, tmp_path), tmp_path / "linked")
+    directory = make_model_directory(tiny_gguf("llama", 3, tmp_path), tmp_path / "linked")
     backend = Backend("llama.cpp")
     spec = LoadSpec(path=str(directory), start=1, end=2)
     with findings.cache_trial_results({}) as outcomes:

@@ -113,15 +113,17 @@ def test_plans_fit_their_devices_and_are_accepted(seed: int) -> None:
         offer(f"n{n}", draw.uniform(8, 22), draw.uniform(60, 120), ranks=2)
         for n in range(draw.randint(3, 5))
     ]
-    basis = ReplanInputs(inputs=inputs_of(*offers, model=model))
+    replan_inputs = ReplanInputs(inputs=inputs_of(*offers, model=model))
     empty = ModelPlan(name="m", spec=spec(layers=20, context=model.context))
-    [made] = plan_models([PlanRequest(empty, basis, grouping=TpConstraints())], BytesByDevice())
+    [made] = plan_models(
+        [PlanRequest(empty, replan_inputs, grouping=TpConstraints())], BytesByDevice()
+    )
     usable = BytesByDevice({each.id: each.memory for each in offers})
     [made] = divide_kv([made], usable)
     assert any(stage.other_ranks for line in made.pipelines for stage in line.stages)
     assert bytes_reserved_by_models([made], whole_cache=True) <= usable
     assert find_plan_error(Plan(Epoch(1, "n0", 1), (made,))) == ""
-    backwards = replace(basis.inputs, offers=tuple(reversed(offers)))
+    backwards = replace(replan_inputs.inputs, offers=tuple(reversed(offers)))
     request = PlanRequest(empty, ReplanInputs(inputs=backwards), grouping=TpConstraints())
     [again] = plan_models([request], BytesByDevice())
     assert [line.id for line in again.pipelines] == [line.id for line in made.pipelines]

@@ -8,8 +8,8 @@ import trio
 
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.planning.machines import find_machine
+from pxd.serving.model_manager.helper_processes import HelperProcesses
 from pxd.serving.model_manager.manager import ModelManager
-from pxd.serving.model_manager.merge_runner import MergeRunner
 from pxd.settings import DataFiles
 from pxd.store.disk.hashing import FileHasher
 from pxd.store.importers.local import import_path
@@ -48,7 +48,7 @@ async def test_8_bit_kv_is_set_and_announced_where_the_context_needs_it(
         cluster,
         DataFiles(tmp_path),
         describe=AsyncMock(),
-        merge_runner=MergeRunner(cluster),
+        helper_processes=HelperProcesses(cluster),
         set_entry=AsyncMock(),
         store_settings=store_settings,
         nursery=nursery,

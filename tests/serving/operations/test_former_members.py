@@ -11,8 +11,8 @@ from trio.testing import MockClock
 from pxd.cluster.former_members import make_former_member, merge
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.records import MAX_FORMER_MEMBERS, NodeRecord
-from pxd.serving.operations.access_control import AccessError
 from pxd.serving.operations.former_members import RECONNECT_S, FormerMembers
+from pxd.serving.operations.replicated_state import AccessError
 from pxd.serving.status.former_members import with_former_members
 from tests.serving.views import NOW, view
 

@@ -19,7 +19,7 @@ from pxd.cluster.model_choice import (
 from pxd.cluster.model_names import shortest_unique_name
 from pxd.cluster.model_settings import SettingsTable
 from pxd.models.errors import ModelError
-from pxd.serving.operations.access_control import AccessError
+from pxd.serving.operations.replicated_state import AccessError
 from pxd.serving.operations.served_models import (
     RETRY_S,
     SAVE_AGAIN_S,

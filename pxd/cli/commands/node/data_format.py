@@ -11,7 +11,7 @@ from pathlib import Path
 from pxd.cli.options import CommandError
 from pxd.settings import DataFiles
 
-log = logging.getLogger("pxd.node")
+log = logging.getLogger(__name__)
 
 DATA_FORMAT = 1
 UNMARKED_FORMAT = 1

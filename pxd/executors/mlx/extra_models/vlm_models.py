@@ -203,7 +203,7 @@ class VlmGlmNext(VlmLanguageModel):
         return [make_layer_cache(layer) for layer in self.layers]
 
     def adapt_caches(self, caches: list[Any]) -> list[Any]:
-        def make_view(cache: Any) -> Any:
+        def make_model_directory(cache: Any) -> Any:
             if type(cache) is ArraysCache:
                 return make_recurrent_view(cache)
             # None replaces mlx-vlm's last cache, which would keep keys and values for every head:
@@ -214,7 +214,7 @@ class VlmGlmNext(VlmLanguageModel):
             pool = PoolingView(pool_kv, pool_state, self.args.index_kpool)
             return latents, indexer_keys, pool, None
 
-        return [make_view(cache) for cache in caches]
+        return [make_model_directory(cache) for cache in caches]
 
     def sanitize(self, weights: Weights) -> Weights:
         return self.language_model.sanitize(
@@ -315,14 +315,14 @@ class VlmDeepseekV4(VlmLanguageModel):
         return [make_layer_cache(ratio) for ratio in self.args.compress_ratios]
 
     def adapt_caches(self, caches: list[Any]) -> list[Any]:
-        def make_view(ratio: int, cache: Any) -> Any:
+        def make_model_directory(ratio: int, cache: Any) -> Any:
             pairs = zip(cache.caches[1::2], cache.caches[2::2], strict=True)
             pools = (
                 PoolingView(kv, state, ratio, overlap=ratio == _SPARSE_RATIO) for kv, state in pairs
             )
             return vlm.CacheList(cache[0], *pools) if ratio else cache[0]
 
-        adapted = list(map(make_view, self.args.compress_ratios, caches))
+        adapted = list(map(make_model_directory, self.args.compress_ratios, caches))
         # The model builds every layer's mask from the window of layer 0. That is empty if layer 0
         # belongs to another stage, so substitute a window that has the right length.
         windows = [cache[0] for cache in caches]

@@ -30,7 +30,7 @@ from pxd.models.formats.quant_config import read_mlx_group_sizes
 from pxd.models.formats.quantized_weight import MLX_GROUP_SIZES
 from pxd.planning.model import Sharding
 
-log = logging.getLogger("pxd.executors.mlx")
+log = logging.getLogger(__name__)
 
 TESTED_MODELS = frozenset(
     {

@@ -17,7 +17,7 @@ def instance(server: LiveServer, default_instance: Path) -> None:
 def test_rotation_says_what_to_do_next(server: LiveServer) -> None:
     result = pxd("cluster-key", "rotate")
     assert result.exit_code == 0, result.stderr
-    assert server.daemon.access.grace == 86400
+    assert server.daemon.replicated_state.grace == 86400
     assert "still works for 24 h" in result.stdout
     assert "`pxd ticket` prints a new one" in result.stdout
     assert f"Not confirmed yet by carl ({PEERS['carl']})" in result.stdout
@@ -26,7 +26,7 @@ def test_rotation_says_what_to_do_next(server: LiveServer) -> None:
 
 def test_rotation_at_once(server: LiveServer) -> None:
     result = pxd("cluster-key", "rotate", "--grace", "0")
-    assert server.daemon.access.grace == 0
+    assert server.daemon.replicated_state.grace == 0
     assert "no longer works" in result.stdout
     assert "--join TICKET" in result.stdout
 
@@ -55,18 +55,18 @@ def test_kick_list_and_undo(server: LiveServer) -> None:
     assert kicked.exit_code == 0, kicked.stderr
     assert f"ben ({PEERS['ben']}) is banned" in kicked.stdout
     assert "run `pxd cluster-key rotate --grace 0`" in kicked.stdout
-    assert server.daemon.access.grace is None
+    assert server.daemon.replicated_state.grace is None
     assert f"{PEERS['ben']}  ben  banned by {PEERS['anna']}" in pxd("kick", "--list").stdout
     listed = json.loads(pxd("kick", "--list", "--json").stdout)
     assert listed == {"bans": [{"id": PEERS["ben"], "name": "ben", "by": PEERS["anna"]}]}
     pardoned = pxd("kick", "--undo", "ben")
     assert "may join again" in pardoned.stdout
-    assert not server.daemon.access.bans
+    assert not server.daemon.replicated_state.bans
 
 
 def test_kick_and_rotate(server: LiveServer) -> None:
     result = pxd("kick", "--rotate", "ben")
-    assert server.daemon.access.grace == 0
+    assert server.daemon.replicated_state.grace == 0
     assert "no longer works" in result.stdout
     assert "next" not in result.stdout
     assert json.loads(pxd("kick", "--rotate", "--json", "ben").stdout)["rotation"]["grace"] == 0
@@ -86,7 +86,7 @@ def test_kick_of_oneself_and_of_nobody() -> None:
 def test_kick_with_options_that_make_no_sense(server: LiveServer, arguments: list[str]) -> None:
     result = pxd("kick", *arguments)
     assert result.exit_code == 2
-    assert not server.daemon.access.bans
+    assert not server.daemon.replicated_state.bans
 
 
 def test_help_has_examples() -> None:

@@ -16,7 +16,7 @@ from tests.serving.views import add_name
 @pytest.fixture(autouse=True)
 def running(server: LiveServer, default_instance: Path) -> None:
     write_daemon_file(default_instance, server.url)
-    add_name(server.daemon.access.view, "other")
+    add_name(server.daemon.replicated_state.view, "other")
 
 
 def shown(name: str) -> dict[str, list[str]]:
@@ -77,7 +77,7 @@ def test_an_alias_neither_widens_a_key_nor_hides_a_model(server: LiveServer) -> 
     assert ask("Coder:latest") == 200
     assert "coder no longer refers to demo" in pxd("set", "other", "--alias", "coder").stdout
     assert (ask("coder"), ask("demo")) == (403, 200)
-    add_name(server.daemon.access.view, "coder")
+    add_name(server.daemon.replicated_state.view, "coder")
     assert server.daemon.model_settings.resolve("coder") == "coder"
     assert server.daemon.model_settings.aliases_of("other") == []
 

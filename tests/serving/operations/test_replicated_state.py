@@ -18,13 +18,6 @@ from pxd.cluster.model_settings import ModelSettings, SettingsTable
 from pxd.cluster.records import NodeRecord
 from pxd.identity import IdentityError, Keyring
 from pxd.p2p.network import CallFailed
-from pxd.serving.operations.access_control import (
-    PULL,
-    PUSH,
-    AccessControl,
-    AccessError,
-    AccessState,
-)
 from pxd.serving.operations.access_files import (
     read_api_keys,
     read_bans,
@@ -32,6 +25,13 @@ from pxd.serving.operations.access_files import (
     write_bans,
 )
 from pxd.serving.operations.api_keys import ApiKeys
+from pxd.serving.operations.replicated_state import (
+    PULL,
+    PUSH,
+    AccessError,
+    AccessState,
+    ReplicatedState,
+)
 from pxd.serving.requests.generation import KeyRevoked
 from pxd.settings import DataFiles
 from pxd.wire import max_count
@@ -53,21 +53,21 @@ class Seen:
 
 
 class House:
-    """An `AccessControl` per node, with gossip that arrives at once: all see each other's
+    """An `ReplicatedState` per node, with gossip that arrives at once: all see each other's
     digests."""
 
     def __init__(self, nursery: trio.Nursery, directory: Path) -> None:
         self.nursery = nursery
         self.directory = directory
         self.hub = MemoryHub()
-        self.controls: dict[str, AccessControl] = {}
+        self.controls: dict[str, ReplicatedState] = {}
         self.api_keys: dict[str, ApiKeys] = {}
         self.states: dict[str, str] = {}
         self.in_force: dict[str, list[tuple[Keyring, frozenset[str]]]] = {}
         self.extra: dict[str, str] = {}
         self.now = 1000.0
 
-    async def add(self, node: str, ring: Keyring = FIRST) -> AccessControl:
+    async def add(self, node: str, ring: Keyring = FIRST) -> ReplicatedState:
         files = self.files(node)
         files.root.mkdir()
         identity.write_keyring(files.cluster_key, ring)
@@ -88,7 +88,7 @@ class House:
             record = NodeRecord(id=node, name=NAMES.get(node, node))
 
         cluster = view(node, gossip=Seen(), clock=lambda: self.now)
-        access = AccessControl(network, cluster, files, ring, BanTable(), ApiKeyTable(), changed)
+        access = ReplicatedState(network, cluster, files, ring, BanTable(), ApiKeyTable(), changed)
         self.controls[node] = access
         self.api_keys[node] = ApiKeys(network, cluster, access)
         await self.nursery.start(network.run)
@@ -326,7 +326,7 @@ async def test_calls_of_the_banned_that_are_on_their_way_are_refused(
     assert house.controls["a"].ring.generation == 1
 
 
-def state(access: AccessControl, **changes: object) -> AccessState:
+def state(access: ReplicatedState, **changes: object) -> AccessState:
     fields = {
         "key": access.ring.key,
         "generation": access.ring.generation,
@@ -501,7 +501,7 @@ def test_digests_tell_apart_what_differs() -> None:
         itertools.product(rings, tables, [ApiKeyTable(), *api_keys])
     ):
         network = hub.network(str(number))
-        access = AccessControl(
+        access = ReplicatedState(
             network, view("a"), DataFiles(Path("/nonexistent")), ring, table, keys, ignore
         )
         digests.add(access.digest)

@@ -1,6 +1,6 @@
-"""Runs the worker process that merges a LoRA adapter, within this node's memory and disk.
+"""Finds memory for short-lived processes, which describe a model or merge a LoRA adapter.
 
-Under `--memory`, the worker borrows its memory from the KV caches of running models:
+Under `--memory`, such a process borrows its memory from the KV caches of running models:
 
 1. This node publishes the amount as `copy_bytes` in its record, which all nodes see.
 2. The leader makes a plan with smaller caches, and this node's stages shrink theirs.
@@ -47,8 +47,8 @@ THREAD_BYTES = 32 << 20
 MAX_THREADS = 32
 
 
-class MergeRunner:
-    """Runs one merge at a time, since each uses all cores.
+class HelperProcesses:
+    """Lends memory to one process at a time, and runs those that merge.
 
     Args:
         wait_until_shrunk: Returns once this node's KV caches are as small as the current plan says.
@@ -72,7 +72,7 @@ class MergeRunner:
         # Held for a whole job or loan, because the record has only one `copy_bytes`.
         self._lock = trio.Lock()
 
-    async def run(self, job: MergeJob, activity: str, progress: Callable[[float], None]) -> None:
+    async def merge(self, job: MergeJob, activity: str, progress: Callable[[float], None]) -> None:
         """Run `job` in a worker. A failure may leave files in the output directory.
 
         Args:

@@ -1,8 +1,9 @@
 """Presents a model's files as a Hugging Face directory, which engines and tokenizers expect.
 
-A view has links to the files, and for GGUF the JSON that pxd generates from the header. That takes
-a second for a large model, so each run builds a view when it is first opened. Until then, the node
-lists the model by an index from an earlier run. Functions raise `ModelError` and `OSError`.
+A model directory has links to the files, and for GGUF the JSON that pxd generates from the header.
+That takes a second for a large model, so each run builds a model directory when it is first opened.
+Until then, the node lists the model by an index from an earlier run. Functions raise `ModelError`
+and `OSError`.
 """
 
 import os
@@ -37,8 +38,8 @@ MAX_LAYOUT_WORK = 1 << 35
 terabyte needs a quarter of either limit."""
 
 
-class View(NamedTuple):
-    directory: Path
+class ModelDirectory(NamedTuple):
+    path: Path
     layout: Layout
     summary: ModelOnDisk
     """What the node's record says of the model, whichever parts are here."""
@@ -52,17 +53,18 @@ class _Index(msgspec.Struct, frozen=True):
     """The masks of the vision encoder, and then those of each layer."""
 
 
-def write_index(view: View) -> None:
+def write_index(directory: ModelDirectory) -> None:
     parts = [
         {file: mask.to_bytes(cdiv(mask.bit_length(), 8)) for file, mask in part.masks.items()}
-        for part in (view.layout.vision, *view.layout.layers)
+        for part in (directory.layout.vision, *directory.layout.layers)
     ]
-    index = msgspec.json.encode(_Index(pxd.__version__, view.summary, parts))
-    _write_if_different(view.directory / INDEX, zlib.compress(index, level=1))
+    index = msgspec.json.encode(_Index(pxd.__version__, directory.summary, parts))
+    _write_if_different(directory.path / INDEX, zlib.compress(index, level=1))
 
 
-def read_index(directory: Path) -> View | None:
-    """Return a view as an earlier run saw it; None if its index is absent, damaged or outdated."""
+def read_index(directory: Path) -> ModelDirectory | None:
+    """Return a model directory as an earlier run saw it; None if its index is absent, damaged or
+    outdated."""
     try:
         data = zlib.decompress((directory / INDEX).read_bytes())
         index = msgspec.json.decode(data, type=_Index)
@@ -73,7 +75,7 @@ def read_index(directory: Path) -> View | None:
     vision, *layers = (
         Chunks({file: int.from_bytes(mask) for file, mask in part.items()}) for part in index.parts
     )
-    return View(directory, Layout(tuple(layers), vision), index.summary)
+    return ModelDirectory(directory, Layout(tuple(layers), vision), index.summary)
 
 
 def generate_files(title: Path, files: Mapping[str, Path]) -> dict[str, str]:
@@ -87,7 +89,7 @@ def generate_files(title: Path, files: Mapping[str, Path]) -> dict[str, str]:
     return generate_metadata_files(title, read_parts(parts), ollama_layers) if parts else {}
 
 
-def write_view(directory: Path, files: Mapping[str, Path], texts: Mapping[str, str]) -> None:
+def write_links(directory: Path, files: Mapping[str, Path], texts: Mapping[str, str]) -> None:
     """Make `directory` hold just these links and texts.
 
     What is right already is left alone: a stage may be using it, and the disk may be full.

@@ -14,8 +14,8 @@ from pxd.models import DEMO_DIRECTORY
 from pxd.models.errors import DiskFull, MergeError
 from pxd.models.lora.merge_protocol import MergeJob
 from pxd.serving.cluster_state.view import Cluster
-from pxd.serving.model_manager import merge_runner
-from pxd.serving.model_manager.merge_runner import MergeRunner
+from pxd.serving.model_manager import helper_processes
+from pxd.serving.model_manager.helper_processes import HelperProcesses
 from tests.models.adapters import write_mlx
 from tests.serving.views import Member, view
 
@@ -43,36 +43,36 @@ def node(offer: int) -> Cluster:
 @pytest.fixture
 def threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """Runs a process that reports its number of threads as its progress."""
-    monkeypatch.setattr(merge_runner, "_count_cores", lambda: 8)
+    monkeypatch.setattr(helper_processes, "_count_cores", lambda: 8)
 
-    async def run(own: MergeRunner, memory: int = 0, takes: int = 0) -> int:
+    async def run(own: HelperProcesses, memory: int = 0, takes: int = 0) -> int:
         code = WORKER.format(memory=memory, takes=takes)
-        monkeypatch.setattr(merge_runner, "WORKER_COMMAND", (sys.executable, "-c", code))
+        monkeypatch.setattr(helper_processes, "WORKER_COMMAND", (sys.executable, "-c", code))
         seen: list[float] = []
-        await own.run(MergeJob("", str(tmp_path / "copy"), ""), "copying", seen.append)
+        await own.merge(MergeJob("", str(tmp_path / "copy"), ""), "copying", seen.append)
         return round(1000 * seen[0])
 
     return run
 
 
 async def test_threads_follow_the_cores_and_the_memory(threads) -> None:
-    assert await threads(MergeRunner(node(1000 * MIB), has_memory_limit=True)) == 8
+    assert await threads(HelperProcesses(node(1000 * MIB), has_memory_limit=True)) == 8
     cluster = node(200 * MIB)
-    assert await threads(MergeRunner(cluster, has_memory_limit=True), memory=100 * MIB) == 2
+    assert await threads(HelperProcesses(cluster, has_memory_limit=True), memory=100 * MIB) == 2
     assert cluster.record.copy_bytes == 0
     with pytest.raises(MergeError, match=r"copying failed: .* 2\d\d MiB .* got 200 MiB"):
-        await threads(MergeRunner(cluster, has_memory_limit=True), memory=180 * MIB)
+        await threads(HelperProcesses(cluster, has_memory_limit=True), memory=180 * MIB)
 
 
 async def test_a_process_that_takes_more_is_killed(threads) -> None:
     with pytest.raises(MergeError, match="raise that limit"):
-        await threads(MergeRunner(node(60 * MIB), has_memory_limit=True), takes=70 * MIB)
+        await threads(HelperProcesses(node(60 * MIB), has_memory_limit=True), takes=70 * MIB)
 
 
 async def test_nothing_starts_before_the_caches_have_shrunk(
     threads, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(merge_runner, "SHRINK_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(helper_processes, "SHRINK_TIMEOUT_S", 0.01)
     cluster, claimed = node(500 * MIB), []
     pipeline = PipelinePlan("p", (StagePlan("a", 0, 1, 200 * MIB),))
     cluster.plan = Plan(Epoch(1, "a", 1), (ModelPlan(name="m", pipelines=(pipeline,)),))
@@ -82,16 +82,16 @@ async def test_nothing_starts_before_the_caches_have_shrunk(
         await trio.sleep_forever()
 
     with pytest.raises(MergeError, match="running requests are using the memory"):
-        await threads(MergeRunner(cluster, shrunk, has_memory_limit=True))
+        await threads(HelperProcesses(cluster, shrunk, has_memory_limit=True))
     assert claimed == [300 * MIB]
 
 
 async def test_memory_is_lent_even_if_the_caches_do_not_shrink(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(merge_runner, "BORROW_TIMEOUT_S", 0.01)
+    monkeypatch.setattr(helper_processes, "BORROW_TIMEOUT_S", 0.01)
     cluster = node(500 * MIB)
-    own = MergeRunner(cluster, trio.sleep_forever, has_memory_limit=True)
+    own = HelperProcesses(cluster, trio.sleep_forever, has_memory_limit=True)
     async with own.borrow_memory(300 * MIB), own.borrow_memory(MIB):
         assert cluster.record.copy_bytes == 300 * MIB
     assert cluster.record.copy_bytes == 0
@@ -105,5 +105,5 @@ async def test_a_copy_that_does_not_fit_is_not_written(
     usage = shutil.disk_usage(tmp_path)._replace(free=100_000)
     monkeypatch.setattr("shutil.disk_usage", lambda _: usage)
     with pytest.raises(DiskFull, match="no space left for the copy: it needs"):
-        await MergeRunner(view("a")).run(job, "merging", print)
+        await HelperProcesses(view("a")).merge(job, "merging", print)
     assert not (tmp_path / "copy/model.safetensors").exists()

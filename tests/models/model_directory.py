@@ -6,7 +6,7 @@ from tempfile import mkdtemp
 from pxd.store.importers.local import write_directory
 
 
-def make_view(file: Path, root: Path) -> Path:
+def make_model_directory(file: Path, root: Path) -> Path:
     """Return a new directory below `root`."""
     root.mkdir(parents=True, exist_ok=True)
     directory = Path(mkdtemp(dir=root))

@@ -12,8 +12,8 @@ If the disk cannot be written, a change that grants access (a new key, an unban)
 that takes access away applies anyway, and is stored later.
 
 Storing a change and enforcing it are shielded together, so that a cancelled caller cannot separate
-them. `tests/serving/operations/test_access_control.py` tests cancellation, failing disks, and that
-a banned node never gets the new key.
+them. `tests/serving/operations/test_replicated_state.py` tests cancellation, failing disks, and
+that a banned node never gets the new key.
 """
 
 import hashlib
@@ -49,7 +49,7 @@ from pxd.serving.operations.find_node import resolve_node
 from pxd.settings import DataFiles
 from pxd.wire import MAX_COUNT, Count
 
-log = logging.getLogger("pxd.serving.access")
+log = logging.getLogger(__name__)
 
 PUSH_TIMEOUT_S = 5.0
 PULL_RETRY_S = 1.0
@@ -90,7 +90,7 @@ EnforceAccess = Callable[[Keyring, frozenset[str]], Awaitable[None]]
 """Puts a keyring and a set of banned peer ids in force."""
 
 
-class AccessControl:
+class ReplicatedState:
     """Replicates keys, bans and model settings while `run` runs.
 
     A change is first written to disk. Then the callback `enforce` is awaited, which must put it in
