@@ -23,10 +23,16 @@ def chat_model_states(status: ClusterStatus) -> dict[str, str]:
     return states
 
 
-def list_vision_models(status: ClusterStatus) -> list[str]:
-    """Return the `chat_model_states` that support images, in the same order."""
+def capabilities_by_model(status: ClusterStatus) -> dict[str, list[str]]:
+    """Return what each model can do as it is loaded, or else according to its files."""
     capabilities = {model.name: model.capabilities for model in status.stored}
     capabilities |= {
         model.name: model.capabilities for model in status.models if model.capabilities
     }
+    return capabilities
+
+
+def list_vision_models(status: ClusterStatus) -> list[str]:
+    """Return the `chat_model_states` that support images, in the same order."""
+    capabilities = capabilities_by_model(status)
     return [name for name in chat_model_states(status) if "vision" in capabilities.get(name, ())]

@@ -21,7 +21,7 @@ from pxd.api_types.status import (
 )
 from pxd.cluster.records import GPU_KINDS, StageReport
 from pxd.units import format_layer_range
-from pxd.views.chat_models import chat_model_states, list_vision_models
+from pxd.views.chat_models import capabilities_by_model, chat_model_states
 from pxd.views.events import EventLine, build_event_lines
 from pxd.views.formats import (
     format_latency,
@@ -135,6 +135,16 @@ class MachineCard(msgspec.Struct, frozen=True):
     """A line for each range of layers that the machine holds."""
 
 
+class ChatModel(msgspec.Struct, frozen=True):
+    """A model that the chat offers."""
+
+    name: str
+    state: str
+    capabilities: list[str]
+    context: int
+    """In tokens; 0 unless the model is loaded."""
+
+
 class Dashboard(msgspec.Struct, frozen=True):
     health: Health
     headline: str
@@ -154,10 +164,7 @@ class Dashboard(msgspec.Struct, frozen=True):
     """The model whose files this node is checking, and the current step; empty if none."""
     node_name: str
     """This node's name."""
-    served: list[tuple[str, str]]
-    """The name and state of each model that can chat."""
-    vision: list[str]
-    """The served models that support images."""
+    served: list[ChatModel]
 
 
 def build_dashboard(status: ClusterStatus) -> Dashboard:
@@ -199,8 +206,7 @@ class _DashboardBuilder:
             disk_notes=disk_notes(status),
             describing="" if status.downloads else sanitize(status.describing),
             node_name=self._name(status.self_id),
-            served=[(sanitize(name), state) for name, state in chat_model_states(status).items()],
-            vision=[sanitize(name) for name in list_vision_models(status)],
+            served=_list_chat_models(status),
         )
 
     def _describe_bottleneck(self) -> str:
@@ -347,6 +353,15 @@ class _DashboardBuilder:
             can_drain=not node.endpoint and (not node.drained or bool(node.stages)),
             stages=[_describe_stage(node, stage, self._only_model) for stage in node.stages],
         )
+
+
+def _list_chat_models(status: ClusterStatus) -> list[ChatModel]:
+    capabilities = capabilities_by_model(status)
+    contexts = {model.name: model.context for model in status.models}
+    return [
+        ChatModel(sanitize(name), state, capabilities.get(name, []), contexts.get(name, 0))
+        for name, state in chat_model_states(status).items()
+    ]
 
 
 def _build_memory_bars(node: NodeView) -> list[MemoryBar]:

@@ -28,6 +28,7 @@ from pxd.api.access.rules import (
     PUBLIC,
     READ,
     RENDER,
+    UPLOAD,
     Endpoint,
     RuledRoute,
 )
@@ -60,7 +61,8 @@ from pxd.web.agents import AgentsQuery, build_agent_cards
 from pxd.web.dashboard_cache import DashboardCache
 from pxd.web.guides import Guides
 from pxd.web.markdown_process import MarkdownRenderer
-from pxd.wire import MAX_IMAGES
+from pxd.web.pdf_process import MAX_PDF_BYTES, MAX_TEXT_BYTES, PdfError, PdfExtractor
+from pxd.wire import DECODE_ERRORS, MAX_IMAGES
 
 STATIC = Path(__file__).parent / "static"
 TEMPLATES = Path(__file__).parent / "templates"
@@ -85,18 +87,24 @@ HEADERS = {
     # Kept, but asked for again each time: after an update nobody sees the old page.
     "cache-control": "no-cache",
 }
-IMAGE_LIMITS = {
+ATTACHMENT_LIMITS = {
     "pixels": MAX_PIXELS,
     "bytes": MAX_FILE_BYTES,
     "count": MAX_IMAGES,
     "body": MAX_BODY,
+    "pdf": MAX_PDF_BYTES,
+    "text": MAX_TEXT_BYTES,
 }
-"""The limits on attached images, which `static/image_formats.js` reads."""
+"""The limits on attachments, which `static/image_formats.js` reads."""
 _MEDIA_TYPES = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 
 
 class MarkdownText(msgspec.Struct):
     text: Annotated[str, msgspec.Meta(max_length=128 << 10)]
+
+
+class PdfUpload(msgspec.Struct):
+    pdf: bytes
 
 
 def page_routes(daemon: Daemon, sign_in: SignIn, fallback: Endpoint) -> list[RuledRoute]:
@@ -118,6 +126,7 @@ def _load_templates(settings: Settings) -> Environment:
     templates.filters |= {
         "sanitize": sanitize,
         "sanitize_multiline": sanitize_multiline,
+        "to_builtins": msgspec.to_builtins,
         "gib": format_size,
         "rate": format_rate,
         "rough": format_estimate,
@@ -126,7 +135,7 @@ def _load_templates(settings: Settings) -> Environment:
     templates.globals |= {
         "settings": settings,
         "add_slash": ADD_SLASH_SCRIPT,
-        "image_limits": IMAGE_LIMITS,
+        "attachment_limits": ATTACHMENT_LIMITS,
     }
     return templates
 
@@ -142,6 +151,7 @@ class Page:
         # Slow Markdown must not use up the threads that the rest of the daemon needs.
         self._markdown_limiter = trio.CapacityLimiter(2)
         self._renderer = MarkdownRenderer()
+        self._pdf_extractor = PdfExtractor()
 
     def routes(self, fallback: Endpoint) -> list[RuledRoute]:
         """Return all routes. `fallback` serves the clients at `/` that are not browsers."""
@@ -161,6 +171,7 @@ class Page:
             RuledRoute("/page/whole", self.page, READ),
             RuledRoute("/page/cluster", self.cluster, READ),
             RuledRoute("/page/markdown", self.markdown, RENDER, "POST"),
+            RuledRoute("/page/pdf", self.pdf_text, UPLOAD, "POST"),
             RuledRoute("/page/agents", self.agents, RENDER, "POST"),
             RuledRoute("/page/enter", self.enter, PUBLIC),
             RuledRoute("/page/doctor", self.doctor, CONTROL),
@@ -222,6 +233,18 @@ class Page:
             self._renderer.render, text, limiter=self._markdown_limiter
         )
         return json_response(rendered, headers=HEADERS)
+
+    async def pdf_text(self, request: Request) -> Response:
+        try:
+            # `decode_body` would apply its limit for text to the file.
+            upload = msgspec.json.decode(await read_json_body(request), type=PdfUpload)
+        except DECODE_ERRORS as error:
+            raise ApiError(400, "Send the file in base64, as `pdf`", param="pdf") from error
+        try:
+            text = await self._pdf_extractor.extract(upload.pdf, get_caller(request).name)
+        except PdfError as error:
+            raise ApiError(400, str(error), param="pdf") from error
+        return json_response(text, headers=HEADERS | NO_STORE_HEADERS)
 
     async def enter(self, request: Request) -> Response:
         """Sign in the browser that opens the link of `pxd open`."""

@@ -16,6 +16,7 @@ import httpx
 import msgspec
 import psutil
 import pytest
+import trio
 
 pytest.importorskip("playwright")
 
@@ -25,8 +26,9 @@ from playwright.sync_api import Page, expect, sync_playwright
 
 from pxd.api_types.status import Event, LocalModelView
 from pxd.models import DEMO_DIRECTORY
+from pxd.serving.requests.generation import ContextExceeded, Delta
 from tests.api.access.key_requests import make
-from tests.api.fakes import TOKEN, FakeDaemon, live_server
+from tests.api.fakes import TOKEN, FakeDaemon, FakeIngress, live_server
 from tests.cli.tools import pxd, write_daemon_file
 from tests.e2e.daemons import DEADLINE_S, Daemon, cluster, own_stages, wait_for
 from tests.web.chromium import CHROMIUM, QUIET
@@ -49,13 +51,13 @@ def page() -> Iterator[Page]:
     hosts: set[str] = set()
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM, args=QUIET)
-        page = browser.new_page()
-        page.set_default_timeout(DEADLINE_S * 1000)
+        tabs = browser.new_context()
+        tabs.set_default_timeout(DEADLINE_S * 1000)
         expect.set_options(timeout=DEADLINE_S * 1000)
-        page.on("pageerror", lambda error: faults.append(str(error)))
-        page.on("console", lambda said: said.type == "error" and faults.append(said.text))
-        page.on("request", lambda request: hosts.add(request.url.split("/")[2].split(":")[0]))
-        yield page
+        tabs.on("weberror", lambda fault: faults.append(str(fault.error)))
+        tabs.on("console", lambda said: said.type == "error" and faults.append(said.text))
+        tabs.on("request", lambda request: hosts.add(request.url.split("/")[2].split(":")[0]))
+        yield tabs.new_page()
         browser.close()
     # The browser also notes what the node refused.
     assert [fault for fault in faults if not re.search("status of 40[013]", fault)] == []
@@ -160,6 +162,7 @@ def test_whoever_is_signed_in_changes_things(page: Page) -> None:
         page.get_by_role("button", name="Settings of demo").press("Enter")
         dialog, settings = page.get_by_role("dialog"), server.daemon.model_settings
         expect(dialog.get_by_label("Temperature")).to_have_attribute("placeholder", "0.6")
+        expect(dialog.get_by_role("button", name="Save")).to_be_in_viewport(ratio=1)
         dialog.get_by_label("System prompt").fill(f"\n{EVIL}</textarea>")
         dialog.get_by_label("Stop sequences").fill("\\n\\n\nEND")
         dialog.get_by_label("Aliases").fill("coder, demo")
@@ -317,7 +320,7 @@ def test_images_are_attached_converted_and_kept(page: Page, tmp_path: Path) -> N
         page.set_viewport_size({"width": 375, "height": 500})
         page.goto(server.url)
         page.locator("#files").set_input_files(sorted(tmp_path.glob("?.*")))
-        expect(page.locator("#toast")).to_contain_text("c.png is not attached")
+        expect(page.locator("#ask")).to_contain_text("c.png is not attached")
         page.keyboard.type("one")
         page.keyboard.press("Enter")
         expect(page.locator("#toast")).to_contain_text("Not sent: demo cannot see images")
@@ -345,28 +348,191 @@ def test_images_are_attached_converted_and_kept(page: Page, tmp_path: Path) -> N
         page.close()
 
 
-def test_text_files_become_part_of_the_message(page: Page, tmp_path: Path) -> None:
+@pytest.fixture(params=["desktop", "guest-on-phone"])
+def daemon(page: Page, request: pytest.FixtureRequest) -> Iterator[FakeDaemon]:
+    """A daemon whose chat is open in `page`."""
+    is_guest = request.param == "guest-on-phone"
+    with live_server(FakeDaemon(http="0.0.0.0:0") if is_guest else FakeDaemon()) as server:
+        if is_guest:
+            page.set_viewport_size({"width": 375, "height": 667})
+        page.goto(f"{server.url}/#key={make(server, 'laura')}" if is_guest else server.url)
+        expect(page.locator("#model")).to_have_value("demo")
+        yield server.daemon
+        page.context.close()
+
+
+def send(page: Page, text: str) -> None:
+    page.locator("#prompt").fill(text)
+    page.locator("#prompt").press("Enter")
+
+
+def chat(page: Page, text: str) -> None:
+    """Send a message, and wait for its echo."""
+    send(page, text)
+    expect(page.locator(".assistant[aria-busy=false] .text").last).to_contain_text(text)
+
+
+def last_prompt(ingress: FakeIngress) -> list[str]:
+    return [message.content for message in ingress.calls[-1][1]]
+
+
+def open_tab(page: Page, script: str = "") -> Page:
+    tab = page.context.new_page()
+    tab.add_init_script(script)
+    tab.goto(page.url)
+    expect(tab.locator("#model")).to_have_value("demo")
+    return tab
+
+
+def test_tabs_keep_each_others_messages(page: Page, daemon: FakeDaemon) -> None:
+    chat(page, "one")
+    second = open_tab(page)
+    stale = open_tab(page, "addEventListener('storage', event => event.stopImmediatePropagation())")
+    chat(second, "two")
+    expect(page.locator(".assistant .text")).to_have_text(["one", "two"])
+    chat(page, "three")
+    assert last_prompt(daemon.ingress) == ["one", "one", "two", "two", "three"]
+    chat(stale, "four")
+    page.reload()
+    expect(page.locator(".user .text")).to_have_text(["one", "four"])
+    page.get_by_role("button", name="Previous version").click()
+    expect(page.locator(".user .text")).to_have_text(["one", "two", "three"])
+    page.get_by_role("button", name="Delete").click()
+    expect(second.locator("#hello")).to_be_visible()
+    assert "three" not in page.evaluate("JSON.stringify(localStorage)")
+    page.get_by_role("button", name="Undo").click()
+    second.locator("#chats button").click()
+    expect(second.locator(".assistant .text")).to_have_text(["one", "two", "three"])
+
+
+def test_refused_message_returns_to_the_input_box(page: Page, daemon: FakeDaemon) -> None:
+    chat(page, "one")
+    daemon.ingress.refusals += [ContextExceeded(3000, 2048, "", "messages")] * 2
+    page.locator("#files").set_input_files(__file__)
+    send(page, "too long")
+    expect(page.locator("#refusal")).to_contain_text("maximum context length")
+    check_for_all(page)
+    page.reload()
+    expect(page.locator("#prompt")).to_have_value("too long")
+    expect(page.locator(".user")).to_have_count(1)
+    page.get_by_role("button", name="Remove test_browser.py").click()
+
+    page.get_by_role("button", name="Edit").click()
+    page.get_by_label("Edit your message").fill("longer")
+    page.locator(".edit").get_by_role("button", name="Send").click()
+    expect(page.locator("#refusal")).to_contain_text("Not sent")
+    expect(page.get_by_label("Edit your message")).to_have_value("longer")
+    chat(page, "two")
+    assert last_prompt(daemon.ingress) == ["one", "one", "two"]
+    expect(page.locator("#refusal")).to_be_empty()
+
+
+def test_reply_continues_after_a_reload(page: Page, daemon: FakeDaemon) -> None:
+    daemon.ingress.scripts += [[Delta("Once upon", 2), trio.Event()], [Delta(" a time", 2, "stop")]]
+    send(page, "A story")
+    # The reply is stored even if its tab gets no chance to say goodbye.
+    expect(open_tab(page).locator(".assistant .text")).to_have_text("Once upon")
+    page.reload()
+    expect(page.get_by_role("button", name="Regenerate")).to_be_visible()
+    page.get_by_role("button", name="Continue").click()
+    expect(page.locator(".assistant[aria-busy=false] .text")).to_have_text("Once upon a time")
+    assert last_prompt(daemon.ingress) == ["A story", "Once upon"]
+    expect(page.get_by_role("button", name="Continue")).to_be_hidden()
+
+
+@pytest.mark.parametrize("daemon", ["desktop"], indirect=True)
+def test_earlier_versions_conversation_goes_on_without_refused_turn(
+    page: Page, daemon: FakeDaemon
+) -> None:
+    turns = [
+        {"role": "user", "text": "one", "parent": -1},
+        {"role": "assistant", "text": "1", "reasoning": "", "end": "stop", "parent": 0},
+        {"role": "user", "text": "long", "parent": 1},
+        {"role": "assistant", "text": "", "reasoning": "", "error": "too long", "parent": 2},
+    ]
+    stored = {"id": "a", "title": "one", "changed": 1, "settings": {}, "turns": turns, "last": 3}
+    page.evaluate("json => localStorage.setItem('pxd.chat.a', json)", json.dumps(stored))
+    page.reload()
+    expect(page.locator(".user")).to_have_count(2)
+    chat(page, "two")
+    assert last_prompt(daemon.ingress) == ["one", "1", "two"]
+    page.reload()
+    expect(page.locator(".user .text")).to_have_text(["one", "long", "two"])
+
+
+def test_thinking_gauge_rename_and_search(page: Page, daemon: FakeDaemon) -> None:
+    expect(page.get_by_label("Thinking")).to_be_hidden()
+    thinker = msgspec.structs.replace(daemon.cluster.models[0], capabilities=["thinking"])
+    daemon.cluster = msgspec.structs.replace(daemon.cluster, models=[thinker])
+    page.get_by_label("Thinking").select_option("off")
+    settings_position = page.locator("#tune").bounding_box()
+    chat(page, "trams of Lisbon")
+    assert page.locator("#tune").bounding_box() == settings_position
+    expect(page.locator("#context")).to_contain_text("7 of 2,048 tokens")
+    expect(page.locator("#context")).to_be_in_viewport(ratio=1)
+    page.once("dialog", lambda dialog: dialog.accept("Holiday"))
+    page.get_by_role("button", name="Rename").click()
+    page.locator("[data-new]:visible").click()
+    expect(page.locator("#context")).to_be_hidden()
+    chat(page, "taxes")
+    options = [generation.template_options for _, _, generation in daemon.ingress.calls]
+    assert [option.get("enable_thinking") for option in options] == [False, None]
+
+    page.reload()
+    expect(page.locator("#chats li")).to_have_text(["taxes", "Holiday"])
+    if page.locator("#menu").is_visible():
+        page.locator("#menu").click()
+    page.get_by_label("Search conversations").fill("Porto")
+    expect(page.get_by_text("No conversation matches")).to_be_visible()
+    page.get_by_label("Search conversations").fill("lisbon HOLI")
+    page.locator("#chats button").click()
+    expect(page.get_by_label("Thinking")).to_have_value("off")
+    check_for_all(page)
+
+
+def test_text_files_and_pdfs_are_attachments(
+    page: Page, daemon: FakeDaemon, tmp_path: Path
+) -> None:
     (tmp_path / "notes.md").write_text("Grüße\n```\n", "utf-8")
     (tmp_path / "program").write_bytes(b"ELF\0")
     (tmp_path / "long.log").write_text("€" * 200_000, "utf-8")
-    with live_server() as server:
-        page.goto(server.url)
-        for name, reason in (("program", "neither an image nor"), ("long.log", "at most 512 KiB")):
-            page.locator("#files").set_input_files(tmp_path / name)
-            expect(page.locator("#toast")).to_contain_text(reason)
-        page.keyboard.type("Translate")
-        page.locator("#files").set_input_files(tmp_path / "notes.md")
-        page.keyboard.press("Enter")
-        expect(page.locator(".assistant .text")).to_contain_text("Grüße")
-        [(_, [message], _)] = server.daemon.ingress.calls
-        assert message.content == "Translate\n\nnotes.md:\n````\nGrüße\n```\n````"
-        page.close()
+    Image.new("RGB", (30, 20)).save(tmp_path / "scan.pdf")
+    printer = page.context.new_page()
+    printer.set_content("The rent is 740 €.")
+    printer.pdf(path=tmp_path / "lease.pdf")
+    for name, reason in (("program", "Only images, PDFs"), ("long.log", "at most 512 KiB")):
+        page.locator("#files").set_input_files(tmp_path / name)
+        expect(page.locator("#ask")).to_contain_text(reason)
+
+    # A message that waits for its file is not sent without it.
+    uploads = []
+    page.route("**/page/pdf", lambda route: uploads.append(route), times=1)
+    with page.expect_request("**/page/pdf"):
+        page.locator("#files").set_input_files(tmp_path / "scan.pdf")
+    send(page, "What is this?")
+    uploads[0].continue_()
+    expect(page.locator("#ask")).to_contain_text("probably a scan")
+    expect(page.locator("#prompt")).to_have_value("What is this?")
+
+    page.locator("#files").set_input_files([tmp_path / "notes.md", tmp_path / "lease.pdf"])
+    chat(page, "Translate")
+    page.reload()
+    expect(page.locator(".user .file")).to_contain_text(["notes.md", "only the text is read"])
+    expect(page.locator(".user")).not_to_contain_text("Grüße")
+    check_for_all(page)
+    chat(page, "Thanks")
+    assert last_prompt(daemon.ingress)[0] == (
+        "notes.md:\n````\nGrüße\n```\n````\n\n"
+        "lease.pdf:\n```\n[Page 1]\nThe rent is 740 €.\n```\n\nTranslate"
+    )
 
 
 def test_a_note_below_an_answer_scrolls_into_view(page: Page) -> None:
     error = json.dumps({"error": {"message": "laptop is offline. " * 30}})
+    delta = json.dumps({"choices": [{"delta": {"content": "Well"}}]})
+    events = f"data: {delta}\n\ndata: {error}\n\n"
     with live_server() as server:
-        page.route("**/chat/completions", lambda route: route.fulfill(body=f"data: {error}\n\n"))
+        page.route("**/chat/completions", lambda route: route.fulfill(body=events))
         page.goto(f"{server.url}#chat")
         page.locator("#prompt").fill("line\n" * 60)
         page.keyboard.press("Enter")
@@ -383,7 +549,7 @@ def test_buttons_do_not_cut_the_models_name_on_a_phone(page: Page) -> None:
         page.goto(server.url)
         page.locator("#prompt").fill("hello")
         page.keyboard.press("Enter")
-        expect(page.get_by_role("button", name="Export")).to_be_visible()
+        expect(page.get_by_role("button", name="Export")).to_be_enabled()
         full_width = page.locator("#model").evaluate("select => select.offsetWidth")
         page.set_viewport_size({"width": 390, "height": 800})
         assert page.locator("#model").evaluate("select => select.offsetWidth") == full_width

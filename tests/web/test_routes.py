@@ -62,7 +62,7 @@ def test_the_browser_may_run_and_load_only_the_pages_own_files(client: httpx.Cli
         assert answer.headers["x-content-type-options"] == "nosniff"
         assert answer.headers["cross-origin-resource-policy"] == "same-origin"
         assert "access-control-allow-origin" not in answer.headers
-    assert sum(len(answer.content) for answer in answers) < 110_000
+    assert sum(len(answer.content) for answer in answers) < 130_000
 
 
 def test_no_url_leaves_the_path_below_which_a_proxy_serves_the_page() -> None:

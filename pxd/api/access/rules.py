@@ -38,6 +38,7 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
 PUBLIC = Rule(who="anybody", max_body=0, timeout_s=60)
 READ = Rule(who="clients", max_body=64 << 10, timeout_s=60)
 RENDER = Rule(who="clients", max_body=1 << 20, timeout_s=60, is_cpu_heavy=True)
+UPLOAD = Rule(who="clients", max_body=MAX_BODY, timeout_s=180)
 # The request's own timeout comes first, and says why the time did not suffice.
 GENERATE = Rule(
     who="clients", max_body=MAX_BODY, timeout_s=MAX_TIMEOUT_S + 120, counts_toward_usage=True

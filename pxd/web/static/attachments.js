@@ -1,73 +1,96 @@
-// The files of a message: pasting, dropping and choosing them, the thumbnails of images, and their parts in a request.
+// The files of a message: pasting, dropping and choosing them, their previews, and their parts in a request.
 
-import { find, make, toast } from './dom.js'
+import { addBlob, blobOf } from './blob_store.js'
+import { find, make } from './dom.js'
 import { LIMITS, accepted, dataUrl, fitted } from './image_formats.js'
-import { addImage, blobOf } from './image_store.js'
-import { appendTextFile, readTextFile } from './text_files.js'
+import { attachmentsOf } from './store.js'
+import { readTextFile, textWithFiles } from './text_files.js'
 
-const urls = new Map() // By the image's id.
+const urls = new Map() // By the attachment's id.
 const trays = new WeakMap() // By form.
 
-export function thumbnail(image) {
-  const item = make('li')
-  blobOf(image).then(blob => {
-    if (!blob) return item.prepend(make('span', { className: 'gone' }, `${image.name} is no longer stored`))
-    if (!urls.has(image.id)) urls.set(image.id, URL.createObjectURL(blob))
-    const href = urls.get(image.id), onload = () => item.dispatchEvent(new Event('grown', { bubbles: true }))
-    item.prepend(make('a', { href, target: '_blank', title: image.name }, make('img', { src: href, alt: image.name, onload })))
+// An image's thumbnail, or a file's name. It links to what the model gets.
+export function preview(attachment) {
+  const { id, name, note } = attachment, item = make('li')
+  const onload = () => item.dispatchEvent(new Event('grown', { bubbles: true }))
+  blobOf(attachment).then(blob => {
+    if (!blob) return item.prepend(make('span', { className: 'gone' }, `${name} is no longer stored`))
+    if (!urls.has(id)) urls.set(id, URL.createObjectURL(blob))
+    const href = urls.get(id)
+    const content = note ? [make('b', {}, name), make('small', {}, note)] : [make('img', { src: href, alt: name, onload })]
+    item.prepend(make('a', { href, target: '_blank', title: name, className: note ? 'file' : '' }, ...content))
+    onload()
   })
   return item
 }
 
-// The images of the message that is being written in `form`. Its event `attached` says that they have changed.
+// The attachments of the message that is being written in `form`. Its event `attached` says that they have changed.
 export class Tray {
   images = []
-  ready = Promise.resolve() // Settles once all files that were added are read.
-  #list = make('ul', { className: 'images tray', ariaLabel: 'Attached images' })
+  files = []
+  #reading = Promise.resolve()
+  #list = make('ul', { className: 'attachments tray', ariaLabel: 'Attachments' })
+  #errors = make('div', { className: 'refusal', role: 'alert' })
   #form
 
-  constructor(form, images = []) {
+  constructor(form) {
     this.#form = form
     trays.set(form, this)
-    form.prepend(this.#list)
-    for (const image of images) this.#show(image)
+    form.prepend(this.#errors, this.#list)
   }
 
   add(files) {
+    this.#errors.replaceChildren()
     for (const file of files) {
       const name = file.name || 'image', waiting = make('li', { ariaBusy: true }, make('span', { className: 'gone' }, 'Reading …'))
       this.#list.append(waiting)
-      this.ready = this.ready.then(async () => {
-        const text = await readTextFile(file)
-        if (text !== null) return appendTextFile(find('textarea', this.#form), name, text)
-        if (this.images.length >= LIMITS.count) throw new Error(`the limit is ${LIMITS.count} images`)
-        this.#show(addImage(await accepted(file), name), waiting)
-      }).catch(error => toast(`${name} is not attached: ${error.message.replace(/\.$/, '')}.`)).finally(() => waiting.remove())
+      this.#reading = this.#reading.then(async () => {
+        const read = await readTextFile(file)
+        if (read) {
+          // Always plain text, so that opening an attached HTML file runs nothing.
+          const blob = new Blob([read.text], { type: 'text/plain;charset=utf-8' })
+          return this.#show('files', { ...await addBlob(blob, name), note: read.note }, waiting)
+        }
+        if (this.images.length >= LIMITS.count) throw new Error(`The limit is ${LIMITS.count} images.`)
+        this.#show('images', await addBlob(await accepted(file), name), waiting)
+      }).catch(error => this.#errors.append(make('p', {}, `${name} is not attached. ${error.message}`))).finally(() => waiting.remove())
     }
     find('textarea', this.#form).focus()
   }
 
-  take() {
-    const taken = this.images
-    for (const item of this.#list.querySelectorAll('li:not([aria-busy])')) item.remove()
-    this.#set([])
-    return taken
+  // Wait for the files that are still being read. Returns false if one of those is refused.
+  async finishReading() {
+    const known = this.#errors.lastChild
+    await this.#reading
+    return this.#errors.lastChild === known
   }
 
-  #show(image, before = null) {
-    const item = thumbnail(image)
+  put(message) {
+    for (const kind of ['images', 'files']) for (const attachment of message[kind] ?? []) this.#show(kind, attachment)
+  }
+
+  take() {
+    const { images, files } = this
+    for (const item of this.#list.querySelectorAll('li:not([aria-busy])')) item.remove()
+    this.#errors.replaceChildren()
+    this.#set({ images: [], files: [] })
+    return { images, files }
+  }
+
+  #show(kind, attachment, before = null) {
+    const item = preview(attachment)
     const onclick = () => {
       item.remove()
-      this.#set(this.images.filter(each => each !== image))
+      this.#set({ [kind]: this[kind].filter(other => other !== attachment) })
       find('textarea', this.#form).focus()
     }
-    item.append(make('button', { type: 'button', ariaLabel: `Remove ${image.name}`, title: 'Remove', onclick }, '×'))
+    item.append(make('button', { type: 'button', ariaLabel: `Remove ${attachment.name}`, title: 'Remove', onclick }, '×'))
     this.#list.insertBefore(item, before)
-    this.#set([...this.images, image])
+    this.#set({ [kind]: [...this[kind], attachment] })
   }
 
-  #set(images) {
-    this.images = images
+  #set(lists) {
+    Object.assign(this, lists)
     this.#form.dispatchEvent(new Event('attached', { bubbles: true }))
   }
 }
@@ -109,23 +132,25 @@ export function watchFiles(main) {
   }
 }
 
-// The messages of `turns` for Chat Completions, and a `remark` if their images are not the originals.
+// The messages of `turns` for Chat Completions, and a `remark` if their attachments are not the originals.
 // `other` is the number of bytes that the rest of the request takes.
-export async function withImages(turns, other) {
-  const images = turns.flatMap(turn => turn.images ?? [])
-  const blobs = await Promise.all(images.map(blobOf))
-  const lost = images.filter((_, index) => !blobs[index]), stored = blobs.filter(Boolean)
-  const needed = turns.at(-1).images?.find(image => lost.includes(image))
-  if (needed) throw new Error(`This browser no longer has ${needed.name}. Edit the message, and attach it again`)
-  const sent = await fitted(stored, other + new Blob([JSON.stringify(turns.map(turn => turn.text))]).size + 64 * turns.length)
+export async function asMessages(turns, other) {
+  const attachments = turns.flatMap(attachmentsOf)
+  const blobs = await Promise.all(attachments.map(blobOf))
+  const lost = attachments.filter((_, index) => !blobs[index])
+  const stored = (await Promise.all(turns.flatMap(turn => turn.images ?? []).map(blobOf))).filter(Boolean)
+  const texts = await Promise.all(turns.map(textWithFiles))
+  const needed = attachmentsOf(turns.at(-1)).find(attachment => lost.includes(attachment))
+  if (needed) throw new Error(`This browser no longer has ${needed.name}.\nRemove the attachment from the message, and attach it again.`)
+  const sent = await fitted(stored, other + new Blob([JSON.stringify(texts)]).size + 64 * turns.length)
   const data = await Promise.all(sent.map(dataUrl))
   const text = words => ({ type: 'text', text: words })
   const part = image => lost.includes(image) ? text('[An image that is no longer available.]\n') : { type: 'image_url', image_url: { url: data.shift() } }
   // Images come first, as in the examples that models learn from.
-  const content = turn => turn.images?.length ? [...turn.images.map(part), ...(turn.text ? [text(turn.text)] : [])] : turn.text
+  const content = (turn, words) => turn.images?.length ? [...turn.images.map(part), ...(words ? [text(words)] : [])] : words
   const scaled = sent.some((blob, index) => blob !== stored[index])
   return {
-    messages: turns.map(turn => ({ role: turn.role, content: content(turn) })),
-    remark: lost.length ? 'without the images that are no longer stored' : scaled ? 'with images scaled down to fit the request' : undefined,
+    messages: turns.map((turn, index) => ({ role: turn.role, content: content(turn, texts[index]) })),
+    remark: lost.length ? 'without the attachments that are no longer stored' : scaled ? 'with images scaled down to fit the request' : undefined,
   }
 }

@@ -1,22 +1,28 @@
 // The chat: conversations, prompts and replies.
 
-import { Tray, thumbnail, watchFiles, withImages } from './attachments.js'
+import { Tray, asMessages, preview, watchFiles } from './attachments.js'
+import { deleteUnusedBlobs } from './blob_store.js'
 import { ask, writer } from './completion.js'
-import { copy, find, make, toast } from './dom.js'
+import { copy, count, find, make, toast, withCode } from './dom.js'
+import { openMenu } from './frame.js'
+import { ConnectionLost } from './node.js'
 import { usable } from './usable_models.js'
-import { add, asMarkdown, begin, chats, choose, forget, keep, latest, path, versions } from './store.js'
+import { add, allTurns, asMarkdown, attachmentsOf, begin, chats, children, choose, forget, keep, latest, path, restore, retract, search, update } from './store.js'
 
 const prompt = find('#prompt'), send = find('#send'), scroll = find('#scroll'), turns = find('#turns')
-const settings = find('#settings'), models = find('#model')
+const settings = find('#settings'), models = find('#model'), thinking = find('#thinking'), refusal = find('#refusal')
 const tray = new Tray(find('#ask'))
 const IDEAS = ['Explain recursion with an example in Python', 'Plan a weekend in Lisbon', 'Write a friendly reminder of an unpaid bill']
 const OTHERS = '#models' // Leads to the view of this name.
+const DRAFT = 'pxd.draft' // The content of the input box, in this tab's session storage.
+const SAVE_EVERY_MS = 1000
 const running = new Map() // Turns that are being generated, and how to stop each.
 const waits = new Map() // Why such a turn makes no progress now.
 const views = new WeakMap() // What shows each turn, so that nothing is drawn twice.
 
 let chat = begin()
 let autoScroll = true // Whether the end of the reply stays in view.
+let served = new Map() // The `ChatModel`s of ../dashboard.py, by name.
 let withVision = [], textOnly = [] // The models on offer that see images, and the others.
 
 export function openChats() {
@@ -25,14 +31,19 @@ export function openChats() {
     event.preventDefault()
     const busy = current()
     if (busy) return running.get(busy).abort()
-    await tray.ready
+    if (!await tray.finishReading() || current()) return
     const text = prompt.value.trim()
-    if (!(text || tray.images.length) || refuses(tray.images)) return
+    if (!(text || attachmentsOf(tray).length) || refuses(tray.images)) return
     prompt.value = ''
-    say(text, chat.last, tray.take())
+    sendNew(text)
   })
   watchFiles(tray)
   find('#ask').addEventListener('attached', warnOfImages)
+  for (const name of ['input', 'attached']) find('#ask').addEventListener(name, saveDraft)
+  prompt.value = '' // Firefox restores it, too.
+  putInInputBox(JSON.parse(sessionStorage.getItem(DRAFT)) ?? {})
+  deleteUnusedBlobs([tray, ...latest().flatMap(allTurns)].flatMap(attachmentsOf))
+    .catch(error => console.warn('unused attachments cannot be deleted', error))
   prompt.addEventListener('keydown', event => {
     if (event.key !== 'Enter' || event.shiftKey || event.isComposing || current()) return
     event.preventDefault()
@@ -50,9 +61,13 @@ export function openChats() {
     if (!settings.hidden) settings.elements[0].focus()
   })
   settings.addEventListener('submit', event => event.preventDefault())
-  settings.addEventListener('input', event => {
-    chat.settings[event.target.name] = event.target.value
-    if (chat.turns.length) keep(chat)
+  settings.addEventListener('input', ({ target }) => update(chat, { settings: { ...chat.settings, [target.name]: target.value } }))
+  thinking.addEventListener('change', () => update(chat, { thinking: thinking.value }))
+  find('#chat-search').addEventListener('input', list)
+  find('#rename').addEventListener('click', () => {
+    const title = window.prompt('Name of this conversation', chat.title)?.trim()
+    if (title) update(chat, { title: title.slice(0, 200) })
+    list()
   })
   models.addEventListener('change', () => {
     if (models.value === OTHERS) {
@@ -71,7 +86,7 @@ export function openChats() {
     running.get(current())?.abort()
     forget(gone)
     open(latest()[0] ?? begin(gone))
-    toast('Conversation deleted.', make('button', { type: 'button', onclick: () => { keep(gone); open(gone); toast('Restored.') } }, 'Undo'))
+    toast('Conversation deleted.', make('button', { type: 'button', onclick: async () => { await restore(gone); open(gone); toast('Restored.') } }, 'Undo'))
   })
   let top = 0
   scroll.addEventListener('scroll', () => {
@@ -83,36 +98,53 @@ export function openChats() {
   turns.addEventListener('grown', follow)
   new ResizeObserver(follow).observe(scroll)
   document.addEventListener('cluster', offerModels)
-  offerModels()
+  document.addEventListener('stored', () => {
+    const isDeleted = chat.turns.size && chats.get(chat.id) !== chat
+    if (isDeleted) return open(chats.get(chat.id) ?? begin(chat))
+    for (const turn of path(chat)) views.get(turn)?.grow()
+    show()
+  })
 }
 
-const current = () => path(chat).map(number => chat.turns[number]).find(turn => running.has(turn))
+const current = () => allTurns(chat).find(turn => running.has(turn))
 
 function open(next) {
   chat = next
-  for (const field of settings.elements) field.value = chat.settings[field.name] ?? ''
   autoScroll = true
-  offerModels()
+  refusal.replaceChildren()
+  openMenu(false)
   show()
 }
 
-function useModel(name) {
-  chat.model = name
-  if (chat.turns.length) keep(chat)
+function saveDraft() {
+  try {
+    sessionStorage.setItem(DRAFT, JSON.stringify({ text: prompt.value, images: tray.images, files: tray.files }))
+  } catch {
+    toast('This message is too long for the browser to save.')
+  }
+}
+
+function putInInputBox(message) {
+  prompt.value = [message.text, prompt.value].filter(Boolean).join('\n\n')
+  tray.put(message)
+  saveDraft()
+}
+
+function useModel(model) {
+  update(chat, { model })
   offerModels()
 }
 
 function offerModels() {
-  const { served, vision } = find('#badge').dataset
-  const states = new Map(JSON.parse(served))
-  const offered = usable([...states.keys()], offerModels)
-  withVision = JSON.parse(vision).filter(name => offered.includes(name))
+  served = new Map(JSON.parse(find('#badge').dataset.served).map(model => [model.name, model]))
+  const offered = usable([...served.keys()], offerModels)
+  withVision = offered.filter(name => served.get(name).capabilities.includes('vision'))
   textOnly = offered.filter(name => !withVision.includes(name))
   // The order changes as models are loaded. A conversation must not move to another one by that.
-  const spoke = chat.turns.findLast(turn => offered.includes(turn.model))?.model
+  const spoke = allTurns(chat).findLast(turn => offered.includes(turn.model))?.model
   const chosen = chat.model || spoke || offered[0]
   const names = [...new Set([...offered, chosen].filter(Boolean))]
-  const state = name => offered.includes(name) ? states.get(name) : 'not available'
+  const state = name => offered.includes(name) ? served.get(name).state : 'not available'
   const facts = name => [withVision.includes(name) && 'vision', state(name) !== 'loaded' && state(name)].filter(Boolean).join(', ')
   const labels = names.map(name => facts(name) ? `${name} (${facts(name)})` : name)
   if (labels.join('\n') !== [...models.options].slice(0, -1).map(option => option.text).join('\n'))
@@ -120,8 +152,22 @@ function offerModels() {
       make('option', { value: OTHERS }, 'Other models …'))
   if (models.value !== chosen) models.value = chosen
   find('[data-choose=camera]').hidden = textOnly.includes(chosen)
+  thinking.parentElement.hidden = !canThink()
   greet()
   warnOfImages()
+  showContext()
+}
+
+const canThink = () => served.get(models.value)?.capabilities.includes('thinking')
+
+// Only a finished reply has a token count, and only a loaded model a context length.
+function showContext() {
+  const shown = path(chat), counted = shown.findLast(turn => turn.used), gauge = find('#context')
+  const max = served.get(models.value)?.context || (counted?.model === models.value && counted.context)
+  gauge.hidden = !(counted && max)
+  if (gauge.hidden) return
+  Object.assign(find('meter', gauge), { max, high: 0.85 * max, value: counted.used })
+  find('span', gauge).textContent = `${counted.used.toLocaleString('en')}${counted === shown.at(-1) ? '' : '+'} of ${count(max, 'token')}`
 }
 
 const cannotSee = () => `${models.value} cannot see images.`
@@ -129,7 +175,7 @@ const cannotSee = () => `${models.value} cannot see images.`
 // Say so before a message is sent, and offer a model that can see.
 function warnOfImages() {
   const notice = find('#no-vision'), [other] = withVision
-  const inHistory = path(chat).some(number => chat.turns[number].images)
+  const inHistory = path(chat).some(turn => turn.images?.length)
   const applies = textOnly.includes(models.value) && (tray.images.length || inHistory)
   const remedy = other
     ? make('button', { type: 'button', onclick: () => { useModel(other); prompt.focus() } }, `Use ${other}`)
@@ -152,21 +198,27 @@ function greet() {
   const ideas = { demo: ['What is 17 + 25?', 'What is 90 - 34?'], '': [] }[models.value] ?? IDEAS
   if (find('#ideas').childElementCount !== ideas.length)
     find('#ideas').replaceChildren(...ideas.map(idea =>
-      make('button', { type: 'button', onclick: () => refuses(tray.images) || say(idea, chat.last, tray.take()) }, idea)))
+      make('button', { type: 'button', onclick: () => refuses(tray.images) || sendNew(idea) }, idea)))
 }
 
 function show() {
-  const articles = path(chat).map(number => view(number).article)
+  const articles = path(chat).map(turn => view(turn).article)
   articles.forEach((article, index) => {
     const before = turns.children[index]
     if (before !== article) before ? before.replaceWith(article) : turns.append(article)
   })
   while (turns.children.length > articles.length) turns.lastChild.remove()
-  find('#hello').hidden = chat.last >= 0
-  find('#save').hidden = find('#delete').hidden = chat.last < 0
+  find('#hello').hidden = articles.length > 0
+  // Hiding these buttons would move Settings from under the pointer.
+  for (const id of ['#rename', '#save', '#delete']) find(id).disabled = !articles.length
+  for (const field of settings.elements) {
+    const value = chat.settings[field.name] ?? ''
+    if (field.value !== value) field.value = value
+  }
+  thinking.value = chat.thinking ?? ''
   list()
   showBusy()
-  warnOfImages()
+  offerModels()
   if (autoScroll) scroll.scrollTop = scroll.scrollHeight
 }
 
@@ -176,32 +228,40 @@ function showBusy() {
   send.classList.toggle('stop', busy)
 }
 
+let listed = ''
 function list() {
-  find('#chats').replaceChildren(...latest().map(each => {
-    const entry = make('button', { type: 'button', title: each.title, onclick: () => { location.hash = '#chat'; open(each) } }, each.title)
-    if (each === chat) entry.setAttribute('aria-current', 'true')
+  const query = find('#chat-search').value, matches = search(query)
+  find('#no-match').textContent = query && !matches.length ? 'No conversation matches.' : ''
+  // Another tab saves its reply every second, which must not take the focus from this list.
+  const fresh = JSON.stringify([chat.id, matches.map(({ id, title }) => [id, title])])
+  if (fresh === listed) return
+  listed = fresh
+  find('#chats').replaceChildren(...matches.map(({ id, title }) => {
+    const entry = make('button', { type: 'button', title, onclick: () => { location.hash = '#chat'; open(chats.get(id)) } }, title)
+    if (id === chat.id) entry.setAttribute('aria-current', 'true')
     return make('li', {}, entry)
   }))
 }
 
+const isRefusal = turn => Boolean(turn?.error) && !turn.text && !turn.reasoning
 const button = (words, onclick, label = words) => make('button', { type: 'button', onclick, title: label, ariaLabel: label }, words)
 
 // One turn of the conversation, with what can be done with it.
-function view(number) {
-  const turn = chat.turns[number]
-  const all = versions(chat, number), index = all.indexOf(number)
-  const known = views.get(turn)
-  if (known?.versions === all.length) return known
+function view(turn) {
+  const all = children(chat, turn.parent), index = all.indexOf(turn)
+  const known = views.get(turn), versions = all.map(({ id }) => id).join()
+  if (known?.versions === versions) return known
   const text = make('div', { className: 'text' })
   let grow = () => {}
-  const turnTo = other => () => { choose(chat, all[other]); keep(chat); show() }
+  const turnTo = other => () => { choose(chat, all[other]); show() }
   const tools = make('div', { className: 'tools' },
     button('Copy', async event => { await copy(turn.text); event.target.textContent = 'Copied' }))
   const article = make('article', { className: turn.role }, make('h2', { className: 'sr-only' }, turn.role === 'user' ? 'You' : 'Assistant'))
   if (turn.role === 'user') {
-    if (turn.images) text.append(make('ul', { className: 'images', ariaLabel: 'Images' }, ...turn.images.map(thumbnail)))
+    const previews = attachmentsOf(turn).map(preview)
+    if (previews.length) text.append(make('ul', { className: 'attachments', ariaLabel: 'Attachments' }, ...previews))
     text.append(turn.text)
-    tools.append(button('Edit', () => edit(number, text)))
+    tools.append(button('Edit', () => edit(turn)))
     article.append(text, tools)
   } else {
     const reasoningText = make('div', { className: 'plain' })
@@ -209,15 +269,21 @@ function view(number) {
     const reasoning = make('details', { className: 'reasoning' }, summary, reasoningText)
     const foot = make('p', { className: 'foot' })
     const write = writer(text)
-    tools.append(button('Regenerate', () => refuses(chat.turns[turn.parent].images ?? []) || generate(turn.parent)))
+    const question = chat.turns.get(turn.parent)
+    const again = start => () => refuses(question.images ?? []) || generate(question, { start })
+    const resume = button('Continue', again(turn))
+    tools.append(resume, button('Regenerate', again()))
     grow = () => {
       const busy = running.has(turn)
       article.ariaBusy = busy
       reasoning.hidden = !turn.reasoning
-      reasoningText.textContent = turn.reasoning
+      if (reasoningText.textContent !== turn.reasoning) reasoningText.textContent = turn.reasoning
       summary.textContent = busy && !turn.text ? 'Thinking …' : 'Reasoning'
-      foot.replaceChildren(...remarks(turn))
+      const fresh = make('p', { className: 'foot' }, ...remarks(turn))
+      // A screen reader would read every unchanged reply again.
+      if (!fresh.isEqualNode(foot)) foot.replaceChildren(...fresh.childNodes)
       tools.hidden = busy
+      resume.hidden = !turn.text || turn.end === 'stop'
       write(turn.text)
       if (foot.hasChildNodes()) foot.dispatchEvent(new Event('grown', { bubbles: true }))
     }
@@ -229,7 +295,7 @@ function view(number) {
       Object.assign(button('‹', turnTo(index - 1), 'Previous version'), { disabled: index === 0 }),
       `${index + 1} of ${all.length}`,
       Object.assign(button('›', turnTo(index + 1), 'Next version'), { disabled: index === all.length - 1 })))
-  const made = { article, grow, versions: all.length }
+  const made = { article, grow, versions }
   views.set(turn, made)
   return made
 }
@@ -238,9 +304,6 @@ const progressBar = ({ label, percent, note }) => make('span', { className: 'wai
   make('span', { role: 'status' }, label), make('span', {}, note),
   make('progress', { max: 100, ariaLabel: label, ...(percent === null ? {} : { value: percent }) }))
 
-// The node's messages put commands between backticks.
-const withCode = text => text.split('`').map((part, number) => number % 2 ? make('code', {}, part) : part)
-
 function remarks(turn) {
   const found = []
   const wait = waits.get(turn)
@@ -248,70 +311,118 @@ function remarks(turn) {
   if (wait && typeof wait === 'string') found.push(make('span', { role: 'status' }, ...withCode(`Waiting: ${wait}`)))
   if (turn.remark) found.push(turn.remark)
   if (turn.error) found.push(make('strong', {}, ...withCode(turn.error)))
+  if (isRefusal(turn)) found.push('the model has not seen this message')
+  if (!turn.end && !turn.error && !running.has(turn)) found.push('unfinished')
+  if (turn.end === 'disconnected') found.push(make('strong', {}, 'The connection to pxd was lost.'))
   if (turn.end === 'stopped') found.push('stopped')
   if (turn.end === 'length') found.push('cut off at the length limit')
   if (turn.recovered) found.push(make('span', { className: 'recovered', title: 'The cluster changed during this response. Generation resumed where it had stopped.' }, '↷ interrupted and resumed'))
   if (turn.model && turn.end) found.push(turn.model.split('/').pop())
   if (turn.speed) found.push(`${turn.speed >= 10 ? turn.speed.toFixed(0) : turn.speed.toFixed(1)} tokens/s`)
-  if (turn.tokens) found.push(`${turn.tokens} token${turn.tokens === 1 ? '' : 's'}`)
+  if (turn.tokens) found.push(count(turn.tokens, 'token'))
   if (turn.first) found.push(`first token after ${turn.first.toFixed(1)} s`)
   return found.flatMap((each, number) => number ? [' · ', each] : [each])
 }
 
-function edit(number, target) {
-  const field = make('textarea', { value: chat.turns[number].text, rows: 3, ariaLabel: 'Edit your message' })
+function edit(turn, draft = turn) {
+  const target = find('.text', view(turn).article)
+  const field = make('textarea', { value: draft.text, rows: 3, ariaLabel: 'Edit your message' })
   const form = make('form', { className: 'edit' }, field,
     make('button', { type: 'submit' }, 'Send'), button('Cancel', () => form.replaceWith(target)))
-  const own = new Tray(form, chat.turns[number].images)
+  const own = new Tray(form)
+  own.put(draft)
   form.addEventListener('submit', async event => {
     event.preventDefault()
-    await own.ready
-    if (!form.isConnected || refuses(own.images)) return
+    if (!await own.finishReading() || !form.isConnected || refuses(own.images)) return
     form.replaceWith(target)
-    if (field.value.trim() || own.images.length) say(field.value.trim(), chat.turns[number].parent, own.images)
+    const message = { text: field.value.trim(), ...own.take() }
+    if (message.text || attachmentsOf(message).length) say(message, chat.turns.get(turn.parent), () => edit(turn, message))
   })
   field.addEventListener('keydown', event => event.key === 'Escape' && form.replaceWith(target))
   target.replaceWith(form)
   field.focus()
 }
 
-function say(text, parent, images) {
-  chat.title ||= (text || images[0].name).replace(/\s+/g, ' ').slice(0, 80)
-  generate(add(chat, parent, { role: 'user', text, ...(images.length ? { images } : {}) }))
+function sendNew(text) {
+  const message = { text, ...tray.take() }
+  say(message, path(chat).at(-1), () => putInInputBox(message))
 }
 
-// Generate a reply to the turn `parent`. It continues if another conversation is opened.
-async function generate(parent) {
+function say(message, parent, giveBack) {
+  if (!chat.turns.size) chat.title = (message.text || attachmentsOf(message)[0].name).replace(/\s+/g, ' ').slice(0, 80)
+  const shownBefore = chat.last
+  generate(add(chat, parent, { role: 'user', ...message }), { shownBefore, giveBack })
+}
+
+// Generate a reply to `question`. It goes on if another conversation is opened.
+//
+// With `start`, it continues that reply as a new version, since another tab may still be writing the old one.
+// If the node refuses, the conversation returns to `shownBefore`, and `giveBack` hands a new question back to the user.
+async function generate(question, { start, shownBefore = chat.last, giveBack }) {
   const own = chat
   running.get(current())?.abort()
-  const history = path(own, parent).map(number => own.turns[number])
-  const { system, ...sampling } = own.settings
-  const chosen = Object.entries(sampling).filter(([, value]) => value !== '').map(([name, value]) => [name, Number(value)])
-  const body = {
-    messages: system?.trim() ? [{ role: 'system', content: system }] : [],
-    prompt_cache_key: own.id,
-    ...(models.value ? { model: models.value } : {}),
-    ...Object.fromEntries(chosen),
-  }
-  const turn = own.turns[add(own, parent, { role: 'assistant', text: '', reasoning: '', model: models.value })]
+  refusal.replaceChildren()
+  // A refused message stays in a conversation that was not open then. Sending it again would block all later ones.
+  const history = path(own, (start ?? question).id).filter((turn, index, all) => !isRefusal(turn) && !isRefusal(all[index + 1]))
+  const turn = add(own, question, { role: 'assistant', text: start?.text ?? '', reasoning: start?.reasoning ?? '', model: models.value })
   const stop = new AbortController()
   running.set(turn, stop)
   autoScroll = true
-  keep(own)
   show()
-  const leave = () => keep(own) // Save the partial reply if the page is closed.
-  addEventListener('pagehide', leave)
+  // Phones end a tab without any event, so the reply is also saved as it grows.
+  const save = () => chats.get(own.id) === own ? keep(own, turn) : stop.abort()
+  const saving = setInterval(save, SAVE_EVERY_MS)
+  addEventListener('pagehide', save)
+  await stream(turn, history, requestOptions(), stop.signal)
+  clearInterval(saving)
+  removeEventListener('pagehide', save)
+  running.delete(turn)
+  waits.delete(turn)
+  const added = giveBack ? [turn, question] : [turn]
+  const hasOtherReplies = added.some(({ id }) => children(own, id).some(child => child !== turn))
+  if (turn.error && !turn.first && own === chat && !hasOtherReplies) {
+    retract(own, added, shownBefore)
+    show()
+    refusal.replaceChildren(make('p', {}, make('b', {}, 'Not sent: '), ...withCode(turn.error)))
+    return giveBack?.()
+  }
+  save()
+  views.get(turn)?.grow()
+  showBusy()
+  showContext()
+}
+
+// The open conversation's request, with no messages but the system prompt.
+function requestOptions() {
+  const { system, ...sampling } = chat.settings
+  const chosen = Object.entries(sampling).filter(([, value]) => value !== '').map(([name, value]) => [name, Number(value)])
+  return {
+    messages: system?.trim() ? [{ role: 'system', content: system }] : [],
+    prompt_cache_key: chat.id,
+    ...(models.value ? { model: models.value } : {}),
+    ...(chat.thinking && canThink() ? { enable_thinking: chat.thinking === 'on' } : {}),
+    ...Object.fromEntries(chosen),
+  }
+}
+
+// Write the model's reply into `turn`, with its statistics, and its `end` or `error`.
+async function stream(turn, history, body, signal) {
   const began = performance.now()
   let first = 0, last = 0
   try {
-    const { messages, remark } = await withImages(history, new Blob([JSON.stringify(body)]).size + 256)
+    const { messages, remark } = await asMessages(history, new Blob([JSON.stringify(body)]).size + 256)
     body.messages.push(...messages)
     turn.remark = remark
-    for await (const event of ask(body, stop.signal)) {
+    for await (const event of ask(body, signal)) {
       const choice = event.choices?.[0]
       if ('waiting' in event) waits.set(turn, event.waiting)
       if (event.recovered) turn.recovered = true
-      if (event.usage) turn.tokens = event.usage.completion_tokens
+      if (event.usage) {
+        turn.tokens = event.usage.completion_tokens
+        // Reasoning is not sent again, so it takes no room from the next message.
+        turn.used = event.usage.total_tokens - (event.usage.completion_tokens_details?.reasoning_tokens ?? 0)
+        turn.context = served.get(turn.model)?.context
+      }
       if (choice?.delta.content || choice?.delta.reasoning_content) {
         last = performance.now()
         first ||= last
@@ -322,17 +433,18 @@ async function generate(parent) {
       views.get(turn)?.grow()
     }
   } catch (error) {
-    if (stop.signal.aborted) turn.end = 'stopped'
+    if (signal.aborted) turn.end = 'stopped'
+    else if (error instanceof ConnectionLost) turn.end = 'disconnected'
     // The node calls an image by its place in the request.
     else turn.error = error.message.replace(/messages\[(\d+)\]\.content\[(\d+)\]/, (field, message, part) =>
       history.at(message - body.messages.length)?.images?.[part]?.name ?? field)
+    // The first line is worded for programs.
+    if (error.cause === 'context_length_exceeded') turn.error = turn.error.replace(/.*/, [
+      'The conversation would exceed the model’s maximum context length.',
+      'Shorten your message, or attach less.',
+      ...history.length > 1 ? ['Or start a new conversation.'] : [],
+    ].join('\n'))
   }
   if (first) turn.first = (first - began) / 1000
   if (turn.tokens > 2 && last > first) turn.speed = (turn.tokens - 1) / (last - first) * 1000
-  removeEventListener('pagehide', leave)
-  running.delete(turn)
-  waits.delete(turn)
-  views.get(turn)?.grow()
-  if (chats.has(own.id)) keep(own)
-  showBusy()
 }

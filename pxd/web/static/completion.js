@@ -1,7 +1,7 @@
 // Requests a chat completion, and shows it as it streams.
 
 import { make } from './dom.js'
-import { request } from './node.js'
+import { ConnectionLost, request } from './node.js'
 
 // Yields the events of a stream. `{ recovered: true }` means that the cluster changed, and generation resumed.
 // `{ waiting }` says why the request waits, and is empty once it no longer does; or it is `{ label, percent, note }`, for a bar.
@@ -11,8 +11,8 @@ export async function* ask(body, signal) {
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader()
   let rest = ''
   for (;;) {
-    const { done, value } = await reader.read()
-    if (done) throw new Error('The connection to pxd was lost')
+    const { done, value } = await reader.read().catch(() => ({ done: true }))
+    if (done) throw new ConnectionLost()
     const lines = (rest + value).split('\n')
     rest = lines.pop()
     for (const line of lines) {
@@ -22,7 +22,7 @@ export async function* ask(body, signal) {
       if (line.startsWith(': progress:')) yield { waiting: JSON.parse(line.slice(11)) }
       if (!line.startsWith('data: ')) continue
       const event = JSON.parse(line.slice(6))
-      if (event.error) throw new Error(event.error.message)
+      if (event.error) throw new Error(event.error.message, { cause: event.error.code })
       yield event
     }
   }

@@ -9,6 +9,11 @@ export function make(tag, properties = {}, ...children) {
   return made
 }
 
+export const count = (number, noun) => `${number.toLocaleString('en')} ${noun}${number === 1 ? '' : 's'}`
+
+// The node's messages put commands between backticks.
+export const withCode = text => text.split('`').map((part, index) => index % 2 ? make('code', {}, part) : part)
+
 const OWN = ['style', 'open', 'disabled', 'aria-busy'] // What the browser or a script has set.
 
 // Change `old` into `fresh` and touch only what differs, so that focus and selection stay.
@@ -33,9 +38,7 @@ export function patch(old, fresh) {
 let fades
 export function toast(words, action = null) {
   const target = find('#toast')
-  // The node's messages have commands in backticks.
-  const parts = words.split('`').map((part, index) => index % 2 ? make('code', {}, part) : part)
-  target.replaceChildren(make('span', {}, ...parts), ...(action ? [' ', action] : []))
+  target.replaceChildren(make('span', {}, ...withCode(words)), ...(action ? [' ', action] : []))
   clearTimeout(fades)
   fades = setTimeout(() => target.replaceChildren(), action ? 60000 : 8000)
 }

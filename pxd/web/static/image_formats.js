@@ -3,6 +3,7 @@
 import { find, make } from './dom.js'
 
 // The node's: `pixels` and `bytes` of one image, and the `count` of images and the bytes of the `body` of a request.
+// Also the bytes of a `pdf`, and of a file's `text`.
 export const LIMITS = JSON.parse(find('#ask').dataset.limits)
 const CANVAS_PIXELS = 4096 * 4096 // Safari on iPhones allows no more.
 const SMALL_PIXELS = 1920 * 1080
@@ -13,8 +14,8 @@ async function decoded(blob, use) {
   try {
     // decode() fails for large images in some browsers.
     await new Promise((onload, onerror) => Object.assign(image, { onload, onerror })).catch(() => {
-      if (!blob.type.startsWith('image/')) throw new Error('it is neither an image nor UTF-8 text. Paste its text instead')
-      throw new Error('this browser cannot read it as an image. Convert it to PNG or JPEG')
+      if (!blob.type.startsWith('image/')) throw new Error('Only images, PDFs and UTF-8 text files can be attached.\nExport the file as a PDF, or paste its text.')
+      throw new Error('This browser cannot read the image.\nConvert it to PNG or JPEG.')
     })
     return await use(image)
   } finally {
@@ -31,7 +32,7 @@ async function asJpeg(image, maxPixels) {
   context.fillRect(0, 0, width, height)
   context.drawImage(image, 0, 0, width, height)
   const blob = await new Promise(done => canvas.toBlob(done, 'image/jpeg', 0.9))
-  if (!blob) throw new Error('this browser cannot convert it')
+  if (!blob) throw new Error('This browser cannot convert the image.')
   return blob
 }
 

@@ -64,7 +64,12 @@ export function askForKey(why) {
   }
 }
 
-// Send a GET without a `body`, else a POST. `url` is the node's own path, such as /v1/models. Throws for an error response.
+export class ConnectionLost extends Error {
+  message = 'The connection to pxd was lost.'
+}
+
+// Send a GET without a `body`, else a POST. `url` is the node's own path, such as /v1/models. Throws
+// `ConnectionLost`, or for an error response an Error whose `cause` is the node's error code.
 export async function request(url, body, signal) {
   const headers = { 'X-Pxd-Notices': '1' }
   if (isSignedIn()) headers['X-Pxd-Page'] = localStorage.getItem(OWNER)
@@ -72,6 +77,7 @@ export async function request(url, body, signal) {
   if (apiKey()) headers['X-Api-Key'] = apiKey()
   if (body) headers['Content-Type'] = 'application/json'
   const response = await fetch(BASE + url, { method: body ? 'POST' : 'GET', headers, body: body && JSON.stringify(body), signal })
+    .catch(() => { throw new ConnectionLost() })
   if (response.ok) return response
   const result = await response.json().catch(() => null)
   // The session has expired.
@@ -80,5 +86,5 @@ export async function request(url, body, signal) {
     askForKey(apiKey() && 'This key does not work: it may have expired or been revoked.')
     for (const each of [OWNER, GUEST]) forget(each)
   }
-  throw new Error(result?.error?.message ?? `The request failed with HTTP ${response.status}`)
+  throw new Error(result?.error?.message ?? `The request failed with HTTP ${response.status}`, { cause: result?.error?.code })
 }

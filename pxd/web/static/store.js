@@ -1,74 +1,157 @@
-// Keeps conversations in this browser, and nowhere else. `image_store.js` has their images.
+// Keeps conversations in this browser, and nowhere else. `blob_store.js` has their attachments.
 //
-// A conversation is a tree, since a prompt can be edited and a reply regenerated. `turns` lists all
-// of it; each turn has the number of its `parent`, or -1. `last` is the turn at the end of what is shown.
+// A conversation is a tree, since a prompt can be edited and a reply regenerated. `turns` has all of it, by id.
+// Each turn has the id of its `parent`, or ROOT. `last` is the id of the turn at the end of what is shown.
+//
+// Tabs cannot overwrite each other's messages: each turn has a key of its own in local storage, and only the
+// tab that made a turn changes it. The document's event `stored` says that another tab has written something.
 
+import { blobOf, forgetBlobs, keepBlobs, newId } from './blob_store.js'
 import { toast } from './dom.js'
 import { dataUrl } from './image_formats.js'
-import { blobOf, forgetImages, keepImages, newId } from './image_store.js'
+import { textWithFiles } from './text_files.js'
 
-const PREFIX = 'pxd.chat.'
+const ROOT = -1
+const chatKey = chat => `pxd.chat.${chat.id}`
+const turnKey = (chat, turn) => `pxd.turn.${chat.id}.${turn.id}`
+const seen = new Map() // The JSON of each key, as this tab last read or wrote it.
 export const chats = new Map()
 
-function read(key) {
+function load(key) {
+  const [, kind, chatId, turnId] = key.match(/^pxd\.(chat|turn)\.([^.]+)\.?(.*)/) ?? []
+  const json = localStorage.getItem(key), chat = chats.get(chatId)
+  if (!kind || json === (seen.get(key) ?? null)) return
+  if (json === null) {
+    seen.delete(key)
+    return kind === 'chat' ? chats.delete(chatId) : chat?.turns.delete(turnId)
+  }
+  if (kind === 'turn' && !chat) return
   try {
-    const chat = JSON.parse(localStorage.getItem(key))
-    chats.set(chat.id, chat)
-  } catch {
-    console.warn('a conversation cannot be read', key)
+    const record = JSON.parse(json)
+    if (kind === 'turn') chat.turns.set(turnId, Object.assign(chat.turns.get(turnId) ?? {}, record))
+    else {
+      // Earlier versions kept the turns in this record, with their index as id. Those stay there.
+      const inline = (record.turns ?? []).map((turn, id) => [id, { ...turn, id, created: id }])
+      chats.set(chatId, Object.assign(chat ?? {}, record, { turns: new Map([...inline, ...chat?.turns ?? []]) }))
+    }
+    seen.set(key, json)
+  } catch (error) {
+    console.warn('a conversation cannot be read', key, error)
   }
 }
 
-Object.keys(localStorage).filter(key => key.startsWith(PREFIX)).forEach(read)
+// Sorting puts each conversation before its turns.
+function refresh(keys = [...seen.keys(), ...Object.keys(localStorage)]) {
+  new Set(keys.sort()).forEach(load)
+  document.dispatchEvent(new Event('stored'))
+}
+
+refresh()
+addEventListener('storage', ({ key }) => refresh(key ? [key] : undefined))
+// A suspended tab misses events.
+document.addEventListener('visibilitychange', () => document.hidden || refresh())
+
+// Returns whether there was room.
+function write(key, record) {
+  const json = JSON.stringify(record)
+  try {
+    localStorage.setItem(key, json)
+  } catch {
+    toast('Browser storage is full: delete some conversations, or the latest messages will be lost when you leave.')
+    return false
+  }
+  seen.set(key, json)
+  return true
+}
+
+function erase(key) {
+  localStorage.removeItem(key)
+  seen.delete(key)
+}
 
 export function begin(like) {
-  return { id: newId(), title: '', changed: Date.now(), model: like?.model ?? '', settings: { ...like?.settings }, turns: [], last: -1 }
+  return { id: newId(), title: '', changed: Date.now(), model: like?.model ?? '', settings: { ...like?.settings }, turns: new Map(), last: ROOT }
 }
 
-const imagesOf = chat => chat.turns.flatMap(turn => turn.images ?? [])
+const isInline = turn => typeof turn.id === 'number'
+export const attachmentsOf = message => [...message.images ?? [], ...message.files ?? []]
+export const allTurns = chat => [...chat.turns.values()].sort((one, other) => one.created - other.created)
 
-export function keep(chat) {
-  chat.changed = Date.now()
+// Change a conversation's own fields. It is stored from its first turn on.
+export function update(chat, changes) {
+  load(chatKey(chat))
+  Object.assign(chat, changes)
+  if (!chat.turns.size) return
   chats.set(chat.id, chat)
-  try {
-    localStorage.setItem(PREFIX + chat.id, JSON.stringify(chat))
-    keepImages(imagesOf(chat))
-  } catch {
-    toast('Browser storage is full: delete some conversations, or this one will be lost when you leave.')
+  write(chatKey(chat), { ...chat, turns: allTurns(chat).filter(isInline) })
+}
+
+// Store `turn`, after any earlier turns for which there was no room, so that the tree has no gap.
+export function keep(chat, turn) {
+  if (chats.get(chat.id) !== chat) return
+  const unsaved = path(chat, turn.parent).filter(earlier => !isInline(earlier) && !seen.has(turnKey(chat, earlier)))
+  for (const next of [...unsaved, turn]) if (!write(turnKey(chat, next), next)) return
+}
+
+// Add a turn after the turn `parent`, or at the start, and show it.
+export function add(chat, parent, fields) {
+  const turn = { ...fields, id: newId(), created: Date.now(), parent: parent?.id ?? ROOT }
+  chat.turns.set(turn.id, turn)
+  update(chat, { last: turn.id, changed: Date.now() })
+  keep(chat, turn)
+  return turn
+}
+
+// Remove `turns`, to which nothing replies, and show the turn `last` again.
+export function retract(chat, turns, last) {
+  for (const turn of turns) {
+    chat.turns.delete(turn.id)
+    erase(turnKey(chat, turn))
   }
+  update(chat, { last })
+  if (!chat.turns.size) forget(chat)
 }
 
 export function forget(chat) {
   chats.delete(chat.id)
-  localStorage.removeItem(PREFIX + chat.id)
-  forgetImages(imagesOf(chat))
+  erase(chatKey(chat))
+  for (const turn of chat.turns.values()) erase(turnKey(chat, turn))
+  forgetBlobs(allTurns(chat).flatMap(attachmentsOf))
+}
+
+export async function restore(chat) {
+  await keepBlobs(allTurns(chat).flatMap(attachmentsOf))
+  update(chat, {})
+  for (const turn of allTurns(chat)) if (!isInline(turn)) keep(chat, turn)
 }
 
 export const latest = () => [...chats.values()].sort((one, other) => other.changed - one.changed)
 
-export function path(chat, last = chat.last) {
+// The conversations that have all words of `query` in their title, their messages or the names of their attachments.
+export function search(query) {
+  const words = query.toLowerCase().match(/\S+/g)
+  if (!words) return latest()
+  return latest().filter(chat => {
+    const said = allTurns(chat).flatMap(turn => [turn.text, ...attachmentsOf(turn).map(({ name }) => name)])
+    const text = [chat.title, ...said].join('\n').toLowerCase()
+    return words.every(word => text.includes(word))
+  })
+}
+
+// The turns from the first to `last`. The conversation's own `last` is missing if storage was full.
+export function path(chat, last = chat.turns.has(chat.last) ? chat.last : allTurns(chat).at(-1)?.id) {
   const turns = []
-  for (let number = last; number >= 0; number = chat.turns[number].parent) turns.unshift(number)
+  for (let turn = chat.turns.get(last); turn; turn = chat.turns.get(turn.parent)) turns.unshift(turn)
   return turns
 }
 
-// The numbers of all versions of a turn.
-export function versions(chat, number) {
-  const { parent, role } = chat.turns[number]
-  return chat.turns.flatMap((turn, each) => turn.parent === parent && turn.role === role ? [each] : [])
-}
+export const children = (chat, id) => allTurns(chat).filter(turn => turn.parent === id)
 
 // Show this version of a turn, with what was said last after it.
-export function choose(chat, number) {
-  chat.last = number
-  for (let next = number; next >= 0; next = chat.turns.findLastIndex(turn => turn.parent === chat.last))
-    chat.last = next
-}
-
-export function add(chat, parent, turn) {
-  chat.turns.push({ ...turn, parent })
-  chat.last = chat.turns.length - 1
-  return chat.last
+export function choose(chat, turn) {
+  const next = children(chat, turn.id).at(-1)
+  if (next) choose(chat, next)
+  else update(chat, { last: turn.id })
 }
 
 async function imageAsMarkdown(image) {
@@ -77,9 +160,9 @@ async function imageAsMarkdown(image) {
 }
 
 export async function asMarkdown(chat) {
-  const said = path(chat).map(number => chat.turns[number]).map(async turn => {
+  const said = path(chat).map(async turn => {
     const images = await Promise.all((turn.images ?? []).map(imageAsMarkdown))
-    return `## ${turn.role === 'user' ? 'You' : turn.model || 'Assistant'}\n\n${images.join('')}${turn.text}\n`
+    return `## ${turn.role === 'user' ? 'You' : turn.model || 'Assistant'}\n\n${images.join('')}${await textWithFiles(turn)}\n`
   })
   return [`# ${chat.title}\n`, ...await Promise.all(said)].join('\n')
 }

@@ -30,7 +30,7 @@ WRITE = (
     *("/api/copy", "/api/create", "/api/delete"),
     *("/v1/embeddings", "/api/embed", "/api/embeddings", "/api/chat", "/api/generate"),
     *("/v1/rerank", "/v1/reranking", "/v2/rerank"),
-    *("/api/show", "/api/pull", "/page/markdown", "/page/agents", "/cluster/stop"),
+    *("/api/show", "/api/pull", "/page/markdown", "/page/pdf", "/page/agents", "/cluster/stop"),
 )
 
 

@@ -1,0 +1,103 @@
+"""Extracts the text of one PDF in a sandbox: `python -m pxd.web.pdf_worker FD`."""
+
+import io
+import logging
+import os
+import signal
+import socket
+import sys
+import zlib
+
+import msgspec
+from pypdf import PageObject, PdfReader
+from pypdf.errors import FileNotDecryptedError, LimitReachedError
+from pypdf.generic import StreamObject
+
+from pxd.machine.process.sandbox import confine
+from pxd.machine.process.worker_socket import FrameSocket, exit_with_parent, limit_cpu_time
+from pxd.web.pdf_process import FRAME_LIMITS, MAX_TEXT_BYTES, TOO_COMPLEX, PdfError, PdfText
+
+NICE = 10
+DAMAGED = "The file is damaged, or is not a PDF.\nDownload or export the PDF again."
+ENCRYPTED = "The PDF is encrypted with a password.\nAttach a copy that has no password."
+SCANNED = (
+    "The PDF has no text, so it is probably a scan.\n"
+    "Run text recognition (OCR) on the PDF first.\n"
+    "Or attach its pages as images, if the model supports images."
+)
+TOO_LONG = (
+    f"The PDF has more than {MAX_TEXT_BYTES >> 10} KiB of text.\n"
+    "Attach only the pages that you need."
+)
+
+
+def extract_text(pdf: bytes) -> PdfText:
+    """Return the text of all pages. Raises `PdfError`."""
+    try:
+        return _read_pages(PdfReader(io.BytesIO(pdf)))
+    except PdfError:
+        raise
+    except FileNotDecryptedError as error:
+        raise PdfError(ENCRYPTED) from error
+    except (LimitReachedError, MemoryError, RecursionError) as error:
+        raise PdfError(TOO_COMPLEX) from error
+    except Exception as error:  # pypdf raises all kinds of exceptions for malformed files.
+        raise PdfError(DAMAGED) from error
+
+
+def _read_pages(reader: PdfReader) -> PdfText:
+    sections = bytearray()
+    num_without_text = 0
+    for number, page in enumerate(reader.pages, 1):
+        text = page.extract_text().strip()
+        _verify_checksums(page)
+        if not text:
+            num_without_text += 1
+        # A broken font can yield lone surrogates.
+        sections += f"[Page {number}]\n{text or '(no text)'}\n\n".encode(errors="replace")
+        if len(sections) > MAX_TEXT_BYTES:
+            raise PdfError(TOO_LONG)
+    num_pages = len(reader.pages)
+    # pypdf skips the pages that it cannot find.
+    if num_pages < reader.root_object["/Pages"].get_object()["/Count"]:  # type: ignore[index]
+        raise PdfError(DAMAGED)
+    if num_without_text == num_pages:
+        raise PdfError(SCANNED)
+    return PdfText(sections.decode(), num_pages, num_without_text)
+
+
+def _verify_checksums(page: PageObject) -> None:
+    """Raise if a page's content is missing or corrupt. pypdf would return what it can salvage."""
+    if "/Contents" not in page:
+        return
+    contents = page["/Contents"]
+    for reference in contents if isinstance(contents, list) else [contents]:
+        stream = reference.get_object()
+        if not isinstance(stream, StreamObject):
+            raise PdfError(DAMAGED)
+        # The base class returns the bytes without decoding them.
+        compressed = StreamObject.get_data(stream)
+        if compressed and stream.get("/Filter") in ("/FlateDecode", ["/FlateDecode"]):
+            zlib.decompress(compressed)
+
+
+def main(descriptor: int) -> None:
+    # Ctrl-C reaches the whole terminal group, but only the daemon decides what to do.
+    signal.signal(signal.SIGINT, signal.SIG_IGN)
+    # pypdf's warnings quote the file, which must stay out of the log.
+    logging.disable()
+    os.nice(NICE)
+    confine(read=())
+    connection = socket.socket(fileno=descriptor)
+    exit_with_parent(connection)
+    frames = FrameSocket(connection, msgspec.msgpack.Decoder(tuple[bytes, int]), FRAME_LIMITS)
+    (pdf, cpu_limit_s), _ = frames.receive()
+    limit_cpu_time(cpu_limit_s)
+    try:
+        frames.send(extract_text(pdf))
+    except PdfError as error:
+        frames.send(str(error))
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]))
