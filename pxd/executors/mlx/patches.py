@@ -9,7 +9,7 @@ add one of MLX or mlx-lm, also run `scripts/check mlx_full_size`.
 """
 
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from functools import cache, partial
 from importlib import import_module
 from types import SimpleNamespace
@@ -36,6 +36,10 @@ _ENCODERS = {name: "pixtral" if name == "mistral3" else name for name in VISION_
 _SET_LIMIT = Patch("resource:setrlimit")
 _ALL_SUM = Patch("mlx.core:distributed.all_sum")
 _ATTENTION = Patch("mlx.core:fast.scaled_dot_product_attention")
+_CONVOLUTION = Patch("mlx.nn:Conv1d.__call__")
+_DELTA_RULES = {
+    name: Patch(f"mlx_lm.models.{name}:gated_delta_update") for name in ("qwen3_5", "qwen3_next")
+}
 _SPLIT = Patch("mlx.core:split")
 _SPLIT_SEGMENTS = Patch("mlx.nn.layers.distributed:_split")
 _LANGUAGE_MODELS = {name: Patch(f"{_VLM}.{name}.{name}:LanguageModel") for name in VISION_PACKAGES}
@@ -96,6 +100,18 @@ def splitting_with(split: Call) -> Iterator[None]:
 def attending_with(attend: Call) -> AbstractContextManager[None]:
     """Within the block, compute attention with ``attend(original, *args)``, to bound its memory."""
     return _ATTENTION.applied(partial(attend, _ATTENTION.current()))
+
+
+@contextmanager
+def wrapping_delta_nets(convolve: Call, update: Call) -> Iterator[None]:
+    """Within the block, Qwen's recurrent layers call ``convolve(original, layer, inputs)`` and then
+    ``update(original, *args)``. mlx-lm keeps nothing from which to roll them back."""
+    original = _CONVOLUTION.current()
+    with ExitStack() as stack:
+        stack.enter_context(_CONVOLUTION.applied(lambda *args: convolve(original, *args)))
+        for patch in _DELTA_RULES.values():
+            stack.enter_context(patch.applied(partial(update, patch.current())))
+        yield
 
 
 def postpone_vlm() -> None:

@@ -99,12 +99,20 @@ class MlxRunner:
             takes_images=images is not None,
             encode_image=encoder.encode if encoder is not None else None,
             mtp_head=mtp_head,
+            keep_draft_states=self._keep_draft_states,
             pair_bytes=estimate_pair_bytes(stage, dtype),
         )
         self.batch_decodes = batch_decodes
         self._weight_bytes = _count_loaded_bytes(stage)
         self._num_steps = 0
         self._scratch_bytes = scratch_bytes
+        self._draft_batch: ForwardBatch | None = None  # the latest whose states are to be kept
+
+    def _keep_draft_states(self, batch: ForwardBatch, count: int) -> bool:
+        # Other rows would need the working memory that the kept inputs take.
+        can_keep = len(batch.rows) == 1 and count <= self.kv_cache.spec.capabilities.snapshots
+        self._draft_batch = batch if can_keep else None
+        return can_keep
 
     def input_width(self, dtype: DType) -> int:
         return self.stage.input_width(mlx_dtype(dtype))
@@ -217,7 +225,11 @@ class MlxRunner:
         """Build the pass of a single chunk, on its request's own caches."""
         caches = self.kv_cache.unbatch_request(chunk.request)
         before_pass(caches)
-        with self._install_image_hooks(batch, [chunk]):
+        keeps_states = batch is self._draft_batch and not chunk.is_prefill
+        with (
+            self._install_image_hooks(batch, [chunk]),
+            self.kv_cache.record_draft_states(chunk.request) if keeps_states else nullcontext(),
+        ):
             output, final_hidden = self._forward_chunk(inputs, chunk, caches, batch)
         compact_state(caches)
         return _PassGraph([chunk], caches, output, final_hidden)

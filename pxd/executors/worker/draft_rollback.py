@@ -4,7 +4,7 @@ KV can simply be truncated, but every token overwrites such state. There are two
 
 1. Snapshot the state before the step. If drafts are rejected, restore the snapshot and replay the
    accepted tokens.
-2. Some backends (llama.cpp) can keep the state after each draft token, and then truncate it like
+2. llama.cpp and MLX can often return to the state after each draft token, and then truncate it like
    KV. That saves the replay, but those states last only until the backend's next operation.
 """
 

@@ -6,6 +6,7 @@ the table of running requests, and delegates the work on arrays:
 - `request_caches.py` merges requests that decode together into a padded batch.
 - `prefix_cache.py` retains the KV of finished requests, and copies it on a prefix hit.
 - `state.py` and `serialization.py` save and restore recurrent state and offloaded blocks.
+- `draft_states.py` undoes rejected draft tokens in that state.
 
 The scheduler counts only blocks. So this class maintains the following invariant, in tokens:
 
@@ -19,12 +20,13 @@ The members of a batch share arrays. So `unbatch` a request before changing its 
 
 import math
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 import mlx.core as mx
 
 from pxd.executors.mlx.cache import serialization, state
+from pxd.executors.mlx.cache.draft_states import DraftStates
 from pxd.executors.mlx.cache.prefix_cache import PrefixCache
 from pxd.executors.mlx.cache.request_caches import (
     DecodeBatch,
@@ -173,7 +175,10 @@ class MlxKVCache:
         if length < entry.seq_len:
             for cache in state.get_kv_caches(unbatch(entry)):
                 cache.trim(entry.seq_len - length)
+            if entry.draft_states is not None:
+                entry.draft_states.undo(entry.seq_len - length)
             entry.seq_len = length
+        entry.draft_states = None
 
     def commit(self, request: int, _start: int, end: int) -> None:
         self._requests[request].seq_len = end
@@ -290,6 +295,12 @@ class MlxKVCache:
     def write_state(self, request: int, data: Buffer) -> None:
         entry = self._requests[request]
         serialization.load_state(unbatch(entry), self._get_layout(), data, entry.seq_len)
+
+    def record_draft_states(self, request: int) -> AbstractContextManager[None]:
+        """Let the next `truncate` roll back the state of the pass that this block builds."""
+        entry = self._requests[request]
+        entry.draft_states = DraftStates(unbatch(entry))
+        return entry.draft_states.record()
 
     def snapshot(self, request: int) -> object:
         return state.snapshot(self.unbatch_request(request))

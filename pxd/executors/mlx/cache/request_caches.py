@@ -14,6 +14,7 @@ from dataclasses import dataclass
 import mlx.core as mx
 from mlx_lm.models.cache import BatchKVCache, KVCache
 
+from pxd.executors.mlx.cache.draft_states import DraftStates
 from pxd.executors.mlx.cache.state import compact_state, flatten_caches, get_kv_caches
 from pxd.executors.mlx.stage import Caches
 from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
@@ -31,6 +32,7 @@ class RequestCaches:
     caches: Caches | None
     batch: "DecodeBatch | None" = None
     num_blocks: int = 0  # how many the scheduler has given it; its own caches never take more
+    draft_states: DraftStates | None = None  # from a pass with drafts until `truncate`
 
 
 class DecodeBatch:
@@ -234,6 +236,7 @@ def free_caches(requests: Iterable[RequestCaches]) -> None:
     batches: dict[DecodeBatch, list[RequestCaches]] = {}
     for request in requests:
         request.caches = None
+        request.draft_states = None
         if request.batch is not None:
             batches.setdefault(request.batch, []).append(request)
     for batch, to_remove in batches.items():

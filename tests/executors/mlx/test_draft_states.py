@@ -1,0 +1,56 @@
+"""Rejected draft tokens are undone without a second pass."""
+
+from pathlib import Path
+from unittest import mock
+
+import pytest
+
+from pxd.wire import MAX_DRAFT_TOKENS
+from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.support.tiny_models import make_tiny_model
+
+pytest.importorskip("mlx.core")
+pytestmark = pytest.mark.slow
+
+PROMPT = [11, 12, 13]  # shorter than a window, which the output then fills
+NUM_TOKENS = 24
+
+
+@pytest.mark.parametrize("bounds", [(0, 6), (0, 1, 2, 6)], ids=["whole", "split"])
+@pytest.mark.parametrize(
+    ("architecture", "replays"),
+    [("qwen3_5", False), ("qwen3_next", False), ("gpt_oss", False), ("mamba2", True)],
+)
+def test_a_stage_replays_drafts_only_if_it_reports_no_snapshots(
+    tmp_path: Path, architecture: str, replays: bool, bounds: tuple[int, ...]
+) -> None:
+    model = make_tiny_model(architecture, tmp_path / "model", dtype="float32")
+    pipeline = ScheduledPipeline.load(model, bounds, ["mlx"])
+    runners = [engine.runner for engine in pipeline.engines]
+    snapshots = min(runner.kv_cache.spec.capabilities.snapshots for runner in runners)
+    assert snapshots == (0 if replays else MAX_DRAFT_TOKENS)
+    pipeline.start()
+    [plain] = pipeline.run([PROMPT], NUM_TOKENS)
+
+    for num_drafts in (2, 7):
+        pipeline.start(lambda: Guesser(PROMPT + plain.tokens))
+        with mock.patch.object(runners[-1], "forward", wraps=runners[-1].forward) as forward:
+            [drafted] = pipeline.run([PROMPT], NUM_TOKENS, drafts=num_drafts)
+        assert drafted.tokens == plain.tokens
+        assert drafted.logprobs == pytest.approx(plain.logprobs, abs=1e-4)
+        rows = [row for step in pipeline.steps for row in step.rows]
+        assert sum(row.count for row in rows) > len(PROMPT) + NUM_TOKENS, "none was rejected"
+        assert (forward.call_count > len(rows)) == replays
+
+
+@pytest.mark.parametrize("architecture", ["qwen3_5", "gpt_oss"])
+def test_a_health_check_between_steps_loses_no_accepted_draft(
+    tmp_path: Path, architecture: str
+) -> None:
+    model = make_tiny_model(architecture, tmp_path / "model", dtype="float32")
+    pipeline = ScheduledPipeline.load(model, (0, 6), ["mlx"])
+    pipeline.start()
+    [plain] = pipeline.run([PROMPT], NUM_TOKENS)
+    pipeline.start(lambda: Guesser(PROMPT + plain.tokens))
+    [drafted] = pipeline.run([PROMPT], NUM_TOKENS, drafts=4, after_step=pipeline.engines[0].probe)
+    assert drafted.logprobs == pytest.approx(plain.logprobs, abs=1e-4)
