@@ -225,12 +225,24 @@ def noise_key(seed: int, position: int) -> int:
 
 def gumbel_noise(seed: int, position: int, vocab_size: int) -> Floats:
     """Return standard Gumbel noise for each token id, float64 ``(vocab,)``."""
+    return bits_to_gumbel(noise_bits(seed, position, vocab_size))
+
+
+def noise_bits(seed: int, position: int, vocab_size: int) -> NDArray[np.uint32]:
+    """Hash each token id. The device and host samplers must get the same bits."""
     first, second, third = HASH_MULTIPLIERS
-    key = noise_key(seed, position) % (1 << 32)
-    # Hash each token id with the key. The device and host samplers must get the same bits.
-    bits: NDArray[Any] = np.arange(vocab_size, dtype=np.uint32) * first + key
-    bits = (bits ^ (bits >> 16)) * second
-    bits = (bits ^ (bits >> 13)) * third
+    bits: NDArray[Any] = np.arange(vocab_size, dtype=np.uint32)
+    bits *= first
+    bits += noise_key(seed, position) % (1 << 32)
+    bits ^= bits >> 16
+    bits *= second
+    bits ^= bits >> 13
+    bits *= third
+    return bits
+
+
+def bits_to_gumbel(bits: NDArray[np.uint32]) -> Floats:
+    """Turn `noise_bits` into noise, which is about -log(bits / 2**32) at most."""
     uniform = ((bits >> 1) + 0.5) * UNIFORM_SCALE
     # Unlikely tokens win by large noise. It comes from values near 0, where floats are dense.
     noise: Floats = -np.log(-np.log1p(-uniform))

@@ -1,4 +1,4 @@
-"""Samples from logits on the host, when top-k or top-p leaves only a few candidates.
+"""Samples from logits on the host, when only a few candidates can win.
 
 A GPU idles meanwhile. For a few dozen tokens, plain Python is several times faster than the hundred
 array operations of `pxd.executors.sampling.sampler`. `pxd.scheduler.sampling` defines the result.
@@ -12,7 +12,14 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.executors.sampling.numpy_ops import top_k_candidates
-from pxd.scheduler.sampling import HASH_MULTIPLIERS, UNIFORM_SCALE, SamplingState, noise_key
+from pxd.scheduler.sampling import (
+    HASH_MULTIPLIERS,
+    UNIFORM_SCALE,
+    SamplingState,
+    bits_to_gumbel,
+    noise_bits,
+    noise_key,
+)
 
 MAX_CANDIDATES = 256
 NUCLEUS_CANDIDATES = 128
@@ -29,6 +36,8 @@ def try_sample_on_host(
     uses the general sampler.
     """
     params = state.params
+    if not state.top_k and params.top_p >= 1 and not params.min_p:
+        return _sample_unfiltered(logits, state, position)
     only_top_p = params.top_p < 1 and not params.min_p and not state.top_k
     if not (only_top_p or 0 < state.top_k <= MAX_CANDIDATES):
         return None
@@ -52,6 +61,26 @@ def try_sample_on_host(
     # The Gumbel-max trick: the argmax of score plus noise is a sample of the softmax.
     key = noise_key(params.seed, position)
     return max(scores, key=lambda token: scores[token] + _gumbel_noise(token, key), default=None)
+
+
+def _sample_unfiltered(
+    logits: NDArray[np.float32], state: SamplingState, position: int
+) -> int | None:
+    """Sample from all tokens, but compute noise only for the likeliest and the luckiest."""
+    likeliest = top_k_candidates(logits, NUCLEUS_CANDIDATES)
+    values = logits[likeliest].astype(np.float64)
+    if not values.size or not np.isfinite(values).all():
+        return None
+    temperature = state.params.temperature
+    bits = noise_bits(state.params.seed, position, len(logits))
+    # Any other token needs this much noise to win, which only small bits give.
+    lead = ((values - values.min()) / temperature + bits_to_gumbel(bits[likeliest])).max()
+    max_bits = math.ceil(2**33 * math.exp(-lead))  # twice the bound, to be safe from rounding
+    can_win = bits <= min(max_bits, _UINT32)
+    can_win[likeliest] = True
+    [tokens] = can_win.nonzero()
+    scores = (logits[tokens].astype(np.float64) - values.max()) / temperature
+    return int(tokens[np.argmax(scores + bits_to_gumbel(bits[tokens]))])
 
 
 def _score_top_k(

@@ -80,6 +80,16 @@ def test_the_usual_settings_need_only_a_few_candidates(
         assert largest.tolist() == np.sort(logits)[::-1][:84].tolist()
 
 
+@pytest.mark.parametrize("temperature", [0.01, 1.0, 5.0])
+def test_without_filters_the_host_finds_winners_among_unlikely_tokens(temperature: float) -> None:
+    logits = np.random.default_rng(0).normal(0, 2, 10_007).round(1).astype(np.float32)
+    logits[::7] = -np.inf
+    state = SamplingState(SamplingParams(temperature=temperature), len(logits))
+    for position in range(100):
+        expected = reference.sample(logits, state, position)
+        assert try_sample_on_host(logits, state, position) == expected
+
+
 def test_tokens_are_on_the_device_before_the_only_wait(ops: ArrayOps) -> None:
     mixed = [
         SamplingParams(temperature=0.6, top_k=20, top_p=0.8),
