@@ -13,7 +13,7 @@ import trio
 from msgspec.structs import replace
 
 from pxd.cluster.model_entry import ModelEntry, Phase
-from pxd.cluster.plans import ModelPlan
+from pxd.cluster.plans import ModelPlan, StagePlan
 from pxd.cluster.records import MAX_DOWNLOADS, HubDownload, LoadStep
 from pxd.cluster.replicated import PRE_JOIN_STAMP
 from pxd.models import DEMO_DIRECTORY
@@ -157,9 +157,10 @@ class Store:
         return await in_thread(ModelConfig.read, await self.metadata(name, revision, use_hub=False))
 
     def open_stage(
-        self, model: ModelPlan, start: int, end: int, progress: Progress, *, reread: bool
+        self, model: ModelPlan, stage: StagePlan, progress: Progress, *, reread: bool
     ) -> AbstractAsyncContextManager[StageFiles]:
-        return self.open(want_layers(model, start, end), progress, reread=reread)
+        want = want_layers(model, stage.start, stage.end, draft=stage.layout.draft_bytes > 0)
+        return self.open(want, progress, reread=reread)
 
     @asynccontextmanager
     async def open(

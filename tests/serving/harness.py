@@ -245,7 +245,7 @@ class FakeModels:
 
     @contextlib.asynccontextmanager
     async def open_stage(
-        self, model: ModelPlan, start: int, end: int, progress: object, *, reread: bool
+        self, model: ModelPlan, stage: object, progress: object, *, reread: bool
     ) -> AsyncIterator[StageFiles]:
         yield StageFiles(await self.fetch_layers(model.name, model.spec.revision, progress))
 

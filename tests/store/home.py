@@ -24,6 +24,7 @@ from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import ModelDemand, ModelOnDisk, NodeRecord
 from pxd.models.shards import read_tensor_spans
+from pxd.planning.model import Layout
 from pxd.serving.model_manager.helper_processes import HelperProcesses
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.operations.remove_model import ModelRemover
@@ -182,7 +183,7 @@ class Machine:
         """Wait for the files of this machine's stage."""
         model = self.cluster.get_model_plan(name)
         [stage] = [stage for stage in model.pipelines[0].stages if stage.node == self.name]
-        opened = self.store.open_stage(model, stage.start, stage.end, lambda *_: None, reread=False)
+        opened = self.store.open_stage(model, stage, lambda *_: None, reread=False)
         with trio.fail_after(300):
             async with opened as files:
                 return files.directory
@@ -202,6 +203,7 @@ class Home:
         """That of the machines at home."""
         self.planned: dict[str, ModelPlan] = {}
         self.on_demand = False
+        self.layout = Layout(draft_bytes=1)
         self.tamper: Callable[[str, bytes], bytes] = lambda _sender, data: data
         self.num_crashes = 0
         self._num_uploads = 0
@@ -218,7 +220,7 @@ class Home:
                 name: ModelPlan(
                     name=name,
                     spec=spec(LAYERS, revision=table.revision_of(name)),
-                    pipelines=(PipelinePlan(name, _stages(placement)),),
+                    pipelines=(PipelinePlan(name, _stages(placement, self.layout)),),
                     on_demand=self.on_demand,
                 )
                 for name, placement in self.placements.items()
@@ -288,8 +290,8 @@ class Home:
         return self.machines[path.relative_to(self.root).parts[0]]
 
 
-def _stages(placement: dict[str, tuple[int, int]]) -> tuple[StagePlan, ...]:
-    return tuple(StagePlan(node, *layers, 0) for node, layers in placement.items())
+def _stages(placement: dict[str, tuple[int, int]], layout: Layout) -> tuple[StagePlan, ...]:
+    return tuple(StagePlan(node, *layers, layout=layout) for node, layers in placement.items())
 
 
 def intact_layers(directory: Path, original: Path) -> set[int]:

@@ -11,11 +11,12 @@ from pxd.cluster.model_entry import Phase
 from pxd.models.catalog import find_draft_file
 from pxd.models.describe import describe_files
 from pxd.models.gguf.directory import DRAFT_FILE
+from pxd.planning.model import Layout
 from tests.models import fake_hub
 from tests.models.gguf_files import write_gguf
 from tests.store.home import Home, Machine
 
-REPOSITORY = "unsloth/gemma-4-26B-A4B-it-GGUF"
+REPOSITORY = "unsloth/Qwen3.8-Flash-Next-GGUF"
 FILE_BYTES = 8 << 20
 
 
@@ -74,6 +75,20 @@ async def test_a_failed_download_of_a_draft_file_is_left_to_the_next_pull(
     # Only a pull on the machine with the wrong bytes has those fetched again at once.
     await (home.anna if fault == "404" else home.ben).pull(name)
     await trio.sleep(60)
+    assert not await load_holes(home.ben, name)
+
+
+async def test_a_stage_fetches_the_draft_file_only_once_it_has_memory_for_it(
+    clock: MockClock, home: Home
+) -> None:
+    publish_model(home)
+    publish_draft_file(home)
+    name = await home.anna.manager.choose(REPOSITORY, [])
+    home.layout = Layout()
+    await load_holes(home.ben, name)
+    await trio.sleep(60)
+    assert await load_holes(home.ben, name) == {DRAFT_FILE}
+    home.layout = Layout(draft_bytes=FILE_BYTES)
     assert not await load_holes(home.ben, name)
 
 

@@ -9,6 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.model_choice import ChoiceError
+from pxd.cluster.plans import StagePlan
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.stamps import FileStamp
@@ -251,12 +252,16 @@ async def test_a_stage_notices_only_writes_that_change_its_bytes(
     [file] = original.glob("*.safetensors")
     name = await home.pin(HALVES, original)
     model = home.planned[name]
-    async with home.ben.store.open_stage(model, 2, 4, print, reread=False) as files:
+    async with home.ben.store.open_stage(
+        model, StagePlan("ben", 2, 4), print, reread=False
+    ) as files:
         await home.ben.pull(name)
         assert not files.have_changed(is_loaded=True)
         flip(files.directory / file.name, IN_LAST_LAYER, secretly=True)
         assert files.have_changed(is_loaded=True)
-    async with home.anna.store.open_stage(model, 0, 2, print, reread=False) as files:
+    async with home.anna.store.open_stage(
+        model, StagePlan("anna", 0, 2), print, reread=False
+    ) as files:
         file.chmod(0o600)
         assert not files.have_changed(is_loaded=True)
         flip(file, LAYER_BYTES, secretly=True)

@@ -66,7 +66,7 @@ def test_a_short_name_may_lack_its_only_size_or_have_a_quantization() -> None:
 def test_the_next_pull_adds_the_catalogs_draft_file_unless_it_is_damaged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    name = "unsloth/gemma-4-26B-A4B-it-GGUF"
+    name = "unsloth/Qwen3.8-Flash-Next-GGUF"
     draft_repository, _, path = find_draft_file(name).partition(":")
     write_gguf(tmp_path / "model/M-Q8_0.gguf")
     draft_file = write_gguf(tmp_path / "draft" / path, architecture="dflash")

@@ -132,10 +132,12 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     drafter = DraftModel(path, options, spec.start)
     draft_cost = None
     if is_last and not mtp_head_bytes:
-        if DRAFT_FILE in files.incomplete_tensors:
+        if DRAFT_FILE not in files.incomplete_tensors:
+            draft_cost = drafter.measure(simulated, layer_sizes)
+        elif spec.layout.draft_bytes:
             record_fast_path("mtp", "its draft file is missing or damaged; pull and load it again")
         else:
-            draft_cost = drafter.measure(simulated, layer_sizes)
+            record_fast_path("mtp", "it was loaded without its draft file, and without room for it")
 
     source = sorted(path.glob(WEIGHTS)) if stage is header else stage
     host_layers = spec.host_layers + 1 if has_mtp_on_host else spec.host_layers

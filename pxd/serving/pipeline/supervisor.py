@@ -305,7 +305,7 @@ class Supervisor:
 
         stage = self.assignment.stage
         async with self._host.models.open_stage(
-            self.assignment.model, stage.start, stage.end, progress, reread=self._may_be_corrupt
+            self.assignment.model, stage, progress, reread=self._may_be_corrupt
         ) as weights:
             await self._host.before_load()
             self._report_progress("load", FETCH_SHARE)

@@ -16,7 +16,7 @@ from pxd.cluster.partial_copies import copies_of, is_complete
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import NodeRecord
 from pxd.store.core.chunks import mask_of, runs_of, scale_ranges
-from pxd.store.core.wants import stage_ranges
+from pxd.store.core.wants import stages_on
 from pxd.wire import MAX_REASON
 
 
@@ -106,7 +106,8 @@ def assign_shares(
     all_layers = mask_of(range(num_layers))
     masks = {}
     for record in records:
-        running = stage_ranges(planned, record.id) if planned else []
+        stages = stages_on(planned, record.id) if planned else []
+        running = [(stage.start, stage.end) for stage in stages]
         masks[record.id] = scale_ranges(running, old_layers, num_layers)
     if takes_all:
         masks[me] = all_layers

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.model_entry import ModelEntry, Phase
 from pxd.cluster.partial_copies import find_fallback, is_complete
-from pxd.cluster.plans import ModelPlan
+from pxd.cluster.plans import ModelPlan, StagePlan
 from pxd.cluster.records import NodeRecord
 from pxd.store.core.chunks import Chunks, runs_of, scale_ranges, union
 from pxd.store.core.manifest import Copy, Layout
@@ -44,6 +44,8 @@ class Want(NamedTuple):
     vision: bool = False
     use_hub: bool = True
     """Requests start no downloads, so a model that is loaded on demand has only the peers."""
+    draft: bool = True
+    """Whether to fetch the draft file with the last layer. What is here of it stays either way."""
 
 
 class Holdings(NamedTuple):
@@ -84,7 +86,7 @@ class Holdings(NamedTuple):
         """Return the missing chunks of a draft file that a want does without."""
         missing = self.draft_of(want.revision) - self.present
         has_failed = (want.revision, want.priority) in self.without_draft
-        return missing if has_failed else missing & self.lost
+        return missing if has_failed or not want.draft else missing & self.lost
 
     def missing(self, want: Want) -> Chunks:
         return union(self.parts_of(want)) - self.present
@@ -264,19 +266,19 @@ def _live_revisions(entry: ModelEntry) -> tuple[str, ...]:
     return (entry.current,) if entry.phase == Phase.FAILED else entry.revisions
 
 
-def want_layers(model: ModelPlan, start: int, end: int) -> Want:
+def want_layers(model: ModelPlan, start: int, end: int, *, draft: bool) -> Want:
     """Return what a stage of a planned model needs."""
     vision = not model.why_no_images
     revision = model.spec.revision
     use_hub = not model.on_demand
-    return Want(Priority.STAGE, model.name, revision, "layers", start, end, vision, use_hub)
+    return Want(Priority.STAGE, model.name, revision, "layers", start, end, vision, use_hub, draft)
 
 
-def stage_ranges(model: ModelPlan, node: str) -> list[tuple[int, int]]:
-    """Return the layers [start, end) that a plan has a node load."""
+def stages_on(model: ModelPlan, node: str) -> list[StagePlan]:
+    """Return the stages that a plan has a node load."""
     stages = [stage for pipeline in model.all_pipelines for stage in pipeline.stages]
     return [
-        (stage.start, stage.end)
+        stage
         for stage in (*stages, *model.spares)
         if any(rank.node == node for rank in stage.ranks)
     ]
@@ -289,12 +291,12 @@ def _planned_wants(situation: Situation) -> Iterator[Want]:
         # Any node may take requests, and needs the tokenizer for that.
         want = Want(Priority.METADATA, model.name, model.spec.revision, "metadata")
         yield want._replace(part="manifest") if model.on_demand else want
-        for start, end in stage_ranges(model, situation.me):
-            yield want_layers(model, start, end)
+        for stage in stages_on(model, situation.me):
+            yield want_layers(model, stage.start, stage.end, draft=stage.layout.draft_bytes > 0)
         for standby in model.standby:
             # Until the model serves, its stages need the network.
             if standby.node == situation.me and model.name in situation.serving:
-                want = want_layers(model, standby.start, standby.end)
+                want = want_layers(model, standby.start, standby.end, draft=True)
                 yield want._replace(priority=Priority.STANDBY)
 
 
