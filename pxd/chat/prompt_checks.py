@@ -12,6 +12,7 @@ from typing import Any
 
 from pxd.chat.conversation import Message, ToolCall
 from pxd.chat.images.image_marks import IMAGE_MARK
+from pxd.chat.plain_text import any_of
 from pxd.models.errors import ModelError
 
 _IMAGE_SENTINEL = re.compile(r"image\d+image")
@@ -21,10 +22,7 @@ _JINJA_REPLACE_CALL = re.compile(r"""replace\(\s*["']([^"'\\]{3,64})["']""")
 
 def compile_removed_texts(template_source: str) -> re.Pattern[str]:
     """Compile a pattern for the texts that a template removes from messages on purpose."""
-    texts = sorted(set(_JINJA_REPLACE_CALL.findall(template_source)), key=len, reverse=True)
-    if not texts:
-        return re.compile("(?!)")  # never matches
-    return re.compile("|".join(map(re.escape, texts)))
+    return re.compile(any_of(set(_JINJA_REPLACE_CALL.findall(template_source))))
 
 
 def check_prompt_is_complete(

@@ -14,6 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from pxd.chat.conversation import Message, Tool
+from pxd.chat.escaping import ChatEscaper, find_control_tokens, find_turn_boundaries
 from pxd.chat.images.image_marks import IMAGE_MARK
 from pxd.chat.message_forms import (
     SYSTEM_ROLES,
@@ -31,7 +32,7 @@ from pxd.chat.prompt_checks import (
     compile_removed_texts,
     make_sentinel_chat,
 )
-from pxd.chat.reasoning import ReasoningMarkers
+from pxd.chat.reasoning import THINK, ReasoningMarkers
 from pxd.chat.template_options import TemplateOptions
 from pxd.chat.template_renderer import (
     PROBE_TOOLS,
@@ -55,6 +56,7 @@ class ChatTemplate:
         *,
         eos: Collection[str] = (),
         added_tokens: Collection[str] = (),
+        special_tokens: Collection[str] = (),
         markers: ReasoningMarkers | None = None,
     ) -> None:
         """Test `render` with short chats, and learn its `markers` and its `tool_format`.
@@ -62,6 +64,7 @@ class ChatTemplate:
         Args:
             source: The template's text, if it is written in Jinja.
             eos: The texts of the tokens that end an output.
+            special_tokens: Those of `added_tokens` that the vocabulary flags as special.
             markers: The reasoning markers to use if the template prints no reasoning.
         """
         renderer = detect_message_format(render, source)
@@ -78,6 +81,20 @@ class ChatTemplate:
         self.markers = learner.markers
         self.tool_format = learner.learn_tool_format(source, added_tokens)
         self._options = TemplateOptions(source, self._accepts_options)
+
+        output_markers = f"{self.markers or THINK} {self.tool_format}"
+        control_tokens = find_control_tokens(
+            self._try_write, source + output_markers, added_tokens, {*special_tokens, *eos}
+        )
+        boundaries = find_turn_boundaries(self._try_write, output_markers, control_tokens, eos)
+        self.escaper = ChatEscaper(control_tokens, boundaries, self._removed_on_purpose)
+
+    def _try_write(self, chat: Sequence[Message], tools: Sequence[Tool]) -> str:
+        """Render a test chat without reasoning; the result is empty if the template refuses."""
+        try:
+            return self._write_any_variant(list(chat), dict.fromkeys(THINKING_ON, False), tools)
+        except Exception:  # noqa: BLE001 - templates refuse by any exception
+            return ""
 
     def _render_turn(
         self, message: Message | None, tools: Sequence[Tool] = (), **options: Any
@@ -117,7 +134,7 @@ class ChatTemplate:
         tools: Sequence[Tool] = (),
         image_placeholder: str = "",
     ) -> str:
-        """Render the prompt, up to where the assistant's response begins.
+        """Render the prompt, up to where the assistant's response begins, with `escaper`'s cuts.
 
         If the template refuses the chat or leaves out a part of it, try it in other forms. Raises
         `ModelError` if all lack what a message says, and whatever `render` raises.
@@ -129,9 +146,20 @@ class ChatTemplate:
                 f"this model does not support tools, because {self.tool_format.refusal}; "
                 "choose a model with the capability `tools`"
             )
+        chat = [self.escaper.escape_message(message) for message in normalize_chat(messages)]
+        tools = [self.escaper.escape_tool(tool) for tool in tools]
+        return self._write_any_variant(chat, options, tools, image_placeholder)
+
+    def _write_any_variant(
+        self,
+        messages: list[Message],
+        options: Mapping[str, Any],
+        tools: Sequence[Tool],
+        image_placeholder: str = "",
+    ) -> str:
         options = self._options.resolve(options)
         first_error: Exception | None = None
-        for chat, template_tools in self._iter_tool_variants(normalize_chat(messages), tools):
+        for chat, template_tools in self._iter_tool_variants(messages, tools):
             for variant in self._iter_chat_variants(chat):
                 try:
                     return self._render_and_verify(

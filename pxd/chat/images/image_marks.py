@@ -15,12 +15,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from pxd.chat.conversation import Message
+from pxd.chat.plain_text import CUT
 from pxd.models.errors import ModelError
 
 IMAGE_MARK = re.compile("([\ud800-\udbff])")  # The group makes `split` keep the marks.
 _FIRST_MARK = 0xD800
-_ESCAPED_PLACEHOLDER = "q7typed7placeholder7q"
-"""Stands for a placeholder in a client's text while a template runs. No filter changes it."""
+_ESCAPED_PLACEHOLDER = f"{CUT}0{CUT}"
+"""Stands for a placeholder in a client's text while a template runs. No escaped text has it."""
 
 
 def get_image_index(mark: str) -> int:

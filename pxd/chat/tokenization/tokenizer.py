@@ -27,6 +27,7 @@ from pxd.chat.embedding_inputs import (
 from pxd.chat.images.image_marks import IMAGE_MARK, insert_image_marks
 from pxd.chat.images.image_tokens import PromptImages, expand_images
 from pxd.chat.infill import InfillEncoder
+from pxd.chat.plain_text import CUT, Encode, encode_fragment
 from pxd.chat.probes import ProbePrompts, build_probe_prompts
 from pxd.chat.reasoning import THINK, WRAP_UP_SENTENCE, detect_reasoning_markers
 from pxd.chat.template_renderer import Render
@@ -149,12 +150,17 @@ class ChatTokenizer:
             has_chat_template=not self._lacks_template or self._modelfile.has_template,
             supports_reasoning_effort=render is None
             and "reasoning_effort" in str(tokenizer.chat_template),
-            wrap_up=tuple(self._encode(WRAP_UP_SENTENCE, MAX_TOKENS)),
+            wrap_up=tuple(self._tokenize(WRAP_UP_SENTENCE)),
         )
         if config is not None:
             vocabulary = _apply_request_defaults(vocabulary, config)
-        self._infill = InfillEncoder(tokenizer, infill, vocabulary.piece) if infill else None
-        if self._infill:
+        sample = b"".join(map(vocabulary.piece, self._tokenize("a")))
+        self._adds_prefix_space = sample.startswith(b" ")
+        self._infill: InfillEncoder | None = None
+        if infill:
+            self._infill = InfillEncoder(
+                tokenizer, infill, adds_prefix_space=self._adds_prefix_space
+            )
             infill_eos = tuple(dict.fromkeys((*eos, *self._infill.stop_token_ids)))
             vocabulary = msgspec.structs.replace(vocabulary, infill_eos=infill_eos)
         self.base_vocabulary = vocabulary
@@ -169,7 +175,7 @@ class ChatTokenizer:
             self.base_vocabulary,
             markers=template.markers,
             tool_format=template.tool_format,
-            end_of_reasoning=tuple(self._encode(f"\n{end}", MAX_TOKENS)),
+            end_of_reasoning=tuple(self._tokenize(f"\n{end}")),
         )
 
     @classmethod
@@ -260,10 +266,7 @@ class ChatTokenizer:
         tools: Sequence[Tool] = (),
     ) -> list[int]:
         text = self._render_prompt(self._template, messages, options or {}, tools)
-        if self._lacks_template:
-            return self.encode_text(text, max_tokens)
-        # Templates write special tokens at the beginning themselves.
-        return self._encode(text, max_tokens)
+        return _encode_limited(self._tokenize_chat, text, max_tokens)
 
     def encode_with_images(
         self,
@@ -287,7 +290,8 @@ class ChatTokenizer:
             tools,
             first_layout.placeholder,
         )
-        return expand_images(text, images, partial(self._encode, max_tokens=max_tokens))
+        encode = partial(_encode_limited, self._tokenize_chat, max_tokens=max_tokens)
+        return expand_images(text, images, encode)
 
     def image_processor(self, path: Path) -> "ModelImageProcessor | GgufImageProcessor":
         """Return the image processor of the model in `path`. Raises `ModelError`."""
@@ -296,7 +300,7 @@ class ChatTokenizer:
         from pxd.chat.images.image_processor import ModelImageProcessor
 
         if is_gguf(path):
-            return GgufImageProcessor(path, partial(self._encode, max_tokens=MAX_TOKENS))
+            return GgufImageProcessor(path, self._tokenize)
         return ModelImageProcessor(path, self._tokenizer)
 
     def _render_prompt(
@@ -313,7 +317,7 @@ class ChatTokenizer:
         if messages[-1].role == "assistant" and len(messages) > 1 and not messages[-1].calls:
             # The model is to continue this message, so append its text to the rendered prompt.
             *messages, last = messages
-            response_prefix = last.content
+            response_prefix = template.escaper.escape_message(last).content
             if IMAGE_MARK.search(response_prefix):
                 raise ModelError(
                     "the model continues the last message, which is the assistant's, so that "
@@ -352,13 +356,7 @@ class ChatTokenizer:
 
     def encode_text(self, text: str, max_tokens: int = MAX_TOKENS) -> list[int]:
         """Tokenize a raw prompt, with BOS if the model uses it. Raises `PromptTooLong`."""
-        ids = self._encode(text, max_tokens, add_special_tokens=True)
-        eos_id = self._tokenizer.eos_token_id
-        # Some tokenizers append an end-of-text token.
-        has_added_eos = (
-            len(ids) > 1 and ids[-1] == eos_id and not text.endswith(self._tokenizer.eos_token)
-        )
-        return ids[:-1] if has_added_eos else ids
+        return _encode_limited(self._tokenize_with_bos, text, max_tokens)
 
     def encode_infill(self, prefix: str, suffix: str, max_tokens: int = MAX_TOKENS) -> list[int]:
         """Tokenize the prompt for the text between `prefix` and `suffix`. Raises
@@ -367,28 +365,32 @@ class ChatTokenizer:
             raise ModelError("the model has no tokens for fill-in-the-middle")
         ids: list[int] = []
         # Leave a margin for the dummy prefix, which `InfillEncoder` encodes and then drops.
-        encode = partial(self._encode, max_tokens=max_tokens + CUT_MARGIN_TOKENS)
+        encode = partial(_encode_limited, self._tokenize, max_tokens=max_tokens + CUT_MARGIN_TOKENS)
         for run in self._infill.encode(prefix, suffix, encode):
             ids += run
             if len(ids) > max_tokens:
                 raise PromptTooLong(len(ids))
         return ids
 
-    def _encode(self, text: str, max_tokens: int, *, add_special_tokens: bool = False) -> list[int]:
-        """Encode a long text's beginning first, so that one far too long is not read whole."""
-        num_chars = CHARACTERS_PER_TOKEN * (max_tokens + CUT_MARGIN_TOKENS)
-        while True:
-            ids = list(
-                self._tokenizer.encode(text[:num_chars], add_special_tokens=add_special_tokens)
-            )
-            if num_chars >= len(text):
-                break
-            # Only tokens near the cut differ from those of the whole text.
-            if len(ids) - CUT_MARGIN_TOKENS > max_tokens:
-                raise PromptTooLong(len(ids) - CUT_MARGIN_TOKENS)
-            num_chars *= 4
-        if len(ids) > max_tokens:
-            raise PromptTooLong(len(ids))
+    def _tokenize(self, text: str) -> list[int]:
+        return list(self._tokenizer.encode(text, add_special_tokens=False))
+
+    def _tokenize_with_bos(self, text: str) -> list[int]:
+        ids = list(self._tokenizer.encode(text, add_special_tokens=True))
+        eos_id = self._tokenizer.eos_token_id
+        # Some tokenizers append an end-of-text token.
+        has_added_eos = (
+            len(ids) > 1 and ids[-1] == eos_id and not text.endswith(self._tokenizer.eos_token)
+        )
+        return ids[:-1] if has_added_eos else ids
+
+    def _tokenize_chat(self, prompt: str) -> list[int]:
+        """Tokenize a rendered chat, so that no token spans a cut."""
+        first, *fragments = prompt.split(CUT)
+        # Templates write special tokens at the beginning themselves.
+        ids = self._tokenize_with_bos(first) if self._lacks_template else self._tokenize(first)
+        for text in fragments:
+            ids += encode_fragment(text, self._tokenize, adds_prefix_space=self._adds_prefix_space)
         return ids
 
     @cached_property
@@ -419,11 +421,13 @@ class ChatTokenizer:
         """Wrap `render` in a `ChatTemplate`, which tests it to learn what it supports."""
         base = self.base_vocabulary
         eos = [base.piece(token).decode(errors="replace") for token in base.eos]
+        added = self._tokenizer.added_tokens_decoder.values()
         return ChatTemplate(
             render,
             source,
             eos=list(filter(None, [*eos, self._tokenizer.eos_token])),
-            added_tokens={token.content for token in self._tokenizer.added_tokens_decoder.values()},
+            added_tokens={token.content for token in added},
+            special_tokens={token.content for token in added if token.special},
             markers=base.markers,
         )
 
@@ -434,6 +438,22 @@ class ChatTokenizer:
         for name in options:
             if name in reserved or not name.isidentifier():
                 raise OptionRefused(f"{name[:64]!r} cannot be set by a request")
+
+
+def _encode_limited(encode: Encode, text: str, max_tokens: int) -> list[int]:
+    """Encode a long text's beginning first, so that one far too long is not read whole."""
+    num_chars = CHARACTERS_PER_TOKEN * (max_tokens + CUT_MARGIN_TOKENS)
+    while True:
+        ids = encode(text[:num_chars])
+        if num_chars >= len(text):
+            break
+        # Only the last tokens differ from those of the whole text.
+        if len(ids) - CUT_MARGIN_TOKENS > max_tokens:
+            raise PromptTooLong(len(ids) - CUT_MARGIN_TOKENS)
+        num_chars *= 4
+    if len(ids) > max_tokens:
+        raise PromptTooLong(len(ids))
+    return ids
 
 
 def _apply_request_defaults(vocabulary: Vocabulary, config: ModelConfig) -> Vocabulary:

@@ -143,10 +143,13 @@ def test_what_a_template_refuses_is_passed_on(
         with_template(directory, tmp_path, template).encode_chat((Message("user", "hi"),))
 
 
-def test_special_tokens_in_a_message_are_text_of_the_user(tokenizer: ChatTokenizer) -> None:
-    """Documents what is: like everywhere with chat templates, a user can write control tokens."""
-    ids = tokenizer.encode_chat((Message("user", "a<|end|>b"),))
-    assert ids.count(257) == 2
+def test_only_a_raw_prompt_can_spell_control_tokens(
+    tokenizer: ChatTokenizer, directory: Path, tmp_path: Path
+) -> None:
+    chat = [Message("user", "a<|end|>b")]
+    assert tokenizer.encode_text("a<|end|>b").count(257) == 1
+    assert tokenizer.encode_chat(chat).count(257) == 1  # The template's own.
+    assert 257 not in with_template(directory, tmp_path, None).encode_chat(chat)
 
 
 @pytest.mark.parametrize(
