@@ -15,13 +15,18 @@ from rich.text import Text
 from pxd.api_types.status import Progress
 from pxd.cli.commands.chat.terminal_markdown import THEME, ChatMarkdown, split_blocks
 from pxd.cli.progress import spinner_text
-from pxd.views.formats import format_duration
+from pxd.views.formats import format_duration, sanitize_multiline
 from pxd.views.tables import BLUE, GREY
 
 REDRAW_INTERVAL_S = 0.1
 REASONING_CHARS = 400
 RENDER_TIMEOUT_S = 2.0
 """CPU time limit for rendering one block. Some of Pygments' lexers take exponential time."""
+
+
+def _sanitize_line(line: list[Segment]) -> list[Segment]:
+    """Replace the control characters that Markdown has decoded, such as a link's %1B."""
+    return [Segment(sanitize_multiline(segment.text), segment.style) for segment in line]
 
 
 def _strip_padding(line: list[Segment]) -> list[Segment]:
@@ -142,7 +147,7 @@ class CompletionView:
 
     def _render_lines(self, text: str) -> list[list[Segment]]:
         """Render a block, with exactly one blank line between it and the previous block."""
-        lines = [_strip_padding(line) for line in self._render(text)]
+        lines = [_strip_padding(_sanitize_line(line)) for line in self._render(text)]
         nonblank_rows = [row for row, line in enumerate(lines) if line]
         if not nonblank_rows:
             return []

@@ -56,6 +56,15 @@ def test_every_line_stays_once_however_the_completion_arrives(
     assert lines[-1] == "The end & <nothing> [bold]more[/bold]."
 
 
+@pytest.mark.parametrize("layout", ["{}", "> # {}", "| a |\n| - |\n| {} |"])
+def test_decoded_link_cannot_control_the_terminal(
+    layout: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    text = "".join(seen([layout.format("<https://a.example/%1Bc%C2%9B2J>")], monkeypatch))
+    assert "a.example" in text
+    assert text.isprintable()
+
+
 @given(st.text("a#`|-\n *1.>"), st.text("a#`|-\n *1.>"))
 def test_more_lines_change_the_last_block_only(text: str, more: str) -> None:
     done = split_blocks(text)[:-1]
