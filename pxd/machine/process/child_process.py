@@ -33,7 +33,13 @@ READ_AHEAD_BYTES = 64 << 10
 STDERR_LINES = 20
 STDERR_LINE_CHARACTERS = 1000
 
-_SECRET_VARIABLES = ("HF_TOKEN", "HUGGING_FACE_HUB_TOKEN", "PXD_API_KEY", "PXD_JOIN")
+_SECRET_NAME = re.compile(
+    r"SECRET|PASSW|PASSPHRASE|CREDENTIAL|WEBHOOK|CONNECTION_?STRING|AUTHORIZATION|_PWD|^PXD_JOIN$"
+    r"|(TOKEN|KEYS?|(^|_)(PASS|PAT|PW|AUTH|BEARER|CREDS|JWT|DSN|COOKIES?|SESSION|HEADERS))(?![A-Z])"
+)
+_LIBRARY_OPTION = re.compile(r"(CUDA|GGML|MLX|NCCL|UCX|SGLANG|TORCH)_(?!.*(API_KEY|_TOKEN)$)")
+"""Such a name may only look like a secret's, as NCCL_IB_PKEY does."""
+_SECRET_VALUE = re.compile(r"://[^/\s]+@|PRIVATE KEY-----|[Pp]assword=")
 _STACK_DUMP = re.compile("Fatal Python error: (Aborted|Segmentation|Bus error|Illegal|Floating)")
 """The first line of what `faulthandler` prints."""
 _SIGNAL_HINTS: dict[int, str] = {
@@ -249,13 +255,20 @@ def _describe_exit_code(code: int | None) -> str:
     return f"it was killed by {name}{_SIGNAL_HINTS.get(-code, '')}"
 
 
+def _is_secret(name: str, value: str) -> bool:
+    """Guess whether a variable is a secret. A list of allowed names would break unknown drivers."""
+    if _SECRET_VALUE.search(value):
+        return True
+    return bool(_SECRET_NAME.search(name.upper())) and not _LIBRARY_OPTION.match(name)
+
+
 def worker_environment() -> dict[str, str]:
     """Return the daemon's environment without its secrets, changed to find the same pxd package and
     never use the network."""
     inherited = [path for path in os.environ.get("PYTHONPATH", "").split(os.pathsep) if path]
     python_path = [str(PACKAGE_ROOT), *inherited]
     environment = {
-        **{name: value for name, value in os.environ.items() if name not in _SECRET_VARIABLES},
+        **{name: value for name, value in os.environ.items() if not _is_secret(name, value)},
         "PYTHONPATH": os.pathsep.join(python_path),
         "HF_HUB_OFFLINE": "1",
         "HF_TOKEN_PATH": os.devnull,

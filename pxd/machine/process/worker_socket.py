@@ -16,6 +16,7 @@ import threading
 import time
 from contextlib import suppress
 from io import BufferedReader, RawIOBase
+from pathlib import Path
 from typing import Any, Generic, TypeVar
 
 import msgspec
@@ -146,6 +147,14 @@ class FrameSocket(Generic[HeaderT]):
         return data
 
 
+def disable_core_dumps() -> None:
+    """Keep a crash of this process or its children from writing conversations to disk."""
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    # Linux ignores the limit if it pipes dumps to a crash reporter, so also leave out all memory.
+    with suppress(OSError):  # macOS lacks the file, and the sandbox may deny it.
+        Path("/proc/self/coredump_filter").write_text("0")
+
+
 def limit_cpu_time(seconds: int | None) -> None:
     """Have the system end this process with SIGXCPU after `seconds` more of CPU time.
 
@@ -157,8 +166,7 @@ def limit_cpu_time(seconds: int | None) -> None:
     if seconds is not None:
         soft = math.ceil(time.process_time()) + seconds
         soft = soft if hard == resource.RLIM_INFINITY else min(soft, hard)
-    # Prevent a core dump, which would write all memory to disk.
-    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+    disable_core_dumps()  # SIGXCPU would cause one.
     resource.setrlimit(resource.RLIMIT_CPU, (soft, hard))
 
 

@@ -48,6 +48,14 @@ async def test_a_failed_load_leaves_the_worker_usable(path: str, message: str) -
             assert (await executor.load(SPEC, lambda _: None)).capabilities.kv_tokens == 77
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="reads the limits of another process")
+async def test_worker_cannot_dump_core() -> None:
+    with trio.fail_after(DEADLINE_S):
+        async with fake_executor() as executor:
+            await executor.load(SPEC, lambda _: None)
+            assert psutil.Process(executor.pid).rlimit(psutil.RLIMIT_CORE) == (0, 0)
+
+
 async def test_copies_are_reported_besides_the_replies() -> None:
     with trio.fail_after(DEADLINE_S):
         async with fake_executor() as executor:

@@ -72,9 +72,21 @@ def test_it_can_be_turned_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_workers_do_not_get_the_secrets_of_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
-    for name in ("PXD_JOIN", "PXD_API_KEY", "HF_TOKEN"):
-        monkeypatch.setenv(name, "secret")
-    assert "secret" not in worker_environment().values()
+    secrets = (
+        *("PXD_JOIN", "PXD_API_KEY", "HF_TOKEN", "AWS_ACCESS_KEY_ID", "PGPASSWORD", "MYSQL_PWD"),
+        *("GH_PAT", "npm_config__authToken", "OPENAI_APIKEY2", "SSH_AUTH_SOCK", "SGLANG_API_KEY"),
+    )
+    for name in secrets:
+        monkeypatch.setenv(name, "made-up")
+    monkeypatch.setenv("DATABASE_URL", "postgres://anna:made-up@localhost/db")
+    assert [name for name, value in worker_environment().items() if "made-up" in value] == []
+
+
+def test_workers_get_the_options_of_drivers_and_libraries(monkeypatch: pytest.MonkeyPatch) -> None:
+    names = {"LD_LIBRARY_PATH", "HSA_OVERRIDE_GFX_VERSION", "NCCL_IB_PKEY", "NEW_MAX_TOKENS", "PWD"}
+    for name in names:
+        monkeypatch.setenv(name, "1")
+    assert names <= worker_environment().keys()
 
 
 @pytest.mark.slow
