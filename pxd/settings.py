@@ -186,7 +186,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     cors: Annotated[
         str,
         Option(
-            "Allowed CORS origins, comma-separated; * stands for any text.",
+            "Allowed CORS origins, comma-separated; * is a wildcard, as in http://*.home.arpa.",
             "ORIGINS",
         ),
     ] = ""

@@ -1,6 +1,7 @@
 """Lets the origins in `--cors` use the API, and desktop apps its models. No web page has the origin
 of a desktop app."""
 
+import re
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 
@@ -11,13 +12,30 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 DESKTOP_APPS = "app://*,tauri://*,vscode-webview://*,vscode-file://*"
+_IPV4 = re.compile(r"[0-9.*]+")
 
 
 def _is_listed(origin: str, setting: str) -> bool:
-    """Whether an origin matches one of these comma-separated patterns, where * is any text."""
+    """Whether an origin matches one of these comma-separated patterns."""
+    return bool(origin) and any(_matches(origin, pattern.strip()) for pattern in setting.split(","))
+
+
+def _matches(origin: str, pattern: str) -> bool:
+    """Match with * for any text, unless that extends a host into somebody else's domain."""
     # Brackets are those of an IPv6 address.
-    patterns = setting.replace("[", "[[]").split(",")
-    return bool(origin) and any(fnmatchcase(origin, pattern.strip()) for pattern in patterns)
+    if not fnmatchcase(origin, pattern.replace("[", "[[]")):
+        return False
+    host = _parse_host(origin)
+    host_pattern = _parse_host(pattern)
+    if host_pattern == "*":
+        return True
+    if _IPV4.fullmatch(host_pattern):
+        return bool(_IPV4.fullmatch(host))
+    return not host_pattern.endswith("*") or host.count(".") == host_pattern.count(".")
+
+
+def _parse_host(origin: str) -> str:
+    return origin.rpartition("://")[2].partition(":")[0]
 
 
 class AllowOrigins:

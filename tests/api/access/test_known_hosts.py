@@ -3,6 +3,7 @@
 import httpx
 import pytest
 
+from pxd.api.access.cors import _is_listed
 from tests.api.access.key_requests import make
 from tests.api.fakes import FakeDaemon, live_server
 
@@ -42,6 +43,24 @@ def test_pages_of_other_sites() -> None:
             allowed = origin if status == 200 else None
             assert asked.headers.get("access-control-allow-origin") == allowed
             assert told.headers.get("access-control-allow-origin") == allowed
+
+
+@pytest.mark.parametrize(
+    ("pattern", "allowed", "refused"),
+    [
+        ("http://192.168.1.*", "http://192.168.1.7:3000", "http://192.168.1.evil.example"),
+        ("http://192.168.1.*:80", "http://192.168.1.7:80", "http://192.168.1.com:80"),
+        ("*://10.*", "https://10.1.2.3", "https://10.example"),
+        ("http://localhost*", "http://localhost:3000", "http://localhost.evil.example"),
+        ("http://localhost:*", "http://localhost:3000", "http://localhost.evil.example:3000"),
+        ("http://[::1]:*", "http://[::1]:3000", "http://1:3000"),
+        ("https://*.home.example", "https://a.b.home.example", "https://a.home.example.org"),
+        ("*", "https://any.example", ""),
+    ],
+)
+def test_wildcard_admits_no_foreign_domain(pattern: str, allowed: str, refused: str) -> None:
+    assert _is_listed(allowed, pattern)
+    assert not _is_listed(refused, pattern)
 
 
 def test_origins_match_patterns_and_desktop_apps_reach_only_the_models() -> None:
