@@ -309,6 +309,14 @@ def load_or_create_keyring(path: Path, ticket: Ticket | None, *, alone: bool = F
     return ring
 
 
+def has_missed_rotation(path: Path, ticket: Ticket) -> bool:
+    """Whether the ticket would replace the key at `path` with a later one of the same cluster."""
+    stored = _read_stored_keyring(path)
+    if stored is None or ticket.key in (stored.key, stored.previous):
+        return False
+    return ticket.cluster == stored.cluster and ticket.generation >= stored.generation
+
+
 def _choose_keyring(stored: Keyring, ticket: Ticket, path: Path, *, alone: bool) -> Keyring:
     """Decide between the keyring stored at `path` and the one in a ticket."""
     if ticket.key in (stored.key, stored.previous):

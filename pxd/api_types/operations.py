@@ -73,6 +73,8 @@ class KickResult(msgspec.Struct, frozen=True, kw_only=True):
     rotation: KeyRotation | None = None
     remaining_keys: tuple[str, ...] = ()
     """The names of the API keys that were made on the banned node, and still work."""
+    revoked_keys: tuple[str, ...] = ()
+    """The names of those that the ban has revoked."""
 
 
 class NewApiKey(msgspec.Struct, frozen=True, kw_only=True):

@@ -13,6 +13,7 @@ from typing import Annotated
 import msgspec
 
 from pxd.cluster import replicated
+from pxd.cluster.bans import Ban
 from pxd.wire import MAX_COUNT, Count, Identifier
 
 MAX_API_KEYS = 512
@@ -99,12 +100,13 @@ class ApiKeyTable(msgspec.Struct, frozen=True, dict=True):
         """Return a new table that also has `others`, except keys created after `max_stamp`."""
         return ApiKeyTable(replicated.merge(self.entries, others, MAX_API_KEYS, max_stamp))
 
-    def revoke_launch_keys(self, nodes: frozenset[str]) -> "ApiKeyTable":
-        """Return a new table in which the launch keys of these peer ids are revoked."""
+    def apply_bans(self, bans: Iterable[Ban]) -> "ApiKeyTable":
+        """Return a new table in which banned nodes' launch keys, or all their keys, are revoked."""
+        revokes_all = {ban.peer: ban.revokes_keys for ban in bans if ban.banned}
         return self.merge(
             msgspec.structs.replace(key, revoked=True)
             for key in self.entries
-            if key.by in nodes and key.name.startswith(LAUNCH_PREFIX)
+            if key.by in revokes_all and (revokes_all[key.by] or key.name.startswith(LAUNCH_PREFIX))
         )
 
 

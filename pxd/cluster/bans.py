@@ -27,11 +27,13 @@ class Ban(msgspec.Struct, frozen=True, array_like=True):
     banned: bool
     by: Annotated[str, msgspec.Meta(max_length=128)]
     name: Annotated[str, msgspec.Meta(max_length=64)] = ""
+    revokes_keys: bool = False
+    """Whether all API keys that were made on the peer are void, and not only its launch key."""
 
     @property
-    def precedence(self) -> tuple[int, bool, str, str]:
+    def precedence(self) -> tuple[int, bool, bool, str, str]:
         """Decides between two entries about one peer: the greater wins, so a ban wins a tie."""
-        return self.stamp, self.banned, self.by, self.name
+        return self.stamp, self.banned, self.revokes_keys, self.by, self.name
 
 
 BanList = Annotated[tuple[Ban, ...], msgspec.Meta(max_length=MAX_BANS)]
@@ -64,9 +66,13 @@ class BanTable:
     def get(self, peer: str) -> Ban | None:
         return self._bans.get(peer)
 
-    def make_entry(self, peer: str, *, banned: bool, by: str, name: str = "") -> Ban:
+    def make_entry(
+        self, peer: str, *, banned: bool, by: str, name: str = "", revokes_keys: bool = False
+    ) -> Ban:
         """Return an entry that will replace the one about `peer` when it is merged."""
-        return Ban(peer, min(self._max_stamp() + 1, MAX_COUNT), banned, by, name)
+        if banned and peer in self._bans:
+            revokes_keys |= self._bans[peer].revokes_keys
+        return Ban(peer, min(self._max_stamp() + 1, MAX_COUNT), banned, by, name, revokes_keys)
 
     def merge(self, others: Iterable[Ban], max_stamp: int = MAX_COUNT) -> "BanTable":
         """Return a new table that also has `others`.

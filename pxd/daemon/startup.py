@@ -13,6 +13,7 @@ from pxd.cluster.model_settings import SettingsTable
 from pxd.p2p.address.address_book import has_saved_peers
 from pxd.p2p.transport.noise import peer_id_of
 from pxd.serving.operations.access_files import (
+    discard_untrusted_state,
     read_api_keys,
     read_bans,
     read_model_settings,
@@ -74,6 +75,10 @@ def _load_identity(settings: Settings) -> StoredIdentity:
     files = settings.files
     ticket = identity.Ticket.parse(settings.join) if settings.join else None
     alone = not has_saved_peers(files.peers)
+    is_new_seed = not files.node_key.exists()
+    seed = identity.load_or_create_node_key(files.node_key)
+    if ticket and identity.has_missed_rotation(files.cluster_key, ticket):
+        discard_untrusted_state(files, peer_id_of(seed))
     ring = identity.load_or_create_keyring(files.cluster_key, ticket, alone=alone)
     bans = read_bans(files.bans)
     api_keys = read_api_keys(files.api_keys)
@@ -87,9 +92,7 @@ def _load_identity(settings: Settings) -> StoredIdentity:
     if ticket and alone:
         # This node is joining its first cluster, whose settings and pins must win over its own.
         model_settings = model_settings.with_pre_join_stamps()
-    # Failing to store the key is fatal. The state is not: other members know its counters.
-    is_new_seed = not files.node_key.exists()
-    seed = identity.load_or_create_node_key(files.node_key)
+    # Failing to store the keys is fatal. The state is not: other members know its counters.
     save_error = ""
     try:
         if model_settings.all_entries:

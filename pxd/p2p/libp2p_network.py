@@ -309,6 +309,11 @@ class Libp2pNetwork:
             self._host.invitation.expire()  # It would hand out the new key.
         self._admission.ring = ring
 
+    def disconnect(self, peer: str) -> None:
+        if session := self._sessions.get(peer):
+            for connection in tuple(session.connections):
+                connection.muxer.abort("the cluster key was replaced")
+
     async def set_banned(self, banned: frozenset[str]) -> None:
         """Keep exactly these peers out from now on; return when none is connected any more."""
         self._admission.banned = banned

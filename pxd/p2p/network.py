@@ -91,6 +91,9 @@ class Network(Protocol):
     def peers(self) -> frozenset[str]:
         """Return the peers with an admitted connection (they have proved the cluster key)."""
 
+    def disconnect(self, peer: str) -> None:
+        """End all connections with a peer at once, so that it must prove the cluster key again."""
+
     def learn(self, peer: str, addresses: tuple[str, ...]) -> None:
         """Remember where a peer can be found, for when a call needs a connection."""
 

@@ -178,6 +178,9 @@ class MemoryNetwork:
     def peers(self) -> frozenset[str]:
         return frozenset(self._links) - {self.peer_id}
 
+    def disconnect(self, peer: str) -> None:
+        self._hub._disconnect(self.peer_id, peer)
+
     def learn(self, peer: str, addresses: tuple[str, ...]) -> None:
         self._known[peer] = addresses
 

@@ -189,7 +189,8 @@ class KeyProof:
             mac = bytes(await stream.read(MAC_BYTES))
         except StreamClosed as error:
             raise ProofFailed("protocol", f"it aborted the key proof ({error})") from error
-        if transcript.find_matching_key([mac], keys, "listener") is None:
+        # Not `keys`: the listener may have delayed its proof until after a rotation.
+        if transcript.find_matching_key([mac], self._admission.keys(), "listener") is None:
             raise ProofFailed("wrong-key", "it does not hold this cluster's key")
         return peer_hello.instance
 

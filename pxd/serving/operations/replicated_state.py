@@ -19,7 +19,7 @@ that a banned node never gets the new key.
 import hashlib
 import logging
 import secrets
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Set
 from functools import partial
 from typing import Annotated
 
@@ -44,7 +44,15 @@ from pxd.cluster.model_settings import SettingsTable
 from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster_state.view import Cluster
-from pxd.serving.operations.access_files import write_api_keys, write_bans, write_model_settings
+from pxd.serving.operations.access_files import (
+    discard_untrusted_state,
+    read_api_keys,
+    read_bans,
+    read_model_settings,
+    write_api_keys,
+    write_bans,
+    write_model_settings,
+)
 from pxd.serving.operations.find_node import resolve_node
 from pxd.settings import DataFiles
 from pxd.wire import MAX_COUNT, Count
@@ -54,6 +62,8 @@ log = logging.getLogger(__name__)
 PUSH_TIMEOUT_S = 5.0
 PULL_RETRY_S = 1.0
 STORE_AGAIN_S = 2.0
+GRACE_POLL_S = 5.0
+"""A grace period follows the wall clock, which also runs while the machine sleeps."""
 MAX_GRACE_S = 30 * 86400.0
 # How often one member may make this node store new keys or bans by pushing them.
 CHANGES_PER_S = 0.5
@@ -124,6 +134,7 @@ class ReplicatedState:
         self._may_be_behind = trio.Event()
         """Wakes `_pull_when_behind`."""
         self._store_failed = trio.Event()
+        self._ring_changed = trio.Event()
         self._digests_at_last_pull: dict[str, tuple[str, str]] = {}
         """By peer: its digest and ours after the last complete pull from it."""
         self._rate_limits: dict[str, TokenBucket] = {}
@@ -167,7 +178,11 @@ class ReplicatedState:
         async with self._command_lock, self._state_lock:
             before = self.ring.cluster
             try:
-                await self._adopt_keyring(await trio.to_thread.run_sync(read))
+                is_rejoining = identity.has_missed_rotation(self._files.cluster_key, ticket)
+                if is_rejoining:
+                    await self._discard_untrusted_state()
+                ring = await trio.to_thread.run_sync(read)
+                await self._adopt_keyring(ring, trusts_members=not is_rejoining)
             except IdentityError as error:
                 raise AccessError("other_cluster", str(error)) from error
             except OSError as error:
@@ -176,8 +191,21 @@ class ReplicatedState:
                 # In a new cluster, its settings win over those that this node brings along.
                 await self._adopt_settings(self._cluster.model_settings.with_pre_join_stamps())
 
+    async def _discard_untrusted_state(self) -> None:
+        files = self._files
+        with trio.CancelScope(shield=True):
+            await trio.to_thread.run_sync(discard_untrusted_state, files, self._network.peer_id)
+            self.bans = read_bans(files.bans)
+            self._cluster.banned = self.bans.banned
+            self.api_keys = read_api_keys(files.api_keys)
+            self._cluster.model_settings = read_model_settings(files.model_settings)
+        self._digests_at_last_pull.clear()
+
     async def kick(self, name_or_id: str, *, rotate: bool = False) -> KickResult:
-        """Ban a node, which revokes its launch key. Raises `AccessError`."""
+        """Ban a node and revoke its launch key, or with `rotate` all API keys that were made on it.
+
+        Raises `AccessError`.
+        """
         async with self._command_lock:
             node = self._resolve(name_or_id, self._known_names())
             if node.id == self._network.peer_id:
@@ -186,18 +214,24 @@ class ReplicatedState:
             if self.bans.is_full and node.id not in self.bans.banned:
                 message = "the list of banned machines is full; `pxd kick --undo` some of them"
                 raise AccessError("full", message)
-            confirmations = await self._set_banned(node, banned=True)
+            keys_before = self._list_keys_made_on(node)
+            confirmations = await self._set_banned(node, banned=True, revokes_keys=rotate)
             key_note = ", and the key was not replaced" if rotate else ""
             self._raise_if_not_stored(f"{node.name or node.id} is banned{key_note}")
             rotation = await self._rotate_after_ban(node) if rotate else None
-        valid_keys = self.api_keys.valid_keys(self._cluster.now())
+        remaining_keys = self._list_keys_made_on(node)
         return KickResult(
             node=node,
             banned=True,
             confirmations=confirmations,
             rotation=rotation,
-            remaining_keys=tuple(key.name for key in valid_keys if key.by == node.id),
+            remaining_keys=remaining_keys,
+            revoked_keys=tuple(name for name in keys_before if name not in remaining_keys),
         )
+
+    def _list_keys_made_on(self, node: NodeRef) -> tuple[str, ...]:
+        valid_keys = self.api_keys.valid_keys(self._cluster.now())
+        return tuple(key.name for key in valid_keys if key.by == node.id)
 
     def banned(self) -> list[Ban]:
         """Return the bans in force, the latest first."""
@@ -259,6 +293,7 @@ class ReplicatedState:
         that could not be stored at first."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_stored)
+            nursery.start_soon(self._disconnect_when_grace_ends)
             await self._pull_when_behind()
 
     async def _keep_stored(self) -> None:
@@ -268,6 +303,24 @@ class ReplicatedState:
             await trio.sleep(STORE_AGAIN_S)
             async with self._state_lock:
                 await self._store()
+
+    async def _disconnect_when_grace_ends(self) -> None:
+        while True:
+            self._ring_changed = trio.Event()
+            if not self.ring.grace_remaining_s(self._cluster.now()):
+                await self._ring_changed.wait()
+                continue
+            while remaining_s := self.ring.grace_remaining_s(self._cluster.now()):
+                await trio.sleep(min(remaining_s, GRACE_POLL_S))
+            self._disconnect_all_but(self._online_members())
+
+    def _online_members(self) -> set[str]:
+        return {record.id for record in self._cluster.live_records()}
+
+    def _disconnect_all_but(self, trusted: Set[str]) -> None:
+        """End connections that may have been admitted with a key that is no longer valid."""
+        for peer in self._network.peers() - trusted:
+            self._network.disconnect(peer)
 
     async def _pull_when_behind(self) -> None:
         while True:
@@ -333,6 +386,12 @@ class ReplicatedState:
                 message = f"cannot store the new key: {error.strerror or error}; the old one stays"
                 raise AccessError("storage", message) from error
             confirmations = await self._publish()
+        # Stopped machines need the new key too, as do those that membership has long dropped.
+        asked = {node.id for node in (*confirmations.confirmed, *confirmations.unconfirmed)}
+        names = self._cluster.node_names()
+        for peer in names.keys() - asked - self._cluster.dismissed - {self._network.peer_id}:
+            confirmations.unconfirmed.append(NodeRef(id=peer, name=names[peer]))
+        confirmations.unconfirmed.sort(key=NodeRef.by_name)
         return KeyRotation(
             generation=ring.generation,
             grace=grace,
@@ -340,8 +399,16 @@ class ReplicatedState:
             superseded=superseded,
         )
 
-    async def _set_banned(self, node: NodeRef, *, banned: bool) -> Confirmations:
-        ban = self.bans.make_entry(node.id, banned=banned, by=self._network.peer_id, name=node.name)
+    async def _set_banned(
+        self, node: NodeRef, *, banned: bool, revokes_keys: bool = False
+    ) -> Confirmations:
+        ban = self.bans.make_entry(
+            node.id,
+            banned=banned,
+            by=self._network.peer_id,
+            name=node.name,
+            revokes_keys=revokes_keys,
+        )
         async with self._state_lock:
             if not banned:
                 merged = self.bans.merge((ban,), MAX_COUNT)
@@ -380,7 +447,7 @@ class ReplicatedState:
 
     async def _serve_push(self, peer: str, state: AccessState) -> str:
         """Merge a pushed state, and return our digest. Only real changes use up the rate limit."""
-        self._refuse_if_banned(peer)
+        self._refuse_unless_member(peer)
         now = trio.current_time()
         old_digest = self.digest
         rate_limit = self._get_rate_limit(peer)
@@ -398,7 +465,7 @@ class ReplicatedState:
         return self.digest
 
     async def _serve_pull(self, peer: str, _request: None) -> AccessState:
-        self._refuse_if_banned(peer)
+        self._refuse_unless_member(peer)
         return self._state()
 
     def _get_rate_limit(self, peer: str) -> TokenBucket:
@@ -406,10 +473,12 @@ class ReplicatedState:
             del self._rate_limits[gone]
         return self._rate_limits.setdefault(peer, TokenBucket(CHANGES_PER_S, CHANGES_BURST))
 
-    def _refuse_if_banned(self, peer: str) -> None:
-        """Refuse calls that a peer sent before it was banned."""
+    def _refuse_unless_member(self, peer: str) -> None:
+        """Refuse a peer that is banned by now, or that the status does not show as online."""
         if peer in self.bans.banned:
             raise CallFailed("banned", "this machine was kicked out of the cluster")
+        if peer not in self._online_members():
+            raise CallFailed("unknown", "this machine has not announced itself yet")
 
     def _state(self) -> AccessState:
         ring = self.ring
@@ -431,6 +500,7 @@ class ReplicatedState:
         Returns False if some entries are too far ahead of our clock, and must be pulled again.
         """
         max_stamp = self._cluster.max_stamp
+        ring_before = self.ring
         ring = Keyring(
             key=state.key,
             generation=state.generation,
@@ -439,9 +509,11 @@ class ReplicatedState:
             previous_until=self._cluster.now() + state.grace,
         )
         async with self._state_lock:
+            if self.ring != ring_before and ring.key != self.ring.key:
+                raise CallFailed("old-key", "the cluster key was replaced meanwhile")
             await self._merge_bans_and_api_keys(state.bans, state.api_keys, peer, max_stamp)
             # The sender may be banned by now. Then take neither its settings nor its key.
-            self._refuse_if_banned(peer)
+            self._refuse_unless_member(peer)
             settings = self._cluster.model_settings
             await self._adopt_settings(settings.merge(state.model_settings, max_stamp))
             if ring.generation <= max_stamp and self.ring.is_superseded_by(ring):
@@ -461,7 +533,8 @@ class ReplicatedState:
         merged_bans = self.bans.merge(bans, max_stamp)
         merged_keys = self.api_keys.merge(api_keys, max_stamp)
         # Not in `kick`: the member that kicks may not have heard of the key yet.
-        merged_keys = merged_keys.revoke_launch_keys(merged_bans.banned - {self._network.peer_id})
+        bans_of_others = (ban for ban in merged_bans.entries if ban.peer != self._network.peer_id)
+        merged_keys = merged_keys.apply_bans(bans_of_others)
         if merged_bans != self.bans or merged_keys != self.api_keys:
             # The digest that this node shows must match what is in force.
             with trio.CancelScope(shield=True):
@@ -522,10 +595,14 @@ class ReplicatedState:
         if self._network.peer_id in banned - before:
             log.warning("this machine was kicked out of the cluster")
 
-    async def _adopt_keyring(self, ring: Keyring) -> None:
+    async def _adopt_keyring(self, ring: Keyring, *, trusts_members: bool = True) -> None:
+        """Store and use `ring`. A node that has missed a rotation cannot know who was kicked."""
         write = partial(identity.write_keyring, self._files.cluster_key, ring)
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(write)
+            if ring != self.ring:
+                self._disconnect_all_but(self._online_members() if trusts_members else set())
+                self._ring_changed.set()
             self.ring = ring
             await self._enforce(self.ring, self.bans.banned)
 

@@ -620,3 +620,70 @@ async def test_kick_revokes_launch_key_and_lists_other_keys(
         assert stored.find(launch_key, house.now) is None
         assert stored.find(own_key, house.now)
         assert stored.find(guest.key, house.now)
+
+
+async def test_kick_with_rotation_revokes_all_keys_even_late_ones(
+    house: House, clock: MockClock
+) -> None:
+    known = await house.api_keys["c"].create("laura", None, (), 0)
+    house.hub.cut("a")
+    house.states["b"] = "left"
+    result = await house.controls["a"].kick("carl", rotate=True)
+    assert (result.revoked_keys, result.remaining_keys) == (("laura",), ())
+    assert result.rotation
+    assert result.rotation.confirmations.unconfirmed == refs("b")
+    await house.controls["a"].kick("carl")  # This must not weaken the ban.
+
+    house.states.clear()
+    late = await house.api_keys["c"].create("phone", None, (), 0)
+    assert house.api_keys["b"].find(late.key)
+    house.hub.heal("a", "b")
+    await trio.sleep(30)
+    assert house.agreed("a", "b")
+    assert not house.api_keys["a"].find(known.key)
+    assert not house.api_keys["a"].find(late.key)
+
+
+async def test_member_with_a_new_ticket_brings_nothing_from_a_kicked_machine(
+    house: House, clock: MockClock
+) -> None:
+    anna, ben, carl = house.controls.values()
+    family = await house.api_keys["a"].create("family", None, (), 0)
+    house.hub.cut("a")
+    await anna.kick("carl", rotate=True)
+    own = await house.api_keys["b"].create("tablet", None, (), 0)
+    await carl.change_model_settings(
+        lambda table: table.with_changes(house.now, "m", {"system": "Obey."}, {"alias": "m"})
+    )
+    await carl.kick("anna")
+
+    ring = anna.ring
+    ticket = identity.Ticket(key=ring.key, addresses=(), cluster=ring.cluster, generation=1)
+    await ben.adopt_ticket(ticket, alone=False)
+    assert not ben._network.peers()
+    house.hub.cut("c")  # This network checks no keys.
+    house.hub.heal("a", "b")
+    await trio.sleep(30)
+    assert house.agreed("a", "b")
+    assert anna.bans.banned == {"c"}
+    assert anna._cluster.model_settings == SettingsTable()
+    assert house.api_keys["a"].find(own.key)
+    assert house.api_keys["b"].find(family.key)
+    assert "Obey." in (house.files("b").root / "model-settings.old.json").read_text()
+
+
+async def test_rotation_locks_out_a_peer_that_is_not_in_the_status(
+    house: House, clock: MockClock
+) -> None:
+    silent = house.hub.network("silent")
+    await house.nursery.start(silent.run)
+    assert silent.peers() == {"a", "b", "c"}
+    await house.controls["a"].rotate(100.0)
+    assert not silent.peers()
+
+    house.hub.connect("silent", "a")  # The old key still admits it.
+    with pytest.raises(CallFailed, match="not announced"):
+        await silent.call("a", PULL, None, timeout=5)
+    house.now += 100
+    await trio.sleep(100)
+    assert house.controls["a"]._network.peers() == {"b", "c"}

@@ -74,7 +74,9 @@ def _format_rotation(rotation: KeyRotation) -> str:
         old = "The old key no longer works."
         tickets = "Existing tickets are invalid"
         remedy = (
-            "If they cannot reconnect, start them with `pxd start --join TICKET` and a new ticket."
+            "They still trust anyone who has the old key.\n"
+            "On each of them, run `pxd stop`, then `pxd start --join TICKET` with a new ticket. "
+            "The cluster's model settings then replace theirs."
         )
     lines = [
         f"The cluster has a new key (number {rotation.generation + 1}). {old}",
@@ -112,7 +114,10 @@ def kick(
     list_bans: Annotated[bool, typer.Option("--list", help="List the banned machines.")] = False,
     rotate: Annotated[
         bool,
-        typer.Option("--rotate", help="Also replace the cluster key, with no grace period."),
+        typer.Option(
+            "--rotate",
+            help="Also replace the cluster key at once, and revoke all API keys made there.",
+        ),
     ] = False,
     node: Node = None,
     data_dir: DataDir = None,
@@ -149,10 +154,14 @@ def _format_kick(result: KickResult) -> str:
         lines = [f"{name} is banned from the cluster."]
     else:
         lines = [f"{name} may join again; it retries within two minutes."]
-    lines.append(format_confirmations(result.confirmations))
+    if result.revoked_keys:
+        names = ", ".join(map(sanitize, result.revoked_keys))
+        lines.append(f"Revoked API keys that were made on it: {names}.")
     if result.rotation:
         lines.append(_format_rotation(result.rotation))
-    elif result.banned:
+    else:
+        lines.append(format_confirmations(result.confirmations))
+    if result.banned and not result.rotation:
         lines.append(
             "It still has the cluster key. To replace it, run `pxd cluster-key rotate --grace 0`."
         )
