@@ -215,16 +215,6 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
             "ADDRESSES",
         ),
     ] = ""
-    trusted_link: Annotated[
-        str,
-        Option(
-            "Interfaces or subnets, comma-separated, on which tensor parallelism may use MLX "
-            "ring, RDMA or NCCL. Set it on both machines. This traffic is not encrypted or "
-            "authenticated: anyone who can reach this machine could read or alter responses. Use "
-            "it only for a direct cable between your own machines.",
-            "LINKS",
-        ),
-    ] = ""
     name: Annotated[str, Option("Name of this machine.", "NAME", default="the hostname")]
     memory: Annotated[
         float | None,
@@ -327,8 +317,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     tensor_parallel: Annotated[
         int,
         Option(
-            "Force tensor parallelism across groups of N GPUs. A machine with fewer GPUs forms a "
-            "group with others that have the same --tp and --layers.",
+            "Use N NVIDIA GPUs of this machine as one device (tensor parallelism). Needs SGLang. "
+            "Those GPUs then run no GGUF files and no drafters.",
             "N",
             min=1,
             max=8,

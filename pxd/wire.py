@@ -10,7 +10,6 @@ Terms:
   model's multi-token prediction layer, which drafts tokens for speculative decoding.)
 - ingress: the node that a client sent its request to.
 - block: the KV cache of a fixed number of tokens. A *slot* holds a block that was offloaded.
-- rank: one of the workers that run a stage together in tensor parallelism (TP), as a *group*.
 
 The head sends a `Step` through the stages, the last stage answers with `Sampled`, and the head
 sends `Output` to the ingress. In `array_like` structs, the order of the fields is part of the
@@ -140,74 +139,6 @@ class ModelVariant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True
 
 
 DEFAULT_VARIANT = ModelVariant()
-
-
-# --- Tensor parallelism ---
-
-MAX_RANKS = 8
-"""The max ranks of a group. The planner forms up to four; `--tp` may ask for more."""
-Shares = Annotated[
-    tuple[Annotated[int, msgspec.Meta(ge=1, le=1024)], ...], msgspec.Meta(max_length=MAX_RANKS)
-]
-"""How many of a model's `Sharding.units` each rank of a group holds."""
-
-CollectiveKind = Literal["tls", "ring", "jaccl", "nccl"]
-"""What runs a TP group's all-reduces: pxd's own links, or on trusted links one of MLX's
-distributed backends or NCCL."""
-COLLECTIVE_NAMES = {"tls": "TLS", "ring": "MLX's ring", "jaccl": "JACCL (RDMA)", "nccl": "NCCL"}
-
-
-class Shard(msgspec.Struct, frozen=True, array_like=True):
-    """One rank's part of every layer of a stage, in tensor parallelism."""
-
-    rank: Annotated[int, msgspec.Meta(ge=0, lt=MAX_RANKS)]
-    shares: Shares
-
-    def __post_init__(self) -> None:
-        if len(self.shares) < 2 or self.rank >= len(self.shares):
-            raise ValueError("a shard is one of at least two")
-
-
-Certificate = Annotated[bytes, msgspec.Meta(min_length=1, max_length=1024)]
-_Device = Annotated[str, msgspec.Meta(pattern=r"\A[A-Za-z0-9_.:-]{0,32}\Z")]
-
-
-class LinkEnd(msgspec.Struct, frozen=True):
-    """One end of the connection between two ranks. All but `wireless` is for the engines of
-    `CollectiveKind`, and empty unless both ends trust the link or are on one node."""
-
-    wireless: bool = False
-    host: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f.:]{0,45}\Z")] = ""
-    """The rank's IP address on this connection."""
-    interface: _Device = ""
-    rdma_device: _Device = ""
-
-
-class LinkPeer(msgspec.Struct, frozen=True):
-    """Another rank, as seen from one end of a link."""
-
-    rank: int
-    certificate: bytes = b""
-    """The certificate that the peer must show (DER); empty on the same node, without TLS."""
-    dialled: bool = False
-    """Whether this end dialed the peer, and so is the TLS client."""
-    here: LinkEnd = LinkEnd()
-    there: LinkEnd = LinkEnd()
-    name: str = ""
-    """The peer's name in error messages."""
-
-
-class LinkSpec(msgspec.Struct, frozen=True):
-    """What an executor needs to use the sockets of a link. It never leaves the node."""
-
-    rank: int
-    key: bytes
-    """The private key (PEM) of `certificate` (DER). Both serve for this link only."""
-    certificate: bytes
-    peers: tuple[LinkPeer, ...]
-    """All other ranks, in order."""
-    ring: tuple[LinkPeer, ...] = ()
-    """For MLX's ring, the previous and the next rank, each with a further socket."""
 
 
 # --- Model options ---

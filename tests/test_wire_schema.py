@@ -2,7 +2,6 @@
 
 import ast
 import difflib
-import re
 from typing import Annotated, Any, Literal
 
 import msgspec
@@ -12,7 +11,6 @@ from pxd.p2p.network import Method
 from pxd.wire import PROTOCOL_VERSION
 from tests.support.wire_schema import (
     RECORDED,
-    ROOT,
     Schema,
     describe_protocol,
     find_modules,
@@ -52,14 +50,6 @@ def test_every_decoder_is_a_constant_that_the_schema_finds() -> None:
         "pxd.p2p.network: msgspec.msgpack.Decoder(request)",
         "pxd.p2p.network: msgspec.msgpack.Decoder(response)",
     ], "decode with a `Method` or a `Decoder` that is a constant of its module"
-
-
-def test_no_engine_decodes_messages_of_other_ranks_where_the_schema_does_not_look() -> None:
-    searched = find_modules().values()
-    for path in (ROOT / "pxd" / "executors").rglob("*.py"):
-        source = path.read_text(encoding="utf-8")
-        if "link.receive(" in source and re.search(r"msgpack\.(Decoder|decode)\(", source):
-            assert source in searched, f"move the decoder of {path} to rank_messages.py"
 
 
 def describe_response(fields: list[Any], **options: Any) -> str:

@@ -8,7 +8,7 @@ from pxd.cluster.causes import NO_MEMORY_CODES, CauseCode
 from pxd.cluster.model_status import ModelState
 from pxd.cluster.records import LostAnswers, ModelDetails, StageReport, Timestamp
 from pxd.planning.model import EncoderTask, encoder_task_from_capabilities
-from pxd.wire import CollectiveKind, ModelOptions
+from pxd.wire import ModelOptions
 
 NodeState = Literal["alive", "suspect", "dead", "left"]
 ConnectionPath = Literal["", "direct", "punched", "relayed"]
@@ -145,16 +145,8 @@ class NodeView(msgspec.Struct, frozen=True, kw_only=True):
         return self.devices[device].label if several else ""
 
 
-class RankView(msgspec.Struct, frozen=True, kw_only=True):
-    """A device of a group. Its part of each layer is `share` over the sum of all shares."""
-
-    node: str
-    device: int
-    share: int
-
-
 class PipelineStageView(msgspec.Struct, frozen=True, kw_only=True):
-    """Layers [start, end) on `node` (peer id), or on a group whose rank 0 is there."""
+    """Layers [start, end) on `node` (peer id)."""
 
     node: str
     start: int
@@ -163,15 +155,6 @@ class PipelineStageView(msgspec.Struct, frozen=True, kw_only=True):
     device: int = 0
     host_layers: int = 0
     """How many of the layers keep their routed experts in host memory."""
-    ranks: list[RankView] = []
-    """Empty unless the stage is a tensor-parallel group."""
-    collective: CollectiveKind | None = None
-    all_reduce_ms: float | None = None
-    """The 90th percentile over TLS on the slowest link between its nodes, if that was timed."""
-
-    @property
-    def nodes(self) -> list[str]:
-        return [rank.node for rank in self.ranks] or [self.node]
 
 
 class SpeedMetrics(msgspec.Struct, frozen=True, kw_only=True):
@@ -313,8 +296,6 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     """Bytes that its vision encoder takes on each first stage, with its working memory."""
     lacks: list[str] = []
     """Sentences on which nodes cannot run it and why, and on what it is served without."""
-    why_no_group: str = ""
-    """Why devices with `--tp` are in no tensor-parallel group; empty if none is wanted."""
     on_demand: bool = False
     """Whether it was loaded by a request and is unloaded when idle, rather than pinned."""
     keep_alive: float | None = None
@@ -326,10 +307,6 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def encoder(self) -> EncoderTask:
         return encoder_task_from_capabilities(self.capabilities)
-
-    @property
-    def has_group(self) -> bool:
-        return any(stage.ranks for placement in self.pipelines for stage in placement)
 
     @property
     def waits_for_machine(self) -> bool:
@@ -463,8 +440,6 @@ EventKind = Literal[
     "unloaded",
     "moving",
     "moved",
-    "grouped",
-    "ungrouped",
     "interrupted",
     "failed",
     "recovered",

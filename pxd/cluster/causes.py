@@ -25,13 +25,12 @@ StageCondition = Literal[
     "unlinked",
     "failed",
     "restarting",
-    "relinking",
     "planned",
     "loading",
     "testing",
     "ready",
 ]
-"""Ordered from worst to best. The first four describe the stage's node. `drained` means drained by
+"""The first four describe the stage's node. `drained` means drained by
 force, and `unlinked` that it has no connection with the node named in `StageStatus.detail`."""
 
 

@@ -7,8 +7,7 @@ stages at once instead. Nodes are given by their peer ids.
 
 from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plans import ModelPlan, Plan
-from pxd.planning.model import parse_device_id
-from pxd.planning.tensor_parallel.groups import devices_of
+from pxd.planning.model import node_ids_of, parse_device_id
 
 
 def find_models_blocking_drain(node: str, plan: Plan | None, members: Members) -> list[str]:
@@ -43,7 +42,7 @@ def is_stopped_by_drain(model: ModelPlan, members: Members) -> bool:
     previous_nodes = {
         parse_device_id(device_id)[0]
         for placement in placements
-        for device_id in devices_of(placement)
+        for device_id in node_ids_of(placement)
     }
     if not previous_nodes:
         # We do not know where it ran, so any forced drain may be the cause.

@@ -76,6 +76,8 @@ EXECUTOR_KINDS = {
 
 def usable_executors(device: Device, cost: ModelCost) -> tuple[str, ...]:
     """Return the device's executors that can run a model, the preferred one first."""
+    if not cost.sharding.divides_among(device.num_gpus):
+        return ()
     refused = {refusal.executor for refusal in cost.refusals}
     return tuple(kind for kind in device.executors_for_format(cost.gguf) if kind not in refused)
 

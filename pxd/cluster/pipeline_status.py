@@ -1,26 +1,23 @@
 """Determines whether a pipeline can take requests, from the records of its nodes.
 
-A pipeline is a chain of stages, and its *head* is the node of the first. A stage has one *rank* per
-device: several with tensor parallelism, otherwise one. Each node gossips a `StageReport` for each
-of its ranks. A pipeline is ready when all ranks are, and its head has run a self-test.
+A pipeline is a chain of stages, and its *head* is the node of the first. Each node gossips a
+`StageReport` for each of its stages. A pipeline is ready when all are, and has had its self-test.
 """
 
 from functools import partial
-from typing import NamedTuple, get_args
 
 import msgspec
 
 from pxd.cluster.causes import MAX_CAUSE_ITEMS, StageCondition, StageStatus
 from pxd.cluster.missing_links import find_unreachable
 from pxd.cluster.plan_acceptance import Members as Members
-from pxd.cluster.plans import ModelPlan, PipelinePlan, RankPlan, StagePlan
+from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import LOST_DRAFTER, NodeRecord, StageReport
 from pxd.scheduler.capabilities import Capabilities, lowest_limit
 
 _LOST_STATES = ("dead", "left", "drained", "unlinked")
-_LOADED_STATES = ("ready", "relinking", "restarting")
+_LOADED_STATES = ("ready", "restarting")
 _STARTING_STATES = ("planned", "loading", "testing")
-_WORST_FIRST = get_args(StageCondition)
 
 
 class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -30,11 +27,10 @@ class PipelineStatus(msgspec.Struct, frozen=True, kw_only=True):
     is_lost: bool
     """A node, link or GPU is gone, or a node is drained by force. Only a new plan helps."""
     states: tuple[StageCondition, ...]
-    """For each stage, the worst state among its ranks."""
     unready_stages: tuple[StageStatus, ...]
     """The details of the stages that are not ready."""
     capabilities: Capabilities
-    """Combined over all ranks, within the nodes' `--max-requests`. Empty unless ready."""
+    """Combined over all stages, within the nodes' `--max-requests`. Empty unless ready."""
     warning: str
     """What looks wrong with the model, although it serves."""
     why_no_drafter: str
@@ -84,56 +80,22 @@ def head_report(pipeline: PipelinePlan, members: Members) -> StageReport | None:
     return stage_report(head.record, pipeline.id, device) if head else None
 
 
-class _StageSummary(NamedTuple):
-    state: StageCondition
-    unready: list[StageStatus]
-    """The ranks to blame; empty if the stage is ready."""
-    reports: list[StageReport]
-    """The reports of all ranks; empty unless the stage is ready."""
-
-
-def _summarize_stage(
+def _stage_status(
     stage: StagePlan, pipeline: PipelinePlan, members: Members, *, require_self_test: bool
-) -> _StageSummary:
-    """Combine the states of a stage's ranks. The worst one counts."""
-    ranks = [
-        _rank_state(stage, rank, pipeline, members, require_self_test=require_self_test)
-        for rank in stage.ranks
-    ]
-    rank0, *others = (status for status, _ in ranks)
-    unready = [status for status in others if status.state != "ready"]
-    # Rank 0 waits for the others. While they are not ready, blame it only for its own failure.
-    if not unready or rank0.state in (*_LOST_STATES, "failed"):
-        unready.append(rank0)
-    worst = min(unready, key=lambda status: _WORST_FIRST.index(status.state))
-    if worst.state == "ready":
-        return _StageSummary("ready", unready=[], reports=[report for _, report in ranks if report])
-    # A restart of rank 0 may be why another rank loads again, so name both.
-    is_cause = (rank0.state, worst.state) == ("restarting", "loading")
-    return _StageSummary(worst.state, unready=[rank0, worst] if is_cause else [worst], reports=[])
-
-
-def _rank_state(
-    stage: StagePlan,
-    rank: RankPlan,
-    pipeline: PipelinePlan,
-    members: Members,
-    *,
-    require_self_test: bool,
 ) -> tuple[StageStatus, StageReport | None]:
-    """Return the status of one rank, and its report if the rank is ready."""
-    member = members.get(rank.node)
+    """Return the status of a stage, and its report if it is ready."""
+    member = members.get(stage.node)
     name = member.record.name if member else ""
     make_status = partial(StageStatus, machine=name, start=stage.start, end=stage.end)
     if member is None or not member.is_live:
         return make_status("left" if member and member.state == "left" else "dead"), None
     if member.record.drain_forced:
         return make_status("drained"), None
-    for peer in find_unreachable(rank.node, members):
+    for peer in find_unreachable(stage.node, members):
         # Blame one end only, so that the link is named once.
-        if peer in pipeline.nodes and peer > rank.node:
+        if peer in pipeline.nodes and peer > stage.node:
             return make_status("unlinked", detail=members[peer].record.name), None
-    report = stage_report(member.record, pipeline.id, rank.device)
+    report = stage_report(member.record, pipeline.id, stage.device)
     if report is None:
         return make_status("planned"), None
     if report.state != "ready":
@@ -162,11 +124,12 @@ def pipeline_status(
     """Return a pipeline's status. With `require_self_test=False`, it can be ready before its
     self-test."""
     stages = [
-        _summarize_stage(stage, pipeline, members, require_self_test=require_self_test)
+        _stage_status(stage, pipeline, members, require_self_test=require_self_test)
         for stage in pipeline.stages
     ]
-    states = tuple(stage.state for stage in stages)
-    reports = [report for stage in stages for report in stage.reports]
+    states = tuple(status.state for status, _ in stages)
+    unready = tuple(status for status, _ in stages if status.state != "ready")
+    reports = [report for _, report in stages if report]
     ready = all(state == "ready" for state in states)
     has_lost_gpu = not ready and _has_lost_gpu(pipeline, members)
     warnings = dict.fromkeys(report.warning for report in reports if report.warning)
@@ -174,12 +137,10 @@ def pipeline_status(
         is_ready=ready,
         is_lost=any(state in _LOST_STATES for state in states) or has_lost_gpu,
         states=states,
-        unready_stages=tuple(status for stage in stages for status in stage.unready)[
-            :MAX_CAUSE_ITEMS
-        ],
+        unready_stages=unready[:MAX_CAUSE_ITEMS],
         capabilities=_combine_capabilities(reports, pipeline, members) if ready else Capabilities(),
         warning="; ".join(warnings) if ready else "",
-        why_no_drafter=why_no_drafter(stages[-1].reports[0]) if ready else "",
+        why_no_drafter=why_no_drafter(reports[-1]) if ready else "",
     )
 
 

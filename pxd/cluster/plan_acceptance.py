@@ -97,14 +97,12 @@ def find_model_plan_error(model: ModelPlan) -> str:
         if problem := _find_pipeline_error(model, pipeline):
             return problem
     for spare in model.spares:
-        if spare.other_ranks:
-            return "a spare is a group"
         if not spare.start < spare.end <= model.layers:
             return f"a spare holds layers [{spare.start}, {spare.end}) of {model.layers}"
     if model.all_pipelines and (problem := _find_cost_error(model)):
         return problem
     for stage in (*model.spares, *(stage for line in model.all_pipelines for stage in line.stages)):
-        if not stage.other_ranks and fixed_cache_bytes(model, stage) > stage.kv_bytes:
+        if fixed_cache_bytes(model, stage) > stage.kv_bytes:
             return "a cache exceeds its bytes"
     return ""
 
@@ -127,7 +125,7 @@ def _find_cost_error(model: ModelPlan) -> str:
 
 
 def _devices(pipeline: PipelinePlan) -> list[str]:
-    return [rank.device_id for stage in pipeline.stages for rank in stage.ranks]
+    return [stage.device_id for stage in pipeline.stages]
 
 
 def _find_pipeline_error(model: ModelPlan, pipeline: PipelinePlan) -> str:
@@ -135,11 +133,6 @@ def _find_pipeline_error(model: ModelPlan, pipeline: PipelinePlan) -> str:
     devices = _devices(pipeline)
     if _has_duplicates(devices):
         return "a pipeline goes through a device twice"
-    previous_ends = (0, *(stage.end for stage in stages))
-    for previous_end, stage in zip(previous_ends, stages, strict=False):
-        # A tensor-parallel stage can neither offload experts nor overlap the stage before it.
-        if stage.other_ranks and (stage.host_layers or stage.start != previous_end):
-            return "a group skips layers, or leaves experts to its host"
     if pipeline.id != pipeline_id(model.name, model.variant_id, stages):
         return f"{pipeline.id} is not the id of that pipeline"
     if not covers_all_layers(pipeline.placement, model.layers):

@@ -4,8 +4,7 @@ A stage reserves its weights, its overheads, its layout, and KV cache for its pl
 Its cache may grow into free memory, but shrinks back when another stage needs that.
 
 Sizes are computed from the planner's inputs, which each model's plan carries in
-`model.replan_inputs`. That is None for a model that never reached the planner. A *rank* is one
-device of a stage, which has several only with tensor parallelism.
+`model.replan_inputs`. That is None for a model that never reached the planner.
 """
 
 import math
@@ -38,46 +37,35 @@ def get_stage_sizes(model: ModelPlan) -> StageSizes | None:
     return _make_sizes(cost, model.replan_inputs.inputs.settings.min_kv_tokens)
 
 
-def split_into_ranks(
-    model: ModelPlan, sizes: StageSizes | None, stage: StagePlan
-) -> list[tuple[StagePlan, StageSizes | None]]:
-    """Return each rank of a stage as a stage of its own, with the sizes of its shard and layout.
+def get_sizes_on_device(model: ModelPlan, stage: StagePlan) -> StageSizes | None:
+    """Return `get_stage_sizes` for the device and the layout of a stage."""
+    sizes = get_stage_sizes(model)
+    if sizes is None:
+        return None
+    offer = _find_offer(model, stage.device_id)
+    return sizes.with_layout(stage.layout, offer.memory_kind).on_gpus(offer.num_gpus)
 
-    `sizes` are those of the unsharded model.
-    """
-    # All ranks of a group have the same executor and kind of device.
-    device_id = stage.device_id
-    offer = next(
-        (offer for offer in model.offers if offer.id == device_id), DeviceOffer(device_id, 0)
-    )
-    if sizes is not None:
-        sizes = sizes.with_layout(stage.layout, offer.memory_kind)
-    if not stage.other_ranks:
-        return [(stage, sizes)]
-    return [
-        (stage.on_rank(rank), sizes.for_shard(stage.shard(rank), offer.executor) if sizes else None)
-        for rank in range(len(stage.ranks))
-    ]
+
+def _find_offer(model: ModelPlan, device_id: str) -> DeviceOffer:
+    """A device that was not among the planner's inputs gets the defaults."""
+    offers = (offer for offer in model.offers if offer.id == device_id)
+    return next(offers, DeviceOffer(device_id, 0))
 
 
 def shrink_to_reserved_kv(model: ModelPlan, stage: StagePlan) -> StagePlan:
     """Return a stage with only the KV that it reserves."""
-    ranks = split_into_ranks(model, get_stage_sizes(model), stage)
-    return stage.with_kv_bytes([reserved_kv_bytes(sizes, rank) for rank, sizes in ranks])
+    return stage.with_kv_bytes(reserved_kv_bytes(get_sizes_on_device(model, stage), stage))
 
 
 def with_min_kv(model: ModelPlan, tokens: int) -> ModelPlan:
     """Return the model's plan with every pipeline's KV cache grown to hold at least `tokens`."""
-    model_sizes = get_stage_sizes(model)
     pipelines = []
     for pipeline in model.pipelines:
         stages = []
         for stage in pipeline.stages:
-            kv_bytes_by_rank = []
-            for rank, sizes in split_into_ranks(model, model_sizes, stage):
-                needed_bytes = sizes.kv_bytes(rank.start, rank.end, tokens) if sizes else 0
-                kv_bytes_by_rank.append(max(rank.kv_bytes, needed_bytes))
-            stages.append(stage.with_kv_bytes(kv_bytes_by_rank))
+            sizes = get_sizes_on_device(model, stage)
+            needed_bytes = sizes.kv_bytes(stage.start, stage.end, tokens) if sizes else 0
+            stages.append(stage.with_kv_bytes(max(stage.kv_bytes, needed_bytes)))
         pipelines.append(replace(pipeline, stages=tuple(stages)))
     return replace(model, pipelines=tuple(pipelines))
 
@@ -94,23 +82,21 @@ def pipeline_kv_capacity(model: ModelPlan, pipeline: PipelinePlan) -> int:
 
 
 def iter_kv_capacities(model: ModelPlan, pipeline: PipelinePlan) -> Iterator[tuple[StagePlan, int]]:
-    """Yield each stage or rank of a pipeline, with the number of tokens that its KV cache holds."""
+    """Yield each stage of a pipeline, with the number of tokens that its KV cache holds."""
     for stage in pipeline.stages:
         if stage.cache.is_fixed:
             yield stage, stage.context
             continue
-        needs_sizes = stage.other_ranks or model.has_fixed_cache
-        unsharded = get_stage_sizes(model) if needs_sizes else None
-        for rank, sizes in split_into_ranks(model, unsharded, stage):
-            if sizes and model.has_fixed_cache and rank.kv_bytes:
-                yield rank, _llama_cpp_tokens(sizes, rank)
-            else:
-                yield rank, _kv_tokens(sizes.model if sizes else model.cost, rank)
+        sizes = get_sizes_on_device(model, stage)
+        if sizes and model.has_fixed_cache and stage.kv_bytes:
+            yield stage, _llama_cpp_tokens(sizes, stage)
+        else:
+            yield stage, _kv_tokens(sizes.model if sizes else model.cost, stage)
 
 
 def fixed_cache_bytes(model: ModelPlan, stage: StagePlan) -> int:
     """Return what a stage's fixed cache takes for its context and layout; 0 for other caches."""
-    _, sizes = split_into_ranks(model, get_stage_sizes(model), stage)[0]
+    sizes = get_sizes_on_device(model, stage)
     if not (stage.cache.is_fixed and sizes and _has_valid_layers(sizes, stage)):
         return 0
     return sizes.kv_bytes(stage.start, stage.end, stage.context)
@@ -147,7 +133,7 @@ def is_overcommitted(plan: Plan, record: NodeRecord) -> bool:
 
 
 def reserved_kv_bytes(sizes: StageSizes | None, stage: StagePlan) -> int:
-    """Return the bytes of its KV cache that a stage or rank does not give back."""
+    """Return the bytes of its KV cache that a stage does not give back."""
     if sizes is None or not _has_valid_layers(sizes, stage):
         return stage.kv_bytes
     # It keeps enough for the context that it was planned for, but never more than it has.
@@ -160,18 +146,16 @@ def bytes_reserved_by_pipelines(
     """Return the memory that these pipelines of the model reserve or, with `whole_cache`, may fill.
     Only KV counts if the model's sizes are unknown."""
     reservations = BytesByDevice()
-    unsharded = get_stage_sizes(model)
     offers = {offer.id: offer for offer in model.offers}
     stages = (stage for pipeline in pipelines for stage in pipeline.stages)
-    ranks = (rank for stage in stages for rank in split_into_ranks(model, unsharded, stage))
-    for stage, sizes in ranks:
+    for stage in stages:
+        sizes = get_sizes_on_device(model, stage)
         reservations[stage.device_id] += (
             stage.kv_bytes if whole_cache else reserved_kv_bytes(sizes, stage)
         )
         if model.replan_inputs is None or sizes is None or not _has_valid_layers(sizes, stage):
             continue
-        # A device that was not among the planner's inputs gets the default overheads.
-        offer = offers.get(stage.device_id) or DeviceOffer(stage.device_id, 0)
+        offer = _find_offer(model, stage.device_id)
         weights = sizes.resident_bytes(stage.start, stage.end, offer.expansion, stage.host_layers)
         reservations[stage.device_id] += weights + offer.overhead
         reservations[stage.device_id] += model.replan_inputs.inputs.settings.working_bytes

@@ -2,14 +2,14 @@
 
 The leader writes a `Plan`, and each node loads its part. A plan has a `ModelPlan` per model, that
 has a `PipelinePlan` per replica, and that has a `StagePlan` per range of layers. A stage runs on
-one device, or on a tensor-parallel *group*, whose devices are its *ranks*.
+one device.
 
 `node` is always a peer id, and `device` an index into that node's devices. The planner joins both
 into one string, here called `device_id`.
 """
 
 import hashlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from typing import Annotated, Literal
 
 import msgspec
@@ -29,20 +29,15 @@ from pxd.planning.model import (
     parse_device_id,
 )
 from pxd.planning.result import ReplanInputs
-from pxd.planning.tensor_parallel.goal import MAX_FAILURES, GroupFailure, NoGroupReason
-from pxd.planning.tensor_parallel.groups import group_id
 from pxd.wire import (
     DEFAULT_VARIANT,
     MAX_CONTEXT,
-    MAX_RANKS,
-    CollectiveKind,
     Count,
     DeviceIndex,
     Identifier,
     ModelOptions,
     ModelVariant,
     Name,
-    Shard,
 )
 
 SPARE_PREFIX = "spare-"
@@ -65,28 +60,8 @@ class Epoch(msgspec.Struct, frozen=True, array_like=True, order=True):
         return f"{self.term}.{self.version}@{self.leader[-6:]}"
 
 
-class RankPlan(msgspec.Struct, frozen=True):
-    """One device of a tensor-parallel group.
-
-    Every layer is divided into equal units (`Sharding.units`), of which this rank holds `share`.
-    """
-
-    node: Identifier
-    device: DeviceIndex
-    share: Annotated[int, msgspec.Meta(ge=1, le=1024)]
-    kv_bytes: Count = 0
-
-    @property
-    def device_id(self) -> str:
-        """The planner's name for the device."""
-        return make_device_id(self.node, self.device)
-
-
 class StagePlan(msgspec.Struct, frozen=True):
-    """Decoder layers [start, end) on one device, or on a tensor-parallel group.
-
-    In a group, `node`, `device`, `kv_bytes` and `share` describe rank 0.
-    """
+    """Decoder layers [start, end) on one device."""
 
     node: Identifier
     start: Count
@@ -96,12 +71,6 @@ class StagePlan(msgspec.Struct, frozen=True):
     device: DeviceIndex = 0
     host_layers: Count = 0
     """How many of its first layers have their routed experts in the host's memory."""
-    share: Annotated[int, msgspec.Meta(ge=0, le=1024)] = 0
-    """The `RankPlan.share` of rank 0 in a group; 0 for a stage on a single device."""
-    other_ranks: Annotated[tuple[RankPlan, ...], msgspec.Meta(max_length=MAX_RANKS - 1)] = ()
-    """Ranks 1 and up, if it is a group. The head and the other stages do not see them."""
-    collective: CollectiveKind = "tls"
-    """How the ranks of a group run their all-reduces."""
     context: Count = 0
     """On llama.cpp, the tokens for which it allocates its KV cache. `kv_bytes` are then a limit."""
     layout: Layout = NO_LAYOUT
@@ -116,50 +85,17 @@ class StagePlan(msgspec.Struct, frozen=True):
         return max(0, self.kv_bytes - self.layout.attention_bytes)
 
     @property
-    def ranks(self) -> tuple[RankPlan, ...]:
-        """All devices that it runs on, in rank order; one unless it is a group."""
-        return RankPlan(self.node, self.device, self.share or 1, self.kv_bytes), *self.other_ranks
-
-    def on_rank(self, rank: int) -> "StagePlan":
-        """Return one rank as a stage of its own, with its node, device and `kv_bytes`."""
-        target = self.ranks[rank]
-        return msgspec.structs.replace(
-            self,
-            node=target.node,
-            device=target.device,
-            kv_bytes=target.kv_bytes,
-            share=0,
-            other_ranks=(),
-        )
-
-    def shard(self, rank: int) -> Shard | None:
-        """Return the shard that a rank loads; None unless the stage is a tensor-parallel group."""
-        if not self.other_ranks:
-            return None
-        return Shard(rank, tuple(member.share for member in self.ranks))
-
-    @property
     def device_id(self) -> str:
         """The planner's name for the device."""
         return make_device_id(self.node, self.device)
 
     @property
-    def device_or_group_id(self) -> str:
-        """The planner's name for the device or the group."""
-        ranks = ((rank.device_id, rank.share) for rank in self.ranks)
-        return group_id(ranks) if self.other_ranks else self.device_id
-
-    @property
     def device_and_layers(self) -> tuple[str, int, int]:
-        """(device id, start, end), which identifies a single-device stage across plans."""
+        """(device id, start, end), which identifies a stage across plans."""
         return self.device_id, self.start, self.end
 
-    def with_kv_bytes(self, sizes: Sequence[int]) -> "StagePlan":
-        """Return a copy with these `kv_bytes`, one value for each rank."""
-        replace = msgspec.structs.replace
-        others = zip(self.other_ranks, sizes[1:], strict=True)
-        ranks = tuple(replace(rank, kv_bytes=size) for rank, size in others)
-        return replace(self, kv_bytes=sizes[0], other_ranks=ranks)
+    def with_kv_bytes(self, kv_bytes: int) -> "StagePlan":
+        return msgspec.structs.replace(self, kv_bytes=kv_bytes)
 
     @classmethod
     def from_device_id(cls, device_id: str, start: int, end: int, kv_bytes: int = 0) -> "StagePlan":
@@ -199,14 +135,12 @@ class PipelinePlan(msgspec.Struct, frozen=True):
 
     @property
     def nodes(self) -> frozenset[str]:
-        """All nodes that it needs, including those of other ranks."""
-        return frozenset(rank.node for stage in self.stages for rank in stage.ranks)
+        return frozenset(stage.node for stage in self.stages)
 
     def find_stage_index(self, node: str, device: int) -> int:
-        """Return the index of the stage that has a rank on a device. Raises `ValueError` if none
-        has."""
+        """Return the index of the stage on a device. Raises `ValueError` if there is none."""
         for index, stage in enumerate(self.stages):
-            if any(rank.node == node and rank.device == device for rank in stage.ranks):
+            if stage.node == node and stage.device == device:
                 return index
         raise ValueError(f"pipeline {self.id} has no stage on device {device} of {node}")
 
@@ -236,13 +170,6 @@ class Standby(msgspec.Struct, frozen=True, order=True):
     node: Identifier
     start: Count
     end: Count
-
-
-class GroupingPlan(msgspec.Struct, frozen=True):
-    """The tensor-parallel groups that have failed for a model, and why it has none, if so."""
-
-    failures: Annotated[tuple[GroupFailure, ...], msgspec.Meta(max_length=MAX_FAILURES)] = ()
-    why_no_group: NoGroupReason | None = None
 
 
 class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
@@ -282,8 +209,6 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
     """Requests have had it loaded, and nobody has pinned it."""
     why_no_images: Cause | None = None
     """None if it supports images, or if `spec` is not known."""
-    grouping: GroupingPlan | None = None
-    """None unless a node has `--tp`."""
 
     @property
     def layers(self) -> int:
@@ -437,8 +362,7 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 def placement_of(stages: tuple[StagePlan, ...]) -> Placement:
-    """Return (id of the device or group, start layer, end layer) for each stage."""
-    return tuple((stage.device_or_group_id, stage.start, stage.end) for stage in stages)
+    return tuple(stage.device_and_layers for stage in stages)
 
 
 def pipeline_id(model: str, variant_id: str, stages: tuple[StagePlan, ...]) -> str:
@@ -446,8 +370,7 @@ def pipeline_id(model: str, variant_id: str, stages: tuple[StagePlan, ...]) -> s
 
     A placement that a new plan keeps has the same id in both epochs, so its requests go on.
     """
-    collectives = [stage.collective for stage in stages if stage.other_ranks]
-    content = msgspec.msgpack.encode((model, variant_id, placement_of(stages), *collectives))
+    content = msgspec.msgpack.encode((model, variant_id, placement_of(stages)))
     return hashlib.sha256(content).hexdigest()[:16]
 
 

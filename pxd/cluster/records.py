@@ -5,8 +5,7 @@ from the network, so every field is bounded. Structs with `array_like` are encod
 those with `order` are compared field by field: do not reorder their fields.
 
 A *stage* is a range of a model's layers on one device, run by an *executor* process. A *pipeline*
-is a chain of stages, and its *head* is stage 0. A *group* is a stage that is sharded over several
-devices, its *ranks*, by tensor parallelism.
+is a chain of stages, and its *head* is stage 0.
 """
 
 from bisect import bisect_right
@@ -18,11 +17,10 @@ import msgspec
 from pxd.cluster.cache import Cache
 from pxd.cluster.model_entry import Revision
 from pxd.cluster.plans import Epoch
-from pxd.planning.links import GroupPath
 from pxd.planning.model import MemoryKind
 from pxd.scheduler.capabilities import Capabilities
 from pxd.units import MAX_LAYERS, cdiv
-from pxd.wire import MAX_DEVICES, MAX_RANKS, Count, DeviceIndex, Identifier, Name, Reason, Shard
+from pxd.wire import MAX_DEVICES, Count, DeviceIndex, Identifier, Name, Reason
 
 Measure = Annotated[float, msgspec.Meta(ge=0, le=1e15)]
 Timestamp = Annotated[float, msgspec.Meta(ge=0, le=1e11)]
@@ -51,8 +49,7 @@ GPU_KINDS = ("cuda", "rocm", "vulkan")
 LLAMA_CPP: Final = "llama.cpp"
 """The executor that runs GGUF models, and no others."""
 
-StageState = Literal["loading", "ready", "relinking", "restarting", "failed"]
-"""Rank 0 is `relinking` if its group broke though no executor failed."""
+StageState = Literal["loading", "ready", "restarting", "failed"]
 
 
 class Device(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,18 +76,30 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
     """The `overhead` of llama.cpp."""
     gpu: Count | None = None
     """Its number among the node's GPUs."""
+    other_gpus: Annotated[tuple[Count | None, ...], msgspec.Meta(max_length=MAX_DEVICES)] = ()
+    """The further GPUs that `--tp` has joined with that one. Sizes and speeds are those of all."""
     offer: Count = 0
     """The bytes of its memory that the node offers to models."""
     integrated: bool = False
     """Whether it is one of `GPU_KINDS` that uses the host's memory, as in a DGX Spark."""
     uuid: Annotated[str, msgspec.Meta(max_length=64)] = ""
-    """A GPU's UUID or PCI address, to ask NVIDIA's driver for free memory. Not gossiped."""
+    """A GPU's UUID or PCI address, to ask NVIDIA's driver for free memory. Not gossiped.
+    Those of `other_gpus` follow after commas."""
     free: Count | None = None
     """The bytes that other programs leave of a GPU; None if unknown. It is not gossiped."""
     is_shared: bool = False
     """Whether other programs hold much of this GPU's memory."""
     lost: bool = False
     """Whether new executors no longer find this GPU."""
+
+    @property
+    def gpus(self) -> tuple[int, ...]:
+        return tuple(gpu for gpu in (self.gpu, *self.other_gpus) if gpu is not None)
+
+    @property
+    def num_gpus(self) -> int:
+        """The number of its parts, so 1 for a CPU too."""
+        return 1 + len(self.other_gpus)
 
     @property
     def carve_out(self) -> int:
@@ -123,12 +132,12 @@ class Device(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def device_labels(devices: Sequence[Device]) -> list[str]:
-    """Return a label for each device: `cuda:1`, `cpu`, or `cpu:1` if there are several CPUs."""
+    """Return a label for each device: `cuda:1`, `cuda:0+1`, `cpu`, or `cpu:1` among several."""
     kinds = [device.kind for device in devices]
     labels = []
     for index, device in enumerate(devices):
         if device.gpu is not None:
-            labels.append(f"{device.kind}:{device.gpu}")
+            labels.append(f"{device.kind}:{'+'.join(map(str, device.gpus))}")
         elif kinds.count(device.kind) > 1:
             labels.append(f"{device.kind}:{kinds[:index].count(device.kind)}")
         else:
@@ -192,9 +201,6 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """The stage holds decoder layers [start, end)."""
     skipped: Count = 0
     """How many of its first layers it does not run, because the previous stage runs them."""
-    shard: Shard | None = None
-    """In a group, the part of each layer that it holds. Rank 0 is ready only while the group is
-    linked, and reports the speeds of the whole group. Capacities are each rank's own."""
     state: StageState
     executor: Annotated[str, msgspec.Meta(max_length=32)] = ""
     """The kind of executor that loads or runs it."""
@@ -218,8 +224,6 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """How often its executor died."""
     hangs: Count = 0
     """How often it was killed because it stopped responding; included in `restarts`."""
-    breaks: Count = 0
-    """Rank 0: how often its group broke, or its backend's collective could not be set up."""
     out_of_memory: Count = 0
     """Steps that failed for lack of memory."""
     not_finite: Count = 0
@@ -301,7 +305,6 @@ class PeerLink(msgspec.Struct, frozen=True, array_like=True):
     """Smoothed round trip time in seconds, from membership's pings."""
     bandwidth: Measure = 0.0
     """GB/s of payload on a data channel."""
-    group: GroupPath = GroupPath()
 
 
 MAX_DATE = 1 << 33
@@ -511,9 +514,6 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """The memory of its first device that it needs now to copy or describe a model."""
     max_layers: Count | None = None
     """The maximum number of layers of each model that a device takes; None for no limit."""
-    tensor_parallel: Annotated[int, msgspec.Meta(ge=1, le=MAX_RANKS)] = 1
-    """From `--tp`: its devices are to form groups of so many ranks, whether or not that pays. If it
-    has fewer devices, it forms them with other nodes that ask for the same."""
     fixed_layers: tuple[_Layer, _Layer] | None = None
     """The layers [start, end) that it is to hold of each pinned model; end 0 means the last."""
     max_requests: Count = 0
@@ -617,10 +617,11 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
         """
         if self.devices[device].has_own_memory:
             return 0
-        num_gpus = sum(1 for other in self.devices if other.has_own_memory)
+        cards = [other for other in self.devices if other.has_own_memory]
+        num_gpus = sum(card.num_gpus for card in cards)
         # This device's overhead is the size of an executor process, so it also fits those of GPUs.
         total = self.reserved + num_gpus * self.devices[device].overhead
-        return cdiv(total, len(self.devices) - num_gpus)
+        return cdiv(total, len(self.devices) - len(cards))
 
     def is_fallback_cpu(self, device: int, gguf: bool) -> bool:
         """Whether a device is a CPU beside a GPU that runs this format."""

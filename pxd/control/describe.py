@@ -22,7 +22,7 @@ from pxd.cluster.plans import ModelPlan
 from pxd.control.inputs import inputs_from_members, nodes_by_software
 from pxd.control.snapshot import Snapshot, SpecQuery
 from pxd.planning.capacity import max_replicas
-from pxd.planning.model import ModelCost, with_larger_sizes
+from pxd.planning.model import NO_SHARDING, ModelCost, with_larger_sizes
 from pxd.wire import ModelOptions
 
 
@@ -217,13 +217,9 @@ def _merge_costs(cost: ModelCost, other: ModelCost) -> ModelCost:
         cost = with_larger_sizes(cost, other)
     # Where both have an entry for one executor, that of `cost` wins.
     refused = {refusal.executor: refusal for refusal in (*other.refusals, *cost.refusals)}
-    shardings = dict((*other.shardings, *cost.shardings))
     return replace(
         cost,
-        # The kind "" stands for any executor.
-        shardings=tuple(
-            (kind, shardings[kind]) for kind in ("", *EXECUTOR_KINDS) if kind in shardings
-        ),
+        sharding=other.sharding if cost.sharding == NO_SHARDING else cost.sharding,
         splits=tuple(sorted(common)),
         refusals=tuple(sorted(refused[kind] for kind in refused.keys() & EXECUTOR_KINDS)),
     )

@@ -1,6 +1,6 @@
 """Gives the memory that no stage reserves to the KV caches of the pipelines.
 
-All stages and ranks of a pipeline get the same number of tokens. Pipelines that share a node rise
+All stages of a pipeline get the same number of tokens. Pipelines that share a node rise
 together until it is full (max-min fairness): first to their contexts, then beyond, for concurrent
 requests and the prefix cache. Encoders and spares keep only what they reserve, except for the
 stages of suspended pipelines.
@@ -11,16 +11,15 @@ For llama.cpp the result is only a limit. It allocates two contexts at most, and
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import chain
 
 from msgspec.structs import replace
 
 from pxd.cluster.plan_memory import (
     BytesByDevice,
     bytes_reserved_by_models,
+    get_sizes_on_device,
     get_stage_sizes,
     shrink_to_reserved_kv,
-    split_into_ranks,
 )
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.planning.capacity import StageSizes
@@ -34,8 +33,8 @@ from pxd.scheduler.cache_sizes import MAX_RUNNING
 class _PipelineCache:
     """The KV cache of a pipeline; `tokens` is 0 while it has only what it reserves."""
 
-    stages: list[list[tuple[StagePlan, StageSizes | None]]]
-    """The ranks of each stage, with the least `kv_bytes` that they get."""
+    stages: list[tuple[StagePlan, StageSizes | None]]
+    """With the least `kv_bytes` that they get."""
     context: int
     is_preallocated: bool
     tokens: int = 0
@@ -43,17 +42,16 @@ class _PipelineCache:
     def extra_bytes_for(self, tokens: int) -> BytesByDevice:
         """Return the extra bytes that each device needs for this cache to hold `tokens`."""
         more = BytesByDevice()
-        for rank, sizes in chain.from_iterable(self.stages):
-            more[rank.device_id] += _kv_bytes(rank, sizes, tokens) - _kv_bytes(
-                rank, sizes, self.tokens
-            )
+        for stage, sizes in self.stages:
+            held_bytes = _kv_bytes(stage, sizes, self.tokens)
+            more[stage.device_id] += _kv_bytes(stage, sizes, tokens) - held_bytes
         return +more  # Unary plus drops the entries that are not positive.
 
 
 @lru_cache(maxsize=1024)
-def _kv_bytes(rank: StagePlan, sizes: StageSizes | None, tokens: int) -> int:
-    """Return a rank's KV bytes for `tokens`, but no less than it has."""
-    return max(rank.kv_bytes, sizes.kv_bytes(rank.start, rank.end, tokens) if sizes else 0)
+def _kv_bytes(stage: StagePlan, sizes: StageSizes | None, tokens: int) -> int:
+    """Return a stage's KV bytes for `tokens`, but no less than it has."""
+    return max(stage.kv_bytes, sizes.kv_bytes(stage.start, stage.end, tokens) if sizes else 0)
 
 
 def divide_kv(
@@ -94,11 +92,12 @@ def _grant_fixed_caches(
     for pipeline in (pipeline for model in fixed for pipeline in model.pipelines):
         if pipeline.id not in caches:
             continue
-        for stage, ranks in zip(pipeline.stages, caches[pipeline.id].stages, strict=True):
-            rank, sizes = ranks[0]
-            extra_bytes = min(max(0, stage.kv_bytes - rank.kv_bytes), free[rank.device_id])
-            free = free - BytesByDevice({rank.device_id: extra_bytes})
-            ranks[0] = rank.with_kv_bytes([rank.kv_bytes + extra_bytes]), sizes
+        stages = caches[pipeline.id].stages
+        for index, wanted in enumerate(pipeline.stages):
+            stage, sizes = stages[index]
+            extra_bytes = min(max(0, wanted.kv_bytes - stage.kv_bytes), free[stage.device_id])
+            free = free - BytesByDevice({stage.device_id: extra_bytes})
+            stages[index] = stage.with_kv_bytes(stage.kv_bytes + extra_bytes), sizes
     return free
 
 
@@ -116,7 +115,7 @@ def _size_spares(
         if spare.cache.is_fixed or spare.device_and_layers in suspended:
             extra_bytes = min(spare.kv_bytes - sized.kv_bytes, free[spare.device_id])
             free = free - BytesByDevice({spare.device_id: extra_bytes})
-            sized = sized.with_kv_bytes([sized.kv_bytes + extra_bytes])
+            sized = sized.with_kv_bytes(sized.kv_bytes + extra_bytes)
         spares.append(sized)
     return tuple(spares), free
 
@@ -132,7 +131,7 @@ def _collect_caches(models: Sequence[ModelPlan]) -> dict[str, _PipelineCache]:
             if covers_all_layers(pipeline.placement, sizes.model.layers):
                 stages = [shrink_to_reserved_kv(model, stage) for stage in pipeline.stages]
                 caches[pipeline.id] = _PipelineCache(
-                    stages=[split_into_ranks(model, sizes, stage) for stage in stages],
+                    stages=[(stage, get_sizes_on_device(model, stage)) for stage in stages],
                     context=round_up_to_blocks(model.max_context or DEFAULT_CONTEXT),
                     is_preallocated=model.has_fixed_cache,
                 )
@@ -144,9 +143,8 @@ def _apply_cache_size(pipeline: PipelinePlan, caches: dict[str, _PipelineCache])
     if cache is None:
         return pipeline
     stages = []
-    for stage, ranks in zip(pipeline.stages, cache.stages, strict=True):
-        bytes_by_rank = [_kv_bytes(rank, sizes, cache.tokens) for rank, sizes in ranks]
-        stages.append(stage.with_kv_bytes(bytes_by_rank))
+    for stage, (least, sizes) in zip(pipeline.stages, cache.stages, strict=True):
+        stages.append(stage.with_kv_bytes(_kv_bytes(least, sizes, cache.tokens)))
     return replace(pipeline, stages=tuple(stages))
 
 

@@ -14,15 +14,21 @@ from pxd.cluster.executor_kinds import EXECUTOR_KINDS, planned_executor, usable_
 from pxd.cluster.missing_links import choose_unlinked
 from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plan_memory import BytesByDevice
-from pxd.cluster.plans import ModelPlan, StagePlan, spares_as_pipelines
+from pxd.cluster.plans import ModelPlan, spares_as_pipelines
 from pxd.cluster.records import Device, NodeRecord, StageReport, device_labels
 from pxd.control.disk_limit import max_layers_on
 from pxd.planning.context import make_plan_settings
 from pxd.planning.links import Link
-from pxd.planning.model import DeviceOffer, MeasuredSpeed, ModelCost, Placement, make_device_id
+from pxd.planning.model import (
+    DeviceOffer,
+    MeasuredSpeed,
+    ModelCost,
+    Placement,
+    make_device_id,
+    node_ids_of,
+)
 from pxd.planning.replan import select_disjoint
 from pxd.planning.result import LoadedRange, PlanInputs
-from pxd.planning.tensor_parallel.groups import devices_of
 from pxd.planning.working_memory import (
     helper_bytes,
     working_bytes,
@@ -79,7 +85,7 @@ def with_fixed_layers(inputs: PlanInputs, members: Members) -> PlanInputs:
 def uses_missing_device(inputs: PlanInputs, placements: Iterable[Placement]) -> bool:
     """Whether one of these pipelines needs a device that is no longer offered."""
     offered = {offer.id for offer in inputs.offers}
-    return any(devices_of(placement) - offered for placement in placements)
+    return any(node_ids_of(placement) - offered for placement in placements)
 
 
 def find_surviving_stages(
@@ -98,7 +104,7 @@ def find_surviving_stages(
         (make_device_id(node, report.device), report.start, report.end)
         for node in {offer.node for offer in inputs.offers}
         for report in members[node].record.stages
-        if report.model == current.name and report.state == "ready" and report.shard is None
+        if report.model == current.name and report.state == "ready"
     }
     return tuple(LoadedRange(*stage) for stage in sorted(planned & ready))
 
@@ -141,7 +147,7 @@ def with_memory_taken(inputs: PlanInputs, reservations: BytesByDevice) -> PlanIn
 def without_machine(inputs: PlanInputs, machine: str) -> PlanInputs:
     """Return the inputs after the loss of a machine."""
     offers = tuple(offer for offer in inputs.offers if offer.node != machine)
-    return msgspec.structs.replace(inputs, offers=offers, groups=())
+    return msgspec.structs.replace(inputs, offers=offers)
 
 
 def participants_key(members: Members) -> frozenset[tuple[object, ...]]:
@@ -159,7 +165,6 @@ def participants_key(members: Members) -> frozenset[tuple[object, ...]]:
                 if record.has_lost_gpu(stage.device, stage.model)
             ),
             record.max_layers,
-            record.tensor_parallel,
             record.slow > 0,
             tuple(entry.model for entry in record.quarantined),
             record.rejected_cuts,
@@ -218,7 +223,8 @@ def _usable_device_indices(record: NodeRecord, cost: ModelCost) -> list[int]:
     ]
     # Leave out devices whose executors all refuse the model, unless that leaves none. For example,
     # a model that only SGLang runs cannot use the CPU beside the GPU.
-    return [index for index in devices if usable_executors(record.devices[index], cost)] or devices
+    usable = [index for index in devices if usable_executors(record.devices[index], cost)]
+    return usable or [index for index in devices if not record.devices[index].other_gpus]
 
 
 def _build_offer(record: NodeRecord, index: int, model: str, cost: ModelCost) -> DeviceOffer:
@@ -251,20 +257,17 @@ def _build_offer(record: NodeRecord, index: int, model: str, cost: ModelCost) ->
         reserved=record.reserved_bytes_on(index),
         fallback=index in fallback_cpus,
         host=make_device_id(record.id, fallback_cpus[0]) if offloads and fallback_cpus else None,
-        overhead=stage_overhead(device, cost) + executor_overhead,
+        overhead=stage_overhead(device, cost) + executor_overhead * device.num_gpus,
         kind=device.kind,
         memory_kind=device.memory_kind,
-        executor=executor,
-        software=record.software,
-        ranks=1 if index in fallback_cpus else record.tensor_parallel,
+        num_gpus=device.num_gpus,
     )
 
 
 def _find_timed_stage(record: NodeRecord, device: int, model: str) -> StageReport | None:
-    """Return an unsharded stage of the model on this device that has measured its speed."""
+    """Return a stage of the model on this device that has measured its speed."""
     for stage in record.stages:
-        is_timed = stage.decode_s > 0 and stage.shard is None
-        if stage.model == model and stage.device == device and is_timed:
+        if stage.model == model and stage.device == device and stage.decode_s > 0:
             return stage
     return None
 
@@ -274,7 +277,7 @@ def stage_overhead(device: Device, cost: ModelCost) -> int:
     device has not been measured."""
     if not (overhead := device.overhead_for_format(cost.gguf)):
         return 0
-    working = working_bytes_on(cost, device.kind) - working_bytes(cost)
+    working = working_bytes_on(cost, device.kind) * device.num_gpus - working_bytes(cost)
     helpers = 0 if device.has_own_memory else helper_bytes(cost)
     return overhead + working + helpers
 
@@ -293,22 +296,8 @@ def _build_measured_speed(report: StageReport, slowdown: float) -> MeasuredSpeed
     )
 
 
-def timed_all_reduce_s(stage: StagePlan, members: Members) -> float:
-    """The seconds of an all-reduce over TLS between the nodes of a group; 0 if none was timed. Only
-    one end of each link publishes them."""
-    nodes = {rank.node for rank in stage.ranks}
-    links = (link for node in nodes & members.keys() for link in members[node].record.links)
-    return max((link.group.p90 for link in links if link.peer in nodes), default=0.0)
-
-
 def _build_links(record: NodeRecord) -> Iterator[Link]:
     return (
-        Link(
-            record.id,
-            link.peer,
-            max(MIN_RTT_S, link.rtt - PING_OVERHEAD_S),
-            link.bandwidth,
-            link.group,
-        )
+        Link(record.id, link.peer, max(MIN_RTT_S, link.rtt - PING_OVERHEAD_S), link.bandwidth)
         for link in record.links
     )

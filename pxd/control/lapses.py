@@ -14,8 +14,8 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, Suspende
 from pxd.cluster.records import StageReport
 from pxd.control.inputs import inputs_from_records, schedulable_nodes
 from pxd.control.snapshot import Snapshot
+from pxd.planning.model import node_ids_of
 from pxd.planning.replan import prefill_seconds
-from pxd.planning.tensor_parallel.groups import devices_of
 from pxd.planning.workload import PROMPT_TOKENS
 
 LONG_CONVERSATION_TOKENS = 1024
@@ -57,8 +57,8 @@ def _resume(model: ModelPlan, members: Members) -> ModelPlan:
             suspended.append(entry)
             continue
         # The other side of a partition may have repaired it.
-        devices = devices_of(pipeline.placement)
-        is_in_use = any(devices & devices_of(other.placement) for other in pipelines)
+        devices = node_ids_of(pipeline.placement)
+        is_in_use = any(devices & node_ids_of(other.placement) for other in pipelines)
         is_loaded = all(find_report(model, stage, members) for stage in pipeline.stages)
         if not pipelines or (is_loaded and not is_in_use):
             pipelines.append(pipeline)
@@ -89,9 +89,7 @@ def _suspend(model: ModelPlan, snapshot: Snapshot) -> ModelPlan:
     online = {node for node, member in snapshot.members.items() if member.is_live}
     suspended = {entry.pipeline.id: entry for entry in model.suspended}
     for pipeline in model.pipelines or model.retiring:
-        # A shard is no spare, so a tensor-parallel group begins anew.
-        has_group = any(stage.other_ranks for stage in pipeline.stages)
-        if not has_group and not pipeline.nodes <= online:
+        if not pipeline.nodes <= online:
             suspended.setdefault(pipeline.id, _make_entry(model, pipeline, snapshot))
     entries = (_update_entry(entry, snapshot) for entry in suspended.values())
     return replace(model, suspended=tuple(entries))

@@ -65,7 +65,7 @@ def shrink_to_held_kv(model: ModelPlan, members: Members) -> ModelPlan:
         report = find_report(model, stage, members)
         if report is None or report.built.kv_bytes <= reserved.kv_bytes:
             return reserved
-        return stage.with_kv_bytes([min(report.built.kv_bytes, stage.kv_bytes)])
+        return stage.with_kv_bytes(min(report.built.kv_bytes, stage.kv_bytes))
 
     pipelines = (
         replace(line, stages=tuple(map(shrink, line.stages))) for line in model.all_pipelines

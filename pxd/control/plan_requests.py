@@ -14,7 +14,6 @@ from pxd.cluster.plan_memory import BytesByDevice
 from pxd.cluster.plans import ModelPlan, PreferredPlacement
 from pxd.control.describe import Description
 from pxd.control.floors import choose_floor
-from pxd.control.groups import get_tp_constraints
 from pxd.control.inputs import (
     find_surviving_stages,
     inputs_from_members,
@@ -82,10 +81,9 @@ def _build_variant_requests(
             )
         )
     main = _find_loaded(requests)
-    grouping = get_tp_constraints(main.replan_inputs, main.current_plan, snapshot, timers)
     is_wanted = name in snapshot.choice.names or snapshot.usage_of(name).is_busy
-    must_stay = not (is_wanted or main.replan_inputs.rebalance or grouping)
-    return [replace(request, grouping=grouping, must_stay=must_stay) for request in requests]
+    must_stay = not (is_wanted or main.replan_inputs.rebalance)
+    return [replace(request, must_stay=must_stay) for request in requests]
 
 
 def _find_loaded(variants: list[PlanRequest]) -> PlanRequest:

@@ -85,7 +85,9 @@ def _has_owner_changed(name: str, described: Mapping[str, Description], snapshot
 
 
 def _format_limits(record: NodeRecord) -> str:
-    limits = record.memory_setting, record.max_layers, record.fixed_layers, record.tensor_parallel
+    # The text is saved. It ends in 1 without `--tp`, as it always has.
+    joined = [device.num_gpus for device in record.devices if device.other_gpus]
+    limits = record.memory_setting, record.max_layers, record.fixed_layers, joined or 1
     return str(limits)[:64]
 
 

@@ -33,10 +33,8 @@ from pxd.cluster.causes import MAX_CAUSE_ITEMS, Cause, Lack
 from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_models, with_min_kv
 from pxd.cluster.plans import (
     MAX_SLOWDOWN,
-    GroupingPlan,
     ModelPlan,
     PipelinePlan,
-    RankPlan,
     StagePlan,
     pipeline_id,
     spares_as_pipelines,
@@ -52,14 +50,12 @@ from pxd.planning.context import (
 )
 from pxd.planning.layout import smallest_layout
 from pxd.planning.layout_choice import choose_layout, max_context_beside_layout
-from pxd.planning.model import Placement, StageAllocation, parse_device_id
+from pxd.planning.model import Placement, StageAllocation
 from pxd.planning.planner import allocate_stage
 from pxd.planning.problem import Problem
 from pxd.planning.replan import can_serve, choose_replan_context, rated_workload_seconds, replan
 from pxd.planning.result import ClusterPlan, LoadedRange, ReplanInputs
 from pxd.planning.shortage import with_vision_saving
-from pxd.planning.tensor_parallel.goal import TpConstraints
-from pxd.planning.tensor_parallel.requested import choose_groups
 from pxd.scheduler.blocks import round_up_to_blocks
 
 MAX_CACHED_PLANS = 128
@@ -91,8 +87,6 @@ class PlanRequest(msgspec.Struct, frozen=True):
     the pipelines that it had before."""
     current_plan: ModelPlan | None = None
     """Its entry in the cluster's current plan, unless that is for other weights or options."""
-    grouping: TpConstraints | None = None
-    """The limits on tensor-parallel (TP) groups. None unless a node has `--tp`."""
     floor: Floor = NO_FLOOR
     must_stay: bool = False
     """Whether the model waits if none of its previous pipelines can serve."""
@@ -165,8 +159,7 @@ def plan_with_min_context(requests: Sequence[PlanRequest]) -> list[ModelPlan]:
 def longest_context(request: PlanRequest, taken: BytesByDevice) -> int:
     """Return a model's longest context in tokens, without the memory that is `taken`.
 
-    Both its current pipelines and a new one count, except that with `--tp`, a new one counts only
-    if no current one can stay. Returns 0 if the model does not fit.
+    Both its current pipelines and a new one count. Returns 0 if the model does not fit.
     """
     contexts = [0]
     max_tokens = request.replan_inputs.inputs.settings.max_kv_tokens
@@ -180,11 +173,8 @@ def longest_context(request: PlanRequest, taken: BytesByDevice) -> int:
             )
             for pipeline in kept.pipelines
         ]
-    # This estimate for a new pipeline ignores TP groups.
-    keeps_tp_pipelines = kept is not None and request.grouping is not None
-    if not keeps_tp_pipelines:
-        inputs = choose_context(with_memory_taken(request.replan_inputs.inputs, taken))
-        contexts.append(inputs.settings.min_kv_tokens if can_hold_model(inputs) else 0)
+    inputs = choose_context(with_memory_taken(request.replan_inputs.inputs, taken))
+    contexts.append(inputs.settings.min_kv_tokens if can_hold_model(inputs) else 0)
     return max(contexts)
 
 
@@ -323,14 +313,7 @@ def keep_existing_pipelines(request: PlanRequest, reserved: BytesByDevice) -> Mo
     if not existing:
         return None
     inputs = with_memory_taken(request.replan_inputs.inputs, reserved)
-    constraints = request.grouping
-    if constraints is not None:
-        # "loading" is only a switch here, whether or not stages load: with it, the planner forms no
-        # new TP group across nodes. The reason that it then reports is discarded below.
-        constraints = replace(constraints, wait_reason="loading")
-    replan_inputs, _ = _choose_context_and_groups(
-        replace(request.replan_inputs, inputs=inputs, rebalance=False), constraints
-    )
+    replan_inputs = _choose_context(replace(request.replan_inputs, inputs=inputs, rebalance=False))
     problem = Problem(replan_inputs.inputs)
     kept = tuple(pipeline for pipeline in existing if can_serve(problem, pipeline.placement))
     plan = replace(request.model, replan_inputs=replan_inputs, pipelines=kept)
@@ -356,11 +339,11 @@ def _plan_model_cached(
     if guaranteed is not None:
         previous = tuple(dict.fromkeys((*guaranteed.placements, *previous)))
     inputs = with_memory_taken(request.replan_inputs.inputs, taken)
-    replan_inputs, grouping = _choose_context_and_groups(
-        replace(request.replan_inputs, inputs=inputs, previous=previous), request.grouping
+    replan_inputs = _choose_context(
+        replace(request.replan_inputs, inputs=inputs, previous=previous)
     )
     cluster_plan = replan(replan_inputs)
-    plan = replace(request.model, replan_inputs=replan_inputs, grouping=grouping)
+    plan = replace(request.model, replan_inputs=replan_inputs)
     if cluster_plan.shortage is not None:
         shortage = with_vision_saving(cluster_plan.shortage, replan_inputs.inputs, plan.spec.cost)
         cause = Cause("no-memory", shortage=shortage, detail=plan.spec.why_unsplit)
@@ -385,15 +368,7 @@ def _plan_model_cached(
     return _with_pipelines(plan, cluster_plan, request.current_plan)
 
 
-@lru_cache(maxsize=MAX_CACHED_PLANS)
-def _choose_context_and_groups(
-    replan_inputs: ReplanInputs, constraints: TpConstraints | None
-) -> tuple[ReplanInputs, GroupingPlan | None]:
-    """Decide on the context and the groups."""
-    if constraints is None:
-        return choose_replan_context(replan_inputs), None
-    choice = choose_groups(replan_inputs, constraints)
-    return choice.replan_inputs, GroupingPlan(constraints.failures, choice.why_no_group)
+_choose_context = lru_cache(maxsize=MAX_CACHED_PLANS)(choose_replan_context)
 
 
 def _with_pipelines(
@@ -437,23 +412,10 @@ def _build_stage(
     allocated: StageAllocation,
     current_host_layers: dict[tuple[str, int, int], int],
 ) -> StagePlan:
-    """Build a stage on a device or TP group, with its reserved KV and its layout."""
+    """Build a stage with its reserved KV and its layout."""
     node_id = allocated.node
     start = allocated.start
     end = allocated.end
-    if group := problem.groups.get(node_id):
-        ranks = []
-        for (device_id, share), rank in zip(group.ranks, allocated.ranks, strict=True):
-            node, device = parse_device_id(device_id)
-            ranks.append(RankPlan(node, device, share, rank.kv_bytes))
-        stage = StagePlan.from_device_id(ranks[0].device_id, start, end, ranks[0].kv_bytes)
-        return replace(
-            stage,
-            share=ranks[0].share,
-            other_ranks=tuple(ranks[1:]),
-            collective=group.collective,
-            layout=allocated.layout,
-        )
     # "Host layers" keep their experts in RAM. Keep as many as the stage has now, to avoid a reload.
     max_host_layers = problem.sizes.max_host_layers(problem.budgets[node_id], start, end)
     kept_host_layers = min(current_host_layers.get((node_id, start, end), 0), max_host_layers)

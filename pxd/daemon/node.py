@@ -253,7 +253,6 @@ class Node:
             reserved=memory_budget.DAEMON_BYTES,
             memory_setting=memory_budget.limiting_memory_setting(settings, platform.memory.devices),
             max_layers=settings.max_layers,
-            tensor_parallel=settings.tensor_parallel,
             fixed_layers=parse_layers(settings.layers) if settings.layers else None,
             max_requests=settings.max_requests or 0,
             priority=settings.priority,
@@ -341,7 +340,6 @@ class Node:
         nursery.start_soon(correct_devices, self.cluster, self._platform.store_speeds)
         nursery.start_soon(retry_lost_gpus, self.cluster)
         nursery.start_soon(self._link_prober.run)
-        nursery.start_soon(self._link_prober.all_reduces.run)
         nursery.start_soon(partial(self.events.run, expects_peers=self._expects_peers))
         nursery.start_soon(self._stop_if_identity_is_cloned)
 
@@ -381,9 +379,7 @@ class Node:
 
     def _request_stop(self, after_stop: AfterStop, *, now: bool) -> float:
         self.after_stop = after_stop
-        # A tensor-parallel group cannot be suspended, so its machines hand over.
-        will_resume = after_stop == "restart" and self.settings.tensor_parallel == 1
-        self.cluster.update(restarting=will_resume)
+        self.cluster.update(restarting=after_stop == "restart")
         self._stop_requested.set()
         if now:
             self._shutdown.hurry()

@@ -17,7 +17,6 @@ from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.machine.memory_budget import assign_memory_offers
 from pxd.models.read_cost import read_cost
 from pxd.p2p.address.announced import parse_announced
-from pxd.p2p.address.link_ends import parse_trusted_links
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.transport.listeners import choose_endpoint
 from pxd.serving.devices.memory_offer import MemoryReader
@@ -57,7 +56,6 @@ def make_local_platform(
         peers_file=settings.files.peers,
         join=stored.join,
         announced=parse_announced(settings.announce),
-        trusted_links=parse_trusted_links(settings.trusted_link),
     )
     return Platform(
         network=network,

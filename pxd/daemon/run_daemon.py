@@ -24,6 +24,7 @@ from pxd.executors.client.devices import (
 )
 from pxd.executors.client.executor_choice import add_preferred_executor
 from pxd.executors.client.gpu_visibility import device_environment, environment_for_device
+from pxd.executors.client.joined_gpus import join_gpus
 from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.executors.client.unusable_gpu import FULL_GPU_HINT, UNUSED_GPU
 from pxd.executors.client.worker_process import WorkerExecutor, open_executor
@@ -168,6 +169,9 @@ async def _start_up(settings: Settings, nursery: trio.Nursery) -> _NodeResources
     if not are_devices_known:
         measured = await measure_devices(settings, unused_gpu_reasons.append)
         devices = _apply_executor_choice(measured, settings)
+    devices = join_gpus(devices, settings.tensor_parallel)
+    if devices and devices[0].num_gpus < settings.tensor_parallel:
+        log.warning("`tp` is ignored: SGLang can use fewer than %d GPUs", settings.tensor_parallel)
     devices = await query_free_memory(devices)
     executors = _prepare_executors(devices, settings, nursery)
     memory.release()

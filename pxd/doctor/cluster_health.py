@@ -87,7 +87,7 @@ def check_models(facts: Facts) -> list[Finding]:
         return [findings.note("model", "no model is loaded")]
     results = [_check_model(view, StatusText(facts.status)) for view in facts.status.models]
     for stage in facts.own_record.stages:
-        if stage.state in ("failed", "relinking", "restarting"):
+        if stage.state in ("failed", "restarting"):
             layers = format_layer_range(stage.start, stage.end)
             text = f"layers {layers} of {stage.model} here: {stage.state}"
             if stage.reason:

@@ -26,7 +26,6 @@ from pxd.doctor import (
     local_network,
     multicast,
     multicast_probe,
-    rdma,
     reachability,
     refused_peers,
     slow_links,
@@ -46,7 +45,6 @@ from pxd.doctor.facts import Facts, gather_facts, list_interfaces
 from pxd.doctor.findings import DoctorReport, Finding
 from pxd.doctor.firewall_rules import Port
 from pxd.doctor.sandbox_check import check_sandbox
-from pxd.doctor.trusted_links import check_trusted_links
 from pxd.doctor.vulkan import check_vulkan
 from pxd.executors.client.devices import measure_for_gguf, measure_primary_device
 from pxd.executors.client.executor_choice import add_preferred_executor
@@ -54,7 +52,6 @@ from pxd.executors.client.unusable_gpu import LOST_GPU, UNUSED_GPU
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.machine import hardware
 from pxd.p2p.address.local_network_privacy import is_local_network_denied
-from pxd.p2p.address.own_addresses import local_addresses
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.measure.clock_offset import CLOCK, ClockProber
 from pxd.p2p.nat.dial_back import DIAL, DialBackService
@@ -161,7 +158,6 @@ class Doctor:
                 machine=_in_thread(disk_and_memory.measure, self._settings.files),
                 file_findings=_in_thread(versions_and_files.check_files, facts, sources),
                 gpu_maker=_in_thread(hardware.gpu_maker),
-                rdma=rdma.detect,
                 wsl_mode=wsl.detect_networking_mode,
             )
         firewalls = probed["firewalls"]
@@ -198,10 +194,6 @@ class Doctor:
                 else ()
             ),
             *run_check(slow_links.check_links, facts),
-            *run_check(check_trusted_links, self._settings.trusted_link, local_addresses()),
-            *run_check(
-                rdma.check_rdma, probed["rdma"], self._settings.trusted_link, local_addresses()
-            ),
             *run_check(disk_and_memory.check_disk, machine),
             *run_check(disk_and_memory.check_memory, machine, offered_bytes),
             *self._check_engines(facts, probed["gpu_maker"] or ""),
@@ -265,7 +257,6 @@ async def examine_without_daemon(
         machine=_in_thread(disk_and_memory.measure, settings.files),
         taken_ports=partial(_find_taken_ports, [port, data_port]),
         gpu_maker=_in_thread(hardware.gpu_maker),
-        rdma=rdma.detect,
         wsl_mode=wsl.detect_networking_mode,
     )
     firewalls = probed["firewalls"]
@@ -282,7 +273,6 @@ async def examine_without_daemon(
         *run_check(firewall.check_firewall, firewalls, None, port),
         *(_check_local_network() or run_check(multicast.check_loopback, probes, firewalls)),
         *_check_neighbors(probes or ()),
-        *run_check(rdma.check_rdma, probed["rdma"], None, local_addresses()),
         *run_check(disk_and_memory.check_disk, machine),
         *run_check(disk_and_memory.check_memory, machine, None),
         *run_check(check_executors, device, failure, gpu_maker or ""),

@@ -17,7 +17,6 @@ from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.discovery.mdns import DiscoveryStatus
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.nat.dial_back import drop_relayed_addresses
-from pxd.planning.links import GroupPath
 from pxd.settings import Settings, is_loopback
 from pxd.views.formats import disambiguate_names
 
@@ -41,8 +40,6 @@ class Peer(msgspec.Struct, frozen=True):
     relayed: bool = False
     is_local: bool = False
     """Whether the peer runs on this machine."""
-    group: GroupPath = GroupPath()
-    """The all-reduce path to the peer: the worse of what the two ends report."""
 
     @property
     def live(self) -> bool:
@@ -109,10 +106,6 @@ def is_virtual_interface(interface: LocalAddress) -> bool:
     return interface.is_host_internal or interface.medium is Medium.TUNNEL
 
 
-def _group_path(record: NodeRecord, peer: str) -> GroupPath:
-    return next((link.group for link in record.links if link.peer == peer), GroupPath())
-
-
 def gather_facts(
     network: Libp2pNetwork,
     members: Mapping[str, Member],
@@ -145,9 +138,6 @@ def gather_facts(
                 bandwidth=bandwidths.get(peer),
                 relayed=peer in relayed,
                 is_local=host is not None and (host in own_hosts or is_loopback(host)),
-                group=_group_path(own_record, peer).merge_pessimistically(
-                    _group_path(member.record, own_record.id)
-                ),
             )
         )
     return Facts(

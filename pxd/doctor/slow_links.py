@@ -1,8 +1,4 @@
-"""Checks the round-trip time and the bandwidth to every peer.
-
-`peer.group` describes the link as tensor parallelism uses it. Its `p90` is the 90th percentile of
-an all-reduce's time in seconds, if that was measured.
-"""
+"""Checks the round-trip time and the bandwidth to every peer."""
 
 from pxd.doctor import findings
 from pxd.doctor.facts import Facts, Peer
@@ -29,19 +25,7 @@ def _format_link(peer: Peer) -> str:
         line += ", through a relay"
     elif peer.is_local:
         line += ", on this machine"
-    if peer.group.p90:
-        line += f"; an all-reduce takes {peer.group.p90 * 1000:.2f} ms"
-    if peer.group.trusted:
-        line += ", trusted"
     return line
-
-
-def _round_trip_s(peer: Peer) -> float:
-    """Estimate the round-trip time to a peer; 0 if nothing was measured yet."""
-    # Pings wait for busy daemons, so a timed all-reduce says more.
-    if peer.group.p90:
-        return 2 * peer.group.p90
-    return peer.rtt or 0
 
 
 def check_links(facts: Facts) -> list[Finding]:
@@ -61,7 +45,7 @@ def check_links(facts: Facts) -> list[Finding]:
         complaints.append(f"{names} can be reached only through a relay, which costs speed")
         ports = formats.format_list(map(str, facts.ports))
         remedy = f"let TCP {ports} through to one side; {remedy}"
-    if far := [peer.name for peer in peers if _round_trip_s(peer) > SLOW_RTT_S]:
+    if far := [peer.name for peer in peers if (peer.rtt or 0) > SLOW_RTT_S]:
         away = f"{SLOW_RTT_S * 1000:.0f} ms away, typical of Wi-Fi or long distances"
         complaints.append(f"{formats.format_list(far)} over {away}")
     narrow = [peer.name for peer in peers if peer.bandwidth and peer.bandwidth < LOW_BANDWIDTH_GBS]

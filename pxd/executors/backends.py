@@ -20,7 +20,6 @@ from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 if TYPE_CHECKING:
     # Imported lazily, since the daemon needs no engine.
-    from pxd.executors.tensor_parallel.shard_engine import ShardEngine
     from pxd.executors.worker.encoder_engine import EncoderEngine
     from pxd.executors.worker.engine import Engine
 
@@ -35,12 +34,6 @@ class Backend:
     def __init__(self, kind: str) -> None:
         check_kind(kind)
         self.kind = kind
-
-    def shard_engine(self, report: OffloadReporter) -> "ShardEngine":
-        """Make the engine for one rank of a tensor-parallel group. `report` is as in `engine`."""
-        from pxd.executors.tensor_parallel.shard_engine import ShardEngine
-
-        return ShardEngine(self._import_from("loader", "load_runner"), report)
 
     def engine(self, report: OffloadReporter = lambda _: None) -> "Engine":
         """Make an engine. It may call `report` from any thread, once for every finished copy."""

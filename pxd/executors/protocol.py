@@ -22,14 +22,12 @@ from pxd.planning.model import (
     Layout,
     Refusals,
     Sharding,
-    Shardings,
 )
 from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.sampling import ConstraintError
 from pxd.wire import (
     DEFAULT_VARIANT,
     Buffer,
-    CollectiveKind,
     Count,
     Drafts,
     Logprobs,
@@ -38,7 +36,6 @@ from pxd.wire import (
     NackCode,
     Reason,
     Sampled,
-    Shard,
     Step,
     Tensor,
     ToolSupport,
@@ -123,8 +120,7 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     offload_bytes: int = 0  # for the KV offloading of all stages in the directory; 0 turns it off
     offload_directory: str = ""
     offload_owner: tuple[str, int] = ("", 0)  # the model's name, and the stage's device
-    shard: Shard | None = None  # None unless the stage is a group
-    collective: CollectiveKind = "tls"  # for that TP group's all-reduces
+    num_gpus: int = 1  # SGLang divides each layer among so many
     findings: ValidationResults = ValidationResults()  # from an earlier load of the same stage
     left_out: tuple[FastPath, ...] = ()  # neither tried nor used
     is_memory_promised: bool = False  # a Mac's `--memory` counts as free, whatever else runs
@@ -192,7 +188,6 @@ class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):
     gguf: bool = False  # the daemon sets it
     refusals: Refusals = ()  # of the node's other executors
     sharding: Sharding = NO_SHARDING
-    shardings: Shardings = ()  # of all the node's executors that run the model
     mtp_bytes: int = 0  # the weights and KV of the MTP head, if the executor runs one
     draft: DraftCost | None = None  # for this and the next three, see `ModelCost`
     lazy_bytes: int = 0

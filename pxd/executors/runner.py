@@ -289,7 +289,7 @@ class StatefulKVCache(KVCache, Protocol):
         forward passes must not change it."""
 
     def restore(self, request: int, snapshot: object) -> None:
-        """Return to a snapshot, after `truncate` to its length. Each is restored at most once."""
+        """Return to the request's latest snapshot, at most once, after `truncate` to its length."""
 
 
 EncodeImage = Callable[[ImageInputs], ImageEmbeddings]
@@ -329,7 +329,7 @@ class RunnerConfig(NamedTuple):
     takes_images: bool = False  # it honors `ForwardBatch.images`
     encode_image: EncodeImage | None = None  # only on a first stage that takes images
     step_tokens: int = 0  # the max tokens of a step; if 0, `worker/step_size.py` measures it
-    mtp_head: MtpHead | BlockHead | None = None  # only on the last stage, and not in a TP group
+    mtp_head: MtpHead | BlockHead | None = None  # only on the last stage
     keep_draft_states: Callable[[ForwardBatch, int], bool] | None = None
     """Asks the runner to keep the state after each of the next batch's n draft tokens. If it
     returns True, a `KVCache.truncate` right after that batch rolls back state, too."""

@@ -49,7 +49,7 @@ def assign_memory_offers(
     host_devices = devices[len(gpus) :]
     limit = math.inf if settings.memory is None else settings.memory * (1 << 30)
     # The shares ignore what is free, so that no device has to give memory back to another.
-    sizes = [max(0, gpu.memory - GPU_MARGIN) for gpu in gpus]
+    sizes = [max(0, gpu.memory - GPU_MARGIN * gpu.num_gpus) for gpu in gpus]
     gpu_bytes = sum(sizes)
     scale = min(1, limit / max(1, gpu_bytes))
     offers = [
@@ -76,7 +76,8 @@ def assign_memory_offers(
 def limiting_memory_setting(settings: Settings, devices: Sequence[Device]) -> int:
     """Return the bytes of `--memory` if idle devices would offer more without it, and else 0."""
     limit = int((settings.memory or 0) * (1 << 30))
-    gpu_bytes = sum(device.memory - GPU_MARGIN for device in devices if device.has_own_memory)
+    gpus = (device for device in devices if device.has_own_memory)
+    gpu_bytes = sum(gpu.memory - GPU_MARGIN * gpu.num_gpus for gpu in gpus)
     ram = max((device.memory for device in devices if not device.has_own_memory), default=0)
     return limit if limit < gpu_bytes + hardware.memory_offer(ram, ram) else 0
 
@@ -131,4 +132,4 @@ def compute_memory_offer(settings: Settings, device: Device, ram: Ram | None = N
 def _gpu_offer(gpu: Device, total: int) -> int:
     """Return a GPU's free bytes, or its `total` if they are unknown, less a margin."""
     free = total if gpu.free is None else min(gpu.free, total)
-    return max(0, free - GPU_MARGIN)
+    return max(0, free - GPU_MARGIN * gpu.num_gpus)

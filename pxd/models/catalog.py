@@ -160,9 +160,7 @@ class CatalogEntry(msgspec.Struct, frozen=True):
             # With hyper-connections, several residual streams pass from layer to layer.
             num_streams = text_config.get("hc_mult") or text_config.get("hc_count", 1)
             width = cost.hidden_size * num_streams
-            return replace(
-                cost, gguf=True, hidden_size=width, expansion=1.0, refusals=(), shardings=()
-            )
+            return replace(cost, gguf=True, hidden_size=width, expansion=1.0, refusals=())
         if repository.cost is None:
             context = self.max_tokens or max_positions(self.config)
             cost = encoder_cost(self.config, self.parameters, context)
@@ -300,6 +298,8 @@ def _abbreviations(model: str) -> Iterator[str]:
 
 def suggest_other_format(model: str, node: NodeRecord, *, is_gguf: bool) -> str:
     """Return advice on how to pull a GGUF model as safetensors, or the other way round."""
+    if not is_gguf and any(device.other_gpus for device in node.devices):
+        return f"unset `tp` on {node.name} to let another engine use its GPUs"
     for entry in catalog():
         sources = (
             entry.name,

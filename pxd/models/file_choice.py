@@ -119,12 +119,9 @@ def choose_files(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> FileChoi
     if (repository := _find_fast_safetensors(entry, nodes)) is not None:
         choices.append(plan_files(entry, repository, nodes))
     gguf = list(_gguf_choices(entry, nodes))
-    # GGUF competes only if some node would use it on its main device. Tensor parallelism needs
-    # safetensors, and a CPU with llama.cpp is slower than a GPU without it.
-    if any(
-        node.devices[0].can_run_format(gguf=True) and not _uses_tensor_parallel(node)
-        for node in nodes
-    ):
+    # GGUF competes only if some node would use it on its main device. A CPU with llama.cpp is
+    # slower than a GPU without it.
+    if any(node.devices[0].can_run_format(gguf=True) for node in nodes):
         choices += gguf
     return _pick_best(choices) or _choose_fallback(entry, nodes, gguf)
 
@@ -159,12 +156,6 @@ def _choose_fallback(
     if safetensors.plan.pipelines or not gguf:
         return safetensors
     return _pick_best(gguf) or gguf[-1]
-
-
-def _uses_tensor_parallel(node: NodeRecord) -> bool:
-    """Return whether a node asks for tensor parallelism, and has an executor that supports it."""
-    can_shard = any(kind in node.devices[0].executors for kind in ("mlx", "sglang"))
-    return node.tensor_parallel > 1 and can_shard
 
 
 def _pick_best(choices: list[FileChoice]) -> FileChoice | None:
@@ -249,7 +240,7 @@ def _build_plan_inputs(
 @lru_cache(maxsize=256)
 def _plan(inputs: PlanInputs) -> ClusterPlan:
     """Return the plan for `inputs`. It is cached because clients poll the status."""
-    return forecast(inputs).plan
+    return forecast(inputs)
 
 
 def choose_safetensors(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Repository:

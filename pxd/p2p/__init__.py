@@ -2,7 +2,6 @@
 
 libp2p_network   implements it over libp2p; tests elsewhere use tests/support/memory_network.py
 gossip           keeps membership and leadership up to date over it
-group_link       connects the ranks of a group, for their executors
 rpc_calls        sends typed calls, and messages that may get lost
 address/         finds out where this node and its peers can be reached
 discovery/       finds nodes on the local network, and stays connected with all members

@@ -19,7 +19,6 @@ from pxd.identity import InvitationStatus, Keyring
 from pxd.p2p import rpc_calls
 from pxd.p2p.address.address_book import AddressBook
 from pxd.p2p.address.announced import MAX_ANNOUNCED, AnnouncedAddress
-from pxd.p2p.address.link_ends import LinkEnds, TrustedLink
 from pxd.p2p.address.multiaddrs import Address, parse_address, parse_peer_addresses
 from pxd.p2p.address.network_monitor import NetworkChange
 from pxd.p2p.address.own_addresses import OwnAddresses
@@ -31,11 +30,9 @@ from pxd.p2p.connect.invitation import Invitation
 from pxd.p2p.connect.key_proof import Admission, KeyProof
 from pxd.p2p.connect.refusals import Refusals
 from pxd.p2p.connect.sessions import Sessions
-from pxd.p2p.data_channel import bare_sockets, channels
-from pxd.p2p.data_channel.bare_sockets import BareSockets
+from pxd.p2p.data_channel import channels
 from pxd.p2p.data_channel.channels import DataChannels
 from pxd.p2p.data_channel.incoming_frames import FrameInbox
-from pxd.p2p.data_channel.socket_pairs import SocketPairs
 from pxd.p2p.discovery.keep_connected import Reconnector
 from pxd.p2p.discovery.mdns import Announcement, LanDiscovery
 from pxd.p2p.discovery.rerouting import Rerouting
@@ -50,7 +47,6 @@ from pxd.p2p.nat.relay import (
     split_circuit,
 )
 from pxd.p2p.network import (
-    BareSocket,
     CallTimeout,
     Method,
     NetworkError,
@@ -62,7 +58,6 @@ from pxd.p2p.rpc_calls import RpcServer, decode_response, encode_message
 from pxd.p2p.transport.listeners import listen, listen_on_next_port
 from pxd.p2p.transport.noise import Libp2pIdentity
 from pxd.p2p.transport.tcp import CONTROL_MSS, DATA_MSS, clamp_mss
-from pxd.planning.links import GroupPath
 
 log = logging.getLogger(__name__)
 
@@ -91,7 +86,6 @@ class Libp2pNetwork:
         direct_channels: bool = True,
         new_seed: bool = False,
         announced: tuple[AnnouncedAddress, ...] = (),
-        trusted_links: tuple[TrustedLink, ...] = (),
     ) -> None:
         """Create the network without opening any socket.
 
@@ -147,9 +141,6 @@ class Libp2pNetwork:
         self._channels = DataChannels(
             start_soon, sessions, self._inbox, book, own_addresses, direct=direct_channels
         )
-        self._link_ends = LinkEnds(own_addresses, trusted_links)
-        self._bare_sockets = BareSockets(self.peer_id, self._channels, self._link_ends)
-        self._socket_pairs = SocketPairs()
         self._relay_client = RelayClient(self._host, sessions, relays)
         self._dialer = Dialer(
             start_soon, self._host, sessions, book, own_addresses, self._relay_client
@@ -161,7 +152,6 @@ class Libp2pNetwork:
 
     def _register_handlers(self, *, new_seed: bool) -> None:
         self.serve(channels.OPEN, self._channels.on_open)
-        self.serve(bare_sockets.OPEN, self._bare_sockets.on_open)
         self.serve(hole_punching.PUNCH, self._hole_puncher.serve)
         self.serve(hole_punching.OBSERVED, self._hole_puncher.serve_observed_address)
         self._host.handlers = {
@@ -242,21 +232,6 @@ class Libp2pNetwork:
         """Return how this node is connected with `peer` now; None if it is not."""
         session = self._sessions.get(peer)
         return session.connection.route if session and session.is_alive else None
-
-    def hosts_of(self, peer: str) -> tuple[str, str] | None:
-        """Return the local and remote IP address of the connection with `peer`; see `host_of`."""
-        session = self._sessions.get(peer)
-        if session is None or not session.is_alive:
-            return None
-        return session.connection.local_host, session.connection.host
-
-    def group_path(self, peer: str) -> GroupPath:
-        """Return whether the path to `peer` is direct and wireless, without measuring it."""
-        route = self.route_of(peer)
-        hosts = self.hosts_of(peer)
-        if route is None or hosts is None:
-            return GroupPath()
-        return GroupPath(route.path == "direct", self._link_ends.is_wireless(*hosts))
 
     def relayed(self) -> frozenset[str]:
         """Return the peers that are connected only through a relay."""
@@ -392,14 +367,6 @@ class Libp2pNetwork:
             await self._inbox.send_to_self(frame, body)
         else:
             await self._channels.send(await self._dialer.ensure_session(peer), header, body)
-
-    async def open_socket(self, peer: str, key: bytes, certificate: bytes) -> BareSocket:
-        if peer == self.peer_id:
-            end = wire.LinkEnd(host="127.0.0.1")
-            return await self._socket_pairs.open(key, certificate, end)
-        return await self._bare_sockets.open(
-            await self._dialer.ensure_session(peer), key, certificate
-        )
 
     async def _serve_peer(self, connection: Connection) -> None:
         """Serve a peer that has proved the key, until the connection ends."""

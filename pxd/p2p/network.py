@@ -8,13 +8,12 @@ body, such as activations; frames travel in order on a separate *data channel*. 
 once it has proved that it holds the cluster key.
 """
 
-import socket
 from collections.abc import Awaitable, Callable
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import Generic, Protocol, TypeVar
 
 import msgspec
 
-from pxd.wire import Buffer, Frame, LinkEnd
+from pxd.wire import Buffer, Frame
 
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
@@ -59,18 +58,6 @@ class Method(Generic[RequestT, ResponseT]):
         self.limit = limit
         self.request: msgspec.msgpack.Decoder[RequestT] = msgspec.msgpack.Decoder(request)
         self.response: msgspec.msgpack.Decoder[ResponseT] = msgspec.msgpack.Decoder(response)
-
-
-class BareSocket(NamedTuple):
-    """A connected socket that nothing reads yet. The end that `dialled` must write first."""
-
-    socket: socket.socket
-    dialled: bool
-    certificate: bytes
-    """The certificate that the other end has announced."""
-    here: LinkEnd
-    there: LinkEnd
-    """The two ends of the path: whether each is wireless, and its address if it is trusted."""
 
 
 FrameHandler = Callable[[str, Frame, Buffer], Awaitable[None]]
@@ -136,13 +123,6 @@ class Network(Protocol):
         Frames to one peer arrive in the order of the calls. Waits while the peer is slow. Raises
         `PeerUnreachable` if the channel cannot be opened or breaks meanwhile. A frame to this node
         itself goes to the handler of `on_frame`.
-        """
-
-    async def open_socket(self, peer: str, key: bytes, certificate: bytes) -> BareSocket:
-        """Connect directly with a peer, or another task of this node, that calls this with the same
-        `key`. The other end receives `certificate`.
-
-        Waits for the other call, so set a deadline. Raises `NetworkError`.
         """
 
     def on_frames_lost(self, handler: Callable[[str], None]) -> None:

@@ -35,15 +35,14 @@ from pxd.planning.model import (
     PlanSettings,
 )
 from pxd.planning.result import PlanInputs
-from pxd.planning.tensor_parallel.groups import Group, shard_model_cost
+from pxd.planning.sharding import cost_on_gpus
 from pxd.planning.working_memory import compute_buffer_bytes, working_bytes_on
 from pxd.scheduler.blocks import round_up_to_blocks
 from pxd.scheduler.cache_sizes import CacheSizes
-from pxd.wire import Shard
 
 
 class Budget(msgspec.Struct, frozen=True, order=True):
-    """What one device or TP group may hold."""
+    """What one device may hold."""
 
     weight_bytes: int
     """Bytes of weights, as they are stored in the files."""
@@ -57,10 +56,7 @@ class Budget(msgspec.Struct, frozen=True, order=True):
     """Stored bytes of routed experts that the host's RAM can hold in addition."""
     host_table_bytes: int = 0
     """The RAM that is left beside those for a card's lazy table; see `ModelCost.lazy_bytes`."""
-    ranks: tuple["Budget", ...] = ()
-    """The budget of each rank. Only a TP group has `ranks`, `shares` and `executor`."""
-    shares: tuple[int, ...] = ()
-    executor: str = ""
+    num_gpus: int = 1
     is_fallback: bool = False
     """Whether this is the CPU beside a GPU."""
     memory_kind: MemoryKind = "card"
@@ -81,47 +77,17 @@ def compute_budget(offer: DeviceOffer, model: ModelCost, settings: PlanSettings)
         max_layers=limit,
         total_bytes=memory,
         expansion=offer.expansion,
+        num_gpus=offer.num_gpus,
         is_fallback=offer.fallback,
         memory_kind=offer.memory_kind,
     )
 
 
-def group_budget(group: Group, budgets: Mapping[str, Budget], executor: str) -> Budget:
-    """Combine the budgets of a TP group's ranks. `budgets` is keyed by offer id."""
-    ranks = tuple(budgets[offer] for offer, _ in group.ranks)
-    return Budget(
-        weight_bytes=sum(rank.weight_bytes for rank in ranks),
-        kv_bytes=sum(rank.kv_bytes for rank in ranks),
-        max_layers=min(rank.max_layers for rank in ranks),
-        total_bytes=sum(rank.total_bytes for rank in ranks),
-        expansion=max(rank.expansion for rank in ranks),
-        ranks=ranks,
-        shares=tuple(share for _, share in group.ranks),
-        executor=executor,
-        memory_kind=ranks[0].memory_kind,
-    )
-
-
 def compute_budgets(inputs: PlanInputs) -> dict[str, Budget]:
-    """Return the budget of each TP group and each ungrouped offer, by id.
-
-    Raises ValueError if a group names an offer that is missing or already in a group.
-    """
-    offers = {offer.id: offer for offer in inputs.offers}
+    """Return the budget of each offer, by id."""
     budgets = {
-        device_id: compute_budget(offer, inputs.model, inputs.settings)
-        for device_id, offer in offers.items()
+        offer.id: compute_budget(offer, inputs.model, inputs.settings) for offer in inputs.offers
     }
-    for group in inputs.groups:
-        members = group.device_ids
-        available = {
-            device_id for device_id in members if device_id in offers and device_id in budgets
-        }
-        if len(available) < len(members):
-            raise ValueError("a group has a device that is not on offer")
-        budgets[group.id] = group_budget(group, budgets, offers[members[0]].executor)
-        for device_id in members:
-            del budgets[device_id]
     return budgets | _with_expert_offloading(inputs, budgets)
 
 
@@ -135,7 +101,7 @@ def _with_expert_offloading(inputs: PlanInputs, budgets: Mapping[str, Budget]) -
     model = inputs.model
     gpus_by_host: dict[str, list[str]] = {}
     for offer in inputs.offers:
-        if offer.host and offer.id in budgets:
+        if offer.host:
             gpus_by_host.setdefault(offer.host, []).append(offer.id)
     if not gpus_by_host or not any(model.experts):
         return {}
@@ -147,7 +113,7 @@ def _with_expert_offloading(inputs: PlanInputs, budgets: Mapping[str, Budget]) -
     )
     changed = {}
     for host in inputs.offers:
-        if host.id not in gpus_by_host or host.id not in budgets:
+        if host.id not in gpus_by_host:
             continue
         # The host also holds the GPU's checkpoints of recurrent state, and the embedding table.
         overhead = host.overhead + sum(model.state_bytes) + model.embedding_bytes
@@ -235,7 +201,7 @@ class StageSizes:
         self._min_token_bytes = 2 * model.hidden_size if 0 in model.kv_bytes_per_token else 0
         if model.gguf:  # llama.cpp does not divide its memory into blocks.
             self._min_token_bytes = 1
-        self._shard_cache: dict[tuple[bool, int, int, str], StageSizes] = {}
+        self._by_num_gpus: dict[int, StageSizes] = {}
         self._layout_cache: dict[tuple[Layout, MemoryKind], StageSizes] = {}
 
     def with_layout(self, layout: Layout, memory_kind: MemoryKind = "card") -> "StageSizes":
@@ -247,15 +213,14 @@ class StageSizes:
             sizes._memory_kind = memory_kind
         return self._layout_cache[layout, memory_kind]
 
-    def for_shard(self, shard: Shard | None, executor: str) -> "StageSizes":
-        """Return the sizes on one rank of a TP group, or `self` if `shard` is None."""
-        if shard is None:
+    def on_gpus(self, num_gpus: int) -> "StageSizes":
+        """Return the sizes on a device of so many GPUs. `fits` does this by itself."""
+        if num_gpus == 1:
             return self
-        key = shard.rank == 0, shard.shares[shard.rank], sum(shard.shares), executor
-        if key not in self._shard_cache:
-            model = shard_model_cost(self.model, self.model.sharding_on(executor), shard)
-            self._shard_cache[key] = StageSizes(model, self.min_kv_tokens)
-        return self._shard_cache[key].with_layout(self.layout, self._memory_kind)
+        if num_gpus not in self._by_num_gpus:
+            model = cost_on_gpus(self.model, num_gpus)
+            self._by_num_gpus[num_gpus] = StageSizes(model, self.min_kv_tokens)
+        return self._by_num_gpus[num_gpus].with_layout(self.layout, self._memory_kind)
 
     def weight_bytes(self, start: int, end: int, host_layers: int = 0) -> int:
         """Return the stored bytes of layers [start, end), with any embedding and `lm_head`.
@@ -367,14 +332,10 @@ class StageSizes:
     def fits(self, budget: Budget, start: int, end: int) -> bool:
         """Whether layers [start, end) and their KV cache fit, with all the experts in RAM that may
         be."""
-        if budget.ranks:
-            return all(
-                self.for_shard(Shard(rank, budget.shares), budget.executor).fits(limits, start, end)
-                for rank, limits in enumerate(budget.ranks)
-            )
         if end - start > budget.max_layers or self._host_bytes_left(budget, start, end) < 0:
             return False
-        return self._fits(budget, start, end, self.max_host_layers(budget, start, end))
+        host_layers = self.max_host_layers(budget, start, end)
+        return self.on_gpus(budget.num_gpus)._fits(budget, start, end, host_layers)
 
     def _fits(self, budget: Budget, start: int, end: int, host_layers: int) -> bool:
         weights = self.weight_bytes(start, end, host_layers)

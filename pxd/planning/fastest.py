@@ -6,7 +6,7 @@ A set of machines counts only if it beats the plans of all its subsets by `MACHI
 not depend on the machines outside the set, so another machine can never lengthen the workload.
 In a large cluster, only the most promising machines are tried.
 
-A node is a device or tensor-parallel group, given as an index into `Problem.node_ids`.
+A node is a device, given as an index into `Problem.node_ids`.
 `TimedPipeline`s compare by their seconds, which are infinite for `NO_PIPELINE`.
 """
 
@@ -36,7 +36,7 @@ Machine = tuple[int, ...]
 
 
 def group_by_machine(problem: Problem, nodes: Iterable[int]) -> list[Machine]:
-    """Group nodes by their machines. A TP group belongs to the machine of its rank 0."""
+    """Group nodes by their machines."""
     machines: dict[str, list[int]] = {}
     for node in sorted(nodes, key=lambda node: (node in problem.fallback_cpus, node)):
         machines.setdefault(problem.machine_of(node), []).append(node)

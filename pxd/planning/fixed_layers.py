@@ -1,7 +1,7 @@
 """Builds the pipelines of nodes that `--layers` gives a fixed range of layers.
 
 Such a node holds exactly its range, on as many of its devices as that takes. The ranges must cover
-the model: other nodes hold none of it. A group counts as a device of its rank 0's node.
+the model: other nodes hold none of it.
 
 A placement lists stages as (device id, start layer, end layer). A cut is a layer boundary at which
 the model may be split, and a piece is what lies between two neighboring cuts.
@@ -14,9 +14,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from pxd.planning.capacity import Budget, StageSizes, compute_budgets
-from pxd.planning.model import Placement, can_follow, parse_device_id
+from pxd.planning.model import Placement, can_follow, node_ids_of, parse_device_id
 from pxd.planning.result import PlanInputs
-from pxd.planning.tensor_parallel.groups import devices_of
 
 
 class FixedRange(NamedTuple):
@@ -41,24 +40,12 @@ def has_fixed_layers(inputs: PlanInputs) -> bool:
 
 
 def devices_by_fixed_range(inputs: PlanInputs) -> dict[FixedRange, list[str]]:
-    """Return the ids of the devices and TP groups that may hold each fixed range, in order."""
-    offers = {offer.id: offer for offer in inputs.offers}
-    rank0_by_group = {group.id: offers[group.device_ids[0]] for group in inputs.groups}
-    grouped_ids = {device_id for group in inputs.groups for device_id in group.device_ids}
-    ungrouped = {offer.id: offer for offer in inputs.offers if offer.id not in grouped_ids}
-    # A node that only has other ranks must not hold the same layers again on its CPU.
-    rank0_nodes = {offer.node for offer in rank0_by_group.values()}
-    other_rank_nodes = {offers[device_id].node for device_id in grouped_ids} - rank0_nodes
-
-    candidates = rank0_by_group | ungrouped
+    """Return the ids of the devices that may hold each fixed range, in order."""
     devices: dict[FixedRange, list[str]] = {}
-    for device_id in sorted(
-        candidates, key=lambda key: (candidates[key].node, candidates[key].device)
-    ):
-        offer = candidates[device_id]
-        if offer.fixed_layers and offer.node not in other_rank_nodes:
+    for offer in sorted(inputs.offers, key=lambda offer: (offer.node, offer.device)):
+        if offer.fixed_layers:
             start, end = offer.fixed_layers
-            devices.setdefault(FixedRange(offer.node, start, end), []).append(device_id)
+            devices.setdefault(FixedRange(offer.node, start, end), []).append(offer.id)
     return devices
 
 
@@ -138,7 +125,7 @@ def build_fixed_pipelines(
 
 
 def _nodes_of(placement: Placement) -> set[str]:
-    return {parse_device_id(device_id)[0] for device_id in devices_of(placement)}
+    return {parse_device_id(device_id)[0] for device_id in node_ids_of(placement)}
 
 
 def _chain_segments(segments: Sequence[_Segment], num_layers: int) -> Placement | None:

@@ -6,40 +6,26 @@
 2. Reserve the layout, and give the rest to the KV cache, which may allow a longer context.
 """
 
-from typing import NamedTuple
-
 from msgspec.structs import replace
 
 from pxd.planning.context import MAX_RAM_CONTEXT, SYSTEM_RAM_DEVICES
 from pxd.planning.layout_choice import max_context_beside_layout
-from pxd.planning.model import Placement
+from pxd.planning.model import Placement, node_ids_of
 from pxd.planning.problem import Problem
-from pxd.planning.replan import replan
+from pxd.planning.replan import choose_replan_context, replan
 from pxd.planning.result import ClusterPlan, PlanInputs, ReplanInputs
-from pxd.planning.tensor_parallel.goal import GroupingChoice, TpConstraints
-from pxd.planning.tensor_parallel.groups import devices_of
-from pxd.planning.tensor_parallel.requested import choose_groups
 
 
-class Forecast(NamedTuple):
-    plan: ClusterPlan
-    """Its `context` is that of the first pipeline after step 2."""
-    grouping: GroupingChoice
-    """The tensor-parallel groups that `--tp` forms, or why it forms none."""
-
-
-def forecast(inputs: PlanInputs, pipelines: int | None = 1) -> Forecast:
+def forecast(inputs: PlanInputs, pipelines: int | None = 1) -> ClusterPlan:
     """Plan up to `pipelines` replicas of a model; None asks for all that fit.
 
+    The plan's `context` is that of the first pipeline after step 2.
     If the model does not fit, the plan has no pipelines, and its `shortage` says why.
     """
-    # Besides forming any groups, `choose_groups` picks the target context. It returns a copy of
-    # the planner's inputs with both filled in.
-    grouping = choose_groups(ReplanInputs(inputs=inputs, max_pipelines=pipelines), TpConstraints())
-    resolved = grouping.replan_inputs
+    resolved = choose_replan_context(ReplanInputs(inputs=inputs, max_pipelines=pipelines))
     plan = replan(resolved)
     if not plan.pipelines:
-        return Forecast(plan, grouping)
+        return plan
 
     # The first pipeline is the main one. Any others are extra replicas.
     placement = plan.pipelines[0].placement
@@ -47,7 +33,7 @@ def forecast(inputs: PlanInputs, pipelines: int | None = 1) -> Forecast:
     max_tokens = max(_growth_limit(inputs, placement), plan.context)
     # Use only free memory: do not offload more MoE experts to RAM to make room.
     context = max_context_beside_layout(Problem(resolved.inputs), placement, max_tokens)
-    return Forecast(replace(plan, context=context), grouping)
+    return replace(plan, context=context)
 
 
 def _growth_limit(inputs: PlanInputs, placement: Placement) -> int:
@@ -55,7 +41,7 @@ def _growth_limit(inputs: PlanInputs, placement: Placement) -> int:
     limit = inputs.settings.max_kv_tokens  # `--context`, or else the model's own context
     ram_devices = {offer.id for offer in inputs.offers if offer.kind in SYSTEM_RAM_DEVICES}
     runs_on_llama_cpp = inputs.model.gguf
-    if runs_on_llama_cpp and ram_devices & devices_of(placement):
+    if runs_on_llama_cpp and ram_devices & node_ids_of(placement):
         # llama.cpp allocates its whole KV cache up front, here in RAM that other programs need.
         return min(limit, MAX_RAM_CONTEXT)
     return limit

@@ -52,7 +52,6 @@ class MachineSpec(msgspec.Struct, frozen=True):
             tflops=num_gpus * self.tflops,
             bandwidth=num_gpus * self.bandwidth,
             kind="metal" if self.device == "mlx" else self.device[:32],
-            executor="mlx" if self.device == "mlx" else "torch",
         )
 
 

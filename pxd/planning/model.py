@@ -1,8 +1,8 @@
 """Defines the inputs and outputs of planning: memory in bytes, compute in TFLOP/s.
 
-A pipeline runs a model as a chain of stages, each with a range of layers on one device or
-tensor-parallel group. An offer is what one device contributes. These structs travel between nodes
-in plans, which is why their fields are bounded.
+A pipeline runs a model as a chain of stages, each with a range of layers on one device. An offer is
+what one device contributes. These structs travel between nodes in plans, which is why their fields
+are bounded.
 """
 
 import re
@@ -85,11 +85,8 @@ class DeviceOffer(msgspec.Struct, frozen=True):
     fixed_layers: tuple[Layer, Layer] | None = None
     """The layers [start, end) that the node's offers must hold together; see `fixed_layers.py`."""
     kind: Annotated[str, msgspec.Meta(max_length=32)] = ""
-    """The kind of device. All ranks of a group have the same `kind`, `executor` and `software`."""
-    executor: Annotated[str, msgspec.Meta(max_length=32)] = ""
-    software: Annotated[str, msgspec.Meta(max_length=64)] = ""
-    ranks: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1
-    """The group size that `--tp` asks for."""
+    num_gpus: Annotated[int, msgspec.Meta(ge=1, le=64)] = 1
+    """More than one with `--tp`; see `sharding.py`."""
     memory_kind: MemoryKind = "card"
 
     @property
@@ -120,33 +117,23 @@ Refusals = Annotated[tuple[ExecutorRefusal, ...], msgspec.Meta(max_length=8)]
 
 
 class Sharding(msgspec.Struct, frozen=True, kw_only=True):
-    """How an executor can divide a model's layers among the ranks of a group.
+    """How SGLang can divide each layer among the GPUs of one device."""
 
-    Ranks hold whole `units`, usually KV heads, and as nearly that part of each MLP or expert as its
-    quantization allows. With fewer than two units, `refusal` says why, for people.
-    """
-
-    units: Annotated[int, msgspec.Meta(ge=0, le=1024)] = 0
-    equal_only: bool = False
-    """Whether all ranks must have the same share."""
+    units: Annotated[int, msgspec.Meta(ge=1, le=MAX_SIZE)] = 1
+    """The max number of equal parts. The number of GPUs must divide it."""
+    kv_heads: Annotated[int, msgspec.Meta(ge=1, le=MAX_SIZE)] = 1
+    """Every GPU holds at least one. The KV of latent attention counts as one."""
     replicated_bytes: PerLayer = ()
-    """The weights of each layer that every rank holds whole, such as norms and routers."""
-    replicated_kv: bool = False
-    """Whether every rank holds all KV, as with latent attention."""
-    kv_heads: Annotated[int, msgspec.Meta(ge=0, le=1024)] = 0
-    """Given if there are fewer of them than `units`. Every rank then holds at least one."""
-    replicated_state: bool = False
-    """Whether every rank holds each request's whole state, as of undivided recurrent layers."""
-    refusal: Annotated[str, msgspec.Meta(max_length=MAX_REFUSAL)] = ""
+    """The weights of each layer that every GPU holds whole, such as norms and routers."""
+
+    def divides_among(self, num_gpus: int) -> bool:
+        return self.units % num_gpus == 0
+
+    def count_kv_copies(self, num_gpus: int) -> int:
+        return max(1, num_gpus // self.kv_heads)
 
 
-NO_SHARDING = Sharding(refusal="its engine cannot shard it")
-
-Shardings = Annotated[
-    tuple[tuple[Annotated[str, msgspec.Meta(max_length=32)], Sharding], ...],
-    msgspec.Meta(max_length=8),
-]
-"""By kind of executor; an empty kind stands for any."""
+NO_SHARDING = Sharding()
 
 EncoderTask = Literal["", "embedding", "rerank"]
 """What an encoder is for, as its capability is called; empty for a model that writes text."""
@@ -217,7 +204,7 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
     gguf: bool = False
     """Whether its files are GGUF, which only llama.cpp runs. Else they are safetensors."""
     refusals: Refusals = ()
-    shardings: Shardings = ()
+    sharding: Sharding = NO_SHARDING
     encoder: EncoderTask = ""
     vision: VisionCost | None = None
     """None if no vision encoder is loaded."""
@@ -232,11 +219,6 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
     is_paged: bool = True
     """For this and the next, see `llama_cpp_cache.LayerSizes`."""
     can_snapshot: bool = False
-
-    def sharding_on(self, executor: str) -> Sharding:
-        """How a kind of executor divides it."""
-        known = dict(self.shardings)
-        return known.get(executor) or known.get("") or NO_SHARDING
 
     @property
     def file_bytes(self) -> int:
@@ -280,7 +262,7 @@ class ModelCost(msgspec.Struct, frozen=True, kw_only=True, cache_hash=True):
 
     @property
     def is_unsplittable_gguf(self) -> bool:
-        """Whether it is a GGUF decoder without cuts. Other formats may still be sharded."""
+        """Whether it is a GGUF decoder without cuts."""
         return self.gguf and self.layers > 1 and not self.splits and not self.encoder
 
     @property
@@ -355,8 +337,7 @@ NO_LAYOUT = Layout()
 class StageAllocation(msgspec.Struct, frozen=True):
     """Layers [start, end) on `node`, which take `weight_bytes` there and `kv_bytes` for the
     context, or for KV's share of memory. The routed experts of the first `host_layers` are on the
-    host. `weight_bytes` include all memory of the vision encoder. For a group, both are sums over
-    its `ranks`."""
+    host. `weight_bytes` include all memory of the vision encoder."""
 
     node: str
     start: int
@@ -364,13 +345,14 @@ class StageAllocation(msgspec.Struct, frozen=True):
     weight_bytes: int
     kv_bytes: int
     host_layers: int = 0
-    ranks: tuple["StageAllocation", ...] = ()
     layout: Layout = NO_LAYOUT
 
 
 _Holder = Annotated[str, msgspec.Meta(min_length=1, max_length=1200)]
+"""A device's id. Placements that were saved before protocol 23 may have longer ones than
+`NodeId`."""
 Placement = Annotated[tuple[tuple[_Holder, Layer, Layer], ...], msgspec.Meta(max_length=1024)]
-"""(offer or group, start layer, end layer) of each stage of a pipeline, in order."""
+"""(device id, start layer, end layer) of each stage of a pipeline, in order."""
 
 
 def can_follow(previous_end: int, start: int, end: int) -> bool:
@@ -392,7 +374,7 @@ def covers_all_layers(placement: Placement, layers: int) -> bool:
 
 
 def node_ids_of(placement: Placement) -> set[str]:
-    """Return the ids of the devices and TP groups that run a pipeline's stages."""
+    """Return the ids of the devices that run a pipeline's stages."""
     return {node_id for node_id, _, _ in placement}
 
 

@@ -2,8 +2,8 @@
 
 The `auto` strategy maximizes the workloads per hour of all pipelines together.
 
-The classic allocators are Parallax's `greedy` and `dp`, in `strategies/`. A node is a device or
-tensor-parallel group, given by its id or as an index into `Problem.node_ids`.
+The classic allocators are Parallax's `greedy` and `dp`, in `strategies/`. A node is a device,
+given by its id or as an index into `Problem.node_ids`.
 """
 
 import math
@@ -152,7 +152,6 @@ def build_cluster_plan(
         ]
         allocations.append(Allocation(tuple(stages)))
     used = {problem.node_ids[node] for pipeline in pipelines for node in pipeline.order}
-    used |= {device_id for group in problem.inputs.groups for device_id in group.device_ids}
     unused = [offer.id for offer in offers if offer.id not in used]
     return ClusterPlan(
         pipelines=tuple(allocations),
@@ -171,17 +170,7 @@ def allocate_stage(problem: Problem, node: str, start: int, end: int) -> StageAl
     """
     budget = problem.budgets[node]
     layout = layout_on(problem.sizes.layout, budget.memory_kind)
-    sizes = problem.sizes.with_layout(layout, budget.memory_kind)
-    if group := problem.groups.get(node):
-        ranks = []
-        for offer, shard in group.shards:
-            rank_sizes = sizes.for_shard(shard, budget.executor)
-            weights = rank_sizes.resident_bytes(start, end, expansion=1)
-            kv = rank_sizes.min_kv_bytes(start, end)
-            ranks.append(StageAllocation(offer, start, end, weights, kv))
-        weights = sum(rank.weight_bytes for rank in ranks)
-        kv = sum(rank.kv_bytes for rank in ranks)
-        return StageAllocation(node, start, end, weights, kv, ranks=tuple(ranks), layout=layout)
+    sizes = problem.sizes.with_layout(layout, budget.memory_kind).on_gpus(budget.num_gpus)
     on_host = sizes.min_host_layers(budget, start, end)
     # Parallax's fixed ratios give KV a share of the memory, rather than what the context needs.
     kv = budget.kv_bytes if problem.inputs.settings.has_ratios else sizes.min_kv_bytes(start, end)

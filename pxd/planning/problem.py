@@ -2,7 +2,7 @@
 
 The searches work on indices, so that they can use NumPy:
 
-- A node is a device or a tensor-parallel (TP) group, given as an index into `Problem.node_ids`.
+- A node is a device, given as an index into `Problem.node_ids`.
 - Nodes with equal memory and speed share a `NodeClass`, which is one `row` in all tables.
 - A cut is a layer boundary at which the model may be split, given as an index into `Problem.cuts`.
   An array of shape (from cut, to cut) has an entry for each possible stage.
@@ -36,7 +36,6 @@ from pxd.planning.speed import (
     SpeedModel,
     floats,
 )
-from pxd.planning.tensor_parallel.groups import rank_time_fraction
 from pxd.units import cdiv
 
 Bools = npt.NDArray[np.bool_]
@@ -82,15 +81,12 @@ class NodeClass(msgspec.Struct, frozen=True, order=True):
     budget: Budget
     speed: DeviceSpeed
     measured: MeasuredSpeed
-    group: str = ""
-    """The id of a TP group, or empty for a device. A group's `speed` is that of all its ranks
-    together, without the all-reduces."""
 
 
 class Problem:
     """The planner's inputs as lookup tables.
 
-    `node_ids` lists the devices and TP groups that can hold any part of the model, the largest
+    `node_ids` lists the devices that can hold any part of the model, the largest
     first. Raises ValueError for two offers of one device, or for a model with inconsistent
     per-layer sizes.
     """
@@ -105,13 +101,10 @@ class Problem:
         self.last_cut_index = len(self.cuts) - 1
         """The index of the last cut, which is the end of the model."""
 
-        by_id = {offer.id: offer for offer in inputs.offers}
-        if len(by_id) != len(inputs.offers):
+        self.offers = {offer.id: offer for offer in inputs.offers}
+        if len(self.offers) != len(inputs.offers):
             raise ValueError("two offers of the same node")
         budgets = compute_budgets(inputs)
-        self.groups = {group.id: group for group in inputs.groups}
-        self.offers = by_id | {group.id: by_id[group.device_ids[0]] for group in inputs.groups}
-        """The offers by id. A group's id maps to the offer of its rank 0."""
         usable = [node_id for node_id in budgets if bare_sizes.can_hold_any_stage(budgets[node_id])]
         usable.sort(
             key=lambda node_id: (
@@ -123,7 +116,7 @@ class Problem:
         self.node_ids = tuple(usable)
         self.budgets = {node_id: budgets[node_id] for node_id in usable}
         self.layer_skipping_ids = {
-            node_id for node_id in usable if node_id in by_id and by_id[node_id].skips_layers
+            node_id for node_id in usable if self.offers[node_id].skips_layers
         }
         """The nodes whose stage may overlap the previous one."""
         self.node_index = {node_id: index for index, node_id in enumerate(usable)}
@@ -133,11 +126,8 @@ class Problem:
         """The CPUs beside GPUs."""
         self.cut_index = {layer: index for index, layer in enumerate(self.cuts)}
 
-        devices = [node_id for node_id in usable if node_id in by_id]
-        devices += [device_id for group in inputs.groups for device_id in group.device_ids]
-        self._speeds = dict(
-            zip(devices, fill_in_speeds([by_id[device_id] for device_id in devices]), strict=True)
-        )
+        speeds = fill_in_speeds([self.offers[node_id] for node_id in usable])
+        self._speeds = dict(zip(usable, speeds, strict=True))
         classes = [self._classify_node(node_id) for node_id in usable]
         self.node_classes = sorted(set(classes), reverse=True)
         row_of = {node_class: index for index, node_class in enumerate(self.node_classes)}
@@ -174,34 +164,9 @@ class Problem:
         host = self.offers.get(offer.host or "")
         host_bandwidth = fill_in_speeds([host])[0].bandwidth if host else FALLBACK_BANDWIDTH
         speed = DeviceSpeed(*self._speeds[offer.id], host_bandwidth, offer.kind == "metal")
-        if (group := self.groups.get(node_id)) is None:
-            return NodeClass(budget, speed, offer.measured or unmeasured)
-        units = sum(budget.shares)
-        ranks = [
-            (self._speeds[device_id], rank_time_fraction(self.model, share / units))
-            for device_id, share in group.ranks
-        ]
-        # The slowest rank sets the pace.
-        tflops = min(rated.tflops / work for rated, work in ranks)
-        bandwidth = min(rated.bandwidth / work for rated, work in ranks)
-        speed = speed._replace(tflops=tflops, bandwidth=bandwidth)
-        return NodeClass(budget, speed, unmeasured, node_id)
-
-    def _with_all_reduces(self, sums: Floats, positions: int) -> Floats:
-        """Add the time of the groups' all-reduces to `sums`, (row, cut)."""
-        if not self.groups:
-            return sums
-        groups = (self.groups.get(node_class.group) for node_class in self.node_classes)
-        layer_s = floats(
-            [
-                group.all_reduce_s_per_layer(self.model, positions) if group else 0
-                for group in groups
-            ]
-        )
-        return sums + layer_s[:, None] * floats(self.cuts)
+        return NodeClass(budget, speed, offer.measured or unmeasured)
 
     def machine_of(self, node: int) -> str:
-        """The machine of a node; for a group, that of rank 0."""
         return self.offers[self.node_ids[node]].node
 
     def can_hold(self, node_id: str, start: int, end: int) -> bool:
@@ -335,15 +300,13 @@ class Problem:
             depth = self.prompt_tokens + self.output_tokens / 2
         if (batch, depth) not in self._decode_cache:
             times = self._speed_model.decode(batch, depth)
-            self._decode_cache[batch, depth] = self._build_step_times(
-                times, self._decode_scales, batch
-            )
+            self._decode_cache[batch, depth] = self._build_step_times(times, self._decode_scales)
         return self._decode_cache[batch, depth]
 
     def prefill_times(self, tokens: int, depth: float) -> StepTimes:
         """A chunk of a prompt whose `tokens` attend to `depth` positions on average."""
         return self._build_step_times(
-            self._speed_model.prefill(tokens, depth), self._prefill_scales, tokens
+            self._speed_model.prefill(tokens, depth), self._prefill_scales
         )
 
     def hop_seconds(self, order: Sequence[int], positions: float = 1) -> list[float]:
@@ -352,7 +315,7 @@ class Problem:
         From the last stage it carries the token back to the first.
         """
         size = positions * self.model.hidden_size * self.model.activation_bytes
-        names = [self.offers[self.node_ids[node]].id for node in order]
+        names = [self.node_ids[node] for node in order]
         onward = [self.links.transfer_seconds(a, b, size) for a, b in pairwise(names)]
         return [*onward, self.links.transfer_seconds(names[-1], names[0], 0)]
 
@@ -399,18 +362,11 @@ class Problem:
         geometric_mean = float(np.exp(np.log([*scales.values()]).mean())) if scales else 1.0
         return floats([scales.get(row, geometric_mean) for row in range(len(self.node_classes))])
 
-    def _build_step_times(self, times: LayerTimes, scales: Floats, positions: int) -> StepTimes:
-        """Sum the layers' `times` for a step of `positions` tokens, and apply each class's
-        scale."""
-        lm_head = times.lm_head.copy()
-        for row, node_class in enumerate(self.node_classes):
-            first_rank = self.offers.get(node_class.group)
-            if first_rank:
-                # This is a TP group. Its rank 0 runs `lm_head` alone, at its own bandwidth.
-                lm_head[row] *= node_class.speed.bandwidth / self._speeds[first_rank.id].bandwidth
+    def _build_step_times(self, times: LayerTimes, scales: Floats) -> StepTimes:
+        """Sum the layers' `times`, and apply each class's scale."""
         sums = self._prefix_sums(times.layers)
-        sums[:, -1] += lm_head
-        sums = self._with_all_reduces(sums * scales[:, None], positions)
+        sums[:, -1] += times.lm_head
+        sums *= scales[:, None]
         return StepTimes(sums, STAGE_OVERHEAD_S * scales, times.offloaded_byte * scales)
 
     def _prefix_sums(self, per_layer: Floats) -> Floats:

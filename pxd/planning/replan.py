@@ -12,7 +12,7 @@ conversation (`fastest.py`). Further ones are made of the nodes that are left
 Terms:
 - `replan_inputs` is always the `ReplanInputs`. Its `rebalance` flag allows moving pipelines that
   work.
-- A node is a device or a tensor-parallel (TP) group; a machine may have several. `node` is always
+- A node is a device; a machine may have several. `node` is always
   its index in `Problem.node_ids`, and `node_id` its string id.
 - A fallback is the CPU of a machine that also has a GPU.
 - A cut is a layer boundary at which the model may be split. `Problem.cuts` lists them.
@@ -46,7 +46,6 @@ from pxd.planning.problem import Problem, with_rated_speeds
 from pxd.planning.result import ClusterPlan, PlanInputs, ReplanInputs
 from pxd.planning.spares import LoadedRanges
 from pxd.planning.stored_layers import follow_disks
-from pxd.planning.tensor_parallel.groups import devices_of
 from pxd.planning.workload import (
     PROMPT_TOKENS,
     TimedPipeline,
@@ -114,7 +113,7 @@ def replan(replan_inputs: ReplanInputs) -> ClusterPlan:
     """Return the plan for `replan_inputs`, whose context must already be decided.
 
     Every node computes the same result. Pipelines that their nodes can still serve are kept
-    exactly. They are replaced only with `rebalance`, under a heavy load, or to use a TP group.
+    exactly. They are replaced only with `rebalance`, or under a heavy load.
     Raises ValueError as `planner.plan_cluster` does.
     """
     problem = Problem(replan_inputs.inputs)
@@ -162,18 +161,17 @@ class _Replanner:
         2. If there is nothing to keep or repair, plan from scratch. `rebalance` repairs only
            beside a kept pipeline.
         3. Otherwise repair broken pipelines, and add replicas on free nodes.
-        4. With `rebalance` or an unused TP group, take a plan from scratch if it is clearly better.
+        4. With `rebalance`, take a plan from scratch if it is clearly better.
         5. If a heavy load still lacks a replica, split the pipelines into smaller ones.
         """
         replan_inputs = self._replan_inputs
         kept = [self._timer.time_placement(placement) for placement in servable]
         if len(kept) > self._num_wanted:
             kept = sorted(kept, key=lambda pipeline: pipeline.seconds)[: self._num_wanted]
-        has_unused_groups = self._problem.groups and not any(map(self._has_group, kept))
         if not kept and (replan_inputs.rebalance or not broken):
             return self._plan_from_scratch()
         pipelines = self._add_replicas(self._add_repaired(kept, broken))
-        if replan_inputs.rebalance or has_unused_groups:
+        if replan_inputs.rebalance:
             fresh = self._plan_from_scratch()
             if self._is_better(fresh, pipelines):
                 return fresh
@@ -202,10 +200,8 @@ class _Replanner:
     ) -> bool:
         """Return whether the `fresh` pipelines are worth replacing `pipelines`.
 
-        Gaining a TP group counts most, then the number of pipelines, then the shortest workload.
+        The number of pipelines counts most, then the shortest workload.
         """
-        if any(map(self._has_group, fresh)) and not any(map(self._has_group, pipelines)):
-            return True
         if len(fresh) != len(pipelines) or not pipelines:
             return len(fresh) > len(pipelines)
         fresh_s = min(fresh).seconds
@@ -222,9 +218,6 @@ class _Replanner:
             for pipeline in pipelines
             for node_id, start, end in as_placement(self._problem, pipeline)
         }
-
-    def _has_group(self, pipeline: TimedPipeline) -> bool:
-        return any(self._problem.node_ids[node] in self._problem.groups for node in pipeline.order)
 
     def _plan_from_scratch(self) -> list[TimedPipeline]:
         """Return the fastest pipeline and its replicas, or no pipelines if the model does not
@@ -272,12 +265,7 @@ class _Replanner:
         Machines that lack the model's files, or whose memory is not needed, take part only if that
         makes the workload `min_gain` times as fast.
         """
-        problem = self._problem
         nodes = self._free_nodes([])
-        # `--tp` asks for groups, whether or not they pay.
-        groups = [node for node in nodes if problem.node_ids[node] in problem.groups]
-        if grouped := self._search.find_fastest(groups, machine_gain=min_gain):
-            return self._make_room_for_layout(grouped)
         best = self._search.find_fastest(nodes, machine_gain=min_gain)
         if best is None:
             return None
@@ -492,7 +480,7 @@ def select_disjoint(placements: Iterable[Placement]) -> list[Placement]:
     used: set[str] = set()
     kept = []
     for placement in placements:
-        devices = devices_of(placement)
+        devices = node_ids_of(placement)
         if used.isdisjoint(devices):
             used |= devices
             kept.append(placement)

@@ -16,7 +16,6 @@ from pxd.planning.model import (
     Shortage,
     Size,
 )
-from pxd.planning.tensor_parallel.groups import Group
 
 Strategy = Literal["auto", "greedy", "dp"]
 
@@ -99,8 +98,6 @@ class PlanInputs(msgspec.Struct, frozen=True, kw_only=True):
     settings: PlanSettings
     links: Annotated[tuple[Link, ...], msgspec.Meta(max_length=65536)] = ()
     request_mix: RequestMix = RequestMix()
-    groups: Annotated[tuple[Group, ...], msgspec.Meta(max_length=1024)] = ()
-    """The TP groups. Each replaces the offers of its ranks, and no offer is in two groups."""
 
 
 MAX_STORED_RANGES = 1024

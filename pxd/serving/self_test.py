@@ -155,10 +155,9 @@ class SelfTest:
         members = self._cluster.members
         stages = []
         for stage in pipeline.stages:
-            for rank in stage.ranks:
-                member = members.get(rank.node)
-                software = member.record.software if member else ""
-                stages.append((stage.start, stage.end, rank.node, rank.device, software))
+            member = members.get(stage.node)
+            software = member.record.software if member else ""
+            stages.append((stage.start, stage.end, stage.node, stage.device, software))
         return make_cache_key(model.spec.revision, model.variant_id, stages)
 
     async def _wait_until(

@@ -9,6 +9,7 @@ from pxd.cluster.missing_links import find_unreachable
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plan_memory import planned_context
 from pxd.cluster.plans import Plan
+from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import nodes_by_software, schedulable_nodes
 from pxd.control.lapses import find_absent_machines
 from pxd.units import format_layer_range
@@ -27,10 +28,22 @@ def explain_cause(cause: Cause | None, model: str, members: Members) -> str:
     """Explain the state of `model`, as in "it is queued behind demo"; empty without a cause."""
     if cause is None:
         return ""
+    why = _explain_code(cause, model, members)
+    if cause.code in ("no-executor", "no-memory", "unsupported"):
+        for record in schedulable_nodes(members):
+            if any(device.other_gpus for device in record.devices):
+                why += f"; {explain_joined_gpus(record)}"
     if cause.machines and cause.code in NO_MEMORY_CODES:
-        why = _explain_code(cause, model, members)
         return f"{explain_absent(cause.machines, members)}. Until then, {model} does not fit: {why}"
-    return _explain_code(cause, model, members)
+    return why
+
+
+def explain_joined_gpus(record: NodeRecord) -> str:
+    return (
+        f"with `tp`, the GPUs of {record.name} run only safetensors that SGLang can divide among "
+        "them: for other models, unset `tp` there (`pxd config tp --unset`, and no `--tp`) and "
+        "restart pxd"
+    )
 
 
 def _explain_code(cause: Cause, model: str, members: Members) -> str:

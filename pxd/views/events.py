@@ -84,10 +84,6 @@ def _describe_event(event: Event, who: str) -> str:
             return f"{model} is moving"
         case "moved":
             return f"{model} now runs{on}"
-        case "grouped":
-            return f"{model} runs as a group{on}"
-        case "ungrouped":
-            return f"{model} no longer has a group"
         case "interrupted":
             return f"{model} stopped responding"
         case "failed":

@@ -6,7 +6,6 @@ from pxd.api_types.operations import LayoutView
 from pxd.planning.layout import layout_on
 from pxd.planning.model import Layout, Placement
 from pxd.planning.result import PlanInputs
-from pxd.planning.tensor_parallel.groups import parse_group_id
 from pxd.scheduler.cache_sizes import HOUSEHOLD_REQUESTS
 from pxd.scheduler.capabilities import Capabilities
 from pxd.views.formats import format_size, pluralize
@@ -24,8 +23,7 @@ def make_layout_view(
     kinds = {offer.id: offer.memory_kind for offer in inputs.offers}
     gave_up: list[str] = []
     for (node_id, _, _), layout in zip(placement, stages, strict=True):
-        first_rank, _ = parse_group_id(node_id)[0]
-        gave_up += _list_missing(layout, layout_on(wanted, kinds.get(first_rank, "cpu")))
+        gave_up += _list_missing(layout, layout_on(wanted, kinds.get(node_id, "cpu")))
     if stages[-1].draft_bytes < wanted.draft_bytes:
         gave_up.append("its drafter")
     return LayoutView(

@@ -185,6 +185,5 @@ def _copy_links(links: Sequence[Link], node: str, added: str) -> list[Link]:
     if originals:
         # A time of 0 means that the link has not been measured.
         rtt = min((link.rtt for link in originals if link.rtt > 0), default=0.0)
-        path = min((link.group for link in originals), key=lambda path: (not path.p90, path.p90))
-        copies.append(Link(node, added, rtt, max(link.bandwidth for link in originals), path))
+        copies.append(Link(node, added, rtt, max(link.bandwidth for link in originals)))
     return copies

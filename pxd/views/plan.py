@@ -5,9 +5,8 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from pxd.planning.model import Allocation
+from pxd.planning.model import Allocation, node_ids_of
 from pxd.planning.result import LoadedRange, PipelineEstimate
-from pxd.planning.tensor_parallel.groups import devices_of
 from pxd.planning.workload import TURNS
 from pxd.units import format_layer_range
 from pxd.views.formats import (
@@ -20,14 +19,12 @@ from pxd.views.formats import (
     pluralize,
     sanitize,
 )
-from pxd.views.groups import explain_no_group, format_group, format_no_group_note
 from pxd.views.layout import format_layout
 from pxd.views.one_more_machine import WhatIfCandidate, adds_context
 from pxd.views.plan_report import (
     PlanReport,
     describe_layout,
     exceeds_native_context,
-    find_group,
     max_layers_on_device,
     report_context_length,
 )
@@ -103,7 +100,6 @@ class PlanView:
                 yield from _render_section("standby", rows)
             yield from self._render_unused()
             yield from self._render_running()
-            yield from self._render_grouping()
         else:
             reason = explain_shortage(plan.shortage, self._query.names)
             yield Text(f"✗ no pipeline: {sanitize(reason)}", RED)
@@ -137,7 +133,7 @@ class PlanView:
     def _render_unused(self) -> RenderResult:
         used = {spare.node for spare in self._plan.spares}
         for pipeline in self._plan.pipelines:
-            used.update(devices_of(pipeline.placement))
+            used.update(node_ids_of(pipeline.placement))
         machines = {offer.node for offer in self._inputs.offers}
         machines -= {offer.node for offer in self._inputs.offers if offer.id in used}
         if names := sorted(sanitize(self._query.names.get(node, node)) for node in machines):
@@ -154,14 +150,6 @@ class PlanView:
                 )
                 lines = [" → ".join(stages), *(format_speed(speed) if speed else ())]
                 yield from _render_section("running now", [(line, "") for line in lines])
-
-    def _render_grouping(self) -> RenderResult:
-        """Say why `--tp` forms no group."""
-        choice = self._report.grouping
-        if choice and (why := explain_no_group(choice.why_no_group, self._query.names)):
-            yield Text(
-                "\n" + format_no_group_note(why, has_group=bool(choice.replan_inputs.inputs.groups))
-            )
 
     def _format_speeds(self, pipeline: Allocation, estimate: PipelineEstimate) -> list[str]:
         """Return lines with the pipeline's estimated speed and, if it runs, its measured one."""
@@ -193,16 +181,11 @@ class PlanView:
         yield from self._render_stage_notes(pipeline)
 
     def _stage_table(self, pipeline: Allocation, estimate: PipelineEstimate, width: int) -> Table:
-        """Build a table with a row for each stage, or for each rank of a tensor-parallel group."""
-        stages = []
-        times = []
-        notes = []
-        for index, (stage, timing) in enumerate(zip(pipeline.stages, estimate.stages, strict=True)):
-            is_bottleneck = index == estimate.bottleneck and len(pipeline.stages) > 1
-            for rank, shard in enumerate(stage.ranks or (stage,)):
-                stages.append(shard)
-                times.append(timing)
-                notes.append("◀ bottleneck" if is_bottleneck and rank == 0 else "")
+        stages = pipeline.stages
+        times = estimate.stages
+        notes = [""] * len(stages)
+        if len(stages) > 1:
+            notes[estimate.bottleneck] = "◀ bottleneck"
         total = self._inputs.model.layers
         nodes = (self._query.locate(stage.node).node for stage in stages)
         machines = [sanitize(self._query.machines.get(node, "")) for node in nodes]
@@ -249,10 +232,6 @@ class PlanView:
     def _render_stage_notes(self, pipeline: Allocation) -> RenderResult:
         model = self._inputs.model
         for stage in pipeline.stages:
-            if group := find_group(self._report, stage.node):
-                ranks = [(self._device_name(offer), share) for offer, share in group.ranks]
-                text = format_group(ranks, group.collective, group.all_reduce_s)
-                yield Padding.indent(Text(text, GREY), _INDENT)
             if stage.host_layers:
                 experts = f"the experts of {pluralize(stage.host_layers, 'layer')}"
                 note = f"{self._device_name(stage.node)} keeps {experts} in RAM"

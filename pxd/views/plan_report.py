@@ -1,7 +1,7 @@
 """Builds the report of `pxd plan` and converts it to JSON.
 
-The planner describes each device as a `DeviceOffer`. The `node` of a planned stage is the id of an
-offer, or of a tensor-parallel group of offers.
+The planner describes each device as a `DeviceOffer`. The `node` of a planned stage is an offer's
+id.
 """
 
 from collections.abc import Mapping, Sequence
@@ -26,14 +26,11 @@ from pxd.planning.model import (
 from pxd.planning.planner import plan_cluster, plan_in_given_order
 from pxd.planning.result import ClusterPlan, LoadedRange, PipelineEstimate, PlanInputs, Strategy
 from pxd.planning.shortage import with_vision_saving
-from pxd.planning.tensor_parallel.goal import GroupingChoice
-from pxd.planning.tensor_parallel.groups import Group, parse_group_id
 from pxd.scheduler.blocks import blocks_for
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.scheduler.capabilities import lowest_limit
 from pxd.views.causes import NO_ENCODER
 from pxd.views.formats import GIB
-from pxd.views.groups import explain_no_group
 from pxd.views.layout import make_layout_view
 from pxd.views.one_more_machine import (
     WhatIfResult,
@@ -81,8 +78,6 @@ class PlanQuery(msgspec.Struct, frozen=True):
     replicas: int = 1
 
     def locate(self, offer: str) -> DeviceLocation:
-        """Return where an offer is. A tensor-parallel group is where its rank 0 is."""
-        offer = parse_group_id(offer)[0][0]
         if offer not in self.labels:
             return DeviceLocation(offer)
         return DeviceLocation(parse_device_id(offer)[0], self.labels[offer])
@@ -94,8 +89,6 @@ class PlanReport(msgspec.Struct, frozen=True):
     one_more: WhatIfResult
     strategy: str
     """`water_fill_only` if the cluster file gives the order of the nodes."""
-    grouping: GroupingChoice | None = None
-    """None in a plan by ratios."""
 
 
 def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSpec]) -> PlanReport:
@@ -104,20 +97,18 @@ def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSp
         what_if = WhatIfResult([], "not with water_fill_only, which names the machines to use")
         chosen = _plan_in_order(query.inputs, query.order)
         return PlanReport(query, chosen, what_if, "water_fill_only")
-    grouping = None
-    if query.inputs.settings.has_ratios:
-        plan = plan_cluster(query.inputs, strategy)
-    else:
-        plan, grouping = forecast(query.inputs, query.replicas)
 
     def planner(inputs: PlanInputs) -> ClusterPlan:
-        return forecast(inputs, query.replicas).plan if grouping else plan_cluster(inputs, strategy)
+        if inputs.settings.has_ratios:
+            return plan_cluster(inputs, strategy)
+        return forecast(inputs, query.replicas)
 
+    plan = planner(query.inputs)
     if plan.shortage and query.other_cost:
         shortage = with_vision_saving(plan.shortage, query.inputs, query.other_cost)
         plan = msgspec.structs.replace(plan, shortage=shortage)
     what_if = evaluate_extra_machines(query.inputs, query.machines, plan, planner, wanted)
-    return PlanReport(query, plan, what_if, strategy, grouping)
+    return PlanReport(query, plan, what_if, strategy)
 
 
 def _plan_in_order(inputs: PlanInputs, order: tuple[str, ...]) -> ClusterPlan:
@@ -188,7 +179,6 @@ def to_json(report: PlanReport) -> dict[str, Any]:
     plan = report.plan
     shortage = plan.shortage
     measured = query.measured or {}
-    why_no_group = report.grouping.why_no_group if report.grouping else None
     used_bytes = _used_bytes_by_offer(plan)
     return {
         "model": _model_json(query),
@@ -204,7 +194,6 @@ def to_json(report: PlanReport) -> dict[str, Any]:
             _node_json(offer, query, used_bytes.get(offer.id, 0)) for offer in query.inputs.offers
         ],
         "one_more": report.one_more,
-        "why_no_group": explain_no_group(why_no_group, query.names),
         "missing_gib": shortage.missing_bytes / GIB if shortage else None,
         "reason": explain_shortage(shortage, query.names) if shortage else None,
     }
@@ -214,8 +203,7 @@ def _used_bytes_by_offer(plan: ClusterPlan) -> dict[str, int]:
     used_bytes = {}
     for pipeline in plan.pipelines:
         for stage in pipeline.stages:
-            for rank in stage.ranks or (stage,):
-                used_bytes[rank.node] = rank.weight_bytes + rank.kv_bytes
+            used_bytes[stage.node] = stage.weight_bytes + stage.kv_bytes
     return used_bytes
 
 
@@ -257,7 +245,7 @@ def _stages_json(report: PlanReport, pipeline: Allocation) -> list[dict[str, Any
     stages = []
     for offer, start, end in pipeline.placement:
         location = report.query.locate(offer).to_json()
-        stages.append({**location, "start": start, "end": end, **_group_json(report, offer)})
+        stages.append({**location, "start": start, "end": end})
     return stages
 
 
@@ -277,24 +265,6 @@ def _predictions_json(query: PlanQuery, plan: ClusterPlan) -> dict[str, Any]:
             _metrics_json(query, pipeline, estimate)
             for pipeline, estimate in zip(plan.pipelines, plan.estimates, strict=True)
         ],
-    }
-
-
-def find_group(report: PlanReport, name: str) -> Group | None:
-    groups = report.grouping.replan_inputs.inputs.groups if report.grouping else ()
-    return next((group for group in groups if group.id == name), None)
-
-
-def _group_json(report: PlanReport, name: str) -> dict[str, Any]:
-    """Return the extra fields of a stage that is a tensor-parallel group."""
-    if (group := find_group(report, name)) is None:
-        return {}
-    return {
-        "ranks": [
-            {**report.query.locate(offer).to_json(), "share": share} for offer, share in group.ranks
-        ],
-        "collective": group.collective,
-        "all_reduce_ms": group.all_reduce_s * 1e3,
     }
 
 

@@ -20,7 +20,6 @@ from pxd.units import format_layer_range
 from pxd.views.drain import format_until_suffix
 from pxd.views.events import build_event_lines, build_event_table, select_recent_events
 from pxd.views.formats import format_duration, sanitize, shorten_device_name
-from pxd.views.groups import format_shard
 from pxd.views.speeds import NOT_MEASURED, format_device_speed
 from pxd.views.status_rows import PipelineRow, StatusRows
 from pxd.views.status_text import (
@@ -181,7 +180,7 @@ class Overview:
         busy_ids = {member.id for member in self._status.nodes if member.running}
         for model in self._status.models:
             for placement in (*model.pipelines, *model.retiring):
-                takes_part = any(node.id in stage.nodes for stage in placement)
+                takes_part = any(node.id == stage.node for stage in placement)
                 if takes_part and placement[0].node in busy_ids:
                     return f"see {self.node_name(placement[0].node)}"
         return "idle"
@@ -193,8 +192,6 @@ class Overview:
         done = stage.progress if stage.state == "loading" else 1.0
         text = draw_bar(stage.start, stage.end, total, width, color=color, done=done)
         text.append(f" {format_layer_range(stage.start, stage.end)} ")
-        if stage.shard:
-            text.append(f"{format_shard(stage)} ")
         if show_model:
             # On the same line, it would push the state off a narrow screen.
             text = Text(f"{sanitize(stage.model)}\n").append(text)

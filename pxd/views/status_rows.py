@@ -18,7 +18,6 @@ from pxd.api_types.status import (
 from pxd.cluster.records import StageReport
 from pxd.units import format_layer_range
 from pxd.views.formats import sanitize
-from pxd.views.groups import describe_groups, report_key, slowest_stage_name, stage_name
 from pxd.views.speeds import format_speed
 from pxd.views.status_text import StatusText, format_stage_state
 
@@ -60,7 +59,7 @@ class StatusRows(StatusText):
     def __init__(self, status: ClusterStatus) -> None:
         super().__init__(status)
         self._reports = {
-            report_key(node.id, stage.model, stage): stage
+            (node.id, stage.device, stage.model, stage.start, stage.end): stage
             for node in status.nodes
             for stage in node.stages
         }
@@ -93,7 +92,6 @@ class StatusRows(StatusText):
         notes = [
             Note(sanitize(reason), "reason"),
             Note(sanitize(model.degraded), "warning"),
-            *map(Note, describe_groups(model, self.device_name)),
             Note(self.describe_spares(model)),
             *map(Note, self.describe_resilience(model)),
             Note(_format_speculation(model.speculation) if model.speculation else ""),
@@ -118,14 +116,16 @@ class StatusRows(StatusText):
         if kv and kv.free < kv.total:
             usage = max(1 - kv.free / kv.total, 0.01)  # A cache in use never shows 0%.
             facts.append(f"KV cache {usage:.0%} in use")
-        slowest = slowest_stage_name(speed, stages, self.device_name) if speed else ""
+        slowest = ""
+        if speed and speed.bottleneck and len(stages) > 1:
+            slowest = self.device_name(speed.bottleneck, speed.bottleneck_device)
         rows = [self._stage_row(model, stage) for stage in stages]
         return PipelineRow(rows, is_retiring, speed, slowest, facts)
 
     def _stage_row(self, model: ModelView, stage: PipelineStageView) -> StageRow:
-        report = self._reports.get(report_key(stage.node, model.name, stage))
+        report = self._reports.get((stage.node, stage.device, model.name, stage.start, stage.end))
         state = report.state if report and report.state != "ready" else stage.state
-        name = stage_name(stage, self.device_name)
+        name = self.device_name(stage.node, stage.device)
         layers = format_layer_range(stage.start, stage.end)
         return StageRow(stage, report, name, layers, state, format_stage_state(state, report))
 

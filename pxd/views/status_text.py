@@ -408,7 +408,7 @@ def _stage_faults(stage: StageReport) -> Iterator[str]:
             "work?"
         )
         yield f"{_stage_label(stage)} {text}"
-    if stage.state in ("failed", "relinking", "restarting"):
+    if stage.state in ("failed", "restarting"):
         reason = f": {sanitize(stage.reason)}" if stage.reason else ""
         yield f"{_label_with_restarts(stage)} {stage.state}{reason}"
 

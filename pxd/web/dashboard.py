@@ -31,7 +31,6 @@ from pxd.views.formats import (
     sanitize,
     shorten_device_name,
 )
-from pxd.views.groups import format_shard
 from pxd.views.status_rows import Note, PipelineRow, StatusRows, reason_without_progress
 from pxd.views.status_text import (
     Health,
@@ -244,12 +243,7 @@ class _DashboardBuilder:
 
     def _model_card(self, model: ModelView) -> ModelCard:
         rows = [self._pipeline_bar(model, row) for row in self._rows.build_pipeline_rows(model)]
-        nodes = dict.fromkeys(
-            node_id
-            for placement in model.pipelines
-            for stage in placement
-            for node_id in stage.nodes
-        )
+        nodes = dict.fromkeys(stage.node for placement in model.pipelines for stage in placement)
         name = sanitize(model.name)
         location = f" on {format_list(map(self._name, nodes))}" if nodes else ""
         speeds = [row.speed for row in rows if row.speed]
@@ -384,8 +378,6 @@ def _describe_stage(node: NodeView, stage: StageReport, only_model: str | None) 
         text = f"{short_model_name(stage.model)}: {text}"
     if device_label := node.label(stage.device):
         text += f" on {sanitize(device_label)}"
-    if stage.shard:
-        text += f", {format_shard(stage)}"
     state = format_stage_state(stage.state, stage)
     if state != "ready":
         text += f", {state}"

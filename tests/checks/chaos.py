@@ -29,8 +29,6 @@ Examples
 
   scripts/check chaos --minutes 10 --seed 7 --nodes 6
 
-  scripts/check chaos --groups                  two groups in a pipeline; cut links, a stranger
-
   scripts/check chaos --minutes 0.1             little else than flipped bits
 
   scripts/check chaos --seed 7 --dry            only show the schedule of faults
@@ -48,12 +46,6 @@ def main(
     seed: Annotated[int, typer.Option(help="The same seed gives the same schedule.")] = 0,
     nodes: Annotated[int, typer.Option(min=min(CAPACITIES), max=max(CAPACITIES))] = 4,
     clients: Annotated[int, typer.Option(min=1, help="How many stream at a time.")] = 8,
-    groups: Annotated[
-        bool, typer.Option("--groups", help="Have the nodes form groups of two ranks.")
-    ] = False,
-    ring: Annotated[
-        bool, typer.Option("--ring", help="Like --groups, but over MLX's ring instead of TLS.")
-    ] = False,
     model: Annotated[
         Path | None,
         typer.Option(
@@ -66,7 +58,7 @@ def main(
         str | None,
         typer.Option(
             metavar="llama.cpp|mlx|torch",
-            help="Default: llama.cpp; mlx for safetensors and groups.",
+            help="Default: llama.cpp; mlx for safetensors.",
         ),
     ] = None,
     flips: Annotated[bool, typer.Option(help="Flip bits afterwards, on two nodes.")] = True,
@@ -81,15 +73,14 @@ def main(
     drains, joins and leaves, copied identities, another model, other weights, full disks. Every
     completion is compared with that of an undisturbed run. Then bits are flipped in an executor's
     memory and in files: each must be noticed, named and repaired."""
-    groups |= ring
-    options = ChaosOptions(seed=seed, minutes=minutes, nodes=nodes, clients=clients, groups=groups)
+    options = ChaosOptions(seed=seed, minutes=minutes, nodes=nodes, clients=clients)
     if dry:
         for fault in options.faults(KINDS):
             names = ", ".join(NAMES[index] for index in fault.indices)
             print(f"{fault.at:7.1f} s  {DESCRIPTIONS[fault.kind]} {names} {fault.lasting:g} s")
         return
     root = Path(tempfile.mkdtemp(prefix="pxd-chaos-"))
-    with served(model, executor, groups=groups, ring=ring) as taken:
+    with served(model, executor) as taken:
         code = _chaos(options, taken, root, json, flips=flips)
     if code == 0 and not keep:
         shutil.rmtree(root)

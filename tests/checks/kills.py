@@ -19,7 +19,7 @@ from tests.checks.fault_injection.killing import KillResults, kill_all
 from tests.checks.fault_injection.served_model import served
 from tests.checks.fault_injection.signals import until_stopped
 from tests.checks.fault_injection.testbed import Testbed, testbed
-from tests.checks.fault_injection.victims import DESCRIPTIONS, GROUP_KINDS, KINDS, LAYOUTS, Layout
+from tests.checks.fault_injection.victims import DESCRIPTIONS, KINDS, LAYOUTS, Layout
 
 EXAMPLES = "\n\n".join(
     (
@@ -41,12 +41,6 @@ def main(
     only: Annotated[
         list[str] | None, typer.Option(metavar="KIND", help="These kinds; may be repeated.")
     ] = None,
-    groups: Annotated[
-        bool, typer.Option("--groups", help="The kinds for ranks of a group, not the others.")
-    ] = False,
-    ring: Annotated[
-        bool, typer.Option("--ring", help="Like --groups, but over MLX's ring instead of TLS.")
-    ] = False,
     model: Annotated[
         Path | None,
         typer.Option(
@@ -59,7 +53,7 @@ def main(
         str | None,
         typer.Option(
             metavar="llama.cpp|mlx|torch",
-            help="Default: llama.cpp; mlx for safetensors and groups.",
+            help="Default: llama.cpp; mlx for safetensors.",
         ),
     ] = None,
     json: Annotated[Path | None, typer.Option(metavar="FILE", help="Write the report.")] = None,
@@ -69,16 +63,13 @@ def main(
 ) -> None:
     """Kill nodes and executors under load, one at a time, where another pipeline can take over.
     Reports how long clients waited once the failure was detectable, and for what. One kind has no
-    other pipeline: there the node comes back after ten seconds.
-
-    With --groups, the victims are another rank and rank 0 in turns, in the middle of an all-reduce.
-    The group must form again, and no executor may be left spinning."""
+    other pipeline: there the node comes back after ten seconds."""
     if unknown := set(only or ()) - set(DESCRIPTIONS):
         raise typer.BadParameter(f"no such kind: {', '.join(sorted(unknown))}", param_hint="--only")
-    wanted = only or [kind for kind in KINDS if (groups or ring) == (kind in GROUP_KINDS)]
+    wanted = only or KINDS
     found = []
     code = 0
-    with served(model, executor, groups=bool({*wanted} & {*GROUP_KINDS}), ring=ring) as taken:
+    with served(model, executor) as taken:
         for layout in LAYOUTS:
             kinds = [kind for kind in layout.kinds if kind in wanted]
             if kinds:

@@ -166,12 +166,7 @@ class Leader:
         stages: dict[str, list[StageReport]] = {name: [] for name in self.cluster.members}
         for model in self.plan.models:
             for pipeline in (*model.all_pipelines, *spares_as_pipelines(model)):
-                ranks = [
-                    (stage.on_rank(rank), stage.shard(rank))
-                    for stage in pipeline.stages
-                    for rank in range(len(stage.ranks))
-                ]
-                for stage, shard in ranks:
+                for stage in pipeline.stages:
                     held = self._held(stage, pipeline)
                     report = held or StageReport(
                         capabilities=Capabilities(
@@ -182,7 +177,6 @@ class Leader:
                         device=stage.device,
                         start=stage.start,
                         end=stage.end,
-                        shard=shard,
                         state=state,
                     )
                     told = requests.get(stage.node) if pipeline in model.retiring else None

@@ -34,20 +34,20 @@ from tests.control.leader import GIB, Leader, Models, description
 @pytest.mark.parametrize(
     ("on_gpu", "gguf", "expected"),
     [
-        (("llama.cpp", "torch"), True, [("a", "llama.cpp", False), ("a#1", "llama.cpp", True)]),
-        (("llama.cpp",), False, [("a#1", "torch", False)]),
-        (("torch",), True, [("a#1", "llama.cpp", False)]),
+        (("llama.cpp", "torch"), True, [("a", False), ("a#1", True)]),
+        (("llama.cpp",), False, [("a#1", False)]),
+        (("torch",), True, [("a#1", False)]),
     ],
 )
 def test_a_format_is_planned_on_the_devices_that_run_it_with_its_executors_overhead(
-    on_gpu: tuple[str, ...], gguf: bool, expected: list[tuple[str, str, bool]]
+    on_gpu: tuple[str, ...], gguf: bool, expected: list[tuple[str, bool]]
 ) -> None:
     gpu, cpu = (replace(each, overhead=8 * GIB, gguf_overhead=1) for each in box(24, cpu=32))
     devices = replace(gpu, executors=on_gpu), replace(cpu, executors=("llama.cpp", "torch"))
     entry = next(each for each in catalog() if each.name == "qwen3:0.6b")
     cost = entry.cost(entry.gguf[0] if gguf else entry.repositories[0])
     inputs = inputs_from_records("m", cost, [NodeRecord(id="a", name="a", devices=devices)])
-    assert [(each.id, each.executor, each.fallback) for each in inputs.offers] == expected
+    assert [(each.id, each.fallback) for each in inputs.offers] == expected
     assert all((each.overhead < GIB) == gguf for each in inputs.offers)
     assert plan_cluster(inputs).pipelines[0].stages[0].node == expected[0][0]
 
@@ -72,7 +72,7 @@ async def planned(**boxes: tuple[Device, ...]) -> Leader:
     return leader
 
 
-def devices_of(leader: Leader) -> list[set[str]]:
+def node_ids_of(leader: Leader) -> list[set[str]]:
     """The devices of each pipeline, in a plan that all nodes would accept."""
     assert not find_plan_error(leader.plan)
     usable = usable_bytes(member.record for member in leader.cluster.members.values())
@@ -102,7 +102,7 @@ def drawn(what: object) -> str:
 async def test_gpus_come_before_cpus_and_near_ones_before_far_ones(
     boxes: dict[str, tuple[Device, ...]], pipelines: list[set[str]], clock: MockClock
 ) -> None:
-    assert devices_of(await planned(**boxes)) == pipelines
+    assert node_ids_of(await planned(**boxes)) == pipelines
 
 
 async def test_the_cpu_holds_only_what_the_gpus_cannot(clock: MockClock) -> None:

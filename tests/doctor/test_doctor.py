@@ -25,7 +25,7 @@ from .fakes import ETH, discovered, heard, levels, status
 DEVICE = Device(kind="cpu", name="EPYC", tflops=0.5, bandwidth=20.0, executors=("llama.cpp", "mlx"))
 ORDER = [
     "node", "leader", "nodes", "model", "reach", "data-port", "firewall", "multicast",
-    "cluster-key", "version", "clock", "links", "rdma", "disk", "memory", "engine", "sandbox",
+    "cluster-key", "version", "clock", "links", "disk", "memory", "engine", "sandbox",
 ]  # fmt: skip
 
 

@@ -12,7 +12,7 @@ import pytest
 from pxd.executors.protocol import LoadSpec
 
 _results: dict[Hashable, Any] = {}
-_loading = threading.local()  # The ranks of a group load at once.
+_loading = threading.local()
 
 
 def _once(function: Callable[..., Any], key: Callable[..., Hashable]) -> Callable[..., Any]:
@@ -29,7 +29,7 @@ def _mlx_stage(*_: Any) -> Hashable:
     digest = hashlib.sha256()
     for file in sorted(filter(Path.is_file, Path(spec.path).iterdir())):
         digest.update(file.read_bytes())
-    return digest.digest(), spec.start, spec.end, spec.variant, spec.shard
+    return digest.digest(), spec.start, spec.end, spec.variant
 
 
 def _skeleton(model: Any, _files: Any) -> Hashable:

@@ -27,7 +27,6 @@ COLUMNS = (
     "offloading",
     "speculation",
     "images",
-    "groups",
 )
 CELLS = {(True, True): "both", (True, False): "MLX", (False, True): "PyTorch", (False, False): "-"}
 
@@ -49,7 +48,6 @@ def features(family: Family, path: Path, kind: str) -> list[bool]:
         info.capabilities.offload_slots > 0,
         info.capabilities.can_rollback,
         family.architecture in vision_models.FAMILIES,  # which `image_matrix` tries on both
-        description.sharding.units > 1,
     ]
 
 

@@ -9,7 +9,7 @@ import pytest
 from tests.checks.fault_injection.kill_report import SLACK_S, kill_report, lines
 from tests.checks.fault_injection.pauses import Death, LogEvents, Pause, pause
 from tests.checks.fault_injection.tally import Outcome, RequestTrace
-from tests.checks.fault_injection.victims import KINDS, LAYOUTS, Kind, choose, choose_rank, victims
+from tests.checks.fault_injection.victims import KINDS, LAYOUTS, Kind, choose, victims
 
 STORY = RequestTrace(
     id="chatcmpl-aa",
@@ -162,11 +162,3 @@ def test_one_kind_leaves_no_pipeline() -> None:
 
 def test_every_kind_has_a_cluster() -> None:
     assert sorted(kind for layout in LAYOUTS for kind in layout.kinds) == sorted(KINDS)
-
-
-def test_victims_in_a_group_are_chosen_by_rank() -> None:
-    shards = {"a": None, "b": [1, [1, 1]], "c": [0, [1, 1]]}
-    nodes = [{"id": n, "stages": [{"shard": s, "state": "ready"}]} for n, s in shards.items()]
-    assert choose_rank(random.Random(1), {"nodes": nodes}, first=True) == "c"
-    assert choose_rank(random.Random(1), {"nodes": nodes}, first=False) == "b"
-    assert choose_rank(random.Random(1), {"nodes": nodes[:1]}, first=False) is None

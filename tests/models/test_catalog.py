@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 
 from pxd.cluster.records import Device, Downgrade, NodeRecord
+from pxd.executors.client.joined_gpus import join_gpus
 from pxd.models.catalog import (
     CatalogEntry,
     Repository,
@@ -143,13 +144,12 @@ DENSE, EXPERTS, HUGE = "qwen3.8:27b", "qwen3.6:35b", "deepseek-v4:flash"
         (DENSE, records(mac(13)), ":UD-Q2_K_XL"),
         (DENSE, records(mac(17, ("mlx",))), "27B-4bit"),
         (DENSE, records(pc(48, *ALL)), ":UD-Q4_K_XL"),
-        (DENSE, records(pc(48, *ALL), tensor_parallel=2), "27B-FP8"),
+        (DENSE, records(join_gpus((*pc(48, *ALL)[:1], *pc(48, *ALL)), 2)), "27B-FP8"),
         (DENSE, records(pc(24, *ALL)), ":UD-Q4_K_XL"),
         (DENSE, records(pc(48, *ALL), downgrades=(Downgrade("m", ""),)), ":UD-Q4_K_XL"),
         (DENSE, records(pc(48, *ALL), mac(48)), ":UD-Q4_K_XL"),
         (DENSE, records(pc(80, "torch")), "27B-FP8"),
         (DENSE, records(pc(4, "torch", host=24)), ":UD-Q4_K_XL"),
-        (DENSE, records(pc(80, *NO_SGLANG), tensor_parallel=2), ":UD-Q4_K_XL"),
         (EXPERTS, records(pc(12, *NO_SGLANG)), ":UD-Q4_K_XL"),
         (HUGE, records(mac(100), pc(24, *NO_SGLANG)), ":UD-Q4_K_XL"),
         ("smollm2:135m", records(pc(24, *NO_SGLANG)), "135M-Instruct"),

@@ -8,7 +8,6 @@ import msgspec
 import trio
 
 from pxd.p2p.address.announced import AnnouncedAddress
-from pxd.p2p.address.link_ends import parse_trusted_links
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import Method
 
@@ -53,7 +52,6 @@ class Nodes:
         mdns: bool = False,
         direct: bool = True,
         announced: tuple[AnnouncedAddress, ...] = (),
-        trusted: str = "",
     ) -> Libp2pNetwork:
         seed = next(self._seeds) if seed is None else seed
         network = Libp2pNetwork(
@@ -69,7 +67,6 @@ class Nodes:
             ),
             direct_channels=direct,
             announced=announced,
-            trusted_links=parse_trusted_links(trusted),
         )
         network.serve(ECHO, echo)
         return network

@@ -32,9 +32,7 @@ def refusal(raw: bytes) -> str:
 
 def test_specifications_are_those_of_one_gpu() -> None:
     found = parse_cluster(cluster({**A, "device": "cuda", "num_gpus": 2}))
-    assert found.offers == (
-        DeviceOffer("a", 48 << 30, 330.0, 2016.0, kind="cuda", executor="torch"),
-    )
+    assert found.offers == (DeviceOffer("a", 48 << 30, 330.0, 2016.0, kind="cuda"),)
     assert found.machines == {"a": "2x cuda 24 GiB"}
 
 
@@ -53,9 +51,7 @@ def test_own_specifications_go_before_those_of_the_catalog() -> None:
     found = parse_cluster(cluster({**B, "memory_gib": 48}))
     expected = find_machine("rtx-4090")
     assert found.offers == (
-        DeviceOffer(
-            "b", 48 << 30, expected.tflops, expected.bandwidth, kind="cuda", executor="torch"
-        ),
+        DeviceOffer("b", 48 << 30, expected.tflops, expected.bandwidth, kind="cuda"),
     )
     assert found.machines == {"b": "rtx-4090, changed"}
 

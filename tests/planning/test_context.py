@@ -39,7 +39,7 @@ def plan(
     *offers: DeviceOffer, model: ModelCost = DENSE, context: int = 0, pipelines: int = 1
 ) -> ClusterPlan:
     settings = replace(make_plan_settings(model, context), working_bytes=0)
-    return forecast(PlanInputs(model=model, offers=offers, settings=settings), pipelines).plan
+    return forecast(PlanInputs(model=model, offers=offers, settings=settings), pipelines)
 
 
 def nodes(found: ClusterPlan) -> list[set[str]]:

@@ -67,7 +67,7 @@ def households(draw: st.DrawFn, max_machines: int) -> PlanInputs:
 
 
 def workload_s(inputs: PlanInputs) -> float:
-    estimate = forecast(inputs).plan.fastest
+    estimate = forecast(inputs).fastest
     return estimate.workload_s if estimate else math.inf
 
 
@@ -137,7 +137,7 @@ def test_a_slow_machine_gets_only_what_the_pc_cannot_hold(
     model: str, machines: tuple[str, str], layers_elsewhere: int, seconds: float
 ) -> None:
     inputs = household(model, *machines)
-    [pipeline] = forecast(inputs).plan.pipelines
+    [pipeline] = forecast(inputs).pipelines
     assert (
         sum(end - start for node, start, end in pipeline.placement if node != "0")
         == layers_elsewhere
@@ -147,13 +147,13 @@ def test_a_slow_machine_gets_only_what_the_pc_cannot_hold(
 
 @pytest.mark.parametrize(("machine", "stages"), [("m4-pro-48", 2), ("dgx-spark", 1)])
 def test_an_equal_machine_is_used_only_where_prompts_gain_enough(machine: str, stages: int) -> None:
-    [pipeline] = forecast(household("qwen3.8:27b", machine, machine)).plan.pipelines
+    [pipeline] = forecast(household("qwen3.8:27b", machine, machine)).pipelines
     assert len(pipeline.stages) == stages
 
 
 def test_a_large_cluster_uses_its_fast_machines() -> None:
     inputs = household("qwen3.8:27b", *["m4-max-64"] * 20, "rtx-5080", "rtx-5080")
-    assert {stage.node for stage in forecast(inputs).plan.pipelines[0].stages} == {"20", "21"}
+    assert {stage.node for stage in forecast(inputs).pipelines[0].stages} == {"20", "21"}
 
 
 @pytest.mark.parametrize("max_layers", [1, 4, 5])
@@ -173,7 +173,7 @@ def test_the_order_is_chosen_together_with_the_layout() -> None:
     problem = Problem(choose_context(inputs))
     bare = WorkloadSearch(problem).find_fastest(range(len(problem.node_ids)))
     assert bare is not None
-    [pipeline] = forecast(inputs).plan.pipelines
+    [pipeline] = forecast(inputs).pipelines
     assert [problem.node_index[stage.node] for stage in pipeline.stages] == [*bare.order[::-1]]
     assert pipeline.stages[0].layout.requests == 4
 

@@ -41,14 +41,11 @@ def test_a_description_holds_for_both_executors() -> None:
     sglang = replace(description(3), kv_bytes_per_token=(6, 6, 6), splits=())
     sglang = replace(sglang, layer_bytes=(2 * GIB,) * 3)
     both = merge_descriptions({"sglang": sglang, "torch": torch})
-    assert dict(both.shardings) == {"sglang": sglang.sharding, "torch": torch.sharding}
-    both = replace(both, shardings=())
     assert both == replace(torch, kv_bytes_per_token=(6, 6, 9), layer_bytes=sglang.layer_bytes)
     for refusing, other in (("sglang", torch), ("torch", sglang)):
         found = merge_descriptions({"sglang": sglang, "torch": torch, refusing: NO})
-        assert dict(found.shardings).keys() == {"sglang", "torch"} - {refusing}
         refusals = (ExecutorRefusal(refusing, "no such layers"),)
-        assert found == replace(other, refusals=refusals, shardings=found.shardings)
+        assert found == replace(other, refusals=refusals)
     with pytest.raises(ExecutorError, match="no such layers"):
         merge_descriptions({"sglang": ExecutorError("another reason"), "torch": NO})
 

@@ -17,7 +17,7 @@ from torch.utils._pytree import tree_leaves
 from triton.runtime.interpreter import GridExecutor
 
 from pxd.executors.sglang import runtime
-from pxd.executors.sglang.nccl import NcclCollective
+from pxd.executors.sglang.tensor_parallel import SglangAllReduce
 from tests.sglang import plain_kernels
 
 _PLAIN_KERNELS = {
@@ -110,7 +110,7 @@ def as_gpu() -> None:
     # It would search all of SGLang's modules for garbage, for a second.
     replace("srt.model_executor.runner.decode_cuda_graph_runner:freeze_gc", lambda _: nullcontext)
     replace("srt.layers.moe.fused_moe_native:moe_forward_native", kernel)
-    NcclCollective.all_reduce_tensor = kernel(NcclCollective.all_reduce_tensor)
+    SglangAllReduce.__call__ = kernel(SglangAllReduce.__call__)
     # Its kernels insist on CUDA.
     minimax = importlib.import_module("sglang.srt.models.minimax_m2")
     minimax.MiniMaxM2QKRMSNorm._forward_naive = plain_kernels.qk_norm

@@ -1,50 +1,19 @@
 """Every model that runs on SGLang, against transformers, on the paths of a GPU (`as_gpu.py`)."""
 
 import json
-from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
-from functools import partial
-from itertools import pairwise
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
 from safetensors.torch import load_file, save_file
 
-from pxd.executors.protocol import LoadSpec
 from pxd.executors.sglang.architectures import ARCHITECTURES
 from pxd.executors.sglang.describe import describe
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
-from tests.executors.families import FAMILIES, LAYERS, Family
+from tests.executors.families import FAMILIES, Family
 from tests.executors.family_matrix import TOLERANCE, cases, difference, text
-from tests.executors.scheduled import ScheduledPipeline
-from tests.sglang.as_gpu import as_gpu
-from tests.sglang.family_cases import KV_BYTES, OTHERS, WITH_GRAPHS, make_reference
-from tests.sglang.remote import RemoteEngine
-
-
-@contextmanager
-def loaded(path: Path, cuts: Sequence[int], kinds: Sequence[str]) -> Iterator[ScheduledPipeline]:
-    engines, infos = [], []
-    pipeline = ScheduledPipeline(engines, infos)
-    with ExitStack() as stack:
-        for index, (start, end) in enumerate(pairwise([0, *cuts, LAYERS])):
-            kind = kinds[index % len(kinds)]
-            engine = RemoteEngine(
-                kind, [as_gpu] * (kind == "sglang"), partial(pipeline.report, index)
-            )
-            engines.append(stack.enter_context(closing(engine)))
-            spec = LoadSpec(
-                path=str(path),
-                start=start,
-                end=end,
-                kv_bytes=KV_BYTES,
-                offload_bytes=KV_BYTES,
-                offload_directory=str(path.parent / f"offloaded-{index}"),
-            )
-            infos.append(engine.load(spec, lambda _: None))
-            assert kind != "sglang" or infos[-1].fast_paths == WITH_GRAPHS
-        yield pipeline
+from tests.sglang.family_cases import KV_BYTES, OTHERS, loaded, make_reference
 
 
 @pytest.mark.parametrize(

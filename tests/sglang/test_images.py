@@ -21,7 +21,7 @@ from tests.executors.image_matrix import TOLERANCE, ImageReference, cases
 from tests.executors.scheduled import ScheduledPipeline
 from tests.sglang.as_gpu import as_gpu
 from tests.sglang.family_cases import KV_BYTES, WITH_GRAPHS
-from tests.sglang.remote import RemoteEngine, opened_group
+from tests.sglang.remote import RemoteEngine
 from tests.support.vision_models import make_vision_model
 
 
@@ -33,21 +33,19 @@ class RemotePipeline(ScheduledPipeline):
 
 @contextmanager
 def loaded(path: Path, kinds: Sequence[str]) -> Iterator[RemotePipeline]:
-    """Equal stages. Those of SGLang decode with graphs; a "group" is a pair of them."""
+    """Equal stages. Those of SGLang decode with graphs; "tp" has two ranks."""
     engines, infos = [], []
     with ExitStack() as stack:
         for kind, (start, end) in zip(kinds, pairwise(range(0, 7, 6 // len(kinds))), strict=True):
             spec = LoadSpec(path=str(path), start=start, end=end, kv_bytes=KV_BYTES)
-            if kind == "group":
-                engine, info = stack.enter_context(opened_group(spec, "nccl", [as_gpu]))
-            else:
-                prepare = [as_gpu] * (kind == "sglang")
-                engine = stack.enter_context(closing(RemoteEngine(kind, prepare)))
-                info = engine.load(spec, lambda _: None)
+            backend = "sglang" if kind == "tp" else kind
+            prepare = [as_gpu] if backend == "sglang" else []
+            engine = stack.enter_context(closing(RemoteEngine(backend, prepare)))
+            info = engine.load(replace(spec, num_gpus=2 if kind == "tp" else 1), lambda _: None)
             engines.append(engine)
             infos.append(info)
             assert info.capabilities.takes_images
-            assert kind != "sglang" or info.fast_paths == WITH_GRAPHS
+            assert backend != "sglang" or info.fast_paths == WITH_GRAPHS
         yield RemotePipeline(engines, infos)
 
 
@@ -73,7 +71,7 @@ def test_whatever_befalls_a_request_with_images(family: str, kinds: str, tmp_pat
 
 
 def test_every_rank_gets_the_embeddings(tmp_path: Path) -> None:
-    check(make_vision_model("mistral3", tmp_path), "group,torch")
+    check(make_vision_model("mistral3", tmp_path), "tp,torch")
 
 
 @pytest.mark.parametrize("more", [{}, {"mrope_section": [6, 1, 4]}], ids=["none", "too long"])

@@ -13,7 +13,6 @@ from pxd.p2p.connect.host import Route
 from pxd.p2p.discovery.mdns import DiscoveryStatus
 from pxd.p2p.network import CallFailed, CallTimeout, Method, NetworkError, PeerUnreachable
 from pxd.p2p.rpc_calls import RpcServer, decode_response, encode_message
-from pxd.planning.links import GroupPath
 from tests.simulation.kernel import Call
 
 if TYPE_CHECKING:
@@ -267,14 +266,8 @@ class Network:
     def host_of(self, peer: str) -> str | None:
         return peer if peer in self._connections else None
 
-    def hosts_of(self, peer: str) -> tuple[str, str] | None:
-        return (self.peer_id, peer) if peer in self._connections else None
-
     def route_of(self, peer: str) -> Route | None:
         return Route(peer, peer) if peer in self._connections else None
-
-    def group_path(self, peer: str) -> GroupPath:
-        return GroupPath(peer in self._connections, False)
 
     def discovery(self) -> DiscoveryStatus:
         return DiscoveryStatus("", (), ())

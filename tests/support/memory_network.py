@@ -10,9 +10,7 @@ from dataclasses import dataclass, field
 import trio
 
 from pxd import wire
-from pxd.p2p.data_channel.socket_pairs import SocketPairs
 from pxd.p2p.network import (
-    BareSocket,
     CallFailed,
     CallTimeout,
     FrameFilter,
@@ -40,7 +38,6 @@ class MemoryHub:
 
     def __init__(self, *, mesh: bool = True) -> None:
         self._mesh = mesh
-        self.socket_pairs = SocketPairs()
         self._running: dict[str, MemoryNetwork] = {}
         self._cut: set[frozenset[str]] = set()
 
@@ -257,12 +254,6 @@ class MemoryNetwork:
         except (trio.BrokenResourceError, trio.ClosedResourceError) as error:
             link.frames = None
             raise PeerUnreachable(f"the data channel to {peer} broke") from error
-
-    async def open_socket(self, peer: str, key: bytes, certificate: bytes) -> BareSocket:
-        self._way(peer)
-        end = wire.LinkEnd(host="127.0.0.1")
-        pair = frozenset((self.peer_id, peer))
-        return await self._hub.socket_pairs.open((pair, key), certificate, end)
 
     def _notify(self, peer: str, up: bool) -> None:
         for handler in self._peer_handlers:

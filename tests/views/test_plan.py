@@ -28,7 +28,6 @@ from pxd.planning.result import (
     StageEstimate,
 )
 from pxd.views.formats import GIB, format_latency, format_rate
-from pxd.views.groups import format_group
 from pxd.views.one_more_machine import WhatIfCandidate, WhatIfResult
 from pxd.views.plan import PlanView
 from pxd.views.plan_report import PlanQuery, PlanReport
@@ -203,8 +202,3 @@ def test_rates_have_as_many_digits_as_they_deserve() -> None:
         "2.3",
         "0.012",
     ]
-
-
-def test_the_all_reduces_of_a_backend_are_marked_as_estimated() -> None:
-    words = format_group([("anna", 1), ("ben", 1)], "ring", 1e-4)
-    assert words.endswith("all-reduces take 100 µs over MLX's ring (estimated)")

@@ -82,8 +82,10 @@ def store_speeds(settings: Settings, devices: tuple[Device, ...]) -> None:
     stored = load_cached_devices(settings)
     pairs = list(zip(stored, devices, strict=False))
     updated = [replace(old, tflops=new.tflops, bandwidth=new.bandwidth) for old, new in pairs]
-    # This start may have done without a GPU that is back by now.
-    if updated and all(old.gpu == new.gpu for old, new in pairs):
+    # This start may have done without a GPU that is back by now, or have joined several.
+    if updated and all(
+        (old.gpu, old.other_gpus) == (new.gpu, new.other_gpus) for old, new in pairs
+    ):
         _write_cache(settings, (*updated, *stored[len(updated) :]))
 
 
@@ -127,7 +129,11 @@ async def query_free_memory(devices: Sequence[Device]) -> tuple[Device, ...]:
 
     async def ask(index: int, gpu: Device) -> None:
         # Unlike llama.cpp, NVIDIA's tool needs none of the GPU's memory to answer.
-        free = await trio.to_thread.run_sync(hardware.gpu_memory_free, gpu.uuid, -1)
+        amounts = [
+            await trio.to_thread.run_sync(hardware.gpu_memory_free, uuid, -1)
+            for uuid in gpu.uuid.split(",")
+        ]
+        free = gpu.num_gpus * min(amounts)
         if free >= 0:
             updated[index] = replace(gpu, free=free)
             return
@@ -154,7 +160,7 @@ async def query_free_memory(devices: Sequence[Device]) -> tuple[Device, ...]:
 async def is_unused_gpu_free(settings: Settings, devices: Sequence[Device], num_gpus: int) -> bool:
     """Whether a GPU that is not among `devices` can be measured now. The driver lists `num_gpus`,
     or none if it is Vulkan's."""
-    used = {device.gpu: device for device in devices if device.gpu is not None}
+    used = {gpu: device for device in devices for gpu in device.gpus}
     executors = (LLAMA_CPP,) if LLAMA_CPP in installed_kinds() else ()
     requested = parse_devices(settings.devices)
     wanted = requested[0] if requested else range(max(num_gpus, len(used) + 1))

@@ -60,6 +60,11 @@ def software_fingerprint(settings: Settings, devices: Sequence[Device]) -> str:
     return f"{'+'.join(kinds)} {sha256(' '.join(parts).encode()).hexdigest()[:16]}"
 
 
+def is_sglang_allowed_on_cpu() -> bool:
+    """Read SGLang's own variable, without which it does not run on a CPU."""
+    return os.environ.get("SGLANG_USE_CPU_ENGINE") == "1"
+
+
 def add_preferred_executor(wanted: ExecutorChoice, device: Device) -> Device:
     """Add the executor that `auto` prefers on a measured device, if one is installed."""
     safetensors_kinds = device.executors_for_format(gguf=False)
@@ -68,9 +73,7 @@ def add_preferred_executor(wanted: ExecutorChoice, device: Device) -> Device:
     for name, kind in EXECUTOR_KINDS.items():
         if not kind.preferred_on:
             continue
-        # The variable is SGLang's own, without which it does not run on a CPU.
-        is_cpu_allowed = os.environ.get("SGLANG_USE_CPU_ENGINE") == "1"
-        if (is_cpu_allowed or device.kind in kind.preferred_on) and is_installed(name):
+        if (is_sglang_allowed_on_cpu() or device.kind in kind.preferred_on) and is_installed(name):
             return replace(
                 device,
                 executors=(*device.executors_for_format(gguf=True), name, *safetensors_kinds),

@@ -6,7 +6,8 @@ from pxd.cluster.records import Device
 from pxd.executors.client.unusable_gpu import GPU_REQUIRED_VAR
 from pxd.machine import hardware
 
-_VISIBLE_DEVICES_VARS = ("HIP_VISIBLE_DEVICES", "CUDA_VISIBLE_DEVICES")
+_CUDA_VAR = "CUDA_VISIBLE_DEVICES"
+_VISIBLE_DEVICES_VARS = ("HIP_VISIBLE_DEVICES", _CUDA_VAR)
 """ROCm reads the first of these that is set, CUDA only the last."""
 _VULKAN_DEVICES_VAR = "GGML_VK_VISIBLE_DEVICES"
 
@@ -36,7 +37,10 @@ def environment_for_device(device: Device) -> dict[str, str]:
     """Return the environment variables for the executors on a measured device."""
     if device.kind == "metal":
         return device_environment(0, required=False)
-    return device_environment(device.gpu)
+    environment = device_environment(device.gpu)
+    for gpu in device.gpus[1:]:
+        environment[_CUDA_VAR] += f",{device_environment(gpu)[_CUDA_VAR]}"
+    return environment
 
 
 def read_allowed_gpus() -> list[str] | None:

@@ -35,7 +35,7 @@ def merge_descriptions(
             # Count this as a refusal by the preferred executor.
             results[kinds[0]] = ExecutorError(reason)
         else:
-            combined = with_larger_sizes(fallback, preferred)
+            combined = replace(with_larger_sizes(fallback, preferred), sharding=preferred.sharding)
     if isinstance(combined, ExecutorError):
         raise combined
     refusals = (
@@ -43,12 +43,7 @@ def merge_descriptions(
         for kind, result in results.items()
         if isinstance(result, ExecutorError)
     )
-    shardings = (
-        (kind, result.sharding)
-        for kind, result in results.items()
-        if isinstance(result, ModelDescription)
-    )
-    return replace(combined, refusals=tuple(refusals), shardings=tuple(shardings))
+    return replace(combined, refusals=tuple(refusals))
 
 
 def _find_incompatibility(preferred: ModelDescription, fallback: ModelDescription) -> str:

@@ -53,7 +53,8 @@ def _read_inodes(model: Path) -> Inodes:
 
 
 def _digest_files(model: Path) -> str:
-    """Identify a view by its path, which has the revision, and by the JSON that pxd generates."""
+    """Identify a model directory by its path, which has the revision, and by the JSON that pxd
+    generates."""
     digest = sha256(os.fsencode(model))
     # A draft file, or its header, may come later.
     with suppress(OSError), (model / DRAFT_FILE).open("rb") as draft:
@@ -89,7 +90,7 @@ class ReadyExecutors:
         """Start without a spare process.
 
         Args:
-            devices: The first one that runs a model's format describes it. May be empty.
+            devices: Each kind describes models on the first one that has it. May be empty.
             open_new: Makes an executor from a kind and the index of a device; None hides all GPUs.
             descriptions_directory: Where descriptions are cached.
             offload_directory: Where stages offload their KV cache, if anywhere.
@@ -102,8 +103,8 @@ class ReadyExecutors:
         self._descriptions_directory = descriptions_directory
         # The device and the kind of the spare process. A device's last kind is its fallback, which
         # runs the most models. Without any kind, no spare is kept.
-        self._spare_device, kinds = self._find_device_for_format(gguf=False)
-        self._spare_kind = kinds[-1] if kinds else ""
+        kinds = self._find_kinds_for_format(gguf=False)
+        self._spare_kind, self._spare_device = next(reversed(kinds.items()), ("", 0))
         self._nursery = nursery
         self._offload_directory = offload_directory
         self._spare: WorkerExecutor | None = None
@@ -117,12 +118,13 @@ class ReadyExecutors:
         self._split_proofs: dict[str, dict[str, bytes]] = {}
         """Where llama.cpp has found that a model can be split, by file digest, for all variants."""
 
-    def _find_device_for_format(self, gguf: bool) -> tuple[int, tuple[str, ...]]:
-        """Return the index of the device that describes a format, and its executors for that."""
+    def _find_kinds_for_format(self, gguf: bool) -> dict[str, int]:
+        """Return the kinds for a format, the preferred one first, each with its first device."""
+        kinds: dict[str, int] = {}
         for index, device in enumerate(self._devices):
-            if kinds := device.executors_for_format(gguf):
-                return index, kinds
-        return 0, ()
+            for kind in device.executors_for_format(gguf):
+                kinds.setdefault(kind, index)
+        return kinds
 
     @property
     def _lacks_memory_for_spare(self) -> bool:
@@ -206,13 +208,15 @@ class ReadyExecutors:
         if not self._devices:
             raise ExecutorError(NO_EXECUTOR)
         gguf = await trio.to_thread.run_sync(is_gguf, path)
-        device, kinds = self._find_device_for_format(gguf)
+        kinds = self._find_kinds_for_format(gguf)
+        if not kinds and any(device.other_gpus for device in self._devices):
+            raise ExecutorError("SGLang does not run GGUF")
         if not kinds:
             raise ExecutorError(NO_LLAMA_CPP if gguf else ONLY_GGUF)
         files_digest = await trio.to_thread.run_sync(_digest_files, path, abandon_on_cancel=True)
         by_executor: dict[str, ModelDescription | ExecutorError] = {}
-        fallback_kind = kinds[-1]  # The preferred kind comes first.
-        for kind in kinds:
+        *_, fallback_kind = kinds
+        for kind, device in kinds.items():
             if why := self._cached_refusals.get((kind, variant.make_id(files_digest))):
                 by_executor[kind] = ModelRefused(why)
                 continue

@@ -41,9 +41,6 @@ class StepWatchdog:
             bucket = num_tokens.bit_length()
             self._durations[bucket] = max(seconds, self._durations.get(bucket, 0.0) * DECAY)
 
-    def reset(self) -> None:
-        self._durations.clear()
-
     def timeout_s(self, num_tokens: int) -> float:
         """Return the seconds that a step may take; `max_s` for the first, which may compile."""
         expected = self._estimate_duration(max(1, num_tokens).bit_length())

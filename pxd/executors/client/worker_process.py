@@ -22,13 +22,12 @@ Invariants (`tests/executors/client/test_worker_process.py`):
 import logging
 import math
 import signal
-import socket
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from pathlib import Path
 from types import TracebackType
-from typing import NamedTuple, Self, TypeVar
+from typing import Self, TypeVar
 
 import msgspec
 import psutil
@@ -61,14 +60,10 @@ from pxd.executors.worker.messages import (
     Command,
     Describe,
     Described,
-    Done,
     EncodeImageInputs,
     Failed,
     GpuMemory,
-    GroupEvent,
     ImageEncoded,
-    JoinGroup,
-    LeaveGroup,
     Load,
     Loaded,
     LoadProgress,
@@ -112,19 +107,12 @@ DESCRIBE_TIMEOUT_S = 300.0
 MIN_CPU_SHARE = 0.1
 MAX_DESCRIBE_S = DESCRIBE_TIMEOUT_S / MIN_CPU_SHARE
 POLL_INTERVAL_S = 1.0
-OVERDUE_SHARE = 0.8
-"""A reply is overdue after this share of its time limit."""
 COMPILER_AFTER_S = 3.0
 """After this much silence, check whether the worker is waiting for a compiler."""
 MAX_COMPILE_S = 4 * 3600.0
 """The total time for which compiling counts as progress."""
 
 ReplyT = TypeVar("ReplyT")
-
-
-class _FrameWithSockets(NamedTuple):
-    frame: bytes
-    sockets: Sequence[socket.socket]
 
 
 def _to_error(failed: Failed) -> ExecutorError:
@@ -184,14 +172,11 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         """The fast paths to blame if the latest load fails."""
         self.compiling = False
         """Whether the worker is waiting for a compiler."""
-        self.on_group_event: Callable[[GroupEvent], None] = lambda _: None
         self._send_offload, self.offload = trio.open_memory_channel[CopyDone | OffloadedBlocks](
             math.inf
         )
         # The queue of `_write_unsent`: the unsent rest of each frame.
-        self._send_unsent, self._receive_unsent = trio.open_memory_channel[
-            list[Buffer] | _FrameWithSockets
-        ](math.inf)
+        self._send_unsent, self._receive_unsent = trio.open_memory_channel[list[Buffer]](math.inf)
         self._num_unsent_frames = 0  # frames that `_write_unsent` has yet to finish
         self._nursery_manager = trio.open_nursery()
 
@@ -281,15 +266,6 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     async def memory(self) -> MemoryReport:
         return (await self._request(ReadMemory(), Memory, num_tokens=1)).report
 
-    async def join_group(self, command: JoinGroup, sockets: Sequence[socket.socket]) -> None:
-        """Join a TP group over copies of `sockets`. Raises `ExecutorError` and `ExecutorDied`."""
-        self._watchdog.reset()  # Another rank may be new, and compile in its first steps.
-        await self._request(command, Done, sockets=sockets)
-
-    async def leave_group(self) -> None:
-        """Leave the TP group, after earlier commands. Raises `ExecutorError` and `ExecutorDied`."""
-        await self._request(LeaveGroup(), Done)
-
     async def encode_image(
         self, key: bytes, inputs: ImageInputs, keep: tuple[bytes, ...]
     ) -> ImageEncoded:
@@ -344,14 +320,13 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         expected: type[ReplyT],
         progress: Progress | None = None,
         num_tokens: int | None = None,
-        sockets: Sequence[socket.socket] = (),
     ) -> ReplyT:
         """Send a command, and wait for a reply of the `expected` type.
 
         With `num_tokens`, it gets the time limit of a step of that size, instead of the long one.
         """
         call = CommandCall(progress, num_tokens)
-        self._enqueue(command, b"", call, sockets)
+        self._enqueue(command, b"", call)
         await call.done.wait()
         return self._get_reply(call, expected)
 
@@ -362,23 +337,11 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
             raise ExecutorDied(self._exit_reason or "the worker sent an unexpected reply")
         return call.reply
 
-    def _enqueue(
-        self,
-        command: Command,
-        body: Buffer,
-        call: CommandCall | StepCall | None,
-        sockets: Sequence[socket.socket] = (),
-    ) -> None:
-        """Send a command and copies of `sockets`. `call` gets the reply, if one is due in order."""
+    def _enqueue(self, command: Command, body: Buffer, call: CommandCall | StepCall | None) -> None:
+        """Send a command. `call` gets the reply, if one is due in order."""
         if self._exit_reason is not None or self._is_closing:
             raise ExecutorDied(self._exit_reason or "it was stopped")
-        if sockets:
-            self._num_unsent_frames += 1
-            self._send_unsent.send_nowait(
-                _FrameWithSockets(encode(command, len(body)) + body, sockets)
-            )
-        else:
-            self._send([encode(command, len(body)), body])
+        self._send([encode(command, len(body)), body])
         if call is not None:
             if not self._pending:
                 self._call_started_at = trio.current_time()
@@ -439,8 +402,6 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
             self._send_offload.send_nowait(reply)
         elif isinstance(reply, ImageEncoded) and self._image_call is not None:
             self._end_image(reply)
-        elif isinstance(reply, GroupEvent):
-            self.on_group_event(reply)
         elif isinstance(reply, Suspects):
             self.suspects = reply
             self._silent_s = 0.0
@@ -459,20 +420,10 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     async def _write_unsent(self) -> None:
         with suppress(trio.BrokenResourceError):  # the reader notices it too
             async for parts in self._receive_unsent:
-                if isinstance(parts, _FrameWithSockets):
-                    await self._write_with_sockets(parts.frame, parts.sockets)
-                else:
-                    # Leave no reference to a body, which may be as large as an image's pixels.
-                    while parts:
-                        await self._child.stream.send_all(parts.pop(0))
+                # Leave no reference to a body, which may be as large as an image's pixels.
+                while parts:
+                    await self._child.stream.send_all(parts.pop(0))
                 self._num_unsent_frames -= 1
-
-    async def _write_with_sockets(self, frame: bytes, sockets: Sequence[socket.socket]) -> None:
-        try:
-            await self._child.send_with_sockets(frame, sockets)
-        except OSError:
-            # Their owner has closed them meanwhile. The worker replies that they are missing.
-            await self._child.stream.send_all(frame)
 
     async def _watch_for_hang(self) -> None:
         """Kill a worker that owes a reply and has been silent for too long.
@@ -503,7 +454,8 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
                 if self._silent_s >= limit:
                     self._hang_reason = f"no reply for {limit:.3g} s"
             if self._hang_reason:
-                self.kill_as_hung(self._hang_reason)
+                self._was_stopped = self._child.is_stopped
+                self._child.kill()
                 return
 
     @property
@@ -526,28 +478,6 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
     @property
     def hung(self) -> bool:
         return bool(self._hang_reason)
-
-    @property
-    def has_ended(self) -> bool:
-        """Whether the process has died or was killed; `wait_died` may not have returned yet."""
-        return self._child.has_exited or self.hung
-
-    @property
-    def is_stopped(self) -> bool:
-        """Whether the process is suspended, as by SIGSTOP."""
-        return self._child.is_stopped
-
-    @property
-    def is_overdue(self) -> bool:
-        """Whether the worker will soon count as hung."""
-        return bool(self._pending) and self._silent_s > OVERDUE_SHARE * self._get_timeout_s(
-            self._pending[0]
-        )
-
-    def kill_as_hung(self, why: str) -> None:
-        self._hang_reason = self._hang_reason or why
-        self._was_stopped |= self.is_stopped
-        self._child.kill()
 
     def _get_timeout_s(self, call: CommandCall | StepCall) -> float:
         """Return the seconds of silence after which `call` counts as hung."""

@@ -56,7 +56,7 @@ def open_offloader(
         variant_id = spec.variant.make_id(spec.revision)
         # Stored bytes are reused only by a stage with the same key, so the key names all that they
         # depend on. `start` and `end` are the stage's layers.
-        key = f"{pxd.__version__} {variant_id} {spec.start} {spec.end} {spec.shard} {device}"
+        key = f"{pxd.__version__} {variant_id} {spec.start} {spec.end} {device}"
         root = Path(spec.offload_directory)
         files = SlotFiles(
             root,

@@ -29,7 +29,6 @@ from pxd.executors.loading.model_files import (
 from pxd.executors.protocol import ModelDescription
 from pxd.models.gguf.directory import read_model_header
 from pxd.planning.cost.llama_cpp_cache import is_long_enough
-from pxd.planning.model import Sharding
 from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
 
 
@@ -91,8 +90,4 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         why_no_images=find_vision_problem(path)[:MAX_REASON]
         if find_usable_vision(path, variant)
         else "",
-        sharding=Sharding(
-            refusal="GGUF cannot be sharded; pull the model in MLX's format for Macs, or as the "
-            "original safetensors for others"
-        ),
     )

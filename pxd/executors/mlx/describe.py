@@ -27,7 +27,6 @@ from pxd.executors.mlx.split.layers import CannotSplit
 from pxd.executors.mlx.split.skeleton import make_skeleton
 from pxd.executors.mlx.split.split import MlxSplitPlan, plan_split
 from pxd.executors.mlx.stage import Caches, MlxStage, infer_vocab_size
-from pxd.executors.mlx.tensor_parallel.sharding import describe_sharding
 from pxd.executors.mlx.vision.image_hooks import ImageHooks
 from pxd.executors.mlx.vision.vision_encoder import MlxVisionEncoder
 from pxd.executors.protocol import ExecutorError, ModelDescription
@@ -87,15 +86,12 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         splits=drop_deepstack_splits(plan.splits, None if why_no_images else vision),
         why_whole=why_whole,
     )
-    config = read_config(path, tied=model_files.tied, yarn=model_files.yarn)
     return msgspec.structs.replace(
         description,
         mtp_bytes=estimate_mtp_bytes(path, model_files, model, dtype)
         if model_files.mtp_tensors
         else 0,
         why_no_images=why_no_images[:MAX_REASON],
-        # This must come last, because it leaves `model` unusable.
-        sharding=describe_sharding(model, model_files, config),
     )
 
 

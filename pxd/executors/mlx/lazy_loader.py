@@ -51,11 +51,9 @@ class LazyStage(NamedTuple):
     needs_repacking: bool  # The weights are converted from a format such as GPTQ as they are read.
 
 
-def load_lazy_stage(
-    directory: Path, model_files: ModelFiles, layer_range: range, rank: int = 0
-) -> LazyStage:
+def load_lazy_stage(directory: Path, model_files: ModelFiles, layer_range: range) -> LazyStage:
     """Build a stage of these layers. Raises `ExecutorError` if the files do not fit the model."""
-    return _LazyLoader(directory, model_files, layer_range, rank).load()
+    return _LazyLoader(directory, model_files, layer_range).load()
 
 
 class _LazyLoader:
@@ -63,13 +61,10 @@ class _LazyLoader:
 
     _stage: MlxStage  # set by `_build_model`
 
-    def __init__(
-        self, directory: Path, model_files: ModelFiles, layer_range: range, rank: int
-    ) -> None:
+    def __init__(self, directory: Path, model_files: ModelFiles, layer_range: range) -> None:
         self.directory = directory
         self.model_files = model_files
         self.layer_range = layer_range
-        self.rank = rank
         self.config = read_config(directory, tied=model_files.tied, yarn=model_files.yarn)
         # None if mlx-lm reads the weights itself.
         self.repack_format = get_repack_format(self.config)
@@ -108,8 +103,7 @@ class _LazyLoader:
 
     def _make_stage(self, model: nn.Module, dry_run_model: nn.Module) -> MlxStage:
         model_files = self.model_files
-        # Ranks other than 0 compute no logits, so they are partial stages even with all layers.
-        if len(self.layer_range) == model_files.layers and self.rank == 0:
+        if len(self.layer_range) == model_files.layers:
             return MlxStage(model, model_files.hidden_size or 0, infer_vocab_size(dry_run_model))
         try:
             plan = plan_split(dry_run_model, model_files.layers)
@@ -117,7 +111,7 @@ class _LazyLoader:
             raise ExecutorError(f"{model_files.architecture} cannot be split: {error}") from error
         start, end = self.layer_range.start, self.layer_range.stop
         check_cuts(model_files, plan.splits, start, end)
-        return PartialMlxStage(model, plan, start, end, self.rank)
+        return PartialMlxStage(model, plan, start, end)
 
     def _sanitize(self, sanitize: Callable[[Weights], Weights], weights: Weights) -> Weights:
         """Give the tensors the model's names and layout, and drop the layers of other stages."""

@@ -58,13 +58,10 @@ class PartialMlxStage(MlxStage):
     loaded, call `install_layer_wrappers`.
     """
 
-    def __init__(
-        self, model: nn.Module, plan: MlxSplitPlan, start: int, end: int, rank: int = 0
-    ) -> None:
+    def __init__(self, model: nn.Module, plan: MlxSplitPlan, start: int, end: int) -> None:
         super().__init__(model, plan.hidden_size, plan.vocab_size)
         self.is_first = start == 0
-        # With tensor parallelism, only rank 0 computes logits.
-        self.is_last = end == plan.num_layers and rank == 0
+        self.is_last = end == plan.num_layers
         self._plan = plan
         self._loaded_range = range(start, end)
         layer_list = find_layers(model)

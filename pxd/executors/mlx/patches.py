@@ -34,14 +34,11 @@ _ENCODERS = {name: "pixtral" if name == "mistral3" else name for name in VISION_
 """For each of `VISION_PACKAGES`, the package that has its vision encoder."""
 
 _SET_LIMIT = Patch("resource:setrlimit")
-_ALL_SUM = Patch("mlx.core:distributed.all_sum")
 _ATTENTION = Patch("mlx.core:fast.scaled_dot_product_attention")
 _CONVOLUTION = Patch("mlx.nn:Conv1d.__call__")
 _DELTA_RULES = {
     name: Patch(f"mlx_lm.models.{name}:gated_delta_update") for name in ("qwen3_5", "qwen3_next")
 }
-_SPLIT = Patch("mlx.core:split")
-_SPLIT_SEGMENTS = Patch("mlx.nn.layers.distributed:_split")
 _LANGUAGE_MODELS = {name: Patch(f"{_VLM}.{name}.{name}:LanguageModel") for name in VISION_PACKAGES}
 _VISION_MX = {name: Patch(f"{_VLM}.{code}.vision:mx") for name, code in _ENCODERS.items()}
 _QWEN_SDPA = Patch(f"{_VLM}.qwen3_vl.vision:ensure_fused_sdpa")
@@ -66,35 +63,6 @@ def import_mlx_lm() -> None:
     """
     with _SET_LIMIT.applied(lambda *_: None):
         import_module("mlx_lm.utils")
-
-
-@cache
-def route_all_sum(group_class: type[Any]) -> None:
-    """Route the all-reduces of groups of `group_class` to the group's `all_sum`, if it has one.
-
-    mlx-lm's sharded layers call MLX's function, which takes only MLX's own groups.
-    """
-    original = _ALL_SUM.current()
-
-    def all_sum(x: mx.array, *, group: Any = None, stream: Any = None) -> mx.array:
-        if not isinstance(group, group_class):
-            return original(x, group=group, stream=stream)
-        return x if group.all_sum is None else group.all_sum(x)
-
-    _ALL_SUM.apply(all_sum)
-
-
-@contextmanager
-def splitting_with(split: Call) -> Iterator[None]:
-    """Within the block, split arrays with ``split(original, *args)``.
-
-    mlx-lm's `shard()` could otherwise cut only equal parts.
-    """
-    with (
-        _SPLIT.applied(partial(split, _SPLIT.current())),
-        _SPLIT_SEGMENTS.applied(partial(split, _SPLIT_SEGMENTS.current())),
-    ):
-        yield
 
 
 def attending_with(attend: Call) -> AbstractContextManager[None]:

@@ -4,10 +4,6 @@ mlx-lm cannot mix prefills and decodes, so a batch is split into several forward
 each prefill chunk, and one for each group of decodes. Their outputs are then put back in order.
 
 MLX is lazy, so where arrays are evaluated decides both peak memory and waiting.
-
-`MlxShardedRunner` overrides `_run`, `_plan_passes` and `_merge_into_batch` to keep the ranks of a
-tensor-parallel group in lockstep. So only the last two may decide which passes run, and in what
-order their rows are (`tests/executors/mlx/test_shards.py`).
 """
 
 from collections import defaultdict

@@ -23,8 +23,10 @@ from pxd.models.describe import ModelFiles
 from pxd.models.formats.quant_config import QuantConfig
 from pxd.planning.model import Sharding
 from pxd.units import cdiv
-from pxd.wire import DEFAULT_VARIANT, MAX_RANKS, ModelVariant
+from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
+MAX_GPUS = 8
+"""The limit of `--tp`."""
 MXFP4_TILE = 256
 """SGLang pads both sides of MXFP4 experts to a multiple of this, or of a part of it."""
 
@@ -101,9 +103,9 @@ def _describe_sharding(
     # Latent KV (MLA) has no heads to divide. A count of 0 does not constrain the gcd below.
     kv_heads = 0 if is_latent else text_config.num_key_value_heads
     # With more ranks than KV heads, SGLang copies these. One number must divide the other.
-    # So 2 KV heads do not limit a group to 2 ranks: they count as `MAX_RANKS` heads.
-    can_copy_kv_heads = kv_heads > 0 and MAX_RANKS % kv_heads == 0
-    head_counts = [text_config.num_attention_heads, MAX_RANKS if can_copy_kv_heads else kv_heads]
+    # So 2 KV heads do not limit a stage to 2 ranks: they count as `MAX_GPUS` heads.
+    can_copy_kv_heads = kv_heads > 0 and MAX_GPUS % kv_heads == 0
+    head_counts = [text_config.num_attention_heads, MAX_GPUS if can_copy_kv_heads else kv_heads]
     head_counts += [
         getattr(text_config, f"linear_num_{kind}_heads", 0) for kind in ("key", "value")
     ]
@@ -111,17 +113,14 @@ def _describe_sharding(
     # The max number of equal parts. The number of ranks must divide it.
     units = math.gcd(*head_counts, *(width // columns_per_scale for width in widths))
     if units < 2:
-        return Sharding(refusal="SGLang cannot cut its heads and MLPs into equal parts")
+        return Sharding()
     replicated_bytes = _count_replicated_bytes(
         config, model_files, replicates_kv_heads=0 < kv_heads < units
     )
     return Sharding(
         units=units,
-        equal_only=True,
         replicated_bytes=tuple(replicated_bytes),
-        replicated_kv=is_latent,
-        # Only given if there can be more ranks than KV heads.
-        kv_heads=kv_heads if kv_heads < units else 0,
+        kv_heads=kv_heads or 1,
     )
 
 

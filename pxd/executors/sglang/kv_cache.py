@@ -2,6 +2,9 @@
 
 The scheduler on the pipeline's first stage allocates the blocks. SGLang calls a block a *page*.
 Recurrent layers have fixed-size *state* for each request instead, in a second pool.
+
+Each rank has `CachePools`. Only rank 0 has the cache, which knows what they hold. The bytes of a
+block or a state are those of all ranks, in order.
 """
 
 from collections.abc import Collection, Iterator, Sequence
@@ -13,67 +16,101 @@ import torch
 from pxd.executors.kv_cache.paged import PagedKVCache
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.runner import BlockFormat
+from pxd.executors.sglang.ranks import Ranks
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import Buffer
 
 
-class SglangKVCache(PagedKVCache):
-    """Maps pxd's blocks onto SGLang's KV pool.
+class CachePools:
+    """Reads and writes SGLang's pools on one GPU.
 
     Block b is page b + 1, because the first page is for padding. SGLang's allocators and its radix
     cache are not used. The pool cannot be resized: CUDA graphs hold its addresses.
     """
 
-    def __init__(self, buffers: Sequence[torch.Tensor], num_blocks: int) -> None:
-        """Wrap the pool's `buffers`, which are contiguous ``(slots, ...)`` of any dtype."""
-        super().__init__(num_blocks)
+    def __init__(self, rank: int) -> None:
+        self._rank = rank
+        self._snapshots: dict[int, list[torch.Tensor]] = {}  # by state slot
+
+    def attach(self, buffers: Sequence[torch.Tensor], states: Sequence[torch.Tensor]) -> None:
+        """Wrap contiguous KV `buffers` ``(slots, ...)`` and `states` ``(layers, slots, ...)``."""
+        self.states = [state.view(torch.uint8).flatten(2) for state in states]
         # One uint8 view ``(pages, bytes)`` of each buffer.
-        self._pages = [
+        self.pages = [
             buffer.view(torch.uint8).view(len(buffer) // BLOCK_TOKENS, -1) for buffer in buffers
         ]
         self._device = buffers[0].device
 
     def copy_blocks(self, pairs: Sequence[tuple[int, int]]) -> None:
         sources, targets = (torch.tensor(pairs, device=self._device) + 1).unbind(1)
-        for pages in self._pages:
+        for pages in self.pages:
             pages[targets] = pages[sources]
 
     def zero_pages(self, page_ids: torch.Tensor) -> None:
         """Fill the pages int64 ``(n,)`` with zeros. Some kernels read whole pages and multiply the
         unwritten positions by 0, so NaN that an earlier request left would reach the output."""
-        for pages in self._pages:
+        for pages in self.pages:
             pages.index_fill_(0, page_ids, 0)
 
+    def read_block(self, block: int) -> Buffer:
+        return _copy_to_host([pages[block + 1] for pages in self.pages])
+
+    def write_block(self, block: int, data: Buffer) -> None:
+        _copy_from_host([pages[block + 1] for pages in self.pages], data, self._rank)
+
+    def clear_state(self, slot: int) -> None:
+        self._snapshots.pop(slot, None)
+        for state in self.states:
+            state[:, slot].zero_()
+
+    def read_state(self, slot: int) -> Buffer:
+        return _copy_to_host([state[:, slot] for state in self.states])
+
+    def write_state(self, slot: int, data: Buffer) -> None:
+        _copy_from_host([state[:, slot] for state in self.states], data, self._rank)
+
+    def snapshot(self, slot: int) -> None:
+        self._snapshots.pop(slot, None)  # The budget has room for only one.
+        self._snapshots[slot] = [state[:, slot].clone() for state in self.states]
+
+    def restore(self, slot: int) -> None:
+        for state, saved in zip(self.states, self._snapshots.pop(slot), strict=True):
+            state[:, slot].copy_(saved)
+
+
+class SglangKVCache(PagedKVCache):
+    """Maps pxd's blocks onto the pools of all ranks. `pools` are those of rank 0."""
+
+    def __init__(self, pools: CachePools, ranks: Ranks, num_blocks: int) -> None:
+        super().__init__(num_blocks)
+        self._pools = pools
+        self._ranks = ranks
+
+    def copy_blocks(self, pairs: Sequence[tuple[int, int]]) -> None:
+        self._ranks.call(self._pools.copy_blocks, pairs)
+
     def block_format(self) -> BlockFormat:
-        widths = [pages.shape[1] for pages in self._pages]
+        widths = [pages.shape[1] for pages in self._pools.pages] * self._ranks.count
         return BlockFormat(sum(widths), f"sglang {widths}")
 
     def read_blocks(self, blocks: Sequence[int]) -> list[Buffer]:
-        return [_copy_to_host([pages[block + 1] for pages in self._pages]) for block in blocks]
+        return [_concatenate(self._ranks.call(self._pools.read_block, block)) for block in blocks]
 
     def write_blocks(self, blocks: Sequence[int], data: Sequence[Buffer]) -> None:
         for block, body in zip(blocks, data, strict=True):
-            _copy_from_host([pages[block + 1] for pages in self._pages], body)
+            self._ranks.call(self._pools.write_block, block, body)
 
 
 class StatefulSglangKVCache(SglangKVCache):
     """Implements `pxd.executors.runner.StatefulKVCache`. Each request has a slot of SGLang's
-    `MambaPool`, whose first slot is for padding."""
+    `MambaPool`, whose first slot is for padding. One more is for health checks."""
 
-    def __init__(
-        self,
-        buffers: Sequence[torch.Tensor],
-        num_blocks: int,
-        states: Sequence[torch.Tensor],
-        max_requests: int,
-    ) -> None:
-        """Also wrap `states` ``(layers, slots, ...)``, which include a slot for health checks."""
-        super().__init__(buffers, num_blocks)
-        self._states = [state.view(torch.uint8).flatten(2) for state in states]
+    def __init__(self, pools: CachePools, ranks: Ranks, num_blocks: int, max_requests: int) -> None:
+        super().__init__(pools, ranks, num_blocks)
         self._slots: dict[int, int] = {}  # request id -> state slot
-        self._free_slots = list(range(1, states[0].shape[1]))
+        self._free_slots = list(range(1, pools.states[0].shape[1]))
         self.spec = self.spec.resized(num_blocks, max_requests)._replace(
-            state_bytes=sum(state[:, 0].numel() for state in self._states),
+            state_bytes=ranks.count * sum(state[:, 0].numel() for state in pools.states),
             block_bytes=super().block_format().nbytes,
         )
 
@@ -81,13 +118,8 @@ class StatefulSglangKVCache(SglangKVCache):
         """Return the request's state slot. The first call allocates it and fills it with 0."""
         if request not in self._slots:
             self._slots[request] = self._free_slots.pop()
-            for part in self._get_state_views(request):
-                part.zero_()
+            self._ranks.call(self._pools.clear_state, self._slots[request])
         return self._slots[request]
-
-    def _get_state_views(self, request: int) -> list[torch.Tensor]:
-        """Return the request's state as views of uint8 ``(layers, bytes)``."""
-        return [state[:, self.get_state_slot(request)] for state in self._states]
 
     def free(self, requests: Collection[int]) -> None:
         super().free(requests)
@@ -118,23 +150,26 @@ class StatefulSglangKVCache(SglangKVCache):
 
     def block_format(self) -> BlockFormat:
         kv_format = super().block_format()
-        shapes = [tuple(state[:, 0].shape) for state in self._states]
+        shapes = [tuple(state[:, 0].shape) for state in self._pools.states]
         return kv_format._replace(layout=f"{kv_format.layout} {shapes}")
 
     def read_state(self, request: int) -> Buffer:
-        return _copy_to_host(self._get_state_views(request))
+        return _concatenate(self._ranks.call(self._pools.read_state, self.get_state_slot(request)))
 
     def write_state(self, request: int, data: Buffer) -> None:
-        _copy_from_host(self._get_state_views(request), data)
+        self._ranks.call(self._pools.write_state, self.get_state_slot(request), data)
 
     def snapshot(self, request: int) -> object:
-        return [part.clone() for part in self._get_state_views(request)]
+        slot = self.get_state_slot(request)
+        self._ranks.call(self._pools.snapshot, slot)
+        return slot
 
-    def restore(self, request: int, snapshot: object) -> None:
-        for part, saved in zip(
-            self._get_state_views(request), cast(list[Any], snapshot), strict=True
-        ):
-            part.copy_(saved)
+    def restore(self, _request: int, snapshot: object) -> None:
+        self._ranks.call(self._pools.restore, cast(int, snapshot))
+
+
+def _concatenate(parts: Sequence[Buffer]) -> Buffer:
+    return parts[0] if len(parts) == 1 else bytearray().join(parts)
 
 
 def _copy_to_host(parts: Sequence[torch.Tensor]) -> Buffer:
@@ -142,10 +177,11 @@ def _copy_to_host(parts: Sequence[torch.Tensor]) -> Buffer:
     return torch.cat([part.flatten() for part in parts]).cpu().numpy().data
 
 
-def _copy_from_host(parts: Sequence[torch.Tensor], data: Buffer) -> None:
-    """Fill `parts` from `_copy_to_host`'s bytes. `data` must be writable, and may be longer."""
+def _copy_from_host(parts: Sequence[torch.Tensor], data: Buffer, rank: int) -> None:
+    """Fill `parts` from a rank's share of `data`, which must be writable, and may be longer."""
     sizes = [part.numel() for part in parts]
-    values = torch.frombuffer(data, dtype=torch.uint8)[: sum(sizes)].to(parts[0].device)
+    share = slice(rank * sum(sizes), (rank + 1) * sum(sizes))
+    values = torch.frombuffer(data, dtype=torch.uint8)[share].to(parts[0].device)
     for part, source in zip(parts, values.split(sizes), strict=True):
         part.copy_(source.view(part.shape))
 

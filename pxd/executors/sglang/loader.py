@@ -5,9 +5,7 @@ then loads from a temporary directory that links to just the stage's files. Last
 compared with a reference that transformers has computed on the CPU.
 """
 
-import gc
 import tempfile
-from collections.abc import Sequence
 from pathlib import Path
 
 import torch
@@ -22,20 +20,19 @@ from pxd.executors.loading.stage_memory import (
 from pxd.executors.protocol import LoadSpec, ModelDescription, ModelRefused, Progress
 from pxd.executors.runner import ModelRunner
 from pxd.executors.sglang import runtime
-from pxd.executors.sglang.architectures import import_sglang, read_config
+from pxd.executors.sglang.architectures import read_config
 from pxd.executors.sglang.describe import describe_supported_model
 from pxd.executors.sglang.images import add_mrope_settings, get_supported_vision
+from pxd.executors.sglang.rank_runner import RankRunner
+from pxd.executors.sglang.ranks import Ranks
 from pxd.executors.sglang.runner import SglangRunner
-from pxd.executors.sglang.sharded_runner import SglangShardedRunner
 from pxd.executors.sglang.stage_view import populate_stage_directory
 from pxd.executors.sglang.validation import REFERENCE_CHECK, compute_reference, validate_stage
-from pxd.executors.sglang.weights import check_all_loaded, check_all_tensors_used, check_headers
+from pxd.executors.sglang.weights import check_headers
 from pxd.executors.torch.device import free_memory, is_integrated
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
-from pxd.machine.process.compilers import limit_compile_jobs
 from pxd.machine.process.scratch import ensure_directory
 from pxd.models.vision import read_vision_cost
-from pxd.planning.model import Sharding
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.units import cdiv
 
@@ -48,8 +45,6 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     progress(0.0)
     source = Path(spec.path)
     model_files = open_stage_files(spec)
-    rank = spec.shard.rank if spec.shard else 0
-    num_ranks = len(spec.shard.shares) if spec.shard else 1
     config = read_config(source, model_files, spec.variant)
     description = describe_supported_model(source, model_files)
     vision = get_supported_vision(source, model_files, spec.variant)
@@ -57,32 +52,34 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
         config = add_mrope_settings(config, source, vision)
     layers = slice(spec.start, spec.end)
     sizes = CacheSizes(
-        sum(description.kv_bytes_per_token[layers]),
+        sum(description.kv_bytes_per_token[layers])
+        * description.sharding.count_kv_copies(spec.num_gpus),
         sum(description.state_bytes[layers]),
         description.hidden_size,
     )
     _check_stage_is_supported(spec, description, sizes)
     runtime.check_not_started()
     device = torch.device(runtime.choose_device())
-    weight_bytes = cdiv(stage_weight_bytes(model_files, spec.start, spec.end), num_ranks)
+    weight_bytes = stage_weight_bytes(model_files, spec.start, spec.end)
     with (
         wrap_library_errors(),
         tempfile.TemporaryDirectory(dir=ensure_directory()) as stage_directory,
     ):
         encoder = None
         encoding_bytes = 0
-        if vision is not None and spec.start == 0 and rank == 0:
+        if vision is not None and spec.start == 0:
             # Load the encoder before SGLang's pools, which then leave room for it.
             encoder = TorchVisionEncoder(source, model_files, device)
             encoding_bytes = read_vision_cost(source, vision).working_bytes
-        check_weights_fit(weight_bytes, free_memory(device), LOW_MEMORY_ADVICE)
+        check_weights_fit(cdiv(weight_bytes, spec.num_gpus), free_memory(device), LOW_MEMORY_ADVICE)
         check_headers(source, model_files, spec.start, spec.end)
         populate_stage_directory(
             source, Path(stage_directory), model_files, spec.start, spec.end, config
         )
+        ranks = Ranks(spec.num_gpus)
         # No reference is needed if an earlier load of this stage has passed the comparison.
         reference = None
-        if rank == 0 and not has_passed(REFERENCE_CHECK):
+        if not has_passed(REFERENCE_CHECK):
             reference = compute_reference(spec, model_files)
         progress(0.1)
         stage_spec = runtime.SglangStageSpec(
@@ -99,35 +96,19 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
             min_working_bytes=spec.min_working_bytes + encoding_bytes,
             reference=reference,
             vision=vision,
-            shard=spec.shard,
+            num_ranks=spec.num_gpus,
         )
         # SGLang compiles kernels in parallel jobs. They must leave room for any weights in host
         # memory.
         has_dedicated_memory = device.type == "cuda" and not is_integrated(device)
-        limit_compile_jobs(0 if has_dedicated_memory else weight_bytes)
-        runner = _start_and_validate(stage_spec, progress)
+        local = RankRunner(rank=0)
+        ranks.call(local.load, stage_spec, 0 if has_dedicated_memory else weight_bytes)
+        progress(0.7)
+        runner = SglangRunner(local, ranks, stage_spec)
+        validate_stage(runner, stage_spec, progress)
     if encoder is not None:
         runner.config = runner.config._replace(encode_image=encoder.encode)
     progress(1.0)
-    return runner
-
-
-def _start_and_validate(spec: runtime.SglangStageSpec, progress: Progress) -> SglangRunner:
-    """Start SGLang, load the weights and validate the stage.
-
-    Raises `ExecutorError`, and whatever SGLang raises.
-    """
-    import_sglang()
-    with check_all_tensors_used(Path(spec.source), spec.start, spec.end):
-        sglang = runtime.open_runner(spec)
-        check_all_loaded(sglang.model)
-    progress(0.7)
-    runner_class = SglangShardedRunner if spec.shard else SglangRunner
-    # This allocates the pools for KV and state.
-    runner = runner_class(sglang, spec)
-    limit_compile_jobs()  # The pools may have taken the host's memory.
-    validate_stage(runner, spec, progress)
-    gc.freeze()  # Capturing graphs has undone the freeze of `import_quickly`.
     return runner
 
 
@@ -138,15 +119,7 @@ def _check_stage_is_supported(
     # This concerns only hybrid models, whose recurrent layers have state instead of KV.
     if description.state_bytes and not (sizes.state_bytes and sizes.token_bytes):
         raise ModelRefused("SGLang needs a layer with attention and a recurrent one in each stage")
-    if spec.shard:
-        _check_shares(spec.shard.shares, description.sharding)
+    if not description.sharding.divides_among(spec.num_gpus):
+        raise ModelRefused(f"SGLang cannot divide it among {spec.num_gpus} GPUs; unset `tp`")
     if spec.host_layers:
         raise ModelRefused("SGLang cannot keep experts in the host's memory")
-
-
-def _check_shares(shares: Sequence[int], sharding: Sharding) -> None:
-    """Raise `ModelRefused` unless SGLang can divide the model among ranks in these proportions."""
-    if sharding.refusal:
-        raise ModelRefused(sharding.refusal)
-    if len(set(shares)) > 1 or sharding.units % len(shares):
-        raise ModelRefused(f"SGLang needs equal shares of {sharding.units} parts, not {shares}")

@@ -15,8 +15,7 @@ from pxd.patches import Patch
 CHECKED_ON = {"sglang": (VERSION,)}
 PRIVATE_NAMES = (
     "sglang.srt.model_executor.forward_batch_info:ForwardBatch._init_num_token_non_padded",
-    "torch.distributed:ProcessGroupGloo._Options._devices",
-    "torch.distributed:ProcessGroupGloo._Options._timeout",
+    "torch.distributed:ProcessGroupNCCL.Options._timeout",
     "torch.utils._pytree:tree_leaves",
 )
 
@@ -54,7 +53,7 @@ def transform_loaded_weights(
 def disable_vocab_sharding() -> Iterator[None]:
     """Keep models that are built within the context from sharding their embedding and `lm_head`.
 
-    As on all executors, every rank embeds by itself, and only rank 0 computes logits.
+    Every rank embeds by itself, and only rank 0 computes logits. So ranks need only all-reduces.
     """
 
     def with_options(original: Any, **options: bool) -> Callable[..., None]:

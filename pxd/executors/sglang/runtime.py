@@ -27,12 +27,10 @@ from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.sglang import patches
 from pxd.executors.sglang.architectures import CPU_ENGINE_ENV, register_architecture
 from pxd.executors.sglang.passes import MAX_SEQS
-from pxd.executors.sglang.tensor_parallel import override_tp_rank
-from pxd.executors.torch.device import free_memory
+from pxd.executors.sglang.tensor_parallel import SglangAllReduce, override_tp_rank
 from pxd.models.vision import Vision
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
-from pxd.wire import Shard
 
 ATTENTION_BACKENDS = {"cuda": None, "cpu": "torch_native"}
 """SGLang's attention backend by device. With None, SGLang picks the best for the GPU and model."""
@@ -73,12 +71,13 @@ class SglangStageSpec(msgspec.Struct, frozen=True, kw_only=True):
     min_working_bytes: int
     reference: ReferenceOutput | None  # None if this load makes no comparison with transformers
     vision: Vision | None  # None if it takes no images
-    shard: Shard | None  # None without tensor parallelism
+    num_ranks: int  # one for each GPU
+    rank: int = 0
 
     @property
     def is_last(self) -> bool:
         """Whether this process computes logits. With tensor parallelism, only rank 0 does."""
-        return self.end == self.num_layers and not (self.shard and self.shard.rank)
+        return self.end == self.num_layers and self.rank == 0
 
 
 def check_not_started() -> None:
@@ -132,7 +131,7 @@ class PipelineGroupStub:
         raise AttributeError(f"stages are not connected by torch.distributed: {name} is missing")
 
 
-def open_runner(spec: SglangStageSpec) -> Any:
+def open_runner(spec: SglangStageSpec, all_reduce: SglangAllReduce) -> Any:
     """Open a `ModelRunner` with its weights.
 
     Raises whatever SGLang raises. The setup lasts for the life of the process.
@@ -167,13 +166,13 @@ def open_runner(spec: SglangStageSpec) -> Any:
     unquant.initialize_bf16_gemm_config()
     group = PipelineGroupStub(parallel_state.get_pp_group(), pp_rank, len(layer_partition))
     _permanent_patches.enter_context(parallel_state.patch_pipeline_parallel_group(group))
-    if spec.shard is not None:
-        _permanent_patches.enter_context(override_tp_rank(spec.shard))
+    if spec.num_ranks > 1:
+        _permanent_patches.enter_context(override_tp_rank(spec.rank, spec.num_ranks, all_reduce))
     config = ModelConfig.from_server_args(server_args)
     bootstrap.init_layer_runtime(model_config=config)
     with (
         _fill_new_tensors_with_nan(),
-        patches.disable_vocab_sharding() if spec.shard else nullcontext(),
+        patches.disable_vocab_sharding() if spec.num_ranks > 1 else nullcontext(),
     ):
         runner = ModelRunner(
             model_config=config,
@@ -195,6 +194,8 @@ def _set_environment(spec: SglangStageSpec, layer_partition: list[int]) -> None:
     # SGLang needs a process group, even of one. Its store is a file in memory, not a port.
     rendezvous = f"file:///proc/self/fd/{_create_memory_file()}"
     os.environ["SGLANG_DISTRIBUTED_INIT_METHOD_OVERRIDE"] = rendezvous
+    # Neither library authenticates, and by default they listen on the network.
+    os.environ.update(GLOO_SOCKET_IFNAME="lo", NCCL_SOCKET_IFNAME="=lo", NCCL_IB_DISABLE="1")
     os.environ["SGLANG_USE_MESSAGE_QUEUE_BROADCASTER"] = "0"
     os.environ["SGLANG_MAMBA_CONV_DTYPE"] = spec.dtype
 
@@ -235,30 +236,28 @@ def _make_server_args(spec: SglangStageSpec, device: str, pp_size: int) -> Any:
     )
 
 
-def allocate_pools(runner: Any, spec: SglangStageSpec) -> tuple[int, int]:
-    """Have SGLang allocate KV and state, and set up attention without graphs. Returns how many
-    blocks and requests the stage offers. Raises `ExecutorError` if there is no memory for them."""
+def choose_capacity(spec: SglangStageSpec, min_free_bytes: int) -> tuple[int, int]:
+    """Return how many blocks and requests a stage offers, given what its fullest GPU has free.
+
+    Raises `ExecutorError` if there is no memory for them.
+    """
+    rank_bytes = min_free_bytes - spec.min_working_bytes
+    if choose_device() == "cuda":
+        rank_bytes -= EXECUTOR_KINDS["sglang"].gpu_overhead
+    free_bytes = spec.num_ranks * rank_bytes - MIN_STATE_SLOTS * spec.sizes.state_bytes
+    num_blocks, max_requests = cache_capacity(spec.sizes, spec.kv_bytes, free_bytes, spec.context)
+    if num_blocks < 1:
+        raise ExecutorError(f"there is no memory for one KV block; {LOW_MEMORY_ADVICE}")
+    return num_blocks, max_requests
+
+
+def allocate_pools(runner: Any, num_blocks: int, max_requests: int) -> None:
+    """Have SGLang allocate KV and state, and set up attention without graphs."""
     from sglang.srt.model_executor.pool_configurator import MemoryPoolConfig
     from sglang.srt.runtime_context import attention_backends, get_schedule
 
     if runner.page_size != BLOCK_TOKENS:
         raise ModelRefused(f"on this GPU, SGLang needs pages of {runner.page_size} tokens for it")
-    device = torch.device(runner.device)
-    num_ranks = len(spec.shard.shares) if spec.shard else 1
-    # Each rank has its share of the KV heads and at least one, but all of a latent.
-    kv_heads = 1 if runner.use_mla_backend else runner.model_config.get_total_num_kv_heads()
-    sizes = spec.sizes._replace(
-        token_bytes=spec.sizes.token_bytes // min(num_ranks, kv_heads),
-        state_bytes=spec.sizes.state_bytes // num_ranks,
-    )
-    gc.collect()
-    torch.cuda.empty_cache()
-    free_bytes = free_memory(device) - spec.min_working_bytes - MIN_STATE_SLOTS * sizes.state_bytes
-    if device.type == "cuda":
-        free_bytes -= EXECUTOR_KINDS["sglang"].gpu_overhead
-    num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free_bytes, spec.context)
-    if num_blocks < 1:
-        raise ExecutorError(f"there is no memory for one KV block; {LOW_MEMORY_ADVICE}")
     # One extra block and one extra state are for health checks.
     num_states = max(max_requests + 1, MIN_STATE_SLOTS)
     pools = MemoryPoolConfig(
@@ -277,7 +276,6 @@ def allocate_pools(runner: Any, spec: SglangStageSpec) -> tuple[int, int]:
         runner.sliding_window_size += 1
     runner.init_attention_backends()
     runner.init_cuda_graphs(capture_decode_cuda_graph=False)
-    return num_blocks, max_requests
 
 
 def supports_cuda_graphs(runner: Any) -> bool:

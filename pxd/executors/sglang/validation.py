@@ -8,9 +8,6 @@
 
 If it takes images, the first prompt has one. The stage must also use an image's embeddings as it
 does those of tokens, and rotate queries and keys by M-RoPE positions as transformers does.
-
-With tensor parallelism, a rank passes the second check alone, and the others together with its
-group, whenever that is linked.
 """
 
 import logging
@@ -19,7 +16,7 @@ from contextlib import nullcontext
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 import torch
@@ -27,7 +24,6 @@ import torch
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.checks.cached_results import check_once, has_passed
 from pxd.executors.checks.fast_paths import (
-    is_fast_path_allowed,
     record_fast_path,
     reset_fast_paths,
     try_fast_path,
@@ -37,12 +33,9 @@ from pxd.executors.loading.stage_memory import WeightsDoNotFit
 from pxd.executors.protocol import ExecutorError, LoadSpec, Progress
 from pxd.executors.runner import ForwardBatch, ForwardOutput
 from pxd.executors.sglang import runtime
-from pxd.executors.sglang.nccl import NcclCollective
 from pxd.executors.sglang.runner import SglangRunner
 from pxd.executors.sglang.runtime import ReferenceOutput, SglangStageSpec
-from pxd.executors.tensor_parallel.collective import Collective
 from pxd.executors.torch import skeleton
-from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.loader import load_runner
 from pxd.machine.process import memory
 from pxd.models.describe import ModelFiles
@@ -132,12 +125,10 @@ def validate_stage(runner: SglangRunner, spec: SglangStageSpec, progress: Progre
     tolerances = _get_tolerances(runner, spec)
     if spec.vision is not None and spec.vision.mrope:
         _check_mrope(runner, spec)
-    is_rank_zero = spec.shard is None or spec.shard.rank == 0
-    if spec.reference is None and not has_passed(REFERENCE_CHECK) and is_rank_zero:
+    if spec.reference is None and not has_passed(REFERENCE_CHECK):
         # The comparison was due but is skipped. Say so in the stage's report.
         record_fast_path(REFERENCE_CHECK, "the host has too little free memory")
-    # A shard is compared with the reference later, in `validate_group`.
-    reference = None if spec.shard else spec.reference
+    reference = spec.reference
     if reference is not None:
         with runner.stop_before_layer(reference.end) if reference.end < spec.end else nullcontext():
             baseline = _Baseline(runner, spec, tolerances.first_layers)
@@ -157,42 +148,12 @@ def validate_stage(runner: SglangRunner, spec: SglangStageSpec, progress: Progre
 
 
 def _try_cuda_graphs(runner: SglangRunner, spec: SglangStageSpec, baseline: "_Baseline") -> None:
-    """Turn CUDA graphs on if they match `baseline`. A shard gets its graphs in `validate_group`."""
+    """Turn CUDA graphs on if they match `baseline`."""
     check_graphs = partial(_check_graphs, runner, spec, baseline)
-    may_use_graphs = (
-        runtime.supports_cuda_graphs(runner.sglang)
-        and is_fast_path_allowed(CUDA_GRAPHS)
-        and not spec.shard
-    )
-    if may_use_graphs and not try_fast_path(CUDA_GRAPHS, check_graphs):
-        runtime.drop_graphs(runner.sglang)
+    if runtime.supports_cuda_graphs(runner.sglang) and not try_fast_path(CUDA_GRAPHS, check_graphs):
+        runner.drop_graphs()
         # A capture that fails may leave CUDA unusable.
         baseline.compare_with_chunked_run()
-
-
-def validate_group(runner: SglangRunner, spec: SglangStageSpec, collective: Collective) -> Any:
-    """Run the checks that need the whole group. All ranks must call this together.
-
-    Returns SGLang's CUDA graph runner, or None if the group decodes without graphs. Raises
-    `ExecutorError` even if only the graphs fail, because the ranks are then out of step.
-    """
-    tolerances = _get_tolerances(runner, spec)
-    runner.kv_cache.clear()
-    # Only rank 0 has a reference. The sum tells all ranks where it ends, or is 0 if there is none.
-    local_end = spec.reference.end if spec.reference else 0
-    end = int(collective.all_reduce(np.array([local_end], np.float32))[0])
-    if end:
-        with runner.stop_before_layer(end) if end < spec.end else nullcontext():
-            baseline = _Baseline(runner, spec, tolerances.first_layers)
-            if spec.reference:
-                baseline.compare_with_transformers(spec.reference)
-    if isinstance(collective, NcclCollective) and runtime.supports_cuda_graphs(runner.sglang):
-        # Graphs contain all-reduces, so they are used only if every rank allows them.
-        objection = 0 if is_fast_path_allowed(CUDA_GRAPHS) else 1
-        objections = collective.all_reduce(np.array([objection], np.float32))
-        if not objections[0]:
-            _check_graphs(runner, spec, _Baseline(runner, spec, tolerances.whole_stage))
-    return runner.sglang.decode_cuda_graph_runner
 
 
 def _get_tolerances(runner: SglangRunner, spec: SglangStageSpec) -> _Tolerances:
@@ -202,9 +163,9 @@ def _get_tolerances(runner: SglangRunner, spec: SglangStageSpec) -> _Tolerances:
 
 def _check_graphs(runner: SglangRunner, spec: SglangStageSpec, baseline: "_Baseline") -> None:
     """Capture the CUDA graphs, which turns them on, and check their results and memory."""
-    runtime.capture_graphs(runner.sglang)
+    runner.capture_graphs()
     baseline.compare_with_chunked_run()
-    if free_memory(torch.device(runner.sglang.device)) < spec.min_working_bytes:
+    if runner.min_free_memory() < spec.min_working_bytes:
         raise ExecutorError("CUDA graphs leave too little memory for steps")
 
 

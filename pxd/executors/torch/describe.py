@@ -24,10 +24,7 @@ from pxd.executors.torch.repack import pop_quantization, refuse_mlx_layout
 from pxd.executors.torch.skeleton import make_skeleton, read_config
 from pxd.executors.torch.split import plan_stages
 from pxd.executors.torch.vision_encoder import find_vision_refusal
-from pxd.planning.model import Sharding
 from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
-
-NO_TENSOR_PARALLELISM = "PyTorch has no tensor parallelism; use MLX or SGLang, or leave out --tp"
 
 
 def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:
@@ -63,7 +60,4 @@ def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescri
         ),
         splits=drop_deepstack_splits(plan.splits, None if why_no_images else vision),
     )
-    sharding = Sharding(refusal=NO_TENSOR_PARALLELISM)
-    return msgspec.structs.replace(
-        description, why_no_images=why_no_images[:MAX_REASON], sharding=sharding
-    )
+    return msgspec.structs.replace(description, why_no_images=why_no_images[:MAX_REASON])

@@ -38,7 +38,6 @@ from pxd.executors.loading.stage_memory import (
 )
 from pxd.executors.protocol import LoadSpec, ModelRefused, Progress
 from pxd.executors.torch.attention import ATTN_IMPLEMENTATION
-from pxd.executors.torch.describe import NO_TENSOR_PARALLELISM
 from pxd.executors.torch.device import choose_device, free_memory, limit_memory
 from pxd.executors.torch.kv_cache import (
     KVShape,
@@ -71,8 +70,6 @@ def load_runner(
     spec: LoadSpec, progress: Progress, device: torch.device | None = None
 ) -> TorchRunner:
     """Load a stage, and allocate its KV cache. Raises `ExecutorError`."""
-    if spec.shard is not None:
-        raise ModelRefused(NO_TENSOR_PARALLELISM)
     model_files = open_stage_files(spec)
     device = device or choose_device()
     limit_memory(device, spec.memory_limit)

@@ -13,11 +13,9 @@ and cached blocks. It rejects the other steps of a session whose KV it does not 
 copy of it for the prefix cache. The MTP (multi-token prediction) head is a layer that makes drafts.
 
 Invariants:
-- `_validate_step` changes nothing. `ShardEngine.lead` must know all that `admit` applies before it.
-- A step that fails in `run` loses its requests, here and in the KV cache.
+- `_validate_step` changes nothing.
+- A step that fails after that loses its requests, here and in the KV cache.
 - Blocks are read for offloading before `KVCache.open` reassigns them.
-- `ShardEngine` overrides `_build_batch`, `_abort_step`, `_make_step_output` and
-  `_create_async_decoder`. Its ranks must all make the same calls of `runner.forward`.
 
 `tests/executors/worker/test_engine.py` and `tests/executors/contract/test_steps.py` test rejected
 and failed steps.
@@ -136,7 +134,7 @@ class Engine:
             runner.ops, Path(spec.path), runner.config.vocab_size, spec.scratch_bytes
         )
         self._checkpoints = StateCheckpoints(runner.kv_cache, self._requests)
-        self._async_decoder = self._create_async_decoder(runner, self._sampler)
+        self._async_decoder = open_async_decoder(runner, self._sampler, self._requests)
         self._mtp = open_drafter(runner.config.mtp_head, self._sampler)
         if spec.offload_bytes:
             self._offloader = open_offloader(
@@ -165,24 +163,11 @@ class Engine:
             fast_paths=fast_paths(),
         )
 
-    def _create_async_decoder(self, runner: ModelRunner, sampler: Sampler) -> AsyncDecoder | None:
-        """`ShardEngine` overrides this, to decode synchronously."""
-        return open_async_decoder(runner, sampler, self._requests)
-
     def step(self, step: Step, body: Buffer) -> StepOutput:
         """Run a step. The first one of a new session frees all requests of the previous session.
 
         Raises `StepRejected`. A step that is rejected before it runs changes nothing, except that
         its `releases` are freed. If it fails while it runs, its requests are dropped.
-        """
-        self.admit(step, body)
-        return self.run(step, body)
-
-    def admit(self, step: Step, body: Buffer) -> None:
-        """Apply a step's session, releases, limits and moves, and check it. `run` follows.
-
-        If the step is then rejected, the other ranks of a TP group must apply the same changes.
-        Keep `_keep_only_applied_fields` in `tensor_parallel/shard_engine.py` in step with this.
         """
         runner = self._require_runner()
         if self._async_decoder is not None:
@@ -198,10 +183,6 @@ class Engine:
         if step.moves:
             self._move_blocks(runner, dict(step.moves))
         self._validate_step(runner, step, body)
-
-    def run(self, step: Step, body: Buffer) -> StepOutput:
-        """Compute a step that `admit` has accepted. Raises `StepRejected`."""
-        runner = self._require_runner()
         try:
             self._update_cache(runner, step)
             if not step.rows:
@@ -209,14 +190,10 @@ class Engine:
                 return () if runner.config.last else (Tensor("i32", (0,)), b"")
             return self._execute(runner, step, body)
         except Exception as error:
-            raise self._abort_step(runner, step, error) from error
-
-    def _abort_step(self, runner: ModelRunner, step: Step, error: Exception) -> StepRejected:
-        """Drop the requests of a failed step, and return the exception that reports it."""
-        lost = self._discard_requests(runner, step)
-        log.error("step %d failed", step.step, exc_info=error)
-        reason = f"{self._layers_label}: {type(error).__name__}: {error}".removesuffix(": ")
-        return StepRejected(classify_step_error(error), reason, lost)
+            lost = self._discard_requests(runner, step)
+            log.exception("step %d failed", step.step)
+            reason = f"{self._layers_label}: {type(error).__name__}: {error}".removesuffix(": ")
+            raise StepRejected(classify_step_error(error), reason, lost) from error
 
     def release(self, requests: Collection[int]) -> None:
         """Free requests; unknown ones are ignored."""
@@ -496,11 +473,6 @@ class Engine:
             request.num_draft_tokens = row.num_draft_tokens(request.num_scored)
             cache.commit(row.request, row.position, request.seq_len)
         self._checkpoints.save(step)
-        return self._make_step_output(runner, step, output)
-
-    def _make_step_output(
-        self, runner: ModelRunner, step: Step, output: ForwardOutput
-    ) -> StepOutput:
         if runner.config.last:
             results = self._sample(step, output)
             if self._mtp is not None and step.mtp_tokens is not None:

@@ -5,7 +5,7 @@ each, with these exceptions:
 
 - `SkipTo` has no reply.
 - `LoadProgress` and `Suspects` may come before the reply to `Load`.
-- `CopyDone`, `OffloadedBlocks` and `GroupEvent`s may come at any time.
+- `CopyDone` and `OffloadedBlocks` may come at any time.
 - `EncodeImageInputs` runs beside later commands, so its reply may come at any time, too.
 
 The first command that names a model confines the worker to that model's files.
@@ -26,15 +26,12 @@ from pxd.executors.protocol import (
 )
 from pxd.wire import (
     DEFAULT_VARIANT,
-    CollectiveKind,
     CopyDone,
     Count,
     Identifier,
     ImageDigest,
-    LinkSpec,
     ModelVariant,
     Nack,
-    NackCode,
     OffloadedBlocks,
     Reason,
     Sampled,
@@ -98,36 +95,6 @@ class EncodeImageInputs(SizedHeader, frozen=True, tag="encode-image", kw_only=Tr
 
     key: ImageDigest
     keep: tuple[ImageDigest, ...]
-
-
-class JoinGroup(msgspec.Struct, frozen=True, tag="join-group"):
-    """Join the other ranks, over the sockets that come with this frame. From then on, rank 0
-    repeats its steps to the others. A step for another rank breaks the group."""
-
-    link: LinkSpec
-    collective: CollectiveKind
-
-
-class LeaveGroup(msgspec.Struct, frozen=True, tag="leave-group"):
-    """Close the link, if there is one, and drop all KV."""
-
-
-class Done(msgspec.Struct, frozen=True, tag="done"):
-    pass
-
-
-class Following(msgspec.Struct, frozen=True, tag="following"):
-    """Sent about once a second while this rank runs the steps of rank 0."""
-
-
-class GroupBroke(msgspec.Struct, frozen=True, tag="group-broke"):
-    """The worker has left its group by itself."""
-
-    reason: Reason
-    own_failure: NackCode | None = None  # None if another rank or the link is at fault
-
-
-GroupEvent = Following | GroupBroke
 
 
 class ImageEncoded(msgspec.Struct, frozen=True, tag="image-encoded"):
@@ -203,8 +170,6 @@ Command = (
     | Measure
     | ReadGpuMemory
     | EncodeImageInputs
-    | JoinGroup
-    | LeaveGroup
 )
 WorkerReply = (
     LoadProgress
@@ -223,8 +188,6 @@ WorkerReply = (
     | Measured
     | GpuMemory
     | Failed
-    | Done
-    | GroupEvent
 )
 
 command_decoder: msgspec.msgpack.Decoder[Command] = msgspec.msgpack.Decoder(Command)

@@ -4,7 +4,6 @@ Messages travel on the socket. The child's stdout and stderr share one pipe, who
 daemon's log. The last of them are kept, to explain a crash.
 """
 
-import array
 import logging
 import os
 import re
@@ -90,14 +89,6 @@ class ChildProcess:
         if self._process.stdout is not None:
             async for data in self._process.stdout:
                 self._output.add(data)
-
-    async def send_with_sockets(self, data: bytes, sockets: Sequence[socket.socket]) -> None:
-        """Send `data` and copies of `sockets`, for `FrameSocket.take_sockets`. Raises `OSError` and
-        `trio.BrokenResourceError`."""
-        descriptors = array.array("i", (sock.fileno() for sock in sockets))
-        rights = [(socket.SOL_SOCKET, socket.SCM_RIGHTS, descriptors.tobytes())]
-        sent = await self.stream.socket.sendmsg([data], rights)
-        await self.stream.send_all(data[sent:])
 
     async def read_exactly(self, size: int) -> bytearray:
         """Read exactly `size` bytes, buffered to save system calls. Raises `EOFError`."""

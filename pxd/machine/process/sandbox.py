@@ -29,7 +29,7 @@ _SYSTEM_PATHS = (
     "/bin", "/sbin", "/lib", "/lib32", "/lib64", "/usr", "/opt", "/nix/store", "/gnu/store",
     "/run/opengl-driver", "/proc", "/sys", "/dev/random", "/dev/urandom", "/dev/zero",
     "/etc/ld.so.conf.d", "/etc/ssl/certs", "/etc/ssl/openssl.cnf", "/etc/crypto-policies",
-    "/etc/OpenCL", "/etc/vulkan", "/etc/libibverbs.d",
+    "/etc/OpenCL", "/etc/vulkan",
 )  # fmt: skip
 _LIBRARY_VARIABLES = ("LD_LIBRARY_PATH", "CUDA_HOME", "CUDA_PATH", "ROCM_PATH", "CONDA_PREFIX")
 _GPU_DEVICES = ("/dev/nvidiactl", "/proc/driver/nvidia", "/dev/kfd", "/dev/dxg", "/dev/nvmap")

@@ -1,11 +1,10 @@
 """A worker process's side of the socket to its parent. Everything here blocks.
 
-`FrameSocket` exchanges *frames*: a prefix with two sizes, a msgpack header and a binary body. Open
-sockets can arrive along with a frame. `limit_cpu_time` and `exit_with_parent` make sure that a
+`FrameSocket` exchanges *frames*: a prefix with two sizes, a msgpack header and a binary body.
+`limit_cpu_time` and `exit_with_parent` make sure that a
 worker neither computes forever nor outlives its parent.
 """
 
-import array
 import itertools
 import math
 import os
@@ -21,7 +20,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from pxd.wire import MAX_RANKS, PREFIX_SIZE, Buffer, Limits, decode_header, decode_prefix, encode
+from pxd.wire import PREFIX_SIZE, Buffer, Limits, decode_header, decode_prefix, encode
 
 HeaderT = TypeVar("HeaderT")
 
@@ -33,48 +32,36 @@ COALESCE_BYTES = 16 << 10
 SOCKET_BUFFERS = (4 << 20, 1 << 20, 256 << 10)
 """Sizes to try. Linux cuts one down to its limit; macOS refuses one above kern.ipc.maxsockbuf."""
 
-_ANCILLARY_BYTES = socket.CMSG_SPACE(2 * MAX_RANKS * array.array("i").itemsize)
-"""Space for the descriptors that come with one frame: a rank's sockets to the other ranks."""
 _HANGUP_EVENTS = select.POLLHUP | select.POLLERR | select.POLLNVAL
 
 
 def socket_pair() -> tuple[socket.socket, socket.socket]:
-    """Return two connected sockets with buffers for large messages."""
-    pair = socket.socketpair()
-    enlarge_buffers(*pair)
-    return pair
-
-
-def enlarge_buffers(*ends: socket.socket) -> None:
-    """Give the sockets the largest of `SOCKET_BUFFERS` that the system accepts.
+    """Return two connected sockets with buffers of the largest size that the system accepts.
 
     With the 8 KiB that macOS gives a socket pair, both processes would have to wake up thousands of
     times for the hidden states of one step.
     """
-    for end, option in itertools.product(ends, (socket.SO_SNDBUF, socket.SO_RCVBUF)):
+    pair = socket.socketpair()
+    for end, option in itertools.product(pair, (socket.SO_SNDBUF, socket.SO_RCVBUF)):
         for size in SOCKET_BUFFERS:
             with suppress(OSError):
                 end.setsockopt(socket.SOL_SOCKET, option, size)
                 break
+    return pair
 
 
 class _CountingReader(RawIOBase):
-    """Reads a socket, counts the bytes, and collects any `sockets` that are passed along."""
+    """Reads a socket, and counts the bytes."""
 
     def __init__(self, connection: socket.socket) -> None:
         self._connection = connection
         self._num_bytes_read = 0
-        self.sockets: list[socket.socket] = []
 
     def readable(self) -> bool:
         return True
 
     def readinto(self, buffer: Any) -> int:
-        count, ancillary, _, _ = self._connection.recvmsg_into((buffer,), _ANCILLARY_BYTES)
-        for _, _, data in ancillary:
-            for descriptor in array.array("i", data):
-                os.set_inheritable(descriptor, False)
-                self.sockets.append(socket.socket(fileno=descriptor))
+        count = self._connection.recv_into(buffer)
         self._num_bytes_read += count
         return count
 
@@ -93,8 +80,7 @@ class FrameSocket(Generic[HeaderT]):
     ) -> None:
         self._connection = connection
         self._decoder = decoder
-        self._reader = _CountingReader(connection)
-        self._incoming = BufferedReader(self._reader, READ_AHEAD_BYTES)
+        self._incoming = BufferedReader(_CountingReader(connection), READ_AHEAD_BYTES)
         self._limits = limits or Limits()
         self._send_lock = threading.Lock()
         """Keeps the frames of several threads from interleaving. Only one thread may receive."""
@@ -107,12 +93,6 @@ class FrameSocket(Generic[HeaderT]):
         header_size, body_size = decode_prefix(self._read(PREFIX_SIZE), self._limits)
         header = decode_header(self._read(header_size), body_size, self._decoder)
         return header, self._read(body_size)
-
-    def take_sockets(self, count: int) -> list[socket.socket]:
-        """Return the sockets that came with the last frame; fewer if the system dropped some."""
-        taken = self._reader.sockets[:count]
-        self._reader.sockets = self._reader.sockets[count:]
-        return taken
 
     def wait(self, seconds: float) -> bool:
         """Wait up to `seconds`; return whether data has arrived or the other end has closed."""
@@ -131,10 +111,6 @@ class FrameSocket(Generic[HeaderT]):
             else:
                 self._connection.sendall(data)
                 self._connection.sendall(body)
-
-    def fileno(self) -> int:
-        """Return the descriptor for polling. Unlike `wait`, a poll misses data already buffered."""
-        return self._connection.fileno()
 
     def close(self) -> None:
         self._incoming.close()

@@ -26,12 +26,6 @@ class QuantConfig(NamedTuple):
     """The rows and columns of an FP8 weight that share a scale."""
 
 
-def read_mlx_group_sizes(settings: Mapping[str, Any]) -> set[int]:
-    """Return all group sizes in mlx-lm's `quantization`. Raises `ModelError` for an invalid one."""
-    per_module = [value for value in settings.values() if isinstance(value, Mapping)]
-    return {_read_mlx_group_size(packing) for packing in (*per_module, settings)}
-
-
 def _read_mlx_group_size(settings: Mapping[str, Any]) -> int:
     mode = str(settings.get("mode", "affine"))
     if mode in FLOAT_MODES:

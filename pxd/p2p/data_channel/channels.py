@@ -17,9 +17,8 @@ import hmac
 import logging
 import os
 import ssl
-from collections.abc import Awaitable, Callable, Iterable
-from functools import partial
-from typing import Annotated, NamedTuple
+from collections.abc import Iterable
+from typing import Annotated
 
 import msgspec
 import trio
@@ -92,15 +91,6 @@ class DataPort(msgspec.Struct, frozen=True):
 OPEN: Method[None, DataPort] = Method("pxd.channel.open", type(None), DataPort, limit=16)
 
 
-class _ExpectedCaller(NamedTuple):
-    """A peer that has been given a secret, and has not connected yet."""
-
-    owner: object
-    """The session or request that the secret was issued for. Each has one valid secret at most."""
-    on_connect: Callable[[TlsStream], Awaitable[None]]
-    expired: trio.Event
-
-
 class DataChannels:
     """Sends frames, and passes those that arrive to `inbox`.
 
@@ -125,7 +115,7 @@ class DataChannels:
         self._allows_direct = direct
         self._outbox = FrameOutbox(start_soon, self._open, sessions.notify_frames_lost)
         self.send = self._outbox.send
-        self._expected: dict[bytes, _ExpectedCaller] = {}
+        self._expected: dict[bytes, Session] = {}
         """The callers that may connect, by the auth token that they will send."""
         self._pending = PendingConnections()
 
@@ -133,27 +123,11 @@ class DataChannels:
         """Accept direct channels on `listeners` until cancelled."""
         await trio.serve_listeners(self._accept, listeners)
 
-    async def on_open(self, peer: str, _: None) -> DataPort:
+    async def on_open(self, peer: str, _request: None) -> DataPort:
         """Serve `OPEN`: tell the peer where and how to open a direct channel."""
         session = self._sessions.get(peer)
         if session is None:
             raise CallFailed("unknown-peer", "this connection is gone")
-        return self.expect_connection(
-            peer, session, partial(self._inbox.receive, session), session.ended
-        )
-
-    def expect_connection(
-        self,
-        peer: str,
-        owner: object,
-        on_connect: Callable[[TlsStream], Awaitable[None]],
-        expired: trio.Event,
-    ) -> DataPort:
-        """Issue a secret with which `peer` can connect to the data port once.
-
-        Its stream goes to `on_connect`. The secret is valid until `expired` is set, or until
-        another one is issued for the same `owner`.
-        """
         secret = os.urandom(SECRET_BYTES)
         own_addresses = self._own_addresses
         announced = tuple(
@@ -162,13 +136,13 @@ class DataChannels:
         )
         _, certificate = server_context()
         data_port = DataPort(own_addresses.data_port, certificate, secret, announced)
-        # Revoke this owner's previous secret, and drop those that have expired.
+        # Revoke this session's previous secret, and drop those of sessions that have ended.
         self._expected = {
             auth_token: other
             for auth_token, other in self._expected.items()
-            if other.owner is not owner and not other.expired.is_set()
+            if other is not session and not other.ended.is_set()
         }
-        self._expected[data_port.auth_token(peer)] = _ExpectedCaller(owner, on_connect, expired)
+        self._expected[data_port.auth_token(peer)] = session
         return data_port
 
     async def on_stream(self, connection: Connection, stream: YamuxStream) -> None:
@@ -196,8 +170,8 @@ class DataChannels:
                 # An auth token is an HMAC-SHA256, which is as long as the secret.
                 auth_token = bytes(await stream.read(SECRET_BYTES))
                 expected = self._expected.pop(auth_token, None)
-            if expected is not None and not expected.expired.is_set():
-                await expected.on_connect(stream)
+            if expected is not None and not expected.ended.is_set():
+                await self._inbox.receive(expected, stream)
         except (OSError, StreamClosed) as error:
             log.debug("refused a data channel: %s", error)
         finally:
@@ -225,16 +199,6 @@ class DataChannels:
 
     async def _open_direct(self, session: Session) -> FrameStream:
         data_port = await rpc_calls.call(session.connection, OPEN, None, CALL_TIMEOUT_S)
-        return await self.dial(session.peer, data_port)
-
-    async def dial(
-        self, peer: str, data_port: DataPort, is_preferred: Callable[[str], bool] = lambda _: False
-    ) -> TlsStream:
-        """Connect to a peer's data port. Tries the preferred hosts first, then the others, in the
-        order of `DataPort.endpoints`. Raises `PeerUnreachable`, `OSError` and `StreamClosed`."""
-        session = self._sessions.get(peer)
-        if session is None:
-            raise PeerUnreachable(f"lost the connection to {peer}")
         if not data_port.port:
             raise PeerUnreachable("the peer has no data port")
         failure: Exception = PeerUnreachable("the peer has no known address")
@@ -244,7 +208,7 @@ class DataChannels:
         endpoints = data_port.endpoints(
             session.connection.host, (address.host for address in known)
         )
-        for host, port in sorted(endpoints, key=lambda endpoint: not is_preferred(endpoint[0])):
+        for host, port in endpoints:
             try:
                 with trio.fail_after(CONNECT_TIMEOUT_S):
                     return await self._connect(host, port, data_port)

@@ -157,14 +157,6 @@ class TlsStream:
     def close(self) -> None:
         self._transport.socket.close()
 
-    def hosts(self) -> tuple[str, str]:
-        """Return the IP addresses of this end and of the other. Raises `OSError`."""
-        return self._transport.socket.getsockname()[0], self._transport.socket.getpeername()[0]
-
-    def detach(self) -> int:
-        """Give up the socket without closing it, and return its descriptor."""
-        return self._transport.socket.detach()
-
     async def _receive_encrypted(self) -> None:
         """Wait for encrypted bytes on the socket, and add them to the incoming buffer."""
         descriptor = self._transport.socket.fileno()

@@ -83,7 +83,7 @@ def cost_from_config(config: Mapping[str, Any]) -> ModelCost:
         activation_bytes=fields.element_bytes,
         context=context,
         # "" stands for any executor.
-        shardings=(("", _assumed_sharding(fields.for_layer(0))),),
+        sharding=_assumed_sharding(fields.for_layer(0)),
     )
     return check_size_limits(with_weights(cost, weights, formats))
 
@@ -207,9 +207,7 @@ def _size_layer_weights(formats: QuantizationScheme, dense: int, routed: int) ->
 
 def _assumed_sharding(fields: ConfigFields) -> Sharding:
     """Infer the sharding from the head counts. Only an executor knows if it shards the family."""
-    heads = fields.optional_int("num_attention_heads") or 0
+    heads = fields.optional_int("num_attention_heads") or 1
     is_latent = bool(fields.optional_int("kv_lora_rank"))
-    units = heads if is_latent else fields.optional_int("num_key_value_heads") or heads
-    if not 2 <= units <= 1024:
-        return Sharding(refusal="it has no KV heads to shard")
-    return Sharding(units=units, replicated_kv=is_latent)
+    kv_heads = 1 if is_latent else fields.optional_int("num_key_value_heads") or heads
+    return Sharding(units=heads, kv_heads=kv_heads)

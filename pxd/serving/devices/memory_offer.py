@@ -159,7 +159,7 @@ class MemoryOffers:
 
     def _list_loaded_stages(self) -> list[StageReport]:
         stages = self._cluster.record.stages
-        return [stage for stage in stages if stage.state in ("ready", "relinking")]
+        return [stage for stage in stages if stage.state == "ready"]
 
     def _list_holders(self) -> list[object]:
         """Return a value for each device that changes with the memory of its stages."""
@@ -180,9 +180,7 @@ class MemoryOffers:
         for model in cluster.plan.models if cluster.plan else ():
             for pipeline in (*model.all_pipelines, *spares_as_pipelines(model)):
                 stages = tuple(
-                    stage
-                    for stage in pipeline.stages
-                    if any((pipeline.id, rank.device) in loaded for rank in stage.ranks)
+                    stage for stage in pipeline.stages if (pipeline.id, stage.device) in loaded
                 )
                 part = replace(pipeline, stages=stages)
                 total += bytes_reserved_by_pipelines(model, [part], whole_cache=whole_cache)

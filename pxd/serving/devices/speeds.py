@@ -25,13 +25,11 @@ MIN_BYTES = 32 << 20
 
 
 def correct_device_speeds(device: Device, report: StageReport, cost: ModelCost) -> Device:
-    """Return `device` with the speeds that a stage has reached on it, where those are far higher.
-
-    Tensor-parallel stages are ignored: a group's speeds say nothing about one device.
-    """
+    """Return `device` with the speeds that a stage has reached on it, where those are far
+    higher."""
     layers = slice(report.start + report.skipped, report.end)
     bytes_per_step = _count_bytes_read_per_token(cost, layers)
-    if bytes_per_step < MIN_BYTES or report.shard is not None:
+    if bytes_per_step < MIN_BYTES:
         return device
     flops = sum(cost.layer_flops[layers])
     # In GB/s and TFLOP/s, capped at a million. The report has seconds per token, or 0 if

@@ -186,7 +186,7 @@ class Leader:
 def _format_placement(model: ModelPlan) -> str:
     return " | ".join(
         " -> ".join(
-            f"{stage.device_or_group_id} {format_layer_range(stage.start, stage.end)}"
+            f"{stage.device_id} {format_layer_range(stage.start, stage.end)}"
             for stage in pipeline.stages
         )
         for pipeline in model.pipelines

@@ -225,7 +225,7 @@ def combine_costs(description: ModelDescription, file_cost: ModelCost | None) ->
         "splits": description.splits,
         "gguf": description.gguf,
         "refusals": description.refusals,
-        "shardings": description.shardings or (("", description.sharding),),
+        "sharding": description.sharding,
         "hidden_size": description.hidden_size,
         "context": description.context,
     }

@@ -121,5 +121,5 @@ class UnloadedContexts:
 
 @lru_cache(maxsize=256)
 def _forecast_context(inputs: PlanInputs) -> int:
-    plan = forecast(inputs).plan
+    plan = forecast(inputs)
     return plan.context if plan.pipelines else 0

@@ -111,10 +111,11 @@ def _estimate_step_times(inputs: PlanInputs, context: int, depth: float) -> _Ste
 
     Both attend to `depth` tokens. Returns None if the model does not fit.
     """
-    plan, grouping = forecast(with_exact_context(inputs, context))
+    inputs = with_exact_context(inputs, context)
+    plan = forecast(inputs)
     if not plan.pipelines:
         return None
-    problem = Problem(grouping.replan_inputs.inputs)
+    problem = Problem(inputs)
     # The planner's form of a pipeline: its nodes in `order`, and where each stage `ends`.
     pipeline = WorkloadTimer(problem).time_placement(plan.pipelines[0].placement)
     decode_s_by_stage = problem.stage_seconds(

@@ -131,9 +131,9 @@ class ModelProgress:
     def _get_load_phase(self, name: str, pipeline: PipelinePlan) -> _Phase:
         """Return the phase of a pipeline's slowest stage, since stages load in parallel."""
         members = self._cluster.members
-        ranks = (rank for stage in pipeline.stages for rank in stage.ranks)
         reports = [
-            stage_report(members[rank.node].record, pipeline.id, rank.device) for rank in ranks
+            stage_report(members[stage.node].record, pipeline.id, stage.device)
+            for stage in pipeline.stages
         ]
         fetched = (report.progress for report in reports if report and report.load_step == "fetch")
         if fetching := [share for share in fetched if 0 < share < FETCH_SHARE]:

@@ -24,15 +24,14 @@ def explain_text_only_stages(model: ModelPlan, members: Members) -> str:
     states = [pipeline_status(pipeline, members) for pipeline in model.all_pipelines]
     if not states or any(state.capabilities.takes_images or not state.is_ready for state in states):
         return ""
-    # All pipelines are ready, and none takes images. Find the ranks that are to blame.
+    # All pipelines are ready, and none takes images. Find the stages that are to blame.
     reasons = set()
     for pipeline in model.all_pipelines:
         for stage in pipeline.stages:
-            for rank in stage.ranks:
-                record = members[rank.node].record
-                report = stage_report(record, pipeline.id, rank.device)
-                if report and not report.capabilities.takes_images:
-                    reasons.add(_explain_text_only_stage(record.name, report))
+            record = members[stage.node].record
+            report = stage_report(record, pipeline.id, stage.device)
+            if report and not report.capabilities.takes_images:
+                reasons.add(_explain_text_only_stage(record.name, report))
     return "; ".join(sorted(reasons))
 
 

@@ -155,7 +155,5 @@ def _identify_first_stage(model: str, pipeline: PipelinePlan) -> object:
 def _price_passes(model: ModelPlan, pipeline: PipelinePlan) -> PassCost:
     if model.replan_inputs is None:
         return PassCost()
-    # A TP group is priced as its rank 0.
-    placement = tuple((stage.device_id, stage.start, stage.end) for stage in pipeline.stages)
     host_layers = [stage.host_layers for stage in pipeline.stages]
-    return estimate_pass_cost(model.replan_inputs.inputs, placement, host_layers)
+    return estimate_pass_cost(model.replan_inputs.inputs, pipeline.placement, host_layers)

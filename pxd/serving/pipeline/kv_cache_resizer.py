@@ -201,9 +201,7 @@ class KvCacheResizer:
         """Report the executor's KV memory, and a lost drafter, after steps have run."""
         while True:
             await trio.sleep(METRICS_INTERVAL_S)
-            # The daemons of a group's other ranks do not see the steps that release blocks.
-            may_be_stale = not self._assignment.is_rank_zero and self._reporter.report.kv_held
-            if not (self.is_usage_stale or may_be_stale):
+            if not self.is_usage_stale:
                 continue
             self.is_usage_stale = False
             try:

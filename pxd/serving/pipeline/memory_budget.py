@@ -24,9 +24,7 @@ class MemoryLimits(NamedTuple):
 
 def get_memory_limits(host: StageContext, assignment: Assignment) -> MemoryLimits:
     record = host.cluster.record
-    replan_inputs = (
-        assignment.model.replan_inputs
-    )  # The planner's inputs, which have the model's sizes.
+    replan_inputs = assignment.model.replan_inputs
     index = assignment.stage.device
     if replan_inputs is None or index >= len(record.devices):
         return MemoryLimits()

@@ -32,11 +32,9 @@ from pxd.serving.pipeline.supervisor import Supervisor
 from pxd.wire import (
     MAX_REASON,
     Buffer,
-    CopyDone,
     FramesLost,
     Nack,
     NackCode,
-    OffloadedBlocks,
     Resend,
     Step,
     ToHead,
@@ -48,14 +46,11 @@ RETRY_REPORT_S = 0.5
 
 
 class _Neighbors(NamedTuple):
-    upstream_node: str | None
+    upstream_node: str
     next_stage: StagePlan | None
 
 
 def _find_neighbors(assignment: Assignment) -> _Neighbors:
-    if not assignment.is_rank_zero:
-        # In a tensor-parallel group, only rank 0 exchanges steps with other stages.
-        return _Neighbors(upstream_node=None, next_stage=None)
     stages = assignment.pipeline.stages
     index = assignment.index
     upstream_node = stages[index - 1].node if index > 0 else assignment.pipeline.head
@@ -97,7 +92,7 @@ class Stage:
         return self.supervisor.assignment
 
     @property
-    def upstream_node(self) -> str | None:
+    def upstream_node(self) -> str:
         """The only node whose steps this stage accepts. For the first stage, that is this node."""
         return self._neighbors.upstream_node
 
@@ -109,7 +104,7 @@ class Stage:
         self.supervisor.bind(model, pipeline)
         assignment = self.assignment
         self._neighbors = _find_neighbors(assignment)
-        if assignment.is_rank_zero and not pipeline.is_spare:
+        if not pipeline.is_spare:
             self.served_pipeline = pipeline
             # The head may not have noticed that it was a spare, or that its daemon has restarted.
             self._on_loss("it has just joined the pipeline")
@@ -127,24 +122,17 @@ class Stage:
 
     def start(self, nursery: trio.Nursery, executor: WorkerExecutor) -> None:
         """Report that the layers are loaded, and start forwarding results; see `StepRunner`."""
-        self._report_loaded()
+        self.reporter.update(state="ready", reason="")
         nursery.start_soon(self._forward_results)
         nursery.start_soon(self._report_losses)
         nursery.start_soon(self._report_offload, executor)
 
-    def _report_loaded(self) -> None:
-        self.reporter.update(state="ready", reason="")
-
     async def abort_steps(self, code: NackCode, reason: str) -> None:
-        """End the session, because the executor has ended; see `StepRunner`."""
-        self._running.clear()
-        await self._end_session(code, reason)
-
-    async def _end_session(self, code: NackCode, reason: str) -> None:
-        """Tell the head that the KV is gone.
+        """Tell the head that the KV is gone, because the executor has ended; see `StepRunner`.
 
         The stage's report says so too, but a head on another node may miss a brief change of it.
         """
+        self._running.clear()
         if (first_step := self._window.end_session()) is not None:
             await self._send_to_head(_make_nack(first_step, code, reason))
 
@@ -235,7 +223,7 @@ class Stage:
         """Note that the channel to `peer` has broken."""
         next_stage = self._neighbors.next_stage
         next_node = next_stage.node if next_stage else None
-        if self.assignment.is_rank_zero and peer in (self.assignment.pipeline.head, next_node):
+        if peer in (self.assignment.pipeline.head, next_node):
             self._on_loss(f"it has lost the connection to {self._host.cluster.name_of(peer)}")
 
     def _on_loss(self, reason: str) -> None:
@@ -260,9 +248,6 @@ class Stage:
 
     async def _report_offload(self, executor: WorkerExecutor) -> None:
         async for report in executor.offload:
-            await self._send_offload_report(report)
-
-    async def _send_offload_report(self, report: CopyDone | OffloadedBlocks) -> None:
-        report = replace(report, device=self.assignment.stage.device)
-        self._window.add_report(report)
-        await self._send_to_head(report)
+            device_report = replace(report, device=self.assignment.stage.device)
+            self._window.add_report(device_report)
+            await self._send_to_head(device_report)

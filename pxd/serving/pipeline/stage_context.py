@@ -1,6 +1,6 @@
 """What a plan assigns to one stage, and what all stages of a node share.
 
-A stage is a range of a model's layers on one device, or on a tensor-parallel (TP) group of devices.
+A stage is a range of a model's layers on one device.
 `StageContext` is the part of `StageHost` that stages use, so that they need not import it.
 """
 
@@ -26,13 +26,12 @@ from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.pipeline.crash_loop import CrashLoopBackoff
 from pxd.settings import Settings, parse_fast_paths
 from pxd.units import format_layer_range
-from pxd.wire import CollectiveKind, Shard
 
 WeightsKey = tuple[str, str, int, int]
 """A stage's model name and variant id, its first layer, and the layer after its last."""
-LoadedKey = tuple[int, int, WeightsKey, Shard | None, CollectiveKind]
-"""What an executor has loaded: device, `host_layers`, weights and, in a group, shard and
-collective. A stage can move to another pipeline without a reload if this stays the same."""
+LoadedKey = tuple[int, int, WeightsKey]
+"""What an executor has loaded: device, `host_layers` and weights. A stage can move to another
+pipeline without a reload if this stays the same."""
 ExecutorConfig = tuple[str, ...]
 """Identifies a kind of executor and its optional optimizations."""
 OpenExecutor = Callable[[Path, int, str], AbstractAsyncContextManager[WorkerExecutor]]
@@ -46,23 +45,15 @@ def make_weights_key(model: ModelPlan, stage: StagePlan) -> WeightsKey:
 
 
 class Assignment(msgspec.Struct, frozen=True):
-    """One stage of a pipeline. In a TP group, `stage` has the node, device and `kv_bytes` of one
-    rank."""
+    """One stage of a pipeline."""
 
     model: ModelPlan
     pipeline: PipelinePlan
     stage: StagePlan
-    shard: Shard | None = None
-    """This rank's part of each layer; None outside a TP group."""
-
-    @property
-    def is_rank_zero(self) -> bool:
-        """Whether the stage receives and forwards steps. In a group, only rank 0 does."""
-        return self.shard is None or self.shard.rank == 0
 
     @property
     def is_first_stage(self) -> bool:
-        return self.is_rank_zero and self.stage.start == 0
+        return self.stage.start == 0
 
     @property
     def index(self) -> int:
@@ -83,7 +74,7 @@ class Assignment(msgspec.Struct, frozen=True):
     def load_key(self) -> LoadedKey:
         stage = self.stage
         weights = make_weights_key(self.model, self.stage)
-        return stage.device, stage.host_layers, weights, self.shard, stage.collective
+        return stage.device, stage.host_layers, weights
 
     def __str__(self) -> str:
         return f"{self.model.name} {format_layer_range(self.stage.start, self.stage.end)}"

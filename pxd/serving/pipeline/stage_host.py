@@ -16,7 +16,6 @@ from pxd.p2p.network import Network
 from pxd.serving.cluster_state.view import ChangeSignal, Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.tokenizers import Tokenizers
-from pxd.serving.pipeline.group_ranks import FirstRank, OtherRank, serve_group_calls
 from pxd.serving.pipeline.slow_node import Slowdown
 from pxd.serving.pipeline.stage import Stage
 from pxd.serving.pipeline.stage_context import Assignment, BeforeLoad, OpenExecutor, StageContext
@@ -62,7 +61,6 @@ class StageHost(StageContext):
         """The last plan that `run` has carried out. `_plan_reconciled` announces each one."""
         self._plan_reconciled = ChangeSignal()
         self._plan_changed = trio.Event()
-        serve_group_calls(network, self._stages)
 
     def apply(self, plan: Plan) -> None:
         """Apply a new plan. Returns at once; `run` loads the stages, and reports show progress."""
@@ -121,11 +119,8 @@ class StageHost(StageContext):
             stage.supervisor.poll()
         now = trio.current_time()
         faults = self.cluster.faults.collect_recent(now)
-        # A group does not tell which of its ranks or links is slow.
         slowness: dict[Hashable, float] = {
-            stage.assignment.load_key: stage.reporter.report.slow
-            for stage in self._stages.values()
-            if not stage.assignment.shard
+            stage.assignment.load_key: stage.reporter.report.slow for stage in self._stages.values()
         }
         slow = self._slowdown.update(slowness, now)
         self.cluster.update(quarantined=self.backoff.get_quarantines(now), faults=faults, slow=slow)
@@ -157,7 +152,6 @@ class StageHost(StageContext):
         self.baselines.clear()
         self.fallbacks.reset()
         for stage in self._stages.values():
-            stage.reporter.update(breaks=0)
             stage.supervisor.reload_if_fallbacks_changed("with all fast paths enabled again")
         self.publish_stage_reports()
         self.cluster.faults.clear()
@@ -198,9 +192,8 @@ class StageHost(StageContext):
         self, model: ModelPlan, pipeline: PipelinePlan
     ) -> Iterator[Assignment]:
         for stage in pipeline.stages:
-            for index, rank in enumerate(stage.ranks):
-                if rank.node == self.network.peer_id:
-                    yield Assignment(model, pipeline, stage.on_rank(index), stage.shard(index))
+            if stage.node == self.network.peer_id:
+                yield Assignment(model, pipeline, stage)
 
     async def _reconcile(self, plan: Plan, nursery: trio.Nursery) -> None:
         """Stop, resize and start stages until they match `plan`."""
@@ -226,7 +219,7 @@ class StageHost(StageContext):
         for supervisor, planned in kept.items():
             supervisor.resize(planned)
         for key, assignment in missing.items():
-            stage = self._create_stage(assignment)
+            stage = Stage(self, assignment)
             self._stages[key] = stage
             nursery.start_soon(stage.run)
         self.publish_stage_reports()
@@ -248,13 +241,6 @@ class StageHost(StageContext):
                     stage.bind(assignment.model, assignment.pipeline)
                     break
         return unused
-
-    def _create_stage(self, assignment: Assignment) -> Stage:
-        if not assignment.shard:
-            return Stage(self, assignment)
-        if assignment.is_rank_zero:
-            return FirstRank(self, assignment)
-        return OtherRank(self, assignment)
 
     async def _wait_for_shrinking(self) -> None:
         with trio.move_on_after(SHRINK_TIMEOUT_S) as scope:

@@ -52,7 +52,6 @@ class StageReporter:
             device=stage.device,
             start=stage.start,
             end=stage.end,
-            shard=assignment.shard,
             state="loading",
         )
         self.timings = StageTimings()

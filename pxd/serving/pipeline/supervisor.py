@@ -347,10 +347,12 @@ class Supervisor:
 
     def _select_executor(self) -> Selection:
         """Return the executor and the fast paths that a load would use now."""
+        return self._host.fallbacks.select(self.assignment.model, self._get_device())
+
+    def _get_device(self) -> Device:
         devices = self._host.cluster.record.devices
         index = self.assignment.stage.device
-        device = devices[index] if index < len(devices) else Device()
-        return self._host.fallbacks.select(self.assignment.model, device)
+        return devices[index] if index < len(devices) else Device()
 
     def _make_validation_key(
         self, selection: Selection, weights: StageFiles, working_bytes: int
@@ -450,8 +452,7 @@ class Supervisor:
             offload_bytes=settings.kv_offload_bytes,
             offload_directory=str(settings.files.kv_offload),
             offload_owner=(model.name, stage.device),
-            shard=self.assignment.shard,
-            collective=stage.collective,
+            num_gpus=self._get_device().num_gpus,
             findings=stored_results,
             left_out=selection.left_out,
             is_memory_promised=sys.platform == "darwin" and settings.memory is not None,

@@ -27,7 +27,7 @@ TOKEN_BYTES = 40
 LOGPROB_BYTES = 120
 
 Incarnations = tuple[tuple[float, int], ...]
-"""For each stage or rank, when its node started and how often its executor has restarted."""
+"""For each stage, when its node started and how often its executor has restarted."""
 
 
 class RequestAttempt:
@@ -153,9 +153,8 @@ def estimate_output_bytes(output: Output) -> int:
 def _get_incarnations(pipeline: PipelinePlan, members: Members) -> Incarnations:
     incarnations = []
     for stage in pipeline.stages:
-        for rank in stage.ranks:
-            if member := members.get(rank.node):
-                report = stage_report(member.record, pipeline.id, rank.device)
-                num_restarts = report.restarts if report else 0
-                incarnations.append((member.record.started, num_restarts))
+        if member := members.get(stage.node):
+            report = stage_report(member.record, pipeline.id, stage.device)
+            num_restarts = report.restarts if report else 0
+            incarnations.append((member.record.started, num_restarts))
     return tuple(incarnations)

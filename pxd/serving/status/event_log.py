@@ -12,11 +12,12 @@ import logging
 import os
 from collections.abc import Callable
 from pathlib import Path
+from typing import get_args
 
 import msgspec
 import trio
 
-from pxd.api_types.status import ClusterStatus, Event
+from pxd.api_types.status import ClusterStatus, Event, EventKind
 from pxd.identity import write_private
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.status import events
@@ -37,8 +38,13 @@ def read_history(path: Path) -> tuple[EventHistory, float]:
     """Return the history and when its node last ran; an empty one if the file is unusable."""
     try:
         with path.open("rb") as file:
-            history = msgspec.json.decode(file.read(MAX_FILE_BYTES), type=EventHistory)
-            return history, os.fstat(file.fileno()).st_mtime
+            saved = msgspec.json.decode(file.read(MAX_FILE_BYTES), type=dict[str, object])
+            events = msgspec.convert(saved.get("events", []), list[dict[str, object]])
+            # Other versions of pxd have other kinds.
+            saved["events"] = [
+                event for event in events if event.get("kind") in get_args(EventKind)
+            ]
+            return msgspec.convert(saved, EventHistory), os.fstat(file.fileno()).st_mtime
     except FileNotFoundError:
         pass
     except (OSError, *DECODE_ERRORS) as error:

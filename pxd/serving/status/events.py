@@ -78,8 +78,6 @@ class SeenModel(msgspec.Struct, frozen=True):
     state: Literal["loaded", "interrupted", "failed"]
     nodes: tuple[str, ...] = ()
     down_at: Timestamp | None = None
-    group: bool = False
-    """Whether it runs on a tensor-parallel group."""
     first_layers: tuple[int, ...] = ()
     """Where its stages began when it last served."""
 
@@ -439,7 +437,6 @@ def _observe_models(
         new = _next_model_state(old, model, now)
         if new is None:
             continue
-        new = replace(new, group=_is_tensor_parallel(old, model))
         seen[model.name] = new
         kind = _classify_model_change(old, new)
         if old and kind == "interrupted" and _is_planned_move(old, model, status):
@@ -458,8 +455,6 @@ def _observe_models(
                 reason="" if new.state == "loaded" else _explain_outage(model),
             )
             events.append(event)
-        if watched and new.group != bool(old and old.group):
-            events += _make_group_events(model, new, names, now)
     if not watched:
         return seen, events
     unload_events = [
@@ -482,7 +477,7 @@ def _shorten(reason: str) -> str:
 
 def _is_planned_move(old: SeenModel, model: ModelView, status: ClusterStatus) -> bool:
     """Return whether a model is loading its layers elsewhere, although it has lost no machine."""
-    planned = {node for pipeline in model.pipelines for stage in pipeline for node in stage.nodes}
+    planned = {stage.node for pipeline in model.pipelines for stage in pipeline}
     alive = {node.id for node in status.nodes if node.state == "alive"}
     differs = planned != set(old.nodes) or _first_layers(model.pipelines) != old.first_layers
     return bool(planned) and differs and alive.issuperset(old.nodes)
@@ -514,30 +509,6 @@ def _next_model_state(old: SeenModel | None, model: ModelView, now: float) -> Se
     return SeenModel("failed" if has_failed else "interrupted", down_at=down_at)
 
 
-def _is_tensor_parallel(old: SeenModel | None, model: ModelView) -> bool:
-    """Return whether a model runs on a tensor-parallel group. A new group counts once ready."""
-    has_ready_group = any(
-        stage.ranks for pipeline in _ready_pipelines(model.pipelines) for stage in pipeline
-    )
-    if model.state == "stopping" or (model.has_group and not has_ready_group):
-        return bool(old and old.group)
-    return model.has_group
-
-
-def _make_group_events(
-    model: ModelView, new: SeenModel, names: Mapping[str, str], now: float
-) -> Iterator[Event]:
-    if not new.group:
-        reason = _shorten(model.why_no_group)
-        yield Event(at=now, kind="ungrouped", model=model.name, reason=reason)
-        return
-    ranks = (
-        rank.node for placement in model.pipelines for stage in placement for rank in stage.ranks
-    )
-    nodes = {peer: names.get(peer, "") for peer in ranks}
-    yield Event(at=now, kind="grouped", model=model.name, nodes=nodes)
-
-
 def _ready_pipelines(pipelines: list[list[PipelineStageView]]) -> list[list[PipelineStageView]]:
     return [pipeline for pipeline in pipelines if all(stage.state == "ready" for stage in pipeline)]
 
@@ -547,7 +518,7 @@ def _ready_nodes(model: ModelView) -> tuple[str, ...]:
     ready = _ready_pipelines(model.pipelines)
     if 0 < len(ready) < len(model.pipelines):
         ready += _ready_pipelines(model.retiring)  # They serve until all the others do.
-    return tuple(sorted({node for pipeline in ready for stage in pipeline for node in stage.nodes}))
+    return tuple(sorted({stage.node for pipeline in ready for stage in pipeline}))
 
 
 def _classify_model_change(old: SeenModel | None, new: SeenModel) -> EventKind | None:

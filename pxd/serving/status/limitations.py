@@ -1,17 +1,16 @@
 """Lists the features and optimizations that a served model lacks, for `pxd status`."""
 
+from pxd.cluster.executor_kinds import usable_executors
 from pxd.cluster.pipeline_status import Members, stage_report
 from pxd.cluster.plans import (
     ModelPlan,
-    placement_of,
 )
 from pxd.control.inputs import (
     nodes_by_software,
+    schedulable_nodes,
 )
-from pxd.planning.tensor_parallel.groups import devices_of
 from pxd.serving.model_state.vision_support import explain_no_images
-from pxd.views.causes import explain_shared_gpus, explain_unsupported_nodes
-from pxd.wire import COLLECTIVE_NAMES
+from pxd.views.causes import explain_joined_gpus, explain_shared_gpus, explain_unsupported_nodes
 
 
 def list_limitations(model: ModelPlan, members: Members) -> list[str]:
@@ -22,7 +21,7 @@ def list_limitations(model: ModelPlan, members: Members) -> list[str]:
         *_describe_missing_features(model, members),
         *_describe_offloaded_experts(model, members),
         *(explain_shared_gpus(members) if _uses_cpu(model) else ()),
-        *_describe_failed_collectives(model),
+        *_describe_joined_gpus(model, members),
     ]
 
 
@@ -78,19 +77,16 @@ def _describe_missing_features(model: ModelPlan, members: Members) -> list[str]:
     ]
 
 
-def _describe_failed_collectives(model: ModelPlan) -> list[str]:
-    """Return why a group uses TLS although its link is trusted."""
-    groups = (
-        stage for pipeline in model.pipelines for stage in pipeline.stages if stage.other_ranks
-    )
-    over_tls = devices_of(
-        placement_of(tuple(group for group in groups if group.collective == "tls"))
-    )
+def _describe_joined_gpus(model: ModelPlan, members: Members) -> list[str]:
+    """Name the machines whose GPUs the model cannot use because of `--tp`."""
+    cost = model.cost
     return [
-        f"its group uses TLS for the next few hours because "
-        f"{COLLECTIVE_NAMES[failure.collective]} failed: {failure.detail}"
-        for failure in (model.grouping.failures if model.grouping else ())
-        if failure.collective != "tls" and not over_tls.isdisjoint(failure.devices)
+        explain_joined_gpus(record)
+        for record in schedulable_nodes(members)
+        if cost
+        and any(
+            device.other_gpus and not usable_executors(device, cost) for device in record.devices
+        )
     ]
 
 

@@ -16,9 +16,7 @@ from pxd.cluster.records import MAX_LINKS, PeerLink
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.measure.bandwidth import BandwidthProber, Interrupted
 from pxd.p2p.network import NetworkError
-from pxd.planning.links import GroupPath
 from pxd.serving.cluster_state.view import Cluster
-from pxd.serving.status.all_reduce_probe import AllReduceProber
 from pxd.store.store import Store
 
 log = logging.getLogger(__name__)
@@ -58,7 +56,6 @@ class LinkProber:
         self._measurements: dict[str, _Measurement] = {}
         self._unconnected_since: dict[str, float] = {}
         self.meter = BandwidthProber(network, self._is_busy)
-        self.all_reduces = AllReduceProber(network, cluster, self._is_busy, self._publish_paths)
         network.on_peer(self._on_peer)
 
     def _on_peer(self, peer: str, up: bool) -> None:
@@ -70,12 +67,6 @@ class LinkProber:
     def _is_busy(self) -> bool:
         loading = any(stage.state == "loading" for stage in self._cluster.record.stages)
         return loading or self._models.is_transferring or self._cluster.is_busy
-
-    def _publish_paths(self) -> None:
-        """Publish the links at once if a path for tensor parallelism has changed."""
-        links = self._build_links()
-        if _list_group_paths(links) != _list_group_paths(self._cluster.record.links):
-            self._cluster.update(links=links)
 
     async def run(self) -> None:
         """Publish changed links, and measure one bandwidth per round, until cancelled."""
@@ -151,7 +142,6 @@ class LinkProber:
                 peer,
                 member.rtt,
                 self._measurements[peer].gb_per_s if peer in self._measurements else 0.0,
-                self.all_reduces.path_to(peer),
             )
             for peer, member in self._cluster.members.items()
             if member.is_live and member.rtt is not None and peer != self._cluster.me
@@ -172,13 +162,9 @@ class LinkProber:
         self._measurements[peer] = _Measurement(last.host, gbs, trio.current_time() + pause)
 
 
-def _list_group_paths(links: tuple[PeerLink, ...]) -> list[tuple[str, GroupPath]]:
-    return [(link.peer, link.group) for link in links]
-
-
 def _is_worth_publishing(published: tuple[PeerLink, ...], now: tuple[PeerLink, ...]) -> bool:
     """Whether the change is worth a new record, which travels to every node."""
-    return _list_group_paths(published) != _list_group_paths(now) or any(
+    return [link.peer for link in published] != [link.peer for link in now] or any(
         abs(new.rtt - old.rtt) > max(MIN_CHANGE * old.rtt, MIN_CHANGE_S)
         or abs(new.bandwidth - old.bandwidth) > MIN_CHANGE * old.bandwidth
         for old, new in zip(published, now, strict=True)

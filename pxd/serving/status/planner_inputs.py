@@ -96,7 +96,6 @@ def _strip_records(members: Members) -> list[NodeRecord]:
             software=record.software,
             reserved=record.reserved,
             max_layers=record.max_layers,
-            tensor_parallel=record.tensor_parallel,
             links=record.links,
             downgrades=record.downgrades,
         )

@@ -96,7 +96,7 @@ def _replan_with_measured_links(choice: FileChoice, members: Members) -> FileCho
     links = inputs_from_members("", choice.inputs.model, members).links
     if not links or not any(len(pipeline.stages) > 1 for pipeline in choice.plan.pipelines):
         return choice
-    return choice._replace(plan=forecast(replace(choice.inputs, links=links)).plan)
+    return choice._replace(plan=forecast(replace(choice.inputs, links=links)))
 
 
 def _build_recommendation(

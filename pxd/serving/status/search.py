@@ -102,7 +102,7 @@ def _estimate_fit(model: HubModel, members: Members) -> tuple[int, int]:
     # An empty or unknown configuration raises, which leads to the rough estimate below.
     with suppress(ValueError):
         cost = scale_cost(with_windows_as_state(cost_from_config(config)), model.size)
-        plan = forecast(inputs_from_members(model.name, cost, members)).plan
+        plan = forecast(inputs_from_members(model.name, cost, members))
         missing = max(1, plan.shortage.missing_bytes) if plan.shortage else 0
         return missing, min(plan.context, cost.context)
     nodes = [record for records in nodes_by_software(members).values() for record in records]

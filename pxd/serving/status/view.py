@@ -19,7 +19,6 @@ from pxd.api_types.status import (
     ModelView,
     NodeView,
     PipelineStageView,
-    RankView,
     SpareView,
     SpeculationView,
 )
@@ -31,16 +30,11 @@ from pxd.cluster.missing_links import find_unreachable
 from pxd.cluster.model_status import ModelStatus, model_status
 from pxd.cluster.pipeline_status import Members, head_report, pipeline_status
 from pxd.cluster.plans import (
-    GroupingPlan,
     ModelPlan,
     PipelinePlan,
     Plan,
-    StagePlan,
 )
 from pxd.cluster.records import KvUsage, NodeRecord, device_labels
-from pxd.control.inputs import (
-    timed_all_reduce_s,
-)
 from pxd.control.lapses import find_absent_machines
 from pxd.models.families.table import family_of
 from pxd.p2p.connect.host import Route
@@ -67,7 +61,6 @@ from pxd.serving.status.speeds import collect_pipeline_speeds
 from pxd.serving.status.too_small import find_undersized_nodes
 from pxd.units import GIB
 from pxd.views.causes import explain_cause, explain_degraded, explain_missing_memory
-from pxd.views.groups import explain_no_group
 
 
 def _first_device_label(record: NodeRecord) -> str:
@@ -263,7 +256,6 @@ def model_views(
     `earlier` a context that the model had before. `now` is on the clock of `uses`.
     """
     views = []
-    names = {node: member.record.name for node, member in members.items()}
     for model in plan.models if plan else ():
         status = model_status(model, members)
         state = status.state
@@ -274,7 +266,6 @@ def model_views(
         if not lacks_served_context(model, plan):
             context_note = explain_context(model, plan, members, earlier_context)
         expires = model.on_demand and use.keep_alive < math.inf
-        grouping = model.grouping or GroupingPlan()
         idle_s = 0.0 if use.is_busy or state != "serving" else now - use.used_at
         views.append(
             ModelView(
@@ -310,7 +301,6 @@ def model_views(
                 warning=_model_warnings(model, members),
                 degraded=explain_degraded(model.name, plan, members),
                 standby=standby_views(model, members),
-                why_no_group=explain_no_group(grouping.why_no_group, names),
                 speculation=_speculation_view(model, members),
                 lacks=list_limitations(model, members),
             )
@@ -426,20 +416,9 @@ def _stage_views(pipeline: PipelinePlan, members: Members) -> list[PipelineStage
             state=state,
             device=stage.device,
             host_layers=stage.host_layers,
-            ranks=[
-                RankView(node=rank.node, device=rank.device, share=rank.share)
-                for rank in (stage.ranks if stage.other_ranks else ())
-            ],
-            collective=stage.collective if stage.other_ranks else None,
-            all_reduce_ms=_all_reduce_ms(stage, members),
         )
         for stage, state in zip(pipeline.stages, states, strict=True)
     ]
-
-
-def _all_reduce_ms(stage: StagePlan, members: Members) -> float | None:
-    seconds = timed_all_reduce_s(stage, members) if stage.collective == "tls" else 0.0
-    return round(seconds * 1000, 3) or None
 
 
 def _kv_view(pipeline: PipelinePlan, members: Members) -> KvView:

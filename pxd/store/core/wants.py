@@ -277,11 +277,7 @@ def want_layers(model: ModelPlan, start: int, end: int, *, draft: bool) -> Want:
 def stages_on(model: ModelPlan, node: str) -> list[StagePlan]:
     """Return the stages that a plan has a node load."""
     stages = [stage for pipeline in model.all_pipelines for stage in pipeline.stages]
-    return [
-        stage
-        for stage in (*stages, *model.spares)
-        if any(rank.node == node for rank in stage.ranks)
-    ]
+    return [stage for stage in (*stages, *model.spares) if stage.node == node]
 
 
 def _planned_wants(situation: Situation) -> Iterator[Want]:

@@ -18,7 +18,6 @@ from platformdirs import user_cache_path
 import pxd
 from tests.checks.bench import (
     card,
-    groups,
     llama,
     load,
     memory,
@@ -56,8 +55,6 @@ Examples
 
   scripts/bench speculation MODEL  what speculative decoding gains, on one node and on two
 
-  scripts/bench groups DIR         two nodes as a group against one, and what pxd chooses
-
   scripts/bench llama FILE         pxd beside llama.cpp's server, with a GGUF file
 
   scripts/bench card               agents and a guest on a priced card, beside llama-server
@@ -70,7 +67,6 @@ Examples
 app = typer.Typer(add_completion=False, rich_markup_mode=None)
 app.command()(planning.plan)
 app.command()(speculation.speculation)
-app.command()(groups.groups)
 app.command()(llama.llama)
 app.command()(card.card)
 app.command()(load.load)

@@ -133,8 +133,6 @@ class Clients:
         """`keep` is called with each request that a node accepted."""
         self.tally = Tally()
         self.over = trio.Event()
-        self.pause = trio.Lock()
-        """While somebody holds it, they begin no request."""
         self._cluster = cluster
         self._expected = expected
         self._seed = seed
@@ -147,8 +145,7 @@ class Clients:
         nodes = self._cluster.nodes
         indices = [(number + step) % len(nodes) for step in range(len(nodes))]
         while not self.over.is_set():
-            async with self.pause:
-                question = rng.choice(list(self._expected))
+            question = rng.choice(list(self._expected))
             pause = await self._ask_any([nodes[index] for index in indices], number, question)
             with trio.move_on_after(pause or rng.uniform(*THINK_S)):
                 await self.over.wait()

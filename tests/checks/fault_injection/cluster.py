@@ -158,20 +158,9 @@ async def until(
     raise BenchError(f"not within {seconds:g} s: {what}")
 
 
-def ranks_in(status: Status) -> list[tuple[str, int]]:
-    """The node and the number of each rank of a group that is ready."""
-    return [
-        (node["id"], stage["shard"][0])
-        for node in status["nodes"]
-        for stage in node["stages"]
-        if stage["shard"] and stage["state"] == "ready"
-    ]
-
-
 class Cluster:
     """`capacities` limit how many eighths of the model each node holds. The nodes at the
-    indices `tight` offer hardly more memory than they need; the first cannot be one. With `ranks`,
-    it has settled only when its nodes have formed groups of so many.
+    indices `tight` offer hardly more memory than they need; the first cannot be one.
 
     `crashed` lists the daemons that exited by themselves.
     """
@@ -184,15 +173,11 @@ class Cluster:
         options: Sequence[str] = (),
         served: ServedModel | None = None,
         tight: Container[int] = (),
-        ranks: int = 1,
     ) -> None:
         self.root = root
-        self._ranks = ranks
         self.served = served or ServedModel()
         # The same on all nodes, or completions might differ in near ties.
         options = ["--executor", self.served.executor, *options]
-        options += ["--tp", str(ranks)] if ranks > 1 else []
-        options += ["--trusted-link", "eth0"] if self.served.ring else []
         self.nodes: list[Node] = []
         for name, env, eighths in zip(NAMES, envs, capacities, strict=False):
             own = ["--max-layers", str(self.served.part(eighths))]
@@ -262,8 +247,6 @@ class Cluster:
             states = {stage["state"] for stage in node["stages"]}
             if states != {"ready"}:
                 return f"{node['name']} has stages {', '.join(sorted(states)) or 'none'}"
-        if self._ranks > 1 and len(alive) - len(ranks_in(status)) >= self._ranks:
-            return f"only {len(ranks_in(status))} of {len(alive)} nodes are in groups"
         models = [(model["name"], model["state"]) for model in status["models"]]
         wanted = [(self.served.short_name, "serving")]
         return "" if models == wanted else f"models are {models}"
@@ -292,14 +275,6 @@ class Cluster:
                     position for position, stage in enumerate(line) if stage["node"] == node.id
                 ]
                 found += [_part(position, len(line)) + f" of {number}" for position in positions]
-        found += [
-            f"rank {number} over {stage['collective']}"
-            for model in status["models"]
-            for line in model["pipelines"]
-            for stage in line
-            for number, rank in enumerate(stage["ranks"])
-            if rank["node"] == node.id
-        ]
         return ", ".join(found)
 
     def stop(self) -> None:

@@ -14,10 +14,8 @@ from tests.checks.bench.errors import BenchError
 from tests.checks.fault_injection.changing_weights import ANSWER, QUESTION, ChangingWeights
 from tests.checks.fault_injection.clients import expected_completions
 from tests.checks.fault_injection.cluster import Cluster, Node
-from tests.checks.fault_injection.group_links import cut_links
 from tests.checks.fault_injection.questions import SHORT_TOKENS, Question
 from tests.checks.fault_injection.schedule import RULES, Fault, Kind
-from tests.checks.fault_injection.stranger import stranger_at
 from tests.checks.fault_injection.testbed import Testbed
 
 COMMAND_EVERY_S = 1.0
@@ -41,8 +39,6 @@ DESCRIPTIONS: dict[Kind, str] = {
     "model": "another model is served, too",
     "weights": "a model gets other weights",
     "disk": "full disk",
-    "link": "only its group's link cut",
-    "stranger": "a stranger at all ports",
 }
 
 
@@ -89,8 +85,6 @@ class FaultInjector:
             "model": self._model,
             "weights": self._weights,
             "disk": self._disk,
-            "link": self._link,
-            "stranger": lambda _: stranger_at(cluster.nodes),
         }
 
     async def run(self, faults: Sequence[Fault]) -> None:
@@ -205,12 +199,6 @@ class FaultInjector:
         await trio.to_thread.run_sync(node.env.machine.block, *self._list_other_addresses(node))
         yield
         await trio.to_thread.run_sync(node.env.machine.heal)
-
-    @asynccontextmanager
-    async def _link(self, nodes: list[Node]) -> AsyncIterator[None]:
-        """It need not be undone: a new link has other ports."""
-        await cut_links(nodes[0])
-        yield
 
     @asynccontextmanager
     async def _narrow(self, nodes: list[Node]) -> AsyncIterator[None]:

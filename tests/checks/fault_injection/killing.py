@@ -16,17 +16,14 @@ from tests.checks.fault_injection.kill_report import KillReport, kill_report
 from tests.checks.fault_injection.leaks import quiet, resource_usage
 from tests.checks.fault_injection.pauses import Death, LogEvents
 from tests.checks.fault_injection.questions import TIMEOUT_S, Completion, Question, questions
-from tests.checks.fault_injection.rank_faults import RankFaults
 from tests.checks.fault_injection.served_model import ServedModel
 from tests.checks.fault_injection.tally import RequestTrace
 from tests.checks.fault_injection.testbed import Testbed
 from tests.checks.fault_injection.victims import (
     DESCRIPTIONS,
-    GROUP_KINDS,
     Kind,
     Layout,
     choose,
-    choose_rank,
 )
 
 SETTLE_S = 240.0
@@ -59,19 +56,15 @@ async def kill_all(
 ) -> KillResults:
     """Raises `BenchError` if there is no cluster, or no node to kill."""
     root = testbed.envs[0].data_dir.parent
-    if layout.ranks > 1 and (why := testbed.missing.get("link")):
-        raise BenchError(f"groups cannot be tried here: {why}")
-    cluster = Cluster(
-        root, testbed.envs, layout.capacities, served=served, tight=layout.tight, ranks=layout.ranks
-    )
+    cluster = Cluster(root, testbed.envs, layout.capacities, served=served, tight=layout.tight)
     try:
-        return await _kill_all(cluster, testbed, kinds, times, seed, clients)
+        return await _kill_all(cluster, kinds, times, seed, clients)
     finally:
         cluster.stop()
 
 
 async def _kill_all(
-    cluster: Cluster, testbed: Testbed, kinds: Sequence[Kind], times: int, seed: int, number: int
+    cluster: Cluster, kinds: Sequence[Kind], times: int, seed: int, number: int
 ) -> KillResults:
     say(f"==> {len(cluster.nodes)} nodes; logs are in {cluster.root}")
     await cluster.start()
@@ -84,12 +77,9 @@ async def _kill_all(
     async with trio.open_nursery() as nursery:
         nursery.start_soon(cluster.watch)
         for kind in kinds:
-            killing = Killing(cluster, testbed, kind, random.Random(f"pxd kills {seed} {kind}"))
+            killing = Killing(cluster, kind, random.Random(f"pxd kills {seed} {kind}"))
             reports.append(await killing.run(times, seed, number, expected))
             problems += [killing.problem] if killing.problem else []
-            if kind in GROUP_KINDS:
-                # The next kind might kill a process that spins.
-                problems += [f"after {kind}: {leak}" for leak in await quiet(cluster, before)]
         nursery.cancel_scope.cancel()
     problems += await quiet(cluster, before)
     if not any(report.requests for report in reports):
@@ -112,11 +102,9 @@ class _Kill:
 class Killing:
     """All deaths of one kind. `problem` says why there were not as many as wanted."""
 
-    def __init__(self, cluster: Cluster, testbed: Testbed, kind: Kind, rng: random.Random) -> None:
+    def __init__(self, cluster: Cluster, kind: Kind, rng: random.Random) -> None:
         self.problem = ""
         self._cluster = cluster
-        self._rank_faults = RankFaults(cluster, testbed, self._regrouped)
-        self._pause = trio.Lock()
         self._kind = kind
         self._rng = rng
         self._acts: list[_Kill] = []
@@ -132,7 +120,6 @@ class Killing:
             expected = _unlimited(expected)
         began = trio.current_time()
         clients = Clients(self._cluster, expected, seed, began, self._traces.append)
-        self._pause = clients.pause
         async with trio.open_nursery() as nursery:
             for client in range(number):
                 nursery.start_soon(clients.run, client)
@@ -155,8 +142,6 @@ class Killing:
         act = _Kill(node, at=time.time())
         self._acts.append(act)
         match self._kind:
-            case kind if kind in GROUP_KINDS:
-                await self._kill_rank(act)
             case "executor":
                 for process in node.executors()[:1]:
                     process.kill()
@@ -182,26 +167,6 @@ class Killing:
                 act.over = time.time()
                 await node.start()
 
-    async def _kill_rank(self, act: _Kill) -> None:
-        def began() -> None:
-            act.at = time.time()
-
-        try:
-            await self._rank_faults.commit(self._kind, act.node, began)
-            await trio.sleep(AWAY_S)
-            await self._regrouped()
-        finally:
-            act.over = time.time()
-        for node in self._cluster.nodes:
-            # As with executors: so many failures would be a reason to do without it.
-            await node.command("resume", node.name)
-
-    async def _regrouped(self) -> None:
-        """A node that serves alone joins a group again only when requests pause."""
-        if await self._cluster.settle(AWAY_S):
-            async with self._pause:
-                await _settled(self._cluster)
-
     async def _victim(self) -> Node:
         """Wait until the cluster has settled and has a node of this kind."""
         with trio.move_on_after(VICTIM_S):
@@ -210,15 +175,10 @@ class Killing:
                 await trio.sleep(self._rng.uniform(*CALM_S))
                 status = await self._cluster.status()
                 await self._resume_slow_nodes(status)
-                chosen = self._choose(status) if status else None
+                chosen = choose(self._rng, self._kind, status) if status else None
                 if chosen is not None:
                     return next(node for node in self._cluster.nodes if node.id == chosen)
         raise BenchError(f"{DESCRIPTIONS[self._kind]}: no plan is such that it leaves a pipeline")
-
-    def _choose(self, status: Status) -> str | None:
-        if self._kind in GROUP_KINDS:
-            return choose_rank(self._rng, status, first=len(self._acts) % 2 == 1)
-        return choose(self._rng, self._kind, status)
 
     async def _resume_slow_nodes(self, status: Status | None) -> None:
         """Where all nodes are on one machine, one that is slow only has busy neighbours."""
@@ -229,7 +189,7 @@ class Killing:
     def _death(self, act: _Kill, events: LogEvents) -> Death:
         """An exit is detectable at once, a frozen node only when others suspect it."""
         detectable = act.at
-        if self._kind in ("freeze", "rank-freeze", "rank-cut"):
+        if self._kind == "freeze":
             suspected = events.suspected.get(act.node.name, [])
             detectable = min((t for t in suspected if act.at < t < act.over), default=act.over)
         return Death(node=act.node.name, at=act.at, detectable=detectable, over=act.over)

@@ -18,7 +18,6 @@ from tests.checks.fault_injection.report import Report, percentiles
 from tests.checks.fault_injection.schedule import (
     CAPACITIES,
     EIGHTHS,
-    GROUP_KINDS,
     Fault,
     Kind,
     schedule,
@@ -37,22 +36,19 @@ class ChaosOptions(msgspec.Struct, frozen=True, kw_only=True):
     minutes: float
     nodes: int
     clients: int
-    groups: bool = False
 
     @property
     def names(self) -> Sequence[str]:
         return NAMES[: self.nodes]
 
     def faults(self, kinds: Sequence[Kind]) -> tuple[Fault, ...]:
-        kinds = [kind for kind in kinds if self.groups or kind not in GROUP_KINDS]
         return schedule(self.seed, 60 * self.minutes, CAPACITIES[self.nodes], EIGHTHS, kinds)
 
 
 async def run(options: ChaosOptions, served: ServedModel, testbed: Testbed, root: Path) -> Report:
     """Raises `BenchError` if there is no cluster to begin with."""
     other_model = models.model("tiny", root)
-    ranks = 2 if options.groups else 1
-    cluster = Cluster(root, testbed.envs, CAPACITIES[options.nodes], served=served, ranks=ranks)
+    cluster = Cluster(root, testbed.envs, CAPACITIES[options.nodes], served=served)
     try:
         return await _run(options, testbed, cluster, other_model)
     finally:

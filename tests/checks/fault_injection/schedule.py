@@ -21,15 +21,10 @@ Kind = Literal[
     "model",
     "weights",
     "disk",
-    "link",
-    "stranger",
 ]
 KINDS: tuple[Kind, ...] = get_args(Kind)
 
-GROUP_KINDS: tuple[Kind, ...] = ("link", "stranger")
-"""They mean nothing without groups."""
-
-CLUSTER_WIDE: tuple[Kind, ...] = ("model", "weights", "stranger")
+CLUSTER_WIDE: tuple[Kind, ...] = ("model", "weights")
 """They concern the whole cluster."""
 
 EIGHTHS = 8
@@ -75,8 +70,6 @@ RULES: dict[Kind, Rule] = {
     "model": Rule((10, 25), out=False, alone=True),
     "weights": Rule((10, 25), out=False, alone=True),
     "disk": Rule((15, 40), out=False),
-    "link": Rule((0, 0)),
-    "stranger": Rule((10, 30), out=False, alone=True),
 }
 
 

@@ -26,13 +26,11 @@ BUNDLED_GGUF = "tiny-demo"
 
 
 class ServedModel(msgspec.Struct, frozen=True):
-    """`name` as `pxd start --model` takes it. By default, the bundled model. With `ring`, the nodes
-    trust their link, so groups on MLX use its ring."""
+    """`name` as `pxd start --model` takes it. By default, the bundled model."""
 
     name: str = BUNDLED
     layers: int = 8
     executor: str = "mlx"
-    ring: bool = False
 
     @property
     def short_name(self) -> str:
@@ -64,18 +62,15 @@ def write_demo_gguf(directory: Path) -> Path:
 
 
 @contextmanager
-def served(
-    model: Path | None, executor: str | None, *, groups: bool = False, ring: bool = False
-) -> Iterator[ServedModel]:
+def served(model: Path | None, executor: str | None) -> Iterator[ServedModel]:
     """Serve a temporary copy in float32: at lower precision, near ties between tokens depend on the
-    batch size. The bundled model's completions have no near ties, but `groups` round them otherwise
-    than the node that goes on alone.
+    batch size. The bundled model's completions have no near ties.
 
-    A GGUF file is served as it is. The default is llama.cpp, or MLX for groups and safetensors.
+    A GGUF file is served as it is. The default is llama.cpp, or MLX for safetensors.
     """
-    needs_safetensors = groups or (model is not None and model.is_dir())
+    needs_safetensors = model is not None and model.is_dir()
     executor = executor or ("mlx" if needs_safetensors else LLAMA_CPP)
-    if model is None and not groups and executor != LLAMA_CPP:
+    if model is None and executor != LLAMA_CPP:
         yield ServedModel(executor=executor)
         return
     with TemporaryDirectory(prefix="pxd-model-") as root:
@@ -86,4 +81,4 @@ def served(
             return
         source = model.resolve() if model else DEMO_DIRECTORY
         copy = copy_in_float32(source, Path(root) / (source.name if model else BUNDLED_COPY))
-        yield ServedModel(str(copy), describe_files(copy).layers, executor, ring)
+        yield ServedModel(str(copy), describe_files(copy).layers, executor)

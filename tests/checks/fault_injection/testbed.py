@@ -25,7 +25,7 @@ LISTEN_PORT = 8471
 DISK_MIB = 16
 BALLAST = "ballast"
 PIECE_BYTES = 4096
-NETWORK_KINDS: tuple[Kind, ...] = ("partition", "reset", "gap", "narrow", "link", "stranger")
+NETWORK_KINDS: tuple[Kind, ...] = ("partition", "reset", "gap", "narrow")
 
 
 class NodeEnv:

@@ -6,11 +6,10 @@ from typing import Literal, get_args
 
 import msgspec
 
-from tests.checks.fault_injection.cluster import Status, ranks_in
+from tests.checks.fault_injection.cluster import Status
 
 Kind = Literal[
     "node", "executor", "leader", "head", "middle", "tail", "freeze", "largest", "restart",
-    "rank-executor", "rank-node", "rank-hang", "rank-freeze", "rank-cut", "rank-link", "stranger",
 ]  # fmt: skip
 KINDS: tuple[Kind, ...] = get_args(Kind)
 
@@ -24,25 +23,16 @@ DESCRIPTIONS: dict[Kind, str] = {
     "freeze": "SIGSTOP of a node",
     "largest": "kill -9, and less KV cache left",
     "restart": "kill -9, and no other pipeline",
-    "rank-executor": "kill -9 of a rank's executor",
-    "rank-node": "kill -9 of a rank's node",
-    "rank-hang": "SIGSTOP of a rank's executor",
-    "rank-freeze": "SIGSTOP of a rank's whole node",
-    "rank-cut": "a rank's node cut off",
-    "rank-link": "only a group's link cut",
-    "stranger": "a stranger at a group's ports",
 }
-GROUP_KINDS = KINDS[KINDS.index("rank-executor") :]
 
 
 class Layout(msgspec.Struct, frozen=True):
     """A cluster for some kinds: how many eighths of the model each node may hold. The nodes in
-    `tight` offer hardly more memory than they need. All form groups of so many `ranks`."""
+    `tight` offer hardly more memory than they need."""
 
     capacities: tuple[int, ...]
     kinds: tuple[Kind, ...]
     tight: tuple[int, ...] = ()
-    ranks: int = 1
 
 
 LAYOUTS = (
@@ -50,10 +40,9 @@ LAYOUTS = (
     Layout((3, 3, 3, 8), ("middle",)),
     Layout((8, 8), ("largest",), tight=(1,)),
     Layout((3, 3, 3), ("restart",)),
-    Layout((8, 8), GROUP_KINDS, ranks=2),
 )
 """A whole model and two halves; three stages and a whole model; two whole models, one with a small
-KV cache; three stages and nothing else; a group, either of whose nodes can go on alone."""
+KV cache; three stages and nothing else."""
 
 
 def victims(kind: Kind, status: Status) -> set[str]:
@@ -101,10 +90,4 @@ def _of_kind(kind: Kind, leader: str | None, lines: Sequence[Sequence[str]]) -> 
 def choose(rng: random.Random, kind: Kind, status: Status) -> str | None:
     """The id of a random victim; None if there is no node of that kind."""
     found = sorted(victims(kind, status))
-    return rng.choice(found) if found else None
-
-
-def choose_rank(rng: random.Random, status: Status, *, first: bool) -> str | None:
-    """The id of a random node with a `first` rank of a group, or with another rank."""
-    found = sorted(node for node, rank in ranks_in(status) if first == (rank == 0))
     return rng.choice(found) if found else None

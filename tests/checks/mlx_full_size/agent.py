@@ -104,7 +104,7 @@ def load_macs(gpu: PricedGpu, machines: Sequence[str], path: Path) -> tuple[list
         max_layers = cdiv(3 * cost.layers, 4)
         offers = (replace(offer, max_layers=max_layers) for offer in inputs.offers)
         inputs = replace(inputs, offers=tuple(offers))
-    plan = forecast(inputs).plan
+    plan = forecast(inputs)
     sizes = StageSizes(cost, plan.context)
     macs = []
     for stage in plan.pipelines[0].stages:

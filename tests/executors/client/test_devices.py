@@ -22,6 +22,7 @@ from pxd.executors.client.devices import (
 )
 from pxd.executors.client.executor_choice import installed_kinds
 from pxd.executors.client.gpu_visibility import device_environment, environment_for_device
+from pxd.executors.client.joined_gpus import join_gpus
 from pxd.executors.client.unusable_gpu import FULL_GPU_HINT, GPU_REQUIRED_VAR
 from pxd.executors.loading import device_speed
 from pxd.executors.protocol import ExecutorDied, GpuUnusable, LoadSpec
@@ -113,7 +114,6 @@ def box(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Box:
         ({"devices": "cpu,cpu", "memory": 3}, {"cpu:0": 1.5, "cpu:1": 1.5}),
         ({"executor": "mlx"}, {"cpu": 48}),
         ({"executor": "sglang"}, {"cuda:0": 24, "cuda:1": 12}),
-        ({"executor": "sglang", "tensor_parallel": 2}, {"cuda:0": 24, "cuda:1": 12}),
     ],
     ids=str,
 )
@@ -125,6 +125,25 @@ async def test_devices_and_their_offers(
 
 def gpu(kind: str, gib: int, **more: Any) -> Device:
     return Device(**{"kind": kind, "memory": gib * GIB + GPU_MARGIN, "tflops": 50, **more})
+
+
+@pytest.mark.usefixtures("box")
+async def test_joined_gpus_offer_twice_the_least_free_memory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    free_gib = {"0": 9, "1": 7, "2": 20}
+    monkeypatch.setattr(
+        hardware, "gpu_memory_free", lambda uuid, _: free_gib[uuid] * GIB + GPU_MARGIN
+    )
+    monkeypatch.setenv("CUDA_VISIBLE_DEVICES", "5,3,4")
+    kinds = "llama.cpp", "sglang", "torch"
+    cards = tuple(gpu("cuda", 24, gpu=int(uuid), uuid=uuid, executors=kinds) for uuid in free_gib)
+    measured = await devices.query_free_memory(join_gpus(cards, 2))
+    pair, third = assign_memory_offers(Settings(data_dir=tmp_path, name="box"), measured)
+    assert device_labels([pair, third]) == ["cuda:0+1", "cuda:2"]
+    assert (pair.offer, pair.executors) == (14 * GIB, ("sglang",))
+    assert (third.offer, third.executors) == (20 * GIB, kinds)
+    assert environment_for_device(pair)["CUDA_VISIBLE_DEVICES"] == "5,3"
 
 
 CUDA = [gpu("cuda", 24), gpu("cuda", 12)]

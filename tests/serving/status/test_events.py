@@ -8,7 +8,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd.api_types.status import ClusterStatus, ModelView, NodeView, PipelineStageView, RankView
+from pxd.api_types.status import ClusterStatus, ModelView, NodeView, PipelineStageView
 from pxd.cluster.records import LostAnswers
 from pxd.control.rollout import SPARE_TTL_S
 from pxd.serving.status import events
@@ -295,14 +295,8 @@ async def test_a_damaged_file_and_a_full_disk_cost_nothing_else(
     assert [each.kind for each in read_history(path)[0].events] == ["started", "met", "stopped"]
 
 
-def test_a_group_comes_and_goes() -> None:
-    anna, alone, replace = Anna(), model("anna"), msgspec.structs.replace
-    anna.sees(BEN, alone)
-    ranks = [RankView(node=name, device=0, share=1) for name in ("anna", "ben")]
-    group = replace(alone, pipelines=[[replace(alone.pipelines[0][0], ranks=ranks)]])
-    loading = [[replace(group.pipelines[0][0], state="loading")], *model("ben").pipelines]
-    trial = replace(group, pipelines=loading, retiring=alone.pipelines)
-    assert anna.sees(BEN, trial) == ["m now runs on anna and ben"]
-    assert anna.sees(BEN, group)[-1] == "m runs as a group on anna and ben"
-    back = replace(alone, why_no_group="it was slower")
-    assert anna.sees(BEN, back)[-1] == "m no longer has a group: it was slower"
+def test_an_event_of_another_version_does_not_cost_the_history(tmp_path: Path) -> None:
+    path = tmp_path / "events.json"
+    path.write_text('{"events": [{"at": 1, "kind": "grouped"}, {"at": 2, "kind": "stopped"}]}')
+    history, _ = read_history(path)
+    assert [event.kind for event in history.events] == ["stopped"]

@@ -8,7 +8,6 @@ from trio.testing import MockClock
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
 from pxd.cluster.records import MAX_LINKS, NodeRecord, PeerLink
 from pxd.p2p.network import PeerHandler, PeerUnreachable
-from pxd.planning.links import GroupPath
 from pxd.serving.status.link_probe import (
     FAILED_FOR_S,
     MEASURED_FOR_S,
@@ -44,11 +43,6 @@ class Surroundings:
 
     def host_of(self, peer: str) -> str | None:
         return self.hosts.get(peer)
-
-    def hosts_of(self, peer: str) -> None: ...
-
-    def group_path(self, peer: str) -> GroupPath:
-        return GroupPath()
 
     async def measure(self, peer: str) -> float:
         self.measured.append(peer)

@@ -142,6 +142,6 @@ def _collect_planned_nodes(status: ClusterStatus) -> set[str]:
     for model in status.models:
         for placement in (*model.pipelines, *model.retiring):
             for stage in placement:
-                node_ids.update(stage.nodes)
+                node_ids.add(stage.node)
         node_ids.update(spare.node for spare in model.spares)
     return node_ids

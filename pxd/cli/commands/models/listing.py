@@ -29,8 +29,6 @@ from pxd.cli.output import screen_width, show
 from pxd.settings import DataFiles
 from pxd.views.chat_models import list_vision_models
 from pxd.views.formats import format_list, sanitize
-from pxd.views.groups import describe_groups
-from pxd.views.status_text import StatusText
 from pxd.views.stored import (
     ListedModel,
     collect_models,
@@ -144,12 +142,6 @@ def _list_own_disk(root: Path, name_filter: str, *, as_json: bool) -> None:
 
 def _show_notes(status: ClusterStatus, models: list[ListedModel]) -> None:
     notes = [f"{sanitize(model.name)}: {sanitize(model.note)}" for model in models if model.note]
-    place = StatusText(status).device_name
-    notes += [
-        f"{sanitize(model.name)}: {note}"
-        for model in status.models
-        for note in describe_groups(model, place)
-    ]
     notes += [
         f"{sanitize(alias)} is an alias of {sanitize(name)}."
         for alias, name in status.aliases.items()
@@ -268,5 +260,5 @@ def _format_machines(model: ModelView, names: Mapping[str, str]) -> str:
     node_ids: list[str] = []
     for placement in (*model.pipelines, *model.retiring):
         for stage in placement:
-            node_ids += stage.nodes
+            node_ids.append(stage.node)
     return format_list(dict.fromkeys(names.get(node_id, "?") for node_id in node_ids), 3) or "-"

@@ -18,7 +18,6 @@ from pxd.cli.commands.models.pull import call_with_progress
 from pxd.cli.http_client import Client, DaemonError
 from pxd.cli.options import DataDir, Json, Node, build_help, fail, print_result, print_wrapped
 from pxd.views.formats import format_list, pluralize, sanitize
-from pxd.views.groups import describe_groups
 from pxd.views.status_text import StatusText, explain_model_state, format_context
 from pxd.wire import MAX_REPLICAS, ModelOptions
 
@@ -99,8 +98,6 @@ def wait_until_loaded(
             typer.echo(f"Warning: {sanitize(pulled.reason)}", err=True)
     if not quiet:
         _print_loaded(view)
-        for note in describe_groups(view, StatusText(status).device_name):
-            print_wrapped(f"{note[0].upper()}{note[1:]}.")
         _print_replicas(view, StatusText(status))
 
 

@@ -13,8 +13,10 @@ from pxd.cli.commands.node.config_file import (
     list_config_options,
     read_config,
     save_option,
+    write_option,
 )
 from pxd.cli.commands.node.start_options import ConfigOption
+from pxd.cli.commands.node.unusable_options import REMOVED_OPTION
 from pxd.cli.find_daemon import configured_data_dir
 from pxd.cli.options import DataDir, Json, UsageError, build_help, print_json
 from pxd.cli.output import show
@@ -46,6 +48,13 @@ def config(
     saved = read_config(root)
     if name is not None:
         name = name.removeprefix("--")
+    if name == REMOVED_OPTION and unset:
+        write_option(root, name, None)
+        if not as_json:
+            show(f"{name} is no longer saved.")
+            return
+        name = None
+    elif name is not None:
         find_config_option(name)  # Raises for an unknown name.
         if unset and value is not None:
             raise UsageError("use either a value or --unset")

@@ -17,6 +17,7 @@ from pxd.cli.commands.node.start_options import (
     iter_setting_options,
     parse_with_unit,
 )
+from pxd.cli.commands.node.unusable_options import REMOVED_OPTION, WHY_REMOVED, check_tp
 from pxd.cli.options import CommandError, UsageError
 from pxd.cluster.model_settings import ModelSettings
 from pxd.settings import (
@@ -41,6 +42,8 @@ def find_config_option(name: str) -> ConfigOption:
     known = list_config_options()
     if name == "model":
         raise UsageError("the model is not a saved option; use `pxd pin MODEL`")
+    if name == REMOVED_OPTION:
+        raise UsageError(f"{name} is gone: {WHY_REMOVED}")
     if name not in known:
         if name.replace("-", "_") in ModelSettings.__struct_fields__:
             raise UsageError(f"{name} is a setting of each model; use `pxd set MODEL --{name}`")
@@ -78,16 +81,25 @@ def read_config(data_dir: Path) -> dict[str, Any]:
     Every command that starts a node or changes its options begins here.
     """
     check_format(data_dir)
+    saved = read_saved_values(data_dir)
+    saved.pop(REMOVED_OPTION, None)
+    try:
+        return dict(parse_config_value(name, value) for name, value in saved.items())
+    except UsageError as error:
+        raise UsageError(f"{DataFiles(data_dir).config}: {error}") from error
+
+
+def read_saved_values(data_dir: Path) -> dict[str, object]:
+    """Return config.toml as it is. Raises `UsageError`."""
     path = DataFiles(data_dir).config
     # Imported here, so that other commands start faster.
     import tomllib
 
     try:
-        saved = tomllib.loads(path.read_text("utf-8"))
-        return dict(parse_config_value(name, value) for name, value in saved.items())
+        return tomllib.loads(path.read_text("utf-8"))
     except FileNotFoundError:
         return {}
-    except (OSError, ValueError, UsageError) as error:
+    except (OSError, ValueError) as error:
         raise UsageError(f"{path}: {error}") from error
 
 
@@ -113,15 +125,20 @@ def validate_option(data_dir: Path, name: str, text: str | None) -> object:
 
 def save_option(data_dir: Path, name: str, text: str | None) -> None:
     """Save an option for later starts, or unset it with None. Raises `CommandError`."""
-    _write_option(DataFiles(data_dir).config, name, validate_option(data_dir, name, text))
+    value = validate_option(data_dir, name, text)
+    if name == "tp" and value is not None:
+        options = read_config(data_dir) | {"tensor_parallel": value}
+        check_tp(build_settings(**options, data_dir=data_dir))
+    write_option(data_dir, name, value)
 
 
-def _write_option(path: Path, name: str, value: object) -> None:
+def write_option(data_dir: Path, name: str, value: object) -> None:
     """Replace one option's line and keep all other lines. Raises `CommandError`."""
     import tomllib
 
     from pxd.identity import write_private
 
+    path = DataFiles(data_dir).config
     old = path.read_text("utf-8") if path.exists() else ""
     expected = tomllib.loads(old)
     expected.pop(name, None)

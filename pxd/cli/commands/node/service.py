@@ -29,6 +29,7 @@ from pxd.cli.commands.node.start_options import (
     find_explicit_options,
 )
 from pxd.cli.commands.node.stop import stop_and_wait
+from pxd.cli.commands.node.unusable_options import check_tp
 from pxd.cli.find_daemon import NEEDS_SUDO, NotRunning, read_daemon_file
 from pxd.cli.options import CommandError, UsageError, build_help, fail, print_wrapped
 from pxd.machine.install_advice import is_from_wheel
@@ -58,6 +59,7 @@ def install(context: typer.Context, **options: Any) -> None:
     del options["help_all"]
     is_system_wide = os.getuid() == 0 and sys.platform != "darwin"
     settings = build_settings(**options, data_dir=SERVICE_DATA_DIR if is_system_wide else None)
+    check_tp(settings)
     if settings.leave_timeout >= STOP_TIMEOUT_S:
         raise UsageError(
             f"--leave-timeout must be under {STOP_TIMEOUT_S} s, when the system kills the service"

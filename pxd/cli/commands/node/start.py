@@ -16,7 +16,7 @@ import typer
 
 from pxd.api_types.status import StartupInfo
 from pxd.cli.commands.node import welcome
-from pxd.cli.commands.node.config_file import list_config_options, read_config
+from pxd.cli.commands.node.config_file import list_config_options, read_config, read_saved_values
 from pxd.cli.commands.node.data_format import mark_format
 from pxd.cli.commands.node.start_options import (
     CONTEXT_PARAMETER,
@@ -24,6 +24,12 @@ from pxd.cli.commands.node.start_options import (
     build_settings,
     build_typer_parameters,
     find_explicit_options,
+)
+from pxd.cli.commands.node.unusable_options import (
+    REMOVED_OPTION,
+    check_tp,
+    ignore_unusable,
+    is_command_line_saved,
 )
 from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import configured_data_dir
@@ -53,6 +59,7 @@ _Detach = Annotated[bool, typer.Option("--detach", "-d", help="Run in the backgr
 
 def start(context: typer.Context, *, detach: _Detach = False, **options: Any) -> None:
     del options["help_all"]
+    is_typed = not is_command_line_saved()
     restart_mode = os.environ.pop(self_restart.RESTART_MODE_VAR, None)
     if restart_mode:
         # The cluster remembers its models, and people may have chosen others since.
@@ -61,12 +68,19 @@ def start(context: typer.Context, *, detach: _Detach = False, **options: Any) ->
     saved = read_config(expand_home(options["data_dir"] or configured_data_dir()))
     from_config = {name: value for name, value in saved.items() if name not in explicit}
     settings = build_settings(**(options | from_config))
+    if is_typed and "tensor_parallel" in explicit:
+        check_tp(settings)
     if restart_mode == self_restart.DRY_RUN:
         overridden = {name for name in explicit & saved.keys() if options[name] != saved[name]}
         _check_restart(settings, overridden)
         return
     if settings.join:
         move_ticket_to_environment(settings.join)  # May restart this command from the top.
+    saved_values = read_saved_values(settings.data_dir)
+    has_removed_option = context.meta[REMOVED_OPTION] or REMOVED_OPTION in saved_values
+    settings, warnings = ignore_unusable(settings, has_removed_option=has_removed_option)
+    for warning in warnings:
+        typer.echo(warning, err=True)
     if detach:
         run_detached(settings, [part for part in sys.orig_argv if part not in ("--detach", "-d")])
     else:

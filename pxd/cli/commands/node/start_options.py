@@ -16,6 +16,7 @@ import msgspec
 import typer
 
 from pxd.cli.commands.models.options import resolve_model_path
+from pxd.cli.commands.node.unusable_options import REMOVED_OPTION, drop_removed_option
 from pxd.cli.find_daemon import configured_data_dir
 from pxd.cli.options import PlainHelp, UsageError
 from pxd.settings import (
@@ -58,6 +59,11 @@ class ConfigOption(NamedTuple):
 
 class BriefHelp(PlainHelp):
     """A command whose `--help` shows the common options, and `--help-all` the others too."""
+
+    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
+        kept = drop_removed_option(args)
+        ctx.meta[REMOVED_OPTION] = kept != args
+        return super().parse_args(ctx, kept)
 
     def section_of(self, ctx: Any, option: str | None) -> str:
         if option in _COMMON_OPTIONS:
@@ -183,7 +189,6 @@ def build_settings(**options: Any) -> Settings:
 def _validate_settings(settings: Settings) -> None:
     """Check the options that stay text until the node starts, and conflicts between options."""
     from pxd.p2p.address.announced import parse_announced
-    from pxd.p2p.address.link_ends import parse_trusted_links
 
     _parse_option("--layers", parse_layers, settings.layers)
     if settings.is_endpoint and settings.layers:
@@ -194,11 +199,8 @@ def _validate_settings(settings: Settings) -> None:
             "create NAME --parallel N`"
         )
     _parse_option("--announce", parse_announced, settings.announce)
-    _parse_option("--trusted-link", parse_trusted_links, settings.trusted_link)
     _parse_option("--devices", parse_devices, settings.devices)
     _parse_option("--disable", parse_fast_paths, settings.disable)
-    if settings.is_endpoint and settings.tensor_parallel > 1:
-        raise UsageError("--tp cannot be used with --memory 0")
 
 
 def find_explicit_options(context: typer.Context, options: Iterable[str]) -> set[str]:

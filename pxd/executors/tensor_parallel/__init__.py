@@ -1,1 +1,0 @@
-"""Tensor parallelism: several executors, the ranks of a group, run one stage together."""

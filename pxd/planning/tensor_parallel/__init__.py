@@ -1,1 +1,0 @@
-"""Decides which devices form groups for `--tp`."""
