@@ -74,6 +74,8 @@ def accept_llama_cpp_templates() -> None:
     Templates that are written for llama.cpp append to lists, and pass the result of `map` to
     `tojson`. transformers refuses both. It also removes a `content` of None, by which DeepSeek's
     templates recognize a call.
+
+    Remove this when transformers renders such templates.
     """
     from jinja2 import pass_context
     from jinja2.filters import sync_do_map
@@ -105,6 +107,8 @@ def alias_torchvision_processor(pillow_module: str) -> Iterator[None]:
     """Let a Pillow image processor's module stand in for its torchvision twin within a block.
 
     Some processors import a function from the twin that both modules have.
+
+    Remove this when those processors import without torchvision.
     """
     torchvision_module = pillow_module.replace("_pil_", "_")
     is_aliased = torchvision_module not in sys.modules
@@ -117,7 +121,10 @@ def alias_torchvision_processor(pillow_module: str) -> Iterator[None]:
 
 
 def defer_libp2p_imports() -> None:
-    """Defer libp2p's imports of its transports and discovery, which take half a second."""
+    """Defer libp2p's imports of its transports and discovery, which take half a second.
+
+    Remove this when libp2p imports them lazily.
+    """
     defer_package_init("libp2p")
     defer_package_init("libp2p.transport")
 
@@ -127,6 +134,8 @@ def hide_torch() -> None:
 
     transformers imports it wherever it finds it, even for a tokenizer. That takes longer than the
     rest of a start, and 200 MB.
+
+    Remove this when transformers loads a tokenizer without PyTorch.
     """
     sys.modules.setdefault("torch", None)  # type: ignore[arg-type]
 
@@ -175,6 +184,9 @@ def cache_transformers_index() -> None:
 
     Without this, every import scans the 2,800 model files twice, which takes most of its time. The
     cache is stored in `__pycache__`, and is written only where bytecode would be.
+
+    Remove this when transformers ships that list:
+    https://github.com/huggingface/transformers/issues/44246
     """
     spec = find_spec("transformers")
     if "transformers" in sys.modules or spec is None or spec.origin is None:

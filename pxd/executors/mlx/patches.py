@@ -60,20 +60,29 @@ def import_mlx_lm() -> None:
     """Import mlx-lm without letting it set the limit on open files.
 
     It would lower that limit, or fail where the system allows less.
+
+    Remove this when this is fixed: https://github.com/ml-explore/mlx-lm/issues/1589
     """
     with _SET_LIMIT.applied(lambda *_: None):
         import_module("mlx_lm.utils")
 
 
 def attending_with(attend: Call) -> AbstractContextManager[None]:
-    """Within the block, compute attention with ``attend(original, *args)``, to bound its memory."""
+    """Within the block, compute attention with ``attend(original, *args)``, to bound its memory.
+
+    Remove this when MLX's attention stores no scores, for any head size and device:
+    https://github.com/ml-explore/mlx/issues/3658
+    """
     return _ATTENTION.applied(partial(attend, _ATTENTION.current()))
 
 
 @contextmanager
 def wrapping_delta_nets(convolve: Call, update: Call) -> Iterator[None]:
     """Within the block, Qwen's recurrent layers call ``convolve(original, layer, inputs)`` and then
-    ``update(original, *args)``. mlx-lm keeps nothing from which to roll them back."""
+    ``update(original, *args)``. mlx-lm keeps nothing from which to roll them back.
+
+    Remove this when its caches can roll back recurrent state.
+    """
     original = _CONVOLUTION.current()
     with ExitStack() as stack:
         stack.enter_context(_CONVOLUTION.applied(lambda *args: convolve(original, *args)))
@@ -83,13 +92,19 @@ def wrapping_delta_nets(convolve: Call, update: Call) -> Iterator[None]:
 
 
 def postpone_vlm() -> None:
-    """Postpone mlx-vlm's `__init__` files, which would import packages that pxd leaves out."""
+    """Postpone mlx-vlm's `__init__` files, which would import packages that pxd leaves out.
+
+    Remove this when mlx-vlm imports those lazily.
+    """
     defer_package_init("mlx_vlm")
     defer_package_init("mlx_vlm.speculative")
 
 
 def import_drafters() -> Any:
-    """Import mlx-vlm's `mtp_split`, without other drafters, and without Qwen's processors."""
+    """Import mlx-vlm's `mtp_split`, without other drafters, and without Qwen's processors.
+
+    Remove this when mlx-vlm imports those lazily.
+    """
     defer_package_init("mlx_vlm.speculative.drafters")
     defer_package_init(f"{_VLM}.qwen3_vl", processing_qwen3_vl=None)
     defer_package_init(f"{_VLM}.qwen3_5")
@@ -99,7 +114,10 @@ def import_drafters() -> Any:
 
 
 def import_vision_package(package: str) -> Any:
-    """Import one of `VISION_PACKAGES` without its processor, which would replace transformers'."""
+    """Import one of `VISION_PACKAGES` without its processor, which would replace transformers'.
+
+    Remove this when importing a package no longer registers its processor.
+    """
     for name in (_ENCODERS[package], package):
         defer_package_init(f"{_VLM}.{name}", **{f"processing_{name}": None})
     if package == "mistral3":  # It imports these from the package, which would then be run.
@@ -111,7 +129,10 @@ def import_vision_package(package: str) -> Any:
 
 
 def replace_language_model(package: str, stand_in: type) -> None:
-    """Make mlx-vlm build `stand_in` instead of a second language model beside the stage's."""
+    """Make mlx-vlm build `stand_in` instead of a second language model beside the stage's.
+
+    Remove this when mlx-vlm can build a vision encoder and its projector alone.
+    """
     _LANGUAGE_MODELS[package].apply(stand_in)
 
 
@@ -119,6 +140,9 @@ def replace_vision_attention(package: str, attend: Call) -> None:
     """Make a vision encoder use `attend`, as all scores of a large image would take gigabytes.
 
     No language model uses the functions that this replaces.
+
+    Remove this when MLX's attention stores no scores, for any head size and device. For Metal and
+    Qwen3-VL, see https://github.com/ml-explore/mlx/pull/4330
     """
     # Give only these modules a copy of `mx` in which that one function differs.
     fast = SimpleNamespace(**vars(mx.fast) | {"scaled_dot_product_attention": attend})
@@ -130,17 +154,26 @@ def replace_vision_attention(package: str, attend: Call) -> None:
 
 
 def replace_encoder_attention(package: str, attend: Call) -> None:
-    """Make a text encoder use `attend`, as a long text's scores would exceed the scratch space."""
+    """Make a text encoder use `attend`, as a long text's scores would exceed the scratch space.
+
+    Remove this when MLX's attention stores no scores, for any head size and device.
+    """
     _TEXT_SDPA[package].apply(attend)
 
 
 def keep_gemma3_embeddings_unscaled() -> None:
-    """Keep mlx-vlm from dividing image embeddings by the language model's embedding scale."""
+    """Keep mlx-vlm from dividing image embeddings by the language model's embedding scale.
+
+    Remove this when mlx-vlm can return them unscaled.
+    """
     _GEMMA3_SCALE.apply(lambda *_: 1.0)
 
 
 def look_up_gemma4_positions() -> None:
-    """Look up Gemma 4's position embeddings by index. mlx-vlm's one-hot vectors take 200 MB."""
+    """Look up Gemma 4's position embeddings by index. mlx-vlm's one-hot vectors take 200 MB.
+
+    Remove this when mlx-vlm does the same.
+    """
 
     def look_up(embedder: Any, positions: mx.array, padding: mx.array) -> mx.array:
         # There is a table for each of the image's two axes. Padding has negative positions.
@@ -151,12 +184,18 @@ def look_up_gemma4_positions() -> None:
 
 
 def drop_pixtral_mask() -> None:
-    """Skip Pixtral's attention mask. It takes up to 600 MB, and a single image needs none."""
+    """Skip Pixtral's attention mask. It takes up to 600 MB, and a single image needs none.
+
+    Remove this when mlx-vlm builds none for a single image.
+    """
     _PIXTRAL_MASK.apply(lambda *_: None)
 
 
 def keep_delta_rule_lazy() -> None:
-    """Use the plain delta rule. The chunked one evaluates, so a dry run would make all weights."""
+    """Use the plain delta rule. The chunked one evaluates, so a dry run would make all weights.
+
+    Remove this when the chunked one stays lazy.
+    """
     _CHUNKED_DELTA.apply(import_module(f"{_VLM}.qwen3_5.gated_delta").gated_delta_ops)
 
 
@@ -165,6 +204,8 @@ def bound_qwen_mask() -> None:
     """Keep Qwen3.8-Flash-Next's indexer from writing outside of its mask in short contexts.
 
     It would do so for block -1, which only queries that attend to all positions have.
+
+    Remove this when mlx-vlm's `build_mask` handles that block.
     """
     original = _QWEN_MASK.current()
 
@@ -177,6 +218,9 @@ def bound_qwen_mask() -> None:
 
 @cache
 def wrap_glm_attention(attend: Call) -> None:
-    """Make GLM-5.3 call ``attend(original, *args)``, to save memory in long prompts."""
+    """Make GLM-5.3 call ``attend(original, *args)``, to save memory in long prompts.
+
+    Remove this when mlx-vlm bounds that memory itself.
+    """
     original = _GLM_ATTEND.current()
     _GLM_ATTEND.apply(lambda *args, **kwargs: attend(original, *args, **kwargs))

@@ -29,12 +29,18 @@ _LOGITS = Patch("sglang.srt.layers.logits_processor:LogitsProcessor.__init__")
 
 
 def register_model(model: type) -> None:
-    """Add a model class to SGLang's registry, which `import_sglang` leaves empty."""
+    """Add a model class to SGLang's registry, which `import_sglang` leaves empty.
+
+    Remove this when SGLang imports only the model that it loads.
+    """
     _MODELS.current()[model.__name__] = model
 
 
 def override_pool_sizes(pools: Any) -> AbstractContextManager[None]:
-    """Keep SGLang from sizing its pools by the free memory."""
+    """Keep SGLang from sizing its pools by the free memory.
+
+    Remove this when SGLang takes exact sizes after it has loaded the weights.
+    """
     return _POOL_SIZES.applied(lambda *_: pools)
 
 
@@ -44,6 +50,8 @@ def transform_loaded_weights(
     """Within the context, pass the (name, tensor) pairs that SGLang reads through `transform`.
 
     SGLang has no other way to filter tensors, and does not report those that it skips.
+
+    Remove this when SGLang's loader takes a filter, and reports unused tensors.
     """
     read = _READ_WEIGHTS.current()
     return _READ_WEIGHTS.applied(lambda *args, **kwargs: transform(read(*args, **kwargs)))
@@ -54,6 +62,8 @@ def disable_vocab_sharding() -> Iterator[None]:
     """Keep models that are built within the context from sharding their embedding and `lm_head`.
 
     Every rank embeds by itself, and only rank 0 computes logits. So ranks need only all-reduces.
+
+    Remove this when SGLang has a setting for that.
     """
 
     def with_options(original: Any, **options: bool) -> Callable[..., None]:

@@ -273,6 +273,8 @@ def allocate_pools(runner: Any, num_blocks: int, max_requests: int) -> None:
     # `attention_backends` returns those for (prefill, decode).
     if runner.sliding_window_size and attention_backends()[1] == "triton":
         # Triton would decode with a window that is one token short. Prompts use their own mask.
+        # Remove this once SGLang's `update_sliding_window_buffer` counts the current token, or the
+        # window will be too long: https://github.com/sgl-project/sglang/pull/32087
         runner.sliding_window_size += 1
     runner.init_attention_backends()
     runner.init_cuda_graphs(capture_decode_cuda_graph=False)

@@ -31,6 +31,8 @@ def skip_compiler_import() -> None:
 
     Together they take longer to import than all else that this executor needs. transformers uses
     them only to decorate functions, and to find out whether this process works with others.
+
+    Remove this when transformers imports both lazily.
     """
     _DISTRIBUTED.apply(lambda: False)
     defer_package_init("torch._dynamo", **dict.fromkeys(_DECORATORS, _noop_decorator))
@@ -47,5 +49,7 @@ def disable_third_party_kernels() -> None:
 
     They fail on a CPU, and pxd cannot test them. transformers skips them only while it exports a
     model, so this pretends that an export is running.
+
+    Remove this when transformers has a setting for that.
     """
     _IS_EXPORTING.apply(lambda: True)
