@@ -29,6 +29,7 @@ from pxd.models.vision import add_vision_cost
 from pxd.planning.cost.encoders import encoder_cost, max_positions
 from pxd.planning.cost.llama_cpp_cache import add_cache_reserves, is_long_enough
 from pxd.planning.model import DraftCost, ExecutorRefusal, ModelCost
+from pxd.wire import MTP_CONTEXT
 
 NON_EXPERT_BITS = 8.5
 """About how many bits per weight the GGUF file of an MoE model uses outside its experts."""
@@ -152,11 +153,16 @@ class CatalogEntry(msgspec.Struct, frozen=True):
     def cost(self, repository: Repository) -> ModelCost:
         if repository.is_gguf:
             cost = self.cost(self.repositories[0])
-            cost = add_cache_reserves(_estimate_gguf_cost(cost, repository.size - cost.lazy_bytes))
             text_config = self.config.get("text_config", self.config)
+            size = repository.size - cost.lazy_bytes
+            has_mtp = text_config.get("mtp_num_hidden_layers") and not self.draft
+            mtp_bytes = size // (cost.layers + 1) if has_mtp else 0
+            cost = add_cache_reserves(_estimate_gguf_cost(cost, size - mtp_bytes))
+            if has_mtp:
+                mtp_bytes += MTP_CONTEXT * max(cost.kv_bytes_per_token)
             is_looped = "loop_config" in text_config
             cuts = () if is_looped else _estimate_gguf_cuts(cost, self.config["model_type"])
-            cost = replace(cost, splits=cuts, draft=self.draft)
+            cost = replace(cost, splits=cuts, mtp_bytes=mtp_bytes, draft=self.draft)
             # With hyper-connections, several residual streams pass from layer to layer.
             num_streams = text_config.get("hc_mult") or text_config.get("hc_count", 1)
             width = cost.hidden_size * num_streams

@@ -269,7 +269,7 @@ class StageSizes:
         if model.is_paged and layout.requests > 1 and any(model.windows):
             cells = max(tokens, layout.requests * min(max(model.windows), tokens) + layout.batch)
         # The weights' bytes already have one state of the spare sequence.
-        num_states = (layout.requests + 1) * (layout.snapshots + 1) - 1
+        num_states = (layout.requests + 1) * (layout.snapshots + 1) - 1 + layout.state_copies
         # Each request leaves a checkpoint. A card's are in the host's RAM, if that has room.
         num_states += 1 if kind == "card" else layout.requests
         nbytes = cells * (self._kv[end] - self._kv[start])

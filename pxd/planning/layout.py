@@ -28,7 +28,7 @@ they are wide: Qwen3.5-9B, Qwen3.6-35B and Gemma 4 26B take 1.3 to 1.6 GiB on th
 
 # Fields of a layout with ever larger values; see `fit_layout`.
 _FIRST_STEPS = (("requests", 2), ("batch", 256), ("batch", 512))
-_SNAPSHOTS = (("snapshots", MAX_MTP_TOKENS),)
+_SNAPSHOTS = (*(("snapshots", count + 1) for count in range(MAX_MTP_TOKENS)), ("state_copies", 1))
 _LARGE_BATCHES = (("batch", 1024), ("batch", FULL_BATCH))
 _LAST_STEPS = (
     ("draft_bytes", MAX_SIZE),
@@ -65,7 +65,9 @@ def full_gguf_layout(
     # All windows together get no more cells than the context has.
     num_windows = context // max(1, window)
     requests = max(HOUSEHOLD_REQUESTS, min(num_states, num_windows, MAX_REQUESTS))
-    return Layout(batch, requests, snapshots)
+    # llama.cpp would allocate the copy anew whenever a window has grown.
+    state_copies = 1 if can_snapshot and not window else 0
+    return Layout(batch, requests, snapshots, state_copies=state_copies)
 
 
 def smallest_layout(layout: Layout) -> Layout:
@@ -90,6 +92,8 @@ def fit_layout(
     for field, value in (*_FIRST_STEPS, *middle_steps, *_LAST_STEPS):
         larger = replace(layout, **{field: min(value, getattr(wanted, field))})
         if field in exhausted or larger == layout:
+            continue
+        if larger.state_copies and larger.snapshots < MAX_MTP_TOKENS:
             continue
         if fits(larger):
             layout = larger

@@ -5,20 +5,21 @@ move experts to RAM and layers to other stages, and change their order, but it n
 device.
 """
 
-from collections.abc import Sequence
-from functools import cache
+from collections.abc import Callable, Sequence
+from functools import cache, partial
 
 from msgspec.structs import replace
 
 from pxd.planning.context import max_context_within
 from pxd.planning.fastest import WorkloadSearch
-from pxd.planning.layout import fit_layout, full_layout
-from pxd.planning.model import NO_LAYOUT, Layout, Placement
-from pxd.planning.pass_cost import estimate_batch
-from pxd.planning.problem import Problem
+from pxd.planning.layout import SMALLEST_BATCH, fit_layout, full_layout
+from pxd.planning.model import NO_LAYOUT, Layout, ModelCost, Placement
+from pxd.planning.pass_cost import estimate_batch, estimate_draft_prices
+from pxd.planning.problem import Problem, with_rated_speeds
 from pxd.planning.result import PlanInputs
 from pxd.planning.stage_graph import ALMOST_ONE
 from pxd.planning.workload import TimedPipeline, WorkloadTimer, as_placement
+from pxd.scheduler.speculation import INITIAL_MTP_RATE
 
 MAX_SHIFT_COST = 1.15
 """How many times longer the workload may get because layers move to make room for a layout."""
@@ -26,11 +27,61 @@ MAX_SHIFT_COST = 1.15
 
 def choose_layout(problem: Problem, placement: Placement) -> Layout:
     """Return the layout of a pipeline, or of a single spare stage."""
-    return fit_layout(
-        _wanted_layout(problem, placement),
-        lambda tried: _holds(problem, placement, tried),
+    fit = partial(
+        _fit_useful_layout,
+        problem.model,
+        fits=lambda tried: _holds(problem, placement, tried),
         uploads_experts=any(_host_layers(problem, placement, NO_LAYOUT)),
     )
+    wanted = _wanted_layout(problem, placement)
+    layout = fit(wanted)
+    is_spare = placement[0][1] > 0 or placement[-1][2] < problem.model.layers
+    if layout.snapshots == wanted.snapshots or is_spare or not _has_drafter(problem.model, layout):
+        return layout
+    # A smaller batch may leave room for another snapshot.
+    candidates = [layout]
+    while layout.batch > SMALLEST_BATCH:
+        layout = fit(replace(wanted, batch=max(layout.batch // 2, SMALLEST_BATCH)))
+        if layout.snapshots > candidates[-1].snapshots:
+            candidates.append(layout)
+    return min(candidates, key=partial(_workload_seconds, problem, placement))
+
+
+def _has_drafter(model: ModelCost, layout: Layout) -> bool:
+    return model.mtp_bytes > 0 or layout.draft_bytes > 0
+
+
+def _fit_useful_layout(
+    model: ModelCost,
+    wanted: Layout,
+    fits: Callable[[Layout], bool],
+    *,
+    uploads_experts: bool = False,
+) -> Layout:
+    """Like `fit_layout`, but without a drafter it takes all snapshots or none. One or two would
+    only shorten the drafts of prompt lookup."""
+    layout = fit_layout(wanted, fits, uploads_experts=uploads_experts)
+    if layout.snapshots in (0, wanted.snapshots) or _has_drafter(model, layout):
+        return layout
+    wanted = replace(wanted, snapshots=0, state_copies=0)
+    return fit_layout(wanted, fits, uploads_experts=uploads_experts)
+
+
+def _workload_seconds(problem: Problem, placement: Placement, layout: Layout) -> float:
+    """Return the time of an agent's work, with a drafter that uses the layout's snapshots."""
+    # Measurements vary, and another layout would empty the KV cache.
+    inputs = replace(with_rated_speeds(problem.inputs), links=())
+    timer = WorkloadTimer(Problem(inputs, layout), layout.batch)
+    host_layers = _host_layers(problem, placement, layout)
+    prices = estimate_draft_prices(inputs, placement, host_layers, layout)
+    position = round(timer.workload.mean_context)
+    token_times = []
+    for count in range(layout.snapshots + 1):
+        expected_tokens = sum(INITIAL_MTP_RATE**index for index in range(count + 1))
+        step_s = prices.verify_s(count, position) + count * prices.drafter_s
+        token_times.append(step_s / expected_tokens)
+    saved_s = timer.workload.output * (token_times[0] - min(token_times))
+    return timer.time_placement(placement).seconds - saved_s
 
 
 def wanted_layout(
@@ -69,7 +120,7 @@ def make_room_for_layout(
         return search.find_in_any_order(pipeline.order, limit_s) or in_order
 
     wanted = _wanted_layout(problem, placement)
-    layout = fit_layout(wanted, lambda tried: cut_for(tried) is not None)
+    layout = _fit_useful_layout(problem.model, wanted, lambda tried: cut_for(tried) is not None)
     shifted = cut_for(layout) or pipeline
     return WorkloadTimer(problem).time_pipeline(shifted.order, shifted.ends)
 

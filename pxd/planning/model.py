@@ -329,6 +329,8 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
     """MLX: further working memory, with which prompts are read in longer passes."""
     draft_bytes: Size = 0
     """llama.cpp: for `ModelCost.draft`. Only the last stage takes them."""
+    state_copies: Annotated[int, msgspec.Meta(ge=0, le=1)] = 0
+    """llama.cpp: for how many requests the state from before a longer draft stays on the device."""
 
 
 NO_LAYOUT = Layout()

@@ -1,24 +1,34 @@
-"""Prices a pipeline's prefill passes with the speed model, and foretells the scheduler's chunks.
+"""Prices a pipeline's passes with the speed model, and foretells the scheduler's chunks.
 
 Only the devices' rated speeds count. Measured ones vary, and a layout must not change with them.
 """
 
 from collections.abc import Sequence
+from itertools import pairwise
 from typing import NamedTuple
 
+import numpy as np
+
+from pxd.planning.cost.llama_cpp_cache import bare_state_bytes
 from pxd.planning.layout import FULL_BATCH
-from pxd.planning.model import Placement
+from pxd.planning.links import Links
+from pxd.planning.model import Layout, Placement
 from pxd.planning.problem import FALLBACK_BANDWIDTH, fill_in_speeds
 from pxd.planning.result import PlanInputs
-from pxd.planning.speed import DeviceSpeed, SpeedModel
+from pxd.planning.speed import STAGE_OVERHEAD_S, DeviceSpeed, SpeedModel
 from pxd.planning.workload import PROMPT_TOKENS
 from pxd.scheduler.chunk_size import CPU_OVERHEAD, MAX_STEP_S, PassCost
 from pxd.scheduler.chunked_prefill import LLAMA_CPP_BATCH_TOKENS
-from pxd.wire import MAX_CONTEXT
+from pxd.scheduler.speculation_policy import DraftPrices
+from pxd.wire import MAX_CONTEXT, MAX_DRAFT_TOKENS
 
 DEPTH = 32_768
 """The position at which attention is priced. Sliding windows are full long before."""
 MIN_TOKEN_S = 1e-9
+GRAPH_LAYER_S = 1e-4
+"""What llama.cpp takes for each layer to build the graph of a pass with a new size."""
+HOST_COPY_BYTES_PER_S = 3e9
+"""The speed at which llama.cpp saves a state into newly allocated RAM."""
 
 
 class _StageCost(NamedTuple):
@@ -61,6 +71,61 @@ def estimate_batch(inputs: PlanInputs, placement: Placement, host_layers: Sequen
     return batch
 
 
+def estimate_draft_prices(
+    inputs: PlanInputs, placement: Placement, host_layers: Sequence[int], layout: Layout
+) -> DraftPrices:
+    """Return the prices of speculation; the defaults if `inputs` does not describe the devices."""
+    model = inputs.model
+    devices = _find_devices(inputs, placement)
+    if not devices:
+        return DraftPrices()
+    speed = SpeedModel(model, devices)
+    links = Links(inputs.links, inputs.offers)
+    device_ids = [device_id for device_id, _, _ in placement]
+    expert_bytes = model.expert_bytes
+
+    def step_seconds(tokens: int, depth: int) -> float:
+        times = speed.verify(tokens, depth)
+        seconds = times.lm_head[-1] + links.transfer_seconds(device_ids[-1], device_ids[0], 0)
+        for index, (_, start, end) in enumerate(placement):
+            offloaded_bytes = sum(expert_bytes[start : start + host_layers[index]])
+            seconds += STAGE_OVERHEAD_S + times.layers[index, start:end].sum()
+            seconds += offloaded_bytes * times.offloaded_byte[index]
+        for source, target in pairwise(device_ids):
+            hidden_bytes = tokens * model.hidden_size * model.activation_bytes
+            seconds += links.transfer_seconds(source, target, hidden_bytes)
+        return float(seconds)
+
+    sizes = range(1, MAX_DRAFT_TOKENS + 2)
+    step_s = np.array([step_seconds(tokens, 0) for tokens in sizes])
+    deep_step_s = np.array([step_seconds(tokens, DEPTH) for tokens in sizes])
+    plain = speed.verify(1, depth=0)
+    copied_bytes = sum(bare_state_bytes(model)) if model.gguf and not layout.state_copies else 0
+    return DraftPrices(
+        step_s=tuple(step_s.tolist()),
+        attention_s=tuple(((deep_step_s - step_s) / DEPTH).tolist()),
+        # An MTP head is one more layer, and `lm_head`.
+        drafter_s=float(plain.layers[-1, -1] + plain.lm_head[-1]),
+        reshape_s=model.layers * GRAPH_LAYER_S if model.gguf else 0.0,
+        copy_s=copied_bytes / HOST_COPY_BYTES_PER_S,
+    )
+
+
+def _find_devices(inputs: PlanInputs, placement: Placement) -> list[DeviceSpeed]:
+    """Return the speed of each stage's device; nothing if one of them has no offer."""
+    offers = {offer.id: offer for offer in inputs.offers}
+    speeds = dict(zip(offers, fill_in_speeds(inputs.offers), strict=False))
+    devices = []
+    for device_id, _, _ in placement:
+        offer = offers.get(device_id)
+        if offer is None:
+            return []
+        host = speeds.get(offer.host or "")
+        host_bandwidth = host.bandwidth if host else FALLBACK_BANDWIDTH
+        devices.append(DeviceSpeed(*speeds[device_id], host_bandwidth, offer.kind == "metal"))
+    return devices
+
+
 def _combine(stages: Sequence[_StageCost]) -> PassCost:
     overhead_s, token_s, attention_s = map(sum, zip(*stages, strict=True))
     doubling_context = DEPTH * token_s / attention_s if attention_s > 0 else MAX_CONTEXT
@@ -71,23 +136,19 @@ def _price_stages(
     inputs: PlanInputs, placement: Placement, host_layers: Sequence[int]
 ) -> list[_StageCost]:
     kinds = {offer.id: offer.kind for offer in inputs.offers}
-    speeds = dict(zip(kinds, fill_in_speeds(inputs.offers), strict=False))
     stages = []
-    for (device_id, start, end), num_on_host in zip(placement, host_layers, strict=True):
-        kind = kinds.get(device_id)
-        if kind is None:
-            return []
-        device = DeviceSpeed(*speeds[device_id], FALLBACK_BANDWIDTH, kind == "metal")
+    for index, device in enumerate(_find_devices(inputs, placement)):
+        device_id, start, end = placement[index]
         speed = SpeedModel(inputs.model, [device])
         layers = slice(start, end)
         empty = speed.prefill(0, depth=0)
         empty_s = float(empty.layers[0, layers].sum())
         token_s = float(speed.prefill(1, depth=0).layers[0, layers].sum()) - empty_s
         deep_token_s = float(speed.prefill(1, DEPTH).layers[0, layers].sum()) - empty_s
-        if kind == "cpu":
+        if kinds[device_id] == "cpu":
             overhead_s = CPU_OVERHEAD * token_s
         else:
-            uploaded_bytes = sum(inputs.model.expert_bytes[layers][:num_on_host])
+            uploaded_bytes = sum(inputs.model.expert_bytes[layers][: host_layers[index]])
             overhead_s = empty_s + uploaded_bytes * float(empty.offloaded_byte[0])
         stages.append(_StageCost(overhead_s, max(token_s, MIN_TOKEN_S), deep_token_s - token_s))
     return stages

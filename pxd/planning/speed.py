@@ -87,8 +87,7 @@ class SpeedModel:
     def decode(self, batch: int, depth: float) -> LayerTimes:
         """Estimate a decode step of `batch` requests that have `depth` tokens each."""
         attended = np.minimum(depth, self._windows)
-        # A step reads every expert that any of its tokens chooses.
-        experts_read = self._expert_bytes * (1 - (1 - self._active_share) ** batch)
+        experts_read = self._experts_read(batch)
         read = self._weights - self._expert_bytes + experts_read
         read += batch * (self._kv * attended + self._state)
         layers = self._roofline(batch * (self._flops + self._attention_flops * attended), read)
@@ -101,6 +100,24 @@ class SpeedModel:
         share_read = experts_read.sum() / max(1.0, self._expert_bytes.sum())
         extra_byte_s = np.maximum(0.0, self._host_seconds_per_byte - self._seconds_per_byte)
         return LayerTimes(layers, lm_head, share_read * extra_byte_s / BANDWIDTH_EFFICIENCY)
+
+    def verify(self, tokens: int, depth: float) -> LayerTimes:
+        """Estimate a step of one request that has `depth` tokens, and decodes `tokens` at once.
+
+        Its KV is read only once. Kernels for so few tokens do not hide arithmetic behind reading.
+        """
+        attended = np.minimum(depth, self._windows)
+        read = self._weights - self._expert_bytes + self._experts_read(tokens) + self._state
+        layers = np.outer(self._seconds_per_byte, read / BANDWIDTH_EFFICIENCY)
+        layers += np.outer(self._seconds_per_flop, tokens * self._flops)
+        layers += np.outer(self._launch_s, self._expert_bytes > 0)
+        attention_flops = ATTENTION_FLOPS_FACTOR * tokens * self._attention_flops * attended
+        layers += self._roofline(attention_flops, self._kv * attended)
+        return self.decode(tokens, depth)._replace(layers=layers)
+
+    def _experts_read(self, tokens: int) -> Floats:
+        """Return each layer's bytes of the experts that any of a step's tokens chooses."""
+        return self._expert_bytes * (1 - (1 - self._active_share) ** tokens)
 
     def prefill(self, tokens: float, depth: float) -> LayerTimes:
         """Estimate a chunk of a prompt whose `tokens` attend to `depth` positions on average."""

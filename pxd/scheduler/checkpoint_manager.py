@@ -14,6 +14,7 @@ A conversation *keeps* the few checkpoints of `_choose_kept`, and only those are
 others are *replaced* (`_choose_replaced`), and are the first blocks to be evicted.
 """
 
+import math
 from collections.abc import Iterable
 from typing import Literal, NamedTuple
 
@@ -150,7 +151,10 @@ class CheckpointManager:
         capabilities = self._capabilities
         if not capabilities.has_state or not capabilities.prefix_cache:
             return False
-        interval = PROGRESS_INTERVAL
+        # Each copy delays the output, and the next turn reads all after the last one again. The
+        # square root of the expected length balances those costs (Young 1974).
+        output_blocks = max(0, position - len(sequence.request.tokens) // BLOCK_TOKENS)
+        interval = max(PROGRESS_INTERVAL, math.isqrt(2 * output_blocks))
         if position * BLOCK_TOKENS < len(sequence.tokens):
             interval = max(interval, capabilities.state_blocks // PROMPT_PROGRESS_RATIO)
         if capabilities.whole_checkpoints:

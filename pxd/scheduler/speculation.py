@@ -7,8 +7,7 @@ are verified by equality, and the output is that of as many plain decode steps, 
 decides.
 
 The MTP (multi-token prediction) head is an extra layer of the model. Its drafts arrive with one
-step's result, and the next step verifies them. Costs are times relative to a plain decode step, so
-1.0 per token means no gain.
+step's result, and the next step verifies them. Prompt lookup extends a draft that agrees with it.
 """
 
 from collections.abc import Callable, Iterable
@@ -17,10 +16,19 @@ from itertools import takewhile
 from typing import NamedTuple, Protocol
 
 from pxd.scheduler.batch import PlannedStep
+from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.requests import Generated, Sequence
 from pxd.scheduler.scheduler_config import StepLimits
-from pxd.scheduler.speculation_policy import AcceptanceRate
-from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, Failure, Finish, Generate, SampledToken
+from pxd.scheduler.speculation_policy import RETRY_STEPS, AcceptanceRate
+from pxd.wire import (
+    MAX_DRAFT_TOKENS,
+    MAX_MTP_TOKENS,
+    MTP_CONTEXT,
+    Failure,
+    Finish,
+    Generate,
+    SampledToken,
+)
 
 INITIAL_MTP_RATE = 0.75
 
@@ -40,69 +48,68 @@ class Proposer(Protocol):
 class Speculator:
     """Proposes and verifies the draft tokens of a scheduler's requests."""
 
-    def __init__(self, new_proposer: Callable[[], Proposer]) -> None:
+    def __init__(self, new_proposer: Callable[[], Proposer], capabilities: Capabilities) -> None:
         self._new_proposer = new_proposer
         self._proposers: dict[int, Proposer] = {}
-        self._mtp_rates = [AcceptanceRate(INITIAL_MTP_RATE) for _ in range(MAX_MTP_TOKENS)]
-        # The expected cost of an output token with the proposer's latest draft, in plain steps.
-        # `propose` sets it, so that `plan_mtp` can tell whether MTP drafts would do better.
-        self._last_lookup_cost = 1.0
+        self._mtp_rate = AcceptanceRate(INITIAL_MTP_RATE)
+        self._num_paused_steps = 0  # in a row, in which the MTP head was not worth running
+        self._snapshots = capabilities.snapshots if capabilities.has_state else MAX_DRAFT_TOKENS
 
     def propose(self, sequence: Sequence, budget: int, limits: StepLimits) -> list[int]:
-        """Up to `budget` draft tokens: the proposer's or the MTP head's, whichever save more."""
-        number = sequence.number
+        """Return up to `budget` draft tokens: the MTP head's, and then the proposer's."""
         policy = limits.speculation
-        self._last_lookup_cost = 1.0
+        position = len(sequence.tokens)
         # A step yields one more token than it has drafts.
-        until_max_length = sequence.max_length - len(sequence.tokens) - 1
-        budget = min(budget, limits.max_draft_tokens, until_max_length)
-        if budget <= 0 or (policy is not None and not policy.has_baseline(number)):
+        budget = min(budget, limits.max_draft_tokens, sequence.max_length - position - 1)
+        if budget <= 0 or (policy is not None and not policy.has_baseline):
             return []
-        if number not in self._proposers:
-            self._proposers[number] = self._new_proposer()
-        proposer = self._proposers[number]
+        if sequence.number not in self._proposers:
+            self._proposers[sequence.number] = self._new_proposer()
+        proposer = self._proposers[sequence.number]
         eos = sequence.request.eos
         lookup = _cut_at_eos(proposer.propose(sequence.tokens, budget), eos)
-        mtp = _cut_at_eos(sequence.mtp_tokens[:budget], eos)
+        num_mtp = self._choose_mtp_length(position, limits) if sequence.mtp_tokens else 0
+        mtp = _cut_at_eos(sequence.mtp_tokens[: min(num_mtp, budget)], eos)
+        if not lookup or lookup[: len(mtp)] != mtp:
+            return mtp
         if policy is None:
-            return mtp or lookup
-        lookup_count, self._last_lookup_cost = policy.choose_draft_length(
-            proposer.acceptance_rates(len(lookup))
-        )
-        # No `from_mtp` here: the previous step has already paid for drafting these tokens.
-        mtp_count, mtp_cost = policy.choose_draft_length(
-            [rate.value for rate in self._mtp_rates[: len(mtp)]]
-        )
-        return mtp[:mtp_count] if mtp_cost < self._last_lookup_cost else lookup[:lookup_count]
+            return lookup
+        rates = proposer.acceptance_rates(len(lookup))
+        for index in range(len(mtp)):
+            # This token is wrong only if both are.
+            rates[index] = 1 - (1 - rates[index]) * (1 - self._mtp_rate.value)
+        return lookup[: policy.choose_draft_length(rates, position, self._snapshots, len(mtp))]
+
+    def _choose_mtp_length(self, position: int, limits: StepLimits) -> int:
+        count = min(MAX_MTP_TOKENS, limits.max_draft_tokens)
+        if limits.speculation is None:
+            return count
+        rates = [self._mtp_rate.value] * count
+        return limits.speculation.choose_drafter_length(rates, position, self._snapshots)
 
     def plan_mtp(self, step: PlannedStep, sequence: Sequence, limits: StepLimits) -> None:
         """Set `step.mtp_tokens`, how many tokens the MTP head drafts, for a step with one row."""
         [row] = step.rows
-        policy = limits.speculation
         # The MTP head's context holds only the end of a long prompt. A quarter of it is left for
         # the output. Returning early leaves `mtp_tokens` None, so the head does not see the row.
         is_outside_mtp_context = len(sequence.tokens) - row.position > MTP_CONTEXT * 3 // 4
         if is_outside_mtp_context or not isinstance(sequence.request.task, Generate):
             return
-        is_mid_prefill = not row.num_samples
-        count = 0 if is_mid_prefill else min(MAX_MTP_TOKENS, limits.max_draft_tokens)
-        if policy is not None:
-            rates = [rate.value for rate in self._mtp_rates[:count]]
-            count, cost = policy.choose_draft_length(rates, from_mtp=True)
-            beats_lookup = policy.has_baseline(row.request) and cost < self._last_lookup_cost
-            if not beats_lookup:
-                count = 0
+        count = self._choose_mtp_length(len(sequence.tokens), limits)
+        self._num_paused_steps = 0 if count else self._num_paused_steps + 1
+        # A retry takes two steps, as the first one's time includes catching up with the output.
+        if self._num_paused_steps % RETRY_STEPS >= RETRY_STEPS - 2:
+            self._mtp_rate.lower_confidence()
+            count = 1
         # With 0, the head still reads the row, so that it can draft later.
-        step.mtp_tokens = count
+        step.mtp_tokens = count if row.num_samples else 0
 
-    def _update_mtp_rates(self, drafted: Items[int], output: Items[SampledToken]) -> None:
+    def _update_mtp_rate(self, drafted: Items[int], output: Items[SampledToken]) -> None:
         """Learn from the MTP head's draft tokens, also from those that no step has verified."""
-        for rate, token, sample in zip(self._mtp_rates, drafted, output, strict=False):
-            rate.add(token == sample.token)
+        for token, sample in zip(drafted, output, strict=False):
+            self._mtp_rate.add(token == sample.token)
             if token != sample.token:
                 break
-        for rate in self._mtp_rates[len(drafted) :]:
-            rate.decay_to_initial()
 
     def verify(
         self, sequence: Sequence, sampled: Iterable[SampledToken]
@@ -120,7 +127,7 @@ class Speculator:
         if sequence.is_awaiting_token:
             # No sample had the expected position.
             return None, num_rejected
-        self._update_mtp_rates(sequence.mtp_tokens, output)
+        self._update_mtp_rate(sequence.mtp_tokens, output)
         drafts = output[-1].drafts if output else None
         sequence.mtp_tokens = drafts.tokens if drafts else ()
         result = Generated(
@@ -138,8 +145,6 @@ class Speculator:
 
     def forget(self, request: int) -> None:
         self._proposers.pop(request, None)
-        for rate in self._mtp_rates:
-            rate.lower_confidence()
 
 
 class _AcceptedTokens(NamedTuple):

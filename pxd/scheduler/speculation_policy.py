@@ -1,66 +1,41 @@
-"""Chooses how many draft tokens to verify in a step, from measured step times.
+"""Chooses how many tokens to draft and to verify in a step.
 
-The draft length maximizes the expected tokens per second (goodput; Liu et al. 2024). All costs are
-relative to a plain decode step, one without draft tokens, so that they stay valid when the context
-grows or the machine's speed changes.
+The length minimizes the expected time per output token (goodput; Liu et al. 2024,
+https://arxiv.org/abs/2406.14066), from acceptance rates and the speed model's `DraftPrices`. A
+*cost* is a time relative to a plain decode step, one without draft tokens.
 
-Estimates can be wrong, so the policy also keeps a balance of the time actually saved. For example,
-a step that yields 3 tokens in the time of 1.2 plain steps adds 1.8. While the balance is negative,
-speculation is paused unless a large gain is expected.
+The speed model can be too hopeful, so the clock may raise a cost. Other programs and cold kernels
+only ever slow a step down, so the clock counts only the fastest of `EVIDENCE_STEPS` steps in a row.
+No measurement stops its own repetition: drafts are retried, and plain steps are timed again.
 """
 
 import math
 from collections import deque
 from collections.abc import Sequence
-from statistics import fmean, median_low
+from statistics import fmean
 from typing import NamedTuple
 
-DRAFT_SIZES = (1, 2, 3, 7, 11, 15, 23, 31)
-"""The numbers of draft tokens to choose from. With the token before them, they fill the tiles of
-matrix kernels."""
+from pxd.wire import MAX_DRAFT_TOKENS, MAX_MTP_TOKENS
 
-MIN_SPEEDUP = 1.1
-"""Speculation must be expected to gain this much, because timings and rates are never exact."""
-
-RETRY_CREDIT_PER_TOKEN = 0.01
-"""Each output token adds this to the balance, so that speculation is retried now and then."""
-INITIAL_BALANCE = 2.0
-"""In plain steps. The retry credit raises the balance no further than this."""
-MAX_INHERITED_BALANCE = 4.0
-"""The max balance that a request inherits from earlier ones."""
-
-OVERDRAFT_TOKENS = 32
-OVERDRAFT_MIN_SAVING = 0.3
-"""The balance may be overdrawn by what `OVERDRAFT_TOKENS` tokens are expected to save beyond this
-share of their time. Otherwise a few rejections would pause speculation where it clearly pays."""
-
-NUM_BASELINE_STEPS = 2
-"""A request begins with this many plain steps, to time them at its own context length."""
-BASELINE_INTERVAL_STEPS = 48
-"""Plain steps are timed again after this many steps with draft tokens."""
-
-UNMEASURED_COST = 0.05
-"""The assumed cost of a draft token until it is measured. It is low, so that drafts get tried."""
-
-COST_RESET_TOKENS = 2048
-"""Costs are forgotten after this many tokens, or a size that seems too costly is never retried."""
-COST_RESET_SPEED_RATIO = 2.0
-"""Costs are also forgotten if plain steps become slower or faster by this factor."""
-
-MAX_OUTLIER_FACTOR = 3.0
-"""A step is charged at most this multiple of its expected time. More means the machine stalled."""
+DRAFT_SIZES = (1, 2, 3, 7, 15, 31)
+"""With the token before them, these numbers of draft tokens fill the tiles of matrix kernels."""
+MIN_SPEEDUP = 1.05
+"""A longer draft must be expected to gain this much, because prices and rates are never exact."""
+EVIDENCE_STEPS = 16
+RETRY_STEPS = 32
+"""Drafts that were paused get another try after this many steps."""
+BASELINE_INTERVAL_STEPS = 256
+"""A plain step is timed at least this often."""
 
 
 class AcceptanceRate:
     """The chance that a draft token is accepted if those before it are, as a moving average."""
 
-    __slots__ = ("_initial", "_weight", "value")
     INITIAL_WEIGHT = 6
-    WINDOW = 48
+    WINDOW = 128
 
     def __init__(self, value: float) -> None:
         self.value = value
-        self._initial = value
         self._weight = self.INITIAL_WEIGHT
 
     def add(self, accepted: float) -> None:
@@ -68,88 +43,121 @@ class AcceptanceRate:
         self.value += (accepted - self.value) / self._weight
 
     def lower_confidence(self) -> None:
-        """Move halfway back to the initial rate, and adapt faster, because a new text begins."""
-        self.value = (self.value + self._initial) / 2
         self._weight = self.INITIAL_WEIGHT
 
-    def decay_to_initial(self) -> None:
-        """Drift slightly toward the initial rate, after a token that gave no evidence."""
-        self.value += (self._initial - self.value) / (16 * self.WINDOW)
+
+class DraftPrices(NamedTuple):
+    """The predicted seconds of a lone request's steps. Tuples are indexed by the number of draft
+    tokens. The defaults are those of a dense model on a GPU."""
+
+    step_s: tuple[float, ...] = tuple(0.03 + 6e-4 * count for count in range(MAX_DRAFT_TOKENS + 1))
+    attention_s: tuple[float, ...] = (0.0,) * (MAX_DRAFT_TOKENS + 1)  # for each token of context
+    drafter_s: float = 0.002  # to draft one token
+    reshape_s: float = 0.006  # to build the graph for a pass of another size
+    copy_s: float = 0.0  # to save the state before a draft that exceeds the snapshots
+
+    def verify_s(self, count: int, position: int) -> float:
+        """Return the time of a step with `count` draft tokens, after `position` tokens."""
+        return self.step_s[count] + position * self.attention_s[count]
 
 
-class DraftChoice(NamedTuple):
+class _TimedStep(NamedTuple):
+    number: int
     num_draft_tokens: int
-    cost_per_token: float  # the expected time per output token, in plain decode steps
-
-
-NO_SPECULATION = DraftChoice(num_draft_tokens=0, cost_per_token=1.0)
+    seconds: float
 
 
 class SpeculationPolicy:
-    """Chooses draft lengths for requests that run alone in a pipeline, from timed steps."""
+    """Chooses draft lengths for a request that runs alone in its pipeline."""
 
-    def __init__(self) -> None:
-        # By number of draft tokens, what verifying them added to recent steps.
-        self._verify_costs: dict[int, deque[float]] = {}
-        self._mtp_costs: deque[float] = deque(maxlen=7)  # of drafting one token with the MTP head
-        self._request: int | None = None
-        self._plain_times: deque[float] = deque(maxlen=3)  # seconds of the request's plain steps
-        self._usual_plain_s = 0.0  # a plain step's time when the costs were last forgotten
-        self._recent_output_counts: deque[int] = deque(maxlen=256)  # output tokens of recent steps
-        self._speculative_steps = 0  # since a plain step was last timed
-        self._tokens_since_reset = 0  # since the costs were last forgotten
-        self._was_last_step_plain = True
-        self._balance = INITIAL_BALANCE
+    def __init__(self, prices: DraftPrices | None = None) -> None:
+        self._prices = prices or DraftPrices()
+        self._output_counts: deque[int] = deque(maxlen=256)
+        self._plain_request: int | None = None  # whose the last step was, if it was plain
+        self._plain_times: deque[float] = deque(maxlen=EVIDENCE_STEPS // 2)
+        self._drafter_times: deque[float] = deque(maxlen=EVIDENCE_STEPS)  # of one token
+        # Apart, or cheap short drafts would hide that long ones are slow.
+        self._short_drafts: deque[_TimedStep] = deque(maxlen=EVIDENCE_STEPS)
+        self._long_drafts: deque[_TimedStep] = deque(maxlen=EVIDENCE_STEPS)
+        self._num_steps = 0
+        self._baseline_step = 0  # the latest of `_plain_times`
 
     @property
-    def tokens_per_step(self) -> float:
-        """The mean output tokens of recent steps; 0 before the first."""
-        return fmean(self._recent_output_counts or [0])
+    def has_baseline(self) -> bool:
+        """Whether a plain step was timed lately. If not, the next step should be one."""
+        return bool(self._plain_times)
 
-    def has_baseline(self, request: int) -> bool:
-        """Whether enough plain steps of this request are timed to compare speculation with."""
-        is_timed = request == self._request and len(self._plain_times) >= NUM_BASELINE_STEPS
-        return is_timed and min(self._plain_times) > 0
+    def choose_drafter_length(self, rates: Sequence[float], position: int, snapshots: int) -> int:
+        """Return how many tokens the model's drafter should draft at each step.
 
-    def choose_draft_length(self, rates: Sequence[float], *, from_mtp: bool = False) -> DraftChoice:
-        """Return how many draft tokens to verify, and the expected cost of an output token.
-
-        Returns `NO_SPECULATION` if no length pays off. `rates` has each draft token's
-        acceptance rate. `from_mtp` adds the cost of drafting the tokens with the MTP head.
+        Args:
+            rates: For each draft token, the chance that it is accepted if those before it are.
+            position: The tokens of context.
+            snapshots: How many draft tokens can be undone without running the accepted ones again.
         """
-        draft_cost = _median_cost(self._mtp_costs, UNMEASURED_COST) if from_mtp else 0.0
-        best_count = 0
-        best_cost = 1 / MIN_SPEEDUP
+        drafter_cost = self._prices.drafter_s / self._prices.verify_s(0, position)
+        if len(self._drafter_times) == EVIDENCE_STEPS and self.has_baseline:
+            drafter_cost = max(drafter_cost, min(self._drafter_times) / min(self._plain_times))
+        costs = {0: 1.0}
+        for count in range(1, len(rates) + 1):
+            overhead = count * drafter_cost
+            costs[count] = self._cost_per_token(rates[:count], position, snapshots, overhead)
+        return min(costs, key=costs.__getitem__)
+
+    def choose_draft_length(
+        self, rates: Sequence[float], position: int, snapshots: int, usual: int
+    ) -> int:
+        """Return how many tokens to verify: the `usual` number, which is the drafter's, or more."""
+        plain_s = self._prices.verify_s(0, position)
+        overhead = usual * self._prices.drafter_s / plain_s
+        usual_cost = self._cost_per_token(rates[:usual], position, snapshots, overhead)
+        costs = {usual: usual_cost / MIN_SPEEDUP}
+        overhead += self._prices.reshape_s / plain_s
+        for count in (*DRAFT_SIZES, len(rates)):
+            if usual < count <= len(rates):
+                costs[count] = self._cost_per_token(rates[:count], position, snapshots, overhead)
+        return min(costs, key=costs.__getitem__)
+
+    def _cost_per_token(
+        self, rates: Sequence[float], position: int, snapshots: int, overhead: float
+    ) -> float:
+        """Return the expected cost of an output token, in a step with a draft of these `rates`."""
+        count = len(rates)
         expected_tokens = 1.0
         chance = 1.0  # that all draft tokens so far are accepted
-        for count, rate in enumerate(rates, 1):
+        replay_s = 0.0
+        for num_accepted, rate in enumerate(rates):
+            pass_s = self._prices.verify_s(num_accepted, position) + self._prices.reshape_s
+            replay_s += chance * (1 - rate) * pass_s
             chance *= rate
             expected_tokens += chance
-            if count in DRAFT_SIZES or count == len(rates):
-                step_cost = 1 + self._estimate_verify_cost(count) + count * draft_cost
-                token_cost = step_cost / expected_tokens
-                if token_cost < best_cost:
-                    best_count = count
-                    best_cost = token_cost
-        expected_saving = 1 - best_cost
-        overdraft = OVERDRAFT_TOKENS * max(expected_saving - OVERDRAFT_MIN_SAVING, 0.0)
-        if best_count and self._balance + overdraft > 0:
-            return DraftChoice(best_count, best_cost)
-        return NO_SPECULATION
+        plain_s = self._prices.verify_s(0, position)
+        excess = self._measure_excess(count, position)
+        if count > snapshots:
+            # The timed steps may already include the copy.
+            excess = max(excess, self._prices.copy_s / plain_s) + replay_s / plain_s
+        step_cost = self._prices.verify_s(count, position) / plain_s + excess + overhead
+        return step_cost / expected_tokens
 
-    def _estimate_verify_cost(self, count: int) -> float:
-        """Estimate what `count` draft tokens add to a step, from the nearest measured size.
+    def _steps_like(self, count: int) -> deque[_TimedStep]:
+        return self._long_drafts if count > MAX_MTP_TOKENS else self._short_drafts
 
-        The estimate for an unmeasured size is on the low side, so that the size gets tried.
-        """
-        # One timing is not enough: the first may be a cold run.
-        sizes = [size for size, costs in self._verify_costs.items() if len(costs) > 1]
-        if not sizes:
-            return UNMEASURED_COST * count
-        size = min(sizes, key=lambda size: abs(math.log(size / count)))
-        ratio = count / size
-        # Scale down in proportion, but scale up less than in proportion.
-        return median_low(self._verify_costs[size]) * min(ratio, math.pow(ratio, 0.75))
+    def _measure_excess(self, count: int, position: int) -> float:
+        """Return by how much a step with `count` draft tokens costs more than predicted."""
+        steps = self._steps_like(count)
+        if len(steps) < EVIDENCE_STEPS or not self.has_baseline:
+            return 0.0
+        if self._num_steps - steps[-1].number >= RETRY_STEPS:
+            return 0.0
+        plain_s = min(self._plain_times)
+        predicted_plain_s = self._prices.verify_s(0, position)
+        excess = math.inf
+        for step in steps:
+            predicted = self._prices.verify_s(step.num_draft_tokens, position) / predicted_plain_s
+            # Some devices charge for any draft, and others for each token. This lies between.
+            scale = math.sqrt(count / step.num_draft_tokens)
+            excess = min(excess, (step.seconds / plain_s - predicted) * scale)
+        return max(excess, 0.0)
 
     def step_done(
         self,
@@ -165,68 +173,25 @@ class SpeculationPolicy:
             draft_tokens: How many draft tokens the step verified.
             tokens: How many output tokens it produced.
             seconds: Its total duration.
-            mtp: How many tokens the MTP head drafted for the next step, and the seconds that took.
+            mtp: How many tokens the drafter made for the next step, and the seconds that took.
         """
-        if request != self._request:
-            self._switch_request(request)
-        plain_s = median_low(self._plain_times or [0.0])
+        self._output_counts.append(tokens)
         mtp_tokens, mtp_s = mtp
-        # Drafting with the MTP head is charged separately, below.
-        seconds = max(seconds - mtp_s, 0.0)
-        is_untimed = not plain_s
-        is_purely_plain = not draft_tokens and self._was_last_step_plain
-        if is_untimed or is_purely_plain:
-            self._plain_times.append(seconds)
-            self._speculative_steps = 0
-            self._reset_stale_costs()
-        else:
-            # This includes the first plain step after speculation: it may have to roll back.
-            expected = 1 + (self._estimate_verify_cost(draft_tokens) if draft_tokens else 0.0)
-            self._balance += tokens - min(seconds / plain_s, MAX_OUTLIER_FACTOR * expected)
-        if mtp_tokens and plain_s:
-            self._mtp_costs.append(mtp_s / plain_s / mtp_tokens)
-            self._balance -= mtp_tokens * _median_cost(self._mtp_costs, UNMEASURED_COST)
-        if draft_tokens and plain_s:
-            self._record_verify_cost(draft_tokens, seconds, plain_s)
-        self._was_last_step_plain = not draft_tokens
-        # Add the retry credit up to `INITIAL_BALANCE`, without lowering a balance above that.
-        self._balance = max(
-            self._balance, min(self._balance + RETRY_CREDIT_PER_TOKEN * tokens, INITIAL_BALANCE)
-        )
-        self._tokens_since_reset += tokens
-        self._recent_output_counts.append(tokens)
+        if mtp_tokens:
+            self._drafter_times.append(mtp_s / mtp_tokens)
+        self._num_steps += 1
+        if self._num_steps - self._baseline_step == BASELINE_INTERVAL_STEPS:
+            self._plain_times.clear()
+        pass_s = seconds - mtp_s
+        if draft_tokens:
+            self._steps_like(draft_tokens).append(_TimedStep(self._num_steps, draft_tokens, pass_s))
+        # The first plain step after a draft or a prompt may roll back, or build a graph.
+        elif request == self._plain_request and pass_s > 0:
+            self._plain_times.append(pass_s)
+            self._baseline_step = self._num_steps
+        self._plain_request = None if draft_tokens else request
 
-    def _record_verify_cost(self, num_draft_tokens: int, step_s: float, plain_s: float) -> None:
-        costs = self._verify_costs.setdefault(num_draft_tokens, deque(maxlen=7))
-        costs.append(max(step_s / plain_s - 1, 0.0))
-        self._speculative_steps += 1
-        if self._speculative_steps >= BASELINE_INTERVAL_STEPS:
-            # Keep only one timing, so that `has_baseline` is false until a plain step is timed.
-            self._plain_times = deque([plain_s], self._plain_times.maxlen)
-
-    def _reset_stale_costs(self) -> None:
-        plain_s = median_low(self._plain_times)
-        is_speed_stable = (
-            self._usual_plain_s / COST_RESET_SPEED_RATIO
-            <= plain_s
-            <= self._usual_plain_s * COST_RESET_SPEED_RATIO
-        )
-        is_stale = not is_speed_stable or self._tokens_since_reset >= COST_RESET_TOKENS
-        # True once at the start of each request, and once after each `BASELINE_INTERVAL_STEPS`.
-        is_baseline_new = len(self._plain_times) == NUM_BASELINE_STEPS
-        if is_stale and is_baseline_new:
-            self._verify_costs = {}
-            self._tokens_since_reset = 0
-            self._usual_plain_s = plain_s
-            self._mtp_costs.clear()
-
-    def _switch_request(self, request: int) -> None:
-        self._request = request
-        self._was_last_step_plain = True
-        self._balance = min(self._balance, MAX_INHERITED_BALANCE)
-        self._plain_times.clear()
-
-
-def _median_cost(costs: Sequence[float], default: float) -> float:
-    """Return the median, or `default` until there are two costs: the first may be a cold run."""
-    return median_low(costs) if len(costs) > 1 else default
+    @property
+    def tokens_per_step(self) -> float:
+        """The mean output tokens of recent steps; 0 before the first."""
+        return fmean(self._output_counts or [0])

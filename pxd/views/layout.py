@@ -43,7 +43,7 @@ def _list_missing(layout: Layout, wanted: Layout) -> Iterator[str]:
     if layout.requests < min(wanted.requests, HOUSEHOLD_REQUESTS):
         yield f"{HOUSEHOLD_REQUESTS} requests at once"
     if layout.snapshots < wanted.snapshots:
-        yield "snapshots for drafts"
+        yield f"{wanted.snapshots} snapshots for drafts"
     if layout.attention_bytes < wanted.attention_bytes:
         yield "full passes for long prompts"
 

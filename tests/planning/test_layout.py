@@ -1,13 +1,16 @@
 """Memory goes to an agent's context, then to the layout, and then to more context."""
 
 import pytest
+from msgspec.structs import replace
 
 from pxd.api_types.operations import LayoutView
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.file_choice import choose_files
+from pxd.planning.layout_choice import choose_layout
 from pxd.planning.machines import find_machine
-from pxd.planning.model import AGENT_CONTEXT
+from pxd.planning.model import AGENT_CONTEXT, MeasuredSpeed
+from pxd.planning.problem import Problem
 from pxd.views.one_more_machine import WhatIfResult
 from pxd.views.plan_report import PlanQuery, PlanReport, describe_layout
 
@@ -47,11 +50,35 @@ def test_a_tight_card_keeps_two_requests_and_snapshots_and_takes_no_other_machin
     assert "4 requests at once" in layout.gave_up
 
 
-def test_the_batch_comes_before_snapshots_if_experts_are_in_ram() -> None:
+@pytest.mark.parametrize("machine", ["rtx-5070-ti", "m4-pro-24"])
+def test_a_drafter_gets_a_snapshot_before_a_third_request(machine: str) -> None:
+    layout = plan_layout("qwen3.8:27b", machine)
+    assert (layout.requests, layout.snapshots) == (2, 1)
+    assert "3 snapshots for drafts" in layout.gave_up
+
+
+def test_the_batch_shrinks_for_snapshots_only_while_that_saves_time() -> None:
     layout = plan_layout("qwen3.6:35b", "rtx-4060")
-    assert layout.batch == 2048
-    assert layout.requests >= 2
-    assert "snapshots for drafts" in layout.gave_up
+    assert (layout.batch, layout.requests, layout.snapshots) == (1024, 2, 2)
+
+
+def test_measured_speeds_do_not_change_the_layout() -> None:
+    entry = find_catalog_entry("qwen3.6:35b")
+    assert entry is not None
+    choice = choose_files(
+        entry, [make_hypothetical_node("0", find_machine("rtx-4060"), ram_gib=64)]
+    )
+    [stage] = choice.plan.pipelines[0].stages
+    slow = MeasuredSpeed(stage.start, stage.end, prefill_s=0.01, chunk=1024)
+    offers = tuple(replace(offer, measured=slow) for offer in choice.inputs.offers)
+    settings = replace(choice.inputs.settings, min_kv_tokens=AGENT_CONTEXT)
+    problem = Problem(replace(choice.inputs, offers=offers, settings=settings))
+    assert choose_layout(problem, ((stage.node, stage.start, stage.end),)) == stage.layout
+
+
+def test_without_a_drafter_the_batch_comes_first_if_experts_are_in_ram() -> None:
+    layout = plan_layout("qwen3.8-flash-next", "rtx-3060")
+    assert (layout.batch, layout.draft_bytes, layout.snapshots) == (2048, 0, 0)
 
 
 def test_mlx_gets_working_memory_before_more_context_but_only_for_one_pass() -> None:

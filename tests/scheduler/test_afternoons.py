@@ -174,12 +174,22 @@ def test_an_ordinary_turn_takes_one_full_pass_and_a_short_one() -> None:
             yield 5
             yield (turn := chat.turn(875, 400))
             full, short = turn.chunks
-            assert full < 875 + NEAR
+            assert full < 875 + 3 * BLOCK_TOKENS  # the distance of checkpoints after 400 tokens
             assert short < NEAR
         assert replay.written_bytes == 0, "a pause for a tool is not idleness"
 
     replay = Replay(EXPERTS_IN_RAM)
     replay.run(agent())
+
+
+def test_a_long_answer_stays_cached_though_its_checkpoints_get_rarer() -> None:
+    def agent() -> Client:
+        chat = Chat("agent")
+        yield chat.turn(500, 4000)
+        yield (following := chat.turn(20, 1))
+        assert NEAR < sum(following.chunks) < 4000 // 5
+
+    Replay(EXPERTS_IN_RAM).run(agent())
 
 
 @pytest.mark.parametrize("cancel_after_s", [1.5, 8], ids=["in-prompt", "in-output"])

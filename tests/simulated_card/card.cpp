@@ -250,6 +250,14 @@ void set_tensors(Buffer buffer, ggml_tensor *const *tensors, const void *const *
     for (size_t i = 0; i < count; i++) write_tensor(buffer, tensors[i], data[i], offsets[i], sizes[i]);
 }
 
+// Copies within the card. Returns false if `source` is elsewhere.
+bool copy_within_card(Buffer, const ggml_tensor *source, ggml_tensor *target) {
+    if (!card.buffers.contains(source->buffer)) return false;
+    if (card.computes) memcpy(target->data, source->data, ggml_nbytes(source));
+    card.pass_seconds += card.prices.of_copy(source);
+    return true;
+}
+
 void free_buffer(Buffer buffer) {
     if (card.buffers.erase(buffer) > 0) set_used_bytes(card.used_bytes - buffer->size);
     engine.buffer.free_buffer(buffer);
@@ -415,6 +423,7 @@ Buffer map_buffer(BufferType type, size_t size) {
     if (memory == MAP_FAILED) return nullptr;
     Buffer buffer = ggml_backend_cpu_buffer_from_ptr(memory, size);
     buffer->buft = type;
+    if (!ggml_backend_buft_is_host(type)) buffer->iface.cpy_tensor = copy_within_card;
     buffer->iface.free_buffer = [](Buffer mapped) { munmap(mapped->context, mapped->size); };
     return buffer;
 }

@@ -24,6 +24,11 @@ struct Prices {
         return on_host ? seconds : seconds + 2.0 * weights->ne[0] * ggml_nelements(node) / flops;
     }
 
+    // Returns the seconds of a copy within the card: a launch, a read and a write.
+    double of_copy(const ggml_tensor *source) const {
+        return 5e-6 + of_reading(2.0 * ggml_nbytes(source), false);
+    }
+
   private:
     static constexpr double BANDWIDTH_EFFICIENCY = 0.75;
     static constexpr double PCIE_BYTES_PER_S = 28e9;

@@ -159,10 +159,9 @@ class Executor:
 
         def context_bytes(allocation: Allocation) -> int:
             with_layout = planned.with_layout(allocation.layout, self.device.memory_kind)
-            # The fitter adds the checkpoints itself.
-            return with_layout.kv_bytes(spec.start, spec.end, allocation.tokens) - sum(
-                sizes.state_bytes
-            )
+            # The fitter adds the checkpoints and the copies of state itself.
+            added_bytes = (1 + allocation.layout.state_copies) * sum(sizes.state_bytes)
+            return with_layout.kv_bytes(spec.start, spec.end, allocation.tokens) - added_bytes
 
         return CacheFitter(
             sizes=sizes,

@@ -116,6 +116,7 @@ class CacheFitter:
     def device_bytes(self, allocation: Allocation) -> int:
         """Return the bytes that an allocation takes of the memory that holds the layers."""
         nbytes = self.context_bytes(allocation) + allocation.layout.draft_bytes
+        nbytes += allocation.layout.state_copies * sum(self.sizes.state_bytes)
         return nbytes if self.has_vram else nbytes + self._checkpoint_bytes(allocation)
 
     def kv_budget_used(self, allocation: Allocation, target: CacheTarget) -> int:

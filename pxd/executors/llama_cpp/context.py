@@ -40,6 +40,7 @@ _STATE_HEADER_BYTES = 8
 """The bytes before the content of a saved sequence."""
 _STATE_ONLY = llama.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY
 """Save or load only sliding windows and recurrent state, without the KV of full attention."""
+_ON_DEVICE = llama.LLAMA_STATE_SEQ_FLAGS_ON_DEVICE
 _UNBOUNDED = -1  # as either end of a range of positions in llama.h
 _ALLOCATION_FAILED = -2  # a status of `llama_decode`
 # A context's sizes are read from what llama.cpp logs while it creates the context.
@@ -304,9 +305,15 @@ class LlamaContext:
         """Add positions of one sequence's KV to another, without a copy and without any state."""
         llama.llama_memory_seq_cp(self.paged_kv, source, target, positions.start, positions.stop)
 
-    def save(self, sequence: int, *, state_only: bool = False) -> memoryview:
-        """Return a sequence as bytes, or only its windows and recurrent state."""
-        flags = _STATE_ONLY if state_only else 0
+    def save(
+        self, sequence: int, *, state_only: bool = False, on_device: bool = False
+    ) -> memoryview:
+        """Return a sequence as bytes, or only its windows and recurrent state.
+
+        With `on_device`, the values stay in a buffer there until the sequence's next such save,
+        and the bytes only describe them. llama.cpp keeps that buffer as long as the context.
+        """
+        flags = (_STATE_ONLY if state_only else 0) | (_ON_DEVICE if on_device else 0)
         size = llama.llama_state_seq_get_size_ext(self.pointer, sequence, flags)
         data = np.empty(size, np.uint8).data  # NumPy takes huge pages, and does not zero them.
         written = llama.llama_state_seq_get_data_ext(
@@ -316,12 +323,14 @@ class LlamaContext:
             raise RuntimeError("llama.cpp cannot save a sequence")
         return data
 
-    def load(self, sequence: int, data: Buffer, *, state_only: bool = False) -> None:
+    def load(
+        self, sequence: int, data: Buffer, *, state_only: bool = False, on_device: bool = False
+    ) -> None:
         """Replace a sequence, or its state, with what `save` returned.
 
         `data` must be writable, and may be padded.
         """
-        flags = _STATE_ONLY if state_only else 0
+        flags = (_STATE_ONLY if state_only else 0) | (_ON_DEVICE if on_device else 0)
         if not llama.llama_state_seq_set_data_ext(
             self.pointer, _c_bytes(data), len(data), sequence, flags
         ):

@@ -80,11 +80,17 @@ class LlamaKVCache(PagedKVCache):
         return self._keeps_draft_states
 
     def snapshot(self, request: int) -> Buffer:
-        return self.context.save(self.sequence_of(request), state_only=True)
+        sequence = self.sequence_of(request)
+        return self.context.save(sequence, state_only=True, on_device=self._has_copy(sequence))
 
     def restore(self, request: int, snapshot: object) -> None:
         assert isinstance(snapshot, memoryview)
-        self.context.load(self.sequence_of(request), snapshot, state_only=True)
+        sequence = self.sequence_of(request)
+        self.context.load(sequence, snapshot, state_only=True, on_device=self._has_copy(sequence))
+
+    def _has_copy(self, sequence: int) -> bool:
+        """Whether the device has room for a copy of its state. Requests take the lowest free id."""
+        return sequence < self.spec.built.layout.state_copies
 
     def free(self, requests: Collection[int]) -> None:
         super().free(requests)
@@ -248,7 +254,7 @@ class SharedPrefixCache(LlamaKVCache):
         self.commit(request, positions.start, positions.stop)
 
     def read_state(self, request: int) -> Buffer:
-        return self.snapshot(request)
+        return self.context.save(self.sequence_of(request), state_only=True)
 
     def write_state(self, request: int, data: Buffer) -> None:
         self.context.load(self.sequence_of(request), data, state_only=True)

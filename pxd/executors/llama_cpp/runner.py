@@ -120,6 +120,7 @@ class LlamaRunner:
             keep_draft_states=self._keep_draft_states,
             rebuild_cache=self._rebuild_cache,
         )
+        self._allocate_state_copies()
         self._load_drafter()
 
     @property
@@ -131,7 +132,26 @@ class LlamaRunner:
             self._set_head(None)
         self._context.close()  # There may be no memory for two.
         self.kv_cache = self._allocator.allocate(target)
+        self._allocate_state_copies()
         self._load_drafter()
+
+    def _allocate_state_copies(self) -> None:
+        """Take the memory of `Layout.state_copies` now, by saving the state after one token.
+
+        llama.cpp would allocate it in the middle of an answer, and abort if it is gone by then.
+        """
+        for sequence in range(self.kv_cache.spec.built.layout.state_copies):
+            zero = np.zeros(1, np.int32)
+            inputs: NDArray[Any] = zero
+            if not self.config.first:
+                inputs = np.zeros((1, self._input_width), np.float32)
+            elif self._embedding is not None:
+                inputs = self._embedding(zero)
+            sequences = np.array([sequence], np.int32)
+            with adaptive_threads(self._threads, self._set_threads):
+                self._context.decode(Batch(inputs, zero, sequences, np.ones(1, bool)))
+            self._context.save(sequence, state_only=True, on_device=True)
+            self._context.remove(sequence)
 
     def _load_drafter(self) -> None:
         if self._drafter is None:

@@ -44,6 +44,7 @@ from pxd.scheduler.image_cache import ImageJob
 from pxd.scheduler.requests import EngineRequest, Generated
 from pxd.scheduler.scheduler import NeverFits, Scheduler
 from pxd.scheduler.scheduler_config import SchedulerConfig
+from pxd.scheduler.speculation_policy import DraftPrices
 from pxd.scheduler.step_window import STEP_DEADLINE_S, Downstream, HeadWindow, Outcome
 from pxd.scheduler.waiting_queue import QueueFull
 from pxd.serving.pipeline.image_runner import ImageFailed, ImageRunner
@@ -133,8 +134,9 @@ class Head:
         self._stages = stages
         self._outbox = outbox
         self._images = images
+        self.draft_prices = DraftPrices()
         self.pass_cost = PassCost()
-        """A session uses the value that it began with."""
+        """A session uses the prices that it began with."""
         self._offload_pacer = OffloadPacer(pipeline.id, stages)
         self._pipeline_status: PipelineStatus | None = None
         """What the stages last reported; None until the first `on_change`."""
@@ -155,7 +157,7 @@ class Head:
         """Whether the latest step left requests waiting. New ones always wait for a step."""
         self._offload_index_deadline: float | None = None
         """When `OFFLOAD_INDEX_WAIT_S` is over; None before the session's first step."""
-        self._timings = PipelineTimings(self.pass_cost)
+        self._timings = PipelineTimings(self.pass_cost, self.draft_prices)
 
         # The requests.
         self._next_request_id = 0
@@ -587,7 +589,7 @@ class Head:
         # Random, so that it also differs from the sessions before a restart of this node.
         self._window = HeadWindow(self.pipeline.id, secrets.randbits(47), trio.current_time())
         self._offload_index_deadline = None
-        self._timings = PipelineTimings(self.pass_cost)
+        self._timings = PipelineTimings(self.pass_cost, self.draft_prices)
         self._wake.set()
         log.debug(
             "pipeline %s serves: KV cache of %d tokens, %d blocks for offloading",
@@ -614,7 +616,7 @@ class Head:
         self._scheduler = None
         self._is_paused = False
         self._encoding_scope.cancel()
-        self._timings = PipelineTimings(self.pass_cost)
+        self._timings = PipelineTimings(self.pass_cost, self.draft_prices)
 
     def _return_requests(self, failure: Failure) -> None:
         """Give every request back to its ingress, which may submit it again elsewhere."""

@@ -11,8 +11,7 @@ import trio
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spares_as_pipelines
 from pxd.p2p.network import CallFailed, Network
-from pxd.planning.pass_cost import estimate_pass_cost
-from pxd.scheduler.chunk_size import PassCost
+from pxd.planning.pass_cost import estimate_draft_prices, estimate_pass_cost
 from pxd.serving.metrics import Metrics
 from pxd.serving.pipeline.head import Head
 from pxd.serving.pipeline.image_runner import ImageRunner
@@ -100,7 +99,7 @@ class HeadHost:
             self._heads[pipeline_id] = head
             self._nursery.start_soon(head.run)
         for pipeline_id, (pipeline, model) in wanted.items():
-            self._heads[pipeline_id].pass_cost = _price_passes(model, pipeline)
+            _set_prices(self._heads[pipeline_id], model, pipeline)
             self._heads[pipeline_id].set_stopped(is_stopped=model.state == "stopped")
 
     def on_change(self, members: Members) -> None:
@@ -152,8 +151,12 @@ def _identify_first_stage(model: str, pipeline: PipelinePlan) -> object:
     return model, pipeline.stages[0].device_and_layers
 
 
-def _price_passes(model: ModelPlan, pipeline: PipelinePlan) -> PassCost:
+def _set_prices(head: Head, model: ModelPlan, pipeline: PipelinePlan) -> None:
     if model.replan_inputs is None:
-        return PassCost()
+        return
+    placement = pipeline.placement
     host_layers = [stage.host_layers for stage in pipeline.stages]
-    return estimate_pass_cost(model.replan_inputs.inputs, pipeline.placement, host_layers)
+    inputs = model.replan_inputs.inputs
+    head.pass_cost = estimate_pass_cost(inputs, placement, host_layers)
+    layout = pipeline.stages[0].layout
+    head.draft_prices = estimate_draft_prices(inputs, placement, host_layers, layout)

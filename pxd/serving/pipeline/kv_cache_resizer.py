@@ -180,6 +180,7 @@ class KvCacheResizer:
             self.within_budget.set()
             layout = target.layout
             may_grow = layout.batch > asked.layout.batch or layout.requests > asked.layout.requests
+            may_grow |= layout.snapshots > asked.layout.snapshots
             may_grow |= layout.draft_bytes > asked.layout.draft_bytes
             if may_grow and not (await executor.memory()).requests:
                 return

@@ -18,7 +18,7 @@ import msgspec
 from pxd.executors.client.watchdog import StepWatchdog
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.requests import Generated
-from pxd.scheduler.speculation_policy import SpeculationPolicy
+from pxd.scheduler.speculation_policy import DraftPrices, SpeculationPolicy
 from pxd.serving.pipeline.pipeline_speed import PipelineSpeed
 from pxd.serving.pipeline.running_median import RunningMedian, make_decode_median
 from pxd.serving.pipeline.stage_timings import is_single_decode
@@ -79,7 +79,7 @@ class PipelineTimings:
     itself, so its duration includes no waiting.
     """
 
-    def __init__(self, pass_cost: PassCost) -> None:
+    def __init__(self, pass_cost: PassCost, draft_prices: DraftPrices | None = None) -> None:
         self._pass_cost = pass_cost
         self._in_flight: dict[int, _SentStep] = {}
         """The steps in flight, by id."""
@@ -91,7 +91,7 @@ class PipelineTimings:
         self._lone_prompt: _LonePrompt | None = None
         self.decode_step_time = make_decode_median()
         """Seconds for a plain decode step of a single request."""
-        self.speculation = SpeculationPolicy()
+        self.speculation = SpeculationPolicy(draft_prices)
         self._speed = PipelineSpeed()
         self._num_decoding = 0
         """How many requests ran when the last step returned; 0 unless all steps only decoded."""

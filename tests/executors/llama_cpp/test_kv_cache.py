@@ -2,6 +2,7 @@
 
 import random
 import shutil
+from collections.abc import Sequence
 from pathlib import Path
 
 import pytest
@@ -328,6 +329,42 @@ def test_rejected_draft_tokens_cost_no_second_pass_where_llama_cpp_keeps_their_s
     steps = sum(bool(step.rows) for step in pipeline.steps)
     assert steps < 20
     assert (len(calls) > steps) == replays
+
+
+class MixedGuesser(Guesser):
+    """Makes drafts within the snapshots, and beyond them."""
+
+    def propose(self, tokens: Sequence[int], max_tokens: int) -> list[int]:
+        return super().propose(tokens, min(max_tokens, 3 if len(tokens) % 2 else 9))
+
+
+@pytest.mark.parametrize("bounds", [(0, LAYERS), (0, 4, LAYERS)], ids=["whole", "split"])
+@pytest.mark.parametrize(
+    "layout",
+    [Layout(128, 2, snapshots=3, state_copies=1), Layout(128, 1, snapshots=1), Layout(128, 1)],
+    ids=["copy-on-device", "one-snapshot", "no-snapshot"],
+)
+def test_long_drafts_change_no_token_and_take_no_further_memory_of_the_card(
+    tmp_path: Path, bounds: tuple[int, ...], layout: Layout
+) -> None:
+    card = SimulatedCard(tmp_path / "card")
+    prompt = message(0, 40)
+    with card.plugged_in():
+        pipeline = ScheduledPipeline.load(model("qwen35moe", tmp_path), bounds, KIND)
+        target = CacheTarget(1 << 28, 512, layout=layout)
+        pipeline.infos = [engine.rebuild(target) for engine in pipeline.engines]
+        assert {info.built.layout for info in pipeline.infos} == {layout}
+        pipeline.start()
+        [plain] = pipeline.run([prompt], 50)
+        held_bytes = card.held_bytes(0)
+        card.new_events()
+        pipeline.start(lambda: MixedGuesser(prompt + plain.tokens))
+        [drafted] = pipeline.run([prompt], 50, drafts=9)
+        assert card.held_bytes(0) == held_bytes
+    assert {4, 10} <= {row.count for step in pipeline.steps for row in step.rows}
+    assert drafted.tokens == plain.tokens
+    has_read_state = any(event.name.startswith("kv_get") for event in card.new_events())
+    assert has_read_state == (not layout.state_copies)
 
 
 def test_kv_in_8_bits_takes_about_half_and_has_prefix_hits(tmp_path: Path) -> None:
