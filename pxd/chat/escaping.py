@@ -89,11 +89,10 @@ class ChatEscaper:
     def _cut_text(self, text: str, cutter: TokenCutter) -> str:
         text = cutter.cut(text)
         # A template that removes "/think" would make a marker of "<|im_/thinkend|>".
-        rest = text
-        while self._removed.search(rest):
-            rest = self._removed.sub("", rest)
-            if cutter.has_token(rest):
-                return self._removed.sub(rf"{CUT}\g<0>", text)
+        rest, num_removed = self._removed.subn("", text)
+        # Nested ones, as in "/th/thinkink", are always cut: unwrapping them takes quadratic time.
+        if num_removed and (cutter.has_token(rest) or self._removed.search(rest)):
+            return self._removed.sub(rf"{CUT}\g<0>", text)
         return text
 
 

@@ -12,6 +12,7 @@ from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import PreTrainedTokenizerFast
 
 from pxd.chat.conversation import Message, Tool, ToolCall
+from pxd.chat.escaping import ChatEscaper
 from pxd.chat.plain_text import CUT, TokenCutter
 from pxd.chat.tokenization.tokenizer import ChatTokenizer, PromptTooLong
 from tests.chat.template_tokenizers import tokenizer_with
@@ -132,6 +133,13 @@ def test_template_cannot_be_made_to_complete_a_marker() -> None:
     ids = tokenizer.encode_chat(chat, tools=[Tool("read", "", {"|end|": 1})])
     assert decode(tokenizer, ids).count("<|end|>") == 3
     assert list_markers(tokenizer, ids) == ["<|end|>"]
+
+
+def test_deeply_nested_removals_are_cut_at_once() -> None:
+    escaper = ChatEscaper(["<|end|>"], [], re.compile("/think"))
+    before, after = "/th" * 1000, "ink" * 1000
+    escaped = escaper.escape_message(Message("tool", f"{before}/think{after}"))
+    assert escaped.content.split(CUT) == [before, f"/think{after}"]
 
 
 def test_next_turn_extends_the_prompt_and_the_limit_counts_all_fragments() -> None:
