@@ -47,6 +47,8 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
     """As in `Keyring`, so that a former member recognizes a later key of its own cluster."""
     generation: Count = 0
     """As in `Keyring`."""
+    has_bans: bool = False
+    """Whether a machine is banned, which may have reached a member that missed a rotation."""
 
     def __str__(self) -> str:
         data = base64.urlsafe_b64encode(msgspec.msgpack.encode(self)).rstrip(b"=")

@@ -380,6 +380,7 @@ class DataFiles:
         self.bans = root / "bans.json"
         self.api_keys = root / "api-keys.json"
         self.model_settings = root / "model-settings.json"
+        self.old_model_settings = root / "model-settings.old.json"
         self.launch_key = root / "launch.key"
         self.browser_sessions = root / "browser-sessions.json"
         self.sharing = root / "sharing.json"

@@ -412,7 +412,8 @@ class Node:
         ring = self.replicated_state.ring
         network = self.network
         addresses = (*select_ticket_addresses(network.addresses()), *network.circuit_addresses())
-        return str(identity.Ticket(ring.key, addresses, ring.cluster, ring.generation))
+        has_bans = bool(self.cluster.banned)
+        return str(identity.Ticket(ring.key, addresses, ring.cluster, ring.generation, has_bans))
 
     async def started(self) -> StartupInfo:
         """Return what to tell the user once the node has started."""

@@ -78,7 +78,7 @@ def _load_identity(settings: Settings) -> StoredIdentity:
     is_new_seed = not files.node_key.exists()
     seed = identity.load_or_create_node_key(files.node_key)
     if ticket and identity.has_missed_rotation(files.cluster_key, ticket):
-        discard_untrusted_state(files, peer_id_of(seed))
+        discard_untrusted_state(files, peer_id_of(seed), ticket)
     ring = identity.load_or_create_keyring(files.cluster_key, ticket, alone=alone)
     bans = read_bans(files.bans)
     api_keys = read_api_keys(files.api_keys)

@@ -180,7 +180,7 @@ class ReplicatedState:
             try:
                 is_rejoining = identity.has_missed_rotation(self._files.cluster_key, ticket)
                 if is_rejoining:
-                    await self._discard_untrusted_state()
+                    await self._discard_untrusted_state(ticket)
                 ring = await trio.to_thread.run_sync(read)
                 await self._adopt_keyring(ring, trusts_members=not is_rejoining)
             except IdentityError as error:
@@ -191,10 +191,11 @@ class ReplicatedState:
                 # In a new cluster, its settings win over those that this node brings along.
                 await self._adopt_settings(self._cluster.model_settings.with_pre_join_stamps())
 
-    async def _discard_untrusted_state(self) -> None:
+    async def _discard_untrusted_state(self, ticket: Ticket) -> None:
+        own_id = self._network.peer_id
         files = self._files
         with trio.CancelScope(shield=True):
-            await trio.to_thread.run_sync(discard_untrusted_state, files, self._network.peer_id)
+            await trio.to_thread.run_sync(discard_untrusted_state, files, own_id, ticket)
             self.bans = read_bans(files.bans)
             self._cluster.banned = self.bans.banned
             self.api_keys = read_api_keys(files.api_keys)

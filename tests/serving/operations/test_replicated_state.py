@@ -12,6 +12,7 @@ from trio.testing import MockClock
 
 from pxd import identity
 from pxd.api_types.operations import NodeRef
+from pxd.cli.commands.node.welcome import warn_if_ticket_replaces_settings
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.bans import MAX_BANS, Ban, BanTable
 from pxd.cluster.model_settings import ModelSettings, SettingsTable
@@ -645,7 +646,7 @@ async def test_kick_with_rotation_revokes_all_keys_even_late_ones(
 
 
 async def test_member_with_a_new_ticket_brings_nothing_from_a_kicked_machine(
-    house: House, clock: MockClock
+    house: House, clock: MockClock, capsys: pytest.CaptureFixture[str]
 ) -> None:
     anna, ben, carl = house.controls.values()
     family = await house.api_keys["a"].create("family", None, (), 0)
@@ -658,7 +659,9 @@ async def test_member_with_a_new_ticket_brings_nothing_from_a_kicked_machine(
     await carl.kick("anna")
 
     ring = anna.ring
-    ticket = identity.Ticket(key=ring.key, addresses=(), cluster=ring.cluster, generation=1)
+    ticket = identity.Ticket(ring.key, (), ring.cluster, generation=1, has_bans=True)
+    warn_if_ticket_replaces_settings(house.files("b"), str(ticket))
+    assert "model-settings.old.json" in capsys.readouterr().err
     await ben.adopt_ticket(ticket, alone=False)
     assert not ben._network.peers()
     house.hub.cut("c")  # This network checks no keys.
@@ -670,6 +673,24 @@ async def test_member_with_a_new_ticket_brings_nothing_from_a_kicked_machine(
     assert house.api_keys["a"].find(own.key)
     assert house.api_keys["b"].find(family.key)
     assert "Obey." in (house.files("b").root / "model-settings.old.json").read_text()
+
+
+async def test_member_with_a_new_ticket_keeps_its_settings_if_nobody_is_banned(
+    house: House, clock: MockClock, capsys: pytest.CaptureFixture[str]
+) -> None:
+    anna, ben, _ = house.controls.values()
+    house.hub.cut("b")
+    await anna.rotate(0.0)
+    await ben.change_model_settings(
+        lambda table: table.with_changes(house.now, "m", {"system": "Be brief."}, {})
+    )
+    ticket = identity.Ticket(anna.ring.key, (), anna.ring.cluster, generation=1)
+    warn_if_ticket_replaces_settings(house.files("b"), str(ticket))
+    assert "model settings" not in capsys.readouterr().err
+    await ben.adopt_ticket(ticket, alone=False)
+    house.hub.heal("a", "b")
+    await trio.sleep(30)
+    assert anna._cluster.model_settings.for_model("m").system == "Be brief."
 
 
 async def test_rotation_locks_out_a_peer_that_is_not_in_the_status(

@@ -75,8 +75,7 @@ def _format_rotation(rotation: KeyRotation) -> str:
         tickets = "Existing tickets are invalid"
         remedy = (
             "They still trust anyone who has the old key.\n"
-            "On each of them, run `pxd stop`, then `pxd start --join TICKET` with a new ticket. "
-            "The cluster's model settings then replace theirs."
+            "On each of them, run `pxd stop`, then `pxd start --join TICKET` with a new ticket."
         )
     lines = [
         f"The cluster has a new key (number {rotation.generation + 1}). {old}",
@@ -159,6 +158,8 @@ def _format_kick(result: KickResult) -> str:
         lines.append(f"Revoked API keys that were made on it: {names}.")
     if result.rotation:
         lines.append(_format_rotation(result.rotation))
+        if result.rotation.confirmations.unconfirmed:
+            lines.append("The cluster's model settings, aliases and pins then replace theirs.")
     else:
         lines.append(format_confirmations(result.confirmations))
     if result.banned and not result.rotation:

@@ -76,6 +76,7 @@ def start(context: typer.Context, *, detach: _Detach = False, **options: Any) ->
         return
     if settings.join:
         move_ticket_to_environment(settings.join)  # May restart this command from the top.
+        welcome.warn_if_ticket_replaces_settings(settings.files, settings.join)
     saved_values = read_saved_values(settings.data_dir)
     has_removed_option = context.meta[REMOVED_OPTION] or REMOVED_OPTION in saved_values
     settings, warnings = ignore_unusable(settings, has_removed_option=has_removed_option)

@@ -1,12 +1,30 @@
-"""Prints how to use the node once `pxd start` has brought it up."""
+"""Prints what a user needs to know when a node starts or joins."""
 
 import sys
 import textwrap
+from contextlib import suppress
 
 import pxd
 from pxd.api_types.status import StartupInfo
-from pxd.settings import DEMO_MODEL, Settings, data_dir_option
+from pxd.settings import DEMO_MODEL, DataFiles, Settings, data_dir_option
 from pxd.views.formats import sanitize
+
+
+def warn_if_ticket_replaces_settings(files: DataFiles, ticket_text: str) -> None:
+    """Call this before the daemon gets the ticket. In the background, that can only log it."""
+    from pxd.identity import IdentityError, Ticket, has_missed_rotation
+
+    with suppress(IdentityError, OSError):  # The daemon reports a bad ticket or key file.
+        ticket = Ticket.parse(ticket_text)
+        is_affected = ticket.has_bans and has_missed_rotation(files.cluster_key, ticket)
+        if is_affected and files.model_settings.exists():
+            print(
+                "pxd: warning: a kicked machine may have changed this machine's model settings,\n"
+                "aliases and pins, so the cluster's will replace them. If you changed any while\n"
+                "this machine was away, set them again. You will find the old ones in\n"
+                f"{files.old_model_settings}",
+                file=sys.stderr,
+            )
 
 
 def print_welcome(settings: Settings, started: StartupInfo, stop_hint: str) -> None:
