@@ -6,7 +6,8 @@
 // CARD_DIR     The card's state. The file `taken` has the MiB that another program holds, of each
 //              card or of all. While `lost` exists, the card is unplugged. While `hurry` exists,
 //              passes take no time. `fail` has the number of passes until one fails late,
-//              as on Metal.
+//              as on Metal. `answer` has the output for the next long prompt, with a line
+//              for each position: the model's token, and the MTP head's.
 // CARD_MIB     The machine's cards, as in "8192,4096". "8192i" is integrated. A process sees one.
 // CARD_NAME    Vulkan0 (default), CUDA0, ROCm0 or MTL0. Like Metal, MTL0 aborts at exit unless all
 //              buffers have been freed.
@@ -41,6 +42,7 @@
 #include <filesystem>
 #include <fstream>
 #include <numeric>
+#include <optional>
 #include <random>
 #include <set>
 #include <sstream>
@@ -61,6 +63,9 @@ using Device = ggml_backend_dev_t;
 // Invented tokens are in this range. The vocabulary of shapes.py has whole words there.
 constexpr int FIRST_WORD = 1000;
 constexpr int NUM_WORDS = 8000;
+
+// pxd's health checks are shorter, and so do not take the answer that is meant for a request.
+constexpr int LONG_PROMPT = 500;
 
 constexpr int CPU = -1;
 
@@ -90,6 +95,9 @@ struct Card {
     std::set<ggml_backend_t> drafters;
     bool last_graph_was_draft = false;
     std::vector<int> drafts;  // since the model's last logits
+    std::vector<std::pair<int, int>> answer;  // the lines of CARD_DIR/answer
+    int prompt_end = 0;                       // the position whose logits begin that answer
+    int head_start = 0;                       // the request's position that is the MTP head's 0
 };
 
 // Never destroyed: buffers may be freed while the process exits.
@@ -168,6 +176,22 @@ int invent_random_token(size_t row) {
     return agrees ? card.drafts[row] : word;
 }
 
+// Returns the token of CARD_DIR/answer that follows a position of the last graph, if there is one.
+std::optional<int> play_answer(int position) {
+    if (card.last_graph_was_draft) {
+        position += card.head_start;
+    } else if (std::ifstream file{card.directory / "answer"}; file && position >= LONG_PROMPT) {
+        card.answer.clear();
+        for (int token, draft; file >> token >> draft;) card.answer.emplace_back(token, draft);
+        card.prompt_end = position;
+        fs::remove(card.directory / "answer");
+    }
+    int index = position - card.prompt_end;
+    if (index < 0 || index >= std::ssize(card.answer)) return std::nullopt;
+    auto [token, draft] = card.answer[index];
+    return card.last_graph_was_draft ? draft : token;
+}
+
 // Each row is noise with one clear winner. The noise gives a sampler its usual work.
 void invent_logits(float *logits, size_t num_rows, size_t vocab_size) {
     static std::mt19937 random;
@@ -176,10 +200,12 @@ void invent_logits(float *logits, size_t num_rows, size_t vocab_size) {
     while (noise.size() < vocab_size) noise.push_back(normal(random));
 
     for (size_t row = 0; row < num_rows; row++) {
-        int token = invent_token(card.last_position - (num_rows - 1 - row));
+        int position = card.last_position - (num_rows - 1 - row);
+        int token = invent_token(position);
         bool is_wrong_draft = card.last_graph_was_draft && random() % 4 == 0;
         if (is_wrong_draft) token++;
         if (card.acceptance > 0) token = invent_random_token(row);
+        token = play_answer(position).value_or(token);
         memcpy(logits + row * vocab_size, noise.data(), vocab_size * sizeof(float));
         logits[row * vocab_size + token] = 30;
     }
@@ -200,7 +226,12 @@ void read_tensor(Buffer buffer, const ggml_tensor *tensor, void *data, size_t of
         engine.buffer.get_tensor(buffer, tensor, data, offset, size);
     } else if (is_output && tensor->type == GGML_TYPE_I32) {
         // llama-server has the card choose a draft's candidates.
-        std::fill_n(static_cast<int32_t *>(data), size / sizeof(int32_t), invent_random_token(0));
+        auto *candidates = static_cast<int32_t *>(data);
+        if (auto token = play_answer(card.last_position)) {
+            std::fill_n(candidates, size / sizeof(int32_t), *token);
+        } else {
+            std::fill_n(candidates, size / sizeof(int32_t), invent_random_token(0));
+        }
     } else if (is_output && width > FIRST_WORD + NUM_WORDS) {
         invent_logits(static_cast<float *>(data), size / sizeof(float) / width, width);
     } else {
@@ -620,6 +651,8 @@ bool configure() {
 ggml_backend_reg_t card_registry = nullptr;
 
 }  // namespace
+
+extern "C" void card_set_head_start(int position) { card.head_start = position; }
 
 // Removes the card from ggml's devices.
 extern "C" void card_unplug() {

@@ -123,6 +123,12 @@ class SimulatedCard:
         """In new processes, let a drafter's token be right by this chance; see `CARD_ACCEPT`."""
         self._settings["CARD_ACCEPT"] = str(chance)
 
+    def play_answer(self, tokens: Sequence[int], are_drafted: Sequence[bool]) -> None:
+        """Answer the next long prompt with `tokens`. The MTP head gets the marked ones right."""
+        pairs = zip(tokens, are_drafted, strict=True)
+        lines = [f"{token} {token if is_drafted else token + 1}\n" for token, is_drafted in pairs]
+        (self.directory / "answer").write_text("".join(lines))
+
     def environment(self) -> dict[str, str]:
         """Return the variables that give this card to a daemon, or another Python process."""
         search_path = [str(self._library.parent), os.environ.get("LD_LIBRARY_PATH")]

@@ -58,7 +58,8 @@ def card(
         typer.Argument(
             help="In the cards' seconds: prompt[:TOKENS], guest[:TOKENS], "
             "agents[:COUNT[:TOKENS[:KEYS]]]. On the clock: session[:TOKENS[:OUTPUT]], "
-            "decode[:TOKENS[:OUTPUT]]. Or none. Default: the first three, or session for a split."
+            "decode[:TOKENS[:OUTPUT]]. Or none. Default: all but session, or for a split "
+            "those on the clock."
         ),
     ] = None,
     machines: Annotated[str, typer.Option(help="As for scripts/households.")] = "rtx-5070-ti:64",
@@ -85,7 +86,8 @@ def card(
     -DGGML_RPC=ON for a split.
     """
     is_split = "," in machines
-    scenarios = scenarios or (["session"] if is_split else ["prompt", "guest", "agents"])
+    if not scenarios:
+        scenarios = ["session", "decode"] if is_split else ["prompt", "guest", "agents", "decode"]
     known_servers = ["pxd", "rpc"] if is_split else ["pxd", *LLAMA_OPTIONS]
     names = servers.split(",") if servers else known_servers
     unknown = {text.partition(":")[0] for text in scenarios} - SCENARIOS.keys()
@@ -108,7 +110,7 @@ def card(
         try:
             file = write_stand_in(model, Path(root, "model", f"{MODEL}.gguf"))
             home = Home(parse_household(machines), model, file, kv_bits, links.split(","))
-            if drafts:
+            if drafts and "--spec-type" not in llama:
                 llama = f"{_draft_options(file)} {llama}"
             rpc_layers = [int(count) for count in layers.split(",") if count]
             # Each scenario gets a new server, as leftovers in its caches would change the result.

@@ -8,6 +8,7 @@ from statistics import mean, median
 
 from pxd.planning.workload import PROMPT_TOKENS, TURN_INPUT_TOKENS, TURN_OUTPUT_TOKENS
 from pxd.scheduler.blocks import BLOCK_TOKENS
+from tests.checks.bench.card_agent import QUOTES, Agent
 from tests.checks.bench.card_servers import KEYS, MODEL, Server
 from tests.checks.households.computer import card_seconds
 from tests.checks.households.people import Chat, Turn, read_beside_answer
@@ -18,7 +19,7 @@ Rows = Iterator[tuple[str, str | float]]
 
 NUM_TURNS = 3
 NUM_TIMED_TURNS = 8
-NUM_ANSWERS = 3
+NUM_ANSWERS = 2
 
 
 def _open_chat(server: Server, key: str = "agent", system_tokens: int = 20) -> Chat:
@@ -77,30 +78,32 @@ def session(server: Server, tokens: int = PROMPT_TOKENS, output_tokens: int = 10
         )
         answer = chat.send(20, output_tokens)
         yield f"a decoded token{where}, ms", _ms_per_token(answer, output_tokens)
-        yield from _describe_steps(server, [answer], output_tokens, where)
+        yield from _describe_passes(server, [(answer, output_tokens)], where)
 
 
-def decode(server: Server, tokens: int = 1000, output_tokens: int = 500) -> Rows:
-    """On the clock: the median of some long answers to a short prompt."""
-    chat = _open_chat(server)
-    chat.send(tokens, 100)
-    answers = [chat.send(20, output_tokens) for _ in range(NUM_ANSWERS)]
-    milliseconds = [_ms_per_token(answer, output_tokens) for answer in answers]
-    yield f"a decoded token after {tokens:,}, ms", median(milliseconds)
-    yield "  in each answer", " ".join(f"{each:.2f}" for each in milliseconds)
-    yield from _describe_steps(server, answers, output_tokens)
+def decode(server: Server, tokens: int = PROMPT_TOKENS, output_tokens: int = 1000) -> Rows:
+    """On the clock: an agent thinks and edits, and quotes its long context as real ones do."""
+    agent = Agent(server, tokens)
+    with server.hurried():
+        agent.take_turn("thinking", 0)
+    agent.take_turn("thinking", 200)  # The server's timings recover from the hurry.
+    for kind in QUOTES:
+        answers = [agent.take_turn(kind, output_tokens) for _ in range(NUM_ANSWERS)]
+        yield f"a token of {kind}, ms", mean(_ms_per_token(*answer) for answer in answers)
+        yield from _describe_passes(server, answers, f" in {kind}")
 
 
-def _describe_steps(server: Server, answers: list[Turn], num_tokens: int, where: str = "") -> Rows:
-    """Count the drafts in the card's passes, in the same way for all servers."""
-    spans = [(answer.first_token_at, answer.token_times[-1]) for answer in answers]
+def _describe_passes(server: Server, answers: list[tuple[Turn, int]], where: str) -> Rows:
+    """Count the card's passes for answers of these lengths, in the same way for all servers."""
+    spans = [(turn.first_token_at, turn.token_times[-1]) for turn, _ in answers]
     passes = [one for span in spans for one in server.passes(*span)]
     sizes = [one.tokens for one in passes if one.tokens]
-    if num_drafts := sum(sizes) - len(sizes):
-        num_accepted = len(answers) * (num_tokens - 1) - len(sizes)
-        yield f"  accepted drafts{where}", f"{num_accepted / num_drafts:.0%} of {num_drafts:,}"
+    if sizes:
+        num_decoded = sum(num_tokens - 1 for _, num_tokens in answers)
+        yield f"  tokens per pass{where}", f"{num_decoded / len(sizes):.2f}"
+        yield f"  passes without drafts{where}", f"{sizes.count(1) / len(sizes):.0%}"
         seconds = sum(end - start for start, end in spans)
-        yield f"  a step{where}, ms", 1000 * seconds / len(sizes)
+        yield f"  a pass{where}, ms", f"{1000 * seconds / len(sizes):.2f}"
         card_ms = 1000 * card_seconds(passes) / len(sizes)
         yield f"  the busiest card's part{where}", f"{card_ms:.2f}"
 

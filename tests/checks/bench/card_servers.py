@@ -63,6 +63,7 @@ class Server(NamedTuple):
 
     computers: list[Computer]
     keys: dict[str, str]
+    file: Path
     switch: Switch | None = None
     links: Sequence[str] = ()
     """Empty for one machine."""
@@ -114,12 +115,12 @@ def _set_link(switch: Switch, name: str) -> None:
 def _connect(home: Home, computers: list[Computer]) -> Iterator[Server]:
     """Put the home's first link between the computers. The server has no keys yet."""
     if len(computers) == 1:
-        yield Server(computers, {})
+        yield Server(computers, {}, home.file)
         return
     with Switch() as switch:
         _set_link(switch, home.links[0])
         switch.connect([computer.host for computer in computers])
-        yield Server(computers, {}, switch, home.links)
+        yield Server(computers, {}, home.file, switch, home.links)
 
 
 @contextmanager

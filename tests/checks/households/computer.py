@@ -210,10 +210,14 @@ class Computer:
 
     def stream_chat(self, body: dict[str, Any], key: str) -> Iterator[dict[str, Any]]:
         """Yield the chunks of a chat completion."""
+        body = body | {"stream_options": {"include_usage": True}}
+        return self.stream("/v1/chat/completions", body, key)
+
+    def stream(self, path: str, body: dict[str, Any], key: str) -> Iterator[dict[str, Any]]:
+        """Yield the server-sent events of a request."""
         deadline = time.monotonic() + DEADLINE_S
         headers = {"Authorization": f"Bearer {key}"}
-        body = body | {"stream": True, "stream_options": {"include_usage": True}}
-        with self._request("/v1/chat/completions", headers, body) as response:
+        with self._request(path, headers, body | {"stream": True}) as response:
             for line in response.iter_lines():
                 if time.monotonic() > deadline:  # Keep-alive comments defeat httpx's timeout.
                     raise Failure(f"an answer takes more than {DEADLINE_S:g} s")
