@@ -1,4 +1,4 @@
-"""Exits with status 0 if llama.cpp computes a tiny model correctly on the device that it sees.
+"""Exits with status 0 if pxd can drive llama.cpp, and a tiny model is correct on its device.
 
 The last line of its output says how far it came.
 """
@@ -6,24 +6,49 @@ The last line of its output says how far it came.
 import ctypes
 import json
 import sys
+from contextlib import closing
 from pathlib import Path
 from statistics import median
 from tempfile import TemporaryDirectory
 
 import numpy as np
+from llama_cpp import mtmd_cpp
 
 from pxd.cluster.records import LLAMA_CPP
 from pxd.doctor.full.models import DEPTHS, KNOWN_LOGPROBS, KNOWN_PROMPT, write_tiny_model
 from pxd.executors.client.unusable_gpu import is_gpu_required
 from pxd.executors.llama_cpp import alone
+from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, LlamaContext
+from pxd.executors.llama_cpp.internals import SYMBOLS
 from pxd.executors.llama_cpp.library import LIBRARY_DIRECTORY, find_gpus
 from pxd.executors.llama_cpp.measure import measure
+from pxd.executors.llama_cpp.memory import find_paged_kv
+from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.settings import DEMO_MODEL
 
 MAX_ERROR_NATS = 0.25
 
 
+def check_symbols() -> None:
+    # libllama's symbols resolve through libmtmd.
+    if missing := [name for name in SYMBOLS if not hasattr(mtmd_cpp._libmtmd, name)]:
+        sys.exit(f"it lacks {len(missing)} of the C++ names that pxd needs, such as {missing[0]}")
+
+
+def check_context(path: Path) -> None:
+    """Exit unless pxd finds the sizes and the KV cache of a context for this model."""
+    size = ContextSize(cells=1024, sequences=1)
+    with closing(LlamaContext(LlamaModel([path]), size, ContextOptions())) as context:
+        if not context.cache_bytes:
+            sys.exit("pxd cannot read the size of the KV cache from its log")
+        if not context.compute_bytes:
+            sys.exit("pxd cannot read the size of the compute buffer from its log")
+        if find_paged_kv(context.memory, has_state=False) != context.memory:
+            sys.exit("pxd does not recognize the class of its KV cache")
+
+
 def main(backend: str) -> None:
+    check_symbols()
     library = LIBRARY_DIRECTORY / f"libggml-{backend}.so"
     if is_gpu_required() and library.exists():
         ctypes.CDLL(library)  # ggml does not say why it cannot load a backend.
@@ -32,7 +57,10 @@ def main(backend: str) -> None:
     measure()
     depth = DEPTHS[DEMO_MODEL][-1]
     with TemporaryDirectory() as scratch:
-        score = alone.load(write_tiny_model(DEMO_MODEL, depth, LLAMA_CPP, Path(scratch)).path)
+        path = write_tiny_model(DEMO_MODEL, depth, LLAMA_CPP, Path(scratch)).path
+        if not is_gpu_required():  # The installer probes each build on the CPU, too.
+            check_context(path)
+        score = alone.load(path)
         first, *tokens = KNOWN_PROMPT
         rows = list(score([first], tokens))
     print("computed", flush=True)

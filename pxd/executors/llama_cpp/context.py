@@ -10,7 +10,6 @@ outgoing ones. MTP is multi-token prediction, which llama.cpp calls "nextn".
 """
 
 import ctypes
-import re
 from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -19,6 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.executors.llama_cpp.graph import Graph, GraphHook
+from pxd.executors.llama_cpp.internals import CACHE_SIZE_LOG, COMPUTE_BUFFER_LOG
 from pxd.executors.llama_cpp.library import (
     attach_thread_pool,
     capture_log,
@@ -43,9 +43,6 @@ _STATE_ONLY = llama.LLAMA_STATE_SEQ_FLAGS_PARTIAL_ONLY
 _ON_DEVICE = llama.LLAMA_STATE_SEQ_FLAGS_ON_DEVICE
 _UNBOUNDED = -1  # as either end of a range of positions in llama.h
 _ALLOCATION_FAILED = -2  # a status of `llama_decode`
-# A context's sizes are read from what llama.cpp logs while it creates the context.
-_CACHE_SIZE = re.compile(r"[:,] size = +([\d.]+) MiB")
-_COMPUTE_BUFFER = re.compile(r"(\S+) compute buffer size = *([\d.]+) MiB")
 
 
 class ContextOptions(NamedTuple):
@@ -343,12 +340,12 @@ def _parse_buffer_sizes(log_lines: list[str]) -> tuple[int, int]:
     llama.cpp logs them to a hundredth of a MiB, as in "CPU compute buffer size = 12.50 MiB".
     """
     text = "\n".join(line for line in log_lines if "MiB" in line)
-    mib_by_device = {device: float(mib) for device, mib in _COMPUTE_BUFFER.findall(text)}
+    mib_by_device = {device: float(mib) for device, mib in COMPUTE_BUFFER_LOG.findall(text)}
     # A GPU has a second, smaller buffer on the host, mostly for the attention mask. With unified
     # memory, that takes from the same RAM.
     sizes_mib = mib_by_device.values()
     compute_mib = max(sizes_mib, default=0) if has_dedicated_vram() else sum(sizes_mib)
-    cache_mib = sum(float(mib) for mib in _CACHE_SIZE.findall(text))
+    cache_mib = sum(float(mib) for mib in CACHE_SIZE_LOG.findall(text))
     return int(compute_mib * 2**20), int(cache_mib * 2**20)
 
 

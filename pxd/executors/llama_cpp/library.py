@@ -16,6 +16,7 @@ from typing import Any
 
 from llama_cpp import llama_cpp
 
+from pxd.executors.llama_cpp.internals import GRAPH_RESERVE
 from pxd.executors.loading.stage_memory import available_host_memory
 from pxd.executors.protocol import NoMemory
 from pxd.machine import hardware
@@ -114,10 +115,8 @@ declare("ggml_build_forward_expand", None, _POINTER, _POINTER)
 declare("ggml_graph_clear", None, _POINTER)
 declare("ggml_graph_n_nodes", ctypes.c_int, _POINTER)
 declare("ggml_graph_node", ctypes.POINTER(GgmlTensor), _POINTER, ctypes.c_int)
-# Builds a graph for (context, n_tokens, n_seqs, n_outputs). llama-ext.h has mangled C++ names.
-graph_reserve = declare(
-    "_Z19llama_graph_reserveP13llama_contextjjj", _POINTER, _POINTER, *[ctypes.c_uint32] * 3
-)
+# Builds a graph for (context, n_tokens, n_seqs, n_outputs).
+graph_reserve = declare(GRAPH_RESERVE, _POINTER, _POINTER, *[ctypes.c_uint32] * 3)
 
 
 def find_viewed_tensors(context: int) -> set[int]:

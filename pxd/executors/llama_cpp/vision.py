@@ -13,6 +13,7 @@ from llama_cpp import mtmd_cpp
 
 from pxd.executors.batch_images import ImageEmbeddings
 from pxd.executors.checks.fast_paths import is_fast_path_allowed
+from pxd.executors.llama_cpp.internals import MTMD_MEMORY_USAGE
 from pxd.executors.llama_cpp.library import capture_log, count_cores, find_gpus, llama, on_log
 from pxd.executors.llama_cpp.model import Embedding, LlamaModel
 from pxd.executors.llama_cpp.split_proof import SplitProver
@@ -45,7 +46,7 @@ def find_vision_problem(directory: Path) -> str:
             return "pxd cannot give this model the positions of an image"
     # This C++ function loads the file without its weights. Only the errors that it logs matter.
     prototype = ctypes.CFUNCTYPE(_Usage, ctypes.c_char_p, mtmd.mtmd_context_params)
-    simulate = prototype(("_Z21mtmd_get_memory_usagePKc19mtmd_context_params", mtmd._libmtmd))
+    simulate = prototype((MTMD_MEMORY_USAGE, mtmd._libmtmd))
     with capture_log(quiet=True) as messages:
         simulate(bytes(directory / MMPROJ), _build_mtmd_params(directory))
     return _CANNOT_LOAD + messages.reason if messages.errors else ""
