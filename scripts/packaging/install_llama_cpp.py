@@ -16,6 +16,7 @@ import platform
 import re
 import shutil
 import signal
+import ssl
 import subprocess
 import sys
 import tarfile
@@ -32,6 +33,7 @@ from urllib.parse import unquote, urljoin, urlsplit
 from urllib.request import urlopen
 from zipfile import ZipFile
 
+import certifi
 from packaging.tags import parse_tag, sys_tags
 from packaging.version import Version
 from tqdm import tqdm
@@ -51,7 +53,7 @@ PYPI = "https://pypi.org/simple"
 CONNECT_S = 5
 READ_S = 60
 PROBE_S = 300  # NVIDIA's driver may first compile the kernels.
-MIN_ARCHIVE_DRIVER = Version("570")  # for CUDA 12.8
+MIN_ARCHIVE_DRIVER = 550  # RTX 20 and older need 570, which the probe finds out.
 UV = str(Path(sys.executable).with_name("uv"))
 TOOLKITS = ("/usr/local/cuda/bin", "/opt/rocm/bin")
 _GGML_NAMES = {"cu125": "cuda", "cu130": "cuda", "rocm72": "hip"}
@@ -104,8 +106,11 @@ def find_backends() -> list[str]:
         backends.append("cu125" if has_12 else "cu130")
     elif maker == "AMD":
         backends.append("rocm72")
-    if any(Path("/dev/dri").glob("renderD*")) and ctypes.util.find_library("vulkan"):
-        backends.append("vulkan")
+    if any(Path("/dev/dri").glob("renderD*")):
+        if ctypes.util.find_library("vulkan"):
+            backends.append("vulkan")
+        else:
+            say("llama.cpp for vulkan is not tried: Vulkan's loader (libvulkan1) is not installed")
     return [*backends, "cpu"]
 
 
@@ -114,19 +119,35 @@ def ggml_name(backend: str) -> str:
     return _GGML_NAMES.get(backend, backend)
 
 
-def find_archives(backend: str) -> list[RemoteFile]:
-    """Return the files of llama.cpp's own build, or none if it does not suit this system."""
-    name = ggml_name(backend)
-    if name == "cuda":
-        driver = re.match(r"\d+", hardware.nvidia_driver())
-        if not driver or Version(driver[0]) < MIN_ARCHIVE_DRIVER:
-            return []
-    glibc = Version(platform.libc_ver()[1] or "0")
+def list_archives(backend: str) -> tuple[list[RemoteFile], Version]:
+    """Return the files of llama.cpp's own build, and its oldest glibc. Raises `Unavailable`."""
+    wanted = [platform.system(), platform.machine(), ggml_name(backend)]
     files = []
+    glibcs = []
     for line in re.findall(r"^\w.*", ARCHIVES.read_text(), re.M):
         *target, min_glibc, digest, url = line.split()
-        if target == [platform.system(), platform.machine(), name] and glibc >= Version(min_glibc):
+        if target == wanted:
             files.append(RemoteFile(url, [digest]))
+            glibcs.append(Version(min_glibc))
+    if not files:
+        raise Unavailable(f"pxd knows no archive for {' '.join(wanted)}")
+    return files, max(glibcs)
+
+
+def find_archives(backend: str) -> list[RemoteFile]:
+    """Return the files of llama.cpp's own build. Raises `Unavailable` if it cannot run here."""
+    files, min_glibc = list_archives(backend)
+    needs = []
+    glibc = Version(platform.libc_ver()[1] or "0")
+    if glibc < min_glibc:
+        needs.append(f"glibc {min_glibc} or later (this system has {glibc})")
+    if ggml_name(backend) == "cuda":
+        driver = re.match(r"\d+", hardware.nvidia_driver())
+        if not driver or int(driver[0]) < MIN_ARCHIVE_DRIVER:
+            installed = f"this system has {driver[0]}" if driver else "`nvidia-smi` finds none"
+            needs.append(f"NVIDIA driver {MIN_ARCHIVE_DRIVER} or later ({installed})")
+    if needs:
+        raise Unavailable(f"its archive needs {' and '.join(needs)}")
     return files
 
 
@@ -145,13 +166,16 @@ def cache_of(backend: str, *, portable: bool) -> Path:
 def _get(url: str, timeout_s: float) -> Iterator[HTTPResponse]:
     """Open a URL. Raises `Unavailable`, also for an error while its body is read."""
     host = urlsplit(url).netloc
+    tls = ssl.create_default_context()
+    tls.load_verify_locations(certifi.where())  # python.org's Python for macOS has no authorities.
     try:
-        response = urlopen(url, timeout=timeout_s)
+        response = urlopen(url, timeout=timeout_s, context=tls)
     except HTTPError as error:
         error.close()
         raise Unavailable(f"{host} answers with status {error.code}") from error
     except (OSError, HTTPException) as error:
-        raise Unavailable(f"{host} cannot be reached") from error
+        reason = getattr(error, "reason", None) or error
+        raise Unavailable(f"{host} cannot be reached ({reason})") from error
     with response:
         try:
             yield response
@@ -316,8 +340,8 @@ def install(wheel: Path, backend: str, scratch: Path, *, on_gpu: bool) -> None:
 class Source(NamedTuple):
     name: str
     cache: Path
-    make_wheel: Callable[[Path], Path] | None
-    """Takes an empty directory. Without it, only a cached wheel is tried."""
+    make_wheel: Callable[[Path], Path]
+    """Takes an empty directory. Raises `Unavailable`."""
 
 
 def add(backend: str, *, portable: bool, may_build: bool) -> None:
@@ -326,6 +350,8 @@ def add(backend: str, *, portable: bool, may_build: bool) -> None:
     cache.mkdir(parents=True, exist_ok=True)
 
     def compile_wheel(directory: Path) -> Path:
+        if not may_build:
+            raise Unavailable("this command does not compile it")
         return build(backend, directory, cache / "build.log", portable=portable)
 
     failures: list[Exception] = []
@@ -333,18 +359,24 @@ def add(backend: str, *, portable: bool, may_build: bool) -> None:
         fcntl.flock(lock, fcntl.LOCK_EX)
         for leftover in cache.glob(".scratch*"):  # of a run that was killed
             shutil.rmtree(leftover)
-        sources = [Source("own build", cache / "built", compile_wheel if may_build else None)]
+        sources = [Source("own build", cache / "built", compile_wheel)]
         # Prebuilt ones need libraries that other machines may lack, such as OpenMP's.
         if not portable:
-            sources = [*_prebuilt_sources(backend, cache, pool), *sources]
+            # Asked at once, so that a network that drops all packets costs one timeout, not two.
+            listed = pool.submit(find_in_index, f"{INDEX}/{backend}", ".whl", CONNECT_S)
+            index = Source("wheel", cache / "index", lambda path: download(listed.result(), path))
+            sources.insert(0, index)
+            try:
+                sources.insert(0, _archive_source(find_archives(backend), cache))
+            except Unavailable as error:
+                say(f"llama.cpp for {backend}: {error}")
+                failures.append(error)
         for source in sources:
             wheel = next(source.cache.glob("*.whl"), None)
             try:
                 # /tmp may be too small for CUDA's libraries, or forbid running them.
                 with TemporaryDirectory(dir=cache, prefix=".scratch") as scratch:
                     if wheel is None:
-                        if source.make_wheel is None:
-                            continue
                         wheel = source.make_wheel(Path(scratch))
                         source.cache.mkdir(exist_ok=True)
                         wheel = wheel.rename(source.cache / wheel.name)
@@ -360,13 +392,9 @@ def add(backend: str, *, portable: bool, may_build: bool) -> None:
     raise Unavailable(", and ".join(dict.fromkeys(map(str, failures))))
 
 
-def _prebuilt_sources(backend: str, cache: Path, pool: ThreadPoolExecutor) -> Iterator[Source]:
-    # Asked at once, so that a network that drops all packets costs one timeout instead of two.
-    listed = pool.submit(find_in_index, f"{INDEX}/{backend}", ".whl", CONNECT_S)
-    if archives := find_archives(backend):
-        directory = cache / f"archive-{archives[0].digests[0][:12]}"
-        yield Source("its makers' archive", directory, lambda scratch: repack(archives, scratch))
-    yield Source("wheel", cache / "index", lambda scratch: download(listed.result(), scratch))
+def _archive_source(archives: list[RemoteFile], cache: Path) -> Source:
+    directory = cache / f"archive-{archives[0].digests[0][:12]}"
+    return Source("its makers' archive", directory, lambda scratch: repack(archives, scratch))
 
 
 def find_working_release(backend: str) -> str | None:

@@ -3,11 +3,13 @@
 import hashlib
 import os
 import platform
+import re
 import shutil
 import subprocess
 import tarfile
 import threading
 from collections.abc import Iterator
+from contextlib import nullcontext
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -152,17 +154,36 @@ def test_a_bad_archive_leads_to_the_wheel(
 
 
 @pytest.mark.parametrize(
-    ("glibc", "driver", "num_files"),
-    [("2.39", "570.86.10", 2), ("2.36", "580.95", 0), ("2.41", "550.54", 0), ("2.41", "", 0)],
+    ("glibc", "driver", "reason"),
+    [
+        ("2.41", "550.163.01", ""),
+        ("2.36", "580.95", "glibc 2.39 .* has 2.36"),
+        ("2.39", "535.54", "driver 550 .* has 535"),
+        ("2.41", "", "finds none"),
+    ],
 )
 def test_the_cuda_archive_needs_a_new_system_and_driver(
-    glibc: str, driver: str, num_files: int, monkeypatch: pytest.MonkeyPatch
+    glibc: str, driver: str, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(platform, "system", lambda: "Linux")
     monkeypatch.setattr(platform, "machine", lambda: "x86_64")
     monkeypatch.setattr(platform, "libc_ver", lambda: ("glibc", glibc))
     monkeypatch.setattr(script.hardware, "nvidia_driver", lambda: driver)
-    assert len(script.find_archives("cu130")) == num_files
+    with pytest.raises(script.Unavailable, match=reason) if reason else nullcontext():
+        assert len(script.find_archives("cu130")) == 2
+
+
+def test_the_note_says_why_each_source_was_passed_over(
+    machine: Machine,
+    site: Site,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    site.publish_archive("cuda", site.directory / "llama-b1")
+    monkeypatch.setattr(script.hardware, "nvidia_driver", lambda: "535.54")
+    monkeypatch.setattr(script, "INDEX", "http://127.0.0.1:1")
+    assert script.main([]) == 0
+    assert re.search("has 535.*Connection refused.*nvcc", capsys.readouterr().out)
 
 
 def test_the_wheel_for_the_gpu_is_taken_if_it_works(
@@ -174,7 +195,7 @@ def test_the_wheel_for_the_gpu_is_taken_if_it_works(
     assert (script.main([]), machine.installed, capsys.readouterr().out) == (0, "cu130", "")
     machine.works.remove("cu130")
     assert (script.main([]), machine.installed, machine.builds) == (0, "cpu", [])
-    assert "on the CPU: for cu130, it finds no GPU" in capsys.readouterr().out
+    assert re.search("on the CPU: for cu130, .*it finds no GPU", capsys.readouterr().out)
 
 
 def test_a_wheel_with_another_hash_than_its_index_is_refused(machine: Machine, site: Site) -> None:
@@ -253,6 +274,26 @@ def test_the_probe_rejects_a_missing_or_wrong_gpu_but_not_a_full_one(
     else:
         with pytest.raises(script.Unavailable, match=state):
             script.probe("vulkan", on_gpu=True)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("original", "reason"),
+    [
+        pytest.param(b"_ZTV19llama_kv_cache_dsv4", "llama_kv_cache_dsv", id="class"),
+        pytest.param(b"%s: size", "size of the KV cache", id="cache-log"),
+        pytest.param(b"compute buffer size", "size of the compute buffer", id="compute-log"),
+    ],
+)
+def test_the_probe_rejects_a_build_with_other_internals(
+    original: bytes, reason: str, tmp_path: Path
+) -> None:
+    skip_without_card()
+    shutil.copytree(installed_libraries().parent, tmp_path / "llama_cpp")
+    for library in tmp_path.glob("llama_cpp/lib/libllama.so*"):
+        library.write_bytes(library.read_bytes().replace(original, original[:-1] + b"X"))
+    with pytest.raises(script.Unavailable, match=reason):
+        script.probe("cpu", on_gpu=False, packages=tmp_path)
 
 
 def copy_with_loadable_backend(target: Path) -> None:
