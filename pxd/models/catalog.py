@@ -153,6 +153,8 @@ class CatalogEntry(msgspec.Struct, frozen=True):
     def cost(self, repository: Repository) -> ModelCost:
         if repository.is_gguf:
             cost = self.cost(self.repositories[0])
+            if cost.encoder:
+                return replace(scale_cost(cost, repository.size), gguf=True, refusals=())
             text_config = self.config.get("text_config", self.config)
             size = repository.size - cost.lazy_bytes
             has_mtp = text_config.get("mtp_num_hidden_layers") and not self.draft

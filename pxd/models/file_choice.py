@@ -203,7 +203,7 @@ def plan_files(
 
 def with_kv_bits(cost: ModelCost, kv_bits: KvBits) -> ModelCost:
     """Estimate a model's cost with such a KV cache, from that with 16 bits."""
-    if kv_bits == 16:
+    if kv_bits == 16 or cost.encoder:
         return cost
     sizes = (math.ceil(size * KV_8_BIT_SHARE) for size in cost.kv_bytes_per_token)
     quantized = replace(cost, kv_bytes_per_token=tuple(sizes))
@@ -274,7 +274,9 @@ def find_better_repository(
     best = choice.repository
     if best == downloaded or not choice.plan.pipelines:
         return None
-    if best.is_gguf != downloaded.is_gguf or best.size > downloaded.size:
+    is_better = best.is_gguf != downloaded.is_gguf or best.size > downloaded.size
+    # An encoder's other files would give other vectors than those that its users have stored.
+    if is_better and not choice.inputs.model.encoder:
         return best
     downloaded_fits = can_hold_model(_build_plan_inputs(downloaded, entry.cost(downloaded), nodes))
     return None if downloaded_fits else best

@@ -15,7 +15,7 @@ from pxd.models.catalog import (
     match_abbreviation,
     match_model_name,
 )
-from pxd.models.file_choice import choose_files
+from pxd.models.file_choice import can_hold_any_files, choose_files, find_better_repository
 from pxd.models.name_advice import unknown_model_advice
 from pxd.planning.cost.config import cost_from_config
 
@@ -166,7 +166,8 @@ def test_gguf_files_have_the_bits_that_their_names_say() -> None:
         sizes = (each.size - entry.cost(each).lazy_bytes for each in entry.gguf)
         bits = [8 * size / 1e9 / PUBLISHED[entry.name] for size in sizes]
         assert bits == sorted(bits, reverse=True)
-        assert all(4.2 < each < 6 for each in bits[:1])
+        min_bits, max_bits = (16, 16.5) if entry.parameters else (4.2, 6)
+        assert all(min_bits < each < max_bits for each in bits[:1])
         assert all(each > 2.5 for each in bits)
 
 
@@ -218,3 +219,17 @@ def test_a_hint_does_not_advise_to_pull_what_does_not_fit() -> None:
 def test_some_executor_runs_each_repository_that_is_offered() -> None:
     for entry in catalog():
         assert all(each.executors or each.is_cost_only for each in entry.repositories), entry.name
+
+
+@pytest.mark.parametrize("machine", [mac(2000), pc(2000, *NO_SGLANG)], ids=["mac", "pc"])
+def test_every_name_runs_on_a_default_installation(machine: tuple[Device, ...]) -> None:
+    for entry in catalog():
+        assert can_hold_any_files(entry, records(machine)), entry.name
+
+
+def test_a_pulled_encoder_is_replaced_only_where_it_cannot_run() -> None:
+    entry = find_catalog_entry("nomic-embed-text")
+    assert entry is not None
+    [pulled] = entry.repositories
+    assert find_better_repository(entry, pulled, records(pc(24, *NO_SGLANG))) is None
+    assert find_better_repository(entry, pulled, records(mac(24))) == entry.gguf[0]

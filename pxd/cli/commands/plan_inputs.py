@@ -25,9 +25,10 @@ from pxd.cli import progress
 from pxd.cli.http_client import Client
 from pxd.cli.options import UsageError
 from pxd.cluster.model_names import resolve_model_name
-from pxd.cluster.records import NodeRecord
+from pxd.cluster.records import LLAMA_CPP, NodeRecord
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records, offer_labels
+from pxd.machine.install_advice import how_to_add
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.errors import ModelError
 from pxd.models.file_choice import choose_files, with_kv_bits
@@ -107,6 +108,12 @@ def _build_query(model: str, nodes: list[NodeRecord], *, all_mlx: bool = False) 
         )
     choice = choose_files(entry, nodes)
     repository = choice.repository
+    if any(node.devices for node in nodes) and not any(map(repository.runs_on, nodes)):
+        engine = LLAMA_CPP if entry.gguf else repository.executors[-1]
+        raise UsageError(
+            f"no machine has an engine for {entry.name}. To add one, {how_to_add(engine)}, and "
+            "start pxd without `--executor`. `pxd search` lists the models that run now"
+        )
     query = PlanQuery(
         model,
         inputs_from_records(model, entry.cost(repository), filter(repository.runs_on, nodes)),
