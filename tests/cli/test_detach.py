@@ -17,6 +17,7 @@ from pxd.cli.find_daemon import read_daemon_file
 from pxd.identity import lock_data_dir
 from pxd.settings import DataFiles, Settings
 from tests.api.fakes import TICKET, TOKEN, LiveServer
+from tests.cli.tools import pxd
 
 DAEMON = """
 import json, os, signal, sys
@@ -68,3 +69,16 @@ def test_a_command_waits_for_a_node_that_is_starting(
     with lock_data_dir(files.lock):
         start_if_needed(None, tmp_path)
     assert not files.log.exists(), "no second node was started"
+
+
+@pytest.mark.parametrize("options", [[], ["--memory", "8"]], ids=["plain", "new-option"])
+def test_a_running_node_is_enough_unless_there_are_new_options(
+    options: list[str], server: LiveServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = DataFiles(tmp_path)
+    files.daemon.write_text(json.dumps({"pid": os.getpid(), "http": server.url}))
+    monkeypatch.setenv("PXD_MODELS_DIR", str(tmp_path))
+    monkeypatch.setattr(sys, "orig_argv", ["false"])  # A second daemon fails.
+    with lock_data_dir(files.lock):
+        result = pxd("start", "--detach", "--data-dir", str(tmp_path), *options)
+    assert result.exit_code == (1 if options else 0), result.output

@@ -31,13 +31,14 @@ from pxd.cli.commands.node.unusable_options import (
     ignore_unusable,
     is_command_line_saved,
 )
-from pxd.cli.detach import run_detached
+from pxd.cli.detach import run_detached, wait_for_starting_node
 from pxd.cli.find_daemon import configured_data_dir
 from pxd.cli.options import build_help, fail
 from pxd.machine.process import log_output, open_files, self_restart
 from pxd.settings import (
     Settings,
     StartupError,
+    data_dir_option,
     ensure_usable_home,
     expand_home,
 )
@@ -74,6 +75,11 @@ def start(context: typer.Context, *, detach: _Detach = False, **options: Any) ->
         overridden = {name for name in explicit & saved.keys() if options[name] != saved[name]}
         _check_restart(settings, overridden)
         return
+    is_plain_detach = detach and not _has_new_options(context, explicit)
+    if is_plain_detach and wait_for_starting_node(settings.data_dir):
+        status_command = f"pxd status{data_dir_option(settings.data_dir)}"
+        print(f"pxd is already running. `{status_command}` shows the cluster.")
+        return
     if settings.join:
         move_ticket_to_environment(settings.join)  # May restart this command from the top.
         welcome.warn_if_ticket_replaces_settings(settings.files, settings.join)
@@ -93,6 +99,15 @@ _DETACH = inspect.signature(start).parameters["detach"]
 start.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
     [CONTEXT_PARAMETER, _DETACH, *build_typer_parameters(), HELP_ALL_PARAMETER]
 )
+
+
+def _has_new_options(context: typer.Context, explicit: set[str]) -> bool:
+    """Whether the command asks for more than the daemon that `pxd run` starts in this shell."""
+    inherited = {"data_dir"}
+    source = context.get_parameter_source("models_dir")
+    if source and source.name == "ENVIRONMENT":
+        inherited.add("models_dir")
+    return bool(explicit - inherited)
 
 
 def _check_restart(settings: Settings, overridden: Container[str]) -> None:
