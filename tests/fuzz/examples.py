@@ -7,9 +7,8 @@ import msgspec
 from msgspec import inspect
 
 from pxd.serving.pipeline.submission import Submission
-from pxd.wire import Shard
 
-_DEPENDENT = {(Submission, "images"): [[0, 1, b"\x01" * 32]], (Shard, "shares"): [1, 1]}
+_DEPENDENT = {(Submission, "images"): [[0, 1, b"\x01" * 32]]}
 """Fields that must fit other fields, which their types cannot say."""
 
 

@@ -11,7 +11,6 @@ from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.describe import describe_files
 from pxd.models.formats.quant_config import parse_quant_config
-from pxd.wire import Shard
 
 torch = pytest.importorskip("torch")
 
@@ -183,13 +182,6 @@ def test_other_kinds_are_refused_before_anything_is_read(
     for look in (lambda: describe(path), lambda: load(path)):
         with pytest.raises(ExecutorError, match=reason):
             look()
-
-
-def test_tensor_parallelism_is_refused() -> None:
-    assert "use MLX or SGLang" in describe(DEMO_DIRECTORY).sharding.refusal
-    spec = LoadSpec(path=str(DEMO_DIRECTORY), start=0, end=1, shard=Shard(0, (1, 1)))
-    with pytest.raises(ExecutorError, match="use MLX or SGLang"):
-        loader.load_runner(spec, lambda _: None)
 
 
 def load(path: Path) -> Any:
