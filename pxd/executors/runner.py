@@ -303,7 +303,7 @@ MtpHead = Callable[[Sequence[int], NDArray[np.float32], int], tuple[Array, NDArr
 Each of `tokens` ``(n,)`` comes with the `hidden` state before it, ``(n, hidden)``, which is zeros
 at position 0. `position` is in the head's own KV cache, below `pxd.wire.MTP_CONTEXT`; KV from there
 on is dropped first. Returns the logits ``(1, vocab)`` after the last token, and the hidden state
-``(1, hidden)`` to feed back."""
+``(1, hidden)`` to feed back. The next call may overwrite the logits."""
 
 
 class BlockHead(Protocol):

@@ -24,8 +24,9 @@ MIN_SPEEDUP = 1.05
 EVIDENCE_STEPS = 16
 RETRY_STEPS = 32
 """Drafts that were paused get another try after this many steps."""
-BASELINE_INTERVAL_STEPS = 256
+BASELINE_INTERVAL_STEPS = 512
 """A plain step is timed at least this often."""
+_GPU_STEP_S = tuple(0.03 + 0.0006 * count for count in range(MAX_DRAFT_TOKENS + 1))
 
 
 class AcceptanceRate:
@@ -50,7 +51,7 @@ class DraftPrices(NamedTuple):
     """The predicted seconds of a lone request's steps. Tuples are indexed by the number of draft
     tokens. The defaults are those of a dense model on a GPU."""
 
-    step_s: tuple[float, ...] = tuple(0.03 + 6e-4 * count for count in range(MAX_DRAFT_TOKENS + 1))
+    step_s: tuple[float, ...] = _GPU_STEP_S
     attention_s: tuple[float, ...] = (0.0,) * (MAX_DRAFT_TOKENS + 1)  # for each token of context
     drafter_s: float = 0.002  # to draft one token
     reshape_s: float = 0.006  # to build the graph for a pass of another size

@@ -127,7 +127,7 @@ def test_it_gains_where_it_can(machine: Machine, rate: float, lookup: bool, leas
     assert Simulation(machine, lookup=lookup).overall(3, rate) >= least
 
 
-@pytest.mark.parametrize("start", [0, 3, 250])
+@pytest.mark.parametrize("start", [0, 3, 505])
 @pytest.mark.parametrize("length", [10, 17, 300])
 def test_a_disturbance_costs_few_drafts(start: int, length: int) -> None:
     run = Simulation(GPU)

@@ -10,6 +10,8 @@ outgoing ones. MTP is multi-token prediction, which llama.cpp calls "nextn".
 """
 
 import ctypes
+import weakref
+from collections import deque
 from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -129,6 +131,7 @@ class LlamaContext:
             snapshots=snapshots, batch=batch, outputs=min(size.outputs, batch)
         )
         self._buffers = _BatchBuffers(batch)
+        self._state_buffers = _RecycledBuffers()
         self._drafter_layers: Sequence[int] = ()
         if options.feeds_mtp or self.ports.reads_tokens:
             self.keep_all_rows()
@@ -312,7 +315,10 @@ class LlamaContext:
         """
         flags = (_STATE_ONLY if state_only else 0) | (_ON_DEVICE if on_device else 0)
         size = llama.llama_state_seq_get_size_ext(self.pointer, sequence, flags)
-        data = np.empty(size, np.uint8).data  # NumPy takes huge pages, and does not zero them.
+        if state_only and not on_device:
+            data = self._state_buffers.take(size)
+        else:
+            data = np.empty(size, np.uint8).data  # NumPy takes huge pages, and does not zero them.
         written = llama.llama_state_seq_get_data_ext(
             self.pointer, _c_bytes(data), size, sequence, flags
         )
@@ -374,6 +380,23 @@ def _build_context_params(size: ContextSize, options: ContextOptions) -> Any:
         params.rope_freq_scale = 1 / options.yarn.factor
         params.yarn_orig_ctx = options.yarn.original
     return params
+
+
+class _RecycledBuffers:
+    """Reuses the buffer that was dropped last. A checkpoint usually replaces another, and faulting
+    in new pages takes several times as long as the copy."""
+
+    def __init__(self) -> None:
+        self._dropped: deque[NDArray[np.uint8]] = deque(maxlen=1)
+
+    def take(self, size: int) -> memoryview:
+        """Return `size` uninitialized bytes, which nothing else refers to."""
+        array = self._dropped.pop() if self._dropped else None
+        if array is None or len(array) != size:
+            array = np.empty(size, np.uint8)
+        lent = array.view()  # Every slice of its `data` keeps this object alive.
+        weakref.finalize(lent, self._dropped.append, array)
+        return lent.data
 
 
 class _BatchBuffers:

@@ -80,7 +80,8 @@ class LlamaMtpHead(LlamaContext):
     ) -> tuple[Floats, Floats]:
         """Run `tokens` with their hidden states, replacing the KV from `position` on.
 
-        Return the last token's logits ``(1, vocab)`` and hidden state ``(1, hidden)``.
+        Return the last token's logits ``(1, vocab)`` and hidden state ``(1, hidden)``. The logits
+        are valid only until the next call, or until `close`.
         """
         self.remove(_SEQUENCE, position)
         hidden = np.ascontiguousarray(hidden, np.float32)
@@ -103,7 +104,7 @@ class LlamaMtpHead(LlamaContext):
             )
         finally:
             llama.llama_batch_ext_free(batch)
-        logits = self._read_output(llama.llama_get_logits, 1, self.model.vocab_size).copy()
+        logits = self._read_output(llama.llama_get_logits, 1, self.model.vocab_size)
         return logits, self.mtp_hidden(1 if self._is_masked else len(tokens))[-1:]
 
 

@@ -20,6 +20,7 @@ from numpy.typing import NDArray
 from pxd.executors.runner import BlockHead, MtpHead
 from pxd.executors.sampling.array_ops import Array
 from pxd.executors.sampling.sampler import Sampler
+from pxd.scheduler.sampling import SamplingState
 from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, Drafts, NewRequest, Row, SamplingParams
 
 MAX_MTP_BATCH = 128
@@ -31,7 +32,7 @@ class MtpDrafter:
 
     def __init__(self, head: MtpHead, sampler: Sampler) -> None:
         self._head = head
-        self._sampler = sampler
+        self._sampler = _DraftSampler(sampler)
         self.reset()
 
     def reset(self) -> None:
@@ -82,7 +83,7 @@ class MtpDrafter:
         # once the queue has run. Draft number `index` is that many positions further in both.
         logits, hidden = self._run_queued_tokens(len(self._queued_tokens), [token])
         for index in range(1, count + 1):
-            sampled = _sample(self._sampler, logits, params, self._next_position + index)
+            sampled = self._sampler.sample(logits, params, self._next_position + index)
             tokens.append(sampled)
             if index < count:
                 logits, hidden = self._head([sampled], hidden, self._num_cached + index)
@@ -94,7 +95,7 @@ class BlockDrafter:
 
     def __init__(self, head: BlockHead, sampler: Sampler) -> None:
         self._head = head
-        self._sampler = sampler
+        self._sampler = _DraftSampler(sampler)
         self.reset()
 
     def reset(self) -> None:
@@ -125,7 +126,7 @@ class BlockDrafter:
         if not isinstance(tokens, list):
             _, position = self._next_row
             rows = enumerate(tokens[:, None], position + 1)
-            tokens = [_sample(self._sampler, logits, params, index) for index, logits in rows]
+            tokens = [self._sampler.sample(logits, params, index) for index, logits in rows]
         return Drafts(tuple(tokens), time.monotonic() - start_time)
 
 
@@ -138,12 +139,21 @@ def open_drafter(head: MtpHead | BlockHead | None, sampler: Sampler) -> Drafter 
     return MtpDrafter(head, sampler) if callable(head) else BlockDrafter(head, sampler)
 
 
-def _sample(sampler: Sampler, logits: Array, params: SamplingParams, position: int) -> int:
-    """Sample from ``(1, vocab)`` with the request's own noise, so that more drafts are accepted."""
-    state = sampler.open(NewRequest(0, _strip_history_params(params)))  # The id is a dummy.
-    [token] = sampler.sample(logits, [state], positions=[position], requests=[0])
-    assert isinstance(token, int)
-    return token
+class _DraftSampler:
+    """Samples with the request's own noise, so that more drafts are accepted."""
+
+    def __init__(self, sampler: Sampler) -> None:
+        self._sampler = sampler
+        self._state: SamplingState | None = None
+
+    def sample(self, logits: Array, params: SamplingParams, position: int) -> int:
+        """Sample from `logits` ``(1, vocab)``."""
+        params = _strip_history_params(params)
+        if self._state is None or self._state.params != params:
+            self._state = self._sampler.open(NewRequest(0, params))  # The id is a dummy.
+        [token] = self._sampler.sample(logits, [self._state], positions=[position], requests=[0])
+        assert isinstance(token, int)
+        return token
 
 
 def _strip_history_params(params: SamplingParams) -> SamplingParams:
