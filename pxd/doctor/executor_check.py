@@ -82,25 +82,20 @@ def check_llama_cpp(devices: Sequence[Device], gpu_maker: str = "") -> list[Find
         for label, device in zip(device_labels(devices), devices, strict=True)
     }
     seen = [name for name, device in names.items() if device.can_run_format(gguf=True)]
+    remedy = INSTALL_LLAMA_CPP_HINT
+    if any(device.other_gpus for device in devices) and is_installed(LLAMA_CPP):
+        remedy = "GPUs that `tp` joins run no GGUF; to run it there, unset `tp` and restart pxd"
     if not seen:
         reason = (
             "sees none of this machine's devices" if is_installed(LLAMA_CPP) else "is not installed"
         )
-        return [
-            findings.warning(
-                "engine", f"llama.cpp {reason}, so GGUF cannot run", INSTALL_LLAMA_CPP_HINT
-            )
-        ]
+        return [findings.warning("engine", f"llama.cpp {reason}, so GGUF cannot run", remedy)]
     text = f"llama.cpp runs GGUF models on {', '.join(seen)}"
     unseen = [name for name in names if name not in seen]
     if gpu_maker and all(device.kind == "cpu" for device in devices):
         unseen.append(f"the {gpu_maker} GPU")
     if unseen:
-        return [
-            findings.warning(
-                "engine", f"{text}, not on {', '.join(unseen)}", INSTALL_LLAMA_CPP_HINT
-            )
-        ]
+        return [findings.warning("engine", f"{text}, not on {', '.join(unseen)}", remedy)]
     return [findings.ok("engine", text)]
 
 

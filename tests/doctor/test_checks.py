@@ -392,6 +392,13 @@ def test_words(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [formats.format_size(size) for size in (5 << 20, 3 << 29)] == ["5 MiB", "1.5 GiB"]
 
 
+def test_joined_gpus_are_no_reason_to_reinstall_llama_cpp(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(executor_check, "is_installed", lambda _: True)
+    pair = Device(kind="cuda", gpu=0, other_gpus=(1,), executors=("sglang",))
+    [finding] = executor_check.check_llama_cpp([pair, Device(executors=("llama.cpp",))])
+    assert "unset `tp`" in finding.remedy
+
+
 def test_mlx_on_a_cpu_is_not_credited_with_the_speed_of_llama_cpp() -> None:
     [finding] = executor_check.check_executors(Device(tflops=0.5, executors=("llama.cpp", "mlx")))
     assert finding.text == "mlx works on cpu (slowly, so prefer GGUF models)"

@@ -205,7 +205,9 @@ class MlxRunner:
         before_pass: Callable[[Caches], None],
     ) -> _PassGraph:
         """Build the pass of several decodes, on their merged caches."""
-        chunks, caches = self._merge_into_batch(chunks)
+        by_request = {chunk.request: chunk for chunk in chunks}
+        requests, caches = self.kv_cache.merge_into_batch(list(by_request))
+        chunks = [by_request[request] for request in requests]
         before_pass(caches)
         with self._install_image_hooks(batch, chunks):
             output = self._forward_decodes(inputs, chunks, caches)
@@ -256,12 +258,6 @@ class MlxRunner:
         else:
             return self.stage.forward(pass_inputs, caches)[0], None
         return output[0], None if final_hidden is None else final_hidden[0].astype(mx.float32)
-
-    def _merge_into_batch(self, chunks: list[RowChunk]) -> tuple[list[RowChunk], Caches]:
-        """Return the chunks in the order of their batch, and its caches."""
-        by_request = {chunk.request: chunk for chunk in chunks}
-        requests, caches = self.kv_cache.merge_into_batch(list(by_request))
-        return [by_request[request] for request in requests], caches
 
     def _forward_decodes(
         self, inputs: mx.array, chunks: list[RowChunk], caches: Caches

@@ -152,7 +152,7 @@ class _SafetensorsFile:
             now = self._path.stat()
             before = self._stat_at_open
             changed = now.st_ino == before.st_ino and now.st_mtime_ns != before.st_mtime_ns
-            # pxd itself writes other layers into the files of a view, and the daemon watches them.
+            # pxd itself writes other layers into a model directory, which the daemon watches.
             if changed and not is_model_directory(self._path.parent):
                 raise self._changed_error()
 
