@@ -400,6 +400,7 @@ class DataFiles:
         runtime = Path(os.environ.get("XDG_RUNTIME_DIR") or tempfile.gettempdir())
         self.daemon_fallback = runtime / f"pxd-{os.getuid()}-{digest}.json"
         self.store = Path(models_dir or root, "pxd-models")
+        self.store_location = root / "models-location"
         self.checks = root / "checks"
         self.descriptions = root / "descriptions"
         self.scratch = root / "scratch"

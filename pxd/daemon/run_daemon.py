@@ -8,7 +8,7 @@ thread, when signals are already handled.
 import logging
 import os
 from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple
 
 import trio
@@ -73,26 +73,27 @@ async def run(settings: Settings, *, started: Callable[["StartupInfo"], None]) -
         raise error from None
 
 
-def _lock_models_dir(settings: Settings) -> AbstractContextManager[object]:
-    """Claim `--models-dir`, where two nodes would delete each other's files."""
-    if settings.models_dir is None:
-        return nullcontext()
+def _check_models_dir(settings: Settings) -> None:
+    """Raise `StartupError` if `--models-dir` is of no use. A missing disk may yet come."""
+    from pxd.models.errors import ModelError
+    from pxd.store.disk.mount import DiskMissing, Mount
+
     store = settings.files.store
     if any((unused := DataFiles(settings.data_dir).store).glob("blobs/*")):
         log.warning("the models in %s are not used; move them to %s, or delete them", unused, store)
+    mount = Mount(settings.files)
     try:
-        store.parent.mkdir(exist_ok=True)
-        store.mkdir(exist_ok=True, mode=0o700)
-        return identity.lock_data_dir(store / "lock")
-    except OSError as error:
-        reason = f"{error.strerror}; is its disk mounted?"
-    except identity.IdentityError:
-        reason = "it is read-only, or another pxd uses it; choose another directory"
-    raise StartupError(f"cannot use --models-dir {store.parent}: {reason}")
+        with suppress(DiskMissing):  # The store reports it.
+            mount.claim()
+    except ModelError as error:
+        raise StartupError(str(error)) from error
+    mount.release()
 
 
 async def _run(settings: Settings, started: Callable[["StartupInfo"], None]) -> bool:
-    with identity.lock_data_dir(settings.files.lock), _lock_models_dir(settings):
+    with identity.lock_data_dir(settings.files.lock):
+        if settings.models_dir:
+            _check_models_dir(settings)
         log_output.add_log_file(settings.files.log)
         log.info("starting %s with pxd %s, process %d", settings.name, pxd.__version__, os.getpid())
         # Executors leave files behind if their daemon was killed.

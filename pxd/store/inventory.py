@@ -64,11 +64,16 @@ class Inventory:
         """Their tool calls cannot be read. A scan cannot tell, as it runs no chat template."""
 
     async def publish(
-        self, situation: Situation, decision: Decision, problems: Mapping[str, str]
+        self,
+        situation: Situation,
+        decision: Decision,
+        problems: Mapping[str, str],
+        *,
+        has_disk: bool,
     ) -> None:
         """Put as many models into the record as fit. `problems` are by revision."""
         try:
-            free = max(0, await in_thread(space.room, self._disk.root))
+            free = max(0, await in_thread(space.room, self._disk.root)) if has_disk else 0
         except OSError as error:
             log.info("cannot measure the free disk: %s", error)
             free = 0

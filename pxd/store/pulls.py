@@ -90,6 +90,8 @@ class Pulls:
 
     async def pull(self, requested: str, request: Request) -> str:
         """Point a name to the files that a user means, and return it. Weights arrive later."""
+        if request.command == "pull":
+            await self._sync.require_disk()
         with self._store.show_status(shortest_unique_name(requested), "looking for it") as show:
             if any(split_adapter(requested)):
                 return await self._pull_merged(requested, request, show)
@@ -212,6 +214,7 @@ class Pulls:
     @asynccontextmanager
     async def _add(self, name: str, source: str, imported: Imported) -> AsyncIterator[str]:
         """Store an import, and yield its revision. It goes again unless a name points to it."""
+        await self._sync.require_disk()
         revision = imported.manifest.revision
         with self._sync.hold(Want(Priority.METADATA, name, revision, "manifest")):
             with space.translate_disk_errors(name):

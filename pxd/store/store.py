@@ -2,7 +2,6 @@
 
 import logging
 import math
-import shutil
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager
@@ -20,7 +19,7 @@ from pxd.models import DEMO_DIRECTORY
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError, NoSuchModel
 from pxd.p2p.network import Network
-from pxd.settings import DEMO_MODEL
+from pxd.settings import DEMO_MODEL, DataFiles
 from pxd.store.checker import Checker
 from pxd.store.cluster_view import ClusterView, SetEntry
 from pxd.store.core import updates
@@ -29,6 +28,7 @@ from pxd.store.core.names import name_orphan
 from pxd.store.core.wants import Priority, Want, want_layers
 from pxd.store.disk.blob import Blob
 from pxd.store.disk.disk import Disk, describe_origin
+from pxd.store.disk.mount import Mount
 from pxd.store.disk.space import translate_disk_errors
 from pxd.store.disk.stage_files import StageFiles
 from pxd.store.inventory import Inventory, describe_demo, proof_state
@@ -61,15 +61,17 @@ class Store:
     """The model files of this node. Methods raise `ModelError`."""
 
     def __init__(
-        self, network: Network, cluster: ClusterView, root: Path, set_entry: SetEntry
+        self, network: Network, cluster: ClusterView, files: DataFiles, set_entry: SetEntry
     ) -> None:
         self._cluster = cluster
         self.set_entry = set_entry
-        self.disk = Disk(root)
+        self.disk = Disk(files.store)
         self.sources = Sources(network, cluster)
         self._server = FileServer(network, cluster, self.disk)
         self._inventory = Inventory(cluster, self.disk)
-        self.sync = Sync(cluster, self.disk, self.sources, self._server, self._inventory)
+        self.sync = Sync(
+            cluster, self.disk, Mount(files), self.sources, self._server, self._inventory
+        )
         self.checker = Checker(cluster, self.disk, self.sources, self.sync)
         self._activities: dict[object, str] = {}
         self._num_faults: dict[Blob, int] = {}
@@ -113,8 +115,6 @@ class Store:
         task_status: "trio.TaskStatus[None]" = trio.TASK_STATUS_IGNORED,
     ) -> None:
         """Run until cancelled. Report the start once the node's record lists its models."""
-        await in_thread(lambda: shutil.rmtree(self.disk.scratch, ignore_errors=True))
-        await self.sync.change_disk(self.disk.load)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.sync.run)
             with trio.move_on_after(FIRST_SCAN_S):
@@ -177,6 +177,8 @@ class Store:
                 )
             yield StageFiles(DEMO_DIRECTORY)
             return
+        if self.sync.disk_problem:
+            await self.sync.require_disk()
         with self.sync.hold(want):
             with translate_disk_errors(want.model):
                 await self._refresh(want)

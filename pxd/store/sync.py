@@ -8,6 +8,7 @@ simply repeated.
 import logging
 import math
 import random
+import shutil
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -36,6 +37,7 @@ from pxd.store.core.wants import (
 from pxd.store.disk import space
 from pxd.store.disk.blob import STALLED_AFTER_S, Blob
 from pxd.store.disk.disk import Disk
+from pxd.store.disk.mount import Mount
 from pxd.store.importers.local import find_on_this_machine
 from pxd.store.inventory import Inventory
 from pxd.store.threads import in_thread
@@ -106,12 +108,16 @@ class Sync:
         self,
         cluster: ClusterView,
         disk: Disk,
+        mount: Mount,
         sources: Sources,
         server: FileServer,
         inventory: Inventory,
     ) -> None:
         self._cluster = cluster
         self._disk = disk
+        self._mount = mount
+        self.disk_problem = ""
+        """Why the store's directory cannot be used, as of the last check."""
         self._sources = sources
         self._server = server
         self._inventory = inventory
@@ -162,7 +168,39 @@ class Sync:
         async with self._disk_lock:
             pass
 
+    async def require_disk(self) -> None:
+        """Raise `ModelError` if the store's directory cannot be used."""
+        await self._check_disk()
+        if self.disk_problem:
+            raise ModelError(f"{self._cluster.record.name}: {self.disk_problem}")
+
+    def _claim_disk(self) -> str:
+        """Read the store if it has just appeared. Return why it cannot be used, if so. Blocks."""
+        try:
+            if self._mount.claim():
+                shutil.rmtree(self._disk.scratch, ignore_errors=True)
+                self._disk.load()
+        except (ModelError, OSError) as error:
+            self._mount.release()
+            return str(error)
+        return ""
+
+    async def _check_disk(self) -> None:
+        problem = await self.change_disk(self._claim_disk)
+        if problem != self.disk_problem:
+            log.warning("%s", problem or "the disk for models is back")
+            self.disk_problem = problem
+            self._cluster.report_problem("store", problem)
+            self.attempts.clear()
+            self.wake()
+
     async def run(self) -> None:
+        try:
+            await self._keep_in_sync()
+        finally:
+            self._mount.release()
+
+    async def _keep_in_sync(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_cluster)
             while True:
@@ -215,6 +253,7 @@ class Sync:
     async def scan(self) -> None:
         """Look at the disk, decide, delete the garbage, and update the node's record."""
         async with self._scan_lock:
+            await self._check_disk()
             unseen = await self._refresh_all()
             async with self._disk_lock:
                 situation = self._situation()
@@ -228,7 +267,9 @@ class Sync:
                 for want, attempt in self.attempts.items()
                 if want.priority == Priority.PULL and attempt.problem
             }
-            await self._inventory.publish(situation, self.decision, problems)
+            await self._inventory.publish(
+                situation, self.decision, problems, has_disk=not self.disk_problem
+            )
         self.scanned.set()
         self.scanned = trio.Event()
 
@@ -255,6 +296,8 @@ class Sync:
 
     def _scan(self, situation: Situation, unseen: set[str]) -> Decision:
         disk = self._disk
+        if self.disk_problem:
+            return decide(situation, disk.holdings())
         try:
             for copy in label_copies(situation.entries, disk.copies).values():
                 disk.save(copy)
@@ -320,6 +363,8 @@ class Sync:
     async def _fetch(self, turn: _Turn, attempt: Attempt) -> None:
         disk = self._disk
         want = turn.want
+        if self.disk_problem:
+            raise ModelError(self.disk_problem)
         if want.revision not in disk.copies:
             await self._fetch_manifest(want)
             return

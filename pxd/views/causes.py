@@ -16,6 +16,7 @@ from pxd.units import format_layer_range
 from pxd.views.formats import format_list, make_clause
 from pxd.views.shortage import explain_shortage
 from pxd.views.status_text import advise_on_absent
+from pxd.views.stored import explain_missing_disks
 
 NO_ENCODER = "it has no vision encoder"
 NO_EXECUTOR = (
@@ -28,6 +29,10 @@ def explain_cause(cause: Cause | None, model: str, members: Members) -> str:
     """Explain the state of `model`, as in "it is queued behind demo"; empty without a cause."""
     if cause is None:
         return ""
+    lacks_storage = cause.shortage and cause.shortage.code not in ("memory", "division")
+    disks = explain_missing_disks(schedulable_nodes(members))
+    if disks and (lacks_storage or cause.is_unanswered) and not cause.machines:
+        return "; ".join(disks)
     why = _explain_code(cause, model, members)
     if cause.code in ("no-executor", "no-memory", "unsupported"):
         for record in schedulable_nodes(members):
@@ -309,7 +314,8 @@ def _explain_excluded_nodes(model: str, members: Members) -> list[str]:
         for _, member in sorted(members.items())
         if member.record.drained and member.is_live
     ]
-    return quarantined + lost_gpus + drained + explain_shared_gpus(members)
+    disks = explain_missing_disks(schedulable_nodes(members))
+    return disks + quarantined + lost_gpus + drained + explain_shared_gpus(members)
 
 
 def explain_shared_gpus(members: Members) -> list[str]:

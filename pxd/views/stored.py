@@ -1,6 +1,6 @@
 """Describes the models on the machines' disks, their downloads and their removal."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import Literal
 
 import msgspec
@@ -16,6 +16,7 @@ from pxd.api_types.status import (
     StoredModel,
 )
 from pxd.cluster.model_status import ModelState
+from pxd.cluster.records import NodeRecord
 from pxd.units import format_layer_range
 from pxd.views.formats import (
     format_duration,
@@ -26,6 +27,7 @@ from pxd.views.formats import (
 )
 from pxd.views.status_text import MODEL_STATES, StatusText
 
+DISK_MISSING = "the disk with its models is missing"
 ListedState = ModelState | Literal["downloading", "fetching", "on_disk", "incomplete"]
 
 
@@ -122,6 +124,15 @@ def machine_names(status: ClusterStatus) -> dict[str, str]:
 def online_nodes(status: ClusterStatus) -> list[NodeView]:
     """Return the online machines. Only their models are listed."""
     return [node for node in status.nodes if node.live]
+
+
+def explain_missing_disks(records: Iterable[NodeRecord]) -> list[str]:
+    """Name the machines that lack their disk for models. Guests see this, so it has no path."""
+    return [
+        f"the disk with the models of {record.name} is missing: connect it, or see `pxd status`"
+        for record in records
+        if DISK_MISSING in record.problem
+    ]
 
 
 def explain_no_files(name: str) -> str:

@@ -14,7 +14,6 @@ from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.stamps import FileStamp
 from pxd.p2p.network import CallFailed
-from pxd.settings import DataFiles
 from pxd.store.checker import SCRUB_POLL_S
 from pxd.store.core.chunks import CHUNK_BYTES
 from pxd.store.core.manifest import File
@@ -277,24 +276,6 @@ async def test_a_pull_ends_only_once_a_damaged_download_is_repaired(
     home.hub.damaged_offset = IN_LAST_LAYER
     await home.anna.pull()
     assert intact_layers(await home.anna.store.metadata(MODEL), original) == ALL
-
-
-async def test_a_disk_that_was_unplugged_keeps_its_layers(clock: MockClock, home: Home) -> None:
-    await home.ben.stop()
-    mount = home.ben.files.root / "big"
-    mount.mkdir()
-    home.ben.files = DataFiles(home.ben.files.root, str(mount))
-    await home.ben.start()
-    original = home.upload()
-    await home.pin(HALVES)
-    home.hub.fails_after = 0
-    unplugged = mount.rename(mount.with_name("unplugged"))
-    await trio.sleep(15)
-    assert not home.ben.copy().layer_ranges
-    unplugged.rename(mount)
-    await trio.sleep(30)
-    assert home.ben.copy().layer_ranges == ((2, 4),)
-    assert intact_layers(await home.ben.load(), original) == {2, 3}
 
 
 async def test_a_deleted_blob_is_fetched_again(clock: MockClock, home: Home) -> None:

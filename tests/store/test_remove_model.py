@@ -38,7 +38,7 @@ async def test_all_nodes_delete_their_copies_even_those_that_were_offline(
     assert sorted(own.iterdir()) == before
     for machine in home.online:
         used = {path.parent for path in machine.files.root.rglob("*") if path.is_file()}
-        assert used <= {machine.files.descriptions}
+        assert used <= {machine.files.descriptions, machine.files.root}
 
 
 async def test_files_that_another_model_shares_stay(clock: MockClock, home: Home) -> None:

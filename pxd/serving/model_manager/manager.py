@@ -80,7 +80,7 @@ class ModelManager:
     ) -> None:
         self._cluster = cluster
         self._store_settings = store_settings
-        self.store = Store(network, cluster, files.store, set_entry)
+        self.store = Store(network, cluster, files, set_entry)
         self.open_stage = self.store.open_stage
         self.pulls = Pulls(cluster, self.store, helper_processes.merge, self._check)
         self.check_results = CheckResults(files.checks)

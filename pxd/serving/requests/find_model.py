@@ -23,7 +23,7 @@ from pxd.serving.model_manager.offline import offline_models
 from pxd.serving.requests.generation import CannotLoad, NotReady, UnknownModel
 from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL
 from pxd.store.stored import stored_models
-from pxd.views.stored import explain_no_files
+from pxd.views.stored import explain_missing_disks, explain_no_files
 
 
 def find_model(
@@ -40,7 +40,7 @@ def find_model(
 
     Raises:
         UnknownModel: No complete model has that name, or the name is ambiguous.
-        CannotLoad: The online machines have only an outdated version.
+        CannotLoad: The online machines have only an outdated version, or a disk is missing.
         NotReady: The cluster does not know its models yet.
     """
     if cluster.plan is None:
@@ -85,6 +85,8 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
         )
     if offline := match_model_name(requested_name, offline_models(cluster)):
         return offline  # `obstacles.py` decides whether the request waits for its machine.
+    if name is not None and (disks := explain_missing_disks(records)):
+        raise CannotLoad(f"{name} cannot be loaded: {'; '.join(disks)}")
     if name is not None and name in at_least_partial:
         raise UnknownModel(
             f"the online machines have only part of {name}, and requests do not start downloads; "

@@ -72,7 +72,9 @@ class Disk:
 
     def load(self) -> None:
         """Read what an earlier run has stored. This changes no file."""
-        paths = self.root.glob("manifests/*.json")
+        paths = (
+            path for path in self.root.glob("manifests/*.json") if path.stem not in self.copies
+        )
         for path in sorted(paths, key=lambda path: path.stat().st_mtime_ns):
             try:
                 copy = msgspec.json.decode(path.read_bytes(), type=Copy)
@@ -106,9 +108,13 @@ class Disk:
         writes.replace_file(path, msgspec.json.encode(copy))
         self._register(copy)
 
+    def _require_disk(self) -> None:
+        """Raise `OSError` if the disk is unplugged, rather than write below its mount point."""
+        (self.root / "manifests").stat()
+
     def make_directories(self) -> None:
-        # Without `parents`: if the disk is unplugged, the store must not begin anew on another.
-        for directory in (self.root, self.root / "manifests", self.root / "blobs", self.scratch):
+        self._require_disk()
+        for directory in (self.root / "blobs", self.scratch):
             directory.mkdir(exist_ok=True)
 
     def add(self, imported: Imported, local_source: str = "") -> None:
@@ -218,6 +224,7 @@ class Disk:
             self.directories = others | {revision: directory} if directory else others
 
     def _build_directory(self, manifest: Manifest, present: Chunks) -> ModelDirectory:
+        self._require_disk()
         path = self.directory_path(manifest.revision)
         files = {file.name: self.blobs[file.sha256].path for file in manifest.files if file.size}
         texts = {file.name: "" for file in manifest.files if not file.size}

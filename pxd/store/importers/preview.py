@@ -43,6 +43,7 @@ def _prepare(source: str, scratch: Path) -> Path:
         )
     _, imported = import_hub(source)
     revision = imported.manifest.revision
+    (scratch / "manifests").mkdir(parents=True, exist_ok=True)
     disk = Disk(scratch)
     disk.add(imported)
     disk.fill(imported)

@@ -118,9 +118,21 @@ def validate_option(data_dir: Path, name: str, text: str | None) -> object:
     normalized = getattr(build_settings(**saved, data_dir=data_dir), entry.field)
     if text is None:
         return None
+    if entry.field == "models_dir":
+        _check_models_dir(Path(normalized))
     if entry.option.parse and text[-1].isalpha():
         return text  # A number with a unit stays as it was typed.
     return normalized
+
+
+def _check_models_dir(directory: Path) -> None:
+    from pxd.models.errors import ModelError
+    from pxd.store.disk.mount import check_file_system
+
+    try:
+        check_file_system(directory if os.path.isdir(directory) else directory.parent)
+    except ModelError as error:
+        raise UsageError(str(error)) from error
 
 
 def save_option(data_dir: Path, name: str, text: str | None) -> None:

@@ -1,0 +1,86 @@
+"""A disk that is absent is not taken for an empty one."""
+
+import errno
+import shutil
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from pxd.cluster.model_choice import ChoiceError
+from pxd.models.errors import ModelError
+from pxd.serving.requests.find_model import find_model
+from pxd.serving.requests.generation import CannotLoad
+from pxd.settings import DataFiles
+from pxd.store.disk.mount import DiskMissing, Mount
+from tests.store.home import MODEL, Home, intact_layers
+
+
+@pytest.mark.parametrize("when", ["running", "stopped"])
+@pytest.mark.parametrize("mount_point", ["big", "big/pxd-models", "pxd-models"])
+async def test_models_return_with_their_disk(
+    clock: MockClock, home: Home, mount_point: str, when: str
+) -> None:
+    ben = home.ben
+    await ben.stop()
+    if "big" in mount_point:
+        ben.files = DataFiles(ben.files.root, str(ben.files.root / "big"))
+    await ben.start()
+    original = home.upload()
+    await ben.pull()
+    if when == "stopped":
+        await ben.stop()
+    mount = ben.files.root / mount_point
+    unplugged = mount.rename(ben.files.root / "unplugged")
+    mount.mkdir()
+    if when == "stopped":
+        await ben.start()
+    await trio.sleep(60)
+
+    assert "start over: `rm " in ben.cluster.record.problem
+    with pytest.raises(CannotLoad, match="the disk with the models of ben is missing"):
+        find_model(home.anna.cluster, MODEL)
+    with pytest.raises(ChoiceError, match="Connect or mount it"):
+        await ben.pull()
+    assert not any(mount.iterdir())
+
+    home.hub.fails_after = 0
+    unplugged.rename(mount)
+    await trio.sleep(15)
+    assert not ben.cluster.record.problem
+    assert intact_layers(await ben.load_alone(), original) == {0, 1, 2, 3}
+
+
+def test_a_dead_disk_is_replaced_only_once_the_note_is_deleted(tmp_path: Path) -> None:
+    files = DataFiles(tmp_path, str(tmp_path / "big"))
+    mount = Mount(files)
+    mount.claim()
+    shutil.rmtree(files.store)
+    with pytest.raises(DiskMissing, match=f"rm {files.store_location}"):
+        mount.claim()
+    files.store_location.unlink()
+    assert mount.claim()
+    with pytest.raises(ModelError, match="another pxd uses it"):
+        Mount(files).claim()
+    mount.release()
+
+
+def test_a_backup_without_models_gets_a_new_store(tmp_path: Path) -> None:
+    files = DataFiles(tmp_path)
+    Mount(files).claim()
+    shutil.rmtree(files.store)
+    assert Mount(files).claim()
+
+
+@pytest.mark.parametrize("lack", ["symbolic links", "sparse files"])
+def test_an_unsuitable_file_system_is_refused(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lack: str
+) -> None:
+    if lack == "symbolic links":
+        monkeypatch.setattr("os.symlink", Mock(side_effect=OSError(errno.ENOSYS, "")))
+    else:
+        monkeypatch.setattr("pxd.store.disk.mount.used_bytes", lambda _: 1 << 30)
+    with pytest.raises(ModelError, match=f"does not support {lack}. exFAT"):
+        Mount(DataFiles(tmp_path, str(tmp_path / "big"))).claim()
