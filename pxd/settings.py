@@ -28,8 +28,6 @@ GGUF = ".gguf"
 """The suffix of llama.cpp's model files."""
 DEFAULT_LEAVE_TIMEOUT_S = 20.0
 MAX_KEEP_ALIVE_S = 1e9
-DEFAULT_KV_OFFLOAD = 8
-"""The default in GiB. 30,000 tokens take about 4 GiB with an 8B model, and 1 with a hybrid one."""
 
 SERVICE_DATA_DIR = Path("/var/lib/pxd")
 """The data directory of the service that root installs. Only root can read it."""
@@ -252,17 +250,18 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         ),
     ] = None
     kv_offload: Annotated[
-        float,
+        float | None,
         Option(
             "Disk space for the KV cache of recent conversations, so that they resume quickly "
-            "after a model is unloaded. 0 disables and deletes it.",
+            "after a model is unloaded. It takes at most half of the free disk. 0 disables and "
+            "deletes it.",
             "SIZE",
             parse=parse_size,
-            default=f"{DEFAULT_KV_OFFLOAD}G",
+            default="GPU memory",
             min=0,
             max=1e6,
         ),
-    ] = DEFAULT_KV_OFFLOAD
+    ] = None
     keep_alive: Annotated[
         float,
         Option(
@@ -278,7 +277,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     leave_timeout: Annotated[
         float,
         Option(
-            "How long to wait on shutdown for other machines to take over.",
+            "How long to wait on shutdown for other machines to take over. With 0, pxd does not "
+            "wait to save conversations either.",
             "TIME",
             parse=parse_duration,
             default="20s",
@@ -359,10 +359,6 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     def keep_alive_s(self) -> float:
         """`keep_alive`, but infinite for no limit."""
         return self.keep_alive if self.keep_alive >= 0 else math.inf
-
-    @property
-    def kv_offload_bytes(self) -> int:
-        return int(self.kv_offload * (1 << 30))
 
     @property
     def files(self) -> "DataFiles":

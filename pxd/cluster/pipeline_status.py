@@ -67,10 +67,19 @@ def has_leaving_node(pipeline: PipelinePlan, members: Members) -> bool:
     return any(members[node].record.leaving for node in pipeline.nodes if node in members)
 
 
-def has_rebuilding_stage(pipeline: PipelinePlan, members: Members) -> bool:
+def _list_reports(pipeline: PipelinePlan, members: Members) -> list[StageReport]:
     records = (members[node].record for node in pipeline.nodes if node in members)
     reports = (report for record in records for report in record.stages)
-    return any(report.rebuilding and report.pipeline == pipeline.id for report in reports)
+    return [report for report in reports if report.pipeline == pipeline.id]
+
+
+def has_rebuilding_stage(pipeline: PipelinePlan, members: Members) -> bool:
+    return any(report.rebuilding for report in _list_reports(pipeline, members))
+
+
+def count_offload_room(pipeline: PipelinePlan, members: Members) -> int:
+    """Return how many blocks all stages have disk space for."""
+    return min((report.usable_slots for report in _list_reports(pipeline, members)), default=0)
 
 
 def head_report(pipeline: PipelinePlan, members: Members) -> StageReport | None:

@@ -40,6 +40,8 @@ MAX_QUARANTINED = MAX_DOWNGRADES = 8
 MAX_REJECTED_CUTS = 8
 MAX_FAST_PATH_REASON = 160
 MAX_QUARANTINE_REASON = 500
+MAX_OFFLOAD_S = 80.0
+"""The longest that a pipeline's end waits for its KV to be written to disk."""
 
 PRESSURE_LEVELS = (700, 850, 950)
 """The KV cache usage, in thousandths, at which each level of KV pressure begins."""
@@ -243,7 +245,10 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     stalled: bool = False
     """Stage 0: a step of the pipeline is taking far longer than earlier ones."""
     offloading: bool = False
-    """Stage 0: the KV of recent requests has yet to be written to disk."""
+    """Stage 0: the KV of recent requests has yet to be written to disk. It is false while the
+    writing is stuck, so whoever ends the pipeline waits for it, up to `MAX_OFFLOAD_S`."""
+    offload_room: Count | None = None
+    """How many of its offload slots fit into the free disk; None if all do."""
     offload_paused: bool = False
     """Stage 0: the limit on SSD wear is reached, so evicted KV is not written to disk."""
     kv: KvUsage | None = None
@@ -284,6 +289,10 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Stage 0: what the self-test found."""
 
     @property
+    def usable_slots(self) -> int:
+        return self.capabilities.offload_slots if self.offload_room is None else self.offload_room
+
+    @property
     def current_decode_s(self) -> float:
         """What a decode step takes now, also while the stage is `slow`."""
         return self.decode_s * max(1.0, self.slow)
@@ -293,7 +302,7 @@ _NO_MEASUREMENTS = {
     name: 0
     for name in StageReport.__struct_fields__
     if name.startswith(("decode_", "prefill_", "token", "concurrent_", "ttft_"))
-    or name in ("progress", "kv", "kv_held", "held_tokens")
+    or name in ("progress", "kv", "kv_held", "held_tokens", "offload_room")
 }
 
 

@@ -383,7 +383,7 @@ class Node:
         self._stop_requested.set()
         if now:
             self._shutdown.hurry()
-        return 0.0 if now else self.settings.leave_timeout
+        return 0.0 if now else self._shutdown.timeout_s
 
     def _node_names(self) -> dict[str, str]:
         """Return names by peer id as the status shows them, and the last names of former nodes."""

@@ -98,7 +98,7 @@ async def _run(settings: Settings, started: Callable[["StartupInfo"], None]) -> 
         log.info("starting %s with pxd %s, process %d", settings.name, pxd.__version__, os.getpid())
         # Executors leave files behind if their daemon was killed.
         scratch.remove(settings.files.scratch)
-        if not settings.kv_offload:
+        if settings.kv_offload == 0:
             scratch.remove(settings.files.kv_offload)
         return await _Daemon(settings, started).run()
 
@@ -236,7 +236,7 @@ def _prepare_executors(
             kind, other=suggested_kind, scratch_root=files.scratch, environment=environment
         )
 
-    offload_directory = str(files.kv_offload) if settings.kv_offload else ""
+    offload_directory = str(files.kv_offload) if settings.kv_offload != 0 else ""
     limited = settings.memory is not None
     return ReadyExecutors(
         devices, open_new, files.descriptions, nursery, offload_directory, limited=limited

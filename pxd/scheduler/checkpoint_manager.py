@@ -387,21 +387,45 @@ class CheckpointManager:
         for position in reversed(self._choose_replaced(sequence, saved, kept)):
             for pool in (self._pool, self._offload.slots):
                 pool.touch(self.find_blocks(pool, sequence, position), evict_first=True)
-        for position in set(saved).difference(kept):
-            self._offload.remove_candidates(self.hashes_at(sequence, position))
-        hashes = sequence.hashes.hash_prefix(sequence.tokens, length)
-        needed: list[BlockHash] = []
-        start = 0
         # Without a disk, two side requests would cost a long conversation its last checkpoint.
         is_tight = not self._offload.can_store and not self._count_affordable(length)
         is_cheap = is_tight and length < LONG_CONVERSATION_BLOCKS
         for position in kept:
             self._pool.touch(self.find_blocks(self._pool, sequence, position), evict_first=is_cheap)
+        # A short side request would write mostly checkpoints, and is soon computed again.
+        if length >= min(LONG_CONVERSATION_BLOCKS, self._capabilities.state_blocks):
+            self._offer_for_offloading(sequence, saved, kept)
+
+    def _offer_for_offloading(self, sequence: Sequence, saved: list[int], kept: list[int]) -> None:
+        length = sequence.num_computed // BLOCK_TOKENS
+        offloaded = self._choose_offloaded(kept)
+        for position in set(saved).difference(offloaded):
+            self._offload.remove_candidates(self.hashes_at(sequence, position))
+        hashes = sequence.hashes.hash_prefix(sequence.tokens, length)
+        needed: list[BlockHash] = []
+        ends = set()
+        start = 0
+        for position in offloaded:
             if not self._capabilities.whole_checkpoints:
                 needed += hashes[start:position]
             needed += self.hashes_at(sequence, position)
+            ends.add(needed[-1])
             start = position
-        self._offload.add_candidates(needed, length)
+        if offloaded[-1:] != kept[-1:]:  # It has outgrown the disk.
+            self._offload.remove_candidates(hashes[start:])
+        self._offload.add_candidates(needed, length, ends)
+
+    def _choose_offloaded(self, kept: list[int]) -> list[int]:
+        """Return the `kept` positions that fit on disk with their KV, preferring the latest."""
+        chosen: list[int] = []
+        room = self._offload.room
+        for position in reversed(kept):
+            has_kv = chosen or self._capabilities.whole_checkpoints
+            size = self.num_blocks_at(position) + (0 if has_kv else position)
+            if size <= room:
+                chosen.insert(0, position)
+                room -= size
+        return chosen
 
     def hashes_at(self, sequence: Sequence, position: int) -> Iterable[BlockHash]:
         """Hash the blocks of a checkpoint lazily, since most positions have none."""

@@ -21,8 +21,8 @@ Invariants (`tests/scheduler/test_kv_offload.py`, `tests/scheduler/test_offload_
   step is lost, since a stage may still be copying.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
-from itertools import islice
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import islice, takewhile
 from typing import Literal, NamedTuple
 
 import msgspec
@@ -87,13 +87,16 @@ class OffloadManager:
         self, device: BlockPool, host: BlockPool, *, slots: int = 0, stages: int = 1
     ) -> None:
         self.slots = BlockPool(slots)
+        self.room = slots
+        """How many of the slots fit into the stages' free disks."""
         self._device_pool = device
         self._host_pool = host
         self._stages = range(stages)
         # What each stage's slots held when the session began; all report before anything is stored.
         self._initial_slots: dict[int, Mapping[int, BlockHash]] = {}
         # The blocks that were used since the last idle time, in the order of eviction from slots.
-        self._recently_used: dict[BlockHash, None] = {}
+        # True means that a request can resume after the block.
+        self._recently_used: dict[BlockHash, bool] = {}
         # The recent blocks that have no slot yet. True means that even a busy pipeline stores one.
         self._unstored: dict[BlockHash, bool] = {}
         self._storing: set[BlockHash] = set()
@@ -148,23 +151,32 @@ class OffloadManager:
         self._num_written = 0
         return num_written
 
-    def add_candidates(self, hashes: Sequence[BlockHash], length: int = 0) -> None:
+    def set_room(self, num_slots: int) -> None:
+        self.room = min(num_slots, self.slots.capacity)
+
+    def add_candidates(
+        self, hashes: Sequence[BlockHash], length: int, ends: Collection[BlockHash] = ()
+    ) -> None:
         """Make the blocks of an ended request candidates for storing.
 
         In `hashes`, a block precedes those that depend on it. `length` is the request's, in blocks.
+        They must fit into `room`. With `ends`, a request can resume only after one of those.
         """
-        hashes = hashes[: self.slots.capacity]
         self.touch(hashes)
         # Move each to the end of `_recently_used`. A prefix's first block comes last, to stay
         # longest.
         for block_hash in reversed(hashes):
             self._recently_used.pop(block_hash, None)
-            self._recently_used[block_hash] = None
+            self._recently_used[block_hash] = not ends or block_hash in ends
             if self.slots.block_of(block_hash) is None:
                 is_reused = self._unstored.pop(block_hash, None) is not None
                 self._unstored[block_hash] = is_reused or length >= LONG_CONVERSATION_BLOCKS
-        num_excess = max(0, len(self._recently_used) - self.slots.capacity)
-        self.remove_candidates(list(islice(self._recently_used, num_excess)))
+        if (num_excess := len(self._recently_used) - self.room) > 0:
+            oldest = iter(self._recently_used)
+            dropped = list(islice(oldest, num_excess))
+            # The blocks that lead up to a dropped checkpoint are of no use without it.
+            dropped += takewhile(lambda block_hash: not self._recently_used[block_hash], oldest)
+            self.remove_candidates(dropped)
 
     def remove_candidates(self, hashes: Iterable[BlockHash]) -> None:
         """Do not store these blocks, unless a request uses them again."""
@@ -223,7 +235,7 @@ class OffloadManager:
         )
 
     def plan_idle_store(self, limit: int) -> BlockCopy | None:
-        """Choose up to `limit` blocks to store with a step that computes nothing.
+        """Choose up to `limit` blocks to store, though nothing is about to evict them.
 
         Once all candidates are stored, this returns the copies of `_plan_refresh` instead.
         """

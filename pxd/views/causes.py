@@ -1,6 +1,6 @@
 """Puts into words why a model does not serve, or takes no images."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import assert_never
 
 from pxd.cluster.causes import NO_MEMORY_CODES, Cause, Lack, StageStatus, Support
@@ -59,9 +59,9 @@ def _explain_code(cause: Cause, model: str, members: Members) -> str:
         case "describing":
             return "its files are being checked"
         case "turn":
-            return f"it is queued behind {others}"
+            return f"it is queued behind {others}{explain_saving(cause.models, members)}"
         case "unload":
-            return f"it is waiting for {others} to unload"
+            return f"it is waiting for {others} to unload{explain_saving(cause.models, members)}"
         case "replaced":
             return f"it will be unloaded once {others} is loaded"
         case "awaits-machine":
@@ -97,6 +97,13 @@ def _explain_code(cause: Cause, model: str, members: Members) -> str:
             return cause.detail
         case _:
             assert_never(cause.code)
+
+
+def explain_saving(models: Collection[str], members: Members) -> str:
+    """Return a clause to append if one of `models` has KV to write before it frees its memory."""
+    stages = (stage for member in members.values() for stage in member.record.stages)
+    is_saving = any(stage.offloading and stage.model in models for stage in stages)
+    return "; conversations are saved to disk first" if is_saving else ""
 
 
 def explain_degraded(name: str, plan: Plan | None, members: Members) -> str:

@@ -424,7 +424,7 @@ def _stage_remarks(stage: StageReport, resume: str) -> Iterator[str]:
     if stage.offload_paused:
         yield (
             f"{where} has reached its daily limit on SSD writes, so conversations that do not fit "
-            "in memory are computed again; a larger `pxd config kv-offload SIZE` raises the limit"
+            "in memory are computed again; `pxd config kv-offload SIZE` allows 64 times SIZE a day"
         )
     if stage.out_of_memory:
         text = "ran out of memory in a step, and retried with smaller steps"

@@ -88,7 +88,13 @@ class KVOffloader:
         self._checkpoints = checkpoints
         self.files = files
         self._thread = OffloadThread(files, report)
+        self._thread.measure_room()
         self._requests = requests
+
+    def poll_room(self) -> int | None:
+        """Return `SlotFiles.room`, and have it measured for the next call."""
+        self._thread.measure_room()
+        return self.files.room
 
     def attach(self, cache: KVCache, checkpoints: StateCheckpoints) -> None:
         """Go on with a rebuilt cache, whose blocks have the same format."""

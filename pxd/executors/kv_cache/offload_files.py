@@ -13,6 +13,7 @@ files and the shared limit.
 """
 
 import hashlib
+import math
 import os
 import re
 import shutil
@@ -34,6 +35,7 @@ QUOTA_SHARES = 128
 """A stage checks the total size only after it has written 1 / `QUOTA_SHARES` of the capacity."""
 MAX_CONCURRENT_WRITERS = 8
 """This many shares stay free, so that as many stages can write at once without a check."""
+FREE_DISK_TOLERANCE = 0.02
 
 _FILE_NAME = re.compile(r"(?P<slot>[0-9]{1,9})-(?P<hash>[0-9a-f]{64})")
 _DIGEST_BYTES = 32
@@ -74,12 +76,10 @@ class SlotFiles:
         self._directory = root / f"{_short_hash(model)}-{_short_hash(f'{key} {slot_bytes}')}"
         self.slot_bytes = slot_bytes
         self._file_bytes = _size_on_disk(slot_bytes + _DIGEST_BYTES)
-        # Existing files count as available space, but are listed only if the disk is the limit.
-        capacity = self._compute_quota(0)
-        if capacity < limit:
-            capacity = self._compute_quota(sum(file.disk_bytes for file in self._list_all_files()))
-        usable = capacity - capacity * MAX_CONCURRENT_WRITERS // QUOTA_SHARES
-        self.slots = min(usable // self._file_bytes, MAX_OFFLOADED_BLOCKS)
+        self.slots = self._count_slots(limit)
+        self.room: int | None = None
+        """How many slots fit into the free disk, as of `measure_room`; None if all do."""
+        self._measured_free = -math.inf
         self.num_damaged = 0
         self._hashes: dict[int, BlockHash] = {}
         self._bytes_until_quota_check = 0  # what may be written before the next check, in bytes
@@ -87,6 +87,21 @@ class SlotFiles:
         # Guards `_bytes_until_quota_check` and `_is_deleted`, and keeps this stage's threads from
         # removing the directory while one creates a file. Data is written outside the lock.
         self._lock = threading.Lock()
+
+    def _count_slots(self, capacity: int) -> int:
+        usable = capacity - capacity * MAX_CONCURRENT_WRITERS // QUOTA_SHARES
+        return min(usable // self._file_bytes, MAX_OFFLOADED_BLOCKS)
+
+    def measure_room(self) -> None:
+        """Update `room`, if the free disk has changed much."""
+        with suppress(OSError):  # The next write reports it.
+            free = shutil.disk_usage(self._root).free
+            if math.isclose(free, self._measured_free, rel_tol=FREE_DISK_TOLERANCE):
+                return
+            used = sum(file.disk_bytes for file in self._list_all_files())
+            room = self._count_slots(self._compute_quota(used))
+            self.room = room if room < self.slots else None
+            self._measured_free = free
 
     def contents(self) -> dict[int, BlockHash]:
         """Rebuild the index of slots from disk, and return it, least recently used first."""

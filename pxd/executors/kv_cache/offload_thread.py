@@ -59,6 +59,9 @@ class OffloadThread:
         """Report which blocks are offloaded."""
         self._jobs.put(lambda: self._report_contents(pipeline, session))
 
+    def measure_room(self) -> None:
+        self._jobs.put(self._files.measure_room)
+
     def store(self, done: CopyDone, blocks: Sequence[tuple[int, BlockHash, Buffer]]) -> None:
         """Write blocks to slots, then report `done`, which already lists earlier failures."""
         self._jobs.put(lambda: self._store(done, blocks))

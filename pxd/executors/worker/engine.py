@@ -271,7 +271,11 @@ class Engine:
         held, kept = cache.usage()
         is_lost = self._mtp is None and self.runner.config.mtp_head is not None
         return MemoryReport(
-            requests=len(self._requests), held=held, kept=kept, has_lost_drafter=is_lost
+            requests=len(self._requests),
+            held=held,
+            kept=kept,
+            has_lost_drafter=is_lost,
+            offload_room=self._offloader.poll_room() if self._offloader else None,
         )
 
     def probe(self) -> StepOutput:

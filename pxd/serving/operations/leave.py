@@ -27,6 +27,8 @@ log = logging.getLogger(__name__)
 CLIENTS_GRACE_S = 2.0
 """How long this node's clients have to finish, if no other node stays to serve them."""
 RETRY_AFTER_S = 5
+MAX_SHUTDOWN_S = 38.0
+"""Until when a node may save its KV cache. It then has to exit, as services kill it at 45 s."""
 
 
 class ActiveRequests:
@@ -76,7 +78,9 @@ class GracefulShutdown:
 
     def __init__(self, cluster: Cluster, clients: ActiveRequests, limit: float) -> None:
         self.waits_for = ""
-        self._timeout_s = limit
+        self._handover_s = limit
+        self.timeout_s = max(limit, MAX_SHUTDOWN_S) if limit else 0.0
+        """The longest that `prepare` takes."""
         self._cluster = cluster
         self._clients = clients
         self._wait_scope = trio.CancelScope()
@@ -86,12 +90,12 @@ class GracefulShutdown:
         self._wait_scope.cancel()
 
     async def prepare(self) -> None:
-        """Return when other nodes have taken over, or after `limit` seconds.
+        """Return when other nodes have taken over and the KV is on disk, or after `timeout_s`.
 
         Requests that still run then end with an error.
         """
         self._cluster.update(leaving=True)
-        self._wait_scope.deadline = trio.current_time() + self._timeout_s
+        self._wait_scope.deadline = trio.current_time() + self.timeout_s
         with self._wait_scope:
             await self._wait_for_handovers_and_clients()
             self._end_requests()
@@ -105,7 +109,7 @@ class GracefulShutdown:
         """Wait for other nodes, then for clients. The last node waits only `CLIENTS_GRACE_S`."""
         cluster = self._cluster
         grace_ends_at = trio.current_time() + CLIENTS_GRACE_S
-        with trio.CancelScope() as grace_scope:
+        with trio.move_on_after(self._handover_s) as grace_scope:
             while True:
                 changed = cluster.changed.event
                 pending = describe_pending_handovers(cluster.me, cluster.plan, cluster.members)
@@ -116,7 +120,7 @@ class GracefulShutdown:
                     return
                 self._report_waiting(pending)
                 if not _another_node_stays(cluster.me, cluster.members):
-                    grace_scope.deadline = grace_ends_at
+                    grace_scope.deadline = min(grace_scope.deadline, grace_ends_at)
                 await changed.wait()
         log.warning("stopped waiting for %s", self.waits_for)
 
@@ -124,7 +128,7 @@ class GracefulShutdown:
         """Wait until the KV cache is on disk. A hybrid model cannot use a partial copy."""
         while self._is_offloading():
             changed = self._cluster.changed.event
-            self._report_waiting("its KV cache to be written to disk")
+            self._report_waiting("its conversations to be saved to disk")
             await changed.wait()
 
     def _is_offloading(self) -> bool:
@@ -139,7 +143,7 @@ class GracefulShutdown:
 
     def _report_waiting(self, pending: str) -> None:
         if pending and pending != self.waits_for:
-            log.info("leaving; waiting for %s, at most %g s in all", pending, self._timeout_s)
+            log.info("leaving; waiting for %s, at most %g s in all", pending, self.timeout_s)
             notify_systemd(f"STATUS=leaving; waiting for {pending}")
         self.waits_for = pending
 

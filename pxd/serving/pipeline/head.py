@@ -31,6 +31,7 @@ from msgspec.structs import replace
 from pxd.cluster.pipeline_status import (
     Members,
     PipelineStatus,
+    count_offload_room,
     has_leaving_node,
     has_rebuilding_stage,
     may_keep_kv,
@@ -416,6 +417,8 @@ class Head:
             wake_at = min(wake_at, self._offload_index_deadline)
         if not self._requests and self._offload_pacer.idle_at > iteration_started_at:
             wake_at = min(wake_at, self._offload_pacer.idle_at)
+        if self._offload_pacer.stuck_at > iteration_started_at:
+            wake_at = min(wake_at, self._offload_pacer.stuck_at)
         return wake_at
 
     def _check_deadlines(self) -> None:
@@ -536,6 +539,8 @@ class Head:
                 self._pause(Failure.from_detail("unreachable", reason))
             else:
                 self.close_session(Failure.from_detail("session-closed", reason))
+        if self._scheduler is not None and state.is_ready:
+            self._scheduler.kv_cache.offload.set_room(count_offload_room(self.pipeline, members))
 
     def _pause(self, failure: Failure) -> None:
         if not self._is_paused:

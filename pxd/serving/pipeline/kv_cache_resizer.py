@@ -18,7 +18,7 @@ import trio
 
 from pxd.cluster.cache import needs_resize
 from pxd.cluster.pipeline_status import head_report, pipeline_status
-from pxd.cluster.records import LOST_DRAFTER
+from pxd.cluster.records import LOST_DRAFTER, MAX_OFFLOAD_S
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import (
     ExecutorDied,
@@ -32,8 +32,6 @@ from pxd.serving.pipeline.stage_report import METRICS_INTERVAL_S, StageReporter
 log = logging.getLogger(__name__)
 
 SHRINK_POLL_S = 0.1
-OFFLOAD_WAIT_S = 10.0
-"""How long the rebuild of a KV cache waits for the head to write recent conversations to disk."""
 
 
 class ExecutorOwner(Protocol):
@@ -188,9 +186,9 @@ class KvCacheResizer:
                 await self._budget_changed.wait()
 
     async def _wait_for_offloading(self) -> None:
-        """Give the head up to `OFFLOAD_WAIT_S` to write its cached blocks to disk."""
+        """Give the head up to `MAX_OFFLOAD_S` to write its cached blocks to disk."""
         cluster = self._host.cluster
-        with trio.move_on_after(OFFLOAD_WAIT_S):
+        with trio.move_on_after(MAX_OFFLOAD_S):
             while True:
                 changed = cluster.changed.event
                 head = head_report(self._assignment.pipeline, cluster.members)
@@ -215,4 +213,6 @@ class KvCacheResizer:
                 paths = self._reporter.report.fast_paths
                 if memory.has_lost_drafter:
                     paths = tuple(LOST_DRAFTER if path.name == "mtp" else path for path in paths)
-                self._reporter.update(kv_held=memory.held, fast_paths=paths)
+                room = memory.offload_room
+                self._reporter.update(kv_held=memory.held, fast_paths=paths, offload_room=room)
+                self.is_usage_stale |= room is not None  # Disk space may be freed at any time.

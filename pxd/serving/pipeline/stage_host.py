@@ -22,6 +22,7 @@ from pxd.serving.pipeline.stage_context import Assignment, BeforeLoad, OpenExecu
 from pxd.serving.pipeline.stage_report import HeadReport
 from pxd.serving.pipeline.write_budget import WriteBudget
 from pxd.settings import Settings
+from pxd.units import GIB
 from pxd.wire import Buffer, Frame, Resend, Step
 
 log = logging.getLogger(__name__)
@@ -52,7 +53,7 @@ class StageHost(StageContext):
         before_load: BeforeLoad,
     ) -> None:
         super().__init__(network, cluster, models, tokenizers, open_executor, settings, before_load)
-        self.offload_budget = WriteBudget(settings.kv_offload_bytes)
+        self.offload_budget = WriteBudget(int((settings.kv_offload or 0) * GIB))
         """The bytes that the pipelines which begin here may write on each of their stages."""
         self._slowdown = Slowdown()
         self._stages: dict[StageKey, Stage] = {}

@@ -57,6 +57,7 @@ from pxd.serving.pipeline.kv_cache_resizer import KvCacheResizer
 from pxd.serving.pipeline.memory_budget import MemoryLimits, get_kv_cache_target, get_memory_limits
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.serving.pipeline.stage_report import StageReporter
+from pxd.serving.pipeline.write_budget import choose_offload_bytes
 from pxd.store.disk.stage_files import StageFiles
 from pxd.store.threads import in_thread
 from pxd.wire import (
@@ -449,7 +450,7 @@ class Supervisor:
             host_layers=stage.host_layers,
             working_bytes=limits.working_bytes,
             memory_limit=limits.total_bytes,
-            offload_bytes=settings.kv_offload_bytes,
+            offload_bytes=choose_offload_bytes(settings, self._host.cluster.record.devices),
             offload_directory=str(settings.files.kv_offload),
             offload_owner=(model.name, stage.device),
             num_gpus=self._get_device().num_gpus,

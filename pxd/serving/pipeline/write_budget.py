@@ -1,16 +1,30 @@
-"""Limits the SSD wear that KV offloading causes on a node."""
+"""Limits the disk space and the SSD wear of KV offloading on a node."""
+
+from collections.abc import Sequence
 
 from pxd.cluster.membership.token_bucket import TokenBucket
-from pxd.settings import DEFAULT_KV_OFFLOAD
+from pxd.cluster.records import Device
+from pxd.settings import Settings
 from pxd.units import GIB
 
+BASE_SPACE_BYTES = 8 * GIB
 FILLS_PER_DAY = 64
-"""How many times a day a node's heads may fill its space for KV offloading, or the default space if
-that is larger. By default that is 512 GiB a day, which an SSD rated for 600 TB endures for 3 years.
+"""How many times a day a node's heads may write `BASE_SPACE_BYTES`, or `--kv-offload` if that is
+set higher. By default that is 512 GiB a day, which an SSD rated for 600 TB endures for 3 years.
 Two agents that evict each other without a break write about 40 GiB an hour."""
 EVICTION_RESERVE = 7 / 8
 """The share of a day's bytes that is only for blocks which would otherwise be lost."""
 DAY_S = 24 * 3600
+
+
+def choose_offload_bytes(settings: Settings, devices: Sequence[Device]) -> int:
+    """Return the disk space for KV. By default it holds any conversation that the GPUs can hold,
+    or without a GPU the RAM."""
+    if settings.kv_offload is not None:
+        return int(settings.kv_offload * GIB)
+    gpus = [device for device in devices if device.kind != "cpu"]
+    memory = sum(device.memory_limit or device.memory for device in gpus or devices[:1])
+    return max(BASE_SPACE_BYTES, memory)
 
 
 class WriteBudget:
@@ -18,7 +32,7 @@ class WriteBudget:
     a trickle of blocks would save no conversation."""
 
     def __init__(self, space_bytes: int) -> None:
-        self._space_bytes = max(space_bytes, DEFAULT_KV_OFFLOAD * GIB)
+        self._space_bytes = max(space_bytes, BASE_SPACE_BYTES)
         self._bytes_per_day = FILLS_PER_DAY * self._space_bytes
         self._bucket = TokenBucket(self._bytes_per_day / DAY_S, self._bytes_per_day)
         self._paused_until = float("-inf")

@@ -1,5 +1,6 @@
 """Lists the features and optimizations that a served model lacks, for `pxd status`."""
 
+from pxd.cluster.context_limits import context_limits
 from pxd.cluster.executor_kinds import usable_executors
 from pxd.cluster.pipeline_status import Members, stage_report
 from pxd.cluster.plans import (
@@ -9,6 +10,7 @@ from pxd.control.inputs import (
     nodes_by_software,
     schedulable_nodes,
 )
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.model_state.vision_support import explain_no_images
 from pxd.views.causes import explain_joined_gpus, explain_shared_gpus, explain_unsupported_nodes
 
@@ -19,10 +21,31 @@ def list_limitations(model: ModelPlan, members: Members) -> list[str]:
         *explain_unsupported_nodes(model.support, members),
         *_describe_image_limitations(model, members),
         *_describe_missing_features(model, members),
+        *_describe_small_disks(model, members),
         *_describe_offloaded_experts(model, members),
         *(explain_shared_gpus(members) if _uses_cpu(model) else ()),
         *_describe_joined_gpus(model, members),
     ]
+
+
+def _describe_small_disks(model: ModelPlan, members: Members) -> list[str]:
+    """Name the machines that cannot save a conversation of the model's whole context."""
+    context = context_limits(model, members).advertised
+    notes = []
+    for record in (member.record for member in members.values() if member.is_live):
+        for report in record.stages:
+            tokens = max(0, report.usable_slots - report.capabilities.state_blocks) * BLOCK_TOKENS
+            if report.model != model.name or not report.capabilities.offload_slots:
+                continue
+            if tokens < context:
+                is_disk_full = report.offload_room is not None
+                advice = "free disk space" if is_disk_full else "raise `pxd config kv-offload SIZE`"
+                notes.append(
+                    f"{record.name} can save only {tokens:,} tokens of a conversation to disk, so "
+                    f"longer ones are recomputed after an unload; {advice} there"
+                )
+                break
+    return notes
 
 
 def _uses_cpu(model: ModelPlan) -> bool:

@@ -40,12 +40,17 @@ def test_a_disk_is_never_filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     disk = SimpleNamespace(free=DISK_RESERVE + 8 * FILE)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     files = open_files(tmp_path, "model")
-    assert files.slots == 3
+    files.measure_room()
+    assert files.room == 3
     fill(files, 3)
     disk.free = 0
     with pytest.raises(OSError, match="almost full"):
         fill(files, 1)
     assert not any(tmp_path.iterdir())
+    disk.free = DISK_RESERVE + 2 * LIMIT
+    files.measure_room()
+    fill(files, files.slots)
+    assert (files.room, len(files.contents())) == (None, files.slots)
 
 
 @pytest.mark.parametrize("other", ["block", "model"])

@@ -11,6 +11,7 @@ from trio.testing import MockClock
 from pxd.control.rollout import LEAVE_GRACE_S
 from pxd.serving.operations.leave import (
     CLIENTS_GRACE_S,
+    MAX_SHUTDOWN_S,
     ActiveRequests,
     GracefulShutdown,
     describe_pending_handovers,
@@ -223,5 +224,5 @@ async def test_a_client_that_outlasts_its_grace_does_not_cut_the_wait_for_the_di
     [stage] = b.view.record.stages
     b.view.update(stages=(replace(stage, offloading=True),))
     endless = Asking(b, 0)
-    assert await asked(b, endless) == pytest.approx(LIMIT)
+    assert await asked(b, endless) == pytest.approx(MAX_SHUTDOWN_S)
     assert endless.told is not None

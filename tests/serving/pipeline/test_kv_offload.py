@@ -10,8 +10,7 @@ from trio.testing import MockClock
 from pxd.cluster.cache import Cache
 from pxd.executors.protocol import CacheTarget, LoadSpec, StageInfo
 from pxd.scheduler.step_window import STEP_DEADLINE_S
-from pxd.serving.pipeline.kv_cache_resizer import OFFLOAD_WAIT_S
-from pxd.serving.pipeline.offload_pacer import IDLE_AFTER_S
+from pxd.serving.pipeline.offload_pacer import IDLE_AFTER_S, STUCK_S
 from tests.scheduler.configs import with_capabilities
 from tests.serving.harness import ServingCluster, ServingNode
 from tests.serving.pipeline.offload_executor import OffloadExecutor, copy_all_the_time, executors
@@ -173,6 +172,23 @@ async def test_nothing_is_written_between_close_requests_unless_the_pipeline_end
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize("disk", ["slow", "frozen"])
+async def test_an_ending_pipeline_is_waited_for_while_its_writing_advances(
+    disk: str, clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pxd.scheduler.kv_cache.MAX_STEP_BLOCKS", 1)
+    async with ServingCluster("a").running() as cluster:
+        await cluster.ready(cluster.publish("a"))
+        [executor] = executors(cluster, 1)
+        await ask_at_once(cluster.nodes["a"], OTHER, 5)
+        cluster.nodes["a"].stages.cluster.update(leaving=True)
+        for _ in range(4):
+            await trio.sleep(STUCK_S / 2)
+            if disk == "slow":
+                executor.finish_copies()
+        assert cluster.members["a"].record.stages[0].offloading == (disk == "slow")
+
+
 async def test_a_conversation_is_written_before_a_cache_is_rebuilt(clock: MockClock) -> None:
     slots_at_rebuild = []
 
@@ -197,7 +213,7 @@ async def test_a_conversation_is_written_before_a_cache_is_rebuilt(clock: MockCl
         longer = replace(pipeline, stages=(first, replace(last, context=4096)))
         for node in cluster.nodes.values():
             node.take(replace(plan, models=(replace(model, pipelines=(longer,)),)))
-        await trio.sleep(OFFLOAD_WAIT_S / 2)
+        await trio.sleep(STUCK_S / 2)
         assert slots_at_rebuild == [3]
         assert not cluster.members["b"].record.stages[0].rebuilding
         nursery.cancel_scope.cancel()

@@ -1,0 +1,107 @@
+"""What a hybrid model writes to disk can be used again, and is worth its wear."""
+
+import itertools
+
+import pytest
+
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.capabilities import Capabilities
+from pxd.scheduler.requests import EngineRequest
+from pxd.scheduler.scheduler import Scheduler
+from pxd.scheduler.scheduler_config import OffloadMode, SchedulerConfig, StepLimits
+from pxd.wire import SampledToken, SamplingParams
+
+STATE_BLOCKS = 38
+END = 9
+
+
+def message(token: int, num_blocks: int) -> list[int]:
+    return [token] * (num_blocks * BLOCK_TOKENS) + [END]
+
+
+class Pipeline:
+    def __init__(self, room: int, *, is_whole: bool = False) -> None:
+        self.disk: dict[int, bytes] = {}
+        self._room = room
+        self._numbers = itertools.count()
+        self._capabilities = Capabilities(
+            kv_tokens=65536,
+            prefix_cache=True,
+            shares_blocks=True,
+            offload_slots=4096,
+            state_blocks=STATE_BLOCKS,
+            host_checkpoints=8,
+            whole_checkpoints=is_whole,
+        )
+        self._load()
+
+    def _load(self) -> None:
+        self.scheduler = Scheduler(SchedulerConfig(capabilities=self._capabilities))
+        self.scheduler.kv_cache.offload.restore_slots(0, self.disk)
+        self.scheduler.kv_cache.offload.set_room(self._room)
+
+    def reload(self) -> None:
+        self._run("all-now")
+        self._load()
+
+    def submit(self, prompt: list[int]) -> None:
+        request = EngineRequest(
+            number=next(self._numbers),
+            tokens=prompt.copy(),
+            max_new=1,
+            sampling=SamplingParams(),
+            message_ends=frozenset({END}),
+        )
+        self.scheduler.add(request)
+
+    def ask(self, prompt: list[int]) -> int:
+        """Return the number of blocks that were cached."""
+        self.submit(prompt)
+        return self._run("evicted") // BLOCK_TOKENS
+
+    def _run(self, stores: OffloadMode) -> int:
+        cached = 0
+        while step := self.scheduler.schedule(StepLimits(stores=stores)):
+            rows = (row for row in step.rows if row.num_samples)
+            tokens = [SampledToken(row.request, row.position + row.count, 1) for row in rows]
+            cached += sum(result.cached for result in self.scheduler.step_done(step.number, tokens))
+            if step.store:
+                self.disk.update(zip(step.store.slots, step.store.hashes, strict=True))
+            for copy in filter(None, (step.store, step.load)):
+                self.scheduler.copy_done(copy.event, 0)
+        return cached
+
+
+@pytest.mark.parametrize("is_whole", [False, True], ids=["paged", "whole"])
+@pytest.mark.parametrize(("room", "num_saved"), [(100, 0), (330, 100), (340, 300)])
+def test_only_a_checkpoint_that_fits_is_written(room: int, num_saved: int, is_whole: bool) -> None:
+    pipeline = Pipeline(room, is_whole=is_whole)
+    prompt = message(1, 100) + message(2, 200)
+    pipeline.ask(prompt)
+    pipeline.reload()
+    assert len(pipeline.disk) == (num_saved + STATE_BLOCKS if num_saved else 0)
+    assert pipeline.ask(prompt) == num_saved
+
+
+def test_an_older_conversation_is_not_written_without_its_checkpoint() -> None:
+    pipeline = Pipeline(room=250)
+    pipeline.ask(message(1, 100))
+    pipeline.ask(message(2, 100))
+    pipeline.reload()
+    assert len(pipeline.disk) == 100 + STATE_BLOCKS
+
+
+def test_a_short_side_request_is_not_written() -> None:
+    pipeline = Pipeline(room=4096)
+    pipeline.ask(message(1, 5) + message(2, 5))
+    pipeline.reload()
+    assert not pipeline.disk
+
+
+def test_an_ending_pipeline_writes_while_a_request_runs() -> None:
+    pipeline = Pipeline(room=4096)
+    pipeline.ask(message(1, 100))
+    pipeline.submit(message(2, 100))
+    step = pipeline.scheduler.schedule(StepLimits(stores="all-now"))
+    assert step.rows
+    assert step.store
