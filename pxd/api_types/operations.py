@@ -186,6 +186,8 @@ class SettingsChange(msgspec.Struct, frozen=True):
     aliases: list[str]
     moved: dict[str, str]
     confirmations: Confirmations
+    note: str = ""
+    """Why the model cannot be loaded with these settings yet; empty if it can."""
 
 
 def explain_unsaved_change(change: str, reason: str) -> str:

@@ -1,8 +1,11 @@
-"""Makes the record that a node would publish on a machine known only from its data sheet."""
+"""Makes the record that a node would publish on a machine known only from its data sheet, on an
+absent one, or on an idle one."""
+
+import math
 
 from msgspec.structs import replace
 
-from pxd.cluster.records import LLAMA_CPP, Device, NodeRecord
+from pxd.cluster.records import LLAMA_CPP, Device, FormerMember, NodeRecord
 from pxd.planning.machines import CPU, MachineSpec
 
 MIB = 1 << 20
@@ -49,6 +52,33 @@ def make_hypothetical_node(name: str, *specs: MachineSpec, ram_gib: float = 0.0)
     return NodeRecord(id=name, name=name, devices=tuple(devices), reserved=DAEMON_BYTES)
 
 
+def make_former_node(former: FormerMember) -> NodeRecord:
+    """Estimate the record of an absent machine, as one device with all that it last offered."""
+    kinds = {device.kind: device for device in _DEVICES.values()}
+    device = kinds.get(former.device.partition(":")[0], _DEVICES["cuda"])
+    device = replace(device, memory=former.memory, offer=former.memory)
+    return NodeRecord(id=former.id, name=former.name, devices=(device,), reserved=DAEMON_BYTES)
+
+
+def without_other_programs(record: NodeRecord) -> NodeRecord:
+    """Estimate a node's record once other programs have freed their memory."""
+    num_sharing_ram = sum(1 for device in record.devices if not device.has_own_memory)
+    allowed = record.memory_setting - record.memory if record.memory_setting else math.inf
+    devices = []
+    for device in record.devices:
+        idle_offer = _estimate_offer(device) // (1 if device.has_own_memory else num_sharing_ram)
+        idle_offer = min(idle_offer, device.memory_limit or idle_offer)
+        gain = int(max(0, min(idle_offer - device.offer, allowed)))
+        allowed -= gain
+        devices.append(replace(device, offer=device.offer + gain))
+    return replace(record, devices=tuple(devices))
+
+
+def _estimate_offer(device: Device) -> int:
+    memory = device.memory
+    return max(0, memory - CARD_MARGIN) if device.has_own_memory else int(memory * RAM_SHARE)
+
+
 def _make_device(machine: MachineSpec) -> Device:
     memory = int(machine.memory_gib * GIB)
     efficiency = AMD_FLOPS_EFFICIENCY if machine.device == "rocm" else 1.0
@@ -59,5 +89,4 @@ def _make_device(machine: MachineSpec) -> Device:
         bandwidth=machine.bandwidth,
         integrated=machine.integrated,
     )
-    offer = memory - CARD_MARGIN if device.has_own_memory else int(memory * RAM_SHARE)
-    return replace(device, offer=max(0, offer))
+    return replace(device, offer=_estimate_offer(device))

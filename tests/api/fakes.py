@@ -460,6 +460,9 @@ class FakeModelFiles:
         await trio.lowlevel.checkpoint()
         return ModelConfig({"max_position_embeddings": 2048}, {"temperature": 0.6, "top_k": 20})
 
+    async def check_fit(self, name: str, options: ModelOptions) -> str:
+        return ""
+
     async def check_options(self, name: str, options: ModelOptions) -> None:
         if options.context > ((await self.config(name)).context or 0):
             raise ModelError("its maximum is 2048 tokens")

@@ -17,6 +17,7 @@ from pxd.api_types.status import PulledModelView
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import ModelEntry, Phase
 from pxd.cluster.model_names import shortest_unique_name
+from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.model_status import ModelStatus
 from pxd.cluster.partial_copies import find_fallback
 from pxd.cluster.plans import ModelPlan
@@ -24,6 +25,7 @@ from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import inputs_from_records
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription
 from pxd.models.errors import ModelError, NoSuchModel
+from pxd.models.file_choice import with_kv_bits
 from pxd.models.read_cost import read_cost
 from pxd.models.rope_scaling import choose_yarn_scaling
 from pxd.p2p.network import Network
@@ -32,6 +34,7 @@ from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.check_results import CheckResults, SelfTestResult, make_cache_key
 from pxd.serving.model_manager.helper_processes import HelperProcesses
 from pxd.serving.model_manager.offline import find_missing_machines
+from pxd.serving.model_manager.settings_fit import SettingsFit, SizedOptions
 from pxd.serving.model_manager.specs import DescribedModel, ModelSpecs, ReadCost
 from pxd.serving.model_manager.tokenizers import TokenizerPool, Tokenizers
 from pxd.serving.model_manager.unloaded_context import UnloadedContexts
@@ -41,6 +44,7 @@ from pxd.store.cluster_view import SetEntry
 from pxd.store.pull_status import pull_view
 from pxd.store.pulls import Pulls, Request
 from pxd.store.store import Store
+from pxd.store.stored import stored_models
 from pxd.store.threads import in_thread
 from pxd.views.causes import explain_cause
 from pxd.wire import ModelOptions, ModelVariant
@@ -197,8 +201,10 @@ class ModelManager:
         await self.store.end_test(model.name, model.spec.revision, failure)
         return not failure
 
-    async def check_options(self, name: str, options: ModelOptions, revision: str = "") -> None:
-        """Check that a model can be served with `options`.
+    async def check_options(
+        self, name: str, options: ModelOptions, revision: str = ""
+    ) -> ModelSpec | None:
+        """Check that executors support `options`. Return the spec, if this node's does.
 
         Raises:
             ModelError: No executor could serve it that way.
@@ -216,7 +222,7 @@ class ModelManager:
             # Raises unless RoPE scaling can reach that context.
             choose_yarn_scaling(await self.store.config(name, revision), options.context)
         if model is None:
-            return
+            return None
         try:
             spec = await self.specs.spec(name, options, revision)
             if spec.why_no_images and options.vision == "on":
@@ -225,10 +231,41 @@ class ModelManager:
                 raise error_type(
                     f"--vision is not possible: {explain_cause(spec.why_no_images, name, {})}"
                 )
-            check_fits_unsplit(name, spec, options.context, self._cluster.members)
         except ExecutorError:
             if not self.specs.has_other_executors:
                 raise
+            return None
+        return spec
+
+    async def check_fit(self, name: str, options: ModelOptions) -> str:
+        """Judge a change to `options`, as `SettingsFit.check` does. Unknown sizes pass."""
+        cluster = self._cluster
+        old = await self._size_options(name, cluster.options_of(name))
+        new = await self._size_options(name, options)
+        if old is None or new is None:
+            return ""
+        is_pinned = name in cluster.choice.names
+        former_members = cluster.record.former_members
+        fit = SettingsFit(name, is_pinned, cluster.plan, dict(cluster.members), former_members)
+        return await in_thread(fit.check, old, new)
+
+    async def _size_options(self, name: str, options: ModelOptions) -> SizedOptions | None:
+        """Take a model's sizes from the plan, from this node's executor, or from its headers."""
+        cluster = self._cluster
+        planned = cluster.get_model_plan(name)
+        if planned and planned.spec.is_known and planned.options.kv_bits == options.kv_bits:
+            return SizedOptions(options, planned.spec)
+        models = stored_models(cluster.live_records(), cluster.model_settings)
+        if (stored := next((model for model in models if model.name == name), None)) is None:
+            return None
+        try:
+            return SizedOptions(options, await self.specs.spec(name, options))
+        except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
+            log.info("the sizes of %s are only estimated: %s", name, error)
+        if (spec := await self.unloaded_contexts.find_spec(stored)) is None:
+            return None
+        cost = with_kv_bits(SizedOptions(options, spec).cost, options.kv_bits)
+        return SizedOptions(options, ModelSpec(cost=cost))
 
     async def pull(
         self,
@@ -281,7 +318,9 @@ class ModelManager:
 
         async def check(name: str, revision: str) -> None:
             revision = revision or self.store.revision(name)
-            await self.check_options(name, self._cluster.options_of(name), revision)
+            options = self._cluster.options_of(name)
+            if spec := await self.check_options(name, options, revision):
+                check_fits_unsplit(name, spec, options.context, self._cluster.members)
             await self.tokenizers.check_code(name, revision)
             await self._apply_pending_8_bit_kv(name, revision)
 

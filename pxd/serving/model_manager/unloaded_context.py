@@ -80,7 +80,7 @@ class UnloadedContexts:
         """Return a model's context beside the pinned ones; 0 if there is nothing to plan."""
         cluster = self._cluster
         options = cluster.options_of(model.name)
-        if options.context or (spec := await self._find_spec(model)) is None:
+        if options.context or (spec := await self.find_spec(model)) is None:
             return 0
         taken = bytes_kept_by_pinned(cluster.plan, model.name)
         with_vision = spec.cost_with_vision if "vision" in model.capabilities else None
@@ -93,7 +93,8 @@ class UnloadedContexts:
                 return context
         return 0
 
-    async def _find_spec(self, model: StoredModel) -> ModelSpec | None:
+    async def find_spec(self, model: StoredModel) -> ModelSpec | None:
+        """Estimate a model's sizes with default options; None if no node knows them."""
         if model.revision in self._spec_by_revision:
             return self._spec_by_revision[model.revision]
         holders = [copy.node for copy in model.copies]

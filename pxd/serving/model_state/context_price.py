@@ -72,18 +72,21 @@ def _build_planner_inputs(
     return with_memory_taken(inputs, bytes_kept_by_pinned(plan, model.name))
 
 
-def bytes_kept_by_pinned(plan: Plan | None, name: str) -> BytesByDevice:
-    """Return the memory that other pinned models do not lend to the model `name`."""
+def bytes_kept_by_pinned(plan: Plan | None, name: str, *, for_pin: bool = False) -> BytesByDevice:
+    """Return the memory that other pinned models do not lend to the model `name`.
+
+    `for_pin` counts only what they keep when memory is divided anew among the pinned models.
+    """
     models = plan.models if plan else ()
     pinned = (other for other in models if not other.on_demand and other.name != name)
-    return sum(map(_min_reservations, pinned), BytesByDevice())
+    return sum((_min_reservations(other, for_pin) for other in pinned), BytesByDevice())
 
 
-def _min_reservations(model: ModelPlan) -> BytesByDevice:
+def _min_reservations(model: ModelPlan, for_pin: bool) -> BytesByDevice:
     """Return what one pipeline of the model reserves at the shortest context that it may have."""
     if model.replan_inputs is not None and not model.encoder:
         # llama.cpp cannot shrink its cache.
-        shortest = planned_context(model) if model.has_fixed_cache else MIN_CONTEXT
+        shortest = planned_context(model) if model.has_fixed_cache and not for_pin else MIN_CONTEXT
         inputs = with_exact_context(model.replan_inputs.inputs, model.options.context or shortest)
         model = replace(model, replan_inputs=replace(model.replan_inputs, inputs=inputs))
     return bytes_reserved_by_pipelines(model, model.pipelines[:1])

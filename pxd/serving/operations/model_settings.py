@@ -25,6 +25,7 @@ from pxd.serving.model_manager.unsplittable import explain_unsplittable
 from pxd.serving.operations.replicated_state import ReplicatedState
 from pxd.serving.status.layouts import describe_loaded_layouts
 from pxd.store.core.names import active_aliases, resolve_alias
+from pxd.wire import ModelOptions
 
 FILES_TIMEOUT_S = 10.0
 DESCRIBE_TIMEOUT_S = 18.0
@@ -127,13 +128,7 @@ class SettingsManager:
         # The new model of each alias. An empty name removes the alias.
         targets = {self._find_alias_of(name, alias): "" for alias in removed}
         targets |= {self._check_new_alias(alias): name for alias in aliases}
-        # Not every model supports these options, so check them against its files.
-        if values.get("context") or values.get("kv_bits") or values.get("vision") == "on":
-            options = msgspec.structs.replace(self.table.for_model(name), **values).options
-            try:
-                await self._model_manager.check_options(name, options)
-            except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
-                raise ChoiceError("bad_model", f"cannot change {name}: {error}") from error
+        note = await self._check_options(name, values)
         # Tell the user which aliases are taken from other models. An unused one resolves to itself.
         moved = {}
         for alias in aliases:
@@ -142,8 +137,20 @@ class SettingsManager:
                 moved[alias] = old_target
         confirmations = await self.store(name, values, targets)
         return SettingsChange(
-            name, self.table.for_model(name), self.aliases_of(name), moved, confirmations
+            name, self.table.for_model(name), self.aliases_of(name), moved, confirmations, note
         )
+
+    async def _check_options(self, name: str, values: Mapping[str, Any]) -> str:
+        """Check that a model supports `values`, and fits with them. Return any note on that."""
+        if values.keys().isdisjoint(ModelOptions.__struct_fields__):
+            return ""
+        options = msgspec.structs.replace(self.table.for_model(name), **values).options
+        try:
+            if values.get("context") or values.get("kv_bits") or values.get("vision") == "on":
+                await self._model_manager.check_options(name, options)
+            return await self._model_manager.check_fit(name, options)
+        except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
+            raise ChoiceError("bad_model", f"cannot change {name}: {error}") from error
 
     async def store(
         self, name: str, values: Mapping[str, Any], targets: Mapping[str, str] | None = None

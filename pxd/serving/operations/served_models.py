@@ -134,12 +134,15 @@ class ServedModels:
         is_local = requested == DEMO_MODEL or await in_thread(os.path.isdir, requested)
         with self._hold_default_requests(enabled=only and not is_local):
             notes: list[str] = []
+            is_newly_trusted = trust_code and requested not in self._cluster.state.trusted
             try:
                 if trust_code is not None:
                     await self._set_code_trust(requested, trust=trust_code)
                 name = await manager.choose(requested, notes, hub_only=hub_only)
                 left_out = (await manager.store.config(name)).left_out
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
+                if is_newly_trusted and requested in self._cluster.state.trusted:
+                    await self._set_code_trust(requested, trust=False)
                 message = f"{shortest_unique_name(requested)} cannot be loaded: {error}"
                 raise ChoiceError("bad_model", " ".join((*notes, message))) from error
             if only:

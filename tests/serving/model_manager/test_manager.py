@@ -53,7 +53,7 @@ async def test_8_bit_kv_is_set_and_announced_where_the_context_needs_it(
         store_settings=store_settings,
         nursery=nursery,
     )
-    monkeypatch.setattr(manager, "check_options", AsyncMock())
+    monkeypatch.setattr(manager, "check_options", AsyncMock(return_value=None))
 
     notes: list[str] = []
     assert await manager.choose(NAME, notes) == NAME

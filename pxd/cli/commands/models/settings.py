@@ -128,7 +128,7 @@ def set_settings(
     change = client.control("models/set", SettingsChange, body, no_timeout=True)
     print_result(change, _format_change(change, has_new_alias=bool(alias)), as_json=as_json)
     needs_reload = any(field in ModelOptions.__struct_fields__ for field in values)
-    if needs_reload and not no_wait:
+    if needs_reload and not no_wait and not change.note:
         wait_until_loaded(
             client, change.model, change.settings.options, quiet=as_json, may_unload=True
         )
@@ -248,6 +248,8 @@ def _format_change(change: SettingsChange, *, has_new_alias: bool) -> str:
         f"{sanitize(alias)} no longer refers to {sanitize(old_model)}."
         for alias, old_model in change.moved.items()
     )
+    if change.note:
+        lines.append(f"Note: {sanitize_multiline(change.note)}")
     if has_new_alias:
         lines.append(f"{_format_aliases(change.aliases, 'Aliases: ')}.")
     return "\n".join(lines)

@@ -1,0 +1,60 @@
+"""Settings are refused only if they need more memory than the household has."""
+
+import pytest
+from msgspec.structs import replace
+
+from pxd.cluster.former_members import make_former_member
+from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.records import FormerMember, NodeRecord
+from pxd.control.hypothetical_nodes import make_hypothetical_node
+from pxd.models.catalog import find_catalog_entry
+from pxd.models.errors import ModelError
+from pxd.models.file_choice import with_kv_bits
+from pxd.planning.machines import find_machine
+from pxd.serving.model_manager.settings_fit import SettingsFit, SizedOptions
+from pxd.units import GIB
+from pxd.wire import ModelOptions
+from tests.serving.views import Member
+
+DESK = make_hypothetical_node("desk", find_machine("rtx-4090"))
+LAPTOP = make_hypothetical_node("laptop", find_machine("m4-pro-24"))
+
+
+def sized(context: int = 0, kv_bits: int = 16) -> SizedOptions:
+    entry = find_catalog_entry("qwen3.6:27b")
+    cost = with_kv_bits(entry.cost(entry.gguf[0]), kv_bits)
+    return SizedOptions(ModelOptions(context=context, kv_bits=kv_bits), ModelSpec(cost=cost))
+
+
+def home(record: NodeRecord = DESK, *former: FormerMember) -> SettingsFit:
+    return SettingsFit("qwen", True, None, {record.id: Member(record)}, former)
+
+
+def test_a_context_that_does_not_fit_is_refused() -> None:
+    assert not home().check(sized(), sized(32768))
+    with pytest.raises(ModelError, match="would not fit"):
+        home().check(sized(), sized(262144))
+
+
+def test_unsetting_8_bit_kv_is_refused_if_the_context_needs_it() -> None:
+    assert not home().check(sized(), sized(120_000, kv_bits=8))
+    with pytest.raises(ModelError, match="would not fit"):
+        home().check(sized(120_000, kv_bits=8), sized(120_000))
+
+
+def test_less_memory_is_accepted_even_if_it_is_still_too_much() -> None:
+    assert "still does not fit" in home().check(sized(262144), sized(250_000))
+
+
+def test_an_absent_machine_counts_until_it_is_forgotten() -> None:
+    laptop = make_former_member(LAPTOP, "dead", 0, 0.0)
+    assert "once laptop is back" in home(DESK, laptop).check(sized(), sized(200_000))
+    with pytest.raises(ModelError):
+        home(DESK, replace(laptop, state="forgotten")).check(sized(), sized(200_000))
+
+
+def test_memory_that_a_game_holds_counts_but_not_what_a_setting_withholds() -> None:
+    short = replace(DESK, devices=(replace(DESK.devices[0], offer=10 * GIB),))
+    assert "other programs" in home(short).check(sized(), sized(32768))
+    with pytest.raises(ModelError):
+        home(replace(short, memory_setting=10 * GIB)).check(sized(), sized(32768))
