@@ -6,6 +6,7 @@ import threading
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -15,6 +16,7 @@ from trio.testing import MockClock
 from pxd.models.errors import HubUnavailable, RateLimited
 from pxd.store.core.chunks import CHUNK_BYTES
 from pxd.store.core.manifest import File, HubPath
+from pxd.store.transfer.hub_reader import SLOW_RESPONSE_S, HubReader
 from pxd.store.transfer.hub_stream import (
     GROW_AFTER_FAILURE_S,
     MAX_CONNECTIONS,
@@ -156,3 +158,15 @@ def test_pieces_shrink_on_a_slow_line() -> None:
     pace = Pace(piece_chunks=64)
     pace.record_piece(64, 32 * PIECE_S)
     assert pace.piece_chunks == 2
+
+
+def test_a_slow_response_is_resumed_on_another_connection(
+    hub: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = SimpleNamespace(monotonic=lambda: 0.0)
+    monkeypatch.setattr("pxd.store.transfer.hub_reader.time", clock)
+    with closing(HubReader(FILE.hub, FILE.size, FILE.sha256)) as reader:
+        first = reader.read(0, 1000, read_ahead_to=FILE.size)
+        clock.monotonic = lambda: SLOW_RESPONSE_S + 1
+        assert first + reader.read(1000, FILE.size - 1000) == CONTENT
+    assert len(hub.tokens) == 2

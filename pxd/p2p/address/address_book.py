@@ -2,7 +2,7 @@
 
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated
 
@@ -18,11 +18,11 @@ log = logging.getLogger(__name__)
 MAX_PEERS = 1024
 """The maximum number of peers that are remembered."""
 MAX_ADDRESSES_PER_PEER = 16
-PEER_TTL_S = 30 * 86400.0
 
 
 class RememberedPeer(msgspec.Struct, frozen=True):
-    """A peer that connected before. `seen` is in seconds since the epoch."""
+    """A peer that connected before. `seen` is the Unix time at which that connection began. It may
+    have lasted for months, so entries never expire."""
 
     peer: Annotated[str, msgspec.Meta(max_length=128)]
     addresses: Annotated[
@@ -55,11 +55,9 @@ class AddressBook:
         self,
         path: Path,
         pinned: Mapping[str, tuple[Address, ...]] | None = None,
-        clock: Callable[[], float] = time.time,
     ) -> None:
         self._path = path
         self._pinned = pinned or {}
-        self._clock = clock
         self._addresses: BoundedDict[str, tuple[Address, ...]] = BoundedDict(MAX_PEERS)
         self._announced: BoundedDict[str, frozenset[Address]] = BoundedDict(MAX_PEERS)
         """Each peer's last announcement, kept only to notice when it changes."""
@@ -81,7 +79,7 @@ class AddressBook:
             addresses = parse_peer_addresses(
                 entry.peer, entry.addresses, max_dns_names=MAX_ADDRESSES_PER_PEER
             )
-            if addresses and entry.seen > self._clock() - PEER_TTL_S:
+            if addresses:
                 self.learn(entry.peer, tuple(addresses))
                 self._last_seen_at[entry.peer] = entry.seen
         self.has_unsaved_changes = False
@@ -138,7 +136,7 @@ class AddressBook:
 
     def mark_seen(self, peer: str) -> None:
         """Note that the peer connected. It is saved once one of its addresses is known."""
-        self._last_seen_at[peer] = self._clock()
+        self._last_seen_at[peer] = time.time()
         self.has_unsaved_changes = True
 
     def _put(self, peer: str, addresses: tuple[Address, ...]) -> None:

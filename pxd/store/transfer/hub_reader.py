@@ -4,6 +4,7 @@ One streaming response stays open between reads. A read within the rest of that 
 and any other starts a new request.
 """
 
+import time
 from collections.abc import Iterator
 from contextlib import ExitStack
 
@@ -14,6 +15,9 @@ from pxd.store.core.manifest import HubPath
 from pxd.store.transfer.hub_errors import translate_hub_errors
 
 API_TIMEOUT_S = 10.0
+SLOW_RESPONSE_S = 10.0
+"""Callers ask for what takes a few seconds. A response that takes this long may be on a bad route,
+where it never times out (https://github.com/ollama/ollama/issues/1736)."""
 
 
 class HubReader:
@@ -29,6 +33,8 @@ class HubReader:
         self._buffer = memoryview(b"")
         self._buffer_offset = 0  # where in the file the buffer begins
         self._response_end = 0  # where in the file the response ends; 0 if none is open
+        self._responded_at = 0.0
+        self._slow_after_s = SLOW_RESPONSE_S
         self._cdn_link = ""
         """Where the hub has last redirected to. It allows only 3,000 redirects in five minutes."""
         self.supports_ranges = True
@@ -47,10 +53,19 @@ class HubReader:
             while start < offset + size:
                 if not self._buffer_offset <= start < self._response_end:
                     self._request(start, max(offset + size, read_ahead_to))
+                    self._slow_after_s = SLOW_RESPONSE_S
+                elif self._is_overdue():
+                    self._request(start, self._response_end)
+                    self._slow_after_s *= 2  # The whole line may be slow.
                 if piece := self._consume(start, min(offset + size, self._response_end)):
                     pieces.append(piece)
                     start += len(piece)
         return b"".join(pieces)
+
+    def _is_overdue(self) -> bool:
+        """Whether the rest of the response should come over another connection."""
+        is_slow = time.monotonic() > self._responded_at + self._slow_after_s
+        return is_slow and self.supports_ranges and not self._buffer
 
     def _consume(self, start: int, end: int) -> memoryview:
         """Advance through the response by at most one network read, and no further than the file
@@ -138,3 +153,4 @@ class HubReader:
         self._body = response.iter_bytes()
         self._buffer_offset = start
         self._response_end = end
+        self._responded_at = time.monotonic()

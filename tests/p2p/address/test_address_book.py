@@ -11,9 +11,10 @@ PEER = "12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5"
 OTHER = "12D3KooWJWoaqZhDaoEFshF7Rh1bpY9ohihFhzcW6d69Lr2NASuq"
 
 
-def test_the_book_keeps_what_works_first_and_remembers_it(tmp_path: Path) -> None:
-    now = 1e9
-    book = AddressBook(tmp_path / "peers.json", clock=lambda: now)
+def test_the_book_keeps_what_works_first_and_remembers_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    book = AddressBook(tmp_path / "peers.json")
     book.load()
     told = tuple(Address("192.0.2.1", port, PEER) for port in range(1, 50))
     book.learn(PEER, told)
@@ -27,13 +28,11 @@ def test_the_book_keeps_what_works_first_and_remembers_it(tmp_path: Path) -> Non
     assert not book.has_unsaved_changes
     assert (tmp_path / "peers.json").stat().st_mode & 0o777 == 0o600
 
-    again = AddressBook(tmp_path / "peers.json", clock=lambda: now + 86400)
+    monkeypatch.setattr("time.time", lambda: 1e10)
+    again = AddressBook(tmp_path / "peers.json")
     again.load()
     assert again.known_peers() == (PEER,)
     assert again.addresses(PEER) == (told[7], *told[:3])
-    much_later = AddressBook(tmp_path / "peers.json", clock=lambda: now + 40 * 86400)
-    much_later.load()
-    assert much_later.known_peers() == ()
 
 
 def test_the_book_keeps_no_zone_and_notices_changes() -> None:
