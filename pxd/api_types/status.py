@@ -301,6 +301,8 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     keep_alive: float | None = None
     """For how many seconds it stays loaded after its last request, unless another model needs the
     memory. None if it is pinned, or if there is no limit."""
+    is_paused: bool = False
+    """Whether it could move, but waits for a silent machine until a request comes."""
     expires_in: float | None = None
     """How much of `keep_alive` is left; all of it while it has requests."""
 

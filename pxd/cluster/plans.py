@@ -40,6 +40,7 @@ from pxd.wire import (
     Name,
 )
 
+LONG_CONVERSATION_TOKENS = 1024
 SPARE_PREFIX = "spare-"
 """Prefix of the pipeline id of a spare stage, which no pipeline needs but which stays loaded."""
 
@@ -163,6 +164,11 @@ class SuspendedPipeline(msgspec.Struct, frozen=True):
     is_restarting: bool = False
     """Whether a machine has announced its return. The KV is then on disk."""
 
+    @property
+    def awaits_sleeper(self) -> bool:
+        """Whether a machine that is only silent may return with a long conversation."""
+        return self.held_tokens >= LONG_CONVERSATION_TOKENS and not self.is_restarting
+
 
 class Standby(msgspec.Struct, frozen=True, order=True):
     """A node keeps layers [start, end) on its disk, to take over if another node is lost."""
@@ -247,6 +253,11 @@ class ModelPlan(msgspec.Struct, frozen=True, kw_only=True):
         # `scaled_context` and `options.context` are 0 unless they are set.
         limit = self.variant.scaled_context or self.spec.context
         return min(self.options.context or limit, limit, MAX_CONTEXT)
+
+    @property
+    def awaits_sleeper(self) -> bool:
+        """Whether the model is down, and waits for a silent machine without a time limit."""
+        return not self.pipelines and any(entry.awaits_sleeper for entry in self.suspended)
 
     @property
     def all_pipelines(self) -> tuple[PipelinePlan, ...]:

@@ -50,7 +50,8 @@ class FitPlanner:
         self._fixed_caches: dict[object, list[ModelPlan]] = {}
         self._max_context_cache: dict[str, int] = {}
         # One model's new minimum may leave too little for another.
-        while any(self._keep_served_context(name) for name in requests):
+        pinned_first = sorted(requests, key=lambda name: name not in self._pinned)
+        while any(map(self._keep_served_context, pinned_first)):
             pass
 
     def _keep_served_context(self, name: str) -> bool:
@@ -73,8 +74,10 @@ class FitPlanner:
         elif not floor.context or longest_context(with_min_context(request, floor.context), taken):
             changed = with_min_context(request, floor.context)
         else:
-            changed = replace(request, floor=floor._replace(lack="context"))
+            floor = floor._replace(lack="context", context=longest_context(request, taken))
+            changed = replace(request, floor=floor)
         self._requests[name] = changed
+        self._fixed_caches.clear()  # They were planned with the old request.
         return changed != request
 
     def fits(self, contexts: ContextByModel, *, keep_others: bool = False) -> bool:

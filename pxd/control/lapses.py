@@ -10,15 +10,20 @@ from msgspec.structs import replace
 
 from pxd.cluster.causes import MAX_CAUSE_ITEMS
 from pxd.cluster.pipeline_status import Members, head_report
-from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, SuspendedPipeline
+from pxd.cluster.plans import (
+    LONG_CONVERSATION_TOKENS,
+    ModelPlan,
+    PipelinePlan,
+    Plan,
+    StagePlan,
+    SuspendedPipeline,
+)
 from pxd.cluster.records import StageReport
 from pxd.control.inputs import inputs_from_records, schedulable_nodes
 from pxd.control.snapshot import Snapshot
 from pxd.planning.model import node_ids_of
 from pxd.planning.replan import prefill_seconds
 from pxd.planning.workload import PROMPT_TOKENS
-
-LONG_CONVERSATION_TOKENS = 1024
 
 
 def update_suspended(snapshot: Snapshot) -> Plan | None:

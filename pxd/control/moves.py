@@ -17,8 +17,7 @@ from pxd.cluster.plan_memory import (
     bytes_reserved_by_pipelines,
     planned_context,
 )
-from pxd.cluster.plans import ModelPlan, PreferredPlacement
-from pxd.control.lapses import LONG_CONVERSATION_TOKENS
+from pxd.cluster.plans import LONG_CONVERSATION_TOKENS, ModelPlan, PreferredPlacement
 from pxd.control.pinned_caches import hold_to, shrink_to_held_kv
 from pxd.control.several_models import PlanRequest, placed_at, plan_models, with_min_context
 from pxd.control.snapshot import Snapshot

@@ -51,7 +51,10 @@ def void_outdated(
         if is_absent:
             timers.keep_running(("absent", name))  # Also while the model is not planned.
         is_unavailable = is_absent or (preferred.lacks and not preferred.is_available)
-        if is_unavailable and timers.has_lasted(("unavailable", name), UNAVAILABLE_S):
+        model = snapshot.model(name)
+        is_resting = model and model.awaits_sleeper and not snapshot.usage_of(name).is_busy
+        limit_s = math.inf if is_resting else UNAVAILABLE_S
+        if is_unavailable and timers.has_lasted(("unavailable", name), limit_s):
             lost = preferred.machines
             preferred = preferred.void()
         # Other pins divide the memory anew. That is no reason to forget a machine that is away.

@@ -202,6 +202,9 @@ class _Residency:
         is_draining = any(members[node].record.drained for node in nodes & members.keys())
         others = (other for other in self._snapshot.uses if other != name)
         wait_s = SPARE_TTL_S if model.suspended else NO_FIT_S
+        use = self._snapshot.usage_of(name)
+        if model.awaits_sleeper and not self._timers.is_past(use.used_at + use.keep_alive):
+            wait_s = math.inf
         if is_draining or any(map(self._waits_for_memory, others)):
             wait_s = CONTESTED_NO_FIT_S
         return not self._timers.has_lasted(("no fit", name), wait_s)

@@ -67,7 +67,8 @@ class Floor(NamedTuple):
     """What a new pipeline must offer. Otherwise the model waits for a machine that it has lost."""
 
     context: int = 0
-    """`FitPlanner` checks this, as the model may lend some of it."""
+    """`FitPlanner` checks this, as the model may lend some of it. If that is the `lack`, it becomes
+    the context that fits beside the pinned models."""
     workload_s: float = math.inf
     """Its workload must be shorter."""
     lack: Lack | None = None
@@ -362,7 +363,7 @@ def _plan_model_cached(
         if workload_s >= request.floor.workload_s:
             lack = "speed"
     if lack:
-        context = cluster_plan.context if lack == "context" else 0
+        context = min(cluster_plan.context, request.floor.context) if lack == "context" else 0
         cause = Cause("awaits-machine", lack=lack, context=context)
         return replace(plan, state="waiting", cause=cause)
     return _with_pipelines(plan, cluster_plan, request.current_plan)

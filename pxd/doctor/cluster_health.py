@@ -102,6 +102,9 @@ def _check_model(view: ModelView, words: StatusText) -> Finding:
     name = formats.sanitize(view.name)
     if awaited := words.list_awaited(view):
         machines, remedy = words.describe_wait(awaited)
+        if view.is_paused:
+            text = f"waiting for {machines}; {name} moves only if a request comes"
+            return findings.warning("model", text, remedy)
         if view.waits_for_machine:
             return findings.problem(
                 "model", f"waiting for {machines}; {name} cannot answer", remedy

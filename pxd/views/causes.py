@@ -141,8 +141,12 @@ def _explain_wait_for_machine(cause: Cause, model: str, members: Members) -> str
         "placement": "would have to move",
     }
     loss = losses.get(cause.lack, "would be degraded")
+    if cause.lack == "context" and not cause.context:
+        loss = "would not fit beside the pinned models"
     if cause.machines:
         absent = explain_absent(cause.machines, members)
+        if cause.lack == "conversation":
+            return f"{absent}. {model} waits for that, to keep its cached conversation"
         return f"{absent}. {model} waits, as it {loss}. {_suggest_forget(cause.machines)}"
     why = "; ".join(_explain_excluded_nodes(model, members)) or "a machine is missing"
     text = f"{why}, and otherwise {model} {loss}"

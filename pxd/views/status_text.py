@@ -90,13 +90,19 @@ class StatusText:
         The headline says "Healthy" only if there is nothing else to report.
         """
         models = (*self._status.models, *self._status.pending)
-        down = [short_model_name(model.name) for model in models if model.waits_for_machine]
+        down = [
+            short_model_name(model.name)
+            for model in models
+            if model.waits_for_machine and not model.is_paused
+        ]
+        paused = [short_model_name(model.name) for model in models if model.is_paused]
         errors = [
             *make_clause(down, "cannot answer", "cannot answer"),
             *self._model_clauses("failed", "no_memory", "interrupted"),
         ]
         degraded = [short_model_name(model.name) for model in models if model.is_degraded]
         notices = [
+            *make_clause(paused, "moves only if a request comes", "move only if a request comes"),
             *make_clause(degraded, "is degraded", "are degraded"),
             *self._machine_clauses(),
             *self._model_clauses("loading", "waiting", "stopping"),

@@ -27,7 +27,8 @@ class StatusRoutes:
         models = [*status.models, *status.pending]
         if any(node.leaving for node in status.nodes if node.id == status.self_id):
             return _not_ready("this machine is leaving the cluster")
-        if any(model.state == "serving" for model in models):
+        # A paused model would never move if a proxy held its requests back.
+        if any(model.state == "serving" or model.is_paused for model in models):
             return json_response({"status": "ready"})
         loads_on_demand = bool(status.default_model) and all(model.on_demand for model in models)
         # The epoch numbers the cluster's plans. It is None until there is one.

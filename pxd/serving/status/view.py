@@ -276,6 +276,8 @@ def model_views(
                 state=state,
                 reason=explain_cause(status.cause, model.name, members),
                 cause=status.cause.code if status.cause else None,
+                is_paused=model.awaits_sleeper
+                and bool(status.cause and status.cause.lack == "conversation"),
                 absent=_list_absent(model.name, status, plan, members),
                 shortage=explain_missing_memory(status.cause, model.name, members),
                 layers=model.layers,
