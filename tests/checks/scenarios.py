@@ -3,10 +3,12 @@
 scripts/check scenarios 0-199          these seeds, a line each
 scripts/check scenarios 17 -v          what happened; -vv adds the daemons' logs
 scripts/check scenarios 17 --shrink    the few events that make it fail, and their timeline
+scripts/check scenarios 0-199 --record keep their loads and tokens read again as the new totals
 scripts/check scenarios tests/simulation/scenarios/*.json
 """
 
 import argparse
+import json
 import os
 import signal
 import sys
@@ -27,6 +29,10 @@ from tests.simulation.household import Household
 from tests.simulation.scenario import Scenario, make_scenario
 
 MAX_CPU_S = 180
+TOTALS = Path(__file__).parents[1] / "simulation" / "seeds.json"
+ONE_MOVE = {"loads": 4, "tokens read again": 35_000}
+TOLERANCE = 1.05
+"""Any change of timing decides some races anew. So totals may grow by this, and by `ONE_MOVE`."""
 
 
 class Result(msgspec.Struct):
@@ -105,13 +111,17 @@ def main() -> int:
     parser.add_argument("names", nargs="+", metavar="SEED|FIRST-LAST|FILE")
     parser.add_argument("-v", dest="verbosity", action="count", default=0)
     parser.add_argument("--shrink", action="store_true")
+    parser.add_argument("--record", action="store_true")
     options = parser.parse_args()
     if os.environ.get("PYTHONHASHSEED") != "0":  # The order of sets must repeat.
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
     results = []
+    seeds = {}
     for name, scenario in _read_scenarios(options.names):
         result = run(scenario, options.verbosity)
         results.append(result)
+        if name.startswith("seed "):
+            seeds[name] = {key: result.counts.get(key, 0) for key in ONE_MOVE}
         outcome = "FAILED" if result.faults else "ok"
         print(f"{name}: {outcome}, trace {result.trace}, {_summarize([result])}", flush=True)
         for kind, text in result.faults.items():
@@ -123,7 +133,27 @@ def main() -> int:
             print(msgspec.json.encode(scenario).decode(), flush=True)
     num_failed = sum(1 for result in results if result.faults)
     print(f"{num_failed} of {len(results)} failed; {_summarize(results)}")
-    return 1 if num_failed else 0
+    recorded = json.loads(TOTALS.read_text())
+    if options.record:
+        recorded |= seeds
+        names = sorted(recorded, key=lambda name: int(name.removeprefix("seed ")))
+        lines = ",\n".join(f'"{name}": {json.dumps(recorded[name])}' for name in names)
+        TOTALS.write_text(f"{{\n{lines}\n}}\n")
+    return 0 if _check_totals(seeds, recorded) and not num_failed else 1
+
+
+def _check_totals(seeds: dict[str, dict[str, int]], recorded: dict[str, dict[str, int]]) -> bool:
+    """Return whether these seeds together cost no more than is recorded for them."""
+    names = [name for name in seeds if name in recorded]
+    is_within = True
+    for key, slack in ONE_MOVE.items():
+        total = sum(seeds[name][key] for name in names)
+        before = sum(recorded[name][key] for name in names)
+        if total > TOLERANCE * before + slack:
+            worse = (name for name in names if seeds[name][key] > TOLERANCE * recorded[name][key])
+            print(f"over budget: {total} {key} instead of {before}; see {', '.join(worse)}")
+            is_within = False
+    return is_within
 
 
 def _summarize(results: list[Result]) -> str:

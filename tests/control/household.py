@@ -69,7 +69,6 @@ class Household(Leader):
         settings = Settings(data_dir=Path(), name="", keep_alive=IDLE_S)
         self.loaders = {name: ModelLoader(each, settings) for name, each in self.views.items()}
         self.loads, self.answering = Counter[str](), Counter[str]()
-        self.offloading: set[str] = set()
         self._began: dict[tuple[str, str], float] = {}
 
     def told(self) -> None:
@@ -110,7 +109,6 @@ class Household(Leader):
                         end=stage.end,
                         state=end if done else "loading",
                         requests=self.answering[each.name],
-                        offloading=each.name in self.offloading,
                         reason="its weights are NaN" * (done and end == "failed"),
                     )
                     stages[stage.node].append(report)

@@ -83,7 +83,7 @@ async def test_dismissing_the_machine_ends_the_hour(clock: MockClock, command: s
 @pytest.mark.parametrize(
     ("state", "wait_s"), [("dead", SPARE_TTL_S), ("left", OUTAGE_S)], ids=["asleep", "stopped"]
 )
-async def test_an_interrupted_answer_waits_as_long_as_its_kv_is_kept(
+async def test_an_interrupted_answer_waits_longer_for_a_machine_that_may_be_asleep(
     state: str, wait_s: float, clock: MockClock
 ) -> None:
     async with split_for_context().running() as house:
@@ -134,6 +134,19 @@ async def test_a_model_on_demand_outlasts_a_nap_beside_a_guests_model(clock: Moc
         await trio.sleep(100)
         await house.request("tiny", at="a")
         assert tuple(entry.pipeline for entry in house.model("red").suspended) == before
+
+
+async def test_a_model_on_demand_waits_for_a_sleeper_until_its_keep_alive_ends(
+    clock: MockClock,
+) -> None:
+    async with Household(a=5, b=5).running() as house:
+        await house.request("red", at="a", keep_alive=7200)
+        hold_conversation(house)
+        set_state(house, "dead")
+        await trio.sleep(7100)
+        assert house.model("red").suspended
+        await trio.sleep(200)
+        assert not house.loaded()
 
 
 async def test_a_stage_keeps_its_cache_if_the_other_machines_record_is_gone(

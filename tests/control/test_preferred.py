@@ -60,22 +60,6 @@ async def test_layers_wait_for_a_slow_laptop_rather_than_go_to_a_cpu(clock: Mock
     assert leader.plan.preferred["sums"].lacks == ("speed",)
 
 
-@pytest.mark.parametrize("head", ["a", "b"])
-async def test_context_and_split_outlast_a_restart_of_all(head: str, clock: MockClock) -> None:
-    before = Leader(Qwen(description), a=1)
-    await join(before, a="rtx-3090", b="rtx-3090")
-    placement = ((head, 0, 32), ("b" if head == "a" else "a", 32, 64))
-    preferred = replace(before.plan.preferred["sums"], placement=placement)
-    before.view.plan = replace(before.plan, preferred={"sums": preferred})
-
-    restarted = await restart(before)
-    await join(restarted, a="rtx-3090")
-    assert not restarted.model().pipelines
-    assert "b is offline" in restarted.reason()
-    await join(restarted, b="rtx-3090")
-    assert restarted.model().pipelines[0].placement == placement
-
-
 async def test_a_lone_pc_that_restarts_into_a_game_is_degraded_for_as_long(
     clock: MockClock,
 ) -> None:

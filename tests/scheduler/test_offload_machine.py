@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, rule
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.scheduler_config import OffloadMode, StepLimits
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.offload_stages import Stages
 from tests.scheduler.state_machine import SchedulerMachine
@@ -44,6 +45,11 @@ class OffloadMachine(SchedulerMachine):
     @rule(family=st.integers(0, 2), shared=st.sampled_from([128, 192]), new=st.integers(1, 40))
     def a_family_comes_back(self, family: int, shared: int, new: int) -> None:
         self.somebody_asks(family, shared, 1, new, None, 0, "a", None, False, [new % 2] * 4)
+
+    @rule(stores=st.sampled_from(["all", "all-now"]), room=st.sampled_from([2, 16]))
+    def the_disk_or_the_urgency_changes(self, stores: OffloadMode, room: int) -> None:
+        self.scheduler.limits = StepLimits(stores=stores)
+        self.offload.set_room(room)
 
     @rule()
     def all_goes_well_for_a_while(self) -> None:

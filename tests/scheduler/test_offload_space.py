@@ -9,6 +9,7 @@ from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import OffloadMode, SchedulerConfig, StepLimits
+from pxd.scheduler.state_checkpoints import TAIL_TOKENS
 from pxd.wire import SampledToken, SamplingParams
 
 STATE_BLOCKS = 38
@@ -16,7 +17,7 @@ END = 9
 
 
 def message(token: int, num_blocks: int) -> list[int]:
-    return [token] * (num_blocks * BLOCK_TOKENS) + [END]
+    return [token] * (num_blocks * BLOCK_TOKENS + TAIL_TOKENS) + [END]
 
 
 class Pipeline:

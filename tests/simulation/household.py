@@ -8,13 +8,17 @@ from pathlib import Path
 
 from tests.models.fake_hub import Hub
 from tests.simulation.judge import IDLE_MOVE_S, Judge, Request, Service
-from tests.simulation.kernel import World
+from tests.simulation.kernel import Call, World
 from tests.simulation.machine import Machine
 from tests.simulation.models import EMBEDDER, MAIN, OTHER, SMALL, Models
 from tests.simulation.scenario import CLIENTS, COMMANDS, Event, Scenario
 
 MODEL_OF = {"small": SMALL, "pin": SMALL, "other": OTHER, "embed": EMBEDDER}
 MAX_ANSWER_S = 4000
+LONG_LULL_S = 800
+LEAP_EVERY_S = 15
+LEAP_MARGIN_S = 60
+"""Clocks leap only in a long lull, and not this close to anything that happens."""
 
 Pauses = Iterator[float]
 """A disturbance is a generator that yields the seconds until it goes on."""
@@ -37,6 +41,8 @@ class Household:
         self._conversation = ""
         self._claimed: set[str] = set()
         """What the running disturbances need for themselves."""
+        self._agenda = [0.0]
+        """When events begin and go on, past ones included."""
 
     def play(self) -> None:
         world = self.world
@@ -45,7 +51,8 @@ class Household:
         self._set_up()
         judge.begin(self._measure(with_guest=True))
         for event in scenario.events:
-            world.call_later(event.at, self._begin, event)
+            self._schedule(event.at, self._begin, event)
+        self._leap()
         world.run(max((event.at for event in scenario.events), default=0) + 1)
         world.run(math.inf, lambda: not self._claimed or "crash" in judge.faults)
         world.run(5)
@@ -56,13 +63,29 @@ class Household:
         while scenario.busy and world.now < end:
             self._ask(self._desk, "agent", 2)
             self._wait_for_answers()
-            world.run(25)
+            world.run(scenario.pause)
         world.run(max(0, end - world.now))
         service = self._measure()
         if judge.may_await_idle(service):
             world.run(IDLE_MOVE_S)
             service = self._measure()
         judge.end(service)
+
+    def _schedule(self, seconds: float, call: Call, *args: object) -> None:
+        self._agenda.append(self.world.now + seconds)
+        self.world.call_later(seconds, call, *args)
+
+    def _leap(self) -> None:
+        """Skip ever longer parts of a lull, so that a night costs a few minutes of pings."""
+        world = self.world
+        last = max(at for at in self._agenda if at <= world.now)
+        upcoming = min((at for at in self._agenda if at > world.now), default=last)
+        quiet_s = world.now - max(last, self.judge.active_at)
+        seconds = min(2 * quiet_s, upcoming - LEAP_MARGIN_S - world.now)
+        if upcoming - last > LONG_LULL_S and quiet_s > LEAP_MARGIN_S and seconds > 0:
+            world.now += seconds
+            self.judge.on_change()
+        world.call_later(LEAP_EVERY_S, self._leap)
 
     def _set_up(self) -> None:
         scenario = self._scenario
@@ -202,7 +225,7 @@ class Household:
             self._claimed -= claim
             self.judge.on_end(event)
         else:
-            self.world.call_later(seconds, self._advance, pauses, event, claim)
+            self._schedule(seconds, self._advance, pauses, event, claim)
 
     def _nap(self, machine: Machine, seconds: float) -> Pauses:
         machine.is_awake = False

@@ -17,7 +17,7 @@ from pxd.api_types.status import ClusterStatus, ModelView
 from pxd.control.inputs import inputs_from_records
 from pxd.planning.context import can_hold_model
 from pxd.planning.model import AGENT_CONTEXT
-from pxd.planning.workload import TURNS, Session
+from pxd.planning.workload import TURNS, Workload
 from pxd.views.status_text import StatusText
 from pxd.wire import Step
 from tests.simulation.executor import Executor
@@ -41,6 +41,7 @@ MAX_SLOWDOWN = 1.45
 """The promised 30 %, and the error of `_estimate_workload_s`."""
 GUEST_TOKENS = 512
 """Positions beyond this are the agent's."""
+LONG_CONVERSATION_TOKENS = 2048
 MAX_REREAD_TOKENS = 4096
 """What steps in flight may have held."""
 
@@ -102,6 +103,8 @@ class Judge(logging.Handler):
         self.trace = hashlib.sha256()
         self.requests: list[Request] = []
         """Those that are open."""
+        self.active_at = 0.0
+        """When a request was last open, or a machine at work."""
         self._scenario = scenario
         self._world = world
         self._models = models
@@ -148,6 +151,7 @@ class Judge(logging.Handler):
     def begin(self, service: Service) -> None:
         self._before = service
         self.counts.clear()
+        self._num_reread = 0
         self._began_at = self._world.now
         self._patrol()
 
@@ -180,6 +184,11 @@ class Judge(logging.Handler):
 
     def _has_seen(self, kinds: Collection[str], seconds: float = math.inf) -> bool:
         return any(known.event.kind in kinds for known in self._list_recent(seconds))
+
+    def _has_only_gaps(self) -> bool:
+        """Whether nothing but silent machines has ever disturbed a pinned model."""
+        is_alone = self._scenario.pinned and not self._was_asked(math.inf, for_main=False)
+        return is_alone and all(known.event.kind in GAPS for known in self._disturbances)
 
     def _count_absence_s(self, seconds: float = math.inf) -> float:
         """Sum up the recent absences that pxd should wait for. Other events count as endless."""
@@ -220,7 +229,7 @@ class Judge(logging.Handler):
         self._loaded_at = self._world.now
         if executor.model != MAIN or not self._before:
             return
-        self.counts["reloads"] += 1
+        self.counts["loads"] += 1
         for stage in self._list_stages():
             if stage.device is executor.device and stage.place != executor.place:
                 self._moved_at = self._world.now
@@ -259,6 +268,8 @@ class Judge(logging.Handler):
         # An absence is waited for, but only as long as that is faster for a request.
         since_s = self._world.now - disturbance.began_at
         wait_s = TAKEOVER_S - 10 if self._has_seen(("restart", "engine")) else NAP_S - NOTICE_S
+        if self._has_only_gaps() and self._num_read > LONG_CONVERSATION_TOKENS:
+            wait_s = math.inf
         if self._was_asked(since_s, for_main=False) or not self._scenario.pinned:
             wait_s = min(wait_s, TAKEOVER_S - NOTICE_S)
         if self._was_asked(since_s, for_main=True):
@@ -297,6 +308,7 @@ class Judge(logging.Handler):
             kinds.add("eviction")
         was_cut_off = (
             not kinds.isdisjoint(GAPS)
+            and not self._has_only_gaps()
             and self._count_absence_s(since_s + NOTICE_S) > KEEP_ALIVE_S - NOTICE_S
         )
         is_explained = (
@@ -328,6 +340,8 @@ class Judge(logging.Handler):
         now = self._world.now
         self._world.call_later(1, self._watch)
         for machine in (machine for machine in self._lan.values() if machine.is_up):
+            if self.requests or self._is_working(machine):
+                self.active_at = now
             if any(
                 copy.name == MAIN and copy.is_whole for copy in machine.node.cluster.record.models
             ):
@@ -419,6 +433,9 @@ class Judge(logging.Handler):
         """Return the kind of fault, or "" if the error is true and timely."""
         error = request.error
         seconds = request.ended_at - request.began_at
+        has_enough = request.model != MAIN and re.search(r"would have only \d+,\d+ tokens", error)
+        if has_enough or "alongside ," in error:
+            return "error-makes-no-sense"
         caused_by = {
             "leaving": ("quit", "restart"),
             "is stopping|was stopped": ("stop", "pin"),
@@ -585,6 +602,9 @@ class Judge(logging.Handler):
         return is_known and service.workload_s < 2 * MAX_SLOWDOWN * before.workload_s
 
     def end(self, after: Service) -> None:
+        for name, limit in self._scenario.budget.items():
+            if self.counts[name] > limit:
+                self.fault("over-budget", f"{self.counts[name]} {name}, but {limit} are allowed")
         before = self._before
         context = min(before.context, AGENT_CONTEXT)
         # Paged caches lend memory, and any cache of a model on demand.
@@ -633,7 +653,7 @@ def _is_answer_of(weight: int, request: Request) -> bool:
 
 def _estimate_workload_s(stages: list[Executor]) -> float:
     """Price an agent's session. All stages read a long prompt at once, and decode in turn."""
-    session = Session.scaled_to(AGENT_CONTEXT)
+    session = Workload.scaled_to(AGENT_CONTEXT)
     depth = round(session.mean_context)
     chunk_s = max(stage.price(2048, 1, session.prompt // 2) for stage in stages)
     input_s = sum(stage.price(session.turn_input, 1, depth) for stage in stages)

@@ -54,7 +54,8 @@ class Machine:
         self.devices = make_hypothetical_node(
             name, find_machine(chip), ram_gib=float(ram_gib or 0)
         ).devices
-        self.latency_s = 0.0003 if ram_gib else 0.0015
+        # Later machines are further away. Otherwise jitter would choose among equal ones.
+        self.latency_s = 0.0003 if ram_gib else 0.001 * (1 + len(self.lan))
         self.settings = Settings(data_dir=root / name, name=name)
         self.is_awake = self.is_away = self.is_deaf = False
         self.game_bytes = 0

@@ -34,6 +34,9 @@ COMMANDS = {"pin": 2, "stop": 1, "set": 1, "drain": 2, "update": 2, "pull": 1, "
 DISTURBANCES = GAPS | CRASHES | COMMANDS | {"quit": 2, "restart": 4, "game": 3}
 CLIENTS = {"agent": 6, "chat": 3, "embed": 1.5, "small": 1.5, "other": 0.5}
 DURATIONS = {3: 2, 7: 2, 12: 3, 30: 4, 70: 4, 130: 4, 300: 2, 750: 0.7, 4000: 0.1}
+PAUSES = {25: 2, 100: 1, 240: 1}
+LUNCH_S = 1800
+NIGHT_S = 36_000
 
 
 class Event(msgspec.Struct, frozen=True):
@@ -59,10 +62,15 @@ class Scenario(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     """The seconds that pxd has to recover: "a minute or so", a fetch and a load."""
     tokens: int = 30_000
     """The agent's first prompt."""
+    pause: int = 25
+    """The seconds between the turns of a `busy` agent."""
+    budget: dict[str, int] = {}
+    """The most of each of `Judge.counts`, whatever the excuse. Every saved scenario has one."""
 
 
 def make_scenario(seed: int) -> Scenario:
-    """Even seeds run on llama.cpp. In every third, the disturbances overlap."""
+    """Even seeds run on llama.cpp. In every third, the disturbances overlap. Every fifth ends
+    with a lunch or a night."""
     rng = random.Random(seed)
 
     def draw(weights: dict) -> object:
@@ -90,7 +98,7 @@ def make_scenario(seed: int) -> Scenario:
                 events.append(
                     Event(max(0, at + offset), draw(CLIENTS), rng.choice(names), num_tokens)
                 )
-    return Scenario(
+    scenario = Scenario(
         seed=seed,
         machines=dict(zip(names, hardware, strict=True)),
         model=model,
@@ -100,3 +108,12 @@ def make_scenario(seed: int) -> Scenario:
         events=sorted(events, key=lambda event: event.at),
         busy=rng.random() < 0.4,
     )
+    if seed % 5 == 4:
+        at = max(event.at + event.length for event in events) + rng.choice([10, 60, 200])
+        seconds = rng.choice([LUNCH_S, NIGHT_S, NIGHT_S])
+        scenario.events.append(
+            Event(at, rng.choice(["nap", "nap", "away"]), rng.choice(names), seconds)
+        )
+        if rng.random() < 0.5:
+            scenario.events.append(Event(at + seconds // 2, draw(CLIENTS), rng.choice(names), 4))
+    return msgspec.structs.replace(scenario, pause=draw(PAUSES))

@@ -1,5 +1,6 @@
 """Plays the scenarios that once failed. `scripts/check scenarios` plays any seed."""
 
+import json
 import os
 import re
 import subprocess
@@ -41,3 +42,9 @@ def test_the_other_scenarios_keep_the_promises() -> None:
 def test_a_seed_repeats_exactly() -> None:
     [first], [second] = (re.findall(r"trace \w+", play(26)) for _ in range(2))
     assert first == second
+
+
+def test_every_saved_scenario_has_a_budget() -> None:
+    for path in SCENARIOS.glob("*.json"):
+        budget = json.loads(path.read_text())["budget"]
+        assert budget.keys() == {"loads", "tokens read again", "errors"}, path.name

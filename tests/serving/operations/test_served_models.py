@@ -228,6 +228,9 @@ async def test_code_is_trusted_by_its_source() -> None:
     assert node.saved.state.trusted == ("/own", "acme/real")
     await node.served_models.pin("acme/real")
     await node.served_models.pin("/own", trust_code=False)
+    node.models.broken.add("acme/bad")
+    with pytest.raises(ChoiceError):
+        await node.served_models.pin("acme/bad", trust_code=True)
     assert node.saved.state.trusted == ("acme/real",)
 
 

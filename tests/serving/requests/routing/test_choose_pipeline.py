@@ -89,6 +89,8 @@ def test_a_conversation_goes_on_where_its_cache_is() -> None:
     first = prefix(range(100), 10)
     router.record_prefix(first, "q")
     assert choose(router, pool(q=1), prefix=prefix(range(100), 20)) == "q"
+    for session in "abcdef":
+        assert choose(router, pool(), prefix=first, session=session) == "q"
 
 
 def test_the_longest_known_beginning_counts() -> None:
