@@ -16,7 +16,8 @@ from pxd.views.formats import sanitize
 
 HELP = build_help(
     "Stop pxd on this machine. It first waits for other machines to take over and for running "
-    "requests to finish, by default for up to 20 seconds.\n\n"
+    "requests to finish, by default for up to 20 seconds. Then it saves cached "
+    "conversations.\n\n"
     "With MODEL, unload and unpin that model instead, and cancel its requests. It stays on disk, "
     "and the next request loads it again.",
     ("pxd stop", "stop pxd"),
