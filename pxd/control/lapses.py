@@ -21,12 +21,16 @@ from pxd.cluster.plans import (
 from pxd.cluster.records import StageReport
 from pxd.control.inputs import inputs_from_records, schedulable_nodes
 from pxd.control.snapshot import Snapshot
+from pxd.control.timers import Timers
 from pxd.planning.model import node_ids_of
 from pxd.planning.replan import prefill_seconds
 from pxd.planning.workload import PROMPT_TOKENS
 
+BOOT_S = 90.0
+"""How long a machine that is booting may refuse connections before pxd has started."""
 
-def update_suspended(snapshot: Snapshot) -> Plan | None:
+
+def update_suspended(snapshot: Snapshot, timers: Timers) -> Plan | None:
     """Return the plan that `reconcile` starts from.
 
     A pipeline whose machines are back is among `pipelines` again, as if it had never left. One that
@@ -34,7 +38,9 @@ def update_suspended(snapshot: Snapshot) -> Plan | None:
     """
     if snapshot.plan is None:
         return None
-    models = (_suspend(_resume(model, snapshot.members), snapshot) for model in snapshot.models)
+    models = (
+        _suspend(_resume(model, snapshot.members), snapshot, timers) for model in snapshot.models
+    )
     return replace(snapshot.plan, models=tuple(models))
 
 
@@ -90,13 +96,13 @@ def find_report(model: ModelPlan, stage: StagePlan, members: Members) -> StageRe
     return None
 
 
-def _suspend(model: ModelPlan, snapshot: Snapshot) -> ModelPlan:
+def _suspend(model: ModelPlan, snapshot: Snapshot, timers: Timers) -> ModelPlan:
     online = {node for node, member in snapshot.members.items() if member.is_live}
     suspended = {entry.pipeline.id: entry for entry in model.suspended}
     for pipeline in model.pipelines or model.retiring:
         if not pipeline.nodes <= online:
             suspended.setdefault(pipeline.id, _make_entry(model, pipeline, snapshot))
-    entries = (_update_entry(entry, snapshot) for entry in suspended.values())
+    entries = (_update_entry(entry, snapshot, timers) for entry in suspended.values())
     return replace(model, suspended=tuple(entries))
 
 
@@ -120,11 +126,16 @@ def _make_entry(model: ModelPlan, pipeline: PipelinePlan, snapshot: Snapshot) ->
     return SuspendedPipeline(pipeline, machines, held_tokens, prefill_s)
 
 
-def _update_entry(entry: SuspendedPipeline, snapshot: Snapshot) -> SuspendedPipeline:
+def _update_entry(
+    entry: SuspendedPipeline, snapshot: Snapshot, timers: Timers
+) -> SuspendedPipeline:
     """Note whether one of its machines is known to be more than silent."""
     nodes = entry.pipeline.nodes
     known = (snapshot.members[node] for node in nodes if node in snapshot.members)
     ended = [member.record for member in known if member.state == "left" or member.vanished]
-    if not all(record.restarting for record in ended) or not snapshot.dismissed.isdisjoint(nodes):
+    is_refusing = entry.awaits_sleeper and not snapshot.refusing.isdisjoint(nodes)
+    has_died_since = is_refusing and timers.has_lasted(("refusing", entry.pipeline.id), BOOT_S)
+    is_dismissed = not snapshot.dismissed.isdisjoint(nodes)
+    if has_died_since or is_dismissed or not all(record.restarting for record in ended):
         return replace(entry, held_tokens=0, prefill_s=0.0, is_restarting=False)
     return replace(entry, is_restarting=True) if ended else entry

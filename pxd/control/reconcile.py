@@ -46,7 +46,7 @@ def reconcile(snapshot: Snapshot, state: ReconcilerState, now: float) -> Decisio
     timers = Timers(state, now)
     merged = replace(snapshot, plan=merge_plans(snapshot))
     merged = replace(merged, preferred=(merged.plan or merged).preferred)
-    merged = replace(merged, plan=update_suspended(merged))
+    merged = replace(merged, plan=update_suspended(merged, timers))
     described = {name: describe(name, merged) for name in _list_wanted_models(merged)}
     merged = replace(merged, preferred=void_outdated(described, merged, timers))
     models, pending, preferred = _plan_models(described, merged, timers)

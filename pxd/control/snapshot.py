@@ -41,6 +41,8 @@ class Snapshot(msgspec.Struct, frozen=True, kw_only=True):
     """The machines that will not return, as the owner has had them forgotten or kicked."""
     departed: frozenset[str] = frozenset()
     """The machines that were seen to stop or die. Other absent ones may be booting."""
+    refusing: frozenset[str] = frozenset()
+    """The absent machines whose ports refuse connections, however long ago they fell silent."""
     choice: ModelChoice
     """The pinned models: those that the owner chose to keep loaded."""
     settings: SettingsTable = SettingsTable()

@@ -10,6 +10,7 @@ from trio.testing import MockClock
 from pxd.cluster.context_limits import listed_context
 from pxd.cluster.records import FormerMember
 from pxd.control.floors import REPAIR_WAIT_S
+from pxd.control.lapses import BOOT_S
 from pxd.control.preferred import UNAVAILABLE_S
 from pxd.control.rollout import SPARE_TTL_S
 from pxd.planning.model import VisionCost
@@ -147,6 +148,19 @@ async def test_a_model_on_demand_waits_for_a_sleeper_until_its_keep_alive_ends(
         assert house.model("red").suspended
         await trio.sleep(200)
         assert not house.loaded()
+
+
+async def test_a_sleeper_that_turns_out_dead_is_replaced_unasked(clock: MockClock) -> None:
+    async with Household("red", a=1, b=9, c=9).running() as house:
+        [machine] = house.model("red").pipelines[0].nodes
+        hold_conversation(house)
+        house.cluster.members[machine].state = "dead"
+        house.told()
+        await trio.sleep(2 * UNAVAILABLE_S)
+        assert not house.model("red").pipelines
+        house.planner._on_refused(machine)
+        await trio.sleep(2 * BOOT_S)
+        assert house.view.status("red").state == "serving"
 
 
 async def test_a_stage_keeps_its_cache_if_the_other_machines_record_is_gone(

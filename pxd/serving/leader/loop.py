@@ -52,6 +52,18 @@ class Leader:
         # The snapshots that the last decision was based on.
         self._planned_topology: object = None
         self._planned_demand: object = None
+        self._refusing: frozenset[str] = frozenset()
+        network.on_vanished(self._on_refused)
+        network.on_peer(self._on_peer)
+
+    def _on_refused(self, peer: str) -> None:
+        if peer not in self._refusing:
+            self._refusing |= {peer}
+            self._cluster.changed.notify()
+
+    def _on_peer(self, peer: str, is_connected: bool) -> None:
+        if is_connected:
+            self._refusing -= {peer}
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -95,6 +107,7 @@ class Leader:
             departed=frozenset(
                 former.id for former in cluster.record.former_members if former.state != "unseen"
             ),
+            refusing=self._refusing,
             choice=cluster.choice,
             settings=cluster.effective_settings,
             uses=cluster.model_uses(),
