@@ -26,12 +26,14 @@ from pxd.serving.requests.generation import (
     RequestError,
     UnknownModel,
 )
+from pxd.views.messages import NEXT_LINE, for_guest, with_lines
 
 log = logging.getLogger(__name__)
 
 INVALID_REQUEST_ERROR = "invalid_request_error"
 SERVER_ERROR = "server_error"
 OVERLOADED_ERROR = "overloaded_error"
+RETRY_OR_ASK_OWNER = "Try again in a minute. If that does not help, tell the person who runs pxd."
 
 NO_STORE_HEADERS = {"cache-control": "no-store"}
 """The headers of responses that hold secrets or are soon out of date."""
@@ -61,6 +63,12 @@ class ApiError(Exception):
         self.overflow = overflow
         """The context overflow behind this error, for dialects that word it in their own way."""
 
+    @property
+    def remedies(self) -> str:
+        """All that follows the message's first line, with the line break."""
+        _, separator, rest = self.message.partition(NEXT_LINE)
+        return separator + rest
+
     def body(self) -> dict[str, Any]:
         fields = {
             "message": self.message,
@@ -86,9 +94,12 @@ def json_response(
     )
 
 
-def from_request_error(error: RequestError) -> ApiError:
-    """Convert a failure in `pxd.serving` to an HTTP error."""
+def from_request_error(error: RequestError, *, is_guest: bool) -> ApiError:
+    """Convert a failure in `pxd.serving` to an HTTP error. A guest's has no commands."""
     message = str(error)
+    if is_guest and (shortened := for_guest(message)) != message:
+        may_pass = isinstance(error, NotReady | CannotLoad | DeadlineExceeded)
+        message = with_lines(shortened, RETRY_OR_ASK_OWNER if may_pass else "")
     headers = {}
     if isinstance(error, NotReady):
         headers["retry-after"] = str(max(1, error.retry_after))
@@ -160,7 +171,7 @@ async def _handle_exception(request: Request, error: Exception) -> Response:
         case ApiError():
             return error.response(request)
         case RequestError():
-            return from_request_error(error).response(request)
+            return from_request_error(error, is_guest=request.state.is_guest).response(request)
         case HTTPException(status_code=405) if request.method == "OPTIONS":
             # Without CORS headers, a browser takes this as a refusal.
             return Response(status_code=204, headers=_from_http_exception(request, error).headers)

@@ -17,6 +17,8 @@ class LayoutView(msgspec.Struct, frozen=True, kw_only=True):
     snapshots: int
     attention_bytes: int
     draft_bytes: int = 0
+    wanted_batch: int = 0
+    """The batch size that more memory would allow."""
     gave_up: list[str]
     """What more memory would add."""
     drafts: str = ""
@@ -175,6 +177,8 @@ class SettingsView(msgspec.Struct, frozen=True):
     """Sentences on why it cannot be split, and on the memory that one machine needs for it."""
     layouts: list[LayoutView] = []
     """What each of its pipelines has allocated; empty unless it is loaded."""
+    default_origins: dict[str, str] = {}
+    """For each setting in `files` that the files leave open, the program whose default it is."""
 
 
 class SettingsChange(msgspec.Struct, frozen=True):

@@ -36,7 +36,7 @@ class DeviceView(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     memory_gib: float
     memory_used_gib: float = 0.0
-    """What its models reserve for weights, KV cache and buffers. Planned, not measured."""
+    """What pxd itself, weights, KV cache and buffers reserve. Planned, not measured."""
     tflops: float = 0.0
     bandwidth_gbs: float = 0.0
 
@@ -274,6 +274,8 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     pipeline."""
     max_context: int = 0
     """The context length that unlimited memory would allow."""
+    native_context: int = 0
+    """The context length of the model itself, whatever its settings."""
     can_extend_context: bool = False
     """Whether `--context` may exceed the native context, by RoPE scaling."""
     context_note: str = ""

@@ -19,6 +19,7 @@ from pxd.settings import (
     default_data_dir,
     expand_home,
 )
+from pxd.views.messages import with_lines
 from pxd.wire import DECODE_ERRORS
 
 NEEDS_SUDO = "pxd is installed as a system service; run this command with `sudo`"
@@ -33,7 +34,7 @@ class NotRunning(NoDaemon):
     """No daemon runs with that data directory. `problem` says so without the remedy."""
 
     def __init__(self, problem: str, remedy: str, data_dir: Path) -> None:
-        super().__init__(f"{problem}; {remedy}")
+        super().__init__(with_lines(problem, remedy))
         self.problem = problem
         self.data_dir = data_dir
 
@@ -182,9 +183,7 @@ def read_daemon_file(data_dir: Path) -> DaemonAddress:
         daemon = msgspec.json.decode(path.read_bytes(), type=DaemonAddress)
     except FileNotFoundError:
         where = f"with the data directory {data_dir}" if data_dir_option(data_dir) else "here"
-        raise NotRunning(
-            f"pxd is not running {where}", f"start it with `{start}`", data_dir
-        ) from None
+        raise NotRunning(f"pxd is not running {where}", f"Start it: `{start}`", data_dir) from None
     except OSError as error:
         raise NoDaemon(
             f"cannot read {path}: {error.strerror or error}; run this as the user who started "
@@ -195,7 +194,9 @@ def read_daemon_file(data_dir: Path) -> DaemonAddress:
     if daemon.pid is None or not is_process_running(daemon.pid):
         raise NotRunning(
             f"pxd in {data_dir} (process {daemon.pid}) exited unexpectedly",
-            f"see `pxd logs{data_dir_option(data_dir)}`, and start it again with `{start}`",
+            with_lines(
+                f"See why: `pxd logs{data_dir_option(data_dir)}`", f"Start it again: `{start}`"
+            ),
             data_dir,
         )
     return msgspec.structs.replace(daemon, url=normalize_node_url(daemon.url))

@@ -31,7 +31,7 @@ from pxd.cli.ollama_compat import reject_unsupported, translate_arguments
 from pxd.cli.options import CommandError, PlainHelp, build_help, fail
 from pxd.patches import hide_torch
 from pxd.settings import NoHome
-from pxd.views.formats import sanitize
+from pxd.views.messages import sanitize_message
 
 
 def version() -> None:
@@ -108,7 +108,7 @@ class _RootGroup(TyperGroup):
         try:
             return super().invoke(ctx)
         except CommandError as error:
-            fail(sanitize(str(error)), error.exit_code)
+            fail(sanitize_message(str(error)), error.exit_code)
         except NoHome as error:
             fail(str(error))
 

@@ -12,6 +12,7 @@ import typer
 from typer.core import TyperCommand
 
 from pxd.units import parse_duration
+from pxd.views.messages import wrap_message
 
 Node = Annotated[
     str | None,
@@ -108,7 +109,7 @@ def build_help(summary: str, *examples: tuple[str, str]) -> str:
 
 
 def fail(message: str, code: int = 1) -> NoReturn:
-    """End the command with one line on stderr."""
+    """End the command with a message on stderr."""
     print(_wrap_lines(f"pxd: {message}", sys.stderr), file=sys.stderr)
     raise typer.Exit(code)
 
@@ -135,12 +136,4 @@ def print_wrapped(text: str) -> None:
 
 
 def _wrap_lines(text: str, output: TextIO) -> str:
-    """Break lines that are too long for a terminal between words, but not within commands."""
-    if not output.isatty():
-        return text
-    # Turn the spaces within backticks into NULs for now, so that textwrap does not break there.
-    protected = re.sub("`[^`]+`", lambda command: command[0].replace(" ", "\0"), text)
-    wrapper = textwrap.TextWrapper(
-        shutil.get_terminal_size().columns, break_long_words=False, break_on_hyphens=False
-    )
-    return "\n".join(map(wrapper.fill, protected.split("\n"))).replace("\0", " ")
+    return wrap_message(text, shutil.get_terminal_size().columns) if output.isatty() else text

@@ -19,6 +19,7 @@ from pxd.cli.options import CommandError, fail
 from pxd.cluster.records import StageReport
 from pxd.units import format_layer_range
 from pxd.views.formats import format_list, sanitize
+from pxd.views.messages import as_one_line
 from pxd.views.tables import BLUE, GREY, draw_bar
 
 POLL_INTERVAL_S = 0.5
@@ -55,7 +56,7 @@ class CannotProceed(Exception):
 def spinner_text(state: str | Progress, width: int) -> Text:
     """Return the text or one-line bar that follows a spinner on a screen of `width` columns."""
     if isinstance(state, str) or state.percent is None:
-        return Text(sanitize(str(state)), GREY)
+        return Text(sanitize(as_one_line(str(state))), GREY)
     text = Text(sanitize(state.label), GREY)
     text.truncate(max(12, width - BAR_COLUMNS - NOTE_COLUMNS - 4), overflow="ellipsis")
     drawn = draw_bar(0, state.percent, 100, BAR_COLUMNS, color=BLUE)
@@ -88,7 +89,7 @@ class _ProgressLog:
         self._printed_at = -math.inf
 
     def update(self, state: str | Progress) -> None:
-        text = sanitize(str(state))
+        text = sanitize(as_one_line(str(state)))
         # "loading, 10%" and "loading, 20%" are the same activity.
         activity = _NUMBERS.sub("", state) if isinstance(state, str) else state.label
         elapsed_s = time.monotonic() - self._printed_at

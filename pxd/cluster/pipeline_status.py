@@ -157,7 +157,7 @@ def why_no_drafter(report: StageReport) -> str:
     if report.capabilities.has_mtp and LOST_DRAFTER not in report.fast_paths:
         return ""
     reasons = (path.reason for path in report.fast_paths if path.name == "mtp" and path.reason)
-    return next(reasons, "it was pulled without one that its engine can read")
+    return next(reasons, "no draft model")
 
 
 def may_keep_kv(pipeline: PipelinePlan, status: PipelineStatus, members: Members) -> bool:

@@ -46,8 +46,8 @@ def check_links(facts: Facts) -> list[Finding]:
         ports = formats.format_list(map(str, facts.ports))
         remedy = f"let TCP {ports} through to one side; {remedy}"
     if far := [peer.name for peer in peers if (peer.rtt or 0) > SLOW_RTT_S]:
-        away = f"{SLOW_RTT_S * 1000:.0f} ms away, typical of Wi-Fi or long distances"
-        complaints.append(f"{formats.format_list(far)} over {away}")
+        limit = f"over {SLOW_RTT_S * 1000:.0f} ms, typical of Wi-Fi or long distances"
+        complaints.append(f"high latency to {formats.format_list(far)} ({limit})")
     narrow = [peer.name for peer in peers if peer.bandwidth and peer.bandwidth < LOW_BANDWIDTH_GBS]
     if narrow:
         complaints.append(f"less than {LOW_BANDWIDTH_GBS} GB/s to {formats.format_list(narrow)}")

@@ -315,6 +315,11 @@ class ModelConfig:
         )
 
     @property
+    def default_origins(self) -> dict[str, str]:
+        """For each of `settings` that a GGUF file leaves open, the program whose default it is."""
+        return self._generation_value("default_origins", dict[str, str]) or {}
+
+    @property
     def left_out(self) -> tuple[str, ...]:
         """The names of the model's settings that pxd does not apply."""
         settings = self._generation

@@ -13,24 +13,34 @@ from pxd.settings import GGUF
 def unknown_model_advice(
     requested: str, names: Collection[str], nodes: Collection[NodeRecord] = ()
 ) -> str:
-    """Return what to say after "there is no such model": the nearest of `names`, the nearest
-    well-known models that fit `nodes`, and how to find others."""
+    """Return the indented lines that follow "there is no such model": the nearest of `names`, the
+    nearest well-known models that fit `nodes`, and how to find others."""
+    lines = _list_advice(requested, names, nodes)
+    return "".join(f"\n  {line[0].upper()}{line[1:]}" for line in lines)
+
+
+def _list_advice(
+    requested: str, names: Collection[str], nodes: Collection[NodeRecord]
+) -> list[str]:
     if known := find_catalog_entry(requested):
         if nodes and not can_hold_any_files(known, nodes):
-            return "it does not fit the machines that are online; `pxd search` shows what does"
-        return f"`pxd pull {known.name}` downloads it; {suggest_names(requested, names)}"
+            return [
+                "That model does not fit the machines that are online.",
+                "Find a model that fits: `pxd search`",
+            ]
+        return [f"Download it: `pxd pull {known.name}`", suggest_names(requested, names)]
     advice = [suggest_names(requested, names)] if names else []
     known_models = {name: name for name in names}
     similar = _find_similar_that_fit(requested, nodes)
     if absent := [name for name in similar if not match_model_name(name, known_models)]:
-        advice.append(f"`pxd pull NAME` downloads {' or '.join(absent)}")
+        advice.append(f"Download {' or '.join(absent)}: `pxd pull {absent[0]}`")
     # Hugging Face writes gemma3:12b as gemma-3-12b.
     unquantized = re.sub(r"[-:](i?q\d\w*|fp16)$", "", _basename(requested))
     words = re.findall(r"[a-z]{3,}|[a-z0-9]+(?:\.[0-9]+[bm]?)?", unquantized)
-    advice.append(f"`pxd search {' '.join(words) or 'WORDS'}` searches Hugging Face")
+    advice.append(f"Search Hugging Face: `pxd search {' '.join(words) or 'WORDS'}`")
     if requested.startswith("/") or requested.endswith(GGUF):
-        advice.append("a file on another machine needs a `pxd pull` there")
-    return "; ".join(advice)
+        advice.append("If the file is on another machine, run `pxd pull` there.")
+    return advice
 
 
 def _basename(name: str) -> str:

@@ -14,9 +14,10 @@ from urllib.parse import urlsplit
 
 import msgspec
 
-from pxd.api_types.status import ClusterStatus, ModelView
+from pxd.api_types.status import ClusterStatus, ContextPrice, ModelView
 from pxd.planning.model import AGENT_CONTEXT
-from pxd.views.shortage import format_gib_rounded_up
+from pxd.views.messages import with_lines
+from pxd.views.shortage import format_missing_size, format_plan_command
 
 NO_KEY = "none"
 """A placeholder for nodes that need no API key, since agents insist on having one."""
@@ -266,42 +267,39 @@ def format_context_warning(agent_title: str, model: ModelView) -> str:
     """Warn that the context is too short for the agent, with a remedy; empty if it suffices."""
     if model.context >= AGENT_CONTEXT:
         return ""
-    return (
-        f"{model.name} has a context of {model.context:,} tokens, and {agent_title} needs "
-        f"{AGENT_CONTEXT:,} to work well. {_suggest_longer_context(model)}"
+    problem = (
+        f"{model.name} has a context of {model.context:,} tokens, but {agent_title} needs "
+        f"{AGENT_CONTEXT:,} to work well"
     )
+    return with_lines(problem, *_suggest_longer_context(model))
 
 
-def _suggest_longer_context(model: ModelView) -> str:
-    command = f"`pxd set {shlex.quote(model.name)} --context {AGENT_CONTEXT // 1024}k`"
-    cost = _describe_context_cost(model)
-    is_limited_by_setting = 0 < model.options.context < AGENT_CONTEXT
-    if is_limited_by_setting:
-        return f"That is its current setting; {command} raises it{cost}"
-    if model.max_context >= AGENT_CONTEXT:
-        return f"{command} requests that{cost}"
-    advice = f"The model's maximum is {model.max_context:,}; `pxd search` recommends others."
-    if not model.can_extend_context:
-        return advice
-    return f"{advice} With RoPE scaling, {command} extends it{cost}"
-
-
-def _describe_context_cost(model: ModelView) -> str:
-    """End a sentence with the cost of an agent's context, as in ", at about the same speed."."""
-    price = model.agent_context_price
-    if price is None:
-        return "."
+def _suggest_longer_context(model: ModelView) -> list[str]:
+    """List the ways to an agent's context. `pxd set --context` is named only if it would work."""
+    remedies = []
+    action = "Raise the context"
+    supported = max(model.native_context, model.max_context)
+    if supported < AGENT_CONTEXT:
+        remedies.append(f"Find a model that supports more than {supported:,} tokens: `pxd search`")
+        if not model.can_extend_context:
+            return remedies
+        action = "Or extend the context with RoPE scaling"
+    command = f"pxd set {shlex.quote(model.name)}"
+    price = model.agent_context_price or ContextPrice()
     if price.missing_bytes:
-        text = f", but {format_gib_rounded_up(price.missing_bytes)[0]} more memory is needed."
-    elif price.costs_speed:
-        text = (
-            f"; responses then take {price.token_slowdown:.1f} times as long, and prompts "
-            f"{price.prompt_slowdown:.1f} times (estimated)."
-        )
+        missing = format_missing_size(price.missing_bytes)
+        plan = format_plan_command(model.name, AGENT_CONTEXT)
+        remedies.append(f"That context needs {missing} more memory. See why: {plan}")
     else:
-        return ", at about the same speed."
+        remedies.append(f"{action}: `{command} --context {AGENT_CONTEXT // 1024}k`")
+        if not price.costs_speed:
+            return remedies
+        remedies.append(
+            f"With that `--context`, responses take about {price.token_slowdown:.1f} times as "
+            f"long, and prompts {price.prompt_slowdown:.1f} times"
+        )
     if model.options.kv_bits != 8:
-        text += " With `--kv-bits 8`, the KV cache takes about half as much memory."
+        remedies.append("If the engine supports `--kv-bits 8`, that setting halves the KV cache")
     if model.vision_memory:
-        text += " `--no-vision` frees memory, too."
-    return text
+        remedies.append(f"Turn off image support to free memory: `{command} --no-vision`")
+    return remedies

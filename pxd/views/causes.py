@@ -1,5 +1,6 @@
 """Puts into words why a model does not serve, or takes no images."""
 
+import shlex
 from collections.abc import Collection, Iterable, Sequence
 from typing import assert_never
 
@@ -14,15 +15,18 @@ from pxd.control.inputs import nodes_by_software, schedulable_nodes
 from pxd.control.lapses import find_absent_machines
 from pxd.units import format_layer_range
 from pxd.views.formats import format_list, make_clause
-from pxd.views.shortage import explain_shortage
-from pxd.views.status_text import advise_on_absent
+from pxd.views.messages import first_line, with_lines
+from pxd.views.shortage import explain_shortage, format_plan_command
 from pxd.views.stored import explain_missing_disks
 
 NO_ENCODER = "it has no vision encoder"
-NO_EXECUTOR = (
-    "no machine has memory for models right now; bring an offline one back, add one with `pxd "
-    "invite`, or restart this one without `--memory 0`"
+NO_EXECUTOR = with_lines(
+    "no machine has memory for models right now",
+    "If a machine is offline, start pxd there: `pxd start`",
+    "Add a machine: `pxd invite`",
+    "If this machine was started with `--memory 0`, restart pxd without that option",
 )
+FIND_SMALLER_MODEL = "Find a model that fits: `pxd search`"
 
 
 def explain_cause(cause: Cause | None, model: str, members: Members) -> str:
@@ -32,22 +36,26 @@ def explain_cause(cause: Cause | None, model: str, members: Members) -> str:
     lacks_storage = cause.shortage and cause.shortage.code not in ("memory", "division")
     disks = explain_missing_disks(schedulable_nodes(members))
     if disks and (lacks_storage or cause.is_unanswered) and not cause.machines:
-        return "; ".join(disks)
-    why = _explain_code(cause, model, members)
+        return with_lines(*disks)
+    if cause.machines and cause.code in NO_MEMORY_CODES:
+        why = with_lines(
+            explain_absent(cause.machines, members, f"there is not enough memory for {model}"),
+            suggest_shorter_context(cause, model),
+            *_explain_excluded_nodes(model, members),
+        )
+    else:
+        why = _explain_code(cause, model, members)
     if cause.code in ("no-executor", "no-memory", "unsupported"):
         for record in schedulable_nodes(members):
             if any(device.other_gpus for device in record.devices):
-                why += f"; {explain_joined_gpus(record)}"
-    if cause.machines and cause.code in NO_MEMORY_CODES:
-        return f"{explain_absent(cause.machines, members)}. Until then, {model} does not fit: {why}"
+                why = with_lines(why, explain_joined_gpus(record))
     return why
 
 
 def explain_joined_gpus(record: NodeRecord) -> str:
-    return (
-        f"with `tp`, the GPUs of {record.name} run only safetensors that SGLang can divide among "
-        "them: for other models, unset `tp` there (`pxd config tp --unset`, and no `--tp`) and "
-        "restart pxd"
+    return with_lines(
+        f"With `tp`, the GPUs of {record.name} run only safetensors models that SGLang can split",
+        "For other models, unset `tp` there: `pxd config tp --unset`, then restart without `--tp`",
     )
 
 
@@ -69,7 +77,7 @@ def _explain_code(cause: Cause, model: str, members: Members) -> str:
         case "stages":
             return " | ".join(map(explain_stages, cause.pipelines))
         case "no-executor":
-            return "; ".join(_explain_excluded_nodes(model, members)) or NO_EXECUTOR
+            return with_lines("", *_explain_excluded_nodes(model, members)) or NO_EXECUTOR
         case "no-memory":
             return _explain_no_memory(cause, model, members)
         case "crowded":
@@ -81,17 +89,20 @@ def _explain_code(cause: Cause, model: str, members: Members) -> str:
         case "text-model":
             return NO_ENCODER
         case "vision-off":
-            undo = f"`pxd set {model} --unset vision` turns it back on"
-            return f"its vision encoder is turned off; {undo}"
+            return with_lines(
+                "its vision encoder is turned off",
+                f"Turn it back on: `pxd set {shlex.quote(model)} --unset vision`",
+            )
         case "vision-no-memory":
-            return (
-                "its vision encoder is left out to make room for its layers; add a machine, or "
-                f"prioritize images with `pxd set {model} --vision`"
+            return with_lines(
+                "its vision encoder is left out to save memory",
+                f"See whether the encoder fits: `pxd plan --model {shlex.quote(model)} --vision`",
+                "Add a machine: `pxd invite`",
             )
         case "vision-not-fetched":
-            return (
-                f"no online machine has the weights of its vision encoder; `pxd pull {model}` "
-                "downloads them"
+            return with_lines(
+                "no online machine has the weights of its vision encoder",
+                f"Download the weights: `pxd pull {shlex.quote(model)}`",
             )
         case "vision-refused":
             return cause.detail
@@ -114,29 +125,29 @@ def explain_degraded(name: str, plan: Plan | None, members: Members) -> str:
     preferred = plan.preferred[name]
     context = min(context_limits(model, members).advertised, planned_context(model))
     losses: dict[Lack, str] = {
-        "context": f"has {context:,} of its {preferred.context:,} tokens of context",
-        "images": "takes no images",
-        "speed": "is slower by estimate",
+        "context": f"has only {context:,} of its {preferred.context:,} tokens of context",
+        "images": "cannot read images",
+        "speed": "is probably slower than usual",
     }
     lacks = format_list(text for lack, text in losses.items() if lack in preferred.lacks)
-    loss = f"{name} {lacks}, in a temporary placement"
+    loss = f"{name} {lacks}"
     if absent := find_absent_machines(preferred.machines, members):
-        return f"{explain_absent(absent, members)}. Until then, {loss}. {_suggest_forget(absent)}"
+        return with_lines(explain_absent(absent, members, loss), _suggest_forget(absent, members))
     if preferred.is_available:
-        when = "at the latest after ten idle minutes" if preferred.lacks == ("speed",) else "soon"
-        return f"{loss}. It moves back {when}"
-    why = "; ".join(_explain_excluded_nodes(name, members))
-    if not why:
-        why = f"memory is short on {format_list(preferred.machines.values())}"
-    return f"{why}, so {loss}. That ends by itself once the memory is back"
+        when = "after at most ten idle minutes" if preferred.lacks == ("speed",) else "soon"
+        return with_lines(f"{loss} for now", f"The model moves back to its usual devices {when}")
+    causes = _explain_excluded_nodes(name, members)
+    if not causes:
+        causes = [f"Too little memory is free on {format_list(preferred.machines.values())}"]
+    return with_lines(f"{loss} for now", *causes, "The model recovers once the memory is back")
 
 
 def _explain_wait_for_machine(cause: Cause, model: str, members: Members) -> str:
     losses: dict[Lack | None, str] = {
         "context": f"would have only {cause.context:,} tokens of context",
-        "images": "would take no images",
+        "images": "could not read images",
         "speed": "would be much slower",
-        "conversation": "would have to read its conversation again",
+        "conversation": "would lose its prompt cache",
         "files": "would have to download layers",
         "placement": "would have to move",
     }
@@ -144,27 +155,35 @@ def _explain_wait_for_machine(cause: Cause, model: str, members: Members) -> str
     if cause.lack == "context" and not cause.context:
         loss = "would not fit beside the pinned models"
     if cause.machines:
-        absent = explain_absent(cause.machines, members)
         if cause.lack == "conversation":
-            return f"{absent}. {model} waits for that, to keep its cached conversation"
-        return f"{absent}. {model} waits, as it {loss}. {_suggest_forget(cause.machines)}"
-    why = "; ".join(_explain_excluded_nodes(model, members)) or "a machine is missing"
-    text = f"{why}, and otherwise {model} {loss}"
+            effect = f"{model} is waiting, to keep its prompt cache"
+            return explain_absent(cause.machines, members, effect)
+        return with_lines(
+            explain_absent(cause.machines, members, f"{model} is waiting"),
+            _suggest_forget(cause.machines, members),
+            f"Without {format_list(cause.machines)}, the model {loss}",
+        )
+    lines = _explain_excluded_nodes(model, members)
     if cause.context:
-        return f"{text}; `pxd set {model} --context {cause.context}` accepts that"
-    return text
+        command = f"pxd set {shlex.quote(model)} --context {cause.context}"
+        lines.append(f"Accept the shorter context: `{command}`")
+    return with_lines(f"{model} is waiting for memory, because otherwise it {loss}", *lines)
 
 
-def _suggest_forget(absent: Sequence[str]) -> str:
-    which = absent[0] if len(absent) == 1 else "NAME"
-    return f"To do without, run `pxd forget {which}`"
+def _suggest_forget(absent: Sequence[str], members: Members) -> str:
+    # A machine that is still shutting down cannot be forgotten.
+    if any(member.is_live and member.record.name in absent for member in members.values()):
+        return ""
+    which = shlex.quote(absent[0]) if len(absent) == 1 else "NAME"
+    return f"Or continue without {format_list(absent)}: `pxd forget {which}`"
 
 
 def suggest_shorter_context(cause: Cause | None, model: str) -> str:
     """Name the command with which a model fits as things are; empty if there is none."""
     if cause is None or cause.shortage is None or not cause.shortage.fitting_context:
         return ""
-    return f"`pxd set {model} --context {cause.shortage.fitting_context}` would fit"
+    command = f"pxd set {shlex.quote(model)} --context {cause.shortage.fitting_context}"
+    return f"Or use a shorter context: `{command}`"
 
 
 def explain_stages(stages: Iterable[StageStatus]) -> str:
@@ -172,14 +191,15 @@ def explain_stages(stages: Iterable[StageStatus]) -> str:
     return "; ".join(map(_explain_stage, stages))
 
 
-def explain_absent(names: Sequence[str], members: Members) -> str:
-    """Say that machines are away and what to do, as in "desk is stopped: run `pxd start` there".
+def explain_absent(names: Sequence[str], members: Members, effect: str) -> str:
+    """Say that machines are away, as in "desk is stopped, so `effect`", and what to do.
 
     Messages begin with this, since a narrow screen shows only their beginning.
     """
     restarting = {member.record.name for member in members.values() if member.record.restarting}
     if restarting.issuperset(names):
-        return "".join(make_clause(list(names), "is restarting", "are restarting"))
+        state = "".join(make_clause(list(names), "is restarting", "are restarting"))
+        return f"{state}, so {effect}"
     said_goodbye = set()
     for member in members.values():
         if member.state == "left" or member.record.leaving:
@@ -193,7 +213,11 @@ def explain_absent(names: Sequence[str], members: Members) -> str:
         *make_clause(stopped, "is stopped", "are stopped"),
         *make_clause(offline, "is offline", "are offline"),
     ]
-    return f"{' and '.join(clauses)}: {advise_on_absent(len(offline))}"
+    return with_lines(
+        f"{' and '.join(clauses)}, so {effect}",
+        f"Start pxd on {format_list(stopped)}: `pxd start`" if stopped else "",
+        f"Wake {format_list(offline)}, or start pxd there: `pxd start`" if offline else "",
+    )
 
 
 def explain_unsupported_nodes(support: Iterable[Support], members: Members) -> list[str]:
@@ -209,16 +233,18 @@ def explain_unsupported_nodes(support: Iterable[Support], members: Members) -> l
 
 def _explain_crowded(cause: Cause, model: str, members: Members) -> str:
     """Explain that the pinned models in `cause.models` leave no memory for this one."""
-    if cause.shortage:
-        detail = f": {_explain_no_memory(cause, model, members)}"
-    elif len(cause.models) == 1:
-        detail = ", which is pinned"
-    else:
-        detail = ", which are pinned"
-    to_unpin = cause.models[0] if len(cause.models) == 1 else "NAME"
-    return (
-        f"there is no room for it alongside {', '.join(cause.models)}{detail}. Add a machine, or "
-        f"make room with `pxd unpin {to_unpin}`"
+    noun = "model" if len(cause.models) == 1 else "models"
+    problem = f"there is no room for it alongside the pinned {noun} {', '.join(cause.models)}"
+    missing = first_line(explain_missing_memory(cause, model, members))
+    to_unpin = shlex.quote(cause.models[0]) if len(cause.models) == 1 else "NAME"
+    return with_lines(
+        problem,
+        missing[:1].upper() + missing[1:],
+        f"Make room: `pxd unpin {to_unpin}`",
+        suggest_shorter_context(cause, model),
+        "Or add a machine: `pxd invite`",
+        *_explain_excluded_nodes(model, members),
+        _suggest_plan(cause, model),
     )
 
 
@@ -271,7 +297,7 @@ def explain_missing_memory(cause: Cause | None, model: str, members: Members) ->
         return ""
     is_limited = any(member.record.max_layers is not None for member in members.values())
     layer_limit = "`--max-layers` or free disk space" if is_limited else "free disk space"
-    return explain_shortage(cause.shortage, names, layer_limit, f"pxd set {model} --context")
+    return explain_shortage(cause.shortage, names, layer_limit, model)
 
 
 def _explain_no_memory(cause: Cause, model: str, members: Members) -> str:
@@ -284,13 +310,26 @@ def _explain_no_memory(cause: Cause, model: str, members: Members) -> str:
     ]
     excluded = _explain_excluded_nodes(model, members)
     advice = "" if unlinked or excluded else _advise_on_memory(cause, members)
-    return "; ".join(filter(None, (*unlinked, cause.detail, shortage, *excluded, advice)))
+    return with_lines(
+        "", *unlinked, shortage, cause.detail, *excluded, advice, _suggest_plan(cause, model)
+    )
 
 
-def name_limited_machines(members: Members) -> str:
-    """Name the machines whose `memory` setting is their limit; empty if there are none."""
+def _suggest_plan(cause: Cause, model: str) -> str:
+    if cause.shortage is None or cause.shortage.code not in ("memory", "division"):
+        return ""
+    return f"See where the memory goes: {format_plan_command(model, cause.shortage.context)}"
+
+
+def suggest_higher_memory_limit(members: Members) -> str:
+    """Return a remedy for the machines whose `memory` setting is their limit; empty if none."""
     names = sorted(node.name for node in schedulable_nodes(members) if node.memory_setting)
-    return format_list(names, 4) if names else ""
+    if not names:
+        return ""
+    return (
+        f"Raise the memory limit on {format_list(names)}: `pxd config memory SIZE` "
+        "(or `--memory`), then restart pxd"
+    )
 
 
 def _advise_on_memory(cause: Cause, members: Members) -> str:
@@ -298,14 +337,11 @@ def _advise_on_memory(cause: Cause, members: Members) -> str:
     shortage = cause.shortage
     if cause.machines or shortage is None or shortage.code not in ("memory", "division"):
         return ""
-    if limited := name_limited_machines(members):
-        return (
-            f"your `memory` setting limits {limited}: raise it there with "
-            "`pxd config memory SIZE` or `--memory`, and restart pxd"
-        )
-    if cause.code == "crowded" or shortage.fitting_context or shortage.fits_without_vision:
+    if remedy := suggest_higher_memory_limit(members):
+        return remedy
+    if shortage.fitting_context or shortage.fits_without_vision:
         return ""
-    return "`pxd search` lists models that fit"
+    return FIND_SMALLER_MODEL
 
 
 def _explain_excluded_nodes(model: str, members: Members) -> list[str]:
@@ -315,13 +351,18 @@ def _explain_excluded_nodes(model: str, members: Members) -> list[str]:
     for record in schedulable_nodes(members):
         for quarantine in record.quarantined:
             if quarantine.model == model:
-                retry = f"`pxd resume {record.name}` retries now"
-                quarantined.append(f"{record.name} is left out: {quarantine.reason} ({retry})")
+                retry = f"Retry now: `pxd resume {shlex.quote(record.name)}`"
+                quarantined.append(
+                    with_lines(f"{record.name} is left out: {quarantine.reason}", retry)
+                )
         for device in record.devices:
             if device.lost:
                 lost_gpus.append(f"{record.name} has lost its GPU {device.name}")
     drained = [
-        f"{member.record.name} is drained (undo with `pxd resume {member.record.name}`)"
+        with_lines(
+            f"{member.record.name} is drained",
+            f"End the drain: `pxd resume {shlex.quote(member.record.name)}`",
+        )
         for _, member in sorted(members.items())
         if member.record.drained and member.is_live
     ]

@@ -5,6 +5,7 @@ from datetime import datetime
 
 from pxd.api_types.status import ClusterStatus, NodeView
 from pxd.views.formats import format_list, sanitize
+from pxd.views.messages import first_line, with_lines
 
 
 def format_until_suffix(end: float | None) -> str:
@@ -31,9 +32,16 @@ def explain_blocked_drain(node: NodeView, status: ClusterStatus) -> str:
     who = format_node_argument(node.name, node.id, status)
     models = [model for model in status.models if model.name in node.drain_blocked_by]
     names = format_list(sanitize(model.name) for model in models)
-    shortages = [sanitize(model.shortage) for model in models if model.shortage]
-    why = f" ({shortages[0]})" if shortages else ""
-    return (
-        f"{name} cannot finish draining: {names} cannot stay loaded without it{why}. `pxd drain "
-        f"--force{who}` frees its memory anyway; `pxd resume{who}` cancels the drain."
+    shortages = [sanitize(first_line(model.shortage)) for model in models if model.shortage]
+    return with_lines(
+        f"{name} cannot finish draining: the other machines cannot take over {names}",
+        f"Without {name}, {shortages[0]}" if shortages else "",
+        *list_drain_remedies(who),
     )
+
+
+def list_drain_remedies(node_argument: str) -> list[str]:
+    return [
+        f"Free the memory anyway: `pxd drain --force{node_argument}`",
+        f"Or cancel the drain: `pxd resume{node_argument}`",
+    ]

@@ -3,6 +3,7 @@
 from pxd.cluster.records import FailureCause, FastPath
 from pxd.settings import FAST_PATHS
 from pxd.views.formats import sanitize
+from pxd.views.messages import with_lines
 
 _CAUSES: dict[FailureCause, str] = {
     "trial": "loading failed with it enabled",
@@ -19,7 +20,11 @@ def explain_disabled_fast_paths(paths: tuple[FastPath, ...], resume: str) -> lis
             names_by_reason.setdefault(key, []).append(sanitize(path.name))
     clauses = []
     for (cause, reason), names in names_by_reason.items():
-        explanation = f"{_CAUSES[cause]} ({reason}). `{resume}` tries again" if cause else reason
+        explanation = (
+            with_lines(f"{_CAUSES[cause]} ({reason})", f"Try again: `{resume}`")
+            if cause
+            else reason
+        )
         clauses.append(f"runs without {' and '.join(names)}: {explanation}")
     return clauses
 
@@ -28,5 +33,8 @@ def suggest_disabling(paths: tuple[FastPath, ...]) -> str:
     """Say what the owner could try if a stage with these `paths` keeps failing."""
     in_use = [path.name for path in paths if not path.reason and path.name in FAST_PATHS]
     if not in_use:
-        return "`pxd doctor --full` there tests the engine"
-    return f"if that goes on, try `pxd config disable {','.join(in_use)}` and `pxd restart` there"
+        return "Test the engine on that machine: `pxd doctor --full`"
+    return (
+        "If this continues, turn off optimizations on that machine: "
+        f"`pxd config disable {','.join(in_use)}`, then `pxd restart`"
+    )

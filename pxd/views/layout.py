@@ -8,7 +8,9 @@ from pxd.planning.model import Layout, Placement
 from pxd.planning.result import PlanInputs
 from pxd.scheduler.cache_sizes import HOUSEHOLD_REQUESTS
 from pxd.scheduler.capabilities import Capabilities
-from pxd.views.formats import format_size, pluralize
+from pxd.views.formats import format_size
+
+_BATCH = "a batch of"
 
 
 def make_layout_view(
@@ -22,13 +24,17 @@ def make_layout_view(
     """Combine the layouts of a pipeline's `stages`, of which `requests` run at once."""
     kinds = {offer.id: offer.memory_kind for offer in inputs.offers}
     gave_up: list[str] = []
+    wanted_batches = []
     for (node_id, _, _), layout in zip(placement, stages, strict=True):
-        gave_up += _list_missing(layout, layout_on(wanted, kinds.get(node_id, "cpu")))
+        wanted_here = layout_on(wanted, kinds.get(node_id, "cpu"))
+        gave_up += _list_missing(layout, wanted_here)
+        wanted_batches.append(wanted_here.batch)
     if stages[-1].draft_bytes < wanted.draft_bytes:
-        gave_up.append("its drafter")
+        gave_up.append("the draft model")
     return LayoutView(
         context=context,
         batch=min(layout.batch for layout in stages),
+        wanted_batch=min(wanted_batches),
         requests=requests,
         snapshots=min(layout.snapshots for layout in stages),
         attention_bytes=max(layout.attention_bytes for layout in stages),
@@ -39,35 +45,41 @@ def make_layout_view(
 
 def _list_missing(layout: Layout, wanted: Layout) -> Iterator[str]:
     if layout.batch < wanted.batch:
-        yield f"a batch of {wanted.batch:,}"
+        yield f"{_BATCH} {wanted.batch:,}"
     if layout.requests < min(wanted.requests, HOUSEHOLD_REQUESTS):
         yield f"{HOUSEHOLD_REQUESTS} requests at once"
     if layout.snapshots < wanted.snapshots:
         yield f"{wanted.snapshots} snapshots for drafts"
     if layout.attention_bytes < wanted.attention_bytes:
-        yield "full passes for long prompts"
+        yield "full-size batches for long prompts"
 
 
 def explain_drafts(capabilities: Capabilities, why_no_drafter: str) -> str:
     """Say where a pipeline's draft tokens come from."""
     if not capabilities.can_rollback:
-        return "none, as its engine cannot undo them"
+        return "off (the engine does not support it for this model)"
     if why_no_drafter:
-        return f"no drafter runs; {why_no_drafter}"
-    return "from its drafter, and by prompt lookup"
+        return f"prompt lookup only ({why_no_drafter})"
+    return "draft model and prompt lookup"
 
 
-def format_layout(view: LayoutView) -> str:
-    parts = [f"context of {view.context:,} tokens"]
-    if view.batch:
-        parts.append(f"batch of {view.batch:,}")
+def format_layout(view: LayoutView) -> list[str]:
+    """Return a line for each property of a layout."""
+    lines = [f"Context: {view.context:,} tokens"]
+    if 0 < view.batch < view.wanted_batch:
+        lines.append(
+            f"Batch size: {view.batch:,} (reduced from {view.wanted_batch:,} to save memory)"
+        )
+    elif view.batch:
+        lines.append(f"Batch size: {view.batch:,}")
     if view.requests:
-        parts.append(f"{pluralize(view.requests, 'request')} at once")
+        lines.append(f"Concurrent requests: {view.requests}")
     if view.snapshots:
-        parts.append(f"{pluralize(view.snapshots, 'snapshot')} for drafts")
+        lines.append(f"State snapshots for speculative decoding: {view.snapshots}")
     if view.draft_bytes:
-        parts.append(f"{format_size(view.draft_bytes)} for its drafter")
+        lines.append(f"Memory for the draft model: {format_size(view.draft_bytes)}")
     if view.attention_bytes:
-        parts.append(f"{format_size(view.attention_bytes)} for reading long prompts")
-    text = ", ".join(parts)
-    return f"{text}; gave up: {', '.join(view.gave_up)}" if view.gave_up else text
+        lines.append(f"Memory for processing long prompts: {format_size(view.attention_bytes)}")
+    if others := [item for item in view.gave_up if not item.startswith(_BATCH)]:
+        lines.append(f"More memory would allow: {', '.join(others)}")
+    return lines

@@ -41,7 +41,8 @@ def build_setting_rows(view: SettingsView) -> dict[str, SettingRow]:
         else:
             limit = "up to " if field == "context" else ""
             fallback = limit + format_value(in_files)
-            origin = ORIGIN_MODEL_FILES
+            program = view.default_origins.get(field)
+            origin = f"{sanitize(program)}'s default" if program else ORIGIN_MODEL_FILES
         is_set = value is not None
         shown = format_value(value) if is_set else fallback
         rows[field] = SettingRow(value, shown, ORIGIN_USER if is_set else origin, fallback)

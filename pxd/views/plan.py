@@ -20,6 +20,7 @@ from pxd.views.formats import (
     sanitize,
 )
 from pxd.views.layout import format_layout
+from pxd.views.messages import sanitize_message
 from pxd.views.one_more_machine import WhatIfCandidate, adds_context
 from pxd.views.plan_report import (
     PlanReport,
@@ -28,7 +29,7 @@ from pxd.views.plan_report import (
     max_layers_on_device,
     report_context_length,
 )
-from pxd.views.shortage import explain_shortage
+from pxd.views.shortage import explain_shortage, itemize_shortage
 from pxd.views.speeds import ESTIMATE_DISCLAIMER, format_speed
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED, Column, build_table, draw_bar
 
@@ -76,7 +77,7 @@ class PlanView:
                 GREY,
             )
         elif self._query.why_no_images:
-            yield Text(f"no images: {sanitize(self._query.why_no_images)}", AMBER)
+            yield Text(f"no images: {sanitize_message(self._query.why_no_images)}", AMBER)
         if exceeds_native_context(self._inputs):
             yield Text(
                 f"the model's own context is {model.context:,} tokens; more needs a rope scaling "
@@ -102,7 +103,9 @@ class PlanView:
             yield from self._render_running()
         else:
             reason = explain_shortage(plan.shortage, self._query.names)
-            yield Text(f"✗ no pipeline: {sanitize(reason)}", RED)
+            yield Text(f"✗ the model does not fit: {sanitize_message(reason)}", RED)
+            if rows := itemize_shortage(plan.shortage):
+                yield from _render_section("memory", rows)
             yield Text()
             yield Padding.indent(self._capacity_table(width), _INDENT)
 
@@ -127,7 +130,9 @@ class PlanView:
             yield Text('A PC\'s RAM counts only if its entry has "ram_gib".', AMBER)
         if plan.fastest:
             prompt = f"a prompt of {plan.fastest.prompt_tokens:,} tokens"
-            yield Text(f"A session is a coding agent's: {prompt}, then {TURNS} turns.", GREY)
+            yield Text(
+                f"A session means a coding agent's work: {prompt}, then {TURNS} turns.", GREY
+            )
         yield Text(ESTIMATE_DISCLAIMER, GREY)
 
     def _render_unused(self) -> RenderResult:
@@ -176,7 +181,7 @@ class PlanView:
         yield from (Padding.indent(Text(line), _INDENT) for line in lines)
         if layout := describe_layout(self._report, pipeline):
             style = AMBER if layout.gave_up else ""
-            yield Padding.indent(Text(f"capacity: {format_layout(layout)}", style), _INDENT)
+            yield Padding.indent(Text("\n".join(format_layout(layout)), style), _INDENT)
         yield Padding.indent(self._stage_table(pipeline, estimate, width), _INDENT)
         yield from self._render_stage_notes(pipeline)
 

@@ -1,63 +1,94 @@
 """Puts into words why a model does not fit."""
 
+import shlex
 from collections.abc import Mapping
 from decimal import Decimal
 from typing import assert_never
 
 from pxd.planning.model import Shortage
 from pxd.units import cdiv, format_layer_range
-from pxd.views.formats import GIB, format_list
+from pxd.views.formats import GIB, format_list, format_size
+from pxd.views.messages import with_lines
 
 
 def explain_shortage(
     shortage: Shortage,
     names: Mapping[str, str],
     layer_limit: str = "`--max-layers`",
-    context_option: str = "--context",
+    model: str = "",
 ) -> str:
-    """Say what is missing, and which options would help. `names` maps node ids to names."""
-    clauses = [_explain_missing(shortage, names.get(shortage.node, shortage.node), layer_limit)]
+    """Say what is missing, and which settings would help. `names` maps node ids to names.
+
+    The remedies are commands that change `model`, or without one, options of `pxd plan`.
+    """
+    command = f"pxd set {shlex.quote(model)} " if model else ""
+    lines = []
+    if shortage.one_node:
+        lines.append("The model must fit on one machine, so only the largest machine counts")
     if shortage.fitting_context:
-        clauses.append(f"`{context_option} {shortage.fitting_context}` would fit")
+        lines.append(f"Use a shorter context: `{command}--context {shortage.fitting_context}`")
     if shortage.fits_without_vision:
-        clauses.append("it would fit with `--no-vision`")
+        lines.append(f"Turn off image support: `{command}--no-vision`")
     elif shortage.vision_bytes:
-        clauses.append(
-            f"`--no-vision` saves {format_gib_rounded_up(shortage.vision_bytes)[0]} of that"
-        )
-    prefix = "it must fit on one machine; on the largest, " if shortage.one_node else ""
-    return prefix + "; ".join(clauses)
+        saved = format_size(shortage.vision_bytes)
+        lines.append(f"Turn off image support to save {saved}: `{command}--no-vision`")
+    problem = _explain_missing(shortage, names.get(shortage.node, shortage.node), layer_limit)
+    return with_lines(problem, *lines)
+
+
+def itemize_shortage(shortage: Shortage) -> list[tuple[str, str]]:
+    """Return the arithmetic of a memory shortage as (label, size) rows; none for other kinds."""
+    if shortage.code not in ("memory", "division", "layers-memory"):
+        return []
+    free, missing = _round_sizes(shortage)
+    offered = Decimal(shortage.offered_bytes / GIB).quantize(missing)
+    rows = _itemize_need(shortage) if shortage.weight_bytes else {}
+    rows["total needed"] = free + missing
+    if free != offered:
+        rows["offered by the machines"] = offered
+        rows["used by other models"] = offered - free
+    rows["available"] = free
+    rows["missing"] = missing
+    return [(label, f"{gib:f} GiB") for label, gib in rows.items()]
+
+
+def format_plan_command(model: str, context: int = 0) -> str:
+    """Return the command that shows what `context` would take. It changes nothing."""
+    option = f" --context {context}" if context else ""
+    return f"`pxd plan --model {shlex.quote(model)}{option}`"
+
+
+def format_missing_size(size: int) -> str:
+    """Format bytes, rounded up so that adding this much memory is enough."""
+    return f"{cdiv(size, 1 << 20)} MiB" if size < GIB else format_gib_rounded_up(size)[0]
 
 
 def _explain_missing(shortage: Shortage, node: str, layer_limit: str) -> str:
     num_layers = shortage.layers
     several = shortage.nodes > 1
     nodes = f"the {shortage.nodes} machines" if several else "the machine"
-    nodes_offer = f"{nodes} offer" if several else f"{nodes} offers"
     noun = "layers" if num_layers > 1 else "layer"
     missing_layers = f"{shortage.missing_layers} of {num_layers} {noun}"
-    needed, offered, missing = _format_sizes(shortage)
-    needed += " of memory"
+    missing = f"{format_missing_size(shortage.missing_bytes)} more memory"
     if shortage.context:
-        needed += f" for a context of {shortage.context:,} tokens"
-    if shortage.weight_bytes:
-        needed += f" ({_itemize_need(shortage)})"
+        missing += f" for a context of {shortage.context:,} tokens"
     ranges = format_list([format_layer_range(start, end) for start, end in shortage.ranges], 4)
     fixed_layers = f"{node} has `--layers` {ranges}"
     match shortage.code:
         case "memory" if not shortage.nodes:
-            return f"the model needs {needed} and no machine offers any"
+            return "no machine offers any memory"
         case "memory" | "division":
-            return f"the model needs {needed}, {nodes_offer} {offered}: {missing} short"
+            return f"it needs {missing}"
         case "max-layers":
             limited = f"{nodes} {'are' if several else 'is'} limited to {shortage.allowed_layers}"
             return f"{missing_layers} do not fit: {limited} by {layer_limit}"
         case "order":
             return "the machines of water_fill_only cannot hold the model in this order"
         case "layers-missing":
-            return (
-                f"the machines' `--layers` leave out {ranges} of its {num_layers} layers; assign "
-                "those to a machine with `--layers`, or start pxd everywhere without that option"
+            return with_lines(
+                f"the machines' `--layers` leave out {ranges} of its {num_layers} layers",
+                "Assign the missing layers to a machine with `--layers`.",
+                "Or start pxd without `--layers` on every machine",
             )
         case "layers-beyond":
             return f"{fixed_layers}, but the model's last layer is {num_layers}"
@@ -66,11 +97,11 @@ def _explain_missing(shortage: Shortage, node: str, layer_limit: str) -> str:
         case "layers-limit":
             return f"{fixed_layers}, but its {layer_limit} allows only {shortage.allowed_layers}"
         case "layers-memory":
-            return f"{fixed_layers}, which need {needed}; it offers {offered}: {missing} short"
+            return f"{fixed_layers}, which need {missing}"
         case "layers-overlap":
-            return (
-                "the machines' `--layers` overlap; each range must start where the previous one "
-                "ends"
+            return with_lines(
+                "the machines' `--layers` overlap",
+                "Start each `--layers` range right after the previous range",
             )
         case _:
             assert_never(shortage.code)
@@ -83,27 +114,19 @@ def _round_sizes(shortage: Shortage) -> tuple[Decimal, Decimal]:
     return Decimal(shortage.free_bytes / GIB).quantize(missing), missing
 
 
-def _format_sizes(shortage: Shortage) -> tuple[str, str, str]:
-    """Format the needed, offered and missing memory. The offer matches the table of nodes."""
-    free, missing = _round_sizes(shortage)
-    offered = Decimal(shortage.offered_bytes / GIB).quantize(missing)
-    others = f", of which other models leave {free:f} GiB" if free != offered else ""
-    return f"{free + missing:f} GiB", f"{offered:f} GiB{others}", f"{missing:f} GiB"
-
-
-def _itemize_need(shortage: Shortage) -> str:
-    """Say what the needed GiB are for. The largest part absorbs the rounding."""
+def _itemize_need(shortage: Shortage) -> dict[str, Decimal]:
+    """Return what the needed GiB are for. The largest part absorbs the rounding."""
     free, missing = _round_sizes(shortage)
     sizes = {
-        "for weights": shortage.weight_bytes,
-        "for context": shortage.kv_bytes,
-        "for pxd and its engines": shortage.overhead_bytes,
+        "weights": shortage.weight_bytes,
+        "context (KV cache)": shortage.kv_bytes,
+        "pxd and its engines": shortage.overhead_bytes,
     }
-    sizes["lost in splitting"] = shortage.needed_bytes - sum(sizes.values())
+    sizes["gaps too small for a layer"] = shortage.needed_bytes - sum(sizes.values())
     parts = {purpose: Decimal(size / GIB).quantize(missing) for purpose, size in sizes.items()}
     largest = max(parts, key=lambda purpose: parts[purpose])
     parts[largest] += free + missing - sum(parts.values())
-    return ", ".join(f"{gib:f} {purpose}" for purpose, gib in parts.items() if gib > 0)
+    return {purpose: gib for purpose, gib in parts.items() if gib > 0}
 
 
 def format_gib_with_same_decimals(size: int, other: str) -> str:

@@ -4,7 +4,7 @@ from pxd.api_types.status import SpeedMetrics
 from pxd.views.formats import format_latency, format_rate, format_three_digits
 
 NOT_MEASURED = "speed not measured yet; run `pxd bench`"
-ESTIMATE_DISCLAIMER = "Estimates are often a quarter off, and sometimes by a factor of two."
+ESTIMATE_DISCLAIMER = "Estimates are often off by 25%, and sometimes by a factor of two."
 
 
 def format_device_speed(tflops: float, bandwidth_gbs: float) -> str:

@@ -1,8 +1,10 @@
 """Draws what a node knows of its cluster, for `pxd status`."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import NamedTuple
 
+import msgspec
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.padding import Padding
 from rich.table import Table
@@ -11,6 +13,7 @@ from rich.text import Text
 from pxd.api_types.status import (
     ClusterStatus,
     DeviceView,
+    Event,
     ModelView,
     NodeView,
 )
@@ -20,6 +23,7 @@ from pxd.units import format_layer_range
 from pxd.views.drain import format_until_suffix
 from pxd.views.events import build_event_lines, build_event_table, select_recent_events
 from pxd.views.formats import format_duration, sanitize, shorten_device_name
+from pxd.views.messages import wrap_message
 from pxd.views.speeds import NOT_MEASURED, format_device_speed
 from pxd.views.status_rows import PipelineRow, StatusRows
 from pxd.views.status_text import (
@@ -54,6 +58,15 @@ class _DeviceRow(NamedTuple):
     device: DeviceView
 
 
+@dataclass
+class _Message:
+    text: str
+    style: str = ""
+
+    def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
+        yield Text(wrap_message(self.text, options.max_width), self.style)
+
+
 class Overview:
     """Draws the status in the width it is given. No meaning depends on color alone."""
 
@@ -74,12 +87,23 @@ class Overview:
             grid = Table.grid(padding=(0, 1, 0, 0))
             grid.add_column(style=AMBER, no_wrap=True)
             for name, problem in problems:
-                grid.add_row(Text(f"! {name}"), Text(problem))
+                grid.add_row(Text(f"! {name}"), _Message(problem))
             yield Text()
             yield grid
         if events := select_recent_events(self._status.events, notable=5, routine=1):
             yield Text("\nlatest events; `pxd events` shows all", GREY)
-            yield build_event_table(build_event_lines(events, self._status.nodes))
+            yield build_event_table(
+                build_event_lines(map(self._without_repeated_reason, events), self._status.nodes)
+            )
+
+    def _without_repeated_reason(self, event: Event) -> Event:
+        """Drop an event's reason if the screen already shows it with a model or a machine."""
+        status = self._status
+        shown = [model.reason for model in (*status.models, *status.pending)]
+        shown += [node.lost_answers.reason for node in status.nodes if node.lost_answers]
+        if any(event.reason.removesuffix(" …") in reason for reason in shown):
+            return msgspec.structs.replace(event, reason="")
+        return event
 
     def models(self) -> RenderableType:
         """List the models with their pipelines, and why those that are waited for have none."""
@@ -117,7 +141,7 @@ class Overview:
         styles = {"info": GREY, "warning": AMBER, "reason": _state_color(model.state)}
         for note in self._rows.list_notes(model, model.reason):
             prefix = "! " if note.kind == "warning" else ""
-            below.append(Text(prefix + note.text, styles[note.kind]))
+            below.append(_Message(prefix + note.text, styles[note.kind]))
         return [_draw_model_heading(model), *(Padding.indent(line, 2) for line in below)]
 
     def _node_table(self, width: int) -> Table:

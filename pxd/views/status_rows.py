@@ -17,7 +17,7 @@ from pxd.api_types.status import (
 )
 from pxd.cluster.records import StageReport
 from pxd.units import format_layer_range
-from pxd.views.formats import sanitize
+from pxd.views.messages import sanitize_message
 from pxd.views.speeds import format_speed
 from pxd.views.status_text import StatusText, format_stage_state
 
@@ -90,14 +90,16 @@ class StatusRows(StatusText):
     def list_notes(self, model: ModelView, reason: str) -> list[Note]:
         """Return the lines to show below a model, including the `reason` for its state."""
         notes = [
-            Note(sanitize(reason), "reason"),
-            Note(sanitize(model.degraded), "warning"),
+            Note(sanitize_message(reason), "reason"),
+            Note(sanitize_message(model.degraded), "warning"),
             Note(self.describe_spares(model)),
             *map(Note, self.describe_resilience(model)),
             Note(_format_speculation(model.speculation) if model.speculation else ""),
-            Note(sanitize(model.context_note), "warning" if model.context_warning else "info"),
-            *(Note(sanitize(lack)) for lack in model.lacks),
-            Note(sanitize(model.warning), "warning"),
+            Note(
+                sanitize_message(model.context_note), "warning" if model.context_warning else "info"
+            ),
+            *(Note(sanitize_message(lack)) for lack in model.lacks),
+            Note(sanitize_message(model.warning), "warning"),
         ]
         return [note for note in notes if note.text]
 
@@ -143,6 +145,6 @@ def reason_without_progress(status: ClusterStatus, model: ModelView) -> str:
 
 
 def _format_speculation(view: SpeculationView) -> str:
-    method = "its drafter and prompt lookup" if view.mtp else "prompt lookup"
-    gain = f": {view.tokens_per_step:.1f} tokens per step" if view.tokens_per_step else ""
-    return f"speculative decoding with {method}{gain}"
+    method = "draft model and prompt lookup" if view.mtp else "prompt lookup"
+    gain = f" ({view.tokens_per_step:.1f} tokens per step)" if view.tokens_per_step else ""
+    return f"Speculative decoding: {method}{gain}"

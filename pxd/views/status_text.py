@@ -14,7 +14,7 @@ from pxd.cluster.model_status import ModelState
 from pxd.cluster.plans import SPARE_PREFIX
 from pxd.cluster.records import StageReport
 from pxd.units import format_layer_range
-from pxd.views.drain import format_node_argument
+from pxd.views.drain import format_node_argument, list_drain_remedies
 from pxd.views.fallbacks import explain_disabled_fast_paths, suggest_disabling
 from pxd.views.formats import (
     GIB,
@@ -27,16 +27,17 @@ from pxd.views.formats import (
     pluralize,
     sanitize,
 )
+from pxd.views.messages import sanitize_message, with_lines
 
 Health = Literal["ok", "busy", "error"]
 """`busy`: something is changing or needs attention. `error`: a model cannot answer."""
 
 MAX_CLAUSES = 3
-MISSING_LINK_REMEDY = "is a firewall in the way? `pxd doctor` on either one says how to open it"
+MISSING_LINK_REMEDY = "Check for a firewall on both machines: `pxd doctor`"
 NODE_STATES = {"alive": "online", "suspect": "no response", "dead": "offline", "left": "stopped"}
-_CANNOT_LOSE_REASONS = {
-    "memory": "memory is short",
-    "files": "files are missing",
+_RESOURCE_LABELS = {
+    "memory": "memory",
+    "files": "model files",
 }
 _ENCODER_TASK_LABELS = {"embedding": "embeddings", "rerank": "reranking"}
 MODEL_STATES: dict[ModelState, str] = {
@@ -232,24 +233,26 @@ class StatusText:
             f"{format_layer_range(spare.start, spare.end)}"
             for spare in model.spares
         ]
-        return f"standby, in memory: {format_list(spares, 8)}" if spares else ""
+        return f"Layers loaded for failover: {format_list(spares, 8)}" if spares else ""
 
     def describe_resilience(self, model: ModelView) -> list[str]:
         """Describe a model's standby machines, and the machines that it cannot afford to lose."""
         lines = []
         for standby in model.standby:
-            state = "on disk" if standby.on_disk else "not on disk yet"
+            state = "has" if standby.on_disk else "does not yet have"
             layers = format_layer_range(standby.start, standby.end)
-            lines.append(f"standby: {self.node_name(standby.node)}, {layers} {state}")
+            lines.append(
+                f"Failover: {self.node_name(standby.node)} {state} layers {layers} on disk."
+            )
         if len(self._status.nodes) == 1 or model.state != "serving":
             return lines
-        for lacking, reason in _CANNOT_LOSE_REASONS.items():
+        for lacking, resource in _RESOURCE_LABELS.items():
             names = [
                 self.node_name(node.node) for node in model.cannot_lose if node.lacking == lacking
             ]
             if names:
-                which = "it" if len(names) == 1 else "any one"
-                lines.append(f"needs {format_list(sorted(names), 8)}: without {which}, {reason}")
+                machines = format_list(sorted(names), 8)
+                lines.append(f"No failover: the model needs the {resource} of {machines}.")
         return lines
 
     def list_problems(self) -> list[tuple[str, str]]:
@@ -280,7 +283,10 @@ class StatusText:
 
     def _node_warnings(self) -> list[tuple[str, str]]:
         warnings = [
-            (sanitize(machine.name), sanitize(f"{machine.problem}; {machine.remedy}"))
+            (
+                sanitize(machine.name),
+                with_lines(sanitize(machine.problem), sanitize(machine.remedy)),
+            )
             for machine in self._status.outdated
         ]
         for node in self._status.nodes:
@@ -295,27 +301,25 @@ class StatusText:
     def _machine_warnings(self, node: NodeView) -> Iterator[str]:
         who = format_node_argument(node.name, node.id, self._status)
         if node.is_offline:
-            forget = f"`pxd forget{who}` if it will not return"
-            yield f"has been {format_node_state(node)}; {forget}"
+            forget = f"If the machine will not return, remove it: `pxd forget{who}`"
+            yield with_lines(f"has been {format_node_state(node)}", forget)
         if not node.live:
             return
         if node.state == "suspect":
             yield f"has not responded for {format_duration(node.since)}"
         elif node.unreachable:
             names = format_list(map(self.node_name, node.unreachable))
-            yield f"cannot connect to {names}; {MISSING_LINK_REMEDY}"
+            yield with_lines(f"cannot connect to {names}", MISSING_LINK_REMEDY)
         elif not node.connected:
             yield "is online, but this machine has no connection to it"
         if lost := node.lost_answers:
             yield f"lost {pluralize(lost.count, 'request')} recently: {sanitize(lost.reason)}"
         if node.drain_blocked_by:
             names = format_list(map(short_model_name, node.drain_blocked_by))
-            yield (
-                f"cannot finish draining: the other machines cannot take over {names}. `pxd "
-                f"drain --force{who}` frees it anyway, `pxd resume{who}` cancels the drain"
-            )
+            problem = f"cannot finish draining: the other machines cannot take over {names}"
+            yield with_lines(problem, *list_drain_remedies(who))
         if node.problem:
-            yield sanitize(node.problem)
+            yield sanitize_message(node.problem)
 
 
 def format_model_state(model: ModelView) -> str:
@@ -336,8 +340,10 @@ def describe_model_state(model: ModelView) -> str:
 
 def explain_model_state(model: ModelView) -> str:
     if model.waits_for_machine:
-        return sanitize(model.reason)
-    return describe_model_state(model) + (f": {sanitize(model.reason)}" if model.reason else "")
+        return sanitize_message(model.reason)
+    return describe_model_state(model) + (
+        f": {sanitize_message(model.reason)}" if model.reason else ""
+    )
 
 
 def format_node_state(node: NodeView) -> str:
@@ -409,11 +415,10 @@ def _label_with_restarts(stage: StageReport) -> str:
 def _stage_faults(stage: StageReport) -> Iterator[str]:
     """Yield a stage's current problems."""
     if stage.slow:
-        text = (
-            f"takes {stage.slow:g} times longer than usual; is it overheating, or busy with other "
-            "work?"
+        yield with_lines(
+            f"{_stage_label(stage)} takes {stage.slow:g} times longer than usual",
+            "Check whether the machine is overheating, or busy with other work",
         )
-        yield f"{_stage_label(stage)} {text}"
     if stage.state in ("failed", "restarting"):
         reason = f": {sanitize(stage.reason)}" if stage.reason else ""
         yield f"{_label_with_restarts(stage)} {stage.state}{reason}"
@@ -428,18 +433,23 @@ def _stage_remarks(stage: StageReport, resume: str) -> Iterator[str]:
     if stage.compiling:
         yield f"{where} is compiling kernels; that happens once, and can take an hour"
     if stage.offload_paused:
-        yield (
-            f"{where} has reached its daily limit on SSD writes, so conversations that do not fit "
-            "in memory are computed again; `pxd config kv-offload SIZE` allows 64 times SIZE a day"
+        yield with_lines(
+            f"{where} has reached its daily limit on SSD writes",
+            "Conversations that do not fit in memory must be processed again",
+            "Allow 64 times SIZE of writes a day: `pxd config kv-offload SIZE`, then `pxd restart`",
         )
     if stage.out_of_memory:
-        text = "ran out of memory in a step, and retried with smaller steps"
-        remedy = "`pxd start --memory SIZE` with a smaller value leaves more headroom"
-        yield f"{where} {_format_times(stage.out_of_memory)} {text}: {remedy}"
+        times = _format_times(stage.out_of_memory)
+        yield with_lines(
+            f"{where} ran out of memory {times}, and retried with a smaller batch",
+            "Lower the memory limit for headroom: `pxd config memory SIZE`, then `pxd restart`",
+        )
     if stage.not_finite:
-        yield f"{where} {_format_times(stage.not_finite)} computed NaN or infinity"
+        yield f"{where} computed NaN or infinity {_format_times(stage.not_finite)}"
     if stage.engine_failures > 1:
-        yield f"{where} failed {stage.engine_failures} times; {suggest_disabling(stage.fast_paths)}"
+        yield with_lines(
+            f"{where} failed {stage.engine_failures} times", suggest_disabling(stage.fast_paths)
+        )
     if stage.state == "ready" and stage.reason:
         yield f"{_label_with_restarts(stage)} ready: {sanitize(stage.reason)}"
     elif stage.state in ("ready", "loading") and stage.restarts:

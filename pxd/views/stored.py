@@ -1,5 +1,6 @@
 """Describes the models on the machines' disks, their downloads and their removal."""
 
+import shlex
 from collections.abc import Iterable, Mapping
 from typing import Literal
 
@@ -25,6 +26,7 @@ from pxd.views.formats import (
     format_size_fraction,
     sanitize,
 )
+from pxd.views.messages import with_lines
 from pxd.views.status_text import MODEL_STATES, StatusText
 
 DISK_MISSING = "the disk with its models is missing"
@@ -71,7 +73,7 @@ class ListedModel(msgspec.Struct, frozen=True):
         if not model.on_demand:
             return "pinned"
         return (
-            "needs memory"
+            "memory is needed"
             if model.expires_in is None
             else f"{format_duration(model.expires_in)} left"
         )
@@ -88,7 +90,11 @@ class ListedModel(msgspec.Struct, frozen=True):
             progress = f"{added.progress:.0%} downloaded" if added.state == "fetching" else ""
             return ", ".join(filter(None, (progress, added.reason)))
         if self.state == "incomplete":
-            return "files are missing; `pxd pull` downloads the rest, `pxd rm` frees the space"
+            return with_lines(
+                "files are missing",
+                f"Download the rest: `pxd pull {shlex.quote(self.stored.source or self.name)}`",
+                f"Or free the space: `pxd rm {shlex.quote(self.name)}`",
+            )
         return added.reason if added else ""
 
     @property
@@ -129,7 +135,10 @@ def online_nodes(status: ClusterStatus) -> list[NodeView]:
 def explain_missing_disks(records: Iterable[NodeRecord]) -> list[str]:
     """Name the machines that lack their disk for models. Guests see this, so it has no path."""
     return [
-        f"the disk with the models of {record.name} is missing: connect it, or see `pxd status`"
+        with_lines(
+            f"the disk with the models of {record.name} is missing",
+            "Connect the disk. For details, see `pxd status`",
+        )
         for record in records
         if DISK_MISSING in record.problem
     ]
@@ -137,9 +146,10 @@ def explain_missing_disks(records: Iterable[NodeRecord]) -> list[str]:
 
 def explain_no_files(name: str) -> str:
     """Say how to mend a pin or an alias of a model that the cluster does not have."""
-    return (
-        f"the cluster has no files of {name}; `pxd pull {name}` gets them, or `pxd pull PATH` if "
-        "they are your own"
+    return with_lines(
+        f"the cluster has no files of {name}",
+        f"Download the model: `pxd pull {shlex.quote(name)}`",
+        "Or use your own files: `pxd pull PATH`",
     )
 
 

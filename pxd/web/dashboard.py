@@ -300,6 +300,9 @@ class _DashboardBuilder:
         # token's time. That happens with speculation, where one step yields several tokens.
         if not all(compute_ms) or sum(compute_ms) > 1.2 * token_ms:
             return []
+        # The stages are timed apart from the whole, so their sum can exceed it a little.
+        scale = min(1.0, token_ms / sum(compute_ms))
+        compute_ms = [stage_ms * scale for stage_ms in compute_ms]
         other_ms = max(token_ms - sum(compute_ms), 0.0)
         network_ms = min(network_ms, other_ms)
         segments = []

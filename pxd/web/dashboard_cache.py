@@ -22,18 +22,20 @@ class DashboardCache:
         self._templates = templates
         self._lock = trio.Lock()
         self._dashboard: Dashboard | None = None
-        self._html_by_template: dict[str, str] = {}
+        self._html: dict[tuple[str, bool], str] = {}
+        """By template, and by whether it is for guests."""
         self._cache_key: object = None
         self._polled_at = -math.inf
 
-    async def render(self, template: str) -> str:
+    async def render(self, template: str, *, is_guest: bool) -> str:
         """Render a template with the current dashboard, or return the cached HTML."""
         async with self._lock:
             await self._rebuild_if_stale()
-            if template not in self._html_by_template:
-                html = self._templates.get_template(template).render(dashboard=self._dashboard)
-                self._html_by_template[template] = html
-            return self._html_by_template[template]
+            key = (template, is_guest)
+            if key not in self._html:
+                values = {"dashboard": self._dashboard, "is_guest": is_guest}
+                self._html[key] = self._templates.get_template(template).render(values)
+            return self._html[key]
 
     async def _rebuild_if_stale(self) -> None:
         now = trio.current_time()
@@ -44,7 +46,7 @@ class DashboardCache:
         if cache_key != self._cache_key:
             self._dashboard = build_dashboard(await self._daemon.status_with_speeds())
             self._cache_key = cache_key
-            self._html_by_template.clear()
+            self._html.clear()
         self._polled_at = now
 
 

@@ -7,6 +7,7 @@ from pxd.cluster.records import ModelDetails
 from pxd.settings import DEMO_MODEL
 from pxd.views import stored
 from pxd.views.formats import format_parameter_count, sanitize
+from pxd.views.messages import sanitize_message
 from pxd.views.status_rows import reason_without_progress
 from pxd.views.status_text import format_context
 
@@ -66,7 +67,7 @@ def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> Model
     # The model's entry in the cluster's plan; None if it has none, such as when only on disk.
     planned = model.planned
     names = stored.machine_names(status)
-    note = "" if model.name in status.progress else sanitize(_explain_state(status, model))
+    note = "" if model.name in status.progress else sanitize_message(_explain_state(status, model))
     can_stop = planned is not None and planned.state != "stopping"
     is_pinned = can_stop and planned is not None and not planned.on_demand
     css_classes = {

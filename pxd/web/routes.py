@@ -51,6 +51,7 @@ from pxd.views.formats import (
     sanitize,
     sanitize_multiline,
 )
+from pxd.views.messages import for_guest, sanitize_message
 from pxd.views.model_settings import (
     PRECEDENCE_NOTE,
     build_setting_rows,
@@ -126,6 +127,8 @@ def _load_templates(settings: Settings) -> Environment:
     templates.filters |= {
         "sanitize": sanitize,
         "sanitize_multiline": sanitize_multiline,
+        "sanitize_message": sanitize_message,
+        "for_guest": for_guest,
         "to_builtins": msgspec.to_builtins,
         "gib": format_size,
         "rate": format_rate,
@@ -134,6 +137,7 @@ def _load_templates(settings: Settings) -> Environment:
     }
     templates.globals |= {
         "settings": settings,
+        "is_guest": False,
         "add_slash": ADD_SLASH_SCRIPT,
         "attachment_limits": ATTACHMENT_LIMITS,
     }
@@ -186,13 +190,15 @@ class Page:
         ]
 
     async def page(self, request: Request) -> Response:
-        return _respond_with_etag(request, await self._dashboard.render("page.html"), "text/html")
+        return await self._serve_dashboard(request, "page.html")
 
     async def cluster(self, request: Request) -> Response:
         """Serve the parts of the page that show the cluster's state."""
-        return _respond_with_etag(
-            request, await self._dashboard.render("cluster.html"), "text/html"
-        )
+        return await self._serve_dashboard(request, "cluster.html")
+
+    async def _serve_dashboard(self, request: Request, template: str) -> Response:
+        html = await self._dashboard.render(template, is_guest=request.state.is_guest)
+        return _respond_with_etag(request, html, "text/html")
 
     async def search(self, request: Request) -> Response:
         """Search for models. A path, link or exact name is also offered as it was typed."""
@@ -288,6 +294,7 @@ class Page:
             cards=cards,
             warning=format_context_warning("a coding agent", model) if model else "",
             needs_key=needs_key,
+            is_guest=request.state.is_guest,
         )
 
     async def new_key(self, request: Request) -> Response:

@@ -192,7 +192,7 @@ def test_a_daemon_file_of_somebody_else(
 
 
 def test_ticket_without_a_daemon() -> None:
-    assert "start it with" in pxd("ticket").stderr
+    assert "Start it:" in pxd("ticket").stderr
 
 
 @pytest.mark.parametrize("by_url", [False, True])

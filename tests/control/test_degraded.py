@@ -116,10 +116,10 @@ async def test_a_prompt_with_images_waits_for_the_machine_that_made_room_for_the
 
     async with house.running():
         set_state(house, "left")
-        with pytest.raises(NotReady, match=r"^b is stopped.* would take no images"):
+        with pytest.raises(NotReady, match=r"(?s)^b is stopped.* could not read images"):
             await send_image()
         await house.request("red", at="a")
-        with pytest.raises(NotReady, match=r"^b is stopped.* red takes no images"):
+        with pytest.raises(NotReady, match=r"^b is stopped.* red cannot read images"):
             await send_image()
         set_state(house, "alive")
         with trio.fail_after(LOAD_S + 5):

@@ -152,7 +152,7 @@ async def test_people_see_one_machine_and_the_layers_of_its_devices(clock: MockC
     assert machine.stages == [f"layers {layers} on {label}" for label, layers in held.items()]
     *gpu_bars, cpu_bar = machine.memory
     assert all(0 < bar.percent <= 100 for bar in gpu_bars)
-    assert cpu_bar.text == "cpu · 0.0 of 64.0 GiB"
+    assert cpu_bar.text == "cpu · 0.2 of 64.0 GiB"  # The daemon itself.
     used_gib = sum(device.memory_used_gib for device in status.nodes[0].devices)
     assert status.models[0].size / 2**30 < used_gib <= 8
 

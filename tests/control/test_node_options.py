@@ -61,12 +61,12 @@ async def test_status_names_the_price_of_an_agents_context(clock: MockClock) -> 
     [view] = views()
     assert view.context == alone.context
     assert view.agent_context_price.token_slowdown == pytest.approx(1.6, rel=0.25)
-    assert "may make it slower" in view.context_note
+    assert "may make the model slower" in view.context_note
 
 
 async def test_memory_error_names_the_machine_that_its_setting_limits(clock: MockClock) -> None:
     leader = Leader(Models(description), a=2, b=2)
     await leader.run_for(5)
-    assert leader.reason().endswith("`pxd search` lists models that fit")
+    assert "Find a model that fits: `pxd search`" in leader.reason()
     leader.record("b", memory_setting=1 << 30)
-    assert "your `memory` setting limits b: raise it" in leader.reason()
+    assert "Raise the memory limit on b:" in leader.reason()

@@ -111,7 +111,7 @@ async def test_unloading_waits_for_an_answer_at_another_node_however_long(clock:
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        ("green", "no room for it alongside red, which is pinned.*pxd unpin red"),
+        ("green", "no room for it alongside the pinned model red.\n.*pxd unpin red"),
         ("huge", "huge cannot be loaded: .*GiB"),
         ("unreadable", "config.json is empty"),
     ],
@@ -298,7 +298,7 @@ async def test_requests_wait_for_the_only_node_that_could_describe_their_model(
     [
         pytest.param("half", 3600, "has the files of half", id="files-long-gone"),
         pytest.param("half", 20, "has the files of half", id="files-just-lost"),
-        pytest.param("huge", 3600, "huge does not fit", id="memory-long-gone"),
+        pytest.param("huge", 3600, "not enough memory for huge", id="memory-long-gone"),
     ],
 )
 async def test_a_request_names_the_offline_machine_and_waits_only_if_it_was_just_lost(
@@ -317,7 +317,7 @@ async def test_a_request_names_the_offline_machine_and_waits_only_if_it_was_just
         small = (ModelOnDisk(each, layers=6, layer_ranges=((0, 6),)) for each in ("tiny", "demo"))
         house.record("c", models=tuple(small))
         add_name(cluster, "half")
-        with pytest.raises(CannotLoad, match=f"^desk is offline: wake it.* {reason}.* here: tiny$"):
+        with pytest.raises(CannotLoad, match=f"(?s)^desk is offline.* {reason}.*Wake.*: tiny.$"):
             await house.request(name)
         waited = trio.current_time() - began
         assert waited == pytest.approx(max(0, OUTAGE_S - lost_s_ago), abs=2)

@@ -97,8 +97,8 @@ def test_who_is_away_anyway_is_not_named() -> None:
         "e": member("e", "dead", drained=True),
     }
     assert explain_cause(Cause("no-executor"), "sums", members) == (
-        "a is left out: its executor keeps dying (`pxd resume a` retries now); "
-        "d is drained (undo with `pxd resume d`)"
+        "a is left out: its executor keeps dying.\n  Retry now: `pxd resume a`\n  "
+        "d is drained.\n  End the drain: `pxd resume d`"
     )
 
 

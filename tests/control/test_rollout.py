@@ -410,7 +410,7 @@ async def test_a_model_without_memory_says_what_to_do(clock: MockClock) -> None:
     await leader.run_for(5)
     assert leader.states() == {"sums": "planned", "other": "waiting"}
     reason = leader.reason("other")
-    assert "no room for it alongside sums" in reason
+    assert "no room for it alongside the pinned model sums" in reason
     assert "`pxd unpin sums`" in reason
     assert "GiB" in reason
 

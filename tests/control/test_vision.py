@@ -42,7 +42,7 @@ async def test_the_first_stage_makes_room_for_vision_which_can_be_switched_off(
     assert leader.model().variant_id != before.variant_id
     [view] = model_views(leader.plan, leader.cluster.members)
     assert "vision" not in view.capabilities
-    assert "turned off; `pxd set sums --unset vision`" in view.lacks[0]
+    assert "Turn it back on: `pxd set sums --unset vision`" in view.lacks[0]
 
 
 async def test_the_option_changes_nothing_for_a_text_model(clock: MockClock) -> None:
@@ -94,7 +94,7 @@ async def test_vision_that_is_asked_for_waits_for_memory(clock: MockClock) -> No
     assert leader.model().state == "waiting"
     assert [line.id for line in leader.model().retiring] == [text]
     assert leader.model().why_no_images
-    assert "it would fit with `--no-vision`" in leader.reason()
+    assert "Turn off image support: `pxd set sums --no-vision`" in leader.reason()
 
 
 async def test_a_download_without_the_encoder_serves_text_until_that_is_fetched(

@@ -265,7 +265,7 @@ def test_short_ways() -> None:
 @pytest.mark.parametrize(
     ("changes", "words"),
     [
-        ({"rtt": 0.02}, "ben over 5 ms away"),
+        ({"rtt": 0.02}, "high latency to ben (over 5 ms"),
         ({"bandwidth": 0.01}, "less than 0.05 GB/s to ben"),
         ({"relayed": True}, "ben can be reached only through a relay"),
     ],

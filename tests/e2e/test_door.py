@@ -56,17 +56,17 @@ def test_too_little_capacity_says_what_is_missing(three: list[Daemon]) -> None:
             lambda status: (
                 len(status["nodes"]) == 3
                 and status["models"]
-                and "3 machines" in status["models"][0]["reason"]
+                and "more memory" in status["models"][0]["reason"]
             ),
             "the shortage is known",
         )
         [model] = status["models"]
         assert model["state"] == "no_memory"
-        assert "GiB short" in model["reason"]
+        assert "iB more memory" in model["reason"]
         response = daemon.chat("What is 17 + 25?")
         assert response.status_code == 503
         assert int(response.headers["retry-after"]) > 0
-        assert model["reason"] in response.json()["error"]["message"]
+        assert "iB more memory" in response.json()["error"]["message"]
         assert httpx.get(f"{daemon.url}/readyz").status_code == 503
 
 

@@ -166,7 +166,7 @@ def test_a_draft_file_reaches_the_last_stage_and_changes_no_answer(
         first.wait_status(serving_on(2), "served split")
         whole.wait_status(serving_on(1), "served whole")
         for daemon in (whole, first):
-            assert "Drafts: from its drafter" in daemon.pxd("show", served["name"]).stdout
+            assert "Speculative decoding: draft model" in daemon.pxd("show", served["name"]).stdout
             assert stream_answer(daemon) == expected
             assert count_uncached(daemon, PROMPT) < 2 * BLOCK_TOKENS
             assert stream_answer(daemon, partial(count_uncached, daemon, IDLE_PROMPT)) == expected

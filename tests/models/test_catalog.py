@@ -193,7 +193,7 @@ def test_a_name_that_has_left_the_catalog_still_finds_what_was_pulled() -> None:
 @pytest.mark.parametrize("requested", ["deepseek-r1:70b", "qwen3.5", "glm-5", "llama3", "gemma"])
 def test_a_hint_offers_only_models_that_fit(requested: str) -> None:
     def offered(gib: int) -> list[CatalogEntry]:
-        words = unknown_model_advice(requested, (), records(mac(gib))).replace(";", "").split()
+        words = unknown_model_advice(requested, (), records(mac(gib))).replace(": ", " ").split()
         return [entry for entry in catalog() if entry.name in words]
 
     assert offered(1000)
@@ -208,7 +208,8 @@ def test_a_hint_offers_relatives_and_a_search() -> None:
 
 def test_a_hint_prefers_other_sizes_and_searches_for_no_quantization() -> None:
     advice = unknown_model_advice("qwen3:1.7b-q4_K_M", (), records(mac(64)))
-    assert "qwen3:8b or qwen3:4b or qwen3:0.6b; `pxd search qwen 3 1.7b`" in advice
+    assert "qwen3:8b or qwen3:4b or qwen3:0.6b:" in advice
+    assert "`pxd search qwen 3 1.7b`" in advice
 
 
 def test_a_hint_does_not_advise_to_pull_what_does_not_fit() -> None:

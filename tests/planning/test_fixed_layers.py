@@ -75,7 +75,7 @@ def test_the_context_gives_way_to_fixed_layers() -> None:
         (machine("anna", 8, (0, 1)), "cannot be split there"),
         (
             machine("anna", 3, (0, 5)),
-            "need 5.2 GiB of memory; it offers 3.6 GiB: 1.6 GiB",
+            "need 1.6 GiB more memory",
         ),
         (replace(machine("anna", 8, (0, 5)), max_layers=2), "`--max-layers` allows only 2"),
         (machine("anna", 8, (2, 4)), "leave out 1–2 and 5 of its 8 layers"),

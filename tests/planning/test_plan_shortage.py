@@ -3,7 +3,7 @@ from pxd.planning.model import DeviceOffer, ModelCost, PlanSettings, Shortage
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import PlanInputs
 from pxd.planning.shortage import find_shortage
-from pxd.views.shortage import explain_shortage, format_gib_rounded_up
+from pxd.views.shortage import explain_shortage, format_gib_rounded_up, itemize_shortage
 
 GIB = 2**30
 SETTINGS = PlanSettings(weight_share=0.5, kv_share=0.5, min_kv_tokens=0)
@@ -24,20 +24,21 @@ def shortage(layers: int, layer_bytes: int, *nodes: DeviceOffer) -> Shortage:
     return plan.shortage
 
 
+def list_gib(found: Shortage) -> list[str]:
+    """Return the numbers that `pxd plan` prints, from what is needed to what is missing."""
+    return [size.removesuffix(" GiB") for _, size in itemize_shortage(found)]
+
+
 def test_too_little_memory() -> None:
     found = shortage(8, GIB, DeviceOffer("a", 5 * GIB), DeviceOffer("b", 6 * GIB))
-    assert explain_shortage(found, {}) == (
-        "the model needs 16.0 GiB of memory, the 2 machines offer 11.0 GiB: 5.0 GiB short"
-    )
+    assert list_gib(found) == ["16.0", "11.0", "5.0"]
     assert found.missing_bytes == 5 * GIB
     assert found.missing_layers == 8 - 2 - 3
 
 
 def test_the_offer_is_that_of_the_table_whatever_other_models_take() -> None:
     found = shortage(2, GIB, DeviceOffer("a", 5 * GIB, taken=4 * GIB), DeviceOffer("b", GIB))
-    assert "the 2 machines offer 6.0 GiB, of which other models leave 2.0 GiB:" in explain_shortage(
-        found, {}
-    )
+    assert list_gib(found) == ["5.0", "6.0", "4.0", "2.0", "3.0"]
 
 
 def test_no_context_is_suggested_beyond_the_models_own() -> None:
@@ -54,37 +55,30 @@ def test_no_context_is_suggested_beyond_the_models_own() -> None:
         model=model, offers=(DeviceOffer("a", 4 * GIB),), settings=make_plan_settings(model, 2**20)
     )
     assert explain_shortage(plan_cluster(inputs).shortage, {}).endswith(
-        "`--context 8192` would fit"
+        "Use a shorter context: `--context 8192`"
     )
 
 
 def test_nodes_that_spread_weights_out_need_more_memory() -> None:
     found = shortage(8, GIB, DeviceOffer("a", 16 * GIB, expansion=2.0))
-    assert explain_shortage(found, {}) == (
-        "the model needs 32.0 GiB of memory, the machine offers 16.0 GiB: 16.0 GiB short"
-    )
+    assert list_gib(found) == ["32.0", "16.0", "16.0"]
     assert found.missing_layers == 4
 
 
 def test_tiny_sizes_stay_readable() -> None:
     found = shortage(5, 333_000, DeviceOffer("a", 1_070_000))
-    assert explain_shortage(found, {}) == (
-        "the model needs 0.0032 GiB of memory, the machine offers 0.0010 GiB: 0.0022 GiB short"
-    )
+    assert list_gib(found) == ["0.0032", "0.0010", "0.0022"]
 
 
 def test_a_small_gap_between_large_sizes_shows_in_all_of_them() -> None:
     found = shortage(8, GIB, DeviceOffer("a", 16 * GIB - 5_000_000))
-    assert explain_shortage(found, {}) == (
-        "the model needs 16.0000 GiB of memory, the machine offers 15.9953 GiB: 0.0047 GiB short"
-    )
+    assert list_gib(found) == ["16.0000", "15.9953", "0.0047"]
+    assert explain_shortage(found, {}) == "it needs 5 MiB more memory"
 
 
 def test_no_nodes() -> None:
     found = shortage(4, GIB)
-    assert (
-        explain_shortage(found, {}) == "the model needs 8.0 GiB of memory and no machine offers any"
-    )
+    assert explain_shortage(found, {}) == "no machine offers any memory"
     assert found.missing_bytes == 8 * GIB
 
 
@@ -100,9 +94,7 @@ def test_layer_limits() -> None:
 
 def test_layers_that_fit_in_sum_only() -> None:
     found = shortage(3, 2 * GIB, DeviceOffer("a", 6 * GIB), DeviceOffer("b", 6 * GIB))
-    assert explain_shortage(found, {}) == (
-        "the model needs 14.0 GiB of memory, the 2 machines offer 12.0 GiB: 2.0 GiB short"
-    )
+    assert list_gib(found) == ["14.0", "12.0", "2.0"]
 
 
 def test_first_stage_that_fits_nowhere_does_not_count_the_whole_model_as_missing() -> None:
@@ -119,10 +111,7 @@ def test_first_stage_that_fits_nowhere_does_not_count_the_whole_model_as_missing
     found = plan_cluster(PlanInputs(model=model, offers=offers, settings=settings)).shortage
     assert found is not None
     assert found.missing_layers == 10
-    assert explain_shortage(found, {}) == (
-        "the model needs 34.5 GiB of memory (20.0 for weights, 5.0 for context, 3.0 for pxd and "
-        "its engines, 6.5 lost in splitting), the 3 machines offer 33.0 GiB: 1.5 GiB short"
-    )
+    assert list_gib(found) == (["20.0", "5.0", "3.0", "6.5", "34.5", "33.0", "1.5"])
     # These lack only 0.5 GiB in sum. One more machine must not make the figure grow.
     fewer = (*offers[:2], DeviceOffer("c", 9 * GIB // 2))
     before = plan_cluster(PlanInputs(model=model, offers=fewer, settings=settings)).shortage

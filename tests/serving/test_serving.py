@@ -225,7 +225,7 @@ async def test_a_dead_node_costs_a_pause(victim: str, clock: MockClock) -> None:
                     break
         assert tokens == 30
         assert answer.recoveries >= 1
-        assert said[0].endswith("(the response was interrupted)")
+        assert said[0].endswith("The response was interrupted.")
         assert said[-2:] == [REPLAYING, ""]
 
 
@@ -309,7 +309,7 @@ async def test_requests_that_cannot_be(clock: MockClock) -> None:
         with pytest.raises(NotReady, match="no plan yet"):
             await ask(node, "x")
         await cluster.ready(cluster.publish("a"))
-        with pytest.raises(UnknownModel, match="available: sums"):
+        with pytest.raises(UnknownModel, match="Available: sums"):
             await node.ingress.generate("other", prompt("x"), Generation())
         with pytest.raises(InvalidRequest, match="context length is 512"):
             await ask(node, "x" * 512)

@@ -434,7 +434,7 @@ class Judge(logging.Handler):
         error = request.error
         seconds = request.ended_at - request.began_at
         has_enough = request.model != MAIN and re.search(r"would have only \d+,\d+ tokens", error)
-        if has_enough or "alongside ," in error:
+        if has_enough or "the pinned models ." in error:
             return "error-makes-no-sense"
         caused_by = {
             "leaving": ("quit", "restart"),

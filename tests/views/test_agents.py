@@ -13,7 +13,6 @@ from msgspec.structs import replace
 
 from pxd.api_types.status import ContextPrice, ModelView
 from pxd.views.agents import AGENTS, AgentTarget, format_context_warning, list_agent_models
-from pxd.wire import ModelOptions
 from tests.api.fakes import serving_status
 
 ODD = AgentTarget(
@@ -87,7 +86,7 @@ def test_the_settings_of_codex_are_also_the_top_of_its_file() -> None:
     [
         (
             {"agent_context_price": ContextPrice()},
-            "--context 64k` requests that, at about the same",
+            "Raise the context: `pxd set big --context 64k`",
         ),
         (
             {"agent_context_price": ContextPrice(2.0, 7.5)},
@@ -95,14 +94,10 @@ def test_the_settings_of_codex_are_also_the_top_of_its_file() -> None:
         ),
         (
             {"agent_context_price": ContextPrice(missing_bytes=3 << 30)},
-            "but 3.0 GiB more memory is",
+            "needs 3.0 GiB more memory",
         ),
-        (
-            {"max_context": 8192, "options": ModelOptions(context=8192)},
-            "That is its current setting",
-        ),
-        ({"max_context": 40_960, "can_extend_context": True}, "--context 64k` extends it"),
-        ({"max_context": 40_960}, "The model's maximum is 40,960"),
+        ({"max_context": 40_960, "can_extend_context": True}, "with RoPE scaling: `pxd set"),
+        ({"max_context": 40_960}, "supports more than 40,960"),
     ],
 )
 def test_a_small_context_comes_with_its_remedy(fields: dict[str, Any], remedy: str) -> None:
@@ -114,7 +109,7 @@ def test_a_small_context_comes_with_its_remedy(fields: dict[str, Any], remedy: s
 
 def test_no_longer_context_is_suggested_for_a_model_without_rope_scaling() -> None:
     warning = format_context_warning("Claude Code", model(max_context=8192))
-    assert warning.endswith("maximum is 8,192; `pxd search` recommends others.")
+    assert warning.endswith("more than 8,192 tokens: `pxd search`")
 
 
 def test_agents_get_loaded_chat_models_and_the_default_one_first() -> None:

@@ -125,8 +125,8 @@ def test_a_plan_on_a_screen_of_80_columns() -> None:
         "  h100               helps: 2.1 min for a session, 50% less",
         "  another like carl  would not help one conversation",
         "",
-        "A session is a coding agent's: a prompt of 30,000 tokens, then 30 turns.",
-        "Estimates are often a quarter off, and sometimes by a factor of two.",
+        "A session means a coding agent's work: a prompt of 30,000 tokens, then 30 turns.",
+        "Estimates are often off by 25%, and sometimes by a factor of two.",
     ]
 
 
@@ -149,8 +149,12 @@ def test_a_wide_screen_shows_machines_and_hops_too() -> None:
 
 def test_a_shortage() -> None:
     assert draw(short(), 80).splitlines()[3:-2] == [
-        "✗ no pipeline: the model needs 21.5 GiB of memory, the 3 machines offer 1.0 GiB:",
-        "20.5 GiB short",
+        "✗ the model does not fit: it needs 20.5 GiB more memory",
+        "",
+        "memory",
+        "  total needed  21.5 GiB",
+        "  available     1.0 GiB",
+        "  missing       20.5 GiB",
         "",
         "  machine    memory  holds at most, without KV",
         "  anna     24.0 GiB  ━━━────── 17 of 40 layers",

@@ -101,7 +101,7 @@ def test_how_fast_a_pipeline_is() -> None:
         "77 tokens/s at a context of 1,100; 20 tokens/s each for 8 requests at once; first token "
         "after 400 ms for a prompt of 1,024 tokens; KV cache 4% in use; ben is the slowest"
     ) in " ".join(shown.split())
-    assert "standby, in memory: carl 4–8" in shown
+    assert "Layers loaded for failover: carl 4–8" in shown
     assert "4–8 standby, ready" in shown
 
 
@@ -162,8 +162,8 @@ def test_what_an_executor_went_through() -> None:
     status = msgspec.structs.replace(serving_status(), nodes=[node("anna", troubled)])
     text = draw(status)
     assert "! anna demo 1–3 takes 4.2 times longer than usual" in text
-    assert "! anna demo 1–3 3 times ran out of memory in a step" in text
-    assert "! anna demo 1–3 once computed NaN or infinity" in text
+    assert "! anna demo 1–3 ran out of memory 3 times" in text
+    assert "! anna demo 1–3 computed NaN or infinity once" in text
     assert "restarted 2 times (once because it stopped responding), ready again" in text
 
 

@@ -242,7 +242,7 @@ async def check_wait(what: str, state: str, advice: str) -> None:
             assert re.fullmatch(
                 rf"Waiting for b \({state} .*\): {remedy}; small cannot answer", headline
             )
-            assert status.models[0].reason.startswith(f"b is {state}: {remedy}. ")
+            assert status.models[0].reason.startswith(f"b is {state}, so ")
             [finding] = cluster_health.check_models(fakes.facts(status=status))
             assert finding.text.startswith(f"waiting for b ({state} ")
             assert finding.remedy == remedy

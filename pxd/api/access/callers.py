@@ -27,6 +27,7 @@ from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.machine.process.open_files import scale_connection_limit
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests.generation import InvalidRequest, Overloaded, Tenant
+from pxd.settings import is_loopback
 
 MAX_MEMORY = 192 << 20
 """Bytes that the running requests of all callers may hold. One caller gets half at most."""
@@ -236,6 +237,9 @@ class IdentifyCaller:
             return
         request = Request(scope)
         caller = request.state.caller = self._identify(request)
+        is_remote = request.client is not None and not is_loopback(request.client.host)
+        # A guest is somebody who presumably cannot run pxd's commands.
+        request.state.is_guest = not caller.is_owner and (caller.key is not None or is_remote)
         usage: ConnectionUsage = scope["state"].get("usage") or ConnectionUsage()
         usage.key = caller.name if caller.key else ""
         usage.is_admitted = caller.is_admitted

@@ -16,6 +16,7 @@ from pxd.api.access.cors import is_from_foreign_page
 from pxd.api.errors import SERVER_ERROR, ApiError, forbidden
 from pxd.api.http.request_body import MAX_BODY
 from pxd.serving.requests.generation import Overloaded
+from pxd.views.messages import with_lines
 from pxd.wire import MAX_TIMEOUT_S
 
 Endpoint = Callable[[Request], Awaitable[Response]]
@@ -117,8 +118,11 @@ class RuledRoute(Route):
 def _missing_key_error() -> ApiError:
     return ApiError(
         401,
-        "Send a valid API key, as `Authorization: Bearer KEY` or `x-api-key: KEY`; `pxd key "
-        "create NAME` creates one on any machine of the cluster",
+        with_lines(
+            "The API key is missing or invalid",
+            "Send a valid API key, as `Authorization: Bearer KEY` or `x-api-key: KEY`",
+            "The person who runs pxd can create a key on the web page, under Sharing and API keys",
+        ),
         code="invalid_api_key",
         headers=AUTH_CHALLENGE_HEADERS,
     )

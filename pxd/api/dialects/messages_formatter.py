@@ -205,7 +205,7 @@ def format_error_body(error: ApiError) -> dict[str, Any]:
         # Agents recognize a full context by Anthropic's exact wording.
         # The prompt must leave room for one output token.
         sizes = f"{overflow.tokens} tokens > {overflow.context - 1} maximum"
-        message = f"prompt is too long: {sizes}.{overflow.advice}"
+        message = f"prompt is too long: {sizes}.{error.remedies}"
     body: dict[str, Any] = {"type": kind, "message": message}
     if error.code == THREAD_UNSUPPORTED:
         body["details"] = {"error_code": error.code}

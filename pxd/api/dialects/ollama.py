@@ -383,5 +383,5 @@ def format_error_body(error: ApiError) -> dict[str, Any]:
     if overflow := error.overflow:
         # Agents recognize a full context by Ollama's exact wording. The 1 is for an output token.
         text = f"exceeded max context length by {overflow.tokens - overflow.context + 1} tokens"
-        return {"error": f"prompt too long; {text}.{overflow.advice}"}
+        return {"error": f"prompt too long; {text}.{error.remedies}"}
     return {"error": error.message}

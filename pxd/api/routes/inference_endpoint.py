@@ -49,6 +49,7 @@ from pxd.serving.requests.inputs.omitted_images import (
     omit_all_images,
 )
 from pxd.serving.requests.notice import WaitNotice
+from pxd.views.messages import with_lines
 
 CHOICE_BYTES = 512
 """Bytes that an empty choice holds until it is sent."""
@@ -159,7 +160,9 @@ class InferenceEndpoint:
             formatter,
             self._hash_client_identity(request, parsed.user),
         )
-        return EventStreamResponse(runner) if parsed.stream else BufferedResponse(runner)
+        if parsed.stream:
+            return EventStreamResponse(runner, is_guest=request.state.is_guest)
+        return BufferedResponse(runner)
 
     def _limit_keep_alive(self, caller: Caller, seconds: float | None) -> float | None:
         """Return how long the model stays loaded after the request; None for the default.
@@ -187,7 +190,7 @@ class InferenceEndpoint:
             # Images of earlier turns become notes. A new one fails the request, with this advice.
             if list_new_images(chat):
                 status = daemon.status()
-                refusal += f". {vision_advice(status, usable_models(request, status))}"
+                refusal = with_lines(refusal, vision_advice(status, usable_models(request, status)))
             return omit_all_images(chat, refusal)
         fetcher = ImageFetcher(caller.charge_memory, is_enabled=daemon.settings.fetch_images)
         return await load_images(chat, fetcher.fetch)

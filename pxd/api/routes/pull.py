@@ -96,7 +96,7 @@ class PullAndDelete:
             return match
         # A plain name is just unknown. Anything else may be a path.
         if re.fullmatch(r"\w[\w.:-]*", name):
-            message = f"there is no model {name!r}; {unknown_model_advice(name, names)}"
+            message = f"there is no model {name!r}.{unknown_model_advice(name, names)}"
             raise ApiError(404, message, code="model_not_found")
         raise forbidden(
             "without the control token, pull accepts only Hugging Face models, as OWNER/NAME or "

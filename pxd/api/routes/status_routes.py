@@ -6,6 +6,7 @@ from starlette.responses import Response
 
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NO_STORE_HEADERS, SERVER_ERROR, ApiError, json_response
+from pxd.views.messages import first_line
 from pxd.views.status_text import explain_model_state
 
 RETRY_AFTER_S = 5
@@ -34,7 +35,7 @@ class StatusRoutes:
         # The epoch numbers the cluster's plans. It is None until there is one.
         if status.epoch and loads_on_demand and any(model.complete for model in status.stored):
             return json_response({"status": "ready"})
-        reasons = [explain_model_state(model) for model in models]
+        reasons = [first_line(explain_model_state(model)) for model in models]
         # A model that has to be fetched, quantized or merged first is not in the plan yet.
         if status.describing:
             reasons.append(status.describing)

@@ -29,6 +29,7 @@ from pxd.serving.requests.generation import (
     Delta,
     RequestError,
 )
+from pxd.views.messages import as_one_line, for_guest
 
 KEEP_ALIVE_S = 9.0
 """The longest silence, also before the headers: some clients wait only 10 s for those."""
@@ -38,10 +39,11 @@ NOTICES_HEADER = b"x-pxd-notices"
 class EventStreamResponse(Response):
     """Sends each delta as it arrives."""
 
-    def __init__(self, runner: ChoiceRunner) -> None:
+    def __init__(self, runner: ChoiceRunner, *, is_guest: bool) -> None:
         super().__init__()
         self._runner = runner
         self._formatter = runner.formatter
+        self._is_guest = is_guest
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         writer = _BodyWriter(send, self._formatter.media_type)
@@ -53,7 +55,7 @@ class EventStreamResponse(Response):
         except RequestError as error:
             if not writer.has_started:
                 raise
-            failure = from_request_error(error)
+            failure = from_request_error(error, is_guest=self._is_guest)
             await writer.write(self._formatter.format_stream_error(self._runner.choices, failure))
         await writer.end()
 
@@ -108,7 +110,9 @@ class EventStreamResponse(Response):
         while True:
             # Take the event first, so that a change during the write is not missed.
             changed = notice.changed.event
-            line = f": waiting: {notice.text}".rstrip()
+            text = for_guest(notice.text) if self._is_guest else notice.text
+            # A line break would end the comment.
+            line = f": waiting: {as_one_line(text)}".rstrip()
             if wants_notices and notice.progress:
                 line = f": progress: {msgspec.json.encode(notice.progress).decode()}"
             if line != last_sent:

@@ -16,4 +16,4 @@ def vision_advice(status: ClusterStatus, usable: Collection[str]) -> str:
     candidates = (entry for entry in catalog() if entry.cost_with_vision(entry.repositories[0]))
     with_tools = [entry.name for entry in candidates if "tools" in entry.good_at]
     smallest = with_tools[-1]  # The catalog lists the most capable models first.
-    return f"Try the vision model {smallest}; `pxd pull {smallest}` downloads it"
+    return f"Download a vision model: `pxd pull {smallest}`"

@@ -10,6 +10,7 @@ from rich.text import Text
 from pxd.cli import output
 from pxd.doctor.findings import DoctorReport, Finding
 from pxd.views.formats import pluralize, sanitize
+from pxd.views.messages import sanitize_message
 from pxd.views.tables import AMBER, BLUE, GREEN, GREY, RED
 
 _SYMBOLS = {"ok": "✓", "note": "·", "warning": "!", "problem": "✗"}
@@ -61,7 +62,7 @@ def _render_table(findings: list[Finding]) -> Table:
 def _render_body(finding: Finding) -> Group:
     is_severe = finding.level in ("warning", "problem")
     color = _COLORS[finding.level] if is_severe else ""
-    parts: list[Text | Padding] = [Text(sanitize(finding.text), color)]
+    parts: list[Text | Padding] = [Text(sanitize_message(finding.text), color)]
     parts += [Padding.indent(Text(sanitize(line), GREY), 2) for line in finding.details]
     if finding.remedy:
         parts.append(Padding.indent(_render_remedy(finding.remedy, is_severe=is_severe), 2))

@@ -29,7 +29,8 @@ from pxd.cli.options import (
 from pxd.cli.output import screen_width, show
 from pxd.settings import DataFiles, NoHome
 from pxd.views.agents import AGENTS, NO_KEY, AgentTarget, format_context_warning, list_agent_models
-from pxd.views.formats import format_list, sanitize, sanitize_multiline
+from pxd.views.formats import format_list, sanitize_multiline
+from pxd.views.messages import sanitize_message
 from pxd.views.tables import Column, build_table
 
 HELP = build_help(
@@ -121,7 +122,7 @@ def launch(
         print_json({"env": variables, "command": recipe.command, "files": recipe.files} | details)
         return
     for warning in warnings:
-        warn(sanitize(warning))
+        warn(sanitize_message(warning))
     if not will_start or program is None:
         print(sanitize_multiline(recipe.to_shell_command()))
         return

@@ -59,7 +59,7 @@ def build_generation_config(layers: Mapping[str, Path], header: GgufHeader) -> C
         if (key := f"general.sampling.{name}") in header.metadata
     }
     if not layers:  # a plain GGUF file
-        return _LLAMA_CPP_DEFAULTS | _translate_keys(sampling)
+        return _with_defaults(_translate_keys(sampling), _LLAMA_CPP_DEFAULTS, "llama.cpp")
     if "adapter" in layers:
         raise ModelError(
             "its Modelfile has an ADAPTER, which pxd cannot apply: use the original model and "
@@ -69,12 +69,14 @@ def build_generation_config(layers: Mapping[str, Path], header: GgufHeader) -> C
         parameters, modelfile = _parse_layers(layers)
     except (ModelError, RecursionError, ValueError, msgspec.MsgspecError) as error:
         raise ModelError(f"its Modelfile cannot be read: {error}") from error
-    return (
-        _OLLAMA_DEFAULTS
-        | _translate_keys(sampling)
-        | _translate_keys(parameters)
-        | {"modelfile": modelfile}
-    )
+    settings = _translate_keys(sampling) | _translate_keys(parameters) | {"modelfile": modelfile}
+    return _with_defaults(settings, _OLLAMA_DEFAULTS, "Ollama")
+
+
+def _with_defaults(settings: Config, defaults: Config, program: str) -> Config:
+    """Fill in a program's `defaults`, and record for `pxd show` which ones were used."""
+    origins = {key: program for key in defaults if key not in settings}
+    return {**defaults, **settings, "default_origins": origins}
 
 
 def _parse_layers(layers: Mapping[str, Path]) -> tuple[Config, Config]:

@@ -23,6 +23,7 @@ from pxd.serving.leader.describer import Describer
 from pxd.serving.model_manager.specs import ModelSpecs
 from pxd.units import format_layer_range
 from pxd.views.causes import explain_cause
+from pxd.views.messages import as_one_line, first_line
 
 log = logging.getLogger(__name__)
 
@@ -190,10 +191,12 @@ class Leader:
             if old is None or old.cause != model.cause or _format_placement(old) != placement:
                 level = logging.ERROR if model.state == "failed" else logging.INFO
                 if text := explain_cause(model.cause, model.name, members) or placement:
-                    log.log(level, "planning %s: %s", model.name, text)
+                    log.log(level, "planning %s: %s", model.name, as_one_line(text))
         for name, cause in plan.pending.items():
             if before is None or before.pending.get(name) != cause:
-                log.info("%s is not loaded: %s", name, explain_cause(cause, name, members))
+                log.info(
+                    "%s is not loaded: %s", name, first_line(explain_cause(cause, name, members))
+                )
 
 
 def _format_placement(model: ModelPlan) -> str:

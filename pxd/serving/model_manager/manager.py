@@ -47,6 +47,7 @@ from pxd.store.store import Store
 from pxd.store.stored import stored_models
 from pxd.store.threads import in_thread
 from pxd.views.causes import explain_cause
+from pxd.views.messages import first_line
 from pxd.wire import ModelOptions, ModelVariant
 
 log = logging.getLogger(__name__)
@@ -152,7 +153,7 @@ class ModelManager:
                 if deadline <= now:
                     cause = cluster.status(entry.name).cause
                     reason = explain_cause(cause, entry.name, cluster.members) or "it does not load"
-                    await self.store.end_test(entry.name, entry.next, reason)
+                    await self.store.end_test(entry.name, entry.next, first_line(reason))
             with trio.move_on_at(min(deadlines.values(), default=math.inf)):
                 await changed.wait()
 

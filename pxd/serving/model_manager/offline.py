@@ -11,6 +11,7 @@ from pxd.serving.cluster_state.view import Cluster
 from pxd.settings import DEMO_MODEL
 from pxd.store.stored import stored_models
 from pxd.views.causes import explain_absent, suggest_shorter_context
+from pxd.views.messages import with_lines
 
 
 class MissingMachines(NamedTuple):
@@ -54,22 +55,23 @@ def find_missing_machines(cluster: Cluster, name: str) -> MissingMachines | None
     holders = list(copies)
     if not holders:
         return None
+    advice = ""
     # Missing files are reported before missing memory.
     if name in offline_models(cluster):
         whole = [member for member in holders if copies[member].is_whole]
         names = tuple(sorted(member.name for member in whole or holders))
-        problem = f"No online machine has {'the files' if whole else 'all layers'} of {name}"
+        problem = f"no online machine has {'the files' if whole else 'all layers'} of {name}"
     elif _lacks_memory_of(holders, cluster, name):
         # Not every machine that has the files has served it.
         served_by = status.cause.machines if status.cause else ()
         names = served_by or tuple(sorted(member.name for member in holders))
-        problem = f"Until then, {name} does not fit"
-        if advice := suggest_shorter_context(status.cause, name):
-            problem += f"; {advice}"
+        problem = f"there is not enough memory for {name}"
+        advice = suggest_shorter_context(status.cause, name)
     else:
         return None
     lost_at = max(member.at for member in holders)
-    return MissingMachines(names, f"{explain_absent(names, cluster.members)}. {problem}", lost_at)
+    reason = with_lines(explain_absent(names, cluster.members, problem), advice)
+    return MissingMachines(names, reason, lost_at)
 
 
 def list_alternative_models(cluster: Cluster, name: str) -> list[str]:

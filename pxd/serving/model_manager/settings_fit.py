@@ -80,7 +80,7 @@ class SettingsFit(NamedTuple):
         why = explain_cause(cause, self.name, self.members)
         if was_crowded or new.count_bytes() <= old.count_bytes():
             return f"{self.name} still does not fit: {why}"
-        raise ModelError(f"it would not fit: {why}")
+        raise ModelError(why)
 
     def _build_inputs(self, sized: SizedOptions, taken: BytesByDevice) -> PlanInputs:
         members = members_supporting(sized.spec.support, self.members)

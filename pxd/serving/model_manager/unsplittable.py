@@ -7,7 +7,8 @@ from pxd.control.inputs import inputs_from_members
 from pxd.models.errors import ModelError
 from pxd.planning.context import can_hold_model
 from pxd.planning.shortage import find_shortage
-from pxd.views.causes import explain_missing_memory
+from pxd.views.causes import FIND_SMALLER_MODEL, explain_missing_memory
+from pxd.views.messages import with_lines
 from pxd.views.shortage import format_gib_rounded_up
 
 
@@ -30,4 +31,4 @@ def check_fits_unsplit(name: str, spec: ModelSpec, context: int, members: Member
         shortage = explain_missing_memory(
             Cause("no-memory", shortage=find_shortage(inputs)), name, members
         )
-        raise ModelError(f"{spec.why_unsplit}; {shortage}. `pxd search` lists models that fit")
+        raise ModelError(with_lines(shortage, spec.why_unsplit, FIND_SMALLER_MODEL))

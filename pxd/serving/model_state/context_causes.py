@@ -1,5 +1,6 @@
 """Says why a model's requests may not be longer. `pxd.cluster.context_limits` has the terms."""
 
+import shlex
 from typing import Literal
 
 from pxd.cluster.context_limits import context_limits, find_clipped_bottlenecks
@@ -9,8 +10,10 @@ from pxd.control.allocated_context import context_limit
 from pxd.control.lapses import find_absent_machines
 from pxd.planning.model import AGENT_CONTEXT
 from pxd.serving.model_state.context_price import has_memory_for_context
-from pxd.views.causes import explain_absent, explain_degraded, name_limited_machines
-from pxd.views.shortage import format_gib_rounded_up
+from pxd.views.causes import explain_absent, explain_degraded, suggest_higher_memory_limit
+from pxd.views.formats import format_size
+from pxd.views.messages import with_lines
+from pxd.views.shortage import format_plan_command
 
 _LimitCause = Literal["llama-cpp-default", "enough-for-agents", "speed", "memory"]
 """Why the planner gave a model less than its `max_context`."""
@@ -29,17 +32,20 @@ def lacks_served_context(model: ModelPlan, plan: Plan | None) -> bool:
 def explain_too_long(model: ModelPlan, plan: Plan | None, members: Members) -> str:
     """Like `explain_context`, for a prompt that exceeds it. This names an absent machine."""
     if lacks_served_context(model, plan):
-        return f"{explain_degraded(model.name, plan, members)}."
+        return explain_degraded(model.name, plan, members)
     preferred = plan.preferred.get(model.name) if plan else None
     if preferred and (absent := find_absent_machines(preferred.lost_machines, members)):
-        return f"{explain_absent(absent, members)}. {explain_context(model, plan, members)}"
+        return with_lines(
+            explain_absent(absent, members, "less memory is available"),
+            explain_context(model, plan, members),
+        )
     return explain_context(model, plan, members)
 
 
 def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earlier: int = 0) -> str:
     """Explain why the context differs from the model's native one, and what to do about it.
 
-    Returns whole sentences, or "" if there is nothing to explain. `earlier` is a context that the
+    Returns a message, or "" if there is nothing to explain. `earlier` is a context that the
     model had before; it is mentioned if it was longer.
     """
     context = context_limits(model, members).advertised
@@ -48,34 +54,36 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
     if context >= model.max_context:
         return _explain_max_context(model)
 
-    earlier_note = f" ({earlier:,} earlier)" if earlier > context else ""
+    tokens = f"{context:,} tokens"
+    if earlier > context:
+        tokens += f" (down from {earlier:,})"
     agent_note = ""
     if context < AGENT_CONTEXT <= model.max_context:
-        agent_note = f" Coding agents need {AGENT_CONTEXT:,}."
+        agent_note = f"Coding agents need {AGENT_CONTEXT:,} tokens"
     if clipped := find_clipped_bottlenecks(model, members, context):
-        why = (
-            f"Too little memory is free on {', '.join(clipped)}, "
-            f"so the context is {context:,} tokens{earlier_note}."
+        return with_lines(
+            f"Too little memory is free on {', '.join(clipped)}, so the context is {tokens}",
+            agent_note,
+            "Close other programs there",
+            "Or lower the memory limit there: `pxd config memory SIZE`, then `pxd restart`",
         )
-        return f"{why}{agent_note} Close other programs there, or offer less with `--memory`."
 
-    command = f"pxd set {model.name} --context"
+    wanted = model.options.context or (AGENT_CONTEXT if agent_note else model.max_context)
+    see_plan = f"See what {wanted:,} tokens would need: {format_plan_command(model.name, wanted)}"
     cause = _infer_limit_cause(model, plan, members, context)
-    if cause == "llama-cpp-default":
-        why = (
-            f"llama.cpp reserves RAM for all of its context, so the default is {context:,} tokens."
-        )
-        return f"{why} `{command} N` allows up to {model.max_context:,}."
-    if cause == "enough-for-agents":
-        why = (
-            f"The context is {context:,} tokens{earlier_note}; "
-            "more may cost speed or need more memory."
-        )
-        return f"{why} `{command} N` asks for up to {model.max_context:,}."
-    if cause == "speed":
-        why = f"More than {context:,} tokens of context may make it slower{earlier_note}."
-        return f"{why}{agent_note} `{command} N` allows up to {model.max_context:,}."
-    return _explain_memory_limit(model, plan, members, context, earlier_note, agent_note)
+    if cause == "memory":
+        return with_lines(_explain_memory_limit(model, plan, members, tokens, agent_note), see_plan)
+    reasons = {
+        "llama-cpp-default": "llama.cpp reserves RAM for the whole context",
+        "enough-for-agents": "a longer one may cost speed or need more memory",
+        "speed": "a longer one may make the model slower",
+    }
+    return with_lines(
+        f"The context is {tokens}, because {reasons[cause]}",
+        agent_note,
+        see_plan,
+        f"Choose a length that fits: `pxd set {shlex.quote(model.name)} --context N`",
+    )
 
 
 def _infer_limit_cause(
@@ -103,21 +111,17 @@ def _explain_max_context(model: ModelPlan) -> str:
     if model.variant.scaled_context:
         return f"Rope scaling extends the model's context of {native:,} tokens."
     if 0 < model.options.context < native:
-        why = f"`--context` limits the model's {native:,} tokens"
-        return f"{why}; `pxd set {model.name} --context auto` removes the limit."
+        return with_lines(
+            f"The context is limited by `--context`; the model supports {native:,} tokens",
+            f"Remove the limit: `pxd set {shlex.quote(model.name)} --context auto`",
+        )
     return ""
 
 
 def _explain_memory_limit(
-    model: ModelPlan,
-    plan: Plan | None,
-    members: Members,
-    context: int,
-    earlier_note: str,
-    agent_note: str,
+    model: ModelPlan, plan: Plan | None, members: Members, tokens: str, agent_note: str
 ) -> str:
-    """Explain that memory limits the model to `context`. The notes are inserted as they are."""
-    command = f"pxd set {model.name} --context"
+    """Explain that memory limits the context to `tokens`, and how to get more memory."""
     models = plan.models if plan else ()
     other_pinned = [
         other.name
@@ -132,26 +136,16 @@ def _explain_memory_limit(
             for member in members.values()
             if not member.is_live or member.record.drained or member.record.leaving
         ]
-    causes = ""
-    if other_pinned:
-        causes += f", beside {', '.join(sorted(other_pinned))}"
+    summary = f"There is only enough memory for a context of {tokens}"
     if absent_nodes:
-        causes += f", without {', '.join(sorted(absent_nodes))}"
-    summary = f"There is memory for {context:,} tokens of context{earlier_note}{causes}"
-    vision = ""
-    if model.cost and (saved := model.cost.vision_bytes):
-        [size] = format_gib_rounded_up(saved)
-        vision = f" `--no-vision` frees {size} on the first stage."
+        summary += f" without {', '.join(sorted(absent_nodes))}"
+    lines = [agent_note]
     if model.options.context:
-        return (
-            f"{summary}, not for the {model.options.context:,} of `--context`.{agent_note}{vision}"
-        )
-    remedies = "Add a machine"
-    if limited := name_limited_machines(members):
-        remedies += f" or raise the `memory` setting of {limited}"
+        lines.append(f"The `--context` setting asks for {model.options.context:,} tokens")
     if other_pinned:
-        remedies += " or unload another model"
-    return (
-        f"{summary}; the model allows {model.max_context:,}.{agent_note} "
-        f"{remedies}; `{command} N` says how much memory is missing.{vision}"
-    )
+        lines.append(f"Unload {' or '.join(sorted(other_pinned))}: `pxd stop MODEL`")
+    lines.append(suggest_higher_memory_limit(members) or "Add a machine: `pxd invite`")
+    if model.cost and (saved := model.cost.vision_bytes):
+        command = f"pxd set {shlex.quote(model.name)} --no-vision"
+        lines.append(f"Turn off image support to save {format_size(saved)}: `{command}`")
+    return with_lines(summary, *lines)

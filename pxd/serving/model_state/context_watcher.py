@@ -8,6 +8,7 @@ from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plans import ModelPlan
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_state.context_causes import explain_context, is_too_short_for_agents
+from pxd.views.messages import as_one_line
 from pxd.wire import ModelOptions
 
 log = logging.getLogger(__name__)
@@ -63,6 +64,6 @@ class ContextWatcher:
     def _log_change(self, model: ModelPlan, num_tokens: int, previous_tokens: int) -> None:
         details = f", no longer {previous_tokens}" if previous_tokens else ""
         if explanation := explain_context(model, self._cluster.plan, self._cluster.members):
-            details += f". {explanation}"
+            details += f". {as_one_line(explanation)}"
         level = logging.WARNING if is_too_short_for_agents(model, num_tokens) else logging.INFO
         log.log(level, "%s has a context of %d tokens%s", model.name, num_tokens, details)

@@ -62,11 +62,13 @@ class SettingsManager:
         """Return a model's settings, and the defaults in its files. This never asks the hub."""
         name = self._resolve_model(requested_name)
         file_settings = {}
+        default_origins = {}
         problem = "the machines that have them are slow"  # Stays if the timeout expires.
         with trio.move_on_after(FILES_TIMEOUT_S):
             try:
                 config = await self._model_manager.store.config(name)
                 file_settings = msgspec.to_builtins(config.settings)
+                default_origins = config.default_origins
                 problem = ""
             except (ModelError, OSError) as error:
                 problem = str(error)
@@ -80,6 +82,7 @@ class SettingsManager:
             problem,
             tools.summary,
             layouts=describe_loaded_layouts(model, self._cluster.members) if model else [],
+            default_origins=default_origins,
         )
 
     async def show_with_split_note(self, requested_name: str) -> SettingsView:
@@ -178,7 +181,7 @@ class SettingsManager:
         name = match_model_name(self.resolve(requested_name), with_settings | known)
         if name is None:
             advice = unknown_model_advice(requested_name, known, self._cluster.live_records())
-            raise ChoiceError("unknown_model", f"there is no model {requested_name!r}; {advice}")
+            raise ChoiceError("unknown_model", f"there is no model {requested_name!r}.{advice}")
         return name
 
     def _find_alias_of(self, name: str, requested_name: str) -> str:

@@ -23,6 +23,7 @@ from pxd.serving.model_manager.offline import offline_models
 from pxd.serving.requests.generation import CannotLoad, NotReady, UnknownModel
 from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL
 from pxd.store.stored import stored_models
+from pxd.views.messages import with_lines
 from pxd.views.stored import explain_missing_disks, explain_no_files
 
 
@@ -79,18 +80,22 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
         raise _preparing_error()
     if name is not None and any(model.name == name and model.is_outdated for model in stored):
         raise CannotLoad(
-            f"no online machine has the version of {name} that was last pulled or pinned. Start "
-            "the machine that has it, or pull it again: `pxd pull "
-            f"{at_least_partial[name]}`"
+            with_lines(
+                f"no online machine has the version of {name} that was last pulled or pinned",
+                "Start the machine that has that version",
+                f"Or download the model again: `pxd pull {at_least_partial[name]}`",
+            )
         )
     if offline := match_model_name(requested_name, offline_models(cluster)):
         return offline  # `obstacles.py` decides whether the request waits for its machine.
     if name is not None and (disks := explain_missing_disks(records)):
-        raise CannotLoad(f"{name} cannot be loaded: {'; '.join(disks)}")
+        raise CannotLoad(f"{name} cannot be loaded: {with_lines(*disks)}")
     if name is not None and name in at_least_partial:
         raise UnknownModel(
-            f"the online machines have only part of {name}, and requests do not start downloads; "
-            f"`pxd pull {at_least_partial[name]}` downloads the rest"
+            with_lines(
+                f"the online machines have only part of {name}",
+                f"Download the rest: `pxd pull {at_least_partial[name]}`",
+            )
         )
     if requested_name in cluster.model_settings.alias_targets.values():
         raise UnknownModel(explain_no_files(requested_name))
@@ -162,7 +167,7 @@ def make_unknown_model_error(
 ) -> UnknownModel:
     """Return the error for a `name` that is not among the `served` models."""
     advice = unknown_model_advice(name, served, nodes)
-    return UnknownModel(f"there is no model {name!r} here; {advice}")
+    return UnknownModel(f"there is no model {name!r} here.{advice}")
 
 
 def _is_preparing(cluster: Cluster) -> bool:

@@ -36,8 +36,8 @@ class ContextExceeded(InvalidRequest):
     def __init__(self, tokens: int, context: int, why: str, param: str | None) -> None:
         self.tokens = tokens
         self.context = context
-        self.advice = f" {why}" if why else ""
-        """Empty, or sentences with a space before them."""
+        self.advice = f"\n  {why}" if why else ""
+        """Empty, or indented lines to append to the first."""
         super().__init__(
             f"This model's maximum context length is {context} tokens. However, your messages "
             f"resulted in {tokens} tokens. Please reduce the length of the messages.{self.advice}",

@@ -7,6 +7,7 @@ import trio
 from pxd.cluster.records import MAX_FAULT_REASON, LostAnswers
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.requests.notice import WaitNotice
+from pxd.views.messages import first_line
 
 SHOWN_S = 600.0
 """How long after the latest loss the cluster does not count as healthy."""
@@ -29,6 +30,7 @@ class LostAnswerLog:
         self._counted.add(notice)
         before = self._cluster.record.lost_answers
         count = 1 + (before.count if before else 0)
+        reason = first_line(reason)
         if len(reason) > MAX_FAULT_REASON:
             # Cut between words, and leave two characters for the ellipsis.
             reason = reason[: MAX_FAULT_REASON - 2].rpartition(" ")[0] + " …"

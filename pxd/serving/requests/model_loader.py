@@ -41,6 +41,7 @@ from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.obstacles import Obstacles
 from pxd.settings import Settings
 from pxd.store.stored import stored_models
+from pxd.views.messages import first_line, with_lines
 from pxd.wire import MAX_TIMEOUT_S
 
 FIND_TIMEOUT_S = 30.0
@@ -271,7 +272,12 @@ class ModelLoader:
             if now >= deadline:
                 raise DeadlineExceeded(f"the request timed out: {obstacle.text}")
             if now >= stalled_at:
-                raise NotReady(f"{obstacle.text}, but is not making progress; see `pxd status`")
+                raise NotReady(
+                    with_lines(
+                        f"{first_line(obstacle.text)}, but is not making progress",
+                        "See why: `pxd status`",
+                    )
+                )
 
             if obstacle.starts_load or hold.state != "released":
                 hold.set("waiting", tokens)  # First, since only an awaited model has progress.

@@ -8,7 +8,7 @@ MAX_NOTICE = 400
 
 
 class WaitNotice:
-    """`text` says why a request waits now, in one line for people; empty while it does not.
+    """`text` says why a request waits now, as a message for people; empty while it does not.
     While there is `progress`, pxd's own clients show that instead.
 
     Whoever makes the request wait sets it, and clears it afterwards. A streamed response passes
@@ -21,9 +21,7 @@ class WaitNotice:
         self.changed = ChangeSignal()
 
     def set(self, text: str, progress: Progress | None = None) -> None:
-        # Names come from other machines, and a line break would end the stream's comment.
-        if text:
-            text = " ".join(text.split())[:MAX_NOTICE]
+        text = text[:MAX_NOTICE]
         if (text, progress) != (self.text, self.progress):
             self.text = text
             self.progress = progress

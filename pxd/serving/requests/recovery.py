@@ -72,6 +72,7 @@ from pxd.serving.requests.prepared_request import PreparedRequest
 from pxd.serving.requests.retry_budget import RetryBudget
 from pxd.serving.requests.routing.choose_pipeline import RoutingHints
 from pxd.serving.requests.routing.prefix_affinity import MAX_PREFIX_BLOCKS
+from pxd.views.messages import with_lines
 from pxd.wire import (
     MAX_EOS_TOKENS,
     MAX_TIMEOUT_S,
@@ -96,8 +97,8 @@ RETRY_S = (0.05, 0.2, 0.5, 1.0)
 FAILED_GRAMMAR_S = 0.25
 """About how long a step has waited for a grammar that turned out to be too expensive."""
 
-INTERRUPTED = "the response was interrupted"
-REPLAYING = f"{INTERRUPTED}, and resumes once the conversation has been read again"
+INTERRUPTED = "The response was interrupted"
+REPLAYING = "the response was interrupted, and resumes once the conversation has been read again"
 
 
 class RequestStream:
@@ -287,7 +288,7 @@ class RequestStream:
                 await changed.wait()
 
     def _report_wait(self, reason: str, progress: Progress | None = None) -> None:
-        text = f"{reason} ({INTERRUPTED})" if self._is_recovering else reason
+        text = with_lines(reason, INTERRUPTED) if self._is_recovering else reason
         self._request.notice.set(text, progress)
 
     @property
@@ -424,7 +425,7 @@ class RequestStream:
         self.recoveries += 1
         self._dispatch.metrics.recoveries.labels(self.model).inc()
         log.warning("request %s resumed after a failure (%s)", self.id, reason)
-        self._request.notice.set(f"{reason} ({INTERRUPTED})")
+        self._request.notice.set(with_lines(reason, INTERRUPTED))
         await trio.sleep(pause)
         await self._resume(reason)
 

@@ -31,6 +31,7 @@ from pxd.cluster.records import Timestamp
 from pxd.control.rollout import SPARE_TTL_S
 from pxd.views.events import select_recent_events
 from pxd.views.formats import format_list
+from pxd.views.messages import first_line
 
 SEARCH_S = 30.0
 """How long a node looks for the others before it calls them missing."""
@@ -472,7 +473,7 @@ def _explain_outage(model: ModelView) -> str:
 
 
 def _shorten(reason: str) -> str:
-    return textwrap.shorten(reason, MAX_REASON, placeholder=" …")
+    return textwrap.shorten(first_line(reason), MAX_REASON, placeholder=" …")
 
 
 def _is_planned_move(old: SeenModel, model: ModelView, status: ClusterStatus) -> bool:

@@ -71,13 +71,17 @@ def _first_device_label(record: NodeRecord) -> str:
 
 
 def _device_views(record: NodeRecord, used_bytes: Mapping[str, int]) -> list[DeviceView]:
+    def count_used_bytes(index: int) -> int:
+        daemon_bytes = min(record.reserved_bytes_on(index), record.devices[index].offer)
+        return daemon_bytes + used_bytes.get(make_device_id(record.id, index), 0)
+
     labels = device_labels(record.devices)
     return [
         DeviceView(
             label=labels[index],
             name=device.name,
             memory_gib=round(device.offer / GIB, 6),
-            memory_used_gib=round(used_bytes.get(make_device_id(record.id, index), 0) / GIB, 6),
+            memory_used_gib=round(count_used_bytes(index) / GIB, 6),
             tflops=device.tflops,
             bandwidth_gbs=device.bandwidth,
         )
@@ -288,6 +292,7 @@ def model_views(
                 options=model.options,
                 source=model.source,
                 size=_weight_bytes(model),
+                native_context=model.spec.context,
                 can_extend_context=_can_extend_context(model, members),
                 capabilities=_capabilities(
                     model, members, (capabilities or {}).get(model.name, [])

@@ -86,7 +86,7 @@ class SourceResolver:
                 )
             if entry is None and "/" not in requested:
                 advice = unknown_model_advice(requested, (), self._cluster.live_records())
-                raise ModelError(f"{note}; {advice}")
+                raise ModelError(f"{note}.{advice}")
             log.warning("%s", note)
             notes.append(f"{note}. Using the model from Hugging Face instead.")
         if entry:
@@ -131,13 +131,13 @@ class SourceResolver:
                 raise ModelError(
                     "only addresses on the main branch at huggingface.co can be pulled"
                 )
-            raise NoSuchModel(f"there is no model {requested!r}; {advice}")
+            raise NoSuchModel(f"there is no model {requested!r}.{advice}")
         try:
             source, imported = await self._read_hub_or_cache(name, latest=latest)
         except NoSuchModel as error:
             if looks_like_gguf(name):
                 raise
-            raise NoSuchModel(f"{error}; {advice}") from error
+            raise NoSuchModel(f"{error}.{advice}") from error
         if source.lower() != requested.lower():
             notes.append(f"Using {source}.")
         return source, imported

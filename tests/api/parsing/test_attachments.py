@@ -175,7 +175,7 @@ async def test_a_model_that_cannot_see_names_one_that_the_key_may_use(api: Clien
     assert "`pxd pull " in await api.refusal(CHAT, messages=asked)
     stored = [StoredModel(name="seer", complete=True, capabilities=["completion", "vision"])]
     daemon.cluster = replace(daemon.cluster, stored=stored)
-    assert (await api.refusal(CHAT, messages=asked)).endswith("vision model: seer")
+    assert (await api.refusal(CHAT, messages=asked)).endswith("vision model: seer.")
     api.http.headers["x-api-key"] = (await daemon.api_keys.create("k", None, ("demo",), 0)).key
     assert "seer" not in await api.refusal(CHAT, messages=asked)
     assert not daemon.loader.calls

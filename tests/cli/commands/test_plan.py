@@ -197,7 +197,7 @@ def test_what_is_missing_and_what_would_fill_the_gap(plan: Plan) -> None:
         "pipelines": [],
     }
     assert {leftover["node"] for leftover in report["leftovers"]} == {"a", "b"}
-    assert "GiB short" in report["reason"]
+    assert "GiB more memory" in report["reason"]
     needed = (12 * 3211591680 + 2 * 1158266880) / 0.5 / 2**30
     assert report["missing_gib"] == pytest.approx(needed - 48)
     by_machine = {each["machine"]: each for each in report["one_more"]["candidates"]}
@@ -251,7 +251,7 @@ def test_large_clusters_are_planned_once(tmp_path: Path) -> None:
 def test_an_order_that_cannot_hold_the_model(plan: Plan) -> None:
     report = plan(12, ["a100-80g", "rtx4090", "rtx4090"], water_fill_only=["b", "c"])
     assert report["pipelines"] == []
-    assert "GiB short" in report["reason"]
+    assert "GiB more memory" in report["reason"]
     assert report["missing_gib"] > 0
 
 

@@ -32,13 +32,13 @@ def home(record: NodeRecord = DESK, *former: FormerMember) -> SettingsFit:
 
 def test_a_context_that_does_not_fit_is_refused() -> None:
     assert not home().check(sized(), sized(32768))
-    with pytest.raises(ModelError, match="would not fit"):
+    with pytest.raises(ModelError, match="more memory for a context"):
         home().check(sized(), sized(262144))
 
 
 def test_unsetting_8_bit_kv_is_refused_if_the_context_needs_it() -> None:
     assert not home().check(sized(), sized(120_000, kv_bits=8))
-    with pytest.raises(ModelError, match="would not fit"):
+    with pytest.raises(ModelError, match="more memory for a context"):
         home().check(sized(120_000, kv_bits=8), sized(120_000))
 
 

@@ -92,7 +92,7 @@ async def test_during_a_rollout_the_new_context_is_advertised_and_waited_for(
         [view] = model_views(plan, cluster.members)
         assert view.context == new
         assert (await ask(node, "x" * 48, 16))[1] == "length"
-        with pytest.raises(ContextExceeded, match=f"memory for {new}"):
+        with pytest.raises(ContextExceeded, match=f"memory for a context of {new}"):
             await ask(node, "x" * new)
         assert (await ask(node, "x" * (new - 16), 16))[1] == "length"
 
@@ -119,13 +119,11 @@ async def test_a_context_that_shrinks_says_so(
         assert (view.context, view.context_note, view.context_warning) == (512, "", False)
         await cluster.kill("b")
         await wait_all_tasks_blocked()
-        with pytest.raises(
-            ContextExceeded, match=r"without b; the model allows 512\..* Add a machine"
-        ):
+        with pytest.raises(ContextExceeded, match=r"without b\.\n  Add a machine"):
             await ask(node, "x" * 64)
         [view] = model_views(plan, cluster.members, (), watcher.peak_contexts)
         assert (view.context, view.context_warning) == (64, True)
-        assert "64 tokens of context (512 earlier), without b" in view.context_note
+        assert "64 tokens (down from 512) without b" in view.context_note
         assert "sums has a context of 64 tokens, no longer 512" in caplog.text
 
 

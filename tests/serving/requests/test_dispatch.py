@@ -43,7 +43,7 @@ def test_a_client_gets_no_other_model_than_it_asks_for() -> None:
     known = ("mini", "/home/ann/mini"), ("tuned/mini", "/home/ben/tuned/mini")
     assert found(model, "Mini:latest", *known) == found(model, "acme/mini", known[0]) == "mini"
     for asked in ("tuned/mini", "acme/mini", "/home/ben/tuned/mini"):
-        with pytest.raises(UnknownModel, match="closest match: mini; "):
+        with pytest.raises(UnknownModel, match="Closest match: mini\n"):
             found(model, asked, *known)
 
 

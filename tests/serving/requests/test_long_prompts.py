@@ -173,4 +173,4 @@ async def test_beyond_the_cache_it_is_refused(
         await cluster.ready(cluster.publish("a"))
         response = await http.post("/v1/chat/completions", json=body(PROMPT, 4))
     assert response.status_code == 400
-    assert f"the model allows {CONTEXT:,}" in response.json()["error"]["message"]
+    assert "only enough memory for a context of" in response.json()["error"]["message"]

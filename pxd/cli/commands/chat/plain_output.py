@@ -1,7 +1,10 @@
 """Streams one completion to stdout as plain text, with a spinner on stderr during waits."""
 
+import shutil
 import sys
 from contextlib import ExitStack, closing
+
+from rich.cells import cell_len
 
 from pxd.api_types.status import Progress
 from pxd.cli import progress
@@ -12,6 +15,48 @@ from pxd.cli.commands.chat.user_message import (
 
 REASONING_CHARS = 60
 """How much of the most recent reasoning the spinner shows."""
+MAX_WORD_CELLS = 30
+"""A longer word is not held back, since some languages have no spaces."""
+
+
+class WordWrapper:
+    """Breaks streamed text between words. It holds back the last word until that is complete."""
+
+    def __init__(self, width: int) -> None:
+        self._width = width
+        self._column = 0
+        self._pending = ""
+        """An incomplete word, with the spaces before it."""
+
+    def feed(self, piece: str) -> str:
+        """Return the text that can be printed now."""
+        output = ""
+        for character in piece:
+            word = self._pending.lstrip()
+            if character == "\n":
+                output += self.end_line() + character
+                continue
+            if (character.isspace() and word) or cell_len(word) >= MAX_WORD_CELLS:
+                output += self._take_pending()
+            self._pending += character
+        return output
+
+    def end_line(self) -> str:
+        """Return what was held back. The caller begins a new line."""
+        text = self._take_pending()
+        self._column = 0
+        return text
+
+    def _take_pending(self) -> str:
+        text = self._pending
+        self._pending = ""
+        end = self._column + cell_len(text.expandtabs())
+        if end > self._width and self._column and text[:1].isspace():
+            word = text.lstrip()
+            self._column = cell_len(word)
+            return f"\n{word}" if word else ""
+        self._column = end
+        return text
 
 
 class _PlainPrinter:
@@ -21,6 +66,7 @@ class _PlainPrinter:
         self._last_piece = ""
         self._recent_reasoning = ""
         self._spinner = ExitStack()
+        self._wrapper = WordWrapper(shutil.get_terminal_size().columns)
         self._start_spinner()
 
     def on_reasoning(self, reasoning: str) -> None:
@@ -32,7 +78,7 @@ class _PlainPrinter:
         if str(reason) and not self._is_spinning:
             # On a terminal the notice needs its own line. In a file the reply stays whole.
             if sys.stdout.isatty() and not self._last_piece.endswith("\n"):
-                print(flush=True)
+                print(self._wrapper.end_line(), flush=True)
             self._start_spinner()
         if self._is_spinning:
             self._show_progress(reason)
@@ -40,7 +86,7 @@ class _PlainPrinter:
     def on_text(self, piece: str) -> None:
         self._last_piece = piece
         self._stop_spinner()
-        print(piece, end="", flush=True)
+        print(self._wrapper.feed(piece) if sys.stdout.isatty() else piece, end="", flush=True)
 
     def on_interrupt(self) -> None:
         if not self._last_piece:
@@ -50,7 +96,7 @@ class _PlainPrinter:
         """Remove the spinner, and end an unfinished line."""
         self._stop_spinner()
         if self._last_piece and not self._last_piece.endswith("\n"):
-            print(flush=True)
+            print(self._wrapper.end_line(), flush=True)
 
     def _start_spinner(self) -> None:
         self._is_spinning = True

@@ -34,6 +34,7 @@ from pxd.cluster.model_settings import Reasoning
 from pxd.settings import DEMO_MODEL, DataFiles, NoHome
 from pxd.views.chat_models import chat_model_states, list_vision_models
 from pxd.views.formats import pluralize, sanitize
+from pxd.views.messages import sanitize_message
 from pxd.views.tables import BLUE, GREY, RED
 
 COMMANDS = {
@@ -138,7 +139,7 @@ class ChatSession:
             except KeyboardInterrupt:
                 _print_note("(stopped)")
             except CommandError as error:
-                _print_note(sanitize(str(error)), RED)
+                _print_note(sanitize_message(str(error)), RED)
 
     def _select_initial_model(self, status: ClusterStatus) -> str:
         """Return the chat's model. An unpinned default model is also written into the

@@ -29,6 +29,7 @@ from pxd.cli.output import screen_width, show
 from pxd.settings import DataFiles
 from pxd.views.chat_models import list_vision_models
 from pxd.views.formats import format_list, sanitize
+from pxd.views.messages import sanitize_message
 from pxd.views.stored import (
     ListedModel,
     collect_models,
@@ -141,7 +142,9 @@ def _list_own_disk(root: Path, name_filter: str, *, as_json: bool) -> None:
 
 
 def _show_notes(status: ClusterStatus, models: list[ListedModel]) -> None:
-    notes = [f"{sanitize(model.name)}: {sanitize(model.note)}" for model in models if model.note]
+    notes = [
+        f"{sanitize(model.name)}: {sanitize_message(model.note)}" for model in models if model.note
+    ]
     notes += [
         f"{sanitize(alias)} is an alias of {sanitize(name)}."
         for alias, name in status.aliases.items()

@@ -18,6 +18,7 @@ from pxd.cli.commands.models.pull import call_with_progress
 from pxd.cli.http_client import Client, DaemonError
 from pxd.cli.options import DataDir, Json, Node, build_help, fail, print_result, print_wrapped
 from pxd.views.formats import format_list, pluralize, sanitize
+from pxd.views.messages import sanitize_message, with_lines
 from pxd.views.status_text import StatusText, explain_model_state, format_context
 from pxd.wire import MAX_REPLICAS, ModelOptions
 
@@ -90,12 +91,13 @@ def wait_until_loaded(
     if view is None:
         return
     if view.context < options.context:
-        fail(f"{sanitize(name)} did not get the requested context. {sanitize(view.context_note)}")
+        problem = f"{name} did not get the requested context"
+        fail(sanitize_message(with_lines(problem, view.context_note)))
     if options.vision == "on" and view.why_no_images:
-        fail(f"{sanitize(name)} cannot take images: {sanitize(view.why_no_images)}")
+        fail(f"{sanitize(name)} cannot take images: {sanitize_message(view.why_no_images)}")
     for pulled in status.added:
         if pulled.name == name and pulled.state == "failed":
-            typer.echo(f"Warning: {sanitize(pulled.reason)}", err=True)
+            typer.echo(f"Warning: {sanitize_message(pulled.reason)}", err=True)
     if not quiet:
         _print_loaded(view)
         _print_replicas(view, StatusText(status))
@@ -124,11 +126,10 @@ def find_loaded_model(status: ClusterStatus, name: str) -> ModelView | None:
 
 def _print_loaded(model: ModelView) -> None:
     for lack in model.lacks:
-        print_wrapped(f"Note: {sanitize(lack)}")
+        print_wrapped(f"Note: {sanitize_message(lack)}")
     if model.context_note:
-        print_wrapped(
-            f"{'Warning' if model.context_warning else 'Note'}: {sanitize(model.context_note)}"
-        )
+        label = "Warning" if model.context_warning else "Note"
+        print_wrapped(f"{label}: {sanitize_message(model.context_note)}")
     caveat = f", but {sanitize(model.warning)}" if model.warning else ""
     print_wrapped(f"{sanitize(model.name)} is loaded with {format_context(model)}{caveat}.")
 
@@ -218,10 +219,12 @@ def _load_progress(
         # During a reload, the old pipeline serves until the new one is ready.
         return status.progress.get(name) if is_starting and model.retiring else None
     if model.is_blocked and model.waits_for_machine:
-        raise progress.CannotProceed(sanitize(model.reason))
+        raise progress.CannotProceed(sanitize_message(model.reason))
     if model.is_blocked:
         state = "cannot be loaded" if model.state == "failed" else "does not fit"
-        fallback_note = [f"it stays loaded with {format_context(model)}"] if model.context else []
-        reason = "; ".join((model.reason, *model.lacks, *fallback_note))
-        raise progress.CannotProceed(f"{sanitize(name)} {state}: {sanitize(reason)}")
+        fallback_note = (
+            [f"The model stays loaded with {format_context(model)}"] if model.context else []
+        )
+        reason = with_lines(model.reason, *model.lacks, *fallback_note)
+        raise progress.CannotProceed(f"{sanitize(name)} {state}: {sanitize_message(reason)}")
     return status.progress.get(name) or explain_model_state(model)

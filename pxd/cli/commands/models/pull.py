@@ -15,6 +15,7 @@ from pxd.cli.options import DataDir, Json, Node, UsageError, build_help, print_r
 from pxd.machine.hardware import nvidia_capabilities
 from pxd.machine.install_advice import suggest_sglang
 from pxd.views.formats import sanitize
+from pxd.views.messages import sanitize_message
 from pxd.views.progress import CHECKING
 from pxd.views.stored import describe_removal
 
@@ -185,5 +186,7 @@ def _pull_progress(status: ClusterStatus, name: str) -> Progress | None:
     """Return the progress of a download, or None once it is complete."""
     view = _find_pull(status, name)
     if view.state == "failed":
-        raise progress.CannotProceed(f"cannot pull {sanitize(name)}: {sanitize(view.reason)}")
+        raise progress.CannotProceed(
+            f"cannot pull {sanitize(name)}: {sanitize_message(view.reason)}"
+        )
     return None if view.state == "here" else status.progress.get(name, Progress())

@@ -34,6 +34,7 @@ from pxd.cli.output import screen_width, show
 from pxd.cluster.model_settings import FIELDS, validate_settings
 from pxd.views.formats import format_parameter_count, sanitize, sanitize_multiline
 from pxd.views.layout import format_layout
+from pxd.views.messages import with_lines
 from pxd.views.model_settings import (
     PRECEDENCE_NOTE,
     build_setting_rows,
@@ -185,13 +186,23 @@ set_settings.__signature__ = _build_signature()  # type: ignore[attr-defined]
 
 
 def show_model(
-    name: KnownModel,
+    name: Annotated[
+        str | None,
+        typer.Argument(
+            metavar="[MODEL]", help="A name from `pxd list`. Omit it for the default model."
+        ),
+    ] = None,
     system: Annotated[bool, typer.Option("--system", help="Print the system prompt.")] = False,
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
     client = Client(node, data_dir)
+    name = name or client.status().default_model
+    if not name:
+        raise UsageError(
+            with_lines("there is no default model yet", "Name a model: `pxd show MODEL`")
+        )
     view = client.control("models/show", SettingsView, {"model": absolutize_if_path(name)})
     if as_json:
         print_json(view)
@@ -220,8 +231,8 @@ def _print_overview(client: Client, view: SettingsView) -> None:
                 tool_calls = sanitize(view.tool_calls) or "tested when the model loads"
                 print_wrapped(f"Tool calls: {tool_calls}")
     for layout in view.layouts:
-        print_wrapped(f"Capacity: {sanitize(format_layout(layout))}")
-        print_wrapped(f"Drafts: {sanitize(layout.drafts)}")
+        print_wrapped("\n".join(map(sanitize, format_layout(layout))))
+        print_wrapped(f"Speculative decoding: {sanitize(layout.drafts)}")
     show("", build_table(*columns, width=screen_width()), "")
     print_wrapped(" ".join(filter(None, (PRECEDENCE_NOTE, explain_unreadable_defaults(view)))))
 

@@ -290,7 +290,7 @@ def test_pasted_lines_are_one_message_and_commands_are_none(
     terminal.expect("Thinking set to off")
     terminal.expect("> ")
     terminal.type("/model other\r")
-    terminal.expect("available: demo")
+    terminal.expect("Available: demo")
     terminal.expect("> ")
     terminal.type('"""/etc/hosts?\rNo."""\r')
     terminal.expect("tokens")

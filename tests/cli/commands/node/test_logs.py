@@ -22,7 +22,7 @@ def test_the_log_is_there_without_a_node_and_cannot_drive_the_terminal(
         result = pxd("logs", "-n", "2", *node)
         assert (result.exit_code, result.stdout) == (0, "two \ufffd[2J\ufffd\ufffd\nthree\n")
         assert "pxd is not running here;" in result.stderr
-    assert "start it with `pxd start" in pxd("logs", "ben").stderr
+    assert "Start it: `pxd start" in pxd("logs", "ben").stderr
 
 
 def test_events_are_there_without_a_node(default_instance: Path) -> None:
@@ -37,7 +37,7 @@ def test_events_are_there_without_a_node(default_instance: Path) -> None:
 def test_a_restart_without_a_node_says_how_to_start_one(default_instance: Path) -> None:
     result = pxd("restart", "--data-dir", str(default_instance))
     assert result.exit_code == 1
-    assert "start it with `pxd start" in result.stderr
+    assert "Start it: `pxd start" in result.stderr
 
 
 def test_the_check_before_a_restart(
