@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import MAX_DRAFT_TOKENS
 from tests.executors.scheduled import Guesser, ScheduledPipeline
 from tests.support.tiny_models import make_tiny_model
@@ -54,3 +55,21 @@ def test_a_health_check_between_steps_loses_no_accepted_draft(
     pipeline.start(lambda: Guesser(PROMPT + plain.tokens))
     [drafted] = pipeline.run([PROMPT], NUM_TOKENS, drafts=4, after_step=pipeline.engines[0].probe)
     assert drafted.logprobs == pytest.approx(plain.logprobs, abs=1e-4)
+
+
+def test_a_block_that_ends_in_undone_drafts_is_no_prefix_hit(tmp_path: Path) -> None:
+    model = make_tiny_model("qwen3_5", tmp_path / "model", dtype="float32")
+    pipeline = ScheduledPipeline.load(model, (0, 6), ["mlx"])
+    prompt = list(range(10, 10 + BLOCK_TOKENS - 4))
+    pipeline.start()
+    [answer] = pipeline.run([prompt], 6)
+    conversation = prompt + answer.tokens + prompt + prompt
+    proposer = mock.Mock(propose=lambda tokens, count: conversation[len(tokens) :][:count])
+    pipeline.start(lambda: proposer)
+    [cold] = pipeline.run([conversation], 2)
+
+    # This fills the first block again, with accepted drafts that the health check then undoes.
+    pipeline.run([prompt], 6, drafts=4, after_step=pipeline.engines[0].probe)
+    [warm] = pipeline.run([conversation], 2)
+    assert warm.cached > BLOCK_TOKENS
+    assert warm.logprobs == pytest.approx(cold.logprobs, abs=1e-4)
