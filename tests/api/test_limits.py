@@ -42,7 +42,7 @@ UNNOTICED = {
         "MAX_OFFLOADED_BLOCKS",
         "MAX_EVICTED",
     ),
-    *("MAX_WEIGHTS_BYTES", "MAX_COUNTED_CRASHES", "MAX_RANKS", "MAX_COUNT", "MAX_NAME"),
+    *("MAX_WEIGHTS_BYTES", "MAX_COUNTED_CRASHES", "MAX_COUNT", "MAX_NAME"),
     # They limit advice, and a setting.
     *("_MAX_SUGGESTIONS", "MAX_REPLICAS"),
     # They choose a pipeline, or when to try another.

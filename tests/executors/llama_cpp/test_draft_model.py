@@ -153,7 +153,10 @@ async def test_show_tells_of_a_drafter_that_fails_while_serving(
     pipeline.run([PROMPT[:20]], 5, drafts=3)
 
     reporter = Mock(report=Mock(fast_paths=info.fast_paths))
-    resizer = KvCacheResizer(Mock(), reporter, Mock(assignment=Mock(is_rank_zero=False)))
+    resizer = KvCacheResizer(Mock(), reporter, Mock())
+    resizer.is_usage_stale = True
+    # A step follows each report.
+    reporter.update.side_effect = lambda **_: setattr(resizer, "is_usage_stale", True)
     replies = AsyncMock(side_effect=[healthy, engine.memory(), ExecutorDied("stopped")])
     await resizer.report_usage(Mock(memory=replies))
     before, after = (call.kwargs["fast_paths"] for call in reporter.update.call_args_list)
