@@ -9,7 +9,9 @@ block or a state are those of all ranks, in order.
 
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass
 from typing import Any, cast
+from weakref import WeakSet
 
 import torch
 
@@ -19,6 +21,13 @@ from pxd.executors.runner import BlockFormat
 from pxd.executors.sglang.ranks import Ranks
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import Buffer
+
+
+@dataclass(eq=False)
+class _Snapshot:
+    """Stands for the ranks' copies of a state. They are needed as long as this object lives."""
+
+    slot: int
 
 
 class CachePools:
@@ -59,7 +68,6 @@ class CachePools:
         _copy_from_host([pages[block + 1] for pages in self.pages], data, self._rank)
 
     def clear_state(self, slot: int) -> None:
-        self._snapshots.pop(slot, None)
         for state in self.states:
             state[:, slot].zero_()
 
@@ -69,8 +77,10 @@ class CachePools:
     def write_state(self, slot: int, data: Buffer) -> None:
         _copy_from_host([state[:, slot] for state in self.states], data, self._rank)
 
-    def snapshot(self, slot: int) -> None:
-        self._snapshots.pop(slot, None)  # The budget has room for only one.
+    def snapshot(self, slot: int, kept_slots: set[int]) -> None:
+        """Copy a slot's state, after dropping all copies but those of `kept_slots`."""
+        for unused in self._snapshots.keys() - kept_slots:
+            del self._snapshots[unused]
         self._snapshots[slot] = [state[:, slot].clone() for state in self.states]
 
     def restore(self, slot: int) -> None:
@@ -108,6 +118,7 @@ class StatefulSglangKVCache(SglangKVCache):
     def __init__(self, pools: CachePools, ranks: Ranks, num_blocks: int, max_requests: int) -> None:
         super().__init__(pools, ranks, num_blocks)
         self._slots: dict[int, int] = {}  # request id -> state slot
+        self._snapshots: WeakSet[_Snapshot] = WeakSet()
         self._free_slots = list(range(1, pools.states[0].shape[1]))
         self.spec = self.spec.resized(num_blocks, max_requests)._replace(
             state_bytes=ranks.count * sum(state[:, 0].numel() for state in pools.states),
@@ -160,12 +171,14 @@ class StatefulSglangKVCache(SglangKVCache):
         self._ranks.call(self._pools.write_state, self.get_state_slot(request), data)
 
     def snapshot(self, request: int) -> object:
-        slot = self.get_state_slot(request)
-        self._ranks.call(self._pools.snapshot, slot)
-        return slot
+        snapshot = _Snapshot(self.get_state_slot(request))
+        kept_slots = {other.slot for other in self._snapshots} - {snapshot.slot}
+        self._ranks.call(self._pools.snapshot, snapshot.slot, kept_slots)
+        self._snapshots.add(snapshot)
+        return snapshot
 
     def restore(self, _request: int, snapshot: object) -> None:
-        self._ranks.call(self._pools.restore, cast(int, snapshot))
+        self._ranks.call(self._pools.restore, cast(_Snapshot, snapshot).slot)
 
 
 def _concatenate(parts: Sequence[Buffer]) -> Buffer:

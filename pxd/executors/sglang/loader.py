@@ -26,7 +26,7 @@ from pxd.executors.sglang.images import add_mrope_settings, get_supported_vision
 from pxd.executors.sglang.rank_runner import RankRunner
 from pxd.executors.sglang.ranks import Ranks
 from pxd.executors.sglang.runner import SglangRunner
-from pxd.executors.sglang.stage_view import populate_stage_directory
+from pxd.executors.sglang.stage_directory import populate_stage_directory
 from pxd.executors.sglang.validation import REFERENCE_CHECK, compute_reference, validate_stage
 from pxd.executors.sglang.weights import check_headers
 from pxd.executors.torch.device import free_memory, is_integrated

@@ -12,6 +12,7 @@ import io
 import logging
 import os
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -25,7 +26,7 @@ import msgspec
 import numpy as np
 
 from pxd.executors.protocol import ExecutorError
-from pxd.machine.process.worker_socket import socket_pair
+from pxd.machine.process.worker_socket import exit_with_parent, socket_pair
 from pxd.wire import Buffer
 
 log = logging.getLogger(__name__)
@@ -156,6 +157,8 @@ def serve_calls(descriptor: int, *targets: object) -> None:
     """Run rank 0's calls on `targets`, which are of different classes, until it has ended."""
     # The kernel also ends a rank that is suspended, or that spins in an all-reduce.
     ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
+    # Rank 0 may have ended before that, and left a call that would fill the GPU with weights.
+    exit_with_parent(socket.socket(fileno=os.dup(descriptor)))
     by_class = {type(target).__name__: target for target in targets}
     connection = Connection(descriptor)
     try:

@@ -82,7 +82,6 @@ def cost_from_config(config: Mapping[str, Any]) -> ModelCost:
         hidden_size=hidden,
         activation_bytes=fields.element_bytes,
         context=context,
-        # "" stands for any executor.
         sharding=_assumed_sharding(fields.for_layer(0)),
     )
     return check_size_limits(with_weights(cost, weights, formats))

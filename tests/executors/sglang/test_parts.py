@@ -20,7 +20,7 @@ from pxd.executors.sglang import describe as describe_module
 from pxd.executors.sglang import required_release
 from pxd.executors.sglang.architectures import CPU_ENGINE_ENV, import_sglang
 from pxd.executors.sglang.passes import split_batch
-from pxd.executors.sglang.stage_view import TIED_LM_HEAD_FILE, populate_stage_directory
+from pxd.executors.sglang.stage_directory import TIED_LM_HEAD_FILE, populate_stage_directory
 from pxd.models.catalog import catalog
 from pxd.models.config import read_json
 from pxd.models.describe import ModelFiles, describe_files
