@@ -3,6 +3,7 @@
 import io
 import logging
 import os
+import resource
 import signal
 import socket
 import sys
@@ -15,7 +16,14 @@ from pypdf.generic import StreamObject
 
 from pxd.machine.process.sandbox import confine
 from pxd.machine.process.worker_socket import FrameSocket, exit_with_parent, limit_cpu_time
-from pxd.web.pdf_process import FRAME_LIMITS, MAX_TEXT_BYTES, TOO_COMPLEX, PdfError, PdfText
+from pxd.web.pdf_process import (
+    FRAME_LIMITS,
+    MAX_MEMORY_BYTES,
+    MAX_TEXT_BYTES,
+    TOO_COMPLEX,
+    PdfError,
+    PdfText,
+)
 
 NICE = 10
 DAMAGED = "The file is damaged, or is not a PDF.\nDownload or export the PDF again."
@@ -87,6 +95,8 @@ def main(descriptor: int) -> None:
     # pypdf's warnings quote the file, which must stay out of the log.
     logging.disable()
     os.nice(NICE)
+    if sys.platform == "linux":  # The daemon's polling would come too late on a stalled machine.
+        resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, MAX_MEMORY_BYTES))
     confine(read=())
     connection = socket.socket(fileno=descriptor)
     exit_with_parent(connection)

@@ -250,7 +250,7 @@ const button = (words, onclick, label = words) => make('button', { type: 'button
 function view(turn) {
   const all = children(chat, turn.parent), index = all.indexOf(turn)
   const known = views.get(turn), versions = all.map(({ id }) => id).join()
-  if (known?.versions === versions) return known
+  if (known?.versions === versions || known?.article.querySelector('form.edit')) return known
   const text = make('div', { className: 'text' })
   let grow = () => {}
   const turnTo = other => () => { choose(chat, all[other]); show() }
@@ -380,7 +380,7 @@ async function generate(question, { start, shownBefore = chat.last, giveBack }) 
   waits.delete(turn)
   const added = giveBack ? [turn, question] : [turn]
   const hasOtherReplies = added.some(({ id }) => children(own, id).some(child => child !== turn))
-  if (turn.error && !turn.first && own === chat && !hasOtherReplies) {
+  if (turn.error && !turn.first && own === chat && !document.hidden && !hasOtherReplies) {
     retract(own, added, shownBefore)
     show()
     refusal.replaceChildren(make('p', {}, make('b', {}, 'Not sent: '), ...withCode(turn.error)))
