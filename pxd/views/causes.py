@@ -91,7 +91,7 @@ def _explain_code(cause: Cause, model: str, members: Members) -> str:
         case "vision-off":
             return with_lines(
                 "its vision encoder is turned off",
-                f"Turn it back on: `pxd set {shlex.quote(model)} --unset vision`",
+                f"Allow images again: `pxd set {shlex.quote(model)} --unset vision`",
             )
         case "vision-no-memory":
             return with_lines(
@@ -156,7 +156,7 @@ def _explain_wait_for_machine(cause: Cause, model: str, members: Members) -> str
         loss = "would not fit beside the pinned models"
     if cause.machines:
         if cause.lack == "conversation":
-            effect = f"{model} is waiting, to keep its prompt cache"
+            effect = f"{model} is waiting. Moving the model would discard its prompt cache"
             return explain_absent(cause.machines, members, effect)
         return with_lines(
             explain_absent(cause.machines, members, f"{model} is waiting"),

@@ -443,7 +443,7 @@ class Judge(logging.Handler):
             "drained": ("drain",),
             # For 15 s after its start, a node does not say who is missing.
             "have only part of acme/(?!main)": (*CRASHES, "quit", "restart"),
-            "memory|needs": ("game", "pin"),
+            "(?<!there is not enough )memory|needs": ("game", "pin"),
         }
         for pattern, kinds in caused_by.items():
             if (

@@ -239,7 +239,7 @@ class Month:
         pc.take_from_card(int(GAME_SHARE * pc.gpu.offer))
         pc.start()
         self._home.wait_for_everybody()
-        eventually(lambda: "`pxd start` there" not in _explanation(self._home.model()))
+        eventually(lambda: "`pxd start`" not in _explanation(self._home.model()))
         self._check_without(pc, "other programs")
         if self._home.stages() not in ([], self._stages):
             self._stages = []  # It has moved, and the agent has not spoken there.
