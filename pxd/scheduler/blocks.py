@@ -140,13 +140,13 @@ class BlockPool:
     def ref_count(self, block: int) -> int:
         return self._ref_counts.get(block, 0)
 
-    def allocate(self, count: int) -> list[int]:
+    def allocate(self, count: int, *, prefer_evicting: bool = False) -> list[int]:
         """Take `count` blocks, at most `num_free`, with one reference each; evicts if need be."""
         if count > self.num_free:
             raise ValueError(f"{count} blocks wanted, but only {self.num_free} are free")
         blocks = []
         for _ in range(count):
-            if self.num_empty > 0:
+            if self.num_empty > 0 and not (prefer_evicting and self._evictable):
                 block = self._pop_empty()
             else:
                 block, _ = self._evictable.popitem(last=False)

@@ -273,12 +273,15 @@ class OffloadManager:
             return None
         chosen: list[_BlockToStore] = []
         for block_hash in hashes:
-            if len(chosen) >= limit or not self.slots.num_free:
+            if len(chosen) >= limit or self.slots.num_used >= self.room:
                 break
             del self._unstored[block_hash]
             block = self._block_of(block_hash)
             if block is not None and not self.has_slot(block_hash):
-                chosen.append(_BlockToStore(block, self.slots.allocate(1)[0], block_hash))
+                # One more file would make a stage delete another, without telling the head.
+                is_full = self.slots.num_used + self.slots.num_evictable >= self.room
+                [slot] = self.slots.allocate(1, prefer_evicting=is_full)
+                chosen.append(_BlockToStore(block, slot, block_hash))
         self._num_written += len(chosen)
         return self._start_store(chosen, is_before_eviction=is_before_eviction)
 

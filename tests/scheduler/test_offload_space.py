@@ -92,6 +92,28 @@ def test_an_older_conversation_is_not_written_without_its_checkpoint() -> None:
     assert len(pipeline.disk) == 100 + STATE_BLOCKS
 
 
+def test_a_tight_disk_reuses_the_least_recently_used_slots() -> None:
+    pipeline = Pipeline(room=300)
+    active = message(1, 100)
+    for prompt in (active, message(2, 100)):
+        pipeline.ask(prompt)
+        pipeline.reload()
+    pipeline.ask(active)
+    pipeline.ask(message(3, 100))
+    pipeline.reload()
+    assert len(pipeline.disk) == 300
+    assert pipeline.ask(active) == 100
+    assert pipeline.ask(message(3, 100)) == 100
+
+
+def test_no_request_waits_for_a_store_once_the_disk_is_full() -> None:
+    pipeline = Pipeline(room=4096)
+    pipeline.ask(message(1, 600))
+    pipeline.scheduler.kv_cache.offload.set_room(0)
+    pipeline.ask(message(2, 600))
+    assert pipeline.ask(message(2, 600)) == 600
+
+
 def test_a_short_side_request_is_not_written() -> None:
     pipeline = Pipeline(room=4096)
     pipeline.ask(message(1, 5) + message(2, 5))
