@@ -74,16 +74,16 @@ async def run(settings: Settings, *, started: Callable[["StartupInfo"], None]) -
 
 
 def _check_models_dir(settings: Settings) -> None:
-    """Raise `StartupError` if `--models-dir` is of no use. A missing disk may yet come."""
+    """Raise `StartupError` if `--models-dir` cannot be written, or another pxd uses it."""
     from pxd.models.errors import ModelError
-    from pxd.store.disk.mount import DiskMissing, Mount
+    from pxd.store.disk.mount import DiskMissing, Mount, UnsuitableFileSystem
 
     store = settings.files.store
     if any((unused := DataFiles(settings.data_dir).store).glob("blobs/*")):
         log.warning("the models in %s are not used; move them to %s, or delete them", unused, store)
     mount = Mount(settings.files)
     try:
-        with suppress(DiskMissing):  # The store reports it.
+        with suppress(DiskMissing, UnsuitableFileSystem):  # The store reports these.
             mount.claim()
     except ModelError as error:
         raise StartupError(str(error)) from error

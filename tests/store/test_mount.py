@@ -10,10 +10,11 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.model_choice import ChoiceError
+from pxd.daemon.run_daemon import _check_models_dir
 from pxd.models.errors import ModelError
 from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import CannotLoad
-from pxd.settings import DataFiles
+from pxd.settings import DataFiles, Settings
 from pxd.store.disk.mount import DiskMissing, Mount
 from tests.store.home import MODEL, Home, intact_layers
 
@@ -84,3 +85,32 @@ def test_an_unsuitable_file_system_is_refused(
         monkeypatch.setattr("pxd.store.disk.mount.used_bytes", lambda _: 1 << 30)
     with pytest.raises(ModelError, match=f"does not support {lack}. exFAT"):
         Mount(DataFiles(tmp_path, str(tmp_path / "big"))).claim()
+
+
+async def test_a_node_starts_without_sparse_files_and_reports_it(
+    clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ben = home.ben
+    await ben.stop()
+    probe = Mock(return_value=False)
+    monkeypatch.setattr("pxd.store.disk.mount._can_have_holes", probe)
+    settings = Settings(data_dir=ben.files.root, name="ben", models_dir=str(ben.files.root / "big"))
+    _check_models_dir(settings)
+    probe.reset_mock()
+    ben.files = settings.files
+    await ben.start()
+    await trio.sleep(60)
+    assert "does not support sparse files" in ben.cluster.record.problem
+    probe.assert_called_once()
+
+
+def test_a_store_with_a_manifest_is_not_probed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pxd.store.disk.mount._can_have_holes", lambda _: False)
+    files = DataFiles(tmp_path, str(tmp_path / "big"))
+    (files.store / "manifests").mkdir(parents=True)
+    (files.store / "manifests" / "revision.json").touch()
+    mount = Mount(files)
+    assert mount.claim()
+    mount.release()

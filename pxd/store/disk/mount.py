@@ -27,6 +27,10 @@ class DiskMissing(ModelError):
     """The store is not where it was made."""
 
 
+class UnsuitableFileSystem(ModelError):
+    """The file system lacks symbolic links or sparse files."""
+
+
 class Mount:
     """Claims the store's directory whenever its disk is there. Methods block."""
 
@@ -37,6 +41,7 @@ class Mount:
         self._claimed: tuple[int, int] | None = None
         """The device and inode of the directory of manifests."""
         self._lock: BinaryIO | None = None
+        self._refusal_by_device: dict[int, str] = {}
 
     def claim(self) -> bool:
         """Return whether the store has appeared since the last call. The first use makes it.
@@ -47,13 +52,14 @@ class Mount:
         try:
             if not os.path.isdir(manifests):
                 self.release()
+                self._refusal_by_device.clear()
                 self._create()
             status = manifests.stat()
             if self._claimed == (status.st_dev, status.st_ino):
                 return False
             self.release()
-            if not any(self._root.glob("views/*/*.json")):  # It has never held a model.
-                check_file_system(self._root, require_sparse=self._is_models_dir)
+            if not any(manifests.glob("*.json")):
+                self._probe(status.st_dev)
             if self._is_models_dir:  # Two nodes would delete each other's files.
                 self._lock = identity.lock_data_dir(self._root / "lock")
         except identity.IdentityError as error:
@@ -70,6 +76,16 @@ class Mount:
         self._claimed = None
         if self._lock:
             self._lock.close()
+
+    def _probe(self, device: int) -> None:
+        """Remember a refusal: without sparse files, each scan would write `PROBE_BYTES`."""
+        if refusal := self._refusal_by_device.get(device):
+            raise UnsuitableFileSystem(refusal)
+        try:
+            check_file_system(self._root, require_sparse=self._is_models_dir)
+        except UnsuitableFileSystem as error:
+            self._refusal_by_device[device] = str(error)
+            raise
 
     def _is_noted(self) -> bool:
         return self._note.exists() and self._note.read_bytes() == bytes(self._root)
@@ -114,6 +130,7 @@ def check_file_system(directory: Path, *, require_sparse: bool = True) -> None:
         directory,
         f"its file system does not support {lack}. exFAT, FAT32 and HFS+ cannot hold models; use "
         "APFS or ext4, or choose another disk with `pxd config models-dir DIR`",
+        UnsuitableFileSystem,
     )
 
 
@@ -132,5 +149,5 @@ def _can_have_holes(empty_file: Path) -> bool:
     return used_bytes([empty_file]) < PROBE_BYTES
 
 
-def _make_error(directory: Path, reason: str) -> ModelError:
-    return ModelError(f"cannot keep models in {directory}: {reason}")
+def _make_error(directory: Path, reason: str, kind: type[ModelError] = ModelError) -> ModelError:
+    return kind(f"cannot keep models in {directory}: {reason}")
