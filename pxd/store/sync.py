@@ -116,6 +116,7 @@ class Sync:
         self._cluster = cluster
         self._disk = disk
         self._mount = mount
+        self._has_emptied_scratch = False
         self.disk_problem = ""
         """Why the store's directory cannot be used, as of the last check."""
         self._sources = sources
@@ -178,7 +179,9 @@ class Sync:
         """Read the store if it has just appeared. Return why it cannot be used, if so. Blocks."""
         try:
             if self._mount.claim():
-                shutil.rmtree(self._disk.scratch, ignore_errors=True)
+                if not self._has_emptied_scratch:  # Later, a merge may be using it.
+                    shutil.rmtree(self._disk.scratch, ignore_errors=True)
+                    self._has_emptied_scratch = True
                 self._disk.load()
         except (ModelError, OSError) as error:
             self._mount.release()

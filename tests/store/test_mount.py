@@ -54,6 +54,25 @@ async def test_models_return_with_their_disk(
     assert intact_layers(await ben.load_alone(), original) == {0, 1, 2, 3}
 
 
+async def test_scratch_is_emptied_only_at_the_start(clock: MockClock, home: Home) -> None:
+    ben = home.ben
+    await ben.store.sync.require_disk()
+    merged = ben.store.disk.scratch / "merged"
+    merged.mkdir(parents=True)
+    manifests = ben.files.store / "manifests"
+    hidden = manifests.rename(ben.files.root / "hidden")
+    with pytest.raises(ModelError, match="Connect or mount it"):
+        await ben.store.sync.require_disk()
+    hidden.rename(manifests)
+    await ben.store.sync.require_disk()
+    assert merged.exists()
+
+    await ben.stop()
+    await ben.start()
+    await ben.store.sync.require_disk()
+    assert not merged.exists()
+
+
 def test_a_dead_disk_is_replaced_only_once_the_note_is_deleted(tmp_path: Path) -> None:
     files = DataFiles(tmp_path, str(tmp_path / "big"))
     mount = Mount(files)
