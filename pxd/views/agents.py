@@ -278,7 +278,7 @@ def _suggest_longer_context(model: ModelView) -> list[str]:
     """List the ways to an agent's context. `pxd set --context` is named only if it would work."""
     remedies = []
     action = "Raise the context"
-    supported = max(model.native_context, model.max_context)
+    supported = max(model.native_context, model.max_context, model.context)
     if supported < AGENT_CONTEXT:
         remedies.append(f"Find a model that supports more than {supported:,} tokens: `pxd search`")
         if not model.can_extend_context:

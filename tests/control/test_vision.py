@@ -42,9 +42,7 @@ async def test_the_first_stage_makes_room_for_vision_which_can_be_switched_off(
     assert leader.model().variant_id != before.variant_id
     [view] = model_views(leader.plan, leader.cluster.members)
     assert "vision" not in view.capabilities
-    assert (
-        "Allow images again: `pxd set sums --unset vision`" in view.lacks[0]
-    )
+    assert "Allow images again: `pxd set sums --unset vision`" in view.lacks[0]
 
 
 async def test_the_option_changes_nothing_for_a_text_model(clock: MockClock) -> None:

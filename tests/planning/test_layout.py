@@ -94,4 +94,4 @@ def test_no_batch_is_reserved_that_a_slow_stage_would_not_get() -> None:
 def test_a_drafter_gets_only_memory_that_the_context_leaves() -> None:
     assert plan_layout("qwen3.8-flash-next", "dgx-spark").draft_bytes
     assert plan_layout("deepseek-v4:flash", "m4-max-128", "m4-max-128").draft_bytes
-    assert "its drafter" in plan_layout("deepseek-v4:flash", "m4-max-128").gave_up
+    assert "the draft model" in plan_layout("deepseek-v4:flash", "m4-max-128").gave_up

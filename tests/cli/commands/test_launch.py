@@ -37,7 +37,7 @@ def test_the_agent_gets_its_arguments_and_a_key_that_outlives_sharing(
         7,
         ["", "1024", "--model", "demo", "--permission-mode=auto", "a b"],
     )
-    assert "4,096 tokens, and Claude Code needs 65,536" in done.stderr
+    assert "4,096 tokens, but Claude Code needs 65,536" in done.stderr
 
     def printed(*options: str) -> str:
         settings = json.loads(pxd("launch", "codex", "--json", *options).stdout)

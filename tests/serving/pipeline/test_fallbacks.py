@@ -79,7 +79,7 @@ async def test_a_failed_load_falls_back_until_somebody_resumes(
         [path] = node.view.record.stages[0].fast_paths
         assert (path.name, path.cause) == ([GRAPHS, "SGLang"][depth - 1], "trial")
         assert explain_disabled_fast_paths((path,), "pxd resume")[0].endswith(
-            "`pxd resume` tries again"
+            "Try again: `pxd resume`"
         )
         broken.clear()
         node.stages.reset_failures()
