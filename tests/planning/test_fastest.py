@@ -130,7 +130,7 @@ def test_a_stage_on_a_cpu_may_relieve_a_slow_gpu_elsewhere() -> None:
         ("qwen3.6:35b", ("rtx-5070-ti", "m4-16"), 0, 140),
         ("qwen3.6:35b", ("rtx-3060-12", "m4-24"), 0, 250),
         ("qwen3.6:35b", ("rtx-4090", "m4-pro-24"), 0, 80),
-        ("qwen3.8:27b", ("rtx-4090", "m4-pro-24"), 4, 290),
+        ("qwen3.8:27b", ("rtx-4090", "m4-pro-24"), 5, 290),
     ],
 )
 def test_a_slow_machine_gets_only_what_the_pc_cannot_hold(
