@@ -253,6 +253,8 @@ class History:
                 self.dismissed |= {machine}
                 self.served = {}
             self.pass_time(LISTED_S if end == "stays away" else 2 * LOAD_S)
+            if self.plan.model(name).awaits_sleeper:  # Only a request ends that wait.
+                self.work(name, 2 * LOAD_S)
             now = self.plan.model(name)
             assert bool(now.pipelines) == bool(self.plan_afresh(name).pipelines), "rule 9"
             listed = listed_context(now, self.plan, self.members)
