@@ -193,7 +193,8 @@ async def check_promises(history: History) -> None:
         check(history)
     assert not any(history.held[name] for name in claims.get("draining", ()))
     for model in {*claims.get("loading", ()), *claims.get("waits", ())} & {*history.pinned}:
-        assert history.can_answer(model), model
+        # It may wait for a silent machine, which these histories never declare dead.
+        assert history.can_answer(model) or "silent" in claims, model
     # Idle models make capacity, and a failed load that is tried again may succeed.
     if not history.asked and not {"failed", "warnings"} & claims.keys():
         assert all(history.held[name] for name in claims.get("stuck", ()))
