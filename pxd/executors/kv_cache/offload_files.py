@@ -95,7 +95,7 @@ class SlotFiles:
     def measure_room(self) -> None:
         """Update `room`, if the free disk has changed much."""
         with suppress(OSError):  # The next write reports it.
-            free = shutil.disk_usage(self._root).free
+            free = shutil.disk_usage(self._root).free - DISK_RESERVE
             if math.isclose(free, self._measured_free, rel_tol=FREE_DISK_TOLERANCE):
                 return
             used = sum(file.disk_bytes for file in self._list_all_files())
