@@ -75,7 +75,8 @@ class SpeculationPolicy:
         self._prices = prices or DraftPrices()
         self._output_counts: deque[int] = deque(maxlen=256)
         self._plain_request: int | None = None  # whose the last step was, if it was plain
-        self._plain_times: deque[float] = deque(maxlen=EVIDENCE_STEPS // 2)
+        # Only two, so that a pause ends at once if plain steps have become slower, too.
+        self._plain_times: deque[float] = deque(maxlen=2)
         self._drafter_times: deque[float] = deque(maxlen=EVIDENCE_STEPS)  # of one token
         # Apart, or cheap short drafts would hide that long ones are slow.
         self._short_drafts: deque[_TimedStep] = deque(maxlen=EVIDENCE_STEPS)
