@@ -46,6 +46,8 @@ or this many blocks. They serve prompts that differ in the middle."""
 ROOMY_POOL_STATES = 16
 """A pool with room for this many checkpoints can afford one that saves few tokens."""
 MAX_BRANCH_POINTS = 1024
+SIDE_REQUEST_BLOCKS = LONG_CONVERSATION_BLOCKS
+"""A shorter request is not offloaded if a checkpoint is larger than all its KV."""
 
 BranchKind = Literal["fork", "user-turn"]
 """Why prompts may branch off at a checkpoint: two have done so before, or it follows a user's
@@ -393,7 +395,7 @@ class CheckpointManager:
         for position in kept:
             self._pool.touch(self.find_blocks(self._pool, sequence, position), evict_first=is_cheap)
         # A short side request would write mostly checkpoints, and is soon computed again.
-        if length >= min(LONG_CONVERSATION_BLOCKS, self._capabilities.state_blocks):
+        if length >= min(SIDE_REQUEST_BLOCKS, self._capabilities.state_blocks):
             self._offer_for_offloading(sequence, saved, kept)
 
     def _offer_for_offloading(self, sequence: Sequence, saved: list[int], kept: list[int]) -> None:

@@ -153,6 +153,7 @@ class OffloadManager:
 
     def set_room(self, num_slots: int) -> None:
         self.room = min(num_slots, self.slots.capacity)
+        self._trim_candidates()
 
     def add_candidates(
         self, hashes: Sequence[BlockHash], length: int, ends: Collection[BlockHash] = ()
@@ -171,6 +172,10 @@ class OffloadManager:
             if self.slots.block_of(block_hash) is None:
                 is_reused = self._unstored.pop(block_hash, None) is not None
                 self._unstored[block_hash] = is_reused or length >= LONG_CONVERSATION_BLOCKS
+        self._trim_candidates()
+
+    def _trim_candidates(self) -> None:
+        """Drop the oldest candidates beyond `room`: storing them would evict newer ones."""
         if (num_excess := len(self._recently_used) - self.room) > 0:
             oldest = iter(self._recently_used)
             dropped = list(islice(oldest, num_excess))

@@ -8,6 +8,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 from msgspec.structs import replace
 
@@ -108,6 +109,8 @@ class ScheduledPipeline:
             assert not self.scheduler.resize(offered)
         return not any(size.shrinking for size in sizes)
 
+    # Tests' conversations are as short as side requests, but have to be offloaded.
+    @patch("pxd.scheduler.checkpoint_manager.SIDE_REQUEST_BLOCKS", 0)
     def run(
         self,
         prompts: Sequence[Sequence[int]],

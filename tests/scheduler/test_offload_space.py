@@ -106,6 +106,16 @@ def test_a_tight_disk_reuses_the_least_recently_used_slots() -> None:
     assert pipeline.ask(message(3, 100)) == 100
 
 
+def test_the_latest_conversation_is_saved_if_the_disk_fills_up_meanwhile() -> None:
+    pipeline = Pipeline(room=4096)
+    pipeline.ask(message(1, 100))
+    pipeline.ask(message(2, 100))
+    pipeline.scheduler.kv_cache.offload.set_room(200)
+    pipeline.reload()
+    assert len(pipeline.disk) == 100 + STATE_BLOCKS
+    assert pipeline.ask(message(2, 100)) == 100
+
+
 def test_no_request_waits_for_a_store_once_the_disk_is_full() -> None:
     pipeline = Pipeline(room=4096)
     pipeline.ask(message(1, 600))

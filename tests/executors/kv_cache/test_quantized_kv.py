@@ -4,7 +4,6 @@ import json
 import random
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import numpy as np
 import pytest
@@ -44,7 +43,6 @@ def test_each_value_is_within_a_step_of_its_own_group(dtype: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@patch("pxd.scheduler.checkpoint_manager.LONG_CONVERSATION_BLOCKS", 1)  # to offload so few tokens
 def test_hits_batches_draft_tokens_and_offloading_keep_the_values(
     model: Path, kind: str, tmp_path: Path
 ) -> None:

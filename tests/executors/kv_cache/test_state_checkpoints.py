@@ -5,7 +5,6 @@ import random
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
-from unittest.mock import patch
 
 import pytest
 
@@ -160,9 +159,7 @@ def test_a_preempted_request_goes_on(pipeline: ScheduledPipeline) -> None:
 def test_the_next_session_loads_an_offloaded_checkpoint(pipeline: ScheduledPipeline) -> None:
     wanted = uncached(pipeline, TEXT[200:280], 3)
     pipeline.start()
-    # So short a conversation would not be worth writing.
-    with patch("pxd.scheduler.checkpoint_manager.LONG_CONVERSATION_BLOCKS", 1):
-        pipeline.run([TEXT[200:300]], 1)
+    pipeline.run([TEXT[200:300]], 1)
     pipeline.start()
     (got,) = pipeline.run([TEXT[200:280]], 3)
     assert got.cached == 64

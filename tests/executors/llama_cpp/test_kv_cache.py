@@ -2,9 +2,8 @@
 
 import random
 import shutil
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 
@@ -42,13 +41,6 @@ SETTINGS = {
     "minimax-m3": {"attention.indexer.top_k": 128},
     "qwen4exp": {"attention.indexer.top_k": 1024},
 }
-
-
-@pytest.fixture(autouse=True)
-def offload_short_conversations() -> Iterator[None]:
-    """The tiny DeepSeek V4's state outweighs these conversations, like those of side requests."""
-    with patch("pxd.scheduler.checkpoint_manager.LONG_CONVERSATION_BLOCKS", 1):
-        yield
 
 
 def model(family: str, root: Path) -> Path:
