@@ -85,7 +85,7 @@ def _describe_event(event: Event, who: str) -> str:
         case "moved":
             return f"{model} now runs{on}"
         case "interrupted":
-            return f"{model} stopped responding"
+            return f"{model} is unavailable"
         case "failed":
             return f"{model} cannot be loaded"
         case "recovered":

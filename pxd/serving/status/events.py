@@ -416,13 +416,15 @@ def _observe_models(
 ) -> tuple[dict[str, SeenModel], list[Event]]:
     """Return the models as they are now, and the events that lead there.
 
-    A model that is down while one of its machines is `excused` stays as it was last seen.
+    A model stays as it was last seen while it is paused, or down with an `excused` machine.
     """
     serving = {model.name for model in status.models if model.state == "serving"}
+    paused = {model.name for model in status.models if model.is_paused}
     seen = {
         name: replace(old, down_at=old.down_at or now)
         for name, old in last_seen.items()
-        if watched and name not in serving and any(node in excused for node in old.nodes)
+        if watched and name not in serving
+        if name in paused or any(node in excused for node in old.nodes)
     }
     events = []
     names = {node.id: node.name for node in status.nodes}

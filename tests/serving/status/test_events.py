@@ -90,7 +90,7 @@ def test_a_planned_move_is_no_fault() -> None:
     assert anna.sees(BEN, model("ben", state="loading")) == ["m is moving"]
 
 
-@pytest.mark.parametrize(("start", "said"), [(1, "m is moving"), (0, "m stopped responding")])
+@pytest.mark.parametrize(("start", "said"), [(1, "m is moving"), (0, "m is unavailable")])
 def test_a_new_split_over_the_same_machines_is_a_move(start: int, said: str) -> None:
     anna = Anna()
     anna.sees(BEN, model("anna", "ben"))
@@ -107,7 +107,7 @@ def test_a_day_in_a_cluster() -> None:
     assert anna.sees(node("ben", "suspect"), model("anna", "ben")) == []
     assert anna.sees(BEN, model(state="loading")) == anna.sees(BEN, model("anna", "ben")) == []
     assert anna.sees(dead, model(state="loading")) == ["ben went offline"]
-    assert anna.sees(dead, model(state="loading", reason="why")) == ["m stopped responding: why"]
+    assert anna.sees(dead, model(state="loading", reason="why")) == ["m is unavailable: why"]
     assert anna.sees(model(state="failed", reason="NaN")) == ["m cannot be loaded: NaN"]
     back = node("ben", started=5)
     assert anna.sees(back, model(state="loading")) == ["ben is online again after 15 s"]
@@ -258,7 +258,18 @@ def test_a_model_that_stays_down_after_a_silence_is_reported(ben: NodeView) -> N
     anna.sees(SILENT_BEN, CARL, ON_ALL)
     down = model(state="loading", reason="why")
     anna.sees(ben, CARL, down)
-    assert anna.sees(ben, CARL, down, after=SPARE_TTL_S) == ["m stopped responding: why"]
+    assert anna.sees(ben, CARL, down, after=SPARE_TTL_S) == ["m is unavailable: why"]
+
+
+def test_a_model_that_waits_for_a_sleeper_is_no_event() -> None:
+    anna = Anna()
+    anna.sees(BEN, CARL, ON_ALL)
+    before = anna.lines()
+    paused = msgspec.structs.replace(model(state="loading"), is_paused=True)
+    anna.sees(SILENT_BEN, CARL, paused)
+    anna.sees(SILENT_BEN, CARL, paused, after=2 * SPARE_TTL_S)
+    anna.sees(BEN, CARL, ON_ALL)
+    assert anna.lines() == [*before, "ben was out of reach for about 22 min"]
 
 
 def test_neither_loads_nor_a_flapping_machine_displace_a_death() -> None:
