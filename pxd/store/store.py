@@ -32,7 +32,7 @@ from pxd.store.disk.mount import Mount
 from pxd.store.disk.space import translate_disk_errors
 from pxd.store.disk.stage_files import StageFiles
 from pxd.store.inventory import Inventory, describe_demo, proof_state
-from pxd.store.sync import Attempt, Sync
+from pxd.store.sync import DISK_TIMEOUT_S, Attempt, Sync
 from pxd.store.threads import in_thread
 from pxd.store.transfer.server import FileServer
 from pxd.store.transfer.sources import Sources
@@ -43,7 +43,6 @@ log = logging.getLogger(__name__)
 
 FIRST_SCAN_S = 25.0
 """How long the start of a node waits for a slow disk."""
-DISK_TIMEOUT_S = 60.0
 PROGRESS_S = 0.5
 MAX_BUSY_FAILURES = 40
 """After about ten minutes without the hub, a download no longer keeps the machine awake."""

@@ -53,6 +53,7 @@ RESCAN_S = 10.0
 FIRST_BUILD_S = 20.0
 """How long the first scan waits for the model directories that have no index, as after an update of
 pxd."""
+DISK_TIMEOUT_S = 60.0
 BACKOFF_S = (0.5, 1.0, 2.0, 5.0, 10.0, 20.0)
 MAX_SILENT_FAILURES = 4
 """Peers connect, and make room, within seconds. Who waits is told only of later failures."""
@@ -171,9 +172,14 @@ class Sync:
 
     async def require_disk(self) -> None:
         """Raise `ModelError` if the store's directory cannot be used."""
-        await self._check_disk()
-        if self.disk_problem:
-            raise ModelError(f"{self._cluster.record.name}: {self.disk_problem}")
+        problem = "the disk with its models does not respond; reconnect it"
+        with trio.move_on_after(DISK_TIMEOUT_S):
+            # Unlike the check, this can be abandoned if the disk hangs.
+            await in_thread(self._mount.has_store)
+            await self._check_disk()
+            problem = self.disk_problem
+        if problem:
+            raise ModelError(f"{self._cluster.record.name}: {problem}")
 
     def _claim_disk(self) -> str:
         """Read the store if it has just appeared. Return why it cannot be used, if so. Blocks."""

@@ -2,6 +2,7 @@
 
 import errno
 import shutil
+import threading
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -87,6 +88,41 @@ def test_a_dead_disk_is_replaced_only_once_the_note_is_deleted(tmp_path: Path) -
     mount.release()
 
 
+def test_a_store_beneath_the_mount_point_is_not_used(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = DataFiles(tmp_path)
+    list_disks = Mock(return_value=[])
+    monkeypatch.setattr("psutil.disk_partitions", list_disks)
+    mount = Mount(files)
+    mount.claim()
+    (tmp_path / "disk").mkdir()
+    for _ in range(2):
+        files.store.rename(tmp_path / "covered")
+        (tmp_path / "disk").rename(files.store)
+        list_disks.return_value = [Mock(mountpoint=str(files.store))]
+        assert mount.claim()
+
+        files.store.rename(tmp_path / "disk")
+        (tmp_path / "covered").rename(files.store)
+        list_disks.return_value = []
+        with pytest.raises(DiskMissing):
+            mount.claim()
+
+
+async def test_a_pull_gives_up_on_a_disk_that_hangs(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    responds = threading.Event()
+    monkeypatch.setattr(Mount, "has_store", lambda _: responds.wait())
+    monkeypatch.setattr("pxd.store.sync.DISK_TIMEOUT_S", 0.05)
+    try:
+        with pytest.raises(ChoiceError, match="does not respond; reconnect it"):
+            await home.ben.pull()
+    finally:
+        responds.set()
+
+
 def test_a_backup_without_models_gets_a_new_store(tmp_path: Path) -> None:
     files = DataFiles(tmp_path)
     Mount(files).claim()
@@ -123,7 +159,7 @@ async def test_a_node_starts_without_sparse_files_and_reports_it(
     probe.assert_called_once()
 
 
-def test_a_store_with_a_manifest_is_not_probed(
+def test_a_store_with_models_needs_links_but_no_sparse_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pxd.store.disk.mount._can_have_holes", lambda _: False)
@@ -133,3 +169,6 @@ def test_a_store_with_a_manifest_is_not_probed(
     mount = Mount(files)
     assert mount.claim()
     mount.release()
+    monkeypatch.setattr("pxd.store.disk.mount._can_link_to", lambda _: False)
+    with pytest.raises(ModelError, match="does not support symbolic links"):
+        mount.claim()

@@ -1,7 +1,8 @@
 """Tells a disk that is absent from one that is empty, and checks that it can hold a store.
 
 A mount point looks the same in both cases. So the data directory has a note of where the store was
-made, and it is made there only once.
+made, and it is made there only once. The note also has the disk's mount point, since an older store
+may lie beneath it.
 """
 
 import errno
@@ -11,6 +12,8 @@ import shlex
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import BinaryIO
+
+import psutil
 
 from pxd import identity
 from pxd.models.errors import ModelError
@@ -36,6 +39,7 @@ class Mount:
 
     def __init__(self, files: DataFiles) -> None:
         self._root = files.store
+        self._manifests = files.store / "manifests"
         self._note = files.store_location
         self._is_models_dir = files.store.parent != files.root
         self._claimed: tuple[int, int] | None = None
@@ -43,23 +47,26 @@ class Mount:
         self._lock: BinaryIO | None = None
         self._refusal_by_device: dict[int, str] = {}
 
+    def has_store(self) -> bool:
+        return os.path.isdir(self._manifests)
+
     def claim(self) -> bool:
         """Return whether the store has appeared since the last call. The first use makes it.
 
         Raises `DiskMissing`, or another `ModelError` if the directory cannot be used.
         """
-        manifests = self._root / "manifests"
         try:
-            if not os.path.isdir(manifests):
-                self.release()
-                self._refusal_by_device.clear()
-                self._create()
-            status = manifests.stat()
-            if self._claimed == (status.st_dev, status.st_ino):
+            if self.has_store() and self._claimed == _identify(self._manifests):
                 return False
             self.release()
-            if not any(manifests.glob("*.json")):
-                self._probe(status.st_dev)
+            mount_point = self._find_mount_point()
+            if self._is_missing(mount_point):
+                self._refusal_by_device.clear()
+                raise DiskMissing(self._explain_missing())
+            if not self.has_store():
+                self._create()
+            device, inode = _identify(self._manifests)
+            self._probe(device)
             if self._is_models_dir:  # Two nodes would delete each other's files.
                 self._lock = identity.lock_data_dir(self._root / "lock")
         except identity.IdentityError as error:
@@ -68,8 +75,8 @@ class Mount:
         except OSError as error:
             advice = "; is its disk mounted?" if self._is_models_dir else ""
             raise _make_error(self._root, f"{error.strerror}{advice}") from error
-        self._claimed = status.st_dev, status.st_ino
-        self._write_note()
+        self._claimed = device, inode
+        self._write_note(mount_point)
         return True
 
     def release(self) -> None:
@@ -81,34 +88,63 @@ class Mount:
         """Remember a refusal: without sparse files, each scan would write `PROBE_BYTES`."""
         if refusal := self._refusal_by_device.get(device):
             raise UnsuitableFileSystem(refusal)
+        # Without sparse files a store only wastes space, so one that has models stays in use.
+        is_empty = not any(self._manifests.glob("*.json"))
         try:
-            check_file_system(self._root, require_sparse=self._is_models_dir)
+            check_file_system(self._root, require_sparse=self._is_models_dir and is_empty)
         except UnsuitableFileSystem as error:
             self._refusal_by_device[device] = str(error)
             raise
 
-    def _is_noted(self) -> bool:
-        return self._note.exists() and self._note.read_bytes() == bytes(self._root)
+    def _find_mount_point(self) -> Path:
+        """Return where the store's disk is mounted; "/" if it has the data directory too."""
+        mount_points = {Path(disk.mountpoint) for disk in psutil.disk_partitions(all=True)}
+        mount_points -= set(self._note.resolve().parents)
+        parents = self._manifests.resolve().parents
+        return next((parent for parent in parents if parent in mount_points), Path("/"))
 
-    def _write_note(self) -> None:
+    def _is_missing(self, mount_point: Path) -> bool:
+        noted = self._read_note()
+        # In the data directory, a disk leaves a mount point or a link. A backup leaves nothing.
+        may_be_elsewhere = self._is_models_dir or os.path.lexists(self._root)
+        if noted is None or not may_be_elsewhere:
+            return False
+        if self.has_store():
+            # Unmounting the disk may have uncovered this one.
+            return mount_point in noted.parents and self._root.resolve().is_relative_to(noted)
+        is_new_disk = noted in mount_point.parents
+        return not is_new_disk
+
+    def _explain_missing(self) -> str:
+        return (
+            f"{DISK_MISSING} ({self._root}). Connect or mount it, and the models return. If it is "
+            f"gone for good, start over: `rm {shlex.quote(str(self._note))}`, then `pxd restart`"
+        )
+
+    def _read_note(self) -> Path | None:
+        """Return the store's last mount point; None if no store was made at this path."""
+        if not self._note.exists():
+            return None
+        root, _, mount_point = os.fsdecode(self._note.read_bytes()).partition("\0")
+        return Path(mount_point) if root == str(self._root) else None
+
+    def _write_note(self, mount_point: Path) -> None:
         try:
-            if not self._is_noted():
-                identity.write_private(self._note, bytes(self._root))
+            if self._read_note() != mount_point:
+                identity.write_private(self._note, os.fsencode(f"{self._root}\0{mount_point}"))
         except OSError as error:  # A node with a full disk still serves.
             log.info("cannot note where the models are: %s", error)
 
     def _create(self) -> None:
-        # In the data directory, a disk leaves a mount point or a link. A backup leaves nothing.
-        may_be_elsewhere = self._is_models_dir or os.path.lexists(self._root)
-        if may_be_elsewhere and self._is_noted():
-            raise DiskMissing(
-                f"{DISK_MISSING} ({self._root}). Connect or mount it, and the models return. If "
-                f"it is gone for good, start over: `rm {shlex.quote(str(self._note))}`, then "
-                "`pxd restart`"
-            )
+        self._refusal_by_device.clear()
         self._root.parent.mkdir(exist_ok=True)
         self._root.mkdir(exist_ok=True, mode=0o700)
-        (self._root / "manifests").mkdir()
+        self._manifests.mkdir()
+
+
+def _identify(path: Path) -> tuple[int, int]:
+    status = path.stat()
+    return status.st_dev, status.st_ino
 
 
 def check_file_system(directory: Path, *, require_sparse: bool = True) -> None:
