@@ -21,6 +21,7 @@ import psutil
 from rich.console import Console
 from rich.table import Table
 
+from pxd.settings import ExecutorChoice
 from scripts.packaging.install_llama_cpp import Unavailable
 from tests.checks import netns
 from tests.checks.households.computer import NAMES, Computer, Failure, parse_household
@@ -32,6 +33,7 @@ from tests.models.fake_hub import Hub
 from tests.simulated_card.build import build_card
 
 WITH_SECOND_MODEL = "rtx-5070-ti,m4-16=qwen3.8:27b"
+WITH_DEFAULT_ENGINES = "rtx-4090"
 # The longest come first. Two name a model, since the recommended one would not need their laptop.
 HOUSEHOLDS = (
     "rtx-3060+rtx-4060,m4-16=gemma4:31b",
@@ -40,7 +42,7 @@ HOUSEHOLDS = (
     "m4-max-128,m4-max-128",
     "rtx-3090,strix-halo-128",
     "rtx-3060:64",
-    "rtx-4090",
+    WITH_DEFAULT_ENGINES,
 )
 SPEEDUP = 30
 """A pass takes its price divided by this. pxd's own timers run in real time."""
@@ -83,6 +85,7 @@ def _simulate_unless_interrupted(household: str) -> Row:
 def _run(root: Path, row: Row) -> None:
     hardware, _, model = row.household.partition("=")
     machines = parse_household(hardware)
+    executor: ExecutorChoice = "auto" if hardware == WITH_DEFAULT_ENGINES else "llama.cpp"
     with ExitStack() as stack:
         hub_host, *hosts = stack.enter_context(netns.lan(["hub", *NAMES[: len(machines)]]))
         hub = stack.enter_context(hub_host.call(Hub, {}, hub_host.ip))
@@ -90,7 +93,7 @@ def _run(root: Path, row: Row) -> None:
         stack.callback(hub.shutdown)
         computers = []
         for host, machine in zip(hosts, machines, strict=True):
-            computers.append(Computer(root, host, machine, hub.endpoint, SPEEDUP))
+            computers.append(Computer(root, host, machine, hub.endpoint, SPEEDUP, executor))
             stack.callback(computers[-1].power_off)
         home = Household(computers, row)
         second_model = None

@@ -30,7 +30,7 @@ from pxd.control.hypothetical_nodes import CARD_MARGIN, make_hypothetical_node
 from pxd.executors.client import devices
 from pxd.machine.memory_budget import GPU_MARGIN
 from pxd.planning.machines import CPU, MachineSpec, find_machine
-from pxd.settings import Settings
+from pxd.settings import ExecutorChoice, Settings
 from tests.checks import netns
 from tests.checks.bench.processes import wait_ended
 from tests.checks.fault_injection.testbed import HTTP_PORT
@@ -84,11 +84,18 @@ class Computer:
     """One machine of a household. Its methods raise `Failure`."""
 
     def __init__(
-        self, root: Path, host: netns.Machine, hardware: Hardware, hub_url: str, speedup: float = 1
+        self,
+        root: Path,
+        host: netns.Machine,
+        hardware: Hardware,
+        hub_url: str,
+        speedup: float = 1,
+        executor: ExecutorChoice = "llama.cpp",
     ) -> None:
         self.name = host.name
         self.host = host
-        self.record = _record_with_llama_cpp(host.name, hardware)
+        self._executor = executor
+        self.record = _make_record(host.name, hardware, executor)
         self.gpu = self.record.devices[0]
         self._home = root / "homes" / self.name
         self._data_dir = self._home / "pxd"
@@ -104,7 +111,7 @@ class Computer:
             "HF_ENDPOINT": hub_url,
         }
         save_option(self._data_dir, "name", self.name)
-        save_option(self._data_dir, "executor", LLAMA_CPP)
+        save_option(self._data_dir, "executor", executor)
         # On a busy host, the KV cache takes longer to reach the disk.
         save_option(self._data_dir, "leave-timeout", str(SHUTDOWN_S))
         self._write_meminfo()
@@ -115,7 +122,7 @@ class Computer:
         """How many buffers llama.cpp had allocated for stages at the last `check_memory`."""
 
     def _install_cards(self, directory: Path, speedup: float) -> SimulatedCard:
-        settings = Settings(name=self.name, data_dir=self._data_dir, executor="llama.cpp")
+        settings = Settings(name=self.name, data_dir=self._data_dir, executor=self._executor)
         with patch("pxd.machine.hardware.memory_total", return_value=self._ram_bytes):
             devices._write_cache(settings, self.record.devices)
         (mib, speed), *other_cards = (
@@ -301,12 +308,16 @@ class Computer:
         (self._home / "meminfo").write_text("".join(lines))
 
 
-def _record_with_llama_cpp(name: str, hardware: Hardware) -> NodeRecord:
-    """Return the record of an idle machine whose only executor is llama.cpp."""
+def _make_record(name: str, hardware: Hardware, executor: ExecutorChoice) -> NodeRecord:
+    """Return the record of an idle machine with only llama.cpp, or with the default engines."""
     record = make_hypothetical_node(name, *hardware.gpus, ram_gib=hardware.ram_gib)
     measured = []
     for index, device in enumerate(record.devices):
-        device = replace(device, executors=(LLAMA_CPP,), overhead=device.gguf_overhead)
+        if executor == LLAMA_CPP:
+            device = replace(device, executors=(LLAMA_CPP,), overhead=device.gguf_overhead)
+        else:
+            installed = tuple(kind for kind in device.executors if kind != "sglang")
+            device = replace(device, executors=installed)
         if device.kind != "cpu":
             device = replace(
                 device,
