@@ -289,8 +289,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     speculate: Annotated[
         Literal["on", "off"],
         Option(
-            "Speculative decoding, with prompt lookup and the model's MTP head. It runs only while "
-            "it saves time. A pipeline uses the setting of its first machine."
+            "Speculative decoding, with prompt lookup and the model's MTP head. It pauses when "
+            "it does not help. A pipeline uses the setting of its first machine."
         ),
     ] = "on"
     executor: Annotated[

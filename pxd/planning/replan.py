@@ -10,8 +10,7 @@ conversation (`fastest.py`). Further ones are made of the nodes that are left
 (`planner.py`). After the loss of a node, serving again soon comes first.
 
 Terms:
-- `replan_inputs` is always the `ReplanInputs`. Its `rebalance` flag allows moving pipelines that
-  work.
+- `ReplanInputs.rebalance` allows moving pipelines that work.
 - A node is a device; a machine may have several. `node` is always
   its index in `Problem.node_ids`, and `node_id` its string id.
 - A fallback is the CPU of a machine that also has a GPU.

@@ -27,7 +27,7 @@ import psutil
 import typer
 from msgspec.structs import replace
 
-from pxd.planning.context import can_hold_model
+from pxd.planning.context import can_hold_model, make_plan_settings
 from pxd.planning.result import PlanInputs
 from pxd.serving.status.planner_inputs import Planning
 from tests.checks.bench.errors import BenchError
@@ -132,18 +132,17 @@ def plan_inputs(root: Path, options: list[str], model: Path, context: int) -> Pl
 
     def planned() -> PlanInputs | None:
         response = httpx.get(f"{node.url()}/cluster/planning")
-        inputs = (
-            msgspec.json.decode(response.content, type=Planning).inputs
-            if response.is_success
-            else None
-        )
-        return inputs if inputs and inputs.settings.min_kv_tokens >= context else None
+        if not response.is_success:
+            return None
+        planning = msgspec.json.decode(response.content, type=Planning)
+        return planning.inputs if planning.model else None
 
     try:
         node.url()
         with suppress(BenchError):  # It reports that the model does not fit.
-            pin(node, model, context)
-        return node.program.wait_for(planned, "planning")
+            pin(node, model, context=0)  # It would refuse any other.
+        inputs = node.program.wait_for(planned, "planning")
+        return replace(inputs, settings=make_plan_settings(inputs.model, context))
     finally:
         node.program.stop()
 

@@ -14,7 +14,6 @@ import mlx.nn as nn
 
 _STACKED = ("QuantizedSwitchLinear", "QuantizedMultiLinear")
 """mlx-lm and mlx-vlm each have classes of these names."""
-_LINEAR = (nn.QuantizedLinear, nn.QuantizedAllToShardedLinear, nn.QuantizedShardedToAllLinear)
 
 
 def multiply_in_float32(model: nn.Module, dtype: mx.Dtype) -> None:
@@ -22,7 +21,7 @@ def multiply_in_float32(model: nn.Module, dtype: mx.Dtype) -> None:
     for name, module in model.named_modules():
         if isinstance(module, nn.QuantizedEmbedding):
             module.__class__ = _float32_embedding_class(module.__class__, dtype)
-        elif isinstance(module, _LINEAR) or type(module).__name__ in _STACKED:
+        elif isinstance(module, nn.QuantizedLinear) or type(module).__name__ in _STACKED:
             module.__class__ = _float32_linear_class(module.__class__, name.endswith("lm_head"))
 
 

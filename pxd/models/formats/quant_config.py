@@ -4,7 +4,6 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from pxd.models.formats.errors import ModelError
-from pxd.models.formats.quantized_weight import MLX_BITS, MLX_GROUP_SIZES
 
 METHODS = ("awq", "compressed-tensors", "fbgemm_fp8", "fp8", "gptq", "modelopt")
 """The methods whose exact format can be told from a weight's tensors."""
@@ -24,18 +23,6 @@ class QuantConfig(NamedTuple):
     """Added to stored zero points: those of the original GPTQ format are one too small."""
     block: tuple[int, int] | None = None
     """The rows and columns of an FP8 weight that share a scale."""
-
-
-def _read_mlx_group_size(settings: Mapping[str, Any]) -> int:
-    mode = str(settings.get("mode", "affine"))
-    if mode in FLOAT_MODES:
-        _, fixed_group_size = FLOAT_MODES[mode]
-        return fixed_group_size
-    bits = settings.get("bits", 0)
-    group = settings.get("group_size", 0)
-    if mode != "affine" or bits not in MLX_BITS or group not in MLX_GROUP_SIZES:
-        raise ModelError(f"MLX has no {mode} quantization of {bits} bits in groups of {group}")
-    return int(group)
 
 
 def get_quant_method(settings: Mapping[str, Any]) -> str:

@@ -52,7 +52,6 @@ class Planning(msgspec.Struct, frozen=True):
 def export_planner_inputs(plan: Plan | None, members: Members, name: str = "") -> Planning | None:
     """Return the current inputs for the model `name`, or for another if that one is not planned.
     Returns None if the cluster has no plan yet."""
-    # Only a model with a `replan_inputs` has the inputs that its plan was made from.
     models = sorted(
         plan.models if plan else (), key=lambda model: (model.name != name, bool(model.encoder))
     )
