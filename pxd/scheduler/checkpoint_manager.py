@@ -47,7 +47,7 @@ ROOMY_POOL_STATES = 16
 """A pool with room for this many checkpoints can afford one that saves few tokens."""
 MAX_BRANCH_POINTS = 1024
 SIDE_REQUEST_BLOCKS = LONG_CONVERSATION_BLOCKS
-"""A shorter request is not offloaded if a checkpoint is larger than all its KV."""
+"""A shorter request, as for a chat's title, is not worth writing a large checkpoint to disk."""
 
 BranchKind = Literal["fork", "user-turn"]
 """Why prompts may branch off at a checkpoint: two have done so before, or it follows a user's
@@ -186,11 +186,13 @@ class CheckpointManager:
         reused = {block for at in overwritten for block in self._reusable_blocks(sequence, at)}
         size = self.num_blocks_at(position)
         evicted = self._list_evicted(size, reused)
+        must_store = any(map(self._offload.should_store_before_eviction, evicted))
+        is_side_request = len(sequence.tokens) < SIDE_REQUEST_BLOCKS * BLOCK_TOKENS
+        if must_store and is_side_request and self._capabilities.whole_checkpoints:
+            return None  # Each one would have a whole conversation written.
         if not is_planned and size > pool.num_empty + len(reused):
             # Unless it has the disk to fall back on, another conversation may lose its last one.
-            is_harmless = self._offload.can_store and not any(
-                map(self._offload.should_store_before_eviction, evicted)
-            )
+            is_harmless = self._offload.can_store and not must_store
             num_needed = size + sum(map(self.num_blocks_at, kept[-1:]))
             has_room = self._offload.can_store or num_needed <= pool.num_free
             fits = has_room and num_needed <= pool.capacity // 2

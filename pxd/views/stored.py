@@ -29,7 +29,7 @@ from pxd.views.formats import (
 from pxd.views.messages import with_lines
 from pxd.views.status_text import MODEL_STATES, StatusText
 
-DISK_MISSING = "the disk with its models is missing"
+DISK_MISSING = "cannot find the disk with its models"
 ListedState = ModelState | Literal["downloading", "fetching", "on_disk", "incomplete"]
 
 
