@@ -19,6 +19,8 @@ jobs:
           persist-credentials: false
       - uses: mamba-org/setup-micromamba@v3.0.0
       - run: scripts/release
+        env:
+          PXD_REQUIRE_GPU_BUILDS: 1
       - uses: actions/upload-artifact@v7.0.0
         with:
           name: ${{ matrix.system }}

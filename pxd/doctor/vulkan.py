@@ -8,7 +8,7 @@ from pxd.cluster.records import Device
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
 from pxd.machine import hardware
-from pxd.machine.install_advice import how_to_add
+from pxd.machine.install_advice import get_bundled_backend, how_to_add
 
 _DRIVER_PREFIXES = {"AMD": ("radeon", "amd"), "Intel": ("intel",)}
 _INTEL_INTEGRATED = "0000:00:02.0"
@@ -19,6 +19,8 @@ def check_vulkan(devices: Sequence[Device], system: Path = Path("/")) -> list[Fi
     """Report what the machine's GPUs lack, unless llama.cpp has a GPU among `devices`."""
     if any(device.kind != "cpu" and device.can_run_format(gguf=True) for device in devices):
         return []
+    has_backend = get_bundled_backend() == "vulkan"
+    next_step = "run `pxd restart`" if has_backend else how_to_add("llama.cpp")
     results = []
     for address, maker in hardware.display_controllers(system).items():
         if maker not in _DRIVER_PREFIXES:
@@ -27,7 +29,7 @@ def check_vulkan(devices: Sequence[Device], system: Path = Path("/")) -> list[Fi
             text = f"the {maker} GPU has no Vulkan driver, so GGUF models cannot use it"
             remedy = (
                 "install one (on Debian and Ubuntu, `sudo apt install mesa-vulkan-drivers`), "
-                f"then {how_to_add('llama.cpp')}"
+                f"then {next_step}"
             )
         elif hardware.is_gpu_access_denied(system):
             text = f"this user may not open the {maker} GPU in /dev/dri, so models cannot use it"

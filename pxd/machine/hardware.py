@@ -164,9 +164,14 @@ def vulkan_drivers(system: Path = Path("/")) -> list[str]:
     return sorted(Path(path).name for path in paths)
 
 
+def list_render_nodes(system: Path = Path("/")) -> list[str]:
+    """Return the device files through which Vulkan reaches GPUs, relative to `system`."""
+    return sorted(glob("dev/dri/renderD*", root_dir=system))
+
+
 def is_gpu_access_denied(system: Path = Path("/")) -> bool:
     """Return whether the machine has render nodes, and this process may open none of them."""
-    nodes = glob("dev/dri/renderD*", root_dir=system)
+    nodes = list_render_nodes(system)
     return bool(nodes) and not any(os.access(system / node, os.R_OK | os.W_OK) for node in nodes)
 
 

@@ -24,6 +24,11 @@ def is_from_wheel() -> bool:
     return not (is_from_installer() or is_single_file or is_clone)
 
 
+def get_bundled_backend() -> str:
+    """Return "vulkan" or "cuda" in a single file or container with that llama.cpp; else empty."""
+    return os.environ.get("PXD_BUNDLED_BACKEND", "")
+
+
 def suggest_sglang(capabilities: list[float]) -> str:
     """Return an offer of SGLang, if it is missing and suits these compute capabilities."""
     is_installed = Path(f"{sys.prefix}-sglang").exists()

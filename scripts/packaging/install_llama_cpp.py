@@ -53,7 +53,7 @@ PYPI = "https://pypi.org/simple"
 CONNECT_S = 5
 READ_S = 60
 PROBE_S = 300  # NVIDIA's driver may first compile the kernels.
-MIN_ARCHIVE_DRIVER = 550  # RTX 20 and older need 570, which the probe finds out.
+MIN_ARCHIVE_DRIVER = 550  # All but RTX 30 and 40 need 570, which the probe finds out.
 UV = str(Path(sys.executable).with_name("uv"))
 TOOLKITS = ("/usr/local/cuda/bin", "/opt/rocm/bin")
 _GGML_NAMES = {"cu125": "cuda", "cu130": "cuda", "rocm72": "hip"}
@@ -246,6 +246,7 @@ def repack(archives: list[RemoteFile], directory: Path) -> Path:
     [binding] = directory.glob("binding/*.whl")
     libraries = set(directory.glob("unpacked/*/lib*"))
     libraries -= set(directory.glob("unpacked/*/libllama-*"))  # These belong to its programs.
+    libraries.update(directory.glob("unpacked/llama-*/LICENSE"))  # A release must pass it on.
     with ZipFile(binding) as old, ZipFile(directory / binding.name, "w") as new:
         [record_name] = [name for name in old.namelist() if name.endswith("/RECORD")]
         record = old.read(record_name).decode()
@@ -397,6 +398,22 @@ def _archive_source(archives: list[RemoteFile], cache: Path) -> Source:
     return Source("its makers' archive", directory, lambda scratch: repack(archives, scratch))
 
 
+def add_for_release(backend: str) -> Version:
+    """Install an archive for other machines, and return its oldest glibc. Raises `Unavailable`."""
+    archives, min_glibc = list_archives(backend)
+    with TemporaryDirectory(dir=sys.prefix) as scratch:
+        wheel = repack(archives, Path(scratch))
+        _uv_pip("install", "--constraint", str(PINS), "diskcache")
+        _uv_pip(
+            "install", "--no-cache", "--reinstall", "--no-deps", "--compile-bytecode", str(wheel)
+        )
+    if Version(platform.libc_ver()[1]) >= min_glibc:
+        probe(backend, on_gpu=False)
+    else:
+        say(f"llama.cpp for {backend} is not tested, because that needs glibc {min_glibc}")
+    return min_glibc
+
+
 def find_working_release(backend: str) -> str | None:
     """Return the release of the installed build, if that runs on `backend`."""
     try:
@@ -416,7 +433,15 @@ def main(arguments: list[str]) -> int:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--portable", action="store_true", help="for other machines' CPUs")
     parser.add_argument("--no-build", action="store_true", help="never compile")
+    parser.add_argument("--release", metavar="BACKEND", help="take its archive; print its glibc")
     options = parser.parse_args(arguments)
+    if options.release:
+        try:
+            print(add_for_release(options.release))
+        except Unavailable as error:
+            say(f"llama.cpp for {options.release}: {error}")
+            return 1
+        return 0
     failures = []
     for backend in find_backends()[-1 if options.portable else 0 :]:
         try:

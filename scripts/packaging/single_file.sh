@@ -2,10 +2,17 @@
 # What the single file does, which scripts/release makes of this script and an archive: it unpacks the
 # archive at its first start, and runs pxd from there.
 
+check_glibc() {
+  [ "$min_glibc" ] || return 0
+  libc=$(getconf GNU_LIBC_VERSION 2>/dev/null) || return 0 # check_platform explains that.
+  [ "${libc#glibc 2.}" -ge "${min_glibc#2.}" ] ||
+    refuse "this file needs glibc $min_glibc or later, and this is $libc; its container image brings a newer one"
+}
+
 # Unpack into the directory $cache. Run this in a shell of its own.
 unpack() {
   case $(uname -sm) in
-  "$platform"*) check_platform ;;
+  "$platform"*) check_glibc && check_platform ;;
   *) refuse "this file is for $platform, and this is $(uname -sm)" ;;
   esac
   umask 022

@@ -7,17 +7,25 @@ from pathlib import Path
 
 import pytest
 
+from tests.tooling.fake_commands import write_commands
+
 RELEASE = Path(__file__).parents[2] / "scripts/release"
+
+only_x86 = pytest.mark.skipif(platform.machine() != "x86_64", reason="concerns only x86")
 
 STAND_INS = {
     "micromamba": """
 while [ "$1" != --prefix ]; do shift; done
 mkdir -p "$CONDA_PKGS_DIRS" "$2/bin" "$2/lib/python3.13/site-packages"
+touch "$2/lib/libgomp.so.1"
 ln -s python3.13 "$2/bin/python"
 cat >"$2/bin/python3.13" <<'END'
 #!/bin/sh
 case $* in
 *__version__*) echo 0.1.0.dev1+gabcdef0 ;;
+*--release\\ vulkan) [ -z "$OFFLINE" ] && echo 2.35 ;;
+*--release\\ cuda) [ -z "$OFFLINE" ] && echo 2.99 ;;
+*pxd\\ backend) echo "$PXD_BUNDLED_BACKEND" ;;
 *) echo "$PXD_FILE runs $*" ;;
 esac
 END
@@ -90,7 +98,7 @@ def test_a_file_for_other_machines_says_so(
     assert "this is Linux riscv64" in result.stderr
 
 
-@pytest.mark.skipif(platform.machine() != "x86_64", reason="AVX2 is an x86 extension")
+@only_x86
 def test_a_cpu_without_avx2_is_refused(
     file: Path, environment: dict[str, str], tmp_path: Path
 ) -> None:
@@ -99,3 +107,44 @@ def test_a_cpu_without_avx2_is_refused(
     result = run(file, "version", env=environment)
     assert (result.returncode, result.stdout) == (1, "")
     assert "needs a CPU with AVX2" in result.stderr
+
+
+@only_x86
+def test_one_file_has_vulkan_and_openmp_and_the_cuda_file_names_its_glibc(
+    file: Path, environment: dict[str, str], tmp_path: Path
+) -> None:
+    assert run(file, "backend", env=environment).stdout == "vulkan\n"
+    assert any(tmp_path.glob(".cache/pxd/*/lib/*/site-packages/llama_cpp/lib/libgomp.so.1"))
+    result = run(f"{file}-cuda", "backend", env=environment)
+    assert result.returncode == 1
+    assert "needs glibc 2.99" in result.stderr
+
+
+@only_x86
+def test_without_archives_the_file_is_for_cpus_but_the_workflow_fails(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
+    environment["OFFLINE"] = "1"
+    assert "uses only the CPU" in run(RELEASE, tmp_path / "dist", env=environment).stderr
+    [file] = (tmp_path / "dist").iterdir()
+    assert run(file, "backend", env=environment).stdout == "\n"
+    environment["PXD_REQUIRE_GPU_BUILDS"] = "1"
+    assert run(RELEASE, tmp_path / "dist", env=environment).returncode == 1
+
+
+@only_x86
+def test_each_file_gets_an_image(environment: dict[str, str], tmp_path: Path) -> None:
+    docker = 'echo "$@"; [ "$1" != save ] || touch "$3"'
+    write_commands(tmp_path / "bin", {"docker": docker})
+    commands = run(RELEASE, tmp_path / "dist", env=environment).stdout
+    assert "gabcdef0 --build-arg BACKEND=vulkan" in commands
+    assert "gabcdef0-cuda --build-arg BACKEND=cuda" in commands
+    assert len(list(tmp_path.glob("dist/*-image-*.tar.gz"))) == 2
+
+
+def test_the_file_for_macs_starts(environment: dict[str, str], tmp_path: Path) -> None:
+    mac = {"uname": "echo Darwin", "sysctl": "echo 1", "sw_vers": "echo 15.1"}
+    write_commands(tmp_path / "bin", mac)
+    assert run(RELEASE, tmp_path / "dist", env=environment).returncode == 0
+    [file] = (tmp_path / "dist").iterdir()
+    assert run(file, "version", env=environment).returncode == 0

@@ -38,12 +38,14 @@ from pxd.executors.client.unusable_gpu import (
     FULL_GPU_HINT,
     INSTALL_LLAMA_CPP_HINT,
     detect_gpu_vendor,
+    explain_no_bundled_gpu,
     explain_unused_gpu,
     is_gpu_full,
 )
 from pxd.executors.client.worker_process import MEASURE_TIMEOUT_S, measure_device, open_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.machine import hardware
+from pxd.machine.install_advice import get_bundled_backend
 from pxd.settings import ExecutorChoice, Settings, StartupError, parse_devices
 from pxd.wire import MAX_DEVICES
 
@@ -67,6 +69,7 @@ def _cache_key(settings: Settings) -> str:
     return (
         f"{hardware.machine_key()}, {vendor} GPUs {gpus}, {driver}, visible {read_allowed_gpus()}, "
         f"Vulkan {hardware.vulkan_drivers()}, denied {hardware.is_gpu_access_denied()}, "
+        f"render nodes {hardware.list_render_nodes()}, "
         f"devices {settings.devices}, {settings.executor} of {installed_versions()}"
     )
 
@@ -195,6 +198,11 @@ async def _measure_both_formats(
     """
     gpus, num_cpus = requested or (None, 1)  # By default, use all GPUs and one CPU device.
     gguf_devices, problems = await measure_for_gguf(gpus, with_cpu=num_cpus > 0)
+    gguf_has_gpu = any(device.gpu is not None for device in gguf_devices)
+    bundled_backend = get_bundled_backend()
+    expects_gpu = bool(bundled_backend) and not requested and not are_all_gpus_hidden()
+    if expects_gpu and not gguf_has_gpu and not problems:
+        problems.append(_describe_cpu_fallback(explain_no_bundled_gpu(bundled_backend)))
     unusable_for_gguf = set(gpus or ()) - {device.gpu for device in gguf_devices}
     if settings.executor == LLAMA_CPP:
         if unusable_for_gguf or not gguf_devices:
@@ -206,7 +214,6 @@ async def _measure_both_formats(
 
     if gpus is None:
         devices, reasons = await _measure_all_for_safetensors(settings)
-        gguf_has_gpu = any(device.gpu is not None for device in gguf_devices)
         prefix = "for safetensors, " if gguf_has_gpu else ""
         problems += [prefix + reason for reason in reasons]
     else:
@@ -218,8 +225,15 @@ async def _measure_both_formats(
             # llama.cpp can use all the named GPUs, so they serve GGUF only.
             devices = await _measure_requested(settings, (), num_cpus)
     gguf_only = _find_gguf_only_gpus(settings, devices, gguf_devices, are_requested=bool(requested))
+    if expects_gpu and not gguf_only and not problems:
+        why = "only an integrated GPU was found, which is too slow; any other GPU needs its driver"
+        problems.append(_describe_cpu_fallback(why))
     merged = [_add_llama_cpp(device, gguf_devices) for device in devices]
     return (*gguf_only, *merged), problems
+
+
+def _describe_cpu_fallback(why: str) -> str:
+    return f"models run on the CPU: {why}. To hide this warning, run `pxd config devices cpu`"
 
 
 def _choose_for_llama_cpp_only(
@@ -370,8 +384,8 @@ async def measure_primary_device(
 
     Also returns a warning if the machine has a GPU that is not used. Raises `ExecutorError`.
     """
-    # `vendor` is empty if no GPU is expected to work.
-    vendor = "" if are_all_gpus_hidden() else detect_gpu_vendor()
+    # `vendor` is empty if no GPU is expected to work. A single file uses GPUs only for GGUF.
+    vendor = "" if are_all_gpus_hidden() or get_bundled_backend() else detect_gpu_vendor()
     environment = device_environment(0, required=bool(vendor))
     failure = ""
     try:

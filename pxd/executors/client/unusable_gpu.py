@@ -2,6 +2,7 @@
 
 import os
 import shutil
+from ctypes.util import find_library
 from importlib import metadata
 
 from pxd.executors.client.environments import is_in_this_environment
@@ -66,3 +67,18 @@ def explain_unused_gpu(vendor: str, failure: str = "") -> tuple[str, str]:
     if vendor == "AMD" and shutil.which("rocm_agent_enumerator") is None:
         return why, f"install ROCm, if it supports this GPU, then {install}"
     return why, f"to get PyTorch for it, {install}"
+
+
+def explain_no_bundled_gpu(backend: str) -> str:
+    """Return why the llama.cpp of a single file or container, with `backend`, finds no GPU."""
+    if backend == "cuda":
+        if driver := hardware.nvidia_driver():
+            return f"CUDA finds no usable GPU with NVIDIA driver {driver}; see `pxd help faq`"
+        return "this build needs an NVIDIA GPU and its driver, and `nvidia-smi` finds none"
+    if hardware.is_gpu_access_denied():
+        return "this user may not open the GPU in /dev/dri; add the user to the group `render`"
+    if not hardware.display_controllers() and not hardware.gpu_maker():
+        return "no GPU was found"
+    if not find_library("vulkan"):
+        return "Vulkan is not installed; install `libvulkan1` and the GPU's Vulkan driver"
+    return "Vulkan finds no GPU; install the GPU's Vulkan driver, or pass the GPU to the container"

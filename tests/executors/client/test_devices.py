@@ -413,3 +413,41 @@ def test_an_executor_that_finds_no_gpu_does_not_take_the_cpu(
         Backend(kind).engine().load(spec, lambda _: None)
     with pytest.raises(GpuUnusable, match="found no GPU"):
         Backend(kind).measure()
+
+
+@pytest.mark.parametrize(("backend", "reason"), [("vulkan", "Vulkan"), ("cuda", "driver 580.95")])
+async def test_a_single_file_warns_only_if_llama_cpp_has_no_gpu(
+    box: Box, backend: str, reason: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PXD_BUNDLED_BACKEND", backend)
+    monkeypatch.setattr(hardware, "is_gpu_access_denied", lambda: False)
+    box.kinds = ("llama.cpp", "mlx")
+    assert await box.offers() == {"cpu": 48}
+    assert reason in box.warnings.pop()
+    assert await box.offers(devices="cpu") == {"cpu": 48}
+    box.llama_gpus["0"] = Device(kind=backend, memory=24 * GIB)
+    measured = await measure_devices(box.settings(), box.warnings.append)
+    assert [device.kind for device in measured] == [backend, "cpu"]
+    assert not box.warnings
+
+
+async def test_a_single_file_warns_if_it_finds_only_a_slow_integrated_gpu(
+    box: Box, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PXD_BUNDLED_BACKEND", "vulkan")
+    box.kinds = ("llama.cpp", "mlx")
+    box.llama_gpus["0"] = gpu("vulkan", 64, integrated=True, tflops=1)
+    assert await box.offers() == {"cpu": 48}
+    [warning] = box.warnings
+    assert "only an integrated GPU" in warning
+
+
+async def test_a_container_started_without_its_gpu_is_measured_again(
+    box: Box, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    render_nodes = ["dev/dri/renderD128"]
+    monkeypatch.setattr(hardware, "list_render_nodes", lambda: render_nodes)
+    monkeypatch.setattr(hardware, "is_gpu_access_denied", lambda: False)
+    assert await measure_devices(box.settings()) == load_cached_devices(box.settings())
+    render_nodes.clear()
+    assert not load_cached_devices(box.settings())
