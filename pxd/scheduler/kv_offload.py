@@ -153,7 +153,8 @@ class OffloadManager:
 
     def set_room(self, num_slots: int) -> None:
         self.room = min(num_slots, self.slots.capacity)
-        self._trim_candidates()
+        if self.room:  # A disk may be full only for a moment.
+            self._trim_candidates()
 
     def add_candidates(
         self, hashes: Sequence[BlockHash], length: int, ends: Collection[BlockHash] = ()

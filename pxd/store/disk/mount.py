@@ -110,6 +110,8 @@ class Mount:
         if noted is None or not may_be_elsewhere:
             return False
         if self.has_store():
+            if noted in self._note.resolve().parents:
+                return False  # The data directory has moved onto that disk.
             # Unmounting the disk may have uncovered this one.
             return mount_point in noted.parents and self._root.resolve().is_relative_to(noted)
         is_new_disk = noted in mount_point.parents
