@@ -163,11 +163,13 @@ class SuspendedPipeline(msgspec.Struct, frozen=True):
     """How long reading that again would take, by estimate."""
     is_restarting: bool = False
     """Whether a machine has announced its return. The KV is then on disk."""
+    is_unannounced: bool = False
+    """Whether the first machine to go announced no restart. Others may restart while it sleeps."""
 
     @property
     def awaits_sleeper(self) -> bool:
         """Whether a machine that is only silent may return with a long conversation."""
-        return self.held_tokens >= LONG_CONVERSATION_TOKENS and not self.is_restarting
+        return self.held_tokens >= LONG_CONVERSATION_TOKENS and self.is_unannounced
 
 
 class Standby(msgspec.Struct, frozen=True, order=True):

@@ -123,7 +123,9 @@ def _make_entry(model: ModelPlan, pipeline: PipelinePlan, snapshot: Snapshot) ->
     preferred = snapshot.preferred.get(model.name)
     names = (preferred.machines if preferred else {}) | name_machines(pipeline, members)
     machines = tuple((node, names[node]) for node in sorted(pipeline.nodes) if node in names)
-    return SuspendedPipeline(pipeline, machines, held_tokens, prefill_s)
+    return SuspendedPipeline(
+        pipeline, machines, held_tokens, prefill_s, is_unannounced=not is_restart
+    )
 
 
 def _update_entry(
