@@ -120,8 +120,10 @@ def main() -> int:
     for name, scenario in _read_scenarios(options.names):
         result = run(scenario, options.verbosity)
         results.append(result)
-        if name.startswith("seed "):
+        if name.startswith("seed ") and not result.faults:
             seeds[name] = {key: result.counts.get(key, 0) for key in ONE_MOVE}
+            if options.record:
+                _record(name, seeds[name])
         outcome = "FAILED" if result.faults else "ok"
         print(f"{name}: {outcome}, trace {result.trace}, {_summarize([result])}", flush=True)
         for kind, text in result.faults.items():
@@ -134,12 +136,15 @@ def main() -> int:
     num_failed = sum(1 for result in results if result.faults)
     print(f"{num_failed} of {len(results)} failed; {_summarize(results)}")
     recorded = json.loads(TOTALS.read_text())
-    if options.record:
-        recorded |= seeds
-        names = sorted(recorded, key=lambda name: int(name.removeprefix("seed ")))
-        lines = ",\n".join(f'"{name}": {json.dumps(recorded[name])}' for name in names)
-        TOTALS.write_text(f"{{\n{lines}\n}}\n")
     return 0 if _check_totals(seeds, recorded) and not num_failed else 1
+
+
+def _record(name: str, counts: dict[str, int]) -> None:
+    """Save one seed's counts at once, so that an interrupted run loses nothing."""
+    recorded = json.loads(TOTALS.read_text()) | {name: counts}
+    seeds = sorted(recorded, key=lambda seed: int(seed.removeprefix("seed ")))
+    lines = ",\n".join(f'"{seed}": {json.dumps(recorded[seed])}' for seed in seeds)
+    TOTALS.write_text(f"{{\n{lines}\n}}\n")
 
 
 def _check_totals(seeds: dict[str, dict[str, int]], recorded: dict[str, dict[str, int]]) -> bool:

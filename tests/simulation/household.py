@@ -11,7 +11,7 @@ from tests.simulation.judge import IDLE_MOVE_S, Judge, Request, Service
 from tests.simulation.kernel import Call, World
 from tests.simulation.machine import Machine
 from tests.simulation.models import EMBEDDER, MAIN, OTHER, SMALL, Models
-from tests.simulation.scenario import CLIENTS, COMMANDS, Event, Scenario
+from tests.simulation.scenario import CLIENTS, COMMANDS, GAPS, Event, Scenario
 
 MODEL_OF = {"small": SMALL, "pin": SMALL, "other": OTHER, "embed": EMBEDDER}
 MAX_ANSWER_S = 4000
@@ -43,6 +43,8 @@ class Household:
         """What the running disturbances need for themselves."""
         self._agenda = [0.0]
         """When events begin and go on, past ones included."""
+        self._morning_at = 0.0
+        """When the last long absence of a machine ends."""
 
     def play(self) -> None:
         world = self.world
@@ -83,7 +85,7 @@ class Household:
         quiet_s = world.now - max(last, self.judge.active_at)
         seconds = min(2 * quiet_s, upcoming - LEAP_MARGIN_S - world.now)
         if upcoming - last > LONG_LULL_S and quiet_s > LEAP_MARGIN_S and seconds > 0:
-            world.now += seconds
+            world.leap(seconds)
             self.judge.on_change()
         world.call_later(LEAP_EVERY_S, self._leap)
 
@@ -186,7 +188,7 @@ class Household:
         """Repeat a command until it is accepted."""
         for _ in range(40):
             while not machine.is_up:
-                yield 5
+                yield self._retry_after(5)
             process = machine.process
             replies = self._command(machine, path, body)
             while not replies and machine.process is process:
@@ -195,8 +197,12 @@ class Household:
                 return
             if replies and path == "models/stop" and replies[0]["error"]["code"] == "unknown_model":
                 return
-            yield 15 if self._is_whole() else 120
+            yield 15 if self._is_whole() else self._retry_after(120)
         self.judge.fault("command-refused", path)
+
+    def _retry_after(self, seconds: float) -> float:
+        """Put a retry off until a long absence is over, as it would keep clocks from leaping."""
+        return max(0, self._morning_at - self.world.now) + seconds
 
     def _is_whole(self) -> bool:
         return set(self._family.values()).issubset(self._desk.list_online())
@@ -216,6 +222,8 @@ class Household:
         claim = claims.get(kind, {kind if kind in COMMANDS else machine.name})
         if self._claimed.isdisjoint(claim):
             self._claimed |= claim
+            if kind in GAPS and event.length > LONG_LULL_S:
+                self._morning_at = max(self._morning_at, self.world.now + event.length)
             self.judge.on_begin(event)
             self._advance(getattr(self, f"_{kind}")(machine, event.length), event, claim)
 
@@ -301,7 +309,7 @@ class Household:
         self._visitor.is_awake = False
         yield 40
         while not self._is_whole():
-            yield 30
+            yield self._retry_after(30)
         self._command(machine, "forget", {"node": "visitor"})
 
     def _pin(self, machine: Machine, seconds: float) -> Pauses:

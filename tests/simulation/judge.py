@@ -104,7 +104,7 @@ class Judge(logging.Handler):
         self.requests: list[Request] = []
         """Those that are open."""
         self.active_at = 0.0
-        """When a request was last open, or a machine at work."""
+        """When a machine that is awake last had an open request, or work."""
         self._scenario = scenario
         self._world = world
         self._models = models
@@ -340,7 +340,8 @@ class Judge(logging.Handler):
         now = self._world.now
         self._world.call_later(1, self._watch)
         for machine in (machine for machine in self._lan.values() if machine.is_up):
-            if self.requests or self._is_working(machine):
+            has_client = any(request.machine is machine for request in self.requests)
+            if has_client or self._is_working(machine):
                 self.active_at = now
             if any(
                 copy.name == MAIN and copy.is_whole for copy in machine.node.cluster.record.models
@@ -514,19 +515,18 @@ class Judge(logging.Handler):
             return
         online = {other.id: other for other in machine.list_online()}
         alive = {node.id for node in status.nodes if node.state == "alive"}
-        if alive != online.keys() and not self._has_seen(("deaf",), 0):
-            self.fault("status-of-machines", text)
+        if not self._has_seen(("deaf",), 0):
+            if alive != online.keys():
+                self.fault("status-of-machines", text)
+            if not self._is_headline_true(headline, online.values()):
+                self.fault("false-headline", text)
         if not self._list_recent(60):
             leaders = {other.node.cluster.leader for other in online.values()}
             if len(leaders) > 1 or status.leader not in online:
                 self.fault("no-common-leader", text)
-        if (
-            headline.startswith("Healthy")
-            and main
-            and main.state == "serving"
-            and not any(map(self._is_working, online.values()))
-        ):
-            self._judge_healthy_model(main, online, text)
+        is_called_loaded = re.search(r"\bmain\b[^;]* (is|are) loaded", headline)
+        if is_called_loaded and not any(map(self._is_working, online.values())):
+            self._judge_loaded_model(main, online, text)
         is_quiet = not (self._was_asked(60, for_main=True) or self._was_asked(60, for_main=False))
         if is_quiet and not self._list_recent(SETTLE_S) and not (main and main.degraded):
             if not re.search(
@@ -542,7 +542,18 @@ class Judge(logging.Handler):
             ):
                 self.fault("idle-model-stays", f"{others}; {text}")
 
-    def _judge_healthy_model(self, main: ModelView, online: dict[str, Machine], text: str) -> None:
+    def _is_headline_true(self, headline: str, online: Collection[Machine]) -> bool:
+        """Whether it blames only absent machines, and is not "Healthy" while one is silent."""
+        names = {machine.name for machine in online}
+        if headline.startswith("Healthy"):
+            events = (known.event for known in self._list_recent(0))
+            return all(event.machine in names for event in events if event.kind in GAPS)
+        clauses = re.findall(r"Waiting for [^:]*|[^;]* (?:is|are) offline", headline)
+        blamed = re.findall(r"\w+", " ".join(clauses))
+        blames_memory = self._has_only_gaps() and "does not fit" in headline
+        return names.isdisjoint(blamed) and not blames_memory
+
+    def _judge_loaded_model(self, main: ModelView, online: dict[str, Machine], text: str) -> None:
         for stage in main.pipelines[0] if main.pipelines and not main.retiring else ():
             executors = online[stage.node].executors if stage.node in online else ()
             built = [

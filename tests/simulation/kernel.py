@@ -72,6 +72,14 @@ class World:
     def call_at(self, when: float, call: Call, *args: object) -> None:
         heapq.heappush(self._timers, (when, next(self._serials), call, args))
 
+    def leap(self, seconds: float) -> None:
+        """Skip time. The timers within it keep their spacing: machines in lockstep would dial each
+        other at the same moment for ever."""
+        self.now += seconds
+        self._timers = sorted(
+            (when + seconds if when < self.now else when, *rest) for when, *rest in self._timers
+        )
+
     def run(self, seconds: float, until: Callable[[], object] = bool) -> bool:
         """Let time pass. Return whether `until` came true before the end."""
         end = self.now + seconds
