@@ -1,7 +1,7 @@
 """Puts the cluster's status into words, for the CLI and the page alike. No I/O and no clock.
 
 A model is *loaded*, *loading* or *on disk*. A machine is *online*, *offline* (it died) or *stopped*
-(a clean exit). `tests/views/test_status_text.py` checks the headline against random histories.
+(a clean exit). `tests/simulation/judge.py` checks the headline against what really happens.
 """
 
 from collections.abc import Iterator, Sequence

@@ -1,5 +1,6 @@
-"""Runs `reconcile` through random histories of requests, commands, visitors, deaths, naps, tight
-boots and other programs' memory, and checks the rules of pxd/control/README.md.
+"""Runs `reconcile` through random histories of requests, commands, deaths and partitions, and
+checks the rules of pxd/control/README.md. Unlike `tests/simulation`, it has many pins, replicas,
+images and failing loads.
 
 `python -m tests.control.histories 3000` runs so many; a second number is the first seed.
 """
@@ -25,7 +26,7 @@ from pxd.cluster.model_spec import UNKNOWN_COST, ModelSpec
 from pxd.cluster.model_status import ModelStatus, model_status, unplanned_status
 from pxd.cluster.plan_acceptance import find_plan_error
 from pxd.cluster.plan_memory import is_overcommitted, iter_kv_capacities, planned_context
-from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, PreferredPlacement, spares_as_pipelines
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spares_as_pipelines
 from pxd.cluster.records import Device, ModelDemand, NodeRecord, StageReport, WaitingPrompt
 from pxd.cluster.replicated import next_stamp
 from pxd.control.reconcile import reconcile
@@ -42,11 +43,8 @@ KV_GIB, SPARE_GIB = 1.0, 0.3
 LOAD_S, MAX_RUN_S, KEEP_ALIVE_S = 2.0, 12.0, 60.0
 MAX_WAIT_S, MAX_OWNER_WAIT_S = 150.0, 12.0
 EVENTS = 10
-REPAIR_WAIT_S, BACK_S, NAP_S, LISTED_S = 90.0, 60.0, 600.0, 3600.0
-OUTAGE_S, DROP_AFTER_S = 120.0, 60.0
-CHAT_TOKENS, CONVERSATION_TOKENS = 100, 8000
-MUCH_SLOWER = 5.0
-"""By the crude measure of `step_seconds`. The planner's estimate then surely differs threefold."""
+LISTED_S = 3600.0
+OUTAGE_S = 120.0
 
 
 @dataclass(eq=False)
@@ -100,10 +98,6 @@ class History:
         last had that."""
         self.has_losses = seed % 8 != 7
         """Whether machines or memory may go. Otherwise no model may lack context or images."""
-        self.held_tokens = 0
-        """The conversation that every head reports."""
-        self.saved_preferred: dict[str, PreferredPlacement] = {}
-        self.dismissed: frozenset[str] = frozenset()
         self.log: list[str] = []
         for _ in range(self.rng.randint(1, 3)):
             self.join()
@@ -113,8 +107,7 @@ class History:
         events += [self.speed_up, self.set_options, self.pull, self.elect]
         if self.has_losses:
             events += [self.die, self.drain, self.leave_and_return, self.leave_and_return]
-            events += [self.change_memory, self.sleep_under_load, self.take_and_free_memory]
-            events += [self.lose_machine, self.lose_visitor, self.boot_tightly, self.nap]
+            events += [self.change_memory]
         for _ in range(EVENTS):
             event = self.rng.choice(events)
             self.log.append(f"{self.now:.1f} {event.__name__} {event()}")
@@ -150,7 +143,6 @@ class History:
         limit = self.rng.choice((None, None, None, 2))
         record = NodeRecord(id=name, name=name, devices=(device,), max_layers=limit)
         self.members[name], self.joined_at = Member(record, "alive", self.now, 0), self.now
-        self.dismissed -= {name}
         return name, gib, limit, speed
 
     def die(self) -> object:
@@ -177,237 +169,6 @@ class History:
             self.offer(name, int(gib * GIB))
         return name, gib
 
-    def sleep_under_load(self) -> object:
-        """Rule 9: a model waits for its fastest machine, and returns to it though it is busy."""
-        if not (model := self.serve_alone()):
-            return None
-        name = self.fastest_machine(model)
-        slow_s = MUCH_SLOWER * self.step_seconds(model.name)
-        asleep = self.members[name]
-        old_plan = self.plan
-        loading = {key: began for key, began in self.loading.items() if name in key}
-        self.members[name] = replace(asleep, state="dead")
-        self.work(model.name, REPAIR_WAIT_S - 1)
-        assert self.step_seconds(model.name) < slow_s, "rule 8: a slow repair does not wait"
-        self.work(model.name, self.rng.choice((0.5, 2.0, 30.0)))
-        if self.step_seconds(model.name) >= slow_s:
-            assert self.plan.lacks_of(model.name), "rule 7: status says nothing"
-        self.members[name] = asleep
-        self.loading |= loading
-        self.decide((old_plan,))
-        self.work(model.name, BACK_S + 3 * LOAD_S)
-        assert 0 < self.step_seconds(model.name) < slow_s, "rule 9: a slow repair stays"
-        return model.name, name
-
-    def take_and_free_memory(self) -> object:
-        """Rule 9: a model that loaded without a device's memory returns after a minute."""
-        if not (model := self.serve_alone()):
-            return None
-        name = self.fastest_machine(model)
-        slow_s = MUCH_SLOWER * self.step_seconds(model.name)
-        memory = self.members[name].record.memory
-        self.offer(name, 0)
-        if self.rng.random() < 0.5:
-            self.pull(model.name)
-        self.work(model.name, 10.0)
-        has_more_context = planned_context(self.plan.model(model.name)) > planned_context(model)
-        self.offer(name, memory)
-        self.work(model.name, BACK_S)
-        self.disturbed_at = self.now
-        self.pass_time(3 * LOAD_S)
-        is_fast = 0 < self.step_seconds(model.name) < slow_s
-        assert is_fast or has_more_context, "rule 9: freed memory stays unused"
-        return model.name, name
-
-    def lose_visitor(self) -> object:
-        """A large machine joins for a while. Whatever it has added goes with it."""
-        if not self.serve_alone() or not (joined := self.join()):
-            return None
-        self.offer(joined[0], 16 * GIB)
-        self.pass_time(BACK_S + 3 * LOAD_S)
-        return joined, self.lose(self.plan.model(self.choice.names[0]), joined[0])
-
-    def lose_machine(self) -> object:
-        model = self.serve_alone()
-        return model and self.lose(model, self.rng.choice(sorted(model.pipelines[0].nodes)))
-
-    def lose(self, model: ModelPlan, machine: str) -> object:
-        """Rule 9: serve what fits, hold only what does not, and return."""
-        name = model.name
-        if self.plan.lacks_of(name) or machine not in model.critical_nodes:
-            return None
-        how = self.rng.choice(("silent", "killed", "stopped"))
-        end = self.rng.choice(("returns", "is needed", "stays away", "is forgotten"))
-        self.held_tokens = self.rng.choice((0, CONVERSATION_TOKENS))
-        self.log.append(f"{self.now:.1f} {machine} is {how}, then {end}; {self.held_tokens=}")
-        self.pass_time(1.0)
-        present = self.members[machine]
-        state = "left" if how == "stopped" else "dead"
-        self.members[machine] = replace(present, state=state, vanished=how == "killed")
-        self.disturbed_at = self.now
-        self.wait_for_machine(model, is_held=how == "silent" and self.held_tokens > 0)
-        self.held_tokens = 0
-
-        if end in ("stays away", "is forgotten"):
-            if end == "is forgotten":
-                self.dismissed |= {machine}
-                self.served = {}
-            self.pass_time(LISTED_S if end == "stays away" else 2 * LOAD_S)
-            if self.plan.model(name).awaits_sleeper:  # Only a request ends that wait.
-                self.work(name, 2 * LOAD_S)
-            now = self.plan.model(name)
-            assert bool(now.pipelines) == bool(self.plan_afresh(name).pipelines), "rule 9"
-            listed = listed_context(now, self.plan, self.members)
-            assert listed == self.context(name), "rule 7: the list shows more than fits"
-            if end == "is forgotten":
-                return name, machine
-            if self.is_degraded(model) and now.pipelines:
-                assert machine in self.plan.preferred[name].lost_machines, "rule 7: it is not named"
-        self.members[machine] = present
-        if end != "stays away":
-            self.check_return(model, is_needed=end == "is needed")
-        return name, machine
-
-    def wait_for_machine(self, model: ModelPlan, *, is_held: bool) -> None:
-        """Send requests to a model that has just lost a machine, and check what they get."""
-        name = model.name
-        lost_at = self.now
-        fits = self.plan_afresh(name)
-
-        def serves_degraded() -> bool:
-            return bool(self.plan.model(name).pipelines) and self.is_degraded(model)
-
-        self.work(name, 0.01)
-        now = self.plan.model(name)
-        if is_held:
-            assert not now.pipelines, "a repair does not wait for a silent machine"
-        else:
-            assert not now.cause or now.cause.lack != "conversation", "a dead machine is awaited"
-        self.work(name, REPAIR_WAIT_S - 1)
-        assert not serves_degraded(), "rule 8: a degraded repair does not wait"
-        self.pass_time(0.5)
-        if self.rng.random() < 0.5:
-            self.pass_time(30.0)
-            assert not serves_degraded(), "rule 8: a degraded plan is taken unasked"
-        has_images = model.why_no_images is None
-        tokens = model.replan_inputs.inputs.settings.min_kv_tokens
-        self.work(name, 10.0, tokens=tokens, has_images=has_images)
-        assert not serves_degraded(), "rule 8: a plan is taken for a request that does not fit it"
-        if is_held:
-            self.work(name, 10.0, tokens=CHAT_TOKENS)
-            assert not serves_degraded(), "rule 8: a short chat displaces a conversation"
-            self.pass_time(lost_at + NAP_S - self.now)
-        self.work(name, 2 * LOAD_S, tokens=CHAT_TOKENS)
-        is_serving = self.status(name).state == "serving"
-        assert is_serving == bool(fits.pipelines), "rule 8: a chat that fits is not served"
-
-    def boot_tightly(self) -> object:
-        """Rule 9: all machines restart, one with less memory. What fits loads at once."""
-        model = self.serve_alone()
-        if not model or self.plan.lacks_of(model.name):
-            return None
-        machine = self.rng.choice(sorted(model.pipelines[0].nodes))
-        memory = self.members[machine].record.memory
-        gib = self.rng.choice((0.1, 0.5, 1.0, 2.0))
-        self.offer(machine, max(0, memory - int(gib * GIB)))
-        saved = msgspec.json.encode(self.plan.preferred)
-        self.restart(msgspec.json.decode(saved, type=dict[str, PreferredPlacement]))
-        self.pass_time(2 * LOAD_S)
-        is_serving = self.status(model.name).state == "serving"
-        fits = self.plan_afresh(model.name)
-        assert is_serving == bool(fits.pipelines), "rule 8: what fits is not loaded at once"
-        self.offer(machine, memory)
-        self.check_return(model, is_needed=self.rng.random() < 0.5)
-        return model.name, machine, gib
-
-    def check_return(self, model: ModelPlan, *, is_needed: bool) -> None:
-        """All is back. So is the model, although it is busy."""
-        if is_needed:
-            tokens = model.replan_inputs.inputs.settings.min_kv_tokens
-            self.work(model.name, 3 * LOAD_S, tokens=tokens, has_images=not model.why_no_images)
-        else:
-            self.work(model.name, BACK_S + 3 * LOAD_S)
-        assert not self.is_degraded(model), "rule 9: it does not return"
-        self.pass_time(2 * BACK_S)
-        assert not self.plan.lacks_of(model.name), "rule 9: it stays temporary, though idle"
-
-    def nap(self) -> object:
-        """An idle conversation outlasts a nap on the same pipeline, whoever leads afterwards."""
-        if self.rng.random() < 0.5:
-            self.serve_alone()
-        self.held_tokens = CONVERSATION_TOKENS
-        self.pass_time(MAX_WAIT_S + KEEP_ALIVE_S)
-        before = [model for model in self.models if len(model.pipelines) == 1]
-        if not before or len(before) < len(self.models):
-            self.held_tokens = 0
-            return None
-        name = self.disturb(sorted({node for model in before for node in model.critical_nodes}))
-        seconds = self.rng.choice((8.0, 100.0, NAP_S + 20))
-        # The sleeper may notice the gap before it freezes. Its clock then jumps.
-        awake_s = self.rng.choice((0.0, 1.0, seconds))
-        away = self.split_off(name)
-        for side, side_s in ((self, seconds), (away, awake_s)):
-            side.pass_time(min(side_s, DROP_AFTER_S))
-            if side_s > DROP_AFTER_S:
-                side.members = {node: each for node, each in side.members.items() if each.is_live}
-                side.pass_time(side_s - DROP_AFTER_S)
-            for model in before:
-                now = side.plan.model(model.name)
-                held = {*now.spares, *(stage for line in now.pipelines for stage in line.stages)}
-                stages = {each for each in model.pipelines[0].stages if each.node in side.machines}
-                assert stages <= held or now.pipelines, f"a stage of {model.name} has changed"
-        self.rejoin(name, away, leads=self.rng.random() < 0.5)
-        self.pass_time(LOAD_S / 2)
-        for model in before:
-            assert self.status(model.name).state == "serving" or model.name == "broken"
-            assert self.plan.model(model.name).pipelines == model.pipelines, "a nap moves it"
-        self.held_tokens = 0
-        return name, seconds, awake_s
-
-    def restart(self, saved_preferred: dict[str, PreferredPlacement]) -> None:
-        self.elect()
-        self.plan = None
-        self.loading = {}
-        self.saved_preferred = saved_preferred
-
-    def plan_afresh(self, name: str) -> ModelPlan:
-        """Return what a cluster without a past makes of a pinned model."""
-        fresh = self.clone()
-        fresh.served = {}
-        fresh.restart({})
-        fresh.pass_time(0.1)
-        return fresh.plan.model(name)
-
-    def context(self, name: str) -> int:
-        return context_limits(self.plan.model(name), self.members).advertised
-
-    def is_degraded(self, before: ModelPlan) -> bool:
-        """Whether a model has lost context or images since its plan `before`."""
-        lacks_images = self.plan.model(before.name).why_no_images and not before.why_no_images
-        tokens = before.replan_inputs.inputs.settings.min_kv_tokens
-        return bool(lacks_images) or self.context(before.name) < tokens
-
-    def serve_alone(self) -> ModelPlan | None:
-        """Pin one model and let all else end. Return its plan, if that has one pipeline."""
-        name = self.disturb(["red", "green", "green", "blue"])
-        self.served = {}
-        self.choice = ModelChoice((name,))
-        self.pass_time(MAX_WAIT_S + KEEP_ALIVE_S)
-        model = self.plan.model(name)
-        return (
-            model if model.pipelines and not model.options.replicas and not model.spares else None
-        )
-
-    def work(
-        self, name: str, seconds: float, *, tokens: int = 1024, has_images: bool = False
-    ) -> None:
-        """Keep a model busy without a pause."""
-        request = Request(name, tokens, math.inf, self.now, has_images=has_images)
-        self.requests.append(request)
-        self.disturbed_at = self.now + seconds
-        self.pass_time(seconds)
-        self.requests = [other for other in self.requests if other is not request]
-
     def pin(self) -> object:
         self.served = {}
         name, before = self.disturb([*SIZES]), self.choice.names
@@ -430,9 +191,9 @@ class History:
         self.settings = self.settings.with_changes(self.now, name, values, {})
         return name, values
 
-    def pull(self, name: str = "") -> object:
+    def pull(self) -> object:
         self.served = {}
-        name = self.disturb([name] if name else [*SIZES])
+        name = self.disturb([*SIZES])
         stamp = next_stamp(self.now, self.settings.names)
         entry = ModelEntry(stamp=stamp, name=name, current=str(stamp))
         self.settings = self.settings.with_entry(entry)
@@ -542,22 +303,8 @@ class History:
         [device] = self.members[name].record.devices
         self.update(name, devices=(replace(device, offer=memory),))
 
-    def bandwidth(self, name: str) -> float:
-        return self.members[name].record.devices[0].bandwidth
-
-    def fastest_machine(self, model: ModelPlan) -> str:
-        return max(sorted(model.pipelines[0].nodes), key=self.bandwidth)
-
-    def step_seconds(self, name: str) -> float:
-        """Roughly a decode step on a model's slowest pipeline; 0 if it has none."""
-        layer_gib = SIZES[name] / LAYERS
-        times = []
-        for line in self.plan.model(name).pipelines:
-            layers = sum(
-                (stage.end - stage.start) / self.bandwidth(stage.node) for stage in line.stages
-            )
-            times.append(layers * layer_gib + 0.005 * len(line.stages))
-        return max(times, default=0.0)
+    def context(self, name: str) -> int:
+        return context_limits(self.plan.model(name), self.members).advertised
 
     def status(self, name: str) -> ModelStatus:
         model = self.plan and self.plan.model(name)
@@ -593,9 +340,7 @@ class History:
             term=self.term,
             members=dict(self.members),
             plan=self.plan,
-            preferred=self.saved_preferred,
             diverged_plans=diverged_plans,
-            dismissed=self.dismissed,
             departed=frozenset("abc"),
             choice=self.choice,
             settings=self.settings,
@@ -628,7 +373,6 @@ class History:
                         end=stage.end,
                         state=end if self.now >= self.loading[key] + LOAD_S else "loading",
                         requests=sum(each.pipeline == line.id for each in self.requests),
-                        held_tokens=self.held_tokens if stage.start == 0 else 0,
                     )
                     reports[stage.node].append(report)
         for name in ("leader", *reports):

@@ -120,18 +120,6 @@ async def test_a_hybrid_lists_only_the_context_that_the_planner_can_grant(clock:
     assert await settled_context(leader) == leader.model().full_context < CONTEXT
 
 
-async def test_stages_keep_their_caches_while_they_wait_for_a_lost_node(clock: MockClock) -> None:
-    leader = Leader(Models(gguf_model), a=5.5, b=5.5)
-    for node in "ab":
-        leader.device(node, Device(kind="cuda", tflops=1.0, executors=(LLAMA_CPP,)))
-    await settled_context(leader)
-    [stage] = (stage for stage in leader.model().pipelines[0].stages if stage.node == "a")
-    leader.cluster.members["b"].state = "dead"
-    await leader.run_for(40)
-    assert not leader.model().pipelines
-    assert stage in leader.model().spares
-
-
 async def test_waiting_requests_get_the_same_pipeline_back_when_a_node_returns(
     clock: MockClock,
 ) -> None:
