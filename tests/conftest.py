@@ -53,7 +53,23 @@ settings.register_profile("thorough", settings.get_profile("pxd"), max_examples=
 settings.load_profile("pxd")
 
 
-SLOW_PATHS = ("tests/e2e/", "tests/executors/", "tests/fault_injection/", "tests/tooling/")
+SLOW_PATHS = (
+    "tests/cluster/test_faults.py",
+    "tests/cluster/test_schedules.py",
+    "tests/cluster/test_simulation.py",
+    "tests/e2e/",
+    "tests/executors/",
+    "tests/fault_injection/",
+    "tests/fuzz/",
+    "tests/p2p/nat/test_relay.py",
+    "tests/scheduler/test_afternoons.py",
+    "tests/serving/operations/test_replicated_state.py",
+    "tests/serving/pipeline/test_kv_offload.py",
+    "tests/serving/status/test_recommendations.py",
+    "tests/store/test_absences.py",
+    "tests/store/test_names.py",
+    "tests/tooling/",
+)
 QUICK_PATHS = ("tests/e2e/test_cluster.py", "tests/executors/contract/")
 
 

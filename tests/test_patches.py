@@ -26,6 +26,7 @@ for lazy in (transformers, models):
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("package", "needs"),
     [("pxd", "transformers"), ("pxd.executors.mlx", "mlx_vlm"), ("pxd.executors.torch", "torch")],

@@ -106,6 +106,7 @@ def test_eight_concurrent_streams_at_different_nodes(three: list[Daemon]) -> Non
         assert list(pool.map(stream, enumerate(FACTS))) == list(FACTS.values())
 
 
+@pytest.mark.slow
 def test_seeded_sampling_is_the_same_everywhere(three: list[Daemon]) -> None:
     options = {"temperature": 1.5, "top_p": 1, "min_p": 0, "seed": 7, "max_tokens": 30}
     answers = {daemon.answer("Say the alphabet.", **options) for daemon in three}
@@ -129,6 +130,7 @@ def all_given_back(status: dict[str, Any]) -> bool:
     return all(kv["free"] == kv["total"] > 0 for kv in blocks) and not any(held + requests)
 
 
+@pytest.mark.slow
 def test_clients_that_leave_or_hardly_read_leave_nothing_behind(three: list[Daemon]) -> None:
     addresses = [daemon.url.removeprefix("http://") for daemon in three]
     disconnecting, slow_readers = (
@@ -155,6 +157,7 @@ def test_clients_that_leave_or_hardly_read_leave_nothing_behind(three: list[Daem
         daemon.wait_status(all_given_back, "all is given back")
 
 
+@pytest.mark.slow
 def test_a_killed_executor_is_restarted(three: list[Daemon]) -> None:
     for daemon in three:
         [executor] = daemon.executors()
@@ -190,6 +193,7 @@ def check_answer_outlives(asked: Daemon, kill: Callable[[], None]) -> None:
     asked.wait_status(lambda status: num_resumed(status) > before, "the answer was resumed")
 
 
+@pytest.mark.slow
 def test_a_killed_executor_in_the_middle_of_an_answer(three: list[Daemon]) -> None:
     [executor] = three[2].executors()
     check_answer_outlives(three[1], executor.kill)

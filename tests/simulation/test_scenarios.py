@@ -10,10 +10,6 @@ from pathlib import Path
 import pytest
 
 SCENARIOS = Path(__file__).parent / "scenarios"
-SHORT = [
-    SCENARIOS / f"{name}.json"
-    for name in ("dropped-in-silence", "old-unpin", "restart-keeps-layout")
-]
 
 
 def play(*names: object) -> str:
@@ -29,13 +25,9 @@ def play(*names: object) -> str:
     return result.stdout
 
 
-def test_short_scenarios_keep_the_promises() -> None:
-    play(*SHORT)
-
-
 @pytest.mark.slow
-def test_the_other_scenarios_keep_the_promises() -> None:
-    play(*sorted(set(SCENARIOS.glob("*.json")) - set(SHORT)))
+def test_saved_scenarios_keep_the_promises() -> None:
+    play(*sorted(SCENARIOS.glob("*.json")))
 
 
 @pytest.mark.slow
