@@ -47,7 +47,7 @@ ROOMY_POOL_STATES = 16
 """A pool with room for this many checkpoints can afford one that saves few tokens."""
 MAX_BRANCH_POINTS = 1024
 SIDE_REQUEST_BLOCKS = LONG_CONVERSATION_BLOCKS
-"""A shorter request, as for a chat's title, is not worth writing a large checkpoint to disk."""
+"""A shorter request is not offloaded if a checkpoint is larger than all its KV."""
 
 BranchKind = Literal["fork", "user-turn"]
 """Why prompts may branch off at a checkpoint: two have done so before, or it follows a user's
@@ -186,13 +186,11 @@ class CheckpointManager:
         reused = {block for at in overwritten for block in self._reusable_blocks(sequence, at)}
         size = self.num_blocks_at(position)
         evicted = self._list_evicted(size, reused)
-        must_store = any(map(self._offload.should_store_before_eviction, evicted))
-        is_side_request = len(sequence.tokens) < SIDE_REQUEST_BLOCKS * BLOCK_TOKENS
-        if must_store and is_side_request and self._capabilities.whole_checkpoints:
-            return None  # Each one would have a whole conversation written.
         if not is_planned and size > pool.num_empty + len(reused):
             # Unless it has the disk to fall back on, another conversation may lose its last one.
-            is_harmless = self._offload.can_store and not must_store
+            is_harmless = self._offload.can_store and not any(
+                map(self._offload.should_store_before_eviction, evicted)
+            )
             num_needed = size + sum(map(self.num_blocks_at, kept[-1:]))
             has_room = self._offload.can_store or num_needed <= pool.num_free
             fits = has_room and num_needed <= pool.capacity // 2
@@ -397,7 +395,9 @@ class CheckpointManager:
         for position in kept:
             self._pool.touch(self.find_blocks(self._pool, sequence, position), evict_first=is_cheap)
         # A short side request would write mostly checkpoints, and is soon computed again.
-        if length >= min(SIDE_REQUEST_BLOCKS, self._capabilities.state_blocks):
+        is_short = length < min(SIDE_REQUEST_BLOCKS, self._capabilities.state_blocks)
+        # An agent's whole checkpoints can fill the memory, so a guest's chat needs the disk.
+        if not is_short or self._capabilities.whole_checkpoints:
             self._offer_for_offloading(sequence, saved, kept)
 
     def _offer_for_offloading(self, sequence: Sequence, saved: list[int], kept: list[int]) -> None:

@@ -21,7 +21,7 @@ def message(token: int, num_blocks: int) -> list[int]:
 
 
 class Pipeline:
-    def __init__(self, room: int, *, is_whole: bool = False, num_checkpoints: int = 8) -> None:
+    def __init__(self, room: int, *, is_whole: bool = False) -> None:
         self.disk: dict[int, bytes] = {}
         self._room = room
         self._numbers = itertools.count()
@@ -31,7 +31,7 @@ class Pipeline:
             shares_blocks=True,
             offload_slots=4096,
             state_blocks=STATE_BLOCKS,
-            host_checkpoints=num_checkpoints,
+            host_checkpoints=8,
             whole_checkpoints=is_whole,
         )
         self._load()
@@ -129,15 +129,6 @@ def test_a_short_side_request_is_not_written() -> None:
     pipeline.ask(message(1, 5) + message(2, 5))
     pipeline.reload()
     assert not pipeline.disk
-
-
-def test_side_requests_do_not_push_a_whole_conversation_to_disk() -> None:
-    pipeline = Pipeline(room=4096, is_whole=True, num_checkpoints=1)
-    pipeline.ask(message(1, 100))
-    for token in range(10, 40):
-        pipeline.ask(message(token, 5))
-    assert not pipeline.disk
-    assert pipeline.ask(message(1, 100)) == 100
 
 
 def test_an_ending_pipeline_writes_while_a_request_runs() -> None:
