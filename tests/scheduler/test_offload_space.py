@@ -116,6 +116,15 @@ def test_the_latest_conversation_is_saved_if_the_disk_fills_up_meanwhile() -> No
     assert pipeline.ask(message(2, 100)) == 100
 
 
+def test_a_conversation_is_saved_after_the_disk_was_briefly_full() -> None:
+    pipeline = Pipeline(room=4096)
+    pipeline.ask(message(1, 100))
+    pipeline.scheduler.kv_cache.offload.set_room(0)
+    pipeline.scheduler.kv_cache.offload.set_room(4096)
+    pipeline.reload()
+    assert pipeline.ask(message(1, 100)) == 100
+
+
 def test_no_request_waits_for_a_store_once_the_disk_is_full() -> None:
     pipeline = Pipeline(room=4096)
     pipeline.ask(message(1, 600))
@@ -129,6 +138,13 @@ def test_a_short_side_request_is_not_written() -> None:
     pipeline.ask(message(1, 5) + message(2, 5))
     pipeline.reload()
     assert not pipeline.disk
+
+
+def test_a_short_chat_is_written_if_checkpoints_are_whole() -> None:
+    pipeline = Pipeline(room=4096, is_whole=True)
+    pipeline.ask(message(1, 10))
+    pipeline.reload()
+    assert pipeline.ask(message(1, 10)) == 10
 
 
 def test_an_ending_pipeline_writes_while_a_request_runs() -> None:

@@ -110,6 +110,22 @@ def test_a_store_beneath_the_mount_point_is_not_used(
             mount.claim()
 
 
+def test_the_data_directory_may_move_onto_the_disk_of_the_models(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    disk, data = tmp_path / "disk", tmp_path / "data"
+    (disk / "models").mkdir(parents=True)
+    data.mkdir()
+    files = DataFiles(data)
+    files.store.symlink_to(disk / "models")
+    monkeypatch.setattr("psutil.disk_partitions", Mock(return_value=[Mock(mountpoint=str(disk))]))
+    assert Mount(files).claim()
+
+    data.rename(disk / "data")
+    data.symlink_to(disk / "data")
+    assert Mount(files).claim()
+
+
 async def test_a_pull_gives_up_on_a_disk_that_hangs(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
