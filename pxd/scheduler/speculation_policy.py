@@ -82,7 +82,6 @@ class SpeculationPolicy:
         self._short_drafts: deque[_TimedStep] = deque(maxlen=EVIDENCE_STEPS)
         self._long_drafts: deque[_TimedStep] = deque(maxlen=EVIDENCE_STEPS)
         self._num_steps = 0
-        self._baseline_step = 0  # the latest of `_plain_times`
 
     @property
     def has_baseline(self) -> bool:
@@ -182,7 +181,8 @@ class SpeculationPolicy:
         if mtp_tokens:
             self._drafter_times.append(mtp_s / mtp_tokens)
         self._num_steps += 1
-        if self._num_steps - self._baseline_step == BASELINE_INTERVAL_STEPS:
+        # The first baseline expires early, because a model's first steps are often slow.
+        if self._num_steps % BASELINE_INTERVAL_STEPS == RETRY_STEPS:
             self._plain_times.clear()
         pass_s = seconds - mtp_s
         if draft_tokens:
@@ -190,7 +190,6 @@ class SpeculationPolicy:
         # The first plain step after a draft or a prompt may roll back, or build a graph.
         elif request == self._plain_request and pass_s > 0:
             self._plain_times.append(pass_s)
-            self._baseline_step = self._num_steps
         self._plain_request = None if draft_tokens else request
 
     @property

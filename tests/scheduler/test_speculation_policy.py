@@ -127,7 +127,7 @@ def test_it_gains_where_it_can(machine: Machine, rate: float, lookup: bool, leas
     assert Simulation(machine, lookup=lookup).overall(3, rate) >= least
 
 
-@pytest.mark.parametrize("start", [0, 3, 505])
+@pytest.mark.parametrize("start", [0, 3, 25, 537])
 @pytest.mark.parametrize("length", [10, 17, 300])
 def test_a_disturbance_costs_few_drafts(start: int, length: int) -> None:
     run = Simulation(GPU)
@@ -159,6 +159,13 @@ def test_the_clock_pauses_drafts_while_they_cost_more_than_predicted(machine: Ma
     assert run.speedup(0.7, output=2000) > 0.9
     run.machine = GPU
     assert run.speedup(0.7, output=500) > 1.4
+
+
+def test_a_slow_start_does_not_hide_costly_drafts_for_long() -> None:
+    run = Simulation(replace(GPU, each=30), predicted=GPU)
+    run.slow_steps = range(4)
+    run.speedup(0.7, output=150)
+    assert run.speedup(0.7, output=500) > 0.9
 
 
 @pytest.mark.parametrize(
