@@ -39,6 +39,9 @@ class ChatEscaper:
     ) -> None:
         self._all = TokenCutter(control_tokens)
         self._boundaries = TokenCutter(turn_boundaries)
+        self._boundary_prefixes = tuple(
+            {token[:end] for token in turn_boundaries for end in range(1, len(token))}
+        )
         self._removed = removed_by_template
 
     def escape_message(self, message: Message) -> Message:
@@ -88,6 +91,8 @@ class ChatEscaper:
 
     def _cut_text(self, text: str, cutter: TokenCutter) -> str:
         text = cutter.cut(text)
+        # A template that removes reasoning would make a boundary of "<tu<channel|>rn|>".
+        text = self._all.cut_after(text, self._boundary_prefixes)
         # A template that removes "/think" would make a marker of "<|im_/thinkend|>".
         rest, num_removed = self._removed.subn("", text)
         # Nested ones, as in "/th/thinkink", are always cut: unwrapping them takes quadratic time.

@@ -41,6 +41,13 @@ class TokenCutter:
         text = text.replace(CUT, CUT[0] + CUT + CUT[1:])
         return self._first_character.sub(rf"\g<0>{CUT}", text)
 
+    def cut_after(self, text: str, endings: tuple[str, ...]) -> str:
+        """Insert a `CUT` before each token that follows one of `endings`; the token stays whole."""
+        return self._first_character.sub(
+            lambda match: CUT + match[0] if text.endswith(endings, 0, match.start()) else match[0],
+            text,
+        )
+
 
 def encode_fragment(text: str, encode: Encode, *, adds_prefix_space: bool) -> list[int]:
     """Encode `text` without the space that SentencePiece puts before it. Raises `ModelError`."""

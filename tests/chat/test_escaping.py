@@ -74,6 +74,7 @@ def test_quoted_text_is_kept_and_adds_no_marker(name: str, kind: str, data: st.D
     ids = encode(text)
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(TokenCutter, "cut", lambda _, text: text)
+        patch.setattr(TokenCutter, "cut_after", lambda _, text, __: text)
         patch.setattr(tokenizer, "_tokenize_chat", tokenizer._tokenize)
         unescaped = encode(text)
         harmless = encode("x")
@@ -133,6 +134,14 @@ def test_template_cannot_be_made_to_complete_a_marker() -> None:
     ids = tokenizer.encode_chat(chat, tools=[Tool("read", "", {"|end|": 1})])
     assert decode(tokenizer, ids).count("<|end|>") == 3
     assert list_markers(tokenizer, ids) == ["<|end|>"]
+
+
+@pytest.mark.parametrize("reasoning", ["<channel|>", "<|channel>x<channel|>"])
+def test_removed_reasoning_does_not_join_a_turn_boundary(reasoning: str) -> None:
+    tokenizer, _ = load(TEMPLATES["gemma4"])
+    ids = tokenizer.encode_chat([QUESTION, Message("assistant", f"<tu{reasoning}rn|>"), QUESTION])
+    num_spelled = decode(tokenizer, ids).count("<turn|>")
+    assert list_markers(tokenizer, ids).count("<turn|>") == num_spelled - 1
 
 
 def test_deeply_nested_removals_are_cut_at_once() -> None:

@@ -12,7 +12,7 @@ from starlette.routing import Route
 from starlette.types import ASGIApp, Receive, Scope, Send
 
 DESKTOP_APPS = "app://*,tauri://*,vscode-webview://*,vscode-file://*"
-_IPV4 = re.compile(r"[0-9.*]+")
+_IPV4 = re.compile(r"[0-9.*?]+")
 
 
 def _is_listed(origin: str, setting: str) -> bool:

@@ -34,9 +34,12 @@ STDERR_LINE_CHARACTERS = 1000
 
 _SECRET_NAME = re.compile(
     r"SECRET|PASSW|PASSPHRASE|CREDENTIAL|WEBHOOK|CONNECTION_?STRING|AUTHORIZATION|_PWD|^PXD_JOIN$"
+    r"|(SSH|DB|PG)PASS|OAUTH|(API|GH)_TOKENS|MNEMONIC|SEED_PHRASE|(DIRENV|MISE)_DIFF"
     r"|(TOKEN|KEYS?|(^|_)(PASS|PAT|PW|AUTH|BEARER|CREDS|JWT|DSN|COOKIES?|SESSION|HEADERS))(?![A-Z])"
 )
-_LIBRARY_OPTION = re.compile(r"(CUDA|GGML|MLX|NCCL|UCX|SGLANG|TORCH)_(?!.*(API_KEY|_TOKEN)$)")
+_LIBRARY_OPTION = re.compile(
+    r"(CUDA|GGML|MLX|NCCL|UCX|SGLANG|TORCH|TIKTOKEN)(?!.*(SECRET|PASSW|_KEY$|_TOKEN$))_"
+)
 """Such a name may only look like a secret's, as NCCL_IB_PKEY does."""
 _SECRET_VALUE = re.compile(r"://[^/\s]+@|PRIVATE KEY-----|[Pp]assword=")
 _STACK_DUMP = re.compile("Fatal Python error: (Aborted|Segmentation|Bus error|Illegal|Floating)")

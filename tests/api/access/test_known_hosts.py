@@ -50,6 +50,7 @@ def test_pages_of_other_sites() -> None:
     [
         ("http://192.168.1.*", "http://192.168.1.7:3000", "http://192.168.1.evil.example"),
         ("http://192.168.1.*:80", "http://192.168.1.7:80", "http://192.168.1.com:80"),
+        ("http://192.168.?.*", "http://192.168.1.7", "http://192.168.1.com"),
         ("*://10.*", "https://10.1.2.3", "https://10.example"),
         ("http://localhost*", "http://localhost:3000", "http://localhost.evil.example"),
         ("http://localhost:*", "http://localhost:3000", "http://localhost.evil.example:3000"),

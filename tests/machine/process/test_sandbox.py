@@ -75,6 +75,7 @@ def test_workers_do_not_get_the_secrets_of_the_environment(monkeypatch: pytest.M
     secrets = (
         *("PXD_JOIN", "PXD_API_KEY", "HF_TOKEN", "AWS_ACCESS_KEY_ID", "PGPASSWORD", "MYSQL_PWD"),
         *("GH_PAT", "npm_config__authToken", "OPENAI_APIKEY2", "SSH_AUTH_SOCK", "SGLANG_API_KEY"),
+        *("SSHPASS", "DIRENV_DIFF", "SGLANG_ADMIN_KEY", "MLX_SECRET"),
     )
     for name in secrets:
         monkeypatch.setenv(name, "made-up")

@@ -164,7 +164,7 @@ def _format_kick(result: KickResult) -> str:
         lines.append(format_confirmations(result.confirmations))
     if result.banned and not result.rotation:
         lines.append(
-            "It still has the cluster key. To replace it, run `pxd cluster-key rotate --grace 0`."
+            "It still has the cluster key. To replace that key, repeat this command with --rotate."
         )
     if result.remaining_keys:
         names = ", ".join(map(sanitize, result.remaining_keys))

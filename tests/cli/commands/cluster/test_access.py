@@ -54,7 +54,7 @@ def test_kick_list_and_undo(server: LiveServer) -> None:
     kicked = pxd("kick", "ben")
     assert kicked.exit_code == 0, kicked.stderr
     assert f"ben ({PEERS['ben']}) is banned" in kicked.stdout
-    assert "run `pxd cluster-key rotate --grace 0`" in kicked.stdout
+    assert "repeat this command with --rotate" in kicked.stdout
     assert server.daemon.replicated_state.grace is None
     assert f"{PEERS['ben']}  ben  banned by {PEERS['anna']}" in pxd("kick", "--list").stdout
     listed = json.loads(pxd("kick", "--list", "--json").stdout)
