@@ -111,6 +111,8 @@ def find_backends() -> list[str]:
             backends.append("vulkan")
         else:
             say("llama.cpp for vulkan is not tried: Vulkan's loader (libvulkan1) is not installed")
+    elif backends:
+        say("llama.cpp for vulkan is not tried: /dev/dri has no render node")
     return [*backends, "cpu"]
 
 

@@ -118,9 +118,12 @@ class Mount:
         return not is_new_disk
 
     def _explain_missing(self) -> str:
+        remedy = f"`rm {shlex.quote(str(self._note))}`"
+        if self._is_models_dir:  # Its mount point may be gone too, and then pxd would not start.
+            remedy += ", `pxd config models-dir DIRECTORY`"
         return (
             f"{DISK_MISSING} ({self._root}). Connect or mount it, and the models return. If it is "
-            f"gone for good, start over: `rm {shlex.quote(str(self._note))}`, then `pxd restart`"
+            f"gone for good, start over: {remedy}, then `pxd restart`"
         )
 
     def _read_note(self) -> Path | None:
