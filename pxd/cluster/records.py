@@ -254,7 +254,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     kv: KvUsage | None = None
     """Stage 0, while the pipeline takes requests: the pipeline's KV blocks."""
     held_tokens: Count = 0
-    """Stage 0, also as a spare: the length of the longest conversation in its session's KV."""
+    """Stage 0, also as a spare: the length of the longest conversation in its session's KV.
+    At least `LONG_CONVERSATION_TOKENS` if earlier sessions left enough on disk for a long one."""
     kv_held: Count = 0
     """KV blocks of running requests on this stage."""
     decode_s: Measure = 0.0

@@ -112,7 +112,7 @@ def _make_entry(model: ModelPlan, pipeline: PipelinePlan, snapshot: Snapshot) ->
     head = head_report(pipeline, members)
     held_tokens = head.held_tokens if head else 0
     is_restart = any(members[node].record.restarting for node in pipeline.nodes & members.keys())
-    if is_restart and held_tokens < LONG_CONVERSATION_TOKENS:
+    if is_restart and held_tokens <= LONG_CONVERSATION_TOKENS:
         # After another machine's restart, a conversation is only on disk, and its length unknown.
         held_tokens = min(PROMPT_TOKENS, model.max_context)
     prefill_s = 0.0

@@ -89,6 +89,8 @@ class OffloadManager:
         self.slots = BlockPool(slots)
         self.room = slots
         """How many of the slots fit into the stages' free disks."""
+        self.num_restored = 0
+        """How many blocks of earlier sessions were on disk when this one began."""
         self._device_pool = device
         self._host_pool = host
         self._stages = range(stages)
@@ -144,6 +146,7 @@ class OffloadManager:
             if all_agree and slot < self.slots.capacity:
                 loadable[slot] = block_hash
         self.slots.restore(loadable)
+        self.num_restored = len(loadable)
 
     def take_num_written(self) -> int:
         """Return how many blocks were given a slot since the last call."""

@@ -37,11 +37,12 @@ from pxd.cluster.pipeline_status import (
     may_keep_kv,
     pipeline_status,
 )
-from pxd.cluster.plans import PipelinePlan
+from pxd.cluster.plans import LONG_CONVERSATION_TOKENS, PipelinePlan
 from pxd.cluster.records import KvUsage
 from pxd.p2p.network import CallFailed
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.image_cache import ImageJob
+from pxd.scheduler.kv_offload import LONG_CONVERSATION_BLOCKS
 from pxd.scheduler.requests import EngineRequest, Generated
 from pxd.scheduler.scheduler import NeverFits, Scheduler
 from pxd.scheduler.scheduler_config import SchedulerConfig
@@ -668,8 +669,12 @@ class Head:
         timings = self._timings
         if scheduler is None:
             return HeadReport()
+        held_tokens = scheduler.held_tokens
+        if scheduler.kv_cache.offload.num_restored >= LONG_CONVERSATION_BLOCKS:
+            # After a restart, a conversation is only on disk, and its length is unknown.
+            held_tokens = max(held_tokens, LONG_CONVERSATION_TOKENS)
         if self._is_paused:
-            return HeadReport(held_tokens=scheduler.held_tokens)
+            return HeadReport(held_tokens=held_tokens)
         pool = scheduler.kv_cache.pool
         return HeadReport(
             running=scheduler.num_running,
@@ -678,7 +683,7 @@ class Head:
             stalled=timings.is_stalled(trio.current_time()),
             offload_paused=self._offload_pacer.is_paused(scheduler),
             kv=KvUsage(pool.capacity, pool.num_free, pool.num_evictable),
-            held_tokens=scheduler.held_tokens,
+            held_tokens=held_tokens,
             metrics=timings.metrics,
         )
 
