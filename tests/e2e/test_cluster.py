@@ -295,6 +295,7 @@ def test_list_starts_no_node_that_would_load_a_model(demo_gguf: str, tmp_path: P
         assert "pxd is not running" in anna.pxd("status").stderr
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("cold_start")
 def test_a_node_that_has_just_started_answers_with_demo_on_demand(tmp_path: Path) -> None:
     daemon = Daemon(tmp_path, "anna", pins_demo=False)
