@@ -53,63 +53,18 @@ settings.register_profile("thorough", settings.get_profile("pxd"), max_examples=
 settings.load_profile("pxd")
 
 
-SLOW_PATHS = (
-    "tests/api/dialects/test_conversations.py",
-    "tests/chat/test_grammars.py",
-    "tests/chat/tokenization/test_tokenizer_process.py",
-    "tests/chat/tools/test_learn_format.py",
-    "tests/chat/tools/test_tool_call_recordings.py",
-    "tests/cli/commands/chat/test_chat.py",
-    "tests/cli/commands/chat/test_completion_view.py",
-    "tests/cli/commands/node/test_installation.py",
-    "tests/cli/commands/node/test_start.py",
-    "tests/cli/test_commands.py",
-    "tests/cluster/membership/test_dissemination.py",
-    "tests/cluster/test_faults.py",
-    "tests/cluster/test_schedules.py",
-    "tests/cluster/test_simulation.py",
-    "tests/control/test_moves.py",
-    "tests/control/test_on_demand.py",
-    "tests/control/test_plan_troubles.py",
-    "tests/control/test_preferred.py",
+SLOW_DIRECTORIES = (
     "tests/e2e/",
     "tests/executors/",
     "tests/fault_injection/",
     "tests/fuzz/",
-    "tests/models/gguf/test_directory.py",
-    "tests/models/test_demo_model.py",
-    "tests/p2p/connect/test_sessions.py",
-    "tests/p2p/nat/test_relay.py",
-    "tests/p2p/test_memory_bounds.py",
-    "tests/p2p/test_strangers.py",
-    "tests/scheduler/test_afternoons.py",
-    "tests/scheduler/test_chunk_size.py",
-    "tests/scheduler/test_offload_machine.py",
-    "tests/scheduler/test_speculation_policy.py",
-    "tests/scheduler/test_throughput.py",
-    "tests/serving/operations/test_replicated_state.py",
-    "tests/serving/pipeline/test_executor_trouble.py",
-    "tests/serving/pipeline/test_image_runner.py",
-    "tests/serving/pipeline/test_kv_offload.py",
-    "tests/serving/pipeline/test_lapses.py",
-    "tests/serving/requests/test_context.py",
-    "tests/serving/requests/test_deadline.py",
-    "tests/serving/requests/test_ingress.py",
-    "tests/serving/requests/test_long_prompts.py",
-    "tests/serving/requests/test_overload.py",
-    "tests/serving/status/test_recommendations.py",
-    "tests/store/test_absences.py",
-    "tests/store/test_draft_files.py",
-    "tests/store/test_fetching.py",
-    "tests/store/test_hub_stream.py",
-    "tests/store/test_names.py",
     "tests/tooling/",
 )
 QUICK_PATHS = ("tests/e2e/test_cluster.py", "tests/executors/contract/")
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if item.nodeid.startswith(SLOW_PATHS) and not item.nodeid.startswith(QUICK_PATHS):
+    if item.nodeid.startswith(SLOW_DIRECTORIES) and not item.nodeid.startswith(QUICK_PATHS):
         item.add_marker(pytest.mark.slow)
 
 

@@ -28,6 +28,8 @@ from tests.chat.grammar_matching import PIECES, fits, masks, vocabulary
 from tests.chat.made_up_templates import TEMPLATES, chat_tokenizer
 from tests.support.markers import extended_except
 
+pytestmark = pytest.mark.slow
+
 HARMONY = next(markers for markers in KNOWN_MARKERS if markers.content_begin)
 
 YES = Constraint("regex", "yes|no")

@@ -27,6 +27,8 @@ from tests.serving.views import Member
 
 from .tools import command, pxd, run, write_daemon_file
 
+pytestmark = pytest.mark.slow
+
 
 def test_status_in_a_pipe(server: LiveServer) -> None:
     result = pxd("status", "--node", server.url)

@@ -1,11 +1,14 @@
 """Any mixture of faults: what must hold during it, and that everybody agrees after it."""
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from pxd.cluster.membership.member_list import MemberEvent
 from tests.cluster.simulator import Process, Simulator
+
+pytestmark = pytest.mark.slow
 
 MAX_NODES = 7
 

@@ -7,6 +7,8 @@ import pytest
 
 from tests.cluster.schedules import Schedule, try_schedule
 
+pytestmark = pytest.mark.slow
+
 EVER_FAILED = {
     39: "a plan that is about to change was taken for settled",
     90: "the same, after a join",
@@ -32,7 +34,6 @@ def test_what_failed_once_does_not_fail_again(seed: int) -> None:
     assert try_schedule(seed).failure == ""
 
 
-@pytest.mark.slow
 def test_random_faults_end_in_one_view() -> None:
     failures = {
         seed: outcome.failure

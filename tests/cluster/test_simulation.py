@@ -5,6 +5,8 @@ import pytest
 from pxd.cluster.membership.member_list import DROP_AFTER_S
 from tests.cluster.simulator import Simulator
 
+pytestmark = pytest.mark.slow
+
 
 def settled(size: int, seed: int = 1, **more: object) -> tuple[Simulator, list[str]]:
     simulator = Simulator(seed, **more)  # type: ignore[arg-type]

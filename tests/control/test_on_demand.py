@@ -31,6 +31,8 @@ from tests.control.leader import GIB
 from tests.serving.views import add_name
 from tests.support.markers import extended_except
 
+pytestmark = pytest.mark.slow
+
 
 async def test_each_load_has_one_bar_that_follows_its_slowest_stage(clock: MockClock) -> None:
     async with Household().running() as house:

@@ -17,6 +17,8 @@ from tests.control.member_records import member
 from tests.planning.clusters import model_of
 from tests.serving.conftest import inline_clock
 
+pytestmark = pytest.mark.slow
+
 DYING = Quarantine("sums", "its executor keeps dying")
 
 

@@ -15,6 +15,8 @@ from pxd.serving.operations.served_models import ServedModels
 from pxd.wire import ModelOptions
 from tests.control.leader import Leader, Models, description
 
+pytestmark = pytest.mark.slow
+
 
 class Qwen(Models):
     async def spec(self, name: str, options: ModelOptions, *_: object) -> ModelSpec:

@@ -12,6 +12,8 @@ from mlx_lm import load
 from mlx_lm.generate import BatchGenerator
 from transformers import AutoTokenizer
 
+pytestmark = pytest.mark.slow
+
 DEMO = Path(str(files("pxd.models") / "demo"))
 
 QUESTIONS = [

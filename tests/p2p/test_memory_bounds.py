@@ -18,6 +18,8 @@ from tests.p2p.data_channel.frames import Collector, step
 from tests.p2p.nodes import Nodes, eventually
 from tests.p2p.stranger import dial_as_stranger
 
+pytestmark = pytest.mark.slow
+
 BLOB = Method("test.blob", bytes, type(None))
 
 

@@ -28,6 +28,8 @@ from pxd.p2p.transport.yamux import StreamClosed
 from tests.p2p.nodes import ECHO, Nodes, Text, connected, eventually
 from tests.p2p.stranger import dial_as_stranger, port_of
 
+pytestmark = pytest.mark.slow
+
 
 async def check_answering(nodes: Nodes, a: Libp2pNetwork, member: Libp2pNetwork) -> None:
     """A member of old still gets its answers, and a new one gets in."""

@@ -31,6 +31,8 @@ from tests.scheduler.replay import (
 )
 from tests.support.markers import extended_except
 
+pytestmark = pytest.mark.slow
+
 EXPERTS_IN_RAM = Home(HYBRID_MOE, "rtx-5070-ti", 65_536, experts_in_ram=0.68)
 TIGHT_MAC = Home(WINDOWS, "m4-pro-24", 65_536, requests=2, host_checkpoints=0)
 CONTEXT = 24_000

@@ -15,6 +15,8 @@ from pxd.wire import SampledToken
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.pipeline import request
 
+pytestmark = pytest.mark.slow
+
 MAX_CHUNK = 2048
 MACHINES = {
     "cpu": (0.1, 12e-3),

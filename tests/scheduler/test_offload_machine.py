@@ -2,6 +2,7 @@
 
 from collections.abc import Collection
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import initialize, invariant, rule
@@ -11,6 +12,8 @@ from pxd.scheduler.scheduler_config import OffloadMode, StepLimits
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.offload_stages import Stages
 from tests.scheduler.state_machine import SchedulerMachine
+
+pytestmark = pytest.mark.slow
 
 
 class OffloadMachine(SchedulerMachine):

@@ -18,6 +18,8 @@ from tests.planning.clusters import SETTINGS
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.pipeline import Pipeline, request
 
+pytestmark = pytest.mark.slow
+
 GIB = 1 << 30
 LAYERS = 24
 PROMPT, OUTPUT = 64, 200

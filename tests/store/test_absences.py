@@ -16,6 +16,8 @@ from pxd.store.stored import stored_models
 from tests.models.files import write_random
 from tests.store.home import LAYER_BYTES, LAYERS, MODEL, Home, intact_layers
 
+pytestmark = pytest.mark.slow
+
 ALL = set(range(LAYERS))
 
 

@@ -16,6 +16,8 @@ from tests.models import fake_hub
 from tests.models.gguf_files import write_gguf
 from tests.store.home import Home, Machine
 
+pytestmark = pytest.mark.slow
+
 REPOSITORY = "unsloth/Qwen3.8-Flash-Next-GGUF"
 FILE_BYTES = 8 << 20
 

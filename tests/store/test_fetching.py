@@ -23,6 +23,8 @@ from pxd.store.transfer.protocol import READ, ReadRequest
 from tests.models.files import flip, write_random
 from tests.store.home import HALVES, LAYER_BYTES, MODEL, Home, intact_layers
 
+pytestmark = pytest.mark.slow
+
 SWAPPED = {"ben": (0, 2), "anna": (2, 4)}
 ALL = {0, 1, 2, 3}
 IN_LAST_LAYER = 3 * LAYER_BYTES + LAYER_BYTES // 2

@@ -26,6 +26,8 @@ from pxd.store.transfer.hub_stream import (
 )
 from tests.models.fake_hub import COMMIT, Hub, HubHandler, local_hub
 
+pytestmark = pytest.mark.slow
+
 CONTENT = random.Random(0).randbytes(120 * CHUNK_BYTES + 5)
 FILE = File(
     name="a.gguf",

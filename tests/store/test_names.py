@@ -21,6 +21,8 @@ from tests.models.files import write_random
 from tests.models.gguf_files import write_gguf
 from tests.store.home import HALVES, LAYER_BYTES, MODEL, Home, intact_layers
 
+pytestmark = pytest.mark.slow
+
 
 async def update(home: Home, **options: bool) -> None:
     await home.anna.manager.pull(MODEL, **options)

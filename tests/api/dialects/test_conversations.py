@@ -3,11 +3,14 @@
 import json
 from typing import Any, NamedTuple
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.api.dialects import chat_completions, messages, ollama, responses
 from tests.chat.sample_templates import OFFER, template
+
+pytestmark = pytest.mark.slow
 
 SAID = "<{{ m.role }}>{{ m.reasoning_content }}|{{ m.content }}"
 CALLS = "{% for c in m.tool_calls %}({{ c.function | tojson }}){% endfor %}"

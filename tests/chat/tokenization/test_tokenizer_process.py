@@ -25,6 +25,8 @@ from pxd.serving.requests.generation import Message
 from tests.models.files import write_model
 from tests.support.tiny_models import CHAT_TEMPLATE, save_code_tokenizer, save_tokenizer
 
+pytestmark = pytest.mark.slow
+
 DEADLINE_S = 120
 MEMORY_HOG = (
     "{% if messages[0].content == 'hog' %}"

@@ -8,6 +8,8 @@ from tests.chat.made_up_templates import TEMPLATES, UNREADABLE, chat_tokenizer, 
 from tests.checks.templates import CASES, OPEN, QUESTION, TOOLS, TemplateCheck
 from tests.support.markers import extended_except
 
+pytestmark = pytest.mark.slow
+
 LOOP = (QUESTION, CASES["one call"], Message("tool", "pass", tool_call_id=OPEN.id))
 
 

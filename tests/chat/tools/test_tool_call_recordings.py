@@ -3,6 +3,7 @@
 The package canitoolcall has them, and the rules by which readings are compared.
 """
 
+import pytest
 from canitoolcall.checks import case_status, run_checks
 from canitoolcall.fixtures import Family, Fixture, load_families, load_fixtures
 from canitoolcall.results import Observation, ParsedToolCall, ParseResult, Status
@@ -12,6 +13,8 @@ from pxd.serving.requests.generation import Tool
 from pxd.serving.requests.outputs.output_text import OutputText
 from tests.chat.made_up_templates import TEMPLATES, chat_tokenizer
 from tests.chat.tokenization.vocabularies import BYTE_LEVEL, vocabulary_of
+
+pytestmark = pytest.mark.slow
 
 VOCABULARY = vocabulary_of(BYTE_LEVEL)
 NAMES = {VOCABULARY.piece(token): token for token in reversed(range(256))}

@@ -8,6 +8,8 @@ from pxd.cluster.membership.messages import MAX_MESSAGE, Claim, SignedRecord
 from pxd.cluster.records import NodeRecord, StageReport
 from tests.support.signers import signed
 
+pytestmark = pytest.mark.slow
+
 
 def record(node: str, version: int = 0, padding: int = 0) -> SignedRecord:
     stage = StageReport(model="m", pipeline="p", start=0, end=1, state="failed", reason="x" * 1800)

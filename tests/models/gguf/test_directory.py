@@ -24,6 +24,8 @@ from pxd.store.importers.local import import_path, list_files, why_unusable
 from tests.executors.llama_cpp import tiny
 from tests.models.gguf_files import HIDDEN, directory_of, split_gguf, write_gguf, write_ollama
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.parametrize("family", tiny.FAMILIES)
 def test_every_family_is_described_and_has_a_cost(tmp_path: Path, family: str) -> None:

@@ -11,6 +11,8 @@ from pxd.p2p.transport.yamux import Yamux
 from pxd.wire import Cancel
 from tests.p2p.nodes import ECHO, Nodes, Text, connected, eventually
 
+pytestmark = pytest.mark.slow
+
 
 async def test_members_connect_and_call_each_other(nodes: Nodes) -> None:
     a = await nodes.start()

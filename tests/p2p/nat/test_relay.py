@@ -17,6 +17,8 @@ from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
 from tests.p2p.nat.star import Star, link
 from tests.p2p.nodes import ECHO, Text, connected, eventually
 
+pytestmark = pytest.mark.slow
+
 FRAME = wire.Cancel(request="r")
 
 

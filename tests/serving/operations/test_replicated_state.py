@@ -39,6 +39,8 @@ from pxd.wire import max_count
 from tests.serving.views import view
 from tests.support.memory_network import MemoryHub
 
+pytestmark = pytest.mark.slow
+
 FIRST = Keyring.first(b"k" * 32)
 NAMES = {"a": "anna", "b": "ben", "c": "carl"}
 

@@ -21,6 +21,8 @@ from tests.serving.pipeline.frail_executor import Frail
 from tests.serving.prompts import NAMES, ask, expected, prompt
 from tests.support.markers import extended_except
 
+pytestmark = pytest.mark.slow
+
 
 class Cramped(Frail):
     """Has memory for steps of `most` positions."""
@@ -251,7 +253,6 @@ async def test_a_stage_that_falls_behind_is_slow_and_its_metrics_stay(clock: Moc
 
 
 @pytest.mark.parametrize("forgiven", extended_except([False, True], False))
-@pytest.mark.slow
 async def test_a_node_is_known_to_be_slow_when_its_stage_was_taken_away(
     clock: MockClock, forgiven: bool
 ) -> None:

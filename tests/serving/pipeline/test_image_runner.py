@@ -32,6 +32,8 @@ from tests.serving.harness import (
 from tests.serving.pipeline.offload_executor import OffloadExecutor, copy_all_the_time
 from tests.serving.prompts import NAMES, ask, expected
 
+pytestmark = pytest.mark.slow
+
 RED, BLUE, GREEN = (random.Random(seed).randbytes(70) for seed in range(3))
 COUNT = 40
 

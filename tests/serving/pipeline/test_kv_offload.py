@@ -17,6 +17,8 @@ from tests.serving.pipeline.offload_executor import OffloadExecutor, copy_all_th
 from tests.serving.prompts import NAMES, expected
 from tests.serving.prompts import ask as ask_at_once
 
+pytestmark = pytest.mark.slow
+
 LONG = "a prompt of three blocks" * 8 + "?"
 OTHER = "another one that needs them all" * 13
 

@@ -19,6 +19,8 @@ from tests.serving.pipeline.speculation_setup import let
 from tests.serving.prompts import ask, expected, prompt
 from tests.serving.requests.http_harness import serving
 
+pytestmark = pytest.mark.slow
+
 QUESTION = "hello"
 
 

@@ -16,6 +16,8 @@ from tests.serving.harness import ServingCluster
 from tests.serving.prompts import ask, expected, prompt
 from tests.serving.requests.http_harness import BOTH, serving
 
+pytestmark = pytest.mark.slow
+
 
 @BOTH
 async def test_before_the_first_piece_it_is_an_http_error(stream: bool) -> None:
@@ -244,7 +246,6 @@ async def test_nobody_waits_for_what_will_not_come(clock: MockClock) -> None:
             await ask(node, "x", timeout=100)
 
 
-@pytest.mark.slow
 async def test_every_request_of_a_pipeline_may_end_at_once(clock: MockClock) -> None:
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))

@@ -30,6 +30,8 @@ from tests.serving.harness import (
 from tests.serving.requests.http_client import http_client
 from tests.support.tiny_models import make_tiny_model
 
+pytestmark = pytest.mark.slow
+
 CONTEXT = 131_072
 KV_TOKENS = 110_000
 PROMPT = "0123456789" * 10_000
@@ -94,7 +96,6 @@ def body(content: str, count: int) -> dict[str, object]:
     return {"messages": [message], "temperature": 0, "max_tokens": count, "min_tokens": count}
 
 
-@pytest.mark.slow
 async def test_it_runs_in_chunks_while_others_go_on(
     model: Path, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

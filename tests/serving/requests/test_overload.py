@@ -20,6 +20,8 @@ from tests.serving.harness import ServingCluster
 from tests.serving.prompts import ask, expected, prompt
 from tests.serving.requests.http_client import http_client
 
+pytestmark = pytest.mark.slow
+
 REQUESTS, ROOM = 2_500, 2_000
 
 
@@ -31,7 +33,6 @@ def text_of(events: str) -> str:
     return "".join(choice["delta"].get("content", "") for choice in choices)
 
 
-@pytest.mark.slow
 async def test_thousands_of_requests_at_once(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,8 @@ from pxd.serving.status import recommendations
 from tests.serving.status.machines import GIB, machine
 from tests.serving.views import Member
 
+pytestmark = pytest.mark.slow
+
 
 def recommend(members: dict[str, Member]) -> list[Recommendation]:
     """The chat models."""

@@ -26,6 +26,8 @@ from pxd.serving.requests.generation import Delta, GenerationFailed, Message, No
 from tests.api.fakes import DEADLINE_S, FakeAnswer, LiveServer
 from tests.cli.tools import command, pxd
 
+pytestmark = pytest.mark.slow
+
 
 def test_one_completion_and_nothing_else(server: LiveServer) -> None:
     result = pxd("run", "--node", server.url, "What is", "2 + 3?")

@@ -11,6 +11,8 @@ from pxd.cli.commands.chat import completion_view
 from pxd.cli.commands.chat.completion_view import CompletionView
 from pxd.cli.commands.chat.terminal_markdown import split_blocks
 
+pytestmark = pytest.mark.slow
+
 CODE = "".join(f"print({number})\n" for number in range(40))
 ANSWER = f"""# Title
 

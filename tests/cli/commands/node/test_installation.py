@@ -14,6 +14,8 @@ from pxd.cli.options import CommandError
 from pxd.settings import DataFiles
 from tests.cli.tools import write_daemon_file
 
+pytestmark = pytest.mark.slow
+
 COMMAND = """
 import sys
 sys.prefix = sys.argv.pop(1)

@@ -18,6 +18,8 @@ from pxd.settings import Settings, StartupError, ensure_usable_home
 from tests.cli.commands.node.fake_node import FakeNode
 from tests.cli.tools import pxd, run
 
+pytestmark = pytest.mark.slow
+
 TICKET = str(Ticket(bytes(range(32)), ("/ip4/192.0.2.1/tcp/8471",)))
 
 
