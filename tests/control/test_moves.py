@@ -56,6 +56,7 @@ async def test_a_major_gain_moves_a_busy_pin_after_a_minute_whatever_is_there(
     assert await settle(leader, 60) == [["c"]]
 
 
+@pytest.mark.slow
 async def test_a_minor_gain_waits_until_a_long_conversation_has_rested(
     models: Models, clock: MockClock
 ) -> None:
@@ -72,6 +73,7 @@ async def test_a_minor_gain_waits_until_a_long_conversation_has_rested(
     assert "c" in (await settle(leader, 20))[0]
 
 
+@pytest.mark.slow
 async def test_more_context_does_not_keep_a_model_on_a_far_slower_placement(
     models: Models, clock: MockClock
 ) -> None:
@@ -85,6 +87,7 @@ async def test_more_context_does_not_keep_a_model_on_a_far_slower_placement(
     assert not leader.plan.lacks_of("sums")
 
 
+@pytest.mark.slow
 async def test_a_pin_during_a_drain_takes_no_context(models: Models, clock: MockClock) -> None:
     leader = await serve_on_b(models, 20, 1)
     add(leader, "c", 11, 1)

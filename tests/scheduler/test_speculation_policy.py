@@ -108,6 +108,7 @@ class Simulation:
 @pytest.mark.parametrize("rate", [0.0, 0.5, 0.7, bursts])
 @pytest.mark.parametrize("machine", [CPU, SLOW_LINKS, RECURRENT])
 @pytest.mark.parametrize("lookup", [False, True])
+@pytest.mark.slow
 def test_it_loses_next_to_nothing(machine: Machine, rate: float | Rate, lookup: bool) -> None:
     assert Simulation(machine, lookup=lookup).overall(3, rate) >= 0.97
 
@@ -129,6 +130,7 @@ def test_it_gains_where_it_can(machine: Machine, rate: float, lookup: bool, leas
 
 @pytest.mark.parametrize("start", [0, 3, 25, 537])
 @pytest.mark.parametrize("length", [10, 17, 300])
+@pytest.mark.slow
 def test_a_disturbance_costs_few_drafts(start: int, length: int) -> None:
     run = Simulation(GPU)
     run.slow_steps = range(start, start + length)

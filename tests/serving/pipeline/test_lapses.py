@@ -110,6 +110,7 @@ async def open_home(stages: tuple[StagePlan, ...] | None = None) -> AsyncIterato
 @pytest.mark.parametrize("lapse", ["reset", "nap"])
 @pytest.mark.parametrize("name", [*NAMES, INGRESS], ids=["head", "middle", "tail", "ingress"])
 @pytest.mark.parametrize("moment", [200, len(PROMPT) + 5], ids=["prompt", "answer"])
+@pytest.mark.slow
 async def test_a_lapse_costs_only_the_steps_in_flight(
     lapse: str, name: str, moment: int, clock: MockClock
 ) -> None:
@@ -145,6 +146,7 @@ async def test_a_reset_between_stages_repeats_nothing_and_is_mended_at_once(
     [None, (StagePlan("a", 0, 3), StagePlan("b", 2, 5), StagePlan("c", 4, 6))],
     ids=["apart", "overlapping"],
 )
+@pytest.mark.slow
 async def test_an_idle_conversation_outlasts_a_long_nap(stages, clock: MockClock) -> None:
     async with open_home(stages) as home:
         await home.ask()
@@ -228,6 +230,7 @@ def test_a_prompt_that_gets_further_outlasts_any_number_of_lapses() -> None:
             budget.record_failure(attempt, Failure("unreachable", "ben is offline"))
 
 
+@pytest.mark.slow
 async def test_a_link_that_stays_cut_is_named_and_keeps_the_session(clock: MockClock) -> None:
     async with open_home() as home:
         session = home.session

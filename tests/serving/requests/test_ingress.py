@@ -65,6 +65,7 @@ async def test_an_answer_has_the_form_asked_for(fields: dict[str, Any], stream: 
         ({"response_format": FORM}, {"weather", "news", None}),
     ],
 )
+@pytest.mark.slow
 async def test_a_call_has_arguments_that_fit(
     fields: dict[str, Any], called: set[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
