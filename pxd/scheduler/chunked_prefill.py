@@ -23,7 +23,8 @@ def plan_prefill_chunks(
     """Return (prompt, number of tokens) for each prompt that gets a chunk in this step.
 
     The shortest prompts go first. But the oldest never sits out twice in a row, so that new prompts
-    cannot starve it.
+    cannot starve it. Next comes each client's oldest if it has sat out, so that a chat's long
+    prompt does not wait for all of a script's short ones.
 
     Bidirectional images are the exception to all limits. Their tokens attend to each other, so no
     chunk may end among them. To finish such an image, a chunk may exceed `work_budget` and
@@ -32,11 +33,16 @@ def plan_prefill_chunks(
     if not prompts:
         return []
     cost = config.pass_cost
-    oldest = min(prompts, key=lambda sequence: sequence.admission_order)
+    newest_first = sorted(prompts, key=lambda seq: seq.admission_order, reverse=True)
+    oldest_by_client = {seq.request.client: seq for seq in newest_first}
+    oldest = newest_first[-1]
     overdue = oldest if oldest.has_sat_out else None
+    in_turn = sorted(
+        prompts, key=lambda seq: (seq is not overdue, not seq.has_sat_out, seq.num_prompt_left)
+    )
     work_spent = 0.0
     chunks: dict[Sequence, int] = {}
-    for sequence in sorted(prompts, key=lambda seq: (seq is not overdue, seq.num_prompt_left)):
+    for sequence in in_turn:
         start = sequence.num_sent
         work_per_token = cost.token_work(start)
         min_chunk = min(cost.min_chunk(start), config.prefill_chunk)
@@ -61,7 +67,9 @@ def plan_prefill_chunks(
             tokens_left -= count
             if config.capabilities.has_state:
                 work_spent += cost.overhead  # Such a model takes a pass for each prompt.
-    oldest.has_sat_out = oldest not in chunks
+    for sequence in prompts:
+        is_oldest = sequence is oldest_by_client[sequence.request.client]
+        sequence.has_sat_out = is_oldest and sequence not in chunks
     return list(chunks.items())
 
 

@@ -78,7 +78,7 @@ class Sequence:
     max_length: int = field(init=False)
     admission_order: int = 0
     num_preemptions: int = 0
-    has_sat_out: bool = False  # it was the oldest prompt of a step that had no room for it
+    has_sat_out: bool = False  # it is its client's oldest prompt, and a step had no room for it
     num_cached: int = 0  # tokens from the prefix cache, until the first result has reported them
 
     num_sent: int = 0  # tokens that are in flight or computed, including draft tokens

@@ -11,8 +11,9 @@ So priority matters, but no source can use it to shut out another, and no reques
 follow start-time fair queuing (Goyal, Vin, Cheng 1996): whoever has received the least work goes
 first, and nobody is compensated for time spent away.
 
-A source is a tenant, and may have several clients. A *start tag* is the work, in tokens, that a
-source or client has been charged before a request. Lower tags go first.
+A source is a tenant, and may have several clients. A *start tag* is the work that a source or
+client has been charged before a request. Lower tags go first. Sources are charged tokens. Clients
+are charged requests, or one message without a token limit would cost a chat dozens of turns.
 """
 
 from bisect import bisect_left, insort
@@ -129,7 +130,7 @@ class WaitingQueue:
         request = sequence.request
         queue = self._queues.setdefault(request.source, _SourceQueue(request.source))
         tag = queue.clients.start_tag(request.client)
-        queue.clients.charge(request.client, _estimate_work(sequence))
+        queue.clients.charge(request.client, 1)
         self._num_arrivals += 1
         self._insert(
             sequence, queue, _SortKey(request.priority, tag, self._num_arrivals, request.number)

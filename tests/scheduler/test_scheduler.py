@@ -326,9 +326,17 @@ def test_clients_of_a_source_take_turns() -> None:
     for number in range(20):
         scheduler.add(request(number, [1], 1, source="s", client="crowd"))
     for number in range(20, 23):
-        scheduler.add(request(number, [1], 1, source="s", client="single"))
+        scheduler.add(request(number, [1] * 30, 1, source="s", client="single"))
     order = order_of_admission(scheduler)
     assert max(order.index(number) for number in (20, 21, 22)) < 8
+
+
+def test_a_long_prompt_does_not_wait_for_all_short_ones_of_another_client() -> None:
+    scheduler = make(max_running=21, prefill_chunk=8, step_tokens=8)
+    for number in range(20):
+        scheduler.add(request(number, [1] * 9, 1, client="script"))
+    scheduler.add(request(20, [1] * 12, 1, client="chat"))
+    assert order_of_admission(scheduler).index(20) < 4
 
 
 def test_a_source_is_not_given_more_for_having_many_clients() -> None:

@@ -55,6 +55,7 @@ CHOICE_BYTES = 512
 """Bytes that an empty choice holds until it is sent."""
 MAX_KEY_KEEP_ALIVE_S = 3600.0
 """The longest `keep_alive` of a request with an API key, unless `--keep-alive` is longer."""
+_CLIENT_HEADERS = ("authorization", "x-api-key", "user-agent", "origin")
 _SESSION_HEADERS = ("x-session-id", "x-session-affinity", "session-id", "x-claude-code-session-id")
 
 
@@ -158,7 +159,7 @@ class InferenceEndpoint:
             caller,
             parsed,
             formatter,
-            self._hash_client_identity(request, parsed.user),
+            self._hash_client_identity(request, parsed),
         )
         if parsed.stream:
             return EventStreamResponse(runner, is_guest=request.state.is_guest)
@@ -200,11 +201,15 @@ class InferenceEndpoint:
             return parse(body, caller.tenant().id)
         return self._dialect.routes[self._path](body)
 
-    def _hash_client_identity(self, request: Request, user: str) -> str:
-        """Return an opaque id for fair scheduling, which tells other nodes nothing else."""
+    def _hash_client_identity(self, request: Request, parsed: ApiRequest) -> str:
+        """Return an opaque id for fair scheduling, which tells other nodes nothing else.
+
+        Programs on one machine often share a key, or have none, so their habits tell them apart.
+        Even with the same library, a chat streams its answers, and a script rarely does.
+        """
         address = request.client.host if request.client else ""
-        key = request.headers.get("authorization", "") or request.headers.get("x-api-key", "")
-        identity = "\0".join((address, key, user))
+        headers = [request.headers.get(name, "") for name in _CLIENT_HEADERS]
+        identity = repr((address, headers, parsed.user, self._path, bool(parsed.stream)))
         return hashlib.blake2b(identity.encode(), digest_size=8, key=self._salt).hexdigest()
 
 
