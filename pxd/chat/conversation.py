@@ -1,5 +1,6 @@
 """Defines messages, tools and output constraints, in the form that all APIs are converted to."""
 
+from collections.abc import Sequence
 from typing import Any, Literal
 
 import msgspec
@@ -34,6 +35,18 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True):
     """Who speaks: the tool, or one of several participants."""
     images: tuple[MessageImage, ...] = ()
     """The images in the order in which they appear in `content`."""
+
+
+def is_continued(messages: Sequence[Message]) -> bool:
+    """Whether the model is to continue a chat's last message, instead of answering it."""
+    return len(messages) > 1 and messages[-1].role == "assistant" and not messages[-1].calls
+
+
+def has_unfinished_reasoning(messages: Sequence[Message]) -> bool:
+    """Whether the message to continue has reasoning, and no content yet."""
+    if not is_continued(messages):
+        return False
+    return bool(messages[-1].reasoning.strip()) and not messages[-1].content.strip()
 
 
 class Tool(msgspec.Struct, frozen=True):

@@ -16,6 +16,7 @@ from pxd.chat.reasoning import (
 )
 from pxd.chat.tokenization.tokenizer import ChatTokenizer, OptionRefused
 from pxd.chat.tools.tool_formats import GENERIC_FORMAT
+from pxd.models.errors import ModelError
 from pxd.serving.requests.generation import Message
 from tests.chat.template_tokenizers import tokenizer_with
 
@@ -135,6 +136,25 @@ def test_only_the_end_of_the_prompt_can_begin_reasoning(tokens: tuple[str, ...])
     assert answer(tokenizer, "go") == ("", "so </think>it is")
     assert answer(tokenizer, "go <think>") == ("", "so </think>it is")
     assert answer(tokenizer, "go", enable_thinking=False) == ("", "so </think>it is")
+
+
+@pytest.mark.parametrize("options", [{}, {"forced": 1}])
+def test_a_last_message_without_content_leaves_reasoning_on(options: dict[str, int]) -> None:
+    tokenizer = ChatTokenizer(tokenizer_with("<think>", "</think>"))
+
+    def render(*last: Message) -> str:
+        prompt = tokenizer.encode_chat((Message("user", "go"), *last), options)
+        return tokenizer.vocabulary.detokenizer().add(prompt)
+
+    assert render(Message("assistant", "")) == render(Message("assistant", "\n")) == render()
+    continued = render(Message("assistant", "", reasoning="First,"))
+    assert continued.partition("<think>")[2].strip() == "First,"
+
+
+def test_a_model_without_reasoning_refuses_to_continue_any() -> None:
+    chat = Message("user", "go"), Message("assistant", "", reasoning="First,")
+    with pytest.raises(ModelError, match="reasoning_content"):
+        ChatTokenizer(tokenizer_with(template="{{ messages[0].content }}")).encode_chat(chat)
 
 
 def test_options_reach_the_template_and_only_it() -> None:

@@ -208,15 +208,15 @@ class InThisProcess:
         self,
         constraint: Constraint | None,
         calls: ToolConstraint | None,
-        prompt: list[int],
         *,
+        starts_in_reasoning: bool,
         is_chat: bool,
         tenant: str,
     ) -> CompiledGrammar:
         vocabulary = self.vocabulary if is_chat else self.vocabulary.for_text_completion()
-        thinks = vocabulary.ends_in_reasoning(prompt)
         return CompiledGrammar(
-            write_grammar(vocabulary, constraint, calls, starts_in_reasoning=thinks), 0.0
+            write_grammar(vocabulary, constraint, calls, starts_in_reasoning=starts_in_reasoning),
+            0.0,
         )
 
     async def validate(self, schema: str, text: str, *, tenant: str) -> None:

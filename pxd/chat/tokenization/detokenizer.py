@@ -58,6 +58,8 @@ class Vocabulary(msgspec.Struct, frozen=True):
     """The ids of the marker that ends reasoning."""
     wrap_up: tuple[int, ...] = ()
     """The ids of a sentence that may precede that marker when reasoning is cut short."""
+    continues_reasoning: bool = False
+    """Set in one request's copy, if its chat ends with unfinished reasoning."""
 
     @property
     def message_ends(self) -> tuple[int, ...]:
@@ -88,6 +90,8 @@ class Vocabulary(msgspec.Struct, frozen=True):
         """Whether a prompt ends inside the reasoning."""
         if self.markers is None:
             return False
+        if self.continues_reasoning:
+            return True
         # Only the very end counts, because clients may write markers into their messages.
         end = (
             b"".join(map(self.piece, prompt[-_MAX_MARKER_TOKENS:]))

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 
 import msgspec
 
-from pxd.chat.conversation import Message, TextPair, Tool
+from pxd.chat.conversation import Message, TextPair, Tool, has_unfinished_reasoning, is_continued
 from pxd.chat.embedding_inputs import (
     CHARACTERS_PER_TOKEN,
     CUT_MARGIN_TOKENS,
@@ -312,19 +312,23 @@ class ChatTokenizer:
         image_placeholder: str = "",
     ) -> str:
         """Render the prompt's text, and turn the template's exceptions into `ModelError`s."""
-        response_prefix = ""
+        last = Message("assistant", "")
+        continues_reasoning = has_unfinished_reasoning(messages)
         self._check_options(options)
-        if messages[-1].role == "assistant" and len(messages) > 1 and not messages[-1].calls:
-            # The model is to continue this message, so append its text to the rendered prompt.
+        if is_continued(messages):
+            # This message's text is appended to the rendered prompt.
             *messages, last = messages
-            response_prefix = template.escaper.escape_message(last).content
-            if IMAGE_MARK.search(response_prefix):
+            last = template.escaper.escape_message(last)
+            if IMAGE_MARK.search(last.content):
                 raise ModelError(
                     "the model continues the last message, which is the assistant's, so that "
                     "cannot have images; put them in a user message"
                 )
-            # Content that has begun comes after any reasoning.
+        continues_content = bool(last.content.strip())
+        if continues_content:  # Content that has begun comes after any reasoning.
             options = {**options, "enable_thinking": False, "thinking": False}
+        elif continues_reasoning:
+            options = {**options, "enable_thinking": True, "thinking": True}
         from jinja2 import TemplateError
 
         try:
@@ -341,7 +345,23 @@ class ChatTokenizer:
             raise ModelError(
                 f"the model's chat template rejects this conversation: {error}"
             ) from error
-        return self._skip_reasoning(text) + response_prefix if response_prefix else text
+        if continues_reasoning:
+            return self._open_reasoning(text) + last.reasoning
+        return self._skip_reasoning(text) + last.content if continues_content else text
+
+    def _open_reasoning(self, text: str) -> str:
+        """Extend a prompt to where the reasoning begins. Raises `ModelError`."""
+        markers = self.vocabulary.markers
+        if markers is None:
+            raise ModelError(
+                "the last message has only reasoning_content, which this model cannot continue "
+                "because it does not reason; remove that message"
+            )
+        if text.rstrip().endswith(markers.begin):
+            return text
+        # A marker that ends in a word, as Gemma's does, must not run into the reasoning.
+        separator = "" if markers.begin == markers.begin_tag else "\n"
+        return text + markers.begin + separator
 
     def _skip_reasoning(self, text: str) -> str:
         """Extend a prompt to where the content begins, after any reasoning."""

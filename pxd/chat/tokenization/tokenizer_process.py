@@ -19,7 +19,7 @@ import math
 import signal
 import socket
 import sys
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -256,8 +256,8 @@ class TokenizerProcess:
         self,
         constraint: Constraint | None,
         calls: ToolConstraint | None,
-        prompt: Sequence[int],
         *,
+        starts_in_reasoning: bool,
         is_chat: bool,
         tenant: str = "",
     ) -> CompiledGrammar:
@@ -267,7 +267,6 @@ class TokenizerProcess:
                 "structured output is not possible with this model, because the last stage "
                 "would have to run the code of its tokenizer"
             )
-        starts_in_reasoning = is_chat and self.vocabulary.ends_in_reasoning(prompt)
         command = WriteGrammar(
             constraint, calls, starts_in_reasoning=starts_in_reasoning, is_chat=is_chat
         )

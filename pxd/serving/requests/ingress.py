@@ -22,6 +22,7 @@ from functools import partial
 import msgspec
 import trio
 
+from pxd.chat.conversation import has_unfinished_reasoning
 from pxd.chat.grammars import ToolConstraint
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import MAX_TOKENS
@@ -269,16 +270,17 @@ class ChatIngress:
         prompt = self._omit_unsupported_images(model, prompt)
 
         is_chat = bool(as_chat(prompt))
-        vocabulary = _adapt_vocabulary(
-            model.name, tokenizer.vocabulary, generation, is_chat=is_chat
-        )
+        vocabulary = _adapt_vocabulary(model.name, tokenizer.vocabulary, generation, prompt)
         generation = apply_file_defaults(generation, vocabulary.defaults)
         generation = apply_reasoning_budget(generation, settings, vocabulary)
         _check_parameters(model.name, vocabulary, generation)
 
         encoded, task = await self._tokenize(tokenizer, model, prompt, generation, tenant)
         tokens = encoded.tokens
-        grammar = await self._build_grammar(tokenizer, generation, tokens, tenant, is_chat=is_chat)
+        starts_in_reasoning = is_chat and vocabulary.ends_in_reasoning(tokens)
+        grammar = await self._build_grammar(
+            tokenizer, generation, tenant, starts_in_reasoning=starts_in_reasoning, is_chat=is_chat
+        )
         eos = _stop_token_ids(vocabulary, generation, has_grammar=bool(grammar))
         return PreparedRequest(
             model=model,
@@ -358,9 +360,9 @@ class ChatIngress:
         self,
         tokenizer: TokenizerProcess,
         generation: Generation,
-        prompt: list[int],
         tenant: str,
         *,
+        starts_in_reasoning: bool,
         is_chat: bool,
     ) -> bytes:
         """Return the grammar that the output must follow; empty if the output is unconstrained.
@@ -379,7 +381,11 @@ class ChatIngress:
             return b""
         try:
             written = await tokenizer.write_grammar(
-                constraint, tool_constraint, prompt, is_chat=is_chat, tenant=tenant
+                constraint,
+                tool_constraint,
+                starts_in_reasoning=starts_in_reasoning,
+                is_chat=is_chat,
+                tenant=tenant,
             )
         except ModelError as error:
             field = "response_format" if constraint else "tools"
@@ -404,10 +410,13 @@ def _keep_last_message(prompt: Prompt) -> Prompt:
 
 
 def _adapt_vocabulary(
-    model: str, vocabulary: Vocabulary, generation: Generation, *, is_chat: bool
+    model: str, vocabulary: Vocabulary, generation: Generation, prompt: Prompt
 ) -> Vocabulary:
     """Return the vocabulary with the markers and EOS tokens that apply to this request."""
-    if not is_chat:
+    messages = as_chat(prompt)
+    if has_unfinished_reasoning(messages):
+        vocabulary = msgspec.structs.replace(vocabulary, continues_reasoning=True)
+    if not messages:
         vocabulary = vocabulary.for_text_completion()
     elif generation.constraint is None:
         vocabulary = vocabulary.with_think_tags()

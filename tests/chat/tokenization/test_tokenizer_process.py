@@ -67,10 +67,12 @@ async def test_what_takes_too_much_is_stopped_and_others_go_on(
                     await chat.encode((Message("user", "hi"),), {name: value}, 100)
 
             assert await chat.write_grammar(
-                Constraint("regex", "yes|no"), None, tokens, is_chat=True
+                Constraint("regex", "yes|no"), None, starts_in_reasoning=False, is_chat=True
             )
             with pytest.raises(ModelError, match="unclosed group"):
-                await chat.write_grammar(Constraint("regex", "("), None, tokens, is_chat=True)
+                await chat.write_grammar(
+                    Constraint("regex", "("), None, starts_in_reasoning=False, is_chat=True
+                )
 
             await chat.validate('{"uniqueItems": true}', "[1, 2]")
             with pytest.raises(ModelError, match="uniqueItems"):
@@ -82,7 +84,9 @@ async def test_what_takes_too_much_is_stopped_and_others_go_on(
             monkeypatch.setattr(tokenizer_process, "GRAMMAR_CPU_LIMIT_S", 0.5)
             for constraint in EXPENSIVE:
                 with pytest.raises(GrammarRefused, match="too complex"):
-                    await chat.write_grammar(constraint, None, tokens, is_chat=True)
+                    await chat.write_grammar(
+                        constraint, None, starts_in_reasoning=False, is_chat=True
+                    )
 
             async def hog() -> None:
                 with pytest.raises(TokenizerStopped, match=r"greedy took more than .* of memory"):

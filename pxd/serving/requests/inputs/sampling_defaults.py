@@ -34,6 +34,9 @@ from pxd.wire import (
 Number = TypeVar("Number", int, float)
 StructT = TypeVar("StructT", bound=msgspec.Struct)
 
+MIN_JSON_TOKENS = 512
+"""How much of a request's token limit, at least, reasoning leaves for a JSON answer."""
+
 # The special values of llama.cpp's `repeat_last_n`.
 _PENALIZE_NO_TOKENS = 0
 _PENALIZE_ALL_TOKENS = -1
@@ -86,6 +89,12 @@ def apply_reasoning_budget(
         settings.reasoning_budget,
         supports_reasoning_effort=vocabulary.supports_reasoning_effort,
     )
+    wants_json = generation.constraint is not None and generation.constraint.kind == "json_schema"
+    if wants_json and generation.max_tokens and not generation.tools:
+        # JSON is useless unless it is complete, and programs set their limit for it alone.
+        num_reserved = max(MIN_JSON_TOKENS, generation.max_tokens // 2)
+        num_spare = max(generation.max_tokens - num_reserved, 0)
+        budget = num_spare if budget is None else min(budget, num_spare)
     return _fill_unset(generation, {"reasoning_budget": budget})
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from pxd.chat.reasoning import THINK, WRAP_UP_SENTENCE
 from pxd.cluster.model_settings import ModelSettings
-from pxd.serving.requests.generation import Generation
+from pxd.serving.requests.generation import Constraint, Generation, Tool
 from pxd.serving.requests.inputs.reasoning_effort import thinking_options
 from pxd.serving.requests.inputs.sampling_defaults import apply_reasoning_budget
 from pxd.serving.requests.outputs.reasoning_budget import ReasoningBudget
@@ -41,13 +41,16 @@ async def test_the_content_follows_a_spent_budget(path: str, fields: dict[str, A
     assert '"Yes."' in text
 
 
-async def test_a_grammar_holds_after_a_spent_budget(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_grammar_holds_after_continued_reasoning_is_cut(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     vocabulary = msgspec.structs.replace(demo().vocabulary, markers=THINK)
     monkeypatch.setattr(demo(), "vocabulary", vocabulary)
-    monkeypatch.setattr(type(vocabulary), "ends_in_reasoning", lambda *_: True)
+    chat = [*CHAT, {"role": "assistant", "content": "", "reasoning_content": "Well,"}]
     async with serving("", executor=Babbler, dies_at=2) as client:
         fields = {"guided_choice": ["red"], "thinking_token_budget": 6, "max_tokens": 60}
-        [choice] = json.loads((await client.ask(**fields)).text)["choices"]
+        response = await client.post("/v1/chat/completions", messages=chat, **fields)
+    [choice] = json.loads(response.text)["choices"]
     assert choice["message"]["reasoning_content"]
     assert (choice["message"]["content"], choice["finish_reason"]) == ("red", "stop")
 
@@ -108,3 +111,25 @@ def test_which_budget_counts(
     )
     settings = ModelSettings(reasoning_budget=setting)
     assert apply_reasoning_budget(generation, settings, vocabulary).reasoning_budget == expected
+
+
+@pytest.mark.parametrize(
+    ("fields", "setting", "expected"),
+    [
+        pytest.param({}, None, 0, id="small-limit"),
+        pytest.param({"max_tokens": 4000}, 5000, 2000, id="large-limit"),
+        pytest.param({"max_tokens": 4000}, 100, 100, id="smaller-setting"),
+        pytest.param({"max_tokens": None}, None, None, id="no-limit"),
+        pytest.param({"reasoning_budget": 200}, None, 200, id="own-budget"),
+        pytest.param({"tools": (Tool("search"),)}, None, None, id="tools"),
+        pytest.param({"constraint": Constraint("regex", "a+")}, None, None, id="no-json"),
+    ],
+)
+def test_reasoning_leaves_room_for_json(
+    fields: dict[str, Any], setting: int | None, expected: int | None
+) -> None:
+    tagger = Generation(max_tokens=256, constraint=Constraint("json_schema", "{}"))
+    generation = msgspec.structs.replace(tagger, **fields)
+    settings = ModelSettings(reasoning_budget=setting)
+    generation = apply_reasoning_budget(generation, settings, demo().vocabulary)
+    assert generation.reasoning_budget == expected
