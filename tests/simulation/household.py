@@ -14,6 +14,7 @@ from tests.simulation.models import EMBEDDER, MAIN, OTHER, SMALL, Models
 from tests.simulation.scenario import CLIENTS, COMMANDS, GAPS, Event, Scenario
 
 MODEL_OF = {"small": SMALL, "pin": SMALL, "other": OTHER, "embed": EMBEDDER}
+NOTHING_TO_DO = (("models/stop", "unknown_model"), ("forget", "unknown_node"))
 MAX_ANSWER_S = 4000
 LONG_LULL_S = 800
 LEAP_EVERY_S = 15
@@ -195,7 +196,7 @@ class Household:
                 yield 1
             if replies and "error" not in replies[0]:
                 return
-            if replies and path == "models/stop" and replies[0]["error"]["code"] == "unknown_model":
+            if replies and (path, replies[0]["error"]["code"]) in NOTHING_TO_DO:
                 return
             yield 15 if self._is_whole() else self._retry_after(120)
         self.judge.fault("command-refused", path)
@@ -310,7 +311,8 @@ class Household:
         yield 40
         while not self._is_whole():
             yield self._retry_after(30)
-        self._command(machine, "forget", {"node": "visitor"})
+        # A machine that has just woken refuses, until it notices that the visitor is gone.
+        yield from self._insist(machine, "forget", {"node": "visitor"})
 
     def _pin(self, machine: Machine, seconds: float) -> Pauses:
         yield from self._insist(machine, "models/use", {"model": SMALL})
