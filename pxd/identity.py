@@ -10,7 +10,6 @@ import base64
 import contextlib
 import fcntl
 import hashlib
-import logging
 import os
 import secrets
 import tempfile
@@ -20,8 +19,6 @@ from typing import Annotated, BinaryIO, Literal, TypedDict
 import msgspec
 
 from pxd.wire import DECODE_ERRORS, Count
-
-log = logging.getLogger(__name__)
 
 KEY_BYTES = 32
 TICKET_PREFIX = "pxd1"
@@ -290,55 +287,28 @@ def load_or_create_node_key(path: Path) -> bytes:
     return _read_or_make_key(path)
 
 
-def load_or_create_keyring(path: Path, ticket: Ticket | None, *, alone: bool = False) -> Keyring:
-    """Return the cluster's keys: those of the ticket, else the remembered ones, else new ones.
+def choose_keyring(path: Path, ticket: Ticket | None, *, alone: bool = False) -> Keyring:
+    """Return the cluster's keys: those of the ticket, else the ones at `path`, else new ones.
 
-    A ticket with a later key of the same cluster replaces the remembered key; one with an earlier
+    A ticket with a later key of the same cluster wins over the stored key; one with an earlier
     key does not. Raises `IdentityError` if the ticket is for another cluster, unless this node has
     always been `alone` in its own.
-
-    This also writes the result to `path`, if it differs from what is stored there.
     """
-    stored = _read_stored_keyring(path)
+    stored = read_keyring(path)
     if ticket is None:
-        ring = stored or Keyring.first(secrets.token_bytes(KEY_BYTES))
-    elif stored is None:
-        ring = _keyring_from_ticket(ticket)
-    else:
-        ring = _choose_keyring(stored, ticket, path, alone=alone)
-    if ring != stored:
-        write_keyring(path, ring)
-    return ring
-
-
-def has_missed_rotation(path: Path, ticket: Ticket) -> bool:
-    """Whether the ticket would replace the key at `path` with a later one of the same cluster."""
-    stored = _read_stored_keyring(path)
-    if stored is None or ticket.key in (stored.key, stored.previous):
-        return False
-    return ticket.cluster == stored.cluster and ticket.generation >= stored.generation
-
-
-def _choose_keyring(stored: Keyring, ticket: Ticket, path: Path, *, alone: bool) -> Keyring:
-    """Decide between the keyring stored at `path` and the one in a ticket."""
+        return stored or Keyring.first(secrets.token_bytes(KEY_BYTES))
+    if stored is None:
+        return _keyring_from_ticket(ticket)
     if ticket.key in (stored.key, stored.previous):
         return stored
     is_same_cluster = bool(ticket.cluster) and ticket.cluster == stored.cluster
     if not is_same_cluster and not alone:
         raise IdentityError(
             f"this machine already belongs to another cluster (its key is {path}); "
-            "to move it to the ticket's cluster, delete that file, "
+            "to move it to the ticket's cluster, stop pxd, delete that file and join again, "
             "or use another --data-dir"
         )
     if is_same_cluster and ticket.generation < stored.generation:
-        log.warning(
-            "the ticket has an earlier key of this cluster (number %d) than this machine (number "
-            "%d) and does not replace it; if the other members still use the earlier one, "
-            "stop pxd, delete %s and start it with the ticket again",
-            ticket.generation + 1,
-            stored.generation + 1,
-            path,
-        )
         return stored
     return _keyring_from_ticket(ticket)
 
@@ -357,7 +327,7 @@ def _keyring_from_ticket(ticket: Ticket) -> Keyring:
     return msgspec.structs.replace(first, cluster=cluster, generation=ticket.generation)
 
 
-def _read_stored_keyring(path: Path) -> Keyring | None:
+def read_keyring(path: Path) -> Keyring | None:
     """Read what `write_keyring` stored, if anything. Makes the file private if it is not."""
     try:
         data = path.read_bytes()

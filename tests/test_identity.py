@@ -10,9 +10,16 @@ from hypothesis import strategies as st
 
 from pxd import identity
 from pxd.identity import IdentityError, Keyring, NodeState, Ticket
+from pxd.serving.operations.key_change import KeyChange
 from pxd.settings import DataFiles, parse_endpoint
 
 ADDRESS = "/ip4/192.168.1.5/tcp/8471/p2p/12D3KooWQYV9dGMFoRzNStwpXztXaBUjtPqi6aU76ZgUriHhKust"
+
+
+def adopt_key(path: Path, ticket: Ticket | None, *, alone: bool = False) -> Keyring:
+    change = KeyChange(DataFiles(path.parent), ticket, alone=alone)
+    change.apply("me")
+    return change.ring
 
 
 def mode(path: Path) -> int:
@@ -24,13 +31,13 @@ def test_keys_are_made_once_and_private(tmp_path: Path) -> None:
     os.umask(0o022)
     seed, key = (
         identity.load_or_create_node_key(files.node_key),
-        identity.load_or_create_keyring(files.cluster_key, None).key,
+        adopt_key(files.cluster_key, None).key,
     )
     assert len(seed) == len(key) == 32
     assert seed != key
     assert mode(files.node_key) == mode(files.cluster_key) == 0o600
     assert identity.load_or_create_node_key(files.node_key) == seed
-    assert identity.load_or_create_keyring(files.cluster_key, None) == Keyring.first(key)
+    assert adopt_key(files.cluster_key, None) == Keyring.first(key)
 
 
 def test_a_key_that_others_can_read_is_made_private(tmp_path: Path) -> None:
@@ -69,13 +76,13 @@ def test_a_ticket_is_remembered_and_another_cluster_refused(tmp_path: Path) -> N
     path = tmp_path / "cluster.key"
     first, second = Ticket(b"a" * 32, (ADDRESS,)), Ticket(b"b" * 32, ())
     for ticket in (first, first, None):
-        assert identity.load_or_create_keyring(path, ticket) == Keyring.first(b"a" * 32)
+        assert adopt_key(path, ticket) == Keyring.first(b"a" * 32)
     # As every release before keyrings stored it.
     assert path.read_bytes() == b"a" * 32
     with pytest.raises(IdentityError, match="another cluster"):
-        identity.load_or_create_keyring(path, second)
+        adopt_key(path, second)
     # A cluster of its own that nobody ever joined is no loss.
-    assert identity.load_or_create_keyring(path, second, alone=True) == Keyring.first(b"b" * 32)
+    assert adopt_key(path, second, alone=True) == Keyring.first(b"b" * 32)
 
 
 def ticket_of(ring: Keyring) -> Ticket:
@@ -89,18 +96,18 @@ def test_a_later_ticket_of_the_same_cluster_replaces_the_key_and_an_older_one_do
     rings = [Keyring.first(b"a" * 32)]
     for letter in (b"b", b"c", b"d"):
         rings.append(rings[-1].rotated(letter * 32, 0.0))
-    assert identity.load_or_create_keyring(path, ticket_of(rings[0])) == rings[0]
-    later = identity.load_or_create_keyring(path, ticket_of(rings[2]))
+    assert adopt_key(path, ticket_of(rings[0])) == rings[0]
+    later = adopt_key(path, ticket_of(rings[2]))
     assert (later.key, later.generation, later.cluster) == (b"c" * 32, 2, rings[0].cluster)
-    assert identity.load_or_create_keyring(path, None) == later
-    assert identity.load_or_create_keyring(path, ticket_of(rings[2])) == later
+    assert adopt_key(path, None) == later
+    assert adopt_key(path, ticket_of(rings[2])) == later
     assert caplog.text == ""
     for ticket in (ticket_of(rings[0]), ticket_of(rings[1])):
-        assert identity.load_or_create_keyring(path, ticket) == later
+        assert adopt_key(path, ticket) == later
         # Should this node alone have got a later key, that is the way back.
         assert f"delete {path}" in caplog.text
         caplog.clear()
-    assert identity.load_or_create_keyring(path, ticket_of(rings[3])).key == b"d" * 32
+    assert adopt_key(path, ticket_of(rings[3])).key == b"d" * 32
     assert mode(path) == 0o600
 
 
@@ -110,12 +117,12 @@ def test_keyrings_survive_a_restart_and_damage_is_not_guessed_around(tmp_path: P
     identity.write_keyring(path, ring)
     assert mode(path) == 0o600
     path.chmod(0o640)
-    assert identity.load_or_create_keyring(path, None) == ring
+    assert adopt_key(path, None) == ring
     assert mode(path) == 0o600
     for damage in (b"", b"short", path.read_bytes()[:-9], b'{"key": "\xff"}', b"[" * 100_000):
         path.write_bytes(damage)
         with pytest.raises(IdentityError, match="damaged"):
-            identity.load_or_create_keyring(path, None)
+            adopt_key(path, None)
         assert path.read_bytes() == damage
 
 

@@ -10,6 +10,7 @@ from pxd.cli import progress
 from pxd.cli.commands.node.config_file import read_config
 from pxd.cli.commands.node.service_managers import START_TIMEOUT_S, ServiceManager, service_manager
 from pxd.cli.commands.node.start_options import build_settings, build_start_command
+from pxd.cli.commands.node.welcome import warn_if_state_is_dropped
 from pxd.cli.detach import start_detached, wait_for_starting_node
 from pxd.cli.find_daemon import (
     NotRunning,
@@ -20,7 +21,7 @@ from pxd.cli.find_daemon import (
 )
 from pxd.cli.http_client import Client
 from pxd.cli.options import fail
-from pxd.settings import data_dir_option, expand_home
+from pxd.settings import DataFiles, data_dir_option, expand_home
 
 
 def start_if_needed(node: str | None, data_dir: Path | None) -> Client:
@@ -29,6 +30,7 @@ def start_if_needed(node: str | None, data_dir: Path | None) -> Client:
         find_daemon(node, data_dir)
     except NotRunning as error:
         if not wait_for_starting_node(error.data_dir):
+            warn_if_state_is_dropped(DataFiles(error.data_dir), None)
             if not start_service(data_dir):
                 start_local_node(data_dir, ticket=None)
             stop = f"pxd stop{data_dir_option(error.data_dir)}"

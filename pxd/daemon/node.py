@@ -47,7 +47,6 @@ from pxd.executors.client.unusable_gpu import UNUSED_GPU
 from pxd.machine import memory_budget
 from pxd.machine.process import log_output
 from pxd.machine.process.notify import notify_systemd, publish_daemon_address
-from pxd.p2p.address.address_book import has_saved_peers
 from pxd.p2p.address.multiaddrs import select_ticket_addresses
 from pxd.p2p.gossip import Gossip, GossipEvent
 from pxd.p2p.signatures import NodeSigner
@@ -67,6 +66,7 @@ from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drains
 from pxd.serving.operations.find_node import NodeCallError
 from pxd.serving.operations.former_members import FormerMembers
+from pxd.serving.operations.key_change import has_been_alone
 from pxd.serving.operations.leave import ActiveRequests, GracefulShutdown
 from pxd.serving.operations.logs import NodeLogs
 from pxd.serving.operations.model_settings import SettingsManager
@@ -455,7 +455,7 @@ class Node:
 
     async def join(self, ticket: identity.Ticket) -> None:
         """Move this running node to the ticket's cluster."""
-        alone = not has_saved_peers(self.settings.files.peers)
+        alone = has_been_alone(self.settings.files)
         await self.replicated_state.adopt_ticket(ticket, alone=alone and not self.network.peers())
         self.network.join(ticket.addresses)
 

@@ -10,15 +10,14 @@ from pxd.cluster.api_keys import ApiKeyTable
 from pxd.cluster.bans import BanTable
 from pxd.cluster.model_choice import ModelChoice, list_changed_pins
 from pxd.cluster.model_settings import SettingsTable
-from pxd.p2p.address.address_book import has_saved_peers
 from pxd.p2p.transport.noise import peer_id_of
 from pxd.serving.operations.access_files import (
-    discard_untrusted_state,
     read_api_keys,
     read_bans,
     read_model_settings,
     write_model_settings,
 )
+from pxd.serving.operations.key_change import KeyChange, has_been_alone
 from pxd.settings import Settings, StartupError
 
 log = logging.getLogger(__name__)
@@ -74,18 +73,19 @@ def regenerate_identity(settings: Settings) -> StoredIdentity:
 def _load_identity(settings: Settings) -> StoredIdentity:
     files = settings.files
     ticket = identity.Ticket.parse(settings.join) if settings.join else None
-    alone = not has_saved_peers(files.peers)
+    alone = has_been_alone(files)
     is_new_seed = not files.node_key.exists()
     seed = identity.load_or_create_node_key(files.node_key)
-    if ticket and identity.has_missed_rotation(files.cluster_key, ticket):
-        discard_untrusted_state(files, peer_id_of(seed), ticket)
-    ring = identity.load_or_create_keyring(files.cluster_key, ticket, alone=alone)
+    key_change = KeyChange(files, ticket, alone=alone)
+    key_change.apply(peer_id_of(seed))
     bans = read_bans(files.bans)
     api_keys = read_api_keys(files.api_keys)
     state = identity.read_state(files.state)
     state = msgspec.structs.replace(state, incarnation=state.incarnation + 1)
+    if key_change.is_leaving:
+        state = msgspec.structs.replace(state, preferred=None, last_used=(0, ""))
     model_settings = read_model_settings(files.model_settings)
-    if state.models and not model_settings.pins:
+    if state.models and not model_settings.pins and not key_change.drops_state:
         counter, _author, names, outgoing = state.models
         pins = list_changed_pins((), ModelChoice(names, outgoing), counter)
         model_settings = model_settings.merge(SettingsTable(pins=pins))
@@ -97,6 +97,7 @@ def _load_identity(settings: Settings) -> StoredIdentity:
     try:
         if model_settings.all_entries:
             write_model_settings(files.model_settings, model_settings)
+        state = msgspec.structs.replace(state, models=None)  # The settings have these pins now.
         identity.write_state(files.state, state)
     except OSError as error:
         save_error = error.strerror or str(error)
@@ -105,7 +106,7 @@ def _load_identity(settings: Settings) -> StoredIdentity:
     return StoredIdentity(
         node_seed=seed,
         new_seed=is_new_seed,
-        ring=ring,
+        ring=key_change.ring,
         bans=bans,
         api_keys=api_keys,
         model_settings=model_settings,

@@ -225,7 +225,7 @@ def _files() -> Iterator[Target]:
     ring = Keyring.first(KEY).rotated(b"x" * 32, _NOW)
     yield Target(
         "keyring file",
-        in_file(lambda path: identity.load_or_create_keyring(path, None)),
+        in_file(lambda path: identity.choose_keyring(path, None)),
         (IdentityError,),
         [KEY, msgspec.json.encode(ring)],
     )

@@ -68,8 +68,8 @@ class Machine:
         identity.prepare_data_dir(files.root)
         if first := next(iter(self.lan.values()), None):
             shutil.copy(first.settings.files.cluster_key, files.cluster_key)
-        files.peers.write_text("[1]")
         self.id = peer_id_of(load_identity(self.settings).node_seed)
+        files.peers.write_text("[1]")
         self.lan[self.id] = self
 
     def _clear(self) -> None:

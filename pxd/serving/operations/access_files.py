@@ -1,6 +1,5 @@
 """Reads and writes the JSON files in which a node keeps bans, API keys and model settings."""
 
-import logging
 from pathlib import Path
 from typing import Any
 
@@ -10,11 +9,8 @@ from pxd import identity
 from pxd.cluster.api_keys import ApiKeyList, ApiKeyTable
 from pxd.cluster.bans import BanList, BanTable
 from pxd.cluster.model_settings import SettingsTable
-from pxd.identity import IdentityError, Ticket
-from pxd.settings import DataFiles
+from pxd.identity import IdentityError
 from pxd.wire import DECODE_ERRORS
-
-log = logging.getLogger(__name__)
 
 
 def read_bans(path: Path) -> BanTable:
@@ -48,31 +44,6 @@ def read_model_settings(path: Path) -> SettingsTable:
 
 def write_model_settings(path: Path, table: SettingsTable) -> None:
     identity.write_private(path, msgspec.json.format(msgspec.json.encode(table)))
-
-
-def discard_untrusted_state(files: DataFiles, own_id: str, ticket: Ticket) -> None:
-    """Drop what an outsider may have told this node while it had an outdated cluster key.
-
-    The other members bring back all that they know. Call this before storing the new key, so that
-    a crash cannot skip it. Raises `OSError` and `IdentityError`.
-    """
-    bans = (ban for ban in read_bans(files.bans).entries if ban.by == own_id)
-    write_bans(files.bans, BanTable(bans))
-    keys = (key for key in read_api_keys(files.api_keys).entries if key.by == own_id or key.revoked)
-    write_api_keys(files.api_keys, ApiKeyTable(tuple(keys)))
-    if ticket.has_bans:
-        _discard_model_settings(files)
-
-
-def _discard_model_settings(files: DataFiles) -> None:
-    """Drop all settings, as they name no author. Keep the names, and so this node's models."""
-    settings = read_model_settings(files.model_settings)
-    kept = SettingsTable(names=settings.with_pre_join_stamps().names)
-    if kept != settings:
-        backup = files.old_model_settings
-        write_model_settings(backup, settings)
-        write_model_settings(files.model_settings, kept)
-        log.warning("this machine takes the cluster's model settings; its own are in %s", backup)
 
 
 def _read_json(path: Path, schema: Any, *, default: object, contents: str) -> Any:

@@ -45,7 +45,6 @@ from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.access_files import (
-    discard_untrusted_state,
     read_api_keys,
     read_bans,
     read_model_settings,
@@ -54,6 +53,7 @@ from pxd.serving.operations.access_files import (
     write_model_settings,
 )
 from pxd.serving.operations.find_node import resolve_node
+from pxd.serving.operations.key_change import KeyChange, note_origin
 from pxd.settings import DataFiles
 from pxd.wire import MAX_COUNT, Count
 
@@ -170,19 +170,17 @@ class ReplicatedState:
     async def adopt_ticket(self, ticket: Ticket, *, alone: bool) -> None:
         """Adopt the ticket's cluster key. Raises `AccessError`.
 
-        It must be a later key of the same cluster, unless this node has always been `alone`.
+        `KeyChange` says which tickets are accepted, and what this node keeps.
         """
-        read = partial(
-            identity.load_or_create_keyring, self._files.cluster_key, ticket, alone=alone
-        )
         async with self._command_lock, self._state_lock:
             before = self.ring.cluster
             try:
-                is_rejoining = identity.has_missed_rotation(self._files.cluster_key, ticket)
-                if is_rejoining:
-                    await self._discard_untrusted_state(ticket)
-                ring = await trio.to_thread.run_sync(read)
-                await self._adopt_keyring(ring, trusts_members=not is_rejoining)
+                change = KeyChange(self._files, ticket, alone=alone)
+                with trio.CancelScope(shield=True):
+                    await trio.to_thread.run_sync(change.apply, self._network.peer_id)
+                    if change.drops_state:
+                        self._reload_tables()
+                    await self._adopt_keyring(change.ring, trusts_members=not change.drops_state)
             except IdentityError as error:
                 raise AccessError("other_cluster", str(error)) from error
             except OSError as error:
@@ -191,15 +189,11 @@ class ReplicatedState:
                 # In a new cluster, its settings win over those that this node brings along.
                 await self._adopt_settings(self._cluster.model_settings.with_pre_join_stamps())
 
-    async def _discard_untrusted_state(self, ticket: Ticket) -> None:
-        own_id = self._network.peer_id
-        files = self._files
-        with trio.CancelScope(shield=True):
-            await trio.to_thread.run_sync(discard_untrusted_state, files, own_id, ticket)
-            self.bans = read_bans(files.bans)
-            self._cluster.banned = self.bans.banned
-            self.api_keys = read_api_keys(files.api_keys)
-            self._cluster.model_settings = read_model_settings(files.model_settings)
+    def _reload_tables(self) -> None:
+        self.bans = read_bans(self._files.bans)
+        self._cluster.banned = self.bans.banned
+        self.api_keys = read_api_keys(self._files.api_keys)
+        self._cluster.model_settings = read_model_settings(self._files.model_settings)
         self._digests_at_last_pull.clear()
 
     async def kick(self, name_or_id: str, *, rotate: bool = False) -> KickResult:
@@ -601,6 +595,7 @@ class ReplicatedState:
         write = partial(identity.write_keyring, self._files.cluster_key, ring)
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(write)
+            await trio.to_thread.run_sync(note_origin, self._files, ring)
             if ring != self.ring:
                 self._disconnect_all_but(self._online_members() if trusts_members else set())
                 self._ring_changed.set()

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 
 from pxd import identity
 from pxd.api_types.operations import NodeRef
-from pxd.cli.commands.node.welcome import warn_if_ticket_replaces_settings
+from pxd.cli.commands.node.welcome import warn_if_state_is_dropped
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.bans import MAX_BANS, Ban, BanTable
 from pxd.cluster.model_settings import ModelSettings, SettingsTable
@@ -79,7 +79,7 @@ class House:
 
         async def changed(ring: Keyring, banned: frozenset[str]) -> None:
             # What is in force is on disk.
-            assert identity.load_or_create_keyring(files.cluster_key, None) == ring
+            assert identity.choose_keyring(files.cluster_key, None) == ring
             assert read_bans(files.bans).banned == banned
             self.in_force[node].append((ring, banned))
             for peer in banned - {node}:
@@ -252,7 +252,7 @@ async def test_a_rotation_that_is_cancelled_is_finished_or_never_was(
         monkeypatch.setattr(identity, "write_keyring", write_late)
         await a.rotate(0.0)
     assert a.ring != FIRST
-    assert identity.load_or_create_keyring(house.files("a").cluster_key, None) == a.ring
+    assert identity.choose_keyring(house.files("a").cluster_key, None) == a.ring
     assert house.agreed()
 
 
@@ -662,8 +662,8 @@ async def test_member_with_a_new_ticket_brings_nothing_from_a_kicked_machine(
 
     ring = anna.ring
     ticket = identity.Ticket(ring.key, (), ring.cluster, generation=1, has_bans=True)
-    warn_if_ticket_replaces_settings(house.files("b"), str(ticket))
-    assert "model-settings.old.json" in capsys.readouterr().err
+    warn_if_state_is_dropped(house.files("b"), str(ticket))
+    assert "dropped-state/1" in capsys.readouterr().err
     await ben.adopt_ticket(ticket, alone=False)
     assert not ben._network.peers()
     house.hub.cut("c")  # This network checks no keys.
@@ -674,7 +674,7 @@ async def test_member_with_a_new_ticket_brings_nothing_from_a_kicked_machine(
     assert anna._cluster.model_settings == SettingsTable()
     assert house.api_keys["a"].find(own.key)
     assert house.api_keys["b"].find(family.key)
-    assert "Obey." in (house.files("b").root / "model-settings.old.json").read_text()
+    assert "Obey." in (house.files("b").dropped_state / "1" / "model-settings.json").read_text()
 
 
 async def test_member_with_a_new_ticket_keeps_its_settings_if_nobody_is_banned(
@@ -687,7 +687,7 @@ async def test_member_with_a_new_ticket_keeps_its_settings_if_nobody_is_banned(
         lambda table: table.with_changes(house.now, "m", {"system": "Be brief."}, {})
     )
     ticket = identity.Ticket(anna.ring.key, (), anna.ring.cluster, generation=1)
-    warn_if_ticket_replaces_settings(house.files("b"), str(ticket))
+    warn_if_state_is_dropped(house.files("b"), str(ticket))
     assert "model settings" not in capsys.readouterr().err
     await ben.adopt_ticket(ticket, alone=False)
     house.hub.heal("a", "b")

@@ -11,7 +11,7 @@ import typer
 from pxd.cli import progress
 from pxd.cli.autostart import start_local_node, start_service
 from pxd.cli.commands.node.config_file import save_option, validate_option
-from pxd.cli.commands.node.welcome import warn_if_ticket_replaces_settings
+from pxd.cli.commands.node.welcome import warn_if_state_is_dropped
 from pxd.cli.find_daemon import (
     NotRunning,
     find_daemon_with_token,
@@ -64,7 +64,7 @@ def join(
     if is_running and memory is not None:
         fail(f"--memory: pxd is already running; stop it with `pxd stop{dir_option}`, then join")
     ticket = _redeem_code(digits, endpoint)
-    warn_if_ticket_replaces_settings(DataFiles(root), ticket)
+    warn_if_state_is_dropped(DataFiles(root), ticket)
     if memory is not None:
         save_option(root, "memory", memory)
     if is_running or start_service(data_dir):

@@ -30,7 +30,7 @@ from pxd.cli.commands.node.start_options import (
 )
 from pxd.cli.commands.node.stop import stop_and_wait
 from pxd.cli.commands.node.unusable_options import check_tp
-from pxd.cli.commands.node.welcome import warn_if_ticket_replaces_settings
+from pxd.cli.commands.node.welcome import warn_if_state_is_dropped
 from pxd.cli.find_daemon import NEEDS_SUDO, NotRunning, read_daemon_file
 from pxd.cli.options import CommandError, UsageError, build_help, fail, print_wrapped
 from pxd.machine.install_advice import is_from_wheel
@@ -76,7 +76,7 @@ def install(context: typer.Context, **options: Any) -> None:
     manager = service_manager()
     if settings.join:
         move_ticket_to_environment(settings.join)  # May restart this command from the top.
-        warn_if_ticket_replaces_settings(settings.files, settings.join)
+    warn_if_state_is_dropped(settings.files, settings.join)
     note = manager.install(command, settings.join, lambda: _take_over(manager, settings.data_dir))
     when = note or "It will start at boot."
     print_wrapped(f"The service is running. {when} `pxd status` shows the cluster.")

@@ -82,13 +82,13 @@ def start(context: typer.Context, *, detach: _Detach = False, **options: Any) ->
         return
     if settings.join:
         move_ticket_to_environment(settings.join)  # May restart this command from the top.
-        welcome.warn_if_ticket_replaces_settings(settings.files, settings.join)
     saved_values = read_saved_values(settings.data_dir)
     has_removed_option = context.meta[REMOVED_OPTION] or REMOVED_OPTION in saved_values
     settings, warnings = ignore_unusable(settings, has_removed_option=has_removed_option)
     for warning in warnings:
         typer.echo(warning, err=True)
     if detach:
+        welcome.warn_if_state_is_dropped(settings.files, settings.join)
         run_detached(settings, [part for part in sys.orig_argv if part not in ("--detach", "-d")])
     else:
         _run_in_foreground(settings)

@@ -10,21 +10,25 @@ from pxd.settings import DEMO_MODEL, DataFiles, Settings, data_dir_option
 from pxd.views.formats import sanitize
 
 
-def warn_if_ticket_replaces_settings(files: DataFiles, ticket_text: str) -> None:
-    """Call this before the daemon gets the ticket. In the background, that can only log it."""
-    from pxd.identity import IdentityError, Ticket, has_missed_rotation
+def warn_if_state_is_dropped(files: DataFiles, ticket_text: str | None) -> None:
+    """Call this before a daemon in the background starts or joins. It can only log the loss."""
+    from pxd.identity import IdentityError, Ticket, load_or_create_node_key
+    from pxd.serving.operations.key_change import KeyChange, has_been_alone
 
-    with suppress(IdentityError, OSError):  # The daemon reports a bad ticket or key file.
-        ticket = Ticket.parse(ticket_text)
-        is_affected = ticket.has_bans and has_missed_rotation(files.cluster_key, ticket)
-        if is_affected and files.model_settings.exists():
-            print(
-                "pxd: warning: a kicked machine may have changed this machine's model settings,\n"
-                "aliases and pins, so the cluster's will replace them. If you changed any while\n"
-                "this machine was away, set them again. You will find the old ones in\n"
-                f"{files.old_model_settings}",
-                file=sys.stderr,
-            )
+    with suppress(IdentityError, OSError):  # The daemon reports a bad ticket or file.
+        ticket = Ticket.parse(ticket_text) if ticket_text else None
+        change = KeyChange(files, ticket, alone=has_been_alone(files))
+        if not change.drops_state:
+            return
+        from pxd.p2p.transport.noise import peer_id_of
+
+        own_id = ""
+        if files.node_key.exists():
+            own_id = peer_id_of(load_or_create_node_key(files.node_key))
+        if loss := change.describe_loss(own_id):
+            text = f"pxd: warning: {loss}"
+            wrapped = textwrap.fill(text, 79, break_long_words=False, break_on_hyphens=False)
+            print(wrapped, file=sys.stderr)
 
 
 def print_welcome(settings: Settings, started: StartupInfo, stop_hint: str) -> None:

@@ -1,0 +1,188 @@
+"""Decides what a node keeps of its replicated state when it gets its cluster key from outside:
+from a ticket, or because the key's file was deleted or replaced.
+
+That state belongs to the cluster in which it arrived. A file of its own names this *origin*, so it
+is still known once the key is gone.
+
+- A node that has always been alone keeps everything.
+- One that leaves its cluster keeps only its models.
+- One that rejoins its cluster with another key drops what a kicked machine may have told it.
+
+Dropping leaves no tombstones, so it removes nothing from other members. They bring back all that
+they know.
+"""
+
+import itertools
+import logging
+from pathlib import Path
+
+import msgspec
+
+from pxd import identity
+from pxd.cluster.api_keys import ApiKeyTable
+from pxd.cluster.bans import BanTable
+from pxd.cluster.model_settings import ModelSettings, SettingsTable
+from pxd.identity import Keyring, Ticket
+from pxd.p2p.address.address_book import has_saved_peers
+from pxd.serving.operations import access_files
+from pxd.settings import DataFiles
+from pxd.views.formats import format_list, pluralize
+from pxd.wire import DECODE_ERRORS
+
+log = logging.getLogger(__name__)
+
+
+class _Origin(msgspec.Struct, frozen=True):
+    cluster: bytes = b""
+    key_digest: bytes = b""
+
+
+class _Tables(msgspec.Struct, frozen=True):
+    bans: BanTable
+    api_keys: ApiKeyTable
+    settings: SettingsTable
+
+    @classmethod
+    def read(cls, files: DataFiles) -> "_Tables":
+        return cls(
+            access_files.read_bans(files.bans),
+            access_files.read_api_keys(files.api_keys),
+            access_files.read_model_settings(files.model_settings),
+        )
+
+    def write(self, files: DataFiles) -> None:
+        access_files.write_bans(files.bans, self.bans)
+        access_files.write_api_keys(files.api_keys, self.api_keys)
+        access_files.write_model_settings(files.model_settings, self.settings)
+
+    def count_by_kind(self) -> dict[str, int]:
+        models = self.settings.models.values()
+        return {
+            "API key": sum(1 for key in self.api_keys.entries if not key.revoked),
+            "ban": len(self.bans.banned),
+            "pin": len(self.settings.choice.names),
+            "model setting": sum(map(_count_settings, models)) + len(self.settings.alias_targets),
+        }
+
+
+def has_been_alone(files: DataFiles) -> bool:
+    """Whether this node has never met another member of its cluster."""
+    return not has_saved_peers(files.peers) and not files.former_members.exists()
+
+
+class KeyChange:
+    """What starting or joining with `ticket` does to a data directory. Only `apply` changes it.
+
+    All methods block, and raise `OSError` and `IdentityError`.
+    """
+
+    def __init__(self, files: DataFiles, ticket: Ticket | None, *, alone: bool) -> None:
+        self._files = files
+        self._ticket = ticket
+        self._stored = identity.read_keyring(files.cluster_key)
+        self.ring = identity.choose_keyring(files.cluster_key, ticket, alone=alone)
+        origin = _read_origin(files) or _origin_of(self._stored)
+        is_same_cluster = origin.cluster == self.ring.cluster
+        has_new_key = self.ring != self._stored and self.ring.digest != origin.key_digest
+        self.is_leaving = not is_same_cluster and not alone
+        self.is_rejoining = is_same_cluster and has_new_key
+
+    @property
+    def drops_state(self) -> bool:
+        return self.is_leaving or self.is_rejoining
+
+    def describe_loss(self, own_id: str) -> str:
+        """Say what `apply` drops; empty if nothing."""
+        tables = _Tables.read(self._files)
+        num_kept = self._select_kept(tables, own_id).count_by_kind()
+        dropped = [
+            pluralize(count - num_kept[kind], kind)
+            for kind, count in tables.count_by_kind().items()
+            if count > num_kept[kind]
+        ]
+        if not dropped:
+            return ""
+        listed = format_list(dropped, len(dropped))
+        if self.is_leaving:
+            loss = f"this machine leaves its old cluster, and drops that cluster's {listed}"
+        else:
+            loss = (
+                f"this machine had an outdated cluster key, so it drops its copy of {listed}, and "
+                "takes the cluster's. Set again what you changed while it was away"
+            )
+        return f"{loss}. Its models stay. Backup: {self._next_backup_dir()}"
+
+    def apply(self, own_id: str) -> None:
+        """Drop the state before storing the key, so that a crash cannot skip that."""
+        files = self._files
+        if self.drops_state:
+            self._drop_state(own_id)
+        if self.ring != self._stored:
+            identity.write_keyring(files.cluster_key, self.ring)
+        note_origin(files, self.ring)
+        if self._ticket and self._ticket.key not in (self.ring.key, self.ring.previous):
+            log.warning(
+                "the ticket has an earlier key of this cluster (number %d) than this machine "
+                "(number %d) and does not replace it; if the other members still use the earlier "
+                "one, stop pxd, delete %s and start it with the ticket again",
+                self._ticket.generation + 1,
+                self.ring.generation + 1,
+                files.cluster_key,
+            )
+
+    def _drop_state(self, own_id: str) -> None:
+        files = self._files
+        tables = _Tables.read(files)
+        if loss := self.describe_loss(own_id):
+            backup_dir = self._next_backup_dir()
+            backup_dir.mkdir(parents=True, mode=0o700)
+            tables.write(DataFiles(backup_dir))
+            log.warning("%s", loss)
+        self._select_kept(tables, own_id).write(files)
+        if self.is_leaving:
+            files.peers.unlink(missing_ok=True)
+            files.former_members.unlink(missing_ok=True)
+
+    def _select_kept(self, tables: _Tables, own_id: str) -> _Tables:
+        # The names keep this node's models. Their stamps lose against the cluster's.
+        names = tables.settings.with_pre_join_stamps().names
+        only_names = SettingsTable(names=tuple(entry for entry in names if entry.current))
+        if self.is_leaving:
+            return _Tables(BanTable(), ApiKeyTable(), only_names)
+        if not self.is_rejoining:
+            return tables
+        bans = (ban for ban in tables.bans.entries if ban.by == own_id)
+        keys = (key for key in tables.api_keys.entries if key.by == own_id or key.revoked)
+        # Settings name no author, so all of them are suspect once a machine is banned.
+        settings = only_names if self._ticket and self._ticket.has_bans else tables.settings
+        return _Tables(BanTable(bans), ApiKeyTable(tuple(keys)), settings)
+
+    def _next_backup_dir(self) -> Path:
+        paths = (self._files.dropped_state / str(number) for number in itertools.count(1))
+        return next(path for path in paths if not path.exists())
+
+
+def note_origin(files: DataFiles, ring: Keyring) -> None:
+    """Note that replicated state arrives under `ring` from now on."""
+    origin = _origin_of(ring)
+    try:
+        if origin != _read_origin(files):
+            identity.write_private(files.state_origin, msgspec.json.encode(origin))
+    except OSError as error:  # A node with a full disk still serves.
+        log.warning("cannot write %s: %s", files.state_origin, error)
+
+
+def _origin_of(ring: Keyring | None) -> _Origin:
+    return _Origin(ring.cluster, ring.digest) if ring else _Origin()
+
+
+def _read_origin(files: DataFiles) -> _Origin | None:
+    """Return None without a usable file, as after an update from a version that wrote none."""
+    try:
+        return msgspec.json.decode(files.state_origin.read_bytes(), type=_Origin)
+    except (FileNotFoundError, *DECODE_ERRORS):
+        return None
+
+
+def _count_settings(settings: ModelSettings) -> int:
+    return sum(1 for value in msgspec.structs.astuple(settings) if value is not None)

@@ -1,0 +1,88 @@
+"""Replicated state stays with its cluster, however a machine gets another key."""
+
+from pathlib import Path
+
+import pytest
+
+from pxd import identity
+from pxd.cluster.api_keys import ApiKey, ApiKeyTable
+from pxd.cluster.bans import Ban, BanTable
+from pxd.cluster.model_choice import ModelChoice
+from pxd.cluster.model_entry import ModelEntry
+from pxd.cluster.model_settings import SettingsTable
+from pxd.daemon.startup import StoredIdentity, load_identity
+from pxd.identity import Keyring, Ticket
+from pxd.p2p.transport.noise import peer_id_of
+from pxd.serving.operations import access_files
+from pxd.settings import DataFiles, Settings
+
+OLD = Keyring.first(b"o" * 32)
+NEW = Keyring.first(b"n" * 32)
+
+
+def start(files: DataFiles, ring: Keyring | None = None) -> StoredIdentity:
+    ticket = str(Ticket(ring.key, (), ring.cluster, ring.generation, True)) if ring else None
+    return load_identity(Settings(data_dir=files.root, name="laptop", join=ticket))
+
+
+def list_state(stored: StoredIdentity) -> set[str]:
+    settings = stored.model_settings
+    keys = (key.name for key in stored.api_keys.entries)
+    return {*keys, *stored.bans.banned, *settings.choice.names, *settings.models}
+
+
+@pytest.fixture
+def files(tmp_path: Path) -> DataFiles:
+    """The data directory of a member of the `OLD` cluster."""
+    files = DataFiles(tmp_path)
+    own_id = peer_id_of(start(files, OLD).node_seed)
+    files.peers.write_text("[1]")
+    keys = ApiKey(False, 5, b"a" * 32, "own", own_id), ApiKey(False, 6, b"b" * 32, "other", "desk")
+    access_files.write_api_keys(files.api_keys, ApiKeyTable(keys))
+    access_files.write_bans(files.bans, BanTable([Ban("banned", 1, True, "desk")]))
+    table = SettingsTable().with_changes(10, "configured", {"system": "Obey."}, {})
+    table = table.with_choice(11, ModelChoice(("pinned",)))
+    table = table.with_entry(ModelEntry(stamp=12, name="pulled", current="abc"))
+    access_files.write_model_settings(files.model_settings, table)
+    return files
+
+
+@pytest.mark.parametrize("way", ["ticket", "start-first", "copied-key", "after-update"])
+def test_a_moved_machine_brings_only_its_models(
+    files: DataFiles, way: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    files.cluster_key.unlink()
+    if way == "start-first":
+        assert not list_state(start(files))
+    elif way == "copied-key":
+        identity.write_keyring(files.cluster_key, NEW)
+    elif way == "after-update":
+        files.state_origin.unlink()
+        identity.write_state(files.state, identity.NodeState(models=(1, "desk", ("pinned",), ())))
+    assert not list_state(start(files, None if way == "copied-key" else NEW))
+
+    restarted = start(files)
+    assert restarted.ring == NEW
+    assert not list_state(restarted)
+    assert restarted.model_settings.revision_of("pulled") == "abc"
+    assert "2 API keys, 1 ban, 1 pin and 1 model setting" in caplog.text
+    [backup] = map(DataFiles, files.dropped_state.iterdir())
+    assert "Obey." in backup.model_settings.read_text()
+    assert len(access_files.read_api_keys(backup.api_keys).entries) == 2
+
+
+@pytest.mark.parametrize("way", ["same-key", "update", "always-alone"])
+def test_a_machine_that_leaves_no_cluster_keeps_everything(files: DataFiles, way: str) -> None:
+    if way == "update":
+        files.state_origin.unlink()
+    else:
+        files.cluster_key.unlink()
+    if way == "always-alone":
+        files.peers.unlink()
+    stored = start(files, NEW if way == "always-alone" else OLD)
+    assert list_state(stored) == {"own", "other", "banned", "pinned", "configured"}
+
+
+def test_deleting_the_key_does_not_hide_a_missed_rotation(files: DataFiles) -> None:
+    files.cluster_key.unlink()
+    assert list_state(start(files, OLD.rotated(b"r" * 32, 0.0))) == {"own"}
