@@ -1,11 +1,15 @@
 """One source cannot keep another from its share of slots and KV blocks, or read its cache."""
 
-from collections import Counter
+import random
+from collections import Counter, deque
 
 import pytest
 
+from pxd.scheduler import fair_share
+from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.scheduler import Scheduler
+from pxd.scheduler.scheduler_config import StepLimits
 from tests.scheduler.driver import drain, make
 from tests.scheduler.pipeline import Pipeline, answer, request
 
@@ -97,3 +101,54 @@ def test_no_debt_outlasts_an_idle_pipeline() -> None:
     run(scheduler, pipeline, 3)
     scheduler.add(request(2, QUESTION, 1, source="agent"))
     assert 2 in run(scheduler, pipeline, 3)
+
+
+def serve_users(sources: list[str], stages: int, seconds: float) -> Counter[int]:
+    """Return how many answers each user gets in that time, who asks again at once."""
+    scheduler = make(stages=stages, in_flight=stages, max_running=16, prefix_cache=False)
+    pipeline = Pipeline()
+    dice = random.Random(0)
+    users: list[int] = []  # by request
+
+    def ask(user: int) -> None:
+        scheduler.add(request(len(users), [1] * 60, dice.randint(40, 120), source=sources[user]))
+        users.append(user)
+
+    for user in range(len(sources)):
+        ask(user)
+    answers = Counter[int]()
+    in_flight: deque[tuple[PlannedStep, float]] = deque()
+    busy_until = [0.0] * stages
+    now = 0.0
+    while now < seconds:
+        while step := scheduler.schedule(StepLimits(work_budget=0)):
+            end = now
+            for stage in range(stages):
+                end = busy_until[stage] = max(end, busy_until[stage]) + len(step.tokens) / 200
+            in_flight.append((step, end))
+        step, end = in_flight.popleft()
+        for result in scheduler.step_done(step.number, pipeline.run(step), end - now):
+            if result.finish:
+                answers[users[result.request]] += 1
+                ask(users[result.request])
+        now = end
+    return answers
+
+
+def test_waves_speed_up_a_crowd_and_keep_the_shares(monkeypatch: pytest.MonkeyPatch) -> None:
+    sources = ["team"] * 12 + ["script"] * 24
+    answers = serve_users(sources, stages=8, seconds=150)
+    assert len(answers) == len(sources), "nobody starves"
+    assert sum(answers[user] for user in range(12)) > 0.4 * answers.total()
+    monkeypatch.setattr(fair_share, "MAX_TURN", 0)
+    assert answers.total() > 1.3 * serve_users(sources, stages=8, seconds=150).total()
+
+
+@pytest.mark.parametrize(("users", "stages"), [(2, 3), (8, 1)], ids=["two-users", "one-machine"])
+def test_a_household_gets_no_waves(
+    monkeypatch: pytest.MonkeyPatch, users: int, stages: int
+) -> None:
+    sources = [str(user) for user in range(users)]
+    answers = serve_users(sources, stages, seconds=20)
+    monkeypatch.setattr(fair_share, "MAX_TURN", 0)
+    assert answers == serve_users(sources, stages, seconds=20)
