@@ -72,7 +72,7 @@ class Daemon(Protocol):
     async def planning(self, model: str) -> Planning | None:
         """Return the planner's current inputs, or None if the cluster does not form in time.
 
-        They are for `model` if that is loaded. An empty name means the default model.
+        They are for `model` if the cluster has it. An empty name means the default model.
         """
 
     async def local_models(self) -> list[LocalModelView]:

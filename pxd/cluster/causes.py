@@ -88,7 +88,7 @@ CauseCode = Literal[
     "no-executor",
     "no-memory",
     # It would fit without `Cause.models`. For a model that is loaded on demand, those are the
-    # pinned models, and there is no `Cause.shortage`.
+    # pinned models.
     "crowded",
     "unsupported",  # No node can run it, for the reasons in `Cause.support`.
     "bad-plan",  # Its plan was invalid, as `Cause.detail` explains.
@@ -111,7 +111,8 @@ class Cause(msgspec.Struct, frozen=True, omit_defaults=True):
     """The offline machines on which the model has served."""
     lack: Lack | None = None
     context: Count = 0
-    """If the `lack` is context, the tokens that would fit."""
+    """If the `lack` is context, the tokens that would fit. If the model is `crowded`, the
+    `--context` with which the one in `models` would leave room."""
     shortage: Shortage | None = None
     support: Supports = ()
     pipelines: Annotated[tuple[Stages, ...], msgspec.Meta(max_length=MAX_CAUSE_ITEMS)] = ()

@@ -300,6 +300,15 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         """Return the table with `entry`, unless it has a later one for that name."""
         return self.merge(SettingsTable(names=(entry,)))
 
+    def with_options(self, options: Mapping[str, ModelOptions]) -> "SettingsTable":
+        """Return a table for forecasts, in which these models have no other settings."""
+        entries = [entry for entry in self.entries if entry.model not in options]
+        for model, values in msgspec.to_builtins(options).items():
+            if values.get("replicas") == MAX_REPLICAS:
+                values["replicas"] = "all"
+            entries.append(SettingsEntry(model, ModelSettings(**values)))
+        return msgspec.structs.replace(self, entries=tuple(entries))
+
     def for_model(self, model: str) -> ModelSettings:
         """Return the settings of the model with exactly that name."""
         return self.models.get(model, ModelSettings())

@@ -8,6 +8,7 @@ import msgspec
 
 from pxd.cluster.causes import Cause, Support, Supports
 from pxd.cluster.model_entry import Revision
+from pxd.planning.context import DEFAULT_CONTEXT
 from pxd.planning.model import ModelCost
 from pxd.wire import Count, Reason, ToolSupport
 
@@ -37,6 +38,12 @@ class ModelSpec(msgspec.Struct, frozen=True, kw_only=True):
     tools: ToolSupport = ToolSupport()
     support: Supports = ()
     """Which nodes run it. Without any entry, all do."""
+
+    @classmethod
+    def from_costs(cls, cost: ModelCost, with_vision: ModelCost | None) -> "ModelSpec":
+        """Return a spec for forecasts, of a model that no executor has described."""
+        spec = cls(context=cost.context or DEFAULT_CONTEXT, cost=cost, cost_with_vision=with_vision)
+        return msgspec.structs.replace(spec, why_no_images=None) if with_vision else spec
 
     @property
     def is_known(self) -> bool:

@@ -18,6 +18,7 @@ from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, spares_a
 from pxd.cluster.records import NodeRecord
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import bisect_max_tokens
+from pxd.planning.cost.llama_cpp_pool import max_num_checkpoints, max_pool_tokens
 from pxd.planning.model import DeviceOffer, ModelCost, make_device_id
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
@@ -100,6 +101,23 @@ def fixed_cache_bytes(model: ModelPlan, stage: StagePlan) -> int:
     if not (stage.cache.is_fixed and sizes and _has_valid_layers(sizes, stage)):
         return 0
     return sizes.kv_bytes(stage.start, stage.end, stage.context)
+
+
+def max_fixed_cache_bytes(model: ModelPlan, stage: StagePlan) -> int:
+    """Return what a stage's fixed cache takes at most if it is built anew."""
+    sizes = get_sizes_on_device(model, stage)
+    if sizes is None:
+        return stage.kv_bytes
+    has_vram = _find_offer(model, stage.device_id).memory_kind == "card"
+    token_bytes = sum(sizes.model.kv_bytes_per_token[stage.start : stage.end])
+    checkpoint_bytes = sum(sizes.model.state_bytes[stage.start : stage.end])
+    tokens = stage.context
+    if sizes.model.is_paged:
+        tokens = max_pool_tokens(tokens, token_bytes, has_vram=has_vram)
+    else:
+        checkpoint_bytes += tokens * token_bytes
+    num_checkpoints = 0 if has_vram else max_num_checkpoints(checkpoint_bytes)
+    return sizes.kv_bytes(stage.start, stage.end, tokens) + num_checkpoints * checkpoint_bytes
 
 
 def _llama_cpp_tokens(sizes: StageSizes, stage: StagePlan) -> int:

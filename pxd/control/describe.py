@@ -54,6 +54,20 @@ def describe(name: str, snapshot: Snapshot) -> Description:
     return replace(description, spec=spec)
 
 
+def assume_options(
+    snapshot: Snapshot, name: str, spec: ModelSpec, options: ModelOptions
+) -> Snapshot:
+    """Return the snapshot after a model has got `options`, and nodes have answered with `spec`."""
+    revision = snapshot.settings.revision_of(name)
+    known = {entry.software: entry for entry in spec.support}
+    specs = dict(snapshot.specs)
+    for software, query in _build_queries(name, options, revision, snapshot).items():
+        support = known.get(software, Support(software))
+        answer = spec if support.can_run else ModelSpec()
+        specs[query] = replace(answer, revision=revision or spec.revision, support=(support,))
+    return replace(snapshot, specs=specs, settings=snapshot.settings.with_options({name: options}))
+
+
 def _remove_cuts(cost: ModelCost, cuts: set[int]) -> ModelCost:
     return replace(cost, splits=tuple(cut for cut in cost.splits if cut not in cuts))
 

@@ -211,7 +211,9 @@ class FitPlanner:
         """Why a model does not fit even if all others on demand are unloaded."""
         [alone] = plan_models([self._requests[name]], BytesByDevice())
         others = sorted(self._pinned.keys() - self._unplaceable_pinned)[:MAX_CAUSE_ITEMS]
-        return alone.cause or Cause("crowded", tuple(others))
+        [beside] = plan_models([self._requests[name]], self._bytes_of_other_pinned(name))
+        shortage = beside.cause.shortage if beside.cause else None
+        return alone.cause or Cause("crowded", tuple(others), shortage=shortage)
 
     @cached_property
     def _unplaceable_pinned(self) -> set[str]:

@@ -6,6 +6,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plan_memory import (
+    max_fixed_cache_bytes,
     shrink_to_reserved_kv,
     usable_bytes,
     with_min_kv,
@@ -65,7 +66,10 @@ def shrink_to_held_kv(model: ModelPlan, members: Members) -> ModelPlan:
         report = find_report(model, stage, members)
         if report is None or report.built.kv_bytes <= reserved.kv_bytes:
             return reserved
-        return stage.with_kv_bytes(min(report.built.kv_bytes, stage.kv_bytes))
+        held_bytes = min(report.built.kv_bytes, stage.kv_bytes)
+        if report.asked.context > model.max_context:  # The owner has lowered `--context` since.
+            held_bytes = min(held_bytes, max_fixed_cache_bytes(model, stage))
+        return stage.with_kv_bytes(held_bytes)
 
     pipelines = (
         replace(line, stages=tuple(map(shrink, line.stages))) for line in model.all_pipelines

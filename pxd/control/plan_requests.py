@@ -13,6 +13,7 @@ from pxd.cluster.partial_copies import copies_of, lacks_vision_encoder
 from pxd.cluster.plan_memory import BytesByDevice
 from pxd.cluster.plans import ModelPlan, PreferredPlacement
 from pxd.control.describe import Description
+from pxd.control.fit_planner import SHORTEST_CONTEXT, FitPlanner
 from pxd.control.floors import choose_floor
 from pxd.control.inputs import (
     find_surviving_stages,
@@ -30,7 +31,6 @@ from pxd.control.several_models import (
     NO_FLOOR,
     PlanRequest,
     keep_existing_pipelines,
-    plan_models,
     with_min_context,
 )
 from pxd.control.snapshot import Snapshot
@@ -61,7 +61,7 @@ def build_plan_requests(
         if observed:
             preferred.pop(name, None)  # The most recently used come last.
             preferred[name] = observed
-    return _choose_variants(variants, snapshot), preferred
+    return _choose_variants(variants, snapshot, timers), preferred
 
 
 def _build_variant_requests(
@@ -199,7 +199,7 @@ def _build_inputs(plan: ModelPlan, snapshot: Snapshot) -> PlanInputs:
 
 
 def _choose_variants(
-    variants: Mapping[str, list[PlanRequest]], snapshot: Snapshot
+    variants: Mapping[str, list[PlanRequest]], snapshot: Snapshot, timers: Timers
 ) -> dict[str, PlanRequest]:
     """Choose one variant of each model.
 
@@ -218,8 +218,7 @@ def _choose_variants(
         if not is_just_fetched and keep_existing_pipelines(chosen[name], BytesByDevice()):
             continue
         other_pinned = [chosen[other] for other in chosen if other in pinned and other != name]
-        served_context = snapshot.served_context(name)
-        chosen[name] = _choose_variant(with_vision, text_only, other_pinned, served_context)
+        chosen[name] = _choose_variant(with_vision, text_only, other_pinned, snapshot, timers)
     return chosen
 
 
@@ -227,23 +226,27 @@ def _choose_variant(
     with_vision: PlanRequest,
     text_only: PlanRequest,
     other_pinned: list[PlanRequest],
-    served_context: int,
+    snapshot: Snapshot,
+    timers: Timers,
 ) -> PlanRequest:
     """Take the variant that keeps the served context, else meets its floor, else fits at all."""
+    name = with_vision.model.name
+    served_context = snapshot.served_context(name)
+
+    def count_unplaced(variant: PlanRequest) -> int:
+        requests = {request.model.name: request for request in (*other_pinned, variant)}
+        plans = FitPlanner(requests, snapshot, timers).plan({name: SHORTEST_CONTEXT})
+        return sum(1 for plan in plans.values() if not plan.pipelines)
+
     demands: list[Callable[[PlanRequest], PlanRequest]] = [
         lambda request: with_min_context(request, max(served_context, request.floor.context)),
         lambda request: with_min_context(request, request.floor.context),
         lambda request: replace(request, floor=NO_FLOOR),
     ]
     for with_demand in demands:
-        num_unplaced = _count_unplaced([*other_pinned, with_demand(with_vision)])
+        num_unplaced = count_unplaced(with_demand(with_vision))
         if num_unplaced == 0:
             break
-        if _count_unplaced([*other_pinned, with_demand(text_only)]) < num_unplaced:
+        if count_unplaced(with_demand(text_only)) < num_unplaced:
             return text_only
     return with_vision
-
-
-def _count_unplaced(requests: list[PlanRequest]) -> int:
-    """Plan these models together, and count those that get no pipeline."""
-    return sum(1 for plan in plan_models(requests, BytesByDevice()) if not plan.pipelines)

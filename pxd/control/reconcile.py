@@ -20,10 +20,10 @@ from pxd.cluster.causes import MAX_CAUSE_ITEMS, Cause
 from pxd.cluster.diverged_plans import must_reissue, reachable_members
 from pxd.cluster.pipeline_status import is_recovering
 from pxd.cluster.plan_acceptance import find_model_plan_error
-from pxd.cluster.plan_memory import BytesByDevice, usable_bytes
+from pxd.cluster.plan_memory import BytesByDevice, planned_context, usable_bytes
 from pxd.cluster.plans import MAX_PENDING, MAX_PREFERRED, Epoch, ModelPlan, Plan, PreferredPlacement
 from pxd.control.allocated_context import round_up_context, with_allocated_context
-from pxd.control.describe import Description, describe
+from pxd.control.describe import Description, assume_options, describe
 from pxd.control.divide_kv import divide_kv
 from pxd.control.fit_planner import SHORTEST_CONTEXT, ContextByModel, FitPlanner
 from pxd.control.floors import with_absent_machines
@@ -59,6 +59,7 @@ def reconcile(snapshot: Snapshot, state: ReconcilerState, now: float) -> Decisio
         without_invalid = replace(merged, plan=replace(merged.plan, models=others), preferred=valid)
         models, pending, preferred = _plan_models(described, without_invalid, timers)
     models = [_fail_if_invalid(model) for model in models]
+    pending = {name: _with_remedy(cause, name, merged, now) for name, cause in pending.items()}
     queries = frozenset(
         query for description in described.values() for query in description.queries
     )
@@ -93,6 +94,23 @@ def _plan_models(
         for name, cause in residents.pending.items()
     }
     return _finalize(models, residents.contexts, planner, snapshot), pending, preferred
+
+
+def _with_remedy(cause: Cause, name: str, snapshot: Snapshot, now: float) -> Cause:
+    """If pinned models leave no room for `name`, find one that would with an agent's context."""
+    for pin in cause.models if cause.code == "crowded" else ():
+        pinned = snapshot.model(pin)
+        if pinned is None or planned_context(pinned) <= AGENT_CONTEXT:
+            continue
+        options = replace(pinned.options, context=AGENT_CONTEXT)
+        trial = assume_options(snapshot, pin, pinned.spec, options)
+        timers = Timers({}, now)
+        described = {other: describe(other, trial) for other in _list_wanted_models(trial)}
+        trial = replace(trial, preferred=void_outdated(described, trial, timers))
+        requests, _ = build_plan_requests(described, trial, timers)
+        if FitPlanner(requests, trial, timers).fits({name: SHORTEST_CONTEXT}):
+            return replace(cause, models=(pin,), context=AGENT_CONTEXT)
+    return cause
 
 
 def _list_wanted_models(snapshot: Snapshot) -> list[str]:

@@ -85,7 +85,7 @@ from pxd.serving.status.former_members import with_former_members
 from pxd.serving.status.hints import explain_rejection, get_connection_hints, with_other_protocols
 from pxd.serving.status.link_probe import LinkProber
 from pxd.serving.status.local_models import list_unused_local_models
-from pxd.serving.status.planner_inputs import Planning, export_planner_inputs
+from pxd.serving.status.planner_inputs import Planning, export_planning
 from pxd.serving.status.recommendations import recommend, suggest_better_files
 from pxd.serving.status.search import search_models
 from pxd.serving.status.view import (
@@ -523,9 +523,9 @@ class Node:
     async def status_with_speeds(self) -> ClusterStatus:
         """Return `status` with the estimates that are too slow for the event loop."""
         status = self.status()
-        plan = self.cluster.plan
+        idle = self.cluster.idle_snapshot()
         members = dict(self.cluster.members)
-        models = await trio.to_thread.run_sync(with_speeds, status.models, plan, members)
+        models = await trio.to_thread.run_sync(with_speeds, status.models, idle, members)
         pulls = await trio.to_thread.run_sync(list, suggest_better_files(status.stored, members))
         return msgspec.structs.replace(status, models=models, better_files=pulls)
 
@@ -543,12 +543,7 @@ class Node:
             while self.cluster.plan is None:
                 await self.cluster.changed.event.wait()
         model = model or default_model(self.cluster, may_load=False)
-        inputs = export_planner_inputs(self.cluster.plan, self.cluster.members, model)
-        if inputs is None:
-            return None
-        settings = self.cluster.model_settings
-        names = [name for name in settings.models if settings.for_model(name).kv_bits == 8]
-        return msgspec.structs.replace(inputs, kv_8_bit=names)
+        return await export_planning(self.cluster, self.models.unloaded_contexts, model)
 
     async def local_models(self) -> list[LocalModelView]:
         scan = partial(list_unused_local_models, self.status().stored)

@@ -236,15 +236,15 @@ def _explain_crowded(cause: Cause, model: str, members: Members) -> str:
     noun = "model" if len(cause.models) == 1 else "models"
     problem = f"there is no room for it alongside the pinned {noun} {', '.join(cause.models)}"
     missing = first_line(explain_missing_memory(cause, model, members))
-    to_unpin = shlex.quote(cause.models[0]) if len(cause.models) == 1 else "NAME"
+    pinned = shlex.quote(cause.models[0]) if len(cause.models) == 1 else "NAME"
+    command = f"set {pinned} --context {cause.context}" if cause.context else f"unpin {pinned}"
     return with_lines(
         problem,
         missing[:1].upper() + missing[1:],
-        f"Make room: `pxd unpin {to_unpin}`",
+        f"Make room: `pxd {command}`",
         suggest_shorter_context(cause, model),
         "Or add a machine: `pxd invite`",
         *_explain_excluded_nodes(model, members),
-        _suggest_plan(cause, model),
     )
 
 

@@ -87,6 +87,9 @@ class PlanView:
 
     def _render_plan(self, width: int) -> RenderResult:
         plan = self._plan
+        if self._query.obstacle:
+            yield Text(f"✗ the model cannot load: {sanitize_message(self._query.obstacle)}", RED)
+            yield Text("\nIf it had the online machines to itself:", "bold")
         if plan.shortage is None:
             summary = pluralize(len(plan.pipelines), "pipeline")
             if not self._inputs.settings.has_ratios:

@@ -76,6 +76,10 @@ class PlanQuery(msgspec.Struct, frozen=True):
     vision: str = "auto"
     """The model's `vision` setting."""
     replicas: int = 1
+    predicted: ClusterPlan | None = None
+    """What the running cluster would do."""
+    obstacle: str = ""
+    """Why that would not load the model now. The report then ignores all other models."""
 
     def locate(self, offer: str) -> DeviceLocation:
         if offer not in self.labels:
@@ -103,7 +107,7 @@ def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSp
             return plan_cluster(inputs, strategy)
         return forecast(inputs, query.replicas)
 
-    plan = planner(query.inputs)
+    plan = query.predicted or planner(query.inputs)
     if plan.shortage and query.other_cost:
         shortage = with_vision_saving(plan.shortage, query.inputs, query.other_cost)
         plan = msgspec.structs.replace(plan, shortage=shortage)
@@ -179,6 +183,10 @@ def to_json(report: PlanReport) -> dict[str, Any]:
     plan = report.plan
     shortage = plan.shortage
     measured = query.measured or {}
+    if query.obstacle and plan.pipelines:
+        alone = msgspec.structs.replace(report, query=msgspec.structs.replace(query, obstacle=""))
+        refused = msgspec.structs.replace(report, plan=ClusterPlan())
+        return to_json(refused) | {"alone": to_json(alone)}
     used_bytes = _used_bytes_by_offer(plan)
     return {
         "model": _model_json(query),
@@ -195,7 +203,7 @@ def to_json(report: PlanReport) -> dict[str, Any]:
         ],
         "one_more": report.one_more,
         "missing_gib": shortage.missing_bytes / GIB if shortage else None,
-        "reason": explain_shortage(shortage, query.names) if shortage else None,
+        "reason": explain_shortage(shortage, query.names) if shortage else query.obstacle or None,
     }
 
 

@@ -135,7 +135,8 @@ def plan_inputs(root: Path, options: list[str], model: Path, context: int) -> Pl
         if not response.is_success:
             return None
         planning = msgspec.json.decode(response.content, type=Planning)
-        return planning.inputs if planning.model else None
+        model = planning.idle.model(planning.model)
+        return model.replan_inputs.inputs if model and model.replan_inputs else None
 
     try:
         node.url()

@@ -8,13 +8,14 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from pxd.cli.commands.plan_inputs import query_for_known_model
 from pxd.cluster.causes import Cause
 from pxd.cluster.records import RejectedCut
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models.errors import ModelError
 from pxd.serving.leader.describer import Describer
 from pxd.serving.leader.loop import Leader as LeaderLoop
-from pxd.serving.status.planner_inputs import export_planner_inputs
+from pxd.serving.status.planner_inputs import Planning
 from pxd.serving.status.view import model_views
 from tests.control.leader import Leader, Models, description, nodes
 from tests.scheduler.configs import with_capabilities
@@ -81,8 +82,8 @@ async def test_a_model_that_the_leader_refuses_runs_on_the_others(clock: MockClo
         assert leader.used == {"b", "c"}
         assert leader.lacks == ["a cannot run it: no such layers"]
         assert (len(leader.plans), own.calls, able.calls) == (1, 1, 1)
-        shown = export_planner_inputs(leader.plan, leader.cluster.members)
-        assert shown is not None
+        live = Planning(leader.view.idle_snapshot(), "sums", leader.model().spec)
+        shown = query_for_known_model(live)
         assert {offer.node for offer in shown.inputs.offers} == {"b", "c"}
 
 

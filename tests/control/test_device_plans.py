@@ -9,7 +9,7 @@ from rich.console import Console
 from trio.testing import MockClock
 
 from pxd.api_types.status import ClusterStatus
-from pxd.cli.commands.plan_inputs import apply_byte_budget, query_from_file
+from pxd.cli.commands.plan_inputs import apply_byte_budget, query_for_known_model, query_from_file
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plan_acceptance import find_plan_error
@@ -22,7 +22,7 @@ from pxd.doctor.executor_check import check_several_devices
 from pxd.models.catalog import catalog
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import ReplanInputs
-from pxd.serving.status.planner_inputs import export_planner_inputs
+from pxd.serving.status.planner_inputs import Planning
 from pxd.serving.status.view import model_views, node_views, with_speeds
 from pxd.views.plan import PlanView
 from pxd.views.plan_report import PlanQuery, make_report, to_json
@@ -135,7 +135,7 @@ async def test_people_see_one_machine_and_the_layers_of_its_devices(clock: MockC
         term=1,
         epoch="1",
         nodes=node_views(members, 0.0, own_id="a", routes={}, refused="", plan=leader.plan),
-        models=with_speeds(model_views(leader.plan, members), leader.plan, members),
+        models=with_speeds(model_views(leader.plan, members), leader.view.idle_snapshot(), members),
     )
     held = {f"cuda:{stage.device}": f"{stage.start + 1}–{stage.end}" for stage in line.stages}
     text = drawn(Overview(status))
@@ -159,9 +159,8 @@ async def test_people_see_one_machine_and_the_layers_of_its_devices(clock: MockC
     found = [finding.text for finding in check_several_devices(members["a"].record)]
     assert found[1] == f"cuda:1 RTX: offers 4.0 GiB; sums {held['cuda:1']}"
 
-    live = export_planner_inputs(leader.plan, members)
-    assert live is not None
-    report = make_report(PlanQuery("sums", live.inputs, live.names, labels=live.labels), "auto", [])
+    live = Planning(leader.view.idle_snapshot(), "sums", leader.model().spec)
+    report = make_report(query_for_known_model(live), "auto", [])
     assert "a cuda:1 " in drawn(PlanView(report))
     assert "#" not in drawn(PlanView(report))
     [more] = report.one_more.candidates

@@ -47,7 +47,7 @@ async def test_status_names_the_price_of_an_agents_context(clock: MockClock) -> 
 
     def views() -> list[ModelView]:
         members = leader.cluster.members
-        return with_speeds(model_views(leader.plan, members), leader.plan, members)
+        return with_speeds(model_views(leader.plan, members), leader.view.idle_snapshot(), members)
 
     leader.device("a", Device(tflops=100.0, bandwidth=1000.0))
     await leader.run_for(5)

@@ -113,7 +113,7 @@ async def test_unloading_waits_for_an_answer_at_another_node_however_long(clock:
 @pytest.mark.parametrize(
     ("name", "reason"),
     [
-        ("green", "no room for it alongside the pinned model red.\n.*pxd unpin red"),
+        ("green", "no room for it alongside the pinned model red.\n.*\n.*pxd unpin red"),
         ("huge", "huge cannot be loaded: .*GiB"),
         ("unreadable", "config.json is empty"),
     ],

@@ -114,7 +114,12 @@ class Machine:
         self.process.run_sync_soon(trio.lowlevel.spawn_system_task, work, *args)
 
     async def post(
-        self, path: str, body: object, key: str = "", on_data: Callable[[bytes], object] = len
+        self,
+        path: str,
+        body: object,
+        key: str = "",
+        on_data: Callable[[bytes], object] = len,
+        method: str = "POST",
     ) -> bytes:
         """Call the real ASGI app, as the owner or with an API key. Return the body."""
         headers = {"host": "localhost", "content-type": "application/json"}
@@ -122,7 +127,9 @@ class Machine:
             headers["authorization"] = f"Bearer {key}"
         else:
             headers["x-pxd-control"] = self.node.control_token
-        scope = ASGI_SCOPE | {"method": "POST", "path": path, "state": {}}
+        path, _, query = path.partition("?")
+        scope = ASGI_SCOPE | {"method": method, "path": path, "state": {}}
+        scope["query_string"] = query.encode()
         scope["headers"] = [(name.encode(), value.encode()) for name, value in headers.items()]
         unread = [{"type": "http.request", "body": json.dumps(body).encode()}]
         sent = []

@@ -12,9 +12,9 @@ import pytest
 SCENARIOS = Path(__file__).parent / "scenarios"
 
 
-def play(*names: object) -> str:
+def play(*names: object, module: str = "tests.checks.scenarios") -> str:
     result = subprocess.run(
-        [sys.executable, "-m", "tests.checks.scenarios", *map(str, names)],
+        [sys.executable, "-m", module, *map(str, names)],
         cwd=SCENARIOS.parents[2],
         env=os.environ | {"PYTHONHASHSEED": "0"},
         capture_output=True,
@@ -34,6 +34,13 @@ def test_saved_scenarios_keep_the_promises() -> None:
 def test_a_seed_repeats_exactly() -> None:
     [first], [second] = (re.findall(r"trace \w+", play(26)) for _ in range(2))
     assert first == second
+
+
+@pytest.mark.slow
+def test_forecasts_agree_with_what_loads_beside_a_pinned_model() -> None:
+    output = play(0, 1, 4, 5, module="tests.simulation.forecasts")
+    for remedy in ("[]", "unpin acme/main", "set acme/main --context"):
+        assert remedy in output
 
 
 def test_every_saved_scenario_has_a_budget() -> None:

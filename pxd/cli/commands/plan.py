@@ -85,6 +85,7 @@ def plan(
     from pxd.cli.commands.plan_inputs import (
         apply_byte_budget,
         apply_memory_ratios,
+        apply_prediction,
         apply_vision_option,
         query_from_daemon,
         query_from_file,
@@ -95,10 +96,11 @@ def plan(
     extra_machines = _parse_what_if(what_if or [])
     tokens = parse_context_option(context or "auto")
     by_ratios = strategy != "auto" or param_ratio is not None or kv_ratio is not None
+    live = None
     if cluster is not None:
         query = query_from_file(cluster, model, by_ratios=by_ratios)
     else:
-        query = query_from_daemon(Client(node, data_dir), model)
+        query, live = query_from_daemon(Client(node, data_dir), model)
     has_fixed_pipeline = bool(query.order)  # the cluster file's "water_fill_only"
     if by_ratios or has_fixed_pipeline:
         if tokens:
@@ -106,12 +108,15 @@ def plan(
         query = apply_memory_ratios(query, param_ratio, kv_ratio)
     else:
         query = apply_byte_budget(query, tokens)
-    report = make_report(apply_vision_option(query, vision), strategy, extra_machines)
+    query = apply_vision_option(query, vision)
+    if live and not by_ratios:
+        query = apply_prediction(query, live, tokens if context else None, vision)
+    report = make_report(query, strategy, extra_machines)
     if as_json:
         print_json(to_json(report))
     else:
         show(PlanView(report))
-    if report.plan.shortage is not None:
+    if report.plan.shortage is not None or query.obstacle:
         raise typer.Exit(1)
 
 

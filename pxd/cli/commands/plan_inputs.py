@@ -24,10 +24,19 @@ from msgspec.structs import replace
 from pxd.cli import progress
 from pxd.cli.http_client import Client
 from pxd.cli.options import UsageError
+from pxd.cluster.causes import Support
+from pxd.cluster.context_limits import context_limits
 from pxd.cluster.model_names import resolve_model_name
+from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.records import LLAMA_CPP, NodeRecord
 from pxd.control.hypothetical_nodes import make_hypothetical_node
-from pxd.control.inputs import inputs_from_records, offer_labels
+from pxd.control.inputs import (
+    inputs_from_records,
+    members_supporting,
+    offer_labels,
+    schedulable_nodes,
+)
+from pxd.control.predict import predict
 from pxd.machine.install_advice import how_to_add
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.errors import ModelError
@@ -35,6 +44,8 @@ from pxd.models.file_choice import choose_files, with_kv_bits
 from pxd.planning.cluster_file import MAX_BYTES, MAX_NODES, ClusterSpec, decode_json, parse_cluster
 from pxd.planning.context import can_hold_model, make_plan_settings
 from pxd.planning.model import CLASSIC_RATIOS, ModelCost
+from pxd.planning.replan import replan
+from pxd.planning.result import ClusterPlan
 from pxd.serving.status.planner_inputs import Planning
 from pxd.views.causes import NO_ENCODER, explain_cause
 from pxd.views.formats import disambiguate_names, format_size
@@ -124,7 +135,7 @@ def _build_query(model: str, nodes: list[NodeRecord], *, all_mlx: bool = False) 
     return _with_8_bit_kv(query) if choice.kv_bits == 8 else query
 
 
-def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
+def query_from_daemon(client: Client, model: str | None) -> tuple[PlanQuery, Planning]:
     """Build the query for the running cluster; by default, for its loaded model.
 
     Raises `CommandError` if the daemon or the model cannot be read.
@@ -136,43 +147,68 @@ def query_from_daemon(client: Client, model: str | None) -> PlanQuery:
     wanted = stored_name or model or ""
     path = f"/cluster/planning?model={quote(wanted, errors='replace')}"
     live = client.get(path, Planning, no_timeout=True)  # It waits for the cluster to form.
-    names = disambiguate_names(live.names)
     if model is None and not live.model:
         raise UsageError(
             "no model is loaded; choose one with --model, such as `pxd plan --model qwen3:8b`"
         )
-    if model is None or (live.model and wanted == live.model):
-        return _query_for_loaded_model(live, names)
-    source = sources[stored_name] if stored_name else _resolve_local_model(model)
-    if stored_name and os.path.isabs(source) and not os.path.exists(source):
-        raise UsageError(
-            f"the files of {stored_name} are not on this machine. Run this command on the one "
-            "that `pxd list` names, or load the model first"
-        )
-    query = _build_query(source, live.nodes)
-    if stored_name in live.kv_8_bit and query.kv_bits == 16:
+    if live.model:
+        return query_for_known_model(live), live
+    source = sources[stored_name] if stored_name else _resolve_local_model(wanted)
+    nodes = list(schedulable_nodes(live.idle.members))
+    query = _build_query(source, nodes)
+    if live.idle.settings.for_model(wanted).kv_bits == 8 and query.kv_bits == 16:
         query = _with_8_bit_kv(query)
+    sized = apply_byte_budget(query, 0)
+    spec = ModelSpec.from_costs(sized.inputs.model, sized.other_cost)
+    capable = {live.idle.members[offer.node].record.software for offer in query.inputs.offers}
+    refusals = {Support(node.software, "refused") for node in nodes if node.software not in capable}
+    names = disambiguate_names({node.id: node.name for node in nodes})
     # There are no measured speeds for this model. The default, None, would tell the report that the
     # machines come from a cluster file.
-    return replace(query, model=model, names=names, measured={})
+    query = replace(query, model=wanted, names=names, measured={})
+    return query, replace(live, model=wanted, spec=replace(spec, support=tuple(refusals)))
 
 
-def _query_for_loaded_model(live: Planning, names: dict[str, str]) -> PlanQuery:
+def query_for_known_model(live: Planning) -> PlanQuery:
     spec = live.spec
-    cause = live.why_no_images
-    other_cost = spec.cost if live.inputs.model.vision else spec.cost_with_vision
+    options = live.idle.settings.for_model(live.model).options
+    nodes = list(schedulable_nodes(members_supporting(spec.support, live.idle.members)))
+    why_no_images = spec.why_no_images if spec.has_vision_encoder else None
     return PlanQuery(
         live.model,
-        live.inputs,
-        names,
-        labels=live.labels,
+        inputs_from_records(live.model, spec.cost, nodes, options.context),
+        disambiguate_names({node.id: node.name for node in nodes}),
+        labels=offer_labels(nodes),
         measured=dict(live.measured),
-        other_cost=None if cause and cause.code == "vision-not-fetched" else other_cost,
-        why_no_images=explain_cause(cause, live.model, {}) if spec.has_vision_encoder else "",
-        vision=live.options.vision,
-        kv_bits=live.options.kv_bits,
-        replicas=live.options.replicas or 1,
+        other_cost=spec.cost_with_vision,
+        why_no_images=explain_cause(why_no_images, live.model, {}),
+        vision=options.vision,
+        kv_bits=options.kv_bits,
+        replicas=options.replicas or 1,
     )
+
+
+def apply_prediction(
+    query: PlanQuery, live: Planning, context: int | None, wants_vision: bool | None
+) -> PlanQuery:
+    """Add what the leader would do. For None, the model's own setting counts."""
+    members = live.idle.members
+    options = live.idle.settings.for_model(live.model).options
+    if context is not None:
+        options = replace(options, context=context)
+    if wants_vision is not None:
+        options = replace(options, vision="on" if wants_vision else "off")
+    model = predict(live.idle, live.model, live.spec, options)
+    if model.cause and model.cause.code != "no-memory":
+        return replace(query, obstacle=explain_cause(model.cause, live.model, members))
+    if model.replan_inputs is None:
+        return replace(query, predicted=ClusterPlan(shortage=model.cause and model.cause.shortage))
+    if model.why_no_images and not query.why_no_images and live.spec.has_vision_encoder:
+        query = replace(query, why_no_images=explain_cause(model.why_no_images, live.model, {}))
+    plan = replace(replan(model.replan_inputs), context=context_limits(model, members).advertised)
+    # With one more machine, the context is chosen again.
+    inputs = replace(model.replan_inputs.inputs, settings=query.inputs.settings)
+    return replace(query, inputs=inputs, predicted=plan, other_cost=live.spec.cost)
 
 
 def _resolve_local_model(name: str) -> str:

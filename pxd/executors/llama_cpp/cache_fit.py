@@ -15,15 +15,10 @@ from pxd.executors.loading.stage_memory import (
 from pxd.executors.protocol import CacheTarget, NoMemory
 from pxd.planning.context import bisect_max_tokens
 from pxd.planning.cost.llama_cpp_cache import LayerSizes
+from pxd.planning.cost.llama_cpp_pool import max_num_checkpoints, max_pool_tokens
 from pxd.planning.layout import fit_layout, smallest_layout
 from pxd.planning.model import AGENT_CONTEXT, Layout
 from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
-
-MAX_EXTRA_KV_RAM = 1 << 30
-"""In host RAM, the pool exceeds the context by half, but by at most this many bytes."""
-MAX_CHECKPOINTS = 64
-MAX_CHECKPOINT_BYTES = 4 << 30
-"""More than two checkpoints must fit into this."""
 
 
 class Allocation(NamedTuple):
@@ -71,7 +66,10 @@ class CacheFitter:
         # Memory that is still left caches more conversations.
         max_checkpoints = self._max_checkpoints(allocation)
         allocation = _grow(allocation, "checkpoints", min(16, max_checkpoints), fits)
-        allocation = _grow(allocation, "tokens", self._max_pool_tokens(target.context), fits)
+        if self.sizes.is_paged:
+            token_bytes = sum(self.sizes.kv_bytes_per_token)
+            pool_tokens = max_pool_tokens(target.context, token_bytes, has_vram=self.has_vram)
+            allocation = _grow(allocation, "tokens", pool_tokens, fits)
         return _grow(allocation, "checkpoints", max_checkpoints, fits)
 
     def _fit_smallest(self, target: CacheTarget, free_bytes: int) -> Allocation:
@@ -91,20 +89,11 @@ class CacheFitter:
             )
         return empty._replace(tokens=tokens)
 
-    def _max_pool_tokens(self, context: int) -> int:
-        """Return the tokens that are worth holding for all requests and cached prefixes."""
-        if not self.sizes.is_paged:
-            return context
-        if self.has_vram:
-            return 2 * context
-        affordable = MAX_EXTRA_KV_RAM // max(1, sum(self.sizes.kv_bytes_per_token))
-        return round_up_to_blocks(context + min(context // 2, affordable))
-
     def _max_checkpoints(self, allocation: Allocation) -> int:
         if not self.has_checkpoints:
             return 0
         nbytes = self._checkpoint_bytes(allocation._replace(checkpoints=1))
-        count = min(MAX_CHECKPOINTS, max(2, MAX_CHECKPOINT_BYTES // nbytes))
+        count = max_num_checkpoints(nbytes)
         return min(count, self.read_free_ram() // 2 // nbytes) if self.has_vram else count
 
     def _checkpoint_bytes(self, allocation: Allocation) -> int:

@@ -25,6 +25,8 @@ from pxd.cluster.model_status import ModelStatus, model_status, unplanned_status
 from pxd.cluster.partial_copies import apply_fallbacks
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import LastUsed, NodeRecord, RecordChanges
+from pxd.control.predict import make_idle_snapshot
+from pxd.control.snapshot import Snapshot
 from pxd.identity import NodeState, StateChanges
 from pxd.p2p.gossip import Gossip
 from pxd.serving.cluster_state.fault_log import FaultLog
@@ -177,6 +179,10 @@ class Cluster:
     def effective_settings(self) -> SettingsTable:
         """`model_settings`, with the revisions that the online machines can serve."""
         return apply_fallbacks(self.model_settings, self.live_records())
+
+    def idle_snapshot(self) -> Snapshot:
+        """Return what `predict` starts from. Other threads may read it."""
+        return make_idle_snapshot(self.plan, self.members, self.effective_settings)
 
     def summarize(self) -> object:
         """Return a value that changes with the cluster, but not with its measurements."""

@@ -25,7 +25,6 @@ from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import inputs_from_records
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription
 from pxd.models.errors import ModelError, NoSuchModel
-from pxd.models.file_choice import with_kv_bits
 from pxd.models.read_cost import read_cost
 from pxd.models.rope_scaling import choose_yarn_scaling
 from pxd.p2p.network import Network
@@ -245,9 +244,7 @@ class ModelManager:
         new = await self._size_options(name, options)
         if old is None or new is None:
             return ""
-        is_pinned = name in cluster.choice.names
-        former_members = cluster.record.former_members
-        fit = SettingsFit(name, is_pinned, cluster.plan, dict(cluster.members), former_members)
+        fit = SettingsFit(name, cluster.idle_snapshot(), cluster.record.former_members)
         return await in_thread(fit.check, old, new)
 
     async def _size_options(self, name: str, options: ModelOptions) -> SizedOptions | None:
@@ -263,10 +260,8 @@ class ModelManager:
             return SizedOptions(options, await self.specs.spec(name, options))
         except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
             log.info("the sizes of %s are only estimated: %s", name, error)
-        if (spec := await self.unloaded_contexts.find_spec(stored)) is None:
-            return None
-        cost = with_kv_bits(SizedOptions(options, spec).cost, options.kv_bits)
-        return SizedOptions(options, ModelSpec(cost=cost))
+        spec = await self.unloaded_contexts.estimate_spec(stored, options.kv_bits)
+        return SizedOptions(options, spec) if spec else None
 
     async def pull(
         self,

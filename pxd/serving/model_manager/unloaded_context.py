@@ -5,30 +5,30 @@ It never starts an executor or a download: the sizes come from a node that has t
 
 import logging
 from collections.abc import Sequence
-from functools import lru_cache
 
 import msgspec
 import trio
-from msgspec.structs import replace
 
 from pxd.api_types.status import StoredModel
+from pxd.cluster.context_limits import context_limits
 from pxd.cluster.model_entry import Revision
 from pxd.cluster.model_spec import ModelSpec
-from pxd.control.inputs import inputs_from_members, with_memory_taken
+from pxd.control.predict import predict
+from pxd.control.snapshot import Snapshot
 from pxd.models.errors import ModelError
 from pxd.models.file_choice import with_kv_bits
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
-from pxd.planning.forecast import forecast
 from pxd.planning.model import AGENT_CONTEXT
-from pxd.planning.result import PlanInputs
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.specs import ModelSpecs, sort_by_last_check
-from pxd.serving.model_state.context_price import bytes_kept_by_pinned
 from pxd.store.threads import in_thread
+from pxd.wire import KvBits
 
 log = logging.getLogger(__name__)
 
-MAX_WAIT_S = 2.0
+CALL_TIMEOUT_S = 2.0
+MAX_WAIT_S = 8.0
+"""Only the first list after a change takes long, and a client keeps a wrong context for good."""
 
 
 class _Estimate(msgspec.Struct, frozen=True):
@@ -55,16 +55,17 @@ class UnloadedContexts:
         """
         with trio.move_on_after(MAX_WAIT_S):
             async with self._lock:
+                idle = self._cluster.idle_snapshot()
                 for model in sorted(models, key=lambda model: model.name in self._last_forecasts):
                     # If this one hangs, the next call does the others first.
                     self._last_forecasts.setdefault(model.name, 0)
-                    if context := await self._plan(model):
+                    if context := await self._predict(model, idle):
                         self._last_forecasts[model.name] = context
         return {model.name: self._listed_context(model) for model in models}
 
     def _listed_context(self, model: StoredModel) -> int:
-        planned = self._last_forecasts.get(model.name) or AGENT_CONTEXT
-        context = self._preferred_context(model) or planned
+        predicted = self._last_forecasts.get(model.name, 0)
+        context = max(self._preferred_context(model), predicted) or AGENT_CONTEXT
         return self._cluster.options_of(model.name).context or min(context, model.max_context)
 
     def _preferred_context(self, model: StoredModel) -> int:
@@ -76,25 +77,22 @@ class UnloadedContexts:
             return 0
         return max(preferred.context, preferred.listed_context)
 
-    async def _plan(self, model: StoredModel) -> int:
+    async def _predict(self, model: StoredModel, idle: Snapshot) -> int:
         """Return a model's context beside the pinned ones; 0 if there is nothing to plan."""
-        cluster = self._cluster
-        options = cluster.options_of(model.name)
-        if options.context or (spec := await self.find_spec(model)) is None:
+        options = self._cluster.options_of(model.name)
+        if options.context or (spec := await self.estimate_spec(model, options.kv_bits)) is None:
             return 0
-        taken = bytes_kept_by_pinned(cluster.plan, model.name)
-        with_vision = spec.cost_with_vision if "vision" in model.capabilities else None
-        for cost in filter(None, (with_vision, spec.cost)):
-            sized = with_kv_bits(cost, options.kv_bits)
-            inputs = inputs_from_members(model.name, sized, cluster.members)
-            # Measured times keep changing, which would defeat the cache.
-            inputs = replace(with_memory_taken(inputs, taken), links=())
-            if context := await in_thread(_forecast_context, inputs):
-                return context
-        return 0
+        predicted = await in_thread(predict, idle, model.name, spec, options)
+        return context_limits(predicted, idle.members).advertised
 
-    async def find_spec(self, model: StoredModel) -> ModelSpec | None:
-        """Estimate a model's sizes with default options; None if no node knows them."""
+    async def estimate_spec(self, model: StoredModel, kv_bits: KvBits) -> ModelSpec | None:
+        """Estimate how executors would describe a model; None if no node knows its sizes."""
+        if (sizes := await self._fetch_sizes(model)) is None:
+            return None
+        with_vision = sizes.cost_with_vision and with_kv_bits(sizes.cost_with_vision, kv_bits)
+        return ModelSpec.from_costs(with_kv_bits(sizes.cost, kv_bits), with_vision)
+
+    async def _fetch_sizes(self, model: StoredModel) -> ModelSpec | None:
         if model.revision in self._spec_by_revision:
             return self._spec_by_revision[model.revision]
         holders = [copy.node for copy in model.copies]
@@ -104,7 +102,7 @@ class UnloadedContexts:
                 if node == self._cluster.me:
                     spec = await self._serve(node, request)
                 else:
-                    spec = await self._network.call(node, ESTIMATE, request, timeout=MAX_WAIT_S)
+                    spec = await self._network.call(node, ESTIMATE, request, timeout=CALL_TIMEOUT_S)
             except NetworkError as error:
                 log.debug("%s does not know the sizes of %s: %s", node, model.name, error)
                 continue
@@ -118,9 +116,3 @@ class UnloadedContexts:
             return await in_thread(self._specs.estimate, request.revision)
         except (ModelError, OSError) as error:
             raise CallFailed("not-described", str(error)) from error
-
-
-@lru_cache(maxsize=256)
-def _forecast_context(inputs: PlanInputs) -> int:
-    plan = forecast(inputs)
-    return plan.context if plan.pipelines else 0

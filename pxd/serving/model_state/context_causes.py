@@ -5,11 +5,13 @@ from typing import Literal
 
 from pxd.cluster.context_limits import context_limits, find_clipped_bottlenecks
 from pxd.cluster.pipeline_status import Members
+from pxd.cluster.plan_memory import BytesByDevice
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.control.allocated_context import context_limit
+from pxd.control.inputs import inputs_from_members, members_supporting, with_memory_taken
 from pxd.control.lapses import find_absent_machines
+from pxd.planning.context import can_hold_model
 from pxd.planning.model import AGENT_CONTEXT
-from pxd.serving.model_state.context_price import has_memory_for_context
 from pxd.views.causes import explain_absent, explain_degraded, suggest_higher_memory_limit
 from pxd.views.formats import format_size
 from pxd.views.messages import with_lines
@@ -70,7 +72,7 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
 
     wanted = model.options.context or (AGENT_CONTEXT if agent_note else model.max_context)
     see_plan = f"See what {wanted:,} tokens would need: {format_plan_command(model.name, wanted)}"
-    cause = _infer_limit_cause(model, plan, members, context)
+    cause = _infer_limit_cause(model, members, context)
     if cause == "memory":
         return with_lines(_explain_memory_limit(model, plan, members, tokens, agent_note), see_plan)
     reasons = {
@@ -86,9 +88,7 @@ def explain_context(model: ModelPlan, plan: Plan | None, members: Members, earli
     )
 
 
-def _infer_limit_cause(
-    model: ModelPlan, plan: Plan | None, members: Members, context: int
-) -> _LimitCause:
+def _infer_limit_cause(model: ModelPlan, members: Members, context: int) -> _LimitCause:
     """Work out why the planner chose `context`, which must be below the model's `max_context`.
 
     Plans do not record their reason. The result only selects a message.
@@ -96,13 +96,16 @@ def _infer_limit_cause(
     # `context_limit` is below `max_context` only for llama.cpp in system RAM, without `--context`.
     if any(context == context_limit(model, pipeline) for pipeline in model.pipelines):
         return "llama-cpp-default"
-    if model.options.context:
+    if model.options.context or model.cost is None:
         return "memory"  # The user asked for more, so the planner had no choice to make.
     if context >= AGENT_CONTEXT:
         return "enough-for-agents"
     # If a quarter more would fit, memory was not what stopped the planner.
     longer = min(model.max_context, context * 5 // 4)
-    return "speed" if has_memory_for_context(model, plan, members, longer) else "memory"
+    capable = members_supporting(model.support, members)
+    inputs = inputs_from_members(model.name, model.cost, capable, longer)
+    taken = BytesByDevice({offer.id: offer.taken for offer in model.offers})
+    return "speed" if can_hold_model(with_memory_taken(inputs, taken)) else "memory"
 
 
 def _explain_max_context(model: ModelPlan) -> str:

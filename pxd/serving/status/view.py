@@ -36,6 +36,7 @@ from pxd.cluster.plans import (
 )
 from pxd.cluster.records import KvUsage, NodeRecord, device_labels
 from pxd.control.lapses import find_absent_machines
+from pxd.control.snapshot import Snapshot
 from pxd.models.families.table import family_of
 from pxd.p2p.connect.host import Route
 from pxd.planning.fixed_layers import has_fixed_layers
@@ -193,19 +194,17 @@ def _format_faults(record: NodeRecord) -> list[str]:
     return messages
 
 
-def with_speeds(views: list[ModelView], plan: Plan | None, members: Members) -> list[ModelView]:
+def with_speeds(views: list[ModelView], idle: Snapshot, members: Members) -> list[ModelView]:
     """Add to a plan's views the measured speeds, the machines that a model could not lose, and the
     price of an agent's context. Call it in a thread: it runs the planner."""
-    if plan is None:
+    if (plan := idle.plan) is None:
         return views
     return [
         msgspec.structs.replace(
             view,
             metrics=[] if model.encoder else collect_pipeline_speeds(model, members),
             cannot_lose=find_essential_nodes(model, plan, members),
-            agent_context_price=estimate_context_price(
-                model, plan, members, AGENT_CONTEXT, view.context
-            ),
+            agent_context_price=estimate_context_price(model, idle, AGENT_CONTEXT, view.context),
         )
         for view, model in zip(views, plan.models, strict=True)
     ]

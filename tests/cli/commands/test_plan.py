@@ -10,14 +10,18 @@ import msgspec
 import pytest
 
 from pxd.api_types.status import StoredModel
-from pxd.cluster import plans
+from pxd.cluster.model_settings import SettingsTable
+from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.records import Device, NodeRecord
+from pxd.control.predict import make_idle_snapshot
+from pxd.control.snapshot import Snapshot
 from pxd.models import DEMO_DIRECTORY
-from pxd.planning.model import CLASSIC_RATIOS, DeviceOffer, ModelCost
-from pxd.planning.result import PlanInputs
-from pxd.serving.status.planner_inputs import Planning, export_planner_inputs
+from pxd.planning.model import CLASSIC_RATIOS, ModelCost
+from pxd.serving.status.planner_inputs import Planning
 from tests.api.fakes import LiveServer, live_server
 from tests.cli.tools import pxd, run
 from tests.serving.status.machines import machine
+from tests.serving.views import Member
 
 VECTORS: dict[str, Any] = json.loads(
     (Path(__file__).parents[1] / "data/plan_vectors.json").read_text()
@@ -319,20 +323,24 @@ def live() -> Planning:
         layer_flops=(1 << 30,) * layers,
         hidden_size=1024,
     )
-    offers = (
-        DeviceOffer(ANNA, 5 << 30, 4.0, 100.0),
-        DeviceOffer(BEN, 4 << 30, 2.0, 80.0, max_layers=2),
-    )
-    inputs = PlanInputs(model=model, offers=offers, settings=CLASSIC_RATIOS)
-    return Planning(
-        "big", inputs, {ANNA: "anna", BEN: "ben"}, nodes=[machine(ANNA, 5, 100.0).record]
-    )
+    return Planning(idle_home("anna", "ben"), "big", ModelSpec.from_costs(model, None))
+
+
+def idle_home(first_name: str, second_name: str) -> Snapshot:
+    fast = Device(offer=4 << 30, tflops=4.0, bandwidth=100.0)
+    slow = Device(offer=4 << 30, tflops=2.0, bandwidth=80.0)
+    members = {
+        ANNA: Member(NodeRecord(id=ANNA, name=first_name, devices=(fast,))),
+        BEN: Member(NodeRecord(id=BEN, name=second_name, devices=(slow,), max_layers=2)),
+    }
+    return make_idle_snapshot(None, members, SettingsTable())
 
 
 @pytest.fixture
 def server(live: Planning) -> Any:
     with live_server() as server:
-        server.daemon.plans = live
+        server.daemon.plans = Planning(live.idle)
+        server.daemon.other_plans[""] = live
         yield server
 
 
@@ -341,7 +349,6 @@ def test_the_live_cluster(server: LiveServer) -> None:
     assert report["model"]["name"] == "big"
     assert {stage["node"] for stage in report["pipelines"][0]} == {ANNA, BEN}
     assert report["nodes"][1]["capacity"]["plain"] == 2, "no more than --max-layers of the node"
-    assert report["settings"]["param_ratio"] == CLASSIC_RATIOS.weight_share
 
 
 def test_the_live_cluster_in_a_pipe(server: LiveServer) -> None:
@@ -354,15 +361,16 @@ def test_the_live_cluster_in_a_pipe(server: LiveServer) -> None:
 
 
 def test_nodes_of_one_name_get_unique_names(server: LiveServer, live: Planning) -> None:
-    server.daemon.plans = msgspec.structs.replace(live, names={ANNA: "mac", BEN: "mac"})
+    server.daemon.other_plans[""] = msgspec.structs.replace(live, idle=idle_home("mac", "mac"))
     text = pxd("plan", "--node", server.url).stdout
     assert "mac~WAnna" in text
     assert "mac~WBenn" in text
 
 
 def test_while_no_model_is_loaded_one_has_to_be_named(server: LiveServer) -> None:
-    idle = plans.Plan(plans.Epoch(1, "a", 1), ())
-    server.daemon.plans = export_planner_inputs(idle, {"a": machine("a", 16, 270.0)})
+    idle = make_idle_snapshot(None, {"a": machine("a", 16, 270.0)}, SettingsTable())
+    server.daemon.plans = Planning(idle)
+    server.daemon.other_plans.clear()
     assert "no model is loaded" in pxd("plan", "--node", server.url).stderr
     named = pxd("plan", "--node", server.url, "--model", "qwen3:8b")
     assert (named.exit_code, "36 layers" in named.stdout) == (0, True)
@@ -383,13 +391,12 @@ def test_a_model_by_the_name_that_the_list_shows(server: LiveServer) -> None:
 def test_a_model_whose_file_is_on_another_machine(server: LiveServer, live: Planning) -> None:
     stored = [StoredModel(name="mine", source="/elsewhere/mine.gguf")]
     server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, stored=stored)
-    assert "not on this machine" in pxd("plan", "--node", server.url, "--model", "mine").stderr
     server.daemon.other_plans["mine"] = msgspec.structs.replace(live, model="mine")
     assert "mine  4 layers" in pxd("plan", "--node", server.url, "--model", "mine").stdout
 
 
 def test_a_daemon_without_a_plan(server: LiveServer) -> None:
-    server.daemon.plans = None
+    server.daemon.other_plans[""] = None
     result = pxd("plan", "--node", server.url)
     assert (result.exit_code, result.stdout) == (1, "")
     assert result.stderr.count("\n") == 1

@@ -4,9 +4,12 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.cluster.former_members import make_former_member
+from pxd.cluster.model_choice import ModelChoice
+from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.records import FormerMember, NodeRecord
 from pxd.control.hypothetical_nodes import make_hypothetical_node
+from pxd.control.predict import make_idle_snapshot
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.errors import ModelError
 from pxd.models.file_choice import with_kv_bits
@@ -23,11 +26,14 @@ LAPTOP = make_hypothetical_node("laptop", find_machine("m4-pro-24"))
 def sized(context: int = 0, kv_bits: int = 16) -> SizedOptions:
     entry = find_catalog_entry("qwen3.6:27b")
     cost = with_kv_bits(entry.cost(entry.gguf[0]), kv_bits)
-    return SizedOptions(ModelOptions(context=context, kv_bits=kv_bits), ModelSpec(cost=cost))
+    return SizedOptions(
+        ModelOptions(context=context, kv_bits=kv_bits), ModelSpec.from_costs(cost, None)
+    )
 
 
 def home(record: NodeRecord = DESK, *former: FormerMember) -> SettingsFit:
-    return SettingsFit("qwen", True, None, {record.id: Member(record)}, former)
+    idle = make_idle_snapshot(None, {record.id: Member(record)}, SettingsTable())
+    return SettingsFit("qwen", replace(idle, choice=ModelChoice(("qwen",))), former)
 
 
 def test_a_context_that_does_not_fit_is_refused() -> None:

@@ -1,0 +1,120 @@
+"""Predicts what the leader would do with a model, by calling `reconcile`.
+
+Nothing is loaded or published, so any node can ask, and so can the CLI.
+"""
+
+import hashlib
+from dataclasses import dataclass, field
+from functools import lru_cache
+
+import msgspec
+from msgspec.structs import replace
+
+from pxd.cluster.causes import Cause
+from pxd.cluster.demand import ModelUse
+from pxd.cluster.membership.member_list import Member
+from pxd.cluster.model_choice import ModelChoice
+from pxd.cluster.model_entry import ModelEntry
+from pxd.cluster.model_settings import SettingsTable
+from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.pipeline_status import Members
+from pxd.cluster.plans import ModelPlan, Plan
+from pxd.cluster.records import NodeRecord, StageReport
+from pxd.control.describe import assume_options
+from pxd.control.disk_limit import storable_layers
+from pxd.control.reconcile import reconcile
+from pxd.control.snapshot import Snapshot
+from pxd.wire import ModelOptions
+
+_NODE_FIELDS = (
+    *("id", "name", "devices", "software", "reserved", "memory_setting", "models", "free_disk"),
+    *("max_layers", "fixed_layers", "max_requests", "links", "unreachable", "slow", "problem"),
+    *("leaving", "restarting", "drained", "quarantined", "rejected_cuts", "downgrades"),
+)
+_STAGE_FIELDS = (
+    *("model", "pipeline", "device", "start", "end", "skipped", "state", "asked", "built"),
+    *("decode_s", "decode_depth", "prefill_s", "prefill_depth", "prefill_chunk"),
+)
+
+
+def make_idle_snapshot(plan: Plan | None, members: Members, settings: SettingsTable) -> Snapshot:
+    """Return the cluster without its load. Every API key may read the result, so it has neither
+    addresses nor system prompts."""
+    names = (ModelEntry(stamp=0, name=entry.name, current=entry.served) for entry in settings.names)
+    options = {name: values.options for name, values in settings.models.items()}
+    return Snapshot(
+        leader=min(members),
+        term=0,
+        members={
+            node: Member(_without_load(member.record), member.state, 0.0, 0)
+            for node, member in members.items()
+        },
+        plan=plan,
+        choice=ModelChoice(settings.choice.names),
+        settings=SettingsTable(names=tuple(names)).with_options(options),
+    )
+
+
+def _without_load(record: NodeRecord) -> NodeRecord:
+    stages = tuple(
+        StageReport(**{name: getattr(stage, name) for name in _STAGE_FIELDS})
+        for stage in record.stages
+    )
+    return NodeRecord(stages=stages, **{name: getattr(record, name) for name in _NODE_FIELDS})
+
+
+@dataclass(frozen=True)
+class _Question:
+    """Questions count as equal if only measurements differ."""
+
+    name: str
+    spec: ModelSpec
+    options: ModelOptions
+    digest: bytes
+    snapshot: Snapshot = field(compare=False)
+
+
+def predict(idle: Snapshot, name: str, spec: ModelSpec, options: ModelOptions) -> ModelPlan:
+    """Return the plan that a model gets with `options`, once other models on demand have gone.
+
+    If it cannot load, the result has no pipelines, and its `cause` says why. `idle` comes from
+    `make_idle_snapshot`. A new question may take a second, so call this in a thread.
+    """
+    machines = [
+        (
+            member.is_live,
+            replace(member.record.without_measurements(), models=()),
+            [copy for copy in member.record.models if copy.name == name],
+            storable_layers(member.record, name, spec.cost),
+        )
+        for member in idle.members.values()
+    ]
+    content = msgspec.msgpack.encode((idle.plan, idle.choice, idle.settings, machines))
+    return _answer(_Question(name, spec, options, hashlib.sha256(content).digest(), idle))
+
+
+@lru_cache(maxsize=256)
+def _answer(question: _Question) -> ModelPlan:
+    name = question.name
+    snapshot = assume_options(question.snapshot, name, question.spec, question.options)
+    snapshot = replace(snapshot, uses={name: ModelUse(waiting_since=0.0)})
+    plan = snapshot.plan
+    staying = {name, *snapshot.choice.names}
+    # Only a model that is in the plan already gets its `full_context`.
+    for _ in range(2):
+        if plan:
+            models = (replace(old, retiring=()) for old in plan.models if old.name in staying)
+            plan = replace(plan, models=tuple(models), pending={})
+        plan = reconcile(replace(snapshot, plan=plan), {}, 0.0).plan or plan
+        assert plan is not None, "the first decision is always published"
+        model = plan.model(name) or ModelPlan(name=name)
+        if not model.pipelines:
+            return replace(model, cause=plan.pending.get(name) or model.cause)
+        for other in plan.models:
+            before = snapshot.model(other.name)
+            if other.cause and other.cause.shortage and before and before.pipelines:
+                # It would fit only by displacing a model that was pinned later.
+                shortage = replace(other.cause.shortage, context=0, fitting_context=0)
+                cause = Cause("crowded", (other.name,), shortage=shortage)
+                return ModelPlan(name=name, cause=cause)
+    return model

@@ -1,0 +1,70 @@
+"""`predict` beside a pinned model. tests/simulation/forecasts.py compares it with whole nodes."""
+
+import msgspec
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.cluster.plans import ModelPlan
+from pxd.cluster.records import LLAMA_CPP, Device, KvUsage, ModelDemand, PeerLink
+from pxd.control.predict import predict
+from pxd.planning.model import VisionCost
+from pxd.serving.status.limitations import list_limitations
+from pxd.wire import ModelOptions
+from tests.control.leader import GIB, Leader, Models, description
+
+CONTEXT = 1 << 18
+GGUF = replace(description(), gguf=True, context=CONTEXT, kv_bytes_per_token=(4096,) * 6)
+"""6 GiB of weights, and as much for its context."""
+
+
+async def pin_on_card(gib: int, *names: str) -> Leader:
+    models = Models(lambda: GGUF)
+    models.encoders["vision"] = VisionCost(4 * GIB, 0)
+    leader = Leader(models, a=gib)
+    leader.device("a", Device(kind="cuda", tflops=1.0, executors=(LLAMA_CPP,)))
+    leader.choose(*names)
+    await leader.run_for(10)
+    leader.obey()
+    await leader.run_for(10)
+    return leader
+
+
+def predict_other(leader: Leader) -> ModelPlan:
+    return predict(leader.view.idle_snapshot(), "other", leader.model().spec, ModelOptions())
+
+
+async def test_load_keeps_a_prediction_and_a_new_offer_ends_it(clock: MockClock) -> None:
+    leader = await pin_on_card(16, "sums")
+    first = predict_other(leader)
+    assert first.cause.code == "crowded"
+    record = leader.view.record
+    busy = replace(record.stages[0], queued=True, decode_s=0.1, kv=KvUsage(9, 1, 0), kv_pressure=2)
+    leader.keep_busy("sums")
+    leader.record("a", stages=(busy,), running=3, free_disk=999 * GIB, links=(PeerLink("b", 1),))
+    assert predict_other(leader) is first
+    leader.record("a", devices=(replace(record.devices[0], offer=80 * GIB),))
+    assert predict_other(leader).pipelines
+
+
+async def test_an_idle_snapshot_has_nothing_private(clock: MockClock) -> None:
+    leader = await pin_on_card(16, "sums")
+    leader.ask(system="secret")
+    leader.record("a", addresses=("secret",))
+    assert b"secret" not in msgspec.json.encode(leader.view.idle_snapshot())
+
+
+async def test_a_context_that_would_displace_another_pin_does_not_fit(clock: MockClock) -> None:
+    leader = await pin_on_card(16, "sums", "other")
+    idle = leader.view.idle_snapshot()
+    for name, other in (("sums", "other"), ("other", "sums")):
+        cause = predict(idle, name, leader.model().spec, ModelOptions(context=CONTEXT)).cause
+        assert (cause.code, cause.models) == ("crowded", (other,))
+
+
+async def test_a_second_model_that_fits_only_as_text_loads_as_text(clock: MockClock) -> None:
+    leader = await pin_on_card(21, "sums")
+    leader.record("a", demands=(ModelDemand("vision", 1, waiting=True),))
+    await leader.run_for(10)
+    assert leader.model("vision").pipelines
+    notes = list_limitations(leader.model("vision"), leader.cluster.members)
+    assert "vision encoder is left out to save memory" in notes[0]
