@@ -2,7 +2,7 @@
 
 The plan shrinks a cache to make space for another model, and grows it when that model is unloaded.
 Most executors resize their cache in place. llama.cpp cannot, so its cache is rebuilt, which empties
-it. The weights stay loaded either way.
+it. Either way the weights stay loaded, and conversations that would be lost go to disk first.
 
 Other stages wait for `within_budget` before they load, so set it only once the memory is free. The
 plan may change at any await: compare with its budget again before waiting for `_budget_changed`.
@@ -18,6 +18,7 @@ import trio
 
 from pxd.cluster.cache import needs_resize
 from pxd.cluster.pipeline_status import head_report, pipeline_status
+from pxd.cluster.plan_memory import get_sizes_on_device
 from pxd.cluster.records import LOST_DRAFTER, MAX_OFFLOAD_S
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import (
@@ -25,6 +26,7 @@ from pxd.executors.protocol import (
     ExecutorError,
     StageInfo,
 )
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.pipeline.memory_budget import get_kv_cache_target
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 from pxd.serving.pipeline.stage_report import METRICS_INTERVAL_S, StageReporter
@@ -32,6 +34,8 @@ from pxd.serving.pipeline.stage_report import METRICS_INTERVAL_S, StageReporter
 log = logging.getLogger(__name__)
 
 SHRINK_POLL_S = 0.1
+USAGE_MARGIN = 2
+"""The usage that a head reports is some seconds old, and leaves out saved state."""
 
 
 class ExecutorOwner(Protocol):
@@ -98,6 +102,8 @@ class KvCacheResizer:
                 self._budget_changed = trio.Event()
                 with trio.move_on_after(pause):
                     await self._budget_changed.wait()
+            if self._may_evict_conversations():
+                await self._wait_for_offloading()
             pipeline = self._assignment.pipeline
             members = self._host.cluster.members
             if shrinking and (
@@ -125,14 +131,25 @@ class KvCacheResizer:
                 max_requests=size.max_requests,
                 step_tokens=size.step_tokens,
             )
-            self._reporter.update(capabilities=capabilities, asked=stage.cache)
+            self._reporter.update(capabilities=capabilities, asked=stage.cache, rebuilding=False)
+
+    def _may_evict_conversations(self) -> bool:
+        """Whether the plan shrinks the cache to near what it holds, or below."""
+        stage = self._assignment.stage
+        if stage.kv_bytes >= self._reporter.report.asked.kv_bytes:
+            return False
+        head = head_report(self._assignment.pipeline, self._host.cluster.members)
+        sizes = get_sizes_on_device(self._assignment.model, stage)
+        if head is None or head.kv is None or sizes is None:
+            return False
+        num_tokens = (head.kv.total - head.kv.free + head.kv.cached) * BLOCK_TOKENS
+        return sizes.kv_bytes(stage.start, stage.end, USAGE_MARGIN * num_tokens) > stage.kv_bytes
 
     async def _rebuild_as_needed(self, executor: WorkerExecutor) -> None:
         """Keep a KV cache that cannot be resized in step with the plan."""
         try:
             while True:
                 await self._wait_until_rebuild_is_due(executor)
-                self._reporter.update(rebuilding=True)
                 await self._wait_for_offloading()
                 stage = self._assignment.stage
                 target = get_kv_cache_target(self._host, self._assignment.model, stage)
@@ -187,6 +204,7 @@ class KvCacheResizer:
 
     async def _wait_for_offloading(self) -> None:
         """Give the head up to `MAX_OFFLOAD_S` to write its cached blocks to disk."""
+        self._reporter.update(rebuilding=True)
         cluster = self._host.cluster
         with trio.move_on_after(MAX_OFFLOAD_S):
             while True:

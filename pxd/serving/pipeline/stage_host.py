@@ -11,6 +11,7 @@ import msgspec
 import trio
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, spares_as_pipelines
+from pxd.cluster.records import MAX_OFFLOAD_S
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.p2p.network import Network
 from pxd.serving.cluster_state.view import ChangeSignal, Cluster
@@ -26,7 +27,7 @@ from pxd.units import GIB
 from pxd.wire import Buffer, Frame, Resend, Step
 
 log = logging.getLogger(__name__)
-SHRINK_TIMEOUT_S = 60.0
+SHRINK_TIMEOUT_S = MAX_OFFLOAD_S + 20.0
 """How long other stages wait for the memory of KV caches that shrink."""
 BUSY_S = 5.0
 """A stage counts as busy for this long after a step; by then its head's record shows the load."""
