@@ -20,13 +20,19 @@ from pxd.store.disk.mount import DiskMissing, Mount
 from tests.store.home import MODEL, Home, intact_layers
 
 
+def pretend_mounted(monkeypatch: pytest.MonkeyPatch, mount_point: Path) -> None:
+    disks = [Mock(mountpoint=str(mount_point))]
+    monkeypatch.setattr("psutil.disk_partitions", Mock(return_value=disks))
+
+
 @pytest.mark.parametrize("when", ["running", "stopped"])
 @pytest.mark.parametrize("mount_point", ["big", "big/pxd-models", "pxd-models"])
 async def test_models_return_with_their_disk(
-    clock: MockClock, home: Home, mount_point: str, when: str
+    clock: MockClock, home: Home, mount_point: str, when: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ben = home.ben
     await ben.stop()
+    pretend_mounted(monkeypatch, ben.files.root / mount_point)
     if "big" in mount_point:
         ben.files = DataFiles(ben.files.root, str(ben.files.root / "big"))
     await ben.start()
@@ -55,8 +61,13 @@ async def test_models_return_with_their_disk(
     assert intact_layers(await ben.load_alone(), original) == {0, 1, 2, 3}
 
 
-async def test_scratch_is_emptied_only_at_the_start(clock: MockClock, home: Home) -> None:
+async def test_scratch_is_emptied_only_at_the_start(
+    clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
     ben = home.ben
+    await ben.stop()
+    pretend_mounted(monkeypatch, ben.files.store)
+    await ben.start()
     await ben.store.sync.require_disk()
     merged = ben.store.disk.scratch / "merged"
     merged.mkdir(parents=True)
@@ -74,7 +85,10 @@ async def test_scratch_is_emptied_only_at_the_start(clock: MockClock, home: Home
     assert not merged.exists()
 
 
-def test_a_dead_disk_is_replaced_only_once_the_note_is_deleted(tmp_path: Path) -> None:
+def test_a_dead_disk_is_replaced_only_once_the_note_is_deleted(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pretend_mounted(monkeypatch, tmp_path / "big")
     files = DataFiles(tmp_path, str(tmp_path / "big"))
     mount = Mount(files)
     mount.claim()
@@ -137,6 +151,17 @@ async def test_a_pull_gives_up_on_a_disk_that_hangs(
             await home.ben.pull()
     finally:
         responds.set()
+
+
+@pytest.mark.parametrize("deleted", ["big", "big/pxd-models", "big/pxd-models/manifests"])
+def test_an_emptied_folder_on_the_system_disk_gets_a_new_store(
+    tmp_path: Path, deleted: str
+) -> None:
+    mount = Mount(DataFiles(tmp_path, str(tmp_path / "big")))
+    mount.claim()
+    shutil.rmtree(tmp_path / deleted)
+    assert mount.claim()
+    mount.release()
 
 
 def test_a_backup_without_models_gets_a_new_store(tmp_path: Path) -> None:

@@ -138,6 +138,19 @@ async def test_changed_local_files_count_only_after_a_pull(clock: MockClock, hom
     assert intact_layers(await home.ben.load("own"), original) >= {2, 3}
 
 
+async def test_moved_local_files_are_pulled_from_their_new_path(
+    clock: MockClock, home: Home
+) -> None:
+    original = write_random(home.root / "own")
+    await home.pin(HALVES, original)
+    (home.root / "tidy").mkdir()
+    moved = original.rename(home.root / "tidy" / "own")
+    with pytest.raises(ModelError, match=r"was moved or deleted.*`pxd pull PATH`"):
+        await home.anna.load("own")
+    await home.anna.pull(moved)
+    assert intact_layers(await home.anna.load("own"), moved) >= {0, 1}
+
+
 async def test_new_generated_json_needs_no_pull_and_no_hashing(
     clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -56,6 +56,8 @@ async def test_nothing_is_deleted_while_the_model_is_in_use(clock: MockClock, ho
     remove = home.anna.remover.remove
     with pytest.raises(ChoiceError, match=f"'tinny'; closest match: {MODEL}"):
         await remove("tinny")
+    with pytest.raises(ChoiceError, match=f"full name; did you mean {MODEL}"):
+        await remove("tiny")
     choose(home.anna.cluster, MODEL)
     with pytest.raises(ChoiceError, match=f"`pxd stop {MODEL}` first"):
         await remove(MODEL)

@@ -15,7 +15,7 @@ from pxd.api_types.status import RemovedCopy, RemovedModel
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import ModelEntry
-from pxd.cluster.model_names import suggest_names
+from pxd.cluster.model_names import is_same_source, normalize_model_name, suggest_names
 from pxd.executors.kv_cache.offload_files import delete_model
 from pxd.models.catalog import match_model_name
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
@@ -79,7 +79,8 @@ class ModelRemover:
         """Remove a model from all nodes, once its running requests have ended.
 
         Raises:
-            ChoiceError: The model is unknown, built in, pinned or in use. Nothing is deleted.
+            ChoiceError: The name is partial, or the model is unknown, built in, pinned or in use.
+                Nothing is deleted.
         """
         cluster = self._cluster
         name = self._resolve_model(requested_name)
@@ -146,6 +147,11 @@ class ModelRemover:
             suggestions = suggest_names(requested_name, known)
             message = f"no machine has a model named {requested_name!r}; {suggestions}"
             raise ChoiceError("unknown_model", message)
+        typed = normalize_model_name(requested_name.rstrip("/"))
+        spellings = (name, known[name], self._pulls.local_source(name))
+        if not any(is_same_source(typed, normalize_model_name(exact)) for exact in spellings):
+            message = f"{requested_name!r} is not a model's full name; did you mean {name}?"
+            raise ChoiceError("partial_name", f"nothing was removed: {message}")
         return name
 
     def _find_holders(self, name: str) -> list[str]:

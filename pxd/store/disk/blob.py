@@ -123,6 +123,12 @@ class Blob:
         return self.file.all_chunks & ~self.present if self._loan else 0
 
     @property
+    def missing_path(self) -> str:
+        """The path of a borrowed file that the last `refresh` did not find; else empty."""
+        loan = self._loan
+        return loan.path if loan and self._loan_stamp is None else ""
+
+    @property
     def verified_at(self) -> float:
         loan = self._loan
         return (loan if loan and self.is_borrowed else self._mark).verified_at

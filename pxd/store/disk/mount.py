@@ -114,6 +114,10 @@ class Mount:
                 return False  # The data directory has moved onto that disk.
             # Unmounting the disk may have uncovered this one.
             return mount_point in noted.parents and self._root.resolve().is_relative_to(noted)
+        if noted == Path("/"):
+            # The data directory's disk is there, so the owner has emptied the folder, unless it
+            # has since been replaced by a link to another disk.
+            return self._root.is_symlink() and not self._root.exists()
         is_new_disk = noted in mount_point.parents
         return not is_new_disk
 

@@ -1,5 +1,6 @@
 """`pxd pull` and `pxd rm`: download the files of a model, and delete them."""
 
+import os
 import shlex
 import sys
 from typing import Annotated, TypeVar
@@ -66,7 +67,8 @@ def pull(
 ) -> None:
     if merged_name and adapter is None:
         raise UsageError("--name needs --adapter; `pxd set MODEL --alias NAME` adds a second name")
-    body: dict[str, object] = {"model": resolve_model_source(name, adapter), "name": merged_name}
+    source = resolve_model_source(name, adapter)
+    body: dict[str, object] = {"model": source, "name": merged_name}
     client = start_if_needed(node, data_dir)
     if cancel:
         result = client.control("models/cancel", PulledModelView, {"model": body["model"]})
@@ -89,6 +91,8 @@ def pull(
             text = f"{text}\n{suggest_sglang(nvidia_capabilities())}".rstrip()
     else:
         text = f"Pulling {model} in the background. `pxd list` shows the progress."
+    if adapter is None and os.path.isabs(source):
+        text += f"\npxd reads {sanitize(source)} in place, so do not move or delete it."
     print_result(result, text, as_json=as_json)
 
 
@@ -146,8 +150,21 @@ def _remove(client: Client, name: str, machine: str | None, *, as_json: bool) ->
     body = {"model": absolutize_if_path(name)}
     if machine is not None:
         body["node"] = machine
-    with progress.poll_in_background(client, lambda _: text, quiet=as_json):
-        result = client.control("models/remove", RemovedModel, body, no_timeout=True)
+    try:
+        with progress.poll_in_background(client, lambda _: text, quiet=as_json):
+            result = client.control("models/remove", RemovedModel, body, no_timeout=True)
+    except DaemonError as error:
+        if error.code != "partial_name" or as_json or not sys.stdin.isatty():
+            raise
+        from pxd.models.catalog import match_model_name
+
+        sources = {model.name: model.source or model.name for model in client.status().stored}
+        full_name = match_model_name(name, sources)
+        if full_name is None:
+            raise
+        question = f"Remove {full_name} from {machine or 'all machines'}?"
+        typer.confirm(sanitize(question), abort=True, err=True)
+        return _remove(client, full_name, machine, as_json=False)
     print_result(result, "\n".join(describe_removal(result)), as_json=as_json)
     return result
 
