@@ -164,8 +164,6 @@ class KvUsage(msgspec.Struct, frozen=True, array_like=True):
 
 LoadStep = Literal["fetch", "verify", "load"]
 """A stage fetches its files, compares them with their digests, and has its executor load them."""
-FETCH_SHARE = 0.5
-"""The share of a stage's `progress` that fetching the files takes."""
 
 
 FailureCause = Literal["trial", "load"]
@@ -207,7 +205,7 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     executor: Annotated[str, msgspec.Meta(max_length=32)] = ""
     """The kind of executor that loads or runs it."""
     load_step: LoadStep | None = None
-    """What it does while it loads."""
+    """What it does while it loads. `progress` is that of this step."""
     compiling: bool = False
     """Its executor waits for a compiler."""
     progress: Annotated[float, msgspec.Meta(ge=0, le=1)] = 0.0
@@ -219,7 +217,7 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     built: Cache = Cache()
     """What a fixed cache has really got; empty for others."""
     rebuilding: bool = False
-    """That cache is about to be replaced with an empty one, so the head offloads it now."""
+    """Its cache is about to be emptied or to shrink, so the head offloads it now."""
     lacks_memory: bool = False
     """Its last failure was a load for which too little memory was free."""
     restarts: Count = 0

@@ -109,7 +109,7 @@ def _check_model(view: ModelView, words: StatusText) -> Finding:
             return findings.problem(
                 "model", f"waiting for {machines}; {name} cannot answer", remedy
             )
-        return findings.warning("model", f"waiting for {machines}; {name} is degraded", remedy)
+        return findings.warning("model", f"running without {machines}; {name} is degraded", remedy)
     text = explain_model_state(view)
     more_memory = "add a machine, or choose a smaller model with `pxd pin --only M`"
     if view.absent or words.describe_missing_links():

@@ -31,7 +31,7 @@ from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.data_plane import DataPlane
 from pxd.serving.model_manager.check_results import SelfTestResult, make_cache_key
 from pxd.serving.model_manager.tokenizers import Tokenizers
-from pxd.serving.pipeline.submission import Submission
+from pxd.serving.pipeline.submission import SELF_TEST_CLIENT, Submission
 from pxd.serving.requests.attempt import RequestAttempt
 from pxd.wire import SamplingParams
 
@@ -281,6 +281,7 @@ class SelfTest:
                     sampling=SamplingParams(temperature=0.0, logprobs=TOP_K),
                     eos=(),
                     timeout=TIMEOUT_S,
+                    client=SELF_TEST_CLIENT,
                 )
                 await self._dispatch.submit(attempt, submission)
             return [await _receive_top_tokens(attempt) for attempt in attempts]

@@ -12,14 +12,14 @@ _CONTROL_EXCEPT_TAB_AND_NEWLINE = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 _BIDIRECTIONAL = {chr(code) for code in (*range(0x202A, 0x202F), *range(0x2066, 0x206A))}
 
 
-def format_list(items: Iterable[str], limit: int = MAX_LIST_ITEMS) -> str:
+def format_list(items: Iterable[str], limit: int = MAX_LIST_ITEMS, conjunction: str = "and") -> str:
     """Join items: "a", "a and b", "a, b and c", or "a, b, c and 7 more"."""
     names = list(items)
     if len(names) > limit:
         names = [*names[: limit - 1], f"{len(names) - limit + 1} more"]
     if len(names) < 2:
         return "".join(names)
-    return f"{', '.join(names[:-1])} and {names[-1]}"
+    return f"{', '.join(names[:-1])} {conjunction} {names[-1]}"
 
 
 def disambiguate_names(names: Mapping[str, str]) -> dict[str, str]:

@@ -44,10 +44,10 @@ async def test_each_load_has_one_bar_that_follows_its_slowest_stage(clock: MockC
             assert progress.poll(name).percent is None
             await trio.sleep(SHOW_AFTER_S)
             for step, done, shown in [
-                ("fetch", 0.375, f"Downloading {name}: 75%"),
-                ("fetch", 0.5, f"Loading {name}"),
+                ("fetch", 0.75, f"Copying {name}: 75%"),
+                ("fetch", 1.0, f"Loading {name}"),
                 ("verify", 0.125, f"Loading {name}"),
-                ("load", 0.625, f"Loading {name}: 25%"),
+                ("load", 0.25, f"Loading {name}: 25%"),
             ]:
                 for index, stage in enumerate(house.model(name).pipelines[0].stages):
                     [report] = house.cluster.members[stage.node].record.stages

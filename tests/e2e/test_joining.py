@@ -104,7 +104,7 @@ def test_from_nothing_to_a_shared_model_with_four_commands(tmp_path: Path) -> No
 
             assert ben.run(join)[0] == 0
             second = code_in(invite)
-            assert "no machine that answers has this code" in carl.run(join)[1]
+            assert "does not know this code" in carl.run(join)[1]
             # The node that runs here already is alone, and moves.
             started, said = carl.run("pxd start --detach")
             assert not started, said

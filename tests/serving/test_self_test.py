@@ -90,7 +90,9 @@ async def test_requests_come_after_the_test(clock: MockClock) -> None:
         node = cluster.nodes["a"]
         node.gate = trio.Event()
         [model] = cluster.publish("a").models
-        await cluster.until(lambda: node.running + node.waiting > 0)
+        await cluster.until(lambda: node.gate.statistics().tasks_waiting > 0)
+        await trio.sleep(1)
+        assert node.running + node.waiting == 0, "the test is no user's request"
         assert pipeline_status(model.pipelines[0], cluster.members).states == ("testing",)
         assert told(cluster) == ("loading", "the pipeline starting at a is being tested")
         node.gate.set()

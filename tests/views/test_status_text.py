@@ -3,12 +3,12 @@
 import pytest
 from msgspec.structs import replace
 
-from pxd.api_types.status import ClusterStatus
+from pxd.api_types.status import ClusterStatus, EssentialNode, StandbyView
 from pxd.cluster.records import LostAnswers
 from pxd.doctor import cluster_health
 from pxd.views.status_text import Headline, StatusText
 from pxd.web.dashboard import build_dashboard
-from tests.api.fakes import node, serving_status, stage
+from tests.api.fakes import PEERS, node, serving_status, stage
 from tests.doctor import fakes
 
 
@@ -67,3 +67,18 @@ def test_the_words_lead_with_a_needed_machine(state: str, words: str, remedy: st
     [finding] = cluster_health.check_models(fakes.facts(status=status))
     assert finding.text.startswith(f"waiting for ben ({words})")
     assert finding.remedy == remedy
+
+
+def test_nothing_waits_after_a_failover() -> None:
+    status = make_status({"state": "dead", "since": 12}, {"degraded": "slow", "absent": ("ben",)})
+    headline = StatusText(status).headline()
+    assert headline.text == "Running without ben (offline for 12 s); demo is degraded"
+
+
+def test_an_unfinished_standby_is_the_reason_for_no_failover() -> None:
+    standby = StandbyView(PEERS["ben"], 0, 3, on_disk=False)
+    essential = EssentialNode(PEERS["anna"], "files")
+    status = make_status({}, {"standby": [standby], "cannot_lose": [essential]})
+    assert StatusText(status).describe_resilience(status.models[0]) == [
+        "No failover if anna fails: ben does not yet have layers 1–3 on disk."
+    ]

@@ -410,7 +410,8 @@ def test_refused_message_returns_to_the_input_box(page: Page, daemon: FakeDaemon
     daemon.ingress.refusals += [ContextExceeded(3000, 2048, "", "messages")] * 2
     page.locator("#files").set_input_files(__file__)
     send(page, "too long")
-    expect(page.locator("#refusal")).to_contain_text("maximum context length")
+    expect(page.locator("#refusal")).to_contain_text("3,000 tokens")
+    expect(page.locator("#refusal")).not_to_contain_text("new conversation")
     check_for_all(page)
     page.reload()
     expect(page.locator("#prompt")).to_have_value("too long")
@@ -434,6 +435,7 @@ def test_reply_continues_after_a_reload(page: Page, daemon: FakeDaemon) -> None:
     expect(open_tab(page).locator(".assistant .text")).to_have_text("Once upon")
     page.reload()
     expect(page.get_by_role("button", name="Regenerate")).to_be_visible()
+    expect(page.locator(".assistant")).not_to_contain_text("connection")
     page.get_by_role("button", name="Continue").click()
     expect(page.locator(".assistant[aria-busy=false] .text")).to_have_text("Once upon a time")
     assert last_prompt(daemon.ingress) == ["A story", "Once upon"]

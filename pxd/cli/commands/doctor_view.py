@@ -53,7 +53,7 @@ def _render_table(findings: list[Finding]) -> Table:
         label = _LABELS.get(finding.check, finding.check)
         table.add_row(
             Text(_SYMBOLS[finding.level], f"bold {color}"),
-            Text(sanitize(label), GREY),
+            Text(f"{sanitize(label)}:", GREY),
             _render_body(finding),
         )
     return table

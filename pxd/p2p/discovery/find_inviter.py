@@ -117,11 +117,15 @@ class _Search:
         ]
         advice = "give its address with --at HOST"
         if asked:
-            tried = "; ".join([f"asked: {', '.join(asked)}", *errors])
-            return (
-                f"no machine that answers has this code ({tried}). If the inviting one was asked, "
-                f"the code is mistyped or used already. If not, the network hides it: {advice}"
+            # A machine answers at each of its addresses, and people know those of IPv4.
+            shown = [host for host in asked if ":" not in host] or asked
+            lines = (
+                f"pxd at {', '.join(shown)} does not know this code.",
+                *errors,
+                "Check the code. Each works only once; `pxd invite` shows a new one.",
+                f"If the inviting machine is another one, {advice}",
             )
+            return "\n  ".join(lines)
         if errors:
             return f"{'; '.join(errors)}. {_NETWORK_ADVICE}"
         why = f" ({multicast_error})" if multicast_error else ""

@@ -1,7 +1,7 @@
 """Says how far the download or the load of each model is, for waiting requests and the status.
 
-The current phase (checking, downloading or loading) follows from what the nodes publish. A stage
-reports one number from 0 to 1: up to `FETCH_SHARE` it fetches files, and beyond that it loads them.
+The current phase (such as downloading or loading) follows from what the nodes publish. A stage
+reports its step, and how much of that is done.
 A `ProgressEstimator` per model turns successive readings into what the user sees.
 """
 
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from pxd.api_types.status import Progress, PulledModelView
 from pxd.cluster.pipeline_status import stage_report
 from pxd.cluster.plans import PipelinePlan
-from pxd.cluster.records import FETCH_SHARE
+from pxd.cluster.records import StageReport
 from pxd.serving.cluster_state.view import Cluster
 from pxd.views.formats import format_size_fraction, sanitize
 from pxd.views.progress import CHECKING, CHECKING_WEIGHTS, ProgressEstimator
@@ -136,12 +136,10 @@ class ModelProgress:
             for stage in pipeline.stages
         ]
         fetched = (report.progress for report in reports if report and report.load_step == "fetch")
-        if fetching := [share for share in fetched if 0 < share < FETCH_SHARE]:
-            return self._get_download_phase(name) or _Phase(
-                "Downloading", min(fetching) / FETCH_SHARE
-            )
-        done = min(report.progress if report else 0.0 for report in reports)
-        return _Phase("Loading", (done - FETCH_SHARE) / (1 - FETCH_SHARE))
+        if fetching := [share for share in fetched if 0 < share < 1]:
+            # What does not come from Hugging Face comes from another machine.
+            return self._get_download_phase(name) or _Phase("Copying", min(fetching))
+        return _Phase("Loading", min(map(_get_loaded_share, reports)))
 
     def _get_download_phase(self, name: str) -> _Phase | None:
         """Return the model's least advanced download from Hugging Face, on any node."""
@@ -160,3 +158,9 @@ class ModelProgress:
         if slowest.speed == 0:
             amount += ", waiting for Hugging Face"
         return _Phase("Downloading", done / slowest.total, amount)
+
+
+def _get_loaded_share(report: StageReport | None) -> float:
+    if report is None or report.load_step in ("fetch", "verify"):
+        return 0.0
+    return report.progress

@@ -56,7 +56,7 @@ from pxd.serving.pipeline.quota import Quota
 from pxd.serving.pipeline.stage_host import StageHost
 from pxd.serving.pipeline.stage_report import HeadReport
 from pxd.serving.pipeline.step_limits import compute_step_limits
-from pxd.serving.pipeline.submission import ONE_AT_A_TIME, Submission
+from pxd.serving.pipeline.submission import ONE_AT_A_TIME, SELF_TEST_CLIENT, Submission
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.views.causes import explain_stages
 from pxd.wire import (
@@ -98,6 +98,7 @@ class _ActiveRequest:
         self.ingress = ingress
         self.name = submission.request
         self.tenant = submission.tenant
+        self.is_self_test = submission.client == SELF_TEST_CLIENT
         self.quota_holder = submission.tenant or ingress
         """Whose share of the quota the request uses."""
         self.queued_at: float | None = now
@@ -676,9 +677,12 @@ class Head:
         if self._is_paused:
             return HeadReport(held_tokens=held_tokens)
         pool = scheduler.kv_cache.pool
+        # The self-test begins on an idle pipeline, so its requests are the first to run.
+        num_tests = sum(1 for request in self._requests.values() if request.is_self_test)
+        num_running_tests = min(num_tests, scheduler.num_running)
         return HeadReport(
-            running=scheduler.num_running,
-            waiting=scheduler.num_waiting,
+            running=scheduler.num_running - num_running_tests,
+            waiting=max(0, scheduler.num_waiting - (num_tests - num_running_tests)),
             queued=self._has_backlog and scheduler.num_waiting > 0,
             stalled=timings.is_stalled(trio.current_time()),
             offload_paused=self._offload_pacer.is_paused(scheduler),

@@ -90,7 +90,7 @@ class StageReporter:
         self.update(decode_s=0.0, prefill_s=0.0)
 
     def report_load_progress(self, step: LoadStep, fraction_done: float, reason: str) -> None:
-        """Report the progress of a load. `fraction_done` refers to the whole load."""
+        """Report the progress of a load. `fraction_done` refers to its `step`."""
         report = self.report
         if report.state == "restarting":
             reason = report.reason  # Keep the cause of the restart, which events and errors quote.

@@ -25,6 +25,8 @@ from pxd.wire import (
     are_spans_ordered,
 )
 
+SELF_TEST_CLIENT = "self-test"
+"""The `Submission.client` of pxd's own requests, which the status does not count."""
 ONE_AT_A_TIME = "one-at-a-time"
 """The error code with which a head refuses a second `Submission.suspect`."""
 

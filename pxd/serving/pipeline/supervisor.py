@@ -32,7 +32,6 @@ import trio
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, StagePlan
 from pxd.cluster.records import (
-    FETCH_SHARE,
     Device,
     LoadStep,
 )
@@ -300,16 +299,12 @@ class Supervisor:
     async def _load_and_serve(self, step_runner: StepRunner) -> None:
         """Run one cycle. Return if the stage is to be reloaded, and raise if it has failed."""
         self._attempt = None
-
-        def progress(step: LoadStep, done: float, activity: str) -> None:
-            self._report_progress(step, done * FETCH_SHARE, activity)
-
         stage = self.assignment.stage
         async with self._host.models.open_stage(
-            self.assignment.model, stage, progress, reread=self._may_be_corrupt
+            self.assignment.model, stage, self._report_progress, reread=self._may_be_corrupt
         ) as weights:
             await self._host.before_load()
-            self._report_progress("load", FETCH_SHARE)
+            self._report_progress("load", 0.0)
             await self._run_executor(step_runner, weights)
 
     async def _run_executor(self, step_runner: StepRunner, weights: StageFiles) -> None:
@@ -386,9 +381,7 @@ class Supervisor:
             stored_results = await result_store.get(key, ValidationResults) or stored_results
 
         spec = self._build_load_spec(model, stage, model_dir, selection, limits, stored_results)
-        info = await executor.load(
-            spec, lambda done: self._report_progress("load", FETCH_SHARE + done * (1 - FETCH_SHARE))
-        )
+        info = await executor.load(spec, lambda done: self._report_progress("load", done))
 
         if await in_thread(partial(weights.have_changed, is_loaded=False)):
             self.reload("because its files were changed", corrupt=True)

@@ -15,6 +15,7 @@ const tray = new Tray(find('#ask'))
 const IDEAS = ['Explain recursion with an example in Python', 'Plan a weekend in Lisbon', 'Write a friendly reminder of an unpaid bill']
 const OTHERS = '#models' // Leads to the view of this name.
 const DRAFT = 'pxd.draft' // The content of the input box, in this tab's session storage.
+const LEAVING_EVENTS = ['beforeunload', 'pagehide']
 const SAVE_EVERY_MS = 1000
 const running = new Map() // Turns that are being generated, and how to stop each.
 const waits = new Map() // Why such a turn makes no progress now.
@@ -314,6 +315,7 @@ function remarks(turn) {
   if (isRefusal(turn)) found.push('the model has not seen this message')
   if (!turn.end && !turn.error && !running.has(turn)) found.push('unfinished')
   if (turn.end === 'disconnected') found.push(make('strong', {}, 'The connection to pxd was lost.'))
+  if (turn.end === 'left') found.push('stopped because the page was reloaded or closed')
   if (turn.end === 'stopped') found.push('stopped')
   if (turn.end === 'length') found.push('cut off at the length limit')
   if (turn.recovered) found.push(make('span', { className: 'recovered', title: 'The cluster changed during this response. Generation resumed where it had stopped.' }, '↷ interrupted and resumed'))
@@ -409,6 +411,10 @@ function requestOptions() {
 async function stream(turn, history, body, signal) {
   const began = performance.now()
   let first = 0, last = 0
+  // To a script, a request that the browser ends on a reload looks like a lost connection.
+  let isLeaving = false
+  const noteLeaving = () => isLeaving = true
+  for (const name of LEAVING_EVENTS) addEventListener(name, noteLeaving)
   try {
     const { messages, remark } = await asMessages(history, new Blob([JSON.stringify(body)]).size + 256)
     body.messages.push(...messages)
@@ -434,17 +440,25 @@ async function stream(turn, history, body, signal) {
     }
   } catch (error) {
     if (signal.aborted) turn.end = 'stopped'
-    else if (error instanceof ConnectionLost) turn.end = 'disconnected'
+    else if (error instanceof ConnectionLost) turn.end = isLeaving ? 'left' : 'disconnected'
     // The node calls an image by its place in the request.
     else turn.error = error.message.replace(/messages\[(\d+)\]\.content\[(\d+)\]/, (field, message, part) =>
       history.at(message - body.messages.length)?.images?.[part]?.name ?? field)
     // The first line is worded for programs.
-    if (error.cause === 'context_length_exceeded') turn.error = turn.error.replace(/.*/, [
-      'The conversation would exceed the model’s maximum context length.',
-      'Shorten your message, or attach less.',
-      ...history.length > 1 ? ['Or start a new conversation.'] : [],
-    ].join('\n'))
+    if (error.cause === 'context_length_exceeded') turn.error = turn.error.replace(/.*/, line => explainTooLong(line, history))
   }
+  for (const name of LEAVING_EVENTS) removeEventListener(name, noteLeaving)
   if (first) turn.first = (first - began) / 1000
   if (turn.tokens > 2 && last > first) turn.speed = (turn.tokens - 1) / (last - first) * 1000
+}
+
+function explainTooLong(line, history) {
+  const [limit, needed] = line.match(/\d+/g).map(Number)
+  const earlier = history.findLast(turn => turn.used)?.used ?? 0
+  const fitsAlone = needed - earlier < limit
+  return [
+    `This needs at least ${needed.toLocaleString('en')} tokens, but the model’s maximum context length is ${limit.toLocaleString('en')}.`,
+    'Shorten your message, or attach less.',
+    ...fitsAlone ? ['Or start a new conversation.'] : [],
+  ].join('\n')
 }

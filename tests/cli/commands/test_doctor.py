@@ -48,9 +48,9 @@ def test_all_is_well(server: LiveServer) -> None:
     assert result.stdout.splitlines() == [
         "pxd doctor  anna  pxd 0.1.0",
         "",
-        "· links ben over 5 ms away",
-        "          ben: 7.10 ms",
-        "          → a cable helps most",
+        "· links: ben over 5 ms away",
+        "           ben: 7.10 ms",
+        "           → a cable helps most",
         "",
         "no problems found  1.2 s",
         "`--json` shows 1 more finding.",
@@ -63,7 +63,7 @@ def test_a_problem_comes_with_commands_to_copy(server: LiveServer) -> None:
     result = pxd("doctor", "--node", server.url)
     assert result.exit_code == 1
     lines = result.stdout.splitlines()
-    at = lines.index("✗ reach ben cannot connect to this machine on port 8471: no answer")
+    at = lines.index("✗ reach: ben cannot connect to this machine on port 8471: no answer")
     assert [line.strip() for line in lines[at + 1 : at + 4]] == [
         "from ben: 10.0.0.1 (eth0) no answer",
         "→ open TCP 8471:",
@@ -99,7 +99,7 @@ def test_as_a_process_in_a_pipe(server: LiveServer) -> None:
     server.daemon.examined = report(BLOCKED)
     result = run("doctor", "--node", server.url, PYTHONIOENCODING="ascii")
     assert result.returncode == 1
-    assert "X reach ben cannot" in result.stdout
+    assert "X reach: ben cannot" in result.stdout
     assert "-> open TCP 8471:" in result.stdout
     assert "\x1b" not in result.stdout
     assert result.stderr == ""

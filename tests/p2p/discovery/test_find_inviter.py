@@ -84,7 +84,7 @@ async def test_it_says_why_there_is_no_ticket(
     monkeypatch.setattr(find_inviter, "SEARCH_TIMEOUT_S", 1.0)
     a = await nodes.start()
     here = "127.0.0.1", a.ports()[0]
-    with pytest.raises(NoTicket, match=r"has this code \(asked: 127.0.0.1\)"):
+    with pytest.raises(NoTicket, match=r"pxd at 127.0.0.1 does not know this code"):
         await find_ticket("123456789", here)
     code = a.invite(lambda: TICKET).code
     assert await find_ticket(code, here) == (TICKET, [])

@@ -113,9 +113,8 @@ def _print_replicas(model: ModelView, text: StatusText) -> None:
         print_wrapped(f"It gets {pluralize(num_replicas, 'replica')}{limit}.")
     if names := [text.node_name(standby.node) for standby in model.standby if not standby.on_disk]:
         print_wrapped(
-            f"To take over if a machine fails, {format_list(names)} will "
-            f"fetch its layers to disk in "
-            f"the background. `pxd set {sanitize(model.name)} --replicas 1` declines that."
+            f"For failover, pxd copies the model's layers to {format_list(names)} in the "
+            f"background. To turn that off: `pxd set {sanitize(model.name)} --replicas 1`"
         )
 
 

@@ -33,7 +33,7 @@ def recommend(client: Client, *, show_all: bool, as_json: bool) -> None:
     if all(model.missing for model in shown):
         print("None of these fits in the memory that pxd may use. `pxd invite` adds a machine.")
     else:
-        print("Speeds are estimates, in tokens per second, for a coding agent's session.")
+        print("Speeds are estimates for a coding agent's prompts (in) and answers (out).")
     if any(model.kv_bits == 8 for model in shown):
         print("* Keeps the context in 8 bits, so that more fits (`--kv-bits 8`).")
     if any(model.is_dequantized for model in shown):
@@ -71,7 +71,7 @@ def _chat_table(models: list[Recommendation]) -> RenderableType:
         Column("quantization", [_format_quantization(model) for model in models]),
         Column("download", [format_size(model.size) for model in models], align_right=True),
         Column("context", [_format_context(model) for model in models], align_right=True),
-        Column("estimated speed", [_format_speed(model) for model in models]),
+        Column("tokens per second", [_format_speed(model) for model in models]),
         Column("good at", [_format_strengths(model) for model in models], priority=1, min_width=16),
         width=screen_width(),
     )
