@@ -38,7 +38,14 @@ _OPTION_HINTS = {
     **{
         f"{command} {flag}": f"it is a setting of the model: `pxd set MODEL {flag}`"
         for command in ("run", "pull", "pin", "start", "launch")
-        for flag in ("--context", "--kv-bits", "--replicas", "--vision", "--no-vision")
+        for flag in (
+            "--context",
+            "--kv-bits",
+            "--replicas",
+            "--parallel",
+            "--vision",
+            "--no-vision",
+        )
     },
     **{
         f"{command} {flag}": "use `pxd set MODEL --context TOKENS`"

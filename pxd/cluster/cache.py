@@ -22,10 +22,12 @@ class Cache(msgspec.Struct, frozen=True, omit_defaults=True):
 def needs_resize(planned: Cache, asked: Cache, built: Cache) -> bool:
     """Whether an executor that was `asked` for a cache has yet to follow the `planned` one.
 
-    A fixed cache is rebuilt only if it takes too much or holds too little, and never for the same
-    request twice.
+    A fixed cache is rebuilt only if it takes too much, holds too little, or `--parallel` has
+    changed, and never for the same request twice.
     """
     if not built.is_fixed:
         return planned != asked
+    if planned.layout.min_requests != asked.layout.min_requests:
+        return True
     takes_too_much = 0 < planned.kv_bytes < min(built.kv_bytes, asked.kv_bytes)
     return takes_too_much or planned.context > max(built.context, asked.context)

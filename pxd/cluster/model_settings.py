@@ -28,6 +28,7 @@ from pxd.settings import DEMO_MODEL
 from pxd.wire import (
     MAX_CONTEXT,
     MAX_COUNT,
+    MAX_PARALLEL,
     MAX_REPLICAS,
     Count,
     KvBits,
@@ -60,6 +61,7 @@ _Tokens = Annotated[int, Meta(ge=1, le=MAX_CONTEXT)]
 _Budget = Annotated[int, Meta(ge=0, le=MAX_CONTEXT)]
 _Context = Annotated[int, Meta(ge=MIN_CONTEXT, le=MAX_CONTEXT)]
 _Replicas = Annotated[int, Meta(ge=1, le=MAX_REPLICAS - 1)]
+_Parallel = Annotated[int, Meta(ge=1, le=MAX_PARALLEL)]
 _Stop = Annotated[str, Meta(min_length=1, max_length=MAX_STOP_LENGTH)]
 _Stops = Annotated[tuple[_Stop, ...], Meta(max_length=MAX_STOPS)]
 
@@ -112,6 +114,7 @@ class ModelSettings(
     replicas: Annotated[
         _Replicas | Literal["all"] | None, Setting("Replicas", "as the load needs", "or all")
     ] = None
+    parallel: Annotated[_Parallel | None, Setting("Concurrent requests", "as many as fit")] = None
 
     @property
     def options(self) -> ModelOptions:
@@ -121,6 +124,7 @@ class ModelSettings(
             kv_bits=self.kv_bits or 16,
             vision=self.vision or "auto",
             replicas=MAX_REPLICAS if self.replicas == "all" else self.replicas or 0,
+            parallel=self.parallel or 0,
         )
 
 

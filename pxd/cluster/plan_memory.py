@@ -135,7 +135,10 @@ def _kv_tokens(cost: ModelCost | None, stage: StagePlan) -> int:
         return MAX_CONTEXT
     layers = slice(stage.start, stage.end)
     sizes = CacheSizes(
-        sum(cost.kv_bytes_per_token[layers]), sum(cost.state_bytes[layers]), cost.hidden_size
+        sum(cost.kv_bytes_per_token[layers]),
+        sum(cost.state_bytes[layers]),
+        cost.hidden_size,
+        stage.layout.min_requests,
     )
     if not sizes.block_bytes:
         return MAX_CONTEXT

@@ -35,6 +35,7 @@ from pxd.control.several_models import (
 )
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
+from pxd.planning.context import can_hold_model, with_min_requests, with_parallel
 from pxd.planning.result import MAX_STORED_RANGES, LoadedRange, PlanInputs, ReplanInputs
 
 
@@ -194,8 +195,22 @@ def _build_inputs(plan: ModelPlan, snapshot: Snapshot) -> PlanInputs:
     members = members_supporting(plan.support, snapshot.members)
     inputs = inputs_from_members(plan.name, plan.cost, members, plan.options.context)
     if plan.name in snapshot.choice.names and not plan.encoder:
-        return with_fixed_layers(inputs, snapshot.members)
-    return inputs
+        inputs = with_fixed_layers(inputs, snapshot.members)
+    return _apply_parallel(inputs, plan, snapshot)
+
+
+def _apply_parallel(inputs: PlanInputs, plan: ModelPlan, snapshot: Snapshot) -> PlanInputs:
+    """Demand room for the requests of `--parallel`. A model that has served with them, and then
+    loses memory, goes on with fewer."""
+    count = plan.options.parallel
+    demanded = with_parallel(inputs, count)
+    preferred = snapshot.preferred.get(plan.name)
+    if preferred is None or preferred.options != plan.options:
+        return demanded
+    # The most that fit would change with every offer, and move layers each time.
+    while count and not can_hold_model(with_min_requests(demanded, count)):
+        count //= 2
+    return with_min_requests(inputs, count)
 
 
 def _choose_variants(

@@ -221,7 +221,8 @@ def _min_bytes(request: PlanRequest, tokens: int) -> int:
     model = inputs.model
     settings = inputs.settings
     weights = (model.total_bytes * offer.expansion + offer.overhead for offer in inputs.offers)
-    kv = StageSizes(model, settings.max_kv_tokens).min_kv_bytes(0, model.layers)
+    sizes = StageSizes(model, settings.max_kv_tokens, settings.min_requests)
+    kv = sizes.min_kv_bytes(0, model.layers)
     return math.ceil(min(weights, default=0)) + model.vision_bytes + settings.working_bytes + kv
 
 

@@ -24,7 +24,7 @@ from pxd.planning.cost.llama_cpp_cache import (
     is_long_enough,
     window_bytes_per_token,
 )
-from pxd.planning.layout import layout_on, smallest_layout
+from pxd.planning.layout import full_layout, layout_on, smallest_layout
 from pxd.planning.model import (
     MAX_SIZE,
     NO_LAYOUT,
@@ -38,7 +38,7 @@ from pxd.planning.result import PlanInputs
 from pxd.planning.sharding import cost_on_gpus
 from pxd.planning.working_memory import compute_buffer_bytes, working_bytes_on
 from pxd.scheduler.blocks import round_up_to_blocks
-from pxd.scheduler.cache_sizes import CacheSizes
+from pxd.scheduler.cache_sizes import CacheSizes, shared_cache_tokens
 
 
 class Budget(msgspec.Struct, frozen=True, order=True):
@@ -185,13 +185,16 @@ def _sum_layers(model: ModelCost) -> list[Sequence[int]]:
 class StageSizes:
     """Sizes of any range of a model in constant time, and which ranges fit a budget."""
 
-    def __init__(self, model: ModelCost, min_kv_tokens: int) -> None:
+    def __init__(self, model: ModelCost, min_kv_tokens: int, min_requests: int = 0) -> None:
         """Precompute the sizes. Raises ValueError unless `model.is_consistent`."""
         # Prefix sums over the layers: the size of a range is the difference of two entries.
         self._weights, self._kv, self._state, self._window, self._experts = _sum_layers(model)
         self.model = model
         self.min_kv_tokens = min_kv_tokens
-        self.layout = NO_LAYOUT
+        self._min_layout = NO_LAYOUT
+        if min_requests:
+            self._min_layout = smallest_layout(full_layout(model, min_kv_tokens, min_requests))
+        self.layout = self._min_layout
         self._memory_kind: MemoryKind = "card"
         self._vision = model.vision_bytes
         inner = {cut for cut in model.splits if 0 < cut < model.layers}
@@ -206,10 +209,10 @@ class StageSizes:
 
     def with_layout(self, layout: Layout, memory_kind: MemoryKind = "card") -> "StageSizes":
         """Return sizes whose KV bytes include `layout` on that kind of device. Methods that take a
-        budget use the budget's kind instead."""
+        budget use the budget's kind instead. `NO_LAYOUT` stands for the smallest one."""
         if (layout, memory_kind) not in self._layout_cache:
             sizes = self._layout_cache[layout, memory_kind] = copy.copy(self)
-            sizes.layout = layout
+            sizes.layout = self._min_layout if layout == NO_LAYOUT else layout
             sizes._memory_kind = memory_kind
         return self._layout_cache[layout, memory_kind]
 
@@ -251,9 +254,10 @@ class StageSizes:
         state_bytes = self._state[end] - self._state[start]
         layout = layout_on(self.layout, self._memory_kind)
         if not self.model.gguf:
-            return (
-                CacheSizes(token_bytes, state_bytes, 0).bytes_for(tokens) + layout.attention_bytes
-            )
+            cache = CacheSizes(token_bytes, state_bytes, 0, layout.min_requests)
+            return cache.bytes_for(tokens) + layout.attention_bytes
+        if self.model.is_paged:
+            tokens = shared_cache_tokens(tokens, layout.min_requests)
         # The smallest layout has one request's state, and a checkpoint of it.
         cache_bytes = round_up_to_blocks(tokens) * token_bytes + 2 * state_bytes
         if layout == NO_LAYOUT:
@@ -285,7 +289,8 @@ class StageSizes:
         unused_bytes = working_bytes_on(model, kind) * 5 // 8
         if kind == "card" and start == 0 and not (model.tied and end == model.layers):
             unused_bytes += model.embedding_bytes  # llama.cpp leaves this table on the host.
-        smallest_bytes = compute_buffer_bytes(model, smallest_layout(layout), tokens, kind)
+        smallest = smallest_layout(Layout(layout.batch, layout.requests))
+        smallest_bytes = compute_buffer_bytes(model, smallest, tokens, kind)
         buffer_bytes = compute_buffer_bytes(model, layout, cells, kind)
         return nbytes + buffer_bytes - max(unused_bytes, smallest_bytes)
 

@@ -67,7 +67,7 @@ def choose_context(inputs: PlanInputs) -> PlanInputs:
 
 def can_hold_model(inputs: PlanInputs) -> bool:
     """Whether the offers hold one pipeline."""
-    sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
+    sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens, inputs.settings.min_requests)
     if has_fixed_layers(inputs):
         return bool(build_fixed_pipelines(inputs, sizes))
     budgets = compute_budgets(inputs)
@@ -89,6 +89,29 @@ def with_exact_context(inputs: PlanInputs, tokens: int) -> PlanInputs:
     """The same inputs for a KV cache of exactly so many positions."""
     settings = replace(inputs.settings, min_kv_tokens=tokens, max_kv_tokens=tokens)
     return replace(inputs, settings=settings)
+
+
+def with_min_requests(inputs: PlanInputs, count: int) -> PlanInputs:
+    """The same inputs for pipelines that have room for at least so many requests."""
+    return replace(inputs, settings=replace(inputs.settings, min_requests=count))
+
+
+def with_parallel(inputs: PlanInputs, count: int) -> PlanInputs:
+    """Apply `--parallel`, which must not shorten the context that the model gets without it."""
+    if not count:
+        return inputs
+    tokens = choose_context(inputs).settings.min_kv_tokens
+    settings = replace(inputs.settings, min_kv_tokens=tokens, min_requests=count)
+    return replace(inputs, settings=settings)
+
+
+def find_max_requests(inputs: PlanInputs, high: int) -> int:
+    """The most requests, up to `high`, that one pipeline has room for; 0 if there is none."""
+
+    def is_too_many(count: int) -> bool:
+        return not can_hold_model(with_min_requests(inputs, count))
+
+    return bisect_left(range(1, high + 1), True, key=is_too_many)
 
 
 def find_max_context(inputs: PlanInputs, low: int, high: int) -> int:
@@ -113,7 +136,7 @@ def max_context_within(
     """Like `max_context_of_placement`, with given budgets and beside a layout."""
 
     def holds(tokens: int) -> bool:
-        sizes = StageSizes(inputs.model, tokens).with_layout(layout)
+        sizes = StageSizes(inputs.model, tokens, inputs.settings.min_requests).with_layout(layout)
         return all(sizes.fits(budgets[node], start, end) for node, start, end in placement)
 
     return bisect_max_tokens(inputs.settings.min_kv_tokens, high, holds)

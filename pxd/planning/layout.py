@@ -11,14 +11,16 @@ from msgspec.structs import replace
 from pxd.planning.cost.llama_cpp_cache import CPU_BATCH, bare_state_bytes
 from pxd.planning.model import MAX_SIZE, NO_LAYOUT, Layout, MemoryKind, ModelCost
 from pxd.scheduler.cache_sizes import HOUSEHOLD_REQUESTS
-from pxd.wire import MAX_MTP_TOKENS
+from pxd.wire import MAX_MTP_TOKENS, MAX_PARALLEL
 
 SMALLEST_BATCH = 128
 """A smaller batch would cost most of the prefill speed, for a few tokens of context."""
+CROWD_BATCH = 512
+"""The smallest batch for more requests than a household's. Prompts take most of a crowd's time."""
 FULL_BATCH = 2048
 """Each pass has a fixed price, so the largest chunk of the scheduler gives the shortest
 workload."""
-MAX_REQUESTS = 64
+MAX_REQUESTS = MAX_PARALLEL
 MAX_STATE_BYTES = 512 << 20
 """More than `HOUSEHOLD_REQUESTS` run at once only if their states fit into this."""
 PREFILL_BYTES_PER_HIDDEN_VALUE = 384
@@ -37,20 +39,21 @@ _LAST_STEPS = (
 )
 
 
-def full_layout(model: ModelCost, context: int) -> Layout:
+def full_layout(model: ModelCost, context: int, min_requests: int = 0) -> Layout:
     """Return the layout that a model gets for `context` tokens if memory allows."""
     if model.encoder:
         return NO_LAYOUT
     if not model.gguf:
         pass_bytes = PREFILL_BYTES_PER_HIDDEN_VALUE * model.hidden_size * min(context, FULL_BATCH)
-        return Layout(attention_bytes=min(pass_bytes, MAX_PREFILL_BYTES))
-    return full_gguf_layout(
+        return Layout(attention_bytes=min(pass_bytes, MAX_PREFILL_BYTES), min_requests=min_requests)
+    layout = full_gguf_layout(
         context,
         state_bytes=sum(bare_state_bytes(model)),
         window=max(model.windows, default=0),
         is_paged=model.is_paged,
         can_snapshot=model.can_snapshot,
     )
+    return replace(layout, requests=max(layout.requests, min_requests), min_requests=min_requests)
 
 
 def full_gguf_layout(
@@ -72,7 +75,9 @@ def full_gguf_layout(
 
 def smallest_layout(layout: Layout) -> Layout:
     """Return the part of `layout` that every stage has room for."""
-    return Layout(min(layout.batch, SMALLEST_BATCH), min(layout.requests, 1))
+    batch = CROWD_BATCH if layout.min_requests > HOUSEHOLD_REQUESTS else SMALLEST_BATCH
+    requests = min(layout.requests, max(1, layout.min_requests))
+    return Layout(min(layout.batch, batch), requests, min_requests=layout.min_requests)
 
 
 def fit_layout(
@@ -91,7 +96,7 @@ def fit_layout(
     middle_steps = _LARGE_BATCHES + _SNAPSHOTS if uploads_experts else _SNAPSHOTS + _LARGE_BATCHES
     for field, value in (*_FIRST_STEPS, *middle_steps, *_LAST_STEPS):
         larger = replace(layout, **{field: min(value, getattr(wanted, field))})
-        if field in exhausted or larger == layout:
+        if field in exhausted or getattr(larger, field) <= getattr(layout, field):
             continue
         if larger.state_copies and larger.snapshots < MAX_MTP_TOKENS:
             continue

@@ -12,6 +12,8 @@ from typing import Annotated, Literal, TypeVar
 
 import msgspec
 
+from pxd.wire import MAX_PARALLEL
+
 NodeId = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
 AGENT_CONTEXT = 65_536
 """The tokens of context that coding agents need."""
@@ -21,6 +23,7 @@ Speed = Annotated[float, msgspec.Meta(ge=0, le=1e12)]
 Seconds = Annotated[float, msgspec.Meta(ge=0, le=1e9)]
 Layer = Annotated[int, msgspec.Meta(ge=0, le=4096)]
 Expansion = Annotated[float, msgspec.Meta(ge=1, le=1000)]
+NumRequests = Annotated[int, msgspec.Meta(ge=0, le=MAX_PARALLEL)]
 PerLayer = Annotated[tuple[Size, ...], msgspec.Meta(max_length=4096)]
 MemoryKind = Literal["card", "integrated", "metal", "cpu"]
 """Where a device keeps its layers. Only a card has memory apart from the host's."""
@@ -296,6 +299,8 @@ class PlanSettings(msgspec.Struct, frozen=True, kw_only=True):
     min_kv_tokens: Size = 1024
     max_kv_tokens: Size = 0
     working_bytes: Size = 0
+    min_requests: NumRequests = 0
+    """See `Layout.min_requests`."""
     weight_share: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
     kv_share: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
 
@@ -321,7 +326,7 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
 
     batch: Annotated[int, msgspec.Meta(ge=0, le=4096)] = 0
     """llama.cpp: the max tokens of one pass."""
-    requests: Annotated[int, msgspec.Meta(ge=0, le=64)] = 0
+    requests: NumRequests = 0
     """llama.cpp: how many run at once."""
     snapshots: Annotated[int, msgspec.Meta(ge=0, le=31)] = 0
     """llama.cpp: the earlier recurrent states of each request, to roll back draft tokens."""
@@ -331,6 +336,8 @@ class Layout(msgspec.Struct, frozen=True, omit_defaults=True):
     """llama.cpp: for `ModelCost.draft`. Only the last stage takes them."""
     state_copies: Annotated[int, msgspec.Meta(ge=0, le=1)] = 0
     """llama.cpp: for how many requests the state from before a longer draft stays on the device."""
+    min_requests: NumRequests = 0
+    """All engines: the requests of `--parallel`. Their memory comes before all of the above."""
 
 
 NO_LAYOUT = Layout()
@@ -434,6 +441,9 @@ class Shortage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     context: Size = 0
     """The tokens that it must have; 0 for the shortest context."""
     fitting_context: Size = 0
+    requests: NumRequests = 0
+    """Those of `--parallel`."""
+    fitting_requests: NumRequests = 0
     vision_bytes: _Amount = 0
     """What leaving its vision encoder out would save, if that helps."""
     fits_without_vision: bool = False

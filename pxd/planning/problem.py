@@ -95,7 +95,7 @@ class Problem:
         self.model = model = _with_fewer_cuts(inputs.model)
         self.inputs = inputs
         self.request_mix = inputs.request_mix
-        bare_sizes = StageSizes(model, inputs.settings.min_kv_tokens)
+        bare_sizes = StageSizes(model, inputs.settings.min_kv_tokens, inputs.settings.min_requests)
         self.sizes = bare_sizes.with_layout(layout)
         self.cuts = self.sizes.cuts
         self.last_cut_index = len(self.cuts) - 1

@@ -8,7 +8,7 @@ from typing import Literal
 from msgspec.structs import replace
 
 from pxd.planning.capacity import StageSizes, compute_budgets, overhead_bytes
-from pxd.planning.context import MIN_CONTEXT, can_hold_model, find_max_context
+from pxd.planning.context import MIN_CONTEXT, can_hold_model, find_max_context, find_max_requests
 from pxd.planning.fixed_layers import (
     devices_by_fixed_range,
     has_fixed_layers,
@@ -24,11 +24,16 @@ def find_shortage(inputs: PlanInputs) -> Shortage:
     """Explain why no pipeline fits the offers, and which shorter context would fit."""
     model = inputs.model
     tokens = inputs.settings.min_kv_tokens
-    sizes = StageSizes(model, tokens)
+    requests = inputs.settings.min_requests
+    sizes = StageSizes(model, tokens, requests)
     if has_fixed_layers(inputs):
         shortage = _fixed_layers_shortage(inputs, sizes)
     else:
-        shortage = _memory_shortage(inputs, sizes)
+        # A layout's size depends on the kind of device.
+        largest = max(inputs.offers, key=_free_bytes, default=DeviceOffer("none", 0))
+        shortage = _memory_shortage(inputs, sizes.with_layout(sizes.layout, largest.memory_kind))
+    fitting_requests = find_max_requests(inputs, requests)
+    shortage = replace(shortage, requests=requests, fitting_requests=fitting_requests)
     if tokens <= MIN_CONTEXT:
         return shortage
     fitting = find_max_context(inputs, BLOCK_TOKENS, tokens)

@@ -2,7 +2,8 @@
 
 Recurrent and sliding-window layers keep a state of fixed size for each running request, and the
 prefix cache as many checkpoints of it. These get a fifth of the budget `kv_bytes`; up to a third
-for a household's requests; and whatever two requests need. The rest is divided into blocks.
+for a household's requests; and whatever two requests need, or those of `--parallel`. The rest is
+divided into blocks.
 """
 
 from typing import NamedTuple
@@ -14,6 +15,13 @@ MIN_REQUESTS = 2
 HOUSEHOLD_REQUESTS = 4
 MAX_RUNNING = 255
 """The max requests that a pipeline runs at once."""
+TOKENS_PER_REQUEST = 2048
+"""The least that each request of `--parallel` adds to a KV cache that all of them share."""
+
+
+def shared_cache_tokens(context: int, min_requests: int) -> int:
+    """Return the tokens that a cache needs for one whole context, or for `min_requests` chats."""
+    return max(context, min_requests * min(context, TOKENS_PER_REQUEST))
 
 
 class CacheSizes(NamedTuple):
@@ -22,6 +30,7 @@ class CacheSizes(NamedTuple):
     token_bytes: int  # KV for each token
     state_bytes: int  # recurrent or sliding-window state for each request, whatever its length
     hidden_size: int
+    min_requests: int = 0
 
     @property
     def block_bytes(self) -> int:
@@ -40,7 +49,7 @@ class CacheSizes(NamedTuple):
 
     def bytes_for(self, tokens: int) -> int:
         """Return the cache memory needed for `tokens`. If there is state, it gets at least 1/5."""
-        paged_bytes = blocks_for(tokens) * self.block_bytes
+        paged_bytes = blocks_for(shared_cache_tokens(tokens, self.min_requests)) * self.block_bytes
         if not self.state_bytes:
             return paged_bytes
         # Half of the blocks' bytes is a third of the total, and a quarter is a fifth.
@@ -55,7 +64,8 @@ class CacheSizes(NamedTuple):
 
     def _clamp_to_household(self, nbytes: int) -> int:
         household_bytes = HOUSEHOLD_REQUESTS * self.request_bytes
-        return max(MIN_REQUESTS * self.request_bytes, min(nbytes, household_bytes))
+        min_bytes = max(MIN_REQUESTS, self.min_requests) * self.request_bytes
+        return max(min_bytes, min(nbytes, household_bytes))
 
     def num_blocks(self, kv_bytes: int) -> int:
         """Return how many blocks fit in `kv_bytes` beside the states of `max_requests` requests."""

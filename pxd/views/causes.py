@@ -339,7 +339,7 @@ def _advise_on_memory(cause: Cause, members: Members) -> str:
         return ""
     if remedy := suggest_higher_memory_limit(members):
         return remedy
-    if shortage.fitting_context or shortage.fits_without_vision:
+    if shortage.fitting_context or shortage.fitting_requests or shortage.fits_without_vision:
         return ""
     return FIND_SMALLER_MODEL
 

@@ -164,7 +164,8 @@ def _count_requests(model: ModelCost, stage: StageAllocation, context: int) -> i
     """Return how many requests a stage runs at once; 0 if only its KV limits them."""
     layers = slice(stage.start, stage.end)
     token_bytes = sum(model.kv_bytes_per_token[layers])
-    sizes = CacheSizes(token_bytes, sum(model.state_bytes[layers]), model.hidden_size)
+    state_bytes = sum(model.state_bytes[layers])
+    sizes = CacheSizes(token_bytes, state_bytes, model.hidden_size, stage.layout.min_requests)
     return stage.layout.requests or sizes.max_requests(sizes.bytes_for(context))
 
 

@@ -25,6 +25,12 @@ def explain_shortage(
     lines = []
     if shortage.one_node:
         lines.append("The model must fit on one machine, so only the largest machine counts")
+    if model and shortage.fitting_requests:
+        lines.append(
+            f"Run fewer requests at once: `{command}--parallel {shortage.fitting_requests}`"
+        )
+    if model and shortage.requests:
+        command += f"--parallel {shortage.requests} "  # A refused setting has not been saved.
     if shortage.fitting_context:
         lines.append(f"Use a shorter context: `{command}--context {shortage.fitting_context}`")
     if shortage.fits_without_vision:
@@ -72,6 +78,8 @@ def _explain_missing(shortage: Shortage, node: str, layer_limit: str) -> str:
     missing = f"{format_missing_size(shortage.missing_bytes)} more memory"
     if shortage.context:
         missing += f" for a context of {shortage.context:,} tokens"
+    if shortage.requests > 1:
+        missing += f" with {shortage.requests} requests at once"
     ranges = format_list([format_layer_range(start, end) for start, end in shortage.ranges], 4)
     fixed_layers = f"{node} has `--layers` {ranges}"
     match shortage.code:

@@ -276,7 +276,7 @@ def _format_parameters(values: dict[str, Any]) -> str:
     }
     lines = []
     for field, value in values.items():
-        if field in ("reasoning", "truncate", "kv_bits", "vision", "replicas"):
+        if field in ("reasoning", "truncate", "kv_bits", "vision", "replicas", "parallel"):
             continue  # A Modelfile has no parameters for these settings of pxd.
         if field == "context" and not value:
             continue

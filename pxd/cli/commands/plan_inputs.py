@@ -267,7 +267,7 @@ def apply_byte_budget(query: PlanQuery, context: int) -> PlanQuery:
     cost = with_windows_as_state(query.inputs.model)
     settings = query.inputs.settings
     if context:
-        settings = make_plan_settings(cost, context)
+        settings = replace(make_plan_settings(cost, context), min_requests=settings.min_requests)
     inputs = replace(query.inputs, model=cost, settings=settings)
     other = with_windows_as_state(query.other_cost) if query.other_cost else None
     return replace(query, inputs=inputs, other_cost=other)

@@ -19,6 +19,7 @@ from pxd.planning.cost.llama_cpp_pool import max_num_checkpoints, max_pool_token
 from pxd.planning.layout import fit_layout, smallest_layout
 from pxd.planning.model import AGENT_CONTEXT, Layout
 from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
+from pxd.scheduler.cache_sizes import shared_cache_tokens
 
 
 class Allocation(NamedTuple):
@@ -62,7 +63,9 @@ class CacheFitter:
             lambda tried: fits(smallest._replace(layout=tried)),
             uploads_experts=self.uploads_experts,
         )
-        allocation = _grow(smallest._replace(layout=layout), "tokens", target.context, fits)
+        num_sharing = layout.min_requests if self.sizes.is_paged else 0
+        tokens = shared_cache_tokens(target.context, num_sharing)
+        allocation = _grow(smallest._replace(layout=layout), "tokens", tokens, fits)
         # Memory that is still left caches more conversations.
         max_checkpoints = self._max_checkpoints(allocation)
         allocation = _grow(allocation, "checkpoints", min(16, max_checkpoints), fits)

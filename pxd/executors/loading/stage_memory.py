@@ -88,7 +88,7 @@ def cache_capacity(
     if sizes.state_bytes and not sizes.num_blocks(budget):
         raise NoMemory(
             f"the state of one request takes {sizes.state_bytes / 2**20:.1f} MiB in these layers, "
-            f"but only {budget / 2**20:.1f} MiB are left for four of them and their KV; {advice}"
+            f"but only {budget / 2**20:.1f} MiB are left for all states and their KV; {advice}"
         )
     return sizes.num_blocks(budget), sizes.max_requests(budget)
 

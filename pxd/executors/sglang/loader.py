@@ -56,6 +56,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
         * description.sharding.count_kv_copies(spec.num_gpus),
         sum(description.state_bytes[layers]),
         description.hidden_size,
+        spec.layout.min_requests,
     )
     _check_stage_is_supported(spec, description, sizes)
     runtime.check_not_started()

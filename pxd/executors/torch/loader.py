@@ -121,7 +121,9 @@ def _allocate_cache(stage: TorchStage, spec: LoadSpec, context: int | None) -> T
             shapes, stage.dtype, whole_model=stage.is_first and stage.is_last
         )
     token_bytes = count_kv_elements(shapes) * itemsize
-    sizes = CacheSizes(token_bytes, state_bytes(stage.state_layout), stage.hidden_size)
+    sizes = CacheSizes(
+        token_bytes, state_bytes(stage.state_layout), stage.hidden_size, spec.layout.min_requests
+    )
     free_bytes = free_memory(stage.device) - spec.min_working_bytes
     num_blocks, max_requests = cache_capacity(sizes, spec.kv_bytes, free_bytes, context)
     if not shapes:

@@ -46,7 +46,7 @@ class SortedNodes:
     ) -> None:
         if len({offer.id for offer in offers}) != len(offers):
             raise ValueError("two offers of the same node")
-        self._sizes = StageSizes(model, settings.min_kv_tokens)
+        self._sizes = StageSizes(model, settings.min_kv_tokens, settings.min_requests)
         self.num_pieces = len(self._sizes.cuts) - 1
         required = _total_requirements(self._sizes, assume_largest=assume_largest)
         budgets = {offer.id: compute_budget(offer, model, settings) for offer in offers}

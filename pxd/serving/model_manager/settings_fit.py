@@ -34,7 +34,7 @@ class SizedOptions(NamedTuple):
 
     def count_bytes(self) -> int:
         """Return the memory that depends on the options."""
-        sizes = StageSizes(self.cost, self.options.context or MIN_CONTEXT)
+        sizes = StageSizes(self.cost, self.options.context or MIN_CONTEXT, self.options.parallel)
         return sizes.min_kv_bytes(0, self.cost.layers) + self.cost.vision_bytes
 
 

@@ -113,6 +113,10 @@ class KvCacheResizer:
                 # No step will come to say that the memory is no longer used.
                 self._owner.end_session()
             stage = self._assignment.stage
+            if stage.layout.min_requests != self._reporter.report.asked.layout.min_requests:
+                # The load divides the cache between states and blocks.
+                self._owner.reload("for another number of concurrent requests")
+                return
             try:
                 size = await executor.resize(stage.cache_bytes, stage.layout.attention_bytes)
             except ExecutorDied:

@@ -2,7 +2,7 @@
 
 from pxd.cluster.context_limits import context_limits
 from pxd.cluster.executor_kinds import usable_executors
-from pxd.cluster.pipeline_status import Members, stage_report
+from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
 from pxd.cluster.plans import (
     ModelPlan,
 )
@@ -13,6 +13,7 @@ from pxd.control.inputs import (
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.model_state.vision_support import explain_no_images
 from pxd.views.causes import explain_joined_gpus, explain_shared_gpus, explain_unsupported_nodes
+from pxd.views.formats import format_list
 
 
 def list_limitations(model: ModelPlan, members: Members) -> list[str]:
@@ -21,11 +22,32 @@ def list_limitations(model: ModelPlan, members: Members) -> list[str]:
         *explain_unsupported_nodes(model.support, members),
         *_describe_image_limitations(model, members),
         *_describe_missing_features(model, members),
+        *_describe_fewer_requests(model, members),
         *_describe_small_disks(model, members),
         *_describe_offloaded_experts(model, members),
         *(explain_shared_gpus(members) if _uses_cpu(model) else ()),
         *_describe_joined_gpus(model, members),
     ]
+
+
+def _describe_fewer_requests(model: ModelPlan, members: Members) -> list[str]:
+    """Say why a pipeline runs fewer requests at once than `--parallel` asks for."""
+    wanted = model.options.parallel
+    notes = []
+    for pipeline in model.pipelines:
+        count = pipeline_status(pipeline, members).capabilities.max_requests
+        if not 0 < count < wanted:
+            continue
+        problem = f"it runs only {count} of the {wanted} requests of `--parallel` at once"
+        records = (members[node].record for node in pipeline.nodes)
+        if names := sorted(record.name for record in records if record.max_requests == count):
+            notes.append(
+                f"{problem}, because of `--max-requests` on {format_list(names)}; run "
+                f"`pxd config max-requests {wanted}` and `pxd restart` there"
+            )
+        elif pipeline.stages[0].layout.min_requests < wanted:
+            notes.append(f"{problem}, until more machines or more memory are available")
+    return list(dict.fromkeys(notes))
 
 
 def _describe_small_disks(model: ModelPlan, members: Members) -> list[str]:

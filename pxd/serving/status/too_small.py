@@ -25,7 +25,9 @@ def find_undersized_nodes(plan: Plan) -> dict[str, str]:
         if model.replan_inputs is None:
             continue
         inputs = model.replan_inputs.inputs
-        sizes = StageSizes(inputs.model, inputs.settings.min_kv_tokens)
+        sizes = StageSizes(
+            inputs.model, inputs.settings.min_kv_tokens, inputs.settings.min_requests
+        )
         layer_sizes = (
             (sizes.weight_bytes(layer, layer + 1), sizes.min_kv_bytes(layer, layer + 1))
             for layer in range(inputs.model.layers)

@@ -41,12 +41,12 @@ from pxd.views.model_settings import (
     explain_unreadable_defaults,
 )
 from pxd.views.tables import Column, build_table
-from pxd.wire import ModelOptions
+from pxd.wire import MAX_PARALLEL, ModelOptions
 
 SET_HELP = build_help(
     "Change a model's settings on all machines. They override the defaults in the model's files, "
-    "and a request can override them in turn. Changing --context, --kv-bits or --vision "
-    "reloads the model if it is loaded.",
+    "and a request can override them in turn. Changing --context, --parallel, --kv-bits or "
+    "--vision reloads the model if it is loaded.",
     ('pxd set qwen3:8b --system "Be brief." --temperature 0.2', ""),
     ('pxd set qwen3:8b --system "$(cat prompt.txt)"', ""),
     ("pxd set qwen3:8b --context 64k", "set the context length"),
@@ -87,6 +87,14 @@ def set_settings(
             "no other machine fetches a pinned model's files to stand by.",
         ),
     ] = None,
+    parallel: Annotated[
+        int | None,
+        typer.Option(
+            metavar="N",
+            help=f"Reserve memory for N concurrent requests (up to {MAX_PARALLEL}) in each copy, "
+            "on more machines if necessary. By default, requests get the memory that is left over.",
+        ),
+    ] = None,
     alias: Annotated[
         list[str] | None, typer.Option(metavar="NAME", help="Add an alias. Repeatable.")
     ] = None,
@@ -109,6 +117,7 @@ def set_settings(
         "truncate": "on" if truncate else None,
         "vision": _format_switch(vision),
         "replicas": int(replicas) if replicas and replicas.isdecimal() else replicas,
+        "parallel": parallel,
     }
     values: dict[str, Any] = {field: value for field, value in options.items() if value is not None}
     if context is not None:
