@@ -23,6 +23,8 @@ class LayoutView(msgspec.Struct, frozen=True, kw_only=True):
     """What more memory would add."""
     drafts: str = ""
     """Where a loaded pipeline's draft tokens come from, and why not from a drafter."""
+    is_requantized: bool = False
+    """See `Capabilities`."""
 
 
 class NodeRef(msgspec.Struct, frozen=True, kw_only=True):

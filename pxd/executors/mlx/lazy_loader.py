@@ -49,6 +49,7 @@ class LazyStage(NamedTuple):
     dtype: mx.Dtype  # the type of most weights
     missing_tensors: Collection[str]  # parameters outside the layers that the files lack
     needs_repacking: bool  # The weights are converted from a format such as GPTQ as they are read.
+    is_requantized: bool  # That conversion rounds some of them.
 
 
 def load_lazy_stage(directory: Path, model_files: ModelFiles, layer_range: range) -> LazyStage:
@@ -68,6 +69,7 @@ class _LazyLoader:
         self.config = read_config(directory, tied=model_files.tied, yarn=model_files.yarn)
         # None if mlx-lm reads the weights itself.
         self.repack_format = get_repack_format(self.config)
+        self._is_requantized = False
         # `_load_weights` updates these two.
         self._dtype: mx.Dtype = getattr(mx, model_files.dtype)
         self._missing_tensors: Collection[str] = ()
@@ -84,7 +86,9 @@ class _LazyLoader:
             model_config=config,
             get_model_classes=self._get_model_classes,
         )
-        return LazyStage(self._stage, self._dtype, self._missing_tensors, needs_repacking)
+        return LazyStage(
+            self._stage, self._dtype, self._missing_tensors, needs_repacking, self._is_requantized
+        )
 
     def _get_model_classes(self, config: dict[str, Any]) -> tuple[Callable[..., nn.Module], Any]:
         model_class, args_class = get_model_classes(config)
@@ -122,7 +126,7 @@ class _LazyLoader:
             modules = self._stage.model.leaf_modules()
             quantizable = tree_flatten(modules, is_leaf=lambda m: hasattr(m, "to_quantized"))
             names = {name for name, _ in quantizable}
-            weights = repack_weights(
+            weights, self._is_requantized = repack_weights(
                 weights, self._read_headers(), self.repack_format, self._dtype, sanitize, names
             )
         if not isinstance(self._stage, PartialMlxStage):

@@ -177,7 +177,7 @@ def load_drafter(path: Path, model_files: ModelFiles, model: nn.Module, dtype: m
         weights = sanitize(stored)
     else:
         infos = {name: info for file in files for name, info in read_header(path / file).items()}
-        weights = repack_weights(stored, infos, repack_format, dtype, sanitize, quantizable)
+        weights, _ = repack_weights(stored, infos, repack_format, dtype, sanitize, quantizable)
     _assign_weights(drafter, weights, dtype)
     return drafter.eval()
 

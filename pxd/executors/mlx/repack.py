@@ -46,6 +46,11 @@ class PackedWeight(NamedTuple):
     biases: mx.array  # (rows, groups). MXFP4 has none, and repeats its uint8 scales here.
 
 
+class Repacked(NamedTuple):
+    weights: Weights
+    is_requantized: bool  # Some of them were rounded to 8-bit integers.
+
+
 @as_executor_error()
 def get_repack_format(config: Mapping[str, Any]) -> QuantConfig | None:
     """Return the format of weights that need repacking; None if they do not.
@@ -74,7 +79,7 @@ def repack_weights(
     dtype: mx.Dtype,
     sanitize: Callable[[Weights], Weights],
     quantizable: Collection[str],
-) -> Weights:
+) -> Repacked:
     """Repack a model's weights, and give them the names and the layout of its code.
 
     `quantizable` names the modules that can use packed weights; others get theirs dequantized
@@ -100,7 +105,7 @@ def repack_weights(
         dense[name] = values.astype(dtype)
     if num_requantized:
         log.info("%d weights have no kernel in MLX and are requantized to 8 bits", num_requantized)
-    return _sanitize_packed(dense, packed, sanitize, quantizable)
+    return Repacked(_sanitize_packed(dense, packed, sanitize, quantizable), num_requantized > 0)
 
 
 def _sanitize_packed(

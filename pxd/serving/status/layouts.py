@@ -28,7 +28,8 @@ def describe_loaded_layouts(model: ModelPlan, members: Members) -> list[LayoutVi
             wanted = replace(wanted, draft_bytes=0)  # `drafts` says why there is none.
             view = make_layout_view(inputs, pipeline.placement, wanted, stages, context, requests)
             drafts = explain_drafts(status.capabilities, status.why_no_drafter)
-            views.append(replace(view, drafts=drafts))
+            is_requantized = status.capabilities.is_requantized
+            views.append(replace(view, drafts=drafts, is_requantized=is_requantized))
     return views
 
 

@@ -10,7 +10,8 @@ import pytest
 torch = pytest.importorskip("torch")
 
 from tests.executors.loading.quantized_models import _EXPERTS, _coded, in_mxfp4, stored_as  # noqa: E402
-from tests.executors.rewritten import Tensors, save_changed, scores  # noqa: E402
+from tests.executors.pipeline import Pipeline  # noqa: E402
+from tests.executors.rewritten import Tensors, save_changed, scores, scores_of  # noqa: E402
 from tests.executors.stored_formats import FORMATS, Format  # noqa: E402
 from tests.support.torch_models import make_torch_model  # noqa: E402
 
@@ -50,7 +51,10 @@ def check(name: str, stored: Path, meant: Path) -> None:
     """Compare the logprobs of all executors with those from the plain weights that are meant."""
     wanted = scores(meant, ["torch"], [], LAYERS)
     for kind, cell in (("mlx", table()[name]), ("torch", "dequantised")):
-        got = scores(stored, [kind], [1], LAYERS)
+        pipeline = Pipeline.load(stored, LAYERS, [1], kinds=[kind])
+        reported = {info.capabilities.is_requantized for info in pipeline.infos}
+        assert reported == {cell == "as 8 bits"}
+        got = scores_of(pipeline)
         both = wanted.keys() & got.keys()
         assert len(both) > len(wanted) / 2
         off = max(abs(got[token] - wanted[token]) for token in both)

@@ -242,6 +242,10 @@ def _print_overview(client: Client, view: SettingsView) -> None:
     for layout in view.layouts:
         print_wrapped("\n".join(map(sanitize, format_layout(layout))))
         print_wrapped(f"Speculative decoding: {sanitize(layout.drafts)}")
+        if layout.is_requantized:
+            print_wrapped(
+                "Weights: rounded to 8-bit integers on MLX, which cannot use them as stored"
+            )
     show("", build_table(*columns, width=screen_width()), "")
     print_wrapped(" ".join(filter(None, (PRECEDENCE_NOTE, explain_unreadable_defaults(view)))))
 

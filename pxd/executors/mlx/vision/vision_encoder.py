@@ -170,7 +170,7 @@ def _read_weights(directory: Path, model_files: ModelFiles, config: Config) -> W
     if (repack_format := get_repack_format(config)) is not None:
         infos = {k: info for file in loaded for k, info in read_header(directory / file).items()}
         # Dequantize all of them, and keep their names.
-        weights = repack_weights(
+        weights, _ = repack_weights(
             weights,
             infos,
             repack_format,
