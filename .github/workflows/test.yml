@@ -53,6 +53,19 @@ jobs:
       - run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - run: scripts/test --all
 
+  libp2p:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 20
+    steps:
+      - uses: actions/checkout@v7.0.1
+        with:
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v3.0.0
+        with:
+          environment-name: kubo
+          create-args: kubo=0.40.1
+      - run: micromamba run -n kubo scripts/check libp2p
+
   scripts:
     runs-on: ubuntu-24.04
     timeout-minutes: 10

@@ -12,9 +12,8 @@ transport/       holds the layers below: TCP, multistream-select, Noise, Yamux
 measure/         measures bandwidth and clocks
 
 pxd speaks libp2p's wire protocols (multistream-select, Noise, Yamux) and uses the identities and
-the Noise handshake of py-libp2p 0.8.1. It does not use that library's Swarm and BasicHost: a failed
-stream handler ends them, a stranger can fill their inbound slots for good, some of their reads are
-unbounded, and they do not notice a dead peer.
+the Noise handshake of py-libp2p 0.8.1. It does not use that library's Swarm and BasicHost; see
+pxd/DECISIONS.md.
 """
 
 from pxd.patches import defer_libp2p_imports

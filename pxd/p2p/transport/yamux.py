@@ -1,8 +1,7 @@
 """Carries many streams over one connection, with flow control and a keepalive that has a deadline.
 
 It follows https://github.com/hashicorp/yamux/blob/master/spec.md, so any libp2p node can speak it
-as ``/yamux/1.0.0``. libp2p 0.8.1 has one too, but that lets a peer exceed its window, dies with a
-cancelled write, deadlocks under bulk in both directions and does not notice a silent peer.
+as ``/yamux/1.0.0``. pxd/DECISIONS.md says why pxd does not use py-libp2p's.
 
 One task writes to the connection: control frames first, then the streams' data, round-robin. One
 task reads, and never waits for a stream, because the receive window bounds what a stream buffers.
