@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Test the SGLang executor without a GPU: set up .venv-sglang with SGLang, then run the contract tests
 # of executors and SGLang's own, on a CPU with stand-ins for its CUDA kernels.
-# Downloads 4.3 GB and takes 10 GB of disk, so it is no part of scripts/test. The tests take a few minutes.
+# Downloads 4.3 GB and takes 10 GB of disk, so it is no part of scripts/test. One test also fetches SmolLM2-135M.
 
 needed_gb=25
 free_gb=$(df --output=avail -BG . | tail -1 | tr -dc 0-9)
