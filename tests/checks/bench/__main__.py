@@ -13,7 +13,6 @@ from typing import Annotated
 import httpx
 import msgspec
 import typer
-from platformdirs import user_cache_path
 
 import pxd
 from tests.checks.bench import (
@@ -28,6 +27,7 @@ from tests.checks.bench import (
     split,
 )
 from tests.checks.bench.bench import DTYPE, Bench, say
+from tests.checks.bench.convert import MODELS
 from tests.checks.bench.errors import BenchError
 
 SECTIONS: dict[str, tuple[str, Callable[[Bench], None]]] = {
@@ -35,7 +35,6 @@ SECTIONS: dict[str, tuple[str, Callable[[Bench], None]]] = {
     "split": ("two and three nodes, and mlx.launch", split.run),
     "memory": ("memory: proportional set size, and RSS", memory.run),
 }
-MODELS = user_cache_path("pxd") / "bench"
 FAILURES = (BenchError, httpx.HTTPError, subprocess.SubprocessError, OSError, ExceptionGroup)
 PACKAGES = ("mlx", "mlx-lm")
 EXAMPLES = """
@@ -56,6 +55,8 @@ Examples
   scripts/bench speculation MODEL  what speculative decoding gains, on one node and on two
 
   scripts/bench llama FILE         pxd beside llama.cpp's server, with a GGUF file
+
+  scripts/bench llama --split MODEL   a real model in two halves, beside RPC
 
   scripts/bench card               agents and a guest on a priced card, beside llama-server
 

@@ -29,14 +29,15 @@ from tests.checks.bench import report
 from tests.checks.bench.baselines import is_healthy
 from tests.checks.bench.bench import Load, alternate, prompts, say
 from tests.checks.bench.client import Client, Result
+from tests.checks.bench.convert import find_or_convert
 from tests.checks.bench.errors import BenchError
 from tests.checks.bench.nodes import cluster
 from tests.checks.bench.processes import Program, free_port, memory_of
+from tests.checks.bench.rpc import compare_with_rpc
 
-SHORT, OUTPUT, SPLIT_PROMPT = 64, 48, 2000
-STREAMS, OF_STREAMS = 8, Load(40, 24)
+SHORT = 64
+OUTPUT = 48
 QUICK = Load(40, 4)
-SHORT_ROUNDS = 5
 RPC_SERVERS = ("ggml-rpc-server", "rpc-server")  # Its name has changed.
 
 
@@ -46,21 +47,18 @@ def llama(
         typer.Argument(metavar="GGUF...", help="Files for one node.", exists=True, dir_okay=False),
     ] = None,
     split: Annotated[
-        Path | None,
+        str | None,
         typer.Option(
-            metavar="GGUF",
-            help="Two nodes with a core each, beside RPC.",
-            exists=True,
-            dir_okay=False,
+            metavar="MODEL",
+            help="Two nodes with a core each, beside RPC. A GGUF file, or a repository of "
+            "safetensors on Hugging Face, which is converted to Q8_0.",
         ),
     ] = None,
     programs: Annotated[
         Path | None, typer.Option(metavar="DIR", help="llama.cpp's programs, if not on the PATH.")
     ] = None,
-    long: Annotated[int, typer.Option(min=0, help="Tokens of the long prompt; 0 for none.")] = 7000,
-    rounds: Annotated[
-        int, typer.Option(min=1, help="How often the servers take turns at long loads.")
-    ] = 1,
+    long: Annotated[int, typer.Option(min=0, help="Tokens of the long prompt; 0 for none.")] = 2000,
+    rounds: Annotated[int, typer.Option(min=1, help="How often the servers take turns.")] = 5,
     agent: Annotated[
         int,
         typer.Option(metavar="CONTEXT", min=0, help="Instead, the session of `pxd bench --agent`."),
@@ -74,30 +72,37 @@ def llama(
     """
     if not (files or split):
         raise typer.BadParameter("name GGUF files, or one with --split")
+    if split and agent:
+        raise typer.BadParameter("--agent runs on one node; name the file without --split")
     server = find_program(programs, ["llama-server"])
     rpc_server = find_program(programs, RPC_SERVERS) if split else ""
     print(f"pxd vs llama.cpp {_version(server)}; {report.machine()}")
-    print("medians; ratios are pxd's speed as a multiple of llama.cpp's, with their extremes")
-    short = 1, Load(SHORT, OUTPUT), max(rounds, SHORT_ROUNDS)
-    alone = [short, *([(1, Load(long, OUTPUT), rounds)] if long else [])]
-    together = [short, (1, Load(SPLIT_PROMPT, 8), rounds), (STREAMS, OF_STREAMS, rounds + 1)]
-    cases = [(file, alone, "") for file in files or ()]
-    for file, loads, rpc in [*cases, *([(split, together, rpc_server)] if split else [])]:
-        loads = [(streams, QUICK, 1) for streams, _, _ in loads] if quick else loads
+    loads = [Load(prompt, OUTPUT) for prompt in (SHORT, long) if prompt]
+    if quick:
+        loads = [QUICK]
+        long = min(long, 100)
+        rounds = 1
+    for file in files or ():
         try:
-            servers = _servers(file.resolve(), server, rpc, defaults=agent > 0)
-            with servers as (ours, theirs, memory):
+            with _servers(file.resolve(), server, defaults=agent > 0) as (ours, theirs, memory):
                 if agent:
                     rows = _compare_sessions(ours, theirs, agent, rounds)
                 else:
-                    of_ours, of_theirs = Client(ours, cached=False), Client(theirs, cached=False)
-                    rows = [row for each in loads for row in _compare(of_ours, of_theirs, *each)]
+                    clients = Client(ours, cached=False), Client(theirs, cached=False)
+                    rows = [row for load in loads for row in _compare(*clients, load, rounds)]
                 ours_mib, theirs_mib = memory()
         except BenchError as error:
             sys.exit(f"{file.name}: {error}")
-        print(f"\n{file.name} on {'two nodes, a core each' if rpc else 'one node'}")
+        print(f"\n{file.name} on one node")
+        print("medians; ratios are pxd's speed as a multiple of llama.cpp's, with their extremes")
         print("\n".join(report.lines(rows)))
         print(f"memory of all processes: {ours_mib:,.0f} MiB beside {theirs_mib:,.0f}", flush=True)
+    if split:
+        try:
+            file = find_or_convert(split).resolve()
+            compare_with_rpc(file, server, rpc_server, long=long, rounds=rounds, quick=quick)
+        except BenchError as error:
+            sys.exit(f"{split}: {error}")
 
 
 def find_program(directory: Path | None, names: Sequence[str]) -> str:
@@ -115,61 +120,39 @@ def _version(server: str) -> str:
 
 @contextmanager
 def _servers(
-    file: Path, server: str, rpc_server: str, *, defaults: bool
+    file: Path, server: str, *, defaults: bool
 ) -> Iterator[tuple[str, str, Callable[[], tuple[float, float]]]]:
-    """The URLs of pxd and llama.cpp, and a function that returns the PSS of each in MiB. With an
-    `rpc_server`, each has half of the layers on a second core. With `defaults`, both keep their
-    defaults for caching and speculation."""
+    """The URLs of pxd and llama.cpp, and a function that returns the PSS of each in MiB. With
+    `defaults`, both keep their defaults for caching and speculation."""
     say("starting the servers")
     layers = read_header(file).setting("block_count")
     cores = psutil.cpu_count(logical=False) or 1
-    nodes, slots, threads = (2, STREAMS, 1) if rpc_server else (1, 1, cores)
-    programs: list[Program] = []
     with ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="pxd-bench-")))
-
-        def start(name: str, command: Sequence[object], core: int) -> Program:
-            own = [*map(str, command), "--threads", str(threads)]
-            program = Program(name, own, root / f"{name}.log", core=core if rpc_server else None)
-            stack.callback(program.stop)
-            programs.append(program)
-            return program
-
         options = ["--executor", "llama.cpp", "--devices", "cpu"]
         if not defaults:
             options += ["--speculate", "off"]
-        ours = stack.enter_context(
-            cluster(root, file, layers, nodes, options=options, cores=2 if rpc_server else None)
-        )
+        ours = stack.enter_context(cluster(root, file, layers, 1, options=options))
         kv_tokens = ours.nodes[0].kv_tokens()
-        say(f"pxd's stages have the layers {ours.stages}; both pools hold {kv_tokens:,} tokens")
-        devices: list[object] = ["--device", "none"]
-        if rpc_server:
-            rpc_port = free_port()
-            rpc = start("rpc-server", [rpc_server, "--port", rpc_port, "--device", "CPU"], 1)
-            rpc.wait_for(partial(_listens, rpc), "starting")
-            devices = ["--rpc", f"127.0.0.1:{rpc_port}", "--device", "RPC0"]
-            devices += ["--gpu-layers", layers // 2 + 1]  # `lm_head` counts as one
+        say(f"both pools hold {kv_tokens:,} tokens")
         port = free_port()
-        command = [server, "--model", file, "--port", port, "--ctx-size", kv_tokens, *devices]
+        command = [server, "--model", file, "--port", port, "--ctx-size", kv_tokens]
+        command += ["--device", "none", "--threads", cores]
         if not defaults:
-            command += ["--cache-ram", 0, "--parallel", slots, "--kv-unified"]
+            command += ["--cache-ram", 0, "--parallel", 1, "--kv-unified"]
         url = f"http://127.0.0.1:{port}"
-        start("llama-server", command, 0).wait_for(partial(is_healthy, url), "starting")
+        theirs = Program("llama-server", [*map(str, command)], root / "llama-server.log")
+        stack.callback(theirs.stop)
+        theirs.wait_for(partial(is_healthy, url), "starting")
 
         def memory() -> tuple[float, float]:
-            return _memory([node.program for node in ours.nodes]), _memory(programs)
+            return _memory(ours.nodes[0].program), _memory(theirs)
 
         yield ours.url(), url, memory
 
 
-def _memory(programs: Sequence[Program]) -> float:
-    return sum(memory_of(each).proportional for program in programs for each in program.family())
-
-
-def _listens(program: Program) -> bool | None:
-    sockets = (each for process in program.family() for each in process.net_connections())
-    return any(each.status == psutil.CONN_LISTEN for each in sockets) or None
+def _memory(program: Program) -> float:
+    return sum(memory_of(process).proportional for process in program.family())
 
 
 def _compare_sessions(ours: str, theirs: str, context: int, rounds: int) -> list[report.Row]:
@@ -210,21 +193,16 @@ async def _replay_in_turns(urls: Sequence[str], context: int) -> list[dict[str, 
     ]
 
 
-def _compare(
-    ours: Client, theirs: Client, streams: int, load: Load, rounds: int
-) -> list[report.Row]:
+def _compare(ours: Client, theirs: Client, load: Load, rounds: int) -> list[report.Row]:
     def ask(client: Client, number: int) -> Result:
-        return client.generate(prompts("llama", number, streams, load.prompt), load.output)
+        return client.generate(prompts("llama", number, 1, load.prompt), load.output)
 
-    say(f"measuring {streams} x {load.prompt} tokens, and {load.output} of output")
+    say(f"measuring {load.prompt} tokens, and {load.output} of output")
     both = alternate(rounds, partial(ask, ours), partial(ask, theirs))
 
     def row(what: str, unit: str, ours: list[float], theirs: list[float]) -> report.Row:
         return report.compare("llama", what, what, unit, ours, theirs, more_is_better=unit != "s")
 
-    if streams > 1:
-        rates = ([result.tokens_per_s for result in side] for side in both)
-        return [row(f"{streams} streams", "tokens/s", *rates)]
     rates = ([1 / result.token_s for result in side] for side in both)
     waits = ([result.ttft_s for result in side] for side in both)
     return [
