@@ -9,6 +9,8 @@ import pytest
 
 torch = pytest.importorskip("torch")
 
+from pxd.doctor.full.models import DEMO_DIRECTORY  # noqa: E402
+from tests.e2e.daemons import cluster  # noqa: E402
 from tests.executors.loading.quantized_models import _EXPERTS, _coded, in_mxfp4, stored_as  # noqa: E402
 from tests.executors.pipeline import Pipeline  # noqa: E402
 from tests.executors.rewritten import Tensors, save_changed, scores, scores_of  # noqa: E402
@@ -105,3 +107,10 @@ def test_experts_of_gpt_oss(tmp_path: Path) -> None:
 
 def test_the_table_has_all_formats() -> None:
     assert table().keys() == {*FORMATS, MXFP4}
+
+
+def test_pxd_show_reports_the_conversion_of_fp8(tmp_path: Path) -> None:
+    form = next(form for name, form in CASES if name.startswith("FP8"))
+    stored = save_changed(DEMO_DIRECTORY, partial(stored_as, form), form.said, tmp_path / "fp8")
+    with cluster(tmp_path, ["anna"], "--model", str(stored)) as [daemon]:
+        assert "Weights: rounded to 8-bit integers on MLX" in daemon.pxd("show").stdout
