@@ -61,11 +61,23 @@ SLOW_DIRECTORIES = (
     "tests/tooling/",
 )
 QUICK_PATHS = ("tests/e2e/test_cluster.py", "tests/executors/contract/")
+FIRST_DIRECTORIES = (
+    "tests/e2e/",
+    "tests/executors/",
+    "tests/simulation/",
+    "tests/tooling/",
+    "tests/web/",
+)
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     if item.nodeid.startswith(SLOW_DIRECTORIES) and not item.nodeid.startswith(QUICK_PATHS):
         item.add_marker(pytest.mark.slow)
+
+
+def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+    """Start with the files that take minutes, or one worker would run the last of them alone."""
+    items.sort(key=lambda item: not item.nodeid.startswith(FIRST_DIRECTORIES))
 
 
 @pytest.fixture

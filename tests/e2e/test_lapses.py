@@ -21,7 +21,7 @@ from tests.support.tiny_models import make_tiny_model
 
 from .daemons import DEADLINE_S, Daemon, pipelines, serving_on
 
-pytestmark = [pytest.mark.slow, pytest.mark.alone, needs_netns]
+pytestmark = [pytest.mark.slow, needs_netns]
 
 NAMES = ("anna", "ben", "carl")
 PROMPT = "A dragon lives in a cave by the sea. " * 8

@@ -9,7 +9,7 @@ from tests.support.netns import homes, needs_netns
 
 from .daemons import Daemon, Status, pipelines, wait_for
 
-pytestmark = [pytest.mark.slow, pytest.mark.alone, needs_netns]
+pytestmark = [pytest.mark.slow, needs_netns]
 
 LAYERS = ("--max-layers", "4")
 

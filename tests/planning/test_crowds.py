@@ -1,6 +1,5 @@
 """Plans for many machines and many users."""
 
-
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records
 from pxd.models.catalog import find_catalog_entry

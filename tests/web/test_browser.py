@@ -22,7 +22,7 @@ pytest.importorskip("playwright")
 
 from axe_playwright_python.sync_playwright import Axe
 from PIL import Image
-from playwright.sync_api import Page, expect, sync_playwright
+from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 from pxd.api_types.status import Event, LocalModelView
 from pxd.models import DEMO_DIRECTORY
@@ -41,24 +41,29 @@ pytestmark = [
 ]
 
 
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=QUIET)
+        yield browser
+        browser.close()
+
+
 @pytest.fixture
-def page() -> Iterator[Page]:
+def page(browser: Browser) -> Iterator[Page]:
     """A tab in which no script fails, nothing is forbidden, and nothing comes from elsewhere.
 
     Close it before the server ends, since it goes on asking.
     """
     faults: list[str] = []
     hosts: set[str] = set()
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=QUIET)
-        tabs = browser.new_context()
+    with browser.new_context() as tabs:
         tabs.set_default_timeout(DEADLINE_S * 1000)
         expect.set_options(timeout=DEADLINE_S * 1000)
         tabs.on("weberror", lambda fault: faults.append(str(fault.error)))
         tabs.on("console", lambda said: said.type == "error" and faults.append(said.text))
         tabs.on("request", lambda request: hosts.add(request.url.split("/")[2].split(":")[0]))
         yield tabs.new_page()
-        browser.close()
     # The browser also notes what the node refused.
     assert [fault for fault in faults if not re.search("status of 40[013]", fault)] == []
     assert hosts <= {"127.0.0.1", ""}  # The file of `pxd open` has no host.
