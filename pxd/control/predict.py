@@ -65,7 +65,7 @@ def _without_load(record: NodeRecord) -> NodeRecord:
 
 @dataclass(frozen=True)
 class _Question:
-    """Questions count as equal if only measurements differ."""
+    """Questions count as equal if their snapshots have the same `digest`."""
 
     name: str
     spec: ModelSpec
@@ -80,16 +80,18 @@ def predict(idle: Snapshot, name: str, spec: ModelSpec, options: ModelOptions) -
     If it cannot load, the result has no pipelines, and its `cause` says why. `idle` comes from
     `make_idle_snapshot`. A new question may take a second, so call this in a thread.
     """
-    machines = [
-        (
-            member.is_live,
-            replace(member.record.without_measurements(), models=()),
-            [copy for copy in member.record.models if copy.name == name],
-            storable_layers(member.record, name, spec.cost),
-        )
-        for member in idle.members.values()
-    ]
-    content = msgspec.msgpack.encode((idle.plan, idle.choice, idle.settings, machines))
+    staying = sorted({name, *idle.choice.names})
+    # Other models on demand come and go, and each new plan carries new measurements.
+    models = [replace(model, replan_inputs=None) for model in idle.models if model.name in staying]
+    preferred = [idle.plan.preferred.get(other) for other in staying if idle.plan]
+    machines = []
+    for member in idle.members.values():
+        record = member.record.without_measurements()
+        stages = tuple(stage for stage in record.stages if stage.model in staying)
+        copies = tuple(copy for copy in record.models if copy.name == name)
+        disk_limit = storable_layers(member.record, name, spec.cost)
+        machines.append((member.is_live, replace(record, stages=stages, models=copies), disk_limit))
+    content = msgspec.msgpack.encode((models, preferred, idle.choice, idle.settings, machines))
     return _answer(_Question(name, spec, options, hashlib.sha256(content).digest(), idle))
 
 
