@@ -37,6 +37,14 @@ MAX_IN_FLIGHT = 4
 CHUNKS_PER_BATCH = 32
 """Each batch waits for the disk. A node that is killed loses at most two."""
 HUB = "Hugging Face"
+HUB_GAIN = 3.0
+"""How many times faster than a peer the hub must be to send what the cluster already has."""
+ASSUMED_HUB_BYTES_PER_S = 50e6
+"""Until the hub is timed. It is thus tried only beside a peer that is slower than a LAN."""
+TIMING_TTL_S = 600.0
+"""After this time, a source that was slow gets another chance."""
+MIN_TIMED_S = 3.0
+"""Less than a batch says little about a source's speed, unless it takes so long."""
 
 RequestT = TypeVar("RequestT")
 ResponseT = TypeVar("ResponseT")
@@ -54,6 +62,11 @@ class Batch(NamedTuple):
     """A node's id, or `HUB`."""
 
 
+class _Timing(NamedTuple):
+    bytes_per_s: float
+    at: float
+
+
 Consumer = Callable[[Batch], Awaitable[None]]
 
 
@@ -66,7 +79,7 @@ class Sources:
         """Any other peer may be serving requests, and is asked for one chunk at a time."""
         self._failed_at: dict[str, float] = {}
         self._hub_pace = Pace()
-        self._seconds_per_chunk: dict[str, float] = {}
+        self._timings: dict[str, _Timing] = {}
 
     async def _ask_all(
         self, method: Method[RequestT, ResponseT], request: RequestT
@@ -114,11 +127,15 @@ class Sources:
 
     def choose_peers(self, file: File, offers: Offers, *, use_hub: bool) -> dict[str, int]:
         """Return which chunks to take from each peer: from the fastest all that it has, and so on.
-        One that was never timed comes first."""
+        One that was not timed lately comes first. One far slower than the hub is left out."""
         since = trio.current_time() - AVOID_S
         failed = {peer: at for peer, at in self._failed_at.items() if at > since}
         offered = offers_of(file, offers)
-        peers = sorted(offered, key=lambda peer: self._seconds_per_chunk.get(peer, 0.0))
+        peers = sorted(offered, key=lambda peer: -self._speed_of(peer))
+        if use_hub and file.is_weights and HUB not in failed:
+            peers = [
+                peer for peer in peers if HUB_GAIN * self._speed_of(peer) > self._speed_of(HUB)
+            ]
         peers.sort(key=lambda peer: failed.get(peer, -math.inf))
         remaining = file.all_chunks
         chosen = {}
@@ -129,6 +146,17 @@ class Sources:
             chosen[peer] = offered[peer].mask & remaining
             remaining &= ~chosen[peer]
         return chosen
+
+    def _speed_of(self, source: str) -> float:
+        timing = self._timings.get(source)
+        if timing and trio.current_time() < timing.at + TIMING_TTL_S:
+            return timing.bytes_per_s
+        return ASSUMED_HUB_BYTES_PER_S if source == HUB else math.inf
+
+    def _record_speed(self, source: str, num_bytes: int, started_at: float) -> None:
+        now = trio.current_time()
+        if num_bytes >= CHUNKS_PER_BATCH * CHUNK_BYTES or now - started_at >= MIN_TIMED_S:
+            self._timings[source] = _Timing(num_bytes / max(now - started_at, 1e-6), now)
 
     async def stream(
         self, blob: Blob, file: File, masks: Mapping[str, int], consume: Consumer, seconds: float
@@ -191,21 +219,27 @@ class Sources:
                         return
 
     async def _download(self, hub: HubStream, run: range, send: Consumer, deadline: float) -> bool:
+        started_at = trio.current_time()
+        sizes = []
+
+        async def pass_on(part: range, data: bytes) -> None:
+            sizes.append(len(data))
+            await send(Batch(part, data, b"", HUB))
+
         try:
-            return await hub.read(
-                run, lambda part, data: send(Batch(part, data, b"", HUB)), deadline
-            )
+            return await hub.read(run, pass_on, deadline)
         except ModelError:
             self._failed_at[HUB] = trio.current_time()
             raise
+        finally:
+            self._record_speed(HUB, sum(sizes), started_at)
 
     async def _read_node(self, node: str, blob: Blob, run: range) -> Batch:
         if node == self._cluster.me:
             return Batch(run, *await in_thread(blob.read, run), node)
         started_at = trio.current_time()
         data = await self._read_peer(node, blob.file, *blob.file.span(run))
-        if len(run) == CHUNKS_PER_BATCH:
-            self._seconds_per_chunk[node] = (trio.current_time() - started_at) / len(run)
+        self._record_speed(node, len(data), started_at)
         return Batch(run, data, b"", node)
 
     async def _read_peer(

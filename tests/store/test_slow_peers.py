@@ -1,0 +1,42 @@
+"""The hub sends what a peer has only if it is much faster."""
+
+import pytest
+import trio
+from trio.testing import MockClock
+
+from pxd.store.core.chunks import CHUNK_BYTES
+from pxd.store.transfer import sources
+from tests.store.home import LAYER_BYTES, LAYERS, Home
+
+
+@pytest.mark.parametrize(
+    ("chunk_s", "is_hub_down", "uses_hub"),
+    [
+        pytest.param(0.001, False, False, id="fast-peer"),
+        pytest.param(8, False, True, id="slow-peer"),
+        pytest.param(8, True, False, id="slow-peer-hub-down"),
+    ],
+)
+async def test_a_stage_leaves_a_slow_peer_for_the_hub(
+    clock: MockClock,
+    home: Home,
+    monkeypatch: pytest.MonkeyPatch,
+    chunk_s: float,
+    is_hub_down: bool,
+    uses_hub: bool,
+) -> None:
+    monkeypatch.setattr(sources, "CHUNKS_PER_BATCH", 1)
+    home.upload()
+    await home.anna.pull()
+    receiver = home.ben.store.sources.receiver
+    read = receiver.read
+
+    async def read_slowly(peer: str, sha256: str, offset: int, size: int, **more: bool) -> object:
+        home.hub.fails_after = 0 if is_hub_down else None
+        await trio.sleep(size // CHUNK_BYTES * chunk_s)
+        return await read(peer, sha256, offset, size, **more)
+
+    monkeypatch.setattr(receiver, "read", read_slowly)
+    home.place({"ben": (0, LAYERS)})
+    await home.ben.load()
+    assert (home.ben.received < LAYERS * LAYER_BYTES) == uses_hub
