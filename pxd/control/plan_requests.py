@@ -104,7 +104,7 @@ def _build_replan_inputs(
         max_pipelines=target.num_pipelines,
         load=target.requests_per_pipeline,
         on_disk=_machines_with_files(wanted, current, snapshot),
-        stored=() if is_loaded else _stored_layers(wanted, snapshot),
+        stored=() if is_loaded and target.num_pipelines == 1 else _stored_layers(wanted, snapshot),
     )
     if current is None:
         # Where it last ran, the machines have its files and its KV.

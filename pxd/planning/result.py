@@ -123,4 +123,4 @@ class ReplanInputs(msgspec.Struct, frozen=True, kw_only=True):
     on_disk: Annotated[tuple[NodeId, ...], msgspec.Meta(max_length=1024)] = ()
     """The machines that have the model's files, or fetch them to stand by."""
     stored: Annotated[tuple[LoadedRange, ...], msgspec.Meta(max_length=MAX_STORED_RANGES)] = ()
-    """While nothing of the model is loaded, the layers on each machine's disk."""
+    """The layers on each machine's disk, while nothing is loaded or replicas are wanted."""

@@ -5,6 +5,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from pxd.planning.loaded_stages import join_loaded_stages
+from pxd.planning.model import Placement
 from pxd.planning.problem import Problem
 from pxd.planning.result import LoadedRange
 from pxd.planning.workload import TimedPipeline, WorkloadTimer
@@ -43,6 +45,28 @@ def follow_disks(
         if ends := _find_cheapest_ends(costs):
             pipelines.append(timer.time_pipeline(order, ends))
     return pipelines
+
+
+def join_stored_stages(
+    problem: Problem,
+    devices: Sequence[int],
+    stored: Sequence[LoadedRange],
+    known: Sequence[Placement],
+) -> list[Placement]:
+    """Return pipelines of `devices` that fetch nothing, best first.
+
+    A disk may have more layers than its device holds, so the ranges of `known` are tried too.
+    """
+    ranges = {(start, end) for placement in known for _, start, end in placement}
+    stages = (
+        (problem.node_ids[device], start, end)
+        for device in devices
+        for held in stored
+        if held.node == problem.machine_of(device) and device not in problem.fallback_cpus
+        for start, end in ranges | {(held.start, held.end)}
+        if held.start <= start and end <= held.end
+    )
+    return join_loaded_stages(problem, stages)
 
 
 def _find_cheapest_ends(costs: Sequence[np.ndarray]) -> list[int]:

@@ -211,3 +211,27 @@ async def test_status_says_if_only_one_request_runs_at_a_time(clock: MockClock) 
             leader.record(name, stages=(with_capabilities(report, max_requests=max_requests),))
         expected = "on b it has no room for a second request, so only one runs at a time"
         assert expected in leader.lacks
+
+
+@pytest.mark.parametrize("returns", [True, False], ids=["updated", "never-back"])
+async def test_a_replica_waits_for_a_restart_though_a_machine_is_idle(
+    clock: MockClock, returns: bool
+) -> None:
+    old = Models(description)
+    async with mixed(5, old, b=old, c=old, d=old, e=old) as leader:
+        leader.ask(replicas=2)
+        await leader.run_for(5)
+        leader.obey()
+        before = leader.model().placements
+        name = leader.model().pipelines[1].head
+        leader.record(name, leaving=True, restarting=True)
+        leader.cluster.members[name].state = "left"
+        await leader.run_for(20)
+        assert leader.model().placements == before[:1]
+        if returns:
+            old.takes_s["sums"] = 5
+            leader.add(name, 5)
+            leader.record(name, software="updated")
+        await leader.run_for(20 if returns else 100)
+        assert len(leader.model().placements) == 2
+        assert (leader.model().placements == before) == returns

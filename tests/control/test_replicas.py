@@ -150,3 +150,12 @@ async def test_replicas_are_as_asked_whatever_the_load(
     assert len(await settled(leader, IDLE_S)) == pipelines
     put_load(leader, 32)
     assert len(await settled(leader)) == pipelines
+
+
+async def test_a_replica_returns_to_the_disks_that_have_its_layers(clock: MockClock) -> None:
+    leader = cluster(a=5, b=5, c=5, d=5, e=5)
+    assert await settled(leader) == [["a", "b"]]
+    for name, layers in (("e", (0, 4)), ("d", (3, 6))):
+        leader.record(name, models=(replace(FILES[0], layer_ranges=(layers,)),))
+    put_load(leader, 4)
+    assert await settled(leader) == [["a", "b"], ["e", "d"]]
