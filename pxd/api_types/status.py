@@ -6,7 +6,13 @@ import msgspec
 
 from pxd.cluster.causes import NO_MEMORY_CODES, CauseCode
 from pxd.cluster.model_status import ModelState
-from pxd.cluster.records import LostAnswers, ModelDetails, StageReport, Timestamp
+from pxd.cluster.records import (
+    LostAnswers,
+    ModelDetails,
+    RequestCounts,
+    StageReport,
+    Timestamp,
+)
 from pxd.planning.model import EncoderTask, encoder_task_from_capabilities
 from pxd.wire import ModelOptions
 
@@ -267,6 +273,10 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     """What seems wrong with the model's output."""
     degraded: str = ""
     """What its temporary placement lacks, and why; empty if it has its preferred one."""
+    requests: RequestCounts = RequestCounts()
+    """Those of all its pipelines together."""
+    queue_remedies: list[str] = []
+    """What would help while it is overloaded."""
     speculation: SpeculationView | None = None
     """None unless the model has an MTP head, or prompt lookup has saved steps."""
     context: int = 0

@@ -40,6 +40,7 @@ MAX_QUARANTINED = MAX_DOWNGRADES = 8
 MAX_REJECTED_CUTS = 8
 MAX_FAST_PATH_REASON = 160
 MAX_QUARANTINE_REASON = 500
+OVERLOADED_S = 30.0
 MAX_OFFLOAD_S = 80.0
 """The longest that a pipeline's end waits for its KV to be written to disk."""
 
@@ -162,6 +163,15 @@ class KvUsage(msgspec.Struct, frozen=True, array_like=True):
         return bisect_right(PRESSURE_LEVELS, (self.total - self.free) * 1000 // max(self.total, 1))
 
 
+class RequestCounts(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The clients' requests in a pipeline's scheduler."""
+
+    running: Count = 0
+    waiting: Count = 0
+    is_overloaded: bool = False
+    """Whether it ran out of capacity `OVERLOADED_S` ago, and has had a queue ever since."""
+
+
 LoadStep = Literal["fetch", "verify", "load"]
 """A stage fetches its files, compares them with their digests, and has its executor load them."""
 
@@ -240,6 +250,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """Stage 0: `KvUsage.pressure`, which is published more often than `kv`."""
     queued: bool = False
     """Stage 0: requests wait in the pipeline's scheduler for lack of capacity."""
+    counts: RequestCounts = RequestCounts()
+    """Stage 0."""
     stalled: bool = False
     """Stage 0: a step of the pipeline is taking far longer than earlier ones."""
     offloading: bool = False

@@ -260,11 +260,11 @@ class _Search:
         [plan] = plan_models(
             [with_min_context(replace(request, replan_inputs=replan_inputs), context)], self._taken
         )
-        return _rate(plan) if plan.pipelines else None
+        return rate_plan(plan) if plan.pipelines else None
 
 
 @lru_cache(maxsize=64)
-def _rate(plan: ModelPlan) -> Candidate:
+def rate_plan(plan: ModelPlan) -> Candidate:
     assert plan.replan_inputs is not None, "a plan keeps its inputs"
     inputs = plan.replan_inputs.inputs
     pipeline = plan.fastest_pipeline

@@ -15,9 +15,9 @@ from pxd.api_types.status import (
     SpeculationView,
     SpeedMetrics,
 )
-from pxd.cluster.records import StageReport
+from pxd.cluster.records import OVERLOADED_S, StageReport
 from pxd.units import format_layer_range
-from pxd.views.messages import sanitize_message
+from pxd.views.messages import sanitize_message, with_lines
 from pxd.views.speeds import format_speed
 from pxd.views.status_text import StatusText, format_stage_state
 
@@ -92,6 +92,7 @@ class StatusRows(StatusText):
         notes = [
             Note(sanitize_message(reason), "reason"),
             Note(sanitize_message(model.degraded), "warning"),
+            _describe_requests(model),
             Note(self.describe_spares(model)),
             *map(Note, self.describe_resilience(model)),
             Note(_format_speculation(model.speculation) if model.speculation else ""),
@@ -148,3 +149,14 @@ def _format_speculation(view: SpeculationView) -> str:
     method = "draft model and prompt lookup" if view.mtp else "prompt lookup"
     gain = f" ({view.tokens_per_step:.1f} tokens per step)" if view.tokens_per_step else ""
     return f"Speculative decoding: {method}{gain}"
+
+
+def _describe_requests(model: ModelView) -> Note:
+    counts = model.requests
+    if not counts.waiting:
+        return Note("")
+    text = f"Requests: {counts.running} running, {counts.waiting} waiting."
+    if not counts.is_overloaded:
+        return Note(text)
+    text += f" The queue has lasted over {OVERLOADED_S:.0f} s"
+    return Note(sanitize_message(with_lines(text, *model.queue_remedies)), "warning")

@@ -126,6 +126,7 @@ def serve_users(sources: list[str], stages: int, seconds: float) -> Counter[int]
             for stage in range(stages):
                 end = busy_until[stage] = max(end, busy_until[stage]) + len(step.tokens) / 200
             in_flight.append((step, end))
+        assert scheduler.lacks_capacity == (len(sources) > 16)
         step, end = in_flight.popleft()
         for result in scheduler.step_done(step.number, pipeline.run(step), end - now):
             if result.finish:
@@ -142,6 +143,10 @@ def test_waves_speed_up_a_crowd_and_keep_the_shares(monkeypatch: pytest.MonkeyPa
     assert sum(answers[user] for user in range(12)) > 0.4 * answers.total()
     monkeypatch.setattr(fair_share, "MAX_TURN", 0)
     assert answers.total() > 1.3 * serve_users(sources, stages=8, seconds=150).total()
+
+
+def test_waiting_for_a_wave_is_no_lack_of_capacity() -> None:
+    assert serve_users(["team"] * 12, stages=8, seconds=30).total() > 12
 
 
 @pytest.mark.parametrize(("users", "stages"), [(2, 3), (8, 1)], ids=["two-users", "one-machine"])

@@ -19,7 +19,7 @@ from pxd.api_types.status import (
     SpareView,
     SpeedMetrics,
 )
-from pxd.cluster.records import FastPath
+from pxd.cluster.records import FastPath, RequestCounts
 from pxd.views.formats import (
     GIB,
     format_duration,
@@ -307,3 +307,14 @@ def test_a_model_that_is_waited_for_says_why_it_is_not_loaded() -> None:
     drawn = draw(msgspec.structs.replace(serving_status(), models=[], pending=[red]))
     assert "after blue" in drawn
     assert "no model is loaded" not in drawn
+
+
+@pytest.mark.parametrize("is_overloaded", [False, True], ids=["brief", "lasting"])
+def test_a_queue_shows_in_80_columns_and_is_unhealthy_if_it_lasts(is_overloaded: bool) -> None:
+    status = serving_status()
+    model = msgspec.structs.replace(
+        status.models[0], requests=RequestCounts(4, 36, is_overloaded), queue_remedies=["Do this"]
+    )
+    text = draw(msgspec.structs.replace(status, models=[model]), 80)
+    assert "4 running, 36 waiting" in text
+    assert ("Do this" in text) == ("Healthy" not in text) == is_overloaded

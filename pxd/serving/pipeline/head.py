@@ -38,7 +38,7 @@ from pxd.cluster.pipeline_status import (
     pipeline_status,
 )
 from pxd.cluster.plans import LONG_CONVERSATION_TOKENS, PipelinePlan
-from pxd.cluster.records import KvUsage
+from pxd.cluster.records import OVERLOADED_S, KvUsage
 from pxd.p2p.network import CallFailed
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.image_cache import ImageJob
@@ -156,8 +156,8 @@ class Head:
         self._loss_reason = ""
         """Why frames were last lost."""
         self._encoding_scope = trio.CancelScope()
-        self._has_backlog = False
-        """Whether the latest step left requests waiting. New ones always wait for a step."""
+        self._backlog_since = math.inf
+        """When a step left requests waiting for capacity, if some have waited ever since."""
         self._offload_index_deadline: float | None = None
         """When `OFFLOAD_INDEX_WAIT_S` is over; None before the session's first step."""
         self._timings = PipelineTimings(self.pass_cost, self.draft_prices)
@@ -351,8 +351,11 @@ class Head:
         step = scheduler.schedule(limits)
         if step is None:
             return None
-        self._has_backlog = scheduler.num_waiting > 0
         now = trio.current_time()
+        if scheduler.lacks_capacity:
+            self._backlog_since = min(self._backlog_since, now)
+        elif not scheduler.num_waiting:
+            self._backlog_since = math.inf
         self._timings.on_step_sent(
             step.number, step.rows, now, has_prompt_logprobs=step.num_scored > 0
         )
@@ -680,10 +683,14 @@ class Head:
         # The self-test begins on an idle pipeline, so its requests are the first to run.
         num_tests = sum(1 for request in self._requests.values() if request.is_self_test)
         num_running_tests = min(num_tests, scheduler.num_running)
+        backlog_s = (
+            trio.current_time() - self._backlog_since if scheduler.num_waiting else -math.inf
+        )
         return HeadReport(
             running=scheduler.num_running - num_running_tests,
             waiting=max(0, scheduler.num_waiting - (num_tests - num_running_tests)),
-            queued=self._has_backlog and scheduler.num_waiting > 0,
+            queued=backlog_s >= 0,
+            is_overloaded=backlog_s >= OVERLOADED_S,
             stalled=timings.is_stalled(trio.current_time()),
             offload_paused=self._offload_pacer.is_paused(scheduler),
             kv=KvUsage(pool.capacity, pool.num_free, pool.num_evictable),

@@ -12,7 +12,7 @@ from collections.abc import Callable
 import msgspec
 import trio
 
-from pxd.cluster.records import KvUsage, LoadStep, StageReport
+from pxd.cluster.records import KvUsage, LoadStep, RequestCounts, StageReport
 from pxd.serving.pipeline.stage_context import Assignment
 from pxd.serving.pipeline.stage_timings import StageTimings
 from pxd.serving.pipeline.timings import HeadMetrics
@@ -32,6 +32,7 @@ class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
     running: int = 0
     waiting: int = 0
     queued: bool = False
+    is_overloaded: bool = False
     stalled: bool = False
     offload_paused: bool = False
     kv: KvUsage | None = None
@@ -77,6 +78,7 @@ class StageReporter:
             warning="",
             kv_pressure=0,
             queued=False,
+            counts=RequestCounts(),
             stalled=False,
             offloading=False,
             offload_paused=False,
@@ -117,6 +119,7 @@ class StageReporter:
             engine_failures=self.num_engine_failures,
             kv_pressure=head.kv.pressure if head.kv else 0,
             queued=head.queued,
+            counts=RequestCounts(head.running, head.waiting, head.is_overloaded),
             stalled=head.stalled,
             offload_paused=head.offload_paused,
             # A retiring pipeline is being replaced, and the leader waits for its requests to end.

@@ -57,6 +57,7 @@ from pxd.serving.model_state.context_price import estimate_context_price
 from pxd.serving.model_state.vision_support import explain_no_images
 from pxd.serving.status.limitations import list_limitations
 from pxd.serving.status.memory_use import used_bytes_by_device
+from pxd.serving.status.queues import count_requests, list_queue_remedies
 from pxd.serving.status.resilience import find_essential_nodes, standby_views
 from pxd.serving.status.speeds import collect_pipeline_speeds
 from pxd.serving.status.too_small import find_undersized_nodes
@@ -203,6 +204,7 @@ def with_speeds(views: list[ModelView], idle: Snapshot, members: Members) -> lis
         msgspec.structs.replace(
             view,
             metrics=[] if model.encoder else collect_pipeline_speeds(model, members),
+            queue_remedies=list_queue_remedies(model, idle, members),
             cannot_lose=find_essential_nodes(model, plan, members),
             agent_context_price=estimate_context_price(model, idle, AGENT_CONTEXT, view.context),
         )
@@ -306,6 +308,7 @@ def model_views(
                 retiring=[_stage_views(pipeline, members) for pipeline in model.retiring],
                 warning=_model_warnings(model, members),
                 degraded=explain_degraded(model.name, plan, members),
+                requests=count_requests(model, members),
                 standby=standby_views(model, members),
                 speculation=_speculation_view(model, members),
                 lacks=list_limitations(model, members),
