@@ -170,7 +170,8 @@ class PipelineTimings:
         self._num_decoding = num_decoding
 
         self._last_returned_at = now
-        self._watchdog.record(sent.work, seconds)
+        # A chunk behind another returns one stage later, but alone it needs the time of all stages.
+        self._watchdog.record(sent.work, now - sent.sent_at if sent.is_prefill else seconds)
         if sent.work:
             self._recent_steps.append((seconds, num_tokens))
         if step == self._lone_step_id:

@@ -192,6 +192,16 @@ def test_a_step_may_take_longer_than_others_but_not_far_longer() -> None:
         assert not timings.is_stalled(1000.0)
 
 
+def test_a_lone_chunk_may_take_as_long_as_one_that_followed_another() -> None:
+    timings = PipelineTimings(PassCost(overhead=0))
+    timings.on_step_sent(0, (prefill(1024),), 0.0)
+    timings.on_step_sent(1, (prefill(400),), 0.0)
+    timings.on_step_returned(0, [], 12.0)
+    timings.on_step_returned(1, [], 12.5)
+    timings.on_step_sent(2, (prefill(400),), 100.0)
+    assert not timings.is_stalled(106.0)
+
+
 def test_a_step_waits_for_those_before_it() -> None:
     timings = learned()
     for step in (7, 8):
