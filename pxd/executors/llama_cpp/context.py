@@ -10,8 +10,6 @@ outgoing ones. MTP is multi-token prediction, which llama.cpp calls "nextn".
 """
 
 import ctypes
-import weakref
-from collections import deque
 from collections.abc import Callable, Sequence
 from functools import cached_property
 from typing import Any, NamedTuple
@@ -31,6 +29,7 @@ from pxd.executors.llama_cpp.library import (
 from pxd.executors.llama_cpp.memory import NULL_MEMORY, find_paged_kv
 from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.llama_cpp.stage_ports import HiddenStateIO, StagePorts
+from pxd.executors.llama_cpp.warm_buffers import WarmBuffers
 from pxd.executors.protocol import ExecutorError
 from pxd.models.rope_scaling import Yarn
 from pxd.wire import Buffer
@@ -131,7 +130,7 @@ class LlamaContext:
             snapshots=snapshots, batch=batch, outputs=min(size.outputs, batch)
         )
         self._buffers = _BatchBuffers(batch)
-        self._state_buffers = _RecycledBuffers()
+        self._state_buffers = WarmBuffers()
         self._drafter_layers: Sequence[int] = ()
         if options.feeds_mtp or self.ports.reads_tokens:
             self.keep_all_rows()
@@ -380,23 +379,6 @@ def _build_context_params(size: ContextSize, options: ContextOptions) -> Any:
         params.rope_freq_scale = 1 / options.yarn.factor
         params.yarn_orig_ctx = options.yarn.original
     return params
-
-
-class _RecycledBuffers:
-    """Reuses the buffer that was dropped last. A checkpoint usually replaces another, and faulting
-    in new pages takes several times as long as the copy."""
-
-    def __init__(self) -> None:
-        self._dropped: deque[NDArray[np.uint8]] = deque(maxlen=1)
-
-    def take(self, size: int) -> memoryview:
-        """Return `size` uninitialized bytes, which nothing else refers to."""
-        array = self._dropped.pop() if self._dropped else None
-        if array is None or len(array) != size:
-            array = np.empty(size, np.uint8)
-        lent = array.view()  # Every slice of its `data` keeps this object alive.
-        weakref.finalize(lent, self._dropped.append, array)
-        return lent.data
 
 
 class _BatchBuffers:
