@@ -272,8 +272,12 @@ class StageSizes:
         cells = tokens
         if model.is_paged and layout.requests > 1 and any(model.windows):
             cells = max(tokens, layout.requests * min(max(model.windows), tokens) + layout.batch)
-        # The weights' bytes already have one state of the spare sequence.
-        num_states = (layout.requests + 1) * (layout.snapshots + 1) - 1 + layout.state_copies
+        num_states = layout.requests * (layout.snapshots + 1) + layout.state_copies
+        # The weights' bytes have one more state, as a buffer for copies.
+        if not model.is_paged:
+            num_states += layout.snapshots  # With that, a margin of one request's states.
+        elif kind == "card":
+            num_states -= 1  # A card's buffer is on the host.
         # Each request leaves a checkpoint. A card's are in the host's RAM, if that has room.
         num_states += 1 if kind == "card" else layout.requests
         nbytes = cells * (self._kv[end] - self._kv[start])

@@ -217,15 +217,19 @@ class OffloadManager:
         return count
 
     def plan_store_before_eviction(self, limit: int, num_to_allocate: int) -> BlockCopy | None:
-        """Choose blocks to store, among those that allocating `num_to_allocate` blocks would evict.
+        """Choose blocks to store, if allocating `num_to_allocate` would evict one that should be.
 
         Call this before the step allocates any. At most `limit` blocks are being stored at a time.
         """
-        next_evicted = (
-            block_hash for _, block_hash in self._device_pool.next_evicted(num_to_allocate)
-        )
-        wanted = filter(self.should_store_before_eviction, next_evicted)
+        if not self._list_unstored(num_to_allocate):
+            return None
+        # A store may park a running request, so look further ahead, instead of storing one by one.
+        wanted = self._list_unstored(num_to_allocate + limit)
         return self._plan_store(wanted, limit - len(self._storing), is_before_eviction=True)
+
+    def _list_unstored(self, num_to_allocate: int) -> list[BlockHash]:
+        evicted = (block_hash for _, block_hash in self._device_pool.next_evicted(num_to_allocate))
+        return list(filter(self.should_store_before_eviction, evicted))
 
     def should_store_before_eviction(self, block_hash: BlockHash) -> bool:
         """Whether a block has yet to be stored, and is worth that even in a busy pipeline."""

@@ -40,10 +40,12 @@ def write_safetensors(directory: Path) -> tuple[Path, int]:
     return model, json.loads((model / "config.json").read_text())["num_hidden_layers"]
 
 
-def stream_answer(ingress: Daemon, disturb: Callable[[], None] = lambda: None) -> list[str]:
+def stream_answer(
+    ingress: Daemon, disturb: Callable[[], None] = lambda: None, seed: int = 1
+) -> list[str]:
     """Return the answer's tokens. `disturb` runs beside it."""
     body = {"messages": [{"role": "user", "content": PROMPT}], "max_tokens": ANSWER_TOKENS}
-    body |= {"temperature": 1, "seed": 1, "ignore_eos": True, "logprobs": True, "stream": True}
+    body |= {"temperature": 1, "seed": seed, "ignore_eos": True, "logprobs": True, "stream": True}
     tokens = []
     url = f"{ingress.url}/v1/chat/completions"
     with ExitStack() as stack:
@@ -171,3 +173,37 @@ def test_a_draft_file_reaches_the_last_stage_and_changes_no_answer(
             assert count_uncached(daemon, PROMPT) < 2 * BLOCK_TOKENS
             assert stream_answer(daemon, partial(count_uncached, daemon, IDLE_PROMPT)) == expected
         assert stream_answer(first, lambda: reset(second, [first])) == expected
+
+
+def test_a_crowd_on_four_stages_gets_the_tokens_that_each_gets_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Sixteen requests come in waves. Then six draft together, across a reset connection."""
+    pytest.importorskip("llama_cpp")
+    monkeypatch.setattr(Daemon, "_hardware", b"")
+    model = str(tiny_gguf("qwen35", 16, tmp_path / "model"))
+    names = (*NAMES, "dora")
+    options = ("--executor", "llama.cpp", "--max-layers", "4")
+    with lan(names) as machines, ExitStack() as stack:
+        daemons: list[Daemon] = []
+        for name, machine in zip(names, machines, strict=True):
+            ticket = daemons[0].ticket() if daemons else None
+            pinned = () if daemons else ("--model", model)
+            daemons.append(Daemon(tmp_path, name, *options, *pinned, join=ticket, machine=machine))
+            stack.callback(daemons[-1].end)
+        ingress, *_, victim = daemons
+        [served] = ingress.wait_status(serving_on(4), "served by four nodes")["models"]
+        [layout] = json.loads(ingress.pxd("show", served["name"], "--json").stdout)["layouts"]
+        assert layout["requests"] >= 16
+
+        def ask(seed: int) -> list[str]:
+            return stream_answer(ingress, seed=seed)
+
+        expected = [ask(seed) for seed in range(16)]
+        pool = stack.enter_context(ThreadPoolExecutor(16))
+        assert list(pool.map(ask, range(16))) == expected
+        others = pool.map(ask, range(1, 6))
+        first = stream_answer(ingress, lambda: reset(victim, daemons[:-1]), seed=0)
+        assert [first, *others] == expected[:6]
+        [served] = ingress.status()["models"]
+        assert served["speculation"]["mtp"]

@@ -24,6 +24,7 @@ from pxd.scheduler.prompt_lookup import PromptLookup
 from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import OffloadMode, StepLimits
+from pxd.scheduler.speculation_policy import SpeculationPolicy
 from pxd.wire import CopyDone, ImageSpan, Sampled, SampledToken, SamplingParams
 from tests.scheduler.configs import scheduler_config
 
@@ -123,6 +124,7 @@ class ScheduledPipeline:
         images: Sequence[Sequence[tuple[ImageSpan, ImageInputs]]] = (),
         sources: Sequence[str] = ("",),
         arrivals: Sequence[int] = (),
+        policy: SpeculationPolicy | None = None,
         **request: Any,
     ) -> list[Output]:
         """Generate for all prompts at once, until the scheduler has nothing to do.
@@ -140,7 +142,7 @@ class ScheduledPipeline:
             due.append((len(self.steps) + delay, added))
         due.sort(key=lambda arrival: arrival[0])
         in_flight: deque[PlannedStep] = deque()
-        limits = StepLimits(max_draft_tokens=drafts, stores=stores)
+        limits = StepLimits(max_draft_tokens=drafts, stores=stores, speculation=policy)
         while True:
             while due and (due[0][0] <= len(self.steps) or not self.scheduler.requests):
                 self.scheduler.add(due.pop(0)[1])

@@ -131,7 +131,7 @@ def test_with_penalties_the_last_stage_is_told_the_draft_tokens() -> None:
     assert step.to_frame("p", 0)[0].token_ids == (PROMPT[-1], *answer(PROMPT, 4))
 
 
-def test_only_the_single_decode_of_a_step_speculates() -> None:
+def test_only_a_lone_request_gets_the_proposers_drafts() -> None:
     run = Run(in_flight=2)
     for number in range(3):
         run.scheduler.add(request(number, [number, 2, 3], 20))
@@ -140,6 +140,7 @@ def test_only_the_single_decode_of_a_step_speculates() -> None:
         step, _ = run.step()
         assert [row.num_samples for row in step.rows] == [1, 1]
     run.scheduler.cancel(0)
+    run.scheduler.cancel(1)
     step, _ = run.step()
     assert [row.num_samples for row in step.rows] == [5]
 

@@ -1,15 +1,21 @@
 """Speculation against plain decoding in virtual time, on machines where it pays and where not."""
 
 import random
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from statistics import mode
 
 import pytest
 
+from pxd.scheduler.batch import PlannedStep
+from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
-from pxd.scheduler.speculation_policy import DraftPrices, SpeculationPolicy
-from pxd.wire import MAX_DRAFT_TOKENS, Drafts, SampledToken
+from pxd.scheduler.speculation_policy import DraftPrices
+from pxd.serving.pipeline.timings import PipelineTimings
+from pxd.units import cdiv
+from pxd.wire import MAX_DRAFT_TOKENS, MAX_MTP_ROWS, MAX_MTP_TOKENS, Drafts, SampledToken
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.pipeline import request
 
@@ -17,16 +23,19 @@ from tests.scheduler.pipeline import request
 @dataclass(frozen=True)
 class Machine:
     """Milliseconds: a `plain` step; what any draft tokens add, and `each` of them; a pass of the
-    `mtp` head; and what a step takes more after a rejection."""
+    `mtp` head; and what a step takes more after a rejection, or with drafts in a `batch`."""
 
     plain: float
     any: float
     each: float
     mtp: float
     rollback: float = 0.0
+    batch: float = 0.0
 
-    def verify_ms(self, count: int) -> float:
-        return self.plain + self.any + count * self.each if count else self.plain
+    def verify_ms(self, count: int, rows: int = 1) -> float:
+        num_further = rows * (count + 1) - 1
+        ms = self.plain + self.any + num_further * self.each if num_further else self.plain
+        return ms + self.batch if count and rows > 1 else ms
 
     @property
     def prices(self) -> DraftPrices:
@@ -48,58 +57,108 @@ def bursts(position: int) -> float:
 
 
 class Simulation:
+    """Runs `requests` at once, on stages that take `shares` of a step."""
+
     def __init__(
-        self, machine: Machine, *, lookup: bool = False, predicted: Machine | None = None
+        self,
+        machine: Machine,
+        *,
+        lookup: bool = False,
+        predicted: Machine | None = None,
+        requests: int = 1,
+        shares: tuple[float, ...] = (1.0,),
     ) -> None:
         self.machine = machine
+        self.lookup = lookup
+        self.requests = requests
+        self.shares = shares
         self.dice = random.Random(1)
-        self.number = 0
         self.slow_steps = range(0)  # Another program triples their time.
         self.draft_lengths: list[int] = []
+        self.batch_sizes: list[int] = []
+        is_hybrid = requests > 1
         config = scheduler_config(
             kv_tokens=16384,
+            max_in_flight=len(shares),
             prefix_cache=False,
             has_mtp=not lookup,
-            state_blocks=1 if machine.rollback else 0,
+            max_drafting_requests=MAX_MTP_ROWS,
+            state_blocks=1 if machine.rollback or is_hybrid else 0,
+            snapshots=MAX_MTP_TOKENS if is_hybrid else 0,
         )
         self.scheduler = Scheduler(config)
-        self.policy = SpeculationPolicy((predicted or machine).prices)
-        self.limits = StepLimits(speculation=self.policy, max_draft_tokens=MAX_DRAFT_TOKENS)
-        self.lookup = lookup
+        prices = (predicted or machine).prices._replace(stage_shares=shares)
+        self.timings = PipelineTimings(PassCost(), prices)
+        self._texts: list[list[int]] = []  # by request
+        self._drafted: list[list[int]] = []
+        self._now = 0.0
 
-    def speedup(self, rate: float | Rate, prompt: int = 100, output: int = 200) -> float:
-        """Of one request, which ends unexpectedly. Draft tokens are right by chance. For lookup,
-        the text repeats itself there, and has few different tokens elsewhere."""
-        self.number += 1
+    def _add_request(self, rate: float | Rate, prompt: int, length: int) -> None:
+        """Draft tokens are right by chance. For lookup, the text repeats itself there, and has few
+        different tokens elsewhere."""
         chance = rate if callable(rate) else lambda _: rate
-        right = [self.dice.random() < chance(place) for place in range(prompt + output + 40)]
+        right = [self.dice.random() < chance(place) for place in range(length)]
         text: list[int] = []
         for place, repeats in enumerate(right):
             other = self.dice.randrange(10, 30 if self.lookup else 9000)
             text.append(text[-50] if self.lookup and repeats and place >= 50 else other)
-        self.scheduler.add(request(self.number, text[:prompt], 10_000))
-        machine, spent, length, rejected = self.machine, 0.0, prompt, False
-        while length < prompt + output:
-            step = self.scheduler.schedule(self.limits)
-            assert step is not None
-            [row], count = step.rows, step.mtp_tokens or 0
-            end, mtp_ms = row.position + row.count, count * machine.mtp
-            samples = []
+        self.scheduler.add(request(len(self._texts), text[:prompt], 10_000))
+        self._texts.append(text)
+        self._drafted.append([token if right[at] else 0 for at, token in enumerate(text)])
+
+    def _sample(self, step: PlannedStep, mtp_ms: float) -> Iterator[SampledToken]:
+        for row in step.rows:
+            end = row.position + row.count
             for place in range(end - row.num_samples + 1, end + 1):
-                ahead = range(place + 1, place + 1 + count)
-                drafts = Drafts(tuple(text[at] * right[at] for at in ahead), 0)
-                samples.append(SampledToken(self.number, place, text[place], drafts=drafts))
-            for result in self.scheduler.step_done(step.number, samples):
-                drafted, tokens = row.count - 1, len(result.tokens)
-                ms = machine.verify_ms(drafted) + rejected * machine.rollback
-                ms = ms * self.dice.uniform(0.95, 1.05) + mtp_ms
-                slowdown = 3 if len(self.draft_lengths) in self.slow_steps else 1
-                mtp = (count, mtp_ms * slowdown)
-                self.policy.step_done(self.number, drafted, tokens, ms * slowdown, mtp)
-                self.draft_lengths.append(drafted)
-                spent, length, rejected = spent + ms, length + tokens, tokens <= drafted
-        self.scheduler.cancel(self.number)
-        return (length - prompt) * machine.plain / spent
+                ahead = self._drafted[row.request][place + 1 : place + 1 + (step.mtp_tokens or 0)]
+                token = self._texts[row.request][place]
+                yield SampledToken(row.request, place, token, drafts=Drafts(tuple(ahead), mtp_ms))
+
+    def _time(self, step: PlannedStep, *, rolls_back: bool) -> tuple[float, float]:
+        """Return the time of a step's decodes, and that of its drafter. Prompts take none."""
+        counts = [row.count - 1 for row in step.rows if row.num_samples]
+        if not counts:
+            return 0, 0
+        [count] = set(counts)
+        slowdown = 3 if len(self.draft_lengths) in self.slow_steps else 1
+        self.draft_lengths.append(count)
+        self.batch_sizes.append(len(counts))
+        ms = self.machine.verify_ms(count, len(counts))
+        ms += self.machine.rollback if rolls_back else 0
+        mtp_ms = (step.mtp_tokens or 0) * self.machine.mtp
+        return slowdown * ms * self.dice.uniform(0.95, 1.05), slowdown * mtp_ms
+
+    def speedup(self, rate: float | Rate, prompt: int = 100, output: int = 200) -> float:
+        """Return the speed of requests that end unexpectedly, relative to plain steps."""
+        scheduler = self.scheduler
+        for _ in range(self.requests):
+            self._add_request(rate, prompt, prompt + self.requests * output + 40)
+        limits = StepLimits(speculation=self.timings.speculation, max_draft_tokens=MAX_DRAFT_TOKENS)
+        start = self._now
+        busy_until = [start] * len(self.shares)
+        in_flight: deque[tuple[PlannedStep, float, float]] = deque()
+        num_tokens = 0
+        has_rejected = False
+        while in_flight or num_tokens < self.requests * output:
+            while num_tokens < self.requests * output and (step := scheduler.schedule(limits)):
+                self.timings.on_step_sent(step.number, step.rows, self._now)
+                ms, mtp_ms = self._time(step, rolls_back=has_rejected)
+                end = self._now
+                for stage, share in enumerate(self.shares):
+                    end = busy_until[stage] = max(end, busy_until[stage]) + share * ms
+                busy_until[-1] += mtp_ms
+                in_flight.append((step, busy_until[-1], mtp_ms))
+            step, self._now, mtp_ms = in_flight.popleft()
+            results = scheduler.step_done(step.number, self._sample(step, mtp_ms))
+            self.timings.on_step_returned(step.number, results, self._now, running=self.requests)
+            num_new = sum(len(result.tokens) for result in results)
+            has_rejected = 0 < num_new < len(step.tokens)
+            num_tokens += num_new
+        for number in scheduler.requests:
+            scheduler.cancel(number)
+        rows = cdiv(self.requests, len(self.shares))
+        plain_ms = max(self.shares) * self.machine.verify_ms(0, rows) / rows
+        return num_tokens * plain_ms / (self._now - start)
 
     def overall(self, requests: int, rate: float | Rate, **lengths: int) -> float:
         return requests / sum(1 / self.speedup(rate, **lengths) for _ in range(requests))
@@ -190,3 +249,39 @@ def test_lookup_extends_only_a_draft_that_agrees(
         scheduler.step_done(step.number, [sample])
     assert step is not None
     assert step.tokens == [20, *expected]
+
+
+@pytest.mark.parametrize(
+    ("requests", "shares", "rows"),
+    [(2, (1.0,), 2), (8, (1.0,), 8), (2, (0.3, 0.7), 2), (2, (0.55, 0.45), 1), (4, (0.5, 0.5), 4)],
+    ids=["two", "eight", "uneven-stages", "even-stages", "more-than-stages"],
+)
+def test_requests_that_run_together_keep_their_drafts(
+    requests: int, shares: tuple[float, ...], rows: int
+) -> None:
+    run = Simulation(replace(GPU, any=0, each=1.5, mtp=1), requests=requests, shares=shares)
+    assert run.speedup(0.8) > 1.4
+    assert mode(run.batch_sizes) == rows
+
+
+@pytest.mark.parametrize("requests", [2, 4])
+@pytest.mark.parametrize("shares", [(1.0,), (0.4, 0.6)], ids=["whole", "split"])
+@pytest.mark.parametrize(
+    ("machine", "min_speed"),
+    [(replace(GPU, batch=70), 0.95), (replace(GPU, batch=120), 0.95), (replace(GPU, each=30), 0.9)],
+    ids=["a-little", "much", "a-pass-for-each-token"],
+)
+def test_the_clock_pauses_drafts_that_lose_in_a_batch(
+    machine: Machine, min_speed: float, shares: tuple[float, ...], requests: int
+) -> None:
+    run = Simulation(machine, predicted=GPU, requests=requests, shares=shares)
+    assert run.overall(3, 0.75, output=250) > min_speed
+    run.machine = GPU
+    assert run.speedup(0.75, output=500) > 1.4
+
+
+def test_a_pause_in_batches_leaves_a_lone_request_its_drafts() -> None:
+    run = Simulation(replace(GPU, batch=120), requests=2)
+    run.speedup(0.75)
+    run.requests = 1
+    assert run.speedup(0.75) > 1.5

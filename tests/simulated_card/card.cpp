@@ -21,6 +21,7 @@
 //              a small model stand in for a large one.
 // CARD_ACCEPT  The chance that a drafter's token is right, if those before it are. Invented tokens
 //              are then random, so prompt lookup finds nothing.
+// CARD_FIRST   With CARD_ACCEPT, the first token of each answer.
 // CARD_PART    If set, the card has only a part of the model, as with llama.cpp's RPC. It then charges
 //              each graph, and computes while the host goes on, so that devices can overlap.
 //
@@ -90,14 +91,17 @@ struct Card {
     std::set<ggml_backend_t> failing;  // Their last graph has failed, which nobody knows yet.
     std::set<ggml_backend_t> failed;
     FILE *trace_file = nullptr;
-    int last_position = 0;
+    std::vector<int> positions;      // of the last graph's tokens, in their requests
+    std::vector<int> output_rows;    // the indices of those that have logits
+    std::vector<int> fed_positions;  // see `invent_hidden_states`
+    std::set<int> prompt_ends;       // the positions of prompts' last tokens
     double acceptance = 0;
     std::set<ggml_backend_t> drafters;
     bool last_graph_was_draft = false;
-    std::vector<int> drafts;  // since the model's last logits
+    bool has_block_drafter = false;
+    std::vector<int> drafts;  // a block drafter's, since the model's last logits
     std::vector<std::pair<int, int>> answer;  // the lines of CARD_DIR/answer
     int prompt_end = 0;                       // the position whose logits begin that answer
-    int head_start = 0;                       // the request's position that is the MTP head's 0
 };
 
 // Never destroyed: buffers may be freed while the process exits.
@@ -158,17 +162,31 @@ size_t free_bytes() {
 
 // ---- Invented results, for the engine "none".
 
-// The token follows from the position. Every other run of 48 repeats, so prompt lookup finds drafts.
-int invent_token(uint64_t position) {
-    bool repeats = position / 48 % 2 == 1;
-    uint64_t hash = (repeats ? position % 48 : position) * 0x9E3779B97F4A7C15;
-    hash = (hash ^ (hash >> 29)) * 0xBF58476D1CE4E5B9;
-    return FIRST_WORD + (hash >> 40) % NUM_WORDS;
+uint64_t hash(uint64_t value) {
+    value *= 0x9E3779B97F4A7C15;
+    return (value ^ (value >> 29)) * 0xBF58476D1CE4E5B9 >> 40;
 }
 
-// With CARD_ACCEPT, the model agrees with the drafts by chance. Positions would not do: those of
-// pxd's drafter begin anew after a prefix hit.
-int invent_random_token(size_t row) {
+// The token follows from the position. Every other run of 48 repeats, so prompt lookup finds drafts.
+int invent_repeating_token(int position) {
+    static std::mt19937 random;
+    bool repeats = position / 48 % 2 == 1;
+    int token = FIRST_WORD + hash(repeats ? position % 48 : position) % NUM_WORDS;
+    bool is_wrong_draft = card.last_graph_was_draft && random() % 4 == 0;
+    return is_wrong_draft ? token + 1 : token;
+}
+
+// For CARD_ACCEPT. The token follows from the position, and so does whether an MTP head is right.
+int invent_random_token(int position) {
+    if (card.prompt_ends.contains(position)) return std::stoi(getenv_or("CARD_FIRST", "0"));
+    int token = FIRST_WORD + hash(2 * position) % NUM_WORDS;
+    bool is_hard = hash(2 * position + 1) % 1000 >= 1000 * card.acceptance;
+    return card.last_graph_was_draft && is_hard ? token + 1 : token;
+}
+
+// A block drafter does not learn its position, so the model agrees with it by chance. That works
+// for only one request.
+int invent_block_token(size_t row) {
     static std::mt19937 random;
     int word = FIRST_WORD + random() % NUM_WORDS;
     if (card.last_graph_was_draft) return card.drafts.emplace_back(word);
@@ -178,9 +196,8 @@ int invent_random_token(size_t row) {
 
 // Returns the token of CARD_DIR/answer that follows a position of the last graph, if there is one.
 std::optional<int> play_answer(int position) {
-    if (card.last_graph_was_draft) {
-        position += card.head_start;
-    } else if (std::ifstream file{card.directory / "answer"}; file && position >= LONG_PROMPT) {
+    bool may_begin = !card.last_graph_was_draft && position >= LONG_PROMPT;
+    if (std::ifstream file{card.directory / "answer"}; file && may_begin) {
         card.answer.clear();
         for (int token, draft; file >> token >> draft;) card.answer.emplace_back(token, draft);
         card.prompt_end = position;
@@ -192,6 +209,61 @@ std::optional<int> play_answer(int position) {
     return card.last_graph_was_draft ? draft : token;
 }
 
+// Returns the winner in a row of the last graph's logits.
+int invent_token(size_t row) {
+    size_t index = row < card.output_rows.size() ? card.output_rows[row] : row;
+    int position = index < card.positions.size() ? card.positions[index] : 0;
+    if (auto token = play_answer(position)) return *token;
+    if (card.acceptance == 0) return invent_repeating_token(position);
+    return card.has_block_drafter ? invent_block_token(row) : invent_random_token(position);
+}
+
+// The positions of an MTP head begin anew after a prefix hit. So it learns the true ones from the
+// hidden states that it is fed, and a server that mixes those up loses its drafts.
+void invent_hidden_states(float *states, size_t num_rows, size_t width) {
+    for (size_t row = 0; row < std::min(num_rows, card.positions.size()); row++) {
+        states[row * width] = card.positions[row] + 1;
+    }
+}
+
+void note_input(const ggml_tensor *tensor, const void *data, size_t size) {
+    if (strstr(tensor->name, "out_ids")) {
+        auto *rows = static_cast<const int32_t *>(data);
+        card.output_rows.assign(rows, rows + size / sizeof(int32_t));
+    } else if (strstr(tensor->name, "mtp_h_input")) {
+        card.fed_positions.clear();
+        for (size_t at = 0; at < size / sizeof(float); at += tensor->ne[0]) {
+            card.fed_positions.push_back(static_cast<const float *>(data)[at]);
+        }
+    }
+}
+
+void note_positions(const int32_t *positions, size_t count) {
+    card.positions.assign(positions, positions + count);
+    if (!card.last_graph_was_draft) return;
+    for (size_t i = 0; i < std::min(count, card.fed_positions.size()); i++) {
+        if (card.fed_positions[i] > 0) card.positions[i] = card.fed_positions[i];
+    }
+}
+
+// A prompt's last token follows one without logits, in this pass or in the next.
+void note_prompt_ends() {
+    const std::vector<int> &positions = card.positions;
+    std::set<int> outputs(card.output_rows.begin(), card.output_rows.end());
+    for (size_t i = 0; i < positions.size(); i++) {
+        bool ends_row = i + 1 == positions.size() || positions[i + 1] != positions[i] + 1;
+        if (!outputs.contains(i) && (ends_row || outputs.contains(i + 1))) {
+            card.prompt_ends.insert(positions[i] + 1);
+        }
+    }
+}
+
+// Returns the row of logits from which a sampler on the card has computed `node`.
+size_t find_sampled_row(const ggml_tensor *node) {
+    while (node && !std::string_view(node->name).starts_with("logits_seq_")) node = node->src[0];
+    return node && node->view_src ? node->view_offs / node->view_src->nb[1] : 0;
+}
+
 // Each row is noise with one clear winner. The noise gives a sampler its usual work.
 void invent_logits(float *logits, size_t num_rows, size_t vocab_size) {
     static std::mt19937 random;
@@ -200,14 +272,8 @@ void invent_logits(float *logits, size_t num_rows, size_t vocab_size) {
     while (noise.size() < vocab_size) noise.push_back(normal(random));
 
     for (size_t row = 0; row < num_rows; row++) {
-        int position = card.last_position - (num_rows - 1 - row);
-        int token = invent_token(position);
-        bool is_wrong_draft = card.last_graph_was_draft && random() % 4 == 0;
-        if (is_wrong_draft) token++;
-        if (card.acceptance > 0) token = invent_random_token(row);
-        token = play_answer(position).value_or(token);
         memcpy(logits + row * vocab_size, noise.data(), vocab_size * sizeof(float));
-        logits[row * vocab_size + token] = 30;
+        logits[row * vocab_size + invent_token(row)] = 30;
     }
     if (!card.last_graph_was_draft) card.drafts.clear();
     // The first row of DFlash's block is no draft.
@@ -224,22 +290,22 @@ void read_tensor(Buffer buffer, const ggml_tensor *tensor, void *data, size_t of
     }
     if (card.computes) {
         engine.buffer.get_tensor(buffer, tensor, data, offset, size);
-    } else if (is_output && tensor->type == GGML_TYPE_I32) {
-        // llama-server has the card choose a draft's candidates.
-        auto *candidates = static_cast<int32_t *>(data);
-        if (auto token = play_answer(card.last_position)) {
-            std::fill_n(candidates, size / sizeof(int32_t), *token);
-        } else {
-            std::fill_n(candidates, size / sizeof(int32_t), invent_random_token(0));
-        }
+    } else if (tensor->flags & GGML_TENSOR_FLAG_OUTPUT && tensor->type == GGML_TYPE_I32) {
+        // llama-server has the card choose a draft's candidates, or with --backend-sampling all.
+        int token = invent_token(find_sampled_row(tensor));
+        std::fill_n(static_cast<int32_t *>(data), size / sizeof(int32_t), token);
     } else if (is_output && width > FIRST_WORD + NUM_WORDS) {
         invent_logits(static_cast<float *>(data), size / sizeof(float) / width, width);
     } else {
         memset(data, 0, size);
+        if (strcmp(tensor->name, "h_nextn") == 0) {
+            invent_hidden_states(static_cast<float *>(data), size / sizeof(float) / width, width);
+        }
     }
 }
 
 void write_tensor(Buffer buffer, ggml_tensor *tensor, const void *data, size_t offset, size_t size) {
+    if (!card.computes) note_input(tensor, data, size);
     // "none" needs only the positions. Pages that are never written take no RAM.
     if (card.computes || tensor->type == GGML_TYPE_I32) {
         engine.buffer.set_tensor(buffer, tensor, data, offset, size);
@@ -358,8 +424,11 @@ void sleep_until(int64_t end_us) {
 
 // With experts on the host, a pass consists of many graphs. The wait comes with the last one.
 void charge(const ggml_cgraph *graph, bool on_host) {
+    bool is_sampling = false;
     for (int i = 0; i < graph->n_nodes; i++) {
-        card.pass_seconds += card.prices.of(graph->nodes[i], on_host);
+        const ggml_tensor *node = graph->nodes[i];
+        is_sampling |= std::string_view(node->name).starts_with("logits_seq_");
+        card.pass_seconds += is_sampling ? card.prices.of_sampling(node) : card.prices.of(node, on_host);
     }
     if (card.is_part) {
         if (on_host) return;
@@ -413,6 +482,7 @@ ggml_status graph_compute(ggml_backend_t backend, ggml_cgraph *graph) {
     if (!first_norm) first_norm = find_node(graph, "hc_mixed" + layer);
     bool is_block_drafter = find_node(graph, "inp_g_embeddings");
     bool is_mtp = find_node(graph, "mtp_");
+    card.has_block_drafter |= is_block_drafter;
     if (is_block_drafter || is_mtp) card.drafters.insert(backend);
     card.last_graph_was_draft = card.drafters.contains(backend);
     if (card.last_graph_was_draft) first_norm = nullptr;
@@ -421,10 +491,8 @@ ggml_status graph_compute(ggml_backend_t backend, ggml_cgraph *graph) {
     if (card.failing.contains(backend)) return GGML_STATUS_SUCCESS;
     if (card.computes) return engine.graph_compute(backend, graph);
 
-    if (num_tokens > 0) {
-        const auto *positions = static_cast<const int32_t *>(rope->src[1]->data);
-        card.last_position = positions[num_tokens - 1];
-    }
+    if (num_tokens > 0) note_positions(static_cast<const int32_t *>(rope->src[1]->data), num_tokens);
+    if (!card.last_graph_was_draft && find_node(graph, "result_output")) note_prompt_ends();
     if (first_norm) {
         card.pass_tokens = ggml_nrows(first_norm);
         card.pass_seconds += (card.ms_per_graph + card.ms_per_token * card.pass_tokens) / 1000;
@@ -651,8 +719,6 @@ bool configure() {
 ggml_backend_reg_t card_registry = nullptr;
 
 }  // namespace
-
-extern "C" void card_set_head_start(int position) { card.head_start = position; }
 
 // Removes the card from ggml's devices.
 extern "C" void card_unplug() {

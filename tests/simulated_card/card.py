@@ -13,6 +13,7 @@ import pytest
 from pxd.wire import MAX_DRAFT_TOKENS
 from scripts.packaging.install_llama_cpp import Unavailable
 from tests.simulated_card.build import build_card
+from tests.simulated_card.shapes import FIRST_TOKEN
 
 COMPUTING_ENGINE = os.environ.get("CARD_ENGINE", "cpu")
 """`scripts/check vulkan` sets this to llama.cpp's Vulkan backend."""
@@ -122,6 +123,7 @@ class SimulatedCard:
     def accept_drafts(self, chance: float) -> None:
         """In new processes, let a drafter's token be right by this chance; see `CARD_ACCEPT`."""
         self._settings["CARD_ACCEPT"] = str(chance)
+        self._settings["CARD_FIRST"] = str(FIRST_TOKEN)
 
     def play_answer(self, tokens: Sequence[int], are_drafted: Sequence[bool]) -> None:
         """Answer the next long prompt with `tokens`. The MTP head gets the marked ones right."""

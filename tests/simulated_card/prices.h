@@ -6,6 +6,7 @@
 #include <algorithm>
 
 #include "ggml-backend-impl.h"
+#include "ggml-impl.h"
 
 struct Prices {
     double flops = 0;
@@ -27,6 +28,15 @@ struct Prices {
     // Returns the seconds of a copy within the card: a launch, a read and a write.
     double of_copy(const ggml_tensor *source) const {
         return 5e-6 + of_reading(2.0 * ggml_nbytes(source), false);
+    }
+
+    // Returns the seconds of a node of a sampler. These prices are assumed, not fitted: a launch for
+    // each kernel, and for top-k a radix sort, which moves keys and indices four times.
+    double of_sampling(const ggml_tensor *node) const {
+        bool is_computed = node->flags & GGML_TENSOR_FLAG_COMPUTE;
+        if (!is_computed || ggml_op_is_empty(node->op)) return 0;
+        if (node->op != GGML_OP_TOP_K && node->op != GGML_OP_ARGSORT) return of_copy(node);
+        return 8 * of_copy(node->src[0]);
     }
 
   private:

@@ -54,6 +54,8 @@ TEMPLATES = {
     "gpt-oss": "openai-gpt-oss-120b",
     "deepseek4": "deepseek-ai-DeepSeek-V4-Flash-0731",
 }
+FIRST_TOKEN = [*SPECIAL, *BYTES].index("I")
+"""Templates trim an answer, so one that begins with a space would not be found in the cache."""
 WORDS = [
     "".join(letters)
     for length in (1, 2, 3)

@@ -18,12 +18,14 @@ from pxd.executors.llama_cpp.model import LlamaModel, strip_tokenizer
 from pxd.executors.llama_cpp.mtp_head import ARCHITECTURES, LlamaMtpHead, head_tensors
 from pxd.executors.llama_cpp.stage_header import EMBEDDING, LM_HEAD
 from pxd.executors.protocol import ExecutorError, ModelRefused
+from pxd.executors.runner import MtpRow
 from pxd.executors.worker.mtp import MAX_MTP_BATCH
 from pxd.models.formats.gguf import GgufHeader, GgufTensor, read_header
 from pxd.models.gguf.directory import DFLASH, DRAFT_FILE, read_metadata_value, read_model_header
 from pxd.planning.cost.llama_cpp_cache import LayerSizes
 from pxd.planning.layout import FULL_BATCH
 from pxd.planning.model import DraftCost
+from pxd.scheduler.cache_sizes import HOUSEHOLD_REQUESTS
 from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT
 
 _LARGE_HEADS = ("glm5-next",)
@@ -33,8 +35,12 @@ _LARGE_HEADS = ("glm5-next",)
 class LlamaBlockHead(LlamaContext):
     """Implements `pxd.executors.runner.BlockHead`, for DFlash, DFlash2 and DSpark."""
 
+    max_sequences = HOUSEHOLD_REQUESTS  # Each may need a sliding window of its own.
+
     def __init__(self, model: LlamaModel, options: ContextOptions, header: GgufHeader) -> None:
-        size = ContextSize(MTP_CONTEXT, 1, batch=MAX_MTP_BATCH, outputs=MAX_MTP_TOKENS + 1)
+        size = ContextSize(
+            MTP_CONTEXT, self.max_sequences, batch=MAX_MTP_BATCH, outputs=MAX_MTP_TOKENS + 1
+        )
         super().__init__(model, size, options)
         setting = partial(read_metadata_value, header)
         # A block is the last token and then masks. Each mask's row drafts its own position, but
@@ -48,13 +54,13 @@ class LlamaBlockHead(LlamaContext):
         if self._num_candidates:
             self.keep_all_rows()
 
-    def read(self, hidden: Floats, position: int) -> None:
-        self._decode_at(position, hidden, wants_logits=False)
+    def read(self, hidden: Floats, position: int, sequence: int) -> None:
+        self._decode_at(position, sequence, hidden, wants_logits=False)
 
-    def draft(self, token: int, position: int) -> Floats | list[int]:
+    def draft(self, token: int, position: int, sequence: int) -> Floats | list[int]:
         block = np.array([token, *self._masks], np.int32)
         width = self._num_candidates
-        logits = self._decode_at(position, block, wants_logits=not width)
+        logits = self._decode_at(position, sequence, block, wants_logits=not width)
         if not width:
             return logits[self._first_row :]
         # A row of DFlash2 has its candidates, then their scores after each of the previous row's.
@@ -66,10 +72,12 @@ class LlamaBlockHead(LlamaContext):
             tokens.append(int(row[choice]) % self.model.vocab_size)
         return tokens
 
-    def _decode_at(self, position: int, inputs: np.ndarray, *, wants_logits: bool) -> Floats:
-        self.remove(0, position)
+    def _decode_at(
+        self, position: int, sequence: int, inputs: np.ndarray, *, wants_logits: bool
+    ) -> Floats:
+        self.remove(sequence, position)
         positions = np.arange(position, position + len(inputs), dtype=np.int32)
-        sequences = np.zeros_like(positions)
+        sequences = np.full_like(positions, sequence)
         outputs = np.full(len(inputs), wants_logits)
         batch = Batch(inputs, positions, sequences, outputs, causal=self._has_causal_blocks)
         return self.decode(batch)
@@ -190,10 +198,10 @@ def _test_first_pass(context: LlamaContext, head: DraftHead) -> None:
     context.decode(Batch(inputs, zero, zero, np.ones(1, bool)))
     hidden = context.mtp_hidden(1)
     if isinstance(head, LlamaMtpHead):
-        _check_finite(head([0], hidden, 0)[0])
+        _check_finite(head([MtpRow([0], hidden)])[0])
     else:
-        head.read(hidden, 0)
-        _check_finite(np.asarray(head.draft(0, 1)))
+        head.read(hidden, position=0, sequence=0)
+        _check_finite(np.asarray(head.draft(0, position=1, sequence=0)))
 
 
 def _check_finite(logits: Floats) -> Floats:

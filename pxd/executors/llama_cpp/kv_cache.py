@@ -19,7 +19,7 @@ offloading.
 """
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -27,10 +27,12 @@ from msgspec.structs import replace
 from pxd.executors.kv_cache.paged import PagedKVCache
 from pxd.executors.llama_cpp.context import LlamaContext
 from pxd.executors.llama_cpp.library import free_memory
-from pxd.executors.llama_cpp.shared_cells import SharedCells
+from pxd.executors.llama_cpp.shared_cells import PARKING_HOLDER, SharedCells
 from pxd.executors.runner import BlockFormat, CacheSpec
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.wire import Buffer, Step
+from pxd.wire import MAX_CONTEXT, Buffer, Step
+
+_ALL_POSITIONS = range(MAX_CONTEXT)
 
 
 @dataclass
@@ -169,8 +171,8 @@ class WholeSequenceCache(LlamaKVCache):
 class SharedPrefixCache(LlamaKVCache):
     """For KV that divides into blocks: requests share prefixes.
 
-    The context has one sequence more than requests may use. Health checks take it, and blocks on
-    their way to and from the disk.
+    Health checks need a sequence, and so do blocks on their way to and from the disk. A spare one
+    would take as much memory as a request. So if none is free, a running one is *parked*.
     """
 
     def __init__(self, context: LlamaContext, spec: CacheSpec) -> None:
@@ -225,32 +227,65 @@ class SharedPrefixCache(LlamaKVCache):
             self._cells.clear()
 
     @contextmanager
-    def _spare_sequence(self) -> Iterator[int]:
-        """Lend an unused sequence, and empty it afterwards."""
-        spare = min(self._free_ids)
+    def _parked(self, sequence: int) -> Iterator[None]:
+        """Free a running sequence for a while. Its KV stays in place, and its state is copied to
+        the host. It loses the snapshots for its draft tokens."""
+        context = self.context
+        state = context.save(sequence, state_only=True)
+        context.share_kv(sequence, PARKING_HOLDER, _ALL_POSITIONS)
+        context.remove(sequence)
+        self._free_ids.add(sequence)
         try:
-            yield spare
+            yield
         finally:
-            self.context.remove(spare)
+            self._free_ids.remove(sequence)
+            context.remove(sequence)
+            context.share_kv(PARKING_HOLDER, sequence, _ALL_POSITIONS)
+            context.remove_kv(PARKING_HOLDER, _ALL_POSITIONS)
+            try:
+                context.load(sequence, state, state_only=True)
+            except RuntimeError as error:
+                # Its request need not be in the step that fails, and must not go on without state.
+                context.model.device_failure = str(error)
+                raise
+
+    @contextmanager
+    def _borrow_sequence(self) -> Iterator[int]:
+        """Yield an empty sequence, and empty it again afterwards."""
+        with nullcontext() if self._free_ids else self._parked(0):
+            sequence = min(self._free_ids)
+            try:
+                yield sequence
+            finally:
+                self.context.remove(sequence)
+
+    @contextmanager
+    def scratch(self) -> Iterator[int]:
+        with self._borrow_sequence(), super().scratch() as block:
+            yield block
 
     def read_blocks(self, blocks: Sequence[int]) -> list[Buffer]:
-        """Return each block's bytes, padded. llama.cpp saves only sequences, hence the spare."""
+        """Return each block's bytes, padded. llama.cpp saves only sequences that can run."""
+        if not blocks:
+            return []
         saved: list[Buffer] = []
-        for block in blocks:
-            with self._spare_sequence() as spare:
-                self._cells.share([block], spare)
-                saved.append(
-                    bytearray(self.context.save(spare)).ljust(self.spec.block_bytes, b"\0")
-                )
+        with self._borrow_sequence() as sequence:
+            for block in blocks:
+                self._cells.share([block], sequence)
+                data = bytearray(self.context.save(sequence))
+                saved.append(data.ljust(self.spec.block_bytes, b"\0"))
+                self.context.remove(sequence)
         return saved
 
     def write(self, request: int, index: int, data: Sequence[Buffer]) -> None:
         """Load blocks from `read_blocks` into a request, from its block number `index` on."""
         positions = range(index * BLOCK_TOKENS, (index + len(data)) * BLOCK_TOKENS)
-        for block in data:
-            with self._spare_sequence() as spare:
-                self.context.load(spare, block)
-                self.context.share_kv(spare, self.sequence_of(request), positions)
+        sequence = self.sequence_of(request)
+        # A load replaces a whole sequence. This one has no state yet, so parking copies nothing.
+        with self._parked(sequence):
+            for block in data:
+                self.context.load(sequence, block)
+                self.context.share_kv(sequence, PARKING_HOLDER, positions)
         self.commit(request, positions.start, positions.stop)
 
     def read_state(self, request: int) -> Buffer:

@@ -64,6 +64,7 @@ from pxd.executors.protocol import (
     ModelRefused,
     Progress,
 )
+from pxd.executors.runner import MtpRow
 from pxd.models.formats.gguf import GgufHeader
 from pxd.models.gguf.directory import DRAFT_FILE, WEIGHTS, lazy_table_bytes, read_model_header
 from pxd.models.gguf.projector import Projector
@@ -255,7 +256,7 @@ def _open_mtp_head(
     def run() -> None:
         nonlocal mtp_head
         mtp_head = LlamaMtpHead(model, options, None if has_embeddings else Embedding(header))
-        logits, _ = mtp_head([0], np.zeros((1, model.output_size), np.float32), 0)
+        logits, _ = mtp_head([MtpRow([0], np.zeros((1, model.output_size), np.float32))])
         if not np.isfinite(logits).all():
             raise ArithmeticError("its logits are not finite")
 

@@ -30,6 +30,7 @@ from pxd.executors.mlx.hooks import add_hook
 from pxd.executors.mlx.repack import Weights, get_repack_format, repack_weights
 from pxd.executors.mlx.stage import Caches, MlxStage
 from pxd.executors.protocol import ExecutorError
+from pxd.executors.runner import MtpRow
 from pxd.models.config import Config
 from pxd.models.describe import ModelFiles
 from pxd.models.formats.safetensors import read_header
@@ -44,6 +45,8 @@ _MTP_PREFIX = re.compile(r"^(\w+\.)*?mtp\.")
 
 class MlxMtpHead:
     """Implements `pxd.executors.runner.MtpHead`. The constructor reads no weights."""
+
+    max_sequences = 1
 
     def __init__(
         self, path: Path, model_files: ModelFiles, model: nn.Module, dtype: mx.Dtype
@@ -71,7 +74,7 @@ class MlxMtpHead:
         """Read the weights, and run a first pass. May raise anything."""
         for _, array in tree_flatten(self._drafter.parameters()):
             mx.eval(array)  # Converting one takes several times its size for a moment.
-        logits, _ = self([0, 1, 2], np.ones((3, self._input_width), np.float32), 0)
+        logits, _ = self([MtpRow([0, 1, 2], np.ones((3, self._input_width), np.float32))])
         if not mx.isfinite(logits).all().item():
             raise ExecutorError("its logits are not finite")
 
@@ -93,13 +96,11 @@ class MlxMtpHead:
         finally:
             remove_hook()
 
-    def __call__(
-        self, tokens: Sequence[int], hidden: NDArray[np.float32], position: int
-    ) -> tuple[mx.array, NDArray[np.float32]]:
-        """Append `tokens` at `position`, each with the `hidden` state before it, ``(n, width)``.
+    def remove(self, _sequence: int, /) -> None:
+        self._drafter.reset(self._model)
 
-        Returns the logits ``(1, vocab)`` after the last token, and the hidden state to feed back.
-        """
+    def __call__(self, rows: Sequence[MtpRow]) -> tuple[mx.array, NDArray[np.float32]]:
+        [(tokens, hidden, position, _)] = rows
         # The drafter leaves out a sequence's first token, which has no hidden state before it.
         # So all its positions are one less than the caller's.
         if position == 0:

@@ -1,7 +1,7 @@
 """Counts the memory that plans reserve for llama.cpp's KV cache and recurrent state.
 
 That is more than one request's cache. A stage also keeps a checkpoint, from which the next turn of
-a chat resumes, and a spare sequence for copying. The executor measures `LayerSizes` from a GGUF
+a chat resumes, and a buffer for the next copy. The executor measures `LayerSizes` from a GGUF
 file; for a model of the catalog they follow from its config.
 """
 
@@ -44,12 +44,12 @@ class LayerSizes(NamedTuple):
 
     @property
     def planned_overhead_bytes(self) -> tuple[int, ...]:
-        """What a context of any length takes: padding, the spare sequence, and a step's windows."""
+        """What a context of any length takes: padding, a state's buffer, and a step's windows."""
         overheads = []
-        for layer, spare_sequence_bytes in enumerate(self.state_bytes):
+        for layer, buffer_bytes in enumerate(self.state_bytes):
             padding_bytes = CELL_PADDING * self.kv_bytes_per_token[layer]
             window_bytes = (CPU_BATCH + CELL_PADDING) * self.window_bytes_per_token[layer]
-            overheads.append(padding_bytes + spare_sequence_bytes + window_bytes)
+            overheads.append(padding_bytes + buffer_bytes + window_bytes)
         return tuple(overheads)
 
 

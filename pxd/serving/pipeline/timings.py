@@ -11,6 +11,7 @@ sampled. A decode row samples all its tokens, and has several only with draft to
 import math
 from collections import deque
 from collections.abc import Sequence
+from statistics import fmean
 from typing import NamedTuple
 
 import msgspec
@@ -18,7 +19,7 @@ import msgspec
 from pxd.executors.client.watchdog import StepWatchdog
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.requests import Generated
-from pxd.scheduler.speculation_policy import DraftPrices, SpeculationPolicy
+from pxd.scheduler.speculation_policy import Decodes, DraftPrices, SpeculationPolicy
 from pxd.serving.pipeline.pipeline_speed import PipelineSpeed
 from pxd.serving.pipeline.running_median import RunningMedian, make_decode_median
 from pxd.serving.pipeline.stage_timings import is_single_decode
@@ -35,13 +36,6 @@ STALLED_FACTOR = 5.0
 """A step is stalled if it takes `STALLED_FACTOR` times longer than earlier ones, within these
 limits. Confirming that an executor is frozen takes half a minute or more; until then requests are
 better off elsewhere."""
-
-
-def _lone_draft_tokens(rows: Sequence[Row]) -> int:
-    """How many draft tokens a step has besides the next token of its only request."""
-    if len(rows) == 1 and rows[0].num_samples == rows[0].count:
-        return rows[0].num_samples - 1
-    return 0
 
 
 class HeadMetrics(msgspec.Struct, frozen=True):
@@ -64,6 +58,18 @@ class _SentStep(NamedTuple):
     decode_context: int | None
     """The mean context length of its requests if they all decode, and otherwise None."""
     is_prefill: bool
+    num_rows: int
+    num_draft_tokens: int
+    """Of its shortest row, if they all decode."""
+    num_settled_requests: int
+    """The requests in flight with it, its own included; 0 if steps of another kind affect it."""
+
+
+class _Streak(NamedTuple):
+    """The latest decode steps, as far as they all have draft tokens, or all have none."""
+
+    has_drafts: bool = False
+    length: int = 0
 
 
 class _LonePrompt(NamedTuple):
@@ -87,7 +93,8 @@ class PipelineTimings:
         self._interrupted_at = -math.inf
         self._watchdog = StepWatchdog(STALLED_S, MAX_STALLED_S, STALLED_FACTOR)
         self._lone_step_id: int | None = None
-        self._lone_draft_tokens = 0
+        self._streak = _Streak()
+        self._output_counts: deque[int] = deque(maxlen=THROUGHPUT_WINDOW_STEPS)
         self._lone_prompt: _LonePrompt | None = None
         self.decode_step_time = make_decode_median()
         """Seconds for a plain decode step of a single request."""
@@ -118,13 +125,33 @@ class PipelineTimings:
         decode_context = None
         if rows and not has_prompt_logprobs and all(row.num_samples == row.count for row in rows):
             decode_context = sum(row.position for row in rows) // len(rows)
-        self._lone_draft_tokens = 0 if has_prompt_logprobs else _lone_draft_tokens(rows)
-        alone = not self._in_flight and (is_single_decode(rows) or self._lone_draft_tokens != 0)
-        self._lone_step_id = step if alone else None
+        self._lone_step_id = step if is_single_decode(rows) and not self._in_flight else None
+        num_draft_tokens = num_settled_requests = 0
+        if decode_context is None:
+            self._streak = _Streak()
+        else:
+            num_draft_tokens = min(row.count for row in rows) - 1
+            if self._extend_streak(has_drafts=any(row.count > 1 for row in rows)):
+                num_ahead = sum(sent.num_rows for sent in self._in_flight.values())
+                num_settled_requests = num_ahead + len(rows)
         is_prefill = decode_context is None and any(row.count >= MIN_PREFILL_TOKENS for row in rows)
         self._in_flight[step] = _SentStep(
-            now, round(self._pass_cost.work(rows)), decode_context, is_prefill
+            now,
+            round(self._pass_cost.work(rows)),
+            decode_context,
+            is_prefill,
+            len(rows),
+            num_draft_tokens,
+            num_settled_requests,
         )
+
+    def _extend_streak(self, *, has_drafts: bool) -> bool:
+        """Count a decode step, and return whether only steps of its kind affect its time."""
+        length = self._streak.length + 1 if has_drafts == self._streak.has_drafts else 1
+        self._streak = _Streak(has_drafts, length)
+        # A request's first plain step after a draft or a prompt may roll back, or build a graph.
+        num_rounds = 1 if has_drafts else 2
+        return length >= num_rounds * (len(self._in_flight) + 1)
 
     def on_step_failed(self, step: int) -> None:
         self._in_flight.pop(step, None)
@@ -175,26 +202,23 @@ class PipelineTimings:
         if sent.work:
             self._recent_steps.append((seconds, num_tokens))
         if step == self._lone_step_id:
-            self._record_lone_step(results, now - sent.sent_at)
+            self.decode_step_time.add(now - sent.sent_at)
+        if sent.decode_context is not None:
+            self._output_counts.extend(len(result.tokens) for result in results if result.tokens)
+        if results and running and sent.num_settled_requests == running:
+            self._record_settled_step(sent, results, now - sent.sent_at)
         if sent.is_prefill:
             self._seconds_per_work.add(seconds / (self._pass_cost.overhead + sent.work))
         if self._lone_prompt is not None:
             self._record_first_token(self._lone_prompt, results, now)
 
-    def _record_lone_step(self, results: Sequence[Generated], seconds: float) -> None:
-        """Time a lone decode step, from which the head learns whether speculation pays off."""
-        for result in results:
-            num_tokens = len(result.tokens)
-            if result.finish == "stop":
-                num_tokens += 1  # The EOS token was sampled too.
-            drafts = result.drafts
-            # How many draft tokens the model's MTP head proposed, and how long that took.
-            mtp = (len(drafts.tokens), drafts.seconds) if drafts else (0, 0)
-            self.speculation.step_done(
-                result.request, self._lone_draft_tokens, num_tokens, seconds, mtp
-            )
-        if not self._lone_draft_tokens:
-            self.decode_step_time.add(seconds)
+    def _record_settled_step(
+        self, sent: _SentStep, results: Sequence[Generated], seconds: float
+    ) -> None:
+        """Time a decode step, from which the head learns whether speculation pays off."""
+        assert sent.decode_context is not None
+        decodes = Decodes(sent.decode_context, sent.num_settled_requests, sent.num_rows)
+        self.speculation.step_done(decodes, sent.num_draft_tokens, seconds, results[0].drafts)
 
     def _record_first_token(
         self, prompt: _LonePrompt, results: Sequence[Generated], now: float
@@ -231,5 +255,5 @@ class PipelineTimings:
             ttft_s=prefill.seconds * prefill.tokens,
             ttft_tokens=prefill.tokens,
             tokens_per_s=tokens / seconds if seconds else 0.0,
-            tokens_per_step=self.speculation.tokens_per_step,
+            tokens_per_step=fmean(self._output_counts or [0]),
         )

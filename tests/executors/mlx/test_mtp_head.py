@@ -24,6 +24,7 @@ from safetensors.torch import load_file, save_file
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.loader import check_weights
 from pxd.executors.mlx.mtp_head import MlxMtpHead
+from pxd.executors.runner import MtpRow
 from pxd.models.describe import describe_files
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.model_manager.specs import combine_costs
@@ -150,7 +151,7 @@ def test_a_head_in_8_bits_computes_nearly_the_same(
     for path in (model, copy):
         files = describe_files(path)
         head = MlxMtpHead(path, files, check_weights(path, files), mx.float32)
-        outputs.append(head(PROMPT[:4], hidden, 0)[1])
+        outputs.append(head([MtpRow(PROMPT[:4], hidden)])[1])
     assert 0 < np.linalg.norm(outputs[1] - outputs[0]) < 0.1 * np.linalg.norm(outputs[0])
 
 
