@@ -21,7 +21,16 @@ from pxd.wire import MAX_MTP_TOKENS
 from scripts.packaging.install_llama_cpp import Unavailable
 from tests.checks import netns
 from tests.checks.bench.bench import say
-from tests.checks.bench.card_scenarios import Rows, agents, decode, guest, prompt, session
+from tests.checks.bench.card_scenarios import (
+    Rows,
+    agents,
+    decode,
+    decoders,
+    guest,
+    prompt,
+    session,
+    subagents,
+)
 from tests.checks.bench.card_servers import (
     LINKS,
     MODEL,
@@ -41,10 +50,17 @@ SCENARIOS: dict[str, Callable[..., Rows]] = {
     "decode": decode,
     "guest": guest,
     "agents": agents,
+    "subagents": subagents,
+    "decoders": decoders,
     "none": lambda _: iter(()),
 }
-LLAMA_OPTIONS = {"untuned": "-c 75840", "tuned": "-c 147456 -ub 2048 -np 4 -kvu"}
-HOST_LAYERS_AT_16_GIB = {"untuned": 24, "tuned": 30}
+TUNED_OPTIONS = "-c 147456 -ub 2048 -np 4 -kvu"
+LLAMA_OPTIONS = {
+    "untuned": "-c 75840",
+    "tuned": TUNED_OPTIONS,
+    "backend-sampling": f"{TUNED_OPTIONS} --backend-sampling",
+}
+HOST_LAYERS_AT_16_GIB = {"untuned": 24, "tuned": 30, "backend-sampling": 30}
 """How many layers of Qwen3.6-35B keep their experts in RAM with those options."""
 RPC_OPTIONS = "-c 65536 -np 4 -kvu"
 
@@ -58,8 +74,8 @@ def card(
         typer.Argument(
             help="In the cards' seconds: prompt[:TOKENS], guest[:TOKENS], "
             "agents[:COUNT[:TOKENS[:KEYS]]]. On the clock: session[:TOKENS[:OUTPUT]], "
-            "decode[:TOKENS[:OUTPUT]]. Or none. Default: all but session, or for a split "
-            "those on the clock."
+            "decode[:TOKENS[:OUTPUT]], subagents[:COUNT[:PREFIX]], decoders[:COUNT[:TOKENS]]. "
+            "Or none. Default: all but session, or for a split those on the clock."
         ),
     ] = None,
     machines: Annotated[str, typer.Option(help="As for scripts/households.")] = "rtx-5070-ti:64",
@@ -67,7 +83,10 @@ def card(
     kv_bits: Annotated[int, typer.Option(help="16 or 8.")] = 16,
     drafts: Annotated[bool, typer.Option(help="Whether the servers may speculate.")] = True,
     servers: Annotated[
-        str, typer.Option(help="The columns. Default: pxd,untuned,tuned, or pxd,rpc for a split.")
+        str,
+        typer.Option(
+            help="The columns. Default: pxd,untuned,tuned,backend-sampling, or pxd,rpc for a split."
+        ),
     ] = "",
     links: Annotated[
         str, typer.Option(help="Between machines. Only session tries more than the first.")
@@ -87,7 +106,8 @@ def card(
     """
     is_split = "," in machines
     if not scenarios:
-        scenarios = ["session", "decode"] if is_split else ["prompt", "guest", "agents", "decode"]
+        scenarios = ["session"] if is_split else ["prompt", "guest", "agents"]
+        scenarios += ["decode", "subagents", "decoders"]
     known_servers = ["pxd", "rpc"] if is_split else ["pxd", *LLAMA_OPTIONS]
     names = servers.split(",") if servers else known_servers
     unknown = {text.partition(":")[0] for text in scenarios} - SCENARIOS.keys()

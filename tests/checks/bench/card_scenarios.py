@@ -1,6 +1,7 @@
 """What coding agents and a guest ask of a server on priced cards. Each scenario yields its rows."""
 
 import itertools
+import random
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -11,7 +12,7 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests.checks.bench.card_agent import QUOTES, Agent
 from tests.checks.bench.card_servers import KEYS, MODEL, Server
 from tests.checks.households.computer import card_seconds
-from tests.checks.households.people import Chat, Turn, read_beside_answer
+from tests.checks.households.people import LONG_ANSWER_TOKENS, Chat, Turn, read_beside_answer
 from tests.simulated_card.card import Pass
 
 Rows = Iterator[tuple[str, str | float]]
@@ -20,6 +21,8 @@ Rows = Iterator[tuple[str, str | float]]
 NUM_TURNS = 3
 NUM_TIMED_TURNS = 8
 NUM_ANSWERS = 2
+SHORT_ANSWER_TOKENS = 250
+"""The usual length of an agent's answer."""
 
 
 def _open_chat(server: Server, key: str = "agent", system_tokens: int = 20) -> Chat:
@@ -118,7 +121,8 @@ def _ms_per_token(turn: Turn, num_tokens: int) -> float:
 
 
 def guest(server: Server, tokens: int = 4000) -> Rows:
-    """An agent reads a file: alone, beside an answer for its own key, and beside a guest's."""
+    """An agent reads a file: alone, beside an answer for its own key, and beside a guest's.
+    Then it writes, alone and beside that guest."""
     _open_chat(server).send(tokens, 40)  # so that the server has timings
     passes = _passes_until_answer(server, _open_chat(server).send(tokens, 1))
     yield f"{tokens:,} tokens alone", _format_seconds(passes)
@@ -128,6 +132,32 @@ def guest(server: Server, tokens: int = 4000) -> Rows:
     yield "  beside a guest's answer", _format_seconds(_passes_until_answer(server, turn))
     yield "  the same on the clock", _seconds_to_first_token(turn)
     yield "  that guest's longest pause, on the clock", pause_s
+    chat = _open_long_chat(server)
+    yield from _take_short_turns(chat, "alone")
+    visitor = _open_chat(server, "guest")
+    answer = visitor.send_in_background(300, LONG_ANSWER_TOKENS)
+    visitor.wait_for_first_token()
+    try:
+        yield from _take_short_turns(chat, "beside a guest")
+    finally:
+        visitor.cancel()
+    answer.result()
+
+
+def _open_long_chat(server: Server) -> Chat:
+    chat = _open_chat(server, system_tokens=PROMPT_TOKENS // 2)
+    with server.hurried():
+        chat.send(PROMPT_TOKENS // 2, 1)
+    for _ in range(2):
+        chat.send(TURN_INPUT_TOKENS, 40)  # The server's timings recover from the hurry.
+    return chat
+
+
+def _take_short_turns(chat: Chat, where: str) -> Rows:
+    turns = [chat.send(50, SHORT_ANSWER_TOKENS) for _ in range(NUM_TURNS)]
+    token_ms = mean(_ms_per_token(turn, SHORT_ANSWER_TOKENS) for turn in turns)
+    yield f"the agent's token {where}, ms", token_ms
+    yield f"  its whole turn {where}, s", mean(turn.end - turn.start for turn in turns)
 
 
 def _read_beside_answer(server: Server, tokens: int, key: str) -> tuple[Turn, float]:
@@ -161,3 +191,51 @@ def agents(server: Server, count: int = 4, tokens: int = PROMPT_TOKENS, num_keys
     yield title, _format_seconds(passes)
     yield "  tokens computed", f"{sum(one.tokens for one in passes):,}"
     yield "  on the clock", end - start
+
+
+def subagents(server: Server, count: int = 3, prefix_tokens: int = 10_000) -> Rows:
+    """On the clock: an agent starts subagents with a common prefix, and goes on when they end."""
+    parent = _open_long_chat(server)
+
+    def work(index: int) -> list[Turn]:
+        chat = Chat(
+            server.computers[0], server.keys["agent"], MODEL, prefix_tokens, system_seed=1 << 20
+        )
+        rng = random.Random(index)
+        turns = []
+        for mean_input in (400, 1500, 1500):
+            num_input = round(mean_input * rng.uniform(0.3, 1.7))
+            num_output = round(SHORT_ANSWER_TOKENS * rng.uniform(0.3, 1.7))
+            turns.append(chat.send(num_input, num_output))
+        return turns
+
+    start = time.monotonic()
+    with ThreadPoolExecutor(count) as pool:
+        first_turns, *later_turns = zip(*pool.map(work, range(count)), strict=True)
+    end = parent.send(500 * count, 1).end
+    yield f"{count} subagents of three turns, s", end - start
+    yield "  a subagent's first token, s", mean(map(_seconds_to_first_token, first_turns))
+    later_waits = map(_seconds_to_first_token, itertools.chain(*later_turns))
+    yield "  a later turn's first token, s", mean(later_waits)
+    yield "  tokens computed", f"{sum(one.tokens for one in server.passes(start, end)):,}"
+
+
+def decoders(server: Server, max_count: int = 4, tokens: int = 2000) -> Rows:
+    """On the clock: two agents whose prompts are cached write at once, and then twice as many."""
+    chats = [_open_chat(server) for _ in range(max_count)]
+    with server.hurried():
+        for index, chat in enumerate(chats):
+            chat.send(tokens + 37 * index, 1)  # Equal positions would get equal drafts.
+    count = 1
+    while count < max_count:
+        count = min(2 * count, max_count)
+        with ThreadPoolExecutor(count) as pool:
+            list(pool.map(lambda chat: chat.send(300, 40), chats[:count]))
+            start = time.monotonic()
+            list(pool.map(lambda chat: chat.send(10, SHORT_ANSWER_TOKENS), chats[:count]))
+        end = time.monotonic()
+        num_tokens = count * SHORT_ANSWER_TOKENS
+        num_passes = sum(1 for one in server.passes(start, end) if one.tokens)
+        yield f"{count} answers at once, s", end - start
+        yield f"  tokens/s of all {count}", f"{num_tokens / (end - start):.1f}"
+        yield f"  tokens per pass of all {count}", f"{num_tokens / num_passes:.2f}"

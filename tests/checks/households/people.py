@@ -44,13 +44,14 @@ class Chat:
         system_tokens: int = 20,
         *,
         is_agent: bool = True,
+        system_seed: int = 0,
     ) -> None:
         """After its task, an agent's messages are the results of tools."""
         self._computer = computer
         self._key = key
         self._model = model
         self._is_agent = is_agent
-        system = {"role": "system", "content": random_text(system_tokens)}
+        system = {"role": "system", "content": random_text(system_tokens, system_seed)}
         self._messages: list[dict[str, Any]] = [system]
         self._answer = ""
         self._is_answering = Event()
