@@ -23,7 +23,7 @@ from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.speculation_policy import Decodes, SpeculationPolicy
 from pxd.wire import SamplingParams
 from tests.executors.llama_cpp.answers import Reference, message, offloading
-from tests.executors.llama_cpp.test_mtp_head import SPLIT, WHOLE, start, with_head
+from tests.executors.llama_cpp.tiny_mtp import SPLIT, WHOLE, start, with_head
 from tests.executors.scheduled import ScheduledPipeline
 from tests.models.gguf_files import directory_of
 from tests.support.markers import extended_except
