@@ -221,7 +221,7 @@ class EssentialNode(msgspec.Struct, frozen=True):
     """A node that a model could not lose, and what the others would lack."""
 
     node: str
-    lacking: Literal["memory", "files"]
+    lacking: Literal["memory", "context", "files"]
 
 
 class ContextPrice(msgspec.Struct, frozen=True):

@@ -132,7 +132,8 @@ def explain_degraded(name: str, plan: Plan | None, members: Members) -> str:
     lacks = format_list(text for lack, text in losses.items() if lack in preferred.lacks)
     loss = f"{name} {lacks}"
     if absent := find_absent_machines(preferred.machines, members):
-        return with_lines(explain_absent(absent, members, loss), _suggest_forget(absent, members))
+        forget = _suggest_forget(absent, members, "accept that, and remove")
+        return with_lines(explain_absent(absent, members, loss), forget)
     if preferred.is_available:
         when = "after at most ten idle minutes" if preferred.lacks == ("speed",) else "soon"
         return with_lines(f"{loss} for now", f"The model moves back to its usual devices {when}")
@@ -170,12 +171,12 @@ def _explain_wait_for_machine(cause: Cause, model: str, members: Members) -> str
     return with_lines(f"{model} is waiting for memory, because otherwise it {loss}", *lines)
 
 
-def _suggest_forget(absent: Sequence[str], members: Members) -> str:
+def _suggest_forget(absent: Sequence[str], members: Members, verb: str = "continue without") -> str:
     # A machine that is still shutting down cannot be forgotten.
     if any(member.is_live and member.record.name in absent for member in members.values()):
         return ""
     which = shlex.quote(absent[0]) if len(absent) == 1 else "NAME"
-    return f"Or continue without {format_list(absent)}: `pxd forget {which}`"
+    return f"Or {verb} {format_list(absent)}: `pxd forget {which}`"
 
 
 def suggest_shorter_context(cause: Cause | None, model: str) -> str:

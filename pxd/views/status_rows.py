@@ -94,7 +94,7 @@ class StatusRows(StatusText):
             Note(sanitize_message(model.degraded), "warning"),
             _describe_requests(model),
             Note(self.describe_spares(model)),
-            *map(Note, self.describe_resilience(model)),
+            Note(self.describe_resilience(model)),
             Note(_format_speculation(model.speculation) if model.speculation else ""),
             Note(
                 sanitize_message(model.context_note), "warning" if model.context_warning else "info"

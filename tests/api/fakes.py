@@ -439,6 +439,8 @@ class FakeRemover:
         await trio.lowlevel.checkpoint()
         if name == "needed":
             raise ChoiceError("in_use", "needed is pinned")
+        if name == "smollm2":
+            raise ChoiceError("partial_name", "did you mean smollm2:135m?")
         self.names.append(name)
         copy = RemovedCopy(node=PEERS["ben"], name="ben", freed=3 << 30, left=["/hub/cache"])
         return RemovedModel(model=name, copies=[copy])

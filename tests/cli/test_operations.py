@@ -4,6 +4,7 @@ import json
 import re
 import threading
 from pathlib import Path
+from unittest.mock import Mock
 
 import msgspec
 import pytest
@@ -21,6 +22,7 @@ from pxd.cli import progress
 from pxd.cli.commands.cluster.drain import _drain_progress
 from pxd.cli.http_client import Client
 from pxd.cluster.model_names import join_adapter
+from pxd.models.catalog import candidate_repositories
 from pxd.serving.operations.drain import Drain
 from pxd.wire import ModelOptions
 from tests.api.fakes import PEERS, LiveServer, node, pipeline, serving_status, stage
@@ -279,6 +281,27 @@ def test_what_takes_long_is_waited_for_and_explained(
     with progress.poll_in_background(Client(None), lambda status: status.describing, quiet=False):
         assert answered.wait(60)
     assert capsys.readouterr().err == "  other: taking its time\n"
+
+
+@pytest.mark.parametrize(
+    ("is_terminal", "answer", "is_removed"),
+    [(True, "y", True), (True, "", False), (False, "y", False)],
+    ids=["confirmed", "declined", "script"],
+)
+def test_remove_asks_about_a_partial_name(
+    server: LiveServer,
+    monkeypatch: pytest.MonkeyPatch,
+    is_terminal: bool,
+    answer: str,
+    is_removed: bool,
+) -> None:
+    stored = [StoredModel(name="smollm2:135m", source=candidate_repositories("smollm2")[0])]
+    server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, stored=stored)
+    terminal = Mock(isatty=lambda: is_terminal)
+    monkeypatch.setattr("pxd.cli.commands.models.pull.sys", Mock(stdin=terminal))
+    result = pxd("rm", "smollm2", stdin=f"{answer}\n")
+    assert ("Remove smollm2:135m from all machines?" in result.stderr) == is_terminal
+    assert ("smollm2:135m is removed" in result.stdout) == is_removed
 
 
 def test_remove_says_what_is_freed_and_what_is_left(server: LiveServer) -> None:

@@ -79,6 +79,7 @@ def test_an_unfinished_standby_is_the_reason_for_no_failover() -> None:
     standby = StandbyView(PEERS["ben"], 0, 3, on_disk=False)
     essential = EssentialNode(PEERS["anna"], "files")
     status = make_status({}, {"standby": [standby], "cannot_lose": [essential]})
-    assert StatusText(status).describe_resilience(status.models[0]) == [
-        "No failover if anna fails: ben does not yet have layers 1–3 on disk."
-    ]
+    assert StatusText(status).describe_resilience(status.models[0]) == (
+        "If anna fails, the model is down until the other machines get its files. "
+        "For failover, ben still needs layers 1–3 on disk."
+    )

@@ -4,6 +4,8 @@ A *standby* keeps the files of some layers on disk, to take over quickly. A mach
 if the others lack either the memory or the files to serve the model without it.
 """
 
+from msgspec.structs import replace
+
 from pxd.api_types.status import EssentialNode, StandbyView
 from pxd.cluster.partial_copies import has_all_layers
 from pxd.cluster.pipeline_status import Members
@@ -16,7 +18,7 @@ from pxd.control.inputs import (
     without_machine,
 )
 from pxd.control.standby import takeover_inputs
-from pxd.planning.context import can_hold_model
+from pxd.planning.context import can_hold_model, make_plan_settings
 
 
 def standby_views(model: ModelPlan, members: Members) -> list[StandbyView]:
@@ -42,6 +44,7 @@ def find_essential_nodes(model: ModelPlan, plan: Plan, members: Members) -> list
     if not (model.on_demand or model.encoder):
         inputs = with_fixed_layers(inputs, members)
     inputs = takeover_inputs(inputs, model, plan.models, plan.served_context(model.name))
+    shortest = replace(inputs, settings=make_plan_settings(inputs.model, model.options.context))
     copies = _find_stored_copies(model, members)
     essential = []
     for node_id in model.critical_nodes:
@@ -49,7 +52,8 @@ def find_essential_nodes(model: ModelPlan, plan: Plan, members: Members) -> list
         # `has_all_layers`, which checks that together they have all layers.
         other_copies = [stored for holder, stored in copies.items() if holder != node_id]
         if not can_hold_model(without_machine(inputs, node_id)):
-            essential.append(EssentialNode(node_id, "memory"))
+            fits_degraded = can_hold_model(without_machine(shortest, node_id))
+            essential.append(EssentialNode(node_id, "context" if fits_degraded else "memory"))
         elif not (other_copies and has_all_layers(other_copies[0], other_copies)):
             essential.append(EssentialNode(node_id, "files"))
     return essential

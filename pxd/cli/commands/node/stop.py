@@ -78,6 +78,7 @@ def describe_models_going_down(status: ClusterStatus) -> list[str]:
         return []
     consequences = {
         "memory": "the others cannot hold it. It is down, or degraded, until this one is back",
+        "context": "the others can hold it only with a shorter context",
         "files": "the others lack some of its files. It is down until they can get them",
     }
     return [
