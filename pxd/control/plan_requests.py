@@ -196,6 +196,8 @@ def _build_inputs(plan: ModelPlan, snapshot: Snapshot) -> PlanInputs:
     inputs = inputs_from_members(plan.name, plan.cost, members, plan.options.context)
     if plan.name in snapshot.choice.names and not plan.encoder:
         inputs = with_fixed_layers(inputs, snapshot.members)
+    has_others = any(entry.current and entry.name != plan.name for entry in snapshot.settings.names)
+    inputs = replace(inputs, settings=replace(inputs.settings, has_other_models=has_others))
     return _apply_parallel(inputs, plan, snapshot)
 
 

@@ -117,6 +117,7 @@ def _answer(question: _Question) -> ModelPlan:
             if other.cause and other.cause.shortage and before and before.pipelines:
                 # It would fit only by displacing a model that was pinned later.
                 shortage = replace(other.cause.shortage, context=0, fitting_context=0)
+                shortage = replace(shortage, requests=0, fitting_requests=0)
                 cause = Cause("crowded", (other.name,), shortage=shortage)
                 return ModelPlan(name=name, cause=cause)
     return model

@@ -14,7 +14,15 @@ from msgspec.structs import replace
 
 from pxd.planning.capacity import Budget, StageSizes, compute_budgets
 from pxd.planning.fixed_layers import build_fixed_pipelines, has_fixed_layers
-from pxd.planning.model import AGENT_CONTEXT, NO_LAYOUT, Layout, ModelCost, Placement, PlanSettings
+from pxd.planning.model import (
+    AGENT_CONTEXT,
+    NO_LAYOUT,
+    Layout,
+    ModelCost,
+    Placement,
+    PlanSettings,
+    node_ids_of,
+)
 from pxd.planning.result import PlanInputs
 from pxd.planning.strategies.farthest import find_farthest_chain
 from pxd.planning.working_memory import working_bytes
@@ -140,6 +148,17 @@ def max_context_within(
         return all(sizes.fits(budgets[node], start, end) for node, start, end in placement)
 
     return bisect_max_tokens(inputs.settings.min_kv_tokens, high, holds)
+
+
+def growth_limit(inputs: PlanInputs, placement: Placement, limit: int) -> int:
+    """Return the tokens up to which a pipeline's context may grow, however much memory is free.
+    `limit` is `--context`, or else the model's own context."""
+    ram_devices = {offer.id for offer in inputs.offers if offer.kind in SYSTEM_RAM_DEVICES}
+    runs_on_llama_cpp = inputs.model.gguf
+    if runs_on_llama_cpp and ram_devices & node_ids_of(placement):
+        # llama.cpp allocates its whole KV cache up front, here in RAM that other programs need.
+        return min(limit, MAX_RAM_CONTEXT)
+    return limit
 
 
 def bisect_max_tokens(low: int, high: int, fits: Callable[[int], bool]) -> int:

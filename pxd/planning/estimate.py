@@ -4,6 +4,7 @@ With M micro-batches in flight, one round of a pipeline takes as long as the slo
 all of them, or as one of them needs for a round trip, whichever is longer.
 """
 
+import math
 from collections.abc import Sequence
 from functools import cache
 from typing import NamedTuple
@@ -52,6 +53,18 @@ def _estimate_peak(
         round_s = _round_seconds(seconds, batching.num_micro_batches, hops_s)
         peaks.append((batching.num_requests / round_s, batching.num_requests))
     return max(peaks)
+
+
+def crowd_tokens_per_s(problem: Problem, pipelines: Sequence[TimedPipeline]) -> float:
+    """Return what pipelines write together for many users, whose prompts they also have to read."""
+    prompt_times = problem.prefill_times(problem.prompt_tokens, problem.prompt_tokens / 2)
+    rates = []
+    for _, order, ends in pipelines:
+        stages_s = problem.stage_seconds(prompt_times, order, ends)
+        prompt_s = max(*stages_s, *problem.hop_seconds(order, problem.prompt_tokens))
+        peak_tokens_per_s, _ = _estimate_peak(problem, order, ends)
+        rates.append(1 / (1 / peak_tokens_per_s + prompt_s / problem.output_tokens))
+    return math.fsum(rates)
 
 
 def _round_seconds(seconds: Floats, num_batches: int, hops: float) -> float:

@@ -301,6 +301,8 @@ class PlanSettings(msgspec.Struct, frozen=True, kw_only=True):
     working_bytes: Size = 0
     min_requests: NumRequests = 0
     """See `Layout.min_requests`."""
+    has_other_models: bool = False
+    """Whether the cluster has other models, loaded or not, which may need the memory left over."""
     weight_share: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
     kv_share: Annotated[float, msgspec.Meta(gt=0, le=1)] = 1.0
 

@@ -124,6 +124,7 @@ class Problem:
             self.node_index[node_id] for node_id in usable if budgets[node_id].is_fallback
         }
         """The CPUs beside GPUs."""
+        self.can_offload_experts = any(budget.host_expert_bytes for budget in budgets.values())
         self.cut_index = {layer: index for index, layer in enumerate(self.cuts)}
 
         speeds = fill_in_speeds([self.offers[node_id] for node_id in usable])

@@ -86,6 +86,12 @@ class SpeedModel:
 
     def decode(self, batch: int, depth: float) -> LayerTimes:
         """Estimate a decode step of `batch` requests that have `depth` tokens each."""
+        if self._model.gguf and not self._model.is_paged:
+            # llama.cpp gives each request of such a model a pass of its own.
+            return LayerTimes(*(batch * seconds for seconds in self._decode_pass(1, depth)))
+        return self._decode_pass(batch, depth)
+
+    def _decode_pass(self, batch: int, depth: float) -> LayerTimes:
         attended = np.minimum(depth, self._windows)
         experts_read = self._experts_read(batch)
         read = self._weights - self._expert_bytes + experts_read
@@ -113,7 +119,7 @@ class SpeedModel:
         layers += np.outer(self._launch_s, self._expert_bytes > 0)
         attention_flops = ATTENTION_FLOPS_FACTOR * tokens * self._attention_flops * attended
         layers += self._roofline(attention_flops, self._kv * attended)
-        return self.decode(tokens, depth)._replace(layers=layers)
+        return self._decode_pass(tokens, depth)._replace(layers=layers)
 
     def _experts_read(self, tokens: int) -> Floats:
         """Return each layer's bytes of the experts that any of a step's tokens chooses."""

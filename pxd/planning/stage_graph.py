@@ -93,18 +93,25 @@ class StageGraph:
     def search_fixed_order(self, nodes: Sequence[int], limit_s: float) -> TimedPipeline:
         """Like `search_any_order`, but keep the order of `nodes`. Any but the first may be left
         out."""
-        vertices: list[_Vertex] = []
-        for node in nodes:
-            vertices.append(_Vertex(node, nodes[0], list(vertices)))
-        return self._find_shortest_workload(vertices, limit_s)
+        return self._find_shortest_workload(_chain_vertices(nodes), limit_s)
+
+    def search_balanced(self, nodes: Sequence[int]) -> TimedPipeline:
+        """Like `search_fixed_order`, but make the slowest stage as fast as possible. The result's
+        seconds are only the serial costs."""
+        vertices = _chain_vertices(nodes)
+        costs = self._serial_costs_with_chunk_limit(self._min_chunk_seconds(vertices))
+        return self._find_shortest_path(vertices, costs)
+
+    def _min_chunk_seconds(self, vertices: Sequence[_Vertex]) -> float:
+        """Return the least that a pipeline's slowest stage or hop takes for a chunk."""
+        min_costs = self._compute_min_costs(vertices, self._chunk, np.maximum)
+        return min(float(seconds[-1]) for seconds in min_costs.values())  # at the model's end
 
     def _find_shortest_workload(self, vertices: Sequence[_Vertex], limit_s: float) -> TimedPipeline:
         """Return the path with the shortest workload below `limit_s` seconds, or `NO_PIPELINE`."""
         timer = self._timer
         num_later_chunks = timer.num_chunks - 1
-        # No pipeline's slowest chunk cost is below `min_chunk_s`. Cut -1 is the end of the model.
-        min_costs = self._compute_min_costs(vertices, self._chunk, np.maximum)
-        min_chunk_s = min(float(seconds[-1]) for seconds in min_costs.values())
+        min_chunk_s = self._min_chunk_seconds(vertices)
         best = NO_PIPELINE
         # A stack of limits on a chunk's seconds. The tightest, which balances the stages, is tried
         # first. It is often the best, and then rules out most others.
@@ -188,6 +195,13 @@ class StageGraph:
             order.insert(0, vertex.node)
             ends.insert(0, int(start))
         return TimedPipeline(total, tuple(order), tuple(ends))
+
+
+def _chain_vertices(nodes: Sequence[int]) -> list[_Vertex]:
+    vertices: list[_Vertex] = []
+    for node in nodes:
+        vertices.append(_Vertex(node, nodes[0], list(vertices)))
+    return vertices
 
 
 def _arrival_costs(

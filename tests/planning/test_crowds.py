@@ -1,13 +1,20 @@
 """Plans for many machines and many users."""
 
+from itertools import pairwise, permutations
+
+import pytest
+from msgspec.structs import replace
+
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records
 from pxd.models.catalog import find_catalog_entry
 from pxd.planning.context import can_hold_model, with_exact_context, with_parallel
 from pxd.planning.forecast import forecast
+from pxd.planning.links import Link
 from pxd.planning.machines import find_machine
 from pxd.planning.model import AGENT_CONTEXT
-from pxd.planning.result import PlanInputs
+from pxd.planning.replan import choose_replan_context, replan
+from pxd.planning.result import PlanInputs, ReplanInputs
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import TOKENS_PER_REQUEST, CacheSizes
 from pxd.views.shortage import explain_shortage
@@ -33,6 +40,14 @@ def test_parallel_takes_more_machines_and_keeps_the_context() -> None:
     assert plan.context == AGENT_CONTEXT
 
 
+def test_parallel_takes_idle_machines_only_if_they_cannot_hold_a_replica() -> None:
+    def count_stages(num_machines: int) -> int:
+        inputs = make_inputs("glm-5.3-flash", num_machines * ["m4-pro-48"])
+        return len(forecast(with_parallel(inputs, 40)).pipelines[0].stages)
+
+    assert (count_stages(12), count_stages(16)) == (11, 8)
+
+
 def test_parallel_that_does_not_fit_names_settings_that_do() -> None:
     inputs = make_inputs("glm-5.3-flash", 7 * ["m4-pro-48"])
     shortage = forecast(with_parallel(inputs, 40)).shortage
@@ -56,3 +71,43 @@ def test_parallel_reserves_states_and_blocks_on_mlx() -> None:
         cache_bytes = stage.kv_bytes - stage.layout.attention_bytes
         assert sizes.max_requests(cache_bytes) == 64
         assert sizes.num_blocks(cache_bytes) * BLOCK_TOKENS >= 64 * TOKENS_PER_REQUEST
+
+
+def test_leftover_memory_takes_four_requests_a_stage_unless_another_model_may_need_it() -> None:
+    alone = make_inputs("qwen3.5:122b", 3 * ["m4-pro-48"])
+    shared = replace(alone, settings=replace(alone.settings, has_other_models=True))
+    [larger] = forecast(alone).pipelines
+    [smaller] = forecast(shared).pipelines
+    assert larger.placement == smaller.placement
+    assert smaller.stages[0].layout.requests == 4
+    assert larger.stages[0].layout == replace(smaller.stages[0].layout, requests=12)
+
+
+def test_idle_gpus_are_used_before_ram() -> None:
+    [pipeline] = forecast(make_inputs("glm-5.3-flash", 12 * ["rtx-4090"])).pipelines
+    assert len(pipeline.stages) > 9
+
+
+@pytest.mark.parametrize("replicas", [2, None], ids=["two", "all"])
+def test_replicas_pool_their_gpus(replicas: int | None) -> None:
+    plan = forecast(make_inputs("gpt-oss:120b", 6 * ["rtx-3090"]), replicas)
+    assert [len(pipeline.stages) for pipeline in plan.pipelines] == [3, 3]
+
+
+def test_a_crowd_gets_a_replica_of_a_dense_model_on_pcs_with_much_ram() -> None:
+    inputs = make_inputs("llama3.3:70b", 6 * ["rtx-5090"])
+    [first] = forecast(inputs).pipelines
+    crowded = ReplanInputs(inputs=inputs, previous=(first.placement,), max_pipelines=2, load=20)
+    assert len(replan(choose_replan_context(crowded)).pipelines) == 2
+
+
+@pytest.mark.parametrize("rtt_s", [0.006, 0.05])
+def test_a_token_enters_each_site_once(rtt_s: float) -> None:
+    inputs = make_inputs("kimi-k2.5", 8 * ["m4-max-128"])
+    sites = {offer.id: index % 3 for index, offer in enumerate(inputs.offers)}
+    links = tuple(
+        Link(a, b, 0.001 if sites[a] == sites[b] else rtt_s) for a, b in permutations(sites, 2)
+    )
+    [pipeline] = forecast(replace(inputs, links=links)).pipelines
+    ring = [sites[stage.node] for stage in (*pipeline.stages, pipeline.stages[0])]
+    assert sum(1 for here, there in pairwise(ring) if here != there) == 3
