@@ -56,6 +56,8 @@ class Machine:
         ).devices
         # Later machines are further away. Otherwise jitter would choose among equal ones.
         self.latency_s = 0.0003 if ram_gib else 0.001 * (1 + len(self.lan))
+        self.hidden_state_s = 0.0
+        """The time to send a token's hidden state at its real size."""
         self.settings = Settings(data_dir=root / name, name=name)
         self.is_awake = self.is_away = self.is_deaf = False
         self.game_bytes = 0

@@ -247,7 +247,10 @@ class Network:
             self.nursery.start_soon(dial_first)
 
     async def send(self, peer: str, frame: wire.Frame, body: wire.Buffer = b"") -> None:
-        await trio.sleep(len(body) / BYTES_PER_S.get(type(frame), math.inf))
+        seconds = len(body) / BYTES_PER_S.get(type(frame), math.inf)
+        if isinstance(frame, wire.Step) and body and peer != self.peer_id:
+            seconds += sum(row.count for row in frame.rows) * self.machine.hidden_state_s
+        await trio.sleep(seconds)
         connection = await self._connect(peer)
         connection.has_sent_frames = True
         encoded = wire.encode(frame, len(body)), bytes(body)

@@ -232,7 +232,7 @@ class PipelineTimings:
         """Whether a step takes far longer than earlier ones did."""
         if not self._in_flight:
             return False
-        oldest = min(self._in_flight.values(), key=lambda step: (step.sent_at, step.work))
+        oldest = min(self._in_flight.values(), key=lambda step: step.sent_at)
         started = max(oldest.sent_at, self._last_returned_at, self.encoding_until)
         return now - started > self._watchdog.timeout_s(oldest.work)
 
