@@ -207,12 +207,16 @@ def _apply_parallel(inputs: PlanInputs, plan: ModelPlan, snapshot: Snapshot) -> 
     count = plan.options.parallel
     demanded = with_parallel(inputs, count)
     preferred = snapshot.preferred.get(plan.name)
-    if preferred is None or preferred.options != plan.options:
+    if not count or preferred is None or preferred.options != plan.options:
         return demanded
+    if 0 < preferred.context < demanded.settings.min_kv_tokens and not plan.options.context:
+        # More memory allows a longer context by now, but only the served one is owed.
+        settings = replace(demanded.settings, min_kv_tokens=preferred.context)
+        demanded = replace(demanded, settings=settings)
     # The most that fit would change with every offer, and move layers each time.
     while count and not can_hold_model(with_min_requests(demanded, count)):
         count //= 2
-    return with_min_requests(inputs, count)
+    return with_min_requests(demanded, count) if count else inputs
 
 
 def _choose_variants(

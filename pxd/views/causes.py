@@ -319,6 +319,8 @@ def _explain_no_memory(cause: Cause, model: str, members: Members) -> str:
 def _suggest_plan(cause: Cause, model: str) -> str:
     if cause.shortage is None or cause.shortage.code not in ("memory", "division"):
         return ""
+    if cause.shortage.requests:
+        return ""  # `pxd plan` would not know of a `--parallel` that was refused.
     return f"See where the memory goes: {format_plan_command(model, cause.shortage.context)}"
 
 

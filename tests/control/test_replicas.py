@@ -9,6 +9,7 @@ from pxd.cluster.plans import Standby
 from pxd.cluster.records import Device, ModelOnDisk
 from pxd.control.moves import IDLE_S
 from pxd.control.replicas import CROWDED_S
+from pxd.serving.status.limitations import list_limitations
 from pxd.serving.status.resilience import find_essential_nodes
 from tests.control.leader import Leader, Models, description, nodes
 
@@ -159,3 +160,23 @@ async def test_a_replica_returns_to_the_disks_that_have_its_layers(clock: MockCl
         leader.record(name, models=(replace(FILES[0], layer_ranges=(layers,)),))
     put_load(leader, 4)
     assert await settled(leader) == [["a", "b"], ["e", "d"]]
+
+
+async def test_parallel_is_lowered_while_a_machine_is_missing(clock: MockClock) -> None:
+    stateful = replace(description(), state_bytes=(16 << 20,) * 6)
+    leader = Leader(Models(lambda: stateful), a=14, b=14)
+
+    async def count_requests() -> list[int]:
+        await settled(leader)
+        return [stage.layout.min_requests for stage in leader.model().pipelines[0].stages]
+
+    leader.ask(parallel=40)
+    assert await count_requests() == [40, 40]
+    leader.record("b", drained=True)
+    assert await count_requests() == [20]
+    leader.record("b", drained=False)
+    assert await count_requests() == [40, 40]
+    leader.record("b", max_requests=8)
+    notes = " ".join(list_limitations(leader.model(), leader.cluster.members))
+    assert "only 8 of the 40 requests" in notes
+    assert "`--max-requests` on b" in notes

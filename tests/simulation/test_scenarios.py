@@ -43,6 +43,16 @@ def test_forecasts_agree_with_what_loads_beside_a_pinned_model() -> None:
         assert remedy in output
 
 
+@pytest.mark.slow
+def test_a_crowd_keeps_four_stages_busy() -> None:
+    cluster = "--machines 4*m4-16 --model qwen3.6:27b --replicas 1 --parallel 16"
+    users = "--users 16 --prompt 100 --output 40 --warm-s 20 --measured-s 40"
+    output = play("qwen", *cluster.split(), *users.split(), module="tests.checks.crowd")
+    assert "4 stages runs 16 requests" in output
+    # In virtual time it gives 25 tokens/s, and 7 without `--parallel`.
+    assert float(re.findall(r"([\d.]+) tokens/s", output)[0]) > 20
+
+
 def test_every_saved_scenario_has_a_budget() -> None:
     for path in SCENARIOS.glob("*.json"):
         budget = json.loads(path.read_text())["budget"]
