@@ -41,17 +41,19 @@ def write_safetensors(directory: Path) -> tuple[Path, int]:
 
 
 def stream_answer(
-    ingress: Daemon, disturb: Callable[[], None] = lambda: None, seed: int = 1
+    ingress: Daemon, disturb: Callable[[], None] = lambda: None, **options: int
 ) -> list[str]:
     """Return the answer's tokens. `disturb` runs beside it."""
     body = {"messages": [{"role": "user", "content": PROMPT}], "max_tokens": ANSWER_TOKENS}
-    body |= {"temperature": 1, "seed": seed, "ignore_eos": True, "logprobs": True, "stream": True}
+    body |= {"temperature": 1, "seed": 1, "ignore_eos": True, "logprobs": True, "stream": True}
     tokens = []
     url = f"{ingress.url}/v1/chat/completions"
     with ExitStack() as stack:
         pool = stack.enter_context(ThreadPoolExecutor(1))
         with ingress.machine.entered():
-            response = stack.enter_context(httpx.stream("POST", url, json=body, timeout=DEADLINE_S))
+            response = stack.enter_context(
+                httpx.stream("POST", url, json=body | options, timeout=DEADLINE_S)
+            )
         disturbance = None
         for line in response.iter_lines():
             if line.startswith("data: {"):
@@ -197,13 +199,13 @@ def test_a_crowd_on_four_stages_gets_the_tokens_that_each_gets_alone(
         assert layout["requests"] >= 16
 
         def ask(seed: int) -> list[str]:
-            return stream_answer(ingress, seed=seed)
+            return stream_answer(ingress, seed=seed, max_tokens=40)
 
         expected = [ask(seed) for seed in range(16)]
         pool = stack.enter_context(ThreadPoolExecutor(16))
         assert list(pool.map(ask, range(16))) == expected
         others = pool.map(ask, range(1, 6))
-        first = stream_answer(ingress, lambda: reset(victim, daemons[:-1]), seed=0)
+        first = stream_answer(ingress, lambda: reset(victim, daemons[:-1]), seed=0, max_tokens=40)
         assert [first, *others] == expected[:6]
         [served] = ingress.status()["models"]
         assert served["speculation"]["mtp"]

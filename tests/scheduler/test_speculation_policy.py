@@ -253,7 +253,13 @@ def test_lookup_extends_only_a_draft_that_agrees(
 
 @pytest.mark.parametrize(
     ("requests", "shares", "rows"),
-    [(2, (1.0,), 2), (8, (1.0,), 8), (2, (0.3, 0.7), 2), (2, (0.55, 0.45), 1), (4, (0.5, 0.5), 4)],
+    [
+        (2, (1.0,), 2),
+        (8, (1.0,), 8),
+        (2, (0.3, 0.7), 2),
+        (2, (0.55, 0.45), 1),
+        (4, (0.5, 0.5), 4),
+    ],
     ids=["two", "eight", "uneven-stages", "even-stages", "more-than-stages"],
 )
 def test_requests_that_run_together_keep_their_drafts(
@@ -285,3 +291,9 @@ def test_a_pause_in_batches_leaves_a_lone_request_its_drafts() -> None:
     run.speedup(0.75)
     run.requests = 1
     assert run.speedup(0.75) > 1.5
+
+
+def test_steps_of_unequal_size_do_not_mislead_the_clock() -> None:
+    run = Simulation(replace(GPU, any=0, each=1.5, mtp=1), requests=7, shares=(0.3, 0.3, 0.4))
+    assert run.speedup(0.8) > 1.15
+    assert run.draft_lengths.count(0) < 20

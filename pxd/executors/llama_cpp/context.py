@@ -69,6 +69,7 @@ class ContextSize(NamedTuple):
     batch: int = 64  # the max tokens of a call
     outputs: int = 64  # the max rows of logits of a call
     is_unified: bool = True  # if not, each sequence has `cells` of its own
+    holds_prefixes: bool = False  # cells that belong to no sequence, which attention should skip
 
 
 class Batch(NamedTuple):
@@ -103,6 +104,7 @@ class LlamaContext:
         self._options = options
         self.ports = options.ports
         self._hook: GraphHook | None = None
+        self._state_buffers = WarmBuffers()
         # llama.cpp rounds its largest batch up to a multiple of the sequences.
         self._hidden_io = HiddenStateIO(self.ports, size.batch + size.sequences)
         if self.ports.input or self.ports.output:
@@ -130,7 +132,6 @@ class LlamaContext:
             snapshots=snapshots, batch=batch, outputs=min(size.outputs, batch)
         )
         self._buffers = _BatchBuffers(batch)
-        self._state_buffers = WarmBuffers()
         self._drafter_layers: Sequence[int] = ()
         if options.feeds_mtp or self.ports.reads_tokens:
             self.keep_all_rows()
@@ -171,6 +172,7 @@ class LlamaContext:
             llama.llama_free(self.pointer)
         if self._hook is not None:
             self._hook.close()
+        self._state_buffers.clear()
         self.pointer = self.memory = self._hook = None
 
     __del__ = close
@@ -362,7 +364,7 @@ def _build_context_params(size: ContextSize, options: ContextOptions) -> Any:
     params.n_rs_seq = size.snapshots
     params.n_batch = params.n_ubatch = size.batch
     params.n_outputs_max = max(size.outputs, size.sequences)
-    params.kv_unified = size.is_unified and size.sequences > 1
+    params.kv_unified = size.is_unified and (size.sequences > 1 or size.holds_prefixes)
     params.swa_full = False
     params.pooling_type = options.pooling
     params.embeddings = bool(options.pooling)

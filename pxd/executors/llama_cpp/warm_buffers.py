@@ -23,13 +23,16 @@ class WarmBuffers:
         self._dropped: deque[NDArray[np.uint8]] = deque(maxlen=1)
         self._reserve: Future[NDArray[np.uint8]] | None = None
         self._thread = ThreadPoolExecutor(1, "warm-buffers")
+        self._last_size = 0
 
     def take(self, size: int) -> memoryview:
         """Return `size` uninitialized bytes, which nothing else refers to. Raises `MemoryError`."""
         if size < MIN_WARM_BYTES:
             return np.empty(size, np.uint8).data
+        is_usual_size = size == self._last_size  # A sliding window that still grows has none.
+        self._last_size = size
         array = self._dropped.pop() if self._dropped else None
-        if array is None:
+        if array is None and is_usual_size:
             reserve = self._reserve
             self._reserve = self._thread.submit(_fault_in, size)
             array = reserve.result() if reserve else None
@@ -38,6 +41,11 @@ class WarmBuffers:
         lent = array.view()  # Every slice of its `data` keeps this object alive.
         weakref.finalize(lent, self._dropped.append, array)
         return lent.data
+
+    def clear(self) -> None:
+        """Free the buffers that are not in use."""
+        self._dropped.clear()
+        self._reserve = None
 
 
 def _fault_in(size: int) -> NDArray[np.uint8]:

@@ -61,8 +61,8 @@ class _SentStep(NamedTuple):
     num_rows: int
     num_draft_tokens: int
     """Of its shortest row, if they all decode."""
-    num_settled_requests: int
-    """The requests in flight with it, its own included; 0 if steps of another kind affect it."""
+    decodes: Decodes | None
+    """What is in flight with it; None if steps of another kind affect its time."""
 
 
 class _Streak(NamedTuple):
@@ -126,14 +126,15 @@ class PipelineTimings:
         if rows and not has_prompt_logprobs and all(row.num_samples == row.count for row in rows):
             decode_context = sum(row.position for row in rows) // len(rows)
         self._lone_step_id = step if is_single_decode(rows) and not self._in_flight else None
-        num_draft_tokens = num_settled_requests = 0
+        num_draft_tokens = 0
+        decodes = None
         if decode_context is None:
             self._streak = _Streak()
         else:
             num_draft_tokens = min(row.count for row in rows) - 1
             if self._extend_streak(has_drafts=any(row.count > 1 for row in rows)):
                 num_ahead = sum(sent.num_rows for sent in self._in_flight.values())
-                num_settled_requests = num_ahead + len(rows)
+                decodes = Decodes(decode_context, num_ahead + len(rows), len(self._in_flight) + 1)
         is_prefill = decode_context is None and any(row.count >= MIN_PREFILL_TOKENS for row in rows)
         self._in_flight[step] = _SentStep(
             now,
@@ -142,7 +143,7 @@ class PipelineTimings:
             is_prefill,
             len(rows),
             num_draft_tokens,
-            num_settled_requests,
+            decodes,
         )
 
     def _extend_streak(self, *, has_drafts: bool) -> bool:
@@ -205,20 +206,14 @@ class PipelineTimings:
             self.decode_step_time.add(now - sent.sent_at)
         if sent.decode_context is not None:
             self._output_counts.extend(len(result.tokens) for result in results if result.tokens)
-        if results and running and sent.num_settled_requests == running:
-            self._record_settled_step(sent, results, now - sent.sent_at)
+        if results and sent.decodes is not None and sent.decodes.requests == running:
+            self.speculation.step_done(
+                sent.decodes, sent.num_draft_tokens, now - sent.sent_at, results[0].drafts
+            )
         if sent.is_prefill:
             self._seconds_per_work.add(seconds / (self._pass_cost.overhead + sent.work))
         if self._lone_prompt is not None:
             self._record_first_token(self._lone_prompt, results, now)
-
-    def _record_settled_step(
-        self, sent: _SentStep, results: Sequence[Generated], seconds: float
-    ) -> None:
-        """Time a decode step, from which the head learns whether speculation pays off."""
-        assert sent.decode_context is not None
-        decodes = Decodes(sent.decode_context, sent.num_settled_requests, sent.num_rows)
-        self.speculation.step_done(decodes, sent.num_draft_tokens, seconds, results[0].drafts)
 
     def _record_first_token(
         self, prompt: _LonePrompt, results: Sequence[Generated], now: float

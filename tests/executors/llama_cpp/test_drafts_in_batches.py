@@ -77,14 +77,14 @@ class RandomPolicy(SpeculationPolicy):
         super().__init__()
         self._dice = dice
 
-    def has_baseline(self, num_requests: int) -> bool:
-        return self._dice.random() < 0.9
+    def needs_baseline(self, num_requests: int) -> bool:
+        return self._dice.random() < 0.1
 
     def choose_drafter_length(
         self, rates: Sequence[float], snapshots: int, plain: Decodes, options: Iterable[Decodes]
     ) -> tuple[int, Decodes]:
-        rows = self._dice.randint(1, plain.requests)
-        return self._dice.choice([0, 1, 2, 3, 3, 3, 3]), plain._replace(rows=rows)
+        steps = self._dice.randint(1, plain.requests)
+        return self._dice.choice([0, 1, 2, 3, 3, 3, 3]), plain._replace(steps=steps)
 
 
 @whole_and_split
