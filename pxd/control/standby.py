@@ -60,6 +60,8 @@ def _choose_standby(
         return ()
     if model.replan_inputs is None or not model.critical_nodes:
         return ()
+    if any(entry.is_restarting for entry in model.suspended):
+        return ()  # Another replica is about to return.
     inputs = takeover_inputs(
         model.replan_inputs.inputs, model, models, snapshot.served_context(model.name)
     )

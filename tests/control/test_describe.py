@@ -228,6 +228,7 @@ async def test_a_replica_waits_for_a_restart_though_a_machine_is_idle(
         leader.cluster.members[name].state = "left"
         await leader.run_for(20)
         assert leader.model().placements == before[:1]
+        assert not leader.model().standby
         if returns:
             old.takes_s["sums"] = 5
             leader.add(name, 5)

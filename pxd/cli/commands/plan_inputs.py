@@ -202,7 +202,8 @@ def apply_prediction(
     if model.cause and model.cause.code != "no-memory":
         return replace(query, obstacle=explain_cause(model.cause, live.model, members))
     if model.replan_inputs is None:
-        return replace(query, predicted=ClusterPlan(shortage=model.cause and model.cause.shortage))
+        shortage = model.cause.shortage if model.cause else None
+        return replace(query, predicted=ClusterPlan(shortage=shortage))
     if model.why_no_images and not query.why_no_images and live.spec.has_vision_encoder:
         query = replace(query, why_no_images=explain_cause(model.why_no_images, live.model, {}))
     plan = replace(replan(model.replan_inputs), context=context_limits(model, members).advertised)
