@@ -20,6 +20,7 @@ from pxd.models.formats.gguf import read_header
 from tests.checks.bench.baselines import is_healthy
 from tests.checks.bench.bench import Load, alternate, prompts, say
 from tests.checks.bench.client import Client
+from tests.checks.bench.errors import BenchError
 from tests.checks.bench.nodes import cluster
 from tests.checks.bench.processes import Program, free_port
 from tests.checks.bench.report import number
@@ -41,7 +42,8 @@ class Setup(NamedTuple):
         return f"{servers} {self.options}".strip()
 
 
-SETUPS = (Setup(1), Setup(2, "-ub 128"), Setup(2, "-sm tensor"))
+TENSOR_PARALLEL = Setup(2, "-sm tensor")
+SETUPS = (Setup(1), Setup(2, "-ub 128"), TENSOR_PARALLEL)
 
 
 class Case(NamedTuple):
@@ -95,8 +97,16 @@ def compare_with_rpc(
         baselines = {}
         for setup in SETUPS:
             say(f"starting RPC with {setup}")
-            baselines[setup] = _start(stack, root, setup, command, rpc_server, layers)
-            baselines[setup].measure(warm_up, 0)
+            try:
+                with ExitStack() as starting:
+                    baseline = _start(starting, root, setup, command, rpc_server, layers)
+                    baseline.measure(warm_up, 0)
+                    stack.push(starting.pop_all())
+                baselines[setup] = baseline
+            except BenchError as error:
+                if setup != TENSOR_PARALLEL:  # Only that is not for all models.
+                    raise
+                print(f"RPC with {setup} is left out: {error}")
         say("starting pxd")
         nodes = stack.enter_context(cluster(root, file, layers, 2, options=options, cores=2))
         ours = Client(nodes.url(), cached=False)
@@ -148,7 +158,7 @@ def _start(
         devices += ["--device", "RPC0", "--gpu-layers", str(last_half)]
     else:
         devices += ["--device", "RPC0,RPC1", "--gpu-layers", "all"]
-        shares = "1,1" if "tensor" in setup.options else f"{layers + 1 - last_half},{last_half}"
+        shares = "1,1" if setup == TENSOR_PARALLEL else f"{layers + 1 - last_half},{last_half}"
         devices += ["--tensor-split", shares]
     url = "http://" + start([*command, *devices], 0 if is_local else None)
     programs[-1].wait_for(partial(is_healthy, url), "loading")
