@@ -83,9 +83,10 @@ class KeyChange:
         self.ring = identity.choose_keyring(files.cluster_key, ticket, alone=alone)
         origin = _read_origin(files) or _origin_of(self._stored)
         is_same_cluster = origin.cluster == self.ring.cluster
-        has_new_key = self.ring != self._stored and self.ring.digest != origin.key_digest
+        has_new_key = self.ring.digest != origin.key_digest
+        stays_alone = alone and ticket is None
         self.is_leaving = not is_same_cluster and not alone
-        self.is_rejoining = is_same_cluster and has_new_key
+        self.is_rejoining = is_same_cluster and has_new_key and not stays_alone
 
     @property
     def drops_state(self) -> bool:
@@ -118,8 +119,9 @@ class KeyChange:
         if self.drops_state:
             self._drop_state(own_id)
         if self.ring != self._stored:
-            identity.write_keyring(files.cluster_key, self.ring)
-        note_origin(files, self.ring)
+            store_keyring(files, self.ring)
+        else:
+            _note_origin(files, self.ring)
         if self._ticket and self._ticket.key not in (self.ring.key, self.ring.previous):
             log.warning(
                 "the ticket has an earlier key of this cluster (number %d) than this machine "
@@ -153,8 +155,10 @@ class KeyChange:
             return tables
         bans = (ban for ban in tables.bans.entries if ban.by == own_id)
         keys = (key for key in tables.api_keys.entries if key.by == own_id or key.revoked)
-        # Settings name no author, so all of them are suspect once a machine is banned.
-        settings = only_names if self._ticket and self._ticket.has_bans else tables.settings
+        # Settings name no author, so all of them are suspect once a machine is banned. A key
+        # file that was copied here does not say whether one is.
+        may_have_bans = self.ring == self._stored or not self._ticket or self._ticket.has_bans
+        settings = only_names if may_have_bans else tables.settings
         return _Tables(BanTable(bans), ApiKeyTable(tuple(keys)), settings)
 
     def _next_backup_dir(self) -> Path:
@@ -162,7 +166,16 @@ class KeyChange:
         return next(path for path in paths if not path.exists())
 
 
-def note_origin(files: DataFiles, ring: Keyring) -> None:
+def store_keyring(files: DataFiles, ring: Keyring) -> None:
+    """Store `ring` as the cluster key, and as the origin of all state. Raises `OSError`."""
+    if _read_origin(files) != _origin_of(ring):
+        # After a crash or on a full disk, the old origin would make the key look replaced by hand.
+        files.state_origin.unlink(missing_ok=True)
+    identity.write_keyring(files.cluster_key, ring)
+    _note_origin(files, ring)
+
+
+def _note_origin(files: DataFiles, ring: Keyring) -> None:
     """Note that replicated state arrives under `ring` from now on."""
     origin = _origin_of(ring)
     try:

@@ -53,7 +53,7 @@ from pxd.serving.operations.access_files import (
     write_model_settings,
 )
 from pxd.serving.operations.find_node import resolve_node
-from pxd.serving.operations.key_change import KeyChange, note_origin
+from pxd.serving.operations.key_change import KeyChange, store_keyring
 from pxd.settings import DataFiles
 from pxd.wire import MAX_COUNT, Count
 
@@ -592,10 +592,8 @@ class ReplicatedState:
 
     async def _adopt_keyring(self, ring: Keyring, *, trusts_members: bool = True) -> None:
         """Store and use `ring`. A node that has missed a rotation cannot know who was kicked."""
-        write = partial(identity.write_keyring, self._files.cluster_key, ring)
         with trio.CancelScope(shield=True):
-            await trio.to_thread.run_sync(write)
-            await trio.to_thread.run_sync(note_origin, self._files, ring)
+            await trio.to_thread.run_sync(store_keyring, self._files, ring)
             if ring != self.ring:
                 self._disconnect_all_but(self._online_members() if trusts_members else set())
                 self._ring_changed.set()

@@ -1,6 +1,7 @@
 """Replicated state stays with its cluster, however a machine gets another key."""
 
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,7 +14,7 @@ from pxd.cluster.model_settings import SettingsTable
 from pxd.daemon.startup import StoredIdentity, load_identity
 from pxd.identity import Keyring, Ticket
 from pxd.p2p.transport.noise import peer_id_of
-from pxd.serving.operations import access_files
+from pxd.serving.operations import access_files, key_change
 from pxd.settings import DataFiles, Settings
 
 OLD = Keyring.first(b"o" * 32)
@@ -86,3 +87,19 @@ def test_a_machine_that_leaves_no_cluster_keeps_everything(files: DataFiles, way
 def test_deleting_the_key_does_not_hide_a_missed_rotation(files: DataFiles) -> None:
     files.cluster_key.unlink()
     assert list_state(start(files, OLD.rotated(b"r" * 32, 0.0))) == {"own"}
+
+
+def test_copying_the_key_does_not_hide_a_missed_rotation(files: DataFiles) -> None:
+    identity.write_keyring(files.cluster_key, OLD.rotated(b"r" * 32, 0.0))
+    assert list_state(start(files)) == {"own"}
+
+
+@pytest.mark.parametrize("ring", [OLD.rotated(b"r" * 32, 0.0), NEW], ids=["rotation", "first-join"])
+def test_nothing_is_lost_if_a_key_is_stored_but_not_its_origin(
+    files: DataFiles, ring: Keyring, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    before = list_state(start(files))
+    with monkeypatch.context() as patch:
+        patch.setattr(key_change, "_note_origin", Mock())
+        key_change.store_keyring(files, ring)
+    assert list_state(start(files)) == before
