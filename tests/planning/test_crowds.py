@@ -83,6 +83,14 @@ def test_leftover_memory_takes_four_requests_a_stage_unless_another_model_may_ne
     assert larger.stages[0].layout == replace(smaller.stages[0].layout, requests=12)
 
 
+def test_a_long_conversation_changes_neither_the_layout_nor_the_context() -> None:
+    inputs = make_inputs("qwen3.5:122b", 3 * ["rtx-5090"])
+    before = forecast(inputs)
+    after = forecast(replace(inputs, settings=replace(inputs.settings, min_kv_tokens=98_304)))
+    assert after.pipelines[0].stages[0].layout == before.pipelines[0].stages[0].layout
+    assert after.context == before.context
+
+
 def test_idle_gpus_are_used_before_ram() -> None:
     [pipeline] = forecast(make_inputs("glm-5.3-flash", 12 * ["rtx-4090"])).pipelines
     assert len(pipeline.stages) > 9
