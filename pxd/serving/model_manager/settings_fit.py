@@ -48,7 +48,7 @@ class SettingsFit(NamedTuple):
     def check(self, old: SizedOptions, new: SizedOptions) -> str:
         """Return a note if `new` is acceptable but does not fit now; empty if it does. Blocks.
 
-        Raises `ModelError` if it needs more memory than `old`, and more than the machines have.
+        Raises `ModelError` if it cannot fit, while `old` fits or needs less memory.
         """
         members = self.idle.members
         if (cause := self._find_cause(new, members)) is None:
@@ -58,9 +58,9 @@ class SettingsFit(NamedTuple):
         if cause.code != "crowded" and not (cause.shortage and cause.shortage.nodes):
             return f"No machine can run {self.name} now, so pxd cannot tell whether this fits."
         # The owner may be preparing a model that is to replace the pinned ones.
-        was_crowded = cause.code == "crowded" and self._find_cause(old, members)
+        is_excused = cause.code == "crowded" or new.count_bytes() <= old.count_bytes()
         why = explain_cause(cause, self.name, members)
-        if was_crowded or new.count_bytes() <= old.count_bytes():
+        if is_excused and self._find_cause(old, members):
             return f"{self.name} still does not fit: {why}"
         raise ModelError(why)
 

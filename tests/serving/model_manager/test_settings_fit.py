@@ -23,12 +23,11 @@ DESK = make_hypothetical_node("desk", find_machine("rtx-4090"))
 LAPTOP = make_hypothetical_node("laptop", find_machine("m4-pro-24"))
 
 
-def sized(context: int = 0, kv_bits: int = 16) -> SizedOptions:
+def sized(context: int = 0, kv_bits: int = 16, parallel: int = 0) -> SizedOptions:
     entry = find_catalog_entry("qwen3.6:27b")
     cost = with_kv_bits(entry.cost(entry.gguf[0]), kv_bits)
-    return SizedOptions(
-        ModelOptions(context=context, kv_bits=kv_bits), ModelSpec.from_costs(cost, None)
-    )
+    options = ModelOptions(context=context, kv_bits=kv_bits, parallel=parallel)
+    return SizedOptions(options, ModelSpec.from_costs(cost, None))
 
 
 def home(record: NodeRecord = DESK, *former: FormerMember) -> SettingsFit:
@@ -46,6 +45,12 @@ def test_unsetting_8_bit_kv_is_refused_if_the_context_needs_it() -> None:
     assert not home().check(sized(), sized(120_000, kv_bits=8))
     with pytest.raises(ModelError, match="more memory for a context"):
         home().check(sized(120_000, kv_bits=8), sized(120_000))
+
+
+def test_unsetting_a_short_context_is_refused_if_parallel_needs_it() -> None:
+    assert not home().check(sized(), sized(4096, parallel=16))
+    with pytest.raises(ModelError, match="with 16 requests"):
+        home().check(sized(4096, parallel=16), sized(parallel=16))
 
 
 def test_less_memory_is_accepted_even_if_it_is_still_too_much() -> None:
