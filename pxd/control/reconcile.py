@@ -88,7 +88,7 @@ def _plan_models(
         model.cause and model.cause.code == "unload" and not model.on_demand for model in models
     )
     models = roll_out(models, snapshot, timers, is_pinned_waiting=is_pinned_waiting)
-    models = assign_standby_nodes(models, snapshot)
+    models = assign_standby_nodes(models, snapshot, timers)
     pending = {
         name: with_absent_machines(cause, name, snapshot)
         for name, cause in residents.pending.items()

@@ -5,7 +5,7 @@ from typing import NamedTuple
 from pxd.cluster.pipeline_status import head_report
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import StageReport
-from pxd.control.lapses import BOOT_S
+from pxd.control.lapses import awaits_restart
 from pxd.control.moves import is_idle
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
@@ -30,7 +30,7 @@ def choose_num_replicas(
     wanted: ModelPlan, current: ModelPlan | None, snapshot: Snapshot, timers: Timers
 ) -> ReplicaTarget:
     """Follow `--replicas`, or else autoscale: one more while crowded, and back to one when idle."""
-    if current and wanted.options == current.options and _awaits_restart(current, timers):
+    if current and wanted.options == current.options and awaits_restart(current, timers):
         # A substitute would copy layers for longer than the restart takes.
         suspended = {entry.pipeline.id for entry in current.suspended}
         if intact := {pipeline.id for pipeline in current.pipelines} - suspended:
@@ -46,12 +46,6 @@ def choose_num_replicas(
     if load and timers.has_lasted(("crowded", current.name, num_pipelines), CROWDED_S):
         return ReplicaTarget(num_pipelines + 1, requests_per_pipeline=load)
     return ReplicaTarget(num_pipelines)
-
-
-def _awaits_restart(model: ModelPlan, timers: Timers) -> bool:
-    restarting = [entry.pipeline.id for entry in model.suspended if entry.is_restarting]
-    are_overdue = [timers.has_lasted(("restart", pipeline), BOOT_S) for pipeline in restarting]
-    return not all(are_overdue)
 
 
 def _crowding_load(model: ModelPlan, snapshot: Snapshot) -> int:

@@ -12,7 +12,9 @@ from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_pipelines
 from pxd.cluster.plans import ModelPlan, Standby
 from pxd.control.disk_limit import storable_layers
 from pxd.control.inputs import with_memory_taken, without_machine
+from pxd.control.lapses import awaits_restart
 from pxd.control.snapshot import Snapshot
+from pxd.control.timers import Timers
 from pxd.planning.context import can_hold_model, make_plan_settings
 from pxd.planning.model import AGENT_CONTEXT, parse_device_id
 from pxd.planning.replan import choose_replan_context, replan
@@ -22,9 +24,13 @@ MAX_CANDIDATES = 32
 """In a large cluster, only so many of the largest devices are considered, to bound the time."""
 
 
-def assign_standby_nodes(models: Sequence[ModelPlan], snapshot: Snapshot) -> list[ModelPlan]:
+def assign_standby_nodes(
+    models: Sequence[ModelPlan], snapshot: Snapshot, timers: Timers
+) -> list[ModelPlan]:
     """Set `standby` of all models."""
-    return [replace(model, standby=_choose_standby(model, models, snapshot)) for model in models]
+    return [
+        replace(model, standby=_choose_standby(model, models, snapshot, timers)) for model in models
+    ]
 
 
 def takeover_inputs(
@@ -53,14 +59,14 @@ def takeover_inputs(
 
 
 def _choose_standby(
-    model: ModelPlan, models: Sequence[ModelPlan], snapshot: Snapshot
+    model: ModelPlan, models: Sequence[ModelPlan], snapshot: Snapshot, timers: Timers
 ) -> tuple[Standby, ...]:
     """Return the layers that each machine should store for `model`."""
     if model.on_demand or model.options.replicas == 1:  # `--replicas 1` turns standby off.
         return ()
     if model.replan_inputs is None or not model.critical_nodes:
         return ()
-    if any(entry.is_restarting for entry in model.suspended):
+    if awaits_restart(model, timers):
         return ()  # Another replica is about to return.
     inputs = takeover_inputs(
         model.replan_inputs.inputs, model, models, snapshot.served_context(model.name)

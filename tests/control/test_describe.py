@@ -236,3 +236,16 @@ async def test_a_replica_waits_for_a_restart_though_a_machine_is_idle(
         await leader.run_for(20 if returns else 100)
         assert len(leader.model().placements) == 2
         assert (leader.model().placements == before) == returns
+
+
+async def test_a_machine_stands_by_once_a_restart_is_overdue(clock: MockClock) -> None:
+    models = Models(description)
+    async with mixed(5, models, b=models, c=models, d=models) as leader:
+        leader.ask(replicas=2)
+        await leader.run_for(5)
+        leader.obey()
+        gone, remaining = leader.model().pipelines[1].stages
+        leader.record(gone.node, leaving=True, restarting=True)
+        leader.cluster.members[gone.node].state = "left"
+        await leader.run_for(100)
+        assert [standby.node for standby in leader.model().standby] == [remaining.node]
