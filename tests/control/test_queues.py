@@ -1,10 +1,19 @@
 """Status shows a queue, and names what helps if it lasts."""
 
+import math
+import threading
+
 import pytest
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.api_types.status import ModelView
+from pxd.cluster.model_choice import ModelChoice
+from pxd.cluster.model_settings import SettingsTable
+from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import RequestCounts
+from pxd.control.snapshot import Snapshot
+from pxd.serving.status import queues
 from pxd.serving.status.queues import list_queue_remedies
 from tests.control.leader import Leader, Models, description
 
@@ -45,3 +54,32 @@ async def test_the_owners_own_limits_are_named(clock: MockClock) -> None:
     limit, replicas = (await remedies(leader, CROWD, slots=8)).splitlines()
     assert "on a: `pxd config max-requests --unset`" in limit
     assert replicas.endswith("`pxd set sums --replicas 2`")
+
+
+async def test_status_neither_waits_for_a_slow_search_nor_starts_a_second(
+    autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    crowded = ModelView(
+        name="sums", state="serving", reason="", layers=6, pipelines=[], requests=CROWD
+    )
+    plan = Plan(Epoch(1, "a", 1), (ModelPlan(name="sums"),))
+    idle = Snapshot(
+        leader="a", term=1, members={}, plan=plan, choice=ModelChoice(), settings=SettingsTable()
+    )
+    may_finish = threading.Event()
+    searches = []
+
+    def search(*_: object) -> list[str]:
+        searches.append(None)
+        may_finish.wait(30)
+        return ["Do this"]
+
+    monkeypatch.setattr(queues, "list_queue_remedies", search)
+    advisor = queues.QueueAdvisor()
+    for _ in range(3):
+        [view] = await advisor.with_remedies([crowded], idle, {})
+        assert view.queue_remedies == [queues.STILL_SEARCHING]
+    may_finish.set()
+    monkeypatch.setattr(queues, "MAX_WAIT_S", math.inf)
+    [view] = await advisor.with_remedies([crowded], idle, {})
+    assert (view.queue_remedies, len(searches)) == (["Do this"], 2)

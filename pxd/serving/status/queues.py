@@ -1,9 +1,12 @@
 """Sums up the requests that wait for a model's pipelines, and finds what would shorten the wait."""
 
 import shlex
+from functools import partial
 
+import trio
 from msgspec.structs import replace
 
+from pxd.api_types.status import ModelView
 from pxd.cluster.pipeline_status import Members, head_report, pipeline_status
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import RequestCounts
@@ -15,6 +18,29 @@ from pxd.views.formats import format_list
 from pxd.wire import MAX_PARALLEL, MAX_REPLICAS
 
 PARALLEL_STEPS = (2, 4, 8, 16, 24, 32, 48, MAX_PARALLEL)
+MAX_WAIT_S = 2.0
+STILL_SEARCHING = "pxd is working out what would help; check again in a moment"
+
+
+class QueueAdvisor:
+    """Adds remedies to the status. On a dozen machines, the search can outlast the CLI's timeout.
+    It then goes on alone, and a later status finds its predictions cached."""
+
+    def __init__(self) -> None:
+        self._limiter = trio.CapacityLimiter(1)
+
+    async def with_remedies(
+        self, views: list[ModelView], idle: Snapshot, members: Members
+    ) -> list[ModelView]:
+        remedies = {view.name: [STILL_SEARCHING] for view in views if view.requests.is_overloaded}
+        with trio.move_on_after(MAX_WAIT_S):
+            for model in idle.models:
+                if model.name in remedies:
+                    search = partial(list_queue_remedies, model, idle, members)
+                    remedies[model.name] = await trio.to_thread.run_sync(
+                        search, abandon_on_cancel=True, limiter=self._limiter
+                    )
+        return [replace(view, queue_remedies=remedies.get(view.name, [])) for view in views]
 
 
 def count_requests(model: ModelPlan, members: Members) -> RequestCounts:

@@ -57,7 +57,7 @@ from pxd.serving.model_state.context_price import estimate_context_price
 from pxd.serving.model_state.vision_support import explain_no_images
 from pxd.serving.status.limitations import list_limitations
 from pxd.serving.status.memory_use import used_bytes_by_device
-from pxd.serving.status.queues import count_requests, list_queue_remedies
+from pxd.serving.status.queues import count_requests
 from pxd.serving.status.resilience import find_essential_nodes, standby_views
 from pxd.serving.status.speeds import collect_pipeline_speeds
 from pxd.serving.status.too_small import find_undersized_nodes
@@ -204,7 +204,6 @@ def with_speeds(views: list[ModelView], idle: Snapshot, members: Members) -> lis
         msgspec.structs.replace(
             view,
             metrics=[] if model.encoder else collect_pipeline_speeds(model, members),
-            queue_remedies=list_queue_remedies(model, idle, members),
             cannot_lose=find_essential_nodes(model, plan, members),
             agent_context_price=estimate_context_price(model, idle, AGENT_CONTEXT, view.context),
         )
