@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.memory_pressure import MIN_STEP_TOKENS
 from pxd.scheduler.scheduler import NeverFits, Scheduler
 from pxd.scheduler.waiting_queue import OLDEST_EVERY, QueueFull
@@ -488,3 +489,16 @@ def test_cached_prefixes_make_room_for_the_padding_of_a_batch(shares: bool) -> N
     scheduler.add(request(2, range(100), 5))
     scheduler.step_done(scheduler.schedule().number, ())
     assert sorted(scheduler.schedule().evicted) == ([] if shares else [10, 11, 12])
+
+
+@pytest.mark.parametrize(("price_in_blocks", "expected"), [(0, [2, 4, 7]), (3, [6])])
+def test_costly_checkpoints_are_further_apart(price_in_blocks: int, expected: list[int]) -> None:
+    cost = PassCost(doubling_context=math.inf, checkpoint=price_in_blocks * BLOCK_TOKENS)
+    scheduler = make(state_blocks=1, pass_cost=cost)
+    scheduler.add(request(0, [1], 8 * BLOCK_TOKENS))
+    positions = []
+    while step := scheduler.schedule():
+        positions += [save.position // BLOCK_TOKENS for save in step.saves]
+        samples = [SampledToken(0, row.position + 1, 1) for row in step.rows]
+        scheduler.step_done(step.number, samples)
+    assert positions == expected
