@@ -91,6 +91,12 @@ def test_a_long_conversation_changes_neither_the_layout_nor_the_context() -> Non
     assert after.context == before.context
 
 
+def test_unused_machines_do_not_shorten_the_context() -> None:
+    cards = 3 * ["rtx-5090"]
+    with_laptops = forecast(make_inputs("qwen3.5:122b", [*cards, "m4-16", "m4-16"]))
+    assert with_laptops.context == forecast(make_inputs("qwen3.5:122b", cards)).context
+
+
 def test_idle_gpus_are_used_before_ram() -> None:
     [pipeline] = forecast(make_inputs("glm-5.3-flash", 12 * ["rtx-4090"])).pipelines
     assert len(pipeline.stages) > 9
