@@ -5,7 +5,6 @@ import trio
 from trio.testing import MockClock
 
 from pxd.store.core.chunks import CHUNK_BYTES
-from pxd.store.transfer import sources
 from tests.store.home import LAYER_BYTES, LAYERS, Home
 
 
@@ -25,7 +24,6 @@ async def test_a_stage_leaves_a_slow_peer_for_the_hub(
     is_hub_down: bool,
     uses_hub: bool,
 ) -> None:
-    monkeypatch.setattr(sources, "CHUNKS_PER_BATCH", 1)
     home.upload()
     await home.anna.pull()
     receiver = home.ben.store.sources.receiver

@@ -2,7 +2,7 @@
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing
 from functools import partial
 from typing import NamedTuple, TypeVar
@@ -209,7 +209,8 @@ class Sources:
         deadline = trio.current_time() + seconds
         with closing(HubStream(file, self._hub_pace)) as hub:
             for whole_run, source in runs:
-                for run in [whole_run] if source == HUB else split_run(whole_run, CHUNKS_PER_BATCH):
+                batches = [whole_run] if source == HUB else self._split(whole_run, source)
+                for run in batches:
                     if source != HUB:
                         await send(await self._read_node(source, blob, run))
                     elif not await self._download(hub, run, send, deadline):
@@ -217,6 +218,15 @@ class Sources:
                     # Without range requests, the next call would have to start at byte 0.
                     if trio.current_time() > deadline and hub.supports_ranges is not False:
                         return
+
+    def _split(self, run: range, node: str) -> Iterator[range]:
+        """Yield batches. A very slow peer gets single chunks, so that its turn ends on time."""
+        size = CHUNKS_PER_BATCH if node == self._cluster.me else 1
+        while run:
+            started_at = trio.current_time()
+            yield run[:size]
+            run = run[size:]
+            size = CHUNKS_PER_BATCH if trio.current_time() < started_at + MIN_TIMED_S else 1
 
     async def _download(self, hub: HubStream, run: range, send: Consumer, deadline: float) -> bool:
         started_at = trio.current_time()
