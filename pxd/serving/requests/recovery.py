@@ -44,6 +44,7 @@ import trio
 
 from pxd.api_types.status import Progress
 from pxd.cluster.context_limits import context_limits
+from pxd.cluster.pipeline_status import head_report
 from pxd.p2p.network import CallFailed, NetworkError
 from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.serving.metrics import RequestTimer
@@ -177,6 +178,8 @@ class RequestStream:
         """The pipeline of the latest attempt; None if the latest try found none."""
         self._pipeline_failures: Counter[str] = Counter()
         """By pipeline id, for the router. A new token does not reset it."""
+        self._offered_ids: set[str] = set()
+        """The pipelines that have been ready when the request was routed."""
         self._retry_budget = RetryBudget()
         self._is_recovering = False
 
@@ -326,6 +329,7 @@ class RequestStream:
         )
         self._max_generated = min(self._max_generated, context_left)
 
+        self._offered_ids.update(cluster.status(self.model).ready_pipeline_ids)
         self._num_attempts += 1
         name = f"{self.id}.{self._num_attempts}"
         attempt, pipeline = self._dispatch.route_and_open_attempt(
@@ -513,6 +517,9 @@ class RequestStream:
                     await self._resume("its reasoning budget was spent")
                 elif head_finished:
                     await self._resume("the KV cache of its pipeline is full")
+                elif self._is_queued_beside_new_replica(attempt):
+                    self._drop_attempt(cancel=True)
+                    await self._resume("it was queued")
             elif self._num_generated < self._max_generated:
                 gap = Failure("output-lost", "tokens were lost in transit")
                 await self._recover(attempt, output.failure or gap)
@@ -524,6 +531,19 @@ class RequestStream:
                 # The output has reached its limit, or has filled the context.
                 yield self._make_delta((), (), "length", attempt.last_output_arrived_at)
                 return
+
+    def _is_queued_beside_new_replica(self, attempt: RequestAttempt) -> bool:
+        """Whether to route the request again. A replica is loaded because requests queue, and
+        would otherwise idle until new ones arrive."""
+        if attempt.has_token or attempt.num_prefilled or attempt.is_closed:
+            return False
+        cluster = self._dispatch.cluster
+        model = cluster.get_model_plan(self.model)
+        if not model or self._offered_ids.issuperset(cluster.status(self.model).ready_pipeline_ids):
+            return False
+        own = next((line for line in model.all_pipelines if line.id == attempt.pipeline_id), None)
+        report = head_report(own, cluster.members) if own else None
+        return bool(report and report.queued)
 
     async def _process_and_check(
         self, attempt: RequestAttempt, output: Output

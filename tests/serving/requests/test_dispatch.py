@@ -343,3 +343,21 @@ async def test_a_poisonous_request_takes_nobody_with_it(clock: MockClock) -> Non
         assert len(victim.executors) == 3
         assert (await ask(cluster.nodes["c"], "after"))[0] == expected("after", 20, 1)
         assert not any(len(node.ingress.dispatch.attempts) for node in cluster.nodes.values())
+
+
+async def test_queued_requests_move_to_a_new_replica(clock: MockClock) -> None:
+    async with ServingCluster("a", "b").running() as cluster:
+        cluster.update("a", max_requests=1)
+        await replicas(cluster, "a")
+        node = cluster.nodes["a"]
+        node.pace = 1.0
+
+        async def check(text: str) -> None:
+            assert await chat(node, text) == expected(text, 20, 1)
+
+        async with trio.open_nursery() as nursery:
+            for text in "wxyz":
+                nursery.start_soon(check, text)
+            await cluster.until(lambda: len(node.ingress.dispatch.attempts) == 4)
+            await replicas(cluster, "a", "b")
+        assert steps(cluster, "b")[0] >= 20
