@@ -54,6 +54,8 @@ class RequestAttempt:
         self.name = name
         self.model = model
         self.pipeline_id = pipeline.id
+        self.offered_ids: set[str] = set()
+        """The pipelines that were ready when this one was chosen."""
         self.head = pipeline.head
         self.nodes = pipeline.nodes
         self.num_tokens = num_tokens

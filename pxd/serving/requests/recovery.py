@@ -178,8 +178,6 @@ class RequestStream:
         """The pipeline of the latest attempt; None if the latest try found none."""
         self._pipeline_failures: Counter[str] = Counter()
         """By pipeline id, for the router. A new token does not reset it."""
-        self._offered_ids: set[str] = set()
-        """The pipelines that have been ready when the request was routed."""
         self._retry_budget = RetryBudget()
         self._is_recovering = False
 
@@ -329,13 +327,13 @@ class RequestStream:
         )
         self._max_generated = min(self._max_generated, context_left)
 
-        self._offered_ids.update(cluster.status(self.model).ready_pipeline_ids)
         self._num_attempts += 1
         name = f"{self.id}.{self._num_attempts}"
         attempt, pipeline = self._dispatch.route_and_open_attempt(
             name, model, hints, num_tokens + 1, self._quota_holder
         )
         attempt.progress.notice = self._request.notice
+        attempt.offered_ids.update(cluster.status(self.model).ready_pipeline_ids)
         attempt.image_files = self._prepared.image_files
         attempt.on_end = self._model_hold.release
         attempt.can_fail_over = self._retry_budget.can_fail_over
@@ -539,7 +537,7 @@ class RequestStream:
             return False
         cluster = self._dispatch.cluster
         model = cluster.get_model_plan(self.model)
-        if not model or self._offered_ids.issuperset(cluster.status(self.model).ready_pipeline_ids):
+        if not model or attempt.offered_ids >= set(cluster.status(self.model).ready_pipeline_ids):
             return False
         own = next((line for line in model.all_pipelines if line.id == attempt.pipeline_id), None)
         report = head_report(own, cluster.members) if own else None
