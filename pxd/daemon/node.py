@@ -137,7 +137,6 @@ class Node:
         self.after_stop: AfterStop = "exit"
         self._cluster_id = stored.ring.cluster
         self._stop_requested = trio.Event()
-        self._expects_peers = bool(settings.join) or settings.files.peers.exists()
 
         # Network, membership and access.
         self.network = platform.network
@@ -148,7 +147,7 @@ class Node:
             signer=NodeSigner(stored.node_seed),
             term=stored.state.term,
             seed=secrets.randbits(32),
-            expects_peers=self._expects_peers,
+            expects_peers=bool(settings.join) or settings.files.peers.exists(),
             persist=self._persist,
             clock=platform.clock,
         )
@@ -342,7 +341,7 @@ class Node:
         nursery.start_soon(correct_devices, self.cluster, self._platform.store_speeds)
         nursery.start_soon(retry_lost_gpus, self.cluster)
         nursery.start_soon(self._link_prober.run)
-        nursery.start_soon(partial(self.events.run, expects_peers=self._expects_peers))
+        nursery.start_soon(partial(self.events.run, expects_peers=self.gossip.expects_peers))
         nursery.start_soon(self._stop_if_identity_is_cloned)
 
     def is_busy(self) -> bool:
@@ -421,7 +420,7 @@ class Node:
         """Return what to tell the user once the node has started."""
         # `--model` comes first, then the pinned models, then the default of a node on its own.
         model_names = self.cluster.choice.names
-        if not model_names and not self._expects_peers:
+        if not model_names and not self.gossip.expects_peers:
             model_names = (default_model(self.cluster),)
         if asked := self.settings.model or self.cluster.state.asked:
             model_names = (asked,)
@@ -501,7 +500,7 @@ class Node:
                 self.network.discovery(),
                 self.network.refusals(),
                 connected=bool(peers),
-                expects_peers=self._expects_peers,
+                expects_peers=self.gossip.expects_peers,
                 former_members=self.cluster.record.former_members,
                 uptime=uptime,
                 now=self.cluster.now(),

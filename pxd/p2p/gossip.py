@@ -85,6 +85,7 @@ class Gossip:
         """
         self._network = network
         self._membership = Membership(record, seed, signer)
+        self.expects_peers = expects_peers
         self._leadership = Leadership(record.id, term=term, expects_peers=expects_peers)
         self._persist = persist
         self._clock = clock

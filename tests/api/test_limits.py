@@ -35,6 +35,7 @@ UNNOTICED = {
     *(
         "MAX_DRAFT_TOKENS",
         "MAX_MTP_TOKENS",
+        "MAX_MTP_ROWS",
         "MAX_SCORED",
         "MAX_VECTORS",
         "MAX_SAMPLES",
@@ -43,8 +44,8 @@ UNNOTICED = {
         "MAX_EVICTED",
     ),
     *("MAX_WEIGHTS_BYTES", "MAX_COUNTED_CRASHES", "MAX_COUNT", "MAX_NAME"),
-    # They limit advice, and a setting.
-    *("_MAX_SUGGESTIONS", "MAX_REPLICAS"),
+    # They limit advice, and settings.
+    *("_MAX_SUGGESTIONS", "MAX_REPLICAS", "MAX_PARALLEL"),
     # They choose a pipeline, or when to try another.
     "MAX_CACHED_SLOWDOWN",
     *("MAX_PREFIXES", "MAX_PREFIX_BLOCKS", "MAX_PREFIX_SLACK", "MAX_MOVES", "MAX_FAILOVERS"),

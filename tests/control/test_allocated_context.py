@@ -146,7 +146,7 @@ async def test_a_stage_has_its_layout_beside_the_listed_context(clock: MockClock
     context = await settled_context(leader)
     assert 65_536 < context == leader.model().full_context < CONTEXT
     [before] = leader.model().pipelines
-    assert before.stages[0].layout == Layout(batch=1024, requests=4, snapshots=3, state_copies=1)
+    assert before.stages[0].layout == Layout(batch=1024, requests=5, snapshots=3, state_copies=1)
     leader.record("a", demands=(ModelDemand("sums", 1, waiting=True, tokens=context),))
     await settled_context(leader)
     assert leader.model().pipelines == (before,)

@@ -197,7 +197,7 @@ async def test_a_stage_says_why_it_restarts_while_it_checks_its_weights(
         await cluster.ready(cluster.publish(*NAMES))
         monkeypatch.setattr(FakeModels, "fetch_layers", fetch_layers)
         cluster.nodes["b"].executors[-1].die("killed by signal 9")
-        await cluster.until(lambda: 0 < cluster.members["b"].record.stages[0].progress < 0.5)
+        await cluster.until(lambda: cluster.members["b"].record.stages[0].progress == 0.5)
         assert cluster.members["b"].record.stages[0].load_step == "verify"
         assert "killed by signal 9" in cluster.members["b"].record.stages[0].reason
 

@@ -100,6 +100,7 @@ async def open_home(stages: tuple[StagePlan, ...] | None = None) -> AsyncIterato
     async with ServingCluster(*NAMES, INGRESS).running() as cluster:
         for node in cluster.nodes.values():
             node.executor_type = CountingExecutor
+            node.can_rollback = False  # Rejected draft tokens would count as repeated ones.
             node.pace = 0.002
             node.delay = 0.02
         home = Home(cluster, stages)
