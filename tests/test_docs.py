@@ -24,7 +24,7 @@ from tests.support.pages import PAGES, ROOT
 OUTDATED = "run scripts/docs"
 FENCED = re.compile(r"^```(?:sh|console)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 COMMAND = re.compile(r"^(?:\$ |sudo |\w+=\S+ )*pxd (.*)", re.MULTILINE)
-SHORT_NAME = re.compile(r"(?<![\w/])[a-z][\w.-]*:\d+[bm]\b")
+SHORT_NAME = re.compile(r"(?<![\w/])(?:[a-z][\w.-]*:\d+[bm]|glm-[\d.]+-flash)\b")
 
 
 def split(line: str) -> list[str]:

@@ -179,7 +179,9 @@ async def test_a_tokenizer_that_is_code_runs_only_if_it_may(tmp_path: Path) -> N
             assert len(pieces) == 6
             assert b"".join(pieces).decode() == "é🎉"
             with pytest.raises(ModelError, match="structured output"):
-                await chat.write_grammar(Constraint("regex", "a"), None, tokens, is_chat=False)
+                await chat.write_grammar(
+                    Constraint("regex", "a"), None, starts_in_reasoning=False, is_chat=False
+                )
             chat.stop()
 
 

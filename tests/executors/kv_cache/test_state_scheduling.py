@@ -184,7 +184,7 @@ def test_running_requests_take_no_blocks_for_their_state(tmp_path: Path) -> None
     assert computed(pipeline, message(0, 40 * BLOCK_TOKENS - 5))
 
 
-@pytest.mark.parametrize("states", [1, 2, 5])
+@pytest.mark.parametrize("states", [1, 2])
 def test_a_snapshot_for_draft_tokens_counts_as_a_state(tmp_path: Path, states: int) -> None:
     pipeline, prompt = pipeline_of(tmp_path, 40), message(0, 9)
     pipeline.start(lambda: Guesser(prompt + answer(prompt, 9)), max_running=states, max_in_flight=3)

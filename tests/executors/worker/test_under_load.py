@@ -84,7 +84,6 @@ def test_everybody_gets_what_it_would_get_alone(
     scheduler = Scheduler(
         scheduler_config(
             kv_tokens=blocks * 64,
-            # All running requests get draft tokens while there are no more than this.
             max_in_flight=6 if draft_tokens else len(cuts) + 1,
             max_running=8 if draft_tokens else 16,
             prefill_chunk=chunk,
@@ -100,7 +99,9 @@ def test_everybody_gets_what_it_would_get_alone(
     flying: deque[tuple[int, list[SampledToken]]] = deque()
     used_again = 0
     while arrivals or scheduler.requests or flying:
-        if arrivals and rng.random() < 0.4:
+        # Only a lone request gets draft tokens, so the later ones arrive seldom.
+        is_quiet = draft_tokens and len(arrivals) < REQUESTS // 2
+        if arrivals and rng.random() < (0.01 if is_quiet else 0.4):
             scheduler.add(arrivals.popleft())
         step = scheduler.schedule(limits) if rng.random() < 0.7 else None
         if step is not None:
