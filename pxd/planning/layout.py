@@ -22,7 +22,7 @@ FULL_BATCH = 2048
 workload."""
 MAX_REQUESTS = MAX_PARALLEL
 CARD_REQUESTS = 5
-"""An agent, three subagents and a guest. Only cards get so many: their checkpoints are in RAM."""
+"""An agent, three subagents and a guest. That needs a card, whose checkpoints are in RAM."""
 MAX_STATE_BYTES = 512 << 20
 """More than `HOUSEHOLD_REQUESTS` run at once only if their states fit into this."""
 PREFILL_BYTES_PER_HIDDEN_VALUE = 384
