@@ -274,7 +274,7 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     degraded: str = ""
     """What its temporary placement lacks, and why; empty if it has its preferred one."""
     requests: RequestCounts = RequestCounts()
-    """Those of all its pipelines together."""
+    """The running and waiting requests of all its pipelines."""
     queue_remedies: list[str] = []
     """What would help while it is overloaded."""
     speculation: SpeculationView | None = None

@@ -444,7 +444,7 @@ class Shortage(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """The tokens that it must have; 0 for the shortest context."""
     fitting_context: Size = 0
     requests: NumRequests = 0
-    """Those of `--parallel`."""
+    """How many requests `--parallel` asks for."""
     fitting_requests: NumRequests = 0
     vision_bytes: _Amount = 0
     """What leaving its vision encoder out would save, if that helps."""

@@ -60,7 +60,7 @@ class _SentStep(NamedTuple):
     is_prefill: bool
     num_rows: int
     num_draft_tokens: int
-    """Of its shortest row, if they all decode."""
+    """The draft tokens of its shortest row; 0 unless all rows decode."""
     decodes: Decodes | None
     """What is in flight with it; None if steps of another kind affect its time."""
 
