@@ -347,8 +347,9 @@ class Month:
         home.wait_until_idle()
         tries = []
         for _ in range(2):
-            turn = home.open_chat("guest", home.owner).send(TURN_INPUT_TOKENS, ANSWER_TOKENS)
-            # Drafts succeed by chance, so a token counts as each device's cheapest pass.
+            # Drafts succeed by chance, so a token is priced by a pass without them, which is each
+            # device's cheapest. An answer of two tokens has no room for drafts.
+            turn = home.open_chat("guest", home.owner).send(TURN_INPUT_TOKENS, 2)
             by_device = passes_by_device(home.computers, turn.start, turn.end)
             token_s = sum(min(one.seconds for one in passes if one.tokens) for passes in by_device)
             prompt_s = home.charged_seconds(turn.start, turn.first_token_at)
