@@ -54,8 +54,9 @@ class Completion(msgspec.Struct, kw_only=True):
     tokens: list[int] = []
     top: list[list[float]] = []
     seed: int | None = None
+    prefill_s: float = 0.0
     times: list[float] = []
-    """The seconds from the request to each token."""
+    """The seconds from the request to each token. With `top`, one without text arrives late."""
 
 
 class Comparison(msgspec.Struct):

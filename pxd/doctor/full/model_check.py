@@ -293,7 +293,7 @@ class ModelCheck:
                 reference_speed = tokens_per_s(reference.times)
             elif check == LONG:
                 activity = f"reads {len(ours.prompt):,} tokens at"
-                our_speed = len(ours.prompt) / ours.times[0]
+                our_speed = len(ours.prompt) / ours.prefill_s
                 reference_speed = len(ours.prompt) / reference.times[0]
             else:
                 continue
@@ -304,7 +304,8 @@ class ModelCheck:
             if our_speed < MIN_RELATIVE_SPEED * reference_speed:
                 is_slow = True
         if KILLED in checks:
-            times = self._completions[layout, KILLED][0].times
+            [resumed] = self._completions[layout, KILLED]
+            times = [resumed.prefill_s, *resumed.times]
             pause = max(later - earlier for earlier, later in pairwise(times))
             lines.append(f"resumes {format_duration(pause)} after its last stage is killed")
         self._add_finding(ok, f"{layout}: {text}", *self._stage_lines.get(layout, ()), *lines)

@@ -65,7 +65,7 @@ class CheckClient:
         ]
 
     def _complete(
-        self, prompt: str | list[int], on_token: Callable[[], None] = lambda: None, **fields: Any
+        self, prompt: str | list[int], on_start: Callable[[], None] = lambda: None, **fields: Any
     ) -> Completion:
         """Stream one completion. `fields` override the defaults in the request's body."""
         body = _GREEDY_PARAMS | {
@@ -87,13 +87,15 @@ class CheckClient:
                 if error := chunk.get("error"):
                     raise CheckFailed(error["message"])
                 [choice] = chunk["choices"]
-                completion.prompt += choice.get("prompt_token_ids") or ()
+                if prompt_ids := choice.get("prompt_token_ids"):  # Sent at the first token.
+                    completion.prompt = prompt_ids
+                    completion.prefill_s = time.monotonic() - began
+                    on_start()
                 tops = (choice["logprobs"] or {}).get("top_logprobs", ())
                 completion.top += (sorted(top.values(), reverse=True) for top in tops)
                 for token in choice.get("token_ids", ()):
                     completion.tokens.append(token)
                     completion.times.append(time.monotonic() - began)
-                    on_token()
         if len(completion.tokens) != body["max_tokens"]:
             raise CheckFailed(f"{len(completion.tokens)} of {body['max_tokens']} tokens arrived")
         return completion
@@ -153,8 +155,7 @@ class CheckClient:
         for length in reversed(lengths):
             completion = self._complete(self._random_prompt(length))
             # Twice the length takes two to four times as long.
-            prefill_s = completion.times[0]
-            if 3 * prefill_s > CPU_PROMPT_S:
+            if 3 * completion.prefill_s > CPU_PROMPT_S:
                 break
         self.long_prompt_tokens = len(completion.prompt)
         return [completion]
@@ -168,8 +169,8 @@ class CheckClient:
         victims = last_node.executors()
 
         def kill() -> None:
-            while victims:
-                victims.pop().kill()
+            for victim in victims:
+                victim.kill()
 
         num_tokens = min(max(NUM_OUTPUT_TOKENS, round(self._tokens_per_s)), MAX_TOKENS_TO_KILL)
         completion = self._complete(self._prompt_ids, kill, max_tokens=num_tokens)

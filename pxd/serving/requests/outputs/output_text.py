@@ -22,7 +22,8 @@ class OutputText:
     Stop strings also end reasoning.
 
     A token's log probabilities come with the text in which the token begins. Tokens that begin in a
-    stop string are left out.
+    stop string are left out. A token's id waits for its log probabilities, because clients pair
+    them chunk by chunk.
     """
 
     def __init__(
@@ -45,6 +46,7 @@ class OutputText:
         self._emitted_chars = 0
         self._pending_logprobs: deque[tuple[int, TokenLogprobs]] = deque()
         """Log probabilities that are not sent yet, each with its token's offset in the text."""
+        self._pending_ids: deque[int] = deque()
 
     def add(
         self, tokens: Sequence[int], logprobs: Sequence[Logprobs], finish: Finish | None
@@ -79,15 +81,18 @@ class OutputText:
         if self._one_call and calls:
             calls = calls[:1]
             finish_reason = "stop"
+        ready_logprobs = self._pop_logprobs(is_all_emitted)
+        self._pending_ids.extend(tokens)
+        ready_ids = self._pop_ids(flush=finish_reason is not None)
         return Delta(
             text=content,
             tokens=len(tokens),
             finish=finish_reason,
-            logprobs=self._pop_logprobs(is_all_emitted),
+            logprobs=ready_logprobs,
             reasoning=reasoning,
             calls=calls,
             stopped_by=self._stop_matcher.matched_stop,
-            token_ids=tuple(tokens),
+            token_ids=ready_ids,
         )
 
     def _match_stops(self, piece: str) -> tuple[str, bool]:
@@ -105,6 +110,12 @@ class OutputText:
             self._pending_logprobs.popleft()
             ready.append(logprobs)
         return tuple(ready)
+
+    def _pop_ids(self, *, flush: bool) -> tuple[int, ...]:
+        """Take the ids of the tokens that have no pending log probabilities, or all."""
+        num_held = 0 if flush else len(self._pending_logprobs)
+        num_ready = len(self._pending_ids) - num_held
+        return tuple(self._pending_ids.popleft() for _ in range(num_ready))
 
 
 def decode_logprobs(vocabulary: Vocabulary, token: int, logprobs: Logprobs) -> TokenLogprobs:

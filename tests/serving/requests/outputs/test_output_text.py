@@ -100,6 +100,9 @@ def test_pieces_and_log_probabilities_are_those_of_the_text_that_counts(
     for delta in deltas:
         sent += len(delta.text.encode())
         assert sum(len(entry.token.piece) for entry in delta.logprobs) <= sent
+        assert delta.finish or len(delta.token_ids) == len(delta.logprobs)
+    num_tokens = sum(delta.tokens for delta in deltas)
+    assert [token for delta in deltas for token in delta.token_ids] == tokens[:num_tokens]
 
 
 def test_tokens_behind_a_stop_string_are_not_counted() -> None:
