@@ -39,7 +39,7 @@ def apply_parallel(
         others = [
             with_min_context(pinned[other], pinned[other].floor.context)
             for other in contexts
-            if other != name and snapshot.served_context(other)
+            if other != name and _has_served(other, snapshot)
         ]
         taken = bytes_reserved_by_models(plan_with_min_context(others))
         inputs = with_memory_taken(with_min_context(request, context).replan_inputs.inputs, taken)
@@ -49,6 +49,12 @@ def apply_parallel(
     if not count:
         return request
     return with_settings(with_min_context(request, context), min_requests=count)
+
+
+def _has_served(name: str, snapshot: Snapshot) -> bool:
+    # New settings or limits void the served context, though the model is still loaded.
+    model = snapshot.model(name)
+    return bool(snapshot.served_context(name) or (model and model.all_pipelines))
 
 
 def _plan_contexts(

@@ -201,6 +201,20 @@ async def test_parallel_is_lowered_so_that_all_pinned_models_survive_a_loss(
         assert leader.model("other").pipelines
 
 
+async def test_new_limits_and_settings_take_no_pin_down_for_parallel(clock: MockClock) -> None:
+    leader = Leader(Models(lambda: STATEFUL, other=description), a=23, b=14)
+    leader.choose("sums", "other")
+    leader.ask(parallel=40)
+    await settled(leader)
+    leader.record("b", max_layers=0)
+    await settled(leader, IDLE_S + 2)
+    assert count_min_requests(leader) == [20]
+    num_plans = len(leader.plans)
+    leader.ask("other", replicas=1)
+    await settled(leader)
+    assert all(model.pipelines for plan in leader.plans[num_plans - 1 :] for model in plan.models)
+
+
 async def test_a_new_pin_does_not_lower_parallel(clock: MockClock) -> None:
     leader = Leader(Models(lambda: STATEFUL, other=description), a=23)
     leader.ask(parallel=40)
