@@ -65,6 +65,15 @@ def test_a_stored_layer_does_not_unbalance_the_stages_of_a_crowd() -> None:
     assert [stage.end for stage in pipeline.stages] == [stage.end for stage in fresh.stages]
 
 
+def test_one_empty_disk_does_not_take_machines_from_a_crowd() -> None:
+    inputs = with_parallel(make_inputs("glm-5.3-flash", 12 * ["m4-pro-48"]), 40)
+    [fresh] = forecast(inputs).pipelines
+    stored = tuple(LoadedRange(*stage) for stage in fresh.placement if stage[0] != "n05")
+    wiped = ReplanInputs(inputs=inputs, max_pipelines=1, stored=stored)
+    [pipeline] = replan(choose_replan_context(wiped)).pipelines
+    assert len(pipeline.stages) == len(fresh.stages)
+
+
 def test_parallel_that_does_not_fit_names_settings_that_do() -> None:
     inputs = make_inputs("glm-5.3-flash", 7 * ["m4-pro-48"])
     shortage = forecast(with_parallel(inputs, 40)).shortage
