@@ -56,7 +56,6 @@ settings.load_profile("pxd")
 SLOW_DIRECTORIES = (
     "tests/e2e/",
     "tests/executors/",
-    "tests/fault_injection/",
     "tests/fuzz/",
     "tests/tooling/",
 )

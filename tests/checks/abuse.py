@@ -12,12 +12,12 @@ import msgspec
 import trio
 import typer
 
-from tests.checks.bench.errors import BenchError, messages
 from tests.checks.fault_injection import abuse, hostile_key
 from tests.checks.fault_injection.abuse import AbuseOptions
 from tests.checks.fault_injection.cluster import NAMES
 from tests.checks.fault_injection.signals import until_stopped
 from tests.checks.fault_injection.testbed import Testbed, testbed
+from tests.support.errors import BenchError, messages
 
 EXAMPLES = """
 Examples

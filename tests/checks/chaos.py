@@ -11,7 +11,6 @@ import msgspec
 import trio
 import typer
 
-from tests.checks.bench.errors import BenchError, messages
 from tests.checks.fault_injection import report
 from tests.checks.fault_injection.bit_flips import flip_bits
 from tests.checks.fault_injection.cluster import NAMES
@@ -21,6 +20,7 @@ from tests.checks.fault_injection.schedule import CAPACITIES, KINDS
 from tests.checks.fault_injection.served_model import ServedModel, served
 from tests.checks.fault_injection.signals import until_stopped
 from tests.checks.fault_injection.testbed import testbed
+from tests.support.errors import BenchError, messages
 
 EXAMPLES = """
 Examples

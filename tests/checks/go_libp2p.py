@@ -19,8 +19,8 @@ import trio
 from pxd.p2p.transport.multistream import accept_protocol, select_protocol
 from pxd.p2p.transport.noise import NOISE, Libp2pIdentity, TcpStream
 from pxd.p2p.transport.yamux import MAX_WINDOW, StreamClosed, Yamux, YamuxStream
-from tests.checks.bench.processes import Program, free_port
 from tests.p2p.nodes import Nodes
+from tests.support.processes import Program, free_port
 
 ECHO = "/x/echo"
 DEADLINE_S = 200

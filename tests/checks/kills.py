@@ -12,7 +12,6 @@ import msgspec
 import trio
 import typer
 
-from tests.checks.bench.errors import BenchError, messages
 from tests.checks.fault_injection import kill_report
 from tests.checks.fault_injection.cluster import NAMES
 from tests.checks.fault_injection.killing import KillResults, kill_all
@@ -20,6 +19,7 @@ from tests.checks.fault_injection.served_model import served
 from tests.checks.fault_injection.signals import until_stopped
 from tests.checks.fault_injection.testbed import Testbed, testbed
 from tests.checks.fault_injection.victims import DESCRIPTIONS, KINDS, LAYOUTS, Layout
+from tests.support.errors import BenchError, messages
 
 EXAMPLES = "\n\n".join(
     (

@@ -30,8 +30,8 @@ from msgspec.structs import replace
 from pxd.planning.context import can_hold_model, make_plan_settings
 from pxd.planning.result import PlanInputs
 from pxd.serving.status.planner_inputs import Planning
-from tests.checks.bench.errors import BenchError
 from tests.checks.bench.nodes import PXD, Cluster, Node
+from tests.support.errors import BenchError
 
 MIB, GIB = 1 << 20, 1 << 30
 MIN_SHARE = 0.85

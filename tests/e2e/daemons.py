@@ -18,10 +18,10 @@ import httpx
 import psutil
 
 from pxd.identity import Ticket
-from tests.checks.bench.processes import executors_among, wait_ended
 from tests.support import preloaded
 from tests.support.daemon_process import ON_LOOPBACK, DaemonProcess
 from tests.support.netns import Machine
+from tests.support.processes import executors_among, wait_ended
 
 # What has not happened by then never will; it says nothing about how fast a machine should be.
 DEADLINE_S = 240.0

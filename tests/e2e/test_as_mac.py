@@ -13,8 +13,8 @@ import pytest
 
 from pxd.executors.worker.async_decode import FAST_PATH
 from pxd.identity import Ticket
-from tests.checks.bench.processes import wait_ended
 from tests.support.netns import needs_netns, network, why_not
+from tests.support.processes import wait_ended
 
 from .daemons import DEADLINE_S, Daemon, serving_on, wait_for
 

@@ -14,8 +14,8 @@ import psutil
 import pytest
 import trio
 
-from tests.checks.bench.processes import wait_ended
 from tests.checks.fault_injection.bad_clients import DisconnectingClients, SlowReaders
+from tests.support.processes import wait_ended
 
 from .daemons import (
     DEADLINE_S,

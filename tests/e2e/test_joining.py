@@ -12,8 +12,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from tests.checks.bench.processes import wait_ended
 from tests.support.netns import Machine, lan, needs_netns
+from tests.support.processes import wait_ended
 
 from .daemons import DEADLINE_S, serving_on, wait_for
 

@@ -16,12 +16,12 @@ from pxd.executors.sglang.tensor_parallel import SglangAllReduce
 from pxd.planning.capacity import StageSizes
 from pxd.planning.model import ModelCost
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from tests.checks.bench.processes import wait_ended
 from tests.e2e.daemons import DEADLINE_S, Daemon, serving_on
 from tests.executors.families import FAMILIES, LAYERS, Family
 from tests.executors.family_matrix import TOLERANCE, cases, difference, text
 from tests.sglang.family_cases import KV_BYTES, OTHERS, loaded, make_reference
 from tests.sglang.remote import opened
+from tests.support.processes import wait_ended
 
 PROMPTS = [text(0, 70), text(1, 5)]
 

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
-from tests.checks.bench.processes import Program
+from tests.support.processes import Program
 
 PXD = (sys.executable, "-m", "pxd")
 ON_LOOPBACK = ("--no-mdns", "--listen", "127.0.0.1:0", "--http", "127.0.0.1:0")

@@ -28,7 +28,7 @@ from tests.checks.bench import (
 )
 from tests.checks.bench.bench import DTYPE, Bench, say
 from tests.checks.bench.convert import MODELS
-from tests.checks.bench.errors import BenchError
+from tests.support.errors import BenchError
 
 SECTIONS: dict[str, tuple[str, Callable[[Bench], None]]] = {
     "one": ("one node and mlx_lm.server", one_node.run),

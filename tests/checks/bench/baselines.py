@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 
 from tests.checks.bench.client import Client, Prompts, Result
-from tests.checks.bench.processes import Program, free_port, memory_of
+from tests.support.processes import Program, free_port, memory_of
 
 LAUNCH = "mlx.launch"
 BIN = Path(sys.executable).parent

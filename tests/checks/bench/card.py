@@ -39,10 +39,10 @@ from tests.checks.bench.card_servers import (
     serve_with_llama_server,
     serve_with_pxd,
 )
-from tests.checks.bench.errors import BenchError
 from tests.checks.bench.llama import RPC_SERVERS, find_program
 from tests.checks.households.computer import Failure, parse_household
 from tests.checks.households.stand_in import write_stand_in
+from tests.support.errors import BenchError
 
 SCENARIOS: dict[str, Callable[..., Rows]] = {
     "prompt": prompt,

@@ -18,10 +18,10 @@ from tests.checks import netns
 from tests.checks.bench.baselines import is_healthy
 from tests.checks.bench.bench import say
 from tests.checks.bench.delay import Switch
-from tests.checks.bench.processes import Program
 from tests.checks.fault_injection.testbed import HTTP_PORT
 from tests.checks.households.computer import DEADLINE_S, NAMES, Computer, Hardware, passes_by_device
 from tests.simulated_card.card import Pass
+from tests.support.processes import Program
 
 MODEL = "priced"
 KEYS = ("agent", "guest")

@@ -19,7 +19,7 @@ from pxd.bench.metrics import summarize
 from pxd.bench.prompts import PromptSizer, prompt_text, random_words
 from pxd.bench.timed_request import TIMEOUT_S, BenchRequest, user_message
 from pxd.bench.warm_up import warm_up
-from tests.checks.bench.errors import BenchError
+from tests.support.errors import BenchError
 
 OutcomeT = TypeVar("OutcomeT")
 

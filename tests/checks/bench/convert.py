@@ -10,7 +10,7 @@ from platformdirs import user_cache_path
 
 from scripts.packaging.llama_cpp_source import llama_cpp_source
 from tests.checks.bench.bench import say
-from tests.checks.bench.errors import BenchError
+from tests.support.errors import BenchError
 
 MODELS = user_cache_path("pxd") / "bench"
 SOURCE_FILES = ["*.json", "*.jinja", "*.model", "*.safetensors"]

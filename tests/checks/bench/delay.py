@@ -26,9 +26,9 @@ from typing import Self
 import psutil
 
 from tests.checks import netns
-from tests.checks.bench.errors import BenchError, CannotRun
 from tests.checks.bench.in_namespace import VNET_HEADER_BYTES, open_tun
-from tests.checks.bench.processes import Program
+from tests.support.errors import BenchError, CannotRun
+from tests.support.processes import Program
 
 NETWORK = "10.213.77"
 PACKET_BYTES = VNET_HEADER_BYTES + 65536

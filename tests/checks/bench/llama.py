@@ -30,10 +30,10 @@ from tests.checks.bench.baselines import is_healthy
 from tests.checks.bench.bench import Load, alternate, prompts, say
 from tests.checks.bench.client import Client, Result
 from tests.checks.bench.convert import find_or_convert
-from tests.checks.bench.errors import BenchError
 from tests.checks.bench.nodes import cluster
-from tests.checks.bench.processes import Program, free_port, memory_of
 from tests.checks.bench.rpc import compare_with_rpc
+from tests.support.errors import BenchError
+from tests.support.processes import Program, free_port, memory_of
 
 SHORT = 64
 OUTPUT = 48

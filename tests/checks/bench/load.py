@@ -20,10 +20,10 @@ from pxd.models.describe import describe_files
 from pxd.models.formats.gguf import read_header
 from tests.checks.bench import report
 from tests.checks.bench.bench import alternate, say
-from tests.checks.bench.errors import BenchError
 from tests.checks.bench.llama import find_program
 from tests.checks.bench.nodes import Node, started_nodes
-from tests.checks.bench.processes import (
+from tests.support.errors import BenchError
+from tests.support.processes import (
     START_TIMEOUT_S,
     Program,
     executors_among,

@@ -13,9 +13,9 @@ import httpx
 
 from tests.checks.bench.client import Client, Prompts, Result
 from tests.checks.bench.delay import Host, Switch
-from tests.checks.bench.errors import BenchError
-from tests.checks.bench.processes import Memory, memory_of
 from tests.support.daemon_process import ON_LOOPBACK, DaemonProcess
+from tests.support.errors import BenchError
+from tests.support.processes import Memory, memory_of
 
 PXD = ("-m", "pxd")
 _GET = (

@@ -18,8 +18,8 @@ import typer
 from tests.checks.bench import report
 from tests.checks.bench.bench import alternate, say
 from tests.checks.bench.delay import Switch, switch
-from tests.checks.bench.errors import BenchError, CannotRun
 from tests.checks.bench.nodes import Cluster, cluster
+from tests.support.errors import BenchError, CannotRun
 
 TEXTS = {
     "story": "Write a long story about a night porter who finds a violin in the lift.",

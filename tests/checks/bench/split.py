@@ -17,8 +17,8 @@ from tests.checks.bench.bench import (
     prompts,
     say,
 )
-from tests.checks.bench.errors import BenchError
 from tests.checks.bench.nodes import Cluster, cluster
+from tests.support.errors import BenchError
 
 FORWARD_TIMEOUT_S = 300.0
 LONGER = 3

@@ -18,13 +18,13 @@ from platformdirs import user_cache_path
 from pxd.views.agents import AGENTS
 from scripts.packaging.install_llama_cpp import Unavailable
 from tests.checks.bench.bench import say
-from tests.checks.bench.errors import BenchError
 from tests.checks.bench.nodes import Cluster, split_options, started_nodes
 from tests.checks.clients.day import Day
 from tests.checks.clients.scripted_model import NUM_LAYERS, write_model
 from tests.checks.clients.trials import CLIENTS
 from tests.checks.clients.try_client import TASK_S, Row, try_client
 from tests.simulated_card.card import SimulatedCard
+from tests.support.errors import BenchError
 
 KEPT = user_cache_path("pxd") / "clients"
 SCRIPTED = ("-m", "tests.checks.clients.scripted_node")

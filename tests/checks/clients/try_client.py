@@ -14,10 +14,10 @@ from typing import Any
 import msgspec
 
 from tests.checks.bench.bench import say
-from tests.checks.bench.errors import BenchError
 from tests.checks.clients.day import TASK, Day, judge
 from tests.checks.clients.scripted_completions import FILE, PERSON
 from tests.checks.clients.trials import Client, Workspace
+from tests.support.errors import BenchError
 
 UV = str(Path(sys.executable).parent / "uv")
 INSTALL_S = 1800.0

@@ -10,7 +10,6 @@ import trio
 
 from pxd.bench.chat_stream import ErrorResponse
 from tests.checks.bench.bench import say
-from tests.checks.bench.errors import BenchError
 from tests.checks.fault_injection.bad_clients import DisconnectingClients, Moment, SlowReaders
 from tests.checks.fault_injection.clients import BROKEN, StreamedCompletion, ask
 from tests.checks.fault_injection.cluster import Cluster, Node
@@ -18,6 +17,7 @@ from tests.checks.fault_injection.leaks import quiet, resource_usage
 from tests.checks.fault_injection.questions import LONG, Question
 from tests.checks.fault_injection.tally import quantile
 from tests.checks.fault_injection.testbed import Testbed
+from tests.support.errors import BenchError
 
 LAYERS_EACH = 3
 TIMEOUT_S = 600.0

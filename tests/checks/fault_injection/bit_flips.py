@@ -20,12 +20,12 @@ from pxd.models import DEMO_DIRECTORY
 from pxd.models.formats.safetensors import read_header
 from pxd.models.lora import adapter_files
 from tests.checks.bench.bench import say
-from tests.checks.bench.errors import BenchError
 from tests.checks.fault_injection.clients import expected_completions
 from tests.checks.fault_injection.cluster import NAMES, Cluster, Status, until
 from tests.checks.fault_injection.questions import SHORT, SHORT_TOKENS, Completion, Question
 from tests.checks.fault_injection.served_model import BUNDLED, ServedModel
 from tests.checks.fault_injection.testbed import on_loopback
+from tests.support.errors import BenchError
 
 COPY = "adapted"
 WITHIN_S = 150.0

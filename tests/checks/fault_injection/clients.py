@@ -14,10 +14,10 @@ from pxd.bench.chat_stream import (
     ServerUnreachable,
     stream_chat,
 )
-from tests.checks.bench.errors import BenchError
 from tests.checks.fault_injection.cluster import Cluster, Node
 from tests.checks.fault_injection.questions import Completion, Question
 from tests.checks.fault_injection.tally import GAP_S, Ending, Outcome, RequestTrace, Tally, Waits
+from tests.support.errors import BenchError
 
 REFERENCE_TIMEOUT_S = 600.0
 """How long an undisturbed node may take for a completion."""

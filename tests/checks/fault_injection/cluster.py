@@ -13,11 +13,11 @@ import trio
 
 from pxd.cluster.records import Device
 from tests.checks.bench.bench import say
-from tests.checks.bench.errors import BenchError
-from tests.checks.bench.processes import Program, executors_among
 from tests.checks.fault_injection.served_model import ServedModel
 from tests.checks.fault_injection.testbed import NodeEnv
 from tests.support.daemon_process import PXD, DaemonProcess
+from tests.support.errors import BenchError
+from tests.support.processes import Program, executors_among
 
 NAMES = ("ann", "bob", "cat", "dan", "eve", "fay")
 RUN_VARIABLE = "PXD_CHAOS"

@@ -10,13 +10,13 @@ import trio
 
 from pxd.bench.chat_stream import RequestFailed
 from tests.checks.bench.bench import say
-from tests.checks.bench.errors import BenchError
 from tests.checks.fault_injection.changing_weights import ANSWER, QUESTION, ChangingWeights
 from tests.checks.fault_injection.clients import expected_completions
 from tests.checks.fault_injection.cluster import Cluster, Node
 from tests.checks.fault_injection.questions import SHORT_TOKENS, Question
 from tests.checks.fault_injection.schedule import RULES, Fault, Kind
 from tests.checks.fault_injection.testbed import Testbed
+from tests.support.errors import BenchError
 
 COMMAND_EVERY_S = 1.0
 COMMAND_WITHIN_S = 180.0

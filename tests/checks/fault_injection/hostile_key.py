@@ -11,11 +11,11 @@ import psutil
 import trio
 
 from tests.checks.bench.bench import say
-from tests.checks.bench.errors import BenchError
 from tests.checks.fault_injection.cluster import Cluster, Node
 from tests.checks.fault_injection.served_model import ServedModel
 from tests.checks.fault_injection.tally import quantile
 from tests.checks.fault_injection.testbed import Testbed
+from tests.support.errors import BenchError
 
 SETTLE_S = 240.0
 QUIET_QUESTIONS = 30

@@ -9,7 +9,6 @@ import msgspec
 import trio
 
 from tests.checks.bench.bench import say
-from tests.checks.bench.errors import BenchError
 from tests.checks.fault_injection.clients import Clients, expected_completions
 from tests.checks.fault_injection.cluster import Cluster, Node, Status
 from tests.checks.fault_injection.kill_report import KillReport, kill_report
@@ -25,6 +24,7 @@ from tests.checks.fault_injection.victims import (
     Layout,
     choose,
 )
+from tests.support.errors import BenchError
 
 SETTLE_S = 240.0
 VICTIM_S = 600.0

@@ -8,7 +8,6 @@ import trio
 
 from tests.checks.bench import models
 from tests.checks.bench.bench import say
-from tests.checks.bench.errors import BenchError
 from tests.checks.fault_injection.clients import Clients, expected_completions
 from tests.checks.fault_injection.cluster import NAMES, Cluster
 from tests.checks.fault_injection.faults import FaultInjector
@@ -24,6 +23,7 @@ from tests.checks.fault_injection.schedule import (
 )
 from tests.checks.fault_injection.served_model import ServedModel
 from tests.checks.fault_injection.testbed import Testbed
+from tests.support.errors import BenchError
 
 SETTLE_S = 90.0
 PROGRESS_INTERVAL_S = 20.0

@@ -14,8 +14,8 @@ from pathlib import Path
 import psutil
 
 from tests.checks import netns
-from tests.checks.bench.processes import free_port
 from tests.checks.fault_injection.schedule import KINDS, Kind
+from tests.support.processes import free_port
 
 SUBNET = "10.77.0"
 FIRST_HOST = 2

@@ -32,9 +32,9 @@ from pxd.machine.memory_budget import GPU_MARGIN
 from pxd.planning.machines import CPU, MachineSpec, find_machine
 from pxd.settings import ExecutorChoice, Settings
 from tests.checks import netns
-from tests.checks.bench.processes import wait_ended
 from tests.checks.fault_injection.testbed import HTTP_PORT
 from tests.simulated_card.card import CPU_INDEX, CardSpeed, Pass, SimulatedCard
+from tests.support.processes import wait_ended
 
 NAMES = ("anna", "ben", "carl", "dora", "emil", "fay")
 DEADLINE_S = 600.0

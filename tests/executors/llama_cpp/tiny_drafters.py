@@ -16,9 +16,9 @@ import numpy as np
 
 from pxd.models.formats.gguf import read_header
 from tests.checks.bench.baselines import is_healthy
-from tests.checks.bench.processes import Program
 from tests.executors.llama_cpp import tiny
 from tests.executors.llama_cpp.tiny import FAMILIES, VOCAB_SIZE, WIDTH, Shapes
+from tests.support.processes import Program
 
 LAYERS = 12
 TARGETS = {

@@ -14,7 +14,7 @@ from typing import TypeVar
 
 import psutil
 
-from tests.checks.bench.errors import BenchError
+from tests.support.errors import BenchError
 
 START_TIMEOUT_S = 180.0
 STOP_TIMEOUT_S = 15.0
