@@ -2,7 +2,7 @@
 
 
 class BenchError(Exception):
-    """A measurement cannot go on; the message says why. The other measurements continue."""
+    """A measurement cannot go on; the message says why."""
 
 
 class CannotRun(Exception):

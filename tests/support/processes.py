@@ -1,4 +1,4 @@
-"""Starts a server for a measurement, and stops it with all its children."""
+"""Starts a server for a test or a measurement, and stops it with all its children."""
 
 import os
 import signal
@@ -8,10 +8,10 @@ import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
 
+import httpx
 import psutil
 
 from tests.support.errors import BenchError
@@ -29,18 +29,12 @@ def free_port() -> int:
     return port
 
 
-@dataclass(frozen=True)
-class Memory:
-    """The resident and the proportional set size of one process, in MiB."""
-
-    resident: float
-    proportional: float
-
-
-def memory_of(process: psutil.Process) -> Memory:
-    found = process.memory_full_info()
-    # Only Linux reports PSS.
-    return Memory(found.rss / 2**20, getattr(found, "pss", found.uss) / 2**20)
+def is_healthy(url: str) -> bool | None:
+    """For `Program.wait_for`."""
+    try:
+        return httpx.get(f"{url}/health", timeout=5).status_code == 200 or None
+    except httpx.TransportError:
+        return None
 
 
 def wait_ended(processes: Iterable[psutil.Process], timeout: float) -> list[psutil.Process]:
@@ -125,6 +119,11 @@ class Program:
         except psutil.NoSuchProcess:
             return []
 
+    def memory_mib(self) -> float:
+        """Return the proportional set size of the family; outside Linux, its unique set size."""
+        sizes = [process.memory_full_info() for process in self.family()]
+        return sum(getattr(size, "pss", size.uss) for size in sizes) / 2**20
+
     @property
     def running(self) -> bool:
         return self.process.poll() is None
@@ -151,9 +150,8 @@ class Program:
         """Take no processor time until `thaw`."""
         self._signal(self.family(), signal.SIGSTOP)
 
-    def thaw(self, *, launched_only: bool = False) -> None:
-        """Go on; with `launched_only` just what the program has started, and not itself."""
-        self._signal(self.family()[launched_only:], signal.SIGCONT)
+    def thaw(self) -> None:
+        self._signal(self.family(), signal.SIGCONT)
 
     @staticmethod
     def _signal(processes: Sequence[psutil.Process], number: signal.Signals) -> None:

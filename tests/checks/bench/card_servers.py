@@ -15,13 +15,12 @@ from pxd.models.catalog import find_catalog_entry
 from pxd.models.formats.gguf import read_header
 from pxd.planning.model import ModelCost
 from tests.checks import netns
-from tests.checks.bench.baselines import is_healthy
 from tests.checks.bench.bench import say
 from tests.checks.bench.delay import Switch
 from tests.checks.fault_injection.testbed import HTTP_PORT
 from tests.checks.households.computer import DEADLINE_S, NAMES, Computer, Hardware, passes_by_device
 from tests.simulated_card.card import Pass
-from tests.support.processes import Program
+from tests.support.processes import Program, is_healthy
 
 MODEL = "priced"
 KEYS = ("agent", "guest")

@@ -26,14 +26,13 @@ from pxd.bench.warm_up import warm_up
 from pxd.cli.commands.bench.agent import session_notes
 from pxd.models.formats.gguf import read_header
 from tests.checks.bench import report
-from tests.checks.bench.baselines import is_healthy
 from tests.checks.bench.bench import Load, alternate, prompts, say
 from tests.checks.bench.client import Client, Result
 from tests.checks.bench.convert import find_or_convert
 from tests.checks.bench.nodes import cluster
 from tests.checks.bench.rpc import compare_with_rpc
 from tests.support.errors import BenchError
-from tests.support.processes import Program, free_port, memory_of
+from tests.support.processes import Program, free_port, is_healthy
 
 SHORT = 64
 OUTPUT = 48
@@ -146,13 +145,9 @@ def _servers(
         theirs.wait_for(partial(is_healthy, url), "starting")
 
         def memory() -> tuple[float, float]:
-            return _memory(ours.nodes[0].program), _memory(theirs)
+            return ours.nodes[0].program.memory_mib(), theirs.memory_mib()
 
         yield ours.url(), url, memory
-
-
-def _memory(program: Program) -> float:
-    return sum(memory_of(process).proportional for process in program.family())
 
 
 def _compare_sessions(ours: str, theirs: str, context: int, rounds: int) -> list[report.Row]:
@@ -163,7 +158,7 @@ def _compare_sessions(ours: str, theirs: str, context: int, rounds: int) -> list
     both = [*zip(*sessions, strict=True)]
     return [
         report.compare(
-            "llama", kind, kind, "s", *([each[kind] for each in side] for side in both),
+            kind, "s", *([each[kind] for each in side] for side in both),
             more_is_better=False,
         )
         for kind in both[0][0]
@@ -201,7 +196,7 @@ def _compare(ours: Client, theirs: Client, load: Load, rounds: int) -> list[repo
     both = alternate(rounds, partial(ask, ours), partial(ask, theirs))
 
     def row(what: str, unit: str, ours: list[float], theirs: list[float]) -> report.Row:
-        return report.compare("llama", what, what, unit, ours, theirs, more_is_better=unit != "s")
+        return report.compare(what, unit, ours, theirs, more_is_better=unit != "s")
 
     rates = ([1 / result.token_s for result in side] for side in both)
     waits = ([result.ttft_s for result in side] for side in both)

@@ -1,7 +1,6 @@
-"""The models that are measured: the bundled one, and larger ones with random weights.
+"""The models that are measured: the bundled one, and a larger one with random weights.
 
-Larger ones have qwen2's architecture, the one that `mlx_lm` can pipeline, with as many weights per
-layer as the model that they are named after. They use the bundled model's tokenizer, whose ids are
+The larger one has qwen2's architecture. It uses the bundled model's tokenizer, whose ids are
 the first of a larger vocabulary. No completion ends by itself and each token is visible text, since
 only letters, digits and words have an `lm_head` row that is not near zero.
 """
@@ -46,18 +45,6 @@ SHAPES = {
             "intermediate_size": 2048,
             "num_attention_heads": 12,
             "num_key_value_heads": 4,
-        },
-    ),
-    "0.6b": Shape(
-        "0.6b",
-        28,
-        1024,
-        "float32",
-        {
-            "vocab_size": 151936,
-            "intermediate_size": 4096,
-            "num_attention_heads": 16,
-            "num_key_value_heads": 8,
         },
     ),
 }

@@ -15,7 +15,6 @@ from tests.checks.bench.client import Client, Prompts, Result
 from tests.checks.bench.delay import Host, Switch
 from tests.support.daemon_process import ON_LOOPBACK, DaemonProcess
 from tests.support.errors import BenchError
-from tests.support.processes import Memory, memory_of
 
 PXD = ("-m", "pxd")
 _GET = (
@@ -99,13 +98,6 @@ class Node:
     def generate(self, prompts: Prompts, tokens: int) -> Result:
         return self._client.generate(prompts, tokens)
 
-    def memory(self) -> tuple[Memory, Memory]:
-        """Of the daemon, and of the processes that tokenize and compute for it."""
-        daemon, *others = self.program.family()
-        parts = [memory_of(process) for process in others]
-        resident = sum(part.resident for part in parts)
-        return memory_of(daemon), Memory(resident, sum(part.proportional for part in parts))
-
 
 class Cluster:
     """Nodes that serve one model as one pipeline."""
@@ -178,14 +170,13 @@ def cluster(
 def started_nodes(
     stack: ExitStack, root: Path, count: int, options: Sequence[str], *,
     launcher: Sequence[str] = PXD, links: Switch | None = None, cores: int | None = None,
-    first_core: int = 0,
 ) -> list[Node]:  # fmt: skip
     """Start the daemons of a `cluster`, which `stack` stops."""
     nodes: list[Node] = []
     ticket = ""
     for index in range(count):
         host = Host(links) if links else None
-        core = (first_core + index) % cores if cores else None
+        core = index % cores if cores else None
         node = Node(
             root, f"node{index}", options, join=ticket, launcher=launcher, host=host, core=core
         )

@@ -17,13 +17,12 @@ from typing import NamedTuple
 import psutil
 
 from pxd.models.formats.gguf import read_header
-from tests.checks.bench.baselines import is_healthy
 from tests.checks.bench.bench import Load, alternate, prompts, say
 from tests.checks.bench.client import Client
 from tests.checks.bench.nodes import cluster
 from tests.checks.bench.report import number
 from tests.support.errors import BenchError
-from tests.support.processes import Program, free_port
+from tests.support.processes import Program, free_port, is_healthy
 
 STREAMS = 4
 RESPONSE = Load(prompt=80, output=128)

@@ -15,10 +15,9 @@ import httpx
 import numpy as np
 
 from pxd.models.formats.gguf import read_header
-from tests.checks.bench.baselines import is_healthy
 from tests.executors.llama_cpp import tiny
 from tests.executors.llama_cpp.tiny import FAMILIES, VOCAB_SIZE, WIDTH, Shapes
-from tests.support.processes import Program
+from tests.support.processes import Program, is_healthy
 
 LAYERS = 12
 TARGETS = {
