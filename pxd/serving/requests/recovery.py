@@ -313,6 +313,7 @@ class RequestStream:
             session=self._request.session,
             has_images=bool(self._prepared.images),
             prefix=self._prefix_hashes,
+            num_tokens=len(self._tokens),
             failures=self._pipeline_failures,
         )
         num_tokens = max(len(self._tokens), self.prompt_tokens)

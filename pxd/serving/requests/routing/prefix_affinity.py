@@ -1,6 +1,6 @@
 """Remembers which pipeline has cached which prefix, for cache-aware routing."""
 
-from collections import OrderedDict
+from collections import Counter, OrderedDict
 from collections.abc import Iterator, Sequence
 
 MAX_PREFIXES = 16_384
@@ -12,6 +12,32 @@ MAX_PREFIX_BLOCKS = 1024
 Prefix = Sequence[bytes]
 """The hashes of a prompt's full blocks. Each covers all before it, as in `pxd.scheduler.blocks`."""
 
+COMMON_BRANCHES = 2
+"""After this many branches, a prefix is no longer taken for one conversation's."""
+RECENT_BRANCHES = 32
+
+
+class BranchPoint:
+    """Counts the requests whose known prefix has ended at one block, such as a system prompt's
+    last. A conversation passes each block once, unless its turns are shorter than a block."""
+
+    def __init__(self) -> None:
+        self.branches = Counter[str]()
+        """By pipeline. Old ones fade, so that a new replica has little to catch up on."""
+        self._longest_prompt = 0
+
+    @property
+    def is_common(self) -> bool:
+        return self.branches.total() >= COMMON_BRANCHES
+
+    def add(self, pipeline: str, num_tokens: int, *, has_new_block: bool) -> None:
+        """Count a request, unless it may be a short turn that follows the one before."""
+        if has_new_block or self.is_common or num_tokens <= self._longest_prompt:
+            self.branches[pipeline] += 1
+        self._longest_prompt = max(self._longest_prompt, num_tokens)
+        if self.branches[pipeline] > RECENT_BRANCHES:
+            self.branches = Counter({name: count // 2 for name, count in self.branches.items()})
+
 
 class PrefixAffinity:
     """Maps at most `limit` block hashes to pipelines, and evicts the least recently used."""
@@ -19,6 +45,7 @@ class PrefixAffinity:
     def __init__(self, limit: int = MAX_PREFIXES) -> None:
         self._limit = limit
         self._pipelines: OrderedDict[bytes, str] = OrderedDict()
+        self._branch_points: OrderedDict[bytes, BranchPoint] = OrderedDict()
 
     def remember(self, prefix: Prefix, pipeline: str) -> None:
         """Record that `pipeline` has computed all of `prefix`.
@@ -30,6 +57,16 @@ class PrefixAffinity:
             self._pipelines.move_to_end(block_hash)
         while len(self._pipelines) > self._limit:
             self._pipelines.popitem(last=False)
+
+    def get_branch_point(self, prefix: Prefix) -> BranchPoint:
+        """Return the counts for the last block of `prefix`."""
+        if not 0 < len(prefix) < MAX_PREFIX_BLOCKS:
+            return BranchPoint()  # All turns of a longer conversation would seem to branch here.
+        point = self._branch_points.setdefault(prefix[-1], BranchPoint())
+        self._branch_points.move_to_end(prefix[-1])
+        if len(self._branch_points) > self._limit:
+            self._branch_points.popitem(last=False)
+        return point
 
     def find(self, prefix: Prefix) -> Iterator[tuple[int, str]]:
         """Yield the known prefixes, longest first, as (length in blocks, latest pipeline)."""

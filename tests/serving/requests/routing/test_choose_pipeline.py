@@ -89,8 +89,42 @@ def test_a_conversation_goes_on_where_its_cache_is() -> None:
     first = prefix(range(100), 10)
     router.record_prefix(first, "q")
     assert choose(router, pool(q=1), prefix=prefix(range(100), 20)) == "q"
-    for session in "abcdef":
+    for session in "abc":
         assert choose(router, pool(), prefix=first, session=session) == "q"
+
+
+@pytest.mark.parametrize("session", ["", "same", "own-{}"])
+@pytest.mark.parametrize("start", ["cold", "warm", "one-by-one"])
+def test_agents_with_one_system_prompt_are_spread_and_then_stay(start: str, session: str) -> None:
+    router = Router()
+
+    def send(agent: int, turn: int) -> str:
+        names = prefix([0] * 200 + [agent] * turn, 200 + turn)
+        hints = RoutingHints(prefix=names, session=session.format(agent))
+        chosen = router.choose(pool()[:2], hints, 0.0)
+        if start != "cold" or turn > 1:
+            router.record_prefix(names, chosen)
+        if start == "one-by-one" or turn > 1:
+            router.release(chosen)
+        return chosen
+
+    homes = [send(agent, 1) for agent in range(12)]
+    assert 4 <= homes.count("p") <= 8
+    for agent, home in enumerate(homes):
+        router.record_prefix(prefix([0] * 200 + [agent], 201), home)
+    for turn in range(2, 6):
+        assert [send(agent, turn) for agent in range(12)] == homes
+
+
+@pytest.mark.parametrize(
+    ("blocks", "growth"), [(100, 6), (MAX_PREFIX_BLOCKS, 0)], ids=["short-turns", "very-long"]
+)
+def test_turns_without_a_new_block_are_no_branches(blocks: int, growth: int) -> None:
+    router = Router()
+    names = prefix(range(blocks), blocks)
+    router.record_prefix(names, "q")
+    for turn in range(1, 10):
+        assert choose(router, pool(q=8), prefix=names, num_tokens=turn * growth) == "q"
 
 
 def test_the_longest_known_beginning_counts() -> None:
