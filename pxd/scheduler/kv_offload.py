@@ -6,7 +6,8 @@ held until then. Modeled on vLLM's simple CPU offload scheduler.
 
 The blocks of ended requests are stored while the pipeline is idle, the latest request's first. A
 busy one stores only blocks that are about to be evicted, and only if they belong to a long
-conversation or, as with vLLM's `store_threshold`, if several requests have used them.
+conversation or, as with vLLM's `store_threshold`, if several requests have used them. So that a
+crash loses little, it also stores all once a conversation is far ahead of its copy (`is_behind`).
 
 A *slot* is the place of one block on disk. Slots are managed by a `BlockPool` too, so
 `slots.block_of` returns a slot. A *store* copies blocks to slots, and a *load* copies them back.
@@ -32,6 +33,9 @@ from pxd.wire import BlockCopy
 
 LONG_CONVERSATION_BLOCKS = 32
 """A conversation of this many blocks takes far longer to compute again than to store."""
+
+MAX_UNSAVED_BLOCKS = 128
+"""A conversation that ends a turn this far ahead of its copy on disk is stored at once."""
 
 _UNNUMBERED = 0
 """A placeholder for a copy's event number, which `_track_copy` assigns."""
@@ -104,6 +108,8 @@ class OffloadManager:
         self._storing: set[BlockHash] = set()
         self.can_store = False
         """Whether the step that is being planned may write."""
+        self.is_behind = False
+        """Whether the candidates should be stored now; see `MAX_UNSAVED_BLOCKS`."""
         self._num_written = 0
         self._in_flight: dict[int, _InFlightCopy] = {}
         self._lost: list[_InFlightCopy] = []  # copies that wait for `resend`
@@ -132,7 +138,8 @@ class OffloadManager:
     def restore_slots(self, stage: int, hashes: Mapping[int, BlockHash]) -> None:
         """Record what a stage's slots hold from earlier sessions, the least recently written first.
 
-        Slots in which all stages have the same block can be loaded.
+        Slots in which all stages have the same block can be loaded. The others may belong to a
+        pipeline that shares a stage with this one and will return, so empty slots are used first.
         """
         if stage in self._initial_slots or stage not in self._stages:
             return
@@ -145,8 +152,19 @@ class OffloadManager:
             all_agree = all(report.get(slot) == block_hash for report in other_reports)
             if all_agree and slot < self.slots.capacity:
                 loadable[slot] = block_hash
-        self.slots.restore(loadable)
+        # No block has a hash as short as these.
+        foreign = {slot: slot.to_bytes(4) for slot in self._list_reported() if slot not in loadable}
+        self.slots.restore(foreign | loadable)
         self.num_restored = len(loadable)
+
+    def _list_reported(self) -> list[int]:
+        """Return the slots that any stage has filled, the least recently written first."""
+        ages: dict[int, int] = {}
+        for report in self._initial_slots.values():
+            for age, slot in enumerate(reversed(list(report))):
+                if 0 <= slot < self.slots.capacity:
+                    ages[slot] = min(age, ages.get(slot, age))
+        return sorted(ages, key=ages.__getitem__, reverse=True)
 
     def take_num_written(self) -> int:
         """Return how many blocks were given a slot since the last call."""
@@ -167,6 +185,9 @@ class OffloadManager:
         In `hashes`, a block precedes those that depend on it. `length` is the request's, in blocks.
         They must fit into `room`. With `ends`, a request can resume only after one of those.
         """
+        if not self._unstored:
+            # Otherwise a refresh that is slower than the turns would have each of them stored.
+            self.is_behind = False
         self.touch(hashes)
         # Move each to the end of `_recently_used`. A prefix's first block comes last, to stay
         # longest.
@@ -201,6 +222,10 @@ class OffloadManager:
     def find(self, hashes: Iterable[BlockHash]) -> list[int]:
         """The slots of the longest prefix of `hashes` that can be loaded."""
         return self.slots.find(hashes)
+
+    def count_stored(self, hashes: Iterable[BlockHash]) -> int:
+        """Return how many leading `hashes` are on disk, or on their way there."""
+        return len(list(takewhile(self.has_slot, hashes)))
 
     def count_loadable(self, hashes: Iterable[BlockHash]) -> int:
         """Return how many leading `hashes` can be loaded, now or after a store.
@@ -257,7 +282,15 @@ class OffloadManager:
         if copy := self._plan_store([*reversed(self._unstored)], limit, is_before_eviction=False):
             return copy
         self._unstored.clear()
-        return self._plan_refresh(limit)
+        copy = self._plan_refresh(limit)
+        if copy is None:
+            self.is_behind = False
+        return copy
+
+    def note_unsaved(self, num_blocks: int, num_strides: int = 1) -> None:
+        """Record by how many blocks the latest candidates are ahead of their copy on disk."""
+        if num_blocks >= num_strides * MAX_UNSAVED_BLOCKS:
+            self.is_behind = True
 
     def _plan_refresh(self, limit: int) -> BlockCopy | None:
         """Have the stages touch the files of recently used blocks, and rewrite missing ones.

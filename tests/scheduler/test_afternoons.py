@@ -170,8 +170,8 @@ def test_a_prompt_beside_a_guests_output_keeps_whole_passes_and_half_the_time() 
 
 def test_an_ordinary_turn_takes_one_full_pass_and_a_short_one() -> None:
     def agent() -> Client:
-        chat = Chat("agent", 4000)
-        yield chat.turn(4000, 400)
+        chat = Chat("agent", 1000)
+        yield chat.turn(1000, 400)
         for _ in range(4):
             yield 5
             yield (turn := chat.turn(875, 400))
@@ -253,7 +253,9 @@ def test_branch_points_go_to_disk_if_two_checkpoints_are_too_few() -> None:
         yield (task := chat.turn(15_000, 1, is_user_turn=True))
         for _ in range(10):
             yield chat.turn(875, 200)
-        assert replay.written_bytes < 2 * WINDOWS.state_bytes
+        # Those of the two branch points and of two strides, but none for each turn.
+        checkpoint_bytes = replay.written_bytes - len(chat.tokens) * WINDOWS.kv_bytes
+        assert checkpoint_bytes < 5 * WINDOWS.state_bytes
         for prefix in (task.tokens, task.tokens[:15_000]):
             chat.tokens = prefix
             yield (turn := chat.turn(300, 1))

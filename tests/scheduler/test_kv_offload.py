@@ -148,6 +148,15 @@ def test_a_new_session_finds_what_all_stages_still_have(stages: int) -> None:
     assert is_at_rest(system)
 
 
+def test_slots_of_another_pipeline_are_overwritten_last_and_the_oldest_first() -> None:
+    system = Offloading(2, slots=6, reports=False)
+    system.offload.restore_slots(0, {0: b"a" * 32})
+    system.offload.restore_slots(1, {slot: bytes([slot]) * 32 for slot in (2, 1, 3, 0)})
+    ask(system, 0, prompt(1, 3))
+    system.settle()
+    assert [store.slots for store in system.stores] == [(4, 5, 2)]
+
+
 def test_an_offloaded_block_takes_no_second_slot(stages: int) -> None:
     system = Offloading(stages, blocks=7, slots=32)
     ask(system, 0, prompt(1, 2))

@@ -21,7 +21,7 @@ def message(token: int, num_blocks: int) -> list[int]:
 
 
 class Pipeline:
-    def __init__(self, room: int, *, is_whole: bool = False) -> None:
+    def __init__(self, room: int, *, is_whole: bool = False, has_state: bool = True) -> None:
         self.disk: dict[int, bytes] = {}
         self._room = room
         self._numbers = itertools.count()
@@ -30,7 +30,7 @@ class Pipeline:
             prefix_cache=True,
             shares_blocks=True,
             offload_slots=4096,
-            state_blocks=STATE_BLOCKS,
+            state_blocks=STATE_BLOCKS if has_state else 0,
             host_checkpoints=8,
             whole_checkpoints=is_whole,
         )
@@ -82,6 +82,24 @@ def test_only_a_checkpoint_that_fits_is_written(room: int, num_saved: int, is_wh
     pipeline.reload()
     assert len(pipeline.disk) == (num_saved + STATE_BLOCKS if num_saved else 0)
     assert pipeline.ask(prompt) == num_saved
+
+
+@pytest.mark.parametrize(
+    ("kind", "expected"), [("dense", [3, 6, 9]), ("hybrid", [3, 6, 9]), ("whole", [8])]
+)
+def test_a_busy_conversation_is_saved_once_in_each_stride(kind: str, expected: list[int]) -> None:
+    pipeline = Pipeline(4096, is_whole=kind == "whole", has_state=kind != "dense")
+    offload = pipeline.scheduler.kv_cache.offload
+    saved_turns = []
+    for turn in range(1, 11):
+        pipeline.ask(message(1, 50 * turn))
+        if offload.is_behind:
+            saved_turns.append(turn)
+            pipeline._run("all-now")
+            assert not offload.is_behind
+    assert saved_turns == expected
+    pipeline._load()
+    assert pipeline.ask(message(1, 500)) == 50 * expected[-1]
 
 
 def test_an_older_conversation_is_not_written_without_its_checkpoint() -> None:

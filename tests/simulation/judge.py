@@ -44,6 +44,9 @@ GUEST_TOKENS = 512
 LONG_CONVERSATION_TOKENS = 2048
 MAX_REREAD_TOKENS = 4096
 """What steps in flight may have held."""
+MAX_UNSAVED_TOKENS = 8192
+SAVE_S = 10
+"""How long it may take to write a turn to disk."""
 
 
 @dataclass(eq=False)
@@ -119,7 +122,7 @@ class Judge(logging.Handler):
         self._serving: dict[int, Executor] = {}
         """The last executors to have run the agent's tokens, by their first layers."""
         self._moved_at = self._answered_at = -math.inf
-        self._num_read = self._num_reread = 0
+        self._num_read = self._num_reread = self._num_reread_before = 0
         self._headlines: dict[str, str] = {}
         self._had_all_layers: set[Machine] = set()
         self._watch()
@@ -300,7 +303,7 @@ class Judge(logging.Handler):
         return [stage.place for stage in self._list_stages()]
 
     def _judge_rereads(self, text: str) -> None:
-        """KV is lost only by a move or new files, or if it could not be written to disk."""
+        """KV is lost only by a move or new files, or as far as it is ahead of its copy on disk."""
         self.counts["tokens read again"] += self._num_reread
         since_s = self._world.now - self._answered_at
         kinds = {known.event.kind for known in self._list_recent(since_s + NOTICE_S)} - {"pull"}
@@ -314,13 +317,22 @@ class Judge(logging.Handler):
         is_explained = (
             self._moved_at > self._answered_at
             or not self._before
-            or was_cut_off
             or self._has_seen(("update",), since_s + NAP_S)
+        )
+        may_lose_unsaved = (
+            was_cut_off
             or not kinds.isdisjoint((*CRASHES, "game", "set", "pin", "eviction"))
             or (len(kinds) > 1 and not kinds.issubset(GAPS))
         )
-        if self._num_reread > MAX_REREAD_TOKENS and not is_explained:
+        limit = MAX_REREAD_TOKENS
+        if may_lose_unsaved:
+            limit += MAX_UNSAVED_TOKENS
+            saved_at = self._answered_at + SAVE_S
+            if any(known.began_at < saved_at for known in self._list_recent(since_s)):
+                limit += self._num_reread_before
+        if self._num_reread > limit and not is_explained:
             self.fault("unexplained-reread", f"{self._num_reread} tokens were read again; {text}")
+        self._num_reread_before = self._num_reread
         self._num_reread = 0
         self._answered_at = self._world.now
 
