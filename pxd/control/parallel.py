@@ -2,7 +2,8 @@
 
 from collections.abc import Mapping
 
-from pxd.cluster.plan_memory import bytes_reserved_by_models
+from pxd.cluster.plan_memory import bytes_reserved_by_models, planned_context
+from pxd.cluster.plans import ModelPlan
 from pxd.control.fit_planner import SHORTEST_CONTEXT, ContextByModel, FitPlanner
 from pxd.control.inputs import with_memory_taken
 from pxd.control.several_models import (
@@ -14,6 +15,8 @@ from pxd.control.several_models import (
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
 from pxd.planning.context import can_hold_model, choose_context, with_min_requests
+from pxd.planning.model import AGENT_CONTEXT
+from pxd.wire import ModelOptions
 
 
 def apply_parallel(
@@ -32,7 +35,7 @@ def apply_parallel(
     inputs = request.replan_inputs.inputs
     context = contexts.get(name) or choose_context(inputs).settings.min_kv_tokens
     preferred = snapshot.preferred.get(name)
-    if preferred and preferred.options == options:
+    if preferred and _needs_no_more(options, preferred.options, snapshot.model(name)):
         # More memory may allow a longer context by now, but only the served one is owed.
         context = min(context, preferred.context or context)
         # A new pin is no loss of memory: it has to fit beside all the requests.
@@ -49,6 +52,17 @@ def apply_parallel(
     if not count:
         return request
     return with_settings(with_min_context(request, context), min_requests=count)
+
+
+def _needs_no_more(new: ModelOptions, served: ModelOptions, model: ModelPlan | None) -> bool:
+    """Whether `new` options fit wherever the `served` ones do. Others must fit in full."""
+    served_context = max(served.context or AGENT_CONTEXT, planned_context(model) if model else 0)
+    return (
+        new.parallel <= served.parallel
+        and (new.context or AGENT_CONTEXT) <= served_context
+        and new.kv_bits <= served.kv_bits
+        and (new.vision != "on" or served.vision == "on")
+    )
 
 
 def _has_served(name: str, snapshot: Snapshot) -> bool:
