@@ -87,9 +87,12 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
     candidates = [pipeline for version in compatible for pipeline in version.pipelines]
     candidates.sort(key=lambda pipeline: not pipeline_status(pipeline, members).is_loaded)
     usable = _drop_undersized_pipelines(best, candidates, snapshot)
+    max_pipelines = len(usable)
     if (preferred := snapshot.preferred.get(best.name)) and preferred.lacks:
         usable = list(filter(preferred.is_of, usable)) or usable  # No temporary one stays.
-    placements = select_disjoint(pipeline.placement for pipeline in usable)
+        # Those of both sides together would pass for replicas that the load has called for.
+        max_pipelines = max(1, len(best.pipelines), best.options.replicas)
+    placements = select_disjoint(pipeline.placement for pipeline in usable)[:max_pipelines]
     retiring = [pipeline for version in compatible for pipeline in version.retiring]
     retiring += [
         pipeline
