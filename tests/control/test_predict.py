@@ -5,8 +5,16 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.plans import ModelPlan
-from pxd.cluster.records import LLAMA_CPP, Device, KvUsage, ModelDemand, PeerLink
-from pxd.control.predict import predict
+from pxd.cluster.records import (
+    LLAMA_CPP,
+    Device,
+    KvUsage,
+    ModelDemand,
+    NodeRecord,
+    PeerLink,
+    StageReport,
+)
+from pxd.control.predict import _NODE_FIELDS, _STAGE_FIELDS, predict
 from pxd.planning.model import VisionCost
 from pxd.serving.status.limitations import list_limitations
 from pxd.wire import ModelOptions
@@ -15,6 +23,21 @@ from tests.control.leader import GIB, Leader, Models, description
 CONTEXT = 1 << 18
 GGUF = replace(description(), gguf=True, context=CONTEXT, kv_bytes_per_token=(4096,) * 6)
 """6 GiB of weights, and as much for its context."""
+IGNORED_OF_NODES = """
+    incarnation version pxd addresses copy_bytes priority seniority term leads plan prepares_model
+    last_used running waiting loads demands started downloads relay leaves_for_good drain_forced
+    drained_until faults former_members lost_answers resumed_answers access_digest keys"""
+IGNORED_OF_STAGES = """
+    executor load_step compiling progress capabilities rebuilding lacks_memory restarts hangs
+    out_of_memory not_finite engine_failures reason fast_paths requests kv_pressure queued counts
+    stalled offloading offload_room offload_paused kv held_tokens kv_held token_s token_context
+    concurrent_token_s concurrent_requests ttft_s ttft_tokens tokens_per_s tokens_per_step slow
+    untested testing warning"""
+
+
+def test_each_field_of_a_record_is_kept_for_forecasts_or_ignored_on_purpose() -> None:
+    assert {*_NODE_FIELDS, "stages", *IGNORED_OF_NODES.split()} == {*NodeRecord.__struct_fields__}
+    assert {*_STAGE_FIELDS, *IGNORED_OF_STAGES.split()} == {*StageReport.__struct_fields__}
 
 
 async def pin_on_card(gib: int, *names: str) -> Leader:
