@@ -31,6 +31,7 @@ LASTING_S = 60.0
 IDLE_S = 30.0
 CONVERSATION_IDLE_S = 600.0
 """How long a model must have had no request to be idle, and how long with a long conversation."""
+SLIGHTLY_SLOWER = 1.1
 CLEARLY_SLOWER = 1.3
 MAJOR_GAIN = 2.0
 DEGRADED_SLOWDOWN = 3.0
@@ -40,8 +41,9 @@ MIN_DIFFERENCE_S = 30.0
 
 class Gain(IntEnum):
     NONE = 0
-    MINOR = 1
-    MAJOR = 2
+    SLIGHT = 1
+    MINOR = 2
+    MAJOR = 3
 
 
 class Candidate(NamedTuple):
@@ -83,13 +85,6 @@ def is_idle(name: str, snapshot: Snapshot, timers: Timers, seconds: float = IDLE
     return not use.is_busy and timers.is_past(use.used_at + seconds)
 
 
-def has_rested(model: ModelPlan, snapshot: Snapshot, timers: Timers) -> bool:
-    """Whether a model is idle enough to lose its prompt cache for a minor gain."""
-    heads = filter(None, (head_report(line, snapshot.members) for line in model.all_pipelines))
-    is_long = any(head.held_tokens >= LONG_CONVERSATION_TOKENS for head in heads)
-    return is_idle(model.name, snapshot, timers, CONVERSATION_IDLE_S if is_long else IDLE_S)
-
-
 def are_pins_settled(name: str, snapshot: Snapshot) -> bool:
     """Whether the other pinned models have claimed their memory, and unpinned ones freed theirs."""
     planned = {
@@ -126,6 +121,10 @@ def _is_move_due(current: Candidate, best: Candidate, snapshot: Snapshot, timers
         return True
     if not gain or model is None:
         return False
+    heads = filter(None, (head_report(line, snapshot.members) for line in model.all_pipelines))
+    has_long_conversation = any(head.held_tokens >= LONG_CONVERSATION_TOKENS for head in heads)
+    if gain == Gain.SLIGHT and (has_long_conversation or is_loading(model, snapshot)):
+        return False
     has_lasted = timers.has_lasted(("gain", name), LASTING_S)
     if gain == Gain.MAJOR and timers.has_lasted(("major gain", name), LASTING_S):
         return True
@@ -135,7 +134,8 @@ def _is_move_due(current: Candidate, best: Candidate, snapshot: Snapshot, timers
             return True
     if is_loading(model, snapshot):
         return bool(preferred and preferred.lacks)  # Nothing is lost by turning back.
-    return has_lasted and has_rested(model, snapshot, timers)
+    idle_s = CONVERSATION_IDLE_S if has_long_conversation else IDLE_S
+    return has_lasted and is_idle(name, snapshot, timers, idle_s)
 
 
 def rate_gain(old: Candidate, new: Candidate, preferred: PreferredPlacement | None) -> Gain:
@@ -159,19 +159,21 @@ def rate_gain(old: Candidate, new: Candidate, preferred: PreferredPlacement | No
         or old.workload_s > slower_by(CLEARLY_SLOWER, new.workload_s)
         or len(new.plan.pipelines) > len(old.plan.pipelines)
     )
-    return Gain.MINOR if is_better else Gain.NONE
+    if is_better:
+        return Gain.MINOR
+    return Gain.SLIGHT if old.workload_s > slower_by(SLIGHTLY_SLOWER, new.workload_s) else Gain.NONE
 
 
 def find_candidates(variants: Sequence[PlanRequest], snapshot: Snapshot) -> Candidates:
     """Plan a model's placements. `variants` has the one with the vision encoder first."""
     first = variants[0]
-    for request in variants:
-        is_autoscaled = (
-            not request.model.options.replicas and request.replan_inputs.max_pipelines != 1
-        )
-        if request.current_plan and (is_autoscaled or request.replan_inputs.rebalance):
-            return Candidates()
     search = _Search(variants, snapshot)
+    for request in variants:
+        # Autoscaled pipelines stay as the load has divided them, unless they are temporary.
+        may_move = search.lacks or request.model.options.replicas
+        is_held = request.replan_inputs.max_pipelines != 1 and not may_move
+        if request.current_plan and (is_held or request.replan_inputs.rebalance):
+            return Candidates()
     current = search.plan_current()
     if current is None and first.must_stay:
         return Candidates()
@@ -180,7 +182,9 @@ def find_candidates(variants: Sequence[PlanRequest], snapshot: Snapshot) -> Cand
         return Candidates(current, preferred, preferred)
     reference = current or preferred
     best = next(search.plan_from_scratch(reference), None) if reference else None
-    if preferred and not (best and rate_gain(preferred, best, None)):
+    # Only once the preferred placement serves is it known whether its disks hold a conversation.
+    min_gain = Gain.SLIGHT if current and not search.lacks else Gain.MINOR
+    if preferred and not (best and rate_gain(preferred, best, None) >= min_gain):
         best = preferred
     return Candidates(current, preferred, best)
 

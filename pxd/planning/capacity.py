@@ -206,14 +206,18 @@ class StageSizes:
             self._min_token_bytes = 1
         self._by_num_gpus: dict[int, StageSizes] = {}
         self._layout_cache: dict[tuple[Layout, MemoryKind], StageSizes] = {}
+        self._min_kv_cache: dict[tuple[int, int], int] = {}
 
     def with_layout(self, layout: Layout, memory_kind: MemoryKind = "card") -> "StageSizes":
         """Return sizes whose KV bytes include `layout` on that kind of device. Methods that take a
         budget use the budget's kind instead. `NO_LAYOUT` stands for the smallest one."""
         if (layout, memory_kind) not in self._layout_cache:
-            sizes = self._layout_cache[layout, memory_kind] = copy.copy(self)
+            sizes = copy.copy(self)
             sizes.layout = self._min_layout if layout == NO_LAYOUT else layout
             sizes._memory_kind = memory_kind
+            sizes._min_kv_cache = {}
+            # Only now may another thread find it.
+            self._layout_cache[layout, memory_kind] = sizes
         return self._layout_cache[layout, memory_kind]
 
     def on_gpus(self, num_gpus: int) -> "StageSizes":
@@ -272,14 +276,13 @@ class StageSizes:
         cells = tokens
         if model.is_paged and layout.requests > 1 and any(model.windows):
             cells = max(tokens, layout.requests * min(max(model.windows), tokens) + layout.batch)
-        num_states = layout.requests * (layout.snapshots + 1) + layout.state_copies
-        # The weights' bytes have one more state, as a buffer for copies.
-        if not model.is_paged:
-            num_states += layout.snapshots  # With that, a margin of one request's states.
-        elif kind == "card":
-            num_states -= 1  # A card's buffer is on the host.
+        running = layout.requests * (1 + layout.snapshots)
         # Each request leaves a checkpoint. A card's are in the host's RAM, if that has room.
-        num_states += 1 if kind == "card" else layout.requests
+        checkpoints = 1 if kind == "card" else layout.requests
+        # The weights' bytes have one more state, as a buffer for copies.
+        buffers_on_host = 1 if model.is_paged and kind == "card" else 0
+        margin = 0 if model.is_paged else layout.snapshots  # With that buffer, a request's states.
+        num_states = running + checkpoints + layout.state_copies + margin - buffers_on_host
         nbytes = cells * (self._kv[end] - self._kv[start])
         nbytes += num_states * (self._state[end] - self._state[start])
         nbytes += max(0, layout.batch - CPU_BATCH) * (self._window[end] - self._window[start])
@@ -300,7 +303,9 @@ class StageSizes:
 
     def min_kv_bytes(self, start: int, end: int) -> int:
         """Bytes of a cache for `min_kv_tokens` positions."""
-        return self.kv_bytes(start, end, self.min_kv_tokens)
+        if (start, end) not in self._min_kv_cache:
+            self._min_kv_cache[start, end] = self.kv_bytes(start, end, self.min_kv_tokens)
+        return self._min_kv_cache[start, end]
 
     def table_bytes_on(self, kind: MemoryKind, start: int, end: int) -> int:
         """Return what the lazy table takes of a device itself. A card's is in the host's RAM."""

@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.plan_memory import planned_context
-from pxd.cluster.records import Device, ModelDemand
+from pxd.cluster.records import Device, ModelDemand, ModelOnDisk
 from pxd.executors.protocol import ModelDescription
 from tests.control.leader import GIB, Leader, Models, description, nodes
 
@@ -71,6 +71,20 @@ async def test_a_minor_gain_waits_until_a_long_conversation_has_rested(
     leader.keep_busy()
     assert await settle(leader, 590) == [["b"]]
     assert "c" in (await settle(leader, 20))[0]
+
+
+@pytest.mark.slow
+async def test_a_slight_gain_never_costs_a_long_conversation(
+    models: Models, clock: MockClock
+) -> None:
+    leader = await serve_on_b(models, 14, 2)
+    [head] = leader.cluster.members["b"].record.stages
+    leader.record("b", stages=(replace(head, held_tokens=30_000),))
+    add(leader, "c", 14, 2.3)
+    leader.record("c", models=(ModelOnDisk("sums", layers=6, layer_ranges=((0, 6),)),))
+    assert await settle(leader, 900) == [["b"]]
+    leader.record("b", stages=(head,))
+    assert "c" in (await settle(leader, 120))[0]
 
 
 @pytest.mark.slow

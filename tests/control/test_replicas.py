@@ -10,6 +10,7 @@ from pxd.cluster.plans import Standby
 from pxd.cluster.records import Device, ModelDemand, ModelOnDisk
 from pxd.control.moves import IDLE_S
 from pxd.control.replicas import CROWDED_S
+from pxd.control.several_models import _plan_model_cached
 from pxd.serving.status.limitations import list_limitations
 from pxd.serving.status.resilience import find_essential_nodes
 from tests.control.leader import Leader, Models, description, nodes
@@ -165,6 +166,17 @@ async def test_a_replica_returns_to_the_disks_that_have_its_layers(clock: MockCl
     assert await settled(leader) == [["a", "b"], ["e", "d"]]
 
 
+async def test_planned_downloads_do_not_empty_the_cache_of_plans(clock: MockClock) -> None:
+    leader = cluster(a=5, b=5, c=5)
+    await settled(leader)
+    num_misses = _plan_model_cached.cache_info().misses
+    for layers in (*leader.model().pipelines[0].stages, *leader.model().standby):
+        copy = replace(FILES[0], layer_ranges=((layers.start, layers.start + 1),))
+        leader.record(layers.node, models=(copy,))
+    await settled(leader)
+    assert _plan_model_cached.cache_info().misses == num_misses
+
+
 async def test_parallel_is_lowered_while_a_machine_is_missing(clock: MockClock) -> None:
     leader = Leader(Models(lambda: STATEFUL), a=14, b=14)
 
@@ -175,6 +187,8 @@ async def test_parallel_is_lowered_while_a_machine_is_missing(clock: MockClock) 
     leader.ask(parallel=40)
     assert await count_requests() == [40, 40]
     leader.record("b", drained=True)
+    assert await count_requests() == [20]
+    leader.ask(parallel=40, context=STATEFUL.context // 2)
     assert await count_requests() == [20]
     leader.record("b", drained=False)
     assert await count_requests() == [40, 40]

@@ -25,12 +25,14 @@ from pxd.scheduler.cache_sizes import TOKENS_PER_REQUEST, CacheSizes
 from pxd.views.shortage import explain_shortage
 
 
-def make_inputs(model: str, machines: list[str], *, gguf: bool = True) -> PlanInputs:
+def make_inputs(
+    model: str, machines: list[str], *, gguf: bool = True, ram_gib: int = 128
+) -> PlanInputs:
     entry = find_catalog_entry(model)
     assert entry is not None
     cost = entry.cost(entry.gguf[0] if gguf else entry.repositories[0])
     nodes = [
-        make_hypothetical_node(f"n{index:02}", find_machine(machine), ram_gib=128)
+        make_hypothetical_node(f"n{index:02}", find_machine(machine), ram_gib=ram_gib)
         for index, machine in enumerate(machines)
     ]
     return inputs_from_records(model, cost, nodes)
@@ -72,6 +74,29 @@ def test_one_empty_disk_does_not_take_machines_from_a_crowd() -> None:
     wiped = ReplanInputs(inputs=inputs, max_pipelines=1, stored=stored)
     [pipeline] = replan(choose_replan_context(wiped)).pipelines
     assert len(pipeline.stages) == len(fresh.stages)
+    assert len(set(pipeline.placement) - set(fresh.placement)) <= 1
+
+
+def test_a_game_that_calls_for_another_machine_leaves_most_layers_in_place() -> None:
+    inputs = make_inputs("qwen3.5:122b", ["rtx-3090", "rtx-5070-ti", "m4-pro-24"], ram_gib=32)
+    [before] = forecast(inputs).pipelines
+    card, *others = inputs.offers
+    inputs = replace(inputs, offers=(replace(card, taken=6 << 30), *others))
+    repair = ReplanInputs(inputs=inputs, previous=(before.placement,), max_pipelines=1)
+    [after] = replan(choose_replan_context(repair)).pipelines
+    old, new = (
+        {(node, layer) for node, start, end in pipeline.placement for layer in range(start, end)}
+        for pipeline in (before, after)
+    )
+    assert len(after.stages) > len(before.stages)
+    assert len(new - old) <= 6
+
+
+def test_a_repair_leaves_another_replica_its_surviving_stage() -> None:
+    inputs = make_inputs("qwen3.6:27b", 4 * ["m4-pro-24"])
+    broken = tuple(((node, 0, 32), (f"lost-{node}", 32, 64)) for node in ("n00", "n01"))
+    plan = replan(choose_replan_context(ReplanInputs(inputs=inputs, previous=broken)))
+    assert {pipeline.stages[0].node for pipeline in plan.pipelines} == {"n00", "n01"}
 
 
 def test_parallel_that_does_not_fit_names_settings_that_do() -> None:

@@ -10,11 +10,12 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pxd.control.moves import SLIGHTLY_SLOWER
 from pxd.planning.context import with_exact_context
 from pxd.planning.links import Link
 from pxd.planning.model import AGENT_CONTEXT, DeviceOffer, Placement
 from pxd.planning.planner import plan_cluster
-from pxd.planning.replan import MOVE_GAIN, replan
+from pxd.planning.replan import replan
 from pxd.planning.result import (
     ClusterPlan,
     LoadedRange,
@@ -141,7 +142,7 @@ def test_a_small_gain_is_not_worth_loading_anything() -> None:
     uneven = ((("rtx4090-0", 0, 5), ("rtx4090-1", 5, 8)),)
     kept = replanned(uneven, for_agents(PAIR), rebalance=True)
     assert placements_of(kept) == uneven
-    assert 1 < workload_s(kept) / workload_s(replanned((), for_agents(PAIR))) < MOVE_GAIN
+    assert 1 < workload_s(kept) / workload_s(replanned((), for_agents(PAIR))) < SLIGHTLY_SLOWER
 
 
 SLOW_AND_FAST = inputs_of(
@@ -164,7 +165,7 @@ def joined(previous: PlanInputs, machine: str, *, rebalance: bool = True) -> Clu
 
 def test_a_node_that_makes_a_pipeline_much_faster_is_put_into_it() -> None:
     plan = joined(CROWDED, "rtx5090")
-    assert workload_s(plan) * MOVE_GAIN < workload_s(plan_cluster(CROWDED))
+    assert workload_s(plan) * SLIGHTLY_SLOWER < workload_s(plan_cluster(CROWDED))
     (placement,) = placements_of(plan)
     assert uses(placement, "new")
 
@@ -323,7 +324,7 @@ def test_stages_do_not_swap_their_layers_for_a_somewhat_faster_link() -> None:
     previous = ((("a", 0, 3), ("b", 3, 6), ("c", 6, 9)),)
     kept = replanned(previous, inputs, rebalance=True)
     assert placements_of(kept) == previous
-    assert workload_s(kept) / workload_s(replanned((), inputs)) > MOVE_GAIN
+    assert workload_s(kept) / workload_s(replanned((), inputs)) > SLIGHTLY_SLOWER
 
 
 @pytest.mark.parametrize("order", ["abc", "bca", "cab"])
