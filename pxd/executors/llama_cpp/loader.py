@@ -27,6 +27,7 @@ from pxd.executors.client.unusable_gpu import fail_if_gpu_required
 from pxd.executors.llama_cpp.allocator import ContextAllocator
 from pxd.executors.llama_cpp.context import ContextOptions
 from pxd.executors.llama_cpp.draft_model import DraftModel
+from pxd.executors.llama_cpp.indexer_positions import with_restorable_positions
 from pxd.executors.llama_cpp.library import find_gpus, free_memory, has_dedicated_vram, llama
 from pxd.executors.llama_cpp.model import (
     Embedding,
@@ -140,6 +141,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
         else:
             record_fast_path("mtp", "it was loaded without its draft file, and without room for it")
 
+    stage = with_restorable_positions(stage)
     source = sorted(path.glob(WEIGHTS)) if stage is header else stage
     host_layers = spec.host_layers + 1 if has_mtp_on_host else spec.host_layers
     model = LlamaModel(

@@ -5,6 +5,7 @@ produce its output by the same operations on the same weights, and make the same
 caches. For one short batch, its masks and other inputs must have the same content, too.
 
 So no architecture needs to be known here. `scripts/check architectures llama.cpp` tests the proof.
+It also tests what no graph shows: that a stage's state survives being saved and restored.
 
 Terms:
 - stage: a range of layers, loaded as a model of its own.
@@ -28,6 +29,7 @@ from numpy.typing import NDArray
 from pxd.executors.llama_cpp.dry_run import NO_LAYER, NUM_TOKENS, DryRun
 from pxd.executors.llama_cpp.forked import JobFailed, LibraryFailed, run_all_forked, run_forked
 from pxd.executors.llama_cpp.graph import TOKEN_IDS, tensor_at
+from pxd.executors.llama_cpp.indexer_positions import find_restore_problem
 from pxd.executors.llama_cpp.library import ggml, graph_reserve, llama
 from pxd.executors.llama_cpp.model import force_long_rope, strip_tokenizer
 from pxd.executors.llama_cpp.stage_header import count_layers, stage_header
@@ -85,7 +87,8 @@ class SplitProver:
 
     @cached_property
     def _reference(self) -> _WholeModelTrace:
-        if reason := NEVER_SPLIT.get(self._header.architecture):
+        reason = NEVER_SPLIT.get(self._header.architecture) or find_restore_problem(self._header)
+        if reason:
             raise JobFailed(reason)
         return run_forked(partial(_trace_whole_model, self._header), _WholeModelTrace)
 

@@ -3,19 +3,37 @@
 import random
 from collections.abc import Sequence
 from pathlib import Path
+from tempfile import mkdtemp
+from typing import Any
 
 import numpy as np
 
 from pxd.executors.llama_cpp.context import Batch, ContextOptions, ContextSize, LlamaContext
 from pxd.executors.llama_cpp.model import LlamaModel
+from pxd.executors.loading.threads import ThreadCount
+from pxd.planning.model import Layout
 from tests.executors.llama_cpp.tiny import VOCAB_SIZE
-from tests.executors.scheduled import Output
+from tests.executors.scheduled import Output, ScheduledPipeline
 
 END = 1
 
 
 def offloading(root: Path) -> dict:
     return {"offload_bytes": 1 << 28, "offload_directory": str(root / "kv")}
+
+
+def load_for_restores(
+    path: Path, bounds: Sequence[int], context: int = 1024, snapshots: int = 3, **spec: Any
+) -> ScheduledPipeline:
+    """Load stages with an empty disk, and on one thread: attention rounds differently with more."""
+    num_bytes = context << 19
+    spec |= {"context": context, "kv_bytes": num_bytes, "offload_bytes": num_bytes}
+    spec["layout"] = Layout(batch=512, requests=2, snapshots=snapshots)
+    spec["offload_directory"] = mkdtemp(dir=path.parent)
+    pipeline = ScheduledPipeline.load(path, bounds, ["llama.cpp"], **spec)
+    for engine in pipeline.engines:
+        engine.runner._threads = ThreadCount(1)
+    return pipeline
 
 
 def message(seed: int, length: int) -> list[int]:

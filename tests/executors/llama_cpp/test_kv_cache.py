@@ -36,7 +36,8 @@ FAMILIES = [
     *("deepseek4", "minimax-m3", "qwen4exp"),
 ]
 SETTINGS = {
-    # Among few keys, rounding would decide which ones an indexer takes.
+    # Among few keys, rounding would decide which ones an indexer takes, as `Reference` has other
+    # chunks. In `test_restores.py`, indexers and routers do choose.
     "glm-5": {"attention.indexer.top_k": 1024},
     "minimax-m3": {"attention.indexer.top_k": 128},
     "qwen4exp": {"attention.indexer.top_k": 1024},

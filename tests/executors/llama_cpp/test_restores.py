@@ -1,0 +1,66 @@
+"""Restored state equals computed state, while indexers, windows and routers all have to choose."""
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.markers import extended_except
+
+pytest.importorskip("llama_cpp")
+
+from pxd.executors.backends import Backend
+from pxd.executors.protocol import StageRejected
+from pxd.wire import ModelVariant
+from tests.executors.llama_cpp.answers import load_for_restores, message
+from tests.executors.llama_cpp.tiny import FAMILIES, short_window, tiny_gguf
+from tests.executors.restores import check_restores
+from tests.executors.scheduled import Guesser
+from tests.models.gguf_files import directory_of
+
+pytestmark = pytest.mark.slow
+
+LAYERS = 12
+INDEXED = ["qwen4exp", "glm-5", "glm-5.3-flash", "minimax-m3", "deepseek4"]
+
+
+def model(family: str, root: Path, settings: dict | None = None) -> Path:
+    sizes = short_window(family) if family in FAMILIES else {}
+    if family == "deepseek4":
+        sizes["attention.indexer.top_k"] = 16
+    return directory_of(tiny_gguf(family, LAYERS, root, sizes | (settings or {})), root)
+
+
+@pytest.mark.parametrize("kv_bits", extended_except([16, 8], 16))
+@pytest.mark.parametrize("family", [*INDEXED, "gpt-oss"])
+def test_a_restore_changes_no_answer(tmp_path: Path, family: str, kv_bits: int) -> None:
+    path = model(family, tmp_path)
+    variant = ModelVariant(kv_bits=kv_bits)
+    whole, split = (
+        check_restores(load_for_restores(path, bounds, variant=variant))
+        for bounds in ((0, LAYERS), (0, 4, 8, LAYERS))
+    )
+    assert split == whole
+
+
+@pytest.mark.parametrize("snapshots", [0, 3])
+@pytest.mark.parametrize("family", extended_except(INDEXED, "qwen4exp"))
+def test_rejected_draft_tokens_leave_nothing_in_an_indexer(
+    tmp_path: Path, family: str, snapshots: int
+) -> None:
+    pipeline = load_for_restores(model(family, tmp_path), (0, 4, LAYERS), snapshots=snapshots)
+    answers = []
+    for wrong_token in (200, 300):  # Other drafts, in the same chunks.
+        pipeline.start(lambda token=wrong_token: Guesser([token] * 300), offload_slots=0)
+        answers += pipeline.run([message(0, 200)], 12, drafts=3)
+        assert any(row.num_samples > 1 for step in pipeline.steps for row in step.rows)
+    assert answers[0] == answers[1]
+
+
+def test_flash_next_stays_whole_if_text_does_not_rotate_all_frequencies(tmp_path: Path) -> None:
+    path = model("qwen4exp", tmp_path, {"rope.dimension_sections": [8, 4, 4, 0]})
+    description = Backend("llama.cpp").describe(path)
+    assert not description.splits
+    assert "qwen4exp would answer differently after a cache hit" in description.unsupported
+    with pytest.raises(StageRejected, match="after a cache hit"):
+        load_for_restores(path, (4, LAYERS))
+    check_restores(load_for_restores(path, (0, LAYERS)))
