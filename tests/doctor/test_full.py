@@ -12,7 +12,7 @@ from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.model_settings import SettingsTable
 from pxd.doctor.findings import Finding
 from pxd.doctor.full.engine_alone import TOP_K, Completion, compare
-from pxd.doctor.full.model_check import GREEDY, ModelCheck
+from pxd.doctor.full.model_check import LONG, ModelCheck, judge_cache_hit
 from pxd.doctor.full.models import HYBRID, find_on_disk, write_tiny_model
 from pxd.doctor.full.report import examine_fully
 from pxd.models.errors import ModelError
@@ -31,6 +31,13 @@ def test_a_token_is_judged_by_how_much_the_engine_prefers_another() -> None:
     for seed, is_right in ((3, True), (4, False)):
         sampled = compare(Completion(prompt=[0], tokens=tokens, seed=seed), [logits] * 8, [])
         assert (max(sampled.gaps) < 1) == is_right
+
+
+def test_a_cache_hit_may_differ_only_as_much_as_the_device_rounds() -> None:
+    computed = Completion(tokens=[1, 2, 3, 4, 5], top=[[-1.0]] * 5)
+    hit = Completion(tokens=[1, 7, 7, 7, 7], top=[[-1.05]] * 2 + [[-3.0]] * 3)
+    for rounding, is_right in ((0.001, False), (0.03, True)):
+        assert judge_cache_hit(hit, computed, [rounding] * 20)[1] == is_right
 
 
 def test_a_model_is_found_by_its_name_without_a_node(tmp_path: Path) -> None:
@@ -59,9 +66,12 @@ def test_there_is_a_report_without_paths_if_nothing_starts(
 def test_a_private_node_agrees_with_the_engine_alone(tmp_path: Path) -> None:
     findings: list[Finding] = []
     model = write_tiny_model(HYBRID, 2, "llama.cpp", tmp_path)
-    check = ModelCheck(model, "llama.cpp", tmp_path, findings, lambda _: None)
-    assert check.passes_whole(GREEDY), findings
-    assert "of 72 tokens as on llama.cpp alone" in findings[-1].text
+    check = ModelCheck(
+        model, "llama.cpp", tmp_path, findings, lambda _: None, long_prompt_tokens=300
+    )
+    assert check.passes_whole(LONG), findings
+    assert "of 48 tokens as on llama.cpp alone" in findings[-1].text
+    assert "a cache hit of 256 tokens differs by 0.00" in str(findings[-1].details)
 
 
 @pytest.mark.slow

@@ -54,6 +54,7 @@ class Completion(msgspec.Struct, kw_only=True):
     tokens: list[int] = []
     top: list[list[float]] = []
     seed: int | None = None
+    num_cached: int = 0
     prefill_s: float = 0.0
     times: list[float] = []
     """The seconds from the request to each token. With `top`, one without text arrives late."""

@@ -16,7 +16,7 @@ from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
-from statistics import median
+from statistics import fmean, median, quantiles
 
 import httpx
 import msgspec
@@ -50,6 +50,9 @@ MAX_ERROR = 0.3
 MAX_TINY_ERROR = 0.15
 MAX_TINY_GGUF_ERROR = 0.05
 MAX_GAP = 2.0
+MIN_HIT_TOLERANCE = 0.01
+HIT_NOISE_FACTOR = 3
+"""A cache hit may differ from the computed answer by this many times the device's rounding."""
 BISECT_TOLERANCE_SCALE = 0.5
 """Scales the allowed error in the search for a layer, as fewer layers add less rounding."""
 TINY_NODE_GIB = {"sglang": 4.0}
@@ -67,11 +70,29 @@ CHECKS: dict[str, Callable[[CheckClient], list[Completion]]] = {
     GREEDY: CheckClient.run_greedy,
     "sampled": CheckClient.run_sampled,
     "batch": CheckClient.run_batch,
-    "cached prompt": CheckClient.run_cached_prompt,
     LONG: CheckClient.run_long_prompt,
     KILLED: CheckClient.run_with_killed_stage,
 }
 _FAILURES = (CheckFailed, httpx.HTTPError, ExecutorError, subprocess.TimeoutExpired)
+
+
+def judge_cache_hit(
+    hit: Completion, computed: Completion, rounding_errors: Sequence[float]
+) -> tuple[str, bool]:
+    """Return a summary of how two answers to one prompt differ, and whether rounding explains that.
+
+    `rounding_errors` are the `Comparison.errors` of completions without a hit.
+    """
+    errors = []
+    for index, (ours, theirs) in enumerate(zip(hit.top, computed.top, strict=True)):
+        errors.append(fmean(abs(a - b) for a, b in zip(ours, theirs, strict=False)))
+        if hit.tokens[index] != computed.tokens[index]:
+            break  # From here on, they continue different texts.
+    ninth_decile = quantiles(rounding_errors, n=10)[-1]
+    limit = max(MIN_HIT_TOLERANCE, HIT_NOISE_FACTOR * ninth_decile)
+    error = median(errors)
+    text = f"a cache hit of {hit.num_cached:,} tokens differs by {error:.3f} (limit {limit:.3f})"
+    return text, error <= limit
 
 
 class ModelCheck:
@@ -260,14 +281,24 @@ class ModelCheck:
                 summary, has_passed = self._judge(group)
                 if not has_passed:
                     failures[check] = summary
+            hit_summary, is_hit_right = self._judge_hit(layout, checks)
+            if not is_hit_right:
+                self._fail(layout, [LONG], "the prompt cache changes the answer", hit_summary)
             if failures:
                 lines = (f"{check}: {summary}" for check, summary in failures.items())
                 reason = f"pxd's output differs from {engine}"
                 self._fail(
                     layout, list(failures), reason, *self._stage_lines.get(layout, ()), *lines
                 )
-            elif checks:
-                self._report_passed(layout, checks)
+            elif checks and is_hit_right:
+                self._report_passed(layout, checks, hit_summary)
+
+    def _judge_hit(self, layout: str, checks: dict[str, list[Comparison]]) -> tuple[str, bool]:
+        if len(checks.get(LONG, ())) < 2:
+            return "no cache hit was checked", True
+        hit, computed = self._completions[layout, LONG]
+        others = (one for group in checks.values() for one in group if one is not checks[LONG][0])
+        return judge_cache_hit(hit, computed, [error for one in others for error in one.errors])
 
     def _judge(self, comparisons: Sequence[Comparison]) -> tuple[str, bool]:
         """Return a summary of the comparisons, and whether they are within the limits."""
@@ -279,9 +310,11 @@ class ModelCheck:
         )
         return text, max(errors) <= self._max_error and max(gaps) <= MAX_GAP
 
-    def _report_passed(self, layout: str, checks: dict[str, list[Comparison]]) -> None:
+    def _report_passed(
+        self, layout: str, checks: dict[str, list[Comparison]], hit_summary: str
+    ) -> None:
         text, _ = self._judge([comparison for group in checks.values() for comparison in group])
-        lines = [f"passed: {', '.join(checks)}"]
+        lines = [f"passed: {', '.join(checks)}", hit_summary]
         is_slow = False
         for check, comparisons in checks.items():
             # Time the last completion. For `GREEDY`, that is the one without log probabilities.

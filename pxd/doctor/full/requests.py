@@ -18,6 +18,7 @@ from pxd.bench.timed_request import user_message
 from pxd.doctor.full.engine_alone import TOP_K, Completion
 from pxd.doctor.full.models import KNOWN_PROMPT
 from pxd.doctor.full.private_cluster import TIMEOUT_S, CheckFailed, PrivateNode
+from pxd.scheduler.blocks import BLOCK_TOKENS
 
 NUM_OUTPUT_TOKENS = 24
 TOP_LOGPROBS = 8
@@ -72,6 +73,7 @@ class CheckClient:
             "prompt": prompt,
             "max_tokens": NUM_OUTPUT_TOKENS,
             "logprobs": TOP_LOGPROBS,
+            "stream_options": {"include_usage": True},
         }
         # A random salt keeps the request from hitting the prefix cache.
         body |= {"stream": True, "return_token_ids": True, "cache_salt": secrets.token_hex(8)}
@@ -86,6 +88,9 @@ class CheckClient:
                 chunk = json.loads(data)
                 if error := chunk.get("error"):
                     raise CheckFailed(error["message"])
+                if not chunk["choices"]:
+                    completion.num_cached = chunk["usage"]["prompt_tokens_details"]["cached_tokens"]
+                    continue
                 [choice] = chunk["choices"]
                 if prompt_ids := choice.get("prompt_token_ids"):  # Sent at the first token.
                     completion.prompt = prompt_ids
@@ -131,14 +136,12 @@ class CheckClient:
         finally:
             pool.shutdown(wait=False)  # After Ctrl-C, the requests end with their node.
 
-    def run_cached_prompt(self) -> list[Completion]:
-        """Send one prompt twice, and return the completion that could use the prefix cache."""
-        prompt = self._random_prompt(BATCH_PROMPTS[-1])
-        self._complete(prompt, cache_salt="cached", max_tokens=1)
-        return [self._complete(prompt, cache_salt="cached")]
-
     def run_long_prompt(self) -> list[Completion]:
-        """Complete a long prompt. On a CPU, start short and double it while time allows."""
+        """Complete a long prompt. On a CPU, start short and double it while time allows.
+
+        If the model has a prefix cache, send the prompt again, and return that completion first.
+        Only a long one exceeds the model's windows, and what its indexer picks.
+        """
         status = self._node.status()
         longest = min(
             self.long_prompt_tokens or LONG_PROMPT, status.models[0].context - NUM_OUTPUT_TOKENS
@@ -153,12 +156,20 @@ class CheckClient:
             while lengths[-1] // 2 >= MIN_LONG_PROMPT:
                 lengths.append(lengths[-1] // 2)
         for length in reversed(lengths):
-            completion = self._complete(self._random_prompt(length))
+            salt = secrets.token_hex(8)
+            completion = self._complete(self._random_prompt(length), cache_salt=salt)
             # Twice the length takes two to four times as long.
             if 3 * completion.prefill_s > CPU_PROMPT_S:
                 break
         self.long_prompt_tokens = len(completion.prompt)
-        return [completion]
+        if any("no prefix caching" in note for note in status.models[0].lacks):
+            return [completion]
+        hit = self._complete(completion.prompt, cache_salt=salt)
+        if hit.num_cached < len(hit.prompt) - 2 * BLOCK_TOKENS:
+            raise CheckFailed(
+                f"sent again, only {hit.num_cached:,} of its {len(hit.prompt):,} tokens were cached"
+            )
+        return [hit, completion]
 
     def run_with_killed_stage(self) -> list[Completion]:
         """Generate for about a second, and kill the last stage's executor at the first token."""
