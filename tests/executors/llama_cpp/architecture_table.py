@@ -7,12 +7,19 @@ from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import numpy as np
+
 from pxd.executors import llama_cpp
 from pxd.executors.backends import Backend
+from pxd.executors.llama_cpp.model import simulate
 from pxd.executors.protocol import ExecutorError
 from pxd.models.formats.errors import ModelError
+from pxd.models.formats.gguf import read_header
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from scripts.packaging.llama_cpp_source import llama_cpp_source
+from tests.executors.llama_cpp.answers import load_for_restores
 from tests.executors.llama_cpp.plain import batch_logits
+from tests.executors.restores import check_restores
 from tests.models.model_directory import make_model_directory
 from tests.simulated_card.build import installed_libraries
 
@@ -50,18 +57,39 @@ def generate(generator: Path, architecture: str, file: Path) -> bool:
     return False
 
 
+def sharpen(file: Path) -> None:
+    """Make earlier tokens matter: the generator's norms and scales are near 0."""
+    for name, tensor in read_header(file).tensors.items():
+        if dtype := {0: np.float32, 1: np.float16}.get(tensor.type):
+            values = np.memmap(file, dtype, "r+", tensor.offset, tensor.shape)
+            is_norm = "norm" in name and not name.endswith("bias")
+            if is_norm or name.endswith(("scale", "scale.weight")):
+                values += 1
+            elif values.size > tensor.shape[0] > 100:
+                values *= 10 / tensor.shape[0] ** 0.5
+
+
 def check_model(file: Path) -> tuple[object, ...]:
-    """Compare a model's logits in one, two and three stages. Return the table's cells."""
+    """Compare a model's logits in one, two and three stages, and its answers after restores.
+    Return the table's cells."""
+    sharpen(file)
     try:
-        description = Backend("llama.cpp").describe(
-            make_model_directory(file, file.parent / "linked")
-        )
+        directory = make_model_directory(file, file.parent / "linked")
+        description = Backend("llama.cpp").describe(directory)
     except (ExecutorError, ModelError) as error:
         if "it is a diffusion model" in str(error):
             return "", "", "refused: it is a diffusion model"
         return "", "", f"{FAILED}: llama.cpp runs it, and pxd refuses it: {error}"
     layers = description.layers
     cuts = description.splits
+    # Some architectures have a fixed window, of up to 8,192 tokens.
+    num_blocks = 3 + simulate(read_header(file)).window // BLOCK_TOKENS
+    context = 2 * (num_blocks + 2) * BLOCK_TOKENS
+    answers = [
+        check_restores(load_for_restores(directory, bounds, context), num_blocks)
+        for bounds in {(0, layers), tuple(sorted({0, *cuts[:1], *cuts[-1:], layers}))}
+    ]
+    assert answers[0] == answers[-1], "a split changes the answer"
     expected = batch_logits(file, layers, ())
     if not cuts:
         return layers, "", "whole: " + description.unsupported.partition(": ")[2]

@@ -32,6 +32,20 @@ static void repeat_layers(gguf_context * settings, llm_arch arch, uint32_t min_l
     gguf_set_kv(settings, changes.get());
 }
 
+// That program's indexers take all keys, and most of its routers all experts.
+static void force_choices(gguf_context * settings, llm_arch arch) {
+    const auto limit = [&](llm_kv name, uint32_t min, uint32_t max) {
+        const std::string key = llama_arch_kv_name(arch, name);
+        if (const int64_t id = gguf_find_key(settings, key.c_str()); id >= 0) {
+            gguf_set_val_u32(settings, key.c_str(), std::clamp(gguf_get_val_u32(settings, id), min, max));
+        }
+    };
+    limit(LLM_KV_ATTENTION_INDEXER_TOP_K, 0, 16);
+    limit(LLM_KV_ATTENTION_INDEXER_CANDIDATE_TOP_K_BLOCKS, 0, 8);
+    limit(LLM_KV_EXPERT_COUNT, 4, UINT32_MAX);
+    limit(LLM_KV_ATTENTION_VALUE_EXPERT_COUNT, 4, UINT32_MAX);
+}
+
 int main(int argc, char ** argv) {
     if (argc != 4) {
         for (llm_arch arch : llama_arch_all()) {
@@ -48,6 +62,7 @@ int main(int argc, char ** argv) {
         writer.add_kv(LLM_KV_EMBEDDING_LENGTH_PER_LAYER, uint32_t(0));
         writer.add_kv(LLM_KV_ATTENTION_SHARED_KV_LAYERS, uint32_t(0));
     }
+    force_choices(settings.get(), arch);
     repeat_layers(settings.get(), arch, std::stoi(argv[2]));
     const size_t seed = 1;
     const float stdev = 0.1f;

@@ -21,9 +21,12 @@ from pxd.executors.llama_cpp.library import declare, llama
 from pxd.executors.llama_cpp.vision import mtmd
 from pxd.models.gguf.projector import KINDS, Projector
 from pxd.models.vision import read_vision
+from pxd.scheduler.blocks import blocks_for
 from pxd.wire import ModelVariant
+from tests.executors.llama_cpp.answers import load_for_restores
 from tests.executors.llama_cpp.plain import PlainLlama, load_stages
 from tests.executors.llama_cpp.tiny_vision import MODELS, tiny_seeing_gguf
+from tests.executors.restores import check_restores
 from tests.models.model_directory import make_model_directory
 
 LAYERS, SEEING = 8, ModelVariant(vision=True)
@@ -98,6 +101,20 @@ def test_images_give_the_logits_of_llama_cpp(tmp_path: Path, name: str) -> None:
         pipeline.step([(2, 2, [3], 0), (1, middle, tokens[middle:], 1)])
         pipeline.step([(1, count, [7], 1)])
         np.testing.assert_allclose(logits, expected, atol=0.01)
+
+
+@pytest.mark.parametrize("name", extended_except(MODELS, "gemma3", "qwen3vl_merger"))
+def test_a_second_turn_with_an_image_gets_the_computed_answer(tmp_path: Path, name: str) -> None:
+    directory = make_model_directory(tiny_seeing_gguf(name, LAYERS, tmp_path), tmp_path / "linked")
+    tokenizer = ChatTokenizer.load(directory)
+    processor = tokenizer.image_processor(directory)
+    file = as_png(random_image(150, 101))
+    chat = [Message("user", "Look: ", images=(MessageImage(b"", 6),))]
+    tokens, [span] = tokenizer.encode_with_images(chat, [(bytes(32), processor.lay_out(file))], {})
+    images = [[(span, processor.preprocess(file))]]
+    for bounds in (0, LAYERS), (0, 4, LAYERS):
+        pipeline = load_for_restores(directory, bounds, variant=SEEING)
+        check_restores(pipeline, blocks_for(len(tokens)) + 1, tokens, images=images)
 
 
 def test_every_kind_of_projector_is_tested() -> None:

@@ -24,6 +24,7 @@ from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.torch.skeleton import read_config
 from tests.executors.families import Family, Reference
 from tests.executors.family_matrix import TOLERANCE, cases
+from tests.executors.restores import check_restores
 from tests.executors.scheduled import ScheduledPipeline
 from tests.support.tiny_configs import YARN
 from tests.support.torch_models import MLX_VLM_ONLY
@@ -52,9 +53,11 @@ SHARED = {"index_topk": 8, "index_n_heads": 32, "indexer_types": ["full", "share
 def test_stages_compute_what_transformers_does(tmp_path: Path, family: Family, length: int) -> None:
     reference = Reference(family, tmp_path / "model")
     kinds = ("mlx",) if family.architecture in MLX_VLM_ONLY else ("mlx", "torch")
-    pipeline = ScheduledPipeline.load(reference.path, (0, 2, 4, 6), kinds)
+    disk = {"offload_bytes": 1 << 26, "offload_directory": str(tmp_path / "kv")}
+    pipeline = ScheduledPipeline.load(reference.path, (0, 2, 4, 6), kinds, **disk)
     for case, error in islice(cases(reference, pipeline, length), 2):  # alone, and a prefix hit
         assert error < TOLERANCE, case
+    check_restores(pipeline)
     assert mx.get_active_memory() < 1 << 40, "something was written outside of an array"
 
 

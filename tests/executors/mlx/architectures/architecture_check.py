@@ -32,6 +32,7 @@ from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription
 from pxd.models.describe import describe_files
 from tests.executors.mlx.architectures.architecture_table import REASON_CHARACTERS, Row
 from tests.executors.pipeline import Pipeline
+from tests.executors.restores import check_restores
 from tests.executors.scheduled import ScheduledPipeline
 from tests.models.files import keep_part
 from tests.support.tiny_configs import CONFIGS
@@ -217,14 +218,13 @@ def check_random_batches(subject: Subject) -> None:
 
 
 def check_prefixes(subject: Subject) -> None:
-    """After a prefix hit, a request gets exactly what it gets with the same chunks and no hit."""
-    prompt = random.Random(3).choices(range(VOCABULARY), k=96)
-    last = subject.pipelines[-1][1]
-    pipeline = ScheduledPipeline(last.engines, last.infos)
-    pipeline.start(prefill_chunk=64)
-    (first,), (second,) = pipeline.run([prompt], 3), pipeline.run([prompt], 3)
-    assert (first.cached, second.cached) == (0, 64)
-    assert (first.tokens, first.logprobs) == (second.tokens, second.logprobs), (first, second)
+    """Cache hits and restores from disk change no answer, whole and in the most stages."""
+    description = subject.description
+    for cuts in choose_cuts(description)[::2]:
+        bounds = sorted({0, *cuts, description.layers})
+        with TemporaryDirectory() as root:
+            spec = {"offload_bytes": 1 << 28, "offload_directory": root}
+            check_restores(ScheduledPipeline.load(subject.path, bounds, **spec))
 
 
 def check_draft_tokens(subject: Subject, *, can_rollback: bool) -> None:

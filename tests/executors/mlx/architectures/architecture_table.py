@@ -37,7 +37,8 @@ and so must the tokens.
   the tiny model), or nowhere, which means that it is served whole.
 - **Batches**: requests decode together, each with the tokens it gets alone; without, one after the
   other in each step.
-- **Prefixes**: prefix caching works.
+- **Prefixes**: prefix caching works: a hit in memory or on disk gives the computed answer bit for
+  bit, with a prompt beyond the model's windows and what its indexer picks.
 - **Drafts**: speculative decoding works: draft tokens are verified in one step.
 - **As transformers**: logits are those of transformers' own model, from files that it wrote, with
   its configuration in the new form and in that of before version 5, at positions beyond 1,000 too.

@@ -40,8 +40,11 @@ pytestmark = pytest.mark.slow
             # Some columns turn, under names of its own.
             ("gpt_neox", {}),
             ("qwen3_moe", {}),
+            # The router first chooses among groups of experts.
+            ("deepseek_v3", {"n_routed_experts": 8, "num_local_experts": 8, "n_group": 2}),
         ],
         "gemma2",
+        "deepseek_v3",
     ),
 )
 def test_logits_are_those_of_transformers(
