@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Callable, Iterator
+from itertools import combinations
 from typing import Any, NamedTuple
 
 import typer
@@ -13,6 +14,8 @@ from pxd.cli.options import help_row
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.records import NodeRecord
 from pxd.control.hypothetical_nodes import make_hypothetical_node
+from pxd.models.catalog import find_catalog_entry
+from pxd.models.file_choice import choose_files, plan_files
 from pxd.planning.machines import CPU, find_machine
 from pxd.serving.status.recommendations import recommend
 from pxd.views.formats import format_estimate
@@ -56,6 +59,22 @@ SETUPS = (
 )
 
 
+def describe_failover(model: str, records: list[NodeRecord]) -> str:
+    """Say whether the model's files still run after the loss of any one machine."""
+    if len(records) == 1:
+        return "-"
+    entry = find_catalog_entry(model)
+    assert entry is not None
+    choice = choose_files(entry, records)
+    plans = [
+        plan_files(entry, choice.repository, rest, choice.kv_bits).plan
+        for rest in combinations(records, len(records) - 1)
+    ]
+    if not all(plan.pipelines for plan in plans):
+        return "No"
+    return f"Yes ({min(plan.context for plan in plans) >> 10}k)"
+
+
 def hardware_row(setup: Setup) -> str:
     members = {
         str(index): Member(replace(record, id=str(index)), "alive", 0.0, 0)
@@ -68,14 +87,16 @@ def hardware_row(setup: Setup) -> str:
         f"{first.size / 1e9:.0f} GB, {first.quantization}",
         f"{first.context >> 10}k" + (", 8-bit KV" if first.kv_bits == 8 else ""),
         f"{format_estimate(first.prompt_tokens_per_s)} / {format_estimate(first.tokens_per_s)}",
+        describe_failover(first.name, [member.record for member in members.values()]),
         ", ".join(f"`{each.name}` ({each.context >> 10}k)" for each in others[:2]),
     )
     return f"| {' | '.join(cells)} |"
 
 
 def hardware_table() -> str:
-    head = "| Machines | First choice | Download | Context | Tokens/s in / out | Also fits |"
-    return "\n".join((head, "| --- " * 6 + "|", *map(hardware_row, SETUPS)))
+    head = "| Machines | First choice | Download | Context | Tokens/s in / out |"
+    head += " Failover | Also fits |"
+    return "\n".join((head, "| --- " * 7 + "|", *map(hardware_row, SETUPS)))
 
 
 def command_reference() -> str:
