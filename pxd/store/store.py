@@ -181,7 +181,7 @@ class Store:
         with self.sync.hold(want):
             with translate_disk_errors(want.model):
                 await self._refresh(want)
-                await self._verify(want.revision, progress, reread=reread)
+                await self._verify(want, progress, reread=reread)
                 files = await self._wait_for(want, progress)
             yield files
 
@@ -192,9 +192,11 @@ class Store:
         place = self.origin(want.revision) or want.model
         raise ModelError(f"the disk that holds {place} does not respond; reconnect it")
 
-    async def _verify(self, revision: str, progress: Progress, *, reread: bool = False) -> None:
-        blobs = self.disk.blobs_of(revision)
-        total = CHUNK_BYTES * sum(blob.present.bit_count() for blob in blobs)
+    async def _verify(self, want: Want, progress: Progress, *, reread: bool = False) -> None:
+        blobs = self.disk.blobs_of(want.revision)
+        wanted = union(self.disk.holdings().parts_of(want))
+        masks = (wanted[blob.file.sha256] if blob.unchecked else blob.present for blob in blobs)
+        total = CHUNK_BYTES * sum(mask.bit_count() for mask in masks)
         token = trio.lowlevel.current_trio_token()
         done = 0
         is_waiting = True
@@ -214,8 +216,9 @@ class Store:
                     blob.verify(on_read)
                     if reread:
                         blob.scrub(on_read)
+                    blob.check(wanted[blob.file.sha256], on_read)
                 except OSError as error:
-                    if blob in self.disk.required_blobs(revision):
+                    if blob in self.disk.required_blobs(want.revision):
                         raise
                     log.warning("a draft file cannot be read: %s", error)
 
@@ -236,7 +239,7 @@ class Store:
                 with trio.move_on_after(PROGRESS_S):
                     await scanned.wait()
                 self._report_wait(want, progress)
-            await self._verify(want.revision, progress)
+            await self._verify(want, progress)
             scanned = self.sync.scanned
         progress("fetch", 1.0, "")
         return files
@@ -252,6 +255,10 @@ class Store:
         required = self.disk.required_blobs(want.revision)
         proof = proof_state(required)
         if not holdings.satisfies(want) or not all(blob.is_verified for blob in required):
+            return None
+        wanted = union(holdings.parts_of(want))
+        if any(blob.unchecked & wanted[blob.file.sha256] for blob in required):
+            self.sync.wake()  # `_wait_for` checks them after the next scan.
             return None
         # A stage may serve before the proof. What is made of all files would keep their damage.
         if (want.part, proof) in (("layers", "refuted"), ("all", "refuted"), ("all", "unproven")):

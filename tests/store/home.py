@@ -31,7 +31,6 @@ from pxd.serving.operations.remove_model import ModelRemover
 from pxd.settings import DataFiles
 from pxd.store import sync
 from pxd.store.disk import space, writes
-from pxd.store.importers.local import find_on_this_machine
 from tests.control.leader import description
 from tests.models.fake_hub import Hub, local_hub
 from tests.models.files import LAYER_KIB, write_random
@@ -203,6 +202,7 @@ class Home:
         """That of the machines at home."""
         self.planned: dict[str, ModelPlan] = {}
         self.on_demand = False
+        self.shares_folders = False
         self.layout = Layout(draft_bytes=1)
         self.tamper: Callable[[str, bytes], bytes] = lambda _sender, data: data
         self.num_crashes = 0
@@ -319,16 +319,18 @@ def _simulate_disks(home: Home, patch: pytest.MonkeyPatch) -> None:
         machine = home.machine_at(path)
         return machine.capacity - machine.used_bytes
 
-    def find_locally(file: Any, hasher: Any) -> Any:
-        """The user's folders and the hub's cache are on anna."""
-        is_anna = hasher is home.anna.store.disk.hasher
-        return find_on_this_machine(file, hasher) if is_anna else None
+    find_anywhere = sync.Sync.find_locally
+
+    async def find_locally(self: sync.Sync, files: Any) -> bool:
+        """The user's folders and the hub's cache are on anna, unless they are shared."""
+        can_see = home.shares_folders or self is home.anna.store.sync
+        return can_see and await find_anywhere(self, files)
 
     for name in ("replace_file", "write_at", "delete", "punch_hole"):
         patch.setattr(writes, name, partial(write, name, getattr(writes, name)))
     patch.setattr("os.fsync", lambda _: None)
     patch.setattr(space, "room", room)
-    patch.setattr(sync, "find_on_this_machine", find_locally)
+    patch.setattr(sync.Sync, "find_locally", find_locally)
 
 
 @asynccontextmanager

@@ -17,7 +17,6 @@ from pxd.p2p.network import CallFailed
 from pxd.store.checker import SCRUB_POLL_S
 from pxd.store.core.chunks import CHUNK_BYTES
 from pxd.store.core.manifest import File
-from pxd.store.disk.hashing import FileHasher
 from pxd.store.importers.local import find_on_this_machine
 from pxd.store.transfer.protocol import READ, ReadRequest
 from tests.models.files import flip, write_random
@@ -292,4 +291,29 @@ async def test_a_deleted_blob_is_fetched_again(clock: MockClock, home: Home) -> 
 def test_a_path_from_a_peer_is_followed_only_to_weights(tmp_path: Path, name: str) -> None:
     (private := tmp_path / "pin").write_bytes(b"PIN 1234")
     guess = File(name, 8, hashlib.sha256(b"PIN 1234").hexdigest(), 8, path=str(private))
-    assert find_on_this_machine(guess, FileHasher()) is None
+    assert not find_on_this_machine(guess)
+
+
+async def test_a_shared_file_is_read_only_where_it_is_used(clock: MockClock, home: Home) -> None:
+    home.shares_folders = True
+    [file] = (original := home.upload()).glob("*.safetensors")
+    name = await home.pin(HALVES, original)
+    file.chmod(0o600)
+    assert (await home.ben.load(name) / file.name).samefile(file)
+    [blob] = [blob for blob in home.ben.store.disk.blobs.values() if blob.file.is_weights]
+    assert 0 < blob.unchecked.bit_length() <= 2 * LAYER_BYTES // CHUNK_BYTES + 1
+
+
+@pytest.mark.parametrize("offset", [LAYER_BYTES // 2, 3 * LAYER_BYTES], ids=["later", "at-once"])
+async def test_a_different_file_at_the_shared_path_is_not_used(
+    clock: MockClock, home: Home, offset: int
+) -> None:
+    original = home.upload()
+    await home.anna.pull()
+    [file] = home.cache(original).glob("*.safetensors")
+    flip(file, offset, secretly=True)
+    home.shares_folders = True
+    await home.pin(HALVES)
+    assert intact_layers(await home.ben.load(), original) >= {2, 3}
+    home.place(SWAPPED)
+    assert intact_layers(await home.ben.load(), original) >= {0, 1}

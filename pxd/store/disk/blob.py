@@ -11,6 +11,7 @@ Invariants:
 - If there is a proof, the journal agrees with it. An empty proof says that the cluster's chunks
   did not give the SHA-256.
 - A borrowed file is only read, and never under `_lock`: its disk may hang.
+- No chunk is used before this node has compared it with its digest; see `borrow_unread`.
 """
 
 import errno
@@ -23,6 +24,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 import numpy as np
@@ -52,6 +54,8 @@ class _Mark(msgspec.Struct, frozen=True):
     """When the file matched, in Unix time; 0 if it has not."""
     path: str = ""
     """The path of a borrowed file."""
+    unchecked: Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]+\Z")] = "0"
+    """In hex, the mask of a borrowed file's chunks that were never compared with the proof."""
 
 
 class Blob:
@@ -68,6 +72,7 @@ class Blob:
         self._lock = threading.RLock()
         """Makes a write and the renewal of the mark one step."""
         self._verify_lock = threading.Lock()
+        self._check_lock = threading.Lock()
         self._is_deleted = False
         self._arrived = RunningHash()
         self.num_faults = 0
@@ -86,7 +91,7 @@ class Blob:
         self.is_verified = False
         """Whether nobody but pxd has written to the file since it matched, as of `refresh`."""
         self._update_state()
-        if self.is_borrowed and self.is_verified and self._loan_stamp:
+        if self.is_borrowed and self.is_verified and self._loan_stamp and not self.unchecked:
             hasher.remember(self.path, self._loan_stamp, file.sha256)
 
     @property
@@ -108,9 +113,19 @@ class Blob:
         return self.file.all_chunks if self.is_borrowed else self._own_chunks
 
     @property
+    def _is_loan_in_doubt(self) -> bool:
+        return bool(self.unchecked) or (self.is_borrowed and not self.is_verified)
+
+    @property
     def own_chunks(self) -> int:
         """The chunks in `own_path`; none while a borrowed file that replaces them is in doubt."""
-        return 0 if self.is_borrowed and not self.is_verified else self._own_chunks
+        return 0 if self._is_loan_in_doubt else self._own_chunks
+
+    @property
+    def unchecked(self) -> int:
+        """The chunks that count as present, but need `check` before they are used."""
+        loan = self._loan
+        return int(loan.unchecked, 16) if loan and self.is_borrowed else 0
 
     @property
     def is_stalled(self) -> bool:
@@ -178,10 +193,49 @@ class Blob:
         self._hasher.remember(hashed.path, hashed.stamp, hashed.sha256)
         self.refresh()
         with self._lock:
-            if self.present != self.file.all_chunks or (self.is_borrowed and not self.is_verified):
+            if self.present != self.file.all_chunks or self._is_loan_in_doubt:
                 self._loan_stamp = hashed.stamp
                 self._set_loan(_Mark((hashed.stamp,), time.time(), str(hashed.path)))
         self.refresh()
+
+    def borrow_unread(self, path: Path) -> bool:
+        """Use a file in place if samples of it match the proof, and return whether they do.
+
+        On a shared disk, one node thus hashes the file, and each other reads only what it uses.
+        """
+        count = self.file.num_chunks
+        samples = self.file.header_chunks | 1 << (count // 2) | 1 << (count - 1)
+        with self._verify_lock:
+            # A file that has failed a `check` must not come back this way.
+            is_new = self._loan is None and not self._own_chunks
+            return is_new and self._borrow_if_equal(path.resolve(), samples)
+
+    def _borrow_if_equal(self, path: Path, mask: int) -> bool:
+        stamp = stamp_of(path)
+        if self.proof != "proven":
+            return False
+        for run in _split_mask(mask):
+            digests = hash_chunks(_read_at(path, *self.file.span(run)))
+            if digests != self._read_digests(self._proof, run):
+                return False
+        with self._lock:
+            self._loan_stamp = stamp
+            unchecked = self.file.all_chunks & ~mask
+            self._set_loan(_Mark((stamp,), time.time(), str(path), f"{unchecked:x}"))
+        return True
+
+    def check(self, mask: int, on_read: Callable[[int], None]) -> None:
+        """Compare the `unchecked` chunks of `mask` with the proof. A difference ends the loan."""
+        if not mask & self.unchecked:
+            return
+        with self._check_lock, suppress(ModelError):  # `read` has dealt with the damage.
+            loan = self._loan
+            for run in _split_mask(mask & self.unchecked):
+                self.read(run)
+                on_read(len(run) * CHUNK_BYTES)
+            with self._lock:
+                if loan and loan is self._loan:
+                    self._set_loan(replace(loan, unchecked=f"{int(loan.unchecked, 16) & ~mask:x}"))
 
     def forget_lost_loan(self) -> None:
         with self._lock:
@@ -256,6 +310,8 @@ class Blob:
         """Read the file again if it has changed. What is damaged counts as missing."""
         with self._verify_lock:
             self.refresh()
+            if self.unchecked and not self.is_verified:
+                self._borrow_if_equal(self.path, self.present & ~self.unchecked)
             if self.is_borrowed and not self.is_verified:
                 hashed = self._hasher.hash(self.path)
                 if hashed.sha256 == self.file.sha256:
@@ -269,15 +325,14 @@ class Blob:
                 self.scrub(on_read)
 
     def scrub(self, on_read: Callable[[int], None]) -> None:
-        """Read all chunks, even if the file looks unchanged. `on_read` gets numbers of bytes."""
+        """Read chunks again, even if the file looks unchanged. `on_read` gets numbers of bytes."""
         was_borrowed = self.is_borrowed
-        for whole_run in runs_of(self.present):
-            for run in split_run(whole_run, CHUNKS_PER_CHECK):
-                try:
-                    self.read(run)
-                except ModelError:
-                    self._drop_damage(run)  # Some of it is gone, so check the rest one by one.
-                on_read(len(run) * CHUNK_BYTES)
+        for run in _split_mask(self.present & ~self.unchecked):
+            try:
+                self.read(run)
+            except ModelError:
+                self._drop_damage(run)  # Some of it is gone, so check the rest one by one.
+            on_read(len(run) * CHUNK_BYTES)
         with self._lock:
             if not was_borrowed:
                 self._set_mark(replace(self._mark, verified_at=time.time()))
@@ -404,6 +459,11 @@ class Blob:
                 writes.replace_file(path, msgspec.json.encode(mark), durable=durable)
         except OSError as error:  # A node with a full disk still serves.
             log.info("%s will be read again after a restart: %s", self.file.name, error)
+
+
+def _split_mask(mask: int) -> Iterator[range]:
+    for run in runs_of(mask):
+        yield from split_run(run, CHUNKS_PER_CHECK)
 
 
 def proof_size(file: File) -> int:

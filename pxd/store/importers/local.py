@@ -186,17 +186,17 @@ def cache_directory(repository: str) -> Path:
     return Path(HF_HUB_CACHE, f"models--{repository.replace('/', '--')}")
 
 
-def find_on_this_machine(file: File, hasher: FileHasher) -> HashedFile | None:
-    """Look for a file's bytes at its path, as on a shared disk, and in the hub's cache."""
+def find_on_this_machine(file: File) -> list[Path]:
+    """List what may be that file: at its path, as on a shared disk, and in the hub's cache."""
+    paths = []
     for path in _list_candidates(file):
         stamp = stamp_of(path)
         if stamp and stamp.size == file.size and os.path.isfile(path):
             with suppress(OSError, ModelError):  # It is fetched instead.
                 if file.is_weights:
                     read_tensor_spans(path, file.name)  # Raises without the header of weights.
-                if (hashed := hasher.hash(path)).sha256 == file.sha256:
-                    return hashed
-    return None
+                paths.append(path)
+    return paths
 
 
 def _list_candidates(file: File) -> Iterator[Path]:

@@ -27,7 +27,7 @@ class Offer(msgspec.Struct, frozen=True, array_like=True):
     bitmap: bytes
     proof: ProofState
     is_verified: bool
-    """False while the file has changed, and has not been read again."""
+    """Whether all those chunks were read since the file last changed."""
 
     @property
     def mask(self) -> int:

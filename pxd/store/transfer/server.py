@@ -69,7 +69,8 @@ class FileServer:
         for blob in tuple(refreshed):
             mask = blob.present & ~self.withheld[blob.file.sha256]
             bitmap = mask.to_bytes(cdiv(mask.bit_length(), 8), "little")
-            offers[blob.file.sha256] = Offer(bitmap, blob.proof, blob.is_verified)
+            is_verified = blob.is_verified and not blob.unchecked
+            offers[blob.file.sha256] = Offer(bitmap, blob.proof, is_verified)
         return OffersResponse(offers)
 
     async def _on_read(self, peer: str, request: ReadRequest) -> ReadResponse:
