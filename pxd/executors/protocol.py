@@ -108,6 +108,7 @@ class LoadSpec(msgspec.Struct, frozen=True, kw_only=True):
     end: int
     revision: str = ""  # identifies the files, for KV that is offloaded
     variant: ModelVariant = DEFAULT_VARIANT
+    weight_bytes: int = 0  # about how much the load reads
     kv_bytes: int = 0  # for the KV caches of all requests together
     context: int = 0  # for this and the next three, see `CacheTarget`
     min_context: int = 0

@@ -1,4 +1,10 @@
-"""Decides when a worker that is running a step or encoding an image counts as hung."""
+"""Decides when a worker that loads, runs a step or encodes an image counts as hung."""
+
+from contextlib import suppress
+
+import psutil
+
+from pxd.executors.protocol import Progress
 
 TIMEOUT_FACTOR = 20.0
 MIN_TIMEOUT_S = 30.0
@@ -10,11 +16,46 @@ MIN_IMAGE_S = 300.0
 MAX_IMAGE_S = 1800.0
 IMAGE_TOKEN_S = 1.0
 
+MIN_READ_BYTES = 1 << 20
+MAX_REREADS = 8
+"""A load that reads its weights more often than this is thrashing."""
+
 
 def image_timeout_s(tokens: int) -> float:
     """The seconds that encoding an image may take. On two idle cores, SmolVLM takes 0.06 s for each
     of its `tokens`."""
     return min(MIN_IMAGE_S + IMAGE_TOKEN_S * tokens, MAX_IMAGE_S)
+
+
+class LoadWatch:
+    """Sees from outside that a load still reads. An engine may report nothing meanwhile: on Linux,
+    llama.cpp reads a mapped file within one system call."""
+
+    def __init__(self, pid: int, weight_bytes: int, progress: Progress) -> None:
+        self._pid = pid
+        self._weight_bytes = weight_bytes
+        self._progress = progress
+        self._at_start = self._measure()
+        self._num_read = 0
+
+    def _measure(self) -> list[int]:
+        """Return two counts of bytes. Memory may be full, and FUSE's reads count as no I/O."""
+        counts = []
+        with suppress(psutil.Error, OSError, AttributeError):  # macOS has no `io_counters`.
+            process = psutil.Process(self._pid)
+            counts.append(process.memory_info().rss)
+            counts.append(process.io_counters().read_bytes)
+        return counts
+
+    def poll_progress(self) -> bool:
+        """Return whether the worker has read more, and if so, report about how far it is."""
+        counts = zip(self._measure(), self._at_start, strict=False)
+        num_read = max((now - start for now, start in counts), default=0)
+        if not self._num_read + MIN_READ_BYTES <= num_read <= MAX_REREADS * self._weight_bytes:
+            return False
+        self._num_read = num_read
+        self._progress(min(num_read / self._weight_bytes, 0.95))
+        return True
 
 
 class StepWatchdog:

@@ -37,7 +37,7 @@ from pxd.cluster.records import Device
 from pxd.executors.backends import check_kind
 from pxd.executors.client.environments import resolve_worker_python
 from pxd.executors.client.pending_calls import CommandCall, HealthCheckCall, ImageCall, StepCall
-from pxd.executors.client.watchdog import StepWatchdog
+from pxd.executors.client.watchdog import LoadWatch, StepWatchdog
 from pxd.executors.protocol import (
     CacheSize,
     CacheTarget,
@@ -108,7 +108,7 @@ MIN_CPU_SHARE = 0.1
 MAX_DESCRIBE_S = DESCRIBE_TIMEOUT_S / MIN_CPU_SHARE
 POLL_INTERVAL_S = 1.0
 COMPILER_AFTER_S = 3.0
-"""After this much silence, check whether the worker is waiting for a compiler."""
+"""After this much silence, check whether the worker is waiting for a compiler or a disk."""
 MAX_COMPILE_S = 4 * 3600.0
 """The total time for which compiling counts as progress."""
 
@@ -157,6 +157,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         self._reply_timeout = reply_timeout
         self._pending: deque[CommandCall | StepCall] = deque()
         self._image_call: ImageCall | None = None
+        self._load_watch: LoadWatch | None = None
         self.encoding_until = -math.inf
         """When the vision encoder last ran; infinity while it does. It slows steps down."""
         self._watchdog = watchdog or StepWatchdog()
@@ -216,7 +217,11 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
 
     async def load(self, spec: LoadSpec, progress: Progress) -> StageInfo:
         """Load a stage. Raises `ExecutorDied`, or `ExecutorError`, which allows another try."""
-        return (await self._request(Load(spec), Loaded, progress)).info
+        self._load_watch = LoadWatch(self.pid, spec.weight_bytes, progress)
+        try:
+            return (await self._request(Load(spec), Loaded, progress)).info
+        finally:
+            self._load_watch = None
 
     async def describe(
         self,
@@ -447,6 +452,8 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
             self.compiling = is_silent and self._compilers.poll_progress()
             if self.compiling and compiled_s < MAX_COMPILE_S:
                 compiled_s += poll_s
+                self._silent_s = 0.0
+            if is_silent and self._load_watch and self._load_watch.poll_progress():
                 self._silent_s = 0.0
             if self._pending:
                 self._silent_s += poll_s

@@ -48,6 +48,7 @@ from pxd.executors.protocol import (
 )
 from pxd.executors.worker.messages import Checked
 from pxd.models.errors import ModelError
+from pxd.planning.capacity import StageSizes
 from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.devices.lost_gpus import mark_gpu_working
 from pxd.serving.model_manager.check_results import make_cache_key
@@ -434,6 +435,7 @@ class Supervisor:
             end=stage.end,
             revision=model.spec.revision,
             variant=model.variant,
+            weight_bytes=StageSizes(model.spec.cost, 0).weight_bytes(stage.start, stage.end),
             kv_bytes=stage.cache_bytes,
             layout=stage.layout,
             context=target.context,

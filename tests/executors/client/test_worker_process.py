@@ -7,6 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import numpy as np
@@ -295,6 +296,19 @@ async def test_a_compiler_counts_as_progress_while_it_works(
                 assert not executor.hung
             (tmp_path / "nvcc.done").touch()
     assert not executor.was_killed
+
+
+@pytest.mark.slow
+async def test_a_silent_load_hangs_only_once_it_stops_reading() -> None:
+    spec = LoadSpec(path="/slow-disk", start=0, end=1, weight_bytes=200 << 20)
+    fractions: list[float] = []
+    with trio.fail_after(DEADLINE_S):
+        async with fake_executor(reply_timeout=2.0) as executor:
+            with patch.object(executor, "_get_timeout_s", return_value=DEADLINE_S):  # It starts.
+                await executor.load(LoadSpec(path="/", start=0, end=1), lambda _: None)
+            with pytest.raises(ExecutorDied, match="no reply for 2 s"):
+                await executor.load(spec, fractions.append)
+    assert fractions[-1] > 0.9
 
 
 async def test_a_step_that_takes_far_longer_than_others_is_a_hang() -> None:
