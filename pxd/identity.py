@@ -12,6 +12,7 @@ import fcntl
 import hashlib
 import os
 import secrets
+import socket
 import tempfile
 from pathlib import Path
 from typing import Annotated, BinaryIO, Literal, TypedDict
@@ -265,10 +266,29 @@ def lock_data_dir(path: Path) -> BinaryIO:
     except BlockingIOError as error:
         file.close()
         raise IdentityError(
-            f"pxd is already running with the data directory {path.parent}; see `pxd status`, "
+            explain_foreign_lock(path)
+            or f"pxd is already running with the data directory {path.parent}; see `pxd status`, "
             "stop it with `pxd stop`, or start a second one with its own --data-dir DIR"
         ) from error
+    with contextlib.suppress(OSError):  # The disk may be full or read-only.
+        os.pwrite(file.fileno(), f"{socket.gethostname()}\n".encode(), 0)
     return file
+
+
+def explain_foreign_lock(path: Path) -> str:
+    """Return an error if a machine of another name holds the lock, as in a shared home; else ""."""
+    with contextlib.suppress(OSError), path.open("rb") as file:
+        host = file.readline(256).decode(errors="replace").strip()
+        try:
+            if host.isprintable() and host not in ("", socket.gethostname()):
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return (
+                f"pxd on {host} is using the data directory {path.parent}, and machines cannot "
+                "share one; run this command there, or set PXD_DATA_DIR to a directory on this "
+                "machine's own disk. For a service, see `pxd help lab`"
+            )
+    return ""
 
 
 def _open_lock(path: Path) -> BinaryIO:

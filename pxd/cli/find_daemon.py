@@ -10,6 +10,7 @@ from urllib.parse import SplitResult, quote, urlsplit
 import msgspec
 
 from pxd.cli.options import CommandError
+from pxd.identity import explain_foreign_lock
 from pxd.settings import (
     SERVICE_ADDRESS,
     SERVICE_DATA_DIR,
@@ -39,6 +40,10 @@ class NotRunning(NoDaemon):
         self.data_dir = data_dir
 
 
+class RunsElsewhere(NoDaemon):
+    """Another machine's daemon uses that data directory."""
+
+
 class DaemonAddress(msgspec.Struct, frozen=True):
     """A daemon, as described by the file that it keeps in its data directory while it runs."""
 
@@ -59,6 +64,14 @@ def is_process_running(pid: int) -> bool:
         return bool(psutil.Process(pid).status() != psutil.STATUS_ZOMBIE)
     except psutil.NoSuchProcess:
         return False
+
+
+def _has_open(pid: int | None, path: Path) -> bool:
+    import psutil
+
+    with suppress(psutil.Error):
+        return str(path.resolve()) in (file.path for file in psutil.Process(pid).open_files())
+    return False
 
 
 def split_http_url(text: str) -> SplitResult | None:
@@ -94,7 +107,7 @@ def find_daemon(node: str | None, data_dir: Path | None) -> DaemonAddress:
         return DaemonAddress(normalize_node_url(node))
     try:
         return read_daemon_file(data_dir or configured_data_dir())
-    except NotRunning:
+    except (NotRunning, RunsElsewhere):
         if data_dir or os.environ.get("PXD_DATA_DIR"):
             raise
         service = _find_system_service()
@@ -151,7 +164,7 @@ def local_data_dir(data_dir: Path | None) -> Path:
     user_dir = expand_home(data_dir or configured_data_dir())
     if data_dir or os.environ.get("PXD_DATA_DIR") or not SERVICE_UNIT.exists():
         return user_dir
-    with suppress(NotRunning):
+    with suppress(NotRunning, RunsElsewhere):
         read_daemon_file(user_dir)
         return user_dir  # The user's own running node takes precedence over the service.
     if os.getuid() != 0:
@@ -173,7 +186,7 @@ def read_daemon_file(data_dir: Path) -> DaemonAddress:
 
     Raises:
         NotRunning: The file does not exist, or its process has exited.
-        NoDaemon: The file is unreadable or corrupt.
+        NoDaemon: The file is unreadable or corrupt, or belongs to another machine.
     """
     files = DataFiles(data_dir)
     # A daemon that cannot write to its data directory uses a temporary file instead.
@@ -191,6 +204,9 @@ def read_daemon_file(data_dir: Path) -> DaemonAddress:
         ) from error
     except DECODE_ERRORS as error:
         raise NoDaemon(f"{path} is corrupt; restart pxd with `{start}`") from error
+    # A laptop's name may change with the network, while its daemon keeps running.
+    if (foreign := explain_foreign_lock(files.lock)) and not _has_open(daemon.pid, files.lock):
+        raise RunsElsewhere(foreign)
     if daemon.pid is None or not is_process_running(daemon.pid):
         raise NotRunning(
             f"pxd in {data_dir} (process {daemon.pid}) exited unexpectedly",

@@ -1,5 +1,6 @@
 """Which daemon a command talks to."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -8,10 +9,13 @@ from pxd.cli.find_daemon import (
     DaemonAddress,
     NoDaemon,
     NotRunning,
+    RunsElsewhere,
     find_daemon,
     find_daemon_with_token,
     normalize_node_url,
+    read_daemon_file,
 )
+from pxd.identity import IdentityError, lock_data_dir
 from pxd.machine.process.notify import publish_daemon_address
 from pxd.settings import DataFiles, default_data_dir
 from tests.cli.tools import ended_pid, write_daemon_file
@@ -87,3 +91,19 @@ def test_the_service_of_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert find_daemon_with_token(None, None).token == "secret"
         write_daemon_file(default_data_dir(), "http://127.0.0.1:2")
         assert find_daemon(None, None).url == "http://127.0.0.1:2"
+
+
+def test_a_daemon_on_another_machine_is_named(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = DataFiles(tmp_path)
+    monkeypatch.setattr("socket.gethostname", lambda: "desk")
+    with lock_data_dir(files.lock):
+        monkeypatch.setattr("socket.gethostname", lambda: "laptop")
+        files.daemon.write_text(f'{{"http": "h:1", "pid": {os.getpid()}}}')
+        assert read_daemon_file(tmp_path), "this machine was only renamed"
+        files.daemon.write_text('{"http": "h:1", "pid": 1}')
+        with pytest.raises(RunsElsewhere, match="pxd on desk"):
+            read_daemon_file(tmp_path)
+        with pytest.raises(IdentityError, match="pxd on desk"):
+            lock_data_dir(files.lock)
