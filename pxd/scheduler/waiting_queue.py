@@ -128,6 +128,10 @@ class WaitingQueue:
         if len(self._entries) >= self._limit:
             raise QueueFull(f"{self._limit} requests are already waiting")
         request = sequence.request
+        if request.generated:
+            # It has had its turn, and comes back after a failure or a cut of its reasoning.
+            self.requeue_preempted(sequence)
+            return
         queue = self._queues.setdefault(request.source, _SourceQueue(request.source))
         tag = queue.clients.start_tag(request.client)
         queue.clients.charge(request.client, 1)

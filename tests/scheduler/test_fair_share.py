@@ -65,6 +65,15 @@ def test_a_sources_only_sequence_is_not_preempted_for_a_new_one() -> None:
     assert drain(scheduler, pipeline) == {0: answer(QUESTION, 1)}
 
 
+@pytest.mark.parametrize("source", ["script", "key-{}"])
+def test_an_answer_that_has_begun_goes_before_new_requests(source: str) -> None:
+    scheduler = make(max_running=1)
+    for number in range(1, 9):
+        scheduler.add(request(number, QUESTION, 1, source=source.format(number)))
+    scheduler.add(request(0, QUESTION, 1, source=source.format(0), generated=1))
+    assert next(iter(drain(scheduler, Pipeline()))) == 0
+
+
 def test_only_the_same_salt_finds_a_prompt_cached() -> None:
     scheduler, pipeline, cached = make(), Pipeline(), []
     for number, salt in enumerate((b"laura", b"guest", b"", b"laura")):

@@ -67,6 +67,7 @@ from pxd.serving.requests.inputs.encode_prompt import (
     translate_tokenizer_errors,
 )
 from pxd.serving.requests.inputs.omitted_images import list_images, omit_all_images
+from pxd.serving.requests.inputs.reasoning_effort import asks_for_reasoning
 from pxd.serving.requests.inputs.sampling_defaults import (
     apply_file_defaults,
     apply_model_settings,
@@ -260,6 +261,7 @@ class ChatIngress:
         settings = self.cluster.model_settings.for_model(model.name)
         if generation.raw_for_base_model and not tokenizer.vocabulary.has_chat_template:
             prompt = _keep_last_message(prompt)
+        wants_reasoning = asks_for_reasoning(generation.template_options)
         prompt, generation = apply_model_settings(prompt, generation, settings)
         check_task(
             model.name,
@@ -272,7 +274,9 @@ class ChatIngress:
         is_chat = bool(as_chat(prompt))
         vocabulary = _adapt_vocabulary(model.name, tokenizer.vocabulary, generation, prompt)
         generation = apply_file_defaults(generation, vocabulary.defaults)
-        generation = apply_reasoning_budget(generation, settings, vocabulary)
+        generation = apply_reasoning_budget(
+            generation, settings, vocabulary, is_requested=wants_reasoning
+        )
         _check_parameters(model.name, vocabulary, generation)
 
         encoded, task = await self._tokenize(tokenizer, model, prompt, generation, tenant)

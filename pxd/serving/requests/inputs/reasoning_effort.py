@@ -30,6 +30,10 @@ def thinking_options(effort: str | bool | None) -> dict[str, Any]:
     return switches
 
 
+def asks_for_reasoning(options: dict[str, Any]) -> bool:
+    return any(map(options.get, ("enable_thinking", "thinking", "reasoning_effort")))
+
+
 def apply_reasoning_setting(options: dict[str, Any], setting: Reasoning | None) -> dict[str, Any]:
     """Fill in what a request leaves open from the model's `setting`: "on", "off" or a level.
 

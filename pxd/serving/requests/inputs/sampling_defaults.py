@@ -82,15 +82,16 @@ def apply_file_defaults(generation: Generation, defaults: RequestDefaults) -> Ge
 
 
 def apply_reasoning_budget(
-    generation: Generation, settings: ModelSettings, vocabulary: Vocabulary
+    generation: Generation, settings: ModelSettings, vocabulary: Vocabulary, *, is_requested: bool
 ) -> Generation:
+    """`is_requested`: the client itself has asked for reasoning, so its limit allows for that."""
     budget = get_default_reasoning_budget(
         generation.template_options,
         settings.reasoning_budget,
         supports_reasoning_effort=vocabulary.supports_reasoning_effort,
     )
     wants_json = generation.constraint is not None and generation.constraint.kind == "json_schema"
-    if wants_json and generation.max_tokens and not generation.tools:
+    if wants_json and generation.max_tokens and not (generation.tools or is_requested):
         # JSON is useless unless it is complete, and programs set their limit for it alone.
         num_reserved = max(MIN_JSON_TOKENS, generation.max_tokens // 2)
         num_spare = max(generation.max_tokens - num_reserved, 0)

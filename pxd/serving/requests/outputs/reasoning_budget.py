@@ -43,6 +43,8 @@ class ReasoningBudget:
             How many of `tokens` to keep, and the closing tokens that replace the rest. There are
             closing tokens only in the call in which the budget runs out.
         """
+        if not tokens:
+            return 0, ()  # A heartbeat. A cut would take a waiting request to the front.
         parser = self._parser
         num_kept = 0
         # Before the first marker is complete, the parser may be in neither reasoning nor content.

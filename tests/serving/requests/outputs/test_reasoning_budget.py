@@ -9,7 +9,7 @@ import pytest
 from pxd.chat.reasoning import THINK, WRAP_UP_SENTENCE
 from pxd.cluster.model_settings import ModelSettings
 from pxd.serving.requests.generation import Constraint, Generation, Tool
-from pxd.serving.requests.inputs.reasoning_effort import thinking_options
+from pxd.serving.requests.inputs.reasoning_effort import asks_for_reasoning, thinking_options
 from pxd.serving.requests.inputs.sampling_defaults import apply_reasoning_budget
 from pxd.serving.requests.outputs.reasoning_budget import ReasoningBudget
 from tests.serving.requests.http_harness import Babbler, demo, encode, serving
@@ -110,7 +110,8 @@ def test_which_budget_counts(
         demo().vocabulary, supports_reasoning_effort=supports_reasoning_effort
     )
     settings = ModelSettings(reasoning_budget=setting)
-    assert apply_reasoning_budget(generation, settings, vocabulary).reasoning_budget == expected
+    generation = apply_reasoning_budget(generation, settings, vocabulary, is_requested=False)
+    assert generation.reasoning_budget == expected
 
 
 @pytest.mark.parametrize(
@@ -121,6 +122,7 @@ def test_which_budget_counts(
         pytest.param({"max_tokens": 4000}, 100, 100, id="smaller-setting"),
         pytest.param({"max_tokens": None}, None, None, id="no-limit"),
         pytest.param({"reasoning_budget": 200}, None, 200, id="own-budget"),
+        pytest.param({"template_options": thinking_options("high")}, None, None, id="asked-for"),
         pytest.param({"tools": (Tool("search"),)}, None, None, id="tools"),
         pytest.param({"constraint": Constraint("regex", "a+")}, None, None, id="no-json"),
     ],
@@ -131,5 +133,6 @@ def test_reasoning_leaves_room_for_json(
     tagger = Generation(max_tokens=256, constraint=Constraint("json_schema", "{}"))
     generation = msgspec.structs.replace(tagger, **fields)
     settings = ModelSettings(reasoning_budget=setting)
-    generation = apply_reasoning_budget(generation, settings, demo().vocabulary)
+    asks = asks_for_reasoning(generation.template_options)
+    generation = apply_reasoning_budget(generation, settings, demo().vocabulary, is_requested=asks)
     assert generation.reasoning_budget == expected
