@@ -93,5 +93,7 @@ def _precedence(member: FormerMember) -> tuple[int, int]:
 def _machine_digest(record: NodeRecord) -> str:
     """Return a digest of a node's name and addresses; empty without addresses."""
     addresses = sorted(listen_addresses(record))
+    # A new installation makes up new IPv6 addresses.
+    addresses = [address for address in addresses if "/ip6/" not in address] or addresses
     digest = hashlib.sha256(msgspec.msgpack.encode((record.name, addresses))).hexdigest()
     return digest[:12] if addresses else ""

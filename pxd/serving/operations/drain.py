@@ -83,7 +83,7 @@ class Drains:
     async def set(self, name_or_id: str | None, request: Drain) -> DrainResult:
         """Drain or resume a member; None means this node. Raises `NodeCallError`."""
         cluster = self._cluster
-        node = find_member(cluster.me if name_or_id is None else name_or_id, cluster.node_names())
+        node = find_member(cluster.me if name_or_id is None else name_or_id, cluster)
         try:
             done = await self._network.call(node.id, DRAIN, request, timeout=ASK_TIMEOUT_S)
         except NetworkError as error:

@@ -3,6 +3,7 @@
 import re
 
 from pxd.api_types.operations import NodeRef
+from pxd.serving.cluster_state.view import Cluster
 
 _PEER_ID = re.compile(r"12D3KooW[1-9A-HJ-NP-Za-km-z]{44}")
 """A complete libp2p peer id: the prefix of Ed25519 keys, and the rest in base58."""
@@ -17,8 +18,11 @@ class NodeCallError(Exception):
         self.code = code
 
 
-def find_member(name_or_id: str, names: dict[str, str]) -> NodeRef:
-    """Find a node among `names`, which are keyed by peer id. Raises `NodeCallError`."""
+def find_member(name_or_id: str, cluster: Cluster) -> NodeRef:
+    """Find a present or former member. Raises `NodeCallError`."""
+    # A reinstalled machine has the name of its former self.
+    online = {record.id: record.name for record in cluster.live_records()}
+    names = online if name_or_id in online.values() else cluster.node_names()
     try:
         return resolve_node(name_or_id, names, known_only=True)
     except LookupError as error:

@@ -31,7 +31,7 @@ class NodeLogs:
 
     async def read(self, name_or_id: str, query: LogQuery) -> LogChunk:
         """Read from a member's log. Raises `NodeCallError`."""
-        node = find_member(name_or_id, self._cluster.node_names())
+        node = find_member(name_or_id, self._cluster)
         try:
             return await self._network.call(node.id, READ_LOG, query, timeout=ASK_TIMEOUT_S)
         except CallFailed as error:

@@ -118,7 +118,7 @@ class ModelRemover:
         """Have one machine drop the layers that others have too. Raises `ChoiceError` and
         `NodeCallError`."""
         name = self._resolve_model(requested_name)
-        node = find_member(machine, self._cluster.node_names())
+        node = find_member(machine, self._cluster)
         try:
             reply = await self._network.call(node.id, FREE, Removal(name), timeout=DELETE_TIMEOUT_S)
         except NetworkError as error:

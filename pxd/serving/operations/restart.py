@@ -52,7 +52,7 @@ class Restarter:
 
     async def restart(self, name_or_id: str | None, *, now: bool) -> Restarting:
         """Begin to restart a member; None means this node. Raises `NodeCallError`."""
-        node = find_member(name_or_id or self._cluster.me, self._cluster.node_names())
+        node = find_member(name_or_id or self._cluster.me, self._cluster)
         try:
             return await self._network.call(
                 node.id, RESTART, Restart(now), timeout=CHECK_TIMEOUT_S + 10

@@ -11,6 +11,7 @@ from trio.testing import MockClock
 from pxd.cluster.former_members import make_former_member, merge
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.records import MAX_FORMER_MEMBERS, NodeRecord
+from pxd.serving.operations.find_node import find_member
 from pxd.serving.operations.former_members import RECONNECT_S, FormerMembers
 from pxd.serving.operations.replicated_state import AccessError
 from pxd.serving.status.former_members import with_former_members
@@ -106,3 +107,10 @@ def test_a_machine_that_is_banned_or_set_up_anew_is_not_missed() -> None:
     assert merge(dead, [], {"old"}, 2) == ()
     assert [each.state for each in merge(dead, [at("new", 1)], (), 2)] == ["forgotten"]
     assert [each.state for each in merge(dead, [at("namesake", 2)], (), 2)] == ["dead"]
+
+
+async def test_a_reinstalled_machines_name_means_the_online_one(tmp_path: Path) -> None:
+    anna = Observer("anna", tmp_path).sees(BEN, "dead")
+    assert find_member("ben", anna.cluster).id == "B"
+    anna.sees(NodeRecord(id="new", name="ben"))
+    assert find_member("ben", anna.cluster).id == "new"
