@@ -16,6 +16,8 @@ class LayoutView(msgspec.Struct, frozen=True, kw_only=True):
     requests: int
     snapshots: int
     attention_bytes: int
+    full_requests: int = 0
+    """How many of `requests` have as much KV cache as `--parallel` reserves for one."""
     draft_bytes: int = 0
     wanted_batch: int = 0
     """The batch size that more memory would allow."""
@@ -194,6 +196,8 @@ class SettingsChange(msgspec.Struct, frozen=True):
     confirmations: Confirmations
     note: str = ""
     """Why the model cannot be loaded with these settings yet; empty if it can."""
+    costs: str = ""
+    """What the model gives up for the change, and how to undo it."""
 
 
 def explain_unsaved_change(change: str, reason: str) -> str:

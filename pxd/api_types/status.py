@@ -274,9 +274,9 @@ class ModelView(msgspec.Struct, frozen=True, kw_only=True):
     degraded: str = ""
     """What its temporary placement lacks, and why; empty if it has its preferred one."""
     requests: RequestCounts = RequestCounts()
-    """The running and waiting requests of all its pipelines."""
+    """Its running requests, and all that wait: in pipelines, for a load, or for their key."""
     queue_remedies: list[str] = []
-    """What would help while it is overloaded."""
+    """The limits that hold its requests back, and where to read more."""
     speculation: SpeculationView | None = None
     """None unless the model has an MTP head, or prompt lookup has saved steps."""
     context: int = 0

@@ -40,6 +40,7 @@ MAX_QUARANTINED = MAX_DOWNGRADES = 8
 MAX_REJECTED_CUTS = 8
 MAX_FAST_PATH_REASON = 160
 MAX_QUARANTINE_REASON = 500
+MAX_INGRESS_QUEUES = 32
 OVERLOADED_S = 30.0
 MAX_OFFLOAD_S = 80.0
 """The longest that a pipeline's end waits for its KV to be written to disk."""
@@ -170,6 +171,17 @@ class RequestCounts(msgspec.Struct, frozen=True, omit_defaults=True):
     waiting: Count = 0
     is_overloaded: bool = False
     """Whether it ran out of capacity `OVERLOADED_S` ago, and has had a queue ever since."""
+
+
+class IngressQueue(msgspec.Struct, frozen=True, array_like=True):
+    """The requests of a node's clients that no pipeline has taken yet."""
+
+    model: Name
+    waiting: Count
+    key_limit: Count = 0
+    """The limit of the API keys behind which they wait; 0 if they wait for anything else."""
+    is_overloaded: bool = False
+    """Whether that limit has held requests back for `OVERLOADED_S`."""
 
 
 LoadStep = Literal["fetch", "verify", "load"]
@@ -558,6 +570,7 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
     """Waiting requests of the pipelines whose head is this node."""
     loads: PerDevice = ()
     """Both kinds of requests together, by the device on which their pipelines begin."""
+    queues: Annotated[tuple[IngressQueue, ...], msgspec.Meta(max_length=MAX_INGRESS_QUEUES)] = ()
     demands: Annotated[tuple[ModelDemand, ...], msgspec.Meta(max_length=MAX_DEMANDS)] = ()
     problem: Reason = ""
     """Why the node does not work, for people."""
@@ -623,7 +636,9 @@ class NodeRecord(msgspec.Struct, frozen=True, kw_only=True):
         """Return the record without the figures that keep changing while all is well."""
         replace = msgspec.structs.replace
         stages = tuple(replace(stage, **_NO_MEASUREMENTS) for stage in self.stages)
-        return replace(self, version=0, links=(), downloads=(), free_disk=None, stages=stages)
+        return replace(
+            self, version=0, links=(), downloads=(), queues=(), free_disk=None, stages=stages
+        )
 
     def can_send_model(self, model: str) -> bool:
         """Return whether the node can send files of a model."""
@@ -675,6 +690,7 @@ class RecordChanges(TypedDict, total=False):
     running: int
     waiting: int
     loads: tuple[tuple[int, int], ...]
+    queues: tuple[IngressQueue, ...]
     demands: tuple[ModelDemand, ...]
     problem: str
     links: tuple[PeerLink, ...]

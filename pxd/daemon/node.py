@@ -86,7 +86,6 @@ from pxd.serving.status.hints import explain_rejection, get_connection_hints, wi
 from pxd.serving.status.link_probe import LinkProber
 from pxd.serving.status.local_models import list_unused_local_models
 from pxd.serving.status.planner_inputs import Planning, export_planning
-from pxd.serving.status.queues import QueueAdvisor
 from pxd.serving.status.recommendations import recommend, suggest_better_files
 from pxd.serving.status.search import search_models
 from pxd.serving.status.view import (
@@ -234,7 +233,6 @@ class Node:
         )
         self.events = EventLog(cluster, self.status, settings.files.events, self._log_event)
         self._link_prober = LinkProber(self.network, cluster, self.models.store)
-        self._queue_advisor = QueueAdvisor()
         self._shutdown = GracefulShutdown(cluster, self.clients, settings.leave_timeout)
         self._doctor = Doctor(self.network, cluster, self.status, settings)
         self.network.on_frame(self._on_frame, self._should_read_body)
@@ -528,7 +526,6 @@ class Node:
         members = dict(self.cluster.members)
         models = await trio.to_thread.run_sync(with_speeds, status.models, idle, members)
         pulls = await trio.to_thread.run_sync(list, suggest_better_files(status.stored, members))
-        models = await self._queue_advisor.with_remedies(models, idle, members)
         return msgspec.structs.replace(status, models=models, better_files=pulls)
 
     async def forecast_contexts(self, models: Sequence[StoredModel]) -> dict[str, int]:

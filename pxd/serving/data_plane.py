@@ -9,6 +9,7 @@ import trio
 
 from pxd.cluster.plan_memory import is_overcommitted
 from pxd.cluster.plans import Plan
+from pxd.cluster.records import MAX_INGRESS_QUEUES
 from pxd.p2p.network import Network
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.metrics import Metrics
@@ -84,6 +85,7 @@ class DataPlane:
             running=sum(head.running for head in heads.values()),
             waiting=sum(head.waiting for head in heads.values()),
             loads=self.heads.count_requests_by_device(),
+            queues=tuple(self.ingress.loader.poll_queues()[:MAX_INGRESS_QUEUES]),
         )
         self.stages.publish_metrics(heads)
 
@@ -98,7 +100,7 @@ class DataPlane:
             for model in (plan.models if plan else ())
         }
         nodes = (member.record for member in self._cluster.members.values())
-        return self._metrics.text(heads, nodes)
+        return self._metrics.text(heads, nodes, self.ingress.loader.poll_queues())
 
     def apply(self, plan: Plan) -> None:
         """Follow a new plan."""

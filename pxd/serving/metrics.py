@@ -10,7 +10,7 @@ from typing import Protocol
 
 from prometheus_client import CollectorRegistry, Counter, Gauge, Histogram, generate_latest
 
-from pxd.cluster.records import KvUsage, NodeRecord
+from pxd.cluster.records import IngressQueue, KvUsage, NodeRecord
 from pxd.wire import Finish
 
 log = logging.getLogger("pxd.requests")
@@ -96,7 +96,12 @@ class Metrics:
             "kind",
         )
 
-    def text(self, heads: Mapping[str, Sequence[HeadLoad]], nodes: Iterable[NodeRecord]) -> bytes:
+    def text(
+        self,
+        heads: Mapping[str, Sequence[HeadLoad]],
+        nodes: Iterable[NodeRecord],
+        queues: Iterable[IngressQueue],
+    ) -> bytes:
         """Render all metrics in Prometheus format.
 
         `heads` has, for each model, the load of the pipelines that begin at this node.
@@ -112,6 +117,8 @@ class Metrics:
             caches = [report.kv for report in reports if report.kv]
             if total := sum(kv.total for kv in caches):
                 self._kv.labels(model).set(1 - sum(kv.free for kv in caches) / total)
+        for queue in queues:
+            self._waiting.labels(queue.model).inc(queue.waiting)
         return generate_latest(self._registry)
 
 

@@ -6,7 +6,7 @@ from pxd.api_types.operations import LayoutView
 from pxd.planning.layout import layout_on
 from pxd.planning.model import Layout, Placement
 from pxd.planning.result import PlanInputs
-from pxd.scheduler.cache_sizes import HOUSEHOLD_REQUESTS
+from pxd.scheduler.cache_sizes import HOUSEHOLD_REQUESTS, TOKENS_PER_REQUEST, shared_cache_tokens
 from pxd.scheduler.capabilities import Capabilities
 from pxd.views.formats import format_size
 
@@ -20,8 +20,10 @@ def make_layout_view(
     stages: Sequence[Layout],
     context: int,
     requests: int,
+    kv_tokens: int = 0,
 ) -> LayoutView:
-    """Combine the layouts of a pipeline's `stages`, of which `requests` run at once."""
+    """Combine the layouts of a pipeline's `stages`, of which `requests` run at once.
+    `kv_tokens` is the size of its KV cache, once that is allocated."""
     kinds = {offer.id: offer.memory_kind for offer in inputs.offers}
     gave_up: list[str] = []
     wanted_batches = []
@@ -31,11 +33,14 @@ def make_layout_view(
         wanted_batches.append(wanted_here.batch)
     if stages[-1].draft_bytes < wanted.draft_bytes:
         gave_up.append("the draft model")
+    kv_tokens = kv_tokens or shared_cache_tokens(context, stages[0].min_requests)
+    num_fitting = kv_tokens // max(1, min(context, TOKENS_PER_REQUEST))
     return LayoutView(
         context=context,
         batch=min(layout.batch for layout in stages),
         wanted_batch=min(wanted_batches),
         requests=requests,
+        full_requests=min(requests, num_fitting) if inputs.model.is_paged else requests,
         snapshots=min(layout.snapshots for layout in stages),
         attention_bytes=max(layout.attention_bytes for layout in stages),
         draft_bytes=stages[-1].draft_bytes,
@@ -72,7 +77,11 @@ def format_layout(view: LayoutView) -> list[str]:
         )
     elif view.batch:
         lines.append(f"Batch size: {view.batch:,}")
-    if view.requests:
+    if 0 < view.full_requests < view.requests:
+        each = f"{min(view.context, TOKENS_PER_REQUEST):,} tokens"
+        shorter = f"up to {view.requests} shorter ones"
+        lines.append(f"Concurrent requests: {view.full_requests} with {each}, or {shorter}")
+    elif view.requests:
         lines.append(f"Concurrent requests: {view.requests}")
     if view.snapshots:
         lines.append(f"State snapshots for speculative decoding: {view.snapshots}")

@@ -156,7 +156,7 @@ def _describe_requests(model: ModelView) -> Note:
     if not counts.waiting:
         return Note("")
     text = f"Requests: {counts.running} running, {counts.waiting} waiting."
-    if not counts.is_overloaded:
-        return Note(text)
-    text += f" The queue has lasted over {OVERLOADED_S:.0f} s"
-    return Note(sanitize_message(with_lines(text, *model.queue_remedies)), "warning")
+    if counts.is_overloaded:
+        text += f" The queue has lasted over {OVERLOADED_S:.0f} s"
+    text = sanitize_message(with_lines(text, *model.queue_remedies))
+    return Note(text, "warning" if counts.is_overloaded else "info")

@@ -27,7 +27,6 @@ from pxd.views.formats import (
     format_latency,
     format_list,
     format_rate,
-    pluralize,
     sanitize,
     shorten_device_name,
 )
@@ -210,9 +209,6 @@ class _DashboardBuilder:
 
     def _describe_bottleneck(self) -> str:
         """Say what limits the cluster's speed most, or return "" if nothing stands out."""
-        waiting = sum(node.waiting for node in self._status.nodes if node.state == "alive")
-        if waiting:
-            return f"{pluralize(waiting, 'request')} in the queue"
         for model in self._status.models:
             for kv in model.kv:
                 if kv.total and 1 - kv.free / kv.total >= KV_FULL_THRESHOLD:
@@ -326,8 +322,6 @@ class _DashboardBuilder:
             roles.append("relay")
         if node.running:
             roles.append(f"{node.running} running")
-        if node.waiting:
-            roles.append(f"{node.waiting} waiting")
         roles += self._rows.list_limits(node)
         if len(self._status.nodes) == 1:
             return [role for role in roles if role not in ("this machine", "leader")]

@@ -205,6 +205,7 @@ class FakeLoader:
 
     def __init__(self) -> None:
         self.calls: list[dict[str, Any]] = []
+        self.backlogs: set[object] = set()
 
     @asynccontextmanager
     async def use(self, asked: str | None, _: WaitNotice, **how: Any) -> AsyncIterator[ModelLease]:
@@ -462,8 +463,8 @@ class FakeModelFiles:
         await trio.lowlevel.checkpoint()
         return ModelConfig({"max_position_embeddings": 2048}, {"temperature": 0.6, "top_k": 20})
 
-    async def check_fit(self, name: str, options: ModelOptions) -> str:
-        return ""
+    async def check_fit(self, name: str, options: ModelOptions) -> tuple[str, str]:
+        return "", ""
 
     async def check_options(self, name: str, options: ModelOptions) -> None:
         if options.context > ((await self.config(name)).context or 0):

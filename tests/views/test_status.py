@@ -317,4 +317,5 @@ def test_a_queue_shows_in_80_columns_and_is_unhealthy_if_it_lasts(is_overloaded:
     )
     text = draw(msgspec.structs.replace(status, models=[model]), 80)
     assert "4 running, 36 waiting" in text
-    assert ("Do this" in text) == ("Healthy" not in text) == is_overloaded
+    assert "Do this" in text
+    assert ("Healthy" not in text) == is_overloaded

@@ -39,7 +39,6 @@ SLOW_BEN = SpeedMetrics(
 @pytest.mark.parametrize(
     ("status", "limit"),
     [
-        (changed("ben", waiting=3), "3 requests in the queue"),
         (
             model(kv=[KvView(total=100, free=5, cached=0, block_tokens=64)]),
             "The KV cache is nearly full",

@@ -122,6 +122,11 @@ class Caller:
         """Whether the caller's key forbids it to control how long models stay loaded."""
         return self.key is not None and (self.key.no_load or bool(self.key.models))
 
+    @property
+    def key_limit(self) -> int:
+        """How many sequences the caller's key may run at once; 0 without a key."""
+        return (self.key.parallel or MAX_SEQUENCES) if self.key else 0
+
     def close(self) -> None:
         """Release all that the request holds."""
         if self.is_admitted and not self.is_owner:
@@ -199,8 +204,7 @@ class Caller:
         """
         by_caller = self._quotas.sequences
         if self.key:
-            limit = self.key.parallel or MAX_SEQUENCES
-            return [by_caller.setdefault(self.name, trio.Semaphore(limit))]
+            return [by_caller.setdefault(self.name, trio.Semaphore(self.key_limit))]
         per_request = trio.Semaphore(MAX_SEQUENCES)
         if self.is_owner:
             return [per_request]

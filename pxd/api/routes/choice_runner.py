@@ -24,7 +24,7 @@ from pxd.serving.requests.generation import (
     RequestError,
 )
 from pxd.serving.requests.inputs.embedding import get_requested_task
-from pxd.serving.requests.model_hold import ModelLease
+from pxd.serving.requests.model_hold import Backlog, ModelLease
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.recovery import RequestStream
 
@@ -55,7 +55,8 @@ class ChoiceRunner:
         """The first choice's id in the daemon's log."""
         self.ids_are_sent = False
         """Whether the choices' ids were sent to the client, and so must no longer change."""
-        self.notice = WaitNotice()
+        self.notice = WaitNotice(arrived_at=trio.current_time())
+        self._backlog = Backlog(len(self.choices))
         self._daemon = daemon
         self._caller = caller
         self._request = request
@@ -87,6 +88,9 @@ class ChoiceRunner:
             # A stream may begin while the model is being loaded, and names it only once.
             for choice in self.choices:
                 choice.model = name
+            self._backlog.model = name
+            loader.backlogs.add(self._backlog)
+            stack.callback(loader.backlogs.remove, self._backlog)
             model_use = loader.use(
                 name,
                 self.notice,
@@ -106,8 +110,7 @@ class ChoiceRunner:
         try:
             async with trio.open_nursery() as nursery:
                 for choice in self.choices:
-                    has_free_slot = all(semaphore.value for semaphore in self._sequence_semaphores)
-                    if choice.index > 0 and not has_free_slot:
+                    if choice.index > 0 and not self._has_free_slot():
                         # Earlier choices have to finish before this one can start.
                         self._may_send_deltas.set()
                     await nursery.start(
@@ -121,6 +124,9 @@ class ChoiceRunner:
         if self._failure is not None:
             raise self._failure
 
+    def _has_free_slot(self) -> bool:
+        return all(semaphore.value for semaphore in self._sequence_semaphores)
+
     async def _run_choice(
         self,
         choice: Choice,
@@ -131,6 +137,7 @@ class ChoiceRunner:
         task_status: "trio.TaskStatus[None]",
     ) -> None:
         """Generate one choice. It counts as started once its prompt is accepted."""
+        self._backlog.key_limit = 0 if self._has_free_slot() else self._caller.key_limit
         try:
             async with (
                 self._acquire_all(*self._sequence_semaphores),
@@ -189,6 +196,7 @@ class ChoiceRunner:
         )
 
     def _record_start(self, choice: Choice, lease: ModelLease, stream: RequestStream) -> None:
+        self._backlog.count -= 1
         self.request_id = self.request_id or stream.id
         if not self.ids_are_sent:
             choice.id = stream.id

@@ -237,15 +237,15 @@ class ModelManager:
             return None
         return spec
 
-    async def check_fit(self, name: str, options: ModelOptions) -> str:
-        """Judge a change to `options`, as `SettingsFit.check` does. Unknown sizes pass."""
+    async def check_fit(self, name: str, options: ModelOptions) -> tuple[str, str]:
+        """Return `SettingsFit`'s note and costs for a change to `options`. Unknown sizes pass."""
         cluster = self._cluster
         old = await self._size_options(name, cluster.options_of(name))
         new = await self._size_options(name, options)
         if old is None or new is None:
-            return ""
+            return "", ""
         fit = SettingsFit(name, cluster.idle_snapshot(), cluster.record.former_members)
-        return await in_thread(fit.check, old, new)
+        return await in_thread(fit.check, old, new), await in_thread(fit.describe_costs, old, new)
 
     async def _size_options(self, name: str, options: ModelOptions) -> SizedOptions | None:
         """Take a model's sizes from the plan, from this node's executor, or from its headers."""

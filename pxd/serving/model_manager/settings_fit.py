@@ -1,14 +1,17 @@
-"""Says whether a model fits with new settings, before they are saved."""
+"""Says whether a model fits with new settings, and what they cost, before they are saved."""
 
+import shlex
 from collections.abc import Iterable
 from typing import NamedTuple
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from pxd.cluster.causes import NO_MEMORY_CODES, Cause
+from pxd.cluster.context_limits import context_limits
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.pipeline_status import Members
+from pxd.cluster.plans import ModelPlan, StagePlan
 from pxd.cluster.records import FormerMember, NodeRecord
 from pxd.control.hypothetical_nodes import make_former_node, without_other_programs
 from pxd.control.predict import predict
@@ -19,7 +22,8 @@ from pxd.planning.context import MIN_CONTEXT
 from pxd.planning.model import ModelCost
 from pxd.views.causes import explain_cause
 from pxd.views.formats import format_list
-from pxd.wire import ModelOptions
+from pxd.views.messages import with_lines
+from pxd.wire import MAX_REPLICAS, ModelOptions
 
 
 class SizedOptions(NamedTuple):
@@ -36,6 +40,47 @@ class SizedOptions(NamedTuple):
         """Return the memory that depends on the options."""
         sizes = StageSizes(self.cost, self.options.context or MIN_CONTEXT, self.options.parallel)
         return sizes.min_kv_bytes(0, self.cost.layers) + self.cost.vision_bytes
+
+
+class _Summary(NamedTuple):
+    """What a plan gives a model. Of several pipelines, the worst counts, except for the context."""
+
+    context: int
+    snapshots: int
+    has_draft_model: bool
+    layers_in_ram: int
+
+
+def _summarize(model: ModelPlan, members: Members) -> _Summary:
+    def count_in_ram(stage: StagePlan) -> int:
+        is_on_cpu = members[stage.node].record.devices[stage.device].kind == "cpu"
+        return stage.end - stage.start if is_on_cpu else stage.host_layers
+
+    pipelines = [pipeline.stages for pipeline in model.pipelines]
+    return _Summary(
+        context=context_limits(model, members).advertised,
+        snapshots=min(stage.layout.snapshots for stages in pipelines for stage in stages),
+        has_draft_model=all(stages[-1].layout.draft_bytes for stages in pipelines),
+        layers_in_ram=max(sum(map(count_in_ram, stages)) for stages in pipelines),
+    )
+
+
+def _format_undo(old: ModelOptions, new: ModelOptions) -> str:
+    """Return the options of `pxd set` that lead back to `old`."""
+    words = []
+    for field, value in asdict(old).items():
+        option = field.replace("_", "-")
+        if value == getattr(new, field):
+            continue
+        if value == getattr(ModelOptions(), field):
+            words.append(f"--unset {option}")
+        elif field == "vision":
+            words.append("--vision" if value == "on" else "--no-vision")
+        elif (field, value) == ("replicas", MAX_REPLICAS):
+            words.append("--replicas all")
+        else:
+            words.append(f"--{option} {value}")
+    return " ".join(words)
 
 
 class SettingsFit(NamedTuple):
@@ -63,6 +108,27 @@ class SettingsFit(NamedTuple):
         if is_excused and self._find_cause(old, members):
             return f"{self.name} still does not fit: {why}"
         raise ModelError(why)
+
+    def describe_costs(self, old: SizedOptions, new: SizedOptions) -> str:
+        """Say what the model gives up for `new`, and how to undo that; empty if nothing. Blocks."""
+        before = predict(self.idle, self.name, old.spec, old.options)
+        after = predict(self.idle, self.name, new.spec, new.options)
+        if not (before.pipelines and after.pipelines):
+            return ""
+        had = _summarize(before, self.idle.members)
+        has = _summarize(after, self.idle.members)
+        costs = []
+        if has.snapshots < had.snapshots or (had.has_draft_model and not has.has_draft_model):
+            costs.append("Speculative decoding loses memory for drafts, so responses get slower")
+        if has.context < had.context and new.options.context == old.options.context:
+            costs.append(f"The context shrinks from {had.context:,} to {has.context:,} tokens")
+        if has.layers_in_ram > had.layers_in_ram:
+            layers = f"{has.layers_in_ram} of {after.layers} layers"
+            costs.append(f"Weights of {layers} are in RAM, which is much slower than a GPU")
+        if after.why_no_images and not before.why_no_images and new.options.vision != "off":
+            costs.append("The model no longer accepts images")
+        undo = f"pxd set {shlex.quote(self.name)} {_format_undo(old.options, new.options)}"
+        return with_lines("This change has a cost", *costs, f"Undo it: `{undo}`") if costs else ""
 
     def _find_cause(self, sized: SizedOptions, members: Members) -> Cause | None:
         """Return why the leader would refuse the model; None if it would load it, or only wait."""

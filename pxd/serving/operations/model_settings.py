@@ -131,7 +131,7 @@ class SettingsManager:
         # The new model of each alias. An empty name removes the alias.
         targets = {self._find_alias_of(name, alias): "" for alias in removed}
         targets |= {self._check_new_alias(alias): name for alias in aliases}
-        note = await self._check_options(name, values)
+        note, costs = await self._check_options(name, values)
         # Tell the user which aliases are taken from other models. An unused one resolves to itself.
         moved = {}
         for alias in aliases:
@@ -139,14 +139,15 @@ class SettingsManager:
             if old_target not in (alias, name):
                 moved[alias] = old_target
         confirmations = await self.store(name, values, targets)
+        settings = self.table.for_model(name)
         return SettingsChange(
-            name, self.table.for_model(name), self.aliases_of(name), moved, confirmations, note
+            name, settings, self.aliases_of(name), moved, confirmations, note, costs
         )
 
-    async def _check_options(self, name: str, values: Mapping[str, Any]) -> str:
-        """Check that a model supports `values`, and fits with them. Return any note on that."""
+    async def _check_options(self, name: str, values: Mapping[str, Any]) -> tuple[str, str]:
+        """Check that a model supports `values`, and fits with them. Return as `check_fit` does."""
         if values.keys().isdisjoint(ModelOptions.__struct_fields__):
-            return ""
+            return "", ""
         options = msgspec.structs.replace(self.table.for_model(name), **values).options
         try:
             if values.get("context") or values.get("kv_bits") or values.get("vision") == "on":

@@ -36,8 +36,9 @@ class RequestContext:
         self._timeout_s = (
             max_timeout_s if generation.timeout is None else min(generation.timeout, max_timeout_s)
         )
-        self.started_at = trio.current_time()
-        self.deadline = self.started_at + self._timeout_s
+        now = trio.current_time()
+        self.arrived_at = now if notice.arrived_at is None else notice.arrived_at
+        self.deadline = now + self._timeout_s
 
     @property
     def seconds_left(self) -> float:

@@ -30,6 +30,15 @@ class ModelLease:
 
 
 @dataclass(eq=False)
+class Backlog:
+    """The choices of one API request that no pipeline has taken yet; see `IngressQueue`."""
+
+    count: int
+    model: str = ""
+    key_limit: int = 0
+
+
+@dataclass(eq=False)
 class ModelHold:
     """One prompt's hold on a model. It is `running` from the moment that the model can take it
     until a head has computed it, however slowly the client reads."""

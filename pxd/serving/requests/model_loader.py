@@ -15,6 +15,7 @@ trio's clock.
 """
 
 import math
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -24,7 +25,7 @@ import trio
 
 from pxd.api_types.status import Progress
 from pxd.cluster.demand import ModelUse
-from pxd.cluster.records import MAX_DEMANDS, ModelDemand, WaitingPrompt
+from pxd.cluster.records import MAX_DEMANDS, OVERLOADED_S, IngressQueue, ModelDemand, WaitingPrompt
 from pxd.serving.cluster_state.view import ChangeSignal, Cluster
 from pxd.serving.model_state.progress import ModelProgress
 from pxd.serving.requests.find_model import find_model
@@ -36,7 +37,7 @@ from pxd.serving.requests.generation import (
     NotReady,
 )
 from pxd.serving.requests.inputs.embedding import check_capability
-from pxd.serving.requests.model_hold import ModelHold, ModelLease
+from pxd.serving.requests.model_hold import Backlog, ModelHold, ModelLease
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.obstacles import Obstacles
 from pxd.settings import Settings
@@ -96,6 +97,25 @@ class ModelLoader:
         """Wakes `run` when a `linger_until` or a `stop_until` has changed."""
         self._obstacles = Obstacles(cluster)
         self.progress = ModelProgress(cluster)
+        self.backlogs: set[Backlog] = set()
+        self._queued_since: dict[tuple[str, int], float] = {}
+
+    def poll_queues(self) -> list[IngressQueue]:
+        """Count the requests that wait here, the longest queue first. Call it regularly."""
+        counts = Counter[tuple[str, int]]()
+        for backlog in self.backlogs:
+            counts[backlog.model, backlog.key_limit] += backlog.count
+        for name, requests in self._requests.items():
+            for hold in requests.holds:
+                if hold.is_interrupted and hold.state == "waiting":
+                    counts[name, 0] += 1
+        now = trio.current_time()
+        since = self._queued_since = {key: self._queued_since.get(key, now) for key in +counts}
+        return [
+            IngressQueue(name, count, limit, limit > 0 and now >= since[name, limit] + OVERLOADED_S)
+            for (name, limit), count in counts.most_common()
+            if count
+        ]
 
     async def run(self) -> None:
         """Publish that models have become idle, until cancelled."""

@@ -15,7 +15,9 @@ class WaitNotice:
     every change on: see `pxd.api.routes.streaming`.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, arrived_at: float | None = None) -> None:
+        self.arrived_at = arrived_at
+        """When the client began to wait, if that was before the ingress got the request."""
         self.text = ""
         self.progress: Progress | None = None
         self.changed = ChangeSignal()

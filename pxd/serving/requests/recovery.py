@@ -162,7 +162,7 @@ class RequestStream:
         """How much of the quota `Dispatch.buffer_quota` the prompt's log probabilities use."""
         salt = request.tenant.cache_salt
         self._block_hashes = BlockHashes(model.spec.revision.encode(), BLOCK_TOKENS, salt, images)
-        self._timer = RequestTimer(dispatch.metrics, model.name, len(prompt), request.started_at)
+        self._timer = RequestTimer(dispatch.metrics, model.name, len(prompt), request.arrived_at)
         stops = (*(generation.stop or ()), *vocabulary.stops)
         self._output_text = OutputText(
             vocabulary, stops, prompt, generation.tools, one_call=generation.one_call

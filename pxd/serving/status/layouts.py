@@ -23,10 +23,13 @@ def describe_loaded_layouts(model: ModelPlan, members: Members) -> list[LayoutVi
         if status.is_ready:
             stages = [_allocated_layout(pipeline.id, stage, members) for stage in pipeline.stages]
             requests = status.capabilities.max_requests
+            kv_tokens = status.capabilities.kv_tokens
             host_layers = [stage.host_layers for stage in pipeline.stages]
             wanted = wanted_layout(inputs, pipeline.placement, host_layers, context)
             wanted = replace(wanted, draft_bytes=0)  # `drafts` says why there is none.
-            view = make_layout_view(inputs, pipeline.placement, wanted, stages, context, requests)
+            view = make_layout_view(
+                inputs, pipeline.placement, wanted, stages, context, requests, kv_tokens
+            )
             drafts = explain_drafts(status.capabilities, status.why_no_drafter)
             is_requantized = status.capabilities.is_requantized
             views.append(replace(view, drafts=drafts, is_requantized=is_requantized))

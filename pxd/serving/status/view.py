@@ -57,7 +57,7 @@ from pxd.serving.model_state.context_price import estimate_context_price
 from pxd.serving.model_state.vision_support import explain_no_images
 from pxd.serving.status.limitations import list_limitations
 from pxd.serving.status.memory_use import used_bytes_by_device
-from pxd.serving.status.queues import count_requests
+from pxd.serving.status.queues import count_requests, list_queue_remedies
 from pxd.serving.status.resilience import find_essential_nodes, standby_views
 from pxd.serving.status.speeds import collect_pipeline_speeds
 from pxd.serving.status.too_small import find_undersized_nodes
@@ -222,6 +222,7 @@ def unplanned_views(cluster: Cluster) -> list[ModelView]:
             absent=status.cause.machines if status.cause else (),
             layers=0,
             pipelines=[],
+            requests=count_requests(ModelPlan(name=name), cluster.members),
             on_demand=name not in cluster.choice.names,
         )
         for name, status in cluster.statuses().items()
@@ -308,6 +309,7 @@ def model_views(
                 warning=_model_warnings(model, members),
                 degraded=explain_degraded(model.name, plan, members),
                 requests=count_requests(model, members),
+                queue_remedies=list_queue_remedies(model, members),
                 standby=standby_views(model, members),
                 speculation=_speculation_view(model, members),
                 lacks=list_limitations(model, members),

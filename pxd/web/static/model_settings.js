@@ -37,7 +37,7 @@ async function save(form) {
   dialog.close()
   const moved = Object.entries(result.moved).map(([alias, model]) => `${alias} no longer refers to ${model}.`)
   const late = result.confirmations.unconfirmed.map(node => `${node.name} gets them when it reconnects.`)
-  toast([`The settings of ${result.model} are saved.`, ...moved, ...late, result.note].join(' ').trim())
+  toast([`The settings of ${result.model} are saved.`, ...moved, ...late, result.note, result.costs].join(' ').trim())
 }
 
 export function watchModelSettings() {

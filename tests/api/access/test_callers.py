@@ -217,6 +217,8 @@ async def test_parallel_counts_sequences(autojump_clock: trio.testing.MockClock)
         for ended, end in enumerate(ends):
             await trio.testing.wait_all_tasks_blocked()
             assert len(daemon.ingress.answers) == min(ended + 2, 6)
+            [backlog] = daemon.loader.backlogs
+            assert (backlog.count, backlog.key_limit) == (max(4 - ended, 0), 2)
             end.set()
 
     async with (

@@ -69,3 +69,11 @@ def test_memory_that_a_game_holds_counts_but_not_what_a_setting_withholds() -> N
     assert "other programs" in home(short).check(sized(), sized(32768))
     with pytest.raises(ModelError):
         home(replace(short, memory_setting=10 * GIB)).check(sized(), sized(32768))
+
+
+def test_a_setting_names_its_costs_and_the_way_back() -> None:
+    assert not home().describe_costs(sized(), sized(32768))
+    costs = home().describe_costs(sized(parallel=2), sized(4096, parallel=16))
+    assert "Speculative decoding" in costs
+    assert costs.endswith("`pxd set qwen --unset context --parallel 2`")
+    assert "context shrinks" in home().describe_costs(sized(), sized(parallel=8))

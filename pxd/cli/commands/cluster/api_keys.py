@@ -133,6 +133,7 @@ def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False
                 width=screen_width(),
             )
         )
+        print_wrapped("Each online machine counts since pxd started there; a restart resets that.")
     else:
         print("No API keys. Create one with `pxd key create NAME`.")
 

@@ -274,6 +274,8 @@ def _format_change(change: SettingsChange, *, has_new_alias: bool) -> str:
     )
     if change.note:
         lines.append(f"Note: {sanitize_multiline(change.note)}")
+    if change.costs:
+        lines.append(sanitize_multiline(change.costs))
     if has_new_alias:
         lines.append(f"{_format_aliases(change.aliases, 'Aliases: ')}.")
     return "\n".join(lines)
