@@ -37,6 +37,15 @@ class LoadWatch:
         self._progress = progress
         self._at_start = self._measure()
         self._num_read = 0
+        self._done = 0.0
+        self._done_before_engine: float | None = None
+
+    def report(self, done: float) -> None:
+        """Pass on the engine's own progress. It fills the rest of the bar, which must keep moving
+        if the weights have left the page cache, and are read again."""
+        if self._done_before_engine is None:
+            self._done_before_engine = self._done
+        self._progress(done + (1 - done) * self._done_before_engine)
 
     def _measure(self) -> list[int]:
         """Return two counts of bytes. Memory may be full, and FUSE's reads count as no I/O."""
@@ -54,7 +63,8 @@ class LoadWatch:
         if not self._num_read + MIN_READ_BYTES <= num_read <= MAX_REREADS * self._weight_bytes:
             return False
         self._num_read = num_read
-        self._progress(min(num_read / self._weight_bytes, 0.95))
+        self._done = 0.9 * min(num_read / self._weight_bytes, 1)
+        self._progress(self._done)
         return True
 
 

@@ -219,7 +219,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         """Load a stage. Raises `ExecutorDied`, or `ExecutorError`, which allows another try."""
         self._load_watch = LoadWatch(self.pid, spec.weight_bytes, progress)
         try:
-            return (await self._request(Load(spec), Loaded, progress)).info
+            return (await self._request(Load(spec), Loaded, self._load_watch.report)).info
         finally:
             self._load_watch = None
 

@@ -37,7 +37,8 @@ async function save(form) {
   dialog.close()
   const moved = Object.entries(result.moved).map(([alias, model]) => `${alias} no longer refers to ${model}.`)
   const late = result.confirmations.unconfirmed.map(node => `${node.name} gets them when it reconnects.`)
-  toast([`The settings of ${result.model} are saved.`, ...moved, ...late, result.note, result.costs].join(' ').trim())
+  const close = result.costs ? make('button', { type: 'button', onclick: () => find('#toast').replaceChildren() }, 'OK') : null
+  toast([`The settings of ${result.model} are saved.`, ...moved, ...late, result.note, result.costs].join(' ').trim(), close)
 }
 
 export function watchModelSettings() {

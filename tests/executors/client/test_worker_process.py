@@ -308,7 +308,7 @@ async def test_a_silent_load_hangs_only_once_it_stops_reading() -> None:
                 await executor.load(LoadSpec(path="/", start=0, end=1), lambda _: None)
             with pytest.raises(ExecutorDied, match="no reply for 2 s"):
                 await executor.load(spec, fractions.append)
-    assert fractions[-1] > 0.9
+    assert fractions[-1] > 0.8
 
 
 async def test_a_step_that_takes_far_longer_than_others_is_a_hang() -> None:
