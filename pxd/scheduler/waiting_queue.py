@@ -125,13 +125,13 @@ class WaitingQueue:
 
     def push(self, sequence: Sequence) -> None:
         """Queue a new request. Raises `QueueFull` at the limit."""
-        if len(self._entries) >= self._limit:
-            raise QueueFull(f"{self._limit} requests are already waiting")
         request = sequence.request
         if request.generated:
             # It has had its turn, and comes back after a failure or a cut of its reasoning.
             self.requeue_preempted(sequence)
             return
+        if len(self._entries) >= self._limit:
+            raise QueueFull(f"{self._limit} requests are already waiting")
         queue = self._queues.setdefault(request.source, _SourceQueue(request.source))
         tag = queue.clients.start_tag(request.client)
         queue.clients.charge(request.client, 1)

@@ -26,7 +26,7 @@ GGUF = replace(description(), gguf=True, context=CONTEXT, kv_bytes_per_token=(40
 IGNORED_OF_NODES = """
     incarnation version pxd addresses copy_bytes priority seniority term leads plan prepares_model
     last_used running waiting loads demands started downloads relay leaves_for_good drain_forced
-    drained_until faults former_members lost_answers resumed_answers access_digest keys"""
+    drained_until faults former_members lost_answers resumed_answers access_digest keys queues"""
 IGNORED_OF_STAGES = """
     executor load_step compiling progress capabilities rebuilding lacks_memory restarts hangs
     out_of_memory not_finite engine_failures reason fast_paths requests kv_pressure queued counts

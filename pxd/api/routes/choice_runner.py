@@ -173,6 +173,8 @@ class ChoiceRunner:
             yield
 
     async def _submit(self, choice: Choice, lease: ModelLease) -> RequestStream:
+        if choice is self.choices[-1]:
+            self._backlog.key_limit = 0  # It has its slot, and no choice is behind it.
         # The first choice was charged when the request arrived.
         await self._caller.charge_cpu(CPU_S_PER_REQUEST if choice.index else 0)
         request = self._request

@@ -124,6 +124,8 @@ class SettingsFit(NamedTuple):
             costs.append(f"The context shrinks from {had.context:,} to {has.context:,} tokens")
         if has.layers_in_ram > had.layers_in_ram:
             layers = f"{has.layers_in_ram} of {after.layers} layers"
+            if len(after.pipelines) > 1:
+                layers += " of a replica"
             costs.append(f"Weights of {layers} are in RAM, which is much slower than a GPU")
         if after.why_no_images and not before.why_no_images and new.options.vision != "off":
             costs.append("The model no longer accepts images")

@@ -300,7 +300,7 @@ class RequestStream:
             max(len(self._tokens), self.prompt_tokens) + 1 - self._prepared.num_placeholder_outputs
         )
 
-    def _open_attempt(self) -> RequestAttempt:
+    def _open_attempt(self, last_pipeline_id: str) -> RequestAttempt:
         """Check that the model can still run the request, and choose a pipeline for it."""
         cluster = self._dispatch.cluster
         model = cluster.get_model_plan(self.model)
@@ -309,11 +309,13 @@ class RequestStream:
             raise GenerationFailed(
                 f"{self.model} was replaced by different weights with the same name"
             )
+        is_under_way = self._num_generated and not self._is_recovering
         hints = RoutingHints(
             session=self._request.session,
             has_images=bool(self._prepared.images),
             prefix=self._prefix_hashes,
-            num_tokens=len(self._tokens),
+            tail=tuple(self._tokens[len(self._tokens) // BLOCK_TOKENS * BLOCK_TOKENS :]),
+            continues_on=last_pipeline_id if is_under_way else "",
             failures=self._pipeline_failures,
         )
         num_tokens = max(len(self._tokens), self.prompt_tokens)
@@ -344,11 +346,12 @@ class RequestStream:
 
     async def _submit_once(self) -> None:
         """Open an attempt and submit it. Raises `NotReady` if trying again may help."""
+        last_pipeline_id = self._pipeline_id or ""
         self._pipeline_id = None
         timeout = min(self._request.seconds_left, MAX_TIMEOUT_S)
         if timeout <= 0:
             raise self._request.make_timeout_error("it could not be submitted in time")
-        attempt = self._open_attempt()
+        attempt = self._open_attempt(last_pipeline_id)
         submission = self._build_submission(attempt, timeout)
         try:
             accepted = await self._dispatch.submit(attempt, submission)

@@ -230,7 +230,8 @@ class Blob:
             return
         with self._check_lock, suppress(ModelError):  # `read` has dealt with the damage.
             loan = self._loan
-            for run in _split_mask(mask & self.unchecked):
+            mask &= self.unchecked
+            for run in _split_mask(mask):
                 self.read(run)
                 on_read(len(run) * CHUNK_BYTES)
             with self._lock:
@@ -349,7 +350,7 @@ class Blob:
             elif loan is self._loan and self.is_verified and self._contradicts_proof(run, digests):
                 self.num_faults += 1
                 self._hasher.forget(self.path)
-                self._set_loan(replace(loan, verified_at=0.0))
+                self._set_loan(_Mark(loan.stamps, 0.0, loan.path))
 
     def _check_own_chunks(self, mask: int, new_proof: bytes = b"") -> None:
         """Erase the digests of the chunks that are damaged, and mend those of the others."""

@@ -1,6 +1,6 @@
 // The dialog with a model's settings. <button data-settings="NAME"> opens it.
 
-import { find, toast } from './dom.js'
+import { find, make, toast } from './dom.js'
 import { request } from './node.js'
 
 const dialog = find('#model-settings')

@@ -218,7 +218,7 @@ async def test_parallel_counts_sequences(autojump_clock: trio.testing.MockClock)
             await trio.testing.wait_all_tasks_blocked()
             assert len(daemon.ingress.answers) == min(ended + 2, 6)
             [backlog] = daemon.loader.backlogs
-            assert (backlog.count, backlog.key_limit) == (max(4 - ended, 0), 2)
+            assert (backlog.count, backlog.key_limit) == ((4 - ended, 2) if ended < 4 else (0, 0))
             end.set()
 
     async with (

@@ -24,17 +24,22 @@ class BranchPoint:
     def __init__(self) -> None:
         self.branches = Counter[str]()
         """By pipeline. Old ones fade, so that a new replica has little to catch up on."""
-        self._longest_prompt = 0
+        self._longest_tail = 0
+        self._last_digest: int | None = None
 
     @property
     def is_common(self) -> bool:
         return self.branches.total() >= COMMON_BRANCHES
 
-    def add(self, pipeline: str, num_tokens: int, *, has_new_block: bool) -> None:
-        """Count a request, unless it may be a short turn that follows the one before."""
-        if has_new_block or self.is_common or num_tokens <= self._longest_prompt:
+    def add(self, pipeline: str, new_blocks: Prefix, tail: tuple[int, ...]) -> None:
+        """Count a request, unless it repeats the one before, or may be a short turn after it."""
+        digest = hash((*new_blocks[-1:], tail))
+        if digest == self._last_digest:
+            return
+        self._last_digest = digest
+        if new_blocks or self.is_common or len(tail) <= self._longest_tail:
             self.branches[pipeline] += 1
-        self._longest_prompt = max(self._longest_prompt, num_tokens)
+        self._longest_tail = max(self._longest_tail, len(tail))
         if self.branches[pipeline] > RECENT_BRANCHES:
             self.branches = Counter({name: count // 2 for name, count in self.branches.items()})
 

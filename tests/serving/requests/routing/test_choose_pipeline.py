@@ -89,7 +89,7 @@ def test_a_conversation_goes_on_where_its_cache_is() -> None:
     first = prefix(range(100), 10)
     router.record_prefix(first, "q")
     assert choose(router, pool(q=1), prefix=prefix(range(100), 20)) == "q"
-    for session in "abc":
+    for session in "abcdef":
         assert choose(router, pool(), prefix=first, session=session) == "q"
 
 
@@ -117,14 +117,21 @@ def test_agents_with_one_system_prompt_are_spread_and_then_stay(start: str, sess
 
 
 @pytest.mark.parametrize(
-    ("blocks", "growth"), [(100, 6), (MAX_PREFIX_BLOCKS, 0)], ids=["short-turns", "very-long"]
+    ("blocks", "growth"),
+    [(100, 3), (100, 0), (MAX_PREFIX_BLOCKS, -3)],
+    ids=["short-turns", "regenerated", "very-long"],
 )
 def test_turns_without_a_new_block_are_no_branches(blocks: int, growth: int) -> None:
     router = Router()
     names = prefix(range(blocks), blocks)
     router.record_prefix(names, "q")
     for turn in range(1, 10):
-        assert choose(router, pool(q=8), prefix=names, num_tokens=turn * growth) == "q"
+        assert choose(router, pool(q=8), prefix=names, tail=(0,) * (30 + turn * growth)) == "q"
+
+
+def test_an_answer_goes_on_where_its_reasoning_was_cut() -> None:
+    assert choose(Router(), pool(q=9), continues_on="q") == "q"
+    assert choose(Router(), pool(), continues_on="q", failures={"q": 1}) != "q"
 
 
 def test_the_longest_known_beginning_counts() -> None:
