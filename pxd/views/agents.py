@@ -21,6 +21,10 @@ from pxd.views.shortage import format_missing_size, format_plan_command
 
 NO_KEY = "none"
 """A placeholder for nodes that need no API key, since agents insist on having one."""
+QWEN_DEFAULTS = "QWEN_CODE_SYSTEM_DEFAULTS_PATH"
+QWEN_OVERRIDES = "QWEN_CODE_SYSTEM_SETTINGS_PATH"
+VERSION_1 = r"^1\."
+"""Matches the output of `--version`. Whatever else it says counts as a later version."""
 _NO_PROXY = ("NO_PROXY", "no_proxy")
 """Programs differ in which of the two they read."""
 
@@ -61,6 +65,10 @@ class Recipe(msgspec.Struct, frozen=True):
     command: list[str]
     files: dict[str, str] = {}
     """The contents of settings files, by the environment variable that takes the file's path."""
+    option_since_2: str = ""
+    """An option that the agent needs from version 2 on, and that earlier versions reject."""
+    env_before_2: dict[str, str] = {}
+    """The values of `env` that differ for those earlier versions."""
 
     def build_environment(self, shell: Mapping[str, str]) -> dict[str, str]:
         """Return the environment variables to set on top of those in `shell`."""
@@ -77,13 +85,21 @@ class Recipe(msgspec.Struct, frozen=True):
         # The shell expands this to the user's own entries, if any, with a trailing comma.
         user_no_proxy = "${NO_PROXY:+$NO_PROXY,}${no_proxy:+$no_proxy,}"
         lines = [f'{name}="{user_no_proxy}"{shlex.quote(self.host)}' for name in _NO_PROXY]
-        lines += [f"{name}={shlex.quote(value)}" for name, value in self.env.items()]
+        is_older = f"{self.command[0]} --version </dev/null | grep -q '{VERSION_1}'"
+        for name, value in self.env.items():
+            word = shlex.quote(value)
+            if older := self.env_before_2.get(name):
+                choice = f"printf %s {shlex.quote(older)} ||\n  printf %s {word}"
+                word = f"$({is_older} &&\n  {choice})"
+            lines.append(f"{name}={word}")
         # Write each settings file to a temporary path, and put that path in the variable.
         lines += [
             f'{name}="$(f=$(mktemp) && printf %s {shlex.quote(text)} >"$f" && echo "$f")"'
             for name, text in self.files.items()
         ]
         lines.append(shlex.quote(self.command[0]))
+        if self.option_since_2:
+            lines[-1] += f" $({is_older} || echo {self.option_since_2})"
         for argument in self.command[1:]:
             if argument.startswith("-"):
                 lines.append(" ")
@@ -199,8 +215,16 @@ def _opencode_recipe(target: AgentTarget) -> Recipe:
     settings |= {"enabled_providers": ["pxd"], "share": "disabled"}
     agents = ("build", "plan", "general", "explore", "title", "summary", "compaction")
     settings["agent"] = {name: {"model": model} for name in agents}
-    env = {"PXD_API_KEY": target.key, "OPENCODE_CONFIG_CONTENT": json.dumps(settings, indent=1)}
-    return Recipe(target.host, env, ["opencode"])
+    older = {"OPENCODE_CONFIG_CONTENT": json.dumps(settings)}
+    # In version 2, the user's own `enabled_providers` wins over ours, but not over these.
+    effects = {"*": "deny", "pxd": "allow", "mcp_*": "allow"}
+    settings["policies"] = [
+        {"action": "integration.use", "resource": resource, "effect": effect}
+        for resource, effect in effects.items()
+    ]
+    env = {"PXD_API_KEY": target.key, "OPENCODE_CONFIG_CONTENT": json.dumps(settings)}
+    # Its background service would ignore these settings, and use the user's own provider.
+    return Recipe(target.host, env, ["opencode"], option_since_2="--standalone", env_before_2=older)
 
 
 def _qwen_recipe(target: AgentTarget) -> Recipe:
@@ -214,7 +238,10 @@ def _qwen_recipe(target: AgentTarget) -> Recipe:
         generation["contextWindowSize"] = target.summarize_at + 33_000
     # Its auto mode gives the model 10 s to judge a command. The user's settings win over these.
     settings = {"model": model, "tools": {"approvalMode": "default"}}
-    files = {"QWEN_CODE_SYSTEM_DEFAULTS_PATH": json.dumps(settings)}
+    # These win over the user's, whose providers would get the conversation in spite of `options`.
+    overrides: dict[str, object] = {"modelProviders": None, "modelFallbacks": ""}
+    overrides |= {f"{task}Model": "" for task in ("fast", "advisor", "vision", "compaction")}
+    files = {QWEN_DEFAULTS: json.dumps(settings), QWEN_OVERRIDES: json.dumps(overrides)}
     # Some releases ignore NO_PROXY. They take a space for no proxy, and an empty text for unset.
     command = ["qwen", *options, "--model", target.model, "--proxy", " "]
     # By default, Qwen Code gives up on a completion after 15 minutes.
@@ -244,7 +271,7 @@ def _aider_recipe(target: AgentTarget) -> Recipe:
 AGENTS = {
     "claude": Agent("Claude Code", "npm install -g @anthropic-ai/claude-code", _claude_recipe),
     "codex": Agent("Codex", "npm install -g @openai/codex", _codex_recipe),
-    "opencode": Agent("opencode", "npm install -g opencode-ai", _opencode_recipe),
+    "opencode": Agent("opencode", "npm install -g @opencode/cli", _opencode_recipe),
     "qwen": Agent("Qwen Code", "npm install -g @qwen-code/qwen-code", _qwen_recipe),
     "aider": Agent("aider", "uv tool install --python 3.12 aider-chat", _aider_recipe),
 }

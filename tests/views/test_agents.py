@@ -32,6 +32,7 @@ def test_a_shell_reads_what_is_printed_as_it_is_launched(name: str, tmp_path: Pa
     assert ODD.key not in " ".join(recipe.command), "other users can read arguments"
     echo = "import json, os, sys; print(json.dumps([dict(os.environ), sys.argv[1:]]))"
     line = replace(recipe, command=[sys.executable, "-IS", "-c", echo, *recipe.command])
+    line = replace(line, option_since_2="")  # Python would reject it.
     own = {"PATH": os.environ["PATH"], "TMPDIR": str(tmp_path), "NO_PROXY": "b", "no_proxy": "c,d"}
     shell = ["sh", "-c", line.to_shell_command()]
     env, command = json.loads(subprocess.check_output(shell, env=own))

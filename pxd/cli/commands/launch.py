@@ -1,9 +1,12 @@
 """`pxd launch`: start a coding agent that uses the cluster, without changing its configuration."""
 
 import hashlib
+import json
 import os
+import re
 import shutil
 import signal
+import subprocess
 import sys
 from pathlib import Path
 from typing import Annotated, NoReturn
@@ -28,7 +31,17 @@ from pxd.cli.options import (
 )
 from pxd.cli.output import screen_width, show
 from pxd.settings import DataFiles, NoHome
-from pxd.views.agents import AGENTS, NO_KEY, AgentTarget, format_context_warning, list_agent_models
+from pxd.views.agents import (
+    AGENTS,
+    NO_KEY,
+    QWEN_DEFAULTS,
+    QWEN_OVERRIDES,
+    VERSION_1,
+    AgentTarget,
+    Recipe,
+    format_context_warning,
+    list_agent_models,
+)
 from pxd.views.formats import format_list, sanitize_multiline
 from pxd.views.messages import sanitize_message
 from pxd.views.tables import Column, build_table
@@ -109,14 +122,13 @@ def launch(
     )
     recipe = agent.recipe(target)
     recipe = msgspec.structs.replace(recipe, command=[*recipe.command, *target.arguments])
-    variables = recipe.build_environment(os.environ)
 
     warnings = _collect_warnings(name, model_id, loaded, daemon)
-    if name == "qwen" and os.path.isfile(defaults := _locate_qwen_defaults()):
-        # It reads only one such file, and this one may have a sandbox or exclude tools.
-        [settings] = recipe.files.values()
-        warnings.append(f"{defaults} is used instead of pxd's defaults. It should have: {settings}")
-        recipe = msgspec.structs.replace(recipe, files={})
+    if name == "qwen":
+        recipe = _keep_qwen_system_files(recipe, warnings)
+    if recipe.option_since_2 and (will_start or as_json):
+        recipe = _choose_version(recipe, program)
+    variables = recipe.build_environment(os.environ)
     if as_json:
         details = {"model": model_id, "context": context or None, "warnings": warnings}
         print_json({"env": variables, "command": recipe.command, "files": recipe.files} | details)
@@ -136,13 +148,41 @@ def launch(
     _exec_agent(program, recipe.command, variables | paths)
 
 
-def _locate_qwen_defaults() -> str:
+def _choose_version(recipe: Recipe, program: str | None) -> Recipe:
+    """Return the recipe for the installed version; without any, for the newest."""
+    if program and re.match(VERSION_1, _read_version(program)):
+        return Recipe(recipe.host, recipe.env | recipe.env_before_2, recipe.command, recipe.files)
+    name, *arguments = recipe.command
+    return Recipe(recipe.host, recipe.env, [name, recipe.option_since_2, *arguments], recipe.files)
+
+
+def _read_version(program: str) -> str:
+    try:
+        command = [program, "--version"]
+        return subprocess.check_output(command, stdin=subprocess.DEVNULL, text=True, timeout=60)
+    except (OSError, subprocess.SubprocessError) as error:
+        raise CommandError(f"`{program} --version` failed; install it again: {error}") from error
+
+
+def _keep_qwen_system_files(recipe: Recipe, warnings: list[str]) -> Recipe:
+    """Qwen Code reads one file of each kind, and this machine's may have a sandbox or bar tools."""
     is_mac = sys.platform == "darwin"
     directory = "/Library/Application Support/QwenCode" if is_mac else "/etc/qwen-code"
-    if system_settings := os.environ.get("QWEN_CODE_SYSTEM_SETTINGS_PATH"):
-        directory = os.path.dirname(system_settings)
-    standard = os.path.join(directory, "system-defaults.json")
-    return os.environ.get("QWEN_CODE_SYSTEM_DEFAULTS_PATH") or standard
+    overrides = Path(os.environ.get(QWEN_OVERRIDES) or f"{directory}/settings.json")
+    defaults = os.environ.get(QWEN_DEFAULTS) or str(overrides.with_name("system-defaults.json"))
+    files = dict(recipe.files)
+    env = dict(recipe.env)
+    if os.path.isfile(defaults):
+        settings = files.pop(QWEN_DEFAULTS)
+        env[QWEN_DEFAULTS] = defaults
+        warnings.append(f"{defaults} is used instead of pxd's defaults. It should have: {settings}")
+    if os.path.isfile(overrides):
+        try:
+            merged = json.loads(overrides.read_bytes()) | json.loads(files[QWEN_OVERRIDES])
+        except (OSError, ValueError, TypeError) as error:
+            raise CommandError(f"make {overrides} readable, and plain JSON: {error}") from error
+        files[QWEN_OVERRIDES] = json.dumps(merged)
+    return msgspec.structs.replace(recipe, env=env, files=files)
 
 
 def _collect_warnings(

@@ -62,7 +62,8 @@ def main(
     model's output is scripted, so that agents finish their task; all else is as in any cluster.
     Agents are started by `pxd launch`, against a node that asks for keys. Each also plays a day in
     its default mode, at a context of 64k: it reads files through two summaries, and runs a command.
-    Each client has a home of its own, and neither telemetry nor updates. Some need Node.js 22."""
+    Each client has a home of its own, without telemetry or updates. There, agents are set up for
+    another provider, which must get no request. Some need Node.js 22."""
     names = [name.strip() for name in only.split(",")] if only else list(CLIENTS)
     if unknown := [name for name in names if name not in CLIENTS]:
         raise typer.BadParameter(f"no client {', '.join(unknown)}; there are {', '.join(CLIENTS)}")
@@ -82,14 +83,15 @@ def _run(names: Sequence[str], root: Path, tools: Path) -> list[Row]:
     with _scripted_cluster(root) as served:
         keyed, keyless = served.nodes
         url = keyless.url()
-        if AGENTS.keys() & names:
+        agents = {*AGENTS, "opencode-1"}.intersection(names)
+        if agents:
             # With a URL, no port is opened.
             keyed.command("share", "--url", keyed.url())
         rows = []
         for name in names:
             where = (tools, url, keyed.data_dir, MODEL)
             rows.append(try_client(name, CLIENTS[name], root, *where))
-            if name in AGENTS:
+            if name in agents:
                 day = Day(root / "card")
                 rows.append(try_client(name, CLIENTS[name], root / "days", *where, day))
         return rows

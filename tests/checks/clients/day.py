@@ -21,11 +21,11 @@ _RULE = "keep each module small, and test it before you go on."
 _ASKS_FOR_SUMMARY = re.compile(
     "create a detailed summary of"  # Claude Code
     "|CONTEXT CHECKPOINT COMPACTION"  # Codex
-    "|You are a context summarization|anchored summary"  # opencode
+    "|You are a context summarization|anchored summary|only the structured summary"  # opencode
     "|produce the <state_snapshot>"  # Qwen Code
     "|summarize this partial conversation"  # aider
 )
-_SUMMARY = f"<summary><state_snapshot>{TASK} Some have been read.</state_snapshot></summary>"
+_SUMMARY = f"<summary><state_snapshot>\n## Objective\n- {TASK}\n</state_snapshot></summary>"
 
 
 class Request(NamedTuple):
@@ -84,7 +84,7 @@ class Day:
             calls = [{"cmd": COMMAND}, {"command": COMMAND}]
             return "command", call_tool(prompt, calls) or "All done."
         path = self._project.resolve() / f"part{kinds.count('read')}.py"
-        reads = [{key: str(path), "limit": "400"} for key in ("file_path", "filePath")]
+        reads = [{key: str(path), "limit": "400"} for key in ("file_path", "filePath", "path")]
         # aider has no tools, and summarizes only after an edit.
         edit = f"{NOTES}\n```\n{path.name}\n```"
         return "read", call_tool(prompt, [*reads, {"cmd": f"cat {path}"}]) or edit

@@ -80,13 +80,13 @@ def _opencode(workspace: Workspace) -> list[str]:
     return ["env", *variables, *_launch(workspace, "opencode", "run")]
 
 
+def _opencode_beside_service(workspace: Workspace) -> list[str]:
+    """Any earlier session leaves that service running."""
+    script = 'trap "opencode service stop" EXIT; opencode service start && "$@"'
+    return ["sh", "-c", script, "sh", *_opencode(workspace)]
+
+
 def _qwen(workspace: Workspace) -> list[str]:
-    settings = {
-        "general": {"enableAutoUpdate": False},
-        "privacy": {"usageStatisticsEnabled": False},
-        "telemetry": {"enabled": False},
-    }
-    _write(workspace.home / ".qwen/settings.json", json.dumps(settings))
     # It would look for this machine behind the proxy, too.
     proxies = ["http_proxy=", "https_proxy="]
     mode = [] if workspace.is_day else ["--yolo"]
@@ -148,7 +148,10 @@ CLIENTS = {
         package="@anthropic-ai/claude-code", npm=True, dialect="messages", command=_claude
     ),
     "codex": Client(package="@openai/codex", npm=True, dialect="responses", command=_codex),
-    "opencode": Client(package="opencode-ai", npm=True, dialect="chat", command=_opencode),
+    "opencode": Client(
+        package="@opencode/cli", npm=True, dialect="chat", command=_opencode_beside_service
+    ),
+    "opencode-1": Client(package="opencode-ai", npm=True, dialect="chat", command=_opencode),
     "qwen": Client(package="@qwen-code/qwen-code", npm=True, dialect="chat", command=_qwen),
     "aider": Client(package="aider-chat", dialect="chat", command=_aider),
     "ai-sdk": Client(

@@ -15,6 +15,7 @@ import msgspec
 
 from tests.checks.bench.bench import say
 from tests.checks.clients.day import TASK, Day, judge
+from tests.checks.clients.other_provider import other_provider
 from tests.checks.clients.scripted_completions import FILE, PERSON
 from tests.checks.clients.trials import Client, Workspace
 from tests.support.errors import BenchError
@@ -67,11 +68,12 @@ def try_client(
             tools=tools, home=home, url=url, keyed_node=keyed_node, model=model, task=task
         )
         if day:
-            with day.played_in(work):
+            with day.played_in(work), other_provider(home, model):
                 _run(client, workspace, work)
             did, result = judge(day.requests())
         else:
-            output = _run(client, workspace, work)
+            with other_provider(home, model):
+                output = _run(client, workspace, work)
             found, wanted = (_object(output), person) if client.fills else (_text(file), word)
             result = "ok" if found == wanted else f"{found!r} instead of {wanted!r}"
     except BenchError as error:

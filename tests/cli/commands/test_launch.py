@@ -1,6 +1,7 @@
 """`pxd launch` and `pxd share`, against a served fake daemon."""
 
 import json
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 
 from tests.api.fakes import FakeDaemon, LiveServer, live_server
 from tests.cli.tools import pxd, run, write_daemon_file
+from tests.tooling.fake_commands import write_commands
 
 
 @pytest.fixture
@@ -52,15 +54,32 @@ def test_the_agent_gets_its_arguments_and_a_key_that_outlives_sharing(
     assert "not shared" in pxd("share", "--off").stdout
 
 
-def test_qwen_keeps_an_existing_defaults_file(
+@pytest.mark.parametrize(
+    ("version", "arguments"),
+    [("1.19.5", "run\n"), ("opencode v2.1.5", "--standalone run policies\n")],
+)
+def test_opencode_avoids_its_background_service(
+    node: LiveServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str, arguments: str
+) -> None:
+    show = 'echo "$@" $(echo "$OPENCODE_CONFIG_CONTENT" | grep -o policies)'
+    write_commands(tmp_path, {"opencode": f"[ $1 = --version ] && echo {version} || {show}"})
+    monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
+    assert run("launch", "opencode", "--", "run").stdout == arguments
+    printed = pxd("launch", "opencode", "--print", "--", "run").stdout
+    assert subprocess.check_output(["sh", "-c", printed], text=True) == arguments
+
+
+def test_qwen_keeps_its_system_files(
     node: LiveServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     defaults = tmp_path / "defaults.json"
     monkeypatch.setenv("QWEN_CODE_SYSTEM_DEFAULTS_PATH", str(defaults))
     assert json.loads(pxd("launch", "qwen", "--json").stdout)["files"]
     defaults.write_text('{"tools": {"sandbox": true}}')
+    monkeypatch.setenv("QWEN_CODE_SYSTEM_SETTINGS_PATH", str(defaults))
     recipe = json.loads(pxd("launch", "qwen", "--json").stdout)
-    assert not recipe["files"]
+    [overrides] = map(json.loads, recipe["files"].values())
+    assert (overrides["tools"], overrides["modelProviders"]) == ({"sandbox": True}, None)
     assert "contextWindowSize" in recipe["warnings"][-1]
 
 
