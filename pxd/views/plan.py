@@ -51,7 +51,8 @@ class PlanView:
         yield from self._render_header()
         yield Text()
         yield from self._render_plan(width)
-        yield from self._render_what_if()
+        if not self._query.explain_slow_engine(*self._plan.pipelines):
+            yield from self._render_what_if()
         yield Text()
         yield from self._render_footnotes()
 
@@ -179,6 +180,9 @@ class PlanView:
     ) -> RenderResult:
         heading = f"estimated: {format_estimated_time(estimate.workload_s)} for a session"
         lines = self._format_speeds(pipeline, estimate)
+        if warning := self._query.explain_slow_engine(pipeline):
+            heading = "very slow; no estimate"
+            lines[0] = sanitize(warning)
         yield Text()
         yield Text().append(f"pipeline {number + 1}  ", "bold").append(heading)
         yield from (Padding.indent(Text(line), _INDENT) for line in lines)
@@ -216,6 +220,8 @@ class PlanView:
             ),
             Column("layers", bars),
             Column("weights + KV", memory_used, priority=2, align_right=True),
+        ]
+        time_columns = [
             Column(
                 "token", [format_estimated_time(time.decode_s) for time in times], align_right=True
             ),
@@ -233,6 +239,8 @@ class PlanView:
             ),
             Column("", notes, priority=3, style=AMBER),
         ]
+        if not self._query.explain_slow_engine(pipeline):
+            columns += time_columns
         if any(machines):
             columns.insert(1, Column("hardware", machines, priority=5, style=GREY))
         return build_table(*columns, width=width)

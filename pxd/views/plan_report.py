@@ -11,6 +11,7 @@ import msgspec
 
 from pxd.api_types.operations import LayoutView
 from pxd.api_types.status import SpeedMetrics
+from pxd.cluster.records import NodeRecord
 from pxd.planning.capacity import compute_budget, layer_capacity
 from pxd.planning.forecast import forecast
 from pxd.planning.layout_choice import wanted_layout
@@ -37,6 +38,7 @@ from pxd.views.one_more_machine import (
     evaluate_extra_machines,
 )
 from pxd.views.shortage import explain_shortage
+from pxd.views.slow_engine import explain_slow_engine
 from pxd.views.speeds import ESTIMATE_DISCLAIMER
 
 
@@ -80,6 +82,14 @@ class PlanQuery(msgspec.Struct, frozen=True):
     """What the running cluster would do."""
     obstacle: str = ""
     """Why that would not load the model now. The report then ignores all other models."""
+    records: tuple[NodeRecord, ...] = ()
+    """Those of the running cluster."""
+
+    def explain_slow_engine(self, *pipelines: Allocation) -> str:
+        """Say why the estimates for these pipelines do not hold; empty if they do."""
+        used = {self.locate(stage.node).node for pipeline in pipelines for stage in pipeline.stages}
+        records = (record for record in self.records if record.id in used)
+        return explain_slow_engine(self.model, self.inputs.model, records)
 
     def locate(self, offer: str) -> DeviceLocation:
         if offer not in self.labels:
@@ -189,6 +199,7 @@ def to_json(report: PlanReport) -> dict[str, Any]:
         refused = msgspec.structs.replace(report, plan=ClusterPlan())
         return to_json(refused) | {"alone": to_json(alone)}
     used_bytes = _used_bytes_by_offer(plan)
+    caveat = query.explain_slow_engine(*plan.pipelines) or ESTIMATE_DISCLAIMER
     return {
         "model": _model_json(query),
         "settings": _settings_json(report),
@@ -197,7 +208,7 @@ def to_json(report: PlanReport) -> dict[str, Any]:
         "layouts": [describe_layout(report, pipeline) for pipeline in plan.pipelines],
         "leftovers": [_spare_json(query, spare) for spare in plan.spares],
         "measured": [measured.get(pipeline.placement) for pipeline in plan.pipelines],
-        "note": f"About `predicted` and `one_more`: {ESTIMATE_DISCLAIMER}",
+        "note": f"About `predicted` and `one_more`: {caveat}",
         "predicted": _predictions_json(query, plan),
         "nodes": [
             _node_json(offer, query, used_bytes.get(offer.id, 0)) for offer in query.inputs.offers

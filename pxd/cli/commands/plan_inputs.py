@@ -165,7 +165,7 @@ def query_from_daemon(client: Client, model: str | None) -> tuple[PlanQuery, Pla
     names = disambiguate_names({node.id: node.name for node in nodes})
     # There are no measured speeds for this model. The default, None, would tell the report that the
     # machines come from a cluster file.
-    query = replace(query, model=wanted, names=names, measured={})
+    query = replace(query, model=wanted, names=names, measured={}, records=tuple(nodes))
     return query, replace(live, model=wanted, spec=replace(spec, support=tuple(refusals)))
 
 
@@ -185,6 +185,7 @@ def query_for_known_model(live: Planning) -> PlanQuery:
         vision=options.vision,
         kv_bits=options.kv_bits,
         replicas=options.replicas or 1,
+        records=tuple(nodes),
     )
 
 

@@ -22,13 +22,14 @@ from pxd.cluster.model_status import ModelStatus
 from pxd.cluster.partial_copies import find_fallback
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import NodeRecord
-from pxd.control.inputs import inputs_from_records
+from pxd.control.inputs import inputs_from_records, schedulable_nodes
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription
 from pxd.models.errors import ModelError, NoSuchModel
 from pxd.models.read_cost import read_cost
 from pxd.models.rope_scaling import choose_yarn_scaling
 from pxd.p2p.network import Network
 from pxd.planning.context import MIN_CONTEXT, can_hold_model
+from pxd.planning.model import ModelCost
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.check_results import CheckResults, SelfTestResult, make_cache_key
 from pxd.serving.model_manager.helper_processes import HelperProcesses
@@ -47,6 +48,7 @@ from pxd.store.stored import stored_models
 from pxd.store.threads import in_thread
 from pxd.views.causes import explain_cause
 from pxd.views.messages import first_line
+from pxd.views.slow_engine import explain_slow_engine
 from pxd.wire import ModelOptions, ModelVariant
 
 log = logging.getLogger(__name__)
@@ -278,6 +280,7 @@ class ModelManager:
                 records = self._cluster.live_records()
                 entry = self._cluster.model_settings.entry_of(name)
                 request.notes += await in_thread(_memory_notes, name, model, records, entry)
+                request.notes += self._speed_notes(name, model.cost)
             await self._apply_pending_8_bit_kv(name, revision)
 
         request = Request("pull", check, hub_only, merged_name, replace)
@@ -290,6 +293,10 @@ class ModelManager:
             raise ChoiceError("bad_model", " ".join((*request.notes, message))) from error
         view = self.view_pull(name)
         return msgspec.structs.replace(view, notes=(*request.notes, *view.notes))
+
+    def _speed_notes(self, name: str, cost: ModelCost) -> list[str]:
+        warning = explain_slow_engine(name, cost, schedulable_nodes(self._cluster.members))
+        return [f"Warning: {warning}."] if warning else []
 
     def view_pull(self, name: str) -> PulledModelView:
         if name == DEMO_MODEL:
@@ -317,6 +324,7 @@ class ModelManager:
             options = self._cluster.options_of(name)
             if spec := await self.check_options(name, options, revision):
                 check_fits_unsplit(name, spec, options.context, self._cluster.members)
+                notes.extend(self._speed_notes(name, spec.cost))
             await self.tokenizers.check_code(name, revision)
             await self._apply_pending_8_bit_kv(name, revision)
 

@@ -14,6 +14,7 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.model_state.vision_support import explain_no_images
 from pxd.views.causes import explain_joined_gpus, explain_shared_gpus, explain_unsupported_nodes
 from pxd.views.formats import format_list
+from pxd.views.slow_engine import explain_slow_engine
 
 
 def list_limitations(model: ModelPlan, members: Members) -> list[str]:
@@ -23,6 +24,7 @@ def list_limitations(model: ModelPlan, members: Members) -> list[str]:
         *_describe_image_limitations(model, members),
         *_describe_missing_features(model, members),
         *_describe_fewer_requests(model, members),
+        *_describe_slow_engine(model, members),
         *_describe_small_disks(model, members),
         *_describe_offloaded_experts(model, members),
         *(explain_shared_gpus(members) if _uses_cpu(model) else ()),
@@ -48,6 +50,13 @@ def _describe_fewer_requests(model: ModelPlan, members: Members) -> list[str]:
         elif pipeline.stages[0].layout.min_requests < wanted:
             notes.append(f"{problem}, until more machines or more memory are available")
     return list(dict.fromkeys(notes))
+
+
+def _describe_slow_engine(model: ModelPlan, members: Members) -> list[str]:
+    node_ids = {node for pipeline in model.pipelines for node in pipeline.nodes}
+    records = (members[node].record for node in node_ids if node in members)
+    warning = explain_slow_engine(model.name, model.spec.cost, records)
+    return [warning] if warning else []
 
 
 def _describe_small_disks(model: ModelPlan, members: Members) -> list[str]:
