@@ -69,4 +69,4 @@ def start_local_node(data_dir: Path | None, ticket: str | None) -> None:
     root = expand_home(data_dir or configured_data_dir()).absolute()
     settings = build_settings(**read_config(root) | {"data_dir": root, "join": ticket})
     # Saved options stay off the command line, where they would hide later changes from a restart.
-    start_detached(settings, build_start_command(build_settings(data_dir=root)))
+    start_detached(settings, build_start_command(root))

@@ -9,6 +9,7 @@ import typer
 from msgspec.structs import replace
 
 from pxd import docs
+from pxd.cli.commands.node.start_options import HIDDEN_OPTIONS
 from pxd.cli.main import app
 from pxd.cli.options import help_row
 from pxd.cluster.membership.member_list import Member
@@ -121,8 +122,11 @@ def _sections(parent: Any) -> Iterator[str]:
             yield f"Usage: `{usage}`"
         if examples:
             yield f"```sh\n{_commented(examples)}\n```"
+        if path == "pxd service install":
+            yield "It takes the [options of `pxd start`](#pxd-start), except `--data-dir` and `-d`."
+            continue
         options = (each for each in command.params if each not in arguments)
-        shown = (each for each in options if each.name not in COMMON_OPTIONS)
+        shown = (each for each in options if each.name not in COMMON_OPTIONS | HIDDEN_OPTIONS)
         records = [(_argument(each).strip("[]"), each.help) for each in arguments if each.help]
         records += filter(None, (help_row(each, context) for each in shown))
         if rows := [f"- `{flags}`: {' '.join(text.split())}" for flags, text in records]:

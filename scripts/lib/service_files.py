@@ -7,7 +7,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from pxd.cli.commands.node.service_managers import Launchd, Systemd
-from pxd.cli.commands.node.start_options import build_settings, build_start_command
+from pxd.cli.commands.node.start_options import build_start_command
 from pxd.settings import SERVICE_DATA_DIR, default_data_dir
 
 DIRECTORY = Path(__file__).parents[2] / "systemd"
@@ -25,7 +25,7 @@ def _installed_by(user: str, home: str) -> Iterator[list[str]]:
         patch("grp.getgrnam"),
     ):
         data_dir = SERVICE_DATA_DIR if is_root else default_data_dir()
-        yield build_start_command(build_settings(data_dir=data_dir))
+        yield build_start_command(data_dir)
 
 
 def build_service_files() -> dict[Path, str]:

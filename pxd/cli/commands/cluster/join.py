@@ -11,6 +11,7 @@ import typer
 from pxd.cli import progress
 from pxd.cli.autostart import start_local_node, start_service
 from pxd.cli.commands.node.config_file import save_option, validate_option
+from pxd.cli.commands.node.start import move_ticket_to_environment
 from pxd.cli.commands.node.welcome import warn_if_state_is_dropped
 from pxd.cli.find_daemon import (
     NotRunning,
@@ -23,8 +24,8 @@ from pxd.settings import DEFAULT_LISTEN, DataFiles, data_dir_option, parse_endpo
 from pxd.views.formats import format_list
 
 HELP = build_help(
-    "Join a cluster with a code from `pxd invite`. Starts pxd in the background if it is not "
-    "running.",
+    "Join a cluster with a code from `pxd invite`, or a ticket from `pxd ticket`. Starts pxd in "
+    "the background if it is not running.",
     ("pxd join 482-190-371", "on the same network"),
     ("pxd join 482-190-371 --at 192.0.2.7", "from another network"),
     ("pxd join 482-190-371 --memory 0", "serve the API, but run no models"),
@@ -32,7 +33,10 @@ HELP = build_help(
 
 
 def join(
-    code: Annotated[list[str], typer.Argument(metavar="CODE", help="Nine digits.")],
+    code: Annotated[
+        list[str],
+        typer.Argument(metavar="CODE", envvar="PXD_JOIN", help="Nine digits, or a ticket."),
+    ],
     at: Annotated[
         str | None,
         typer.Option(metavar="HOST[:PORT]", help="Address of the machine that shows the code."),
@@ -50,7 +54,10 @@ def join(
     dir_option = data_dir_option(data_dir) if data_dir else ""
     if memory is not None:
         validate_option(root, "memory", memory)
-    digits = _parse_code("".join(code))
+    ticket = _parse_ticket(code[0]) if len(code) == 1 else ""
+    if ticket and at:
+        raise UsageError("--at is for a code; a ticket already has the addresses")
+    digits = "" if ticket else _parse_code("".join(code))
     endpoint = _parse_at_option(at)
     try:
         find_daemon_with_token(None, data_dir)
@@ -63,7 +70,7 @@ def join(
         fail(f"this machine is already in a cluster with {format_list(others)}")
     if is_running and memory is not None:
         fail(f"--memory: pxd is already running; stop it with `pxd stop{dir_option}`, then join")
-    ticket = _redeem_code(digits, endpoint)
+    ticket = ticket or _redeem_code(digits, endpoint)
     warn_if_state_is_dropped(DataFiles(root), ticket)
     if memory is not None:
         save_option(root, "memory", memory)
@@ -78,6 +85,20 @@ def join(
     # A service has no --data-dir option.
     if not dir_option:
         print("\n`pxd service install` starts pxd at boot; see `pxd help maintenance`.")
+
+
+def _parse_ticket(text: str) -> str:
+    """Return `text` if it is a ticket, or "" if it may be a code."""
+    from pxd.identity import TICKET_PREFIX, IdentityError, Ticket
+
+    if not text.strip().startswith(TICKET_PREFIX):
+        return ""
+    try:
+        Ticket.parse(text)
+    except IdentityError as error:
+        raise UsageError(str(error)) from error
+    move_ticket_to_environment(text)  # May restart this command from the top.
+    return text
 
 
 def _parse_code(code: str) -> str:

@@ -13,14 +13,12 @@ from pxd.cli.commands.node.config_file import (
     list_config_options,
     read_config,
     save_option,
-    write_option,
 )
-from pxd.cli.commands.node.start_options import ConfigOption
-from pxd.cli.commands.node.unusable_options import REMOVED_OPTION
-from pxd.cli.find_daemon import configured_data_dir
+from pxd.cli.commands.node.start_options import HIDDEN_OPTIONS, ConfigOption
+from pxd.cli.find_daemon import local_data_dir
 from pxd.cli.options import DataDir, Json, UsageError, build_help, print_json
 from pxd.cli.output import show
-from pxd.settings import Option, Settings, data_dir_option, expand_home
+from pxd.settings import SERVICE_DATA_DIR, Option, Settings, data_dir_option
 from pxd.units import parse_size
 from pxd.views.formats import sanitize
 from pxd.views.tables import GREY, PIPE_WIDTH, Column, build_table
@@ -44,17 +42,10 @@ def config(
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    root = expand_home(data_dir or configured_data_dir()).absolute()
+    root = local_data_dir(data_dir).absolute()
     saved = read_config(root)
     if name is not None:
         name = name.removeprefix("--")
-    if name == REMOVED_OPTION and unset:
-        write_option(root, name, None)
-        if not as_json:
-            show(f"{name} is no longer saved.")
-            return
-        name = None
-    elif name is not None:
         find_config_option(name)  # Raises for an unknown name.
         if unset and value is not None:
             raise UsageError("use either a value or --unset")
@@ -66,6 +57,9 @@ def config(
     options = list_config_options()
     if name is not None:
         options = {name: options[name]}
+    else:
+        hidden = HIDDEN_OPTIONS - saved.keys()
+        options = {key: entry for key, entry in options.items() if entry.field not in hidden}
     if as_json:
         print_json(
             {key: saved[entry.field] for key, entry in options.items() if entry.field in saved}
@@ -73,7 +67,7 @@ def config(
         return
     _show_options(options, saved)
     if value is not None or unset:
-        dir_option = data_dir_option(root)
+        dir_option = "" if root == SERVICE_DATA_DIR else data_dir_option(root)
         show("", f"Takes effect after `pxd start{dir_option}` or `pxd restart{dir_option}`.")
     elif name is None:
         show("", "`pxd start --help-all` describes them.")

@@ -17,7 +17,7 @@ from pxd.cli.commands.node.start_options import (
     iter_setting_options,
     parse_with_unit,
 )
-from pxd.cli.commands.node.unusable_options import REMOVED_OPTION, WHY_REMOVED, check_tp
+from pxd.cli.commands.node.unusable_options import check_tp
 from pxd.cli.options import CommandError, UsageError
 from pxd.cluster.model_settings import ModelSettings
 from pxd.settings import (
@@ -42,8 +42,6 @@ def find_config_option(name: str) -> ConfigOption:
     known = list_config_options()
     if name == "model":
         raise UsageError("the model is not a saved option; use `pxd pin MODEL`")
-    if name == REMOVED_OPTION:
-        raise UsageError(f"{name} is gone: {WHY_REMOVED}")
     if name not in known:
         if name.replace("-", "_") in ModelSettings.__struct_fields__:
             raise UsageError(f"{name} is a setting of each model; use `pxd set MODEL --{name}`")
@@ -82,7 +80,6 @@ def read_config(data_dir: Path) -> dict[str, Any]:
     """
     check_format(data_dir)
     saved = read_saved_values(data_dir)
-    saved.pop(REMOVED_OPTION, None)
     try:
         return dict(parse_config_value(name, value) for name, value in saved.items())
     except UsageError as error:
@@ -153,7 +150,8 @@ def write_option(data_dir: Path, name: str, value: object) -> None:
     path = DataFiles(data_dir).config
     old = path.read_text("utf-8") if path.exists() else ""
     expected = tomllib.loads(old)
-    expected.pop(name, None)
+    if expected.pop(name, None) == value:
+        return
     assignment = re.compile(rf"\s*[\"']?{name}[\"']?\s*=")
     lines = [line for line in old.splitlines() if not assignment.match(line)]
     if value is not None:

@@ -73,7 +73,8 @@ def restart(
         )
         print_wrapped(
             f"It was started with {options}, which overrides `pxd config`. To change that, stop "
-            "it and start it without those options, or run `pxd service install` again."
+            "it and start it without those options. For a service, pass the new values to "
+            "`pxd service install`."
         )
 
 

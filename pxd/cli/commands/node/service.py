@@ -4,14 +4,21 @@ import inspect
 import os
 import stat
 import sys
+from itertools import dropwhile
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import typer
 
+from pxd.cli import progress
 from pxd.cli.autostart import wait_for_service
 from pxd.cli.commands.models.pin import pin
+from pxd.cli.commands.node.config_file import (
+    list_config_options,
+    read_config,
+    read_saved_values,
+    write_option,
+)
 from pxd.cli.commands.node.service_managers import (
     STOP_TIMEOUT_S,
     ServiceManager,
@@ -32,13 +39,14 @@ from pxd.cli.commands.node.stop import stop_and_wait
 from pxd.cli.commands.node.unusable_options import check_tp
 from pxd.cli.commands.node.welcome import warn_if_state_is_dropped
 from pxd.cli.find_daemon import NEEDS_SUDO, NotRunning, read_daemon_file
-from pxd.cli.options import CommandError, UsageError, build_help, fail, print_wrapped
+from pxd.cli.http_client import Client
+from pxd.cli.options import CommandError, UsageError, build_help, fail, print_wrapped, warn
 from pxd.machine.install_advice import is_from_wheel
-from pxd.settings import SERVICE_ADDRESS, SERVICE_DATA_DIR
+from pxd.settings import SERVICE_ADDRESS, SERVICE_DATA_DIR, default_data_dir, expand_home
 
 INSTALL_HELP = build_help(
     "Install and start a service that runs pxd at boot. With sudo, it is a system-wide "
-    "service. Takes the options of `pxd start`; run it again to change them.",
+    "service. Takes the options of `pxd start`, and saves them as `pxd config` does.",
     ("pxd service install", "with your existing keys and models"),
     ("pxd service install --memory 8", "use at most 8 GiB"),
     ("sudo pxd service install --join TICKET", "system-wide, and join a cluster"),
@@ -58,31 +66,99 @@ def _require_service() -> ServiceManager:
 
 def install(context: typer.Context, **options: Any) -> None:
     del options["help_all"]
-    is_system_wide = os.getuid() == 0 and sys.platform != "darwin"
-    settings = build_settings(**options, data_dir=SERVICE_DATA_DIR if is_system_wide else None)
-    check_tp(settings)
+    manager = service_manager()
+    typed = {field: options[field] for field in find_explicit_options(context, options)}
+    unit_options = _read_unit_options(context, manager)
+    data_dir = _choose_data_dir(unit_options)
+    saved = read_config(data_dir) | unit_options
+    settings = build_settings(**saved | typed | {"data_dir": data_dir})
+    if "tensor_parallel" in typed:
+        check_tp(settings)
     if settings.leave_timeout >= STOP_TIMEOUT_S:
         raise UsageError(
             f"--leave-timeout must be under {STOP_TIMEOUT_S} s, when the system kills the service"
         )
-    # The cluster remembers its models. With `--model`, the service would pin that model again at
-    # each start, and override later choices.
-    service_settings = msgspec.structs.replace(settings, model=None)
-    command = build_start_command(
-        service_settings, find_explicit_options(context, options) - {"model"}
-    )
-    if is_system_wide:
+    command = build_start_command(data_dir)
+    if _is_system_wide():
         _check_readable_by_all(command[0])
-    manager = service_manager()
+    elif os.getuid() == 0 and "SUDO_UID" in os.environ and not data_dir.exists():
+        fail(f"the service could not use {data_dir} if root created it; run this without `sudo`")
     if settings.join:
         move_ticket_to_environment(settings.join)  # May restart this command from the top.
     warn_if_state_is_dropped(settings.files, settings.join)
-    note = manager.install(command, settings.join, lambda: _take_over(manager, settings.data_dir))
+    _carry_over(unit_options, data_dir)
+
+    def before_start() -> None:
+        _save_options(data_dir, {field: getattr(settings, field) for field in typed})
+        _take_over(manager, data_dir)
+
+    try:
+        note = manager.install(command, settings.join, before_start)
+    except BaseException:
+        _save_options(data_dir, {field: saved.get(field) for field in typed})
+        raise
     when = note or "It will start at boot."
     print_wrapped(f"The service is running. {when} `pxd status` shows the cluster.")
+    if names := list(read_saved_values(data_dir)):
+        print_wrapped(f"Its saved options, which `pxd config` changes: {', '.join(names)}.")
+    if settings.join or settings.model:
+        wait_for_service(manager, data_dir)
+    if settings.join:
+        progress.wait_for_peers(Client(None, data_dir))
     if settings.model:
-        wait_for_service(manager, settings.data_dir)
-        pin(settings.model, only=True, data_dir=settings.data_dir)
+        pin(settings.model, only=True, data_dir=data_dir)
+
+
+def _is_system_wide() -> bool:
+    return os.getuid() == 0 and sys.platform != "darwin"
+
+
+def _choose_data_dir(unit_options: dict[str, Any]) -> Path:
+    if _is_system_wide():
+        return SERVICE_DATA_DIR
+    chosen = os.environ.get("PXD_DATA_DIR") or unit_options.get("data_dir") or default_data_dir()
+    return expand_home(Path(chosen)).absolute()
+
+
+def _read_unit_options(context: typer.Context, manager: ServiceManager) -> dict[str, Any]:
+    """Return the options on the service's command line, where earlier versions kept them."""
+    if not manager.definition.exists():
+        return {}
+    root: Any = context.find_root()
+    start = root.command.get_command(root, "start")
+    arguments = list(dropwhile(lambda word: word != "start", manager.read_command()))[1:]
+    parsed = start.make_context(
+        "start", arguments, ignore_unknown_options=True, allow_extra_args=True
+    )
+    if parsed.args:
+        warn(f"The service had unknown options, which are dropped: {' '.join(parsed.args)}")
+    fields = ["data_dir", *(entry.field for entry in list_config_options().values())]
+    return {
+        field: parsed.params[field]
+        for field in fields
+        if parsed.get_parameter_source(field).name == "COMMANDLINE"
+    }
+
+
+def _carry_over(unit_options: dict[str, Any], data_dir: Path) -> None:
+    if names := _save_options(data_dir, unit_options):
+        print_wrapped(f"Saved the service's earlier options in config.toml: {', '.join(names)}.")
+
+
+def _save_options(data_dir: Path, values: dict[str, Any]) -> list[str]:
+    """Save those fields of `Settings` that config.toml takes, and return their names there."""
+    options = list_config_options()
+    names = [name for name in options if options[name].field in values]
+    for name in names:
+        write_option(data_dir, name, values[options[name].field])
+    return names
+
+
+def remove_service(context: typer.Context, manager: ServiceManager) -> None:
+    """Stop and remove the service, but keep its options: they say where the models are."""
+    unit_options = _read_unit_options(context, manager)
+    _carry_over(unit_options, _choose_data_dir(unit_options))
+    manager.uninstall()
 
 
 def _check_readable_by_all(program: str) -> None:
@@ -126,10 +202,10 @@ app.command(
 
 
 @app.command("uninstall")
-def uninstall() -> None:
+def uninstall(context: typer.Context) -> None:
     """Stop and remove the service, keeping keys and models."""
-    _require_service().uninstall()
-    print_wrapped("Removed the service. Your keys and models are kept for `pxd start`.")
+    remove_service(context, _require_service())
+    print_wrapped("Removed the service. Your keys, options and models are kept for `pxd start`.")
 
 
 @app.command("status")

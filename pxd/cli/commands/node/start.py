@@ -16,7 +16,7 @@ import typer
 
 from pxd.api_types.status import StartupInfo
 from pxd.cli.commands.node import welcome
-from pxd.cli.commands.node.config_file import list_config_options, read_config, read_saved_values
+from pxd.cli.commands.node.config_file import list_config_options, read_config
 from pxd.cli.commands.node.data_format import mark_format
 from pxd.cli.commands.node.start_options import (
     CONTEXT_PARAMETER,
@@ -26,9 +26,8 @@ from pxd.cli.commands.node.start_options import (
     find_explicit_options,
 )
 from pxd.cli.commands.node.unusable_options import (
-    REMOVED_OPTION,
     check_tp,
-    ignore_unusable,
+    ignore_unusable_tp,
     is_command_line_saved,
 )
 from pxd.cli.detach import run_detached, wait_for_starting_node
@@ -82,11 +81,7 @@ def start(context: typer.Context, *, detach: _Detach = False, **options: Any) ->
         return
     if settings.join:
         move_ticket_to_environment(settings.join)  # May restart this command from the top.
-    saved_values = read_saved_values(settings.data_dir)
-    has_removed_option = context.meta[REMOVED_OPTION] or REMOVED_OPTION in saved_values
-    settings, warnings = ignore_unusable(settings, has_removed_option=has_removed_option)
-    for warning in warnings:
-        typer.echo(warning, err=True)
+    settings = ignore_unusable_tp(settings)
     if detach:
         welcome.warn_if_state_is_dropped(settings.files, settings.join)
         run_detached(settings, [part for part in sys.orig_argv if part not in ("--detach", "-d")])
@@ -134,7 +129,7 @@ def move_ticket_to_environment(ticket: str) -> None:
     for argument in sys.orig_argv[1:]:
         if argument == ticket and arguments[-1] == "--join":
             del arguments[-1]
-        elif argument != f"--join={ticket}":
+        elif argument not in (ticket, f"--join={ticket}"):
             arguments.append(argument)
     was_on_command_line = len(arguments) < len(sys.orig_argv)
     if was_on_command_line:

@@ -7,7 +7,7 @@ Each field of `Settings` is annotated with an `Option`, from which its Typer opt
 import inspect
 import os
 import sys
-from collections.abc import Callable, Container, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, NamedTuple, get_type_hints
@@ -16,7 +16,6 @@ import msgspec
 import typer
 
 from pxd.cli.commands.models.options import resolve_model_path
-from pxd.cli.commands.node.unusable_options import REMOVED_OPTION, drop_removed_option
 from pxd.cli.find_daemon import configured_data_dir
 from pxd.cli.options import PlainHelp, UsageError
 from pxd.settings import (
@@ -42,6 +41,8 @@ _COMMON_OPTIONS = {
     "http", "listen", "announce", "data_dir", "log_level", "help", "help_all",
 }  # fmt: skip
 """The options that `--help` shows."""
+HIDDEN_OPTIONS = {"priority", "max_layers", "leave_timeout"}
+"""Options for tests. Only `--help-all` lists them, and they may change."""
 
 
 CONTEXT_PARAMETER = inspect.Parameter(
@@ -59,11 +60,6 @@ class ConfigOption(NamedTuple):
 
 class BriefHelp(PlainHelp):
     """A command whose `--help` shows the common options, and `--help-all` the others too."""
-
-    def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        kept = drop_removed_option(args)
-        ctx.meta[REMOVED_OPTION] = kept != args
-        return super().parse_args(ctx, kept)
 
     def section_of(self, ctx: Any, option: str | None) -> str:
         if option in _COMMON_OPTIONS:
@@ -209,26 +205,8 @@ def find_explicit_options(context: typer.Context, options: Iterable[str]) -> set
     return {name for name, source in sources.items() if source and source.name != "DEFAULT"}
 
 
-def build_start_command(settings: Settings, explicit: Container[str] = ()) -> list[str]:
-    """Return the command that starts a node with these settings. Pass the ticket in PXD_JOIN.
-
-    Options in `explicit` are included even at their defaults, so that they override config.toml.
-    """
-    fields = {field.name: field for field in msgspec.structs.fields(Settings)}
-    defaults: dict[str, object] = {"name": default_name()}
-    is_default_data_dir = not data_dir_option(settings.data_dir)
-    if is_default_data_dir:
-        defaults["data_dir"] = settings.data_dir
+def build_start_command(data_dir: Path) -> list[str]:
+    """Return the command that starts a node with its saved options. Pass a ticket in PXD_JOIN."""
     # Both paths stay valid after an update.
     command = [SINGLE_FILE or str(Path(sys.executable).with_name("pxd")), "start"]
-    for name, value_type, option in iter_setting_options():
-        value = getattr(settings, name)
-        flag, _, negated_flag = get_flag(name, option).partition("/")
-        is_default = value == defaults.get(name, fields[name].default)
-        if name == "join" or value is None or (is_default and name not in explicit):
-            continue
-        if value_type is bool:
-            command.append(flag if value else negated_flag)
-        else:
-            command.append(f"{flag}={value}")
-    return command
+    return [*command, f"--data-dir={data_dir}"] if data_dir_option(data_dir) else command

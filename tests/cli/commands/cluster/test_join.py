@@ -62,6 +62,11 @@ def test_a_node_that_runs_moves(
     assert "pxd service install" in result.stdout
     assert "warning: 10.0.0.9" in result.stderr
 
+    leave_alone(server)
+    ticket = Ticket(b"o" * 32, ())
+    assert pxd("join", str(ticket)).exit_code == 0
+    assert (server.daemon.joined, len(asked)) == (ticket, 1)
+
 
 def test_no_code_is_used_up_by_a_machine_with_company(
     server: LiveServer, default_instance: Path, asked: list[object]

@@ -3,10 +3,13 @@
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from pxd.cli.commands.node import service, start_options
+from pxd.cli.commands.node import service, service_managers, start_options
+from pxd.cli.commands.node.config_file import read_config
+from pxd.cli.options import CommandError
 from pxd.cluster.model_choice import ModelChoice
 from pxd.identity import Ticket
 from tests.api.fakes import LiveServer
@@ -33,6 +36,9 @@ class FakeManager:
         self.command, self.ticket = command, ticket
         return "It runs only while you are logged in."
 
+    def read_command(self) -> list[str]:
+        return list(self.command)
+
     def restart(self) -> None:
         self.starts()
 
@@ -52,28 +58,56 @@ def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeManager:
 
 
 def test_a_service_from_its_first_to_its_last_day(
-    manager: FakeManager, default_instance: Path, monkeypatch: pytest.MonkeyPatch
+    server: LiveServer,
+    manager: FakeManager,
+    default_instance: Path,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     result = pxd("service", "status")
     assert result.exit_code == 1
     assert "`pxd service install`" in result.stderr
 
     monkeypatch.setenv("PXD_JOIN", TICKET)
+    manager.starts = lambda: write_daemon_file(default_instance, server.url)
     result = pxd("service", "install", "--memory", "8", "--no-mdns")
     assert result.exit_code == 0, result.output
     assert "while you are logged in" in result.stdout
+    assert "Joined the cluster with" in result.stdout
     assert TICKET not in result.output
     assert manager.ticket == TICKET
     assert manager.command == [
         str(Path(sys.executable).with_name("pxd")),
         "start",
         f"--data-dir={default_instance}",
-        "--memory=8.0",
-        "--no-mdns",
     ]
+    assert read_config(default_instance) == {"memory": 8, "mdns": False}
     assert "process 4711" in pxd("service", "status").stdout
     assert pxd("service", "uninstall").exit_code == 0
     assert not manager.definition.exists()
+
+
+def test_options_of_an_old_unit_are_kept_and_those_of_a_failed_install_are_not(
+    manager: FakeManager, default_instance: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("XDG_CONFIG_HOME", str(default_instance))
+    monkeypatch.setattr(service_managers, "_run", Mock())
+    systemd = service_managers.Systemd()
+    monkeypatch.setattr(service, "service_manager", lambda: systemd)
+    disk = '/my "5%h" $disk'
+    systemd.install(["pxd", "start", "--memory=0.0", f"--models-dir={disk}", "--no-mdns"], None)
+    assert "--memory 0" in pxd("service", "install", "--layers", "1-2").stderr
+    assert pxd("service", "install", "--name", "studio").exit_code == 0
+    assert systemd.read_command()[1:] == ["start", f"--data-dir={default_instance}"]
+    monkeypatch.setattr(systemd, "restart", Mock(side_effect=CommandError("did not start")))
+    assert pxd("service", "install", "--name", "other", "--relay").exit_code == 1
+    saved = {"memory": 0, "models_dir": disk, "mdns": False, "name": "studio"}
+    assert read_config(default_instance) == saved
+
+    variables = default_instance / "pxd/pxd.env"
+    variables.parent.mkdir()
+    variables.write_text(f"HF_HOME=/mine\nPXD_JOIN={TICKET}\n")
+    assert pxd("service", "uninstall").exit_code == 0
+    assert variables.read_text() == "HF_HOME=/mine\n"
 
 
 def test_a_model_is_chosen_once_and_not_whenever_the_service_starts(

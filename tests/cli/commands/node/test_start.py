@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.cli.commands.models.options import resolve_model_path
-from pxd.cli.commands.node.start_options import build_settings, build_start_command
+from pxd.cli.commands.node.start_options import build_settings
 from pxd.identity import IdentityError, Ticket
 from pxd.machine.process import log_output
 from pxd.settings import Settings, StartupError, ensure_usable_home
@@ -61,12 +61,6 @@ def test_every_option_becomes_a_setting(
         tls_cert=str(Path("cert.pem").absolute()),
         tls_key=str(Path("key.pem").absolute()),
     )
-    given = node.settings
-    command = build_start_command(given)
-    assert TICKET not in command
-    monkeypatch.setenv("PXD_JOIN", TICKET)
-    assert pxd(*command[1:]).exit_code == 0
-    assert node.settings == given, "a service gets the same settings"
 
 
 def test_defaults(node: FakeNode, default_instance: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,4 +1,4 @@
-"""`trusted-link`, and a `tp` that the machine cannot honor, after an update and typed anew."""
+"""A `tp` that the machine cannot honor, after an update and typed anew."""
 
 from pathlib import Path
 
@@ -30,10 +30,9 @@ def start(node: FakeNode, *options: str) -> tuple[int, list[str]]:
 
 
 def test_saved_options_are_ignored_until_they_are_mended(node: FakeNode, tmp_path: Path) -> None:
-    (tmp_path / "config.toml").write_text('tp = 4\ntrusted-link = "bridge0"\n')
+    (tmp_path / "config.toml").write_text("tp = 4\n")
     assert pxd("config", "relay", "true").exit_code == 0
-    assert start(node) == (1, ["trusted-link", "tp"])
-    assert pxd("config", "trusted-link", "--unset").exit_code == 0
+    assert start(node) == (1, ["tp"])
     assert pxd("config", "tp", "2").exit_code == 0
     assert start(node) == (2, [])
 
@@ -41,19 +40,16 @@ def test_saved_options_are_ignored_until_they_are_mended(node: FakeNode, tmp_pat
 @pytest.mark.parametrize(
     "variable", ["PXD_RESTART=run", "NOTIFY_SOCKET=@x", "XPC_SERVICE_NAME=dev.pxd"]
 )
-@pytest.mark.parametrize("options", ["--tp=4 --trusted-link=en5", "--trusted-link en5 --tp 4"])
 def test_the_command_of_a_service_or_restart_counts_as_saved(
-    variable: str, options: str, node: FakeNode, monkeypatch: pytest.MonkeyPatch
+    variable: str, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(*variable.split("="))
-    assert start(node, *options.split()) == (1, ["trusted-link", "tp"])
+    assert start(node, "--tp=4") == (1, ["tp"])
 
 
 @pytest.mark.parametrize(
     ("command", "reason"),
     [
-        ("start --trusted-link en5", "across machines"),
-        ("config trusted-link en5", "across machines"),
         ("start --tp 4", "needs 4 NVIDIA GPUs"),
         ("config tp 4", "needs 4 NVIDIA GPUs"),
         ("start --tp 2 --devices cuda:1,cpu", "may use 1"),
