@@ -27,8 +27,11 @@ jobs:
           path: dist/
           if-no-files-found: error
 
+  single-file:
+    uses: ./.github/workflows/single-file.yml
+
   publish:
-    needs: build
+    needs: [build, single-file]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     permissions:

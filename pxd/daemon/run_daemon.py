@@ -28,6 +28,7 @@ from pxd.executors.client.joined_gpus import join_gpus
 from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.executors.client.unusable_gpu import FULL_GPU_HINT, UNUSED_GPU
 from pxd.executors.client.worker_process import WorkerExecutor, open_executor
+from pxd.executors.kv_cache import offload_files
 from pxd.executors.protocol import ExecutorError
 from pxd.machine import hardware
 from pxd.machine.process import log_output, memory, scratch
@@ -96,10 +97,9 @@ async def _run(settings: Settings, started: Callable[["StartupInfo"], None]) -> 
             _check_models_dir(settings)
         log_output.add_log_file(settings.files.log)
         log.info("starting %s with pxd %s, process %d", settings.name, pxd.__version__, os.getpid())
-        # Executors leave files behind if their daemon was killed.
-        scratch.remove(settings.files.scratch)
+        scratch.delete_leftovers(settings.files.scratch)
         if settings.kv_offload == 0:
-            scratch.remove(settings.files.kv_offload)
+            offload_files.delete_all(settings.files.kv_offload)
         return await _Daemon(settings, started).run()
 
 

@@ -13,7 +13,9 @@ _ROOT = Path(__file__).resolve().parents[2]
 
 def is_from_installer() -> bool:
     """Return whether `scripts/install` made this environment, so that `pxd update` works."""
-    return (Path(sys.prefix).resolve().parent / "source").exists()
+    prefix = Path(sys.prefix).resolve()
+    has_notes = all((prefix.parent / name).is_file() for name in ("source", "install"))
+    return has_notes and prefix.name in ("env", "env-sglang")
 
 
 def is_from_wheel() -> bool:
@@ -35,6 +37,13 @@ def suggest_sglang(capabilities: list[float]) -> str:
     if is_installed or max(capabilities, default=0) < 8:
         return ""
     return f"On this GPU, SGLang (10 GB) runs most safetensors faster: {how_to_add('sglang')}."
+
+
+def how_to_update() -> str:
+    """Return the instruction that updates pxd, as the middle of a sentence."""
+    if "PXD_FILE" in os.environ:
+        return "replace pxd's single file with a newer one"
+    return "run `pxd update`" if is_from_installer() else "install a newer pxd"
 
 
 def how_to_add(component: str) -> str:

@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Literal
 
 from msgspec.structs import replace
@@ -396,7 +395,7 @@ class Pulls:
             await self._check(name, revision)
 
         await in_thread(self._disk.make_directories)
-        with TemporaryDirectory(dir=self._disk.scratch, ignore_cleanup_errors=True) as scratch:
+        with self._disk.open_scratch() as scratch:
             adapter_dir = await in_thread(_find_adapter, adapter, Path(scratch))
             base = await self.pull(model, Request("pin", check_base, notes=request.notes))
             source = join_adapter(base, adapter)

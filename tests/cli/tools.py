@@ -17,6 +17,18 @@ from tests.api.fakes import DEADLINE_S, TOKEN
 # It would build all commands from their signatures at every call.
 testing._get_command = cache(testing._get_command)
 
+_RUN_WITH_PREFIX = """
+import os, sys
+from pxd import settings
+sys.prefix = sys.argv.pop(1)
+os.getuid = lambda: 1000
+settings.SERVICE_DATA_DIR /= "absent"
+from pxd.cli.main import main
+main()
+"""
+WITH_PREFIX = (sys.executable, "-c", _RUN_WITH_PREFIX)
+"""Runs pxd as if a user had installed it in the next argument. It cannot find a system service."""
+
 
 def pxd(*arguments: str, stdin: str | None = None) -> Result:
     return CliRunner().invoke(app, list(arguments), input=stdin)

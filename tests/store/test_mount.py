@@ -69,7 +69,7 @@ async def test_scratch_is_emptied_only_at_the_start(
     pretend_mounted(monkeypatch, ben.files.store)
     await ben.start()
     await ben.store.sync.require_disk()
-    merged = ben.store.disk.scratch / "merged"
+    merged = ben.store.disk.scratch / "pxd-import-12345678"
     merged.mkdir(parents=True)
     manifests = ben.files.store / "manifests"
     hidden = manifests.rename(ben.files.root / "hidden")

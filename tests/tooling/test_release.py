@@ -8,42 +8,15 @@ from pathlib import Path
 import pytest
 
 from tests.tooling.fake_commands import write_commands
-
-RELEASE = Path(__file__).parents[2] / "scripts/release"
+from tests.tooling.fake_release import RELEASE, STAND_INS
 
 only_x86 = pytest.mark.skipif(platform.machine() != "x86_64", reason="concerns only x86")
-
-STAND_INS = {
-    "micromamba": """
-while [ "$1" != --prefix ]; do shift; done
-mkdir -p "$CONDA_PKGS_DIRS" "$2/bin" "$2/lib/python3.13/site-packages"
-touch "$2/lib/libgomp.so.1"
-ln -s python3.13 "$2/bin/python"
-cat >"$2/bin/python3.13" <<'END'
-#!/bin/sh
-case $* in
-*__version__*) echo 0.1.0.dev1+gabcdef0 ;;
-*--release\\ vulkan) [ -z "$OFFLINE" ] && echo 2.35 ;;
-*--release\\ cuda) [ -z "$OFFLINE" ] && echo 2.99 ;;
-*pxd\\ backend) echo "$PXD_BUNDLED_BACKEND" ;;
-*) echo "$PXD_FILE runs $*" ;;
-esac
-END
-printf '#!/bin/sh\\n' >"$2/bin/uv"
-chmod +x "$2/bin/uv" "$2/bin/python3.13"
-""",
-    # Root's cache is that of the whole machine.
-    "id": "echo 1000",
-    **dict.fromkeys(("podman", "buildah", "docker"), "exit 1"),
-}
 
 
 @pytest.fixture
 def environment(tmp_path: Path) -> dict[str, str]:
     (tmp_path / "bin").mkdir()
-    for name, body in STAND_INS.items():
-        (tmp_path / "bin" / name).write_text(f"#!/bin/sh\n{body}\n")
-        (tmp_path / "bin" / name).chmod(0o755)
+    write_commands(tmp_path / "bin", STAND_INS)
     return {"PATH": f"{tmp_path}/bin:{os.environ['PATH']}", "HOME": str(tmp_path)}
 
 
@@ -63,9 +36,10 @@ def test_the_first_start_unpacks_and_later_ones_do_not(
     file: Path, environment: dict[str, str], tmp_path: Path
 ) -> None:
     cache = tmp_path / ".cache/pxd"
-    old, running = cache / "0.0.1-1", cache / "0.0.2-1"
-    for each in (old, running):
-        each.mkdir(parents=True)
+    old, running = cache / "0.0.1-1-1", cache / "0.0.2-1-1"
+    for release in (old, running):
+        (release / "bin").mkdir(parents=True)
+        (release / "bin/pxd").write_text('exec python -P -m pxd "$@"')
     command = ["sh", "-c", "read line", str(running)]
     with subprocess.Popen(command, cwd=running, stdin=subprocess.PIPE):
         first = run(file, "run", "two words", env=environment)
@@ -73,18 +47,21 @@ def test_the_first_start_unpacks_and_later_ones_do_not(
     assert "unpacking" in first.stderr
     assert running.exists()
     assert not old.exists()
-    assert len(list(cache.iterdir())) == 2
 
     second = run(file, "run", "two words", env=environment)
     assert (second.stdout, second.stderr) == (first.stdout, "")
+    assert not running.exists()
 
 
 def test_half_a_download_leaves_nothing_behind(
     file: Path, environment: dict[str, str], tmp_path: Path
 ) -> None:
-    file.write_bytes(file.read_bytes()[:-100])
-    assert run(file, "version", env=environment).returncode != 0
-    assert list((tmp_path / ".cache/pxd").iterdir()) == []
+    for length in (-100, 1000):
+        file.write_bytes(file.read_bytes()[:length])
+        result = run(file, "version", env=environment)
+        assert result.returncode == 1
+        assert "incomplete or damaged; download" in result.stderr
+    assert not (tmp_path / ".local").exists()
 
 
 def test_a_file_for_other_machines_says_so(
@@ -114,7 +91,7 @@ def test_one_file_has_vulkan_and_openmp_and_the_cuda_file_names_its_glibc(
     file: Path, environment: dict[str, str], tmp_path: Path
 ) -> None:
     assert run(file, "backend", env=environment).stdout == "vulkan\n"
-    assert any(tmp_path.glob(".cache/pxd/*/lib/*/site-packages/llama_cpp/lib/libgomp.so.1"))
+    assert any(tmp_path.glob(".local/state/*/*/lib/*/site-packages/llama_cpp/lib/libgomp.so.1"))
     result = run(f"{file}-cuda", "backend", env=environment)
     assert result.returncode == 1
     assert "needs glibc 2.99" in result.stderr

@@ -13,6 +13,7 @@ files and the shared limit.
 """
 
 import hashlib
+import logging
 import math
 import os
 import re
@@ -24,10 +25,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from pxd.machine.process import scratch
+from pxd.machine import own_files
 from pxd.scheduler.blocks import BlockHash
 from pxd.units import cdiv
 from pxd.wire import MAX_OFFLOADED_BLOCKS, Buffer
+
+log = logging.getLogger(__name__)
 
 DISK_RESERVE = 1 << 30
 """The files take at most half of the available disk space beyond this many bytes."""
@@ -38,6 +41,8 @@ MAX_CONCURRENT_WRITERS = 8
 FREE_DISK_TOLERANCE = 0.02
 
 _FILE_NAME = re.compile(r"(?P<slot>[0-9]{1,9})-(?P<hash>[0-9a-f]{64})")
+_OWN_FILE = re.compile(rf"{_FILE_NAME.pattern}(\.[0-9]+)?")  # also while it is written
+_SHORT_HASH = "[0-9a-f]{32}"
 _DIGEST_BYTES = 32
 _PAGE = 4096
 
@@ -52,10 +57,26 @@ class _File(NamedTuple):
 
 def delete_model(root: Path, model: str) -> int:
     """Delete what any stage of the model with this name has offloaded; returns its bytes."""
-    freed = 0
-    for directory in root.glob(f"{_short_hash(model)}-*"):
-        freed += sum(file.disk_bytes for file in _list_files(directory))
-        scratch.remove(directory)
+    return sum(map(_delete_stage, _list_stages(root, _short_hash(model))))
+
+
+def delete_all(root: Path) -> None:
+    for directory in _list_stages(root):
+        _delete_stage(directory)
+    own_files.remove_if_empty(root)
+
+
+def _list_stages(root: Path, model_hash: str = _SHORT_HASH) -> list[Path]:
+    return own_files.find(root, f"{model_hash}-{_SHORT_HASH}")
+
+
+def _delete_stage(directory: Path) -> int:
+    freed = sum(file.disk_bytes for file in _list_files(directory))
+    try:
+        own_files.delete_files(directory, _OWN_FILE.pattern)
+    except OSError as error:
+        log.warning("cannot delete the KV cache in %s: %s", directory, error)
+    own_files.remove_if_empty(directory)
     return freed
 
 
@@ -170,7 +191,7 @@ class SlotFiles:
         """Delete all blocks, and write no more."""
         with self._lock:
             self._is_deleted = True
-            scratch.remove(self._directory)
+            _delete_stage(self._directory)
 
     def _path(self, slot: int, block_hash: BlockHash) -> Path:
         return self._directory / f"{slot}-{block_hash.hex()}"
@@ -191,7 +212,7 @@ class SlotFiles:
         return max(0, min(self._limit, available // 2))
 
     def _list_all_files(self) -> list[_File]:
-        return [file for directory in self._root.iterdir() for file in _list_files(directory)]
+        return [file for directory in _list_stages(self._root) for file in _list_files(directory)]
 
     def _reserve_space(self) -> None:
         """Reserve space for one file, deleting the oldest of any stage. Raises `OSError`."""
@@ -213,9 +234,11 @@ class SlotFiles:
 
 
 def _list_files(directory: Path) -> Iterator[_File]:
-    """Yield the files in `directory`. Other stages may delete them meanwhile."""
+    """Yield pxd's files in `directory`. Other stages may delete them meanwhile."""
     with suppress(OSError), os.scandir(directory) as entries:
         for entry in entries:
+            if not _OWN_FILE.fullmatch(entry.name):
+                continue
             with suppress(FileNotFoundError):
                 status = entry.stat()
                 yield _File(status.st_mtime_ns, _size_on_disk(status.st_size), entry.path)

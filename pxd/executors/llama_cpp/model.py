@@ -20,6 +20,7 @@ from pxd.executors.llama_cpp.library import ThreadPoolParams, capture_log, find_
 from pxd.executors.llama_cpp.stage_file import open_stream
 from pxd.executors.llama_cpp.stage_header import EMBEDDING, count_layers
 from pxd.executors.protocol import ExecutorError, ModelRefused, Progress
+from pxd.machine.install_advice import how_to_update
 from pxd.models.formats.gguf import STRING, UINT32, GgufHeader, Metadata, encode_value
 from pxd.models.gguf.directory import lazy_table_bytes
 
@@ -78,6 +79,11 @@ class LlamaModel:
             self.pointer = _load(source, params)
         if not self.pointer:
             error = ModelRefused if simulate else ExecutorError
+            if unknown := re.search(r"unknown model architecture: ('.*')", messages.reason):
+                raise error(
+                    f"pxd's llama.cpp does not know the architecture {unknown[1]}, so "
+                    f"{how_to_update()} on each machine, or try the model's safetensors"
+                )
             raise error(f"llama.cpp cannot load it: {messages.reason}")
         name = ctypes.create_string_buffer(64)
         llama.llama_model_meta_val_str(self.pointer, b"general.architecture", name, len(name))

@@ -13,6 +13,8 @@ import tempfile
 from contextlib import suppress
 from pathlib import Path
 
+from pxd.machine import own_files
+
 log = logging.getLogger(__name__)
 
 ENV_VAR = "PXD_SCRATCH"
@@ -59,8 +61,14 @@ def _is_private_directory(path: Path) -> bool:
     return status.st_uid == os.getuid() and stat.filemode(status.st_mode) == "drwx------"
 
 
+def delete_leftovers(root: Path) -> None:
+    """Delete the directories of executors whose daemon was killed."""
+    for directory in own_files.find(root, "pxd-executor-[0-9a-f]{16}"):
+        remove(directory)
+
+
 def remove(directory: Path) -> None:
-    """Delete a directory and everything in it, if it exists."""
+    """Delete an executor's directory and everything in it, if it exists."""
     try:
         shutil.rmtree(directory)
     except FileNotFoundError:

@@ -23,6 +23,13 @@ from pxd.models.gguf.modelfile import build_generation_config
 from pxd.models.gguf.special_tokens import read_special_tokens
 from pxd.models.template_files import DEFAULT_TEMPLATE, TOKENIZER_CONFIG
 
+GENERATED_FILES = (
+    "config.json",
+    TOKENIZER_CONFIG,
+    "generation_config.json",
+    "modules.json",
+    "1_Pooling/config.json",
+)
 _PositiveInt = Annotated[int, msgspec.Meta(ge=1)]
 _POOLINGS = {0: "mean", 1: "mean", 2: "cls", 3: "lasttoken"}
 """The pooling mode for each of llama.cpp's pooling types. Type 0 is no pooling, but clients need

@@ -165,17 +165,22 @@ def decide(situation: Situation, holdings: Holdings) -> Decision:
     entries = {entry.name: entry for entry in situation.entries}
     named = {revision for entry in situation.entries for revision in entry.revisions}
 
+    records = situation.records
     garbage = []
     orphans = []
     for revision, copy in holdings.copies.items():
         successor = entries.get(copy.name)
         if revision in named:
             continue
-        if copy.lineage is None or not _has_weights(revision, holdings):
+        has_weights = _has_weights(revision, holdings)
+        if copy.lineage is None:
             garbage.append(revision)
         elif successor is None or successor.lineage != copy.lineage:
-            orphans.append(revision)
-        elif not successor.current or is_complete(successor.current, situation.records):
+            if has_weights:
+                orphans.append(revision)
+            elif not copy.is_whole:  # Otherwise a user may still be copying its files here.
+                garbage.append(revision)
+        elif not (has_weights and successor.current) or is_complete(successor.current, records):
             garbage.append(revision)
     return Decision(
         sorted(wants, key=lambda want: (want.priority, holdings.missing(want).num_bytes, want)),

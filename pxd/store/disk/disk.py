@@ -3,22 +3,25 @@
 manifests/REVISION.json   a `Copy`: the list of files. It is written before any of them.
 blobs/SHA256*             see `blob.py`; the only weights that pxd writes or deletes
 views/REVISION/           see `model_directory.py`
-scratch/                  emptied at each start
+scratch/pxd-import-*/     deleted at each start
 """
 
 import logging
-import shutil
+import re
 import threading
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
+from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from pxd.cluster.records import ModelOnDisk
+from pxd.identity import write_private
+from pxd.machine import own_files
 from pxd.models.describe import INCOMPLETE_TENSORS, describe_files
 from pxd.models.errors import ChecksumError, ModelError
 from pxd.store.core.chunks import Chunks, runs_of
@@ -33,6 +36,9 @@ from pxd.store.disk.model_directory import ModelDirectory
 from pxd.wire import DECODE_ERRORS, MAX_COUNT
 
 log = logging.getLogger(__name__)
+
+SCRATCH_PREFIX = "pxd-import-"
+_UNUSED_LINEAGE = -1
 
 
 class Imported(NamedTuple):
@@ -53,7 +59,13 @@ class Disk:
     borrowed file, whose disk may hang.
     """
 
-    def __init__(self, root: Path) -> None:
+    def __init__(self, root: Path, deleted_revisions: Path | None = None) -> None:
+        """`deleted_revisions` is a file that lists what this node has deleted."""
+        self._deleted_path = deleted_revisions
+        self._deleted: set[str] = set()
+        if deleted_revisions:
+            with suppress(OSError):  # It has deleted nothing yet.
+                self._deleted.update(deleted_revisions.read_text("ascii", "replace").split())
         self.root = root.resolve()
         self.scratch = self.root / "scratch"
         self.hasher = FileHasher()
@@ -72,20 +84,31 @@ class Disk:
 
     def load(self) -> None:
         """Read what an earlier run has stored. This changes no file."""
-        paths = (
-            path for path in self.root.glob("manifests/*.json") if path.stem not in self.copies
-        )
-        for path in sorted(paths, key=lambda path: path.stat().st_mtime_ns):
+        for path in sorted(self._list_unread(), key=lambda path: path.lstat().st_mtime_ns):
             try:
                 copy = msgspec.json.decode(path.read_bytes(), type=Copy)
                 if copy.manifest.revision != path.stem:
                     raise ModelError("it does not match its digest")
+                if any(re.search(r"^/|\.\./", file.name) for file in copy.manifest.files):
+                    raise ModelError("it names a file outside the store")
+                if path.stem in self._deleted:
+                    # A user has put it back. As an orphan, it is not deleted again.
+                    copy = replace(copy, lineage=_UNUSED_LINEAGE, models={})
                 self._register(copy)
                 if directory := model_directory.read_index(self.directory_path(path.stem)):
                     self._set_directory(path.stem, directory, "")
                     self._indexed[path.stem] = [blob.present for blob in self.blobs_of(path.stem)]
             except (ModelError, OSError, *DECODE_ERRORS) as error:
                 log.warning("%s is not used: %s", path, error)
+
+    def _list_unread(self) -> list[Path]:
+        return [path for path in self.root.glob("manifests/*.json") if path.stem not in self.copies]
+
+    def _note_deleted(self, revisions: set[str]) -> None:
+        if self._deleted_path and revisions != self._deleted:
+            with suppress(OSError):  # A full disk must not keep a model from being removed.
+                write_private(self._deleted_path, "\n".join(sorted(revisions)).encode())
+        self._deleted = revisions
 
     def _register(self, copy: Copy) -> None:
         files = (file for file in copy.manifest.files if file.sha256 not in self.blobs)
@@ -105,6 +128,7 @@ class Disk:
             if sizes.setdefault(file.sha256, file.size) != file.size:
                 raise ModelError(f"{file.name} has the SHA-256 of a file of another size")
         self.make_directories()
+        self._note_deleted(self._deleted - {revision})
         writes.replace_file(path, msgspec.json.encode(copy))
         self._register(copy)
 
@@ -117,6 +141,9 @@ class Disk:
         for directory in (self.root / "blobs", self.scratch):
             directory.mkdir(exist_ok=True)
 
+    def open_scratch(self) -> TemporaryDirectory[str]:
+        return TemporaryDirectory(None, SCRATCH_PREFIX, self.scratch, ignore_cleanup_errors=True)
+
     def add(self, imported: Imported, local_source: str = "") -> None:
         """Store the manifest that an importer has made. `fill` stores the rest."""
         manifest = imported.manifest
@@ -127,12 +154,12 @@ class Disk:
         self.save(replace(copy, manifest=manifest, local_source=local_source or copy.local_source))
 
     def fill(self, imported: Imported) -> None:
-        """Store what an importer has read. Files in `scratch` are moved; others are borrowed."""
+        """Store what an importer has read. Temporary files are moved; others are borrowed."""
         for file in imported.manifest.files:
             blob = self.blobs[file.sha256]
             blob.refresh()
             hashed = imported.local.get(file.sha256)
-            if hashed and hashed.path.is_relative_to(self.scratch):
+            if hashed and str(hashed.path).startswith(str(self.scratch / SCRATCH_PREFIX)):
                 blob.move_in(hashed)
             elif hashed:
                 blob.borrow(hashed)
@@ -255,11 +282,16 @@ class Disk:
         """Delete a revision, but not the files that others share. Return the bytes freed."""
         others = {key: copy for key, copy in self.copies.items() if key != revision}
         shared = {file.sha256 for copy in others.values() for file in copy.manifest.files}
-        unshared = [blob for blob in self.blobs_of(revision) if blob.file.sha256 not in shared]
+        kept = set(shared)
+        for path in self._list_unread():  # It was copied here since the start.
+            with suppress(OSError, *DECODE_ERRORS):  # It is no manifest.
+                unread = msgspec.json.decode(path.read_bytes(), type=Copy)
+                kept.update(file.sha256 for file in unread.manifest.files)
+        unshared = [blob for blob in self.blobs_of(revision) if blob.file.sha256 not in kept]
         freed = space.used_bytes(blob.own_path for blob in unshared)
         self._set_directory(revision, None, "")
-        for directory in self.root.glob(f"views/{revision}*"):
-            shutil.rmtree(directory)
+        model_directory.delete(self.directory_path(revision), self.copies[revision].manifest)
+        own_files.delete_trees(self.root / "views", rf"{revision}\.code-[0-9a-f]{{16}}")
         for blob in unshared:
             blob.close()
             for path in blob.own_files:
@@ -269,16 +301,13 @@ class Disk:
         self.blobs = {sha256: blob for sha256, blob in self.blobs.items() if sha256 in shared}
         self._directory_inputs.pop(revision, None)
         self._indexed.pop(revision, None)
+        self._note_deleted(self._deleted | {revision})
         return freed
 
-    def delete_strays(self, named: Collection[str]) -> None:
-        """Delete the files of no manifest, unless they may belong to one of `named` that is
-        lost."""
-        if not self.copies.keys() >= {*named}:
-            return
-        for path in self.root.glob("blobs/*"):
-            if path.name.partition(".")[0] not in self.blobs:
-                writes.delete(path)
+    def delete_leftovers(self) -> None:
+        """Delete the temporary files of a run that was killed."""
+        with suppress(OSError):  # A read-only store still serves.
+            own_files.delete_trees(self.scratch, rf"{SCRATCH_PREFIX}\w{{8}}")
 
 
 def _write_head(blob: Blob, head: bytes) -> None:

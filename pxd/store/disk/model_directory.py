@@ -18,12 +18,13 @@ import msgspec
 
 import pxd
 from pxd.cluster.records import ModelOnDisk
+from pxd.machine import own_files
 from pxd.models.containment import BOOKKEEPING_DIR
 from pxd.models.describe import INCOMPLETE_TENSORS, describe_files
 from pxd.models.errors import ModelError
 from pxd.models.formats.gguf import read_parts
 from pxd.models.gguf.directory import DRAFT_FILE, MTP_HEAD, WEIGHTS
-from pxd.models.gguf.metadata_files import generate_metadata_files
+from pxd.models.gguf.metadata_files import GENERATED_FILES, generate_metadata_files
 from pxd.models.shards import read_tensor_spans
 from pxd.store.core.chunks import Chunks, mask_of_bytes
 from pxd.store.core.manifest import OLLAMA_PREFIX, Layout, Manifest
@@ -32,6 +33,7 @@ from pxd.units import cdiv
 from pxd.wire import DECODE_ERRORS
 
 INDEX = f"{BOOKKEEPING_DIR}/index"
+_NEW_LINK = f"{BOOKKEEPING_DIR}/link"
 MAX_LAYOUT_BYTES = 128 << 20
 MAX_LAYOUT_WORK = 1 << 35
 """In tensors times the chunks of their files. A header may claim any sizes; a real model of a
@@ -90,24 +92,34 @@ def generate_files(title: Path, files: Mapping[str, Path]) -> dict[str, str]:
 
 
 def write_links(directory: Path, files: Mapping[str, Path], texts: Mapping[str, str]) -> None:
-    """Make `directory` hold just these links and texts.
+    """Make `directory` hold these links and texts.
 
     What is right already is left alone: a stage may be using it, and the disk may be full.
     """
     (directory / BOOKKEEPING_DIR).mkdir(parents=True, exist_ok=True)
     names = {*files, *texts, INCOMPLETE_TENSORS, INDEX}
-    for path in list(directory.rglob("*")):
-        if not path.is_dir() and path.relative_to(directory).as_posix() not in names:
-            path.unlink()
+    for name in {*GENERATED_FILES, _NEW_LINK} - names:  # An earlier run may have left them.
+        (directory / name).unlink(missing_ok=True)
     for name in names:
         (directory / name).parent.mkdir(exist_ok=True)
     for name, target in files.items():
         if os.path.realpath(directory / name) != os.path.realpath(target):
-            link = directory / BOOKKEEPING_DIR / "link"
+            link = directory / _NEW_LINK
             link.symlink_to(os.path.realpath(target))
             link.replace(directory / name)
     for name, text in texts.items():
         _write_if_different(directory / name, text.encode())
+
+
+def delete(directory: Path, manifest: Manifest) -> None:
+    """Delete what pxd has put into a model directory."""
+    if directory.is_symlink():
+        return
+    names = [*GENERATED_FILES, INCOMPLETE_TENSORS, INDEX, _NEW_LINK]
+    paths = [directory / name for name in (*names, *(file.name for file in manifest.files))]
+    for path in paths:
+        writes.delete(path)
+    own_files.remove_if_empty(*{path.parent for path in paths}, directory)
 
 
 def _write_if_different(path: Path, data: bytes) -> None:

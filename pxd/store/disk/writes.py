@@ -39,13 +39,16 @@ def flush(path: Path) -> None:
 
 
 def delete(path: Path) -> None:
+    """Delete a file, and what an interrupted `replace_file` has left of it."""
+    path.with_name(f"{path.name}.part").unlink(missing_ok=True)
     path.unlink(missing_ok=True)
 
 
 def punch_hole(path: Path, offset: int, size: int) -> None:
     """Free the whole pages in a range that begins at a page. They read as zeros."""
     length = size - size % mmap.PAGESIZE
-    if not length:
+    # A tool that removes duplicates may have made it a link to the user's own file.
+    if not length or path.is_symlink() or path.stat().st_nlink > 1:
         return
     with path.open("r+b") as file:
         if sys.platform == "darwin":

@@ -3,7 +3,6 @@
 import hashlib
 import os
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from pxd.models.errors import ModelError
 from pxd.store.disk.disk import Disk
@@ -30,7 +29,7 @@ def find_remote_code(disk: Disk, source: str, revision: str) -> Path:
         hub = next(filter(None, (blob.file.hub for blob in disk.blobs_of(revision))), None)
         with translate_disk_errors(source):
             disk.make_directories()
-            with TemporaryDirectory(dir=disk.scratch) as scratch:
+            with disk.open_scratch() as scratch:
                 download_code(source, hub.commit if hub else "", revision, Path(scratch))
                 os.rename(scratch, directory)
     return directory

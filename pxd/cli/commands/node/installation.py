@@ -1,7 +1,6 @@
 """`pxd update` and `pxd uninstall`: update or remove an installed copy of pxd."""
 
 import os
-import shutil
 import subprocess
 import sys
 from contextlib import suppress
@@ -11,13 +10,14 @@ from typing import Annotated
 import typer
 
 from pxd.cli.commands.node.config_file import read_config
+from pxd.cli.commands.node.service import remove_service
 from pxd.cli.commands.node.service_managers import service_manager
 from pxd.cli.commands.node.start_options import SINGLE_FILE
 from pxd.cli.commands.node.stop import stop_and_wait
 from pxd.cli.find_daemon import NotRunning, configured_data_dir, read_daemon_file
 from pxd.cli.options import CommandError, build_help, fail, print_wrapped, warn
 from pxd.machine.install_advice import is_from_installer
-from pxd.settings import SERVICE_DATA_DIR, DataFiles
+from pxd.settings import SERVICE_DATA_DIR, DataFiles, data_dir_option, expand_home
 from pxd.store.disk.space import used_bytes
 from pxd.views.formats import format_size
 
@@ -36,8 +36,12 @@ UNINSTALL_HELP = build_help(
 
 def _find_install_dir() -> Path:
     """Return pxd's installation directory. Raises `CommandError` if pxd may not change it."""
-    install_dir = Path(sys.prefix).resolve().parent
-    if not (SINGLE_FILE or is_from_installer()):
+    # Imported here, so that other commands start faster.
+    from pxd.cli.commands.node.installed_files import find_releases
+
+    prefix = Path(sys.prefix).resolve()
+    install_dir = prefix.parent
+    if not (is_from_installer() or prefix in find_releases(install_dir)):
         raise CommandError(
             f"{sys.prefix} was not created by pxd's installer; use the tool that you installed it "
             "with"
@@ -84,11 +88,14 @@ def update() -> None:
 
 
 def uninstall(
+    context: typer.Context,
     delete: Annotated[
         bool | None,
         typer.Option("--delete/--keep", help="Delete or keep this machine's keys and models."),
     ] = None,
 ) -> None:
+    from pxd.cli.commands.node.installed_files import delete_installation, delete_releases
+
     install_dir = _find_install_dir()
     data_dirs = [
         path for path in {configured_data_dir(), SERVICE_DATA_DIR} if os.access(path, os.W_OK)
@@ -96,19 +103,24 @@ def uninstall(
     have_left = [_leave_cluster(path, should_ask=delete is None) for path in data_dirs]
     manager = service_manager()
     if manager.definition.exists():
-        manager.uninstall()
+        remove_service(context, manager)
     for path in data_dirs:
         with suppress(NotRunning):  # It still runs if it could not leave, and is not the service.
             stop_and_wait(None, path)
-    for path in data_dirs:
-        if models_dir := read_config(path).get("models_dir"):
-            _delete_data_dir(DataFiles(path, models_dir).store, "models", delete=delete)
-        _delete_data_dir(path, "keys and models", delete=delete)
-    command = shutil.which("pxd")
-    if command and Path(command).resolve().is_relative_to(install_dir):
-        os.unlink(command)
-    shutil.rmtree(install_dir)
-    engine_cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "pxd-llama.cpp")
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    try:
+        for path in data_dirs:
+            _delete_data(path, delete=delete)
+        if is_from_installer():
+            delete_installation(install_dir)
+        else:
+            # Earlier single files unpacked there.
+            delete_releases(cache / "pxd" if os.getuid() else Path("/var/cache/pxd"))
+            delete_releases(install_dir)
+    except OSError as error:
+        fail(f"cannot delete {error.filename}: {error.strerror}")
+    _report_kept(install_dir)
+    engine_cache = cache / "pxd-llama.cpp"
     hub = os.environ.get("HF_HOME") or "~/.cache/huggingface"
     print_wrapped(f"pxd is uninstalled. Models that other programs downloaded are still in {hub}.")
     if engine_cache.exists():
@@ -135,14 +147,39 @@ def _leave_cluster(path: Path, *, should_ask: bool) -> bool:
     return True
 
 
-def _delete_data_dir(path: Path, what: str, *, delete: bool | None) -> None:
-    size = used_bytes(path.resolve().rglob("*"))
-    text = f"Also delete the {what} in {path} ({format_size(size)})?"
-    if path.exists() and _should_delete(text, delete=delete):
-        shutil.rmtree(path.resolve())
-        path.unlink(missing_ok=True)  # Under systemd, `path` is a symlink.
+def _delete_data(root: Path, *, delete: bool | None) -> None:
+    from pxd.cli.commands.node.installed_files import delete_data, delete_store
+    from pxd.identity import IdentityError, lock_data_dir
+
+    files = DataFiles(root)
+    # Where pxd has never run, a file such as state.json is somebody else's.
+    if data_dir_option(root) and not files.node_key.exists():
+        _report_kept(root)
+        return
+    models_dir = os.environ.get("PXD_MODELS_DIR") or read_config(root).get("models_dir")
+    store = expand_home(DataFiles(root, models_dir).store)
+    is_elsewhere = store != files.store and store.exists()
+    if is_elsewhere and _should_delete(f"models in {store}", [store], delete=delete):
+        try:
+            with lock_data_dir(store / "lock"):
+                delete_store(store)
+            _report_kept(store)
+        except IdentityError:
+            warn(f"The models in {store} are kept: it is read-only, or another pxd uses it.")
+    if _should_delete(f"keys and models in {root}", [files.store, files.kv_offload], delete=delete):
+        delete_store(files.store)
+        delete_data(root)
+        _report_kept(root)
 
 
-def _should_delete(question: str, *, delete: bool | None) -> bool:
+def _should_delete(what: str, folders: list[Path], *, delete: bool | None) -> bool:
     """Follow `--delete` or `--keep`, and ask the user if neither was passed."""
-    return typer.confirm(question) if delete is None else delete
+    if delete is not None:
+        return delete
+    size = used_bytes(path for folder in folders for path in folder.glob("*/*"))
+    return typer.confirm(f"Also delete the {what} ({format_size(size)})?")
+
+
+def _report_kept(directory: Path) -> None:
+    if directory.is_dir() and any(directory.iterdir()):
+        print_wrapped(f"{directory} stays, because it has files that pxd does not know as its own.")

@@ -12,16 +12,9 @@ from pxd.cli.commands.node import installation
 from pxd.cli.commands.node.installation import update
 from pxd.cli.options import CommandError
 from pxd.settings import DataFiles
-from tests.cli.tools import write_daemon_file
+from tests.cli.tools import WITH_PREFIX, write_daemon_file
 
 pytestmark = pytest.mark.slow
-
-COMMAND = """
-import sys
-sys.prefix = sys.argv.pop(1)
-from pxd.cli.main import main
-main()
-"""
 
 
 @pytest.fixture
@@ -41,7 +34,7 @@ def home(tmp_path: Path) -> Path:
 def pxd(home: Path, *arguments: str, typed: str = "") -> "subprocess.CompletedProcess[str]":
     root = home.parent.parent
     return subprocess.run(
-        [sys.executable, "-c", COMMAND, str(home / "env"), *arguments],
+        [*WITH_PREFIX, str(home / "env"), *arguments],
         capture_output=True,
         text=True,
         timeout=300,
@@ -85,12 +78,13 @@ def test_uninstall_lets_the_service_manager_stop_a_daemon_that_does_not_answer(
     manager = Mock()
     monkeypatch.setenv("PXD_DATA_DIR", str(data_dir))
     monkeypatch.setattr(installation, "SERVICE_DATA_DIR", data_dir)
-    monkeypatch.setattr(installation, "_find_install_dir", lambda: home)
+    monkeypatch.setattr(sys, "prefix", str(home / "env"))
+    monkeypatch.setattr(installation, "remove_service", lambda *_: manager.uninstall())
     monkeypatch.setattr(installation, "service_manager", lambda: manager)
     with pytest.raises(CommandError):  # Nothing is deleted while it runs.
-        installation.uninstall(delete=False)
+        installation.uninstall(Mock(), delete=False)
     manager.uninstall = DataFiles(data_dir).daemon.unlink
-    installation.uninstall(delete=False)
+    installation.uninstall(Mock(), delete=False)
     assert not home.exists()
 
 
@@ -109,10 +103,17 @@ def test_a_single_file_is_left_to_its_owner(home: Path, monkeypatch: pytest.Monk
     result = pxd(home, "update")
     assert result.returncode == 1
     assert "replace /usr/local/bin/pxd" in result.stderr
-    result = pxd(home, "uninstall", "--keep")
-    assert result.returncode == 0, result.stderr
-    assert "delete /usr/local/bin/pxd" in result.stdout
-    assert not home.exists()
+    # A pxd of another kind may inherit the variable.
+    assert "was not created by" in pxd(home, "uninstall", "--keep").stderr
+
+
+def test_uninstall_keeps_foreign_files_beside_the_program(home: Path) -> None:
+    foreign = [home / name for name in ("a.txt", "old.previous/a", "cache/b-v1/a", "python/a.py")]
+    for path in foreign:
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+    assert "stays" in pxd(home, "uninstall", "--delete").stdout
+    assert set(filter(Path.is_file, home.rglob("*"))) == set(foreign)
 
 
 @pytest.mark.parametrize("foreign", ["shared", "shared/clone"])
