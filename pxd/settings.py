@@ -398,7 +398,7 @@ class DataFiles:
         self.daemon_fallback = runtime / f"pxd-{os.getuid()}-{digest}.json"
         self.store = Path(models_dir or root, "pxd-models")
         self.store_location = root / "models-location"
-        self.deleted_revisions = root / "deleted-revisions"
+        self.own_revisions = root / "own-revisions"
         self.checks = root / "checks"
         self.descriptions = root / "descriptions"
         self.scratch = root / "scratch"

@@ -23,6 +23,7 @@ import psutil
 
 import pxd
 from pxd.identity import write_private
+from pxd.machine import own_files
 from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger(__name__)
@@ -219,6 +220,12 @@ def save_cached(path: Path, key: str, value: msgspec.Struct) -> None:
     """Store a value for `load_cached`, replacing all others. Raises OSError."""
     content = _Cache(key=key, value=msgspec.Raw(msgspec.json.encode(value)))
     write_private(path, msgspec.json.format(msgspec.json.encode(content)))
+
+
+def list_cached(directory: Path) -> list[Path]:
+    """Return the files that `save_cached` has written there under a digest. Raises OSError."""
+    paths = filter(Path.is_file, own_files.find(directory, r"[0-9a-f]{32}(\.json)?"))
+    return [path for path in paths if path.read_bytes().startswith(b'{\n  "key":')]
 
 
 class _Cache(msgspec.Struct, frozen=True):

@@ -64,7 +64,7 @@ class Store:
     ) -> None:
         self._cluster = cluster
         self.set_entry = set_entry
-        self.disk = Disk(files.store, files.deleted_revisions)
+        self.disk = Disk(files.store, files)
         self.sources = Sources(network, cluster)
         self._server = FileServer(network, cluster, self.disk)
         self._inventory = Inventory(cluster, self.disk)

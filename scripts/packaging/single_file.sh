@@ -44,10 +44,12 @@ unpack() {
 # anything else, too. installed_files.py recognizes a release by the same rule.
 delete_old_releases() {
   for old in "$1"/[0-9]*-*-*; do
-    if [ "$old" -ef "$releases/$release" ] || [ "$old" -nt "$releases/$release" ]; then continue; fi
+    if [ "$old" -ef "$releases/$release" ] || [ "$old/bin" -nt "$releases/$release/bin" ]; then continue; fi
     if [ -L "$old" ] || ! [ -O "$old" ]; then continue; fi
     echo "${old##*/}" | grep -Eqx '[^-]*-[0-9]+-[0-9]+' || continue
     grep -qs ' -m pxd ' "$old/bin/pxd" || continue
+    # On a network disk, other machines may be running it.
+    case $(stat -f -c %T "$old" 2>/dev/null) in nfs* | smb* | cifs | afs | ceph | gpfs | lustre) continue ;; esac
     # Its node may still run, and start processes from there. Then a later command deletes it.
     used=$({ ls -l /proc/[0-9]*/exe /proc/[0-9]*/cwd || true; ps -A -o command=; } 2>/dev/null) || true
     case $used in
@@ -67,16 +69,20 @@ main() {
   export PXD_FILE
   # A service's own user has no home: it uses what root has unpacked.
   releases=/var/lib/pxd-releases
+  users_releases=${XDG_STATE_HOME:-${HOME:-}/.local/state}/pxd-releases
   # Earlier files unpacked into a cache, which people and systems clean.
   cache=/var/cache/pxd
-  if ! [ -d "$releases/$release" ] && [ "$(id -u)" != 0 ]; then
-    releases=${XDG_STATE_HOME:-${HOME:?is not set; if root runs pxd once, all users can}/.local/state}/pxd-releases
+  if [ "$(id -u)" != 0 ]; then
     cache=${XDG_CACHE_HOME:-${HOME:-}/.cache}/pxd
+    if ! [ -d "$releases/$release" ]; then
+      : "${XDG_STATE_HOME:-${HOME:?is not set; if root runs pxd once, all users can}}"
+      releases=$users_releases
+    fi
   fi
   if ! [ -d "$releases/$release" ]; then (unpack); fi
-  # pxd runs even if these fail.
-  delete_old_releases "$releases" || true
-  delete_old_releases "$cache" || true
+  for place in "$releases" "$users_releases" "$cache"; do
+    delete_old_releases "$place" || true # pxd runs even if that fails.
+  done
   exec "$releases/$release/bin/pxd" "$@"
 }
 

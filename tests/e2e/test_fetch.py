@@ -139,7 +139,7 @@ def test_a_node_that_comes_back_has_what_it_had(three: list[Daemon]) -> None:
     carl.signal(signal.SIGKILL)
     carl.process.wait()
     # What an executor had on disk, whose daemon could not tidy up after it.
-    left = carl.data_dir / "scratch" / "pxd-executor-1" / "view"
+    left = carl.data_dir / "scratch" / "pxd-executor-0123456789abcdef" / "view"
     left.mkdir(parents=True)
     carl.start()
     assert carl.url

@@ -17,7 +17,7 @@ from tests.tooling.fake_commands import write_commands
 from tests.tooling.fake_release import RELEASE, STAND_INS
 
 MODEL = "acme/tiny-GGUF:Q8_0"
-FOREIGN_FILES = ("notes.json", "a" * 64, "2026-01-02/bin/pxd", "tmp12345678/thesis.tex")
+FOREIGN_FILES = ("a" * 32 + ".json", "a" * 64, "2026-01-02/bin/pxd", "tmp12345678/thesis.tex")
 
 
 def test_foreign_files_survive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -72,7 +72,9 @@ UV = """
 while [ "$1" != --target ]; do shift; done
 mkdir -p "$2/nvidia/cu13/bin" && cp "$HOME/bin/fake-nvcc" "$2/nvidia/cu13/bin/nvcc"
 """
-TOOLS = "awk cat chmod cksum cp find fold head ln mkdir mktemp mv rm sed sort tail tee"
+TOOLS = (
+    "awk cat chmod cksum cp find fold grep head ln mkdir mktemp mv readlink rm sed sort tail tee"
+)
 
 
 class Linux:
@@ -91,7 +93,7 @@ class Linux:
             "df": "echo; echo d 0 0 99000000",
         }
         write_commands(self.bin, LINUX | commands)
-        write_commands(directory / "source/scripts", {"setup": SETUP, "install": ""})
+        write_commands(directory / "source/scripts", {"setup": SETUP, "install": "# PXD_SOURCE"})
         write_commands(directory / "source/scripts/packaging", {"check_system": ""})
         for tool in TOOLS.split():
             (self.bin / tool).symlink_to(shutil.which(tool) or tool)
@@ -109,6 +111,15 @@ class Linux:
         done = subprocess.run(command, capture_output=True, text=True, timeout=300, env=variables)
         assert done.returncode == status, done.stderr
         return setups.read_text().splitlines(), " ".join((done.stdout + done.stderr).split())
+
+
+@pytest.mark.parametrize("name", ["bin/pxd", "lib/pxd/source", "lib/pxd/env.previous/thesis"])
+def test_a_first_install_replaces_no_foreign_file(name: str, tmp_path: Path) -> None:
+    path = tmp_path / ".local" / name
+    path.parent.mkdir(parents=True)
+    path.write_text("mine")
+    assert "move it away" in Linux(tmp_path).install(status=1)[1]
+    assert path.read_text() == "mine"
 
 
 @pytest.mark.parametrize(

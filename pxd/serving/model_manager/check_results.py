@@ -8,7 +8,7 @@ from typing import TypeVar
 import msgspec
 import trio
 
-from pxd.machine import hardware, own_files
+from pxd.machine import hardware
 
 log = logging.getLogger(__name__)
 
@@ -50,7 +50,7 @@ class CheckResults:
     def _write(self, key: str, result: msgspec.Struct) -> None:
         self._directory.mkdir(parents=True, exist_ok=True)
         hardware.save_cached(self._file(key), key, result)
-        files = own_files.find(self._directory, r"[0-9a-f]{32}\.json")
+        files = hardware.list_cached(self._directory)
         files.sort(key=lambda file: file.stat().st_mtime_ns)
         for file in files[:-MAX_RESULTS]:
             file.unlink(missing_ok=True)

@@ -19,6 +19,8 @@ from pxd.store.core.chunks import CHUNK_BYTES, Chunks, mask_of_bytes, runs_of, u
 from pxd.units import cdiv
 
 MAX_MODEL_BYTES = 4 << 40
+COPIED_LINEAGE = -1
+"""Marks what a user has copied into the store. No entry has it, so no earlier `rm` applies."""
 OLLAMA_PREFIX = "ollama."
 """Begins the names of the files that Ollama keeps beside a GGUF file, such as ollama.system."""
 HUB_ID = r"(?!.*\.\.)[A-Za-z0-9][\w.-]{0,95}/[A-Za-z0-9][\w.-]{0,95}"

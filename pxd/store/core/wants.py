@@ -20,7 +20,7 @@ from pxd.cluster.partial_copies import find_fallback, is_complete
 from pxd.cluster.plans import ModelPlan, StagePlan
 from pxd.cluster.records import NodeRecord
 from pxd.store.core.chunks import Chunks, runs_of, scale_ranges, union
-from pxd.store.core.manifest import Copy, Layout
+from pxd.store.core.manifest import COPIED_LINEAGE, Copy, Layout
 
 
 class Priority(IntEnum):
@@ -178,7 +178,7 @@ def decide(situation: Situation, holdings: Holdings) -> Decision:
         elif successor is None or successor.lineage != copy.lineage:
             if has_weights:
                 orphans.append(revision)
-            elif not copy.is_whole:  # Otherwise a user may still be copying its files here.
+            elif copy.lineage != COPIED_LINEAGE:  # Otherwise its weights may be on their way.
                 garbage.append(revision)
         elif not (has_weights and successor.current) or is_complete(successor.current, records):
             garbage.append(revision)

@@ -24,8 +24,9 @@ from pxd.identity import write_private
 from pxd.machine import own_files
 from pxd.models.describe import INCOMPLETE_TENSORS, describe_files
 from pxd.models.errors import ChecksumError, ModelError
+from pxd.settings import DataFiles
 from pxd.store.core.chunks import Chunks, runs_of
-from pxd.store.core.manifest import Copy, File, Manifest
+from pxd.store.core.manifest import COPIED_LINEAGE, Copy, File, Manifest
 from pxd.store.core.wants import Holdings, Priority
 from pxd.store.disk import model_directory, space, writes
 from pxd.store.disk.blob import Blob
@@ -38,7 +39,6 @@ from pxd.wire import DECODE_ERRORS, MAX_COUNT
 log = logging.getLogger(__name__)
 
 SCRATCH_PREFIX = "pxd-import-"
-_UNUSED_LINEAGE = -1
 
 
 class Imported(NamedTuple):
@@ -59,13 +59,10 @@ class Disk:
     borrowed file, whose disk may hang.
     """
 
-    def __init__(self, root: Path, deleted_revisions: Path | None = None) -> None:
-        """`deleted_revisions` is a file that lists what this node has deleted."""
-        self._deleted_path = deleted_revisions
-        self._deleted: set[str] = set()
-        if deleted_revisions:
-            with suppress(OSError):  # It has deleted nothing yet.
-                self._deleted.update(deleted_revisions.read_text("ascii", "replace").split())
+    def __init__(self, root: Path, files: DataFiles | None = None) -> None:
+        """With a node's `files`, it tells what that node has stored from what users have copied."""
+        self._own_list = files.own_revisions if files else None
+        self._own_revisions = _read_own_revisions(files) if files else None
         self.root = root.resolve()
         self.scratch = self.root / "scratch"
         self.hasher = FileHasher()
@@ -83,7 +80,11 @@ class Disk:
         self._directories_lock = threading.Lock()
 
     def load(self) -> None:
-        """Read what an earlier run has stored. This changes no file."""
+        """Read what an earlier run has stored. This changes no file of the store."""
+        own = self._own_revisions
+        if own is None:
+            own = {path.stem for path in self._list_unread()}
+        self._note_own(own)
         for path in sorted(self._list_unread(), key=lambda path: path.lstat().st_mtime_ns):
             try:
                 copy = msgspec.json.decode(path.read_bytes(), type=Copy)
@@ -91,9 +92,8 @@ class Disk:
                     raise ModelError("it does not match its digest")
                 if any(re.search(r"^/|\.\./", file.name) for file in copy.manifest.files):
                     raise ModelError("it names a file outside the store")
-                if path.stem in self._deleted:
-                    # A user has put it back. As an orphan, it is not deleted again.
-                    copy = replace(copy, lineage=_UNUSED_LINEAGE, models={})
+                if path.stem not in own and copy.name:
+                    copy = replace(copy, lineage=COPIED_LINEAGE, models={})
                 self._register(copy)
                 if directory := model_directory.read_index(self.directory_path(path.stem)):
                     self._set_directory(path.stem, directory, "")
@@ -104,11 +104,11 @@ class Disk:
     def _list_unread(self) -> list[Path]:
         return [path for path in self.root.glob("manifests/*.json") if path.stem not in self.copies]
 
-    def _note_deleted(self, revisions: set[str]) -> None:
-        if self._deleted_path and revisions != self._deleted:
-            with suppress(OSError):  # A full disk must not keep a model from being removed.
-                write_private(self._deleted_path, "\n".join(sorted(revisions)).encode())
-        self._deleted = revisions
+    def _note_own(self, revisions: set[str]) -> None:
+        if self._own_list and (revisions != self._own_revisions or not self._own_list.exists()):
+            with suppress(OSError):  # On a full disk, the worst result is that a model stays.
+                write_private(self._own_list, "\n".join(sorted(revisions)).encode())
+        self._own_revisions = revisions
 
     def _register(self, copy: Copy) -> None:
         files = (file for file in copy.manifest.files if file.sha256 not in self.blobs)
@@ -128,7 +128,7 @@ class Disk:
             if sizes.setdefault(file.sha256, file.size) != file.size:
                 raise ModelError(f"{file.name} has the SHA-256 of a file of another size")
         self.make_directories()
-        self._note_deleted(self._deleted - {revision})
+        self._note_own((self._own_revisions or set()) | {revision})
         writes.replace_file(path, msgspec.json.encode(copy))
         self._register(copy)
 
@@ -301,13 +301,21 @@ class Disk:
         self.blobs = {sha256: blob for sha256, blob in self.blobs.items() if sha256 in shared}
         self._directory_inputs.pop(revision, None)
         self._indexed.pop(revision, None)
-        self._note_deleted(self._deleted | {revision})
+        self._note_own((self._own_revisions or set()) - {revision})
         return freed
 
     def delete_leftovers(self) -> None:
         """Delete the temporary files of a run that was killed."""
         with suppress(OSError):  # A read-only store still serves.
             own_files.delete_trees(self.scratch, rf"{SCRATCH_PREFIX}\w{{8}}")
+
+
+def _read_own_revisions(files: DataFiles) -> set[str] | None:
+    """Return None for the store of an earlier version of pxd, which has kept no such list."""
+    try:
+        return set(files.own_revisions.read_text("ascii", "replace").split())
+    except OSError:
+        return None if files.store_location.exists() else set()
 
 
 def _write_head(blob: Blob, head: bytes) -> None:

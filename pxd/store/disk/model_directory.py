@@ -118,7 +118,8 @@ def delete(directory: Path, manifest: Manifest) -> None:
     names = [*GENERATED_FILES, INCOMPLETE_TENSORS, INDEX, _NEW_LINK]
     paths = [directory / name for name in (*names, *(file.name for file in manifest.files))]
     for path in paths:
-        writes.delete(path)
+        if not path.parent.is_symlink():
+            writes.delete(path)
     own_files.remove_if_empty(*{path.parent for path in paths}, directory)
 
 

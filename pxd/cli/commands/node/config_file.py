@@ -163,7 +163,8 @@ def write_option(data_dir: Path, name: str, value: object) -> None:
         raise CommandError(f"{path} does not have one option per line; edit it by hand")
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        write_private(path, text.encode())
+        # It may be a link to a user's dotfiles. Root must not follow one of the service's user.
+        write_private(path.resolve() if os.getuid() else path, text.encode())
         if os.getuid() == 0:
             # The machine's service runs as another user, who owns the directory.
             owner = path.parent.stat()

@@ -9,8 +9,8 @@ from typing import Annotated
 
 import typer
 
-from pxd.cli.commands.node.config_file import read_config
-from pxd.cli.commands.node.service import remove_service
+from pxd.cli.commands.node.config_file import read_saved_values
+from pxd.cli.commands.node.service import save_unit_options
 from pxd.cli.commands.node.service_managers import service_manager
 from pxd.cli.commands.node.start_options import SINGLE_FILE
 from pxd.cli.commands.node.stop import stop_and_wait
@@ -97,13 +97,14 @@ def uninstall(
     from pxd.cli.commands.node.installed_files import delete_installation, delete_releases
 
     install_dir = _find_install_dir()
-    data_dirs = [
-        path for path in {configured_data_dir(), SERVICE_DATA_DIR} if os.access(path, os.W_OK)
-    ]
-    have_left = [_leave_cluster(path, should_ask=delete is None) for path in data_dirs]
     manager = service_manager()
+    candidates = {configured_data_dir(), SERVICE_DATA_DIR}
     if manager.definition.exists():
-        remove_service(context, manager)
+        candidates.add(save_unit_options(context, manager))
+    data_dirs = [path for path in candidates if os.access(path, os.W_OK)]
+    have_left = [_leave_cluster(path, should_ask=delete is None) for path in data_dirs]
+    if manager.definition.exists():
+        manager.uninstall()
     for path in data_dirs:
         with suppress(NotRunning):  # It still runs if it could not leave, and is not the service.
             stop_and_wait(None, path)
@@ -149,23 +150,20 @@ def _leave_cluster(path: Path, *, should_ask: bool) -> bool:
 
 def _delete_data(root: Path, *, delete: bool | None) -> None:
     from pxd.cli.commands.node.installed_files import delete_data, delete_store
-    from pxd.identity import IdentityError, lock_data_dir
 
+    if delete is False:
+        return
     files = DataFiles(root)
     # Where pxd has never run, a file such as state.json is somebody else's.
-    if data_dir_option(root) and not files.node_key.exists():
+    if (data_dir_option(root) or root.is_symlink()) and not files.node_key.exists():
         _report_kept(root)
         return
-    models_dir = os.environ.get("PXD_MODELS_DIR") or read_config(root).get("models_dir")
-    store = expand_home(DataFiles(root, models_dir).store)
+    models_dir = os.environ.get("PXD_MODELS_DIR") or read_saved_values(root).get("models-dir", "")
+    store = expand_home(DataFiles(root, str(models_dir)).store)
     is_elsewhere = store != files.store and store.exists()
     if is_elsewhere and _should_delete(f"models in {store}", [store], delete=delete):
-        try:
-            with lock_data_dir(store / "lock"):
-                delete_store(store)
-            _report_kept(store)
-        except IdentityError:
-            warn(f"The models in {store} are kept: it is read-only, or another pxd uses it.")
+        delete_store(store)
+        _report_kept(store)
     if _should_delete(f"keys and models in {root}", [files.store, files.kv_offload], delete=delete):
         delete_store(files.store)
         delete_data(root)

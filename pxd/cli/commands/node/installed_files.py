@@ -8,7 +8,10 @@ import re
 import shutil
 from pathlib import Path
 
+from pxd.cli.options import warn
 from pxd.executors.kv_cache import offload_files
+from pxd.identity import IdentityError, lock_data_dir
+from pxd.machine.hardware import list_cached
 from pxd.machine.own_files import delete_files, delete_trees, find, remove_if_empty
 from pxd.machine.process import scratch
 from pxd.settings import SERVICE_DATA_DIR, DataFiles
@@ -28,6 +31,7 @@ def find_releases(directory: Path) -> list[Path]:
 def delete_releases(directory: Path) -> None:
     for release in find_releases(directory):
         shutil.rmtree(release)
+    delete_trees(directory, r"pxd-unpacking-.+\.[0-9]+")
     remove_if_empty(directory)
 
 
@@ -37,11 +41,11 @@ def delete_installation(directory: Path) -> None:
     if command.resolve() == directory / "env/bin/pxd":
         command.unlink()
     delete_trees(directory, r"env(-sglang)?(\.previous|\.partial)?")
-    # uv fills these two.
-    if (directory / "cache/CACHEDIR.TAG").exists():
+    # uv fills these two. A link would lead to what the user's own uv keeps.
+    if find(directory, "cache") and (directory / "cache/CACHEDIR.TAG").exists():
         delete_trees(directory / "cache", r"[a-z-]+-v[0-9]+|\.tmp\w{6}")
         delete_files(directory / "cache", r"CACHEDIR\.TAG|\.gitignore|\.lock")
-    if (directory / "python/.lock").exists():
+    if find(directory, "python") and (directory / "python/.lock").exists():
         for link in filter(Path.is_symlink, directory.glob("python/cpython-3.*-*-*-*")):
             link.unlink()
         delete_trees(directory / "python", r"cpython-3[0-9.]+(-\w+){3}|\.temp")
@@ -51,6 +55,12 @@ def delete_installation(directory: Path) -> None:
 
 
 def delete_store(store: Path) -> None:
+    if (store / "lock").exists():
+        try:
+            lock_data_dir(store / "lock").close()
+        except IdentityError:
+            warn(f"The models in {store} are kept: it is read-only, or another pxd uses it.")
+            return
     disk = Disk(store)
     disk.load()
     for revision in disk.copies:
@@ -64,12 +74,13 @@ def delete_data(root: Path) -> None:
     """Delete the files of a data directory, apart from its store."""
     files = DataFiles(root)
     for backup in find(files.dropped_state, "[0-9]+"):
-        delete_data(backup)
+        delete_files(backup, r"(bans|api-keys|model-settings)\.json")
+        remove_if_empty(backup)
     offload_files.delete_all(files.kv_offload)
     scratch.delete_leftovers(files.scratch)
     delete_files(files.agent_settings, r"[0-9a-f]{16}\.json")
-    for directory in (files.checks, files.descriptions):
-        delete_files(directory, r"[0-9a-f]{32}(\.json)?")
+    for path in (*list_cached(files.checks), *list_cached(files.descriptions)):
+        path.unlink()
     for path in vars(files).values():
         if path.parent == root:
             delete_files(root, re.escape(path.name))

@@ -141,8 +141,11 @@ def _read_unit_options(context: typer.Context, manager: ServiceManager) -> dict[
 
 
 def _carry_over(unit_options: dict[str, Any], data_dir: Path) -> None:
-    if names := _save_options(data_dir, unit_options):
-        print_wrapped(f"Saved the service's earlier options in config.toml: {', '.join(names)}.")
+    before = read_saved_values(data_dir) if unit_options else {}
+    for name in _save_options(data_dir, unit_options):
+        value = read_saved_values(data_dir)[name]
+        replaced = f", in place of {before[name]}" if before.get(name, value) != value else ""
+        print_wrapped(f"Saved the service's earlier option: {name} = {value}{replaced}.")
 
 
 def _save_options(data_dir: Path, values: dict[str, Any]) -> list[str]:
@@ -154,11 +157,12 @@ def _save_options(data_dir: Path, values: dict[str, Any]) -> list[str]:
     return names
 
 
-def remove_service(context: typer.Context, manager: ServiceManager) -> None:
-    """Stop and remove the service, but keep its options: they say where the models are."""
+def save_unit_options(context: typer.Context, manager: ServiceManager) -> Path:
+    """Keep a service's options before it is removed, and return its data directory."""
     unit_options = _read_unit_options(context, manager)
-    _carry_over(unit_options, _choose_data_dir(unit_options))
-    manager.uninstall()
+    data_dir = _choose_data_dir(unit_options)
+    _carry_over(unit_options, data_dir)
+    return data_dir
 
 
 def _check_readable_by_all(program: str) -> None:
@@ -204,7 +208,9 @@ app.command(
 @app.command("uninstall")
 def uninstall(context: typer.Context) -> None:
     """Stop and remove the service, keeping keys and models."""
-    remove_service(context, _require_service())
+    manager = _require_service()
+    save_unit_options(context, manager)
+    manager.uninstall()
     print_wrapped("Removed the service. Your keys, options and models are kept for `pxd start`.")
 
 

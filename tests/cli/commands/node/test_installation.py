@@ -79,7 +79,7 @@ def test_uninstall_lets_the_service_manager_stop_a_daemon_that_does_not_answer(
     monkeypatch.setenv("PXD_DATA_DIR", str(data_dir))
     monkeypatch.setattr(installation, "SERVICE_DATA_DIR", data_dir)
     monkeypatch.setattr(sys, "prefix", str(home / "env"))
-    monkeypatch.setattr(installation, "remove_service", lambda *_: manager.uninstall())
+    monkeypatch.setattr(installation, "save_unit_options", lambda *_: data_dir)
     monkeypatch.setattr(installation, "service_manager", lambda: manager)
     with pytest.raises(CommandError):  # Nothing is deleted while it runs.
         installation.uninstall(Mock(), delete=False)
