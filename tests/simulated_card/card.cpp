@@ -703,6 +703,7 @@ bool configure() {
     card.speedup = std::stod(getenv_or("CARD_SPEEDUP", "1"));
     GGML_ASSERT(sscanf(speed.c_str(), "%lf,%lf,%lf", &tflops, &bandwidth, &host_bandwidth) == 3);
     card.prices = {tflops * 1e12, bandwidth * 1e9, host_bandwidth * 1e9, !card.is_part};
+    card.prices.converts_kv = index != CPU && !card.is_integrated;
 
     // What an earlier test has left on its card does not count against this one.
     card.buffers.clear();

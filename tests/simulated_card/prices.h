@@ -13,12 +13,13 @@ struct Prices {
     double bandwidth = 0;       // bytes per second
     double host_bandwidth = 0;  // of the RAM
     bool uploads_experts = true;  // An RPC server does not mark its buffers as weights.
+    bool converts_kv = false;     // as CUDA does; see `of_converting`
 
     // Returns the seconds of a node that the card computes or, with `on_host`, the CPU.
     double of(const ggml_tensor *node, bool on_host) const {
         if (ggml_is_empty(node)) return 0;
         if (node->op == GGML_OP_MUL_MAT_ID) return of_experts(node, on_host);
-        if (node->op == GGML_OP_FLASH_ATTN_EXT) return of_attention(node);
+        if (node->op == GGML_OP_FLASH_ATTN_EXT) return of_attention(node) + of_converting(node);
         if (node->op != GGML_OP_MUL_MAT) return 0;
         const ggml_tensor *weights = node->src[0];
         double seconds = of_reading(ggml_nbytes(weights), on_host);
@@ -62,6 +63,18 @@ struct Prices {
         double seconds = 3 * bytes / bandwidth + operations / flops;
         bool was_uploaded = weights->buffer->usage != GGML_BACKEND_BUFFER_USAGE_WEIGHTS;
         return uploads_experts && was_uploaded ? seconds + bytes / PCIE_BYTES_PER_S : seconds;
+    }
+
+    // CUDA's MMA kernel first converts its whole view of quantized K and V to 16 bits, other
+    // sequences' cells too (`launch_fattn`). Only up to two queries without a list of rows get
+    // another kernel (`ggml_cuda_get_best_fattn_kernel`). The planner does not have this price.
+    double of_converting(const ggml_tensor *node) const {
+        const ggml_tensor *keys = node->src[1];
+        bool has_row_list = node->src[5];
+        bool uses_mma = has_row_list || node->src[0]->ne[1] > 2;
+        if (!converts_kv || !uses_mma || !ggml_is_quantized(keys->type)) return 0;
+        int64_t values = ggml_nelements(keys) + ggml_nelements(node->src[2]);
+        return of_reading(ggml_row_size(keys->type, values) + values * sizeof(ggml_fp16_t), false);
     }
 
     double of_attention(const ggml_tensor *node) const {

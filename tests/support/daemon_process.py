@@ -24,17 +24,13 @@ class DaemonProcess(Program):
         pxd: Sequence[str] = PXD,
         join: str | None = None,
         environment: Mapping[str, str] | None = None,
-        pass_fds: Sequence[int] = (),
-        core: int | None = None,
     ) -> None:
         self._address_file = data_dir / "daemon.json"
         self._earlier_token = self._read_address().get("token")
         # With `--join` it would start anew, to hide the ticket.
         environment = {**(environment or {}), **({"PXD_JOIN": join} if join else {})}
         command = [*pxd, "start", "--name", name, "--data-dir", str(data_dir), *options]
-        super().__init__(
-            name, command, log, environment=environment, pass_fds=pass_fds, core=core, appends=True
-        )
+        super().__init__(name, command, log, environment=environment, appends=True)
 
     def wait_for_url(self) -> str:
         """Raises `BenchError` if the daemon has ended, or does not come up."""

@@ -5,10 +5,6 @@ class BenchError(Exception):
     """A measurement cannot go on; the message says why."""
 
 
-class CannotRun(Exception):
-    """This machine or this release lacks what a measurement needs."""
-
-
 def messages(group: BaseExceptionGroup[BenchError]) -> list[str]:
     found = []
     for error in group.exceptions:

@@ -4,7 +4,6 @@ import os
 import signal
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
@@ -35,6 +34,12 @@ def is_healthy(url: str) -> bool | None:
         return httpx.get(f"{url}/health", timeout=5).status_code == 200 or None
     except httpx.TransportError:
         return None
+
+
+def is_listening(address: str, port: int) -> bool | None:
+    """For `Program.wait_for`."""
+    with socket.socket() as probe:
+        return probe.connect_ex((address, port)) == 0 or None
 
 
 def wait_ended(processes: Iterable[psutil.Process], timeout: float) -> list[psutil.Process]:
@@ -74,11 +79,8 @@ class Program:
         log: Path,
         *,
         environment: Mapping[str, str] | None = None,
-        pass_fds: Sequence[int] = (),
-        core: int | None = None,
         appends: bool = False,
     ) -> None:
-        """With `core`, it runs only there, which needs Linux."""
         self.name = name
         self._log = log
         with log.open("ab" if appends else "wb") as output:
@@ -89,11 +91,8 @@ class Program:
                 stdin=subprocess.DEVNULL,
                 start_new_session=True,
                 env={**os.environ, **(environment or {})},
-                pass_fds=pass_fds,
             )
         self.pid = self.process.pid
-        if sys.platform == "linux" and core is not None:
-            psutil.Process(self.pid).cpu_affinity([core])
 
     def wait_for(
         self, find: Callable[[], FoundT | None], what: str, timeout_s: float = START_TIMEOUT_S
@@ -145,13 +144,6 @@ class Program:
             self.process.wait()
         self._signal(family, signal.SIGKILL)
         wait_ended(family, STOP_TIMEOUT_S)
-
-    def freeze(self) -> None:
-        """Take no processor time until `thaw`."""
-        self._signal(self.family(), signal.SIGSTOP)
-
-    def thaw(self) -> None:
-        self._signal(self.family(), signal.SIGCONT)
 
     @staticmethod
     def _signal(processes: Sequence[psutil.Process], number: signal.Signals) -> None:

@@ -1,6 +1,8 @@
 """What scripts/bench makes of its samples."""
 
 from collections.abc import Callable
+from pathlib import Path
+from xml.etree import ElementTree
 
 import pytest
 
@@ -8,6 +10,14 @@ from tests.checks.bench import models
 from tests.checks.bench.bench import alternate
 from tests.checks.bench.nodes import split_options
 from tests.checks.bench.report import compare, lines, number
+from tests.checks.bench.split_report import (
+    ROWS,
+    Run,
+    draw_chart,
+    format_tables,
+    read_runs,
+    save_run,
+)
 
 
 def test_ratios_compare_samples_of_one_round_and_more_than_1_is_better() -> None:
@@ -35,6 +45,21 @@ def test_the_table_shows_medians_and_extremes() -> None:
 )
 def test_numbers_have_no_more_digits_than_they_deserve(value: float, shown: str) -> None:
     assert number(value) == shown
+
+
+def test_saved_starts_are_compared_with_the_setup_that_has_the_best_median(tmp_path: Path) -> None:
+    path = tmp_path / "runs.jsonl"
+    starts = [("wifi", 2, 1, 4), ("gigabit", 2, 1, 9), ("wifi", 9, 8, 3), ("wifi", 1, 8, 5)]
+    for link, *seconds in starts:
+        by_server = zip(("pxd", "one", "two"), seconds, strict=True)
+        times = {name: {row: [float(value)] for row in ROWS} for name, value in by_server}
+        save_run(path, Run("a<b", link, "text", "commit", "host", 0, times))
+    tables = format_tables(read_runs(path))
+    assert "| 2.00, 9.00, 1.00 s | 1.00, 8.00, 8.00 s | 4.00, 3.00, 5.00 s | 2.00 |" in tables
+    assert "| 2.00 s | 1.00 s | 9.00 s | **0.50** |" in tables
+    *_, win, loss = ElementTree.fromstring(draw_chart(read_runs(path))).findall("{*}rect")
+    assert win.get("width") == loss.get("width")
+    assert float(loss.attrib["x"]) < float(win.attrib["x"])
 
 
 def test_sides_take_turns() -> None:

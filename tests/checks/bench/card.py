@@ -24,6 +24,7 @@ from tests.checks.bench.bench import say
 from tests.checks.bench.card_scenarios import (
     Rows,
     agents,
+    cache,
     decode,
     decoders,
     guest,
@@ -32,13 +33,13 @@ from tests.checks.bench.card_scenarios import (
     subagents,
 )
 from tests.checks.bench.card_servers import (
-    LINKS,
     MODEL,
     Home,
     Server,
     serve_with_llama_server,
     serve_with_pxd,
 )
+from tests.checks.bench.delay import LINKS
 from tests.checks.bench.llama import RPC_SERVERS, find_program
 from tests.checks.households.computer import Failure, parse_household
 from tests.checks.households.stand_in import write_stand_in
@@ -48,6 +49,7 @@ SCENARIOS: dict[str, Callable[..., Rows]] = {
     "prompt": prompt,
     "session": session,
     "decode": decode,
+    "cache": cache,
     "guest": guest,
     "agents": agents,
     "subagents": subagents,
@@ -73,9 +75,10 @@ def card(
         list[str] | None,
         typer.Argument(
             help="In the cards' seconds: prompt[:TOKENS], guest[:TOKENS], "
-            "agents[:COUNT[:TOKENS[:KEYS]]]. On the clock: session[:TOKENS[:OUTPUT]], "
+            "agents[:COUNT[:TOKENS[:KEYS]]], cache[:CHATS[:TOKENS]]. "
+            "On the clock: session[:TOKENS[:OUTPUT]], "
             "decode[:TOKENS[:OUTPUT]], subagents[:COUNT[:PREFIX]], decoders[:COUNT[:TOKENS]]. "
-            "Or none. Default: all but session, or for a split those on the clock."
+            "Or none. Default: all but session and cache, or for a split those on the clock."
         ),
     ] = None,
     machines: Annotated[str, typer.Option(help="As for scripts/households.")] = "rtx-5070-ti:64",

@@ -96,6 +96,24 @@ def decode(server: Server, tokens: int = PROMPT_TOKENS, output_tokens: int = 100
         yield from _describe_passes(server, answers, f" in {kind}")
 
 
+def cache(server: Server, num_chats: int = 3, tokens: int = PROMPT_TOKENS) -> Rows:
+    """A new chat and a long one decode: at first, and after other chats have filled the KV pool."""
+
+    def time_chats(state: str) -> Rows:
+        for length in (100, tokens):
+            turn = _open_chat(server).send(length, 24)
+            # Passes without tokens are the drafter's.
+            passes = [one for one in server.passes(turn.start, turn.end) if one.tokens]
+            pass_ms = 1000 * median(one.seconds for one in passes[-5:])
+            yield f"a pass at {length:,} tokens, {state} pool, the card's ms", f"{pass_ms:.1f}"
+
+    with server.hurried():
+        yield from time_chats("empty")
+        for _ in range(num_chats):
+            _open_chat(server).send(tokens, 2)
+        yield from time_chats("full")
+
+
 def _describe_passes(server: Server, answers: list[tuple[Turn, int]], where: str) -> Rows:
     """Count the card's passes for answers of these lengths, in the same way for all servers."""
     spans = [(turn.first_token_at, turn.token_times[-1]) for turn, _ in answers]

@@ -1,7 +1,6 @@
 """Starts pxd, or llama-server and its RPC servers, on priced cards of real sizes, with a sparse
 model of real size."""
 
-import socket
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -16,11 +15,11 @@ from pxd.models.formats.gguf import read_header
 from pxd.planning.model import ModelCost
 from tests.checks import netns
 from tests.checks.bench.bench import say
-from tests.checks.bench.delay import Switch
+from tests.checks.bench.delay import LINKS, Switch
 from tests.checks.fault_injection.testbed import HTTP_PORT
 from tests.checks.households.computer import DEADLINE_S, NAMES, Computer, Hardware, passes_by_device
 from tests.simulated_card.card import Pass
-from tests.support.processes import Program, is_healthy
+from tests.support.processes import Program, is_healthy, is_listening
 
 MODEL = "priced"
 KEYS = ("agent", "guest")
@@ -30,15 +29,6 @@ RPC_CARD_MIB = 1 << 20
 """llama.cpp's RPC is not held to the machines' memory."""
 DRAFT_CHANCE = 0.83
 """That a draft token is right if those before it are. Of three, 70 % are then accepted."""
-
-
-class Link(NamedTuple):
-    delay_s: float  # one way
-    bits_per_s: float
-    is_shared: bool
-
-
-LINKS = {"gigabit": Link(150e-6, 940e6, False), "wifi": Link(2.5e-3, 300e6, True)}
 
 
 class Home(NamedTuple):
@@ -69,7 +59,7 @@ class Server(NamedTuple):
 
     def use_link(self, name: str) -> None:
         assert self.switch is not None
-        _set_link(self.switch, name)
+        self.switch.link = LINKS[name]
 
     def count_layers(self) -> list[int]:
         """Return how many layers pxd has given to each computer."""
@@ -106,18 +96,13 @@ def _open_computers(home: Home) -> Iterator[list[Computer]]:
         yield computers
 
 
-def _set_link(switch: Switch, name: str) -> None:
-    switch.delay_s, switch.bits_per_s, switch.is_shared = LINKS[name]
-
-
 @contextmanager
 def _connect(home: Home, computers: list[Computer]) -> Iterator[Server]:
     """Put the home's first link between the computers. The server has no keys yet."""
     if len(computers) == 1:
         yield Server(computers, {}, home.file)
         return
-    with Switch() as switch:
-        _set_link(switch, home.links[0])
+    with Switch(LINKS[home.links[0]]) as switch:
         switch.connect([computer.host for computer in computers])
         yield Server(computers, {}, home.file, switch, home.links)
 
@@ -143,6 +128,8 @@ def serve_with_pxd(home: Home, *, has_drafts: bool) -> Iterator[Server]:
             layers = f"layers {stage.start} to {stage.end}"
             say(f"  {gpus[stage.node]}: {layers}, experts of {stage.host_layers} in RAM")
         say(f"  allocated: {owner.pxd_json('show', MODEL)['layouts'][0]}")
+        for pool in status.models[0].kv:
+            say(f"  a KV pool of {pool.total * pool.block_tokens:,} tokens")
         keys = {key: owner.pxd_json("key", "create", key)["key"] for key in KEYS}
         yield server._replace(keys=keys)
 
@@ -184,7 +171,7 @@ def serve_with_llama_server(
 
         for other in others:
             options = ["--host", other.host.ip, "--port", str(RPC_PORT), "--device", "Vulkan0"]
-            start(other, [rpc_server, *options], partial(_is_listening, other.host.ip))
+            start(other, [rpc_server, *options], partial(is_listening, other.host.ip, RPC_PORT))
         start(owner, command, partial(is_healthy, f"http://127.0.0.1:{HTTP_PORT}"))
         # Only now, as llama-server has sent the weights to its RPC servers.
         with _connect(home, computers) as server:
@@ -197,8 +184,3 @@ def _format_tensor_split(home: Home, layers: Sequence[int]) -> str:
     _, *remote = layers
     num_blocks = read_header(home.file).setting("block_count")
     return ",".join(map(str, [*remote, num_blocks + 1 - sum(remote)]))
-
-
-def _is_listening(address: str) -> bool | None:
-    with socket.socket() as probe:
-        return probe.connect_ex((address, RPC_PORT)) == 0 or None

@@ -25,12 +25,16 @@ from pxd.bench.timed_request import TIMEOUT_S
 from pxd.bench.warm_up import warm_up
 from pxd.cli.commands.bench.agent import session_notes
 from pxd.models.formats.gguf import read_header
+from tests.checks import netns
 from tests.checks.bench import report
 from tests.checks.bench.bench import Load, alternate, prompts, say
 from tests.checks.bench.client import Client, Result
 from tests.checks.bench.convert import find_or_convert
+from tests.checks.bench.delay import parse_link
 from tests.checks.bench.nodes import cluster
-from tests.checks.bench.rpc import compare_with_rpc
+from tests.checks.bench.split_report import Run, format_tables, read_runs, save_run
+from tests.checks.bench.split_servers import open_servers
+from tests.checks.bench.split_session import FULL, TINY, cut_passages, time_sessions
 from tests.support.errors import BenchError
 from tests.support.processes import Program, free_port, is_healthy
 
@@ -49,22 +53,32 @@ def llama(
         str | None,
         typer.Option(
             metavar="MODEL",
-            help="Two nodes with a core each, beside RPC. A GGUF file, or a repository of "
-            "safetensors on Hugging Face, which is converted to Q8_0.",
+            help="A session on two machines with a core each, beside RPC. Needs root. A GGUF file, "
+            "or a repository of safetensors on Hugging Face, which is converted to Q4_K_M.",
+        ),
+    ] = None,
+    link: Annotated[str, typer.Option(help="For --split: gigabit, wifi or RTT_MS:MBIT.")] = "wifi",
+    text: Annotated[
+        Path, typer.Option(help="For --split: what the user pastes.", exists=True, dir_okay=False)
+    ] = Path("LICENSE"),
+    save: Annotated[
+        Path | None,
+        typer.Option(
+            help="For --split: add each run to this file, and report all.", dir_okay=False
         ),
     ] = None,
     programs: Annotated[
         Path | None, typer.Option(metavar="DIR", help="llama.cpp's programs, if not on the PATH.")
     ] = None,
     long: Annotated[int, typer.Option(min=0, help="Tokens of the long prompt; 0 for none.")] = 2000,
-    rounds: Annotated[int, typer.Option(min=1, help="How often the servers take turns.")] = 5,
+    rounds: Annotated[int, typer.Option(min=1, help="Turns, or with --split fresh starts.")] = 3,
     agent: Annotated[
         int,
         typer.Option(metavar="CONTEXT", min=0, help="Instead, the session of `pxd bench --agent`."),
     ] = 0,
     quick: Annotated[bool, typer.Option("--quick", help="Tiny loads, to try it out.")] = False,
 ) -> None:
-    """pxd beside llama-server, in turns, without prefix caching or speculation.
+    """pxd beside llama-server, in turns. Only --split and --agent use caching and speculation.
 
     Build llama.cpp from vendor/llama.cpp in the source of pxd's llama-cpp-python, with the same
     options, and with -DGGML_RPC=ON for --split.
@@ -73,13 +87,14 @@ def llama(
         raise typer.BadParameter("name GGUF files, or one with --split")
     if split and agent:
         raise typer.BadParameter("--agent runs on one node; name the file without --split")
+    if quick and save:
+        raise typer.BadParameter("runs with --quick are too short to save")
     server = find_program(programs, ["llama-server"])
     rpc_server = find_program(programs, RPC_SERVERS) if split else ""
     print(f"pxd vs llama.cpp {_version(server)}; {report.machine()}")
     loads = [Load(prompt, OUTPUT) for prompt in (SHORT, long) if prompt]
     if quick:
         loads = [QUICK]
-        long = min(long, 100)
         rounds = 1
     for file in files or ():
         try:
@@ -98,10 +113,38 @@ def llama(
         print(f"memory of all processes: {ours_mib:,.0f} MiB beside {theirs_mib:,.0f}", flush=True)
     if split:
         try:
-            file = find_or_convert(split).resolve()
-            compare_with_rpc(file, server, rpc_server, long=long, rounds=rounds, quick=quick)
-        except BenchError as error:
+            _compare_split(split, server, rpc_server, link, text, save, rounds, quick=quick)
+        except (BenchError, RequestFailed, OSError, ValueError) as error:
             sys.exit(f"{split}: {error}")
+
+
+def _compare_split(
+    model: str, server: str, rpc_server: str, link_name: str, text: Path, save: Path | None,
+    rounds: int, *, quick: bool,
+) -> None:  # fmt: skip
+    link = parse_link(link_name)
+    if reason := netns.why_not():
+        raise BenchError(reason)
+    if save:
+        save.touch()
+    runs = read_runs(save) if save else []
+    file = find_or_convert(model).resolve()
+    lengths = TINY if quick else FULL
+    passages = cut_passages(text, file, lengths)
+    commit = subprocess.getoutput("git rev-parse --short=8 HEAD 2>/dev/null") or "unknown"
+    for _ in range(rounds):
+        busy_percent = psutil.cpu_percent(1)
+        run = Run(file.stem, link_name, text.name, commit, report.machine(), busy_percent)
+        number = 1 + sum(1 for earlier in runs if earlier.series == run.series)
+        say(f"==> start {number}; other programs use {busy_percent:.0f} % of the CPU")
+        with open_servers(file, link, server, rpc_server) as servers:
+            run.times = time_sessions(servers, passages, lengths, seed=number)
+        runs.append(run)
+        if save:
+            save_run(save, run)
+    print(f"\n{format_tables(runs)}")
+    if quick:
+        print("\nWith --quick, all texts were far shorter than the rows say.")
 
 
 def find_program(directory: Path | None, names: Sequence[str]) -> str:

@@ -1,6 +1,5 @@
 """pxd daemons on this machine, each with a data directory and ports of its own."""
 
-import json
 import subprocess
 import sys
 from collections.abc import Iterator, Sequence
@@ -12,16 +11,10 @@ from typing import Any, ClassVar
 import httpx
 
 from tests.checks.bench.client import Client, Prompts, Result
-from tests.checks.bench.delay import Host, Switch
 from tests.support.daemon_process import ON_LOOPBACK, DaemonProcess
 from tests.support.errors import BenchError
 
 PXD = ("-m", "pxd")
-_GET = (
-    "import sys, urllib.request as r; "
-    "print(r.build_opener(r.ProxyHandler({})).open(sys.argv[1]).read().decode())"
-)
-"""Takes far less of the nodes' cores than `pxd status` would."""
 
 
 class Node:
@@ -32,12 +25,9 @@ class Node:
 
     def __init__(
         self, root: Path, name: str, options: Sequence[str], *, join: str = "",
-        launcher: Sequence[str] = PXD, host: Host | None = None, core: int | None = None,
+        launcher: Sequence[str] = PXD,
     ) -> None:  # fmt: skip
-        """On `host` instead of this machine's own loopback, where that is given, and on one `core`.
-
-        What an earlier node of that name left in `root` is used.
-        """
+        """What an earlier node of that name left in `root` is used."""
         self.data_dir = root / name
         self.data_dir.mkdir(parents=True, exist_ok=True)
         log = root / f"{name}.log"
@@ -46,17 +36,8 @@ class Node:
             (self.data_dir / "hardware.json").write_bytes(Node._hardware)
         # Like the baselines, unless `options` say otherwise.
         options = ["--executor", "mlx", *options, "--leave-timeout", "0", *ON_LOOPBACK]
-        self.program = DaemonProcess(
-            name,
-            self.data_dir,
-            log,
-            [*options, "--listen", f"{host.address}:8471"] if host else options,
-            pxd=[*(host.prefix if host else ()), sys.executable, *launcher],
-            join=join,
-            pass_fds=host.pass_fds if host else (),
-            core=core,
-        )
-        self._enter = host.attach(self.program) if host else ()
+        pxd = [sys.executable, *launcher]
+        self.program = DaemonProcess(name, self.data_dir, log, options, pxd=pxd, join=join)
 
     def url(self) -> str:
         url = self.program.wait_for_url()
@@ -65,14 +46,7 @@ class Node:
         return url
 
     def status(self) -> dict[str, Any]:
-        url = self.url()
-        found: dict[str, Any]
-        if self._enter:
-            command = [*self._enter, sys.executable, "-IS", "-c", _GET, f"{url}/cluster/status"]
-            found = json.loads(subprocess.check_output(command, timeout=30))
-        else:
-            found = httpx.get(f"{url}/cluster/status", timeout=30).json()
-        return found
+        return dict(httpx.get(f"{self.url()}/cluster/status", timeout=30).json())
 
     def kv_tokens(self) -> int:
         """Return the size of the loaded model's KV pool, once its head has reported it."""
@@ -85,7 +59,7 @@ class Node:
 
     def command(self, *arguments: str) -> str:
         """What a pxd command against this node prints."""
-        command = [*self._enter, sys.executable, *PXD, *arguments, "--data-dir", str(self.data_dir)]
+        command = [sys.executable, *PXD, *arguments, "--data-dir", str(self.data_dir)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=900, check=False)
         if done.returncode:
             raise BenchError(f"pxd {' '.join(arguments)[:80]}: {done.stderr.strip()}")
@@ -93,7 +67,7 @@ class Node:
 
     @cached_property
     def _client(self) -> Client:
-        return Client(self.url(), self._enter)
+        return Client(self.url())
 
     def generate(self, prompts: Prompts, tokens: int) -> Result:
         return self._client.generate(prompts, tokens)
@@ -151,35 +125,28 @@ def split_options(model: Path, layers: int, nodes: int) -> list[str]:
 @contextmanager
 def cluster(
     root: Path, model: Path, layers: int, count: int, *,
-    options: Sequence[str] = (), launcher: Sequence[str] = PXD, links: Switch | None = None,
-    cores: int | None = None,
+    options: Sequence[str] = (), launcher: Sequence[str] = PXD,
 ) -> Iterator[Cluster]:  # fmt: skip
-    """`count` daemons that serve `model` together, on loopback or joined by `links`.
+    """`count` daemons that serve `model` together, on loopback.
 
-    With `cores`, each has one of so many. What an earlier cluster left in `root` is used.
+    What an earlier cluster left in `root` is used.
     """
     with ExitStack() as stack:
         given = [*split_options(model, layers, count), *options]
-        found = Cluster(
-            started_nodes(stack, root, count, given, launcher=launcher, links=links, cores=cores)
-        )
+        found = Cluster(started_nodes(stack, root, count, given, launcher=launcher))
         found.wait()
         yield found
 
 
 def started_nodes(
     stack: ExitStack, root: Path, count: int, options: Sequence[str], *,
-    launcher: Sequence[str] = PXD, links: Switch | None = None, cores: int | None = None,
+    launcher: Sequence[str] = PXD,
 ) -> list[Node]:  # fmt: skip
     """Start the daemons of a `cluster`, which `stack` stops."""
     nodes: list[Node] = []
     ticket = ""
     for index in range(count):
-        host = Host(links) if links else None
-        core = index % cores if cores else None
-        node = Node(
-            root, f"node{index}", options, join=ticket, launcher=launcher, host=host, core=core
-        )
+        node = Node(root, f"node{index}", options, join=ticket, launcher=launcher)
         stack.callback(node.program.stop)
         nodes.append(node)
         if index == 0:

@@ -1,0 +1,161 @@
+"""Saves the runs of `scripts/bench llama --split`, and makes tables and a chart of them."""
+
+import math
+from collections.abc import Iterator, Sequence
+from html import escape
+from itertools import cycle
+from pathlib import Path
+from statistics import fmean, median
+from typing import NamedTuple
+
+import msgspec
+
+from tests.checks.bench.report import number
+
+Times = dict[str, list[float]]
+"""The seconds of each of a session's requests, by the keys of `ROWS`."""
+
+
+class Row(NamedTuple):
+    title: str
+    unit: str = "s"
+
+    def format(self, *seconds: float) -> str:
+        scale = 1000 if self.unit == "ms" else 1
+        return f"{', '.join(number(scale * value) for value in seconds)} {self.unit}"
+
+
+ROWS = {
+    "resume": Row("First token of the turn after a restart"),
+    "pause": Row("A guest's longest pause"),
+    "passage": Row("First token after pasting 600 tokens"),
+    "edit": Row("Each token of an edit", "ms"),
+    "prose": Row("Each token of new prose", "ms"),
+    "owner": Row("The owner's turn beside a guest"),
+    "question": Row("First token after a short question"),
+    "restart": Row("Loading after a restart"),
+    "load": Row("The first load"),
+}
+
+COLORS = ("#0969da", "#bc4c00", "#1a7f37", "#8250df")
+# The chart's layout, in pixels.
+WIDTH = 860
+LINE = 18
+TIE_X = 490
+MAX_BAR = 170
+
+
+class Run(msgspec.Struct):
+    """One fresh start of all servers."""
+
+    model: str
+    link: str
+    text: str
+    commit: str
+    host: str
+    busy_percent: float
+    """The CPU use of other programs just before it."""
+    times: dict[str, Times] = {}
+    """By server."""
+
+    @property
+    def series(self) -> tuple[str, ...]:
+        """Only runs that agree in this have a median."""
+        return self.model, self.link, self.text, self.host
+
+
+def save_run(path: Path, run: Run) -> None:
+    with path.open("ab") as file:
+        file.write(msgspec.json.encode(run) + b"\n")
+
+
+def read_runs(path: Path) -> list[Run]:
+    return msgspec.json.Decoder(Run).decode_lines(path.read_bytes())
+
+
+def _group_by_series(runs: Sequence[Run]) -> list[list[Run]]:
+    keys = dict.fromkeys(run.series for run in runs)
+    return [[run for run in runs if run.series == key] for key in keys]
+
+
+def _list_means(series: Sequence[Run], key: str) -> dict[str, list[float]]:
+    """Return each run's mean seconds in a row, by server."""
+    return {name: [fmean(run.times[name][key]) for run in series] for name in series[0].times}
+
+
+def _compare(series: Sequence[Run], key: str) -> tuple[float, float]:
+    """Return the median seconds of pxd, and of the RPC setup that is fastest in that row."""
+    medians = {name: median(means) for name, means in _list_means(series, key).items()}
+    ours = medians.pop("pxd")
+    return ours, min(medians.values())
+
+
+def format_tables(runs: Sequence[Run]) -> str:
+    """Return a table in Markdown for each series, with every run."""
+    return "\n\n".join("\n".join(_format_table(series)) for series in _group_by_series(runs))
+
+
+def _format_table(series: Sequence[Run]) -> Iterator[str]:
+    first = series[0]
+    commits = ", ".join(dict.fromkeys(f"`{run.commit}`" for run in series))
+    busy_percent = max(run.busy_percent for run in series)
+    yield f"**{first.model}**, `--link {first.link} --text {first.text}`, at {commits}."
+    yield f"{first.host}; at most {busy_percent:.0f} % busy before a start.\n"
+    yield f"| each start | {' | '.join(first.times)} | pxd's speed |"
+    yield "| --- " * (len(first.times) + 2) + "|"
+    for key, row in ROWS.items():
+        cells = (row.format(*means) for means in _list_means(series, key).values())
+        ours, theirs = _compare(series, key)
+        bold = "**" if ours > theirs else ""
+        yield f"| {row.title} | {' | '.join(cells)} | {bold}{number(theirs / ours)}{bold} |"
+
+
+def draw_chart(runs: Sequence[Run]) -> str:
+    """Return an SVG image. Its scale is logarithmic, so half the speed has as long a bar as twice
+    the speed."""
+    colored = list(zip(_group_by_series(runs), cycle(COLORS)))
+    medians = (_compare(series, key) for series, _ in colored for key in ROWS)
+    scale = MAX_BAR / max(1, *(abs(math.log2(theirs / ours)) for ours, theirs in medians))
+    parts = []
+    y = LINE + 6
+
+    def write(x: float, text: str, anchor: str = "start", color: str = "#1f2328") -> None:
+        place = f'x="{x:.0f}" y="{y}" text-anchor="{anchor}"'
+        parts.append(f'<text {place} fill="{color}">{escape(text)}</text>')
+
+    def fill(x: float, top: int, width: float, height: int, color: str) -> None:
+        size = f'width="{width:.1f}" height="{height}"'
+        parts.append(f'<rect x="{x:.1f}" y="{top}" {size} fill="{color}"/>')
+
+    def write_times(ours: str, theirs: str, color: str = "#1f2328") -> None:
+        write(WIDTH - 90, ours, "end", color)
+        write(WIDTH - 12, theirs, "end", color)
+
+    for series, color in colored:
+        legend = f"■ {series[0].model} over {series[0].link}, medians of {len(series)} starts"
+        write(12, legend, color=color)
+        y += LINE
+    y += LINE // 2
+    write(12, "pxd's speed over RPC's (log scale)")
+    write(TIE_X - 10, "← RPC is faster", "end")
+    write(TIE_X + 10, "pxd is faster →")
+    write_times("pxd", "best RPC")
+    for key, row in ROWS.items():
+        y += LINE // 2
+        fill(12, y, WIDTH - 24, 1, "#d1d9e0")
+        fill(TIE_X - 0.5, y, 1, LINE * len(colored) + LINE // 2, "#59636e")
+        for index, (series, color) in enumerate(colored):
+            y += LINE
+            if index == 0:
+                write(12, row.title)
+            ours, theirs = _compare(series, key)
+            bar = scale * math.log2(theirs / ours)
+            fill(TIE_X + min(0, bar), y - 11, abs(bar), 13, color)
+            label_x = TIE_X + bar + math.copysign(5, bar)
+            write(label_x, number(theirs / ours), "end" if bar < 0 else "start")
+            write_times(row.format(ours), row.format(theirs), color)
+    head = (
+        f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" viewBox="0 0 {WIDTH} {y + LINE}" '
+        'font-family="sans-serif" font-size="13"><rect width="100%" height="100%" fill="white"/>'
+    )
+    return "\n".join([head, *parts, "</svg>\n"])

@@ -1,0 +1,169 @@
+"""Serves a real model in two halves, with pxd or llama.cpp's RPC. Each half has a machine: a core,
+a network namespace and a home directory."""
+
+import json
+import os
+import subprocess
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from pxd.models.formats.gguf import read_header
+from tests.checks import netns
+from tests.checks.bench.card_servers import RPC_PORT
+from tests.checks.bench.delay import Link, Switch
+from tests.checks.fault_injection.testbed import HTTP_PORT
+from tests.support.daemon_process import PXD, DaemonProcess
+from tests.support.errors import BenchError
+from tests.support.processes import Program, is_listening
+
+API_URL = f"http://127.0.0.1:{HTTP_PORT}/v1"
+LOAD_TIMEOUT_S = 3600.0
+RPC_CONTEXT = 8192
+# `ip netns exec` has made a mount namespace.
+_HIDE_FILE = 'mount --bind /dev/null "$0" && exec "$@"'
+
+
+class Machine(NamedTuple):
+    host: netns.Machine
+    home: Path
+    prefix: list[str]
+    """Runs the command that follows it on this machine."""
+
+
+class SplitServer(ABC):
+    """Only its first machine has the file, and takes requests. Methods raise `BenchError`."""
+
+    def __init__(self, file: Path, machines: Sequence[Machine]) -> None:
+        self.machines = machines
+        self.programs: list[Program] = []
+        self.guest_key = "none"
+        self._file = file
+        self._num_layers: int = read_header(file).setting("block_count")
+
+    @abstractmethod
+    def start(self) -> None:
+        """Start the programs, without waiting for the model."""
+
+    def load(self) -> None:
+        """Begin to load the model for the first time."""
+        self.start()
+
+    def stop(self) -> None:
+        while self.programs:
+            self.programs.pop().stop()
+
+
+class PxdServer(SplitServer):
+    def form_cluster(self) -> None:
+        self._start_daemon(0).wait_for_url()
+        self._start_daemon(1, self._run("ticket").strip()).wait_for_url()
+        self.guest_key = json.loads(self._run("key", "create", "guest", "--json"))["key"]
+
+    def load(self) -> None:
+        self._run("pin", str(self._file))
+
+    def start(self) -> None:
+        self._start_daemon(0)
+        self._start_daemon(1)
+
+    def _start_daemon(self, index: int, ticket: str = "") -> DaemonProcess:
+        host, home, prefix = self.machines[index]
+        half = self._num_layers // 2
+        layers = f"{half + 1}-" if index else f"1-{half}"
+        options = ["--layers", layers, "--devices", "cpu"]
+        daemon = DaemonProcess(
+            host.name, home / "pxd", home / "pxd.log", options, pxd=[*prefix, *PXD], join=ticket
+        )
+        self.programs.append(daemon)
+        return daemon
+
+    def _run(self, *arguments: str) -> str:
+        _, home, prefix = self.machines[0]
+        command = [*prefix, *PXD, *arguments, "--data-dir", str(home / "pxd")]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=LOAD_TIMEOUT_S)
+        if done.returncode:
+            raise BenchError(f"`pxd {arguments[0]}` fails: {done.stderr.strip()}")
+        return done.stdout
+
+
+class RpcServer(SplitServer):
+    """With one RPC server, llama-server computes the other half itself. Only with two does it
+    overlap the halves' work on a prompt. Either way, no logits cross the link."""
+
+    def __init__(
+        self, file: Path, machines: Sequence[Machine], server: str, rpc_server: str, count: int
+    ) -> None:
+        super().__init__(file, machines)
+        self._server = server
+        self._rpc_server = rpc_server
+        self._workers = machines[::-1][:count]
+
+    def start(self) -> None:
+        for machine in self._workers:
+            options = f"--host {machine.host.ip} --port {RPC_PORT} --device CPU --cache"
+            program = self._start_program(machine, self._rpc_server, *options.split())
+            with machine.host.entered():
+                program.wait_for(partial(is_listening, machine.host.ip, RPC_PORT), "starting")
+        addresses = ",".join(f"{machine.host.ip}:{RPC_PORT}" for machine in self._workers)
+        options = f"--port {HTTP_PORT} -c {RPC_CONTEXT} --spec-default --rpc {addresses}"
+        first_half = self._num_layers // 2
+        last_half = self._num_layers - first_half + 1  # `lm_head` counts as a layer.
+        if len(self._workers) == 1:
+            options += f" --device RPC0 -ngl {last_half} -ot ^(token_embd|output)=CPU"
+        else:
+            options += f" --device RPC0,RPC1 -ngl all -ts {first_half},{last_half} -ub 128"
+        self._start_program(self.machines[0], self._server, "-m", str(self._file), *options.split())
+
+    def _start_program(self, machine: Machine, path: str, *options: str) -> Program:
+        name = Path(path).name
+        command = [*machine.prefix, path, *options, "--threads", "1"]
+        self.programs.append(Program(name, command, machine.home / f"{name}.log"))
+        return self.programs[-1]
+
+
+@contextmanager
+def open_machines(file: Path, link: Link) -> Iterator[list[Machine]]:
+    assert sys.platform == "linux"
+    cores = sorted(os.sched_getaffinity(0))
+    if len(cores) < 2:
+        raise BenchError("two machines need two cores")
+    with (
+        TemporaryDirectory(prefix="pxd-bench-", dir="/var/tmp") as root,  # /tmp may be in RAM.
+        netns.lan(["anna", "ben"]) as hosts,
+        Switch(link) as switch,
+    ):
+        switch.connect(hosts)
+        machines = []
+        for host, core in zip(hosts, cores, strict=False):
+            host.sh("sysctl", "-qw", "net.ipv6.conf.all.disable_ipv6=1")  # It would skip the link.
+            home = Path(root, host.name)
+            home.mkdir()
+            variables = [f"HOME={home}", f"LLAMA_CACHE={home}", "PYTHONDONTWRITEBYTECODE="]
+            prefix = ["taskset", "-c", str(core), "env", *variables, *host.command()]
+            if host is not hosts[0]:
+                prefix += ["sh", "-c", _HIDE_FILE, str(file)]
+            machines.append(Machine(host, home, prefix))
+        yield machines
+
+
+@contextmanager
+def open_servers(
+    file: Path, link: Link, server: str, rpc_server: str
+) -> Iterator[dict[str, SplitServer]]:
+    """Yield all servers by name. Each has new machines, and has never seen the model."""
+    with ExitStack() as stack:
+        pxd = PxdServer(file, stack.enter_context(open_machines(file, link)))
+        stack.callback(pxd.stop)
+        pxd.form_cluster()
+        servers: dict[str, SplitServer] = {"pxd": pxd}
+        for count, name in enumerate(("one RPC server", "two RPC servers"), 1):
+            machines = stack.enter_context(open_machines(file, link))
+            servers[name] = RpcServer(file, machines, server, rpc_server, count)
+            stack.callback(servers[name].stop)
+        yield servers
