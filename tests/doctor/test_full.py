@@ -75,6 +75,19 @@ def test_a_private_node_agrees_with_the_engine_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+def test_decoding_is_timed_with_an_empty_and_a_full_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pxd.doctor.full.cache_speed.FILL_S", 2)
+    findings: list[Finding] = []
+    model = write_tiny_model("demo", 2, "llama.cpp", tmp_path)
+    check = ModelCheck(model, "llama.cpp", tmp_path, findings, print, long_prompt_tokens=300)
+    check.time_full_cache()
+    [finding] = findings
+    assert re.search(r"with an empty cache, and .* have filled [1-9]", finding.text), finding
+
+
+@pytest.mark.slow
 @pytest.mark.extended
 @pytest.mark.parametrize("is_wrong", [False, True], ids=["right", "wrong"])
 @pytest.mark.parametrize("kind", ["llama.cpp", "mlx", "torch"])

@@ -25,8 +25,9 @@ import psutil
 from pxd.api_types.status import ClusterStatus
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP
-from pxd.doctor.findings import Finding, ok, problem, warning
+from pxd.doctor.findings import Finding, note, ok, problem, warning
 from pxd.doctor.full import engine_alone
+from pxd.doctor.full.cache_speed import compare_empty_and_full_cache
 from pxd.doctor.full.engine_alone import ENGINES, Comparison, Completion
 from pxd.doctor.full.models import DEPTHS, HYBRID, KNOWN_LOGPROBS, CheckedModel, write_tiny_model
 from pxd.doctor.full.private_cluster import (
@@ -165,6 +166,20 @@ class ModelCheck:
         self._compare()
         if self._failed_whole and self._model.is_tiny:
             self._bisect_layers(self._failed_whole[0])
+        # One of the tiny models is enough.
+        if self._kind == LLAMA_CPP and not self._failed_whole and self._model.name != HYBRID:
+            self.time_full_cache()
+
+    def time_full_cache(self) -> None:
+        assert self._long_prompt_tokens is not None
+        options = [*self._options, "--speculate", "off"]
+        try:
+            with private_cluster(self._root, self._model.path, 1, options, self._show) as [node]:
+                self._show("timing an empty and a full cache")
+                text = compare_empty_and_full_cache(node, self._long_prompt_tokens)
+            self._add_finding(note, text)
+        except _FAILURES as error:
+            self._add_finding(warning, f"a full cache of 8-bit KV was not timed: {error}")
 
     def passes_whole(self, check: str) -> bool:
         """Run only one of `CHECKS`, on one node."""

@@ -126,6 +126,13 @@ class CheckClient:
         self._tokens_per_s = tokens_per_s(plain.times)
         return [scored, plain]
 
+    def time_decoding(self) -> float:
+        """Return the tokens per second in a new, short conversation."""
+        return tokens_per_s(self._complete(self._random_prompt(8), logprobs=None).times)
+
+    def cache_prompt(self, length: int) -> None:
+        self._complete(self._random_prompt(length), logprobs=None, max_tokens=2)
+
     def run_sampled(self) -> list[Completion]:
         return [self._complete(self._prompt_ids, temperature=1, top_k=TOP_K, seed=7)]
 
