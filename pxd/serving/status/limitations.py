@@ -27,6 +27,7 @@ def list_limitations(model: ModelPlan, members: Members) -> list[str]:
         *_describe_slow_engine(model, members),
         *_describe_small_disks(model, members),
         *_describe_offloaded_experts(model, members),
+        *_describe_8_bit_kv_on_cpus(model, members),
         *(explain_shared_gpus(members) if _uses_cpu(model) else ()),
         *_describe_joined_gpus(model, members),
     ]
@@ -77,6 +78,20 @@ def _describe_small_disks(model: ModelPlan, members: Members) -> list[str]:
                 )
                 break
     return notes
+
+
+def _describe_8_bit_kv_on_cpus(model: ModelPlan, members: Members) -> list[str]:
+    """Give llama.cpp's price for a setting that a pull may have chosen."""
+    cpus = {offer.id for offer in model.offers if offer.kind == "cpu"}
+    stages = (stage for pipeline in model.pipelines for stage in pipeline.stages)
+    nodes = {stage.node for stage in stages if stage.device_id in cpus} & members.keys()
+    if not nodes or model.options.kv_bits != 8 or not model.spec.cost.gguf:
+        return []
+    names = format_list(sorted(members[node].record.name for node in nodes))
+    return [
+        f"its 8-bit KV cache can double the time to read a prompt on the CPU of {names}; "
+        f"`pxd set {model.name} --kv-bits 16` is faster, but may halve the context"
+    ]
 
 
 def _uses_cpu(model: ModelPlan) -> bool:
