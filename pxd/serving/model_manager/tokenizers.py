@@ -69,9 +69,9 @@ class Tokenizers:
         self._start_locks: defaultdict[str, trio.Lock] = defaultdict(trio.Lock)
 
     async def run(self) -> None:
-        """Follow the plan until cancelled. Start a model's tokenizer while requests wait for the
-        model to load, and stop it when the plan drops its revision. After the last tokenizer has
-        stopped, keep a spare process ready."""
+        """Follow the plan until cancelled. Start a model's tokenizer while a pin waits for a plan,
+        or requests for its load, and stop it when the plan drops its revision. After the last
+        tokenizer has stopped, keep a spare process ready."""
         cluster = self._cluster
         loading = set[str]()
         try:
@@ -83,6 +83,7 @@ class Tokenizers:
                 loading = {
                     demand.name for demand in cluster.record.demands if self._is_loading(demand)
                 }
+                loading.update(filter(self._awaits_plan, cluster.choice.names))
                 for name in loading - previously_loading:
                     self._nursery.start_soon(self._load_early, name)
                 if had_tokenizers and not (self._tokenizers or loading):
@@ -94,8 +95,15 @@ class Tokenizers:
 
     def _stop_unused(self) -> None:
         for name, revision in list(self._tokenizers):
-            if self._store.revision(name) != revision or self._cluster.get_model_plan(name) is None:
+            is_wanted = name in self._cluster.choice.names or self._cluster.get_model_plan(name)
+            if self._store.revision(name) != revision or not is_wanted:
                 self._tokenizers.pop((name, revision)).stop()
+
+    def _awaits_plan(self, name: str) -> bool:
+        """Whether a model has no plan yet, but files: an outdated pin must start no download."""
+        if self._cluster.get_model_plan(name):
+            return False
+        return any(record.can_send_model(name) for record in self._cluster.live_records())
 
     def _is_loading(self, demand: ModelDemand) -> bool:
         model = self._cluster.get_model_plan(demand.name)

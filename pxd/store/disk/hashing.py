@@ -5,6 +5,7 @@ import os
 import threading
 from collections import defaultdict
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import NamedTuple
 
@@ -45,12 +46,16 @@ def hash_file(path: Path, on_read: Callable[[int], None]) -> tuple[str, bytes]:
 
     `on_read` gets the size of each block. Raises `OSError`.
     """
-    running = RunningHash()
-    with path.open("rb") as file:
+    whole = hashlib.sha256()
+    digests = bytearray()
+    # Every byte is hashed twice. hashlib releases the GIL, so two cores can share that.
+    with path.open("rb") as file, ThreadPoolExecutor(1) as pool:
         while data := file.read(READ_BYTES):
-            running.add(data)
+            update = pool.submit(whole.update, data)
+            digests += hash_chunks(data)
+            update.result()
             on_read(len(data))
-    return running.whole.hexdigest(), bytes(running.digests)
+    return whole.hexdigest(), bytes(digests)
 
 
 class HashedFile(NamedTuple):
