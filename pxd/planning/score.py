@@ -105,8 +105,8 @@ class Scorer:
 
     def score(self, pipeline: TimedPipeline) -> float:
         slowdown = self._timer.workload_seconds(pipeline.order, pipeline.ends) / self._ideal_s
-        # Only a crowd's loss counts. Its estimate omits that decodes wait behind prompts, and so
-        # finds gains in uneven stages that a running pipeline does not have.
+        # Only a crowd's loss counts. Its estimate omits that decodes wait behind prompts, so it
+        # would trade balanced stages for a gain that may not exist.
         crowd_slowdown = self._ideal_throughput / crowd_tokens_per_s(self.laid_out, [pipeline])
         time = math.pow(slowdown, 1 - self._crowd_weight)
         time *= math.pow(max(1, crowd_slowdown), self._crowd_weight)
