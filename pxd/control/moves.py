@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from pxd.cluster.partial_copies import copies_of
 from pxd.cluster.pipeline_status import head_report, pipeline_status
 from pxd.cluster.plan_memory import (
     bytes_reserved_by_models,
@@ -18,6 +19,7 @@ from pxd.cluster.plan_memory import (
     planned_context,
 )
 from pxd.cluster.plans import LONG_CONVERSATION_TOKENS, ModelPlan, PreferredPlacement
+from pxd.control.inputs import schedulable_nodes
 from pxd.control.pinned_caches import hold_to, shrink_to_held_kv
 from pxd.control.several_models import PlanRequest, placed_at, plan_models, with_min_context
 from pxd.control.snapshot import Snapshot
@@ -35,6 +37,8 @@ SLIGHTLY_SLOWER = 1.1
 CLEARLY_SLOWER = 1.3
 MAJOR_GAIN = 2.0
 DEGRADED_SLOWDOWN = 3.0
+MAX_SLIGHT_FETCH = 0.1
+"""The share of layers that a slight gain may fetch. The model may be unavailable meanwhile."""
 MIN_DIFFERENCE_S = 30.0
 """Workloads that differ by less count as equal. That of a tiny model is all network latency."""
 
@@ -55,6 +59,8 @@ class Candidate(NamedTuple):
     workload_s: float
     moved_workload_s: float
     """Includes reading the conversation again."""
+    fetched_share: float = 0.0
+    """The share of its layers that its machines lack."""
 
     @property
     def has_images(self) -> bool:
@@ -161,7 +167,8 @@ def rate_gain(old: Candidate, new: Candidate, preferred: PreferredPlacement | No
     )
     if is_better:
         return Gain.MINOR
-    return Gain.SLIGHT if old.workload_s > slower_by(SLIGHTLY_SLOWER, new.workload_s) else Gain.NONE
+    is_faster = old.workload_s > slower_by(SLIGHTLY_SLOWER, new.workload_s)
+    return Gain.SLIGHT if is_faster and new.fetched_share <= MAX_SLIGHT_FETCH else Gain.NONE
 
 
 def find_candidates(variants: Sequence[PlanRequest], snapshot: Snapshot) -> Candidates:
@@ -182,11 +189,16 @@ def find_candidates(variants: Sequence[PlanRequest], snapshot: Snapshot) -> Cand
         return Candidates(current, preferred, preferred)
     reference = current or preferred
     best = next(search.plan_from_scratch(reference), None) if reference else None
+    if not (best and preferred):
+        return Candidates(current, preferred, best or preferred)
     # Only once the preferred placement serves is it known whether its disks hold a conversation.
     min_gain = Gain.SLIGHT if current and not search.lacks else Gain.MINOR
-    if preferred and not (best and rate_gain(preferred, best, None) >= min_gain):
-        best = preferred
-    return Candidates(current, preferred, best)
+    is_better = rate_gain(preferred, best, None) >= min_gain
+    is_cheaper = best.fetched_share < preferred.fetched_share
+    is_worse = rate_gain(best, preferred._replace(fetched_share=0), None)
+    is_equal = not is_worse and best.context >= preferred.context
+    chosen = best if is_better or (is_cheaper and is_equal) else preferred
+    return Candidates(current, preferred, chosen)
 
 
 class _Search:
@@ -258,13 +270,17 @@ class _Search:
 
     def _plan(self, request: PlanRequest, context: int) -> Candidate | None:
         # Only stages that run have timings, so no placement is rated by them.
-        replan_inputs = replace(
-            request.replan_inputs, inputs=with_rated_speeds(request.replan_inputs.inputs)
-        )
-        [plan] = plan_models(
-            [with_min_context(replace(request, replan_inputs=replan_inputs), context)], self._taken
-        )
-        return rate_plan(plan) if plan.pipelines else None
+        inputs = with_rated_speeds(request.replan_inputs.inputs)
+        rated = replace(request, replan_inputs=replace(request.replan_inputs, inputs=inputs))
+        [plan] = plan_models([with_min_context(rated, context)], self._taken)
+        if not plan.pipelines:
+            return None
+        copies = copies_of(plan.spec.revision, schedulable_nodes(self._snapshot.members))
+        num_missing = plan.layers
+        for stage in plan.fastest_pipeline.stages:
+            for start, end in copies[stage.node].layer_ranges if stage.node in copies else ():
+                num_missing -= max(0, min(end, stage.end) - max(start, stage.start))
+        return rate_plan(plan)._replace(fetched_share=max(0, num_missing) / plan.layers)
 
 
 @lru_cache(maxsize=64)
