@@ -108,8 +108,10 @@ class OffloadManager:
         self._storing: set[BlockHash] = set()
         self.can_store = False
         """Whether the step that is being planned may write."""
-        self.is_behind = False
-        """Whether the candidates should be stored now; see `MAX_UNSAVED_BLOCKS`."""
+        self.overdue: set[BlockHash] = set()
+        """What is left of the blocks that were unstored at `MAX_UNSAVED_BLOCKS`. Later turns do not
+        replace them, or a save that takes longer than a turn would never end."""
+        self._is_refresh_overdue = False
         self._num_written = 0
         self._in_flight: dict[int, _InFlightCopy] = {}
         self._lost: list[_InFlightCopy] = []  # copies that wait for `resend`
@@ -129,6 +131,11 @@ class OffloadManager:
     def is_pending(self) -> bool:
         """Whether `plan_idle_store` has work left, or a copy is in flight."""
         return bool(self._recently_used or self._in_flight)
+
+    @property
+    def is_behind(self) -> bool:
+        """Whether even a busy pipeline should call `plan_idle_store`."""
+        return bool(self.overdue) or (self._is_refresh_overdue and not self._unstored)
 
     @property
     def is_awaiting_slot_reports(self) -> bool:
@@ -185,9 +192,6 @@ class OffloadManager:
         In `hashes`, a block precedes those that depend on it. `length` is the request's, in blocks.
         They must fit into `room`. With `ends`, a request can resume only after one of those.
         """
-        if not self._unstored:
-            # Otherwise a refresh that is slower than the turns would have each of them stored.
-            self.is_behind = False
         self.touch(hashes)
         # Move each to the end of `_recently_used`. A prefix's first block comes last, to stay
         # longest.
@@ -213,6 +217,7 @@ class OffloadManager:
         for block_hash in hashes:
             self._recently_used.pop(block_hash, None)
             self._unstored.pop(block_hash, None)
+            self.overdue.discard(block_hash)
 
     def touch(self, hashes: Iterable[BlockHash]) -> None:
         """Mark blocks as just used, so that others go first when slots run out."""
@@ -279,18 +284,21 @@ class OffloadManager:
         """
         if self._in_flight or self.is_awaiting_slot_reports:
             return None
-        if copy := self._plan_store([*reversed(self._unstored)], limit, is_before_eviction=False):
+        in_order = sorted(self._unstored, key=self.overdue.__contains__)[::-1]
+        if copy := self._plan_store(in_order, limit, is_before_eviction=False):
             return copy
         self._unstored.clear()
+        self.overdue.clear()
         copy = self._plan_refresh(limit)
         if copy is None:
-            self.is_behind = False
+            self._is_refresh_overdue = False
         return copy
 
     def note_unsaved(self, num_blocks: int, num_strides: int = 1) -> None:
         """Record by how many blocks the latest candidates are ahead of their copy on disk."""
-        if num_blocks >= num_strides * MAX_UNSAVED_BLOCKS:
-            self.is_behind = True
+        if num_blocks >= num_strides * MAX_UNSAVED_BLOCKS and not self.overdue:
+            self.overdue = set(self._unstored)
+            self._is_refresh_overdue = True
 
     def _plan_refresh(self, limit: int) -> BlockCopy | None:
         """Have the stages touch the files of recently used blocks, and rewrite missing ones.
@@ -322,6 +330,7 @@ class OffloadManager:
             if len(chosen) >= limit or self.slots.num_used >= self.room:
                 break
             del self._unstored[block_hash]
+            self.overdue.discard(block_hash)
             block = self._block_of(block_hash)
             if block is not None and not self.has_slot(block_hash):
                 # One more file would make a stage delete another, without telling the head.

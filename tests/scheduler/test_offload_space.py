@@ -60,9 +60,10 @@ class Pipeline:
         self.submit(prompt)
         return self._run("evicted") // BLOCK_TOKENS
 
-    def _run(self, stores: OffloadMode) -> int:
+    def _run(self, stores: OffloadMode, max_steps: int | None = None) -> int:
         cached = 0
-        while step := self.scheduler.schedule(StepLimits(stores=stores)):
+        steps = iter(lambda: self.scheduler.schedule(StepLimits(stores=stores)), None)
+        for step in itertools.islice(steps, max_steps):
             rows = (row for row in step.rows if row.num_samples)
             tokens = [SampledToken(row.request, row.position + row.count, 1) for row in rows]
             cached += sum(result.cached for result in self.scheduler.step_done(step.number, tokens))
@@ -100,6 +101,28 @@ def test_a_busy_conversation_is_saved_once_in_each_stride(kind: str, expected: l
     assert saved_turns == expected
     pipeline._load()
     assert pipeline.ask(message(1, 500)) == 50 * expected[-1]
+
+
+@pytest.mark.parametrize("is_whole", [False, True], ids=["paged", "whole"])
+def test_a_save_that_takes_several_turns_ends_and_spares_the_copy_before_it(
+    is_whole: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pxd.scheduler.kv_offload.MAX_UNSAVED_BLOCKS", 10)
+    monkeypatch.setattr("pxd.scheduler.kv_cache.MAX_STEP_BLOCKS", 10)
+    pipeline = Pipeline(2000, is_whole=is_whole)
+    pipeline.disk = {slot: slot.to_bytes(32) for slot in range(2000)}  # It is full.
+    pipeline.reload()
+    saved = []
+    for length in range(40, 130, 5):
+        pipeline.ask(message(1, length))
+        if pipeline.scheduler.kv_cache.offload.is_behind:
+            pipeline._run("all-now", max_steps=2)
+        crashed = Pipeline(2000, is_whole=is_whole)
+        crashed.disk = pipeline.disk.copy()
+        crashed.reload()
+        saved.append(crashed.ask(message(1, length)))
+    assert saved == sorted(saved)
+    assert saved[-1] >= 70
 
 
 def test_an_older_conversation_is_not_written_without_its_checkpoint() -> None:

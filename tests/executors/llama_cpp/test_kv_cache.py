@@ -123,7 +123,7 @@ def test_answers_are_right_with_prefix_hits_drafts_offloading_and_rebuilds(
         for _ in range(5):
             count = dice.randint(1, 4)
             prompts = [dice.choice(texts)[: dice.randint(1, length)] for _ in range(count)]
-            stores = dice.choice(["all", "evicted"])
+            stores = dice.choice(["all-now", "evicted"])
             outputs = pipeline.run(
                 prompts,
                 12,
