@@ -75,10 +75,7 @@ def test_a_private_node_agrees_with_the_engine_alone(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
-def test_decoding_is_timed_with_an_empty_and_a_full_cache(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("pxd.doctor.full.cache_speed.FILL_S", 2)
+def test_decoding_is_timed_with_an_empty_and_a_full_cache(tmp_path: Path) -> None:
     findings: list[Finding] = []
     model = write_tiny_model("demo", 2, "llama.cpp", tmp_path)
     check = ModelCheck(model, "llama.cpp", tmp_path, findings, print, long_prompt_tokens=300)

@@ -11,13 +11,14 @@ from pxd.doctor.full.private_cluster import CheckFailed, PrivateNode
 from pxd.doctor.full.requests import CheckClient
 from pxd.views.formats import format_rate
 
-FILL_S = 60.0
-"""No further prompt starts after this long, so a slow machine fills only a part of its cache."""
 NUM_TIMINGS = 3
 
 
-def compare_empty_and_full_cache(node: PrivateNode, prompt_tokens: int) -> str:
-    """Return a line with both speeds. Raises `CheckFailed` and `httpx.HTTPError`."""
+def compare_empty_and_full_cache(node: PrivateNode, prompt_tokens: int, fill_s: float) -> str:
+    """Return a line with both speeds. Raises `CheckFailed` and `httpx.HTTPError`.
+
+    No prompt starts after `fill_s`, so a slow machine fills only a part of its cache.
+    """
     name = node.status().models[0].name
     node.call("/cluster/models/set", {"model": name, "settings": {"kv_bits": 8}})
 
@@ -35,7 +36,7 @@ def compare_empty_and_full_cache(node: PrivateNode, prompt_tokens: int) -> str:
     client = CheckClient([node], prompt_tokens)
     empty_speed = median(client.time_decoding() for _ in range(NUM_TIMINGS))
     num_filled = 0
-    deadline = time.monotonic() + FILL_S
+    deadline = time.monotonic() + fill_s
     while num_filled < capacity and time.monotonic() < deadline:
         length = min(prompt_tokens - prompt_tokens % pool.block_tokens, capacity - num_filled)
         client.cache_prompt(length)

@@ -61,6 +61,9 @@ NODE_GIB = 2.0
 """The memory of a node with a tiny model."""
 MIN_RELATIVE_SPEED = 0.5
 """Below this share of the engine's speed, a real model gets a warning."""
+FILL_S = 120.0
+TINY_FILL_S = 5.0
+"""For how long prompts fill the KV cache."""
 
 WHOLE = "whole"
 SPLIT = "two stages"
@@ -173,10 +176,13 @@ class ModelCheck:
     def time_full_cache(self) -> None:
         assert self._long_prompt_tokens is not None
         options = [*self._options, "--speculate", "off"]
+        fill_s = TINY_FILL_S if self._model.is_tiny else FILL_S
         try:
             with private_cluster(self._root, self._model.path, 1, options, self._show) as [node]:
                 self._show("timing an empty and a full cache")
-                text = compare_empty_and_full_cache(node, self._long_prompt_tokens)
+                text = compare_empty_and_full_cache(node, self._long_prompt_tokens, fill_s)
+            if self._model.is_tiny:
+                text += ". A tiny model says little here; try `pxd doctor --full MODEL`"
             self._add_finding(note, text)
         except _FAILURES as error:
             self._add_finding(warning, f"a full cache of 8-bit KV was not timed: {error}")

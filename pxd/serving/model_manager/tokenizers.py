@@ -95,15 +95,17 @@ class Tokenizers:
 
     def _stop_unused(self) -> None:
         for name, revision in list(self._tokenizers):
-            is_wanted = name in self._cluster.choice.names or self._cluster.get_model_plan(name)
+            is_wanted = self._cluster.get_model_plan(name) or self._awaits_plan(name)
             if self._store.revision(name) != revision or not is_wanted:
                 self._tokenizers.pop((name, revision)).stop()
 
     def _awaits_plan(self, name: str) -> bool:
-        """Whether a model has no plan yet, but files: an outdated pin must start no download."""
-        if self._cluster.get_model_plan(name):
+        """Whether a model is pinned and has files, and the leader has yet to decide on it."""
+        cluster = self._cluster
+        is_decided = cluster.plan and (cluster.plan.model(name) or name in cluster.plan.pending)
+        if is_decided or name not in cluster.choice.names:
             return False
-        return any(record.can_send_model(name) for record in self._cluster.live_records())
+        return any(record.can_send_model(name) for record in cluster.live_records())
 
     def _is_loading(self, demand: ModelDemand) -> bool:
         model = self._cluster.get_model_plan(demand.name)
@@ -111,6 +113,8 @@ class Tokenizers:
 
     async def _load_early(self, name: str) -> None:
         try:
+            # An outdated pin must neither start a download, nor hold the lock while it waits.
+            await self._store.metadata(name, use_hub=False)
             await self.tokenizer(name)
         except ModelError as error:
             log.debug("the tokenizer of %s is not loaded; its request will say so: %s", name, error)

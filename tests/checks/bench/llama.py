@@ -132,9 +132,10 @@ def _compare_split(
     lengths = TINY if quick else FULL
     passages = cut_passages(text, file, lengths)
     commit = subprocess.getoutput("git rev-parse --short=8 HEAD 2>/dev/null") or "unknown"
+    host = f"{report.machine()}, llama-server {_version(server)}"
     for _ in range(rounds):
         busy_percent = psutil.cpu_percent(1)
-        run = Run(file.stem, link_name, text.name, commit, report.machine(), busy_percent)
+        run = Run(file.stem, link_name, text.name, commit, host, busy_percent)
         number = 1 + sum(1 for earlier in runs if earlier.series == run.series)
         say(f"==> start {number}; other programs use {busy_percent:.0f} % of the CPU")
         with open_servers(file, link, server, rpc_server) as servers:
@@ -142,7 +143,7 @@ def _compare_split(
         runs.append(run)
         if save:
             save_run(save, run)
-    print(f"\n{format_tables(runs)}")
+    print(f"\n{format_tables(runs)}\n\n`pxd help benchmarks` says what favors pxd here.")
     if quick:
         print("\nWith --quick, all texts were far shorter than the rows say.")
 

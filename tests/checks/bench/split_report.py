@@ -53,6 +53,7 @@ class Run(msgspec.Struct):
     text: str
     commit: str
     host: str
+    """With the version of its llama-server."""
     busy_percent: float
     """The CPU use of other programs just before it."""
     times: dict[str, Times] = {}
@@ -61,7 +62,7 @@ class Run(msgspec.Struct):
     @property
     def series(self) -> tuple[str, ...]:
         """Only runs that agree in this have a median."""
-        return self.model, self.link, self.text, self.host
+        return self.model, self.link, self.text, self.commit, self.host
 
 
 def save_run(path: Path, run: Run) -> None:
@@ -97,9 +98,8 @@ def format_tables(runs: Sequence[Run]) -> str:
 
 def _format_table(series: Sequence[Run]) -> Iterator[str]:
     first = series[0]
-    commits = ", ".join(dict.fromkeys(f"`{run.commit}`" for run in series))
     busy_percent = max(run.busy_percent for run in series)
-    yield f"**{first.model}**, `--link {first.link} --text {first.text}`, at {commits}."
+    yield f"**{first.model}**, `--link {first.link} --text {first.text}`, at `{first.commit}`."
     yield f"{first.host}; at most {busy_percent:.0f} % busy before a start.\n"
     yield f"| each start | {' | '.join(first.times)} | pxd's speed |"
     yield "| --- " * (len(first.times) + 2) + "|"

@@ -3,6 +3,7 @@
 import bisect
 import re
 import time
+from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import redirect_stderr
 from dataclasses import replace
@@ -12,6 +13,7 @@ from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
 import trio
 
 from pxd.bench.chat_stream import ChatChunk, ChatServer, ErrorResponse, ServerUnreachable
@@ -35,6 +37,8 @@ QUESTIONS = (
 )
 """Those after each passage. pxd's time depends on where in a block the conversation ends."""
 MAX_GUEST_TOKENS = 4000
+MAX_PAUSE_S = 3.0
+IDLE_PERCENT = 20  # of one core
 
 Messages = list[dict[str, str]]
 
@@ -75,9 +79,11 @@ def time_sessions(
     """Run a session on each server. They take turns at each step, as the host's speed drifts."""
     sessions = {name: Session(servers[name], lengths, seed).run(passages) for name in servers}
     times: dict[str, Times] = {name: {} for name in servers}
-    order = list(servers)
+    order = deque(servers)
+    order.rotate(seed)
     while True:
         for name in order:
+            _wait_for_idle_cores()
             with servers[name].machines[0].host.entered():
                 step = next(sessions[name], None)
             if step is None:
@@ -85,7 +91,15 @@ def time_sessions(
             for row, seconds in step.items():
                 say(f"  {ROWS[row].title}, {name}: {ROWS[row].format(seconds)}")
                 times[name].setdefault(row, []).append(round(seconds, 5))
-        order.append(order.pop(0))
+        order.rotate()
+
+
+def _wait_for_idle_cores() -> None:
+    """What a server does after its response, such as saving KV, must not slow down the next."""
+    deadline = time.monotonic() + MAX_PAUSE_S
+    while time.monotonic() < deadline:
+        if max(psutil.cpu_percent(0.2, percpu=True)) < IDLE_PERCENT:
+            return
 
 
 class Session:

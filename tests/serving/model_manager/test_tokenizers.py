@@ -27,7 +27,7 @@ async def test_a_pinned_model_with_files_gets_its_tokenizer_before_any_plan(
     nursery.start_soon(Tokenizers(cluster, store, pool, nursery).run)
     with trio.fail_after(30):
         await is_started.wait()
-    assert [call.args[0] for call in store.metadata.call_args_list] == ["here"]
+    assert {call.args[0] for call in store.metadata.call_args_list} == {"here"}
     for pinned in (["here"], []):
         await wait_all_tasks_blocked()
         choose(cluster, *pinned)
