@@ -687,7 +687,7 @@ _CHANGES: dict[str, Config] = {
         "gate_low_rank_dim": 16,
         "decay_low_rank_dim": 16,
     },
-    "seed_oss": {},
+    "seed_oss": {"attention_bias": True},
     "smollm3": {"no_rope_layer_interval": 3},
     "solar_open": {**EXPERTS, "partial_rotary_factor": 0.5},
     "spark2_5": {
