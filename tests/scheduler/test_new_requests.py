@@ -62,7 +62,7 @@ def test_a_request_that_comes_back_says_what_is_answer_already() -> None:
         ]
         for result in scheduler.step_done(step.number, sampled):
             answers[result.request] += result.tokens
-    assert new_requests == {0: 1, 1: 2}
+    assert new_requests == {0: 2, 1: 1}
     assert {number: len(answer) for number, answer in answers.items()} == {0: 128, 1: 130}
 
 
