@@ -3,6 +3,7 @@
 import json
 import logging
 from pathlib import Path
+from random import Random
 from statistics import median
 
 import msgspec
@@ -122,7 +123,9 @@ class Lab(logging.Handler):
         for user in range(crowd.users):
             machine = self.machines[user % len(self.machines)]
             key = keys[user % NUM_KEYS]
-            world.call_later(world.rng.uniform(0, 10), machine.spawn, self._chat, machine, key)
+            # With the world's generator, any other message would change all later requests.
+            rng = Random(f"{crowd.seed} {user}")
+            world.call_later(rng.uniform(0, 10), machine.spawn, self._chat, machine, key, rng)
         world.run(crowd.warm_s)
         start = world.now
         world.run(crowd.measured_s)
@@ -136,12 +139,11 @@ class Lab(logging.Handler):
         tokens_per_s = num_tokens / crowd.measured_s
         return Figures(tokens_per_s, median(waits or [0]), self.list_pipelines(), self._faults)
 
-    async def _chat(self, machine: Machine, key: str) -> None:
+    async def _chat(self, machine: Machine, key: str, rng: Random) -> None:
         while not self._faults:
-            await self._ask(machine, key)
+            await self._ask(machine, key, rng)
 
-    async def _ask(self, machine: Machine, key: str) -> None:
-        rng = self.world.rng
+    async def _ask(self, machine: Machine, key: str, rng: Random) -> None:
         num_prompt_tokens = round(self._crowd.prompt * rng.uniform(0.5, 1.5))
         max_tokens = round(self._crowd.output * rng.uniform(0.5, 1.5))
         prompt = "".join(rng.choices("abcdefgh", k=num_prompt_tokens))
