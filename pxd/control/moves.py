@@ -129,7 +129,9 @@ def _is_move_due(current: Candidate, best: Candidate, snapshot: Snapshot, timers
         return False
     heads = filter(None, (head_report(line, snapshot.members) for line in model.all_pipelines))
     has_long_conversation = any(head.held_tokens >= LONG_CONVERSATION_TOKENS for head in heads)
-    if gain == Gain.SLIGHT and (has_long_conversation or is_loading(model, snapshot)):
+    takes_from_others = model.on_demand and len(snapshot.models) > 1
+    is_costly = has_long_conversation or takes_from_others or is_loading(model, snapshot)
+    if gain == Gain.SLIGHT and is_costly:
         return False
     has_lasted = timers.has_lasted(("gain", name), LASTING_S)
     if gain == Gain.MAJOR and timers.has_lasted(("major gain", name), LASTING_S):
