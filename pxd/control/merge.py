@@ -90,7 +90,7 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
     max_pipelines = len(usable)
     if (preferred := snapshot.preferred.get(best.name)) and preferred.lacks:
         usable = list(filter(preferred.is_of, usable)) or usable  # No temporary one stays.
-        # Those of both sides together would pass for replicas that the load has called for.
+        # Both sides' temporary pipelines would pass for replicas that the load has called for.
         max_pipelines = max(1, len(best.pipelines), best.options.replicas)
     placements = select_disjoint(pipeline.placement for pipeline in usable)[:max_pipelines]
     retiring = [pipeline for version in compatible for pipeline in version.retiring]

@@ -83,7 +83,7 @@ class PlanQuery(msgspec.Struct, frozen=True):
     obstacle: str = ""
     """Why that would not load the model now. The report then ignores all other models."""
     records: tuple[NodeRecord, ...] = ()
-    """Those of the running cluster."""
+    """The records of the running cluster's nodes."""
 
     def explain_slow_engine(self, *pipelines: Allocation) -> str:
         """Say why the estimates for these pipelines do not hold; empty if they do."""
