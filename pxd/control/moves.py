@@ -190,7 +190,11 @@ def find_candidates(variants: Sequence[PlanRequest], snapshot: Snapshot) -> Cand
     if not are_pins_settled(first.model.name, snapshot):
         return Candidates(current, preferred, preferred)
     reference = current or preferred
-    best = next(search.plan_from_scratch(reference), None) if reference else None
+    if reference is None:
+        return Candidates()
+    # A saved placement that a disk has lost must pay for its layers like any other.
+    previous = reference.plan.placements if current or not reference.fetched_share else ()
+    best = next(search.plan_from_scratch(reference, previous), None)
     if not (best and preferred):
         return Candidates(current, preferred, best or preferred)
     # Only once the preferred placement serves is it known whether its disks hold a conversation.
@@ -208,10 +212,13 @@ class _Search:
 
     def __init__(self, variants: Sequence[PlanRequest], snapshot: Snapshot) -> None:
         self._variants = variants
-        self._snapshot = snapshot
-        self._name = name = variants[0].model.name
+        copies = copies_of(variants[0].model.spec.revision, schedulable_nodes(snapshot.members))
+        self._stored = {node: copy.layer_ranges for node, copy in copies.items()}
+        name = variants[0].model.name
         self._preferred = preferred = snapshot.preferred.get(name)
         self.lacks = preferred.lacks if preferred else ()
+        # Beside other models, a fixed cache may be small because it has made room.
+        self._should_grow = bool(self.lacks) or snapshot.choice.names == (name,)
         is_pinned = name in snapshot.choice.names
         others = (
             shrink_to_held_kv(model, snapshot.members)
@@ -230,9 +237,7 @@ class _Search:
                 continue
             for context in (self._wanted, self._needed):
                 if current := self._plan_at(request, request.replan_inputs.previous, context):
-                    # Beside other models, a fixed cache may be small because it has made room.
-                    should_grow = self.lacks or self._snapshot.choice.names == (self._name,)
-                    if current.plan.has_fixed_cache and should_grow:
+                    if current.plan.has_fixed_cache and self._should_grow:
                         return current._replace(context=min(current.context, self._allocated))
                     return current
         return None
@@ -250,7 +255,7 @@ class _Search:
             return found._replace(workload_s=min(found.workload_s, preferred.workload_s))
         return found
 
-    def plan_from_scratch(self, old: Candidate) -> Iterator[Candidate]:
+    def plan_from_scratch(self, old: Candidate, kept: tuple[Placement, ...]) -> Iterator[Candidate]:
         """Yield the plans that are not degraded against `old`, those with more context first."""
         for context in (self._wanted, old.context):
             if context < old.context and not self.lacks:
@@ -259,7 +264,7 @@ class _Search:
                 restores_context = "context" in self.lacks and context > old.context
                 if old.has_images and request.model.why_no_images and not restores_context:
                     continue
-                fresh = placed_at(request, old.plan.placements, rebalance=True)
+                fresh = placed_at(request, kept, rebalance=True)
                 new = self._plan(replace(fresh, current_plan=None), context)
                 if new and new.workload_s < slower_by(DEGRADED_SLOWDOWN, old.workload_s):
                     yield new
@@ -277,10 +282,9 @@ class _Search:
         [plan] = plan_models([with_min_context(rated, context)], self._taken)
         if not plan.pipelines:
             return None
-        copies = copies_of(plan.spec.revision, schedulable_nodes(self._snapshot.members))
         num_missing = plan.layers
         for stage in plan.fastest_pipeline.stages:
-            for start, end in copies[stage.node].layer_ranges if stage.node in copies else ():
+            for start, end in self._stored.get(stage.node, ()):
                 num_missing -= max(0, min(end, stage.end) - max(start, stage.start))
         return rate_plan(plan)._replace(fetched_share=max(0, num_missing) / plan.layers)
 

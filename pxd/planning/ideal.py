@@ -37,10 +37,7 @@ class IdealPlanner:
         self._load = load
         self._search = WorkloadSearch(problem)
         # Copies of an encoder would take memory from the models beside it, and it loads in seconds.
-        if problem.model.encoder:
-            self.num_wanted = 1
-        else:
-            self.num_wanted = max_pipelines or len(problem.node_ids)
+        self.num_wanted = 1 if problem.model.encoder else (max_pipelines or len(problem.node_ids))
         self._num_needed = self.num_wanted
         """Speed is given up for so many pipelines."""
         if max_pipelines is None and problem.can_offload_experts:

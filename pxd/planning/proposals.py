@@ -64,7 +64,7 @@ def _shortlist(
     """Return the free nodes of `ideal`, and the others that are most likely to save a move."""
 
     def rank(node: int) -> tuple[bool, ...]:
-        is_loaded = bool(prices.loaded_on(node))
+        is_loaded = bool(prices.loaded_on[node])
         is_gpu = node not in problem.fallback_cpus
         return node in ideal.order, is_loaded, is_gpu, any(prices.is_stored[node])
 

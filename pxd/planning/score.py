@@ -16,7 +16,7 @@ from msgspec.structs import astuple
 
 from pxd.planning.estimate import crowd_tokens_per_s
 from pxd.planning.fastest import MACHINE_GAIN
-from pxd.planning.layout_choice import LAYOUT_GAIN, choose_basic_layout, holds_layout
+from pxd.planning.layout_choice import LAYOUT_GAIN, add_requests, choose_basic_layout, holds_layout
 from pxd.planning.model import parse_device_id
 from pxd.planning.problem import Bools, Problem
 from pxd.planning.result import ReplanInputs
@@ -49,6 +49,7 @@ class MovePrices:
         """The layer ranges of each node in the previous plan, as a stage or as a spare."""
         for node_id, start, end in loaded:
             self.loaded_ranges[node_id].add((start, end))
+        self.loaded_on = [self.loaded_ranges.get(node_id, ()) for node_id in problem.node_ids]
         is_stored = defaultdict[str, Bools](lambda: np.zeros(model.layers, bool))
         for node_id, start, end in (*loaded, *map(astuple, replan_inputs.stored)):
             machine, _ = parse_device_id(node_id)
@@ -65,7 +66,7 @@ class MovePrices:
         problem = self._problem
         sums = np.cumsum([0, *self._layer_prices(node)])[list(problem.cuts)]
         prices = floats(sums - sums[:, None])
-        for start, end in self.loaded_on(node):
+        for start, end in self.loaded_on[node]:
             if start in problem.cut_index and end in problem.cut_index:
                 prices[problem.cut_index[start], problem.cut_index[end]] = 0
         return prices
@@ -77,12 +78,9 @@ class MovePrices:
     def lower_bound(self, nodes: Sequence[int]) -> float:
         """Return the price if each layer went to the one of `nodes` where it is cheapest."""
         prices = np.min([self._layer_prices(node) for node in nodes], axis=0)
-        for start, end in chain(*map(self.loaded_on, nodes)):
+        for start, end in chain.from_iterable(self.loaded_on[node] for node in nodes):
             prices[start:end] = 0
         return float(prices.sum())
-
-    def loaded_on(self, node: int) -> set[tuple[int, int]]:
-        return self.loaded_ranges.get(self._problem.node_ids[node], set())
 
     def _layer_prices(self, node: int) -> Floats:
         return floats(self._shares * (LOAD_PRICE + np.where(self.is_stored[node], 0, FETCH_PRICE)))
@@ -99,7 +97,7 @@ class Scorer:
         """The problem in which stages have room for the ideal pipeline's layout."""
         self._timer = WorkloadTimer(self.laid_out, self._layout.batch)
         self._ideal_s = self._timer.workload_seconds(ideal.order, ideal.ends)
-        self._ideal_throughput = crowd_tokens_per_s(self.laid_out, [ideal])
+        self._ideal_throughput = self._throughput(ideal)
         expects_crowd = problem.inputs.settings.min_requests > HOUSEHOLD_REQUESTS
         self._crowd_weight = PARALLEL_CROWD_WEIGHT if expects_crowd else CROWD_WEIGHT
 
@@ -107,7 +105,7 @@ class Scorer:
         slowdown = self._timer.workload_seconds(pipeline.order, pipeline.ends) / self._ideal_s
         # Only a crowd's loss counts. Its estimate omits that decodes wait behind prompts, so it
         # would trade balanced stages for a gain that may not exist.
-        crowd_slowdown = self._ideal_throughput / crowd_tokens_per_s(self.laid_out, [pipeline])
+        crowd_slowdown = self._ideal_throughput / self._throughput(pipeline)
         time = math.pow(slowdown, 1 - self._crowd_weight)
         time *= math.pow(max(1, crowd_slowdown), self._crowd_weight)
         num_extra_stages = max(0, len(pipeline.order) - len(self._ideal.order))
@@ -116,3 +114,8 @@ class Scorer:
             time = max(1, time) * LAYOUT_GAIN
         # Rounding errors must not decide between equal pipelines.
         return round(time + self._prices.of_pipeline(pipeline), 9)
+
+    def _throughput(self, pipeline: TimedPipeline) -> float:
+        """Return a crowd's tokens/s, with the requests that the leftover memory holds."""
+        layout = add_requests(self.laid_out, as_placement(self.laid_out, pipeline), self._layout)
+        return crowd_tokens_per_s(self.laid_out.with_layout(layout), [pipeline])

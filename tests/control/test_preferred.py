@@ -5,7 +5,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.model_spec import ModelSpec
-from pxd.cluster.records import ModelDemand, PeerLink
+from pxd.cluster.records import ModelDemand, ModelOnDisk, PeerLink
 from pxd.control.floors import REPAIR_WAIT_S
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.models.catalog import find_catalog_entry
@@ -108,6 +108,17 @@ async def test_a_slow_first_ping_after_a_restart_moves_no_layers(
     await join(restarted)
     await restarted.run_for(60)
     assert restarted.model().pipelines[0].nodes == {"a"}, "the link is still slow after the load"
+
+
+async def test_a_restart_prefers_stored_layers_to_the_saved_placement(clock: MockClock) -> None:
+    before = Leader(Qwen(description), a=1)
+    await join(before, a="m4-pro-24", b="m4-pro-24")
+    assert ("a", 0, 32) in before.model().placements[0]
+    restarted = await restart(before)
+    copy = ModelOnDisk("sums", "m", layers=64, layer_ranges=((32, 64),))
+    restarted.record("a", models=(copy,))
+    await join(restarted, a="m4-pro-24", b="m4-pro-24")
+    assert ("a", 32, 64) in restarted.model().placements[0]
 
 
 async def test_a_placement_saved_before_it_had_images_and_pins_is_read(clock: MockClock) -> None:

@@ -67,6 +67,13 @@ def test_a_stored_layer_does_not_unbalance_the_stages_of_a_crowd() -> None:
     assert [stage.end for stage in pipeline.stages] == [stage.end for stage in fresh.stages]
 
 
+def test_the_machine_with_the_files_keeps_room_for_subagents() -> None:
+    inputs = make_inputs("qwen3.6:35b", 2 * ["m4-pro-24"])
+    pulled = ReplanInputs(inputs=inputs, max_pipelines=1, stored=(LoadedRange("n00", 0, 40),))
+    [pipeline] = replan(choose_replan_context(pulled)).pipelines
+    assert pipeline.stages[0].layout.requests == 8
+
+
 def test_one_empty_disk_does_not_take_machines_from_a_crowd() -> None:
     inputs = with_parallel(make_inputs("glm-5.3-flash", 12 * ["m4-pro-48"]), 40)
     [fresh] = forecast(inputs).pipelines
