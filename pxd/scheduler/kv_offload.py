@@ -210,7 +210,7 @@ class OffloadManager:
             dropped = list(islice(oldest, num_excess))
             # The blocks that lead up to a dropped checkpoint are of no use without it.
             dropped += takewhile(lambda block_hash: not self._recently_used[block_hash], oldest)
-            self.remove_candidates(dropped)
+            self.remove_candidates(set(dropped) - self.overdue)
 
     def remove_candidates(self, hashes: Iterable[BlockHash]) -> None:
         """Do not store these blocks, unless a request uses them again."""
@@ -284,6 +284,8 @@ class OffloadManager:
         """
         if self._in_flight or self.is_awaiting_slot_reports:
             return None
+        if self.overdue:  # On a small disk, further blocks would evict these.
+            limit = min(limit, len(self.overdue))
         in_order = sorted(self._unstored, key=self.overdue.__contains__)[::-1]
         if copy := self._plan_store(in_order, limit, is_before_eviction=False):
             return copy

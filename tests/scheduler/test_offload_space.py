@@ -3,6 +3,7 @@
 import itertools
 
 import pytest
+from msgspec.structs import replace
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.capabilities import Capabilities
@@ -123,6 +124,23 @@ def test_a_save_that_takes_several_turns_ends_and_spares_the_copy_before_it(
         saved.append(crashed.ask(message(1, length)))
     assert saved == sorted(saved)
     assert saved[-1] >= 70
+
+
+@pytest.mark.parametrize(("room", "num_checkpoints"), [(4096, 2), (700, 8)], ids=["pool", "disk"])
+def test_a_save_with_little_room_ends_and_holds_up_no_turn(room: int, num_checkpoints: int) -> None:
+    pipeline = Pipeline(room, is_whole=True)
+    pipeline._capabilities = replace(
+        pipeline._capabilities, host_checkpoints=num_checkpoints, kv_tokens=32768, slot_bytes=2**21
+    )
+    pipeline._load()
+    for length in range(400, 440, 5):
+        before = pipeline.disk.copy()
+        pipeline.ask(message(1, length))
+        assert pipeline.disk == before
+        if pipeline.scheduler.kv_cache.offload.is_behind:
+            pipeline._run("all-now", max_steps=5)
+    pipeline._load()
+    assert pipeline.ask(message(1, 440)) >= 400
 
 
 def test_an_older_conversation_is_not_written_without_its_checkpoint() -> None:
