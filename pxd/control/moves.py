@@ -193,7 +193,8 @@ def find_candidates(variants: Sequence[PlanRequest], snapshot: Snapshot) -> Cand
     if reference is None:
         return Candidates()
     # A saved placement that a disk has lost must pay for its layers like any other.
-    previous = reference.plan.placements if current or not reference.fetched_share else ()
+    is_lost = current is None and reference.fetched_share > MAX_SLIGHT_FETCH
+    previous = () if is_lost else reference.plan.placements
     best = next(search.plan_from_scratch(reference, previous), None)
     if not (best and preferred):
         return Candidates(current, preferred, best or preferred)
