@@ -129,7 +129,8 @@ def serve_with_pxd(home: Home, *, has_drafts: bool) -> Iterator[Server]:
             say(f"  {gpus[stage.node]}: {layers}, experts of {stage.host_layers} in RAM")
         say(f"  allocated: {owner.pxd_json('show', MODEL)['layouts'][0]}")
         for pool in status.models[0].kv:
-            say(f"  a KV pool of {pool.total * pool.block_tokens:,} tokens")
+            if pool.total:  # The first report may lag behind the load.
+                say(f"  a KV pool of {pool.total * pool.block_tokens:,} tokens")
         keys = {key: owner.pxd_json("key", "create", key)["key"] for key in KEYS}
         yield server._replace(keys=keys)
 
