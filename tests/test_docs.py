@@ -17,6 +17,7 @@ from pxd.cli.main import app
 from pxd.models.catalog import catalog
 from scripts.lib import docs as generator
 from tests.api.fakes import FakeDaemon
+from tests.checks.bench.split_report import draw_chart, read_runs
 from tests.e2e.daemons import cluster
 from tests.support.markers import extended_except
 from tests.support.pages import PAGES, ROOT
@@ -107,6 +108,12 @@ def test_the_commands_run(tmp_path: Path) -> None:
 
 def test_the_command_reference_is_current() -> None:
     assert (docs.DIRECTORY / "commands.md").read_text() == generator.rewritten("commands"), OUTDATED
+
+
+def test_the_published_speeds_are_those_of_the_saved_runs() -> None:
+    page = (docs.DIRECTORY / "benchmarks.md").read_text()
+    assert page == generator.rewritten("benchmarks"), OUTDATED
+    assert generator.CHART.read_text() == draw_chart(read_runs(generator.SPLIT_RUNS)), OUTDATED
 
 
 SETUPS = {setup.title: setup for setup in generator.SETUPS}

@@ -21,7 +21,10 @@ from pxd.planning.machines import CPU, find_machine
 from pxd.serving.status.recommendations import recommend
 from pxd.views.formats import format_estimate
 from scripts.lib.service_files import build_service_files
+from tests.checks.bench.split_report import draw_chart, format_tables, read_runs
 
+SPLIT_RUNS = docs.DIRECTORY.parents[1] / "tests/checks/bench/split_runs.jsonl"
+CHART = docs.DIRECTORY.parents[1] / ".github/speed.svg"
 COMMON_OPTIONS = {"node", "data_dir", "as_json", "help", "help_all"}
 """The reference explains these once."""
 
@@ -147,7 +150,11 @@ def _commented(examples: str) -> str:
     )
 
 
-PARTS: dict[str, Callable[[], str]] = {"commands": command_reference, "hardware": hardware_table}
+PARTS: dict[str, Callable[[], str]] = {
+    "benchmarks": lambda: format_tables(read_runs(SPLIT_RUNS)),
+    "commands": command_reference,
+    "hardware": hardware_table,
+}
 GENERATED = re.compile(r"(?<=<!-- scripts/docs writes this -->\n).*?(?=<!-- end -->)", re.DOTALL)
 
 
@@ -159,5 +166,6 @@ def rewritten(topic: str) -> str:
 if __name__ == "__main__":
     for each in PARTS:
         (docs.DIRECTORY / f"{each}.md").write_text(rewritten(each))
+    CHART.write_text(draw_chart(read_runs(SPLIT_RUNS)))
     for path, content in build_service_files().items():
         path.write_text(content)
