@@ -4,7 +4,9 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
+import httpx
 import numpy as np
 import pytest
 
@@ -15,6 +17,7 @@ from pxd.doctor.full.engine_alone import TOP_K, Completion, compare
 from pxd.doctor.full.model_check import LONG, ModelCheck, judge_cache_hit
 from pxd.doctor.full.models import HYBRID, find_on_disk, write_tiny_model
 from pxd.doctor.full.report import examine_fully
+from pxd.doctor.full.requests import CheckClient
 from pxd.models.errors import ModelError
 from pxd.scheduler.sampling import gumbel_noise
 from pxd.serving.operations.access_files import write_model_settings
@@ -38,6 +41,15 @@ def test_a_cache_hit_may_differ_only_as_much_as_the_device_rounds() -> None:
     hit = Completion(tokens=[1, 7, 7, 7, 7], top=[[-1.05]] * 2 + [[-3.0]] * 3)
     for rounding, is_right in ((0.001, False), (0.03, True)):
         assert judge_cache_hit(hit, computed, [rounding] * 20)[1] == is_right
+
+
+def test_the_keep_alive_chunks_of_a_slow_prompt_are_skipped() -> None:
+    choice = {"prompt_token_ids": [5, 6], "token_ids": [1, 2], "logprobs": None}
+    chunks = [{"choices": [], "usage": None}, {"choices": [choice]}]
+    stream = "".join(f"data: {json.dumps(chunk)}\n\n" for chunk in chunks)
+    transport = httpx.MockTransport(lambda _: httpx.Response(200, text=stream))
+    with httpx.Client(base_url="http://node", transport=transport) as http:
+        assert CheckClient([SimpleNamespace(http=http)], None)._prompt_ids == [5, 6]
 
 
 def test_a_model_is_found_by_its_name_without_a_node(tmp_path: Path) -> None:

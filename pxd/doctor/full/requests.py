@@ -88,8 +88,9 @@ class CheckClient:
                 chunk = json.loads(data)
                 if error := chunk.get("error"):
                     raise CheckFailed(error["message"])
-                if not chunk["choices"]:
-                    completion.num_cached = chunk["usage"]["prompt_tokens_details"]["cached_tokens"]
+                if usage := chunk.get("usage"):
+                    completion.num_cached = usage["prompt_tokens_details"]["cached_tokens"]
+                if not chunk["choices"]:  # A slow prompt also gets keep-alive chunks.
                     continue
                 [choice] = chunk["choices"]
                 if prompt_ids := choice.get("prompt_token_ids"):  # Sent at the first token.
