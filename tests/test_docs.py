@@ -16,8 +16,8 @@ from pxd.cli.commands.node.config_file import find_config_option, validate_optio
 from pxd.cli.main import app
 from pxd.models.catalog import catalog
 from scripts.lib import docs as generator
+from scripts.lib.split_report import draw_chart, read_runs
 from tests.api.fakes import FakeDaemon
-from tests.checks.bench.split_report import draw_chart, read_runs
 from tests.e2e.daemons import cluster
 from tests.support.markers import extended_except
 from tests.support.pages import PAGES, ROOT

@@ -21,7 +21,7 @@ from pxd.planning.machines import CPU, find_machine
 from pxd.serving.status.recommendations import recommend
 from pxd.views.formats import format_estimate
 from scripts.lib.service_files import build_service_files
-from tests.checks.bench.split_report import draw_chart, format_tables, read_runs
+from scripts.lib.split_report import draw_chart, format_tables, read_runs
 
 SPLIT_RUNS = docs.DIRECTORY.parents[1] / "tests/checks/bench/split_runs.jsonl"
 CHART = docs.DIRECTORY.parents[1] / ".github/speed.svg"

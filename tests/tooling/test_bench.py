@@ -6,18 +6,19 @@ from xml.etree import ElementTree
 
 import pytest
 
-from tests.checks.bench import models
-from tests.checks.bench.bench import alternate
-from tests.checks.bench.nodes import split_options
-from tests.checks.bench.report import compare, lines, number
-from tests.checks.bench.split_report import (
+from scripts.lib.split_report import (
     ROWS,
     Run,
     draw_chart,
     format_tables,
+    number,
     read_runs,
     save_run,
 )
+from tests.checks.bench import models
+from tests.checks.bench.bench import alternate
+from tests.checks.bench.nodes import split_options
+from tests.checks.bench.report import compare, lines
 
 
 def test_ratios_compare_samples_of_one_round_and_more_than_1_is_better() -> None:

@@ -25,6 +25,7 @@ from pxd.bench.timed_request import TIMEOUT_S
 from pxd.bench.warm_up import warm_up
 from pxd.cli.commands.bench.agent import session_notes
 from pxd.models.formats.gguf import read_header
+from scripts.lib.split_report import Run, format_tables, read_runs, save_run
 from tests.checks import netns
 from tests.checks.bench import report
 from tests.checks.bench.bench import Load, alternate, prompts, say
@@ -32,7 +33,6 @@ from tests.checks.bench.client import Client, Result
 from tests.checks.bench.convert import find_or_convert
 from tests.checks.bench.delay import parse_link
 from tests.checks.bench.nodes import cluster
-from tests.checks.bench.split_report import Run, format_tables, read_runs, save_run
 from tests.checks.bench.split_servers import open_servers
 from tests.checks.bench.split_session import FULL, TINY, cut_passages, time_sessions
 from tests.support.errors import BenchError

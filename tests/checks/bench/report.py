@@ -9,6 +9,7 @@ import msgspec
 
 from pxd.machine.hardware import device_name
 from pxd.views.formats import shorten_device_name
+from scripts.lib.split_report import number
 
 
 class Row(msgspec.Struct, frozen=True, kw_only=True):
@@ -32,13 +33,6 @@ def compare(
     pairs = list(zip(ours, theirs, strict=True))
     ratios = tuple(a / b if more_is_better else b / a for a, b in pairs)
     return Row(what=what, unit=unit, ours=tuple(ours), theirs=tuple(theirs), ratios=ratios)
-
-
-def number(value: float) -> str:
-    """Three significant digits, never in exponents."""
-    if value == 0 or abs(value) >= 100:
-        return f"{value:,.0f}"
-    return f"{value:.1f}" if abs(value) >= 10 else f"{value:.2f}"
 
 
 def lines(rows: Sequence[Row]) -> list[str]:

@@ -24,8 +24,8 @@ from pxd.bench.timed_request import (
     time_request,
     user_message,
 )
+from scripts.lib.split_report import ROWS, Times
 from tests.checks.bench.bench import say
-from tests.checks.bench.split_report import ROWS, Times
 from tests.checks.bench.split_servers import API_URL, LOAD_TIMEOUT_S, SplitServer
 from tests.support.errors import BenchError
 

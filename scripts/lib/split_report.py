@@ -10,10 +10,15 @@ from typing import NamedTuple
 
 import msgspec
 
-from tests.checks.bench.report import number
-
 Times = dict[str, list[float]]
 """The seconds of each of a session's requests, by the keys of `ROWS`."""
+
+
+def number(value: float) -> str:
+    """Three significant digits, never in exponents."""
+    if value == 0 or abs(value) >= 100:
+        return f"{value:,.0f}"
+    return f"{value:.1f}" if abs(value) >= 10 else f"{value:.2f}"
 
 
 class Row(NamedTuple):
