@@ -2,13 +2,12 @@
 
 Some templates have no system role, some know nothing about tools, and some require user and
 assistant to alternate. Each function here returns a copy of the chat that avoids one such problem.
-`ChatTemplate` tries combinations of them until the whole chat appears in the prompt.
 
 A rewrite must keep earlier turns stable as the conversation grows, or the prefix cache would miss.
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import msgspec
@@ -19,6 +18,7 @@ from pxd.chat.images.image_marks import IMAGE_MARK, get_image_index
 from pxd.chat.tools.tool_formats import ToolCallFormat
 
 Chat = Sequence[Message]
+Workaround = Callable[[Chat], list[Message]]
 
 SYSTEM_ROLES = ("system", "developer")
 
@@ -80,20 +80,23 @@ def add_tools_prompt(
     )
 
 
-def split_parallel_calls(chat: Chat) -> list[Message]:
+def split_calls(chat: Chat, only_if: Callable[[Message], bool] = lambda _: True) -> list[Message]:
     """Give each call a message of its own, with its result right behind it.
 
     [assistant(A, B), tool(A), tool(B)] becomes [assistant(A), tool(A), assistant(B), tool(B)].
     """
     rewritten: list[Message] = []
+    is_split = False
     for message in chat:
-        if message.calls:
+        if message.role == "assistant":
+            is_split = bool(message.calls) and only_if(message)
+        if is_split and message.calls:
             if message.content:
                 rewritten.append(Message("assistant", message.content))
             for index, call in enumerate(message.calls):
                 reasoning = message.reasoning if index == 0 else ""
                 rewritten.append(Message("assistant", "", reasoning, (call,)))
-        elif message.role == "tool":
+        elif is_split and message.role == "tool":
             rewritten.insert(_index_after_call(rewritten, message.tool_call_id), message)
         else:
             rewritten.append(message)
@@ -131,6 +134,49 @@ def convert_results_to_user_messages(chat: Chat) -> list[Message]:
     ]
 
 
+def convert_late_results(chat: Chat) -> list[Message]:
+    """Turn the results that follow neither a call nor another result into user messages."""
+    rewritten: list[Message] = []
+    for message in chat:
+        follows_call = _ends_in_tool_loop(rewritten)
+        rewritten += [message] if follows_call else convert_results_to_user_messages([message])
+    return rewritten
+
+
+def close_tool_loops(chat: Chat) -> list[Message]:
+    """Put an answer before a user message that interrupts a tool loop, as Mistral demands."""
+    rewritten: list[Message] = []
+    for message in chat:
+        if message.role == "user" and _ends_in_tool_loop(rewritten):
+            subject = "the images" if IMAGE_MARK.search(message.content) else "your message"
+            rewritten.append(Message("assistant", f"I will look at {subject}."))
+        rewritten.append(message)
+    return rewritten
+
+
+def _ends_in_tool_loop(chat: Chat) -> bool:
+    return bool(chat) and (chat[-1].role == "tool" or bool(chat[-1].calls))
+
+
+def convert_late_system_messages(chat: Chat) -> list[Message]:
+    """Turn all system messages but the leading ones into the user's text, where they stand."""
+    rewritten: list[Message] = []
+    for message in chat:
+        if message.role in SYSTEM_ROLES and rewritten and rewritten[-1].role not in SYSTEM_ROLES:
+            earlier = [rewritten.pop().content] if rewritten[-1].role == "user" else []
+            message = Message("user", "\n\n".join(filter(None, (*earlier, message.content))))
+        rewritten.append(message)
+    return rewritten
+
+
+def drop_empty_answers(chat: Chat) -> list[Message]:
+    return [
+        message
+        for message in chat
+        if message.role != "assistant" or message.content.strip() or message.calls
+    ]
+
+
 def merge_consecutive_roles(chat: Chat, *, supports_system_role: bool) -> list[Message]:
     """Merge consecutive messages of one role, so that user and assistant alternate.
 
@@ -138,13 +184,11 @@ def merge_consecutive_roles(chat: Chat, *, supports_system_role: bool) -> list[M
     """
     keeps_system = supports_system_role and any(message.role == "user" for message in chat)
     turns: list[Message] = []
-    for message in chat:
+    for message in drop_empty_answers(chat):
         previous = turns[-1] if turns else None
         if message.role in SYSTEM_ROLES:
             is_leading = keeps_system and (previous is None or previous.role == "system")
             message = Message("system" if is_leading else "user", message.content)
-        if message.role == "assistant" and not (message.content.strip() or message.calls):
-            continue
         if previous is None or previous.role != message.role or message.role == "tool":
             turns.append(message)
             continue
@@ -157,41 +201,30 @@ def merge_consecutive_roles(chat: Chat, *, supports_system_role: bool) -> list[M
     return turns
 
 
-def move_images_to_user_turns(chat: Chat, *, must_alternate: bool) -> list[Message]:
+def move_images_to_user_turns(chat: Chat) -> list[Message]:
     """Move the images of other roles into the next user turn, which is added if necessary.
 
     [tool("Done: <image>")] becomes [tool("Done: [Image 1]"), user("[Image 1]<image>")], where
     <image> is the character that stands for an image in the text (see `IMAGE_MARK`).
-
-    Args:
-        must_alternate: The template forbids a user turn right after a tool result, like Mistral's.
     """
     rewritten: list[Message] = []
     pending_images = ""
     for message in chat:
-        if pending_images and message.role == "user":
-            with_images = replace(message, content=pending_images + message.content)
-            _append_user_turn(rewritten, with_images, must_alternate)
-            pending_images = ""
-            continue
         if pending_images and message.role == "assistant":
-            _append_user_turn(rewritten, Message("user", pending_images), must_alternate)
+            rewritten.append(Message("user", pending_images))
             pending_images = ""
-        if message.role != "user":
+        if message.role == "user":
+            message = replace(message, content=pending_images + message.content)
+            pending_images = ""
+        else:
             for mark in IMAGE_MARK.findall(message.content):
                 pending_images += _format_image_label(mark) + mark
             content = IMAGE_MARK.sub(lambda match: _format_image_label(match[0]), message.content)
             message = replace(message, content=content)
         rewritten.append(message)
     if pending_images:
-        _append_user_turn(rewritten, Message("user", pending_images), must_alternate)
+        rewritten.append(Message("user", pending_images))
     return rewritten
-
-
-def _append_user_turn(chat: list[Message], message: Message, must_alternate: bool) -> None:
-    if must_alternate and chat[-1].role == "tool":
-        chat.append(Message("assistant", "I will look at the images."))
-    chat.append(message)
 
 
 def _format_image_label(mark: str) -> str:

@@ -11,14 +11,13 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import count, product
 from typing import Any, Literal, NamedTuple
 
+from pxd.chat import message_forms as forms
 from pxd.chat.conversation import Message, Tool, ToolCall
 from pxd.chat.images.image_marks import IMAGE_MARK, render_with_images, split_into_content_parts
-from pxd.chat.message_forms import (
-    to_openai_tool,
-)
 from pxd.chat.prompt_checks import list_sentinels, make_sentinel, make_sentinel_chat
 
 Render = Callable[..., str]
@@ -75,9 +74,8 @@ class TemplateRenderer:
         image_placeholder: str = "",
     ) -> str:
         """Convert a chat to the dicts that templates take, and render it without any checks."""
-        variables = (
-            {**options, "tools": [to_openai_tool(tool) for tool in tools]} if tools else options
-        )
+        tool_dicts = [forms.to_openai_tool(tool) for tool in tools]
+        variables = {**options, "tools": tool_dicts} if tools else options
         calls: dict[str, dict[str, Any]] = {}
         numbers = count()
         message_dicts = []
@@ -117,9 +115,11 @@ class TemplateRenderer:
     def _convert_call(self, call: ToolCall, number: int) -> dict[str, Any]:
         arguments: Any = call.arguments
         if not self.call_style.has_text_arguments:
-            # Invalid JSON stays text, so that the model sees what it wrote.
             with suppress(ValueError):
                 arguments = json.loads(call.arguments or "{}")
+            if not isinstance(arguments, dict):
+                # Many templates take only an object. The model still sees what it wrote.
+                arguments = {"arguments": call.arguments}
         function = {"name": call.name, "arguments": arguments}
         call_id = self._adapt_id(call.id)
         if self.call_style.ids == "function and number":
@@ -197,3 +197,32 @@ def detect_call_style(renderer: TemplateRenderer, tools: Sequence[Tool]) -> Temp
             best_style = min(penalties, key=lambda style: penalties[style])
             return replace(renderer, call_style=best_style)
     return renderer
+
+
+def detect_workarounds(renderer: TemplateRenderer, tools: Sequence[Tool]) -> list[forms.Workaround]:
+    """Return the workarounds that a template needs, in the order in which to apply them."""
+    with_notes = make_sentinel_chat(("user", "system", "assistant", "developer", "user"))
+    question, _, answer, _, follow_up = with_notes
+    calls = tuple(ToolCall(f"call0000{i}", make_sentinel(i, "name"), "{}") for i in range(2))
+    results = [Message("tool", f"result of {call.id}", tool_call_id=call.id) for call in calls]
+    loop = [question, Message("assistant", "", calls=calls[:1]), results[0]]
+    split_parallel = partial(forms.split_calls, only_if=lambda message: len(message.calls) > 1)
+    split_text = partial(forms.split_calls, only_if=lambda message: bool(message.content))
+    test_chats: dict[forms.Workaround, forms.Chat] = {
+        forms.drop_empty_answers: [question, Message("assistant", ""), follow_up],
+        forms.convert_late_results: [*loop, answer, results[1]],
+        split_parallel: [question, Message("assistant", "", calls=calls), *results],
+        split_text: [question, Message("assistant", answer.content, calls=calls[:1]), results[0]],
+        forms.close_tool_loops: [*loop, follow_up],
+    }
+    workarounds = [
+        workaround
+        for workaround, chat in test_chats.items()
+        if not renderer.prints_all(chat, tools) and renderer.prints_all(workaround(chat), tools)
+    ]
+    # Some templates print late system messages at the top, which shifts the question.
+    offset = renderer.try_render([question], {}, tools).find(question.content)
+    is_shifted = renderer.try_render(with_notes, {}, tools).find(question.content) != offset
+    if is_shifted or not renderer.prints_all(with_notes, tools):
+        workarounds.insert(0, forms.convert_late_system_messages)
+    return workarounds

@@ -1,8 +1,9 @@
 """Renders chats with a model's chat template, and checks that nothing in them is lost.
 
 Templates silently drop what they do not support, such as system messages or tool calls. So
-`ChatTemplate` probes its template once with small test chats. It then renders a real chat with one
-workaround of `message_forms` after another, until all of the chat appears in the prompt.
+`ChatTemplate` probes its template once with small test chats. They decide which workarounds of
+`message_forms` it gets. Each changes only the messages that need it, so the earlier prompt stays
+cached. Only if a part of a real chat is still missing is the whole chat tried in other forms.
 
 Most templates are written in Jinja. mlx-lm has some in Python, for models without their own.
 """
@@ -24,7 +25,7 @@ from pxd.chat.message_forms import (
     merge_consecutive_roles,
     move_images_to_user_turns,
     simplify_tool_schema,
-    split_parallel_calls,
+    split_calls,
 )
 from pxd.chat.normalization import normalize_chat
 from pxd.chat.prompt_checks import (
@@ -40,6 +41,7 @@ from pxd.chat.template_renderer import (
     Render,
     detect_call_style,
     detect_message_format,
+    detect_workarounds,
 )
 from pxd.chat.tools.learn_format import FormatLearner
 from pxd.chat.tools.tool_formats import GENERIC_FORMAT
@@ -75,6 +77,7 @@ class ChatTemplate:
         self._prints_tools_with_system = renderer.prints_all(with_system, PROBE_TOOLS)
         probe_tools = PROBE_TOOLS if self._prints_tools_without_system else ()
         self._renderer = detect_call_style(renderer, probe_tools)
+        self._workarounds = detect_workarounds(self._renderer, probe_tools)
         self._removed_on_purpose = compile_removed_texts(source)
 
         learner = FormatLearner(self._render_turn, eos, markers)
@@ -206,12 +209,7 @@ class ChatTemplate:
         variants = []
         if self.tool_format.origin == "template" or self.tool_format.refusal:
             # The template has its own syntax for calls, even if pxd cannot parse it (`refusal`).
-            variants = [
-                chat,
-                split_parallel_calls(chat),
-                merge_roles(chat),
-                split_parallel_calls(merge_roles(chat)),
-            ]
+            variants = [chat, split_calls(chat), merge_roles(chat), split_calls(merge_roles(chat))]
         elif self._prints_tools_without_system or self._prints_tools_with_system:
             # The template knows tools, but prints no calls.
             variants = [as_text, merge_roles(as_text)]
@@ -222,7 +220,10 @@ class ChatTemplate:
         ]
         if any(message.role != "user" and IMAGE_MARK.search(message.content) for message in chat):
             # Many templates drop or refuse these images.
-            variants = list(_add_moved_image_variants(variants))
+            pairs = [(variant, move_images_to_user_turns(variant)) for variant in variants]
+            variants = [variant for pair in pairs for variant in pair]
+        for workaround in self._workarounds:
+            variants = [workaround(variant) for variant in variants]
         for index, variant in enumerate(variants):
             if variant and variant not in variants[:index]:
                 yield variant
@@ -241,13 +242,6 @@ class ChatTemplate:
         prompt = render(chat)
         check_prompt_is_complete(chat, prompt, render, self._removed_on_purpose)
         return prompt
-
-
-def _add_moved_image_variants(variants: list[list[Message]]) -> Iterator[list[Message]]:
-    for chat in variants:
-        yield chat
-        yield move_images_to_user_turns(chat, must_alternate=False)
-        yield move_images_to_user_turns(chat, must_alternate=True)
 
 
 _SPEAKERS = {"system": "", "user": "User: ", "assistant": "Assistant: "}

@@ -1,13 +1,16 @@
 """What templates of strangers make of a chat, and what they would leave out of it."""
 
 import json
+from pathlib import Path
 
 import pytest
 
 from pxd.chat.normalization import normalize_chat
 from pxd.models.errors import ModelError
 from pxd.serving.requests.generation import Message, Tool, ToolCall
+from tests.chat.appended_messages import explain_change, find_changes
 from tests.chat.sample_templates import OFFER, template
+from tests.checks.templates import TemplateCheck
 
 PARTS = "{% for p in m.content %}{{ p.text if p.type == 'text' }}{% endfor %}"
 SYSTEM, USER = Message("system", "Be brief."), Message("user", " What is\n17 + 25? ")
@@ -74,7 +77,7 @@ MANY = (SYSTEM, Message("user", "a"), Message("user", "b"), Message("assistant",
     [
         (ANY, "system:Be brief.;user:a;user:b;assistant:;system:Be brief.;"),
         (TURNS, "system:Be brief.;user:a\n\nb\n\nBe brief.;"),
-        (LEADS, "system:Be brief.;user:a\n\nb\n\nBe brief.;"),
+        (LEADS, "system:Be brief.;user:a;user:b;assistant:;user:Be brief.;"),
         (
             "{% if m.role == 'system' %}{{ refuse('no system') }}{% endif %}" + TURNS,
             "user:Be brief.\n\na\n\nb\n\nBe brief.;",
@@ -163,3 +166,44 @@ def test_a_note_after_a_result_is_no_turn_of_its_own(note: Message, is_attached:
     chat = [Message("tool", "42"), note]
     attached = [Message("tool", f"42\n\n{note.content}")]
     assert normalize_chat(chat) == (attached if is_attached else chat)
+
+
+@pytest.mark.parametrize("name", ["qwen3_6", "gemma4", "mistral3"])
+def test_appended_message_keeps_the_earlier_prompt_of_real_templates(name: str) -> None:
+    path = Path(__file__).parents[1] / f"support/vision_templates/{name}.jinja"
+    changes = find_changes(TemplateCheck(path.read_text()).write)
+    assert [change for change in changes if not explain_change(name, *change)] == []
+
+
+TAGGED_CALLS = (
+    "{% for c in m.tool_calls %}<tool_call>{{ c.function | tojson }}</tool_call>{% endfor %}"
+)
+
+
+@pytest.mark.parametrize(
+    ("source", "before"),
+    [
+        pytest.param(
+            "{{ m.content if m.role != 'system' }}" + TAGGED_CALLS,
+            "{% for m in messages if m.role == 'system' %}{{ m.content }}{% endfor %}",
+            id="system-at-top",
+        ),
+        pytest.param(
+            "{{ refuse('order') if m.role == 'user' and loop.previtem and "
+            "loop.previtem.role == 'tool' }}" + ANY + TAGGED_CALLS,
+            "",
+            id="no-user-after-result",
+        ),
+        pytest.param("{{ m.content if not m.tool_calls }}" + TAGGED_CALLS, "", id="no-call-text"),
+        pytest.param(
+            "{{ refuse('one') if m.tool_calls | length > 1 }}" + ANY + TAGGED_CALLS,
+            "",
+            id="no-parallel-calls",
+        ),
+    ],
+)
+def test_appended_message_keeps_the_earlier_prompt_of_limited_templates(
+    source: str, before: str
+) -> None:
+    limited = template(source, OFFER + before)
+    assert list(find_changes(lambda chat: limited.write(chat, {}, (TOOL,)))) == []

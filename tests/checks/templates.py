@@ -4,6 +4,9 @@ A question is rendered with the generation prompt, and again with an assistant's
 difference is what the model writes. pxd must read the message back from it, whole and token by
 token. Its grammars must allow it, and the next prompt must show the call in the same syntax.
 With one marker damaged, a call must be read rightly or not at all.
+
+A message that is appended to a tool loop must leave the earlier prompt as it was. The exceptions
+are printed with their reasons, from `tests/chat/appended_messages.py`.
 """
 
 import json
@@ -15,6 +18,7 @@ from itertools import product
 from pathlib import Path
 from typing import Any
 
+from jinja2 import TemplateError
 from llguidance import LLMatcher
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 
@@ -26,6 +30,7 @@ from pxd.models.errors import ModelError
 from pxd.patches import accept_llama_cpp_templates, cache_transformers_index, hide_torch
 from pxd.serving.requests.outputs.output_text import OutputText
 from scripts.packaging.llama_cpp_source import llama_cpp_source
+from tests.chat.appended_messages import LOOPS, TOOL, explain_change, find_changes
 from tests.chat.damaged_calls import damage_markers
 
 
@@ -179,6 +184,10 @@ class TemplateCheck:
                 return None  # The template prints this text as reasoning.
         return prompt, output.rstrip()
 
+    def write(self, chat: list[Message]) -> str:
+        """Return pxd's prompt for a tool loop."""
+        return self.chat._template.write(chat, OPTIONS, (TOOL,))
+
     def faults(self) -> Iterator[str]:
         """Say what pxd gets wrong. Raises `ModelError` if it refuses tools."""
         self.chat.encode_chat([QUESTION], OPTIONS, tools=TOOLS)
@@ -253,6 +262,25 @@ class TemplateCheck:
         return matcher.consume_tokens(tokens) and matcher.is_accepting()
 
 
+def _check_appended_messages(name: str, check: TemplateCheck) -> tuple[list[str], list[str]]:
+    """Describe the changes of the earlier prompt: the faults, and the known exceptions."""
+    try:
+        check.write(LOOPS["plain"])
+    except (ModelError, TemplateError) as error:
+        return [], [f"exception: it cannot print a tool loop: {error}"]
+    faults = []
+    reasons: Counter[str] = Counter()
+    for loop, addition in find_changes(check.write):
+        if reason := explain_change(name, loop, addition):
+            reasons[reason] += 1
+        else:
+            faults.append(f"appending {addition!r} to the loop {loop!r} changes the earlier prompt")
+    return faults, [
+        f"exception: the earlier prompt changes in {count} cases, because {reason}"
+        for reason, count in reasons.items()
+    ]
+
+
 def check_file(path: Path, slips: Counter[str]) -> tuple[str, list[str]]:
     """Return the result for a template, and the details. Add to the counts in `slips`."""
     source = path.read_text()
@@ -263,6 +291,10 @@ def check_file(path: Path, slips: Counter[str]) -> tuple[str, list[str]]:
         result, details = "refused", [str(error)]
     else:
         result, details = ("WRONG", faults) if faults else ("passed", [])
+    faults, exceptions = _check_appended_messages(path.stem, check)
+    details += faults + exceptions
+    if faults:
+        result = "WRONG"
     slips.update(check.slips)
     if check.chat.vocabulary.tool_format.origin != "template" and result != "refused":
         details.append(check.chat.vocabulary.tool_format.describe())
