@@ -14,6 +14,9 @@ Prefix = Sequence[bytes]
 
 COMMON_BRANCHES = 2
 """After this many branches, a prefix is no longer taken for one conversation's."""
+CONVERSATION_BRANCHES = 8
+"""The same for a prefix that contains a whole earlier request. Its branches are mostly an agent's
+side requests, such as for a summary, but may be very short questions after one system prompt."""
 RECENT_BRANCHES = 32
 
 
@@ -24,12 +27,14 @@ class BranchPoint:
     def __init__(self) -> None:
         self.branches = Counter[str]()
         """By pipeline. Old ones fade, so that a new replica has little to catch up on."""
+        self.is_conversation = False
         self._longest_tail = 0
         self._last_digest: int | None = None
 
     @property
     def is_common(self) -> bool:
-        return self.branches.total() >= COMMON_BRANCHES
+        limit = CONVERSATION_BRANCHES if self.is_conversation else COMMON_BRANCHES
+        return self.branches.total() >= limit
 
     def add(self, pipeline: str, new_blocks: Prefix, tail: tuple[int, ...]) -> None:
         """Count a request, unless it repeats the one before, or may be a short turn after it."""
@@ -62,12 +67,15 @@ class PrefixAffinity:
             self._pipelines.move_to_end(block_hash)
         while len(self._pipelines) > self._limit:
             self._pipelines.popitem(last=False)
+        self.get_branch_point(prefix).is_conversation = True
 
     def get_branch_point(self, prefix: Prefix) -> BranchPoint:
         """Return the counts for the last block of `prefix`."""
         if not 0 < len(prefix) < MAX_PREFIX_BLOCKS:
             return BranchPoint()  # All turns of a longer conversation would seem to branch here.
         point = self._branch_points.setdefault(prefix[-1], BranchPoint())
+        passed = filter(None, map(self._branch_points.get, prefix))
+        point.is_conversation = any(earlier.is_conversation for earlier in passed)
         self._branch_points.move_to_end(prefix[-1])
         if len(self._branch_points) > self._limit:
             self._branch_points.popitem(last=False)

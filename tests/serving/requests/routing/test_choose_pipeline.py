@@ -129,6 +129,27 @@ def test_turns_without_a_new_block_are_no_branches(blocks: int, growth: int) -> 
         assert choose(router, pool(q=8), prefix=names, tail=(0,) * (30 + turn * growth)) == "q"
 
 
+@pytest.mark.parametrize("num_dropped", [0, 2], ids=["whole-output", "part-of-output"])
+@pytest.mark.parametrize("num_side_requests", [2, 7])
+def test_side_requests_do_not_move_a_conversation(num_side_requests: int, num_dropped: int) -> None:
+    router = Router()
+    router.record_prefix(prefix(range(100), 100), "q")  # the prompt
+    router.record_prefix(prefix(range(105), 105), "q")  # with its output
+    for request in range(num_side_requests + 1):
+        tokens = [*range(105 - num_dropped), request]
+        hashes = prefix(tokens, len(tokens))
+        assert choose(router, pool(q=2), prefix=hashes) == "q"
+        router.record_prefix(hashes, "q")
+
+
+def test_questions_shorter_than_a_block_are_spread() -> None:
+    router = Router()
+    system = prefix(range(200), 200)
+    router.record_prefix(system, "q")
+    hints = [RoutingHints(prefix=system, tail=(question,)) for question in range(16)]
+    assert [router.choose(pool()[:2], hint, 0.0) for hint in hints].count("p") >= 6
+
+
 def test_an_answer_goes_on_where_its_reasoning_was_cut() -> None:
     assert choose(Router(), pool(q=9), continues_on="q") == "q"
     assert choose(Router(), pool(), continues_on="q", failures={"q": 1}) != "q"
