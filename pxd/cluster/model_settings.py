@@ -104,7 +104,7 @@ class ModelSettings(
         _Budget | None, Setting("Reasoning budget in tokens", "no limit")
     ] = None
     truncate: Annotated[
-        Literal["on"] | None, Setting("Truncate texts to embed", "if a request asks for it")
+        Literal["on"] | None, Setting("Truncate long chats and texts", "if a request asks for it")
     ] = None
     context: Annotated[_Context | None, Setting("Context length", "as much as fits")] = None
     kv_bits: Annotated[KvBits | None, Setting("KV cache bits", "16")] = None

@@ -177,7 +177,7 @@ def parse_chat_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     if not chat:
         return _build_load_request(request, _format_chat_output)
     tools, _ = apply_tool_choice([tool.to_tool() for tool in request.tools or ()], None)
-    parsed = request.to_api_request(tuple(chat), tools=tools, drops_oldest=bool(request.truncate))
+    parsed = request.to_api_request(tuple(chat), tools=tools, drops_oldest=request.truncate)
     return parsed, OllamaFormatter(_format_chat_output)
 
 

@@ -150,7 +150,7 @@ class Generation(msgspec.Struct, frozen=True, kw_only=True):
     """For fill-in-the-middle: the text that follows the output."""
     raw_for_base_model: bool = False
     """Whether a model without a chat template gets only the text of the chat's last message."""
-    drops_oldest: bool = False
+    drops_oldest: bool | None = None
     """Whether a chat that exceeds the context loses its oldest messages, or is refused."""
     ignore_eos: bool = False
     score_prompt: bool = False

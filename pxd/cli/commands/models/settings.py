@@ -76,7 +76,7 @@ def set_settings(
         list[str] | None, typer.Option(metavar="TEXT", help="Stop sequence. Repeatable.")
     ] = None,
     truncate: Annotated[
-        bool, typer.Option("--truncate", help="Truncate inputs too long to embed or rerank.")
+        bool, typer.Option("--truncate", help="Shorten chats and texts that exceed the context.")
     ] = False,
     vision: WithVision = None,
     replicas: Annotated[

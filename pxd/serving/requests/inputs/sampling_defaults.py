@@ -70,6 +70,8 @@ def apply_model_settings(
         template_options=apply_reasoning_setting(generation.template_options, settings.reasoning),
     )
     messages = as_chat(prompt)
+    if messages and settings.truncate:
+        generation = _fill_unset(generation, {"drops_oldest": True})
     lacks_system_prompt = bool(messages) and messages[0].role not in ("system", "developer")
     if lacks_system_prompt and settings.system is not None:
         prompt = (Message("system", settings.system), *messages)

@@ -1,22 +1,22 @@
-"""Drops the oldest messages of a chat that exceeds the context, for Ollama's `truncate`."""
+"""Drops the oldest messages of a chat that exceeds the context, if `truncate` is on."""
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TypeVar
 
+from pxd.chat.message_forms import SYSTEM_ROLES
 from pxd.chat.tokenization.tokenizer import PromptTooLong
+from pxd.chat.tokenization.tokenizer_process import EncodedPrompt
 from pxd.serving.requests.generation import Message, Prompt, as_chat
-
-EncodedT = TypeVar("EncodedT")
+from pxd.wire import Task
 
 
 async def encode_with_truncation(
-    encode: Callable[[Prompt, int], Awaitable[EncodedT]],
+    encode: Callable[[Prompt, int], Awaitable[tuple[EncodedPrompt, Task]]],
     max_tokens: int | None,
     prompt: Prompt,
     context: int,
-) -> EncodedT:
-    """Encode a chat, or as much of its end as fits.
+) -> tuple[EncodedPrompt, Task]:
+    """Encode a chat, or its end. Turns are dropped in strides, so that the next ones are cached.
 
     System messages and the last user message stay. Whole turns are dropped, as templates refuse a
     chat that begins with an answer, or has a tool's result without its call.
@@ -42,21 +42,25 @@ async def encode_with_truncation(
         kept = (
             message
             for index, message in enumerate(chat[:start])
-            if message.role == "system" or index == last_user
+            if message.role in SYSTEM_ROLES or index == last_user
         )
         return *kept, *chat[start:]
 
     # Ollama shifts the context while it generates. pxd does not, so it reserves `max_tokens` for
     # the output, but at most a quarter of the context.
     prompt_budget = context - min(max_tokens or context, context // 4)
-    # Binary search for the earliest start that fits.
-    low, high = 0, len(starts) - 1
-    while low < high:
-        middle = (low + high) // 2
-        try:
-            await encode(drop_before(starts[middle]), prompt_budget)
-            high = middle
-        except PromptTooLong:
-            low = middle + 1
     # If even the shortest chat exceeds the budget, it may use the reserve too.
-    return await encode(drop_before(starts[low]), context)
+    encoded, task = await encode(drop_before(starts[-1]), context)
+    enough_tokens = (len(encoded.tokens) + prompt_budget) // 2
+    # Binary search, until the history fills at least half of its space. Strides are powers of two,
+    # so the search tries the same starts, and mostly ends at the same one, as the chat grows.
+    too_early = 0
+    stride = 1 << len(starts).bit_length()
+    while stride > 1 and len(encoded.tokens) < enough_tokens:
+        stride //= 2
+        if too_early + stride < len(starts):
+            try:
+                encoded, task = await encode(drop_before(starts[too_early + stride]), prompt_budget)
+            except PromptTooLong:
+                too_early += stride
+    return encoded, task
