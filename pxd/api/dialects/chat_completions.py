@@ -29,6 +29,7 @@ from pxd.api.parsing.fields import Label, decode_body
 from pxd.api.parsing.message_content import (
     MAX_MESSAGES,
     Content,
+    ContentPart,
     build_message,
     parse_content,
     reject_unsupported_part,
@@ -241,17 +242,24 @@ def _parse_message(message: ChatMessage, param: str) -> Message:
         raise unsupported_parameter_error(
             f"{param}.function_call", "it is deprecated; use `tool_calls`"
         )
+    thinking = []
+    if message.role == "assistant" and isinstance(message.content, list):
+        for index, part in enumerate(message.content):
+            if part.type == "thinking":  # Mistral's reasoning
+                thinking += parse_content(part.thinking, f"{param}.content[{index}].thinking")
+                message.content[index] = ContentPart(text="")  # Errors keep their indices.
     pieces = [*parse_content(message.content, f"{param}.content"), message.refusal or ""]
     if message.audio:
         pieces.append(reject_unsupported_part("audio", f"{param}.audio"))
     if message.images:
         reason = "send images in `content`, as parts of type `image_url`"
         pieces.append(refused_attachment(reason, f"{param}.images"))
+    reasoning = message.reasoning_content or message.reasoning
     calls = (call.to_tool_call(index, param) for index, call in enumerate(message.tool_calls or ()))
     return build_message(
         message.role,
         pieces,
-        reasoning=message.reasoning_content or message.reasoning or "",
+        reasoning=reasoning or build_message("assistant", thinking).content,
         calls=tuple(calls),
         tool_call_id=message.tool_call_id or "",
         name=message.name or "",

@@ -34,6 +34,7 @@ from pxd.api.parsing.client_tools import ANTHROPIC_TOOLS, build_predefined_tool,
 from pxd.api.parsing.fields import EncodedFile, decode_body
 from pxd.api.parsing.message_content import (
     MAX_MESSAGES,
+    MISSING_SUMMARY,
     Piece,
     build_message,
     join_texts,
@@ -60,6 +61,9 @@ defeat prefix caching, and each turn would prefill the whole conversation.
 """
 
 _MAX_NESTING = 8
+_SERVER_TOOL_RESULT = re.compile(
+    "(web_search|web_fetch|tool_search|advisor|(bash_|text_editor_)?code_execution)_tool_result"
+)
 
 
 class BlockSource(msgspec.Struct):
@@ -91,7 +95,8 @@ class ContentBlock(msgspec.Struct):
     input: dict[str, Any] | None = None
     tool_use_id: str = ""
     tool_name: str = ""
-    content: "str | list[ContentBlock] | None" = None
+    content: "str | list[ContentBlock] | dict[str, Any] | None" = None
+    encrypted_content: str | None = None
     is_error: bool | None = None
     source: BlockSource | str | None = None
     transformations: ImageTransformations | None = None
@@ -270,7 +275,7 @@ def _parse_chat(request: CountRequest) -> tuple[Message, ...]:
 
 
 def _parse_turn(turn: Turn, param: str) -> list[Message]:
-    """Convert a turn to one message for each tool result, followed by one for all the rest."""
+    """Convert a turn to one message for each tool result or summary, and one for the rest."""
     role: Any = "user" if turn.role in ("ctx", "msg") else turn.role
     if isinstance(turn.content, str):
         return [Message(role, turn.content)]
@@ -282,9 +287,17 @@ def _parse_turn(turn: Turn, param: str) -> list[Message]:
         match block.type:
             case "thinking":
                 reasonings.append(block.thinking)
-            case "redacted_thinking":
-                # Another provider's server wrote it, and nobody else can read it.
+            case "redacted_thinking" | "server_tool_use":
+                # Only the provider whose server wrote it can use it.
                 pass
+            case kind if _SERVER_TOOL_RESULT.fullmatch(kind):
+                # Advice and a program's output stay. Search results have none of these fields.
+                fields = block.content if isinstance(block.content, dict) else {}
+                pieces += [str(fields.get(name) or "") for name in ("text", "stdout", "stderr")]
+            case "compaction":
+                if block.content or block.encrypted_content:  # A failed one has neither.
+                    summary = _parse_blocks(block.content or MISSING_SUMMARY, f"{param}[{index}]")
+                    results.append(build_message("user", summary))
             case "tool_use":
                 calls.append(ToolCall(block.id, block.name, serialize_arguments(block.input)))
             case "tool_result":
@@ -308,11 +321,13 @@ def _mark_as_error(result: Message) -> Message:
 
 
 def _parse_blocks(
-    content: str | list[ContentBlock] | None, param: str, first_index: int = 0
+    content: str | list[ContentBlock] | dict[str, Any] | None, param: str, first_index: int = 0
 ) -> list[Piece]:
     """Flatten blocks into texts and attachments. Errors number the blocks from `first_index`."""
     if content is None or isinstance(content, str):
         return [content or ""]
+    if isinstance(content, dict):
+        raise InvalidRequest(f"{param}: expected a string or a list of blocks", param=param)
     # The path gains one ".content" with each level.
     if param.count(".content") > _MAX_NESTING:
         # Each level would copy all pieces below it.

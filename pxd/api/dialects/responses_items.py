@@ -20,6 +20,7 @@ from pxd.api.dialects.responses_types import (
 )
 from pxd.api.parsing.client_tools import encode_custom_input
 from pxd.api.parsing.message_content import (
+    MISSING_SUMMARY,
     Piece,
     build_message,
     join_texts,
@@ -88,8 +89,10 @@ def _parse_item(item: Item, param: str) -> Message | None:
                 else plain.content
             )
             return Message("assistant", "", reasoning=reasoning)
-        case "additional_tools" | "web_search_call":
-            # Another provider's search comes without its results; the message after it has them.
+        case "compaction" | "compaction_summary":
+            return Message("user", MISSING_SUMMARY)
+        case "additional_tools" | "web_search_call" | "file_search_call" | "image_generation_call":
+            # Another provider ran these calls. The message after one says what came of it.
             return None
         case "tool_search_call" | "tool_search_output" if not item.call_id:
             # A server's own search. The tools that it found are offered.

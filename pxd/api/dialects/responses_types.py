@@ -9,7 +9,7 @@ from pxd.api.dialects.responses_tools import (
     ResponsesTool,
     ResponsesToolChoice,
 )
-from pxd.api.parsing.fields import Label
+from pxd.api.parsing.fields import EncodedFile, Label
 from pxd.api.parsing.message_content import (
     MAX_MESSAGES,
     ContentPart,
@@ -69,6 +69,7 @@ class Item(msgspec.Struct, omit_defaults=True):
     action: Arguments = None
     operation: dict[str, Any] | None = None
     output: Parts = None
+    result: EncodedFile | None = None  # A generated image, which must not count as text.
     status: str | None = None
     execution: str | None = None
     tools: Annotated[list[ResponsesTool], Meta(max_length=MAX_TOOLS)] | None = None

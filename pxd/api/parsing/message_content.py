@@ -18,6 +18,8 @@ from pxd.serving.requests.generation import InvalidRequest, Message
 MAX_MESSAGES = 1 << 13
 """Limits messages per conversation and parts per message, as they are parsed in the event loop."""
 
+MISSING_SUMMARY = "[The summary of the earlier turns is missing: another provider encrypted it.]"
+
 Piece = str | Attachment
 
 _TEXT_TYPES = ("text", "refusal", "input_text", "output_text", "reasoning_text", "summary_text")
@@ -28,6 +30,7 @@ class ContentPart(msgspec.Struct):
     type: str = "text"
     text: str | None = None
     refusal: str | None = None
+    thinking: "str | list[ContentPart] | None" = None
     image_url: EncodedFile | None = None
     file_id: str | None = None
     file: EncodedFile | None = None

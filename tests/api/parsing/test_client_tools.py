@@ -13,6 +13,7 @@ from pydantic import TypeAdapter
 
 from pxd.api.dialects import chat_completions, messages, responses
 from pxd.api.parsing.client_tools import skip_server_tools
+from pxd.api.parsing.message_content import MISSING_SUMMARY
 from pxd.serving.requests.generation import CallDelta, Delta, InvalidRequest, Message
 from tests.api.fakes import LiveServer
 
@@ -124,6 +125,50 @@ def test_anthropics_tools_take_what_its_library_expects() -> None:
 
 
 READ_RESPONSES = responses.ResponsesParser().parse_request
+ANSWER = Message("assistant", "Done.")
+NO_SUMMARY = Message("user", MISSING_SUMMARY)
+
+
+def answered(block: dict[str, Any]) -> dict[str, Any]:
+    """Return a history whose answer begins with `block`, for every dialect."""
+    text = {"type": "text", "text": ANSWER.content}
+    return {
+        "messages": [ASKED, {"role": "assistant", "content": [block, text]}, ASKED],
+        "input": [ASKED, block, {"role": "assistant", "content": [text]}, ASKED],
+        "max_tokens": 1,
+    }
+
+
+@pytest.mark.parametrize(
+    ("read", "kind", "fields", "expected"),
+    [
+        (READ_RESPONSES, "compaction", {"encrypted_content": "AA"}, [NO_SUMMARY, ANSWER]),
+        (READ_RESPONSES, "image_generation_call", {"result": "AA"}, [ANSWER]),
+        (messages.parse_request, "server_tool_use", {"input": {"query": "tides"}}, [ANSWER]),
+        (messages.parse_request, "web_search_tool_result", {"content": [{"title": "T"}]}, [ANSWER]),
+        (messages.parse_request, "web_fetch_tool_result", {"content": {"url": "u"}}, [ANSWER]),
+        (messages.parse_request, "compaction", {"content": "S"}, [Message("user", "S"), ANSWER]),
+        (messages.parse_request, "compaction", {"encrypted_content": "AA"}, [NO_SUMMARY, ANSWER]),
+        (messages.parse_request, "compaction", {"content": None}, [ANSWER]),
+        (
+            messages.parse_request,
+            "advisor_tool_result",
+            {"content": {"type": "advisor_result", "text": "Test it."}},
+            [Message("assistant", "Test it.\nDone.")],
+        ),
+        (
+            chat_completions.parse_request,
+            "thinking",
+            {"thinking": [{"type": "text", "text": "Hm."}]},
+            [Message("assistant", "Done.", "Hm.")],
+        ),
+    ],
+)
+def test_history_from_another_provider_keeps_what_is_readable(
+    read: Any, kind: str, fields: dict[str, Any], expected: list[Message]
+) -> None:
+    request, _ = read(json.dumps(answered({"type": kind, **fields})).encode())
+    assert list(request.prompts[0][1:-1]) == expected
 
 
 @pytest.mark.parametrize(
@@ -132,7 +177,9 @@ READ_RESPONSES = responses.ResponsesParser().parse_request
         (READ_RESPONSES, {"tools": [EVENTS, {"type": "mcp"}]}, "'mcp'"),
         (READ_RESPONSES, {"tools": [{"type": "function", "function": EVENTS}]}, "no `name`"),
         (READ_RESPONSES, {"tools": [CALENDAR, EVENTS | {"name": "cal__events"}]}, "cal__events"),
-        (READ_RESPONSES, {"input": [ASKED, {"type": "compaction"}]}, "'compaction'"),
+        (READ_RESPONSES, {"input": [ASKED, {"type": "hologram"}]}, "'hologram'"),
+        (messages.parse_request, answered({"type": "new_tool_result"}), "'new_tool_result'"),
+        (messages.parse_request, answered({"type": "tool_result", "content": {}}), "a list"),
         (READ_RESPONSES, {"text": {"format": {"type": "json_schema"}}}, "no schema"),
         (messages.parse_request, {"tools": [{"type": "web_search_20250305"}]}, "web_search"),
         (messages.parse_request, {"system": [{"type": "hologram"}]}, r"system\[0\]"),
