@@ -35,6 +35,8 @@ class Crowd(msgspec.Struct, frozen=True):
     warm_s: int = 90
     measured_s: int = 60
     seed: int = 1
+    load: str = "pinned"
+    """With "on-demand", the model is only on disk when the users come."""
 
 
 class Figures(msgspec.Struct):
@@ -81,10 +83,14 @@ class Lab(logging.Handler):
             machine.start()
             self.world.run(0.2)
         self.world.run(15)
-        self.order("models/use", {"model": MAIN})
+        is_pinned = crowd.load == "pinned"
+        self.order("models/use" if is_pinned else "models/add", {"model": MAIN})
+        if not is_pinned:
+            self.world.run(30)
         settings = {"parallel": crowd.parallel or None, "replicas": crowd.replicas or None}
         self.order("models/set", {"model": MAIN, "settings": settings})
-        self.wait_until_loaded()
+        if is_pinned:
+            self.wait_until_loaded()
 
     def order(self, path: str, body: dict) -> dict:
         """Run one of the owner's commands."""

@@ -53,6 +53,14 @@ def test_a_crowd_keeps_four_stages_busy() -> None:
     assert float(re.findall(r"([\d.]+) tokens/s", output)[0]) > 20
 
 
+@pytest.mark.slow
+def test_crowd_gets_a_replica_while_the_self_test_is_deferred() -> None:
+    cluster = "--machines 2*m4-pro-48 --model qwen3.6:35b --replicas 0 --load on-demand"
+    users = "--users 8 --warm-s 70 --measured-s 10"
+    output = play("qwen", *cluster.split(), *users.split(), module="tests.checks.crowd")
+    assert output.count("A pipeline of 1 stages") == 2
+
+
 def test_every_saved_scenario_has_a_budget() -> None:
     for path in SCENARIOS.glob("*.json"):
         budget = json.loads(path.read_text())["budget"]

@@ -279,7 +279,10 @@ class ServedModels:
         await self._cluster.save(**changes)
 
     async def run(self) -> None:
-        """Pin the startup model, and keep the state of the models saved, until cancelled."""
+        """Pin the startup model, and keep the state of the models saved, until cancelled.
+
+        Any failed save changes the record, so this loop also finds out when the disk works again.
+        """
         async with trio.open_nursery() as nursery:
             if self._startup_model is not None:
                 nursery.start_soon(self._pin_startup_model)
