@@ -76,7 +76,7 @@ class ModelImageProcessor:
     def estimate(self, file: bytes) -> int:
         """Estimate how many tokens an image adds to a prompt, from its header alone.
 
-        For Idefics 3, transformers leaves out the few tokens that mark the tiles.
+        For Idefics 3, SmolVLM and Mistral 3, transformers leaves out the markers of tiles or rows.
         """
         width, height = read_image_size(file)
         counts = self._processor._get_num_multimodal_tokens(image_sizes=[(height, width)])

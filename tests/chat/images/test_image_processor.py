@@ -71,7 +71,8 @@ def test_tokens_spans_and_arrays_are_those_of_transformers(
         assert model.processor.preprocess(file) == expected.inputs[span.digest]
         tokens = expected.tokens[span.start : span.end]
         num_placeholders = max(map(tokens.count, set(tokens)))
-        min_estimate = num_placeholders if family == "idefics3" else span.count
+        omits_markers = family in ("idefics3", "smolvlm", "mistral3")
+        min_estimate = num_placeholders if omits_markers else span.count
         assert min_estimate <= model.processor.estimate(file) <= span.count + 3
 
 
