@@ -91,7 +91,7 @@ def split_calls(chat: Chat, only_if: Callable[[Message], bool] = lambda _: True)
         if message.role == "assistant":
             is_split = bool(message.calls) and only_if(message)
         if is_split and message.calls:
-            if message.content:
+            if message.content.strip():
                 rewritten.append(Message("assistant", message.content))
             for index, call in enumerate(message.calls):
                 reasoning = message.reasoning if index == 0 else ""

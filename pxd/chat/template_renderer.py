@@ -207,7 +207,7 @@ def detect_workarounds(renderer: TemplateRenderer, tools: Sequence[Tool]) -> lis
     results = [Message("tool", f"result of {call.id}", tool_call_id=call.id) for call in calls]
     loop = [question, Message("assistant", "", calls=calls[:1]), results[0]]
     split_parallel = partial(forms.split_calls, only_if=lambda message: len(message.calls) > 1)
-    split_text = partial(forms.split_calls, only_if=lambda message: bool(message.content))
+    split_text = partial(forms.split_calls, only_if=lambda message: bool(message.content.strip()))
     test_chats: dict[forms.Workaround, forms.Chat] = {
         forms.drop_empty_answers: [question, Message("assistant", ""), follow_up],
         forms.convert_late_results: [*loop, answer, results[1]],

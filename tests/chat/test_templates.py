@@ -207,3 +207,15 @@ def test_appended_message_keeps_the_earlier_prompt_of_limited_templates(
 ) -> None:
     limited = template(source, OFFER + before)
     assert list(find_changes(lambda chat: limited.write(chat, {}, (TOOL,)))) == []
+
+
+@pytest.mark.parametrize("num_calls", [1, 2])
+def test_blank_text_before_calls_does_not_become_an_empty_answer(num_calls: int) -> None:
+    one_call = "{{ refuse('one') if m.tool_calls | length > 1 }}"
+    limited = template(one_call + "{{ m.content if not m.tool_calls }};" + TAGGED_CALLS, OFFER)
+    calls = tuple(ToolCall(str(number), TOOL.name, "{}") for number in range(num_calls))
+    blank, empty = (
+        limited.write([USER, Message("assistant", text, calls=calls), USER], {}, (TOOL,))
+        for text in ("\n\n", "")
+    )
+    assert blank == empty
