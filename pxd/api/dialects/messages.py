@@ -268,10 +268,13 @@ def _parse_chat(request: CountRequest) -> tuple[Message, ...]:
         for piece in _parse_blocks(blocks, "system")
     ]
     system = build_message("system", pieces)
-    chat = [system] if system.content or system.images else []
+    chat: list[Message] = []
     for index, turn in enumerate(request.messages):
+        blocks = turn.content if isinstance(turn.content, list) else []
+        if any(block.type == "compaction" and block.content for block in blocks):
+            chat.clear()  # Clients keep sending the turns that a summary has replaced.
         chat += _parse_turn(turn, f"messages[{index}].content")
-    return tuple(chat)
+    return (system, *chat) if system.content or system.images else tuple(chat)
 
 
 def _parse_turn(turn: Turn, param: str) -> list[Message]:
@@ -287,13 +290,15 @@ def _parse_turn(turn: Turn, param: str) -> list[Message]:
         match block.type:
             case "thinking":
                 reasonings.append(block.thinking)
-            case "redacted_thinking" | "server_tool_use":
+            case "redacted_thinking" | "server_tool_use" | "fallback":
                 # Only the provider whose server wrote it can use it.
                 pass
             case kind if _SERVER_TOOL_RESULT.fullmatch(kind):
                 # Advice and a program's output stay. Search results have none of these fields.
                 fields = block.content if isinstance(block.content, dict) else {}
-                pieces += [str(fields.get(name) or "") for name in ("text", "stdout", "stderr")]
+                texts = filter(None, map(fields.get, ("text", "stdout", "stderr")))
+                # Without the label, the model would take them for its own words.
+                pieces += [f"[{kind}: {text}]" for text in texts]
             case "compaction":
                 if block.content or block.encrypted_content:  # A failed one has neither.
                     summary = _parse_blocks(block.content or MISSING_SUMMARY, f"{param}[{index}]")

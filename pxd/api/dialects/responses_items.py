@@ -89,7 +89,7 @@ def _parse_item(item: Item, param: str) -> Message | None:
                 else plain.content
             )
             return Message("assistant", "", reasoning=reasoning)
-        case "compaction" | "compaction_summary":
+        case "compaction" | "compaction_summary" | "context_compaction":
             return Message("user", MISSING_SUMMARY)
         case "additional_tools" | "web_search_call" | "file_search_call" | "image_generation_call":
             # Another provider ran these calls. The message after one says what came of it.

@@ -143,18 +143,19 @@ def answered(block: dict[str, Any]) -> dict[str, Any]:
     ("read", "kind", "fields", "expected"),
     [
         (READ_RESPONSES, "compaction", {"encrypted_content": "AA"}, [NO_SUMMARY, ANSWER]),
+        (READ_RESPONSES, "context_compaction", {"encrypted_content": "AA"}, [NO_SUMMARY, ANSWER]),
         (READ_RESPONSES, "image_generation_call", {"result": "AA"}, [ANSWER]),
         (messages.parse_request, "server_tool_use", {"input": {"query": "tides"}}, [ANSWER]),
         (messages.parse_request, "web_search_tool_result", {"content": [{"title": "T"}]}, [ANSWER]),
         (messages.parse_request, "web_fetch_tool_result", {"content": {"url": "u"}}, [ANSWER]),
-        (messages.parse_request, "compaction", {"content": "S"}, [Message("user", "S"), ANSWER]),
+        (messages.parse_request, "fallback", {"to": {"model": "m"}}, [ANSWER]),
         (messages.parse_request, "compaction", {"encrypted_content": "AA"}, [NO_SUMMARY, ANSWER]),
         (messages.parse_request, "compaction", {"content": None}, [ANSWER]),
         (
             messages.parse_request,
             "advisor_tool_result",
             {"content": {"type": "advisor_result", "text": "Test it."}},
-            [Message("assistant", "Test it.\nDone.")],
+            [Message("assistant", "[advisor_tool_result: Test it.]\nDone.")],
         ),
         (
             chat_completions.parse_request,
@@ -169,6 +170,13 @@ def test_history_from_another_provider_keeps_what_is_readable(
 ) -> None:
     request, _ = read(json.dumps(answered({"type": kind, **fields})).encode())
     assert list(request.prompts[0][1:-1]) == expected
+
+
+def test_readable_compaction_replaces_the_turns_before_it() -> None:
+    body = answered({"type": "compaction", "content": "Summary."}) | {"system": "Be brief."}
+    request, _ = messages.parse_request(json.dumps(body).encode())
+    expected = (Message("system", "Be brief."), Message("user", "Summary."), ANSWER)
+    assert request.prompts[0][:-1] == expected
 
 
 @pytest.mark.parametrize(
