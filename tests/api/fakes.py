@@ -97,6 +97,7 @@ class FakeAnswer:
         self.prompt_logprobs = ()
         self.embedding = (0.6, 0.8)
         self.sampling = None
+        self.drops_oldest = False
         self.may_reason = False
         self.recoveries = 0
         self.notice = WaitNotice()

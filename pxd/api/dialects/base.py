@@ -77,6 +77,8 @@ class Choice:
         """The prompt's embedding, if it was requested."""
         self.sampling: SamplingParams | None = None
         """With the model's defaults; None until the request is submitted."""
+        self.drops_oldest = False
+        """Whether truncation is on, by the request or by the model's settings."""
         self.may_reason = True
         """False once it is known that the output is unlikely to begin with reasoning."""
         self.text = ""

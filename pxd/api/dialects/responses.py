@@ -172,6 +172,7 @@ def _build_generation(request: ResponsesRequest, client_tools: ClientTools) -> G
         tools=tools,
         must_call=must_call,
         one_call=request.parallel_tool_calls is False,
+        drops_oldest=request.truncation == "auto" if request.truncation else None,
     )
 
 

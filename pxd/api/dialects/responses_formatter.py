@@ -133,7 +133,7 @@ class ResponsesFormatter(ResponseFormatter):
             "presence_penalty": sampling.presence_penalty or 0.0,
             "frequency_penalty": sampling.frequency_penalty or 0.0,
             "top_logprobs": request.top_logprobs or 0,
-            "truncation": "disabled",
+            "truncation": request.truncation or ("auto" if choice.drops_oldest else "disabled"),
             "usage": usage if choice.finish_reason else None,
             "metadata": request.metadata or {},
             "max_tool_calls": request.max_tool_calls,

@@ -98,6 +98,7 @@ class ResponsesRequest(ReasoningFields, kw_only=True):
     include: list[str] | None = None
     top_logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
     previous_response_id: str | None = None
+    truncation: Literal["auto", "disabled"] | None = None
     store: bool | None = None
     stream: bool | None = None
     user: Label | None = None

@@ -205,6 +205,7 @@ class ChoiceRunner:
         choice.model = stream.model
         choice.prompt_tokens = stream.prompt_tokens
         choice.sampling = stream.sampling
+        choice.drops_oldest = stream.drops_oldest
         choice.may_reason = stream.may_reason
         choice.load_s = lease.waited_s
         if self.formatter.echoes_prompt:

@@ -13,6 +13,7 @@ from pxd.chat.tokenization.tokenizer import PromptTooLong
 from pxd.cluster.model_settings import ModelSettings
 from pxd.serving.requests.inputs.sampling_defaults import apply_model_settings
 from pxd.serving.requests.inputs.truncated_chat import encode_with_truncation
+from tests.serving.requests.http_harness import serving
 
 
 async def encode_characters(chat: Any, context: int) -> Any:
@@ -55,3 +56,30 @@ def test_truncate_setting_applies_to_chats_unless_the_request_decides(
     settings = ModelSettings(truncate=setting)
     _, generation = apply_model_settings(request.prompts[0], request.generation, settings)
     assert bool(generation.drops_oldest) == expected
+
+
+@pytest.mark.parametrize(
+    ("setting", "requested", "expected"),
+    [
+        (None, None, "disabled"),
+        (None, "auto", "auto"),
+        ("on", None, "auto"),
+        ("on", "disabled", "disabled"),
+    ],
+)
+async def test_responses_api_reports_the_truncation_that_applies(
+    monkeypatch: pytest.MonkeyPatch, setting: Any, requested: str | None, expected: str
+) -> None:
+    monkeypatch.setattr("tests.serving.harness.CONTEXT", 256)
+    settings = ModelSettings(truncate=setting)
+    monkeypatch.setattr(
+        "pxd.serving.requests.ingress.apply_model_settings",
+        lambda prompt, generation, _: apply_model_settings(prompt, generation, settings),
+    )
+    chat = [{"role": "user", "content": text} for text in ("1 + " * 300, "2 + 2?")]
+    async with serving("") as client:
+        fields = {"model": "sums", "truncation": requested}
+        short = await client.post("/v1/responses", input=chat[1:], **fields)
+        assert short.json()["truncation"] == expected
+        too_long = await client.post("/v1/responses", input=chat, **fields)
+        assert bool(too_long.json()["error"]) == (expected == "disabled")
