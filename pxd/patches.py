@@ -120,6 +120,21 @@ def alias_torchvision_processor(pillow_module: str) -> Iterator[None]:
             del sys.modules[torchvision_module]
 
 
+@contextmanager
+def skip_deep_copy(tokenizer: object) -> Iterator[None]:
+    """Let transformers wrap this very `tokenizers.Tokenizer` within a block.
+
+    It would copy it through JSON, which takes longer than building it.
+
+    Remove this when transformers can take a `tokenizer_object` without copying it.
+    """
+    vars(tokenizer)["__deepcopy__"] = lambda _: tokenizer
+    try:
+        yield
+    finally:
+        del vars(tokenizer)["__deepcopy__"]
+
+
 def defer_libp2p_imports() -> None:
     """Defer libp2p's imports of its transports and discovery, which take half a second.
 

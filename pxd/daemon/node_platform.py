@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from pxd.api.http.server import serve
+from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
 from pxd.cluster.records import Device
 from pxd.daemon.startup import StoredIdentity
 from pxd.executors.client.devices import store_speeds
@@ -21,7 +22,6 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.transport.listeners import choose_endpoint
 from pxd.serving.devices.memory_offer import MemoryReader
 from pxd.serving.model_manager.specs import ReadCost
-from pxd.serving.model_manager.tokenizers import TokenizerPool
 from pxd.serving.operations.restart import dry_run_start
 from pxd.settings import DEFAULT_LISTEN, Settings
 
@@ -34,7 +34,7 @@ class Platform:
     """With their first offers."""
     software: str
     executors: ReadyExecutors
-    tokenizers: TokenizerPool
+    tokenizer_type: type[TokenizerProcess]
     memory: MemoryReader
     clock: Callable[[], float]
     """Returns the seconds since the epoch."""
@@ -63,7 +63,7 @@ def make_local_platform(
         devices=assign_memory_offers(settings, devices),
         software=software_fingerprint(settings, devices) if devices else "",
         executors=executors,
-        tokenizers=TokenizerPool(),
+        tokenizer_type=TokenizerProcess,
         memory=MemoryReader(devices),
         clock=time.time,
         read_cost=read_cost,

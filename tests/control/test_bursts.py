@@ -56,7 +56,7 @@ async def test_nodes_that_join_one_after_the_other_are_planned_together(clock: M
         assert len(serving(leader)) == 2
 
 
-async def test_the_first_plan_counts_the_calm_before_taking_office(clock: MockClock) -> None:
+async def test_first_plan_after_a_start_is_not_debounced(clock: MockClock) -> None:
     leader = Leader(Models(description), a=8)
     leader.described.leads = 0
     async with leading(leader):
@@ -65,7 +65,7 @@ async def test_the_first_plan_counts_the_calm_before_taking_office(clock: MockCl
         await trio.sleep(0.6 * QUIET_S)
         leader.described.leads = 3
         leader.record("a", leads=3)
-        assert 0.3 * QUIET_S < await seconds_until_planned(leader) < 0.7 * QUIET_S
+        assert await seconds_until_planned(leader) < 0.1 * QUIET_S
 
 
 async def test_a_view_that_never_rests_is_planned_for_all_the_same(clock: MockClock) -> None:

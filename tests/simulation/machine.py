@@ -25,7 +25,7 @@ from pxd.settings import Settings
 from pxd.units import GIB
 from tests.simulation.executor import Executor
 from tests.simulation.kernel import Call, Process
-from tests.simulation.models import TokenizerPool
+from tests.simulation.models import Tokenizer
 from tests.simulation.network import Network
 
 if TYPE_CHECKING:
@@ -158,7 +158,7 @@ class Machine:
                 ),
                 software=f"{self.devices[0].kind} {self.version}",
                 executors=_Executors(self, nursery),
-                tokenizers=TokenizerPool(),
+                tokenizer_type=Tokenizer,
                 memory=memory,
                 clock=self.world.wall_clock,
                 read_cost=self.models.read_cost,

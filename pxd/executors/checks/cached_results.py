@@ -23,12 +23,13 @@ _PASSED = ""
 
 
 @contextmanager
-def cache_trial_results(earlier: Mapping[str, bytes]) -> Iterator[dict[str, bytes]]:
-    """Cache trials within this context. Yields the outcomes, starting with the `earlier` ones."""
+def cache_trial_results(earlier: Mapping[str, bytes] | None) -> Iterator[dict[str, bytes]]:
+    """Cache trials within this context. Yields the outcomes, starting with the `earlier` ones.
+    None turns caching off."""
     global _outcomes
-    _outcomes = dict(earlier)
+    _outcomes = None if earlier is None else dict(earlier)
     try:
-        yield _outcomes
+        yield {} if _outcomes is None else _outcomes
     finally:
         _outcomes = None
 

@@ -115,8 +115,8 @@ class ReadyExecutors:
         self._respawn_scope = trio.CancelScope()
         self._cached_refusals: dict[tuple[str, str], str] = {}
         """Why the preferred kind refuses some files, which saves a process the next time."""
-        self._split_proofs: dict[str, dict[str, bytes]] = {}
-        """Where llama.cpp has found that a model can be split, by file digest, for all variants."""
+        self._gguf_outcomes: dict[str, dict[str, bytes]] = {}
+        """A GGUF model's split proofs and template test, by file digest, for all variants."""
 
     def _find_kinds_for_format(self, gguf: bool) -> dict[str, int]:
         """Return the kinds for a format, the preferred one first, each with its first device."""
@@ -226,7 +226,7 @@ class ReadyExecutors:
                 )
                 by_executor[kind] = description
                 if kind == LLAMA_CPP:
-                    self._split_proofs[files_digest] = description.outcomes
+                    self._gguf_outcomes[files_digest] = description.outcomes
             except ExecutorError as error:
                 by_executor[kind] = error
                 if isinstance(error, ModelRefused) and kind != fallback_kind:
@@ -268,11 +268,11 @@ class ReadyExecutors:
         """Have a worker describe a model, and keep that worker as the spare if possible."""
         description: ModelDescription | None = None
         inodes = await trio.to_thread.run_sync(_read_inodes, path)
-        proofs = self._split_proofs.get(files_digest, {}) if kind == LLAMA_CPP else None
+        cached = self._gguf_outcomes.get(files_digest, {}) if kind == LLAMA_CPP else None
         # A process takes hundreds of MB of each GPU that it starts, which may be full.
         executor = await self._take_spare_or_start(kind, None if kind == LLAMA_CPP else device)
         try:
-            description = await executor.describe(path, self._offload_directory, variant, proofs)
+            description = await executor.describe(path, self._offload_directory, variant, cached)
         except ExecutorDied as error:
             if executor.crashed:
                 raise ModelRefused(

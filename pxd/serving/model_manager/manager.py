@@ -14,6 +14,7 @@ import msgspec
 import trio
 
 from pxd.api_types.status import PulledModelView
+from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import ModelEntry, Phase
 from pxd.cluster.model_names import shortest_unique_name
@@ -36,7 +37,7 @@ from pxd.serving.model_manager.helper_processes import HelperProcesses
 from pxd.serving.model_manager.offline import find_missing_machines
 from pxd.serving.model_manager.settings_fit import SettingsFit, SizedOptions
 from pxd.serving.model_manager.specs import DescribedModel, ModelSpecs, ReadCost
-from pxd.serving.model_manager.tokenizers import TokenizerPool, Tokenizers
+from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.model_manager.unloaded_context import UnloadedContexts
 from pxd.serving.model_manager.unsplittable import check_fits_unsplit
 from pxd.settings import DEMO_MODEL, DataFiles
@@ -81,7 +82,7 @@ class ModelManager:
         store_settings: Callable[[str, Mapping[str, int]], Awaitable[object]],
         nursery: trio.Nursery,
         *,
-        tokenizer_pool: TokenizerPool | None = None,
+        tokenizer_type: type[TokenizerProcess] = TokenizerProcess,
         read_cost: ReadCost = read_cost,
     ) -> None:
         self._cluster = cluster
@@ -92,9 +93,7 @@ class ModelManager:
         self.check_results = CheckResults(files.checks)
         self.specs = ModelSpecs(cluster, self.store, describe, read_cost, files.descriptions)
         self.unloaded_contexts = UnloadedContexts(network, cluster, self.specs)
-        self.tokenizers = Tokenizers(
-            cluster, self.store, tokenizer_pool or TokenizerPool(), nursery
-        )
+        self.tokenizers = Tokenizers(cluster, self.store, tokenizer_type, nursery)
 
     async def _apply_pending_8_bit_kv(self, name: str, revision: str) -> None:
         """Set `kv_bits` to 8 if the resolver picked the model's quantization on that assumption.
