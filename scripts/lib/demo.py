@@ -301,6 +301,7 @@ def run(arguments: argparse.Namespace, stack: ExitStack) -> None:
         drawn = re.sub(
             r"@font-face {.*?}\s*", "", console.export_svg(title="scripts/demo"), flags=re.S
         )
+        drawn = drawn.replace(GREEN, "#3fd158")  # Lighter, for the picture's dark background.
         Path(arguments.picture).write_text(drawn)
     if arguments.stay:
         stay(survivors, url, model.question)
