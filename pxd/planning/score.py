@@ -8,7 +8,7 @@ that Wi-Fi cannot hold a model on a slow machine for ever.
 
 import math
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from itertools import chain
 
 import numpy as np
@@ -30,12 +30,20 @@ LOAD_PRICE = 0.025
 """For loading the whole model. An SSD is ten times as fast as gigabit Ethernet."""
 URGENCY = 4
 """Multiplies both in the repair of a model's last pipeline, since interrupted requests wait."""
+FIRST_LOAD = 0.1
+"""Multiplies both in a first load. Where a model was pulled is chance, and its placement lasts."""
 REPLACE_PRICE = 0.05
 """For replacing a pipeline that works, whose KV cache is lost."""
 CROWD_WEIGHT = 0.1
 """A crowd's weight beside one agent. Subagents and guests come unannounced, but seldom."""
 PARALLEL_CROWD_WEIGHT = 0.5
 """The same if `--parallel` announces a crowd."""
+
+
+def _has_been_split(disks: Iterable[Bools]) -> bool:
+    """Whether a disk has the layers of a stage. A part on the only disk is an unfinished pull."""
+    copies = [is_stored for is_stored in disks if is_stored.any()]
+    return len(copies) > 1 and not np.all(copies)
 
 
 class MovePrices:
@@ -59,7 +67,12 @@ class MovePrices:
         layer_bytes = floats(model.layer_bytes)
         layer_bytes[0] += model.embedding_bytes + model.lazy_bytes
         layer_bytes[-1] += model.lm_head_bytes
-        self._shares = layer_bytes / max(1, layer_bytes.sum()) * (URGENCY if is_urgent else 1)
+        factor = 1.0
+        if is_urgent:
+            factor = URGENCY
+        elif not loaded and not _has_been_split(is_stored.values()):
+            factor = FIRST_LOAD
+        self._shares = layer_bytes / max(1, layer_bytes.sum()) * factor
 
     def stage_table(self, node: int) -> Floats:
         """Return the price of every stage on a node, (from cut, to cut)."""
