@@ -198,6 +198,8 @@ class SettingsChange(msgspec.Struct, frozen=True):
     """Why the model cannot be loaded with these settings yet; empty if it can."""
     costs: str = ""
     """What the model gives up for the change, and how to undo it."""
+    undo: str = ""
+    """The command that restores the settings with which the model was loaded."""
 
 
 def explain_unsaved_change(change: str, reason: str) -> str:

@@ -12,6 +12,7 @@ import msgspec
 from pxd.cli.options import CommandError
 from pxd.identity import explain_foreign_lock
 from pxd.settings import (
+    DEFAULT_HTTP,
     SERVICE_ADDRESS,
     SERVICE_DATA_DIR,
     SERVICE_UNIT,
@@ -85,12 +86,14 @@ def split_http_url(text: str) -> SplitResult | None:
 
 
 def normalize_node_url(node: str) -> str:
-    """Convert a URL or HOST:PORT to a base URL without a trailing `/v1`. Raises `NoDaemon`."""
+    """Convert a URL or HOST[:PORT] to a base URL without a trailing `/v1`. Raises `NoDaemon`."""
     parts = split_http_url(node)
     if parts is None:
         raise NoDaemon(
             f"{node!r} is not a valid URL; expected something like http://127.0.0.1:8470"
         )
+    if "://" not in node and parts.port is None:
+        parts = parts._replace(netloc=f"{parts.netloc}:{DEFAULT_HTTP.rpartition(':')[2]}")
     path = quote(parts.path, "/%").rstrip("/").removesuffix("/v1")
     return f"{parts.scheme}://{parts.netloc}{path}"
 

@@ -23,8 +23,8 @@ _COMMAND_HINTS = {
     "unload": "use `pxd stop MODEL`",
     "unset": "use `pxd set MODEL --unset SETTING`",
     **dict.fromkeys(("remove", "delete"), "use `pxd rm MODEL`"),
-    "leave": "`pxd stop` leaves the cluster until the next start. To remove a machine for good, "
-    "run `pxd kick MACHINE` on another one",
+    "leave": "`pxd stop` leaves the cluster until the next start. If it will not return, "
+    "run `pxd forget MACHINE` on another one",
 }
 """What to do instead of a command that pxd lacks."""
 

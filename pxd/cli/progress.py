@@ -19,7 +19,7 @@ from pxd.cli.options import CommandError, fail
 from pxd.cluster.records import StageReport
 from pxd.units import format_layer_range
 from pxd.views.formats import format_list, sanitize
-from pxd.views.messages import as_one_line
+from pxd.views.messages import as_one_line, with_lines
 from pxd.views.tables import BLUE, GREY, draw_bar
 
 POLL_INTERVAL_S = 0.5
@@ -104,22 +104,23 @@ class _ProgressLog:
 
 
 @contextlib.contextmanager
-def exit_on_ctrl_c(note: str = "the cluster continues in the background") -> Iterator[None]:
+def exit_on_ctrl_c(note: str, *, undo: str = "") -> Iterator[None]:
+    """At Ctrl-C, say in `note` what goes on, and name the command that would `undo` it."""
     try:
         yield
     except KeyboardInterrupt:
-        print(f"pxd: stopped waiting; {note}", file=sys.stderr)
-        raise typer.Exit(130) from None
+        remedy = f"Undo it: `{sanitize(undo)}`" if undo else ""
+        fail(with_lines(f"stopped waiting; {note}", remedy), 130)
 
 
 def poll_until_done(client: Client, pending: PendingCheck, *, quiet: bool) -> ClusterStatus:
     """Poll the status until `pending` returns None, and return that status.
 
-    Shows the progress unless `quiet`. Ends the command if the wait stays blocked, if the daemon
-    goes away, and at Ctrl-C.
+    Shows the progress unless `quiet`. Ends the command if the wait stays blocked, or if the daemon
+    goes away.
     """
     blocked_since = None
-    with exit_on_ctrl_c(), open_spinner(quiet=quiet) as show_progress:
+    with open_spinner(quiet=quiet) as show_progress:
         while True:
             try:
                 status = client.status()
@@ -162,7 +163,8 @@ def wait_for_peers(client: Client) -> None:
             )
         return "connecting to the other machines"
 
-    status = poll_until_done(client, pending, quiet=False)
+    with exit_on_ctrl_c("this machine keeps trying to connect"):
+        status = poll_until_done(client, pending, quiet=False)
     print(f"Joined the cluster with {format_list(list_peer_names(status))}.")
 
 
@@ -188,8 +190,7 @@ def poll_in_background(
     watcher = threading.Thread(target=watch)
     watcher.start()
     try:
-        with exit_on_ctrl_c():
-            yield
+        yield
     finally:
         done.set()
         watcher.join()

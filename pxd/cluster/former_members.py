@@ -46,6 +46,9 @@ def make_former_member(
         memory=record.memory,
         machine=_machine_digest(record),
         models=tuple(models),
+        devices=record.devices,
+        memory_setting=record.memory_setting,
+        max_layers=record.max_layers,
     )
 
 

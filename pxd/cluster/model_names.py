@@ -224,7 +224,8 @@ def _score_similarity(name: str, query: str, query_without_tag: str) -> float:
 
 def suggest_names(query: str, names: Collection[str]) -> str:
     """Return a hint for an unknown model name: the closest matches, or else what is available."""
-    if similar := find_similar_names(query, names):
+    with_word = [name for name in names if query.lower() in re.split(r"[\W_]", name.lower())]
+    if similar := find_similar_names(query, names) or with_word[:MAX_SUGGESTIONS]:
         return f"closest match: {' or '.join(similar)}"
     shown = list(names)[:MAX_LISTED]
     more = f" and {len(names) - len(shown)} more" if len(names) > len(shown) else ""

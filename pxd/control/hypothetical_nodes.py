@@ -53,20 +53,29 @@ def make_hypothetical_node(name: str, *specs: MachineSpec, ram_gib: float = 0.0)
 
 
 def make_former_node(former: FormerMember) -> NodeRecord:
-    """Estimate the record of an absent machine, as one device with all that it last offered."""
+    """Estimate the record of an absent machine. Unknown devices count as one."""
     kinds = {device.kind: device for device in _DEVICES.values()}
     device = kinds.get(former.device.partition(":")[0], _DEVICES["cuda"])
     device = replace(device, memory=former.memory, offer=former.memory)
-    return NodeRecord(id=former.id, name=former.name, devices=(device,), reserved=DAEMON_BYTES)
+    return NodeRecord(
+        id=former.id,
+        name=former.name,
+        devices=former.devices or (device,),
+        reserved=DAEMON_BYTES,
+        memory_setting=former.memory_setting,
+        max_layers=former.max_layers,
+    )
 
 
 def without_other_programs(record: NodeRecord) -> NodeRecord:
     """Estimate a node's record once other programs have freed their memory."""
-    num_sharing_ram = sum(1 for device in record.devices if not device.has_own_memory)
+    ram_offer = sum(device.offer for device in record.devices if not device.has_own_memory)
     allowed = record.memory_setting - record.memory if record.memory_setting else math.inf
     devices = []
     for device in record.devices:
-        idle_offer = _estimate_offer(device) // (1 if device.has_own_memory else num_sharing_ram)
+        idle_offer = _estimate_offer(device) + device.carve_out
+        if ram_offer and not device.has_own_memory:  # Each keeps its share of the RAM.
+            idle_offer = idle_offer * device.offer // ram_offer
         idle_offer = min(idle_offer, device.memory_limit or idle_offer)
         gain = int(max(0, min(idle_offer - device.offer, allowed)))
         allowed -= gain

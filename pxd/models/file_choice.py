@@ -264,24 +264,6 @@ def choose_safetensors(entry: CatalogEntry, nodes: Collection[NodeRecord]) -> Re
     return best if any(map(best.runs_on, nodes)) else original
 
 
-def find_better_repository(
-    entry: CatalogEntry, downloaded: Repository, nodes: Collection[NodeRecord]
-) -> Repository | None:
-    """Return the repository to suggest instead of `downloaded`, the one already downloaded; else
-    None. Today's choice is suggested if it has another format or more bits, or if `downloaded` does
-    not fit."""
-    choice = choose_files(entry, nodes)
-    best = choice.repository
-    if best == downloaded or not choice.plan.pipelines:
-        return None
-    is_better = best.is_gguf != downloaded.is_gguf or best.size > downloaded.size
-    # An encoder's other files would give other vectors than those that its users have stored.
-    if is_better and not choice.inputs.model.encoder:
-        return best
-    downloaded_fits = can_hold_model(_build_plan_inputs(downloaded, entry.cost(downloaded), nodes))
-    return None if downloaded_fits else best
-
-
 def _fast_executor(node: NodeRecord) -> str | None:
     """Return "mlx" on a Mac, "sglang" where that works, and otherwise None."""
     device = node.devices[0]

@@ -25,13 +25,14 @@ def _list_advice(
     if known := find_catalog_entry(requested):
         if nodes and not can_hold_any_files(known, nodes):
             return [
-                "That model does not fit the machines that are online.",
+                "That model does not fit these machines.",
                 "Find a model that fits: `pxd search`",
             ]
         return [f"Download it: `pxd pull {known.name}`", suggest_names(requested, names)]
     advice = [suggest_names(requested, names)] if names else []
     known_models = {name: name for name in names}
-    similar = _find_similar_that_fit(requested, nodes)
+    respelled = find_catalog_entry(":".join(requested.rsplit("-", 1)))
+    similar = [respelled.name] if respelled else _find_similar_that_fit(requested, nodes)
     if absent := [name for name in similar if not match_model_name(name, known_models)]:
         advice.append(f"Download {' or '.join(absent)}: `pxd pull {absent[0]}`")
     # Hugging Face writes gemma3:12b as gemma-3-12b.

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
 
+import trio
 from msgspec.structs import replace
 
 from pxd.cluster.model_choice import ChoiceError
@@ -85,10 +86,32 @@ class Pulls:
         self._sync = store.sync
         self._merge = merge
         self._check = check
+        self._lookups: dict[trio.CancelScope, tuple[str, str]] = {}
+        """The command and the requested name of each running `pull`. It outlives its client."""
         self.resolver = SourceResolver(cluster, store.disk.hasher, self._check_import)
 
     async def pull(self, requested: str, request: Request) -> str:
         """Point a name to the files that a user means, and return it. Weights arrive later."""
+        with trio.CancelScope() as scope:
+            self._lookups[scope] = (request.command, requested)
+            try:
+                return await self._look_up(requested, request)
+            finally:
+                del self._lookups[scope]
+        raise ModelError("a later command has cancelled this one")
+
+    def cancel_lookups(self, command: str, name: str | None = None) -> bool:
+        """End such commands for `name`, or for any model. Return whether there were some."""
+        scopes = [
+            scope
+            for scope, (running, requested) in self._lookups.items()
+            if running == command and name in (None, requested, shortest_unique_name(requested))
+        ]
+        for scope in scopes:
+            scope.cancel()
+        return bool(scopes)
+
+    async def _look_up(self, requested: str, request: Request) -> str:
         if request.command == "pull":
             await self._sync.require_disk()
         with self._store.show_status(shortest_unique_name(requested), "looking for it") as show:
@@ -397,7 +420,7 @@ class Pulls:
         await in_thread(self._disk.make_directories)
         with self._disk.open_scratch() as scratch:
             adapter_dir = await in_thread(_find_adapter, adapter, Path(scratch))
-            base = await self.pull(model, Request("pin", check_base, notes=request.notes))
+            base = await self._look_up(model, Request("pin", check_base, notes=request.notes))
             source = join_adapter(base, adapter)
             name = self._name_merged(source, request.merged_name)
             table = self._cluster.model_settings
@@ -433,16 +456,40 @@ class Pulls:
             raise ModelError(f"{name} is already the name of {sources[name]}")
         return name
 
-    async def cancel_update(self, requested: str) -> str:
-        """Give up an update and delete its files. Return the model's name."""
-        old = self._cluster.model_settings.entry_of(self.find(requested) or "")
-        if old is None or not old.next:
-            message = f"{requested} has no update to cancel; `pxd rm` cancels a first download"
-            raise ChoiceError("bad_model", message)
-        entry = updates.point_to(old, self._stamp(), old.name, old.source, old.current)
-        await self._store.set_entry(entry)
+    async def cancel(self, requested: str) -> str:
+        """Give up a download or an update, and return the model's name."""
+        was_looking = self.cancel_lookups("pull", requested)
+        name = self.find(requested) or requested
+        old = self._cluster.model_settings.entry_of(name)
+        if old and old.next:
+            entry = updates.point_to(old, self._stamp(), name, old.source, old.current)
+            await self._store.set_entry(entry)
+        elif old and not old.is_replacing and self._is_downloading(old):
+            await self._sync.change_disk(self._set_whole, [old.current], False)
+            if self._is_first_download(old):
+                await self.remove(name)
+            self._sync.wake()
+        elif not was_looking:
+            raise ChoiceError(
+                "bad_model", f"{name} has no pull to cancel; `pxd rm` deletes a model"
+            )
         await self._sync.scan()
-        return old.name
+        return name
+
+    def _is_downloading(self, entry: ModelEntry) -> bool:
+        copy = self._disk.copies.get(entry.current)
+        want = Want(Priority.PULL, entry.name, entry.current, "all")
+        return bool(copy and copy.is_whole and self._disk.holdings().missing(want))
+
+    def _is_first_download(self, entry: ModelEntry) -> bool:
+        """Whether nothing else is lost with it. A pull also copies a model, and repairs one."""
+        cluster = self._cluster
+        have_run = cluster.plan.preferred if cluster.plan else {}
+        known = {*have_run, *cluster.model_settings.choice.names}
+        known.update(model.name for gone in cluster.record.former_members for model in gone.models)
+        has_others = any(claim.node != cluster.me for claim in entry.claims)
+        is_usable = is_complete(entry.current, cluster.live_records())
+        return not (entry.name in known or has_others or is_usable)
 
     async def remove(self, name: str) -> None:
         """Free a name. Each node deletes its files when it learns of that."""

@@ -70,6 +70,8 @@ class PlanView:
         if self._query.files:
             kv = ", with an 8-bit KV cache" if self._query.kv_bits == 8 else ""
             yield Text(f"files: {sanitize(self._query.files)}{kv}", GREY)
+        if self._query.counts_on:
+            yield Text(f"they count on the memory of {sanitize(self._query.counts_on)}", AMBER)
         if model.vision:
             weights = format_size(model.vision.weight_bytes)
             working = format_size(model.vision.working_bytes)

@@ -68,6 +68,8 @@ class PlanQuery(msgspec.Struct, frozen=True):
     """The labels of the devices of nodes that have several, by their offers' ids."""
     files: str = ""
     """For a catalog name, the repository that `pxd pull` would choose."""
+    counts_on: str = ""
+    """The machines whose memory those files need, and cannot have right now."""
     kv_bits: int = 16
     measured: Mapping[Placement, SpeedMetrics | None] | None = None
     """The running pipelines, with their speeds if known. None for the machines of a file."""

@@ -247,8 +247,6 @@ def _list_pipeline_facts(model: ModelView, row: PipelineRow) -> list[str]:
     if model.metrics and is_ready and not row.speed and not row.is_retiring:
         facts.append(NOT_MEASURED)
     facts += row.facts
-    if row.slowest:
-        facts.append(f"{row.slowest} is the slowest")
     return facts
 
 

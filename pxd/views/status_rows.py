@@ -47,8 +47,6 @@ class PipelineRow(msgspec.Struct, frozen=True):
     is_retiring: bool
     speed: SpeedMetrics | None
     """None until it is measured."""
-    slowest: str
-    """The name of the stage that limits its speed; empty if none does."""
     facts: list[str]
     """Its speed, and how full its KV cache is."""
 
@@ -119,11 +117,8 @@ class StatusRows(StatusText):
         if kv and kv.free < kv.total:
             usage = max(1 - kv.free / kv.total, 0.01)  # A cache in use never shows 0%.
             facts.append(f"KV cache {usage:.0%} in use")
-        slowest = ""
-        if speed and speed.bottleneck and len(stages) > 1:
-            slowest = self.device_name(speed.bottleneck, speed.bottleneck_device)
         rows = [self._stage_row(model, stage) for stage in stages]
-        return PipelineRow(rows, is_retiring, speed, slowest, facts)
+        return PipelineRow(rows, is_retiring, speed, facts)
 
     def _stage_row(self, model: ModelView, stage: PipelineStageView) -> StageRow:
         report = self._reports.get((stage.node, stage.device, model.name, stage.start, stage.end))

@@ -18,6 +18,7 @@ from pxd.api_types.status import (
 )
 from pxd.cluster.model_status import ModelState
 from pxd.cluster.records import NodeRecord
+from pxd.settings import DEMO_MODEL
 from pxd.units import format_layer_range
 from pxd.views.formats import (
     format_duration,
@@ -43,6 +44,8 @@ class ListedModel(msgspec.Struct, frozen=True):
     added: PulledModelView | None
     """None unless the model was pulled on this node."""
     downloads: list[DownloadView]
+    is_offline: bool
+    """Whether it lacks files, and an offline machine has some."""
 
     @property
     def state(self) -> ListedState:
@@ -90,10 +93,12 @@ class ListedModel(msgspec.Struct, frozen=True):
             progress = f"{added.progress:.0%} downloaded" if added.state == "fetching" else ""
             return ", ".join(filter(None, (progress, added.reason)))
         if self.state == "incomplete":
+            if self.is_offline:
+                return "some of its files are on a machine that is offline"
             return with_lines(
                 "files are missing",
                 f"Download the rest: `pxd pull {shlex.quote(self.stored.source or self.name)}`",
-                f"Or free the space: `pxd rm {shlex.quote(self.name)}`",
+                f"Or delete the model: `pxd rm {shlex.quote(self.name)}`",
             )
         return added.reason if added else ""
 
@@ -104,11 +109,12 @@ class ListedModel(msgspec.Struct, frozen=True):
 
 
 def collect_models(status: ClusterStatus) -> list[ListedModel]:
-    """Return all models that the status mentions, the planned ones first."""
+    """Return all models that the status mentions, the planned ones first and `demo` last."""
     planned = {model.name: model for model in status.models}
     stored = {model.name: model for model in status.stored}
     added = {model.name: model for model in status.added}
     downloading = [download.model for download in status.downloads]
+    names = dict.fromkeys([*planned, *stored, *added, *downloading])
     return [
         ListedModel(
             name,
@@ -116,8 +122,9 @@ def collect_models(status: ClusterStatus) -> list[ListedModel]:
             stored.get(name, StoredModel(name=name)),
             added.get(name),
             [download for download in status.downloads if download.model == name],
+            name in status.offline_models,
         )
-        for name in dict.fromkeys([*planned, *stored, *added, *downloading])
+        for name in sorted(names, key=lambda name: name == DEMO_MODEL)
     ]
 
 

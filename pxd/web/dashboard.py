@@ -74,7 +74,6 @@ class Segment(msgspec.Struct, frozen=True):
     """The number of the machine's color in the style sheet."""
     state: str = "ready"
     label: str = ""
-    slowest: bool = False
 
 
 class PipelineBar(msgspec.Struct, frozen=True):
@@ -216,13 +215,6 @@ class _DashboardBuilder:
         for progress in self._status.progress.values():
             if progress.label:
                 return str(progress)
-        for model in self._status.models:
-            slowest = {
-                row.slowest: None for row in self._rows.build_pipeline_rows(model) if row.slowest
-            }
-            if slowest:
-                verb = "limits" if len(slowest) == 1 else "limit"
-                return f"{format_list(slowest)} {verb} the speed{self._of_model(model)}"
         if len(self._status.nodes) == 1 and self._status.models:
             return "This is the only machine: add another to share the load"
         return ""
@@ -265,7 +257,6 @@ class _DashboardBuilder:
                 hue=self._hues.get(stage.view.node, 0),
                 state=_segment_state(stage.state),
                 label=stage.label,
-                slowest=stage.name == row.slowest,
             )
             for stage in row.stages
         ]

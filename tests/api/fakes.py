@@ -415,6 +415,10 @@ class FakePulls:
         self.names: list[str] = []
         self.asked: list[tuple[str, bool]] = []
         self.until_complete = trio.lowlevel.checkpoint
+        self.pulls = self
+
+    def cancel_lookups(self, command: str, name: str) -> bool:
+        return False
 
     async def pull(
         self, name: str, wanted: str = "", *, hub_only: bool = False, replace: bool = False

@@ -107,3 +107,9 @@ def test_a_daemon_on_another_machine_is_named(
             read_daemon_file(tmp_path)
         with pytest.raises(IdentityError, match="pxd on desk"):
             lock_data_dir(files.lock)
+
+
+def test_node_url_gets_the_default_port_only_without_a_scheme() -> None:
+    assert normalize_node_url("[::1]") == "http://[::1]:8470"
+    assert normalize_node_url("desk:80") == "http://desk:80"
+    assert normalize_node_url("https://desk") == "https://desk"

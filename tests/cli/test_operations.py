@@ -369,3 +369,24 @@ def test_the_status_says_where_layers_come_from(server: LiveServer) -> None:
     shown = pxd("status").stdout
     assert "loading 25% (fetching from ben)" in shown
     assert "PROBLEM" not in shown
+
+
+@pytest.mark.parametrize(
+    ("command", "undo"),
+    [
+        ("pin --only acme/new", "pxd pin --only demo && pxd pin acme/old"),
+        ("pin acme/new", "pxd stop acme/new"),
+        ("pull acme/new", "pxd pull acme/new --cancel"),
+        ("stop demo", "pxd pin demo"),
+        ("set demo --parallel 2", "pxd set demo --unset parallel"),
+        ("drain", "pxd resume"),
+    ],
+)
+def test_ctrl_c_names_the_undo(
+    server: LiveServer, monkeypatch: pytest.MonkeyPatch, command: str, undo: str
+) -> None:
+    server.daemon.cluster = msgspec.structs.replace(serving_status(), pinned=("demo", "acme/old"))
+    monkeypatch.setattr("pxd.cli.progress.poll_until_done", Mock(side_effect=KeyboardInterrupt))
+    done = pxd(*command.split())
+    assert done.exit_code == 130
+    assert f"Undo it: `{undo}`" in done.stderr

@@ -15,7 +15,7 @@ from pxd.models.catalog import (
     match_abbreviation,
     match_model_name,
 )
-from pxd.models.file_choice import can_hold_any_files, choose_files, find_better_repository
+from pxd.models.file_choice import can_hold_any_files, choose_files
 from pxd.models.name_advice import unknown_model_advice
 from pxd.planning.cost.config import cost_from_config
 
@@ -226,11 +226,3 @@ def test_some_executor_runs_each_repository_that_is_offered() -> None:
 def test_every_name_runs_on_a_default_installation(machine: tuple[Device, ...]) -> None:
     for entry in catalog():
         assert can_hold_any_files(entry, records(machine)), entry.name
-
-
-def test_a_pulled_encoder_is_replaced_only_where_it_cannot_run() -> None:
-    entry = find_catalog_entry("nomic-embed-text")
-    assert entry is not None
-    [pulled] = entry.repositories
-    assert find_better_repository(entry, pulled, records(pc(24, *NO_SGLANG))) is None
-    assert find_better_repository(entry, pulled, records(mac(24))) == entry.gguf[0]

@@ -124,7 +124,7 @@ async def test_a_failed_update_is_no_fallback(clock: MockClock, home: Home) -> N
     home.ben.come_back()
     home.ben.leave()
     await trio.sleep(1)
-    await home.ben.manager.pulls.cancel_update(MODEL)
+    await home.ben.manager.pulls.cancel(MODEL)
     await trio.sleep(1)
     assert home.ben.cluster.effective_settings == home.ben.table
 

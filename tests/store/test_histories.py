@@ -118,7 +118,7 @@ class History:
             self.command(machine, lambda: machine.store.end_test(name, entry.next, failure))
 
     async def cancel(self, machine: Machine, name: str) -> None:
-        self.command(machine, lambda: machine.manager.pulls.cancel_update(name))
+        self.command(machine, lambda: machine.manager.pulls.cancel(name))
 
     async def remove(self, machine: Machine, name: str) -> None:
         self.home.place({}, name)

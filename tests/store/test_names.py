@@ -95,7 +95,7 @@ async def test_the_old_files_serve_again_after_a_failed_update(
         await trio.sleep(1)
     assert intact_layers(await home.ben.load(), old) == {2, 3}
     assert "it is broken" in home.ben.manager.view_pull(MODEL).reason
-    await home.anna.manager.pulls.cancel_update(MODEL)
+    await home.anna.manager.pulls.cancel(MODEL)
     await trio.sleep(1)
     assert home.ben.used_bytes == size
 
@@ -285,3 +285,45 @@ async def test_a_folder_gives_other_members_only_what_the_model_needs(
         (folder / name).write_text("private")
     await home.ben.pull(await home.anna.pull(folder))
     assert {blob.file.name for blob in home.ben.store.disk.blobs.values()} == needed
+
+
+async def test_cancel_of_a_first_download_deletes_it(clock: MockClock, home: Home) -> None:
+    home.upload()
+    await home.anna.manager.pull(MODEL)
+    await home.anna.manager.pulls.cancel(MODEL)
+    await trio.sleep(5)
+    assert not home.anna.manager.pulls.find(MODEL)
+    assert not home.anna.used_bytes
+
+
+async def test_cancel_of_a_copy_keeps_the_model_of_an_absent_machine(
+    clock: MockClock, home: Home
+) -> None:
+    upload = home.upload()
+    await home.pin(HALVES)
+    home.ben.leave()
+    await home.anna.manager.pull(MODEL)
+    await home.anna.manager.pulls.cancel(MODEL)
+    home.ben.come_back()
+    await trio.sleep(5)
+    assert home.anna.manager.pulls.find(MODEL)
+    assert intact_layers(await home.ben.load(), upload) == {2, 3}
+
+
+async def test_cancel_of_a_finished_pull_is_refused(clock: MockClock, home: Home) -> None:
+    home.upload()
+    await home.anna.pull()
+    with pytest.raises(ChoiceError, match="no pull to cancel"):
+        await home.anna.manager.pulls.cancel(MODEL)
+
+
+async def test_cancel_during_the_lookup_ends_the_pull(clock: MockClock, home: Home) -> None:
+    async def describe(*_: object) -> None:
+        await home.anna.manager.pulls.cancel(MODEL)
+        await trio.sleep_forever()
+
+    home.upload()
+    home.anna.describe.side_effect = describe
+    with pytest.raises(ChoiceError, match="cancelled"):
+        await home.anna.pull()
+    assert not home.anna.manager.pulls.find(MODEL)

@@ -81,5 +81,5 @@ def test_an_unfinished_standby_is_the_reason_for_no_failover() -> None:
     status = make_status({}, {"standby": [standby], "cannot_lose": [essential]})
     assert StatusText(status).describe_resilience(status.models[0]) == (
         "If anna fails, the model is down until the other machines get its files. "
-        "For failover, ben still needs layers 1–3 on disk."
+        "For failover, layers must still be copied to ben."
     )

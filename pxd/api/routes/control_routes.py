@@ -191,7 +191,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         _post(
             "models/search", SearchBody, lambda body: daemon.search_models(body.words, body.limit)
         ),
-        _post("models/cancel", ModelBody, handlers.cancel_update),
+        _post("models/cancel", ModelBody, handlers.cancel_pull),
         _post("models/remove", RemoveBody, handlers.remove_model),
     ]
 
@@ -265,9 +265,9 @@ class _Handlers:
             self._resolve_alias(body.model), body.name, replace=body.replace
         )
 
-    async def cancel_update(self, body: ModelBody) -> object:
+    async def cancel_pull(self, body: ModelBody) -> object:
         models = self._daemon.models
-        return models.view_pull(await models.pulls.cancel_update(self._resolve_alias(body.model)))
+        return models.view_pull(await models.pulls.cancel(self._resolve_alias(body.model)))
 
     async def _remove_pin(self, name: str) -> ModelChoiceResult:
         if self._daemon.operations.served_models.is_pinned(name):
@@ -284,7 +284,11 @@ class _Handlers:
 
     async def stop_model(self, body: ModelBody) -> object:
         """Remove a model's pin, if it has one, and unload it."""
-        name = await self._daemon.loader.find(self._resolve_alias(body.model))
+        requested = self._resolve_alias(body.model)
+        pulls = self._daemon.models.pulls
+        if pulls.cancel_lookups("pin", requested) and not pulls.find(requested):
+            return ModelChoiceResult(requested, [*self._daemon.status().pinned], [], changed=False)
+        name = await self._daemon.loader.find(requested)
         was_loaded = any(model.name == name for model in self._daemon.status().models)
         result = await self._remove_pin(name)
         self._daemon.loader.stop(name)

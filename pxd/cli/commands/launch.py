@@ -260,7 +260,10 @@ def _load_model(client: Client, name: str) -> ModelView:
 
     Raises `CommandError` if the model does not load.
     """
-    with progress.exit_on_ctrl_c(), progress.open_spinner() as show_progress:
+    with (
+        progress.exit_on_ctrl_c("the model may still load"),
+        progress.open_spinner() as show_progress,
+    ):
         request = {"model": name, "messages": [{"role": "user", "content": "Hi"}], "max_tokens": 1}
         for chunk in client.chat(request):
             if "waiting" in chunk:

@@ -37,6 +37,7 @@ from pxd.control.inputs import (
     schedulable_nodes,
 )
 from pxd.control.predict import predict
+from pxd.control.usual_cluster import UsualCluster, find_usual_cluster
 from pxd.machine.install_advice import how_to_add
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.errors import ModelError
@@ -73,10 +74,11 @@ def query_from_file(path: Path, model: str | None, *, by_ratios: bool) -> PlanQu
     has_fixed_pipeline = bool(cluster.order)  # `order` is the file's "water_fill_only".
     if by_ratios or has_fixed_pipeline:
         # Use the file's figures as they are, instead of simulating nodes with devices.
-        query = _build_query(model, [], all_mlx=cluster.all_mlx)
+        query = _build_query(model, UsualCluster(), all_mlx=cluster.all_mlx)
         inputs = replace(query.inputs, offers=cluster.offers, links=cluster.links)
     else:
-        query = _build_query(model, _make_node_records(cluster), all_mlx=cluster.all_mlx)
+        nodes = _make_node_records(cluster)
+        query = _build_query(model, UsualCluster(nodes, nodes), all_mlx=cluster.all_mlx)
         inputs = replace(query.inputs, links=cluster.links)
     return replace(query, inputs=inputs, machines=cluster.machines, order=cluster.order)
 
@@ -102,11 +104,12 @@ def _make_node_records(cluster: ClusterSpec) -> list[NodeRecord]:
     return nodes
 
 
-def _build_query(model: str, nodes: list[NodeRecord], *, all_mlx: bool = False) -> PlanQuery:
+def _build_query(model: str, usual: UsualCluster, *, all_mlx: bool = False) -> PlanQuery:
     """Build the query for a model. A catalog name gets the files that `pxd pull` would choose.
 
     `all_mlx` says that every node of a cluster file runs MLX. Only `_read_costs_from_json` uses it.
     """
+    nodes = usual.present
     entry = find_catalog_entry(model)
     if entry is None:
         costs = _read_model_costs(model, all_mlx=all_mlx)
@@ -117,9 +120,9 @@ def _build_query(model: str, nodes: list[NodeRecord], *, all_mlx: bool = False) 
             other_cost=costs.with_vision,
             why_no_images=costs.why_no_images,
         )
-    choice = choose_files(entry, nodes)
+    choice = choose_files(entry, usual.nodes)
     repository = choice.repository
-    if any(node.devices for node in nodes) and not any(map(repository.runs_on, nodes)):
+    if usual.nodes and not any(map(repository.runs_on, usual.nodes)):
         engine = LLAMA_CPP if entry.gguf else repository.executors[-1]
         raise UsageError(
             f"no machine has an engine for {entry.name}. To add one, {how_to_add(engine)}, and "
@@ -130,6 +133,7 @@ def _build_query(model: str, nodes: list[NodeRecord], *, all_mlx: bool = False) 
         inputs_from_records(model, entry.cost(repository), filter(repository.runs_on, nodes)),
         labels=offer_labels(nodes),
         files=repository.id,
+        counts_on=usual.describe_awaited(choice.inputs, choice.plan),
         other_cost=entry.cost_with_vision(repository),
     )
     return _with_8_bit_kv(query) if choice.kv_bits == 8 else query
@@ -154,8 +158,9 @@ def query_from_daemon(client: Client, model: str | None) -> tuple[PlanQuery, Pla
     if live.model:
         return query_for_known_model(live), live
     source = sources[stored_name] if stored_name else _resolve_local_model(wanted)
-    nodes = list(schedulable_nodes(live.idle.members))
-    query = _build_query(source, nodes)
+    usual = find_usual_cluster(live.idle.members, live.absent)
+    nodes = usual.present
+    query = _build_query(source, usual)
     if live.idle.settings.for_model(wanted).kv_bits == 8 and query.kv_bits == 16:
         query = _with_8_bit_kv(query)
     sized = apply_byte_budget(query, 0)

@@ -96,7 +96,7 @@ def data_offset(header: Mapping[str, TensorInfo], file_size: int) -> int:
 
 
 def _damage_error(path: Path, why: str) -> ModelError:
-    return ModelError(f"{path} is damaged or incomplete ({why}); pull it again")
+    return ModelError(f"{path} is damaged or incomplete ({why}); download it again")
 
 
 def _decode_header(path: Path, data: bytes) -> dict[str, TensorInfo]:

@@ -65,8 +65,8 @@ def _summarize(model: ModelPlan, members: Members) -> _Summary:
     )
 
 
-def _format_undo(old: ModelOptions, new: ModelOptions) -> str:
-    """Return the options of `pxd set` that lead back to `old`."""
+def format_undo(name: str, old: ModelOptions, new: ModelOptions) -> str:
+    """Return the command that leads back to `old`; empty if nothing has changed."""
     words = []
     for field, value in asdict(old).items():
         option = field.replace("_", "-")
@@ -80,7 +80,7 @@ def _format_undo(old: ModelOptions, new: ModelOptions) -> str:
             words.append("--replicas all")
         else:
             words.append(f"--{option} {value}")
-    return " ".join(words)
+    return f"pxd set {shlex.quote(name)} {' '.join(words)}" if words else ""
 
 
 class SettingsFit(NamedTuple):
@@ -129,7 +129,7 @@ class SettingsFit(NamedTuple):
             costs.append(f"Weights of {layers} are in RAM, which is much slower than a GPU")
         if after.why_no_images and not before.why_no_images and new.options.vision != "off":
             costs.append("The model no longer accepts images")
-        undo = f"pxd set {shlex.quote(self.name)} {_format_undo(old.options, new.options)}"
+        undo = format_undo(self.name, old.options, new.options)
         return with_lines("This change has a cost", *costs, f"Undo it: `{undo}`") if costs else ""
 
     def _find_cause(self, sized: SizedOptions, members: Members) -> Cause | None:

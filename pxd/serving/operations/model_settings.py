@@ -21,6 +21,7 @@ from pxd.models.errors import ModelError
 from pxd.models.name_advice import unknown_model_advice
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.manager import ModelManager
+from pxd.serving.model_manager.settings_fit import format_undo
 from pxd.serving.model_manager.unsplittable import explain_unsplittable
 from pxd.serving.operations.replicated_state import ReplicatedState
 from pxd.serving.status.layouts import describe_loaded_layouts
@@ -138,10 +139,12 @@ class SettingsManager:
             old_target = self.resolve(alias)
             if old_target not in (alias, name):
                 moved[alias] = old_target
+        old_options = self.table.for_model(name).options
         confirmations = await self.store(name, values, targets)
         settings = self.table.for_model(name)
+        undo = format_undo(name, old_options, settings.options)
         return SettingsChange(
-            name, settings, self.aliases_of(name), moved, confirmations, note, costs
+            name, settings, self.aliases_of(name), moved, confirmations, note, costs, undo
         )
 
     async def _check_options(self, name: str, values: Mapping[str, Any]) -> tuple[str, str]:
@@ -181,7 +184,7 @@ class SettingsManager:
         with_settings = {name: name for name in (*table.models, *table.alias_targets.values())}
         name = match_model_name(self.resolve(requested_name), with_settings | known)
         if name is None:
-            advice = unknown_model_advice(requested_name, known, self._cluster.live_records())
+            advice = unknown_model_advice(requested_name, known, self._cluster.usual().nodes)
             raise ChoiceError("unknown_model", f"there is no model {requested_name!r}.{advice}")
         return name
 

@@ -130,6 +130,8 @@ class ServedModels:
         """
         await self._wait_until_settled()
         manager = self._model_manager
+        if only:  # An earlier pin must not arrive after this one.
+            manager.pulls.cancel_lookups("pin")
         # A directory is only checked. Anything else may take an hour to fetch or make.
         is_local = requested == DEMO_MODEL or await in_thread(os.path.isdir, requested)
         with self._hold_default_requests(enabled=only and not is_local):
@@ -172,6 +174,10 @@ class ServedModels:
         name = self._model_manager.pulls.find(name) or name
         served = self._cluster.model_settings.sources_of((*current.names, *current.outgoing))
         name = match_model_name(name, served) or name
+        serving = tuple(filter(self.is_pinned, current.outgoing))
+        if current.names == (name,) and serving:
+            # Their replacement is called off, so they stay.
+            return await self._apply(lambda *_: ModelChoice(serving), name)
         return await self._apply(unpin_model, name)
 
     def is_pinned(self, name: str) -> bool:

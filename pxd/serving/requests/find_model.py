@@ -99,7 +99,8 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
         )
     if requested_name in cluster.model_settings.alias_targets.values():
         raise UnknownModel(explain_no_files(requested_name))
-    raise make_unknown_model_error(requested_name, [*(pinned_or_planned | fully_stored)], records)
+    usable = [*(pinned_or_planned | fully_stored)]
+    raise make_unknown_model_error(requested_name, usable, cluster.usual().nodes)
 
 
 def default_model(
@@ -111,8 +112,7 @@ def default_model(
     complete on disk:
     1. The model with the alias `default`.
     2. The pinned models.
-    3. For a chat with `may_load`, the model used last, and then `demo`. For any other request, all
-       models, the most recently used first.
+    3. The others, the most recently used first. For a chat with `may_load`, `demo` comes last.
     """
     records = cluster.live_records()
     uses = cluster.model_uses()
@@ -131,10 +131,10 @@ def default_model(
     names_by_preference = [cluster.model_settings.alias_targets.get(DEFAULT_ALIAS, ""), *pinned]
     # While the owner's model is being prepared, requests wait for it instead of taking another.
     if not _is_preparing(cluster):
+        others = _sort_by_recent_use(usable | fully_stored, uses)
         if capability == "completion" and may_load:
-            names_by_preference += [cluster.last_used.name, DEMO_MODEL]
-        else:
-            names_by_preference += _sort_by_recent_use(usable | fully_stored, uses)
+            others = sorted([cluster.last_used.name, *others], key=lambda name: name == DEMO_MODEL)
+        names_by_preference += others
 
     for name in names_by_preference:
         # A model with unknown capabilities is taken for a chat model.
@@ -167,6 +167,7 @@ def make_unknown_model_error(
 ) -> UnknownModel:
     """Return the error for a `name` that is not among the `served` models."""
     advice = unknown_model_advice(name, served, nodes)
+    advice += "\n  Or give one of your models that name: `pxd set MODEL --alias NAME`"
     return UnknownModel(f"there is no model {name!r} here.{advice}")
 
 

@@ -47,6 +47,7 @@ MERGE_WINDOW_S = 60.0
 # How many events the history keeps: notable ones, and routine ones.
 MAX_NOTABLE = 300
 MAX_ROUTINE = 100
+_RESTART_REASON = "a restart was requested"
 MAX_MACHINES = 1024
 MAX_REASON = 300
 
@@ -146,7 +147,9 @@ def join(before: Observation, status: ClusterStatus) -> Observation:
 
 def record_stop(before: Observation, status: ClusterStatus, now: float) -> EventHistory:
     """Note that this node was stopped."""
-    stop = Event(at=now, kind="stopped", nodes=_this_node(status))
+    is_restart = any(node.restarting for node in status.nodes if node.id == status.self_id)
+    reason = _RESTART_REASON if is_restart else ""
+    stop = Event(at=now, kind="stopped", nodes=_this_node(status), reason=reason)
     return replace(_append_events(before.history, [stop]), running=False)
 
 
@@ -321,6 +324,8 @@ def _observe_machines(
         for kind in kinds:
             since = offline_at if kind in ("returned", "lapsed") else None
             reason = _explain_lapse(status) if kind == "lapsed" else ""
+            if kind == "left" and node.restarting:
+                reason = _RESTART_REASON
             who = {node.id: node.name}
             events.append(Event(at=now, kind=kind, nodes=who, since=since, reason=reason))
         suspected_at = (known.suspected_at if known and watched else None) or now

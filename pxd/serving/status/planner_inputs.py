@@ -4,6 +4,7 @@ import msgspec
 
 from pxd.api_types.status import SpeedMetrics
 from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.records import FormerMember
 from pxd.control.snapshot import Snapshot
 from pxd.planning.model import Placement
 from pxd.serving.cluster_state.view import Cluster
@@ -19,6 +20,8 @@ class Planning(msgspec.Struct, frozen=True):
     spec: ModelSpec = ModelSpec()
     measured: list[tuple[Placement, SpeedMetrics | None]] = []
     """The model's pipelines, with their speeds if they have any."""
+    absent: list[FormerMember] = []
+    """They count when files are chosen. The digests of their addresses are left out."""
 
 
 async def export_planning(cluster: Cluster, sizes: UnloadedContexts, name: str) -> Planning | None:
@@ -33,4 +36,5 @@ async def export_planning(cluster: Cluster, sizes: UnloadedContexts, name: str) 
     for stored in stored_models(cluster.live_records(), cluster.model_settings):
         if stored.name == name and (spec := await sizes.estimate_spec(stored, kv_bits)):
             return Planning(idle, name, spec)
-    return Planning(idle) if idle.plan else None
+    absent = [msgspec.structs.replace(former, machine="") for former in cluster.absent]
+    return Planning(idle, absent=absent) if idle.plan else None

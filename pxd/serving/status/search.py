@@ -6,6 +6,7 @@ hub model's `refusal` says why pxd cannot run it.
 """
 
 import re
+from collections.abc import Sequence
 from contextlib import suppress
 from typing import Literal
 
@@ -13,7 +14,9 @@ from pxd.api_types.status import FoundModel, Recommendation, SearchResult
 from pxd.cluster.model_names import find_similar_names
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plan_memory import usable_bytes
-from pxd.control.inputs import inputs_from_members, nodes_by_software
+from pxd.cluster.records import FormerMember
+from pxd.control.inputs import inputs_from_records
+from pxd.control.usual_cluster import UsualCluster, find_usual_cluster
 from pxd.models.errors import ModelError
 from pxd.models.read_cost import scale_cost
 from pxd.planning.cost.config import cost_from_config, with_windows_as_state
@@ -23,9 +26,12 @@ from pxd.serving.status.recommendations import recommend
 from pxd.store.importers.hub_search import HubModel, search_hub
 
 
-def search_models(words: str, limit: int, members: Members) -> SearchResult:
+def search_models(
+    words: str, limit: int, members: Members, absent: Sequence[FormerMember] = ()
+) -> SearchResult:
     """Return the catalog's matches, then up to `limit` models of the hub. Run it in a thread."""
-    catalog_models = _filter_catalog(words, recommend(members))
+    catalog_models = _filter_catalog(words, recommend(members, absent))
+    usual = find_usual_cluster(members, absent)
     from_catalog = [
         FoundModel(
             name=model.name,
@@ -34,13 +40,13 @@ def search_models(words: str, limit: int, members: Members) -> SearchResult:
             missing=model.missing,
             context=model.context,
             vision=model.vision,
+            counts_on=model.counts_on,
         )
         for model in catalog_models
     ]
     try:
         return SearchResult(
-            from_catalog
-            + [_describe_hub_model(model, members) for model in search_hub(words, limit)]
+            from_catalog + [_describe_hub_model(model, usual) for model in search_hub(words, limit)]
         )
     except ModelError as error:
         return SearchResult(from_catalog, f"cannot search Hugging Face: {error}")
@@ -72,9 +78,9 @@ def _matches_word_start(word: str, text: str) -> bool:
     return bool(re.search(word_start + letters, text))
 
 
-def _describe_hub_model(model: HubModel, members: Members) -> FoundModel:
-    missing, context = (
-        _estimate_fit(model, members) if model.size and not model.refusal else (None, 0)
+def _describe_hub_model(model: HubModel, usual: UsualCluster) -> FoundModel:
+    missing, context, counts_on = (
+        _estimate_fit(model, usual) if model.size and not model.refusal else (None, 0, "")
     )
     return FoundModel(
         name=model.name,
@@ -86,6 +92,7 @@ def _describe_hub_model(model: HubModel, members: Members) -> FoundModel:
         downloads=model.downloads,
         gated=model.gated,
         vision=model.vision and not model.refusal,
+        counts_on=counts_on,
     )
 
 
@@ -95,16 +102,16 @@ def _support_level(model: HubModel) -> Literal["yes", "no", "untested"]:
     return "yes" if model.tested else "untested"
 
 
-def _estimate_fit(model: HubModel, members: Members) -> tuple[int, int]:
-    """Return the bytes of memory that are missing, and the context that fits. Without a usable
+def _estimate_fit(model: HubModel, usual: UsualCluster) -> tuple[int, int, str]:
+    """Return the `missing`, `context` and `counts_on` of a `FoundModel`. Without a usable
     configuration, only the weights count and the context is 0."""
     config = {} if encoder_task(model.config) else model.config  # The formula is for decoders.
     # An empty or unknown configuration raises, which leads to the rough estimate below.
     with suppress(ValueError):
         cost = scale_cost(with_windows_as_state(cost_from_config(config)), model.size)
-        plan = forecast(inputs_from_members(model.name, cost, members))
+        inputs = inputs_from_records(model.name, cost, usual.nodes)
+        plan = forecast(inputs)
         missing = max(1, plan.shortage.missing_bytes) if plan.shortage else 0
-        return missing, min(plan.context, cost.context)
-    nodes = [record for records in nodes_by_software(members).values() for record in records]
-    overhead = sum(device.overhead for node in nodes for device in node.devices)
-    return max(0, model.size + overhead - usable_bytes(nodes).total()), 0
+        return missing, min(plan.context, cost.context), usual.describe_awaited(inputs, plan)
+    overhead = sum(device.overhead for node in usual.nodes for device in node.devices)
+    return max(0, model.size + overhead - usable_bytes(usual.nodes).total()), 0, ""

@@ -17,13 +17,14 @@ from pxd.cluster.model_names import (
     looks_like_gguf,
     normalize_model_name,
 )
+from pxd.control.usual_cluster import UsualCluster
 from pxd.models.catalog import (
     CatalogEntry,
     expand_quantized_name,
     find_catalog_entry,
 )
 from pxd.models.errors import ModelError, NoSuchModel
-from pxd.models.file_choice import choose_files
+from pxd.models.file_choice import FileChoice, choose_files
 from pxd.models.name_advice import unknown_model_advice
 from pxd.settings import DEMO_MODEL
 from pxd.store.cluster_view import ClusterView
@@ -85,7 +86,7 @@ class SourceResolver:
                     f"but pxd cannot run that file: {error}"
                 )
             if entry is None and "/" not in requested:
-                advice = unknown_model_advice(requested, (), self._cluster.live_records())
+                advice = unknown_model_advice(requested, (), self._cluster.usual().nodes)
                 raise ModelError(f"{note}.{advice}")
             log.warning("%s", note)
             notes.append(f"{note}. Using the model from Hugging Face instead.")
@@ -125,7 +126,7 @@ class SourceResolver:
     ) -> tuple[str, Imported]:
         name = expand_quantized_name(normalize_model_name(requested))
         known = sorted(self._cluster.model_settings.sources.keys() - {DEMO_MODEL})
-        advice = unknown_model_advice(requested, known, self._cluster.live_records())
+        advice = unknown_model_advice(requested, known, self._cluster.usual().nodes)
         if not is_hub_id(name.partition(":")[0]):
             if "/blob/" in name or "/resolve/" in name:
                 raise ModelError(
@@ -147,11 +148,13 @@ class SourceResolver:
     ) -> tuple[str, Imported]:
         """Import the files of a catalog name that suit the machines."""
         read = partial(self._read_hub_or_cache, latest=latest)
-        nodes = [node for node in self._cluster.live_records() if node.devices and not node.drained]
-        choice = await in_thread(choose_files, entry, nodes)
+        usual = self._cluster.usual()
+        choice = await in_thread(choose_files, entry, usual.nodes)
+        warnings = await in_thread(_warn_of_awaited_memory, entry, choice, usual)
         repository = choice.repository
         self.wants_8_bit_kv.discard(entry.name)
         if not repository.is_gguf:
+            notes += warnings
             return await read(repository.id)
         try:
             source, imported = await read(repository.id)
@@ -175,4 +178,18 @@ class SourceResolver:
         if repository != entry.gguf[0]:
             reason = " because a larger quantization does not suit these machines"
         notes.append(f"Using {repository.id}{reason}.")
+        notes += warnings
         return source, imported
+
+
+def _warn_of_awaited_memory(
+    entry: CatalogEntry, choice: FileChoice, usual: UsualCluster
+) -> list[str]:
+    """Say if files do not fit right now, and how to get some that do. Blocks."""
+    if not (awaited := usual.describe_awaited(choice.inputs, choice.plan)):
+        return []
+    warning = f"Right now it does not fit with its context: it counts on the memory of {awaited}."
+    smaller = choose_files(entry, usual.present)
+    if not smaller.plan.pipelines or smaller.repository.size >= choice.repository.size:
+        return [warning, "To find a smaller model: `pxd search --all`"]
+    return [warning, f"For a smaller file, of lower quality: `pxd pull {smaller.repository.id}`"]

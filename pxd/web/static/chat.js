@@ -56,6 +56,11 @@ export function openChats() {
     open(begin(chat))
     prompt.focus()
   })
+  document.addEventListener('click', ({ target }) => {
+    if (!target.dataset.chatWith) return
+    find('[data-new]').click()
+    useModel(target.dataset.chatWith)
+  })
   find('#tune').addEventListener('click', event => {
     settings.hidden = !settings.hidden
     event.target.setAttribute('aria-expanded', !settings.hidden)
@@ -232,6 +237,7 @@ function showBusy() {
 let listed = ''
 function list() {
   const query = find('#chat-search').value, matches = search(query)
+  find('#chat-search').hidden = !query && !matches.length
   find('#no-match').textContent = query && !matches.length ? 'No conversation matches.' : ''
   // Another tab saves its reply every second, which must not take the focus from this list.
   const fresh = JSON.stringify([chat.id, matches.map(({ id, title }) => [id, title])])

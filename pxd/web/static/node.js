@@ -5,7 +5,7 @@ export const BASE = new URL('..', import.meta.url).href.slice(0, -1)
 
 // The owner's secret comes with the link of `pxd open`, a guest's API key with that of `pxd key create`.
 const OWNER = 'pxd.signed-in', GUEST = 'pxd.api-key'
-const LINKS = [['#signed-in=', OWNER, '#cluster'], ['#key=', GUEST, '#chat']]
+const LINKS = [['#signed-in=', OWNER], ['#key=', GUEST]]
 
 export const isSignedIn = () => localStorage.getItem(OWNER) !== null
 export const apiKey = () => localStorage.getItem(GUEST)
@@ -28,10 +28,10 @@ async function mayKeep(name, secret) {
 
 // Take the secret of a link out of the address bar. Returns whether it was kept.
 async function takeLink() {
-  const [prefix, name, view] = LINKS.find(([prefix]) => location.hash.startsWith(prefix)) ?? []
+  const [prefix, name] = LINKS.find(([prefix]) => location.hash.startsWith(prefix)) ?? []
   if (!prefix) return false
   const secret = location.hash.slice(prefix.length)
-  history.replaceState(null, '', view)
+  history.replaceState(null, '', '#chat')
   if (!await mayKeep(name, secret)) return false
   keepOnly(name, secret)
   return true

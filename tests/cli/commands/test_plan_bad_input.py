@@ -10,6 +10,7 @@ import pytest
 from pxd.cli.commands.plan_inputs import _build_query
 from pxd.cli.options import UsageError
 from pxd.cluster.records import Device, NodeRecord
+from pxd.control.usual_cluster import UsualCluster
 from tests.cli.tools import pxd
 
 CARD = {"tflops_fp16": 165.0, "memory_gib": 24, "memory_bandwidth_gbps": 1008}
@@ -138,4 +139,4 @@ def test_an_unknown_strategy() -> None:
 def test_a_missing_engine_is_not_blamed_on_memory() -> None:
     node = NodeRecord(id="a", name="a", devices=(Device(executors=("llama.cpp",), offer=1 << 35),))
     with pytest.raises(UsageError, match=r"no machine has an engine .*install torch"):
-        _build_query("all-minilm", [node])
+        _build_query("all-minilm", UsualCluster([node], [node]))

@@ -63,7 +63,7 @@ def load(directory: Path, start: int = 0, end: int = 3) -> None:
             lambda directory: change_config(directory, num_hidden_layers=-1),
             r"num_hidden_layers = -1, which is invalid",
         ),
-        (truncate, r"model-00001-of-00003\.safetensors is damaged or incomplete.*pull it again"),
+        (truncate, r"model-00001-of-00003\.safetensors is damaged or incomplete.*download it"),
         (
             lambda directory: (directory / "config.json").unlink(),
             r"has no config\.json",

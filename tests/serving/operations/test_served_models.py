@@ -3,6 +3,7 @@
 from collections.abc import Callable
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import trio
@@ -18,6 +19,7 @@ from pxd.cluster.model_choice import (
 )
 from pxd.cluster.model_names import shortest_unique_name
 from pxd.cluster.model_settings import SettingsTable
+from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.models.errors import ModelError
 from pxd.serving.operations.replicated_state import AccessError
 from pxd.serving.operations.served_models import (
@@ -85,6 +87,7 @@ class Models:
     def __init__(self) -> None:
         self.broken = {"nonsense"}
         self.store = self.pulls = self
+        self.cancel_lookups = Mock()
 
     def find(self, requested: str) -> None:
         return None
@@ -284,3 +287,20 @@ def test_a_pin_from_before_the_update_does_not_undo_an_unpin() -> None:
     home = old.with_choice(NOW, unpin_model(old.choice, "x"), "x")
     laptop = old.with_choice(NOW + 9, pin_model(old.choice, "z"), "z")
     assert home.merge(laptop).choice.names == ("y", "z")
+
+
+@pytest.mark.parametrize(("state", "pinned"), [("outgoing", ("old",)), ("stopped", ())])
+async def test_stop_of_a_replacement_keeps_the_old_model_if_that_still_serves(
+    state: str, pinned: tuple[str, ...]
+) -> None:
+    node = Node(ModelChoice(("new",), ("old",)))
+    node.view.plan = Plan(Epoch(1, "a", 1), (ModelPlan(name="old", state=state),))
+    await node.served_models.stop("new")
+    assert node.view.choice == ModelChoice(pinned)
+
+
+async def test_pin_cancels_earlier_pins_only_if_it_replaces_them() -> None:
+    node = Node()
+    await node.served_models.pin("one")
+    await node.served_models.pin("two", only=True)
+    node.models.cancel_lookups.assert_called_once_with("pin")

@@ -3,7 +3,7 @@
 import pytest
 
 from pxd.cluster.plans import Epoch, Plan
-from pxd.cluster.records import FormerMember, FormerModel, NodeRecord
+from pxd.cluster.records import FormerMember, FormerModel, ModelOnDisk, NodeRecord
 from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import UnknownModel
 from tests.serving.views import Member, add_name, view
@@ -34,3 +34,14 @@ async def test_an_alias_without_files_says_which_pull_mends_it() -> None:
     )
     with pytest.raises(UnknownModel, match="`pxd pull acme/red`"):
         find_model(cluster, "acme/red")
+
+
+async def test_default_model_is_a_pulled_one_even_if_demo_was_used_last() -> None:
+    cluster = view("a")
+    cluster.plan = Plan(Epoch(1, "a", 1), ())
+    cluster.mark_model_used("demo")
+    assert find_model(cluster, None) == "demo"
+    add_name(cluster, "red")
+    revision = cluster.model_settings.revision_of("red")
+    cluster.update(models=(ModelOnDisk("red", revision, layers=2, layer_ranges=((0, 2),)),))
+    assert find_model(cluster, None) == "red"

@@ -5,7 +5,7 @@ from itertools import groupby
 import msgspec
 import pytest
 
-from pxd.api_types.status import Recommendation, StoredModel
+from pxd.api_types.status import Recommendation
 from pxd.cluster.records import Device, NodeRecord
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.machine.memory_budget import GPU_MARGIN
@@ -120,17 +120,3 @@ def test_an_encoder_lacks_what_the_largest_machine_lacks() -> None:
 
     assert any(missing("a").values())
     assert missing("a", "b", "c") == missing("a")
-
-
-def test_a_pull_is_offered_once_other_files_suit_the_machines_better() -> None:
-    def offers(gib: list[int], *names: str) -> list[str]:
-        members = {str(n): machine(str(n), size, 270.0, "llama.cpp") for n, size in enumerate(gib)}
-        stored = [
-            StoredModel(name=name, source=name, size=1, complete=True, copies=[]) for name in names
-        ]
-        return list(recommendations.suggest_better_files(stored, members))
-
-    small, large = (f"unsloth/Qwen3.8-27B-GGUF:UD-Q{bits}_K_XL" for bits in (2, 4))
-    assert offers([13], small) == offers([13, 13], small, large) == []
-    [offer] = offers([13, 13], small)
-    assert f"`pxd pull {large}`" in offer

@@ -37,7 +37,7 @@ def test_each_result_says_whether_it_runs_and_fits(
         for file, size in files.items():
             with (tmp_path / name / file).open("wb") as sparse:
                 sparse.truncate(size)
-    monkeypatch.setattr(search, "recommend", lambda _: [])
+    monkeypatch.setattr(search, "recommend", lambda *_: [])
     with local_hub({f"acme/{name}": tmp_path / name for name in repositories}, monkeypatch) as hub:
         result = search.search_models("ac me", 7, MEMBERS)
         list(HfApi().list_models(search="ac me", sort="downloads", limit=7))

@@ -22,8 +22,9 @@ from pxd.cli.commands.chat.user_message import (
 from pxd.cli.commands.models.options import absolutize_if_path, resolve_model_source
 from pxd.cli.commands.models.pull import pull_model
 from pxd.cli.http_client import Client, DaemonError, ModelEntry
-from pxd.cli.options import DataDir, Node, UsageError, build_help
+from pxd.cli.options import DataDir, Node, UsageError, build_help, fail
 from pxd.cluster.model_settings import Reasoning
+from pxd.views.messages import sanitize_message, with_lines
 from pxd.views.tables import GREY
 
 HELP = build_help(
@@ -103,7 +104,13 @@ def run(
         # Do not download it again. The node waits for the machine that has it, or names it.
         options["model"] = offline_model
     elif name and source:
-        model = _pull_if_missing(client, name, source)
+        try:
+            model = _pull_if_missing(client, name, source)
+        except DaemonError as error:
+            if prompt and name.isalpha():
+                remedy = 'If this is a prompt, quote it: `pxd run "PROMPT"`'
+                fail(with_lines(sanitize_message(str(error)), remedy))
+            raise
         options["model"] = model.id
         if not model.can_chat and "embedding" in model.capabilities:
             _print_embedding(client, {"model": model.id, "keep_alive": keep_alive}, message)

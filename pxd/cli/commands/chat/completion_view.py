@@ -1,7 +1,10 @@
 """Shows a streamed completion on a terminal: Markdown rendered, reasoning dimmed and folded."""
 
 import signal
+import sys
+import termios
 import time
+import tty
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Self
@@ -53,6 +56,19 @@ def _time_limit(seconds: float) -> Iterator[None]:
         yield
     finally:
         signal.setitimer(signal.ITIMER_VIRTUAL, 0)
+
+
+@contextmanager
+def without_echo() -> Iterator[None]:
+    """Keep typed keys from garbling the live area. The next prompt still gets them."""
+    saved = termios.tcgetattr(sys.stdin)
+    silent = list(saved)
+    silent[tty.LFLAG] &= ~termios.ECHO
+    try:
+        termios.tcsetattr(sys.stdin, termios.TCSANOW, silent)
+        yield
+    finally:
+        termios.tcsetattr(sys.stdin, termios.TCSANOW, saved)
 
 
 class CompletionView:

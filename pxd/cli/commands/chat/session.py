@@ -18,7 +18,7 @@ from rich.table import Table
 from rich.text import Text
 
 from pxd.api_types.status import ClusterStatus
-from pxd.cli.commands.chat.completion_view import CompletionView
+from pxd.cli.commands.chat.completion_view import CompletionView, without_echo
 from pxd.cli.commands.chat.conversation import Conversation
 from pxd.cli.commands.chat.image_paths import find_file, find_images
 from pxd.cli.commands.chat.user_message import (
@@ -68,18 +68,20 @@ def _print_note(text: str, style: str = GREY) -> None:
     Console(highlight=False, markup=False).print(text, style=style)
 
 
-def _create_prompt_session(data_dir: Path | None) -> PromptSession[str]:
+def _create_prompt_session(data_dir: Path | None, models: list[str]) -> PromptSession[str]:
     keys = KeyBindings()
 
     @keys.add("escape", "enter")
     def _(event: KeyPressEvent) -> None:
         event.current_buffer.insert_text("\n")
 
+    words = [name.split()[0] for name in COMMANDS]
+    words += [f"/model {sanitize(name)}" for name in models]
     return PromptSession(
         prompt_continuation="  ",
         history=_open_history(data_dir),
         key_bindings=keys,
-        completer=WordCompleter([name.split()[0] for name in COMMANDS], sentence=True),
+        completer=WordCompleter(words, sentence=True),
         complete_while_typing=False,
         reserve_space_for_menu=0,
         output=create_output(always_prefer_tty=True),
@@ -119,7 +121,7 @@ class ChatSession:
         status = self._conversation.client.status()
         model_name = self._select_initial_model(status)
         self._print_greeting(status, model_name)
-        prompt = _create_prompt_session(self._data_dir)
+        prompt = _create_prompt_session(self._data_dir, list(chat_model_states(status)))
         while True:
             print()
             try:
@@ -177,7 +179,7 @@ class ChatSession:
         if message.images:
             self._check_vision()
         print()
-        with CompletionView() as view:
+        with without_echo(), CompletionView() as view:
             conversation.on_reasoning = view.add_reasoning
             conversation.on_wait = view.wait
             with closing(conversation.ask_when_ready(message, math.inf)) as pieces:

@@ -85,9 +85,10 @@ def drain(
     )
     if no_wait:
         return
-    status = progress.poll_until_done(
-        client, lambda status: _drain_progress(status, peer), quiet=as_json
-    )
+    with progress.exit_on_ctrl_c("the drain continues", undo=undo):
+        status = progress.poll_until_done(
+            client, lambda status: _drain_progress(status, peer), quiet=as_json
+        )
     if not as_json:
         print_wrapped(_format_outcome(status, name, force=force))
 

@@ -1,5 +1,6 @@
 """`pxd pin`, `pxd unpin` and `pxd stop MODEL`: choose which models stay loaded."""
 
+import shlex
 from functools import partial
 from typing import Annotated
 
@@ -17,6 +18,7 @@ from pxd.cli.commands.models.options import (
 from pxd.cli.commands.models.pull import call_with_progress
 from pxd.cli.http_client import Client, DaemonError
 from pxd.cli.options import DataDir, Json, Node, build_help, fail, print_result, print_wrapped
+from pxd.cluster.model_names import resolve_model_name
 from pxd.views.formats import format_list, pluralize, sanitize
 from pxd.views.messages import sanitize_message, with_lines
 from pxd.views.status_text import StatusText, explain_model_state, format_context
@@ -57,29 +59,44 @@ def pin(
     as_json: Json = False,
 ) -> None:
     client = Client(node, data_dir)
-    body = {
-        "model": resolve_model_source(name),
-        "only": only,
-        "trust_remote_code": trust_remote_code,
-    }
-    result = call_with_progress(client, "use", ModelChoiceResult, body, quiet=as_json)
-    print_result(result, _format_pin_result(result), as_json=as_json)
-    if no_wait:
-        return
-    if only and result.outgoing:
-        # The context may grow once the replaced models are gone, so report it only after that.
-        check_loaded = partial(_load_progress, name=result.model, options=result.options)
-        progress.poll_until_done(client, check_loaded, quiet=as_json)
-        progress.poll_until_done(client, partial(_unload_progress, chosen=result), quiet=as_json)
-    wait_until_loaded(client, result.model, result.options, quiet=as_json)
+    source = resolve_model_source(name)
+    body = {"model": source, "only": only, "trust_remote_code": trust_remote_code}
+    undo = _format_undo(client.status(), source, only=only)
+    with progress.exit_on_ctrl_c("pinning continues in the background", undo=undo):
+        result = call_with_progress(client, "use", ModelChoiceResult, body, quiet=as_json)
+        print_result(result, _format_pin_result(result), as_json=as_json)
+        if no_wait:
+            return
+        if only and result.outgoing:
+            # The context may grow once the replaced models are gone, so report it only after that.
+            check_loaded = partial(_load_progress, name=result.model, options=result.options)
+            for check in (check_loaded, partial(_unload_progress, chosen=result)):
+                progress.poll_until_done(client, check, quiet=as_json)
+        wait_until_loaded(client, result.model, result.options, quiet=as_json, said=result.notes)
+
+
+def _format_undo(before: ClusterStatus, source: str, *, only: bool) -> str:
+    """Return the command that restores the pins from `before`; empty if they do not change."""
+    if only and before.pinned:
+        return "pxd pin --only " + " && pxd pin ".join(map(shlex.quote, before.pinned))
+    pinned = {model.name: model.source for model in before.stored if model.name in before.pinned}
+    was_pinned = resolve_model_name(before.aliases.get(source, source), pinned)
+    return "" if was_pinned else f"pxd stop {shlex.quote(source)}"
 
 
 def wait_until_loaded(
-    client: Client, name: str, options: ModelOptions, *, quiet: bool, may_unload: bool = False
+    client: Client,
+    name: str,
+    options: ModelOptions,
+    *,
+    quiet: bool,
+    may_unload: bool = False,
+    said: tuple[str, ...] = (),
 ) -> None:
     """Wait until a model is loaded with `options`, and report that. Exit if it cannot be.
 
-    With `may_unload`, also return if the model is no longer loaded.
+    With `may_unload`, also return if the model is no longer loaded. Notes that were `said`
+    already are not repeated.
     """
 
     def check_loaded(status: ClusterStatus) -> str | Progress | None:
@@ -99,7 +116,7 @@ def wait_until_loaded(
         if pulled.name == name and pulled.state == "failed":
             typer.echo(f"Warning: {sanitize_message(pulled.reason)}", err=True)
     if not quiet:
-        _print_loaded(view)
+        _print_loaded(view, said)
         _print_replicas(view, StatusText(status))
 
 
@@ -123,9 +140,11 @@ def find_loaded_model(status: ClusterStatus, name: str) -> ModelView | None:
     return next((model for model in status.models if model.name == name), None)
 
 
-def _print_loaded(model: ModelView) -> None:
+def _print_loaded(model: ModelView, said: tuple[str, ...]) -> None:
     for lack in model.lacks:
-        print_wrapped(f"Note: {sanitize_message(lack)}")
+        remedy = lack.rpartition(". ")[2]  # The earlier note may have named more machines.
+        if not any(remedy in note for note in said):
+            print_wrapped(f"Note: {sanitize_message(lack)}")
     if model.context_note:
         label = "Warning" if model.context_warning else "Note"
         print_wrapped(f"{label}: {sanitize_message(model.context_note)}")
@@ -168,13 +187,18 @@ def unload(client: Client, name: str, *, wait: bool, as_json: bool) -> None:
     elif not wait:
         text = f"Unloading {model}."
     else:
-        status = progress.poll_until_done(client, check_unloaded, quiet=as_json)
+        undo = "" if result.on_demand else f"pxd pin {shlex.quote(result.model)}"
+        with progress.exit_on_ctrl_c("unloading continues in the background", undo=undo):
+            status = progress.poll_until_done(client, check_unloaded, quiet=as_json)
         if find_loaded_model(status, result.model) is None:
             text = f"Unloaded {model}."
         else:
             text = f"A new request needs {model}, so it stays loaded until it is idle."
-    was_pinned = not result.on_demand
-    print_result(result, f"{text} It is no longer pinned." if was_pinned else text, as_json=as_json)
+    if not result.on_demand:
+        text += " It is no longer pinned."
+        if result.names:
+            text += f" Still pinned: {sanitize(', '.join(result.names))}."
+    print_result(result, text, as_json=as_json)
 
 
 def _format_pin_result(result: ModelChoiceResult) -> str:

@@ -3,6 +3,7 @@
 import os
 import shlex
 import sys
+from collections.abc import Mapping
 from typing import Annotated, TypeVar
 
 import typer
@@ -13,6 +14,7 @@ from pxd.cli.autostart import start_if_needed
 from pxd.cli.commands.models.options import Model, absolutize_if_path, resolve_model_source
 from pxd.cli.http_client import Client, DaemonError
 from pxd.cli.options import DataDir, Json, Node, UsageError, build_help, print_result
+from pxd.cluster.model_names import split_adapter
 from pxd.machine.hardware import nvidia_capabilities
 from pxd.machine.install_advice import suggest_sglang
 from pxd.views.formats import sanitize
@@ -58,7 +60,7 @@ def pull(
         typer.Option("--replace", help="Update without keeping the old files to go back to."),
     ] = False,
     cancel: Annotated[
-        bool, typer.Option("--cancel", help="Cancel the model's update, and delete its new files.")
+        bool, typer.Option("--cancel", help="Cancel a download or update, and delete its files.")
     ] = False,
     no_wait: progress.NoWait = False,
     node: Node = None,
@@ -72,7 +74,7 @@ def pull(
     client = start_if_needed(node, data_dir)
     if cancel:
         result = client.control("models/cancel", PulledModelView, {"model": body["model"]})
-        print_result(result, f"Cancelled the update of {sanitize(result.name)}.", as_json=as_json)
+        print_result(result, f"Cancelled the pull of {sanitize(result.name)}.", as_json=as_json)
         return
     replacing = body | {"replace": True}
     try:
@@ -108,16 +110,23 @@ def _format_usage_hint(status: ClusterStatus, name: str) -> str:
     return ""
 
 
-def pull_model(client: Client, body: object, *, wait: bool, quiet: bool) -> PulledModelView:
+def pull_model(
+    client: Client, body: Mapping[str, object], *, wait: bool, quiet: bool
+) -> PulledModelView:
     """Add a model to the node and, if `wait` is set, show the progress until it is there."""
-    added = call_with_progress(client, "add", PulledModelView, body, quiet=quiet)
-    for note in added.notes:
-        typer.echo(sanitize(note), err=True)
-    if not wait or added.state == "here":
-        return added
-    status = progress.poll_until_done(
-        client, lambda status: _pull_progress(status, added.name), quiet=quiet
-    )
+    source = str(body["model"])
+    base, adapter = split_adapter(source)
+    words = [base, "--adapter", adapter] if adapter else [source]
+    undo = "" if body.get("replace") else f"pxd pull {shlex.join(words)} --cancel"
+    with progress.exit_on_ctrl_c("the pull continues in the background", undo=undo):
+        added = call_with_progress(client, "add", PulledModelView, body, quiet=quiet)
+        for note in added.notes:
+            typer.echo(sanitize(note), err=True)
+        if not wait or added.state == "here":
+            return added
+        status = progress.poll_until_done(
+            client, lambda status: _pull_progress(status, added.name), quiet=quiet
+        )
     pulled = _find_pull(status, added.name)
     for note in pulled.notes:
         if note not in added.notes:
@@ -151,7 +160,10 @@ def _remove(client: Client, name: str, machine: str | None, *, as_json: bool) ->
     if machine is not None:
         body["node"] = machine
     try:
-        with progress.poll_in_background(client, lambda _: text, quiet=as_json):
+        with (
+            progress.exit_on_ctrl_c("the removal continues, and cannot be undone"),
+            progress.poll_in_background(client, lambda _: text, quiet=as_json),
+        ):
             result = client.control("models/remove", RemovedModel, body, no_timeout=True)
     except DaemonError as error:
         if error.code != "partial_name" or as_json or not sys.stdin.isatty():

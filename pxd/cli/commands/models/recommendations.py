@@ -7,7 +7,7 @@ from pxd.cli.http_client import Client
 from pxd.cli.options import print_json, print_wrapped
 from pxd.cli.output import screen_width, show
 from pxd.machine.install_advice import how_to_add
-from pxd.views.formats import format_estimate, format_size
+from pxd.views.formats import format_estimate, format_size, sanitize
 from pxd.views.tables import Column, build_table
 
 NUM_SHOWN_BY_DEFAULT = 8
@@ -34,6 +34,9 @@ def recommend(client: Client, *, show_all: bool, as_json: bool) -> None:
         print("None of these fits in the memory that pxd may use. `pxd invite` adds a machine.")
     else:
         print("Speeds are estimates for a coding agent's prompts (in) and answers (out).")
+    for machines in dict.fromkeys(model.counts_on for model in shown if model.counts_on):
+        names = ", ".join(model.name for model in shown if model.counts_on == machines)
+        print_wrapped(f"These count on the memory of {sanitize(machines)}: {names}.")
     if any(model.kv_bits == 8 for model in shown):
         print("* Keeps the context in 8 bits, so that more fits (`--kv-bits 8`).")
     if any(model.is_dequantized for model in shown):

@@ -75,6 +75,8 @@ def _format_details(model: FoundModel) -> Text:
     elif missing_bytes == 0:
         context = f"{model.context // 1024}k" if model.context >= 1024 else model.context
         parts.append((f"fits, {context} context" if model.context else "weights fit", GREEN))
+    if model.counts_on:
+        parts.append((f"counts on the memory of {sanitize(model.counts_on)}", AMBER))
     parts.append(("supported", GREEN) if model.runs == "yes" else ("may be supported", AMBER))
     if model.vision:
         parts.append(("vision", GREEN))

@@ -135,13 +135,15 @@ def set_settings(
     body = {"model": absolutize_if_path(name), "settings": values}
     body |= {"add_aliases": alias or [], "remove_aliases": unalias or []}
     # Checking a context can take a while for a large model.
-    change = client.control("models/set", SettingsChange, body, no_timeout=True)
+    with progress.exit_on_ctrl_c("the change is still made if it is valid; see `pxd show`"):
+        change = client.control("models/set", SettingsChange, body, no_timeout=True)
     print_result(change, _format_change(change, has_new_alias=bool(alias)), as_json=as_json)
     needs_reload = any(field in ModelOptions.__struct_fields__ for field in values)
     if needs_reload and not no_wait and not change.note:
-        wait_until_loaded(
-            client, change.model, change.settings.options, quiet=as_json, may_unload=True
-        )
+        with progress.exit_on_ctrl_c("the reload continues", undo=change.undo):
+            wait_until_loaded(
+                client, change.model, change.settings.options, quiet=as_json, may_unload=True
+            )
 
 
 def _format_switch(is_on: bool | None) -> str | None:

@@ -122,8 +122,7 @@ def uninstall(
         fail(f"cannot delete {error.filename}: {error.strerror}")
     _report_kept(install_dir)
     engine_cache = cache / "pxd-llama.cpp"
-    hub = os.environ.get("HF_HOME") or "~/.cache/huggingface"
-    print_wrapped(f"pxd is uninstalled. Models that other programs downloaded are still in {hub}.")
+    print("pxd is uninstalled.")
     if engine_cache.exists():
         print_wrapped(f"llama.cpp stays in {engine_cache} for a later install; you may delete it.")
     if not all(have_left):

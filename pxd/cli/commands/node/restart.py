@@ -49,7 +49,7 @@ def restart(
         return
     client = Client(None, data_dir)
     dir_option = data_dir_option(local_data_dir(data_dir))
-    with progress.exit_on_ctrl_c(), progress.open_spinner() as show_progress:
+    with progress.exit_on_ctrl_c("the restart continues"), progress.open_spinner() as show_progress:
         show_progress("checking that pxd can start again")
         restarting = client.control(
             "restart", Restarting, {"node": name, "now": now}, no_timeout=True
