@@ -5,8 +5,8 @@ import logging
 import math
 import os
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -87,18 +87,20 @@ class Pulls:
         self._merge = merge
         self._check = check
         self._lookups: dict[trio.CancelScope, tuple[str, str]] = {}
-        """The command and the requested name of each running `pull`. It outlives its client."""
+        """The command and the requested name of each pull or pin. It outlives its client."""
         self.resolver = SourceResolver(cluster, store.disk.hasher, self._check_import)
 
-    async def pull(self, requested: str, request: Request) -> str:
-        """Point a name to the files that a user means, and return it. Weights arrive later."""
+    @contextmanager
+    def cancellable(self, command: str, requested: str) -> Iterator[None]:
+        """Let `cancel_lookups` end the block with a `ModelError`."""
         with trio.CancelScope() as scope:
-            self._lookups[scope] = (request.command, requested)
+            self._lookups[scope] = (command, requested)
             try:
-                return await self._look_up(requested, request)
+                yield
             finally:
                 del self._lookups[scope]
-        raise ModelError("a later command has cancelled this one")
+        if scope.cancel_called:  # The block may have passed its last checkpoint.
+            raise ModelError("a later command has cancelled this one")
 
     def cancel_lookups(self, command: str, name: str | None = None) -> bool:
         """End such commands for `name`, or for any model. Return whether there were some."""
@@ -111,7 +113,8 @@ class Pulls:
             scope.cancel()
         return bool(scopes)
 
-    async def _look_up(self, requested: str, request: Request) -> str:
+    async def pull(self, requested: str, request: Request) -> str:
+        """Point a name to the files that a user means, and return it. Weights arrive later."""
         if request.command == "pull":
             await self._sync.require_disk()
         with self._store.show_status(shortest_unique_name(requested), "looking for it") as show:
@@ -420,7 +423,7 @@ class Pulls:
         await in_thread(self._disk.make_directories)
         with self._disk.open_scratch() as scratch:
             adapter_dir = await in_thread(_find_adapter, adapter, Path(scratch))
-            base = await self._look_up(model, Request("pin", check_base, notes=request.notes))
+            base = await self.pull(model, Request("pin", check_base, notes=request.notes))
             source = join_adapter(base, adapter)
             name = self._name_merged(source, request.merged_name)
             table = self._cluster.model_settings
@@ -479,7 +482,9 @@ class Pulls:
     def _is_downloading(self, entry: ModelEntry) -> bool:
         copy = self._disk.copies.get(entry.current)
         want = Want(Priority.PULL, entry.name, entry.current, "all")
-        return bool(copy and copy.is_whole and self._disk.holdings().missing(want))
+        holdings = self._disk.holdings()
+        lacks_files = bool(copy and copy.is_whole and holdings.missing(want))
+        return lacks_files and not holdings.has_lost_files(entry.current)
 
     def _is_first_download(self, entry: ModelEntry) -> bool:
         """Whether nothing else is lost with it. A pull also copies a model, and repairs one."""

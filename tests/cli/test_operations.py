@@ -374,7 +374,7 @@ def test_the_status_says_where_layers_come_from(server: LiveServer) -> None:
 @pytest.mark.parametrize(
     ("command", "undo"),
     [
-        ("pin --only acme/new", "pxd pin --only demo && pxd pin acme/old"),
+        ("pin --only acme/new", "pxd stop acme/new && pxd pin demo && pxd pin acme/old"),
         ("pin acme/new", "pxd stop acme/new"),
         ("pull acme/new", "pxd pull acme/new --cancel"),
         ("stop demo", "pxd pin demo"),
@@ -390,3 +390,13 @@ def test_ctrl_c_names_the_undo(
     done = pxd(*command.split())
     assert done.exit_code == 130
     assert f"Undo it: `{undo}`" in done.stderr
+
+
+@pytest.mark.parametrize("command", ["stop", "unpin"])
+def test_stop_and_unpin_cancel_a_pending_pin_and_name_the_remaining_pins(
+    server: LiveServer, command: str
+) -> None:
+    server.daemon.cluster = msgspec.structs.replace(serving_status(), pinned=("demo",))
+    server.daemon.models.pulls = pulls = Mock(find=lambda _: None)
+    assert "Still pinned: demo." in pxd(command, "acme/new").stdout
+    pulls.cancel_lookups.assert_called_once_with("pin", "acme/new")

@@ -327,3 +327,25 @@ async def test_cancel_during_the_lookup_ends_the_pull(clock: MockClock, home: Ho
     with pytest.raises(ChoiceError, match="cancelled"):
         await home.anna.pull()
     assert not home.anna.manager.pulls.find(MODEL)
+
+
+async def test_cancel_keeps_a_model_whose_folder_is_away(clock: MockClock, home: Home) -> None:
+    folder = write_random(home.root / "own", shards=1)
+    name = await home.anna.pull(folder)
+    await home.anna.stop()
+    folder.rename(home.root / "unplugged")
+    await home.anna.start()
+    with pytest.raises(ChoiceError, match="no pull to cancel"):
+        await home.anna.manager.pulls.cancel(name)
+
+
+async def test_cancel_lookups_ends_a_pin_that_waits_for_its_old_files_to_unload(
+    clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def cancel_without_checkpoint(name: str) -> None:
+        home.anna.manager.pulls.cancel_lookups("pin", name)
+
+    home.upload()
+    monkeypatch.setattr(home.anna.manager, "_wait_until_replaced", cancel_without_checkpoint)
+    with pytest.raises(ModelError, match="cancelled"):
+        await home.anna.manager.choose(MODEL, [])

@@ -180,7 +180,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             needs_token=lambda body: bool(body.trust_remote_code),
         ),
         _post("models/unpin", ModelBody, handlers.unpin_model),
-        _post("models/stop", ModelBody, handlers.stop_model),
+        _post("models/stop", ModelBody, lambda body: handlers.unpin_model(body, unload=True)),
         _post(
             "models/show",
             ModelBody,
@@ -269,29 +269,24 @@ class _Handlers:
         models = self._daemon.models
         return models.view_pull(await models.pulls.cancel(self._resolve_alias(body.model)))
 
-    async def _remove_pin(self, name: str) -> ModelChoiceResult:
-        if self._daemon.operations.served_models.is_pinned(name):
-            return await self._daemon.operations.served_models.stop(name)
-        pinned = [model.name for model in self._daemon.status().models if not model.on_demand]
-        return ModelChoiceResult(name, pinned, [], changed=False, on_demand=True)
-
-    async def unpin_model(self, body: ModelBody) -> object:
-        """Remove a model's pin, but leave it loaded as if a request had asked for it."""
-        name = await self._daemon.loader.find(self._resolve_alias(body.model))
-        if self._daemon.operations.served_models.is_pinned(name):
-            self._daemon.loader.renew_keep_alive(name)
-        return await self._remove_pin(name)
-
-    async def stop_model(self, body: ModelBody) -> object:
-        """Remove a model's pin, if it has one, and unload it."""
+    async def unpin_model(self, body: ModelBody, *, unload: bool = False) -> object:
+        """Remove a model's pin. Without `unload`, it stays as if a request had asked for it."""
+        daemon = self._daemon
         requested = self._resolve_alias(body.model)
-        pulls = self._daemon.models.pulls
+        pulls = daemon.models.pulls
         if pulls.cancel_lookups("pin", requested) and not pulls.find(requested):
-            return ModelChoiceResult(requested, [*self._daemon.status().pinned], [], changed=False)
-        name = await self._daemon.loader.find(requested)
-        was_loaded = any(model.name == name for model in self._daemon.status().models)
-        result = await self._remove_pin(name)
-        self._daemon.loader.stop(name)
+            return ModelChoiceResult(requested, [*daemon.status().pinned], [], changed=False)
+        name = await daemon.loader.find(requested)
+        status = daemon.status()
+        result = ModelChoiceResult(name, [*status.pinned], [], changed=False, on_demand=True)
+        if daemon.operations.served_models.is_pinned(name):
+            if not unload:
+                daemon.loader.renew_keep_alive(name)
+            result = await daemon.operations.served_models.stop(name)
+        if not unload:
+            return result
+        daemon.loader.stop(name)
+        was_loaded = any(model.name == name for model in status.models)
         return msgspec.structs.replace(result, changed=result.changed or was_loaded)
 
     async def configure_model(self, body: SettingsBody) -> object:

@@ -284,7 +284,8 @@ class ModelManager:
 
         request = Request("pull", check, hub_only, merged_name, replace)
         try:
-            name = await self.pulls.pull(requested, request)
+            with self.pulls.cancellable("pull", requested):
+                name = await self.pulls.pull(requested, request)
         except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
             message = str(error)
             if not isinstance(error, NoSuchModel):
@@ -327,8 +328,9 @@ class ModelManager:
             await self.tokenizers.check_code(name, revision)
             await self._apply_pending_8_bit_kv(name, revision)
 
-        name = await self.pulls.pull(requested, Request("pin", check, hub_only, notes=notes))
-        await self._wait_until_replaced(name)
+        with self.pulls.cancellable("pin", requested):
+            name = await self.pulls.pull(requested, Request("pin", check, hub_only, notes=notes))
+            await self._wait_until_replaced(name)
         return name
 
     async def choose_at_start(self, requested: str) -> str:

@@ -77,11 +77,14 @@ def pin(
 
 def _format_undo(before: ClusterStatus, source: str, *, only: bool) -> str:
     """Return the command that restores the pins from `before`; empty if they do not change."""
-    if only and before.pinned:
-        return "pxd pin --only " + " && pxd pin ".join(map(shlex.quote, before.pinned))
+    if only and len(before.pinned) == 1:  # Of several, this would unload all but one.
+        return f"pxd pin --only {shlex.quote(before.pinned[0])}"
     pinned = {model.name: model.source for model in before.stored if model.name in before.pinned}
     was_pinned = resolve_model_name(before.aliases.get(source, source), pinned)
-    return "" if was_pinned else f"pxd stop {shlex.quote(source)}"
+    commands = [] if was_pinned else [f"pxd stop {shlex.quote(source)}"]
+    if only:
+        commands += [f"pxd pin {shlex.quote(name)}" for name in before.pinned]
+    return " && ".join(commands)
 
 
 def wait_until_loaded(
@@ -159,7 +162,13 @@ def unpin(
     result = Client(node, data_dir).control("models/unpin", ModelChoiceResult, body)
     model = sanitize(result.model)
     text = f"Unpinned {model}. It will be unloaded when idle."
-    print_result(result, text if result.changed else f"{model} is not pinned.", as_json=as_json)
+    if not result.changed:
+        text = f"{model} is not pinned."
+    print_result(result, text + _format_remaining_pins(result), as_json=as_json)
+
+
+def _format_remaining_pins(result: ModelChoiceResult) -> str:
+    return f" Still pinned: {sanitize(', '.join(result.names))}." if result.names else ""
 
 
 def unload(client: Client, name: str, *, wait: bool, as_json: bool) -> None:
@@ -195,9 +204,7 @@ def unload(client: Client, name: str, *, wait: bool, as_json: bool) -> None:
         else:
             text = f"A new request needs {model}, so it stays loaded until it is idle."
     if not result.on_demand:
-        text += " It is no longer pinned."
-        if result.names:
-            text += f" Still pinned: {sanitize(', '.join(result.names))}."
+        text += " It is no longer pinned." + _format_remaining_pins(result)
     print_result(result, text, as_json=as_json)
 
 
