@@ -53,11 +53,26 @@ def model(name: str, state: str, reason: str = "", **more: object) -> ModelView:
     return ModelView(name=name, state=state, reason=reason, **(fields | more))  # type: ignore[arg-type]
 
 
-def test_a_drain_waits_until_nothing_is_held(server: LiveServer) -> None:
+@pytest.fixture
+def unfinished(monkeypatch: pytest.MonkeyPatch) -> list[ClusterStatus]:
+    """Statuses that a command gets, one for each poll, before it gets the daemon's."""
+    statuses: list[ClusterStatus] = []
+    fetch = Client.status
+    monkeypatch.setattr(progress, "POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr(Client, "status", lambda self: statuses.pop() if statuses else fetch(self))
+    return statuses
+
+
+def test_a_drain_waits_until_nothing_is_held(
+    server: LiveServer, unfinished: list[ClusterStatus]
+) -> None:
+    show(server, node("anna", stage(0, 4)), node("ben", stage(4, 8), drained=True))
+    unfinished += [server.daemon.cluster] * 5
     nodes = node("anna", stage(0, 8)), node("ben", drained=True)
     show(server, *nodes, models=[model("demo", "serving", pipelines=[pipeline(("anna", 0, 8))])])
     done = pxd("drain", "ben")
     assert done.exit_code == 0, done.stderr
+    assert not unfinished
     assert "`pxd resume ben` undoes that" in done.stdout
     assert "safe to stop it" in done.stdout
     assert server.daemon.drains.drained
@@ -120,11 +135,16 @@ def test_for_programs(server: LiveServer) -> None:
     assert [each["name"] for each in listed["models"]] == ["demo"]
 
 
-def test_pin_waits_until_the_model_is_served(server: LiveServer) -> None:
+def test_pin_waits_until_the_model_is_served(
+    server: LiveServer, unfinished: list[ClusterStatus]
+) -> None:
+    show(server, models=[*serving_status().models, model("other", "loading")])
+    unfinished += [server.daemon.cluster] * 5
     served = model("other", "serving", pipelines=[pipeline(("anna", 0, 8))])
     show(server, models=[*serving_status().models, served])
     done = pxd("pin", "other")
     assert done.exit_code == 0, done.stderr
+    assert not unfinished
     assert "Pinned other. Also pinned: demo." in done.stdout
     assert "other is loaded" in done.stdout
 
@@ -173,10 +193,13 @@ def test_set_fails_if_a_served_model_cannot_have_the_context(server: LiveServer)
     assert "2 GiB are missing" in done.stderr
 
 
-def test_stop_waits_until_it_is_gone(server: LiveServer) -> None:
+def test_stop_waits_until_it_is_gone(server: LiveServer, unfinished: list[ClusterStatus]) -> None:
+    show(server, models=[model("demo", "stopping")])
+    unfinished += [server.daemon.cluster] * 5
     show(server, models=[])
     done = pxd("stop", "demo")
     assert done.exit_code == 0, done.stderr
+    assert not unfinished
     assert done.stdout == "Unloaded demo. It is no longer pinned.\n"
 
 
@@ -213,10 +236,13 @@ def added(server: LiveServer, **fields: object) -> None:
     server.daemon.cluster = msgspec.structs.replace(serving_status(), added=[view])
 
 
-def test_pull_waits_until_it_is_here(server: LiveServer) -> None:
+def test_pull_waits_until_it_is_here(server: LiveServer, unfinished: list[ClusterStatus]) -> None:
+    added(server, state="fetching", progress=0.5)
+    unfinished += [server.daemon.cluster] * 5
     added(server, state="here", progress=1.0)
     done = pxd("pull", "acme/other")
     assert done.exit_code == 0, done.stderr
+    assert not unfinished
     assert server.daemon.models.names == ["acme/other"]
     assert "Pulled acme/other." in done.stdout
     assert "in the background" in pxd("pull", "--no-wait", "acme/other").stdout

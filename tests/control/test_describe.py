@@ -197,9 +197,12 @@ async def test_status_names_the_nodes_without_prefix_caching_or_rollback(clock: 
         leader.obey()
         for name in "ab":
             [report] = leader.cluster.members[name].record.stages
-            report = with_capabilities(report, prefix_cache=name == "a", can_rollback=True)
+            report = with_capabilities(report, prefix_cache=name == "a", can_rollback=name == "b")
             leader.record(name, stages=(report,))
-        assert leader.lacks == ["on b it has no prefix caching, so each prompt is computed in full"]
+        assert leader.lacks == [
+            "on b it has no prefix caching, so each prompt is computed in full",
+            "on a it has no speculative decoding",
+        ]
 
 
 async def test_status_says_if_only_one_request_runs_at_a_time(clock: MockClock) -> None:

@@ -300,7 +300,3 @@ async def test_without_a_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     assert "ports" not in by_level(
         await examine_without_daemon(settings, first, is_unresponsive=True)
     )
-
-
-def test_the_deadline_is_what_was_promised() -> None:
-    assert doctor.DEADLINE_S < 10

@@ -110,10 +110,11 @@ def test_mdns_does_not_run() -> None:
     assert (off.level, "--no-mdns" in off.text) == ("note", True)
 
 
-def test_interfaces_of_this_machine() -> None:
-    for interface in list_interfaces():
-        assert interface.subnet_contains(interface.host)
-        assert not interface.host.startswith("127.")
+def test_interfaces_of_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    loopback = LocalAddress("127.0.0.1", "lo", "127.0.0.0/8")
+    ipv6 = LocalAddress("fd00::1", "eth0", "fd00::/64")
+    monkeypatch.setattr("pxd.doctor.facts.local_addresses", lambda: [loopback, ETH, ipv6])
+    assert list_interfaces() == (ETH,)
 
 
 def test_the_query_is_a_dns_question() -> None:

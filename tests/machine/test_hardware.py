@@ -84,7 +84,9 @@ def test_a_path_that_leads_out_of_the_mount_is_not_followed(tmp_path: Path) -> N
     write(
         tmp_path,
         {
-            "membership": "0::/../../secret\n",
+            "membership": "0::/../secret\n",
+            "secret/memory.max": "1000\n",
+            "secret/memory.current": "300\n",
             "cgroup/memory.max": "2000\n",
             "cgroup/memory.current": "700\n",
         },

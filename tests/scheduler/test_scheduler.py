@@ -295,7 +295,7 @@ def test_sources_take_turns() -> None:
     for number in range(20, 23):
         scheduler.add(request(number, [1], 1, source="single"))
     order = order_of_admission(scheduler)
-    assert [order.index(number) for number in (20, 21, 22)] <= [1, 4, 7]
+    assert all(order.index(number) <= latest for number, latest in ((20, 1), (21, 4), (22, 7)))
     assert order[:1] == [0]
 
 

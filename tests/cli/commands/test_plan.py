@@ -232,6 +232,7 @@ def test_one_more_machine_is_as_near_as_the_one_it_equals(plan: Plan) -> None:
     report = plan(7, ["rtx4090", "rtx5090", "rtx4090"], "--what-if", "rtx-5090", rtt_ms=far)
     by_machine = {each["machine"]: each for each in report["one_more"]["candidates"]}
     assert by_machine["cuda 24 GiB"]["helps"]
+    assert by_machine["cuda 24 GiB"]["session_s"] < by_machine["cuda 32 GiB"]["session_s"]
 
 
 def test_what_if_of_an_existing_kind_has_no_duplicate_name(tmp_path: Path) -> None:

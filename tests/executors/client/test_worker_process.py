@@ -111,22 +111,17 @@ async def test_images_are_encoded_beside_the_steps(monkeypatch: pytest.MonkeyPat
 
 
 async def test_steps_are_answered_in_order_while_later_ones_wait() -> None:
-    answers: list[int] = []
+    send, receive = trio.open_memory_channel[object](20)
     with trio.fail_after(DEADLINE_S):
-        async with fake_executor() as executor, trio.open_nursery() as nursery:
+        async with fake_executor() as executor:
             await executor.load(SPEC, lambda _: None)
-
-            async def run(number: int) -> None:
-                result = await run_step(executor, make_step("echo", number, request=number), BODY)
-                assert isinstance(result, Sampled)
-                assert result.step == number
-                assert result.session == 3
-                assert result.tokens == (SampledToken(number, 7, 100 + number),)
-                answers.append(number)
-
             for number in range(20):
-                nursery.start_soon(run, number)
-    assert sorted(answers) == list(range(20))
+                executor.submit(make_step("echo", number, request=number), BODY, send.send_nowait)
+            for number in range(20):
+                result = await receive.receive()
+                assert isinstance(result, Sampled)
+                assert (result.step, result.session) == (number, 3)
+                assert result.tokens == (SampledToken(number, 7, 100 + number),)
 
 
 async def test_a_step_before_a_load_and_a_rejected_step_are_answered_with_a_nack() -> None:

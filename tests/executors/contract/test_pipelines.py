@@ -208,12 +208,16 @@ def test_blocks_that_come_back_take_no_more_memory(kind: str, model: Path) -> No
     pipeline = Pipeline.load(model, LAYERS, kinds=[kind])
     [engine] = pipeline.engines
     held = []
+    kept = []
     for _ in range(6):
         pipeline.prefill(1, [5] * 400)
         assert engine.memory().requests == 1
         pipeline.release([1])
-        assert engine.memory().requests == 0
+        memory = engine.memory()
+        assert (memory.requests, memory.held) == (0, 0)
+        kept.append(memory.kept)
         held.append(mx.get_active_memory())
+    assert max(kept) == kept[0]
     assert max(held[1:]) <= held[1] + 400 * 4
 
 

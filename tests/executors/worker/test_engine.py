@@ -320,7 +320,14 @@ def test_a_block_goes_to_disk_and_comes_back(tmp_path: Path) -> None:
 
 
 def test_a_load_that_is_sent_twice_is_written_once(tmp_path: Path) -> None:
-    driven = Driven(make=OffloadableSlots, offload=tmp_path)
+    written: list[int] = []
+
+    class RecordingSlots(OffloadableSlots):
+        def write_blocks(self, blocks: Sequence[int], data: Sequence[Buffer]) -> None:
+            written.extend(blocks)
+            super().write_blocks(blocks, data)
+
+    driven = Driven(make=RecordingSlots, offload=tmp_path)
     driven.step([(1, 0, [1] * 64, 0)], **opened(1, 4))
     driven.may_go_on.clear()
     driven.step([], store=BlockCopy(0, (4,), (0,), (bytes(32),)))
@@ -329,6 +336,7 @@ def test_a_load_that_is_sent_twice_is_written_once(tmp_path: Path) -> None:
     driven.may_go_on.set()
     assert [driven.reported() for _ in range(3)] == [(0, ()), (1, ()), (2, ())]
     assert driven.step([(2, 64, [3], 1)]) == (67 % VOCABULARY,)
+    assert written.count(5) == 1
 
 
 def test_a_cache_without_a_block_format_is_not_offloaded(tmp_path: Path) -> None:

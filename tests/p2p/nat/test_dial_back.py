@@ -129,8 +129,12 @@ async def test_who_asks_too_often_is_remembered_among_many(
 ) -> None:
     monkeypatch.setattr(dial_back, "MAX_REQUESTERS", 2)
     service = DialBackService(_identity(nodes), lambda peer: (address(peer),), lambda peer: None)
+    for _ in range(BURST):
+        await service.serve(PEER, DialBack(0))
     for letter in "BCDEFG":
         await service.serve("12D3KooW" + letter * 44, DialBack(0))
+        with pytest.raises(CallFailed, match="ask again"):
+            await service.serve(PEER, DialBack(0))
     assert len(service._rate_limiters) == 2
 
 

@@ -68,7 +68,8 @@ def test_models_beside_each_other_and_in_place_of_each_other() -> None:
 
 
 def test_whoever_stops_the_new_model_gets_no_old_one_instead() -> None:
-    only = pin_model(NOTHING, "one", only=True)
+    only = pin_model(pin_model(NOTHING, "old"), "one", only=True)
+    assert only.outgoing == ("old",)
     assert unpin_model(only, "one").outgoing == ()
 
 

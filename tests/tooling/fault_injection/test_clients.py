@@ -133,6 +133,7 @@ async def test_a_node_that_says_nothing_has_lost_the_request(
     cluster = Cluster(tmp_path, [NodeEnv(tmp_path, f"127.0.0.1:{port}", "")], [8])
     cluster.nodes[0].responsive = True
     tally = await once(cluster)
+    assert tally.outcomes == {"lost": 1}
     timeout = QUESTION.timeout + clients.GRACE_S
     assert [ending.why for ending in tally.notable] == [f"no end within {timeout:g} s"]
     for listener in listeners:

@@ -51,6 +51,9 @@ def test_the_options_of_ollama_are_honoured(server: LiveServer) -> None:
     result = pxd("run", "demo", "--node", server.url, *options, "--hidethinking", "hi")
     assert (result.stdout, result.stderr[:8]) == ("hi\n", "prompt: ")
     assert server.daemon.loader.calls[-1]["keep_alive"] == 3600
+    [(_, _, generation)] = server.daemon.ingress.calls
+    assert generation.constraint is not None
+    assert generation.template_options["enable_thinking"] is False
     assert translate_arguments("run", ["--think", "m", "--think", "low"])[1:] == [
         *("--reasoning=on", "m", "--reasoning=low")
     ]

@@ -76,7 +76,8 @@ def test_a_session_leaves_an_overloaded_pipeline_and_comes_back() -> None:
 
 def test_all_ingresses_agree_on_a_session() -> None:
     sessions = [str(number) for number in range(50)]
-    chosen = [[choose(router, pool(), session=s) for s in sessions] for router in (Router(),) * 2]
+    routers = Router(), Router()
+    chosen = [[choose(router, pool(), session=s) for s in sessions] for router in routers]
     assert chosen[0] == chosen[1]
     assert set(chosen[0]) == set(NAMES)
 
