@@ -37,7 +37,7 @@ from pxd.planning.model import (
 from pxd.planning.result import PlanInputs
 from pxd.planning.sharding import cost_on_gpus
 from pxd.planning.working_memory import compute_buffer_bytes, working_bytes_on
-from pxd.scheduler.blocks import round_up_to_blocks
+from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
 from pxd.scheduler.cache_sizes import CacheSizes, shared_cache_tokens
 
 
@@ -263,11 +263,18 @@ class StageSizes:
         if self.model.is_paged:
             tokens = shared_cache_tokens(tokens, layout.min_requests)
         # The smallest layout has one request's state, and a checkpoint of it.
-        cache_bytes = round_up_to_blocks(tokens) * token_bytes + 2 * state_bytes
+        cache_bytes = round_up_to_blocks(tokens) * token_bytes + state_bytes
+        cache_bytes += self._checkpoint_bytes(start, end)
         if layout == NO_LAYOUT:
             return cache_bytes
         draft_bytes = layout.draft_bytes if end == self.model.layers else 0
         return draft_bytes + max(cache_bytes, self._llama_context_bytes(start, end, tokens, layout))
+
+    def _checkpoint_bytes(self, start: int, end: int) -> int:
+        """Return the size of a GGUF model's checkpoint. Unpaged KV counts with its tokens."""
+        state_bytes = self._state[end] - self._state[start]
+        tokens = BLOCK_TOKENS if state_bytes and self.model.is_paged else 0
+        return state_bytes + tokens * (self._kv[end] - self._kv[start])
 
     def _llama_context_bytes(self, start: int, end: int, tokens: int, layout: Layout) -> int:
         """Return what llama.cpp takes for a layout, beyond what plans count for any stage."""
@@ -282,8 +289,9 @@ class StageSizes:
         # The weights' bytes have one more state, as a buffer for copies.
         buffers_on_host = 1 if model.is_paged and kind == "card" else 0
         margin = 0 if model.is_paged else layout.snapshots  # With that buffer, a request's states.
-        num_states = running + checkpoints + layout.state_copies + margin - buffers_on_host
+        num_states = running + layout.state_copies + margin - buffers_on_host
         nbytes = cells * (self._kv[end] - self._kv[start])
+        nbytes += checkpoints * self._checkpoint_bytes(start, end)
         nbytes += num_states * (self._state[end] - self._state[start])
         nbytes += max(0, layout.batch - CPU_BATCH) * (self._window[end] - self._window[start])
         if not model.is_paged:

@@ -27,7 +27,7 @@ BlockHash = bytes
 
 
 class BlockHashes:
-    """Hashes the full blocks of a growing token sequence. `root` names the model and revision.
+    """Hashes the blocks of a growing token sequence. `root` names the model and revision.
 
     Each hash covers the hash before it, so it identifies all tokens up to the end of its block.
     SHA-256, because a collision would leak another user's context. Sequences with different
@@ -51,20 +51,26 @@ class BlockHashes:
         """Hash the first `count` blocks; `tokens` must begin with those of earlier calls."""
         size = self._block_tokens
         while len(self._hashes) < count:
-            index = len(self._hashes)
+            start = len(self._hashes) * size
             parent = self._hashes[-1] if self._hashes else self._root
-            start, end = index * size, (index + 1) * size
-            part = array("i", tokens[start:end]).tobytes()
-            if images := [span for span in self._images if span.start < end and start < span.end]:
-                part += msgspec.msgpack.encode(images)
-            self._hashes.append(hashlib.sha256(parent + part).digest())
+            self._hashes.append(self._hash_part(parent, tokens, start, start + size))
         return self._hashes[:count]
 
-    def hash_block(self, tokens: Sequence[int], index: int) -> BlockHash:
-        """Return the hash of the block at `index`; `tokens` must extend those of earlier calls."""
-        if index >= len(self._hashes):
-            self.hash_prefix(tokens, index + 1)
-        return self._hashes[index]
+    def _hash_part(self, parent: bytes, tokens: Sequence[int], start: int, end: int) -> BlockHash:
+        part = array("i", tokens[start:end]).tobytes()
+        if images := [span for span in self._images if span.start < end and start < span.end]:
+            part += msgspec.msgpack.encode(images)
+        return hashlib.sha256(parent + part).digest()
+
+    def hash_tokens(self, tokens: Sequence[int], end: int) -> BlockHash:
+        """Hash the first `end` tokens, which may end within a block."""
+        index, count = divmod(end, self._block_tokens)
+        if index > len(self._hashes):
+            self.hash_prefix(tokens, index)
+        parent = self._hashes[index - 1] if index else self._root
+        if not count:
+            return parent
+        return self._hash_part(bytes([count]) + parent, tokens, end - count, end)
 
 
 BLOCK_TOKENS = 64
@@ -85,6 +91,10 @@ def blocks_for(tokens: int) -> int:
 def round_up_to_blocks(tokens: int) -> int:
     """Round tokens up to a multiple of `BLOCK_TOKENS`."""
     return blocks_for(tokens) * BLOCK_TOKENS
+
+
+def round_down_to_blocks(tokens: int) -> int:
+    return tokens - tokens % BLOCK_TOKENS
 
 
 class BlockPool:
@@ -136,6 +146,10 @@ class BlockPool:
     def num_cached(self) -> int:
         """The number of blocks that `find` may return, held or not."""
         return len(self._block_by_hash)
+
+    @property
+    def cached_hashes(self) -> Iterable[BlockHash]:
+        return self._block_by_hash.keys()
 
     def ref_count(self, block: int) -> int:
         return self._ref_counts.get(block, 0)

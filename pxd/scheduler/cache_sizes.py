@@ -44,8 +44,8 @@ class CacheSizes(NamedTuple):
 
     @property
     def request_bytes(self) -> int:
-        """A request's state, and a checkpoint."""
-        return 2 * self.state_bytes
+        """A request's state, and a checkpoint, which also has up to a block of KV."""
+        return 2 * self.state_bytes + BLOCK_TOKENS * self.token_bytes if self.state_bytes else 0
 
     def bytes_for(self, tokens: int) -> int:
         """Return the cache memory needed for `tokens`. If there is state, it gets at least 1/5."""

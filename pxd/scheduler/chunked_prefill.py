@@ -15,10 +15,15 @@ from pxd.scheduler.scheduler_config import SchedulerConfig
 from pxd.wire import find_split_bidirectional_span
 
 LLAMA_CPP_BATCH_TOKENS = 512
+MAX_DECODES_IN_TILE = 8
 
 
 def plan_prefill_chunks(
-    prompts: Items[Sequence], work_budget: float, tokens_left: int, config: SchedulerConfig
+    prompts: Items[Sequence],
+    work_budget: float,
+    tokens_left: int,
+    config: SchedulerConfig,
+    num_decodes: int = 0,
 ) -> list[tuple[Sequence, int]]:
     """Return (prompt, number of tokens) for each prompt that gets a chunk in this step.
 
@@ -40,6 +45,9 @@ def plan_prefill_chunks(
     in_turn = sorted(
         prompts, key=lambda seq: (seq is not overdue, not seq.has_sat_out, seq.num_prompt_left)
     )
+    # Without state, the step's few decodes run in the same pass, and so take a part of a tile.
+    shares_tile = not config.capabilities.has_state and num_decodes <= MAX_DECODES_IN_TILE
+    offset = num_decodes if shares_tile else 0
     work_spent = 0.0
     chunks: dict[Sequence, int] = {}
     for sequence in in_turn:
@@ -54,7 +62,8 @@ def plan_prefill_chunks(
             if not has_time or num_wanted > tokens_left:
                 continue
         num_affordable = max((work_budget - work_spent) / work_per_token, min_chunk)
-        count = _size_chunk(sequence, num_affordable, min(tokens_left, _max_chunk(config, start)))
+        max_tokens = min(tokens_left, _max_chunk(config, start))
+        count = _size_chunk(sequence, num_affordable, max_tokens, offset)
         if image := find_split_bidirectional_span(sequence.images, start + count):
             # The chunk would end inside this image. Either finish the image, or stop before it.
             has_reached_image = image.start <= start
@@ -82,19 +91,20 @@ def _max_chunk(config: SchedulerConfig, position: int) -> int:
     return min(max(1, tokens // MIN_STEP_TOKENS) * MIN_STEP_TOKENS, config.prefill_chunk)
 
 
-def _size_chunk(sequence: Sequence, num_affordable: float, max_tokens: int) -> int:
+def _size_chunk(sequence: Sequence, num_affordable: float, max_tokens: int, offset: int) -> int:
     """Return the size of a prompt's next chunk.
 
     Kernels work in tiles, and llama.cpp in batches, so a few tokens beyond a multiple of their size
-    would cost a whole extra one. And state can be saved only at the end of a block.
+    would cost a whole extra one. The first `offset` tokens of the first tile are taken.
     """
     count = int(min(num_affordable, max_tokens))
-    if count >= sequence.max_chunk_size:
+    # Less than two tiles cannot be divided without a slow rest; see `avoid_short_tail`.
+    if sequence.max_chunk_size <= max(count, min(2 * BLOCK_TOKENS - 1, max_tokens)):
         return sequence.max_chunk_size
     if LLAMA_CPP_BATCH_TOKENS <= count < max_tokens:
         count -= count % LLAMA_CPP_BATCH_TOKENS
     if count >= BLOCK_TOKENS:
-        count -= (sequence.num_sent + count) % BLOCK_TOKENS
+        count -= (offset + count) % BLOCK_TOKENS
     return avoid_short_tail(count, sequence.max_chunk_size)
 
 

@@ -28,7 +28,8 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
-from pxd.scheduler.blocks import BlockHash, BlockPool
+from pxd.scheduler.blocks import BlockHash, BlockPool, blocks_for
+from pxd.scheduler.state_checkpoints import read_positions
 from pxd.wire import BlockCopy
 
 LONG_CONVERSATION_BLOCKS = 32
@@ -106,12 +107,17 @@ class OffloadManager:
         # The recent blocks that have no slot yet. True means that even a busy pipeline stores one.
         self._unstored: dict[BlockHash, bool] = {}
         self._storing: set[BlockHash] = set()
+        self._positions: set[int] | None = None  # cached until the slots get new content
         self.can_store = False
         """Whether the step that is being planned may write."""
         self.overdue: set[BlockHash] = set()
         """What is left of the blocks that were unstored at `MAX_UNSAVED_BLOCKS`. Later turns do not
         replace them, or a save that takes longer than a turn would never end."""
         self._is_refresh_overdue = False
+        self.num_new_tokens = 0
+        """What ended requests have computed since blocks last became `overdue`."""
+        self.is_rewriting = False
+        """Whether a small or failing disk has lost the latest conversation since its last save."""
         self._num_written = 0
         self._in_flight: dict[int, _InFlightCopy] = {}
         self._lost: list[_InFlightCopy] = []  # copies that wait for `resend`
@@ -126,6 +132,13 @@ class OffloadManager:
     def oldest_event(self) -> int | None:
         """The unfinished event that was sent first."""
         return next(iter(self._in_flight), None)
+
+    @property
+    def checkpoint_positions(self) -> set[int]:
+        """The positions at which the disk may have a checkpoint."""
+        if self._positions is None:
+            self._positions = read_positions((*self.slots.cached_hashes, *self._storing))
+        return self._positions
 
     @property
     def is_pending(self) -> bool:
@@ -162,6 +175,7 @@ class OffloadManager:
         # No block has a hash as short as these.
         foreign = {slot: slot.to_bytes(4) for slot in self._list_reported() if slot not in loadable}
         self.slots.restore(foreign | loadable)
+        self._positions = None
         self.num_restored = len(loadable)
 
     def _list_reported(self) -> list[int]:
@@ -298,7 +312,11 @@ class OffloadManager:
 
     def note_unsaved(self, num_blocks: int, num_strides: int = 1) -> None:
         """Record by how many blocks the latest candidates are ahead of their copy on disk."""
-        if num_blocks >= num_strides * MAX_UNSAVED_BLOCKS and not self.overdue:
+        stride = num_strides * MAX_UNSAVED_BLOCKS
+        is_far_ahead = num_blocks >= stride and not self.overdue
+        self.is_rewriting = is_far_ahead and blocks_for(self.num_new_tokens) < stride
+        if is_far_ahead and not self.is_rewriting:
+            self.num_new_tokens = 0
             self.overdue = set(self._unstored)
             self._is_refresh_overdue = True
 
@@ -356,6 +374,7 @@ class OffloadManager:
         for block in blocks:
             self._pool_of(block).acquire(block)
         self._storing.update(hashes)
+        self._positions = None
         return self._track_copy(
             _InFlightCopy(
                 BlockCopy(_UNNUMBERED, blocks, slots, hashes, is_refresh),

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes
+from pxd.scheduler.blocks import BlockHash, BlockHashes
 from pxd.wire import (
     MAX_CONTEXT,
     Drafts,
@@ -94,17 +94,19 @@ class Sequence:
     prefix_hit_blocks: tuple[int, ...] = ()  # the cached blocks that it starts from
     copy_source_blocks: list[int] = field(default_factory=list)  # hits that stages will copy
     num_matched: int = 0  # blocks of its prefix that were cached; with state, not all are hits
+    start_position: int = 0  # the tokens that came from the cache at its latest admission
+    partial_hit: BlockHash = b""  # the block in which they end, until all stages have copied it
 
     # The rest is for models with recurrent or sliding-window state; see `checkpoint_manager.py`.
-    # Positions count blocks, so position 0 is the empty state, which needs no checkpoint.
+    # Positions count tokens, so position 0 is the empty state, which needs no checkpoint.
     restore_position: int = 0  # the checkpoint that the first row will resume from
     inflight_restore_position: int = 0  # takes over that value while the first row is in flight
     restore_blocks: list[int] = field(default_factory=list)  # the blocks of that checkpoint
     must_load_checkpoint: bool = False  # those blocks have yet to be loaded from disk
+    has_ended: bool = False  # its answer is complete, and only its state is left to save
     has_snapshot: bool = False  # the stages keep the state from before the last draft tokens
     save_positions: list[int] = field(default_factory=list)  # the checkpoints still to be saved
     system_position: int = 0  # where its system prompt ends
-    start_position: int = 0  # the checkpoint that it has resumed from
     latest_position: int = 0  # the last checkpoint that it has restored or saved
     progress_position: int = 0  # the same, if that is a progress checkpoint
     inflight_saves: dict[int, list[int]] = field(default_factory=dict)  # position -> blocks
@@ -127,6 +129,10 @@ class Sequence:
         self.blocks = []
         self.prefix_hit_blocks = ()
         self.copy_source_blocks = []
+
+    def hash_up_to(self, end: int) -> BlockHash:
+        """Return the hash of the first `end` tokens, with their images and the salt."""
+        return self.hashes.hash_tokens(self.tokens, end)
 
     def build_history(self) -> History | None:
         """The tokens so far, for the last stage; None if it does not need them."""
@@ -217,7 +223,7 @@ class Sequence:
         """How much of `num_prompt_left` fits in one row, which must end at the next checkpoint."""
         if not self.save_positions:
             return self.num_prompt_left
-        until_checkpoint = self.save_positions[0] * BLOCK_TOKENS - self.num_sent
+        until_checkpoint = self.save_positions[0] - self.num_sent
         return min(until_checkpoint, self.num_prompt_left)
 
     @property

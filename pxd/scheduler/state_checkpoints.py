@@ -1,30 +1,68 @@
-"""Decides where a prompt's state is saved, and names the blocks of such a checkpoint.
+"""Decides which checkpoints a conversation gets, and in which order they give way.
 
 With recurrent layers or sliding windows, a request can start only from a checkpoint. One may be as
-large as the KV of thousands of tokens, so they are saved only where later prompts are likely to
-diverge from this one. Positions are counted in blocks here.
+large as the KV of thousands of tokens, so they lie only where later prompts are likely to diverge.
+Positions count tokens. `CheckpointManager` applies these rules.
+
+A conversation gets:
+1. *Planned* checkpoints in each prompt (`choose_save_positions`). Each ends a chunk.
+2. *Progress* checkpoints, which cost no pass: now and then after a chunk or a block of output, and
+   after the answer. They are left out if they would cost others much.
+
+It *keeps* its latest checkpoint of each `Role`, and only those go to disk. Its others are
+*replaced*. If the pool is full, a new checkpoint takes the place of:
+1. The conversation's replaced checkpoints, the earliest first.
+2. Those that it keeps, in the order of `Role`, if it would fill over half of the pool. They give
+   way to a planned one; with a disk, all but the prompt's also give way to the answer's.
+3. Other conversations' replaced checkpoints.
+4. Those that the least recent conversation keeps, in the order of `Role`.
+
+What a long conversation keeps is written to disk before it gives way.
 """
 
 import hashlib
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from enum import IntEnum, auto
 
-from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHash
+from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHash, round_down_to_blocks
 from pxd.wire import ImageSpan, find_split_bidirectional_span
 
 TAIL_TOKENS = 4
 """The next turn may differ in this many last tokens of a prompt. They open the assistant's message,
 which templates render differently once they drop its reasoning. `llama-server` does the same."""
 
-MIN_GAP = 4
-"""A checkpoint within a prompt must be this many blocks after the one before."""
+MIN_GAP = 256
+"""A checkpoint within a prompt must be this many tokens after the one before."""
 
-LONG_TURN = 32
+LONG_TURN = 2048
 """The same gap, for a prompt that resumes: each checkpoint within it costs a pass."""
 
+_FIRST_BLOCK_SUFFIX = b"ckpt"
 
-def hash_checkpoint_block(prefix_hash: BlockHash, index: int, num_blocks: int) -> BlockHash:
-    """Hash block `index` of a checkpoint. `prefix_hash` is that of the KV block that ends there."""
-    return hashlib.sha256(b"pxd state %d of %d " % (index, num_blocks) + prefix_hash).digest()
+
+class Role(IntEnum):
+    """Why a conversation keeps a checkpoint. The first gives way first."""
+
+    FORK = auto()  # Two prompts have diverged here.
+    USER_TURN = auto()  # With the next user's message, many templates drop all reasoning since.
+    SYSTEM_PROMPT = auto()
+    SHARED_PREFIX = auto()  # a fork within the system prompt, such as before a clock
+    PROMPT = auto()  # for a client that does not return the answer as it was
+    PROGRESS = auto()  # only in a roomy pool, or if it saves as much KV as its own size
+
+
+def hash_checkpoint_block(prefix: BlockHash, position: int, index: int, size: int) -> BlockHash:
+    """Hash block `index` of a checkpoint of `size` blocks. `prefix` is the hash of its tokens.
+
+    The first block's hash shows the `position`, since a new session learns only hashes from disk.
+    """
+    digest = hashlib.sha256(b"pxd checkpoint %d of %d " % (index, size) + prefix).digest()
+    return digest if index else position.to_bytes(4) + digest[:24] + _FIRST_BLOCK_SUFFIX
+
+
+def read_positions(hashes: Iterable[BlockHash]) -> set[int]:
+    """Return the positions of the checkpoints that begin with one of these blocks."""
+    return {int.from_bytes(first[:4]) for first in hashes if first.endswith(_FIRST_BLOCK_SUFFIX)}
 
 
 def find_system_prompt_end(tokens: Sequence[int], message_end_ids: Collection[int]) -> int:
@@ -33,9 +71,9 @@ def find_system_prompt_end(tokens: Sequence[int], message_end_ids: Collection[in
     `message_end_ids` are the token ids that close a message. Short messages at the beginning do not
     count: gpt-oss has one with the date there.
     """
-    for index in range(MIN_GAP * BLOCK_TOKENS, len(tokens)):
+    for index in range(MIN_GAP, len(tokens)):
         if tokens[index] in message_end_ids:
-            return index // BLOCK_TOKENS
+            return index
     return 0
 
 
@@ -44,23 +82,28 @@ def choose_save_positions(
     message_end_ids: Collection[int],
     *,
     start: int,
+    end: int,
     matched: int,
 ) -> list[int]:
     """Return the ascending positions to save at, while a prompt is computed from `start` on.
 
     They lie after its first message, before its last one, where it diverges from the `matched`
-    blocks of earlier prompts, and just before its end.
+    tokens of earlier prompts, and at `end`. A short turn has none, and takes one pass.
     """
-    end = (len(tokens) - TAIL_TOKENS) // BLOCK_TOKENS
-    if end <= start:
-        return []
     last_message = _find_last_message_start(tokens, message_end_ids, start)
     system_end = find_system_prompt_end(tokens, message_end_ids)
-    candidates = {last_message, matched}
-    if system_end <= last_message:  # Otherwise it is the last message, and ends near `end`.
-        candidates.add(system_end)
+    # A third prompt may diverge a little earlier than two did, such as in another digit of a clock.
+    candidates = {last_message, round_down_to_blocks(matched)}
     chosen = []
-    previous = start
+    if system_end <= last_message:  # Otherwise it is the last message, and ends near `end`.
+        # So a long system prompt is saved at its very end only once it has recurred.
+        system_block = round_down_to_blocks(system_end)
+        candidates.add(system_end if system_end < LONG_TURN else system_block)
+        if start == system_block < system_end <= min(matched, end):
+            chosen.append(system_end)
+    previous = max([start, *chosen])
+    if end < previous + BLOCK_TOKENS:
+        return chosen
     for position in sorted(candidates):
         min_gap = LONG_TURN if start and 0 < system_end < position else MIN_GAP
         if previous + min_gap <= position < end:
@@ -74,22 +117,22 @@ def _find_last_message_start(
 ) -> int:
     """Return the position at which the second to last message ends; 0 if it is before `start`."""
     num_ends = 0
-    for index in reversed(range(start * BLOCK_TOKENS, len(tokens))):
+    for index in reversed(range(start, len(tokens))):
         if tokens[index] in message_end_ids:
             num_ends += 1
             if num_ends == 2:
-                return index // BLOCK_TOKENS
+                return index
     return 0
 
 
 def move_out_of_images(
     positions: Sequence[int], images: Sequence[ImageSpan], start: int
 ) -> list[int]:
-    """Move positions back out of images that a row cannot split. Keeps only those after `start`."""
+    """Move positions back out of images that a row cannot split. Keeps only those after `start`
+    that follow a full block, without which a request begins anew."""
     moved = []
     for position in positions:
-        # Rounding down to a block may land in the image before, hence the loop.
-        while span := find_split_bidirectional_span(images, position * BLOCK_TOKENS):
-            position = span.start // BLOCK_TOKENS
-        moved.append(position)
-    return [position for position in dict.fromkeys(moved) if position > start]
+        span = find_split_bidirectional_span(images, position)
+        moved.append(span.start if span else position)
+    first = max(start + 1, BLOCK_TOKENS)
+    return [position for position in dict.fromkeys(moved) if position >= first]

@@ -20,7 +20,8 @@ import numpy as np
 
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError
-from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
+from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for, round_down_to_blocks
+from pxd.scheduler.state_checkpoints import TAIL_TOKENS
 from tests.e2e.daemons import DEADLINE_S, cluster
 from tests.executors.families import FAMILIES, FURTHER, LAYERS, Reference
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
@@ -64,7 +65,7 @@ def cases(
 ) -> Iterator[tuple[str, float]]:
     """Each case's name and difference. Raises `AssertionError` if the case did not come about."""
     prompt, count = text(0, length), OUTPUT_TOKENS
-    checkpoint = length // BLOCK_TOKENS * BLOCK_TOKENS
+    checkpoint = length - TAIL_TOKENS
 
     def run(*prompts: list[int], drafts: int = 0) -> tuple[list[Output], float]:
         outputs = pipeline.run(prompts, count, drafts=drafts)
@@ -76,7 +77,7 @@ def cases(
     (first,), error = run(prompt)
     yield "alone", error
 
-    (hit,), error = run(prompt[: checkpoint + 9] + text(1, 30))
+    (hit,), error = run(prompt[:checkpoint] + text(1, 30))
     assert hit.cached == checkpoint, "no prefix hit"
     yield "prefix hit", error
 
@@ -96,7 +97,8 @@ def cases(
 
     pipeline.start()
     (loaded,), error = run(prompt)
-    assert loaded.cached == checkpoint, "nothing was offloaded"
+    on_disk = checkpoint if pipeline.state_blocks else round_down_to_blocks(length)
+    assert loaded.cached == on_disk, "nothing was offloaded"
     yield "offloaded", error
 
     blocks = blocks_for(length) + 2

@@ -61,7 +61,7 @@ class ImageReference:
         self.text = reference_prompt(path, ["No image here."])
 
     def _prompt(self, padding: int, seed: int = 2, question: str = "How?") -> VisionPrompt:
-        """State is saved at the last block's end that is followed by `TAIL_TOKENS`."""
+        """State is saved before the last `TAIL_TOKENS`, which are the question."""
         images = noise_png(56, 32, seed=1), noise_png(24, 48, seed)
         content: list[str | bytes] = ["See ", images[0], "x" * (1 + padding), images[1]]
         return reference_prompt(self.path, [*content, question + "x" * (TAIL_TOKENS - 4)])
@@ -115,10 +115,8 @@ def cases(reference: ImageReference, pipeline: ScheduledPipeline) -> Iterator[tu
     assert inside != first_image.bidirectional, "chunks must end inside images, if they may"
     yield "chunks", error
 
-    # State cannot be saved among tokens that attend to each other.
     (hit,), error = run(reference, pipeline, reference.follow_up)
-    if not (second_image.bidirectional and pipeline.state_blocks):
-        assert hit.cached == reference.boundary, "no prefix hit inside the image"
+    assert hit.cached >= second_image.end, "no prefix hit after the image"
     yield "prefix hit", error
 
     (other,), error = run(reference, pipeline, reference.swapped)

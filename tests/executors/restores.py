@@ -5,9 +5,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.state_checkpoints import TAIL_TOKENS
 from tests.executors.scheduled import ScheduledPipeline
 
-TAIL_TOKENS = 9
+PARTIAL_TOKENS = 5
 ANSWER_TOKENS = 4
 
 
@@ -16,13 +17,15 @@ def check_restores(
 ) -> list:
     """Compare a computed answer with those after hits in memory and on disk, bit for bit.
 
-    All compute the same last chunk, so rounding explains no difference. The `num_blocks` before it
-    begin with `prefix`, and must exceed the model's windows and what its indexer picks.
+    The hits end within a block. All compute the same chunks after that, so rounding explains no
+    difference. The `num_blocks` full blocks begin with `prefix`, and must exceed the model's
+    windows and what its indexer picks.
     Return the answer's top log probabilities.
     """
-    num_cached = num_blocks * BLOCK_TOKENS
+    num_cached = num_blocks * BLOCK_TOKENS + PARTIAL_TOKENS
     dice = random.Random(0)
-    tail = dice.choices(range(2, 100), k=TAIL_TOKENS)
+    # Without state, a hit leaves only the last token.
+    tail = dice.choices(range(2, 100), k=TAIL_TOKENS if pipeline.state_blocks else 1)
     prompt = [*prefix, *dice.choices(range(2, 100), k=num_cached - len(prefix)), *tail]
     other = dice.choices(range(2, 100), k=num_cached) + tail
 
@@ -30,18 +33,20 @@ def check_restores(
         pipeline.steps.clear()
         [output] = pipeline.run([tokens], ANSWER_TOKENS, **(request if tokens is prompt else {}))
         starts = [row.position for step in pipeline.steps for row in step.rows]
-        assert starts[0] == (0 if source == "nowhere" else num_cached), f"no hit from {source}"
+        on_disk = num_cached if pipeline.state_blocks else num_cached - PARTIAL_TOKENS
+        expected = {"nowhere": 0, "memory": num_cached, "disk": on_disk}
+        assert starts[0] == expected[source], f"no hit from {source}"
         assert num_cached in starts, f"other chunks: {starts}"
         assert any(step.load for step in pipeline.steps) == (source == "disk"), f"not from {source}"
         return output.top
 
-    pipeline.start(prefill_chunk=BLOCK_TOKENS)
+    pipeline.start(prefill_chunk=BLOCK_TOKENS, samples_with_prefill=False)
     computed = ask(prompt, "nowhere")
     assert ask(prompt, "memory") == computed, "a cache hit changes the answer"
     assert ask(other, "nowhere") != computed, "the answer does not depend on the cached part"
     assert ask(prompt, "memory") == computed, "a hit after another prompt changes the answer"
-    pipeline.start(prefill_chunk=BLOCK_TOKENS)
+    pipeline.start(prefill_chunk=BLOCK_TOKENS, samples_with_prefill=False)
     ask(other, "disk")  # This overwrites what the last session has left in the engine's buffers.
-    pipeline.start(prefill_chunk=BLOCK_TOKENS)
+    pipeline.start(prefill_chunk=BLOCK_TOKENS, samples_with_prefill=False)
     assert ask(prompt, "disk") == computed, "a restore from disk changes the answer"
     return computed

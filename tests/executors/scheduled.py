@@ -13,7 +13,7 @@ from unittest.mock import patch
 from msgspec.structs import replace
 
 from pxd.executors.backends import Backend
-from pxd.executors.protocol import LoadSpec, StageInfo
+from pxd.executors.protocol import LoadSpec, StageInfo, StepRejected
 from pxd.executors.worker.__main__ import run_step
 from pxd.executors.worker.engine import Engine
 from pxd.models.image_inputs import ImageInputs
@@ -25,7 +25,7 @@ from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import OffloadMode, StepLimits
 from pxd.scheduler.speculation_policy import SpeculationPolicy
-from pxd.wire import CopyDone, ImageSpan, Sampled, SampledToken, SamplingParams
+from pxd.wire import CopyDone, ImageSpan, Nack, Sampled, SampledToken, SamplingParams
 from tests.scheduler.configs import scheduler_config
 
 TIMEOUT_S = 60
@@ -125,11 +125,13 @@ class ScheduledPipeline:
         sources: Sequence[str] = ("",),
         arrivals: Sequence[int] = (),
         policy: SpeculationPolicy | None = None,
+        may_fail: bool = False,
         **request: Any,
     ) -> list[Output]:
         """Generate for all prompts at once, until the scheduler has nothing to do.
         `images` has those of the first prompts. The prompts take turns among the `sources`.
-        The first prompts wait for as many steps as `arrivals` says, or until all else is done."""
+        The first prompts wait for as many steps as `arrivals` says, or until all else is done.
+        With `may_fail`, a rejected step only ends its requests."""
         outputs = {next(self._numbers): Output() for _ in prompts}
         own_images = dict(zip(outputs, images, strict=False))
         due: list[tuple[int, EngineRequest]] = []
@@ -152,7 +154,7 @@ class ScheduledPipeline:
                 self._encode(job, own_images[job.request.number][job.index][1])
             elif in_flight:
                 step = in_flight.popleft()
-                for result in self.scheduler.step_done(step.number, self._execute(step)):
+                for result in self.scheduler.step_done(step.number, self._execute(step, may_fail)):
                     assert result.failure is None, result.failure
                     output = outputs[result.request]
                     output.tokens += result.tokens
@@ -161,24 +163,35 @@ class ScheduledPipeline:
                     output.cached += result.cached
                     output.vector += result.vector
                 after_step()
-            elif self.scheduler.kv_cache.offload.is_copying:
+            elif self.scheduler.kv_cache.offload.oldest_event is not None:
                 self._take_report()
             else:
                 assert not self.scheduler.requests, "the scheduler is stuck"
+                if self.scheduler.kv_cache.offload.is_copying:
+                    return list(outputs.values())  # A failed step's copy waits for the next one.
                 assert self.scheduler.kv_cache.pool.num_used == 0, "blocks have leaked"
                 assert self.scheduler.kv_cache.checkpoint_pool.num_used == 0, (
                     "checkpoints have leaked"
                 )
                 return list(outputs.values())
 
-    def _execute(self, planned: PlannedStep) -> list[SampledToken]:
+    def _execute(self, planned: PlannedStep, may_fail: bool = False) -> list[SampledToken]:
         self.steps.append(planned)
         step, body = planned.to_frame("p", self.session)
         step = replace(step, follows=step.step - 1 if step.step else None)
         for engine in self.engines[:-1]:
-            tensor, hidden = engine.step(step, body)
+            try:
+                tensor, hidden = engine.step(step, body)
+            except StepRejected as error:
+                if not may_fail:
+                    raise
+                self.scheduler.step_failed(planned.number, error.requests)
+                return []
             step, body = replace(step, tensor=tensor), bytes(hidden)
         sampled, _ = run_step(self.engines[-1], step, body)
+        if may_fail and isinstance(sampled, Nack):
+            self.scheduler.step_failed(planned.number, sampled.requests)
+            return []
         assert isinstance(sampled, Sampled), sampled
         return list(sampled.tokens)
 
@@ -189,7 +202,9 @@ class ScheduledPipeline:
 
     def _take_report(self) -> None:
         stage, report = self.reports.get(timeout=TIMEOUT_S)
-        if isinstance(report, CopyDone):
+        if report.session != self.session:
+            self._take_report()
+        elif isinstance(report, CopyDone):
             self.scheduler.copy_done(report.event, stage, report.failed)
         else:
             self.scheduler.kv_cache.offload.restore_slots(stage, report.blocks)

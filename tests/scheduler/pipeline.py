@@ -104,7 +104,7 @@ class Pipeline:
                 for token in self.pieces[run.segment][
                     run.first * BLOCK_TOKENS : (run.first + run.count) * BLOCK_TOKENS
                 ]
-            ]
+            ][: new_request.cached]
             assert len(self.pieces[number]) == new_request.cached
             self.copied += new_request.cached
             self.open[new_request.request] = number
@@ -176,7 +176,10 @@ class SharingPipeline:
         move_keys(self.content, dict(step.moves))
         lengths = {row.request: row.position + row.count for row in step.rows}
         self.tables.check(step.new_requests, step.new_blocks, lengths)
-        assert self.tables.open(step.new_requests, step.new_blocks) == [], "nothing is copied"
+        copies = self.tables.open(step.new_requests, step.new_blocks)
+        partial = [new.hits[-1] for new in step.new_requests if new.cached % BLOCK_TOKENS]
+        assert [source for source, _ in copies] == partial, "nothing else is copied"
+        self.content |= {target: self.content[source] for source, target in copies}
         for new_request in step.new_requests:
             assert new_request.request not in self.open
             self.open[new_request.request] = new_request.cached

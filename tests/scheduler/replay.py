@@ -10,7 +10,6 @@ import random
 from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
-from types import SimpleNamespace
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
@@ -20,7 +19,7 @@ from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.scheduler import Scheduler
-from pxd.serving.pipeline.offload_pacer import OffloadPacer
+from pxd.serving.pipeline.offload_pacer import IDLE_AFTER_S, WHOLE_IDLE_AFTER_S, OffloadPacer
 from pxd.serving.pipeline.step_limits import compute_step_limits
 from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.serving.pipeline.write_budget import WriteBudget
@@ -179,8 +178,7 @@ class Replay:
         for stage in range(home.stages):
             self.scheduler.kv_cache.offload.restore_slots(stage, {})
         self._timings = PipelineTimings(config.pass_cost)
-        host: Any = SimpleNamespace(offload_budget=WriteBudget(home.disk_gib * GIB))
-        self._pacer = OffloadPacer("", host)
+        self._pacer = OffloadPacer(WriteBudget(home.disk_gib * GIB))
         self._events: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._ids = itertools.count()
         self._free_at: defaultdict[tuple[str, int], float] = defaultdict(float)
@@ -250,7 +248,8 @@ class Replay:
     def _end(self, request_id: int) -> None:
         self.turns[request_id].ended_at = self.now
         self._pacer.mark_busy(self.scheduler)
-        self._at(self._pacer.idle_at, self._schedule)
+        for delay_s in (IDLE_AFTER_S, WHOLE_IDLE_AFTER_S):
+            self._at(self.now + delay_s, self._schedule)
         self._resume(self._clients.pop(request_id))
 
     def _schedule(self) -> None:

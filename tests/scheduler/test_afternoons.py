@@ -10,6 +10,7 @@ import pytest
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.checkpoint_manager import ROOMY_POOL_STATES
 from pxd.scheduler.kv_offload import LONG_CONVERSATION_BLOCKS
+from pxd.scheduler.state_checkpoints import TAIL_TOKENS
 from pxd.units import GIB
 from pxd.wire import Row
 from tests.scheduler.replay import (
@@ -38,6 +39,8 @@ TIGHT_MAC = Home(WINDOWS, "m4-pro-24", 65_536, requests=2, host_checkpoints=0)
 CONTEXT = 24_000
 NEAR = 2 * BLOCK_TOKENS
 """A request may compute this many tokens again."""
+FRAMING = 3 + len(GENERATION_PROMPT)
+"""What a turn computes beside its message: also the last token of the answer, and two ends."""
 
 
 def choose_home(dice: random.Random) -> Home:
@@ -176,8 +179,7 @@ def test_an_ordinary_turn_takes_one_full_pass_and_a_short_one() -> None:
             yield 5
             yield (turn := chat.turn(875, 400))
             full, short = turn.chunks
-            assert full < 875 + 3 * BLOCK_TOKENS  # the distance of checkpoints after 400 tokens
-            assert short < NEAR
+            assert (full + short, short) == (875 + FRAMING, TAIL_TOKENS)
         assert replay.written_bytes == 0, "a pause for a tool is not idleness"
 
     replay = Replay(EXPERTS_IN_RAM)
@@ -189,7 +191,10 @@ def test_a_long_answer_stays_cached_though_its_checkpoints_get_rarer() -> None:
         chat = Chat("agent")
         yield chat.turn(500, 4000)
         yield (following := chat.turn(20, 1))
-        assert NEAR < sum(following.chunks) < 4000 // 5
+        assert following.chunks == [20 + FRAMING]
+        chat.tokens = chat.tokens[:4400]
+        yield (shortened := chat.turn(20, 1))
+        assert NEAR < sum(shortened.chunks) < 4000 // 5
 
     Replay(EXPERTS_IN_RAM).run(agent())
 
@@ -281,6 +286,68 @@ def test_a_full_pool_keeps_the_checkpoints_at_which_prompts_branch_off() -> None
             assert sum(turn.chunks) < 300 + NEAR
 
     Replay(EXPERTS_IN_RAM._replace(disk_gib=0)).run(agent())
+
+
+@pytest.mark.parametrize("stages", [1, 2])
+@pytest.mark.parametrize(("checkpoints", "disk_gib"), [(2, 8), (4, 8), (4, 0)])
+def test_system_prompt_with_changing_end_is_cached_from_the_third_chat(
+    checkpoints: int, disk_gib: int, stages: int
+) -> None:
+    def agent() -> Client:
+        for session in range(5):
+            chat = Chat("agent", 11_000, seed=session)
+            chat.tokens += [5 + session] * 1000
+            yield (first := chat.turn(300, 20, is_user_turn=True))
+            assert session < 2 or first.rows[0].position > 11_000 - BLOCK_TOKENS
+            for _ in range(2):
+                yield chat.turn(500, 20)
+
+    home = EXPERTS_IN_RAM._replace(host_checkpoints=checkpoints, disk_gib=disk_gib, stages=stages)
+    Replay(home).run(agent())
+
+
+def test_long_system_prompt_is_cached_to_its_end_once_it_recurs() -> None:
+    turns = [Chat("agent", 3000, seed).turn(20, 20) for seed in range(3)]
+    Replay(EXPERTS_IN_RAM).run(script(*turns))
+    assert [turn.rows[0].position for turn in turns] == [0, 2944, 3000]
+
+
+def test_client_that_removes_a_suffix_from_its_prompts_misses_only_once() -> None:
+    def person() -> Client:
+        chat = Chat("owner", 3000)
+        for index in range(6):
+            known = len(chat.tokens)
+            yield (turn := chat.turn(150, 20))
+            assert index < 2 or turn.rows[0].position > known - BLOCK_TOKENS
+            chat.tokens = chat.tokens[: turn.num_prompt_tokens - 2 * TAIL_TOKENS]
+
+    Replay(EXPERTS_IN_RAM._replace(host_checkpoints=1, disk_gib=0)).run(person())
+
+
+def test_checkpoints_of_dropped_answers_are_not_written_to_disk() -> None:
+    def person() -> Client:
+        for _ in range(12):
+            yield chat.turn(100, 20)
+            chat.tokens = chat.tokens[:-20]
+
+    chat = Chat("owner", 3000)
+    replay = Replay(EXPERTS_IN_RAM)
+    replay.run(person())
+    kv_bytes = len(chat.tokens) * HYBRID_MOE.kv_bytes
+    assert 2 < (replay.written_bytes - kv_bytes) / HYBRID_MOE.state_bytes < 4
+
+
+@pytest.mark.parametrize("pause_s", [10, 60], ids=["busy", "idle"])
+def test_disk_for_one_of_two_conversations_is_not_rewritten_each_turn(pause_s: float) -> None:
+    def agents() -> Client:
+        chats = [Chat(key, 30_000) for key in ("agent", "subagent")]
+        for chat in chats * 10:
+            yield chat.turn(500, 8)
+            yield pause_s
+
+    replay = Replay(Home(HYBRID_DENSE, "rtx-4090", 131_072, disk_gib=2))
+    replay.run(agents())
+    assert GIB < replay.written_bytes < 10 * GIB, "twenty saves would take 25 GiB"
 
 
 def test_a_model_that_is_copied_whole_is_not_written_at_every_turn() -> None:

@@ -130,7 +130,7 @@ def test_a_request_begins_with_what_others_have_left() -> None:
         (new_request(2, 9), {0: 128}),
         (new_request(2, 6), {0: 128}),
         (new_request(2, 5), {0: BLOCK_TOKENS - 1}),
-        (NewRequest(2, GREEDY, 1, (5,)), {0: 128}),
+        (NewRequest(2, GREEDY, 9, (5,)), {0: 8}),
     ],
 )
 def test_hits_that_are_not_there_are_refused(asked: NewRequest, full: dict[int, int]) -> None:

@@ -173,10 +173,16 @@ def test_the_last_chunk_has_at_least_a_block(prompt: int) -> None:
     assert min(counts) >= BLOCK_TOKENS
 
 
-def test_on_a_cpu_a_second_user_pauses_for_one_block() -> None:
+def test_on_a_cpu_a_second_user_pauses_for_two_blocks_at_most() -> None:
     run = Simulation("cpu", 1)
     run.b /= 10
     run.scheduler.add(request(1, range(9), 10_000, source="second"))
     run.until_token_of(1)
     run.prompt_s(2000)
-    assert run.longest == pytest.approx(run.a + (BLOCK_TOKENS + 1) * run.b)
+    assert run.longest <= run.a + 2 * BLOCK_TOKENS * run.b
+
+
+def test_short_chunk_divides_a_prompt_only_among_stages_with_cheap_passes() -> None:
+    assert PassCost().short_chunk(35, position=0, num_stages=2) == 20
+    assert PassCost().short_chunk(35, position=0, num_stages=1) >= 35
+    assert PassCost(overhead=200).short_chunk(35, position=0, num_stages=2) >= 35

@@ -6,6 +6,7 @@ import pytest
 
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes
+from pxd.scheduler.state_checkpoints import move_out_of_images
 from pxd.wire import ImageSpan, SampledToken
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.pipeline import (
@@ -92,7 +93,7 @@ def test_the_next_turn_encodes_nothing_unless_its_salt_differs(bidirectional: bo
     ]:
         system.ask(length, images, cache_salt=salt)
         system.finish()
-    assert system.cached == {0: 0, 1: 64, 2: 0, 3: 0}
+    assert system.cached == {0: 0, 1: 115, 2: 10, 3: 0}
     assert system.vision.done == [(0, 0), (2, 0), (3, 0)]
 
 
@@ -144,9 +145,14 @@ def test_a_bidirectional_image_that_never_fits_into_memory_fails() -> None:
     assert ended == [number]
 
 
+def test_no_checkpoint_moves_out_of_an_image_into_the_first_block() -> None:
+    images = [image(5, 256, 1, bidirectional=True)]
+    assert move_out_of_images([256, 300], images, start=0) == [300]
+
+
 def test_state_is_saved_before_a_bidirectional_image_instead_of_inside() -> None:
     system = System(state_blocks=1)
-    system.ask(450, [image(n, 150, 1, bidirectional=True) for n in (140, 295)])
+    system.ask(450, [image(n, 150, 1, bidirectional=True) for n in (140, 299)])
     saves, scheduler = [], system.scheduler
     while scheduler.requests:
         if step := scheduler.schedule():
@@ -156,4 +162,4 @@ def test_state_is_saved_before_a_bidirectional_image_instead_of_inside() -> None
             scheduler.step_done(step.number, [SampledToken(*end, 1) for end in ends])
         system.vision.begin()
         assert system.vision.finish() or step
-    assert saves == [128]
+    assert saves == [140, 299, 449]

@@ -8,7 +8,7 @@ The head is the pipeline's scheduler. A request's *table* lists its blocks in or
 blocks of earlier requests that hold its prefix. Blocks keep their content after their request ends,
 so that they can become hits.
 
-A block is a valid hit only if it is full, and only at the table index for which it was written. So
+A block is a valid hit only as far as it is written, and only at the same table index. So
 whatever reassigns, truncates or loses a block must update `_contents`
 (`tests/executors/kv_cache/test_block_tables.py`).
 """
@@ -94,6 +94,11 @@ class BlockTables:
         }
         return [owners.get(block, (None, 0)) for block in blocks]
 
+    def partial_blocks(self, request: int) -> list[int]:
+        """Return the request's partly written block, if it has one."""
+        table = self._tables[request]
+        return [block for block in table if self._contents[block].num_written % BLOCK_TOKENS]
+
     def is_full(self, block: int) -> bool:
         """Whether all of the block's positions are written. It need not be in a table."""
         content = self._contents.get(block)
@@ -110,12 +115,14 @@ class BlockTables:
         Raises `TableError` otherwise.
         """
         for new_request in new_requests:
-            if new_request.cached != len(new_request.hits) * BLOCK_TOKENS:
+            if cdiv(new_request.cached, BLOCK_TOKENS) != len(new_request.hits):
                 raise TableError(
                     f"{len(new_request.hits)} blocks for {new_request.cached} positions"
                 )
             for index, block in enumerate(new_request.hits):
-                if self._contents.get(block) != _Content(index, BLOCK_TOKENS):
+                content = self._contents.get(block, _Content(index, 0))
+                num_needed = min(new_request.cached - index * BLOCK_TOKENS, BLOCK_TOKENS)
+                if content.table_index != index or content.num_written < num_needed:
                     raise TableError(f"block {block} does not hold block {index} of a prefix")
         num_blocks = {number: len(table) for number, table in self._tables.items()}
         num_blocks.update((new_request.request, 0) for new_request in new_requests)
@@ -130,7 +137,7 @@ class BlockTables:
                 raise TableError(f"request {request} has too few blocks for {length} positions")
 
     def open(
-        self, new_requests: Iterable[NewRequest], new_blocks: Iterable[NewBlocks]
+        self, new_requests: Sequence[NewRequest], new_blocks: Iterable[NewBlocks]
     ) -> list[tuple[int, int]]:
         """Create and extend tables.
 
@@ -152,6 +159,8 @@ class BlockTables:
                 table.append(block)
                 num_written = BLOCK_TOKENS if index < len(prefix) else 0
                 self._contents[block] = _Content(index, num_written)
+        for new_request in new_requests:
+            self.truncate(new_request.request, new_request.cached)  # Its last hit may be partial.
         return copies
 
     def mark_written(self, request: int, start: int, end: int) -> None:

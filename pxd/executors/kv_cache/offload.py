@@ -120,8 +120,7 @@ class KVOffloader:
             # A block without KV may be part of a checkpoint. If not, `data` is None too.
             data = self._checkpoints.read(block) if kv is None else kv
             if data is not None and slot < files.slots:
-                # Empty data is a checkpoint block that only other stages fill. Store zeros.
-                contents.append((slot, block_hash, data if len(data) else bytes(files.slot_bytes)))
+                contents.append((slot, block_hash, data))
             else:
                 failed_slots.append(slot)
         self._thread.store(_make_report(step, copy, sorted(failed_slots)), contents)

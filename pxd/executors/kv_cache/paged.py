@@ -23,7 +23,8 @@ class PagedKVCache(ABC):
     `copy_blocks`. For offloading, it overrides `block_format`, `read_blocks` and `write_blocks`. To
     take memory as needed, it overrides `reserve`, `resize` and `free_memory`.
 
-    A `StatefulKVCache` also adds its sizes to `spec`.
+    Checkpoints need those for offloading, and `spec.block_bytes`. A `StatefulKVCache` also sets
+    `spec.state_bytes`, and extends `read_state` and `write_state`.
     """
 
     def __init__(self, num_blocks: int) -> None:
@@ -139,3 +140,10 @@ class PagedKVCache(ABC):
         end = index + len(data)
         self.write_blocks(self.block_table(request)[index:end], data)
         self.commit(request, index * BLOCK_TOKENS, end * BLOCK_TOKENS)
+
+    def read_state(self, request: int) -> Buffer:
+        return bytearray().join(self.read_blocks(self._tables.partial_blocks(request)))
+
+    def write_state(self, request: int, data: Buffer) -> None:
+        if blocks := self._tables.partial_blocks(request):
+            self.write_blocks(blocks, [memoryview(data)[: self.spec.block_bytes]])

@@ -3,10 +3,11 @@
 The head decides where to save a checkpoint, names it by blocks, and offloads it block by block.
 Here it is one buffer in the host's memory, which is freed as soon as any of its blocks is reused.
 Those blocks are only names: their ids begin at `FIRST_CHECKPOINT_BLOCK`, beyond the KV cache's. A
-stage with less state than others leaves the last of them empty, and one without state all.
+stage with less state than others leaves the last of them empty.
 
-A checkpoint's *position* is the number of tokens that its state has seen. A request with a cached
-prefix must restore the checkpoint at the prefix's end before it runs.
+A checkpoint's *position* is the number of tokens that its state has seen. It also holds the KV
+after the last full block, even on a stage without state. So a request opens with the full blocks of
+a cached prefix, and must restore the checkpoint that follows them before it runs.
 
 `tests/executors/kv_cache/test_state_checkpoints.py` runs this with the real scheduler, through
 prefix hits, resizing and offloading.
@@ -15,14 +16,14 @@ prefix hits, resizing and offloading.
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import cast
 
 from pxd.executors.kv_cache.block_tables import move_keys
 from pxd.executors.protocol import StepRejected
-from pxd.executors.runner import CHECKPOINT_TAG_BYTES, CacheSpec, KVCache, StatefulKVCache
+from pxd.executors.runner import CHECKPOINT_TAG_BYTES, CacheSpec, KVCache
 from pxd.executors.worker.request_state import RequestState
-from pxd.scheduler.blocks import BLOCK_TOKENS, FIRST_CHECKPOINT_BLOCK
-from pxd.wire import Buffer, Step
+from pxd.scheduler.blocks import BLOCK_TOKENS, FIRST_CHECKPOINT_BLOCK, round_down_to_blocks
+from pxd.scheduler.cache_sizes import MAX_RUNNING
+from pxd.wire import Buffer, Row, Step
 
 
 @dataclass(eq=False)
@@ -31,8 +32,9 @@ class _Checkpoint:
     blocks: tuple[int, ...]
     state: Buffer
     tag: bytes
-    """A random prefix of each offloaded block. Two saves of one state may order its bytes
-    differently, so their blocks must never be mixed."""
+    """A prefix of each offloaded block: the number of streams, the tokens after the last full
+    block, and random bytes. Two saves of one state may order its bytes differently, so their blocks
+    must never be mixed."""
 
 
 class StateCheckpoints:
@@ -40,7 +42,7 @@ class StateCheckpoints:
 
     def __init__(self, cache: KVCache, requests: Mapping[int, RequestState]) -> None:
         self._requests = requests
-        self._cache = cast(StatefulKVCache, cache)  # Without state, only its `spec` is used.
+        self._cache = cache
         self._by_block: dict[int, _Checkpoint] = {}
         # llama.cpp restores a whole sequence only into a context with as many streams, one for each
         # request. Files outlive contexts, so every tag begins with that number.
@@ -86,7 +88,7 @@ class StateCheckpoints:
                 f"this stage has room for the state of {max_requests} requests",
                 tuple(new.request for new in step.new_requests),
             )
-        if not self._spec.state_bytes:
+        if not (self._spec.state_bytes or step.restores or step.state_blocks):
             return
         for new in step.new_requests:
             if new.state_blocks:
@@ -105,19 +107,19 @@ class StateCheckpoints:
             found = self._by_block.get(restore.blocks[0])
             if (
                 restore.request not in lacking_state
-                or requests[restore.request].seq_len != restore.position
+                or requests[restore.request].seq_len != round_down_to_blocks(restore.position)
                 or found is None
                 or (found.position, found.blocks) != (restore.position, restore.blocks)
             ):
                 raise bad_step_error(restore.request, f"cannot restore position {restore.position}")
             lacking_state.remove(restore.request)
-        for row in step.rows:
+        for row in step.rows + step.final_rows:
             if row.request in lacking_state:
                 raise bad_step_error(row.request, "has a cached prefix, but no checkpoint for it")
 
     def _check_saves(self, step: Step, seq_lens: Mapping[int, int]) -> None:
         """Check that each request saves at most once, at the position where its rows end."""
-        running = {row.request for row in step.rows}
+        running = {row.request for row in step.rows + step.final_rows}
         for save in step.saves:
             self._check_blocks(save.request, save.blocks)
             if save.request not in running or seq_lens[save.request] != save.position:
@@ -126,38 +128,37 @@ class StateCheckpoints:
 
     def _check_blocks(self, request: int, blocks: Sequence[int]) -> None:
         spec = self._spec
-        if len(set(blocks)) != len(blocks) or len(blocks) < spec.state_blocks:
-            raise bad_step_error(request, f"needs {spec.state_blocks} blocks for its state")
+        if len(set(blocks)) != len(blocks) or len(blocks) < spec.checkpoint_blocks:
+            raise bad_step_error(request, f"needs {spec.checkpoint_blocks} blocks for its state")
         if min(blocks) < FIRST_CHECKPOINT_BLOCK:
             raise bad_step_error(request, "needs blocks outside the KV cache for its state")
 
     def open(self, step: Step) -> None:
         """Restore the step's checkpoints, and then forget those whose blocks it reuses. Call it
         after `KVCache.open`."""
-        if not self._spec.state_bytes:
-            return
         for restore in step.restores:
+            request = self._requests[restore.request]
+            self._cache.commit(restore.request, request.seq_len, restore.position)
             self._cache.write_state(restore.request, self._by_block[restore.blocks[0]].state)
-            self._requests[restore.request].has_state = True
+            request.seq_len = restore.position
+            request.has_state = True
         self._forget(step.state_blocks)
 
-    def save(self, step: Step) -> None:
-        """Save the step's checkpoints, after its rows have run."""
-        if not self._spec.state_bytes:
-            return
+    def save(self, step: Step, rows: Sequence[Row]) -> None:
+        """Save the step's checkpoints that follow `rows`, after those have run."""
         for save in step.saves:
+            if all(row.request != save.request for row in rows):
+                continue
             state = self._cache.read_state(save.request)
             capacity = min(len(save.blocks), self._num_blocks(save.position)) * self._payload_bytes
             if len(state) > capacity:
                 raise RuntimeError(f"a checkpoint takes {len(state)} bytes, not {capacity}")
-            tag = bytes([self._num_streams]) + os.urandom(CHECKPOINT_TAG_BYTES - 1)
+            tag = bytes([self._num_streams, save.position % BLOCK_TOKENS])
+            tag += os.urandom(CHECKPOINT_TAG_BYTES - len(tag))
             self._add(_Checkpoint(save.position, save.blocks, state, tag))
 
     def read(self, block: int) -> Buffer | None:
-        """Return a checkpoint's block as tag, payload and padding; empty if the stage has no state.
-        Return None for other blocks."""
-        if not self._spec.state_bytes and block >= FIRST_CHECKPOINT_BLOCK:
-            return b""
+        """Return a checkpoint's block as tag, payload and padding; None for other blocks."""
         if (checkpoint := self._by_block.get(block)) is None:
             return None
         start = checkpoint.blocks.index(block) * self._payload_bytes
@@ -166,18 +167,15 @@ class StateCheckpoints:
 
     def is_intact(self, data: Sequence[Buffer]) -> bool:
         """Whether blocks from `read` are of one save that this cache can restore. Thread-safe."""
-        if not self._spec.state_bytes:
-            return True
         tags = {bytes(block[:CHECKPOINT_TAG_BYTES]) for block in data}
         return len(tags) == 1 and tags.pop()[0] == self._num_streams
 
-    def write(self, position: int, blocks: tuple[int, ...], data: Sequence[Buffer]) -> None:
-        """Make `blocks` the checkpoint at `position`, from what `read` returned."""
-        if not self._spec.state_bytes:
-            return
-        in_use = [memoryview(block) for block in data[: self._num_blocks(position)]]
+    def write(self, start: int, blocks: tuple[int, ...], data: Sequence[Buffer]) -> None:
+        """Make `blocks` the checkpoint that `read` returned. Its full blocks end at `start`."""
+        in_use = [memoryview(block) for block in data[: self._num_blocks(start)]]
         state = bytearray().join(block[CHECKPOINT_TAG_BYTES:] for block in in_use)
-        self._add(_Checkpoint(position, blocks, state, bytes(in_use[0][:CHECKPOINT_TAG_BYTES])))
+        tag = bytes(in_use[0][:CHECKPOINT_TAG_BYTES])
+        self._add(_Checkpoint(start + tag[1], blocks, state, tag))
 
     @property
     def _payload_bytes(self) -> int:
@@ -187,14 +185,16 @@ class StateCheckpoints:
         """Return how many blocks the checkpoint after `position` tokens fills on this stage."""
         if self._spec.capabilities.whole_checkpoints:
             # Such a checkpoint also contains all KV before it.
-            return self._spec.state_blocks + position // BLOCK_TOKENS
-        return self._spec.state_blocks
+            return self._spec.checkpoint_blocks + position // BLOCK_TOKENS
+        return self._spec.checkpoint_blocks
 
     def _add(self, checkpoint: _Checkpoint) -> None:
         """Keep a checkpoint, in place of any that had its blocks."""
         self._forget(checkpoint.blocks)
         capabilities = self._spec.capabilities
-        max_blocks = capabilities.num_checkpoints * self._num_blocks(capabilities.kv_tokens)
+        # A stage without state sets the head no limit.
+        count = capabilities.num_checkpoints if self._spec.state_bytes else MAX_RUNNING
+        max_blocks = count * self._num_blocks(capabilities.kv_tokens)
         if self.nbytes > max_blocks * self._payload_bytes:
             raise MemoryError("the head keeps more checkpoints than this stage has offered")
         self._by_block.update(dict.fromkeys(checkpoint.blocks, checkpoint))

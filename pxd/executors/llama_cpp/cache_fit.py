@@ -100,9 +100,8 @@ class CacheFitter:
         return min(count, self.read_free_ram() // 2 // nbytes) if self.has_vram else count
 
     def _checkpoint_bytes(self, allocation: Allocation) -> int:
-        kv_bytes = (
-            0 if self.sizes.is_paged else allocation.tokens * sum(self.sizes.kv_bytes_per_token)
-        )
+        tokens = BLOCK_TOKENS if self.sizes.is_paged else allocation.tokens
+        kv_bytes = tokens * sum(self.sizes.kv_bytes_per_token)
         return allocation.checkpoints * (sum(self.sizes.state_bytes) + kv_bytes)
 
     def device_bytes(self, allocation: Allocation) -> int:

@@ -307,17 +307,19 @@ class LlamaContext:
         llama.llama_memory_seq_cp(self.paged_kv, source, target, positions.start, positions.stop)
 
     def save(
-        self, sequence: int, *, state_only: bool = False, on_device: bool = False
+        self, sequence: int, *, state_only: bool = False, on_device: bool = False, kv_bytes: int = 0
     ) -> memoryview:
         """Return a sequence as bytes, or only its windows and recurrent state.
 
         With `on_device`, the values stay in a buffer there until the sequence's next such save,
         and the bytes only describe them. llama.cpp keeps that buffer as long as the context.
+        Otherwise, a save with at most `kv_bytes` beside the state reuses an earlier one's buffer.
         """
         flags = (_STATE_ONLY if state_only else 0) | (_ON_DEVICE if on_device else 0)
         size = llama.llama_state_seq_get_size_ext(self.pointer, sequence, flags)
-        if state_only and not on_device:
-            data = self._state_buffers.take(size)
+        if kv_bytes and not on_device:
+            state_bytes = llama.llama_state_seq_get_size_ext(self.pointer, sequence, _STATE_ONLY)
+            data = self._state_buffers.take(max(size, state_bytes + kv_bytes))[:size]
         else:
             data = np.empty(size, np.uint8).data  # NumPy takes huge pages, and does not zero them.
         written = llama.llama_state_seq_get_data_ext(

@@ -29,7 +29,7 @@ from pxd.executors.llama_cpp.context import LlamaContext
 from pxd.executors.llama_cpp.library import free_memory
 from pxd.executors.llama_cpp.shared_cells import PARKING_HOLDER, SharedCells
 from pxd.executors.runner import BlockFormat, CacheSpec
-from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.blocks import BLOCK_TOKENS, round_down_to_blocks
 from pxd.wire import MAX_CONTEXT, Buffer, Step
 
 _ALL_POSITIONS = range(MAX_CONTEXT)
@@ -83,7 +83,12 @@ class LlamaKVCache(PagedKVCache):
 
     def snapshot(self, request: int) -> Buffer:
         sequence = self.sequence_of(request)
-        return self.context.save(sequence, state_only=True, on_device=self._has_copy(sequence))
+        return self.context.save(
+            sequence,
+            state_only=True,
+            on_device=self._has_copy(sequence),
+            kv_bytes=self.spec.block_bytes,
+        )
 
     def restore(self, request: int, snapshot: object) -> None:
         assert isinstance(snapshot, memoryview)
@@ -177,7 +182,8 @@ class SharedPrefixCache(LlamaKVCache):
 
     def __init__(self, context: LlamaContext, spec: CacheSpec) -> None:
         super().__init__(context, spec)
-        self._cells = SharedCells(context)  # keeps full blocks alive after their request has ended
+        self._cells = SharedCells(context)  # keeps blocks alive after their request has ended
+        self._assignees: dict[int, int] = {}  # by block, the request that has got it last
 
     def open(self, step: Step) -> None:
         """Give new requests their cached prefixes (`hits`), and drop the blocks that are stale."""
@@ -185,15 +191,28 @@ class SharedPrefixCache(LlamaKVCache):
         in_place: set[int] = set()  # hits that keep their block id in the request's table
         for new in step.new_requests:
             self._cells.share(new.hits, self.sequence_of(new.request))
+            if new.cached % BLOCK_TOKENS:
+                self.context.remove_kv(self.sequence_of(new.request), _ALL_POSITIONS[new.cached :])
             pairs = zip(new.hits, self.block_table(new.request), strict=False)
             in_place.update(hit for hit, block in pairs if hit == block)
         # A newly assigned block loses its old content, unless it is such a hit. This must follow
         # the sharing above, since a hit may be evicted in the same step.
-        assigned = {block for new in step.new_blocks for block in new.blocks}
+        assigned = {block: new.request for new in step.new_blocks for block in new.blocks}
+        self._assignees |= assigned
         self._tables.forget(step.evicted)
-        self._cells.remove((*(assigned - in_place), *step.evicted))
+        self._cells.remove((*(assigned.keys() - in_place), *step.evicted))
         for new in step.new_requests:
             self.commit(new.request, 0, new.cached)
+
+    def free(self, requests: Collection[int]) -> None:
+        """Keep each request's partly filled block too, until the head evicts it."""
+        for request in self._running.keys() & requests:
+            index, count = divmod(self._running[request].length, BLOCK_TOKENS)
+            last = self.block_table(request)[index : index + 1]
+            # A release that was lost arrives late, when the block may be another request's.
+            if count and not self._in_scratch and self._assignees[last[0]] == request:
+                self._cells.add(self.sequence_of(request), last, index)
+        super().free(requests)
 
     def commit(self, request: int, start: int, end: int) -> None:
         """Record that positions [start, end) are computed, and keep the full blocks for reuse."""
@@ -231,7 +250,7 @@ class SharedPrefixCache(LlamaKVCache):
         """Free a running sequence for a while. Its KV stays in place, and its state is copied to
         the host. It loses the snapshots for its draft tokens."""
         context = self.context
-        state = context.save(sequence, state_only=True)
+        state = context.save(sequence, state_only=True, kv_bytes=self.spec.block_bytes)
         context.share_kv(sequence, PARKING_HOLDER, _ALL_POSITIONS)
         context.remove(sequence)
         self._free_ids.add(sequence)
@@ -289,7 +308,22 @@ class SharedPrefixCache(LlamaKVCache):
         self.commit(request, positions.start, positions.stop)
 
     def read_state(self, request: int) -> Buffer:
-        return self.context.save(self.sequence_of(request), state_only=True)
+        with self._without_full_blocks(request) as sequence:
+            return self.context.save(sequence, kv_bytes=self.spec.block_bytes)
 
     def write_state(self, request: int, data: Buffer) -> None:
-        self.context.load(self.sequence_of(request), data, state_only=True)
+        with self._without_full_blocks(request) as sequence:
+            self.context.load(sequence, data)
+
+    @contextmanager
+    def _without_full_blocks(self, request: int) -> Iterator[int]:
+        """Yield a request's sequence, which has only its state and its last block meanwhile."""
+        sequence = self._running[request]
+        full = range(round_down_to_blocks(sequence.length))
+        self.context.share_kv(sequence.id, PARKING_HOLDER, full)
+        self.context.remove_kv(sequence.id, full)
+        try:
+            yield sequence.id
+        finally:
+            self.context.share_kv(PARKING_HOLDER, sequence.id, full)
+            self.context.remove_kv(PARKING_HOLDER, full)

@@ -1,4 +1,4 @@
-"""Keeps full blocks of KV in llama.cpp's cells, for later requests to share.
+"""Keeps blocks of KV in llama.cpp's cells, for later requests to share.
 
 llama.cpp addresses KV by sequence and position, and frees a cell that belongs to no sequence. So
 each block is also added to a *holder*: a sequence id that never runs, and has no state. One holder

@@ -71,11 +71,15 @@ class CachePools:
         for state in self.states:
             state[:, slot].zero_()
 
-    def read_state(self, slot: int) -> Buffer:
-        return _copy_to_host([state[:, slot] for state in self.states])
+    def read_state(self, slot: int, blocks: Sequence[int]) -> Buffer:
+        return _copy_to_host(self._view_state(slot, blocks))
 
-    def write_state(self, slot: int, data: Buffer) -> None:
-        _copy_from_host([state[:, slot] for state in self.states], data, self._rank)
+    def write_state(self, slot: int, blocks: Sequence[int], data: Buffer) -> None:
+        _copy_from_host(self._view_state(slot, blocks), data, self._rank)
+
+    def _view_state(self, slot: int, blocks: Sequence[int]) -> list[torch.Tensor]:
+        kv = [pages[block + 1] for block in blocks for pages in self.pages]
+        return [*(state[:, slot] for state in self.states), *kv]
 
     def snapshot(self, slot: int, kept_slots: set[int]) -> None:
         """Copy a slot's state, after dropping all copies but those of `kept_slots`."""
@@ -95,6 +99,7 @@ class SglangKVCache(PagedKVCache):
         super().__init__(num_blocks)
         self._pools = pools
         self._ranks = ranks
+        self.spec = self.spec._replace(block_bytes=self.block_format().nbytes)
 
     def copy_blocks(self, pairs: Sequence[tuple[int, int]]) -> None:
         self._ranks.call(self._pools.copy_blocks, pairs)
@@ -121,8 +126,7 @@ class StatefulSglangKVCache(SglangKVCache):
         self._snapshots: WeakSet[_Snapshot] = WeakSet()
         self._free_slots = list(range(1, pools.states[0].shape[1]))
         self.spec = self.spec.resized(num_blocks, max_requests)._replace(
-            state_bytes=ranks.count * sum(state[:, 0].numel() for state in pools.states),
-            block_bytes=super().block_format().nbytes,
+            state_bytes=ranks.count * sum(state[:, 0].numel() for state in pools.states)
         )
 
     def get_state_slot(self, request: int) -> int:
@@ -165,10 +169,13 @@ class StatefulSglangKVCache(SglangKVCache):
         return kv_format._replace(layout=f"{kv_format.layout} {shapes}")
 
     def read_state(self, request: int) -> Buffer:
-        return _concatenate(self._ranks.call(self._pools.read_state, self.get_state_slot(request)))
+        slot = self.get_state_slot(request)
+        blocks = self._tables.partial_blocks(request)
+        return _concatenate(self._ranks.call(self._pools.read_state, slot, blocks))
 
     def write_state(self, request: int, data: Buffer) -> None:
-        self._ranks.call(self._pools.write_state, self.get_state_slot(request), data)
+        blocks = self._tables.partial_blocks(request)
+        self._ranks.call(self._pools.write_state, self.get_state_slot(request), blocks, data)
 
     def snapshot(self, request: int) -> object:
         snapshot = _Snapshot(self.get_state_slot(request))

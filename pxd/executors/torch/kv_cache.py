@@ -80,6 +80,8 @@ class TorchKVCache(PagedKVCache):
             layer: self._allocate(self.num_allocated, heads, head_dim)
             for layer, (heads, _, head_dim) in shapes.items()
         }
+        block_bytes = count_kv_elements(shapes) * dtype.itemsize * BLOCK_TOKENS
+        self.spec = self.spec._replace(block_bytes=block_bytes)
 
     def _allocate(self, num_blocks: int, *token_shape: int) -> torch.Tensor:
         """Allocate ``(slots, *token_shape)``, with one extra block for health checks."""
@@ -132,9 +134,8 @@ class TorchKVCache(PagedKVCache):
 
     def block_format(self) -> BlockFormat:
         """Describe a serialized block: the keys of all layers, then the values."""
-        nbytes = count_kv_elements(self._shapes) * self.dtype.itemsize * BLOCK_TOKENS
         shapes = {cache_id: tuple(shape) for cache_id, shape in self._shapes.items()}
-        return BlockFormat(nbytes, f"torch {self.dtype} {shapes}")
+        return BlockFormat(self.spec.block_bytes, f"torch {self.dtype} {shapes}")
 
     def read_blocks(self, blocks: Sequence[int]) -> list[memoryview]:
         # Pinned memory is copied without an extra buffer in the driver.
@@ -186,8 +187,7 @@ class StatefulTorchKVCache(TorchKVCache):
         super().__init__(shapes, num_blocks, dtype, device)
         self.state_layout = layout
         self.spec = self.spec.resized(num_blocks, max_requests)._replace(
-            state_bytes=state_bytes(layout),
-            block_bytes=super().block_format().nbytes,
+            state_bytes=state_bytes(layout)
         )
 
     def open(self, step: Step) -> None:
@@ -225,7 +225,9 @@ class StatefulTorchKVCache(TorchKVCache):
 
     def read_state(self, request: int) -> Buffer:
         """Serialize a request's state. Skipped layers and unfilled windows are padded with 0."""
-        data = torch.zeros(self.spec.state_bytes, dtype=torch.uint8)
+        kv = super().read_state(request)
+        data = torch.zeros(self.spec.state_bytes + len(kv), dtype=torch.uint8)
+        data.numpy().data[self.spec.state_bytes :] = kv
         state = self.states[request]
         for layer, name, template, part in self._split_state_bytes(data):
             if layer in state:
@@ -234,6 +236,7 @@ class StatefulTorchKVCache(TorchKVCache):
         return data.numpy().data
 
     def write_state(self, request: int, data: Buffer) -> None:
+        super().write_state(request, memoryview(data)[self.spec.state_bytes :])
         state_data = torch.frombuffer(data, dtype=torch.uint8)
         for layer, name, template, part in self._split_state_bytes(state_data):
             tensor = part.to(self.device, copy=True).view(template.dtype).view(template.shape)

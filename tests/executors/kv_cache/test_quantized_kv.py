@@ -61,7 +61,7 @@ def test_hits_batches_draft_tokens_and_offloading_keep_the_values(
     later = [*pipeline.run([TEXT], 8, drafts=3), *pipeline.run([TEXT, TEXT[:100]], 8)[:1]]
     pipeline.start()
     later += pipeline.run([TEXT], 8)
-    assert [output.cached for output in (first, *later)] == [0, 64, 64, 64]
+    assert [output.cached for output in (first, *later)] == [0, 106, 106, 106]
     for output in later:
         assert output.logprobs == pytest.approx(first.logprobs, abs=2e-3)
 

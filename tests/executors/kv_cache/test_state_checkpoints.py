@@ -57,12 +57,12 @@ def assert_same(got: Output, wanted: Output) -> None:
 def test_prompts_start_from_the_last_checkpoint_that_they_share(
     pipeline: ScheduledPipeline,
 ) -> None:
-    prompts = [TEXT[:170], TEXT[:132], TEXT[:129], TEXT[:120]]
+    prompts = [TEXT[:170], TEXT[:169], TEXT[:167], TEXT[:166]]
     wanted = [uncached(pipeline, prompt, 3) for prompt in prompts[1:]]
     pipeline.start(offload_slots=0)
     pipeline.run(prompts[:1], 2)
     outputs = pipeline.run(prompts[1:], 3)
-    assert [output.cached for output in outputs] == [128, 128, 0]
+    assert [output.cached for output in outputs] == [166, 166, 0]
     for got, expected in zip(outputs, wanted, strict=True):
         assert_same(got, expected)
 
@@ -98,29 +98,28 @@ def test_the_latest_prefix_survives_when_the_cache_shrinks(pipeline: ScheduledPi
         assert pipeline.resize(3 * BLOCK_TOKENS)
         for engine in pipeline.engines:
             spec = engine.runner.kv_cache.spec
-            assert (
-                engine._checkpoints.nbytes <= spec.capabilities.num_checkpoints * spec.state_bytes
-            )
+            size = spec.state_bytes + spec.block_bytes
+            assert engine._checkpoints.nbytes <= spec.capabilities.num_checkpoints * size
         (output,) = pipeline.run([TEXT[:170]], 3)
     finally:
         for engine in pipeline.engines:
             engine.resize(1 << 26)
     moved = [source for step in pipeline.steps for source, _ in step.moves]
     assert min(moved) < FIRST_CHECKPOINT_BLOCK < max(moved)
-    assert output.cached == 128
+    assert output.cached == 166
     assert_same(output, wanted)
 
 
 def test_a_turn_keeps_only_the_blocks_that_the_next_one_left(pipeline: ScheduledPipeline) -> None:
     """The third prompt takes over the first four blocks, and the fourth needs the fifth again."""
-    wanted = uncached(pipeline, TEXT[:360], 2)
+    wanted = uncached(pipeline, TEXT[:370], 2)
     pipeline.start(offload_slots=0)
     pipeline.run([TEXT[:300]], 1)
-    pipeline.run([TEXT[:360]], 1)
-    pipeline.run([TEXT[:256] + TEXT[:9]], 1)
+    pipeline.run([TEXT[:370]], 1)
+    pipeline.run([TEXT[:296] + TEXT[:9]], 1)
     assert max(engine.memory().kept for engine in pipeline.engines) <= 8
-    (got,) = pipeline.run([TEXT[:360]], 2)
-    assert got.cached == 320
+    (got,) = pipeline.run([TEXT[:370]], 2)
+    assert got.cached == 366
     assert_same(got, wanted)
 
 
@@ -138,12 +137,13 @@ def test_the_next_turn_resumes_within_the_output(
     pipeline: ScheduledPipeline, num_requests: int, drafts: int
 ) -> None:
     prompts = [TEXT[:124], TEXT[200:340]][:num_requests]
-    text = prompts[0] + uncached(pipeline, prompts[0], 72).tokens
+    text = prompts[0] + uncached(pipeline, prompts[0], 76).tokens
     wanted = uncached(pipeline, text, 3)
     pipeline.start(lambda: Guesser(text), offload_slots=0)
-    pipeline.run(prompts, 72, drafts=drafts)
-    (got,) = pipeline.run([text], 3)
-    assert got.cached == 192
+    pipeline.run(prompts, 76, drafts=drafts)
+    shortened, got = pipeline.run([text[:-2], text], 3)
+    assert (shortened.cached, got.cached) == (192, len(text) - 1)
+    assert shortened.tokens[:2] == text[-2:]
     assert_same(got, wanted)
 
 
@@ -157,12 +157,12 @@ def test_a_preempted_request_goes_on(pipeline: ScheduledPipeline) -> None:
 
 
 def test_the_next_session_loads_an_offloaded_checkpoint(pipeline: ScheduledPipeline) -> None:
-    wanted = uncached(pipeline, TEXT[200:280], 3)
+    wanted = uncached(pipeline, TEXT[200:298], 3)
     pipeline.start()
     pipeline.run([TEXT[200:300]], 1)
     pipeline.start()
-    (got,) = pipeline.run([TEXT[200:280]], 3)
-    assert got.cached == 64
+    (got,) = pipeline.run([TEXT[200:298]], 3)
+    assert got.cached == 96
     assert_same(got, wanted)
 
 
@@ -174,14 +174,15 @@ def test_a_prefix_without_its_state_is_rejected(pipeline: ScheduledPipeline, fau
     (save,) = (save for step in pipeline.steps for save in step.saves)
     restores = {
         "no checkpoint": (),
-        "other blocks": (StateCheckpoint(1, 64, (*hits, *save.blocks[1:])),),
-        "other position": (StateCheckpoint(1, 128, save.blocks),),
+        "other blocks": (StateCheckpoint(1, 96, (*hits, *save.blocks[1:])),),
+        "other position": (StateCheckpoint(1, 97, save.blocks),),
     }
+    position = restores[fault][0].position if restores[fault] else 64
     step = Step(
         pipeline="p",
         session=pipeline.session,
         step=99,
-        rows=(Row(1, 64, 1, 1),),
+        rows=(Row(1, position, 1, 1),),
         tensor=Tensor("i32", (1,)),
         new_requests=(NewRequest(1, SamplingParams(), 64, hits),),
         new_blocks=(NewBlocks(1, (*hits, 99)),),

@@ -18,6 +18,7 @@ from pxd.executors.sampling.numpy_ops import NumpyOps
 from pxd.executors.worker.engine import Engine
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import Buffer, Step
+from tests.executors.histories import History
 from tests.executors.scheduled import Guesser, ScheduledPipeline
 from tests.support.markers import extended_except
 
@@ -81,9 +82,11 @@ class Model(PagedKVCache):
         self.pool[list(blocks)] = [np.frombuffer(block, np.int64) for block in data]
 
     def read_state(self, request: int) -> Buffer:
-        return np.full(STATE_BLOCKS * BLOCK_TOKENS, self.states[request]).tobytes()
+        state = np.full(STATE_BLOCKS * BLOCK_TOKENS, self.states[request]).tobytes()
+        return state + super().read_state(request)
 
     def write_state(self, request: int, data: Buffer) -> None:
+        super().write_state(request, data[self.spec.state_bytes :])
         (self.states[request],) = set(
             np.frombuffer(data, np.int64, STATE_BLOCKS * BLOCK_TOKENS).tolist()
         )
@@ -128,8 +131,8 @@ def test_an_agents_turns_compute_only_what_is_new(tmp_path: Path) -> None:
     for turn in range(2, 12):
         new = message(turn, 50) + message(-turn, 23 * turn)
         history += new
-        assert computed(pipeline, history + THINK) <= len(new) + 128
-    assert sum(len(step.saves) for step in pipeline.steps) <= 3 + 10
+        assert computed(pipeline, history + THINK) == len(new) + len(THINK)
+    assert sum(len(step.saves) for step in pipeline.steps) == 3 + 2 * 10
     assert computed(pipeline, SYSTEM + message(99, 100)) <= 100 + BLOCK_TOKENS
 
 
@@ -173,7 +176,7 @@ def test_requests_that_arrive_together_compute_their_system_prompt_once(tmp_path
     pipeline.start(prefill_chunk=256, max_in_flight=3)
     prompts = [SYSTEM + message(seed, 200) for seed in (1, 2, 3)]
     outputs = pipeline.run(prompts, 2, message_ends=frozenset([EOS]))
-    assert [output.cached for output in outputs] == [0, 1472, 1472]
+    assert [output.cached for output in outputs] == [0, 1499, 1499]
 
 
 def test_running_requests_take_no_blocks_for_their_state(tmp_path: Path) -> None:
@@ -199,6 +202,15 @@ def test_a_snapshot_for_draft_tokens_counts_as_a_state(tmp_path: Path, states: i
     pipeline.run([prompt] * 3, 9, drafts=3)
     assert max(map(sum, held)) == states
     assert any(snapshots for _, snapshots in held) == (states > 1)
+
+
+@pytest.mark.parametrize("seed", extended_except(range(30), 0, 1))
+def test_random_history_gives_the_uncached_answers(tmp_path: Path, seed: int) -> None:
+    plain = pipeline_of(tmp_path, 32)
+    plain.start(prefix_cache=False)
+    pipeline = pipeline_of(tmp_path, 32, slots=[200, 30, 0][seed % 3])
+    history = History(pipeline, lambda prompt, count: plain.run([prompt], count)[0], seed)
+    history.run(num_sessions=6)
 
 
 @pytest.mark.parametrize("seed", extended_except(range(12), 0, 1, 2, 3))

@@ -184,7 +184,8 @@ def test_a_turn_resumes_in_the_output_of_one_that_ended_or_was_cancelled(
     outputs = pipeline.run(prompts, 80, drafts=drafts, after_step=cancel_the_longest)
     turns = [prompt + output.tokens for prompt, output in zip(prompts, outputs, strict=True)]
     outputs += pipeline.run(turns, 5)
-    assert [output.cached for output in outputs] == [0, 0, 192, 256]
+    after_cancel = 256 if pipeline.state_blocks else len(turns[1]) - 1
+    assert [output.cached for output in outputs] == [0, 0, 199, after_cancel]
     served = [row.request for step in pipeline.steps for row in step.rows]
     assert len(set(served[:10])) == 2, "the requests did not run at the same time"
     for prompt, output in zip(prompts + turns, outputs, strict=True):
@@ -198,7 +199,7 @@ def test_requests_that_share_a_prefix_each_have_room_for_a_window(tmp_path: Path
     system = message(0, 1080)
     pipeline.run([system], 1)
     outputs = pipeline.run([system + message(seed, 10) for seed in range(1, 5)], 4)
-    assert [output.cached for output in outputs] == [1024] * 4
+    assert [output.cached for output in outputs] == [1076] * 4
     assert max(len(step.rows) for step in pipeline.steps) == 4
 
 
@@ -221,7 +222,8 @@ def test_conversations_outnumber_sequences_and_outlast_a_rebuild(
                 pipeline.run(prompts[:1], 1)
             pipeline.start()
         for prompt, output in zip(prompts, pipeline.run(prompts, 5), strict=True):
-            assert output.cached == 256
+            without_state = 256 if is_rebuilt else 299
+            assert output.cached == (296 if pipeline.state_blocks else without_state)
             reference.check(prompt, output)
         assert any(step.load for step in pipeline.steps) == is_rebuilt
 
@@ -253,7 +255,7 @@ def test_a_conversation_that_others_push_out_of_a_busy_pipeline_comes_back_from_
     prompt = message(0, 700)
     pipeline.run([prompt, *(message(seed, 450) for seed in range(1, 4))], 2, stores="evicted")
     [output] = pipeline.run([prompt], 5, stores="evicted")
-    assert output.cached == 640
+    assert output.cached == 696
     Reference(path).check(prompt, output)
 
 
@@ -293,9 +295,11 @@ def test_blocks_of_two_saves_are_never_restored_as_one_checkpoint(tmp_path: Path
         pipeline = ScheduledPipeline.load(path, (0, LAYERS), KIND, **offloading(tmp_path / name))
         pipeline.start()
         pipeline.run([prompt], 1)
+    # With one checkpoint alone, the last slot belongs to the one that the prompt resumes from.
+    assert [save.position for step in pipeline.steps for save in step.saves] == [196]
     last_block = max((tmp_path / "first").glob("kv/*/*"))
     shutil.copy(last_block, tmp_path / "second" / last_block.relative_to(tmp_path / "first"))
-    for cached in (0, 192):
+    for cached in (0, 196):
         pipeline.start()
         pipeline.run([prompt], 1)
         computed = sum(row.count for step in pipeline.steps for row in step.rows)
@@ -359,7 +363,7 @@ def test_long_drafts_change_no_token_and_take_no_further_memory_of_the_card(
         [plain] = pipeline.run([prompt], 50)
         held_bytes = card.held_bytes(0)
         card.new_events()
-        pipeline.start(lambda: MixedGuesser(prompt + plain.tokens))
+        pipeline.start(lambda: MixedGuesser(prompt + plain.tokens), prefix_cache=False)
         [drafted] = pipeline.run([prompt], 50, drafts=9)
         assert card.held_bytes(0) == held_bytes
     assert {4, 10} <= {row.count for step in pipeline.steps for row in step.rows}
@@ -375,7 +379,7 @@ def test_kv_in_8_bits_takes_about_half_and_has_prefix_hits(tmp_path: Path) -> No
     pipeline = ScheduledPipeline.load(path, (0, 5, LAYERS), KIND, variant=variant)
     pipeline.start()
     [first], [again] = (pipeline.run([prompt], 5) for _ in range(2))
-    assert (again.cached, again.tokens) == (192, first.tokens)
+    assert (again.cached, again.tokens) == (199, first.tokens)
     Reference(path, 8).check(prompt, again)
 
 

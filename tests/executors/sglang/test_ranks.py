@@ -15,6 +15,7 @@ import torch
 from pxd.executors.sglang.kv_cache import CachePools, StatefulSglangKVCache
 from pxd.executors.sglang.ranks import Ranks
 from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.wire import NewRequest, SamplingParams
 
 ENDLESS_RANK = """
 import signal
@@ -41,6 +42,7 @@ def test_snapshots_of_accepted_drafts_do_not_pile_up() -> None:
     pools = CachePools(rank=0)
     pools.attach([torch.zeros(2 * BLOCK_TOKENS, 1)], [torch.zeros(1, 6, 1)])
     cache = StatefulSglangKVCache(pools, Ranks(1), num_blocks=1, max_requests=4)
+    cache._tables.open([NewRequest(0, SamplingParams())], [])
     cache.write_state(0, bytearray(b"kept"))
     needed = cache.snapshot(0)
     for request in (1, 2, 3):

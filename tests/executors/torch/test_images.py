@@ -95,7 +95,7 @@ def test_an_image_sees_itself_in_blocks_and_in_pieces_of_the_context(
     pipeline = load(reference.path, ["torch"])
     assert error_of(reference, pipeline) < TOLERANCE
     (hit,), error = run(reference, pipeline, reference.follow_up)
-    assert hit.cached == reference.boundary
+    assert hit.cached >= reference.prompt.spans[1].end
     assert error < TOLERANCE
 
 

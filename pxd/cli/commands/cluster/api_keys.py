@@ -71,7 +71,7 @@ def create(
         typer.Option(
             "--share-cache",
             help="Share the prefix cache with you and with other keys that have this option. This "
-            "is faster, but lets those users probe each other's prompts.",
+            "is faster, but lets those users work out each other's prompts, token by token.",
         ),
     ] = False,
     node: Node = None,

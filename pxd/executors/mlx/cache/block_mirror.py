@@ -23,7 +23,7 @@ from typing import NamedTuple
 
 import msgspec
 
-from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.wire import NewBlocks, NewRequest
 
 
@@ -113,20 +113,20 @@ class BlockMirror:
     def check(self, new_requests: Iterable[NewRequest], lengths: Mapping[int, int]) -> None:
         """Raise `MirrorError` if a prefix hit is missing. `lengths` has each segment's tokens."""
         for new_request in new_requests:
-            if new_request.cached != len(new_request.hits) * BLOCK_TOKENS:
+            if blocks_for(new_request.cached) != len(new_request.hits):
                 raise MirrorError(
                     f"{len(new_request.hits)} blocks for {new_request.cached} positions"
                 )
             for index, block in enumerate(new_request.hits):
-                if not self._is_valid_hit(block, index, lengths):
+                if not self._is_valid_hit(block, index, new_request.cached, lengths):
                     raise MirrorError(f"block {block} does not hold block {index} of a prefix")
 
-    def _is_valid_hit(self, block: int, index: int, lengths: Mapping[int, int]) -> bool:
-        """Whether `block` is live, fully computed, and at `index`: KV depends on its position."""
+    def _is_valid_hit(self, block: int, index: int, end: int, lengths: Mapping[int, int]) -> bool:
+        """Whether `block` is live, computed to `end`, and at `index`: KV depends on position."""
         location = self._locations.get(block)
         if location is None or location.block_index != index:
             return False
-        return lengths.get(location.segment, 0) >= (index + 1) * BLOCK_TOKENS
+        return lengths.get(location.segment, 0) >= min((index + 1) * BLOCK_TOKENS, end)
 
     def open(self, new_request: NewRequest) -> list[BlockRun]:
         """Start a request's segment, without blocks. Return where its prefix hits are, in order.

@@ -290,7 +290,8 @@ class MlxKVCache:
     # the prefix cache, and snapshotted on the device to roll back rejected draft tokens.
 
     def read_state(self, request: int) -> Buffer:
-        return serialization.serialize_state(self.unbatch_request(request), self._get_layout())
+        entry = self._requests[request]
+        return serialization.serialize_state(unbatch(entry), self._get_layout(), entry.seq_len)
 
     def write_state(self, request: int, data: Buffer) -> None:
         entry = self._requests[request]

@@ -266,8 +266,7 @@ def _set_kv(request: RequestCaches, arrays: Sequence[mx.array]) -> None:
     """Replace a request's KV with `arrays`: [keys of layer 0, values of layer 0, keys of 1, …]."""
     caches = get_kv_caches(unbatch(request))
     for cache, keys, values in zip(caches, arrays[::2], arrays[1::2], strict=True):
-        num_tokens = keys.shape[2]
-        cache.state = keys, values, num_tokens
+        cache.state = keys, values, request.seq_len  # The last hit may be partial.
 
 
 def _copy_spans(

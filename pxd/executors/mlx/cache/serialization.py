@@ -30,29 +30,31 @@ def serialize_kv_block(arrays: Sequence[mx.array], layout: CacheLayout) -> bytea
     return _to_bytes(arrays, _get_block_specs(layout))
 
 
-def append_kv_blocks(caches: Caches, layout: CacheLayout, data: Sequence[Buffer]) -> None:
-    """Append blocks from `serialize_kv_block` to a request's caches."""
-    specs = _get_block_specs(layout)
+def append_kv_blocks(
+    caches: Caches, layout: CacheLayout, data: Sequence[Buffer], size: int = BLOCK_TOKENS
+) -> None:
+    """Append blocks of `size` tokens from `serialize_kv_block` to a request's caches."""
+    specs = _get_block_specs(layout, size)
     blocks = [_from_bytes(block, specs) for block in data]
     # Join the blocks along the position axis. Keys and values alternate in the result.
     arrays = [mx.concatenate(list(parts), axis=2) for parts in zip(*blocks, strict=True)]
     kv_caches = get_kv_caches(caches)
-    align_growth_to_blocks(kv_caches, len(data) * BLOCK_TOKENS)
+    align_growth_to_blocks(kv_caches, len(data) * size)
     for cache, keys, values in zip(kv_caches, arrays[::2], arrays[1::2], strict=True):
         cache.update_and_fetch(keys, values)
     mx.eval([cache.state for cache in kv_caches])
 
 
-def _get_block_specs(layout: CacheLayout) -> list[ArraySpec]:
+def _get_block_specs(layout: CacheLayout, size: int = BLOCK_TOKENS) -> list[ArraySpec]:
     specs = []
     for spec in layout.kv:
         batch_size, num_kv_heads, _, head_dim = spec.shape
-        specs.append(ArraySpec((batch_size, num_kv_heads, BLOCK_TOKENS, head_dim), spec.dtype))
+        specs.append(ArraySpec((batch_size, num_kv_heads, size, head_dim), spec.dtype))
     return specs
 
 
-def serialize_state(caches: Caches, layout: CacheLayout) -> bytearray:
-    """Return a request's state as bytes. A window that is not full yet is padded at its end."""
+def serialize_state(caches: Caches, layout: CacheLayout, length: int) -> bytearray:
+    """Return a request's state, and then the KV after its last full block. Windows are padded."""
     arrays: list[mx.array] = []
     for cache in get_state_caches(caches):
         if type(cache) is RotatingKVCache:
@@ -60,7 +62,10 @@ def serialize_state(caches: Caches, layout: CacheLayout) -> bytearray:
             arrays += (mx.pad(array, padding) for array in read_window(cache))
         else:
             arrays += (array for array in cache.cache if array is not None)
-    return _to_bytes(arrays, [spec for spec in layout.state if spec is not None])
+    count = length % BLOCK_TOKENS
+    for cache in get_kv_caches(caches):
+        arrays += (array[..., length - count : length, :] for array in (cache.keys, cache.values))
+    return _to_bytes(arrays, [*filter(None, layout.state), *_get_block_specs(layout, count)])
 
 
 def load_state(caches: Caches, layout: CacheLayout, data: Buffer, length: int) -> None:
@@ -73,6 +78,8 @@ def load_state(caches: Caches, layout: CacheLayout, data: Buffer, length: int) -
             write_window(cache, [array[..., :length, :] for array in islice(arrays, 2)], length)
         else:
             cache.cache = list(islice(arrays, len(cache.cache)))
+    if count := length % BLOCK_TOKENS:
+        append_kv_blocks(caches, layout, [memoryview(data)[layout.state_bytes :]], count)
     mx.eval([cache.state for cache in caches])
 
 
