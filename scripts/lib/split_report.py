@@ -11,7 +11,7 @@ from typing import NamedTuple
 import msgspec
 
 Times = dict[str, list[float]]
-"""The seconds of each of a session's requests, by the keys of `ROWS`."""
+"""The seconds, or a guest's tokens, of each of a session's requests, by the keys of `ROWS`."""
 
 
 def number(value: float) -> str:
@@ -25,19 +25,30 @@ class Row(NamedTuple):
     title: str
     unit: str = "s"
 
-    def format(self, *seconds: float) -> str:
+    @property
+    def is_time(self) -> bool:
+        return self.unit != "tokens"
+
+    def format(self, *values: float) -> str:
         scale = 1000 if self.unit == "ms" else 1
-        return f"{', '.join(number(scale * value) for value in seconds)} {self.unit}"
+        texts = (number(scale * value) if self.is_time else f"{value:.0f}" for value in values)
+        return f"{', '.join(texts)} {self.unit}"
 
 
 ROWS = {
-    "resume": Row("First token of the turn after a restart"),
-    "pause": Row("A guest's longest pause"),
+    "long_prompt": Row("First token after pasting 4,000 tokens"),
     "passage": Row("First token after pasting 600 tokens"),
+    "question": Row("First token after a short question"),
+    "new_chat": Row("First token of a new chat, same system prompt"),
+    "resume": Row("First token of the turn after a restart"),
     "edit": Row("Each token of an edit", "ms"),
     "prose": Row("Each token of new prose", "ms"),
-    "owner": Row("The owner's turn beside a guest"),
-    "question": Row("First token after a short question"),
+    "owner": Row("The owner's turn of 200 tokens beside a guest"),
+    "pause": Row("The guest's longest pause beside those 200"),
+    "guest": Row("The guest's output beside those 200", "tokens"),
+    "owner_600": Row("The owner's turn of 600 tokens beside a guest"),
+    "pause_600": Row("The guest's longest pause beside those 600"),
+    "guest_600": Row("The guest's output beside those 600", "tokens"),
     "restart": Row("Loading after a restart"),
     "load": Row("The first load"),
 }
@@ -46,8 +57,8 @@ COLORS = ("#0969da", "#bc4c00", "#1a7f37", "#8250df")
 # The chart's layout, in pixels.
 WIDTH = 860
 LINE = 18
-TIE_X = 490
-MAX_BAR = 170
+TIE_X = 595
+MAX_BAR = 210
 
 
 class Run(msgspec.Struct):
@@ -63,6 +74,8 @@ class Run(msgspec.Struct):
     """The CPU use of other programs just before it."""
     times: dict[str, Times] = {}
     """By server."""
+    kv_tokens: int = 0
+    """The size of each server's KV pool."""
 
     @property
     def series(self) -> tuple[str, ...]:
@@ -85,8 +98,14 @@ def _group_by_series(runs: Sequence[Run]) -> list[list[Run]]:
 
 
 def _list_means(series: Sequence[Run], key: str) -> dict[str, list[float]]:
-    """Return each run's mean seconds in a row, by server."""
-    return {name: [fmean(run.times[name][key]) for run in series] for name in series[0].times}
+    """Return each run's mean in a row, by server."""
+    runs = [run for run in series if key in run.times["pxd"]]
+    return {name: [fmean(run.times[name][key]) for run in runs] for name in series[0].times}
+
+
+def _list_rows(runs: Sequence[Run]) -> dict[str, Row]:
+    """Return the rows that were measured. A slow model may leave out the long prompt."""
+    return {key: row for key, row in ROWS.items() if any(key in run.times["pxd"] for run in runs)}
 
 
 def _compare(series: Sequence[Run], key: str) -> tuple[float, float]:
@@ -105,21 +124,32 @@ def _format_table(series: Sequence[Run]) -> Iterator[str]:
     first = series[0]
     busy_percent = max(run.busy_percent for run in series)
     yield f"**{first.model}**, `--link {first.link} --text {first.text}`, at `{first.commit}`."
+    if pools := sorted({run.kv_tokens for run in series if run.kv_tokens}):
+        yield f"Each server has a KV pool of {' or '.join(map(number, pools))} tokens."
     yield f"{first.host}; at most {busy_percent:.0f} % busy before a start.\n"
     yield f"| each start | {' | '.join(first.times)} | pxd's speed |"
     yield "| --- " * (len(first.times) + 2) + "|"
-    for key, row in ROWS.items():
+    for key, row in _list_rows(series).items():
         cells = (row.format(*means) for means in _list_means(series, key).values())
-        ours, theirs = _compare(series, key)
-        bold = "**" if ours > theirs else ""
-        yield f"| {row.title} | {' | '.join(cells)} | {bold}{number(theirs / ours)}{bold} |"
+        speed = _format_speed(*_compare(series, key)) if row.is_time else "–"
+        yield f"| {row.title} | {' | '.join(cells)} | {speed} |"
+
+
+def _format_speed(ours: float, theirs: float) -> str:
+    bold = "**" if ours > theirs else ""
+    return f"{bold}{number(theirs / ours)}{bold}"
 
 
 def draw_chart(runs: Sequence[Run]) -> str:
     """Return an SVG image. Its scale is logarithmic, so half the speed has as long a bar as twice
     the speed."""
     colored = list(zip(_group_by_series(runs), cycle(COLORS)))
-    medians = (_compare(series, key) for series, _ in colored for key in ROWS)
+    bars = {
+        key: [(series, color) for series, color in colored if key in _list_rows(series)]
+        for key, row in _list_rows(runs).items()
+        if row.is_time
+    }
+    medians = (_compare(series, key) for key in bars for series, _ in bars[key])
     scale = MAX_BAR / max(1, *(abs(math.log2(theirs / ours)) for ours, theirs in medians))
     parts = []
     y = LINE + 6
@@ -132,10 +162,6 @@ def draw_chart(runs: Sequence[Run]) -> str:
         size = f'width="{width:.1f}" height="{height}"'
         parts.append(f'<rect x="{x:.1f}" y="{top}" {size} fill="{color}"/>')
 
-    def write_times(ours: str, theirs: str, color: str = "#1f2328") -> None:
-        write(WIDTH - 90, ours, "end", color)
-        write(WIDTH - 12, theirs, "end", color)
-
     for series, color in colored:
         legend = f"■ {series[0].model} over {series[0].link}, medians of {len(series)} starts"
         write(12, legend, color=color)
@@ -144,12 +170,12 @@ def draw_chart(runs: Sequence[Run]) -> str:
     write(12, "pxd's speed over RPC's (log scale)")
     write(TIE_X - 10, "← RPC is faster", "end")
     write(TIE_X + 10, "pxd is faster →")
-    write_times("pxd", "best RPC")
-    for key, row in ROWS.items():
+    for key, row_bars in bars.items():
+        row = ROWS[key]
         y += LINE // 2
         fill(12, y, WIDTH - 24, 1, "#d1d9e0")
-        fill(TIE_X - 0.5, y, 1, LINE * len(colored) + LINE // 2, "#59636e")
-        for index, (series, color) in enumerate(colored):
+        fill(TIE_X - 0.5, y, 1, LINE * len(row_bars) + LINE // 2, "#59636e")
+        for index, (series, color) in enumerate(row_bars):
             y += LINE
             if index == 0:
                 write(12, row.title)
@@ -158,7 +184,8 @@ def draw_chart(runs: Sequence[Run]) -> str:
             fill(TIE_X + min(0, bar), y - 11, abs(bar), 13, color)
             label_x = TIE_X + bar + math.copysign(5, bar)
             write(label_x, number(theirs / ours), "end" if bar < 0 else "start")
-            write_times(row.format(ours), row.format(theirs), color)
+            times = f"pxd {row.format(ours)}, RPC {row.format(theirs)}"
+            write(TIE_X - math.copysign(8, bar), times, "start" if bar < 0 else "end", "#59636e")
     head = (
         f'<svg xmlns="http://www.w3.org/2000/svg" width="{WIDTH}" viewBox="0 0 {WIDTH} {y + LINE}" '
         'font-family="sans-serif" font-size="13"><rect width="100%" height="100%" fill="white"/>'

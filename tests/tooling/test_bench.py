@@ -63,6 +63,16 @@ def test_saved_starts_are_compared_with_the_setup_that_has_the_best_median(tmp_p
     assert float(loss.attrib["x"]) < float(win.attrib["x"])
 
 
+def test_report_labels_bars_with_both_times_and_skips_unmeasured_rows() -> None:
+    short = {"pxd": {"prose": [0.004], "guest": [9.0]}, "rpc": {"prose": [0.002], "guest": [0.0]}}
+    long = {"pxd": {"long_prompt": [15.0]}, "rpc": {"long_prompt": [30.0]}}
+    runs = [Run("a", "", "", "", "", 0, short), Run("b", "", "", "", "", 0, long)]
+    assert "| 9 tokens | 0 tokens | – |" in format_tables(runs)
+    texts = ElementTree.fromstring(draw_chart(runs)).itertext()
+    labels = [text for text in texts if ", RPC" in text]
+    assert labels == ["pxd 15.0 s, RPC 30.0 s", "pxd 4.00 ms, RPC 2.00 ms"]
+
+
 def test_sides_take_turns() -> None:
     turns: list[tuple[str, int]] = []
 

@@ -34,7 +34,7 @@ from tests.checks.bench.convert import find_or_convert
 from tests.checks.bench.delay import parse_link
 from tests.checks.bench.nodes import cluster
 from tests.checks.bench.split_servers import open_servers
-from tests.checks.bench.split_session import FULL, TINY, cut_passages, time_sessions
+from tests.checks.bench.split_session import FULL, TINY, Lengths, Text, time_sessions
 from tests.support.errors import BenchError
 from tests.support.processes import Program, free_port, is_healthy
 
@@ -70,7 +70,7 @@ def llama(
     programs: Annotated[
         Path | None, typer.Option(metavar="DIR", help="llama.cpp's programs, if not on the PATH.")
     ] = None,
-    long: Annotated[int, typer.Option(min=0, help="Tokens of the long prompt; 0 for none.")] = 2000,
+    long: Annotated[int, typer.Option(min=0, help="Tokens of the long prompt; 0 for none.")] = 4000,
     rounds: Annotated[int, typer.Option(min=1, help="Turns, or with --split fresh starts.")] = 3,
     agent: Annotated[
         int,
@@ -87,6 +87,8 @@ def llama(
         raise typer.BadParameter("name GGUF files, or one with --split")
     if split and agent:
         raise typer.BadParameter("--agent runs on one node; name the file without --split")
+    if split and long not in (0, FULL.long_prompt):
+        raise typer.BadParameter(f"with --split, --long is {FULL.long_prompt} or 0")
     if quick and save:
         raise typer.BadParameter("runs with --quick are too short to save")
     server = find_program(programs, ["llama-server"])
@@ -112,15 +114,16 @@ def llama(
         print("\n".join(report.lines(rows)))
         print(f"memory of all processes: {ours_mib:,.0f} MiB beside {theirs_mib:,.0f}", flush=True)
     if split:
+        lengths = TINY if quick else FULL._replace(long_prompt=long)
         try:
-            _compare_split(split, server, rpc_server, link, text, save, rounds, quick=quick)
+            _compare_split(split, server, rpc_server, link, text, save, rounds, lengths)
         except (BenchError, RequestFailed, OSError, ValueError) as error:
             sys.exit(f"{split}: {error}")
 
 
 def _compare_split(
     model: str, server: str, rpc_server: str, link_name: str, text: Path, save: Path | None,
-    rounds: int, *, quick: bool,
+    rounds: int, lengths: Lengths,
 ) -> None:  # fmt: skip
     link = parse_link(link_name)
     if reason := netns.why_not():
@@ -129,8 +132,7 @@ def _compare_split(
         save.touch()
     runs = read_runs(save) if save else []
     file = find_or_convert(model).resolve()
-    lengths = TINY if quick else FULL
-    passages = cut_passages(text, file, lengths)
+    pasted = Text(text, file)
     commit = subprocess.getoutput("git rev-parse --short=8 HEAD 2>/dev/null") or "unknown"
     host = f"{report.machine()}, llama-server {_version(server)}"
     for _ in range(rounds):
@@ -139,12 +141,13 @@ def _compare_split(
         number = 1 + sum(1 for earlier in runs if earlier.series == run.series)
         say(f"==> start {number}; other programs use {busy_percent:.0f} % of the CPU")
         with open_servers(file, link, server, rpc_server) as servers:
-            run.times = time_sessions(servers, passages, lengths, seed=number)
+            run.times = time_sessions(servers, pasted, lengths, seed=number)
+            run.kv_tokens = servers["pxd"].kv_tokens
         runs.append(run)
         if save:
             save_run(save, run)
     print(f"\n{format_tables(runs)}\n\n`pxd help benchmarks` says what favors pxd here.")
-    if quick:
+    if lengths == TINY:
         print("\nWith --quick, all texts were far shorter than the rows say.")
 
 

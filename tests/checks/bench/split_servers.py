@@ -6,12 +6,14 @@ import os
 import subprocess
 import sys
 from abc import ABC, abstractmethod
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import NamedTuple
+from typing import Any, NamedTuple
+
+import httpx
 
 from pxd.models.formats.gguf import read_header
 from tests.checks import netns
@@ -24,7 +26,6 @@ from tests.support.processes import Program, is_listening
 
 API_URL = f"http://127.0.0.1:{HTTP_PORT}/v1"
 LOAD_TIMEOUT_S = 3600.0
-RPC_CONTEXT = 8192
 # `ip netns exec` has made a mount namespace.
 _HIDE_FILE = 'mount --bind /dev/null "$0" && exec "$@"'
 
@@ -43,6 +44,8 @@ class SplitServer(ABC):
         self.machines = machines
         self.programs: list[Program] = []
         self.guest_key = "none"
+        self.kv_tokens = 0
+        """The size of the KV pool. pxd chooses it, and the others get the same."""
         self._file = file
         self._num_layers: int = read_header(file).setting("block_count")
 
@@ -58,8 +61,21 @@ class SplitServer(ABC):
         while self.programs:
             self.programs.pop().stop()
 
+    def save_chat(self) -> Callable[[], object]:
+        """Prepare for a restart, and return what restores the chat after it. pxd needs neither."""
+        return lambda: None
+
 
 class PxdServer(SplitServer):
+    def read_kv_tokens(self) -> int:
+        """Return the size of the loaded model's KV pool, once its head has reported it."""
+
+        def read() -> int | None:
+            [model] = _call("GET", "/cluster/status")["models"]
+            return sum(pool["total"] * pool["block_tokens"] for pool in model["kv"]) or None
+
+        return self.programs[0].wait_for(read, "reporting its KV pool")
+
     def form_cluster(self) -> None:
         self._start_daemon(0).wait_for_url()
         self._start_daemon(1, self._run("ticket").strip()).wait_for_url()
@@ -111,7 +127,8 @@ class RpcServer(SplitServer):
             with machine.host.entered():
                 program.wait_for(partial(is_listening, machine.host.ip, RPC_PORT), "starting")
         addresses = ",".join(f"{machine.host.ip}:{RPC_PORT}" for machine in self._workers)
-        options = f"--port {HTTP_PORT} -c {RPC_CONTEXT} --spec-default --rpc {addresses}"
+        options = f"--port {HTTP_PORT} -c {self.kv_tokens} --spec-default --rpc {addresses}"
+        options += f" --slot-save-path {self.machines[0].home}"
         first_half = self._num_layers // 2
         last_half = self._num_layers - first_half + 1  # `lm_head` counts as a layer.
         if len(self._workers) == 1:
@@ -120,11 +137,33 @@ class RpcServer(SplitServer):
             options += f" --device RPC0,RPC1 -ngl all -ts {first_half},{last_half} -ub 128"
         self._start_program(self.machines[0], self._server, "-m", str(self._file), *options.split())
 
+    def save_chat(self) -> Callable[[], object]:
+        """Save all slots. Only the longest is restored, which is the owner's."""
+
+        def act(action: str, slot: int) -> Any:
+            return _call("POST", f"/slots/{slot}?action={action}", {"filename": f"slot-{slot}"})
+
+        saved = [act("save", slot["id"]) for slot in _call("GET", "/slots")]
+        longest = max(saved, key=lambda result: result["n_saved"])
+        return partial(act, "restore", longest["id_slot"])
+
     def _start_program(self, machine: Machine, path: str, *options: str) -> Program:
         name = Path(path).name
         command = [*machine.prefix, path, *options, "--threads", "1"]
         self.programs.append(Program(name, command, machine.home / f"{name}.log"))
         return self.programs[-1]
+
+
+def _call(method: str, path: str, body: object = None) -> Any:
+    """Ask the server in this network namespace, and return its JSON."""
+    url = API_URL.removesuffix("/v1") + path
+    try:
+        response = httpx.request(method, url, json=body, timeout=LOAD_TIMEOUT_S, trust_env=False)
+    except httpx.HTTPError as error:
+        raise BenchError(f"{path} fails: {error}") from error
+    if response.is_error:
+        raise BenchError(f"{path} fails: {response.text}")
+    return response.json()
 
 
 @contextmanager
@@ -156,7 +195,7 @@ def open_machines(file: Path, link: Link) -> Iterator[list[Machine]]:
 def open_servers(
     file: Path, link: Link, server: str, rpc_server: str
 ) -> Iterator[dict[str, SplitServer]]:
-    """Yield all servers by name. Each has new machines, and has never seen the model."""
+    """Yield all servers by name, pxd first. Each has new machines, and has never seen the model."""
     with ExitStack() as stack:
         pxd = PxdServer(file, stack.enter_context(open_machines(file, link)))
         stack.callback(pxd.stop)

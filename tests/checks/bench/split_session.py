@@ -1,15 +1,15 @@
-"""The session of `scripts/bench llama --split`: a load, a chat, a guest, and a restart."""
+"""The session of `scripts/bench llama --split`: a load, a chat, a guest, a restart, new chats."""
 
 import bisect
 import re
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import redirect_stderr
 from dataclasses import replace
 from functools import partial
 from io import StringIO
-from itertools import pairwise
+from itertools import cycle, islice, pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -26,7 +26,13 @@ from pxd.bench.timed_request import (
 )
 from scripts.lib.split_report import ROWS, Times
 from tests.checks.bench.bench import say
-from tests.checks.bench.split_servers import API_URL, LOAD_TIMEOUT_S, SplitServer
+from tests.checks.bench.split_servers import (
+    API_URL,
+    LOAD_TIMEOUT_S,
+    PxdServer,
+    RpcServer,
+    SplitServer,
+)
 from tests.support.errors import BenchError
 
 # The servers' defaults differ. With `ignore_eos`, their conversations stay equally long.
@@ -35,7 +41,8 @@ QUESTIONS = (
     ("Why does that matter? Explain it at length.", "What could go wrong? Describe several cases."),
     ("Give a long example of that.", "Now explain it to a child, as a story."),
 )
-"""Those after each passage. pxd's time depends on where in a block the conversation ends."""
+"""Those after each passage."""
+NEW_CHATS = ("Who may use this?", "Name one rule that matters here.")
 MAX_GUEST_TOKENS = 4000
 MAX_PAUSE_S = 3.0
 IDLE_PERCENT = 20  # of one core
@@ -51,47 +58,56 @@ class Lengths(NamedTuple):
     reply: int
     prose: int
     edit: int
+    long_prompt: int
+    """0 for none."""
 
 
-FULL = Lengths(passage=600, beside_guest=200, reply=8, prose=64, edit=140)
-TINY = Lengths(passage=20, beside_guest=20, reply=2, prose=8, edit=8)
+FULL = Lengths(passage=600, beside_guest=200, reply=8, prose=64, edit=140, long_prompt=4000)
+TINY = Lengths(passage=20, beside_guest=20, reply=2, prose=8, edit=8, long_prompt=40)
 
 
-def cut_passages(text: Path, model: Path, lengths: Lengths) -> list[str]:
-    """Return the messages that quote `text`. The last is for the turn beside a guest."""
-    from llama_cpp import Llama
+class Text:
+    """What the user pastes, measured with the model's tokenizer. It repeats if it is too short."""
 
-    with redirect_stderr(StringIO()):  # It warns of a context that is never used.
-        tokenizer = Llama(str(model), vocab_only=True, verbose=False)
-    tokens = tokenizer.tokenize(re.sub(rb" +", b" ", text.read_bytes()), add_bos=False)
-    starts = [index * lengths.passage for index in range(len(QUESTIONS) + 1)]
-    needed = starts[-1] + lengths.beside_guest
-    if len(tokens) < needed:
-        raise BenchError(f"{text} has {len(tokens):,} tokens; name a --text of at least {needed:,}")
-    parts = (tokenizer.detokenize(tokens[start:end]) for start, end in pairwise([*starts, needed]))
-    task = "Explain in detail, in your own words, what it says."
-    return [f"Read this:\n\n{part.decode(errors='ignore')}\n\n{task}" for part in parts]
+    def __init__(self, path: Path, model: Path) -> None:
+        from llama_cpp import Llama
+
+        with redirect_stderr(StringIO()):  # It warns of a context that is never used.
+            self._tokenizer = Llama(str(model), vocab_only=True, verbose=False)
+        self._tokens = self.tokenize(re.sub(r" +", " ", path.read_text(errors="ignore")))
+        if not self._tokens:
+            raise BenchError(f"{path} is empty")
+
+    def tokenize(self, text: str) -> list[int]:
+        return self._tokenizer.tokenize(text.encode(), add_bos=False)
+
+    def cut(self, start: int, num_tokens: int) -> str:
+        tokens = list(islice(cycle(self._tokens), start, start + num_tokens))
+        return self._tokenizer.detokenize(tokens).decode(errors="ignore")
 
 
 def time_sessions(
-    servers: Mapping[str, SplitServer], passages: Sequence[str], lengths: Lengths, seed: int
+    servers: Mapping[str, SplitServer], text: Text, lengths: Lengths, seed: int
 ) -> dict[str, Times]:
     """Run a session on each server. They take turns at each step, as the host's speed drifts."""
-    sessions = {name: Session(servers[name], lengths, seed).run(passages) for name in servers}
+    sessions = {name: Session(servers[name], text, lengths, seed).run() for name in servers}
     times: dict[str, Times] = {name: {} for name in servers}
     order = deque(servers)
     order.rotate(seed)
+    names = list(servers)  # pxd loads first, as the others need the size of its KV pool.
     while True:
-        for name in order:
+        for name in names:
             _wait_for_idle_cores()
+            servers[name].kv_tokens = servers["pxd"].kv_tokens
             with servers[name].machines[0].host.entered():
                 step = next(sessions[name], None)
             if step is None:
                 return times
-            for row, seconds in step.items():
-                say(f"  {ROWS[row].title}, {name}: {ROWS[row].format(seconds)}")
-                times[name].setdefault(row, []).append(round(seconds, 5))
+            for row, value in step.items():
+                say(f"  {ROWS[row].title}, {name}: {ROWS[row].format(value)}")
+                times[name].setdefault(row, []).append(round(value, 5))
         order.rotate()
+        names = list(order)
 
 
 def _wait_for_idle_cores() -> None:
@@ -105,33 +121,70 @@ def _wait_for_idle_cores() -> None:
 class Session:
     """Runs in the server's network namespace. Raises `BenchError` and `RequestFailed`."""
 
-    def __init__(self, server: SplitServer, lengths: Lengths, seed: int) -> None:
+    def __init__(self, server: SplitServer, text: Text, lengths: Lengths, seed: int) -> None:
         self._server = server
+        self._text = text
+        self._num_pasted = 0
         self._lengths = lengths
         self._fields = {**SAMPLING, "seed": seed}
         self._api = ChatServer(API_URL, supports_extensions=False)
         self._history: Messages = []
 
-    def run(self, passages: Sequence[str]) -> Iterator[dict[str, float]]:
-        """Yield the seconds of each step by row. The server is idle between steps."""
-        yield {"load": self.time_load(self._server.load)}
+    def run(self) -> Iterator[dict[str, float]]:
+        """Yield the results of each step by row. The server is idle between steps."""
+        load_s = self.time_load(self._server.load)
+        if isinstance(self._server, PxdServer):
+            self._server.kv_tokens = self._server.read_kv_tokens()
+        yield {"load": load_s}
         essay = "Write a long essay on how bread is made."
         yield {"prose": self._time_token(essay, self._lengths.prose)}
         code = Path(bisect.__file__).read_text()[:900].rpartition("\n")[0]
         task = "Rewrite this whole file with `insert` renamed to `item`. Change nothing else."
         edit = f"```python\n{code}\n```\n{task}"
         yield {"edit": self._time_token(edit, self._lengths.edit, temperature=0)}
-        for passage, questions in zip(passages[:-1], QUESTIONS, strict=True):
-            yield {"passage": self._time_first_token(passage)}
+        for questions in QUESTIONS:
+            yield {"passage": self._time_first_token(self._quote(self._lengths.passage))}
             for question in questions:
                 yield {"question": self._time_first_token(question)}
-        beside_guest = trio.run(self._time_beside_guest, passages[-1])
+        # The stories differ, or the first would provide drafts for the second.
+        yield trio.run(self._time_beside_guest, self._lengths.beside_guest, "a fox")
+        beside_guest = trio.run(self._time_beside_guest, self._lengths.passage, "a sailor")
+        restore_chat = self._server.save_chat()
         self._server.stop()
-        yield beside_guest
+        yield {f"{row}_600": value for row, value in beside_guest.items()}
         restart_s = self.time_load(self._server.start)
-        resume_s = self._time_first_token("Summarize all of that.")
-        self._server.stop()
-        yield {"restart": restart_s, "resume": resume_s}
+        yield {"restart": restart_s, "resume": self._time_resume(restore_chat)}
+        yield from self._run_new_chats()
+
+    def _run_new_chats(self) -> Iterator[dict[str, float]]:
+        system = {"role": "system", "content": self._text.cut(0, self._lengths.passage)}
+        self._history = [system]
+        trio.run(self._take_turn, "Hello")
+        yield {}
+        for question in NEW_CHATS:
+            self._history = [system]
+            yield {"new_chat": self._time_first_token(question)}
+        if self._lengths.long_prompt:
+            self._history = []
+            # With its own first words, it shares no passage with a cached chat.
+            message = f"Here is a long one. {self._quote(self._lengths.long_prompt)}"
+            yield {"long_prompt": self._time_first_token(message)}
+
+    def _quote(self, num_tokens: int) -> str:
+        """Return a message with the next part of the text."""
+        part = self._text.cut(self._num_pasted, num_tokens)
+        self._num_pasted += num_tokens
+        return f"Read this:\n\n{part}\n\nExplain in detail, in your own words, what it says."
+
+    def _time_resume(self, restore_chat: Callable[[], object]) -> float:
+        """Restoring counts, since pxd also reads its KV from disk during this turn."""
+        start = time.monotonic()
+        restore_chat()
+        turn = trio.run(self._take_turn, "Summarize all of that.")
+        is_cached = (turn.cached_tokens or 0) > (turn.prompt_tokens or 0) / 2
+        if isinstance(self._server, RpcServer) and not is_cached:
+            raise BenchError("llama-server did not use its restored slot, which would favor pxd")
+        return turn.sent_at - start + _require(turn.ttft_s)
 
     def time_load(self, begin: Callable[[], None]) -> float:
         """Return the seconds from `begin` to a first token."""
@@ -166,30 +219,41 @@ class Session:
         request = self._build_request(self._history, self._lengths.reply)
         chunks: list[ChatChunk] = []
         timing = await time_request(self._api, request, on_chunk=chunks.append)
-        reply = "".join(chunk.choices[0].delta.content or "" for chunk in chunks if chunk.choices)
+        reply = "".join(map(_get_text, chunks))
         self._history.append({"role": "assistant", "content": reply})
         return timing
 
-    async def _time_beside_guest(self, message: str) -> dict[str, float]:
+    async def _time_beside_guest(self, num_tokens: int, hero: str) -> dict[str, float]:
         """The guest's response runs for all of the owner's turn."""
         api = replace(self._api, headers={"Authorization": f"Bearer {self._server.guest_key}"})
-        story = self._build_request(user_message("Tell a long story of a fox."), MAX_GUEST_TOKENS)
+        message = self._quote(num_tokens)
+        story = self._build_request(user_message(f"Tell a long story of {hero}."), MAX_GUEST_TOKENS)
         guest = RequestTiming(max_tokens=MAX_GUEST_TOKENS)
         has_begun = trio.Event()
+        pieces: list[str] = []
 
-        def on_chunk(_: ChatChunk) -> None:
+        def on_chunk(chunk: ChatChunk) -> None:
+            pieces.append(_get_text(chunk))
             if guest.chunk_times or guest.finish_reason:
                 has_begun.set()
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(partial(send_and_record, api, story, guest, on_chunk=on_chunk))
             await has_begun.wait()
+            pieces.clear()
             owner = await self._take_turn(message)
             nursery.cancel_scope.cancel()
         if guest.finish_reason:
             raise BenchError("the guest's response ended before the owner's turn did")
         pauses = (end - start for start, end in pairwise([*guest.chunk_times, guest.ended_at]))
-        return {"owner": owner.ended_at - owner.sent_at, "pause": max(pauses)}
+        # A cancelled response has no usage, and a chunk may hold several tokens.
+        guest_tokens = self._text.tokenize("".join(pieces))
+        owner_s = owner.ended_at - owner.sent_at
+        return {"owner": owner_s, "pause": max(pauses), "guest": len(guest_tokens)}
+
+
+def _get_text(chunk: ChatChunk) -> str:
+    return (chunk.choices[0].delta.content or "") if chunk.choices else ""
 
 
 def _require(seconds: float | None) -> float:
