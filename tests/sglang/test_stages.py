@@ -16,7 +16,7 @@ import pytest
 import torch
 from safetensors.torch import load_file, save_file
 
-from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected, TokenWithLogprobs
+from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
 from pxd.scheduler.blocks import blocks_for
 from pxd.scheduler.requests import EngineRequest
 from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
@@ -133,15 +133,13 @@ def test_outputs_are_those_of_transformers(case: Case) -> None:
 
 def test_logits_are_those_of_transformers_at_any_chunk_boundary(case: Case) -> None:
     wanted = torch.log_softmax(case.reference.logits(PROMPT), dim=-1)[-1]
-    for first in (1, 7, 19):
+    for first in (0, 1, 7, 19):
         direct = Direct(case.stages)
-        direct.step([(1, 0, PROMPT[:first], 0)])
+        if first:
+            direct.step([(1, 0, PROMPT[:first], 0)], SCORED)
         (sampled,) = direct.step([(1, first, PROMPT[first:], 1)], SCORED)
-        assert isinstance(sampled, (int, TokenWithLogprobs))
-    direct = Direct(case.stages)
-    (sampled,) = direct.step([(1, 0, PROMPT, 1)], SCORED)
-    for token, logprob in sampled.logprobs.top:
-        assert logprob == pytest.approx(float(wanted[token]), abs=1e-3)
+        for token, logprob in sampled.logprobs.top:
+            assert logprob == pytest.approx(float(wanted[token]), abs=1e-3)
 
 
 def test_a_hidden_state_that_is_a_little_off_changes_the_logits(case: Case) -> None:
