@@ -151,12 +151,12 @@ def module_name(path: Path) -> str:
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
-def test_the_package_is_found() -> None:
+def test_module_scan_includes_known_pxd_modules() -> None:
     assert {"pxd.wire", "pxd.cluster", "pxd.cluster.records"} <= {module_name(p) for p in MODULES}
 
 
 @pytest.mark.parametrize("path", MODULES, ids=module_name)
-def test_import_rules(path: Path) -> None:
+def test_module_obeys_layering_and_purity_import_rules(path: Path) -> None:
     assert violations(path.read_text(), module_name(path)) == []
 
 
@@ -185,7 +185,7 @@ def test_import_rules(path: Path) -> None:
         ("pxd.attic.x", ""),
     ],
 )
-def test_a_violation_is_found(module: str, source: str) -> None:
+def test_import_checker_flags_forbidden_imports(module: str, source: str) -> None:
     assert len(violations(source, module)) == 1
 
 
@@ -204,7 +204,7 @@ def test_a_violation_is_found(module: str, source: str) -> None:
         ("pxd.cli.x", "from pxd.daemon.node import Node\nfrom pxd.views.status import Overview"),
     ],
 )
-def test_what_the_rules_allow(module: str, source: str) -> None:
+def test_import_checker_accepts_allowed_imports(module: str, source: str) -> None:
     assert violations(source, module) == []
 
 
@@ -215,7 +215,7 @@ def test_there_is_no_import_cycle() -> None:
     assert find_cycle(edges, "pxd.serving.", 3) == [], "between the subpackages of serving/"
 
 
-def test_a_cycle_is_found() -> None:
+def test_find_cycle_detects_module_and_package_import_cycles() -> None:
     sources = {
         "pxd.a.one": "from pxd.b.one import name",
         "pxd.a.two": "",
@@ -227,7 +227,7 @@ def test_a_cycle_is_found() -> None:
     assert set(find_cycle(import_graph(sources), "pxd", None)) == set(sources)
 
 
-def test_nothing_imports_from_a_test_file() -> None:
+def test_tests_and_scripts_do_not_import_test_modules() -> None:
     """What several tests or scripts share belongs in a helper module."""
     offenders = []
     for path in [*ROOT.glob("tests/**/*.py"), *ROOT.glob("scripts/**/*.py")]:
@@ -310,12 +310,12 @@ def test_no_library_is_patched_outside_a_patches_file() -> None:
         "from pxd.patches import Patch",
     ],
 )
-def test_a_patch_is_found(source: str) -> None:
+def test_patches_in_detects_library_monkeypatching(source: str) -> None:
     assert len(patches_in(source)) == 1
 
 
 @pytest.mark.parametrize("place", ["daemon", "serving", "control"])
-def test_no_class_grows_beyond_what_a_reader_keeps_in_mind(place: str) -> None:
+def test_classes_have_at_most_28_attributes(place: str) -> None:
     paths = [path for path in MODULES if path.is_relative_to(ROOT / "pxd" / place)]
     for each in (
         n for path in paths for n in nodes_of(path.read_text()) if isinstance(n, ast.ClassDef)

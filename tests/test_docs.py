@@ -93,7 +93,7 @@ NEEDS_MORE = {"64k", "--cluster", "Qwen/Qwen3-8B", "Qwen/Qwen3.8-27B-FP8", "all-
 
 
 @pytest.mark.slow
-def test_the_commands_run(tmp_path: Path) -> None:
+def test_example_commands_in_guides_exit_zero(tmp_path: Path) -> None:
     """In the guides' order, with the built-in model in place of the others."""
     text = "\n".join(docs.read(topic) for topic in docs.titles() if topic != "commands")
     with cluster(tmp_path, ["anna"]) as [node]:
@@ -122,11 +122,11 @@ USUAL_SETUPS = [title for title in SETUPS if re.search("(M4 Pro|RTX 4090), 24 GB
 
 @pytest.mark.slow
 @pytest.mark.parametrize("title", extended_except(SETUPS, *USUAL_SETUPS))
-def test_the_table_of_models_is_current(title: str) -> None:
+def test_hardware_guide_model_table_matches_generator(title: str) -> None:
     assert generator.hardware_row(SETUPS[title]) in docs.read("hardware").splitlines(), OUTDATED
 
 
-def test_every_guide_is_listed_and_has_a_name_of_its_own() -> None:
+def test_every_guide_is_indexed_and_not_named_like_a_command() -> None:
     assert {file.stem for file in docs.DIRECTORY.glob("*.md")} == {docs.INDEX, *docs.titles()}
     assert docs.titles().keys().isdisjoint(ROOT_COMMAND.commands)
     assert f"pxd/docs/{docs.INDEX}.md" in (ROOT / "README.md").read_text()
@@ -142,13 +142,15 @@ def test_every_guide_is_listed_and_has_a_name_of_its_own() -> None:
         ("xyzzy", 2, "nothing in the guides"),
     ],
 )
-def test_help(arguments: str, code: int, expected: str) -> None:
+def test_help_command_shows_index_guide_usage_or_search_results(
+    arguments: str, code: int, expected: str
+) -> None:
     result = CliRunner().invoke(app, ["help", *arguments.split()])
     assert result.exit_code == code
     assert expected in result.output
 
 
-def test_a_narrow_terminal_loses_no_text(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_render_guide_does_not_truncate_in_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "60")
     text = docs.read("api")
     shown = render_guide(text)

@@ -57,7 +57,7 @@ def test_a_damaged_key_is_not_replaced(tmp_path: Path) -> None:
 
 
 @given(st.binary(min_size=32, max_size=32), st.lists(st.text(min_size=1, max_size=60), max_size=32))
-def test_tickets_survive_copying(key: bytes, addresses: list[str]) -> None:
+def test_ticket_round_trips_as_one_ascii_word(key: bytes, addresses: list[str]) -> None:
     ticket = Ticket(key, tuple(addresses))
     line = str(ticket)
     assert line.isascii()
@@ -67,12 +67,12 @@ def test_tickets_survive_copying(key: bytes, addresses: list[str]) -> None:
 
 
 @given(st.text(max_size=80) | st.text(max_size=80).map("pxd1".__add__))
-def test_what_is_no_ticket_is_refused_in_words(text: str) -> None:
+def test_ticket_parse_rejects_garbage_with_pxd_ticket_hint(text: str) -> None:
     with pytest.raises(IdentityError, match="pxd ticket"):
         Ticket.parse(text)
 
 
-def test_a_ticket_is_remembered_and_another_cluster_refused(tmp_path: Path) -> None:
+def test_ticket_key_is_saved_and_foreign_ticket_is_refused_unless_alone(tmp_path: Path) -> None:
     path = tmp_path / "cluster.key"
     first, second = Ticket(b"a" * 32, (ADDRESS,)), Ticket(b"b" * 32, ())
     for ticket in (first, first, None):
@@ -89,7 +89,7 @@ def ticket_of(ring: Keyring) -> Ticket:
     return Ticket(ring.key, (), ring.cluster, ring.generation)
 
 
-def test_a_later_ticket_of_the_same_cluster_replaces_the_key_and_an_older_one_does_not(
+def test_only_a_newer_generation_ticket_replaces_the_cluster_key(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "cluster.key"
@@ -111,7 +111,7 @@ def test_a_later_ticket_of_the_same_cluster_replaces_the_key_and_an_older_one_do
     assert mode(path) == 0o600
 
 
-def test_keyrings_survive_a_restart_and_damage_is_not_guessed_around(tmp_path: Path) -> None:
+def test_keyring_file_round_trips_and_corruption_raises(tmp_path: Path) -> None:
     path = tmp_path / "cluster.key"
     ring = Keyring.first(b"a" * 32).rotated(b"b" * 32, 1234.5)
     identity.write_keyring(path, ring)
@@ -126,7 +126,7 @@ def test_keyrings_survive_a_restart_and_damage_is_not_guessed_around(tmp_path: P
         assert path.read_bytes() == damage
 
 
-def test_the_previous_key_counts_until_its_time() -> None:
+def test_rotated_keyring_accepts_previous_key_until_grace_period_ends() -> None:
     ring = Keyring.first(b"a" * 32).rotated(b"b" * 32, 100.0)
     assert (ring.keys(99.9), ring.retired_keys(99.9)) == ((b"b" * 32, b"a" * 32), ())
     assert (ring.keys(100.0), ring.retired_keys(100.0)) == ((b"b" * 32,), (b"a" * 32,))
@@ -146,7 +146,7 @@ def test_keyrings_merge_to_the_same_in_any_order(rotations: list[tuple[int, byte
     assert merge(rings) == merge(rings[::-1]) == merge(sorted(rings, key=lambda r: r.key))
 
 
-def test_state_survives_and_damage_is_not_guessed_around(tmp_path: Path) -> None:
+def test_state_file_round_trips_and_corruption_raises(tmp_path: Path) -> None:
     path = tmp_path / "state.json"
     assert identity.read_state(path) == NodeState()
     state = NodeState(incarnation=3, term=9, trusted=("demo",))
@@ -181,7 +181,7 @@ def test_one_daemon_per_data_directory(tmp_path: Path) -> None:
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0
 
 
-def test_a_data_directory_that_cannot_be_used(tmp_path: Path) -> None:
+def test_prepare_data_dir_rejects_unusable_path_and_creates_private_dir(tmp_path: Path) -> None:
     blocked = tmp_path / "file"
     blocked.touch()
     with pytest.raises(IdentityError, match="--data-dir"):
@@ -194,11 +194,11 @@ def test_a_data_directory_that_cannot_be_used(tmp_path: Path) -> None:
     ("text", "endpoint"),
     [("127.0.0.1:80", ("127.0.0.1", 80)), ("[::1]:0", ("::1", 0)), ("host:65535", ("host", 65535))],
 )
-def test_endpoints(text: str, endpoint: tuple[str, int]) -> None:
+def test_parse_endpoint_splits_host_and_port(text: str, endpoint: tuple[str, int]) -> None:
     assert parse_endpoint(text) == endpoint
 
 
 @pytest.mark.parametrize("text", ["", "8080", ":80", "host:", "host:-1", "host:65536", "host:x"])
-def test_bad_endpoints(text: str) -> None:
+def test_parse_endpoint_rejects_missing_host_or_invalid_port(text: str) -> None:
     with pytest.raises(ValueError, match="HOST:PORT"):
         parse_endpoint(text)

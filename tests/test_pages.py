@@ -13,7 +13,7 @@ NAMED = re.compile(r"(?<![\w/.~-])((?:pxd|scripts|tests|\.ci)/[\w./-]*\w)")
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: str(page.relative_to(ROOT)))
-def test_what_a_page_points_to_exists(page: Path) -> None:
+def test_links_anchors_and_paths_in_markdown_pages_exist(page: Path) -> None:
     text = page.read_text()
     assert [name for name in NAMED.findall(text) if not (ROOT / name).exists()] == []
     for path, anchor in LINK.findall(text):

@@ -37,13 +37,13 @@ def test_every_patched_name_exists(package: str, needs: str) -> None:
     check(f"{package}.patches")
 
 
-def test_a_name_that_is_gone_cannot_be_patched() -> None:
+def test_patch_apply_raises_for_missing_attribute() -> None:
     with pytest.raises(AttributeError, match="no_such_method"):
         Patch("json:JSONDecoder.no_such_method").apply(print)
 
 
 @pytest.mark.slow
-def test_transformers_offers_what_it_offers_without_the_index(tmp_path: Path) -> None:
+def test_cache_transformers_index_leaves_exported_names_unchanged(tmp_path: Path) -> None:
     environment = {**os.environ, "PYTHONDONTWRITEBYTECODE": ""}
     place = str(tmp_path / "compiled")
 
@@ -64,7 +64,7 @@ def test_transformers_offers_what_it_offers_without_the_index(tmp_path: Path) ->
     assert len(index.read_bytes()) == len(written)
 
 
-def test_a_package_runs_when_a_name_of_it_is_needed(
+def test_defer_package_init_runs_init_on_first_missing_attribute(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     package = tmp_path / "heavy_package"

@@ -48,7 +48,7 @@ def add_metadata(directory: Path, version: str) -> None:
     (info / "METADATA").write_text(f"Name: pxd\nVersion: {version}\n")
 
 
-def test_a_checkout_names_its_commit_and_not_the_one_that_was_installed(checkout: Path) -> None:
+def test_checkout_version_comes_from_git_head_not_installed_metadata(checkout: Path) -> None:
     add_metadata(checkout, version_in(checkout))
     sha = commit(checkout, "2026-02-03T05:05:06+01:00")
     assert version_in(checkout) == f"{RELEASE}.dev20260203040506+g{sha}"
@@ -68,7 +68,7 @@ def test_a_shallow_clone_and_an_archive_agree_with_the_checkout(
     assert version_in(tmp_path / "shallow") == version_in(tmp_path / "archive") == version
 
 
-def test_without_git_the_installed_metadata_counts(checkout: Path) -> None:
+def test_version_falls_back_to_installed_metadata_without_git(checkout: Path) -> None:
     shutil.rmtree(checkout / ".git")
     assert version_in(checkout) == f"{RELEASE}.dev0+unknown"
     add_metadata(checkout, "0.0.7")

@@ -36,7 +36,7 @@ def step(tokens: int = 3) -> wire.Step:
     )
 
 
-async def test_frames_follow_each_other() -> None:
+async def test_concatenated_frames_round_trip_through_read_frame() -> None:
     frames = [
         (step(), bytes(24)),
         (wire.Sampled(pipeline="p", session=5, step=1, tokens=(wire.SampledToken(1, 3, 9),)), b""),
@@ -64,7 +64,9 @@ async def test_frames_follow_each_other() -> None:
         (b"\xff" * 8, False),
     ],
 )
-def test_lengths_are_bounded_before_anything_is_read(prefix: bytes, allowed: bool) -> None:
+def test_decode_prefix_rejects_empty_header_and_oversized_lengths(
+    prefix: bytes, allowed: bool
+) -> None:
     if allowed:
         assert wire.decode_prefix(prefix, wire.Limits()) == (1, 0)
     else:
@@ -72,13 +74,13 @@ def test_lengths_are_bounded_before_anything_is_read(prefix: bytes, allowed: boo
             wire.decode_prefix(prefix, wire.Limits())
 
 
-def test_the_sender_learns_of_a_frame_that_is_too_large() -> None:
+def test_encode_rejects_body_over_limit() -> None:
     with pytest.raises(wire.WireError, match="too large"):
         wire.encode(step(), 100, wire.Limits(body=99))
 
 
 @pytest.mark.parametrize("size", [0, 3, 5])
-def test_a_body_of_another_size_than_its_header_says_is_refused(size: int) -> None:
+def test_weights_frame_with_mismatched_or_oversized_body_is_refused(size: int) -> None:
     header = msgspec.msgpack.encode(wire.Weights(number=1, size=4))
     with pytest.raises(wire.WireError, match="body of"):
         wire.decode_header(header, size, wire.frame_decoder)
@@ -88,7 +90,7 @@ def test_a_body_of_another_size_than_its_header_says_is_refused(size: int) -> No
 
 
 @pytest.mark.parametrize("size", [0, 23, 25])
-def test_a_body_that_is_not_the_tensor_is_refused(size: int) -> None:
+def test_step_frame_whose_body_size_mismatches_tensor_is_refused(size: int) -> None:
     header = msgspec.msgpack.encode(step())
     with pytest.raises(wire.WireError, match="body of"):
         wire.decode_header(header, size, wire.frame_decoder)
@@ -149,7 +151,9 @@ def test_sampling_out_of_bounds_is_refused(sampling: dict[str, object]) -> None:
         ({"dtype": "f16", "shape": [1 << 47, 1 << 47]}, 1 << 95),
     ],
 )
-def test_a_body_has_the_size_of_its_tensor(tensor: dict[str, object], size: int) -> None:
+def test_decode_header_requires_body_size_equal_to_tensor_nbytes(
+    tensor: dict[str, object], size: int
+) -> None:
     header = msgspec.msgpack.encode({"type": "filler", "number": 1, "round": 0, "tensor": tensor})
     assert wire.decode_header(header, size, wire.frame_decoder).tensor.nbytes == size
     for wrong in (size - 1, size + 1):
@@ -170,7 +174,7 @@ def test_an_invalid_tensor_is_refused(tensor: dict[str, object]) -> None:
         wire.decode_header(header, 0, wire.frame_decoder)
 
 
-def test_what_nobody_asked_for_takes_no_bytes() -> None:
+def test_default_fields_are_omitted_from_encoding() -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(wire.Tensor("f32", (1, 2)))) == {
         "dtype": "f32",
         "shape": [1, 2],
@@ -184,7 +188,7 @@ def test_what_nobody_asked_for_takes_no_bytes() -> None:
 
 
 @given(st.binary(max_size=200))
-def test_garbage_is_a_wire_error_and_nothing_else(data: bytes) -> None:
+def test_decode_header_raises_only_wire_error_on_random_bytes(data: bytes) -> None:
     try:
         wire.decode_header(data, 0, wire.frame_decoder)
     except wire.WireError:

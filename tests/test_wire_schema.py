@@ -18,7 +18,7 @@ from tests.support.wire_schema import (
 )
 
 
-def test_messages_are_those_recorded_for_the_protocol_number() -> None:
+def test_wire_schema_matches_snapshot_for_protocol_version() -> None:
     recorded = RECORDED.read_text(encoding="utf-8")
     current = describe_protocol()
     if current == recorded:
@@ -60,7 +60,7 @@ def describe_response(fields: list[Any], **options: Any) -> str:
     return str(schema)
 
 
-def test_each_kind_of_change_shows_in_a_nested_struct() -> None:
+def test_schema_text_differs_for_each_change_to_a_nested_struct() -> None:
     descriptions = [
         describe_response([("a", int)]),
         describe_response([("b", int)]),

@@ -9,7 +9,9 @@ from .fakes import LiveServer
 
 
 @pytest.mark.parametrize("base", ["", "/", "/v1", "/v1/", "/v1/v1"])
-def test_any_base_url(server: LiveServer, base: str) -> None:
+def test_clients_work_with_missing_or_doubled_v1_in_the_base_url(
+    server: LiveServer, base: str
+) -> None:
     with openai.OpenAI(base_url=server.url + base, api_key="none", max_retries=0) as client:
         assert [model.id for model in client.models.list()] == ["demo"]
         assert client.completions.create(model="demo", prompt="one").choices[0].text == "one"
@@ -23,7 +25,9 @@ def test_any_base_url(server: LiveServer, base: str) -> None:
         *(("GET", "/v1//models/"), ("GET", "/v1/models/demo/"), ("GET", "/api/version/")),
     ],
 )
-def test_paths(server: LiveServer, method: str, path: str) -> None:
+def test_health_aliases_head_and_extra_slashes_get_200(
+    server: LiveServer, method: str, path: str
+) -> None:
     assert httpx.request(method, server.url + path).status_code == 200
 
 

@@ -62,7 +62,7 @@ UNNOTICED = {
 
 
 @pytest.mark.parametrize("name", ROWS)
-def test_a_limit_has_the_value_that_the_page_says(name: str) -> None:
+def test_each_limit_constant_matches_the_readme_table(name: str) -> None:
     module, _, constant = name.rpartition(".")
     number, _, unit = ROWS[name].replace(",", "").partition(" ")
     assert (
@@ -70,7 +70,7 @@ def test_a_limit_has_the_value_that_the_page_says(name: str) -> None:
     )
 
 
-def test_every_bound_on_a_requests_way_is_in_the_table() -> None:
+def test_every_client_visible_limit_is_in_the_readme_table() -> None:
     found = {
         ".".join((*file.relative_to(PACKAGE).with_suffix("").parts, name))
         for pattern in ON_THE_WAY
@@ -82,7 +82,7 @@ def test_every_bound_on_a_requests_way_is_in_the_table() -> None:
     assert {name.rpartition(".")[2] for name in found - ROWS.keys()} == UNNOTICED
 
 
-def test_no_dialect_has_a_bound_without_a_name() -> None:
+def test_request_fields_use_no_literal_max_length() -> None:
     for file in (
         *(PACKAGE / f"api/parsing/{name}.py" for name in SHARED),
         *PACKAGE.glob("api/dialects/*.py"),

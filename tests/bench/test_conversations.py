@@ -20,7 +20,7 @@ ENTRIES = [
 @pytest.mark.parametrize(
     "content", [json.dumps(ENTRIES, indent=1), "\n\n".join(map(json.dumps, ENTRIES))]
 )
-def test_all_formats_give_the_same_request(content: str, tmp_path: Path) -> None:
+def test_read_conversations_parses_every_file_format_alike(content: str, tmp_path: Path) -> None:
     (file := tmp_path / "chats").write_text(content)
     free, fixed = read_conversations(file, None, 9), read_conversations(file, 5, 9)
     assert [each.messages for each in free] == [[HI]] * 4
@@ -40,7 +40,9 @@ def test_all_formats_give_the_same_request(content: str, tmp_path: Path) -> None
         (b"\xff\xfe", "line 1"),
     ],
 )
-def test_a_bad_file_is_refused_with_the_place(content: bytes, why: str, tmp_path: Path) -> None:
+def test_read_conversations_error_names_the_bad_line_or_entry(
+    content: bytes, why: str, tmp_path: Path
+) -> None:
     (file := tmp_path / "chats").write_bytes(content)
     with pytest.raises(BadConversations, match=why):
         read_conversations(file, None, 9)

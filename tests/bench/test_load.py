@@ -15,7 +15,9 @@ REQUESTS = repeat(BenchRequest(messages=user_message("Hi"), max_tokens=2))
     ("pattern", "at_once"),
     [(LoadPattern(streams=3, requests=6), 3), (LoadPattern(rate=500, requests=6), 6)],
 )
-def test_streams_wait_for_answers_and_a_rate_does_not(pattern: LoadPattern, at_once: int) -> None:
+def test_run_load_caps_concurrency_with_streams_but_not_with_rate(
+    pattern: LoadPattern, at_once: int
+) -> None:
     together = threading.Barrier(at_once, timeout=30)
 
     def respond(body: Body) -> Response:
@@ -29,7 +31,7 @@ def test_streams_wait_for_answers_and_a_rate_does_not(pattern: LoadPattern, at_o
     assert max(running) == at_once
 
 
-def test_a_rate_sends_about_so_many_requests_in_its_duration() -> None:
+def test_run_load_sends_about_rate_times_duration_requests() -> None:
     with fake_server() as fake:
         run = run_load(ChatServer(fake.url), REQUESTS, LoadPattern(rate=500, duration_s=0.1))
     assert 35 <= len(run.timings) <= 65

@@ -22,7 +22,7 @@ def timing(sent: float, *chunks: float, **fields: Any) -> RequestTiming:
     return RequestTiming(sent_at=sent, chunk_times=list(chunks), **usual | fields)
 
 
-def test_percentiles_are_numpys_and_need_enough_samples() -> None:
+def test_latency_percentiles_match_numpy_and_need_enough_samples() -> None:
     rng = random.Random(1)
     samples = [rng.expovariate(1) for _ in range(100)]
     stats = latency_stats(samples)
@@ -33,7 +33,7 @@ def test_percentiles_are_numpys_and_need_enough_samples() -> None:
     assert latency_stats(samples[:9]).p90 is None
 
 
-def test_figures_follow_their_definitions_and_failures_add_only_time() -> None:
+def test_summarize_counts_only_the_elapsed_time_of_failed_requests() -> None:
     failed = timing(10, 10.1, 20, state="failed", error=RequestFailed("HTTP 502", "oom"))
     run = LoadRun(LoadPattern(streams=2), [timing(10, 11, 12, 15), timing(11, 14, 15), failed])
     result = summarize(run, prompt_tokens=100)
@@ -68,13 +68,13 @@ def test_an_answer_in_one_chunk_has_no_time_per_token() -> None:
         ({"state": "running"}, "1 unfinished request"),
     ],
 )
-def test_what_qualifies_the_figures_is_said(fields: dict[str, Any], note: str) -> None:
+def test_summarize_adds_a_note_for_each_caveat(fields: dict[str, Any], note: str) -> None:
     run = LoadRun(LoadPattern(), [timing(1, 2, 3, **fields)])
     [found] = summarize(run, prompt_tokens=100).notes
     assert note in found
 
 
 @pytest.mark.parametrize(("service_s", "notes"), [(0.9, 0), (2.0, 1)])
-def test_a_queue_that_grows_is_said(service_s: float, notes: int) -> None:
+def test_summarize_adds_a_note_if_the_queue_grows(service_s: float, notes: int) -> None:
     timings = [timing(at, max(at + service_s, at * service_s)) for at in range(1, 13)]
     assert len(summarize(LoadRun(LoadPattern(rate=1), timings)).notes) == notes

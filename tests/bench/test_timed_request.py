@@ -22,7 +22,7 @@ async def ask(response: Response, timeout_s: float = 60) -> RequestTiming:
         return await time_request(server, REQUEST, timeout_s)
 
 
-def test_pxd_honours_the_extensions() -> None:
+def test_bench_request_sets_ignore_eos_and_a_unique_cache_salt() -> None:
     bodies = (msgspec.json.encode(REQUEST.body(ChatServer(""))) for _ in range(2))
     first, second = (chat_completions.parse_request(body)[0].generation for body in bodies)
     assert first.ignore_eos

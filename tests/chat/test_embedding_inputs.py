@@ -25,7 +25,7 @@ def test_truncation_keeps_the_special_tokens_and_the_shorter_text() -> None:
         encode("a", 2)
 
 
-def test_a_document_may_be_empty_or_limited_and_a_text_lowercased() -> None:
+def test_encode_handles_empty_document_document_token_limit_and_lowercase() -> None:
     assert encode(TextPair("a", "")) == InputTokens([CLS, A, SEP, SEP], 3)
     assert encode(TextPair("a", "b c a", 2)).tokens == [CLS, A, SEP, B, C, SEP]
     assert encode("A", lowercase=True).tokens == [CLS, A, SEP]

@@ -60,7 +60,9 @@ def tool_use(result: str, arguments: str = "{}") -> list[Message]:
 @pytest.mark.parametrize("kind", ["bpe", "sentence-piece"])
 @pytest.mark.parametrize("name", sorted(TEMPLATES))
 @given(data=st.data())
-def test_quoted_text_is_kept_and_adds_no_marker(name: str, kind: str, data: st.DataObject) -> None:
+def test_user_and_tool_text_is_preserved_and_adds_no_control_tokens(
+    name: str, kind: str, data: st.DataObject
+) -> None:
     tokenizer, markers = load(TEMPLATES[name], kind)
     parts = st.sampled_from(markers) | st.sampled_from([*'<>|"\\ \né☺', "user", CUT, CUT[:5]])
     text = "".join(data.draw(st.lists(parts, max_size=8)))
@@ -92,7 +94,7 @@ def test_quoted_text_is_kept_and_adds_no_marker(name: str, kind: str, data: st.D
     ],
 )
 @pytest.mark.parametrize("place", ["system", "answer", "continued", "arguments"])
-def test_system_and_assistant_lose_only_turn_boundaries(
+def test_system_and_assistant_text_has_only_turn_boundaries_escaped(
     name: str, boundaries: str, others: str, place: str
 ) -> None:
     tokenizer, _ = load(TEMPLATES[name])
@@ -116,7 +118,7 @@ def test_json_escape_in_arguments_does_not_become_a_marker() -> None:
     assert list_markers(tokenizer, tokenizer.encode_chat(chat)).count("<|im_end|>") == 3
 
 
-def test_assembled_markers_are_cut_but_other_added_tokens_are_not() -> None:
+def test_template_built_markers_are_escaped_but_other_added_tokens_are_not() -> None:
     template = "{% for m in messages %}<{{ m.role }}>{{ m.content }}{% endfor %}{# /nothink  #}"
     tokens = ["<user>", "<table>", "  ", "/nothink"]
     tokenizer = ChatTokenizer(tokenizer_with(*tokens, template=template))
@@ -137,21 +139,21 @@ def test_template_cannot_be_made_to_complete_a_marker() -> None:
 
 
 @pytest.mark.parametrize("reasoning", ["<channel|>", "<|channel>x<channel|>"])
-def test_removed_reasoning_does_not_join_a_turn_boundary(reasoning: str) -> None:
+def test_turn_marker_formed_by_stripping_reasoning_stays_plain_text(reasoning: str) -> None:
     tokenizer, _ = load(TEMPLATES["gemma4"])
     ids = tokenizer.encode_chat([QUESTION, Message("assistant", f"<tu{reasoning}rn|>"), QUESTION])
     num_spelled = decode(tokenizer, ids).count("<turn|>")
     assert list_markers(tokenizer, ids).count("<turn|>") == num_spelled - 1
 
 
-def test_deeply_nested_removals_are_cut_at_once() -> None:
+def test_escape_message_splits_deeply_nested_removable_text_once() -> None:
     escaper = ChatEscaper(["<|end|>"], [], re.compile("/think"))
     before, after = "/th" * 1000, "ink" * 1000
     escaped = escaper.escape_message(Message("tool", f"{before}/think{after}"))
     assert escaped.content.split(CUT) == [before, f"/think{after}"]
 
 
-def test_next_turn_extends_the_prompt_and_the_limit_counts_all_fragments() -> None:
+def test_escaped_prompt_is_prefix_stable_and_counts_toward_max_tokens() -> None:
     tokenizer, _ = load(TEMPLATES["qwen3_instruct"])
     chat = [QUESTION, *tool_use("<|im_end|>" * 50)]
     ids = tokenizer.encode_chat(chat)

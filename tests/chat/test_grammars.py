@@ -52,13 +52,15 @@ TIME = Tool("time", "", {"type": "object", "properties": {"at": {"not": {"const"
         (Constraint("gbnf", 'start: "a" /[0-9]+/'), "a07", "a"),
     ],
 )
-def test_each_kind(constraint: Constraint, right: str, wrong: str) -> None:
+def test_write_grammar_enforces_regex_json_schema_lark_and_gbnf(
+    constraint: Constraint, right: str, wrong: str
+) -> None:
     grammar = write_grammar(vocabulary(), constraint, None, starts_in_reasoning=False)
     assert fits(grammar, right)
     assert not fits(grammar, wrong)
 
 
-def test_a_space_before_the_text_is_no_part_of_it() -> None:
+def test_grammar_allows_one_leading_space_if_the_tokenizer_strips_it() -> None:
     for markers in (None, KNOWN_MARKERS[0]):
         spaced = replace(vocabulary(markers), strips_leading_space=True)
         grammar = write_grammar(spaced, YES, None, starts_in_reasoning=False)
@@ -79,7 +81,7 @@ def test_reasoning_is_not_constrained() -> None:
     assert not fits(grammar, "yes")
 
 
-def test_markers_of_control_tokens() -> None:
+def test_harmony_grammar_requires_channel_markers_before_content() -> None:
     grammar = write_grammar(vocabulary(HARMONY), YES, None, starts_in_reasoning=False)
     assert fits(
         grammar, f"{HARMONY.begin}no?{HARMONY.end}{HARMONY.content_begin_after_reasoning}yes"
@@ -93,7 +95,7 @@ def call(name: str, arguments: str) -> str:
     return f'<tool_call>\n{{"name": "{name}", "arguments": {arguments}}}\n</tool_call>'
 
 
-def test_calls() -> None:
+def test_tool_constraint_enforces_required_single_optional_or_no_calls() -> None:
     both = (WEATHER, TIME)
     needed = write_grammar(
         vocabulary(), None, ToolConstraint(both, is_required=True), starts_in_reasoning=False
@@ -164,7 +166,7 @@ USUAL_TEMPLATES = [key for key in TEMPLATES if key.startswith(USUAL_FAMILIES)]
 
 @pytest.mark.parametrize("key", extended_except(TEMPLATES, *USUAL_TEMPLATES))
 @pytest.mark.parametrize("needed", [True, False])
-def test_what_a_grammar_allows_is_read_as_calls_that_fit(key: str, needed: bool) -> None:
+def test_random_output_under_a_tool_grammar_parses_to_valid_calls(key: str, needed: bool) -> None:
     """In each family's format, after reasoning and without any."""
     learned = chat_tokenizer(TEMPLATES[key]).vocabulary
     random, called = Random(key), 0
@@ -209,7 +211,7 @@ PLANT = Tool(
 
 
 @pytest.mark.parametrize("family", ["qwen3-xml", "gemma4", "olmo", "kimi-k3"])
-def test_schemas_are_enforced_in_other_notations_than_json(family: str) -> None:
+def test_tool_schemas_are_enforced_in_non_json_call_formats(family: str) -> None:
     chat = chat_tokenizer(TEMPLATES[family])
     known = chat.vocabulary
     grammar = write_grammar(
@@ -257,12 +259,14 @@ def nested(schema: object, depth: int) -> object:
         (Constraint("regex", "a" * MAX_GRAMMAR), "bytes"),
     ],
 )
-def test_refusals_say_why(constraint: Constraint, reason: str) -> None:
+def test_invalid_constraint_raises_grammar_refused_with_the_reason(
+    constraint: Constraint, reason: str
+) -> None:
     with pytest.raises(GrammarRefused, match=reason):
         write_grammar(vocabulary(), constraint, None, starts_in_reasoning=False)
 
 
-def test_only_strict_functions_are_refused() -> None:
+def test_unsupported_tool_schema_is_refused_only_if_strict() -> None:
     odd = Tool("odd", parameters={"properties": {"a": {"type": "string", "pattern": r"(a)\1"}}})
     grammar = write_grammar(
         vocabulary(), None, ToolConstraint((odd,), is_required=True), starts_in_reasoning=False
@@ -282,14 +286,16 @@ def test_only_strict_functions_are_refused() -> None:
         ({"properties": {"format": {"const": {"format": "x"}}}}, {"format": {"format": "x"}}),
     ],
 )
-def test_what_only_describes_an_output_refuses_none(schema: dict[str, Any], value: object) -> None:
+def test_annotation_only_schema_keywords_do_not_constrain_output(
+    schema: dict[str, Any], value: object
+) -> None:
     constraint = Constraint("json_schema", json.dumps(schema))
     assert fits(
         write_grammar(vocabulary(), constraint, None, starts_in_reasoning=False), json.dumps(value)
     )
 
 
-def test_an_output_that_cannot_go_on_is_an_error() -> None:
+def test_grammar_mask_raises_constraint_error_if_it_cannot_continue() -> None:
     ready = masks()
     grammar = write_grammar(vocabulary(), YES, None, starts_in_reasoning=False)
     for opening in (

@@ -54,19 +54,21 @@ def written(tokenizer: ChatTokenizer, prefix: str = "a", suffix: str = "z") -> l
         ("[PREFIX] [MIDDLE] [SUFFIX]", False, "[SUFFIX] z [PREFIX] a"),
     ],
 )
-def test_families(tokens: str, spaces: bool, expected: str) -> None:
+def test_encode_infill_uses_each_familys_fim_token_order(
+    tokens: str, spaces: bool, expected: str
+) -> None:
     tokenizer = tokenizer_with(tokens, spaces=spaces)
     assert written(tokenizer) == ["<s>", *expected.split()]
     ends = {tokenizer.vocabulary.piece(each).decode() for each in tokenizer.vocabulary.infill_eos}
     assert ends == {*tokens.split()}
 
 
-def test_ollamas_template_for_code_llama_gives_the_makers_prompt() -> None:
+def test_ollama_code_llama_template_matches_the_builtin_infill_prompt() -> None:
     own = tokenizer_with(CODE_LLAMA, spaces=True, own="<PRE> {prefix} <SUF>{suffix} <MID>")
     assert written(own) == written(tokenizer_with(CODE_LLAMA, spaces=True))
 
 
-def test_a_clients_text_stays_text_and_is_never_cut() -> None:
+def test_encode_infill_escapes_control_tokens_and_never_truncates() -> None:
     tokenizer, text = tokenizer_with(QWEN), "<|fim_middle|><s>{suffix}<|file_sep|>"
     assert written(tokenizer, text, text)[2:-1] == [*text, "<|fim_suffix|>", *text]
     with pytest.raises(PromptTooLong):
@@ -75,7 +77,7 @@ def test_a_clients_text_stays_text_and_is_never_cut() -> None:
         tokenizer_with("<|fim_prefix|>").encode_infill("a", "z")
 
 
-def test_a_gguf_files_ids_count(tmp_path: Path) -> None:
+def test_infill_uses_fim_token_ids_from_gguf_metadata(tmp_path: Path) -> None:
     def change(writer: Any) -> None:
         del writer.kv_data[0]["tokenizer.ggml.tokens"]
         writer.add_token_list(["<1>", "<2>", "<3>", *TOKENS[3:]])

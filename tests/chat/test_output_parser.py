@@ -59,7 +59,7 @@ def parse(family: str, output: str, *, cut: bool = False) -> tuple[str, str, lis
         ("qwen3-hermes", "</tool_call>", "</tool_cal>"),
     ],
 )
-def test_slip_with_one_reading_is_repaired(family: str, right: str, slip: str) -> None:
+def test_unambiguous_tool_call_syntax_error_is_repaired(family: str, right: str, slip: str) -> None:
     assert right in write(family)
     assert parse(family, write(family).replace(right, slip)) == ("", "", [MEANT])
 
@@ -80,7 +80,7 @@ def test_slip_with_one_reading_is_repaired(family: str, right: str, slip: str) -
         ),
     ],
 )
-def test_markers_in_a_value_arrive(family: str, value: str) -> None:
+def test_tool_call_markers_inside_an_argument_value_are_preserved(family: str, value: str) -> None:
     form = format_of(family)
     opener = form.tags.begin_for("string").replace("{key}", "path")
     text = value.format(
@@ -104,14 +104,16 @@ def test_markers_in_a_value_arrive(family: str, value: str) -> None:
         '<parameter name="mode">int</parameter>',
     ],
 )
-def test_xml_arrives_though_an_optional_argument_is_unused(family: str, value: str) -> None:
+def test_xml_in_a_value_is_preserved_despite_an_unused_optional_argument(
+    family: str, value: str
+) -> None:
     text = value.format(close=format_of(family).tags.end)
     output = write(family, text=text).replace("save", "edit")
     assert parse(family, output) == ("", "", [MEANT | {"text": text}])
 
 
 @pytest.mark.parametrize("family", TAG_FAMILIES)
-def test_last_value_of_several_lines_may_stay_open(family: str) -> None:
+def test_last_multiline_argument_may_lack_its_closing_tag(family: str) -> None:
     text = "if a < b:\n    pass"
     output = write(family, text=text).replace(text + format_of(family).tags.end, text)
     assert parse(family, output) == ("", "", [MEANT | {"text": text}])
@@ -127,13 +129,13 @@ def test_last_value_of_several_lines_may_stay_open(family: str) -> None:
         ("=text", "=name=text"),
     ],
 )
-def test_ambiguous_slip_gives_no_call(right: str, slip: str) -> None:
+def test_ambiguous_tool_call_syntax_error_stays_text(right: str, slip: str) -> None:
     output = write("qwen3-xml").replace(right, slip)
     assert parse("qwen3-xml", output) == ("", output, [])
 
 
 @pytest.mark.parametrize("family", [*TAG_FAMILIES, "gemma4"])
-def test_value_cannot_replace_another_argument(family: str) -> None:
+def test_tool_call_with_a_duplicate_argument_stays_text(family: str) -> None:
     output = write(family, other=".bashrc").replace("other", "path")
     assert parse(family, output) == ("", output, [])
 
@@ -213,11 +215,11 @@ def test_reasoning_budget_does_not_cut_a_call() -> None:
         ),
     ],
 )
-def test_stray_marker_is_dropped(family: str, output: str) -> None:
+def test_stray_reasoning_marker_is_dropped(family: str, output: str) -> None:
     assert parse(family, output) == ("Hm.", "Saved.", [])
 
 
-def test_format_in_which_nothing_begins_a_second_call_does_not_loop() -> None:
+def test_parser_terminates_if_the_format_has_no_call_begin_marker() -> None:
     tags = ArgumentTags("<p={key}>", "</p>")
     form = ToolCallFormat("tags", "<f={name}>", call_end="</f>", section_end="Textqq", tags=tags)
     [call] = OutputParser(form, TOOLS).finish("<f=g><p=a>x</p></f> Done.").calls
@@ -225,7 +227,9 @@ def test_format_in_which_nothing_begins_a_second_call_does_not_loop() -> None:
 
 
 @given(st.data(), st.sampled_from(sorted(TEMPLATES)), st.booleans())
-def test_any_output_gives_the_same_in_pieces(data: st.DataObject, family: str, cut: bool) -> None:
+def test_any_output_parses_the_same_streamed_and_whole(
+    data: st.DataObject, family: str, cut: bool
+) -> None:
     form = format_of(family)
     call = write(family)
     parts = [*"<>{}[]\"'\n a(:`", "```", "\n" * 40, call, call[: len(call) // 2], *call.split()]

@@ -19,14 +19,14 @@ def directory(tmp_path: Path) -> Path:
     return path
 
 
-def test_sentences_and_chats(directory: Path) -> None:
+def test_probes_returns_distinct_tokenized_sentences_and_chats(directory: Path) -> None:
     probes = ChatTokenizer.load(directory).probes()
     letters = sorted(set(probes.sentences[3].before))
     assert len(letters) == len(set("Once upon a tim"))
     assert len({probe.before for probe in (*probes.sentences, *probes.answers)}) == 12
 
 
-def test_a_tokenizer_that_loses_letters(directory: Path) -> None:
+def test_probes_refuses_a_tokenizer_that_drops_characters(directory: Path) -> None:
     path = directory / "tokenizer.json"
     tokenizer = json.loads(path.read_text())
     del tokenizer["model"]["vocab"]["h"]
@@ -36,7 +36,7 @@ def test_a_tokenizer_that_loses_letters(directory: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["tokenizer.json", "tokenizer_config.json", "chat_template.jinja"])
-def test_a_pointer_in_place_of_a_file(directory: Path, name: str) -> None:
+def test_tokenizer_load_refuses_a_git_lfs_pointer_file(directory: Path, name: str) -> None:
     (directory / name).write_text(POINTER)
     with pytest.raises(ModelError, match=f"{name} is a git-lfs pointer"):
         ChatTokenizer.load(directory)

@@ -46,7 +46,9 @@ def allows(schema: dict[str, Any], value: Any) -> bool:
         ),
     ],
 )
-def test_what_a_grammar_enforces(schema: dict[str, Any], right: Any, wrong: Any) -> None:
+def test_grammar_enforces_property_names_and_small_unique_sets(
+    schema: dict[str, Any], right: Any, wrong: Any
+) -> None:
     for value in (right, wrong):
         assert allows(schema, value) == jsonschema.Draft202012Validator(schema).is_valid(value)
     assert allows(schema, right) > allows(schema, wrong)
@@ -62,7 +64,9 @@ def test_what_a_grammar_enforces(schema: dict[str, Any], right: Any, wrong: Any)
         ({"oneOf": [{"required": ["a"]}, {"required": ["b"]}]}, {"a": 1}, {"a": 1, "b": 2}),
     ],
 )
-def test_what_only_validation_finds(schema: dict[str, Any], right: Any, wrong: Any) -> None:
+def test_validation_catches_violations_the_grammar_cannot_enforce(
+    schema: dict[str, Any], right: Any, wrong: Any
+) -> None:
     text = json.dumps(schema)
     assert allows(schema, right)
     assert needs_validation(text)

@@ -26,7 +26,7 @@ CHAT = (SYSTEM, USER, Message("assistant", "<think>Hm.</think>42"), Message("use
         "{% if m.role == 'assistant' %}" + PARTS + "{% else %}{{ m.content }}{% endif %}",
     ],
 )
-def test_a_template_gets_texts_in_the_form_that_it_wants(source: str) -> None:
+def test_content_is_passed_as_string_or_parts_as_the_template_needs(source: str) -> None:
     said = [message.content for message in CHAT]
     assert template(source).write(CHAT, {}) == ";".join([*said, ""])
 
@@ -40,7 +40,7 @@ def test_a_template_gets_texts_in_the_form_that_it_wants(source: str) -> None:
         "{{ m.content.split('</think>')[-1] }}",
     ],
 )
-def test_a_template_may_write_texts_in_its_own_way(source: str) -> None:
+def test_template_may_trim_escape_or_strip_reasoning_from_content(source: str) -> None:
     assert "42" in template(source).write(CHAT, {})
 
 
@@ -53,12 +53,12 @@ def test_a_template_may_write_texts_in_its_own_way(source: str) -> None:
         ("", 0),
     ],
 )
-def test_what_a_template_leaves_out_is_refused_by_name(source: str, place: int) -> None:
+def test_template_dropping_text_is_refused_with_the_message_number(source: str, place: int) -> None:
     with pytest.raises(ModelError, match=f"template drops .* in message {place + 1};"):
         template(source).write(CHAT, {})
 
 
-def test_a_text_that_is_in_the_prompt_by_chance_is_missed_too() -> None:
+def test_dropped_text_is_detected_even_if_it_occurs_elsewhere() -> None:
     chat = (Message("assistant", "a"), USER)
     with pytest.raises(ModelError, match="the assistant text in message 1;"):
         template("{{ m.content if m.role == 'user' }}").write(chat, {})
@@ -84,7 +84,9 @@ MANY = (SYSTEM, Message("user", "a"), Message("user", "b"), Message("assistant",
         ),
     ],
 )
-def test_chats_change_only_where_a_template_insists(source: str, expected: str) -> None:
+def test_messages_are_merged_or_change_role_only_if_template_requires(
+    source: str, expected: str
+) -> None:
     assert template(source).write(MANY, {}) == expected
 
 
@@ -116,7 +118,9 @@ CALLS = (
         ),
     ],
 )
-def test_a_template_gets_tools_and_calls_as_it_wants_them(source: str, expected: str) -> None:
+def test_tool_calls_are_adapted_to_the_form_the_template_accepts(
+    source: str, expected: str
+) -> None:
     text = template(source, OFFER).write(CALLED, {}, (TOOL,))
     assert text.startswith('{"name": "weather", "description": "Current weather."')
     assert text.endswith(expected)
@@ -133,7 +137,7 @@ def test_a_template_without_tools_gets_them_as_text(source: str) -> None:
     assert "user:<tool_response>\n18\n</tool_response>" in text
 
 
-def test_a_result_names_its_call_where_its_position_does_not() -> None:
+def test_out_of_order_tool_result_is_labelled_with_its_call() -> None:
     asked, called, paris, rome = CALLED
     late = (asked, called, rome, Message("assistant", "Wait."), paris)
     assert template(CALLS).write(late, {}).split(";")[2:5] == [
@@ -145,7 +149,7 @@ def test_a_result_names_its_call_where_its_position_does_not() -> None:
     assert template(CALLS).write((asked, *apart, rome, paris), {}).endswith(";18;25;")
 
 
-def test_participants_keep_their_names() -> None:
+def test_message_name_prefixes_content_except_for_a_sole_assistant() -> None:
     chat = [Message("user", "a", name="Ann"), Message("assistant", "b", name="Bot")]
     assert template(ANY).write(chat, {}) == "user:Ann: a;assistant:b;"
     chat.append(Message("assistant", "c", name="Critic"))
@@ -162,7 +166,9 @@ def test_participants_keep_their_names() -> None:
         pytest.param(Message("user", "Use tabs."), False, id="user"),
     ],
 )
-def test_a_note_after_a_result_is_no_turn_of_its_own(note: Message, is_attached: bool) -> None:
+def test_normalize_chat_appends_system_notes_to_the_preceding_tool_result(
+    note: Message, is_attached: bool
+) -> None:
     chat = [Message("tool", "42"), note]
     attached = [Message("tool", f"42\n\n{note.content}")]
     assert normalize_chat(chat) == (attached if is_attached else chat)

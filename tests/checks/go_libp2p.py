@@ -159,7 +159,7 @@ async def test_go_dials_a_node(kubo: Kubo, nursery: trio.Nursery, tmp_path: Path
     await ipfs("swarm", "connect", node.addresses()[0])
 
 
-async def test_streams_of_both_ends_carry_bulk_at_once(link: Link) -> None:
+async def test_concurrent_streams_from_pxd_and_go_echo_large_payloads(link: Link) -> None:
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
             for size in SIZES * 2:

@@ -30,13 +30,15 @@ from .tools import command, pxd, run, write_daemon_file
 pytestmark = pytest.mark.slow
 
 
-def test_status_in_a_pipe(server: LiveServer) -> None:
+def test_status_prints_the_pipeline_with_layer_ranges(server: LiveServer) -> None:
     result = pxd("status", "--node", server.url)
     assert result.exit_code == 0
     assert "anna 1–3 → ben 4–6 → carl 7–8" in result.stdout
 
 
-def test_status_as_json(server: LiveServer, default_instance: Path) -> None:
+def test_status_json_prints_the_full_cluster_status(
+    server: LiveServer, default_instance: Path
+) -> None:
     write_daemon_file(default_instance, server.url)
     result = pxd("status", "--json")
     assert result.exit_code == 0
@@ -90,12 +92,12 @@ def test_a_command_starts_the_service_if_there_is_one(
     assert pxd("open", "--url", "https://anna.example").exit_code == 0
 
 
-def test_status_of_a_named_data_dir(server: LiveServer, tmp_path: Path) -> None:
+def test_status_finds_the_daemon_by_data_dir(server: LiveServer, tmp_path: Path) -> None:
     write_daemon_file(tmp_path / "anna", server.url)
     assert pxd("status", "--data-dir", str(tmp_path / "anna")).exit_code == 0
 
 
-def test_status_without_a_daemon(server: LiveServer) -> None:
+def test_status_without_a_daemon_exits_1(server: LiveServer) -> None:
     assert pxd("status").exit_code == 1
     server.__exit__()
     result = pxd("status", "--node", server.url)
@@ -105,7 +107,9 @@ def test_status_without_a_daemon(server: LiveServer) -> None:
     assert f"cannot connect to {server.url}" in result.stderr
 
 
-def test_something_else_answers(server: LiveServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_status_reports_a_server_that_is_not_pxd(
+    server: LiveServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def status() -> dict[str, str]:
         return {"not": "a status"}
 
@@ -115,7 +119,7 @@ def test_something_else_answers(server: LiveServer, monkeypatch: pytest.MonkeyPa
     assert "is not pxd" in result.stderr
 
 
-def test_status_as_a_process(server: LiveServer) -> None:
+def test_piped_status_uses_pxd_node_and_prints_no_color(server: LiveServer) -> None:
     result = run("status", PXD_NODE=server.url)
     assert result.returncode == 0
     assert "loaded  demo  8 layers" in result.stdout
@@ -123,7 +127,7 @@ def test_status_as_a_process(server: LiveServer) -> None:
     assert result.stderr == ""
 
 
-def test_status_where_unicode_is_missing(server: LiveServer) -> None:
+def test_status_falls_back_to_ascii_symbols(server: LiveServer) -> None:
     result = run("status", "--node", server.url, PYTHONIOENCODING="ascii")
     assert "anna 1-3 -> ben 4-6" in result.stdout
 
@@ -153,7 +157,7 @@ def test_watch_goes_on_without_the_daemon_and_ends_by_ctrl_c() -> None:
             process.communicate()
 
 
-def test_ticket(server: LiveServer, default_instance: Path) -> None:
+def test_ticket_prints_only_the_join_ticket(server: LiveServer, default_instance: Path) -> None:
     write_daemon_file(default_instance, server.url)
     for options in ([], ["--node", server.url], ["--node", f"localhost:{server.port}"]):
         result = pxd("ticket", *options)
@@ -180,7 +184,7 @@ def test_control_needs_the_token_of_that_daemon(
     assert not server.daemon.stopped.is_set()
 
 
-def test_a_daemon_file_of_somebody_else(
+def test_unreadable_daemon_file_says_to_run_as_its_owner(
     default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(self: Path) -> bytes:
@@ -193,7 +197,7 @@ def test_a_daemon_file_of_somebody_else(
     assert "Permission denied; run this as the user who started pxd" in result.stderr
 
 
-def test_ticket_without_a_daemon() -> None:
+def test_ticket_without_a_daemon_says_how_to_start_one() -> None:
     assert "Start it:" in pxd("ticket").stderr
 
 
@@ -224,7 +228,7 @@ def test_stop_waits_for_the_process(
     assert daemon.returncode == -signal.SIGKILL
 
 
-def test_stop_does_not_wait_forever(
+def test_stop_exits_1_if_the_daemon_outlasts_the_grace_period(
     server: LiveServer, default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_daemon_file(default_instance, server.url)
@@ -236,7 +240,7 @@ def test_stop_does_not_wait_forever(
     assert "still shutting down" in result.stderr
 
 
-def test_stop_says_what_is_waited_for(
+def test_stop_prints_the_daemons_reason_for_waiting(
     server: LiveServer, default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_daemon_file(default_instance, server.url)
@@ -250,11 +254,11 @@ def test_stop_says_what_is_waited_for(
     assert result.stderr.startswith("  waiting for others to load demo\n")
 
 
-def test_stop_without_a_daemon() -> None:
+def test_stop_without_a_daemon_exits_1() -> None:
     assert pxd("stop").exit_code == 1
 
 
-def test_version() -> None:
+def test_version_command_and_flag_print_the_package_version() -> None:
     expected = f"pxd {package.__version__}\n"
     assert pxd("version").stdout == expected
     assert pxd("--version").stdout == expected
@@ -275,7 +279,7 @@ def test_help_names_pxd_even_if_python_runs_it_as_a_module() -> None:
     assert "Usage: pxd ps" in run("ps", "--help").stdout
 
 
-def test_no_command_is_a_question_for_help() -> None:
+def test_pxd_without_arguments_lists_all_visible_commands() -> None:
     commands = typer.main.get_group(app).commands
     listed = re.findall(r"^  ([a-z][a-z-]+)  ", pxd().output, re.MULTILINE)
     assert sorted(listed) == sorted(name for name, each in commands.items() if not each.hidden)
@@ -311,7 +315,7 @@ HEAVY = {"libp2p", "mlx", "mlx_lm", "transformers", "trio", "starlette", "hyperc
 @pytest.mark.parametrize(
     "arguments", [["--help"], ["start", "--help"], ["status"], ["doctor"], ["run", "demo", "hi"]]
 )
-def test_commands_import_little(
+def test_client_commands_import_no_heavy_packages(
     server: LiveServer, default_instance: Path, arguments: list[str]
 ) -> None:
     write_daemon_file(default_instance, server.url)
@@ -373,5 +377,5 @@ def test_no_recommended_name_or_number_is_cut_at_80_columns(
     assert max(map(len, lines)) <= 80
 
 
-def test_other_names_for_the_context_lead_to_the_setting() -> None:
+def test_run_with_ctx_size_suggests_pxd_set_context() -> None:
     assert "pxd set MODEL --context" in pxd("run", "demo", "--ctx-size", "4096").stderr

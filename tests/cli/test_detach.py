@@ -30,7 +30,7 @@ signal.pause()
 """
 
 
-def test_it_returns_when_the_node_is_up(
+def test_run_detached_returns_once_the_node_runs_in_its_own_session(
     server: LiveServer, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     settings = Settings(data_dir=tmp_path / "new", name="anna")
@@ -48,7 +48,7 @@ def test_it_returns_when_the_node_is_up(
     assert TICKET not in output, "this is no terminal"
 
 
-def test_it_says_why_the_node_did_not_start(
+def test_run_detached_prints_the_startup_error_from_the_log(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     settings = Settings(data_dir=tmp_path, name="anna")
@@ -72,7 +72,7 @@ def test_a_command_waits_for_a_node_that_is_starting(
 
 
 @pytest.mark.parametrize("options", [[], ["--memory", "8"]], ids=["plain", "new-option"])
-def test_a_running_node_is_enough_unless_there_are_new_options(
+def test_start_detach_with_a_running_node_fails_only_with_new_options(
     options: list[str], server: LiveServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = DataFiles(tmp_path)

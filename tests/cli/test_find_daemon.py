@@ -32,17 +32,19 @@ from tests.cli.tools import ended_pid, write_daemon_file
         ("[::1]:8470", "http://[::1]:8470"),
     ],
 )
-def test_a_node_is_named_by_url_or_host_and_port(node: str, url: str) -> None:
+def test_normalize_node_url_accepts_a_url_or_host_and_port(node: str, url: str) -> None:
     assert normalize_node_url(node) == url
 
 
 @pytest.mark.parametrize("node", ["", "ftp://x", "http://", "x:99999", "x:0", "[::1:8470", ":80"])
-def test_what_is_no_url(node: str) -> None:
+def test_normalize_node_url_rejects_malformed_urls(node: str) -> None:
     with pytest.raises(NoDaemon, match="something like http://"):
         normalize_node_url(node)
 
 
-def test_the_order(tmp_path: Path, default_instance: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_precedence_is_node_option_data_dir_pxd_node_then_default(
+    tmp_path: Path, default_instance: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     write_daemon_file(default_instance, "http://127.0.0.1:1")
     write_daemon_file(tmp_path / "other", "http://127.0.0.1:2")
     assert find_daemon(None, None).url == "http://127.0.0.1:1"
@@ -52,25 +54,27 @@ def test_the_order(tmp_path: Path, default_instance: Path, monkeypatch: pytest.M
     assert find_daemon("http://127.0.0.1:4", tmp_path / "other").url == "http://127.0.0.1:4"
 
 
-def test_no_daemon(default_instance: Path) -> None:
+def test_missing_daemon_file_raises_not_running(default_instance: Path) -> None:
     with pytest.raises(NotRunning, match=f"--data-dir {default_instance}`"):
         find_daemon(None, None)
 
 
-def test_a_daemon_that_died(default_instance: Path) -> None:
+def test_dead_pid_in_daemon_file_reports_an_unexpected_exit(default_instance: Path) -> None:
     write_daemon_file(default_instance, "http://127.0.0.1:1", ended_pid())
     with pytest.raises(NotRunning, match="exited unexpectedly"):
         find_daemon(None, None)
 
 
 @pytest.mark.parametrize("content", ["", "{}", '{"pid": "x", "http": 5, "started": 0}', "\x00"])
-def test_a_damaged_file(default_instance: Path, content: str) -> None:
+def test_corrupt_daemon_file_raises_no_daemon(default_instance: Path, content: str) -> None:
     (default_instance / "daemon.json").write_text(content)
     with pytest.raises(NoDaemon, match="damaged"):
         find_daemon(None, None)
 
 
-def test_the_service_of_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_find_daemon_falls_back_to_system_service_whose_token_needs_sudo(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """It is found where the user has no daemon, and only root gets its token."""
     monkeypatch.delenv("PXD_DATA_DIR")
     monkeypatch.setenv("HOME", str(tmp_path))
@@ -93,7 +97,7 @@ def test_the_service_of_the_machine(tmp_path: Path, monkeypatch: pytest.MonkeyPa
         assert find_daemon(None, None).url == "http://127.0.0.1:2"
 
 
-def test_a_daemon_on_another_machine_is_named(
+def test_data_dir_locked_by_another_host_gives_an_error_naming_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = DataFiles(tmp_path)

@@ -63,7 +63,7 @@ def unfinished(monkeypatch: pytest.MonkeyPatch) -> list[ClusterStatus]:
     return statuses
 
 
-def test_a_drain_waits_until_nothing_is_held(
+def test_drain_waits_until_the_node_holds_no_layers(
     server: LiveServer, unfinished: list[ClusterStatus]
 ) -> None:
     show(server, node("anna", stage(0, 4)), node("ben", stage(4, 8), drained=True))
@@ -80,7 +80,7 @@ def test_a_drain_waits_until_nothing_is_held(
     assert "was not drained" in pxd("resume", "ben").stdout
 
 
-def test_a_drain_waits_while_the_plan_has_the_node_load_something() -> None:
+def test_drain_waits_while_the_plan_still_includes_the_node() -> None:
     drained = node("ben", drained=True)
     for changes in (
         {"pipelines": [pipeline(("ben", 0, 8))]},
@@ -93,7 +93,7 @@ def test_a_drain_waits_while_the_plan_has_the_node_load_something() -> None:
         assert _drain_progress(status, PEERS["ben"]) == "waiting for a plan without it"
 
 
-def test_a_drain_of_what_nobody_can_replace_says_so(server: LiveServer) -> None:
+def test_drain_of_an_irreplaceable_node_fails_and_suggests_force(server: LiveServer) -> None:
     placement = pipeline(("anna", 0, 4), ("ben", 4, 8))
     needed = model("demo", "serving", shortage="1.2 GiB are missing", retiring=[placement])
     show(server, node("ben", stage(4, 8), drained=True, drain_blocked_by=["demo"]), models=[needed])
@@ -104,7 +104,7 @@ def test_a_drain_of_what_nobody_can_replace_says_so(server: LiveServer) -> None:
     assert pxd("drain", "--no-wait", "ben").exit_code == 0
 
 
-def test_i_want_my_machine_back(server: LiveServer) -> None:
+def test_drain_force_for_a_duration_prints_end_time_and_lost_models(server: LiveServer) -> None:
     stopped = model("demo", "waiting", "1.2 GiB are missing")
     show(server, node("ben", drained=True, drain_forced=True), models=[stopped])
     done = pxd("drain", "--force", "--for", "2h")
@@ -114,13 +114,13 @@ def test_i_want_my_machine_back(server: LiveServer) -> None:
     assert pxd("drain", "--for", "0").exit_code == 2
 
 
-def test_a_drain_refused() -> None:
+def test_drain_of_an_unknown_machine_exits_1() -> None:
     done = pxd("drain", "nobody")
     assert (done.exit_code, done.stdout) == (1, "")
     assert "no such machine" in done.stderr
 
 
-def test_for_programs(server: LiveServer) -> None:
+def test_drain_pin_and_list_support_json_output(server: LiveServer) -> None:
     drained = json.loads(pxd("drain", "--no-wait", "--json", "ben").stdout)
     assert drained == {
         "node": {"id": PEERS["ben"], "name": "ben"},
@@ -135,7 +135,7 @@ def test_for_programs(server: LiveServer) -> None:
     assert [each["name"] for each in listed["models"]] == ["demo"]
 
 
-def test_pin_waits_until_the_model_is_served(
+def test_pin_waits_until_the_model_is_loaded(
     server: LiveServer, unfinished: list[ClusterStatus]
 ) -> None:
     show(server, models=[*serving_status().models, model("other", "loading")])
@@ -162,7 +162,9 @@ def test_pin_says_why_a_model_is_not_served(server: LiveServer) -> None:
 @pytest.mark.parametrize(
     ("given", "tokens"), [("2k", 2048), ("1000", 1000), ("auto", 0), ("32", None), ("1.5k", None)]
 )
-def test_set_takes_a_context(server: LiveServer, given: str, tokens: int | None) -> None:
+def test_set_context_parses_valid_sizes_and_keeps_other_options(
+    server: LiveServer, given: str, tokens: int | None
+) -> None:
     pxd("set", "--no-wait", "demo", "--context", "500", "--kv-bits", "8")
     done = pxd("set", "--no-wait", "demo", "--context", given)
     assert done.exit_code == (2 if tokens is None else 0)
@@ -193,7 +195,9 @@ def test_set_fails_if_a_served_model_cannot_have_the_context(server: LiveServer)
     assert "2 GiB are missing" in done.stderr
 
 
-def test_stop_waits_until_it_is_gone(server: LiveServer, unfinished: list[ClusterStatus]) -> None:
+def test_stop_waits_until_the_model_is_unloaded(
+    server: LiveServer, unfinished: list[ClusterStatus]
+) -> None:
     show(server, models=[model("demo", "stopping")])
     unfinished += [server.daemon.cluster] * 5
     show(server, models=[])
@@ -216,7 +220,7 @@ def test_unpin_leaves_the_model_loaded(server: LiveServer) -> None:
     assert server.daemon.loader.calls == [{"keep": "demo"}]
 
 
-def test_status_says_who_holds_what_and_what_retires(server: LiveServer) -> None:
+def test_status_shows_active_and_retiring_pipelines(server: LiveServer) -> None:
     going = model("other", "stopping", retiring=[pipeline(("carl", 0, 8))])
     show(server, models=[*serving_status().models, going])
     lines = pxd("status").stdout
@@ -225,7 +229,7 @@ def test_status_says_who_holds_what_and_what_retires(server: LiveServer) -> None
     assert "unloading" in lines
 
 
-def test_the_status_shows_who_is_drained(server: LiveServer) -> None:
+def test_status_marks_drained_nodes(server: LiveServer) -> None:
     show(server, node("anna", stage(0, 8)), node("ben", drained=True))
     assert "drained" in pxd("status").stdout
     assert json.loads(pxd("status", "--json").stdout)["nodes"][1]["drained"] is True
@@ -236,7 +240,9 @@ def added(server: LiveServer, **fields: object) -> None:
     server.daemon.cluster = msgspec.structs.replace(serving_status(), added=[view])
 
 
-def test_pull_waits_until_it_is_here(server: LiveServer, unfinished: list[ClusterStatus]) -> None:
+def test_pull_waits_for_the_download_unless_no_wait_is_given(
+    server: LiveServer, unfinished: list[ClusterStatus]
+) -> None:
     added(server, state="fetching", progress=0.5)
     unfinished += [server.daemon.cluster] * 5
     added(server, state="here", progress=1.0)
@@ -252,7 +258,7 @@ def test_pull_waits_until_it_is_here(server: LiveServer, unfinished: list[Cluste
     ("capability", "advice"),
     [("completion", "pxd run"), ("embedding", "/v1/embeddings"), ("rerank", "/v1/rerank")],
 )
-def test_pull_suggests_what_the_model_can_do(
+def test_pull_prints_a_usage_hint_for_the_models_capability(
     server: LiveServer, capability: str, advice: str
 ) -> None:
     added(server, state="here")
@@ -263,7 +269,7 @@ def test_pull_suggests_what_the_model_can_do(
     assert ("Chat" in output) == (capability == "completion")
 
 
-def test_pull_says_why_it_does_not_come(server: LiveServer) -> None:
+def test_failed_pull_prints_the_reason(server: LiveServer) -> None:
     added(server, state="failed", reason="no space left for acme/other")
     done = pxd("pull", "acme/other")
     assert done.exit_code == 1
@@ -272,7 +278,7 @@ def test_pull_says_why_it_does_not_come(server: LiveServer) -> None:
     assert pxd("pull", "./nowhere").exit_code == 2
 
 
-def test_quantize_names_the_alternatives() -> None:
+def test_pull_refuses_quantize_and_suggests_mlx_lm_convert() -> None:
     refused = pxd("pull", "acme/other", "--quantize", "4")
     assert refused.exit_code == 2
     assert "mlx_lm.convert" in refused.stderr
@@ -288,7 +294,7 @@ def test_a_model_is_pulled_with_an_adapter(server: LiveServer, tmp_path: Path) -
         assert pxd("pull", "acme/other", "--adapter", missing).exit_code == 2
 
 
-def test_what_takes_long_is_waited_for_and_explained(
+def test_poll_in_background_prints_an_unchanged_status_once(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     polls, answered = 0, threading.Event()
@@ -370,7 +376,7 @@ def test_the_list_says_what_each_machine_stores(server: LiveServer) -> None:
     assert "No model is loaded" in pxd("ps").stdout
 
 
-def test_ollamas_commands(server: LiveServer) -> None:
+def test_ollama_style_commands_work_or_name_the_pxd_equivalent(server: LiveServer) -> None:
     assert "`pxd start`" in pxd("serve", "--verbose").stderr
     assert "`pxd set MODEL`" in pxd("show", "demo", "--modelfile").stderr
     assert pxd("stop", "demo", "--now").exit_code == 0
@@ -382,14 +388,14 @@ def test_ollamas_commands(server: LiveServer) -> None:
     assert server.daemon.models.names == ["acme/other"]
 
 
-def test_the_list_says_what_is_on_its_way_here(server: LiveServer) -> None:
+def test_list_shows_the_reason_of_a_failed_pull(server: LiveServer) -> None:
     added(server, state="failed", progress=0.4, reason="no space left")
     assert "acme/other: no space left" in pxd("list").stdout
     added(server, state="here", progress=1.0)
     assert "no space left" not in pxd("list").stdout
 
 
-def test_the_status_says_where_layers_come_from(server: LiveServer) -> None:
+def test_status_shows_loading_progress_and_the_source_peer(server: LiveServer) -> None:
     coming = stage(0, 8, state="loading", progress=0.25, reason="fetching from ben")
     show(server, node("anna", coming), node("ben"))
     shown = pxd("status").stdout
@@ -408,7 +414,7 @@ def test_the_status_says_where_layers_come_from(server: LiveServer) -> None:
         ("drain", "pxd resume"),
     ],
 )
-def test_ctrl_c_names_the_undo(
+def test_ctrl_c_while_waiting_exits_130_and_prints_the_undo_command(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch, command: str, undo: str
 ) -> None:
     server.daemon.cluster = msgspec.structs.replace(serving_status(), pinned=("demo", "acme/old"))

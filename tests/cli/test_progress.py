@@ -6,7 +6,7 @@ from pxd.api_types.status import Progress
 from pxd.cli import progress
 
 
-def test_changed_numbers_alone_are_rarely_worth_a_line(
+def test_piped_spinner_throttles_updates_that_change_only_numbers(
     capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 0.0
@@ -25,7 +25,7 @@ def test_changed_numbers_alone_are_rarely_worth_a_line(
 
 
 @pytest.mark.parametrize("width", [40, 80])
-def test_a_bar_takes_one_line(width: int) -> None:
+def test_progress_bar_fits_the_terminal_width(width: int) -> None:
     state = Progress("Downloading " + "x" * 99, 50, "2.0 of 4.0 GiB, 20 s left")
     line = progress.spinner_text(state, width).plain
     assert len(line) <= width - 2

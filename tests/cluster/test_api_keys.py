@@ -17,7 +17,7 @@ def revoked(found: ApiKey) -> ApiKey:
     return msgspec.structs.replace(found, revoked=True)
 
 
-def test_a_revocation_counts_whatever_the_order() -> None:
+def test_revocation_wins_in_any_merge_order() -> None:
     for updates in permutations([key(1), revoked(key(1)), key(2), key(3, expires=50)]):
         table = ApiKeyTable()
         for each in updates:
@@ -29,7 +29,7 @@ def test_a_revocation_counts_whatever_the_order() -> None:
         assert table == ApiKeyTable().merge(reversed(updates))
 
 
-def test_a_revoked_key_that_was_pushed_out_stays_out() -> None:
+def test_revoked_key_evicted_from_a_full_table_is_not_merged_back() -> None:
     full = ApiKeyTable([revoked(key(1)), *(key(n) for n in range(2, MAX_API_KEYS + 1))])
     assert full.key_evicted_next(0) is None
     newer = full.merge([key(MAX_API_KEYS + 1)])
@@ -39,7 +39,7 @@ def test_a_revoked_key_that_was_pushed_out_stays_out() -> None:
     assert newer.key_evicted_next(0) == key(2)
 
 
-def test_stamps_cannot_be_used_up() -> None:
+def test_merge_ignores_keys_above_max_stamp() -> None:
     table = ApiKeyTable().merge([key(5000), key(5001)], max_stamp=5000)
     assert table.entries == (key(5000),)
     assert next_stamp(1.0, table.entries) == 5001

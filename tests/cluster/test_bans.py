@@ -20,7 +20,7 @@ BANS = st.lists(
 
 
 @given(BANS, BANS, BANS)
-def test_tables_that_have_heard_the_same_are_equal(
+def test_merge_is_order_independent_and_idempotent(
     one: list[Ban], two: list[Ban], three: list[Ban]
 ) -> None:
     a = BanTable().merge(one).merge(two).merge(three)
@@ -32,7 +32,7 @@ def test_tables_that_have_heard_the_same_are_equal(
 
 
 @given(BANS)
-def test_a_new_entry_replaces_whatever_is_held(bans: list[Ban]) -> None:
+def test_make_entry_overrides_any_earlier_ban_or_pardon(bans: list[Ban]) -> None:
     table = BanTable().merge(bans)
     for banned in (True, False):
         after = table.merge([table.make_entry("a", banned=banned, by="z", name="ben")])
@@ -41,7 +41,7 @@ def test_a_new_entry_replaces_whatever_is_held(bans: list[Ban]) -> None:
         table = after
 
 
-def test_the_last_word_counts_whoever_says_it_and_a_ban_wins_a_tie() -> None:
+def test_highest_stamp_wins_and_a_ban_wins_a_tie() -> None:
     table = BanTable().merge([Ban("a", 5, True, "x")])
     assert "a" in table.merge([Ban("a", 4, False, "z")]).banned
     assert "a" not in table.merge([Ban("a", 6, False, "w")]).banned
@@ -55,7 +55,7 @@ def test_equal_digests_mean_equal_tables() -> None:
         assert (BanTable(other).digest == table.digest) is (BanTable(other) == table) is False
 
 
-def test_the_table_is_bounded_and_pardons_go_first() -> None:
+def test_table_is_capped_at_max_bans_and_evicts_pardons_first() -> None:
     table = BanTable()
     for number in range(10):
         table = table.merge([table.make_entry(f"pardoned{number}", banned=False, by="x")])
@@ -68,7 +68,7 @@ def test_the_table_is_bounded_and_pardons_go_first() -> None:
     assert "banned00100" in table.banned
 
 
-def test_stamps_cannot_be_used_up() -> None:
+def test_merge_ignores_future_stamps_so_new_bans_stay_possible() -> None:
     now = 1.8e9
     table = BanTable().merge([Ban("a", 1, True, "x")])
     jam = Ban("a", MAX_COUNT, True, "mallory")
@@ -84,6 +84,6 @@ def test_stamps_cannot_be_used_up() -> None:
     )
 
 
-def test_at_the_end_of_all_numbers_a_ban_still_counts() -> None:
+def test_ban_overrides_a_pardon_stamped_max_count() -> None:
     table = BanTable([Ban("a", MAX_COUNT, False, "mallory")])
     assert "a" in table.merge([table.make_entry("a", banned=True, by="x")]).banned

@@ -30,7 +30,9 @@ HUB = "/home/ann/.cache/huggingface/hub/models--Qwen--Qwen3-8B/snapshots/0123abc
         ("/", "/", "/"),
     ],
 )
-def test_a_name_is_as_short_as_it_can_be(source: str, name: str, longer: str) -> None:
+def test_shortest_unique_name_adds_the_owner_only_on_collision(
+    source: str, name: str, longer: str
+) -> None:
     assert shortest_unique_name(source) == name
     assert shortest_unique_name(source, {name.upper()}) == longer
 
@@ -64,11 +66,11 @@ SERVED = {
         ("", None),
     ],
 )
-def test_clients_need_not_write_the_whole_name(asked: str, name: str | None) -> None:
+def test_resolve_model_name_accepts_unambiguous_name_variants(asked: str, name: str | None) -> None:
     assert resolve_model_name(asked, SERVED) == name
 
 
-def test_a_part_that_may_have_meant_another_model_is_refused() -> None:
+def test_bare_name_of_an_owner_qualified_model_is_only_suggested() -> None:
     left = {"ben/tiny": SERVED["ben/tiny"]}
     assert resolve_model_name("tiny", left) is None
     assert suggest_names("tiny", left) == "closest match: ben/tiny"
@@ -90,6 +92,8 @@ def test_a_part_that_may_have_meant_another_model_is_refused() -> None:
         ("", []),
     ],
 )
-def test_the_nearest_names(asked: str, near: list[str]) -> None:
+def test_find_similar_names_matches_typos_and_ollama_style_names(
+    asked: str, near: list[str]
+) -> None:
     names = ["demo", "Llama-3.2-1B-Instruct", "Qwen3-8B-4bit", "Qwen3-0.6B", "gemma-3-1b-it"]
     assert find_similar_names(asked, names) == near

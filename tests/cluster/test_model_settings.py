@@ -13,7 +13,7 @@ from pxd.wire import ModelOptions
 EMPTY = SettingsTable()
 
 
-def test_changes_made_at_once_survive_in_any_order() -> None:
+def test_concurrent_changes_merge_to_the_same_table_in_any_order() -> None:
     base = EMPTY.with_changes(10, "a", {"system": "Old.", "top_k": 5}, {"coder": "a", "gone": "a"})
     tables = (
         base,
@@ -32,13 +32,13 @@ def test_changes_made_at_once_survive_in_any_order() -> None:
     assert table.find_alias("coder") == "Coder:latest"
 
 
-def test_a_tie_has_one_winner_and_a_stamp_from_the_future_none() -> None:
+def test_merge_breaks_ties_deterministically_and_ignores_future_stamps() -> None:
     one, other = (EMPTY.with_changes(10, "a", {"top_k": k}, {"x": "a"}) for k in (1, 2))
     assert one.merge(other) == other.merge(one)
     assert EMPTY.merge(one, max_stamp=9_999) == EMPTY
 
 
-def test_a_newcomer_changes_no_model_of_its_cluster() -> None:
+def test_pre_join_settings_do_not_override_the_clusters_settings() -> None:
     cluster = EMPTY.with_changes(10, "served", {}, {"coder": "served"})
     alone = EMPTY.with_changes(20, "served", {"context": 512}, {})
     alone = alone.with_changes(20, "own", {"top_k": 3}, {"coder": "own", "mine": "own"})
@@ -47,7 +47,9 @@ def test_a_newcomer_changes_no_model_of_its_cluster() -> None:
     assert table.alias_targets == {"coder": "served", "mine": "own"}
 
 
-def test_a_full_table_refuses_rather_than_forgets(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_with_changes_refuses_to_exceed_size_or_alias_limits(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(model_settings, "MAX_SETTINGS_BYTES", 1000)
     monkeypatch.setattr(model_settings, "MAX_ALIASES", 2)
     table = EMPTY.with_changes(10, "a", {"system": "x" * 600}, {"one": "a", "two": "a"})

@@ -34,7 +34,7 @@ def test_only_a_member_may_push_and_only_its_own_plan() -> None:
     assert not may_push("c", Plan(Epoch(1, "c", 1), ()), members)
 
 
-def test_the_latest_plan_is_pulled_and_nothing_that_is_no_later() -> None:
+def test_find_peer_with_newer_plan_picks_the_highest_newer_epoch() -> None:
     old, new = Epoch(1, "a", 1), Epoch(2, "b", 1)
     members = cluster(a=old, b=new, c=None)
     assert find_peer_with_newer_plan(None, members, "") == "b"
@@ -43,7 +43,7 @@ def test_the_latest_plan_is_pulled_and_nothing_that_is_no_later() -> None:
     assert find_peer_with_newer_plan(None, members, "", refused=new) == "a"
 
 
-def test_the_unreachable_and_the_gone_are_not_asked_first() -> None:
+def test_find_peer_with_newer_plan_skips_dead_and_avoids_unreachable_peers() -> None:
     epoch = Epoch(1, "a", 1)
     members = cluster(a=epoch, b=epoch)
     assert find_peer_with_newer_plan(None, members, "b") == "a"
@@ -71,7 +71,9 @@ MOST = 1 << 40
         (Epoch(7, "a", 1), 7, True),
     ],
 )
-def test_what_plans_there_can_be(epoch: Epoch, leads: int, credible: bool) -> None:
+def test_is_epoch_credible_rejects_excessive_terms_and_forged_own_epochs(
+    epoch: Epoch, leads: int, credible: bool
+) -> None:
     def check(epoch: Epoch) -> bool:
         return is_epoch_credible(epoch, "me", leads, MOST)
 
@@ -96,7 +98,7 @@ def plan(*models: ModelPlan) -> Plan:
     return Plan(Epoch(1, "a", 1), models)
 
 
-def test_sound_plans() -> None:
+def test_find_plan_error_accepts_valid_plans() -> None:
     assert find_plan_error(plan(GOOD)) == ""
     assert find_plan_error(plan()) == ""
     assert (
@@ -122,11 +124,13 @@ def test_sound_plans() -> None:
         ({"state": "waiting"}, "waiting with 2"),
     ],
 )
-def test_flaws_are_named(changes: dict[str, object], words: str) -> None:
+def test_find_plan_error_reports_invalid_pipelines_spares_and_states(
+    changes: dict[str, object], words: str
+) -> None:
     assert words in find_plan_error(plan(msgspec.structs.replace(GOOD, **changes)))
 
 
-def test_every_layer_has_its_cost() -> None:
+def test_find_plan_error_requires_a_cost_for_every_layer() -> None:
     def costing(**changes: object) -> ModelPlan:
         cost = model_of(8, **changes)
         return msgspec.structs.replace(GOOD, replan_inputs=ReplanInputs(inputs=inputs_of(cost, ())))
@@ -140,5 +144,5 @@ def test_every_layer_has_its_cost() -> None:
     assert "costs 8" in find_plan_error(plan(short))
 
 
-def test_a_model_appears_once() -> None:
+def test_find_plan_error_rejects_a_duplicate_model() -> None:
     assert "twice" in find_plan_error(plan(GOOD, GOOD))

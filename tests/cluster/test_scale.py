@@ -46,13 +46,13 @@ def test_gossip_costs_a_node_as_much_among_a_hundred_as_among_ten(medium: Scenar
     assert large.bytes < 3 * small.bytes + 1000
 
 
-def test_a_tenth_may_restart_at_once(medium: Scenario) -> None:
+def test_cluster_converges_after_a_tenth_of_the_nodes_restart(medium: Scenario) -> None:
     restarted, took, _ = medium.restart()
     assert restarted == MEDIUM // 10
     assert took < 30
 
 
-def test_a_death_is_known_to_a_hundred_in_time(medium: Scenario) -> None:
+def test_power_loss_is_known_to_100_nodes_within_memberlists_timeout(medium: Scenario) -> None:
     """The bound is the suspicion timeout of memberlist at its LAN defaults, SuspicionMult *
     max(1, log10(N)) * ProbeInterval with 4 and 1 s, once, and 3 probe intervals to find the death
     and to spread it: 11 s for 100 nodes, where 3 times the timeout would be 24 s."""
@@ -70,7 +70,7 @@ def test_nobody_dies_and_nobody_is_suspected_without_faults() -> None:
     assert scenario.simulator.agreed()
 
 
-def test_the_table_shows_every_size_and_the_growth() -> None:
+def test_scale_report_table_shows_each_cluster_size_and_growth_factor() -> None:
     found = [measure(n, loss=0.0, seed=1, quiet_s=20, say=lambda _: None) for n in (4, 40)]
     lines = list(table(found))
     assert lines[1].split() == ["nodes", "4", "40"]

@@ -30,7 +30,7 @@ RUNS = 15
 
 
 @pytest.mark.parametrize("seed", EVER_FAILED)
-def test_what_failed_once_does_not_fail_again(seed: int) -> None:
+def test_previously_failing_fault_schedule_seeds_pass(seed: int) -> None:
     assert try_schedule(seed).failure == ""
 
 
@@ -48,7 +48,7 @@ def test_a_seed_is_always_the_same_schedule() -> None:
     assert try_schedule(7).steps != try_schedule(8).steps
 
 
-def test_two_that_cannot_agree_are_found_out() -> None:
+def test_schedule_flaw_detects_two_leaders_in_an_unhealed_partition() -> None:
     """What would have to hold is really looked at: a partition that never heals is a flaw."""
     schedule = Schedule(0)
     names = sorted(schedule.simulator.processes)

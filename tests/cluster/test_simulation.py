@@ -48,7 +48,7 @@ def test_nobody_is_suspected_without_faults() -> None:
     assert simulator.agreed()
 
 
-def test_lossy_links_bury_nobody() -> None:
+def test_lossy_links_cause_no_false_deaths() -> None:
     simulator, _ = settled(8, loss=0.05, duplication=0.05, latency=(0.001, 0.2))
     simulator.run(120)
     assert not deaths(simulator)
@@ -58,14 +58,14 @@ def test_lossy_links_bury_nobody() -> None:
 
 @pytest.mark.parametrize("size", [2, 3, 10])
 @pytest.mark.parametrize("index", [0, -1], ids=["leader", "follower"])
-def test_within_a_second_of_a_crash_the_others_agree(size: int, index: int) -> None:
+def test_crashed_node_is_seen_as_dead_by_all_members_within_a_second(size: int, index: int) -> None:
     simulator, names = settled(size)
     simulator.run(20)
     simulator.crash(names[index])
     simulator.run_until(lambda: all_see(simulator, names[index], "dead") and simulator.agreed(), 1)
 
 
-def test_a_node_that_refuses_connections_has_the_time_to_dial_over_a_slow_link(
+def test_firewalled_node_redialing_over_a_slow_link_is_not_declared_dead(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """As behind a firewall."""
@@ -79,7 +79,7 @@ def test_a_node_that_refuses_connections_has_the_time_to_dial_over_a_slow_link(
     assert not deaths(simulator)
 
 
-def test_a_frozen_node_is_found_out_and_comes_back_blaming_nobody() -> None:
+def test_frozen_node_is_declared_dead_and_rejoins_without_suspecting_peers() -> None:
     simulator, names = settled(5)
     victim = names[2]
     simulator.freeze(victim)
@@ -103,7 +103,7 @@ def test_a_short_freeze_costs_no_more_than_a_suspicion() -> None:
     assert simulator.agreed()
 
 
-def test_one_silent_direction_between_two_nodes_hurts_nobody() -> None:
+def test_one_way_link_failure_causes_no_suspicion() -> None:
     simulator, names = settled(5)
     simulator.block(names[1], names[2])
     simulator.run(60)
@@ -119,7 +119,7 @@ def test_a_lost_connection_between_living_nodes_is_made_again() -> None:
 
 
 @pytest.mark.parametrize("size", [2, 10])
-def test_a_goodbye_is_known_within_a_second_and_hands_over_the_lead(size: int) -> None:
+def test_leaving_leader_is_noticed_and_replaced_within_about_a_second(size: int) -> None:
     simulator, names = settled(size)
     simulator.leave(names[0])
     rest = [simulator.processes[name] for name in names[1:]]
@@ -170,7 +170,7 @@ def test_a_leader_that_restarts_does_not_take_the_lead_back() -> None:
     assert simulator.in_office() == [names[1]]
 
 
-def test_the_gone_are_dropped_and_leave_no_ghosts() -> None:
+def test_crashed_and_departed_nodes_are_dropped_and_do_not_reappear() -> None:
     simulator, names = settled(6)
     simulator.crash(names[4])
     simulator.leave(names[5])
@@ -201,7 +201,9 @@ def test_a_member_that_missed_a_death_does_not_bring_the_dead_back() -> None:
 
 @pytest.mark.parametrize("length", [5.0, 30.0, 150.0])
 @pytest.mark.parametrize("seed", [1, 2])
-def test_a_healed_partition_agrees_again(length: float, seed: int) -> None:
+def test_healed_partition_converges_on_the_leader_with_the_later_term(
+    length: float, seed: int
+) -> None:
     simulator, names = settled(7, seed)
     simulator.partition(names[:3], names[3:])
     simulator.run(length)
@@ -226,7 +228,7 @@ def test_a_healed_partition_agrees_again(length: float, seed: int) -> None:
 @pytest.mark.parametrize("role", ["follower", "leader", "higher-priority"])
 @pytest.mark.parametrize("absence", ["cut-off", "asleep"])
 @pytest.mark.parametrize("seconds", [40, 120])
-def test_a_machine_that_comes_back_unloads_nothing(
+def test_node_returning_from_partition_or_sleep_keeps_running_pipelines(
     size: int, role: str, absence: str, seconds: int
 ) -> None:
     simulator = Simulator(1, latency=(0.001, 0.4), quick=True)

@@ -34,7 +34,7 @@ async def settled_context(leader: Leader) -> int:
 @pytest.mark.parametrize(
     ("kind", "default"), [("cpu", 65_536), ("metal", 65_536), ("cuda", CONTEXT)]
 )
-async def test_a_long_context_takes_the_owners_ram_only_if_asked(
+async def test_context_defaults_to_64k_on_cpu_and_metal_unless_more_is_set(
     clock: MockClock, kind: str, default: int
 ) -> None:
     leader = leader_on(kind)
@@ -43,7 +43,7 @@ async def test_a_long_context_takes_the_owners_ram_only_if_asked(
     assert await settled_context(leader) == 200_000
 
 
-async def test_lent_context_comes_back_only_when_a_request_needs_it(clock: MockClock) -> None:
+async def test_reduced_context_is_restored_only_when_a_request_needs_it(clock: MockClock) -> None:
     leader = leader_on("cuda")
     await settled_context(leader)
     leader.choose("sums", "other")
@@ -56,7 +56,9 @@ async def test_lent_context_comes_back_only_when_a_request_needs_it(clock: MockC
     assert await settled_context(leader) == CONTEXT
 
 
-async def test_a_growing_conversation_takes_context_back_in_large_steps(clock: MockClock) -> None:
+async def test_growing_conversation_enlarges_the_context_in_one_large_step(
+    clock: MockClock,
+) -> None:
     leader = leader_on("cuda")
     leader.choose()
     other = ModelDemand("other", 1, waiting=True, tokens=100)
@@ -71,7 +73,7 @@ async def test_a_growing_conversation_takes_context_back_in_large_steps(clock: M
 
 
 @pytest.mark.parametrize(("gib", "fits"), [(20, False), (23, False), (28, True)])
-async def test_a_pinned_model_lends_nothing_that_it_has_allocated(
+async def test_pinned_model_keeps_its_allocated_kv_cache_when_another_loads(
     clock: MockClock, gib: int, fits: bool
 ) -> None:
     leader = Leader(Models(gguf_model), a=gib)
@@ -105,7 +107,7 @@ async def test_beside_a_pinned_model_that_fills_the_card_another_runs_on_the_cpu
     assert 1 in [stage.device for stage in leader.model("other").pipelines[0].stages]
 
 
-async def test_two_pinned_models_keep_their_shares(clock: MockClock) -> None:
+async def test_long_request_takes_no_context_from_another_pinned_model(clock: MockClock) -> None:
     leader = leader_on("cuda")
     leader.choose("sums", "other")
     shared = await settled_context(leader)
@@ -139,7 +141,9 @@ async def test_waiting_requests_get_the_same_pipeline_back_when_a_node_returns(
     assert [pipeline.placement for pipeline in leader.model().pipelines] == [before.placement]
 
 
-async def test_a_stage_has_its_layout_beside_the_listed_context(clock: MockClock) -> None:
+async def test_hybrid_stage_layout_fits_the_full_context_without_replanning(
+    clock: MockClock,
+) -> None:
     hybrid = replace(gguf_model(), state_bytes=(60 << 20,) * 6, can_snapshot=True)
     leader = Leader(Models(lambda: hybrid), a=13)
     leader.device("a", Device(kind="cuda", tflops=1.0, executors=(LLAMA_CPP,)))
@@ -152,7 +156,9 @@ async def test_a_stage_has_its_layout_beside_the_listed_context(clock: MockClock
     assert leader.model().pipelines == (before,)
 
 
-async def test_a_refused_drain_changes_no_stage_and_nobody_stands_by(clock: MockClock) -> None:
+async def test_blocked_drain_keeps_all_stages_and_suggests_a_smaller_context(
+    clock: MockClock,
+) -> None:
     leader = Leader(Models(gguf_model), a=8.5, b=8.5)
     for name in "ab":
         leader.device(name, Device(tflops=1.0, executors=(LLAMA_CPP,), gguf_overhead=1 << 27))

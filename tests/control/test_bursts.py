@@ -68,7 +68,7 @@ async def test_first_plan_after_a_start_is_not_debounced(clock: MockClock) -> No
         assert await seconds_until_planned(leader) < 0.1 * QUIET_S
 
 
-async def test_a_view_that_never_rests_is_planned_for_all_the_same(clock: MockClock) -> None:
+async def test_continuous_joins_do_not_postpone_planning_forever(clock: MockClock) -> None:
     leader = Leader(Models(description), a=2)
     async with leading(leader):
         await trio.sleep(10)
@@ -78,7 +78,7 @@ async def test_a_view_that_never_rests_is_planned_for_all_the_same(clock: MockCl
         assert len(leader.plans) == 2
 
 
-async def test_a_death_that_leaves_nothing_served_is_planned_around_at_once(
+async def test_losing_the_only_pipeline_replans_without_debounce(
     clock: MockClock,
 ) -> None:
     leader = Leader(Models(description), a=8, b=8, c=8)
@@ -99,7 +99,7 @@ async def test_a_death_that_leaves_nothing_served_is_planned_around_at_once(
         assert serving(leader) == [["a", "d"]]
 
 
-async def test_while_another_pipeline_serves_there_is_time(clock: MockClock) -> None:
+async def test_node_death_is_debounced_while_another_pipeline_serves(clock: MockClock) -> None:
     leader = Leader(Models(description), a=16, b=16)
     async with leading(leader):
         await trio.sleep(10)
@@ -109,7 +109,7 @@ async def test_while_another_pipeline_serves_there_is_time(clock: MockClock) -> 
         assert await seconds_until_planned(leader) >= QUIET_S
 
 
-async def test_a_lone_placement_is_loaded_first_then_two_pipelines_follow_it(
+async def test_replanning_into_two_pipelines_waits_until_the_only_one_has_loaded(
     clock: MockClock,
 ) -> None:
     leader = Leader(Models(description), a=24)

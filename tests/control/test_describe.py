@@ -75,7 +75,7 @@ async def mixed(gib: float, own: Models, **others: Models) -> AsyncIterator[Mixe
         leader.nursery.cancel_scope.cancel()
 
 
-async def test_a_model_that_the_leader_refuses_runs_on_the_others(clock: MockClock) -> None:
+async def test_model_unsupported_on_the_leader_is_planned_on_other_nodes(clock: MockClock) -> None:
     own, able = refusing(), Models(description)
     async with mixed(8, own, b=able, c=able) as leader:
         await leader.run_for(100)
@@ -87,7 +87,7 @@ async def test_a_model_that_the_leader_refuses_runs_on_the_others(clock: MockClo
         assert {offer.node for offer in shown.inputs.offers} == {"b", "c"}
 
 
-async def test_no_plan_ever_uses_a_node_that_refuses(clock: MockClock) -> None:
+async def test_plans_exclude_nodes_that_cannot_run_the_model(clock: MockClock) -> None:
     able, unable = Models(description), refusing()
     async with mixed(8, able, b=unable) as leader:
         assert leader.states() == {"sums": "waiting"}
@@ -100,7 +100,7 @@ async def test_no_plan_ever_uses_a_node_that_refuses(clock: MockClock) -> None:
         assert unable.calls == 1
 
 
-async def test_if_all_refuse_each_gives_its_reason_until_one_comes_that_runs_it(
+async def test_unsupported_model_lists_each_nodes_reason_until_a_capable_one_joins(
     clock: MockClock,
 ) -> None:
     async with mixed(16, refusing("no code"), b=refusing("no kernel")) as leader:
@@ -110,12 +110,12 @@ async def test_if_all_refuse_each_gives_its_reason_until_one_comes_that_runs_it(
         assert leader.used == {"c"}
 
 
-async def test_a_cut_suits_the_executors_on_both_sides(clock: MockClock) -> None:
+async def test_layer_split_is_one_that_both_nodes_executors_support(clock: MockClock) -> None:
     async with mixed(8, cutting(2, 3), b=cutting(2, 4)) as leader:
         assert (leader.used, leader.cuts) == ({"a", "b"}, {2})
 
 
-async def test_a_cut_that_a_node_has_rejected_is_planned_anew(clock: MockClock) -> None:
+async def test_rejected_cut_is_replanned_at_another_layer(clock: MockClock) -> None:
     models = cutting(2, 3, 4)
     async with mixed(8, models, b=models) as leader:
         [cut] = leader.cuts
@@ -143,7 +143,9 @@ async def test_a_node_that_cannot_cut_a_model_may_hold_all_of_it(clock: MockCloc
         assert leader.used == {"b"}
 
 
-async def test_a_node_that_joins_takes_away_no_cut_in_use(clock: MockClock) -> None:
+async def test_joining_node_with_other_split_points_leaves_the_pipeline_unchanged(
+    clock: MockClock,
+) -> None:
     own = Models(description)
     async with mixed(8, own, b=own) as leader:
         leader.obey()
@@ -153,7 +155,9 @@ async def test_a_node_that_joins_takes_away_no_cut_in_use(clock: MockClock) -> N
         assert (leader.model().pipelines, leader.used) == (before, {"a", "b"})
 
 
-async def test_a_new_leader_keeps_the_plan_and_asks_only_those_left_out(clock: MockClock) -> None:
+async def test_new_leader_keeps_the_plan_and_redescribes_only_on_unused_nodes(
+    clock: MockClock,
+) -> None:
     own, able = refusing(), Models(description)
     async with mixed(16, own, b=able) as leader:
         leader.obey()
@@ -164,7 +168,7 @@ async def test_a_new_leader_keeps_the_plan_and_asks_only_those_left_out(clock: M
         assert (own.calls, able.calls) == (2, 1)
 
 
-async def test_a_node_that_cannot_answer_is_asked_again(clock: MockClock) -> None:
+async def test_describe_is_retried_after_a_transient_error(clock: MockClock) -> None:
     def describe() -> ModelDescription:
         if other.calls == 1:
             raise ModelError("the hub is down")
@@ -177,7 +181,7 @@ async def test_a_node_that_cannot_answer_is_asked_again(clock: MockClock) -> Non
         assert (leader.used, leader.lacks) == ({"a", "b"}, [])
 
 
-async def test_a_node_that_dies_before_it_answers_holds_up_no_plan(clock: MockClock) -> None:
+async def test_node_dying_during_describe_does_not_block_planning(clock: MockClock) -> None:
     frozen = Models(description)
     frozen.takes_s["sums"] = 1000
     async with mixed(16, Models(description), b=frozen) as leader:
@@ -190,7 +194,9 @@ async def test_a_node_that_dies_before_it_answers_holds_up_no_plan(clock: MockCl
         assert leader.used == {"a"}
 
 
-async def test_status_names_the_nodes_without_prefix_caching_or_rollback(clock: MockClock) -> None:
+async def test_status_names_the_nodes_without_prefix_caching_or_speculation(
+    clock: MockClock,
+) -> None:
     own = Models(description)
     async with mixed(8, own, b=own) as leader:
         assert leader.lacks == []
@@ -217,7 +223,7 @@ async def test_status_says_if_only_one_request_runs_at_a_time(clock: MockClock) 
 
 
 @pytest.mark.parametrize("returns", [True, False], ids=["updated", "never-back"])
-async def test_a_replica_waits_for_a_restart_though_a_machine_is_idle(
+async def test_replica_of_restarting_node_moves_to_idle_node_only_after_timeout(
     clock: MockClock, returns: bool
 ) -> None:
     old = Models(description)
@@ -241,7 +247,9 @@ async def test_a_replica_waits_for_a_restart_though_a_machine_is_idle(
         assert (leader.model().placements == before) == returns
 
 
-async def test_a_machine_stands_by_once_a_restart_is_overdue(clock: MockClock) -> None:
+async def test_surviving_replica_node_becomes_standby_once_a_restart_is_overdue(
+    clock: MockClock,
+) -> None:
     models = Models(description)
     async with mixed(5, models, b=models, c=models, d=models) as leader:
         leader.ask(replicas=2)

@@ -39,7 +39,7 @@ from tests.control.leader import GIB, Leader, Models, description
         (("torch",), True, [("a#1", False)]),
     ],
 )
-def test_a_format_is_planned_on_the_devices_that_run_it_with_its_executors_overhead(
+def test_model_format_selects_the_usable_devices_and_their_overhead(
     on_gpu: tuple[str, ...], gguf: bool, expected: list[tuple[str, bool]]
 ) -> None:
     gpu, cpu = (replace(each, overhead=8 * GIB, gguf_overhead=1) for each in box(24, cpu=32))
@@ -99,7 +99,7 @@ def drawn(what: object) -> str:
         ({"a": box(4, 4), "b": box(4, 4)}, [{"a", "a#1"}, {"b", "b#1"}]),
     ],
 )
-async def test_gpus_come_before_cpus_and_near_ones_before_far_ones(
+async def test_planner_prefers_gpus_to_cpus_and_local_gpus_to_remote_ones(
     boxes: dict[str, tuple[Device, ...]], pipelines: list[set[str]], clock: MockClock
 ) -> None:
     assert node_ids_of(await planned(**boxes)) == pipelines
@@ -113,7 +113,7 @@ async def test_the_cpu_holds_only_what_the_gpus_cannot(clock: MockClock) -> None
 @pytest.mark.parametrize(
     "change", [{}, {"drained": True}, {"quarantined": (Quarantine("sums", "it dies"),)}], ids=str
 )
-async def test_a_machine_goes_with_all_its_devices(
+async def test_dead_drained_or_quarantined_node_leaves_the_plan_with_all_devices(
     change: dict[str, object], clock: MockClock
 ) -> None:
     leader = await planned(a=box(4, 4), b=box(4, 4))
@@ -125,7 +125,9 @@ async def test_a_machine_goes_with_all_its_devices(
     assert not any(spare.node == "b" for spare in leader.model().spares if change)
 
 
-async def test_people_see_one_machine_and_the_layers_of_its_devices(clock: MockClock) -> None:
+async def test_status_dashboard_and_plan_show_one_machine_with_layers_per_device(
+    clock: MockClock,
+) -> None:
     leader = await planned(a=box(4, 4, cpu=64))
     members = {"a": Member(leader.cluster.members["a"].record, "alive", 0.0, 1)}
     [line] = leader.model().pipelines
@@ -186,7 +188,7 @@ async def test_a_node_that_is_too_small_for_any_stage_says_so(clock: MockClock) 
     assert "more than the 0.0010 GiB that it offers; raise its `--memory`" in views[1].problem
 
 
-def test_a_small_gpu_serves_a_large_mixture_with_its_host() -> None:
+def test_large_moe_on_a_small_gpu_keeps_experts_in_host_ram() -> None:
     [entry] = [each for each in catalog() if each.name == "qwen3.6:35b"]
     devices = tuple(replace(each, executors=("llama.cpp",)) for each in box(7, cpu=32))
     members = {"a": Member(NodeRecord(id="a", name="ann", devices=devices), "alive", 0.0, 1)}

@@ -47,7 +47,7 @@ async def settle(leader: Leader) -> None:
     assert bytes_reserved_by_models(leader.plan.models, whole_cache=True) <= usable_bytes(records)
 
 
-async def test_the_cache_shrinks_and_grows_under_the_same_pipeline(clock: MockClock) -> None:
+async def test_kv_cache_resizes_in_place_as_another_model_comes_and_goes(clock: MockClock) -> None:
     leader = Leader(Models(model, other=small), a=16)
     await settle(leader)
     [line], [alone] = leader.model().pipelines, tokens(leader)
@@ -74,7 +74,9 @@ async def test_a_model_gets_the_memory_of_the_one_that_it_replaces(clock: MockCl
     assert tokens(later) == tokens(first)
 
 
-async def test_the_context_follows_the_machines(clock: MockClock) -> None:
+async def test_kv_capacity_grows_when_a_node_joins_and_shrinks_when_it_is_gone(
+    clock: MockClock,
+) -> None:
     leader = Leader(Models(model), a=10)
     await settle(leader)
     [alone] = tokens(leader)
@@ -88,7 +90,7 @@ async def test_the_context_follows_the_machines(clock: MockClock) -> None:
     assert tokens(leader) == [alone]
 
 
-async def test_a_cache_lends_memory_for_a_copy_but_keeps_its_context(clock: MockClock) -> None:
+async def test_copy_bytes_shrink_the_kv_cache_but_not_below_the_context(clock: MockClock) -> None:
     leader = Leader(Models(model), a=20)
     await settle(leader)
     [before] = tokens(leader)
@@ -99,7 +101,9 @@ async def test_a_cache_lends_memory_for_a_copy_but_keeps_its_context(clock: Mock
 
 
 @pytest.mark.parametrize("seed", extended_except(range(8), 0, 1, 2))
-async def test_plans_come_to_rest_within_the_memory(clock: MockClock, seed: int) -> None:
+async def test_random_model_choices_converge_to_stable_plans_within_memory(
+    clock: MockClock, seed: int
+) -> None:
     rng = random.Random(seed)
     sizes = {name: rng.uniform(3, 20) for name in "abc"[: rng.randint(1, 3)]}
     leader = Leader(Models(model, other=small, third=small), **sizes)
@@ -113,7 +117,7 @@ async def test_plans_come_to_rest_within_the_memory(clock: MockClock, seed: int)
         ]
 
 
-async def test_an_encoder_runs_once_and_leaves_the_rest_to_others(clock: MockClock) -> None:
+async def test_encoder_model_gets_one_small_stage_and_no_replicas(clock: MockClock) -> None:
     config = {"model_type": "bert", "vocab_size": 30_000, "hidden_size": 384, "n_layers": 6}
 
     class WithEncoder(Models):

@@ -23,7 +23,7 @@ async def force(cluster: ServingCluster, name: str) -> None:
     assert all(executor.scope.cancel_called for executor in cluster.nodes[name].executors)
 
 
-async def test_an_answer_moves_away_from_a_node_that_is_drained_by_force(clock: MockClock) -> None:
+async def test_running_request_fails_over_from_a_force_drained_node(clock: MockClock) -> None:
     async with ServingCluster("a", "b", "c").running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
         cluster.nodes["a"].pace, text = 0.1, ""

@@ -8,6 +8,6 @@ from tests.support.markers import extended_except
 
 @pytest.mark.slow
 @pytest.mark.parametrize("first", extended_except(range(0, 3000, 20), 0))
-def test_the_rules_hold(first: int) -> None:
+def test_reconcile_invariants_hold_in_random_histories(first: int) -> None:
     for seed in range(first, first + 20):
         histories.run(seed)

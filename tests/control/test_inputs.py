@@ -14,7 +14,7 @@ from tests.control.member_records import member
 from tests.planning.clusters import model_of
 
 
-def test_only_nodes_that_are_there_and_mean_to_stay_take_part() -> None:
+def test_plan_inputs_exclude_dead_left_leaving_and_deviceless_nodes() -> None:
     members = {
         "a": member("a"),
         "b": member("b", "suspect"),
@@ -27,7 +27,7 @@ def test_only_nodes_that_are_there_and_mean_to_stay_take_part() -> None:
     assert [offer.id for offer in inputs.offers] == ["a", "b"]
 
 
-def test_quantised_weights_take_more_where_pytorch_holds_them() -> None:
+def test_quantised_weights_are_budgeted_at_expanded_size_on_torch() -> None:
     """Of the same memory, a third as many stored bytes are planned, read at a third of the speed;
     what the stage then takes from other models is what it really has."""
     cost = msgspec.structs.replace(model_of(4), expansion=3.0)
@@ -52,7 +52,7 @@ def test_quantised_weights_take_more_where_pytorch_holds_them() -> None:
     assert taken == [sum(cost.layer_bytes[1:3]), 3 * sum(cost.layer_bytes[1:3])]
 
 
-def test_links_carry_round_trip_and_bandwidth_to_those_who_take_part() -> None:
+def test_plan_inputs_have_rtt_and_bandwidth_only_for_links_between_members() -> None:
     links = (PeerLink("b", 0.0113, 1.25), PeerLink("gone", 0.5))
     inputs = inputs_from_members(
         "m", model_of(4), {"a": member("a", links=links), "b": member("b")}

@@ -28,7 +28,7 @@ async def plan(*devices: Device, **changes: Any) -> Leader:
     return leader
 
 
-async def test_what_each_gpu_holds_counts_twice(clock: MockClock) -> None:
+async def test_replicated_weights_and_kv_heads_count_once_per_gpu(clock: MockClock) -> None:
     halved = (await plan(PAIR)).model()
     copies = Sharding(units=2, kv_heads=1, replicated_bytes=(GIB // 6,) * 6)
     copied = (await plan(PAIR, sharding=copies)).model()
@@ -40,7 +40,7 @@ async def test_what_each_gpu_holds_counts_twice(clock: MockClock) -> None:
     assert not too_large.model().pipelines
 
 
-async def test_a_model_on_the_joined_gpus_has_no_note(clock: MockClock) -> None:
+async def test_model_planned_on_joined_gpus_lists_no_limitations(clock: MockClock) -> None:
     leader = await plan(PAIR, CPU)
     assert leader.model().placements == ((("a", 0, 6),),)
     assert not list_limitations(leader.model(), leader.cluster.members)
@@ -54,7 +54,7 @@ async def test_a_model_on_the_joined_gpus_has_no_note(clock: MockClock) -> None:
         pytest.param({"refusals": (ExecutorRefusal("sglang"),)}, id="refused"),
     ],
 )
-async def test_a_model_that_cannot_use_them_says_to_unset_tp(
+async def test_model_without_tensor_parallel_support_suggests_unsetting_tp(
     changes: dict[str, Any], clock: MockClock
 ) -> None:
     leader = await plan(PAIR, CPU, **changes)

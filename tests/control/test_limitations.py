@@ -12,7 +12,7 @@ from tests.control.leader import Leader, Models, description
     ("machine", "kv_bits", "is_slow"),
     [("cpu", 8, True), ("cpu", 16, False), ("rtx-4090", 8, False)],
 )
-async def test_status_gives_the_price_of_8_bit_kv_on_a_cpu(
+async def test_list_limitations_warns_of_8_bit_kv_only_on_a_cpu(
     machine: str, kv_bits: int, is_slow: bool, clock: MockClock
 ) -> None:
     leader = Leader(Models(lambda: replace(description(), gguf=True)), a=1)

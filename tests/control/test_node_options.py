@@ -28,7 +28,7 @@ async def test_only_pinned_models_get_fixed_layers(clock: MockClock) -> None:
     assert leader.model("other").pipelines[0].placement[0][1:] == (0, 6)
 
 
-async def test_a_cluster_of_endpoints_says_that_nobody_offers_memory(clock: MockClock) -> None:
+async def test_cluster_without_devices_reports_that_no_machine_has_memory(clock: MockClock) -> None:
     leader = Leader(Models(description), a=0)
     leader.record("a", devices=(), demands=(ModelDemand("other", 1, waiting=True),))
     async with trio.open_nursery() as nursery:
@@ -41,7 +41,7 @@ async def test_a_cluster_of_endpoints_says_that_nobody_offers_memory(clock: Mock
     assert leader.model().pipelines[0].placement == (("a", 0, 6),)
 
 
-async def test_status_names_the_price_of_an_agents_context(clock: MockClock) -> None:
+async def test_agent_context_price_reports_missing_memory_or_slowdown(clock: MockClock) -> None:
     model = replace(description(), context=1 << 17, kv_bytes_per_token=(1 << 14,) * 6)
     leader = Leader(Models(lambda: model), a=14)
 

@@ -49,7 +49,7 @@ async def restart(leader: Leader) -> Leader:
     return restarted
 
 
-async def test_layers_wait_for_a_slow_laptop_rather_than_go_to_a_cpu(clock: MockClock) -> None:
+async def test_repair_waits_for_a_dead_node_before_moving_layers_to_cpu(clock: MockClock) -> None:
     leader = Leader(Qwen(description), a=1)
     await join(leader, ram_gib=32, a="rtx-5070-ti", b="m4-16")
     leader.record("a", demands=(ModelDemand("sums", 1, waiting=True),))
@@ -62,7 +62,7 @@ async def test_layers_wait_for_a_slow_laptop_rather_than_go_to_a_cpu(clock: Mock
     assert leader.plan.preferred["sums"].lacks == ("speed",)
 
 
-async def test_a_lone_pc_that_restarts_into_a_game_is_degraded_for_as_long(
+async def test_restart_with_gpu_memory_taken_is_degraded_until_it_is_freed(
     clock: MockClock,
 ) -> None:
     before = Leader(Qwen(description), a=1)
@@ -121,7 +121,7 @@ async def test_a_restart_prefers_stored_layers_to_the_saved_placement(clock: Moc
     assert ("a", 32, 64) in restarted.model().placements[0]
 
 
-async def test_a_placement_saved_before_it_had_images_and_pins_is_read(clock: MockClock) -> None:
+async def test_saved_placement_in_old_format_is_still_read(clock: MockClock) -> None:
     saved = {
         "revision": "m",
         "options": {},
@@ -139,7 +139,7 @@ async def test_a_placement_saved_before_it_had_images_and_pins_is_read(clock: Mo
     assert leader.model().cause.machines == ("b",)
 
 
-async def test_a_repair_takes_a_second_pcs_card_rather_than_a_cpu(clock: MockClock) -> None:
+async def test_repair_prefers_two_gpu_nodes_to_cpu_offload(clock: MockClock) -> None:
     leader = Leader(Qwen(description), a=1)
     await join(leader, ram_gib=32, a="rtx-5070-ti", b="rtx-5070-ti", c="rtx-5090")
     assert leader.model().pipelines[0].nodes == {"c"}
@@ -149,7 +149,9 @@ async def test_a_repair_takes_a_second_pcs_card_rather_than_a_cpu(clock: MockClo
     assert leader.model().pipelines[0].nodes == {"a", "b"}
 
 
-async def test_a_pin_is_not_planned_around_a_model_that_it_evicts(clock: MockClock) -> None:
+async def test_pinned_model_is_placed_as_if_alone_despite_an_idle_on_demand_model(
+    clock: MockClock,
+) -> None:
     alone = Leader(Qwen(description), a=1)
     await join(alone, a="m4-32")
 

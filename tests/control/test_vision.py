@@ -29,7 +29,7 @@ def layers(leader: Leader) -> list[int]:
     return [stage.end - stage.start for stage in leader.model().pipelines[0].stages]
 
 
-async def test_the_first_stage_makes_room_for_vision_which_can_be_switched_off(
+async def test_encoder_shrinks_first_stage_and_vision_off_disables_images(
     clock: MockClock,
 ) -> None:
     leader = Leader(seeing(), a=6, b=6)
@@ -45,7 +45,7 @@ async def test_the_first_stage_makes_room_for_vision_which_can_be_switched_off(
     assert "Allow images again: `pxd set sums --unset vision`" in view.lacks[0]
 
 
-async def test_the_option_changes_nothing_for_a_text_model(clock: MockClock) -> None:
+async def test_vision_off_does_not_replan_a_text_model(clock: MockClock) -> None:
     leader = Leader(Models(description), a=12)
     await settle(leader)
     before = leader.model()
@@ -57,7 +57,7 @@ async def test_the_option_changes_nothing_for_a_text_model(clock: MockClock) -> 
     )
 
 
-async def test_a_model_that_fits_only_as_text_sees_once_a_machine_joins(clock: MockClock) -> None:
+async def test_vision_dropped_for_memory_is_enabled_once_a_node_joins(clock: MockClock) -> None:
     models = seeing()
     leader = Leader(models, a=9)
     await settle(leader)
@@ -85,7 +85,9 @@ async def test_an_encoder_that_never_fitted_is_loaded_once_memory_is_free(clock:
     assert leader.model().why_no_images is None
 
 
-async def test_vision_that_is_asked_for_waits_for_memory(clock: MockClock) -> None:
+async def test_vision_on_leaves_the_model_waiting_if_the_encoder_does_not_fit(
+    clock: MockClock,
+) -> None:
     leader = Leader(seeing(), a=9)
     await settle(leader)
     text = leader.model().pipelines[0].id
@@ -110,7 +112,7 @@ async def test_a_download_without_the_encoder_serves_text_until_that_is_fetched(
     assert leader.model().why_no_images is None
 
 
-async def test_two_pinned_models_come_before_an_encoder(clock: MockClock) -> None:
+async def test_vision_encoder_is_dropped_to_fit_a_second_pinned_model(clock: MockClock) -> None:
     leader = Leader(seeing(), a=18)
     leader.choose("sums", "other")
     await settle(leader)

@@ -15,7 +15,7 @@ from pxd.executors.client.worker_process import open_executor
 from pxd.settings import Settings
 
 
-async def test_a_disk_that_cannot_be_written_to_is_a_problem_of_the_node(
+async def test_persist_failure_is_reported_as_node_problem_until_a_write_succeeds(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery
 ) -> None:
     settings = Settings(data_dir=tmp_path, name="anna", mdns=False)

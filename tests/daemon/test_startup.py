@@ -31,7 +31,7 @@ def test_a_first_start_needs_disk_space_for_the_keys(
 
 
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EROFS])
-def test_a_later_one_needs_none(
+def test_load_identity_tolerates_an_unwritable_disk_after_first_start(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
 ) -> None:
     settings = Settings(data_dir=tmp_path, name="anna", mdns=False)
@@ -43,7 +43,7 @@ def test_a_later_one_needs_none(
     assert after.state.incarnation == before.state.incarnation + 1
 
 
-def test_what_was_chosen_alone_gives_way_to_the_choice_of_a_cluster(tmp_path: Path) -> None:
+def test_cluster_model_pins_override_local_pins_on_join(tmp_path: Path) -> None:
     settings = Settings(data_dir=tmp_path, name="anna", mdns=False)
     state = msgspec.structs.replace(
         load_identity(settings).state, models=(7, "anna", ("tiny",), ())
@@ -81,7 +81,7 @@ def test_a_directory_that_became_read_only_is_still_locked(
         identity.lock_data_dir(tmp_path / "new.lock")
 
 
-def test_a_certificate_that_cannot_be_used(tmp_path: Path) -> None:
+def test_load_tls_context_rejects_a_missing_or_invalid_certificate(tmp_path: Path) -> None:
     settings = Settings(data_dir=tmp_path, name="anna", tls_cert=str(tmp_path / "cert.pem"))
     for content in (None, "no certificate"):
         if content:

@@ -34,7 +34,7 @@ BEN, CARL, DORA = (peer(n, f"10.0.0.{i}") for i, n in enumerate(("ben", "carl", 
 GIB = 1 << 30
 
 
-def test_a_daemon_in_good_order() -> None:
+def test_check_daemon_reports_ok_for_a_healthy_cluster() -> None:
     found = cluster_health.check_daemon(facts(BEN, CARL))
     assert levels(found) == {"node": "ok", "leader": "ok", "nodes": "ok"}
     assert "version 0.1.0" in found[0].text
@@ -43,12 +43,14 @@ def test_a_daemon_in_good_order() -> None:
 
 
 @pytest.mark.parametrize(("uptime", "level"), [(5.0, "note"), (300.0, "problem")])
-def test_no_leader(uptime: float, level: str) -> None:
+def test_check_daemon_missing_leader_is_a_note_at_startup_then_a_problem(
+    uptime: float, level: str
+) -> None:
     found = cluster_health.check_daemon(facts(status=status(leader=None, uptime=uptime)))
     assert levels(found)["leader"] == level
 
 
-def test_a_machine_that_membership_has_dropped_is_still_offline() -> None:
+def test_check_daemon_warns_of_an_offline_node_dropped_from_membership() -> None:
     found = cluster_health.check_daemon(facts(status=status(nodes=[node("ben", state="dead")])))
     assert (found[-1].level, found[-1].text) == ("warning", "ben has been offline for 75 s")
 
@@ -64,13 +66,15 @@ def test_a_machine_that_membership_has_dropped_is_still_offline() -> None:
         (peer("ben", host=None), "warning", "no connection with ben"),
     ],
 )
-def test_nodes_in_trouble(other: Peer, level: str, words: str) -> None:
+def test_check_daemon_warns_of_suspect_or_unconnected_peers(
+    other: Peer, level: str, words: str
+) -> None:
     found = cluster_health.check_daemon(facts(other))
     assert levels(found)["nodes"] == level
     assert words in found[-1].text
 
 
-def test_the_daemons_own_problem_is_repeated() -> None:
+def test_check_daemon_shows_the_nodes_own_problem_as_a_warning() -> None:
     found = cluster_health.check_daemon(
         facts(own_record=record("me", problem="comes to another plan"))
     )
@@ -82,7 +86,7 @@ def test_the_daemons_own_problem_is_repeated() -> None:
     ("state", "level"),
     [("serving", "ok"), ("loading", "note"), ("no_memory", "warning"), ("failed", "problem")],
 )
-def test_models(state: str, level: str) -> None:
+def test_check_models_maps_model_state_to_finding_level(state: str, level: str) -> None:
     more = {"layers": 8, "pipelines": []}
     view = ModelView(name="m", state=state, reason="2 GiB missing", **more)  # type: ignore[arg-type]
     found = only(cluster_health.check_models(facts(status=status(models=[view]))))
@@ -90,7 +94,7 @@ def test_models(state: str, level: str) -> None:
     assert ("2 GiB missing" in found.text) is (state != "serving")
 
 
-def test_no_model_yet_and_a_stage_that_failed() -> None:
+def test_check_models_notes_no_model_and_flags_a_failed_stage() -> None:
     assert only(cluster_health.check_models(facts(status=status(models=[])))).level == "note"
     stage = StageReport(
         model="demo", pipeline="p", start=0, end=3, state="failed", reason="out of memory"
@@ -105,7 +109,7 @@ def refusal(reason: str, age: float = 5.0, **more: str) -> Refusal:
     return Refusal(reason=reason, at=time.time() - age, **fields)
 
 
-def test_the_same_key() -> None:
+def test_check_refusals_ignores_stale_resolved_and_timeout_refusals() -> None:
     assert "same cluster key as ben" in only(refused_peers.check_refusals(facts(BEN))).text
     assert only(refused_peers.check_refusals(facts())).level == "ok"
     old = facts(BEN, refusals=(refusal("wrong-key", age=601),))
@@ -116,7 +120,7 @@ def test_the_same_key() -> None:
     assert levels(refused_peers.check_refusals(unreachable)) == {"cluster-key": "ok"}
 
 
-def test_another_key() -> None:
+def test_check_refusals_reports_a_wrong_key_peer_and_suggests_invite() -> None:
     twice = (refusal("wrong-key", 60, address="10.0.0.9:8471"), refusal("wrong-key", 3))
     found = only(refused_peers.check_refusals(facts(BEN, refusals=twice)))
     assert found.level == "problem"
@@ -126,7 +130,7 @@ def test_another_key() -> None:
     assert "pxd join CODE" in found.remedy.splitlines()
 
 
-def test_another_key_and_alone() -> None:
+def test_check_refusals_tells_a_lone_node_with_wrong_key_to_join() -> None:
     here = facts(refusals=(refusal("wrong-key"), refusal("wrong-key", address="x", peer="y")))
     found = only(refused_peers.check_refusals(here))
     assert "have different keys" in found.text
@@ -142,7 +146,7 @@ def test_another_key_and_alone() -> None:
         ("too-many-failures", "access", "warning"),
     ],
 )
-def test_other_refusals_are_reported_as_the_network_did(
+def test_check_refusals_splits_the_refusal_message_into_text_and_remedy(
     reason: str, check: str, level: str
 ) -> None:
     refused = refusal(reason, message="refused 10.0.0.9: it is odd; mend it with `this`; or that")
@@ -152,7 +156,7 @@ def test_other_refusals_are_reported_as_the_network_did(
     assert found[-1].remedy == "mend it with `this`; or that"
 
 
-def test_versions() -> None:
+def test_check_versions_suggests_update_on_the_older_live_node() -> None:
     assert only(versions_and_files.check_versions(facts(BEN))).text == "pxd 0.1.0 on 2 machines"
     old = msgspec.structs.replace(BEN, record=record("ben", pxd="0.0.9"))
     found = only(versions_and_files.check_versions(facts(old, CARL)))
@@ -169,7 +173,7 @@ def test_versions() -> None:
 
 
 @pytest.mark.parametrize("version", ["0.1.0.dev20261226005700+g282a1af", "9 and nonsense", ""])
-def test_a_release_is_newer_than_the_commits_before_it(version: str) -> None:
+def test_check_versions_ranks_dev_and_invalid_versions_below_the_release(version: str) -> None:
     ben = msgspec.structs.replace(BEN, record=record("ben", pxd=version))
     assert only(versions_and_files.check_versions(facts(ben))).remedy == "run `pxd update` on ben"
 
@@ -181,7 +185,7 @@ def holding(who: Peer, revision: str) -> Peer:
     )
 
 
-def test_revisions_of_a_model() -> None:
+def test_check_models_warns_if_revisions_differ_between_nodes() -> None:
     own = record("me", models=(ModelOnDisk("demo", "aaa"),))
     same = facts(holding(BEN, "aaa"), own_record=own)
     assert (
@@ -199,7 +203,9 @@ def test_revisions_of_a_model() -> None:
     assert versions_and_files.check_models(facts(BEN)) == []
 
 
-def test_files_of_a_model(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_files_flags_a_missing_path_unless_a_node_has_the_model(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     gone = str(tmp_path / "gone")
     assert only(versions_and_files.check_files(facts(), {"gone": gone})).level == "problem"
     made_here = facts(
@@ -223,35 +229,35 @@ def offsets(**seconds: float) -> dict[str, ClockOffset]:
     return {name: ClockOffset(offset, 0.002) for name, offset in seconds.items()}
 
 
-def test_clocks_that_agree() -> None:
+def test_check_clocks_accepts_small_offsets() -> None:
     found = only(clocks.check_clocks(offsets(ben=0.1, carl=-1.5)))
     assert found.level == "ok"
     assert "3 machines agree to within 1.5 s" in found.text
 
 
-def test_two_clocks_that_differ() -> None:
+def test_check_clocks_warns_of_a_large_offset() -> None:
     found = only(clocks.check_clocks(offsets(ben=7.0)))
     assert found.level == "warning"
     assert found.text == "clocks differ: ben is 7 s ahead of this machine"
 
 
-def test_the_majority_is_right() -> None:
+def test_check_clocks_blames_the_clock_that_differs_from_the_majority() -> None:
     found = only(clocks.check_clocks(offsets(ben=-40.0, carl=0.0, dora=0.1)))
     assert "ben is 40 s behind this machine" in found.text
     found = only(clocks.check_clocks(offsets(ben=40.0, carl=41.0, dora=40.5)))
     assert "this machine's clock is 40 s behind most others" in found.text
 
 
-def test_an_uncertain_offset_is_no_difference() -> None:
+def test_check_clocks_discounts_measurement_uncertainty() -> None:
     assert only(clocks.check_clocks({"ben": ClockOffset(2.5, 1.0)})).level == "ok"
 
 
-def test_clocks_that_nobody_reported() -> None:
+def test_check_clocks_gives_a_note_without_offsets() -> None:
     assert only(clocks.check_clocks({})).level == "note"
     assert only(clocks.check_clocks(None)).level == "note"
 
 
-def test_short_ways() -> None:
+def test_check_links_lists_fast_links_as_ok() -> None:
     near = msgspec.structs.replace(CARL, rtt=0.0001, bandwidth=1.25)
     found = only(slow_links.check_links(facts(BEN, near)))
     assert found.level == "ok"
@@ -270,7 +276,9 @@ def test_short_ways() -> None:
         ({"relayed": True}, "ben can be reached only through a relay"),
     ],
 )
-def test_long_ways(changes: dict[str, object], words: str) -> None:
+def test_check_links_notes_high_latency_low_bandwidth_or_relay(
+    changes: dict[str, object], words: str
+) -> None:
     far = msgspec.structs.replace(BEN, **changes)
     found = only(slow_links.check_links(facts(CARL, far)))
     assert found.level == "note"
@@ -278,7 +286,7 @@ def test_long_ways(changes: dict[str, object], words: str) -> None:
     assert found.details[0].startswith(("ben", "carl"))
 
 
-def test_the_worst_ways_come_first_and_not_all_are_listed() -> None:
+def test_check_links_lists_slowest_first_and_truncates() -> None:
     crowd = [
         msgspec.structs.replace(BEN, id=f"{n}", name=f"n{n}", rtt=n / 10_000) for n in range(20)
     ]
@@ -310,7 +318,9 @@ def the_machine(**more: object) -> DiskAndMemory:
         ({"cache_free": GIB}, "note"),
     ],
 )
-def test_disk(more: dict[str, object], level: str) -> None:
+def test_check_disk_flags_a_full_data_dir_and_notes_a_low_cache_dir(
+    more: dict[str, object], level: str
+) -> None:
     assert only(disk_and_memory.check_disk(the_machine(**more))).level == level
 
 
@@ -323,27 +333,31 @@ def test_disk(more: dict[str, object], level: str) -> None:
         ({"swapped": 4 * GIB}, 24 * GIB, "note"),
     ],
 )
-def test_memory(more: dict[str, object], offered: int | None, level: str) -> None:
+def test_check_memory_warns_if_offer_exceeds_available_and_notes_swap(
+    more: dict[str, object], offered: int | None, level: str
+) -> None:
     assert levels(disk_and_memory.check_memory(the_machine(**more), offered)) == {"memory": level}
 
 
-def test_memory_that_others_hold_says_what_to_offer() -> None:
+def test_check_memory_suggests_a_memory_setting_that_fits() -> None:
     [found] = disk_and_memory.check_memory(the_machine(available=19 * GIB), 24 * GIB)
     assert "pxd config memory 23" in found.remedy
 
 
-def test_no_measurements_in_time() -> None:
+def test_disk_and_memory_checks_tolerate_missing_measurements() -> None:
     assert only(disk_and_memory.check_disk(None)).level == "note"
     assert disk_and_memory.check_memory(None, None) == []
 
 
-def test_this_machine(tmp_path: Path) -> None:
+def test_measure_disk_and_memory_works_before_the_data_dir_exists(tmp_path: Path) -> None:
     here = disk_and_memory.measure(DataFiles(tmp_path / "not" / "made" / "yet"))
     assert here.data_free
     assert 0 < here.pxd_resident < here.total
 
 
-def test_executors(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_executors_reports_a_working_executor_or_a_problem(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(executor_check, "is_installed", lambda kind: kind != "torch")
     works = Device(kind="cpu", name="EPYC", tflops=0.5, bandwidth=20, executors=("mlx",))
     found = only(executor_check.check_executors(works))
@@ -364,7 +378,7 @@ def test_executors(monkeypatch: pytest.MonkeyPatch) -> None:
         ("2.13.0+cu130", "NVIDIA", "does not find it", "matches the driver"),
     ],
 )
-def test_a_gpu_that_computes_nothing(
+def test_check_executors_warns_of_a_gpu_that_pytorch_cannot_use(
     monkeypatch: pytest.MonkeyPatch, version: str, gpu: str, words: str, remedy: str
 ) -> None:
     monkeypatch.setattr(unusable_gpu, "is_in_this_environment", lambda _: bool(version))
@@ -379,7 +393,7 @@ def test_a_gpu_that_computes_nothing(
     assert only(executor_check.check_executors(works, "it is gone", gpu)).level == "problem"
 
 
-def test_words(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_formats_render_paths_lists_durations_and_sizes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("HOME", "/home/anna")
     assert formats.format_path(Path("/home/anna/a/b")) == "~/a/b"
     assert formats.format_path(Path("/srv/a")) == "/srv/a"
@@ -392,7 +406,9 @@ def test_words(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [formats.format_size(size) for size in (5 << 20, 3 << 29)] == ["5 MiB", "1.5 GiB"]
 
 
-def test_joined_gpus_are_no_reason_to_reinstall_llama_cpp(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_check_llama_cpp_suggests_unsetting_tp_for_tensor_parallel_gpus(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(executor_check, "is_installed", lambda _: True)
     pair = Device(kind="cuda", gpu=0, other_gpus=(1,), executors=("sglang",))
     [finding] = executor_check.check_llama_cpp([pair, Device(executors=("llama.cpp",))])

@@ -104,7 +104,9 @@ def by_level(report: DoctorReport) -> dict[str, str]:
     return levels(list(report.findings))
 
 
-async def test_a_healthy_cluster(nodes: Nodes, tmp_path: Path) -> None:
+async def test_healthy_cluster_passes_the_checks_in_report_order(
+    nodes: Nodes, tmp_path: Path
+) -> None:
     anna, _, _ = await cluster(nodes, tmp_path)
     report = await anna.doctor.examine()
     found = by_level(report)
@@ -119,7 +121,9 @@ async def test_a_healthy_cluster(nodes: Nodes, tmp_path: Path) -> None:
     assert text.startswith("ben and carl can connect to this machine")
 
 
-async def test_a_blocked_port(nodes: Nodes, tmp_path: Path) -> None:
+async def test_blocked_listen_port_is_a_reach_problem_only_on_that_node(
+    nodes: Nodes, tmp_path: Path
+) -> None:
     anna, ben, carl = await cluster(nodes, tmp_path)
     # Nobody listens on what anna says is her port, as if a firewall refused it.
     [listener] = await trio.open_tcp_listeners(0, host="127.0.0.1")
@@ -152,7 +156,7 @@ async def test_a_wrong_key_is_named_on_both_sides(nodes: Nodes, tmp_path: Path) 
         assert "pxd invite" in found.remedy
 
 
-async def test_a_peer_of_an_older_version(nodes: Nodes, tmp_path: Path) -> None:
+async def test_peer_with_an_older_version_gives_a_warning(nodes: Nodes, tmp_path: Path) -> None:
     anna, ben, carl = await cluster(nodes, tmp_path)
     ben.version = "0.0.9"
     meet(anna, ben, carl)
@@ -162,7 +166,9 @@ async def test_a_peer_of_an_older_version(nodes: Nodes, tmp_path: Path) -> None:
     assert "with pxd 0.1.0, ben with pxd 0.0.9" in found.text
 
 
-async def test_a_peer_without_a_doctor(nodes: Nodes, tmp_path: Path) -> None:
+async def test_peer_without_doctor_service_makes_reach_and_clock_notes(
+    nodes: Nodes, tmp_path: Path
+) -> None:
     first = await nodes.start()
     old = await nodes.start(first)
     anna = Node(first, "anna", tmp_path)
@@ -173,7 +179,7 @@ async def test_a_peer_without_a_doctor(nodes: Nodes, tmp_path: Path) -> None:
     assert (found["reach"], found["clock"]) == ("note", "note")
 
 
-async def test_blocked_multicast(
+async def test_blocked_multicast_makes_the_report_unhealthy(
     nodes: Nodes, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     anna, *_ = await cluster(nodes, tmp_path)
@@ -187,7 +193,9 @@ async def test_blocked_multicast(
     assert by_level(report)["multicast"] == "problem"
 
 
-async def test_what_the_network_knows_more_is_used(nodes: Nodes, tmp_path: Path) -> None:
+async def test_report_includes_relayed_peers_slow_links_and_other_clusters(
+    nodes: Nodes, tmp_path: Path
+) -> None:
     anna, ben, carl = await cluster(nodes, tmp_path)
 
     class Knowing:
@@ -221,7 +229,7 @@ async def test_names_that_two_nodes_share_are_made_unique(nodes: Nodes, tmp_path
     assert f"twin~{ben.network.peer_id[-5:]}" in found.text
 
 
-async def test_a_part_that_hangs_or_fails_costs_only_itself(
+async def test_run_probes_returns_none_only_for_hung_or_failed_probes(
     autojump_clock: object, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def hangs() -> int:
@@ -239,7 +247,7 @@ async def test_a_part_that_hangs_or_fails_costs_only_itself(
     assert "a diagnostic test failed" in caplog.text
 
 
-def test_a_check_that_fails_says_so_in_its_place() -> None:
+def test_run_check_turns_an_exception_into_a_note() -> None:
     def disk(found: list[Finding]) -> list[Finding]:
         return [found[0]]
 
@@ -271,7 +279,9 @@ async def test_diagnoses_run_one_at_a_time(
     assert most == 1
 
 
-async def test_without_a_daemon(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_examine_without_daemon_still_runs_the_local_checks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def measured() -> tuple[Device | None, str]:
         return DEVICE, ""
 

@@ -39,13 +39,15 @@ def responders(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> Answers:
     return found
 
 
-async def test_a_front_end_speaks_for_the_rules_beneath(responders: Answers) -> None:
+async def test_detect_firewalls_reports_active_ufw_instead_of_nftables(responders: Answers) -> None:
     responders |= {"ufw": (0, UFW.format(rules="")), "nft": (0, ruleset("drop"))}
     [found] = await firewall.detect_firewalls(PORTS)
     assert (found.name, found.certainly_blocked) == ("ufw", [LISTEN, DATA])
 
 
-async def test_a_front_end_that_is_off_says_nothing(responders: Answers) -> None:
+async def test_detect_firewalls_falls_back_to_nftables_if_front_ends_are_off(
+    responders: Answers,
+) -> None:
     responders |= {"ufw": (0, "Status: inactive"), "firewall-cmd": (252, "not running")}
     responders["nft"] = 0, ruleset("tcp dport 8471 drop")
     [found] = await firewall.detect_firewalls(PORTS)
@@ -62,7 +64,7 @@ async def test_a_front_end_that_is_off_says_nothing(responders: Answers) -> None
         ("ACCEPT", "", "", []),
     ],
 )
-async def test_firewalld(
+async def test_detect_firewalls_reads_blocked_ports_from_the_firewalld_zone(
     responders: Answers, target: str, services: str, ports: str, blocked: list[Port]
 ) -> None:
     zone = FIREWALLD.format(target=target, services=services, ports=ports)
@@ -71,13 +73,15 @@ async def test_firewalld(
     assert (found.name, found.certainly_blocked) == ("firewalld", blocked)
 
 
-async def test_nothing_there_and_nothing_set(responders: Answers) -> None:
+async def test_detect_firewalls_is_empty_without_tools_or_rules(responders: Answers) -> None:
     assert await firewall.detect_firewalls(PORTS) == []
     responders |= {"nft": (0, ""), "iptables": (0, "-P INPUT ACCEPT\n")}
     assert await firewall.detect_firewalls(PORTS) == []
 
 
-async def test_not_being_root(responders: Answers, tmp_path: Path) -> None:
+async def test_detect_firewalls_without_root_gives_sudo_list_commands(
+    responders: Answers, tmp_path: Path
+) -> None:
     responders |= {"ufw": REFUSED, "nft": REFUSED, "iptables": REFUSED}
     assert [each.list_command for each in await firewall.detect_firewalls(PORTS)] == [
         "sudo ufw status verbose"
@@ -88,7 +92,7 @@ async def test_not_being_root(responders: Answers, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("state", "sure", "unsure"), [(0, [], []), (1, [], PORTS), (2, PORTS, [])])
-async def test_macos(
+async def test_detect_firewalls_maps_macos_firewall_state_to_blocked_ports(
     responders: Answers,
     monkeypatch: pytest.MonkeyPatch,
     state: int,
@@ -104,7 +108,7 @@ async def test_macos(
     assert (await firewall.detect_firewalls(PORTS))[-1].list_command == "sudo pfctl -s rules"
 
 
-async def test_tools_are_asked_and_may_be_absent() -> None:
+async def test_run_command_returns_code_and_output_or_none_if_not_installed() -> None:
     assert await firewall.run_command("no-such-firewall-tool") is None
     assert await firewall.run_command(sys.executable, "-c", "print('out'); exit(3)") == (3, "out\n")
 
@@ -120,7 +124,9 @@ HIDDEN = Firewall("nftables", list_command="sudo nft list ruleset")
 @pytest.mark.parametrize(
     ("reached", "level"), [(False, "problem"), (None, "warning"), (True, "warning")]
 )
-def test_a_blocked_port_is_named_with_the_command(reached: bool | None, level: str) -> None:
+def test_check_firewall_names_the_blocking_rule_and_the_command_to_fix_it(
+    reached: bool | None, level: str
+) -> None:
     found = only(firewall.check_firewall([blocking("nftables", LISTEN)], reached, 8471))
     assert found.level == level
     assert "blocks TCP 8471 (inet f in: tcp dport 8471 drop)" in found.text
@@ -128,7 +134,7 @@ def test_a_blocked_port_is_named_with_the_command(reached: bool | None, level: s
     assert "sudo nft insert rule inet f in tcp dport 8471 accept" in found.remedy.splitlines()
 
 
-def test_only_the_data_port_is_no_problem() -> None:
+def test_blocked_data_port_is_only_a_warning() -> None:
     assert only(firewall.check_firewall([blocking("ufw", DATA)], False, 8471)).level == "warning"
 
 
@@ -141,17 +147,17 @@ def test_only_the_data_port_is_no_problem() -> None:
         ("the macOS firewall", f"sudo {firewall.MAC_FILTER} --unblockapp {sys.executable}"),
     ],
 )
-def test_commands(name: str, command: str) -> None:
+def test_remedy_has_each_firewalls_unblock_command_once(name: str, command: str) -> None:
     found = only(firewall.check_firewall([blocking(name, DATA, MDNS)], None, 8471))
     assert found.remedy.splitlines().count(command) == 1
 
 
-def test_firewalls_in_good_order() -> None:
+def test_check_firewall_is_ok_if_no_port_is_blocked() -> None:
     assert only(firewall.check_firewall([Firewall("ufw")], True, 8471)).level == "ok"
     assert only(firewall.check_firewall([], None, 8471)).level == "ok"
 
 
-def test_what_cannot_be_determined() -> None:
+def test_unreadable_or_uncertain_rules_are_a_note_unless_peers_connect() -> None:
     assert only(firewall.check_firewall([HIDDEN], True, 8471)).level == "ok"
     found = only(firewall.check_firewall([HIDDEN], False, 8471))
     assert found.level == "note"
@@ -162,7 +168,7 @@ def test_what_cannot_be_determined() -> None:
     assert only(firewall.check_firewall(None, None, 8471)).level == "note"
 
 
-def test_how_to_open_goes_by_what_was_found() -> None:
+def test_how_to_open_advice_matches_the_detected_firewall() -> None:
     uncertain = blocking("iptables", LISTEN, is_certain=False)
     assert "see `firewall`" in how_to_open([blocking("ufw", LISTEN)], [LISTEN])
     assert "iptables on this machine may be why" in how_to_open([uncertain], [LISTEN])

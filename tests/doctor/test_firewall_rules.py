@@ -56,11 +56,13 @@ def verdict(chains: list[Chain], port: Port) -> str:
         (["tcp dport != 22 drop"], "accept", "unknown"),
     ],
 )
-def test_nftables(rules: list[str], policy: str, expected: str) -> None:
+def test_nftables_rules_classify_a_port_as_open_blocked_or_unknown(
+    rules: list[str], policy: str, expected: str
+) -> None:
     assert verdict(parse_nft_chains(ruleset(*rules, policy=policy)), LISTEN) == expected
 
 
-def test_the_rule_that_blocks_is_named() -> None:
+def test_find_obstacle_names_the_blocking_rule_or_policy() -> None:
     rules = ["ip saddr 10.0.0.5 drop", "tcp dport { 22, 8471 } drop"]
     found = find_obstacle(parse_nft_chains(ruleset(*rules)), LISTEN)
     assert found
@@ -70,7 +72,7 @@ def test_the_rule_that_blocks_is_named() -> None:
     assert by_policy.rule == "its policy is to drop"
 
 
-def test_only_what_arrives_counts() -> None:
+def test_parse_nft_chains_ignores_non_input_chains() -> None:
     assert parse_nft_chains(ruleset("drop", hook="forward")) == []
     assert parse_nft_chains("") == []
 
@@ -80,7 +82,7 @@ def test_a_chain_with_a_comment_is_read() -> None:
     assert find_obstacle(parse_nft_chains(commented), LISTEN) is not None
 
 
-def test_every_chain_must_let_it_through() -> None:
+def test_port_is_blocked_if_any_chain_drops_it() -> None:
     both = parse_nft_chains(
         ruleset("tcp dport 8471 accept", policy="drop") + ruleset("tcp dport 8471 drop")
     )
@@ -117,12 +119,14 @@ TYPICAL = """\
         ("-P INPUT ACCEPT\n-A INPUT -p tcp --dport 8471\n", LISTEN, "open"),
     ],
 )  # fmt: skip
-def test_iptables(text: str, port: Port, expected: str) -> None:
+def test_iptables_rules_classify_a_port_as_open_blocked_or_unknown(
+    text: str, port: Port, expected: str
+) -> None:
     assert verdict(parse_iptables_chains(text), port) == expected
 
 
 @given(st.lists(st.sampled_from([*"-!", "-p", "tcp", "--dport", "8471", "-j", "DROP", "-A"])))
-def test_odd_rules_are_judged_somehow(tokens: list[str]) -> None:
+def test_malformed_iptables_rules_do_not_raise(tokens: list[str]) -> None:
     text = f"-P INPUT ACCEPT\n-A INPUT {' '.join(tokens)}\n"
     assert verdict(parse_iptables_chains(text), LISTEN) in ("open", "blocked", "unknown")
 
@@ -139,7 +143,9 @@ def test_odd_rules_are_judged_somehow(tokens: list[str]) -> None:
         ("8471:8472/udp              ALLOW IN    Anywhere", [LISTEN, DATA]),
     ],
 )
-def test_ufw(rules: str, blocked: list[Port]) -> None:
+def test_ufw_default_deny_blocks_ports_without_an_allow_in_rule(
+    rules: str, blocked: list[Port]
+) -> None:
     text = UFW.format(rules=rules)
     ports = (LISTEN, DATA, MDNS)
     assert [port for port in ports if verdict(parse_ufw_chains(text), port) == "blocked"] == blocked
@@ -147,7 +153,7 @@ def test_ufw(rules: str, blocked: list[Port]) -> None:
     assert {verdict(allowing, port) for port in ports} == {"open"}
 
 
-def test_ufw_that_denies_one_port_only() -> None:
+def test_ufw_deny_rule_blocks_only_its_port() -> None:
     text = UFW.format(rules="8472/tcp                   DENY IN     Anywhere")
     chains = parse_ufw_chains(text.replace("deny (incoming)", "allow (incoming)"))
     assert (verdict(chains, LISTEN), verdict(chains, DATA)) == ("open", "blocked")
@@ -161,5 +167,5 @@ def test_ufw_that_denies_one_port_only() -> None:
         "10.0.0.5 8471/tcp  ALLOW IN  Anywhere",
     ],
 )
-def test_ufw_rules_that_let_some_in(rule: str) -> None:
+def test_ufw_address_or_app_specific_allow_rule_gives_unknown(rule: str) -> None:
     assert verdict(parse_ufw_chains(UFW.format(rules=rule)), LISTEN) == "unknown"

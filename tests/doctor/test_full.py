@@ -24,7 +24,7 @@ from pxd.serving.operations.access_files import write_model_settings
 from pxd.settings import DataFiles
 
 
-def test_a_token_is_judged_by_how_much_the_engine_prefers_another() -> None:
+def test_compare_measures_the_logit_gap_of_greedy_and_seeded_tokens() -> None:
     logits = np.concatenate([[0, -0.01], np.linspace(-2, -4, 98)]).astype(np.float32)
     greedy = compare(Completion(tokens=[0, 1, 2]), [logits] * 3, [])
     assert greedy.gaps == pytest.approx([0, 0.01, 2], abs=1e-5)
@@ -36,7 +36,7 @@ def test_a_token_is_judged_by_how_much_the_engine_prefers_another() -> None:
         assert (max(sampled.gaps) < 1) == is_right
 
 
-def test_a_cache_hit_may_differ_only_as_much_as_the_device_rounds() -> None:
+def test_judge_cache_hit_tolerates_only_rounding_sized_differences() -> None:
     computed = Completion(tokens=[1, 2, 3, 4, 5], top=[[-1.0]] * 5)
     hit = Completion(tokens=[1, 7, 7, 7, 7], top=[[-1.05]] * 2 + [[-3.0]] * 3)
     for rounding, is_right in ((0.001, False), (0.03, True)):
@@ -52,7 +52,7 @@ def test_the_keep_alive_chunks_of_a_slow_prompt_are_skipped() -> None:
         assert CheckClient([SimpleNamespace(http=http)], None)._prompt_ids == [5, 6]
 
 
-def test_a_model_is_found_by_its_name_without_a_node(tmp_path: Path) -> None:
+def test_find_on_disk_resolves_a_model_name_without_a_daemon(tmp_path: Path) -> None:
     files, path = DataFiles(tmp_path), write_tiny_model(HYBRID, 2, "llama.cpp", tmp_path).path
     entry = ModelEntry(stamp=2, name="Mine", source=str(path), current="files")
     write_model_settings(files.model_settings, SettingsTable(names=(entry,)))
@@ -61,7 +61,7 @@ def test_a_model_is_found_by_its_name_without_a_node(tmp_path: Path) -> None:
         find_on_disk("nobody/nothing", files)
 
 
-def test_there_is_a_report_without_paths_if_nothing_starts(
+def test_examine_fully_reports_startup_failure_with_paths_redacted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (python := tmp_path / "python").write_text("#!/bin/sh\necho no driver in /home/jo/x.so\n")
@@ -75,7 +75,7 @@ def test_there_is_a_report_without_paths_if_nothing_starts(
 
 
 @pytest.mark.slow
-def test_a_private_node_agrees_with_the_engine_alone(tmp_path: Path) -> None:
+def test_model_check_passes_when_node_and_bare_engine_tokens_match(tmp_path: Path) -> None:
     findings: list[Finding] = []
     model = write_tiny_model(HYBRID, 2, "llama.cpp", tmp_path)
     check = ModelCheck(
@@ -100,7 +100,9 @@ def test_decoding_is_timed_with_an_empty_and_a_full_cache(tmp_path: Path) -> Non
 @pytest.mark.extended
 @pytest.mark.parametrize("is_wrong", [False, True], ids=["right", "wrong"])
 @pytest.mark.parametrize("kind", ["llama.cpp", "mlx", "torch"])
-def test_the_whole_command_finds_a_wrong_layer_and_nothing_else(kind: str, is_wrong: bool) -> None:
+def test_doctor_full_locates_a_faulty_layer_and_passes_a_correct_model(
+    kind: str, is_wrong: bool
+) -> None:
     code = (
         "from pxd.doctor.full import requests; requests.LONG_PROMPT = 700; "
         "from pxd.cli.main import main; main()"

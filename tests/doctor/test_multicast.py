@@ -30,7 +30,7 @@ GOOD, BAD = MulticastResult(ETH), MulticastResult(ETH, "it did not come back")
 BEN = peer("ben", "10.0.0.2")
 
 
-def test_this_machine() -> None:
+def test_check_loopback_is_a_problem_only_if_the_probe_failed() -> None:
     assert only(check_loopback([GOOD], [])).level == "ok"
     found = only(check_loopback([BAD], []))
     assert found.level == "problem"
@@ -40,7 +40,7 @@ def test_this_machine() -> None:
     assert only(check_loopback(None, None)).level == "note"
 
 
-def test_a_neighbour_is_heard_or_answers() -> None:
+def test_neighbours_ok_if_the_peer_was_discovered_or_answers_the_probe() -> None:
     good = {"multicast": "ok", "neighbours": "ok"}
     here = facts(BEN, discovered=discovered(heard("ben")))
     assert levels(check_multicast(here, [GOOD], [Firewall("ufw")])) == good
@@ -50,12 +50,12 @@ def test_a_neighbour_is_heard_or_answers() -> None:
     )
 
 
-def test_without_a_firewall_here_silence_now_outweighs_what_was_heard_before() -> None:
+def test_discovered_but_now_silent_peer_warns_if_there_is_no_firewall() -> None:
     here = facts(BEN, discovered=discovered(heard("ben")))
     assert levels(check_multicast(here, [GOOD], []))["neighbours"] == "warning"
 
 
-def test_a_neighbour_is_connected_but_never_heard() -> None:
+def test_connected_peer_never_seen_by_mdns_gives_a_warning() -> None:
     found = check_multicast(facts(BEN), [GOOD], [])
     assert levels(found) == {"multicast": "ok", "neighbours": "warning"}
     assert "ben on the same network cannot be found" in found[1].text
@@ -72,23 +72,23 @@ def test_a_neighbour_is_connected_but_never_heard() -> None:
         peer("ben", "10.0.0.2", state="dead"),
     ],
 )
-def test_only_neighbours_need_be_heard(other: object) -> None:
+def test_no_warning_for_silent_remote_same_host_or_dead_peers(other: object) -> None:
     found = check_multicast(facts(other), [GOOD], [])  # type: ignore[arg-type]
     assert levels(found).get("neighbours") in (None, "note")
 
 
-def test_a_young_node_has_time() -> None:
+def test_no_neighbour_warning_right_after_startup() -> None:
     young = facts(BEN, status=status(uptime=3.0))
     assert levels(check_multicast(young, [GOOD], []))["neighbours"] == "ok"
 
 
-def test_alone() -> None:
+def test_check_multicast_notes_that_a_lone_node_found_no_peers() -> None:
     found = check_multicast(facts(), [GOOD], [])
     assert "no other machine with pxd was found on this network" in found[1].text
     assert levels(found)["neighbours"] == "note"
 
 
-def test_another_cluster_is_near() -> None:
+def test_foreign_cluster_is_a_warning_when_alone_and_else_a_note() -> None:
     foreign = discovered(foreign=(heard("evil", "10.0.0.9"),))
     alone = check_multicast(facts(discovered=foreign), [GOOD], [])
     assert levels(alone)["other-clusters"] == "warning"
@@ -101,7 +101,7 @@ def test_another_cluster_is_near() -> None:
     assert levels(together)["other-clusters"] == "note"
 
 
-def test_mdns_does_not_run() -> None:
+def test_failed_mdns_is_a_problem_and_disabled_mdns_a_note() -> None:
     broken = check_multicast(facts(discovered=discovered(mdns="no such device")), [GOOD], [])
     assert levels(broken) == {"multicast": "problem"}
     assert "no such device" in broken[-1].text
@@ -110,7 +110,7 @@ def test_mdns_does_not_run() -> None:
     assert (off.level, "--no-mdns" in off.text) == ("note", True)
 
 
-def test_interfaces_of_this_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_list_interfaces_omits_loopback_and_ipv6(monkeypatch: pytest.MonkeyPatch) -> None:
     loopback = LocalAddress("127.0.0.1", "lo", "127.0.0.0/8")
     ipv6 = LocalAddress("fd00::1", "eth0", "fd00::/64")
     monkeypatch.setattr("pxd.doctor.facts.local_addresses", lambda: [loopback, ETH, ipv6])
@@ -136,14 +136,16 @@ def _loopback_multicast() -> bool:
 
 
 @pytest.mark.skipif(not _loopback_multicast(), reason="no multicast on loopback here")
-async def test_a_packet_comes_back(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_probe_interfaces_succeeds_on_loopback_and_skips_tunnels(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(multicast_probe, "WAIT_S", 0.3)
     local = LocalAddress("127.0.0.1", "lo", "127.0.0.0/8")
     [loop] = await multicast_probe.probe_interfaces([local, TUNNEL])
     assert (loop.interface, loop.failure) == (local, "")
 
 
-async def test_an_interface_that_is_gone() -> None:
+async def test_probe_interface_reports_failure_for_a_missing_interface() -> None:
     gone = LocalAddress("192.0.2.77", "eth9", "192.0.2.0/24")
     assert (await multicast_probe.probe_interface(gone)).failure
 
@@ -163,7 +165,9 @@ class Void:
         return len(data)
 
 
-async def test_a_packet_that_does_not_come_back(autojump_clock: trio.testing.MockClock) -> None:
+async def test_probe_retries_then_fails_if_its_packet_never_loops_back(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     void = Void()
     loop = await multicast_probe._exchange(ETH, void, void)  # type: ignore[arg-type]
     assert "did not come back" in loop.failure

@@ -19,14 +19,14 @@ def tried(who: Peer, *results: tuple[str, Outcome, Outcome]) -> DialBackReport:
     return DialBackReport(who, tuple(dialled))
 
 
-def test_others_on_different_machines_are_asked_first() -> None:
+def test_choose_peers_prefers_distinct_remote_hosts() -> None:
     twin = peer("evil", "10.0.0.2")
     assert choose_peers([HERE, BEN, twin, CARL]) == [BEN, CARL, twin]
     assert choose_peers([HERE]) == [HERE]
     assert choose_peers([]) == []
 
 
-def test_all_is_well() -> None:
+def test_check_reach_is_ok_if_all_dial_backs_succeed() -> None:
     asked = [tried(BEN, ("10.0.0.1", "ok", "ok")), tried(CARL, ("10.0.0.1", "ok", "ok"))]
     found = check_reach(facts(BEN, CARL), asked, [])
     assert levels(found) == {"reach": "ok", "data-port": "ok"}
@@ -34,7 +34,7 @@ def test_all_is_well() -> None:
     assert is_reachable(asked) is True
 
 
-def test_some_addresses_fail() -> None:
+def test_check_reach_is_a_note_if_only_some_addresses_fail() -> None:
     here = facts(BEN, interfaces=(ETH, TUNNEL))
     asked = [tried(BEN, ("10.0.0.1", "ok", "ok"), ("10.8.0.1", "timeout", "timeout"))]
     first, data = check_reach(here, asked, [])
@@ -47,7 +47,7 @@ def test_some_addresses_fail() -> None:
     ("outcome", "words"),
     [("timeout", "no response"), ("refused", "refused"), ("unreachable", "no r")],
 )
-def test_nobody_can_connect(outcome: Outcome, words: str) -> None:
+def test_check_reach_is_a_problem_if_no_peer_can_connect(outcome: Outcome, words: str) -> None:
     asked = [tried(BEN, ("10.0.0.1", outcome, outcome)), tried(CARL, ("10.0.0.1", outcome, "ok"))]
     wall = Firewall("ufw", {("tcp", 8471): Obstacle("x", "", is_certain=True)})
     found = only(check_reach(facts(BEN, CARL), asked, [wall]))
@@ -58,7 +58,7 @@ def test_nobody_can_connect(outcome: Outcome, words: str) -> None:
     assert is_reachable(asked) is False
 
 
-def test_who_did_not_respond_is_listed_beside_those_who_tried() -> None:
+def test_check_reach_lists_unresponsive_peers_in_the_details() -> None:
     asked = [
         DialBackReport(BEN, (), "no answer within 7 s"),
         tried(CARL, ("10.0.0.1", "timeout", "ok")),
@@ -68,20 +68,20 @@ def test_who_did_not_respond_is_listed_beside_those_who_tried() -> None:
     assert found.details[0] == "from ben: no answer within 7 s"
 
 
-def test_another_node_has_the_address() -> None:
+def test_check_reach_reports_an_address_conflict_as_a_problem() -> None:
     found = only(check_reach(facts(BEN), [tried(BEN, ("10.0.0.1", "other", "ok"))], []))
     assert found.level == "problem"
     assert "another machine has this one's address" in found.remedy
 
 
-def test_only_some_can_connect() -> None:
+def test_check_reach_warns_if_only_some_peers_can_connect() -> None:
     asked = [tried(BEN, ("10.0.0.1", "ok", "ok")), tried(CARL, ("10.0.0.1", "timeout", "timeout"))]
     found = check_reach(facts(BEN, CARL), asked, [])
     assert levels(found) == {"reach": "warning", "data-port": "ok"}
     assert "but carl cannot" in found[0].text
 
 
-def test_only_the_data_port_is_shut() -> None:
+def test_closed_data_port_is_only_a_warning() -> None:
     asked = [tried(BEN, ("10.0.0.1", "ok", "refused"))]
     found = check_reach(facts(BEN), asked, [])
     assert levels(found) == {"reach": "ok", "data-port": "warning"}
@@ -89,20 +89,20 @@ def test_only_the_data_port_is_shut() -> None:
     assert "TCP 8472" in found[1].remedy
 
 
-def test_the_data_port_counts_where_the_listen_port_works() -> None:
+def test_data_port_is_judged_only_at_addresses_with_a_working_listen_port() -> None:
     """An open port of somebody else at a dead address says nothing."""
     asked = [tried(BEN, ("10.0.0.1", "ok", "refused"), ("10.8.0.1", "timeout", "ok"))]
     assert levels(check_reach(facts(BEN), asked, []))["data-port"] == "warning"
 
 
-def test_nodes_on_this_machine_say_nothing_of_firewalls() -> None:
+def test_dial_back_from_the_same_host_leaves_reachability_unknown() -> None:
     asked = [tried(HERE, ("10.0.0.1", "ok", "ok"))]
     found = check_reach(facts(HERE), asked, [])
     assert "no firewall was tested" in found[0].text
     assert is_reachable(asked) is None
 
 
-def test_nobody_to_ask() -> None:
+def test_check_reach_is_a_note_without_connected_peers() -> None:
     apart = peer("ben", None)
     dead = msgspec.structs.replace(BEN, state="dead")
     for lonely in (facts(), facts(apart), facts(dead)):
@@ -111,12 +111,12 @@ def test_nobody_to_ask() -> None:
     assert is_reachable(None) is None
 
 
-def test_nobody_would_try() -> None:
+def test_check_reach_is_a_note_if_all_peers_decline_to_dial_back() -> None:
     asked = [DialBackReport(BEN, (), "too-often: ask again in 5 s"), DialBackReport(CARL, ())]
     found = only(check_reach(facts(BEN, CARL), asked, []))
     assert found.level == "note"
     assert found.details[0] == "from ben: too-often: ask again in 5 s"
 
 
-def test_responses_that_came_too_late() -> None:
+def test_check_reach_is_a_note_if_the_dial_back_probe_timed_out() -> None:
     assert only(check_reach(facts(BEN), None, None)).level == "note"

@@ -23,11 +23,11 @@ from pxd.doctor.full.redact import redact, redact_model_name
         ],
     ],
 )
-def test_private_parts_are_replaced(text: str, expected: str) -> None:
+def test_redact_replaces_paths_addresses_ids_and_names(text: str, expected: str) -> None:
     assert redact(text, ["jo", "studio", ""]) == expected
 
 
 @pytest.mark.parametrize("folder", ["", "mlx-community/", "/home/jo/", "C:\\Users\\jo\\"])
-def test_a_model_keeps_only_its_own_name(folder: str) -> None:
+def test_redact_model_name_strips_the_directory_or_owner(folder: str) -> None:
     name = "Qwen3-Coder-30B-A3B-Instruct-2507-UD-Q4_K_XL.gguf"
     assert redact_model_name(folder + name, ["jo"]) == name

@@ -9,7 +9,7 @@ from pxd.cluster.records import Device
 from pxd.doctor.vulkan import check_vulkan
 
 
-def test_a_card_needs_its_makers_driver_and_access(
+def test_check_vulkan_warns_of_missing_driver_or_render_node_access(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def write(name: str, text: str = "") -> None:

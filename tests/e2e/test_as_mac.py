@@ -54,7 +54,7 @@ def mac(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Daemon]:
 
 
 @needs_netns
-def test_the_cable_is_announced_before_wi_fi(mac: Daemon) -> None:
+def test_ticket_lists_the_ethernet_address_before_wi_fi(mac: Daemon) -> None:
     hosts = [address.split("/")[2] for address in Ticket.parse(mac.ticket()).addresses]
     assert hosts[:2] == ["10.77.0.3", "10.77.0.2"]
 
@@ -73,7 +73,7 @@ def test_doctor_and_join_name_the_missing_permission(mac: Daemon) -> None:
     assert SETTING in " ".join(joined.stderr.split())
 
 
-def test_it_answers_and_stays_awake_no_longer_than_it_lives(mac: Daemon) -> None:
+def test_mac_node_serves_and_its_sleep_inhibitor_exits_with_it(mac: Daemon) -> None:
     [node] = mac.wait_status(serving_on(1), "it serves")["nodes"]
     paths = node["stages"][0]["fast_paths"]
     assert FAST_PATH in [each["name"] for each in paths if not each.get("reason")]
@@ -90,7 +90,7 @@ def test_it_answers_and_stays_awake_no_longer_than_it_lives(mac: Daemon) -> None
     assert not wait_ended([assertion], DEADLINE_S)
 
 
-def test_a_socket_to_a_child_takes_far_more_than_8_kib() -> None:
+def test_worker_socket_pair_buffers_over_128_kib_on_macos() -> None:
     script = """
 from pxd.machine.process.worker_socket import socket_pair
 ours, theirs = socket_pair()

@@ -26,7 +26,7 @@ def wait_reason(daemon: Daemon, name: Path, reason: str) -> None:
     assert reason in daemon.log
 
 
-def test_one_clear_error_each_and_the_demo_is_served(tmp_path: Path) -> None:
+def test_missing_tokenizer_or_shard_is_reported_and_demo_still_serves(tmp_path: Path) -> None:
     mute = make_tiny_model("llama", tmp_path / "mute", shards=3)
     torn = Path(shutil.copytree(mute, tmp_path / "torn"))
     (mute / "tokenizer.json").unlink()

@@ -97,7 +97,7 @@ def test_the_same_answer_at_every_node(three: list[Daemon]) -> None:
         check_plan(daemon)
 
 
-def test_eight_concurrent_streams_at_different_nodes(three: list[Daemon]) -> None:
+def test_eight_concurrent_streams_across_nodes_complete_correctly(three: list[Daemon]) -> None:
     def stream(item: tuple[int, str]) -> str:
         number, question = item
         return "".join(stream_text(three[number % 3], question))
@@ -131,7 +131,7 @@ def all_given_back(status: dict[str, Any]) -> bool:
 
 
 @pytest.mark.slow
-def test_clients_that_leave_or_hardly_read_leave_nothing_behind(three: list[Daemon]) -> None:
+def test_disconnecting_and_slow_clients_leak_no_requests_or_kv_blocks(three: list[Daemon]) -> None:
     addresses = [daemon.url.removeprefix("http://") for daemon in three]
     disconnecting, slow_readers = (
         DisconnectingClients(addresses, 150, seed=1),
@@ -194,7 +194,7 @@ def check_answer_outlives(asked: Daemon, kill: Callable[[], None]) -> None:
 
 
 @pytest.mark.slow
-def test_a_killed_executor_in_the_middle_of_an_answer(three: list[Daemon]) -> None:
+def test_stream_resumes_after_an_executor_is_killed(three: list[Daemon]) -> None:
     [executor] = three[2].executors()
     check_answer_outlives(three[1], executor.kill)
 
@@ -212,7 +212,7 @@ def holder(daemons: list[Daemon], stage: dict[str, Any]) -> Daemon:
     return next(daemon for daemon in daemons if daemon.id == stage["node"])
 
 
-def test_a_killed_node_costs_a_pause_and_its_executor_ends(
+def test_stream_survives_a_killed_node_whose_executors_then_exit(
     three: list[Daemon], tmp_path: Path
 ) -> None:
     dora = Daemon(tmp_path, "dora", *OVER_THREE, join=three[0].ticket())
@@ -236,7 +236,9 @@ def test_a_killed_node_costs_a_pause_and_its_executor_ends(
 
 
 @pytest.mark.extended
-def test_a_spare_stands_in_without_loading_anything(demo: str, tmp_path: Path) -> None:
+def test_spare_replaces_a_killed_node_without_restarting_executors(
+    demo: str, tmp_path: Path
+) -> None:
     """Two slow nodes hold the same layer, which only one of them is needed for."""
     slow = ("--max-layers", "1")
     with cluster(
@@ -263,7 +265,7 @@ def test_a_spare_stands_in_without_loading_anything(demo: str, tmp_path: Path) -
 
 
 @pytest.mark.extended
-def test_nodes_that_can_hold_the_model_are_replicas(demo: str, tmp_path: Path) -> None:
+def test_replicas_serve_the_whole_model_and_fail_over_mid_stream(demo: str, tmp_path: Path) -> None:
     with cluster(tmp_path, NAMES, replicated=True, demo=demo) as daemons:
         lines = pipelines(daemons[0].status())
         assert [[(stage["start"], stage["end"]) for stage in line] for line in lines] == [
@@ -288,7 +290,9 @@ def test_nodes_that_can_hold_the_model_are_replicas(demo: str, tmp_path: Path) -
 
 
 @pytest.mark.slow
-def test_list_starts_no_node_that_would_load_a_model(demo_gguf: str, tmp_path: Path) -> None:
+def test_list_shows_models_without_starting_a_stopped_daemon(
+    demo_gguf: str, tmp_path: Path
+) -> None:
     with cluster(tmp_path, NAMES[:1], demo=demo_gguf) as [anna]:
         assert anna.pxd("stop").returncode == 0
         assert re.search(r"tiny-demo +\d.* MiB", anna.pxd("list").stdout)

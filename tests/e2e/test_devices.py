@@ -16,7 +16,7 @@ pytestmark = pytest.mark.slow
 
 
 @pytest.mark.skipif(sys.platform == "darwin", reason="MLX computes on the one GPU there")
-def test_two_devices_of_one_node_give_the_tokens_of_one(tmp_path: Path) -> None:
+def test_two_device_split_matches_mlx_lm_and_survives_an_executor_kill(tmp_path: Path) -> None:
     options = ("--model", "demo", "--devices", "cpu,cpu", "--max-layers", "4")
     with cluster(tmp_path, ["box"], *options, ready=serving_on(2)) as [box]:
         status = box.status()

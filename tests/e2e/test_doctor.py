@@ -72,7 +72,9 @@ def machines() -> Iterator[list[Machine]]:
 
 
 @pytest.mark.extended
-def test_each_cause_is_named(machines: list[Machine], tmp_path: Path) -> None:
+def test_doctor_finds_blocked_port_and_mdns_wrong_key_and_old_version(
+    machines: list[Machine], tmp_path: Path
+) -> None:
     key = secrets.token_bytes(32)
     ticket = str(Ticket(key, ()))
     three: list[Daemon] = []

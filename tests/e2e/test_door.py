@@ -50,7 +50,7 @@ def three(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Daemon]]:
         yield daemons
 
 
-def test_too_little_capacity_says_what_is_missing(three: list[Daemon]) -> None:
+def test_memory_shortage_is_explained_in_status_and_503_responses(three: list[Daemon]) -> None:
     for daemon in three:
         status = daemon.wait_status(
             lambda status: (
@@ -70,7 +70,9 @@ def test_too_little_capacity_says_what_is_missing(three: list[Daemon]) -> None:
         assert httpx.get(f"{daemon.url}/readyz").status_code == 503
 
 
-def test_a_cluster_gets_a_new_key_and_kicks_a_node(three: list[Daemon], tmp_path: Path) -> None:
+def test_key_rotation_kick_and_undo_take_effect_on_running_daemons(
+    three: list[Daemon], tmp_path: Path
+) -> None:
     anna, ben, carl = three
     for daemon in three:
         daemon.wait_status(alive("anna", "ben", "carl"), "all are there")

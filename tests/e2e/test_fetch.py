@@ -60,7 +60,9 @@ def three(model: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[lis
             daemon.end()
 
 
-def test_the_cluster_answers_like_one_machine(three: list[Daemon], model: Path) -> None:
+def test_model_fetched_from_a_peer_gives_the_output_of_mlx_lm(
+    three: list[Daemon], model: Path
+) -> None:
     answers = [daemon.answer(QUESTION, max_tokens=12) for daemon in three]
     assert answers == [reference(model)] * 3
 
@@ -73,7 +75,7 @@ def reference(model: Path) -> str:
     return str(expected["text"])
 
 
-def test_the_list_shows_who_has_files(three: list[Daemon]) -> None:
+def test_list_shows_files_per_node_and_rm_refuses_a_served_model(three: list[Daemon]) -> None:
     listed = json.loads(three[2].pxd("list", "--json").stdout)
     assert {name: MODEL in files for name, files in listed["files"].items()} == dict.fromkeys(
         NAMES, True
@@ -108,7 +110,9 @@ def test_an_adapter_answers_like_the_model_that_mlx_lm_fuses(
     assert three[0].pxd("stop", "sql").returncode == 0
 
 
-def test_flipped_bytes_do_not_spread(three: list[Daemon], model: Path) -> None:
+def test_pull_gets_intact_shards_despite_a_peers_corrupt_copy(
+    three: list[Daemon], model: Path
+) -> None:
     """As a disk flips them: in files that were described and hashed before, with no new time."""
     anna, ben, carl = three
     done = anna.pxd("pull", MODEL)
@@ -133,7 +137,7 @@ def flip_all(directory: Path) -> None:
             flip(path, head + info.data_offsets[1] - 1, secretly=True)
 
 
-def test_a_node_that_comes_back_has_what_it_had(three: list[Daemon]) -> None:
+def test_killed_node_keeps_its_blobs_and_clears_scratch_on_restart(three: list[Daemon]) -> None:
     carl = three[2]
     before = {path: path.stat().st_mtime_ns for path in carl.data_dir.glob(BLOBS)}
     carl.signal(signal.SIGKILL)

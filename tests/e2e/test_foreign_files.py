@@ -20,7 +20,9 @@ MODEL = "acme/tiny-GGUF:Q8_0"
 FOREIGN_FILES = ("a" * 32 + ".json", "a" * 64, "2026-01-02/bin/pxd", "tmp12345678/thesis.tex")
 
 
-def test_foreign_files_survive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_eviction_upgrade_rm_and_uninstall_delete_only_pxds_own_files(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     disk = tmp_path / "disk"
     files = DataFiles(disk / "data", str(disk))
     files.root.mkdir(parents=True)

@@ -87,7 +87,7 @@ class Conversation:
         pytest.param("small-hybrid", 4500, id="small-hybrid"),
     ],
 )
-def test_a_conversation_grows_to_the_listed_context_and_is_computed_once(
+def test_chat_fills_the_listed_context_without_recomputing_its_prefix(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, shape: str, card_mib: int
 ) -> None:
     skip_without_card()
@@ -109,7 +109,7 @@ def test_a_conversation_grows_to_the_listed_context_and_is_computed_once(
 
 
 @pytest.mark.extended
-def test_wide_hidden_states_cross_between_two_cards(
+def test_deepseek_v4_split_over_two_gpus_serves_a_long_chat(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """DeepSeek V4 sends 64 KiB for each token, and its first layers need the token ids."""

@@ -15,7 +15,7 @@ pytest.importorskip("llama_cpp")
 pytestmark = pytest.mark.slow
 
 
-def test_files_are_used_in_place_and_others_fetch_them(
+def test_local_gguf_is_used_in_place_and_fetched_by_nodes_without_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Daemon, "_hardware", b"")

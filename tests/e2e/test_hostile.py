@@ -87,7 +87,7 @@ def until(seconds: float) -> Iterator[float]:
         yield left
 
 
-def test_garbage_slow_loris_and_a_crowd(pair: list[Daemon]) -> None:
+def test_cluster_serves_in_bounded_memory_under_garbage_and_slow_loris(pair: list[Daemon]) -> None:
     port = port_of(pair[0])
     with watched(pair), contextlib.ExitStack() as stack:
         crowd: list[socket.socket] = []
@@ -110,7 +110,7 @@ def test_garbage_slow_loris_and_a_crowd(pair: list[Daemon]) -> None:
                 garbage.sendall(os.urandom(MIB))
 
 
-def test_a_member_that_floods_the_cluster_with_the_largest_records(
+def test_cluster_serves_in_bounded_memory_under_a_gossip_record_flood(
     pair: list[Daemon], tmp_path: Path
 ) -> None:
     # How those it makes up are found out and forgotten is tested in virtual time.

@@ -119,7 +119,7 @@ def attack(daemon: Daemon, directory: Path, images: int, seed: int) -> list[str]
 
 
 @pytest.mark.extended
-def test_each_is_answered_or_refused_and_does_no_harm(tmp_path: Path) -> None:
+def test_hostile_images_get_200_or_400_with_no_leak_file_read_or_ssrf(tmp_path: Path) -> None:
     model = make_vision_model("qwen3_vl", tmp_path / "model")
     options = "--model", str(model), "--executor", "torch"
     daemon = Daemon(tmp_path, "node", *options, environment={"PXD_SANDBOX": "off"})

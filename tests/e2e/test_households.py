@@ -9,7 +9,7 @@ from tests.simulated_card.card import skip_without_card
 pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 
-def test_an_rtx_3060_serves_an_agent_and_a_guest_for_a_month() -> None:
+def test_simulated_rtx_3060_household_has_no_problems() -> None:
     skip_without_card()
     if reason := netns.why_not():
         pytest.skip(reason)

@@ -87,7 +87,7 @@ def code_in(process: "subprocess.Popen[str]") -> str:
     raise AssertionError(process.stderr and process.stderr.read())
 
 
-def test_from_nothing_to_a_shared_model_with_four_commands(tmp_path: Path) -> None:
+def test_invite_join_and_pin_split_a_model_over_three_fresh_machines(tmp_path: Path) -> None:
     with lan(["anna", "ben", "carl"]) as machines:
         anna, ben, carl = people = [Person(tmp_path, machine) for machine in machines]
         try:

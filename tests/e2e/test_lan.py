@@ -138,7 +138,7 @@ def test_a_killed_node_is_seen_dead_and_comes_back(five: list[Daemon]) -> None:
     wait_for(lambda: agreed(five), "five again")
 
 
-def test_a_killed_leader_is_followed_and_its_plan_outlives_it(five: list[Daemon]) -> None:
+def test_killed_leader_is_replaced_without_losing_requests_or_pipelines(five: list[Daemon]) -> None:
     leader = leader_of(five)
     others = [daemon for daemon in five if daemon is not leader]
     before = {json.dumps(line) for line in _lines(others[0])}
@@ -189,7 +189,7 @@ def test_both_sides_of_a_partition_answer_and_one_plan_is_left_after_it(
     wait_for(lambda: agreed(five), "one cluster")
 
 
-def test_a_long_freeze_is_a_death_and_then_a_clean_return(five: list[Daemon]) -> None:
+def test_frozen_node_is_declared_dead_and_rejoins_with_the_same_id(five: list[Daemon]) -> None:
     victim, others = apart_from_leader(five)
     identity = victim.id
     victim.signal(signal.SIGSTOP)
@@ -203,7 +203,7 @@ def test_a_long_freeze_is_a_death_and_then_a_clean_return(five: list[Daemon]) ->
 
 
 @pytest.mark.extended
-def test_half_of_all_packets_lost_does_not_make_leaders_take_turns(five: list[Daemon]) -> None:
+def test_leader_changes_at_most_once_under_50_percent_packet_loss(five: list[Daemon]) -> None:
     marks = [len(daemon.log) for daemon in five]
     for daemon in five:
         assert daemon.machine

@@ -110,7 +110,7 @@ def lose_kv_unseen(daemon: Daemon, others: list[Daemon]) -> None:
 @pytest.mark.parametrize(
     ("executor", "write_model"), [("llama.cpp", write_gguf), ("mlx", write_safetensors)]
 )
-def test_disturbed_answers_have_the_tokens_of_undisturbed_ones(
+def test_output_is_unchanged_by_connection_reset_suspend_or_kv_loss(
     executor: str, write_model: Callable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Daemon, "_hardware", b"")
@@ -144,7 +144,7 @@ def test_disturbed_answers_have_the_tokens_of_undisturbed_ones(
 
 
 @pytest.mark.parametrize("kind", extended_except(["mtp", "dflash", "dspark"], "dspark"))
-def test_a_draft_file_reaches_the_last_stage_and_changes_no_answer(
+def test_draft_model_leaves_output_unchanged_whole_or_split(
     kind: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pytest.importorskip("llama_cpp")
@@ -177,7 +177,7 @@ def test_a_draft_file_reaches_the_last_stage_and_changes_no_answer(
         assert stream_answer(first, lambda: reset(second, [first])) == expected
 
 
-def test_a_crowd_on_four_stages_gets_the_tokens_that_each_gets_alone(
+def test_concurrent_requests_on_four_stages_match_sequential_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Sixteen requests come in waves. Then six draft together, across a reset connection."""

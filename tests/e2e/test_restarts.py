@@ -22,7 +22,7 @@ def count_cached_tokens(daemon: Daemon) -> int:
 
 
 @pytest.mark.parametrize("kind", ["gguf", pytest.param("safetensors", marks=pytest.mark.extended)])
-def test_guests_and_restarts_move_no_layer_and_keep_the_cache(
+def test_on_demand_load_and_restarts_keep_placement_and_prefix_cache(
     kind: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     if kind == "gguf":

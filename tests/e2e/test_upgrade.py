@@ -33,7 +33,7 @@ def complete(node: Daemon, key: str) -> httpx.Response:
     return httpx.post(f"{node.url}/v1/completions", json=body, headers=headers, timeout=DEADLINE_S)
 
 
-def test_an_update_keeps_all_that_the_owner_has(tmp_path: Path) -> None:
+def test_old_data_dir_keeps_identity_peers_models_keys_and_settings(tmp_path: Path) -> None:
     data_dir = unpack(tmp_path)
     cluster_key = (data_dir / "cluster.key").read_bytes()
     anna = Daemon(tmp_path, "anna", environment={"HF_HUB_OFFLINE": "1"}, pins_demo=False)

@@ -53,7 +53,7 @@ def features(family: Family, path: Path, kind: str) -> list[bool]:
 
 @pytest.mark.skipif(not has_vlm(), reason="needs mlx-vlm")
 @pytest.mark.extended
-def test_the_readme_says_what_the_executors_offer(tmp_path: Path) -> None:
+def test_readme_family_table_matches_executor_capabilities(tmp_path: Path) -> None:
     rows = [("family", *COLUMNS), ("---",) * (1 + len(COLUMNS))]
     for number, (name, family) in enumerate(FAMILIES.items()):
         mlx, torch = (features(family, tmp_path / f"{number}-{kind}", kind) for kind in KINDS)
@@ -67,7 +67,7 @@ def test_the_readme_says_what_the_executors_offer(tmp_path: Path) -> None:
     assert paragraphs[index] == table, "to rewrite the table, run this test with PXD_REWRITE=1"
 
 
-def test_windows_too_large_for_state_keep_every_position(
+def test_window_above_max_state_window_uses_full_kv_and_matches_reference(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sliding_windows, "MAX_STATE_WINDOW", 4)

@@ -52,7 +52,7 @@ async def answer_mixed(path: Path) -> list[int]:
 
 
 @pytest.mark.usefixtures("cold_start")
-async def test_mixed_stages_give_the_tokens_of_either_kind(tmp_path: Path) -> None:
+async def test_mixed_mlx_torch_pipeline_matches_single_executor_tokens(tmp_path: Path) -> None:
     from tests.support.torch_models import make_torch_model
 
     path = make_torch_model("qwen3_moe", tmp_path / "qwen3_moe")
@@ -69,7 +69,7 @@ async def test_mixed_stages_give_the_tokens_of_either_kind(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("architecture", "advised"), extended_except([("plamo2", True), ("jamba", False)], "plamo2")
 )
-async def test_a_refusal_advises_another_kind_only_if_that_runs_the_model(
+async def test_torch_refusal_suggests_mlx_only_if_mlx_runs_the_model(
     tmp_path: Path, architecture: str, advised: bool
 ) -> None:
     path = make_tiny_model(architecture, tmp_path / architecture)

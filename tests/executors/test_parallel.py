@@ -22,7 +22,7 @@ def check_runs_all(pipeline: ScheduledPipeline) -> None:
 
 
 @pytest.mark.parametrize("family", ["qwen35moe", "deepseek4"])
-def test_llama_cpp_keeps_them_even_if_the_plan_has_counted_too_little(
+def test_llama_cpp_honors_min_requests_despite_a_small_kv_budget(
     tmp_path: Path, family: str
 ) -> None:
     pytest.importorskip("llama_cpp")
@@ -35,7 +35,7 @@ def test_llama_cpp_keeps_them_even_if_the_plan_has_counted_too_little(
 
 
 @pytest.mark.parametrize("kind", ["mlx", "torch"])
-def test_states_get_more_than_their_usual_share_of_the_cache(tmp_path: Path, kind: str) -> None:
+def test_hybrid_model_gets_state_slots_for_min_requests(tmp_path: Path, kind: str) -> None:
     pytest.importorskip("torch")
     from tests.support.torch_models import make_torch_model
 

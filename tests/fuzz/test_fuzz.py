@@ -22,14 +22,14 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> None:
 
 
 @pytest.mark.parametrize("target", TARGETS, ids=lambda target: target.name)
-def test_examples_are_accepted(target: Target) -> None:
+def test_each_parser_accepts_its_seed_examples(target: Target) -> None:
     for example in target.examples:
         target.parse(example)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("target", TARGETS, ids=lambda target: target.name)
-def test_nothing_but_a_refusal(target: Target) -> None:
+def test_mutated_inputs_raise_only_expected_errors_within_limits(target: Target) -> None:
     mutator = Mutator(1, target.examples)
     warm_up(target)
     accepted = [parse_within_limits(target, mutator.next(), CPU_SLACK) for _ in range(INPUTS)]
@@ -44,7 +44,7 @@ def test_nothing_but_a_refusal(target: Target) -> None:
         for name, data in target.read_regressions().items()
     ],
 )
-def test_earlier_findings_stay_mended(target: Target, data: bytes) -> None:
+def test_saved_regression_inputs_are_handled_within_limits(target: Target, data: bytes) -> None:
     warm_up(target)
     parse_within_limits(target, data, CPU_SLACK)
 
@@ -59,14 +59,14 @@ def test_deep_nesting_is_at_worst_refused(target: Target) -> None:
         parse_within_limits(target, data, CPU_SLACK)
 
 
-def test_a_hang_is_found() -> None:
+def test_parse_within_limits_detects_an_endless_loop() -> None:
     target = Target("hang", lambda _: sum(1 for _ in itertools.count()), (Exception,), [])
     with pytest.raises(OverLimit, match="processor time"):
         parse_within_limits(target, b"")
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux can reset the peak")
-def test_memory_is_found_although_it_was_freed() -> None:
+def test_parse_within_limits_detects_a_transient_memory_peak() -> None:
     target = Target("memory", lambda data: len(data * (256 << 20)), (), [])
     with pytest.raises(OverLimit, match="MiB of memory"):
         parse_within_limits(target, b"x", cpu_slack=100)

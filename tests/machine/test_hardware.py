@@ -11,7 +11,7 @@ GIB = 1 << 30
 DEVICE = Device(kind="cpu", name="Abacus", memory=7, tflops=0.5, bandwidth=9.5, executors=("mlx",))
 
 
-def test_memory_of_this_machine() -> None:
+def test_memory_total_and_available_do_not_exceed_physical_ram() -> None:
     assert 0 <= hardware.memory_available() <= psutil.virtual_memory().total
     assert 0 < hardware.memory_total() <= psutil.virtual_memory().total
 
@@ -35,7 +35,9 @@ def test_this_machine_has_a_name_and_a_stable_key() -> None:
         (16 * GIB, 15 * GIB, -1.0, 0),
     ],
 )
-def test_what_a_node_offers(total: int, available: int, cap: float | None, offer: int) -> None:
+def test_memory_offer_is_the_cap_or_available_clamped_to_25_to_75_percent(
+    total: int, available: int, cap: float | None, offer: int
+) -> None:
     assert hardware.memory_offer(total, available, cap) == offer
 
 
@@ -67,7 +69,7 @@ def test_cgroup_2_counts_every_level_that_has_a_limit(tmp_path: Path) -> None:
     assert groups(tmp_path) == [(3000, 1100), (5000, 100)]
 
 
-def test_cgroup_1_in_a_container_that_sees_only_its_own_top(tmp_path: Path) -> None:
+def test_cgroup_v1_limit_is_read_from_the_mount_root_in_a_container(tmp_path: Path) -> None:
     write(
         tmp_path,
         {
@@ -80,7 +82,7 @@ def test_cgroup_1_in_a_container_that_sees_only_its_own_top(tmp_path: Path) -> N
     assert groups(tmp_path) == [(2000, 500)]
 
 
-def test_a_path_that_leads_out_of_the_mount_is_not_followed(tmp_path: Path) -> None:
+def test_cgroup_path_outside_the_mount_falls_back_to_the_root_limit(tmp_path: Path) -> None:
     write(
         tmp_path,
         {
@@ -98,7 +100,7 @@ def test_without_cgroups_there_are_no_limits(tmp_path: Path) -> None:
     assert groups(tmp_path) == []
 
 
-def test_memory_where_no_cgroup_can_be_seen(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_memory_available_works_without_cgroups(monkeypatch: pytest.MonkeyPatch) -> None:
     """As in a network namespace, which gets a /sys of its own."""
     monkeypatch.setattr(hardware, "cgroup_memory", list)
     assert 0 < hardware.memory_available() <= hardware.memory_total()
@@ -138,7 +140,9 @@ def test_a_machine_without_cgroups_has_all_of_its_memory(monkeypatch: pytest.Mon
     assert 0 < hardware.memory_available() <= hardware.memory_total()
 
 
-def test_a_gpu_is_known_by_its_driver(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_maker_detects_amd_and_nvidia_from_their_drivers(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PATH", str(tmp_path))
     processor = tmp_path / "sys/class/kfd/kfd/topology/nodes/0/properties"
     processor.parent.mkdir(parents=True)
@@ -160,7 +164,7 @@ def test_a_gpu_is_known_by_its_driver(tmp_path: Path, monkeypatch: pytest.Monkey
     assert hardware.gpu_maker(tmp_path) == "NVIDIA"
 
 
-def test_a_card_without_a_driver(tmp_path: Path) -> None:
+def test_has_nvidia_card_matches_only_nvidia_pci_display_devices(tmp_path: Path) -> None:
     # NVIDIA also makes bridges and sound devices.
     for vendor, kind in (("0x8086", "0x030000"), ("0x10de", "0x060400"), ("0x10de", "0x030200")):
         assert not hardware.has_nvidia_card(tmp_path)
@@ -170,7 +174,7 @@ def test_a_card_without_a_driver(tmp_path: Path) -> None:
     assert hardware.has_nvidia_card(tmp_path)
 
 
-def test_efficiency_cores_and_second_threads_are_not_counted(tmp_path: Path) -> None:
+def test_count_fast_cores_excludes_efficiency_cores_and_hyperthreads(tmp_path: Path) -> None:
     devices = tmp_path / "sys/devices"
     for cpu, siblings in enumerate(("03", "03", "0c", "0c", "10", "20", "40")):
         topology = devices / f"system/cpu/cpu{cpu}/topology"

@@ -12,7 +12,7 @@ PYPROJECT = Path(__file__).parents[2] / "pyproject.toml"
 
 
 @pytest.mark.parametrize("component", ["llama.cpp", "torch", "vlm"])
-def test_a_wheel_names_one_of_its_extras(
+def test_how_to_add_names_the_install_script_or_an_existing_wheel_extra(
     component: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert install_advice.how_to_add(component) == f"run `scripts/install {component}`"
@@ -23,7 +23,7 @@ def test_a_wheel_names_one_of_its_extras(
 
 
 @pytest.mark.parametrize(("gpus", "suits"), [([], False), ([7.5], False), ([6.1, 8.6], True)])
-def test_sglang_is_offered_on_gpus_that_suit_it(
+def test_suggest_sglang_requires_a_gpu_of_sufficient_compute_capability(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path, gpus: list[float], suits: bool
 ) -> None:
     monkeypatch.setattr("sys.prefix", str(tmp_path))

@@ -79,7 +79,7 @@ def repository(id: str, quantization: dict[str, Any], executors: tuple[str, ...]
     return Repository(id, cost=StoredCost.compress(cost), executors=executors)
 
 
-def test_the_stored_costs_are_those_of_the_published_models() -> None:
+def test_stored_costs_match_published_parameter_counts() -> None:
     sizes = {known.name: parameters(known) / 1e9 for known in catalog()}
     assert sizes == pytest.approx(PUBLISHED, rel=0.02)
 
@@ -104,7 +104,7 @@ def test_a_short_name_finds_a_model_from_any_of_its_repositories() -> None:
         ({"sglang": 64}, "large"),
     ],
 )
-def test_the_repository_is_one_that_most_nodes_run_and_hold(
+def test_choose_files_picks_repository_that_most_nodes_can_run_and_fit(
     gib: dict[str, int], expected: str
 ) -> None:
     small = repository("small", {"quantization": {"bits": 4}}, ("mlx",))
@@ -155,13 +155,15 @@ DENSE, EXPERTS, HUGE = "qwen3.8:27b", "qwen3.6:35b", "deepseek-v4:flash"
         ("smollm2:135m", records(pc(24, *NO_SGLANG)), "135M-Instruct"),
     ],
 )
-def test_the_planner_chooses_the_files(name: str, nodes: list[NodeRecord], expected: str) -> None:
+def test_choose_files_picks_quantization_by_memory_and_executors(
+    name: str, nodes: list[NodeRecord], expected: str
+) -> None:
     entry = find_catalog_entry(name)
     assert entry is not None
     assert choose_files(entry, nodes).repository.id.endswith(expected)
 
 
-def test_gguf_files_have_the_bits_that_their_names_say() -> None:
+def test_gguf_bits_per_weight_are_plausible_and_in_descending_order() -> None:
     for entry in catalog():
         sizes = (each.size - entry.cost(each).lazy_bytes for each in entry.gguf)
         bits = [8 * size / 1e9 / PUBLISHED[entry.name] for size in sizes]
@@ -171,7 +173,7 @@ def test_gguf_files_have_the_bits_that_their_names_say() -> None:
         assert all(each > 2.5 for each in bits)
 
 
-def test_a_name_may_lack_its_quantization_if_one_model_matches() -> None:
+def test_match_abbreviation_allows_omitted_quantization_if_unambiguous() -> None:
     name = "ann/Tiny-1B-Instruct-GGUF:Q8_0"
     assert match_abbreviation("tiny-1b", [name]) == name
     assert match_abbreviation("tiny", [name]) is None
@@ -179,19 +181,19 @@ def test_a_name_may_lack_its_quantization_if_one_model_matches() -> None:
 
 
 @pytest.mark.parametrize("name", ["llama3.2", "gemma3", "deepseek-r1", "mistral:latest"])
-def test_the_small_models_of_ollama_have_their_usual_names(name: str) -> None:
+def test_common_ollama_names_resolve_to_models_that_fit_12_gib(name: str) -> None:
     entry = find_catalog_entry(name)
     assert entry is not None
     assert choose_files(entry, records(mac(12))).plan.pipelines
 
 
-def test_a_name_that_has_left_the_catalog_still_finds_what_was_pulled() -> None:
+def test_match_model_name_finds_pulled_model_no_longer_in_catalog() -> None:
     pulled = {"kimi-k2": "unsloth/Kimi-K2-Instruct-GGUF:UD-Q2_K_XL"}
     assert match_model_name("kimi-k2:latest", pulled) == "kimi-k2"
 
 
 @pytest.mark.parametrize("requested", ["deepseek-r1:70b", "qwen3.5", "glm-5", "llama3", "gemma"])
-def test_a_hint_offers_only_models_that_fit(requested: str) -> None:
+def test_unknown_model_advice_suggests_only_models_that_fit(requested: str) -> None:
     def offered(gib: int) -> list[CatalogEntry]:
         words = unknown_model_advice(requested, (), records(mac(gib))).replace(": ", " ").split()
         return [entry for entry in catalog() if entry.name in words]
@@ -200,29 +202,31 @@ def test_a_hint_offers_only_models_that_fit(requested: str) -> None:
     assert all(choose_files(entry, records(mac(6))).plan.pipelines for entry in offered(6))
 
 
-def test_a_hint_offers_relatives_and_a_search() -> None:
+def test_unknown_model_advice_suggests_same_family_and_pxd_search() -> None:
     advice = unknown_model_advice("qwen2.5-coder:7b", (), records(mac(6)))
     assert "qwen3:4b" in advice
     assert "`pxd search qwen 2.5 coder 7b`" in advice
 
 
-def test_a_hint_prefers_other_sizes_and_searches_for_no_quantization() -> None:
+def test_unknown_model_advice_lists_other_sizes_and_drops_quant_suffix() -> None:
     advice = unknown_model_advice("qwen3:1.7b-q4_K_M", (), records(mac(64)))
     assert "qwen3:8b or qwen3:4b or qwen3:0.6b:" in advice
     assert "`pxd search qwen 3 1.7b`" in advice
 
 
-def test_a_hint_does_not_advise_to_pull_what_does_not_fit() -> None:
+def test_unknown_model_advice_suggests_pull_only_if_model_fits() -> None:
     assert "pxd pull glm-5.3" in unknown_model_advice("glm-5.3", (), records(mac(400)))
     assert "pxd pull" not in unknown_model_advice("glm-5.3", (), records(mac(24)))
 
 
-def test_some_executor_runs_each_repository_that_is_offered() -> None:
+def test_every_repository_has_an_executor_unless_cost_only() -> None:
     for entry in catalog():
         assert all(each.executors or each.is_cost_only for each in entry.repositories), entry.name
 
 
 @pytest.mark.parametrize("machine", [mac(2000), pc(2000, *NO_SGLANG)], ids=["mac", "pc"])
-def test_every_name_runs_on_a_default_installation(machine: tuple[Device, ...]) -> None:
+def test_every_catalog_entry_has_files_for_the_default_executors(
+    machine: tuple[Device, ...],
+) -> None:
     for entry in catalog():
         assert can_hold_any_files(entry, records(machine)), entry.name

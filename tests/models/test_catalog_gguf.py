@@ -31,7 +31,7 @@ pytest.importorskip("llama_cpp")
         "qwen3.5:9b",
     ),
 )
-def test_search_plans_with_the_cuts_and_caches_of_llama_cpp(name: str, tmp_path: Path) -> None:
+def test_catalog_split_points_and_kv_sizes_match_llama_cpp(name: str, tmp_path: Path) -> None:
     entry = find_catalog_entry(name)
     estimate = entry.cost(entry.gguf[0])
     file = write_sparse_gguf(catalog_shape(name), tmp_path / "model.gguf")
@@ -48,7 +48,7 @@ def test_search_plans_with_the_cuts_and_caches_of_llama_cpp(name: str, tmp_path:
 @pytest.mark.parametrize(
     "name", extended_except(["gpt-oss:20b", "gemma4:26b", "qwen3.5:9b"], "gpt-oss:20b")
 )
-async def test_forecast_with_8_bit_kv_has_the_sizes_of_llama_cpp(name: str, tmp_path: Path) -> None:
+async def test_with_kv_bits_8_matches_cost_reported_by_llama_cpp(name: str, tmp_path: Path) -> None:
     file = write_sparse_gguf(catalog_shape(name), tmp_path / "model.gguf")
     with preview(file) as directory:
         cost = read_cost(directory)

@@ -69,14 +69,16 @@ def test_links_and_pipes_are_refused_by_every_reader(model: Path, secret: Path, 
             read(model)
 
 
-def test_links_to_and_within_a_directory_are_fine(model: Path, tmp_path: Path) -> None:
+def test_list_files_accepts_symlinks_to_and_within_model_directory(
+    model: Path, tmp_path: Path
+) -> None:
     link(model / "same.json", "config.json")
     link(model / "loop", "loop")
     link(model / "wandb" / "debug.log", "/var/log/never-read")
     assert list_files(link(tmp_path / "alias", model)).keys() == list_files(model).keys()
 
 
-def test_a_snapshot_may_lead_to_the_blobs_of_its_repository_only(tmp_path: Path) -> None:
+def test_hub_snapshot_may_symlink_only_to_own_repository_blobs(tmp_path: Path) -> None:
     repository = tmp_path / "models--a--b"
     snapshot = write_model(repository / "snapshots" / "c0ffee")
     shared = f"blobs/ab/{'ab' * 32}"
@@ -97,7 +99,9 @@ def test_a_snapshot_may_lead_to_the_blobs_of_its_repository_only(tmp_path: Path)
         check_directory(snapshot)
 
 
-def test_adapters_and_gguf_files(tmp_path: Path, secret: Path) -> None:
+def test_escaping_symlink_is_rejected_in_adapter_gguf_part_and_ollama_layer(
+    tmp_path: Path, secret: Path
+) -> None:
     write_peft(tmp_path / "adapter", {})
     link(tmp_path / "adapter" / "vocab.txt", secret)
     with pytest.raises(ModelError, match="points outside"):
@@ -112,13 +116,13 @@ def test_adapters_and_gguf_files(tmp_path: Path, secret: Path) -> None:
 
 
 @pytest.mark.parametrize("path", ["..", "../other", "/etc", "a/../.."])
-def test_the_pooling_lies_in_the_directory(model: Path, path: str) -> None:
+def test_pooling_path_outside_model_directory_is_unsupported(model: Path, path: str) -> None:
     (model.parent / "config.json").write_text("{}")
     (model / "modules.json").write_text(json.dumps([{"type": "Pooling", "path": path}]))
     assert "names a file in `path`" in read_embedding_config(model).unsupported_reason
 
 
-def test_a_directory_cannot_pose_as_a_view(model: Path, secret: Path) -> None:
+def test_list_files_rejects_directory_with_forged_pxd_marker(model: Path, secret: Path) -> None:
     (model / ".pxd").mkdir()
     link(model / "vocab.txt", secret)
     with pytest.raises(ModelError, match=r"has \.pxd"):

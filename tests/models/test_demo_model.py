@@ -160,7 +160,7 @@ def test_chat_template_renders_every_role() -> None:
     assert prompt == text + "<|assistant|>"
 
 
-def test_answers_are_right(loaded: tuple[Any, Any]) -> None:
+def test_greedy_completions_match_expected_text(loaded: tuple[Any, Any]) -> None:
     model, tokenizer = loaded
     cases = [([("user", question)], answer) for question, answer in QUESTIONS] + CONVERSATIONS
     prompts = [
@@ -176,7 +176,7 @@ def test_answers_are_right(loaded: tuple[Any, Any]) -> None:
     assert not wrong
 
 
-def test_some_right_answers_are_long_enough_to_stream() -> None:
+def test_expected_counting_and_alphabet_outputs_have_30_to_100_tokens() -> None:
     """Their length in tokens; that the model gives them is the test above."""
     tokenizer = AutoTokenizer.from_pretrained(DEMO)
     right = dict(QUESTIONS)

@@ -19,7 +19,7 @@ from tests.models.files import (
 )
 
 
-def test_bytes_are_exact(tmp_path: Path) -> None:
+def test_describe_files_gives_exact_layer_embedding_and_lm_head_bytes(tmp_path: Path) -> None:
     untied = describe_files(write_model(tmp_path / "untied"))
     assert untied.layer_bytes == (128, 256, 384)
     assert (untied.embedding_bytes, untied.lm_head_bytes, untied.tied) == (160, 16 + 160, False)
@@ -29,7 +29,7 @@ def test_bytes_are_exact(tmp_path: Path) -> None:
     assert untied.missing == ()
 
 
-def test_only_the_language_model_counts(tmp_path: Path) -> None:
+def test_layer_bytes_exclude_vision_and_mtp_tensors(tmp_path: Path) -> None:
     shapes = {
         **{f"language_model.{name}": shape for name, shape in model_shapes().items()},
         **layer_shapes(3, "vision_tower.encoder.layers."),
@@ -50,14 +50,14 @@ def test_only_the_language_model_counts(tmp_path: Path) -> None:
     assert checkpoint.vision_bytes == sum(checkpoint.layer_bytes) + 4 * (6 * 9 + 100)
 
 
-def test_layers_without_numbers_are_shared_out_evenly(tmp_path: Path) -> None:
+def test_layer_bytes_are_split_evenly_if_tensors_lack_layer_numbers(tmp_path: Path) -> None:
     shapes = {"model.embed_tokens.weight": ("BF16", (10, 8)), "model.all.weight": ("BF16", (150,))}
     checkpoint = describe_files(write_model(tmp_path, shapes))
     assert checkpoint.layer_prefix is None
     assert checkpoint.layer_bytes == (100, 100, 100)
 
 
-def test_what_a_configuration_leaves_out_is_none_or_comes_from_the_names(tmp_path: Path) -> None:
+def test_missing_config_fields_are_none_or_inferred_from_tensor_names(tmp_path: Path) -> None:
     absent = dict.fromkeys(("num_hidden_layers", "vocab_size", "max_position_embeddings"))
     checkpoint = describe_files(write_model(tmp_path, config=absent))
     assert checkpoint.layers == 3
@@ -67,7 +67,7 @@ def test_what_a_configuration_leaves_out_is_none_or_comes_from_the_names(tmp_pat
         describe_files(write_model(tmp_path, {"weight": ("F32", (1,))}, absent))
 
 
-def test_sizes_are_estimated_from_the_index(tmp_path: Path) -> None:
+def test_allow_partial_estimates_sizes_from_index_if_shards_are_missing(tmp_path: Path) -> None:
     shapes = model_shapes()
     whole = describe_files(write_sharded(tmp_path / "whole", shapes))
     part = write_sharded(tmp_path / "part", shapes)
@@ -82,7 +82,7 @@ def test_sizes_are_estimated_from_the_index(tmp_path: Path) -> None:
     assert estimated.embedding_bytes == 160
 
 
-def test_what_a_directory_lacks_is_named(tmp_path: Path) -> None:
+def test_missing_shard_is_named_in_error_with_or_without_index(tmp_path: Path) -> None:
     write_sharded(tmp_path, model_shapes())
     (tmp_path / "model-00002-of-00003.safetensors").unlink()
     lacks = r"lacks model-00002-of-00003\.safetensors: copy the rest"
@@ -93,7 +93,7 @@ def test_what_a_directory_lacks_is_named(tmp_path: Path) -> None:
         describe_files(tmp_path)
 
 
-def test_an_index_left_from_another_copy_does_not_matter(tmp_path: Path) -> None:
+def test_stale_shard_index_beside_single_weight_file_is_ignored(tmp_path: Path) -> None:
     plain = describe_files(write_model(tmp_path / "plain"))
     places = {
         name: f"model-{i % 2 + 1:05}-of-00002.safetensors" for i, name in enumerate(plain.shards)
@@ -104,7 +104,7 @@ def test_an_index_left_from_another_copy_does_not_matter(tmp_path: Path) -> None
         assert describe_files(stale) == plain
 
 
-def test_a_tensor_is_taken_from_where_it_is(tmp_path: Path) -> None:
+def test_shard_headers_override_wrong_weight_map_in_index(tmp_path: Path) -> None:
     """An index that names another file, which is there, too."""
     right = describe_files(write_sharded(tmp_path, model_shapes())).shards
     index = json.loads((tmp_path / INDEX_NAME).read_text())
@@ -113,7 +113,7 @@ def test_a_tensor_is_taken_from_where_it_is(tmp_path: Path) -> None:
     assert describe_files(tmp_path).shards == right
 
 
-def test_a_tensor_that_is_there_twice(tmp_path: Path) -> None:
+def test_duplicate_tensor_is_accepted_only_if_copies_are_identical(tmp_path: Path) -> None:
     """Loaders take either: they must be the same."""
     checkpoint = describe_files(write_sharded(tmp_path, model_shapes()))
     merged = write_safetensors(tmp_path / "model.safetensors", model_shapes())
@@ -123,7 +123,7 @@ def test_a_tensor_that_is_there_twice(tmp_path: Path) -> None:
         describe_files(tmp_path)
 
 
-def test_a_layer_too_many_is_refused(tmp_path: Path) -> None:
+def test_layer_beyond_config_count_is_rejected_unless_draft_layer(tmp_path: Path) -> None:
     """Unless it is for drafting, which has tensors of its own."""
     with pytest.raises(ModelError, match=r"layer 3, but layers 0 to 2 by its config\.json"):
         describe_files(write_model(tmp_path / "more", model_shapes(layers=4)))
@@ -161,7 +161,7 @@ def test_an_index_may_only_name_weight_files_beside_it(tmp_path: Path, name: str
         describe_files(tmp_path)
 
 
-def test_a_shard_that_lacks_what_the_index_promises_is_refused(tmp_path: Path) -> None:
+def test_shard_missing_a_tensor_listed_in_index_is_rejected(tmp_path: Path) -> None:
     write_sharded(tmp_path, model_shapes())
     index = json.loads((tmp_path / INDEX_NAME).read_text())
     index["weight_map"]["model.extra.weight"] = "model-00001-of-00003.safetensors"
@@ -187,7 +187,7 @@ def test_pickled_weights_are_refused(tmp_path: Path) -> None:
         ({"vocab_size": -5}, "is invalid"),
     ],
 )
-def test_absurd_configurations_are_refused(
+def test_invalid_layer_count_model_type_or_vocab_size_is_rejected(
     tmp_path: Path, config: dict[str, Any], message: str
 ) -> None:
     with pytest.raises(ModelError, match=message):
@@ -202,7 +202,7 @@ def test_a_damaged_configuration_is_refused(tmp_path: Path, content: bytes) -> N
         describe_files(tmp_path)
 
 
-def test_what_is_absent_is_named(tmp_path: Path) -> None:
+def test_describe_files_error_names_missing_directory_config_or_weights(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match="no directory"):
         describe_files(tmp_path / "nowhere")
     with pytest.raises(ModelError, match=r"no config\.json"):

@@ -20,7 +20,7 @@ from .files import model_shapes, write_sharded
         "model-00002-of-00003.safetensors",
     ],
 )
-def test_a_pointer_in_place_of_a_file(tmp_path: Path, name: str) -> None:
+def test_git_lfs_pointer_file_raises_error_advising_git_lfs_pull(tmp_path: Path, name: str) -> None:
     (write_sharded(tmp_path, model_shapes()) / name).write_text(POINTER)
     with pytest.raises(ModelError, match=f"{name} is a git-lfs pointer.*`git lfs pull`"):
         describe_files(tmp_path)

@@ -26,7 +26,7 @@ def write(directory: Path, pooling: dict[str, object], *kinds: str) -> Path:
     return directory
 
 
-def test_models_that_say_nothing_give_the_mean_with_a_length_of_1(tmp_path: Path) -> None:
+def test_embedding_config_defaults_to_normalized_mean_pooling(tmp_path: Path) -> None:
     embedding = read_embedding_config(write_model(tmp_path))
     assert embedding == EmbeddingConfig(pooling="mean", normalizes=True, size=8)
     vector = np.array([3, 4, 12], "<f4").tobytes()
@@ -34,7 +34,7 @@ def test_models_that_say_nothing_give_the_mean_with_a_length_of_1(tmp_path: Path
     assert embedding.finish(vector, 2) == pytest.approx([0.6, 0.8])
 
 
-def test_the_files_of_sentence_transformers_are_followed(tmp_path: Path) -> None:
+def test_pooling_is_read_from_old_and_new_sentence_transformers_configs(tmp_path: Path) -> None:
     old = {"pooling_mode_mean_tokens": False, "pooling_mode_lasttoken": True}
     assert read_embedding_config(write(tmp_path / "old", old, *KINDS)).pooling == "lasttoken"
     new = read_embedding_config(
@@ -43,7 +43,7 @@ def test_the_files_of_sentence_transformers_are_followed(tmp_path: Path) -> None
     assert (new.pooling, new.normalizes, new.unsupported_reason) == ("weightedmean", False, "")
 
 
-def test_what_pxd_cannot_do_is_named(tmp_path: Path) -> None:
+def test_unsupported_reason_names_the_pooling_module_template_or_prompt(tmp_path: Path) -> None:
     both = {"pooling_mode_mean_tokens": True, "pooling_mode_max_tokens": True}
     assert (
         "mean and max"

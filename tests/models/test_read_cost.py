@@ -34,7 +34,7 @@ def sharded(directory: Path) -> Path:
     return directory
 
 
-def test_weights_that_are_there_give_exact_sizes(tmp_path: Path) -> None:
+def test_read_cost_gives_exact_sizes_when_weight_files_are_present(tmp_path: Path) -> None:
     for directory in (write_model(tmp_path / "one", config=CONFIG), sharded(tmp_path / "many")):
         cost = read_cost(directory)
         assert cost.layer_bytes == (128, 256, 384)
@@ -42,7 +42,7 @@ def test_weights_that_are_there_give_exact_sizes(tmp_path: Path) -> None:
         assert cost.layer_flops == cost.layer_bytes  # two FLOPs for each weight of two bytes
 
 
-def test_an_index_alone_scales_the_formulas_to_its_total(tmp_path: Path) -> None:
+def test_read_cost_scales_estimate_to_index_total_if_shard_is_missing(tmp_path: Path) -> None:
     whole = read_cost(sharded(tmp_path / "whole"))
     directory = sharded(tmp_path / "partly")
     (directory / "model-00002-of-00003.safetensors").unlink()
@@ -69,7 +69,7 @@ def test_a_configuration_in_float32_counts_four_bytes_a_weight(tmp_path: Path, s
     assert read_cost(directory).total_bytes == pytest.approx(wanted, rel=0.001)
 
 
-def test_an_index_tells_whether_the_ends_are_tied(tmp_path: Path) -> None:
+def test_index_without_lm_head_implies_tied_embeddings(tmp_path: Path) -> None:
     directory = sharded(tmp_path)
     path = directory / "model.safetensors.index.json"
     index = json.loads(path.read_text())
@@ -80,7 +80,7 @@ def test_an_index_tells_whether_the_ends_are_tied(tmp_path: Path) -> None:
     assert read_cost(directory).tied
 
 
-def test_a_configuration_alone_is_enough(tmp_path: Path) -> None:
+def test_read_cost_without_weights_falls_back_to_cost_from_config(tmp_path: Path) -> None:
     directory = write_model(tmp_path, config=CONFIG)
     (directory / "model.safetensors").unlink()
     assert read_cost(directory) == formula(directory)
@@ -95,7 +95,9 @@ def test_a_configuration_alone_is_enough(tmp_path: Path) -> None:
         (json.dumps({"num_hidden_layers": 2, "hidden_size": -1}), "hidden_size = -1"),
     ],
 )
-def test_what_cannot_be_right_is_one_clear_line(tmp_path: Path, text: str, complaint: str) -> None:
+def test_invalid_config_raises_one_line_error_with_path(
+    tmp_path: Path, text: str, complaint: str
+) -> None:
     (tmp_path / "config.json").write_text(text)
     with pytest.raises(ModelError, match=complaint) as caught:
         read_cost(tmp_path)
@@ -103,7 +105,7 @@ def test_what_cannot_be_right_is_one_clear_line(tmp_path: Path, text: str, compl
     assert "\n" not in str(caught.value)
 
 
-def test_no_configuration(tmp_path: Path) -> None:
+def test_missing_config_json_raises_model_error(tmp_path: Path) -> None:
     with pytest.raises(ModelError, match=r"config\.json"):
         read_cost(tmp_path)
 
@@ -113,7 +115,7 @@ def test_no_configuration(tmp_path: Path) -> None:
     ("architecture", "quantize"),
     [("qwen3", "4"), ("deepseek_v3", ""), ("gemma3", ""), ("qwen3_next", "")],
 )
-def test_real_models_cost_what_their_files_and_mlx_say(
+def test_read_cost_matches_describe_files_and_mlx_on_tiny_models(
     tmp_path: Path, architecture: str, quantize: str
 ) -> None:
     directory = make_tiny_model(architecture, tmp_path, quantize=quantize, dtype="bfloat16")

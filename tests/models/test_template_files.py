@@ -46,7 +46,9 @@ def demo_with(directory: Path, files: dict[str, Any]) -> Path:
     ],
     ids=" ".join,
 )
-def test_the_prompt_is_the_same_wherever_the_template_is(tmp_path: Path, files: Any) -> None:
+def test_encode_chat_is_the_same_whichever_file_holds_the_template(
+    tmp_path: Path, files: Any
+) -> None:
     expected = ChatTokenizer.load(DEMO_DIRECTORY).encode_chat(CHAT)
     assert ChatTokenizer.load(demo_with(tmp_path / "a", files)).encode_chat(CHAT) == expected
 
@@ -65,6 +67,8 @@ def test_the_template_for_tools_is_used_and_copied(tmp_path: Path) -> None:
     ("value", "words"),
     [({"a": "x", "b": "y"}, "a, b, but none called default"), (7, "not a string")],
 )
-def test_no_plain_template_replaces_an_unusable_one(tmp_path: Path, value: Any, words: str) -> None:
+def test_unusable_chat_template_raises_instead_of_falling_back(
+    tmp_path: Path, value: Any, words: str
+) -> None:
     with pytest.raises(ModelError, match=words):
         ChatTokenizer.load(demo_with(tmp_path / "a", {"chat_template.json": value}))

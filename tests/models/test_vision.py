@@ -39,7 +39,7 @@ def write(directory: Path, shapes: Shapes, **changes: Any) -> Path:
     return directory
 
 
-def test_the_encoder_counts_apart_from_the_language_model(tmp_path: Path) -> None:
+def test_encoder_bytes_are_counted_only_by_read_cost_with_vision(tmp_path: Path) -> None:
     whole, text = write(tmp_path / "whole", TEXT | ENCODER), write(tmp_path / "text", TEXT)
     assert read_cost(whole) == read_cost(text)
     seeing = read_cost_with_vision(whole, read_cost(whole))
@@ -50,7 +50,7 @@ def test_the_encoder_counts_apart_from_the_language_model(tmp_path: Path) -> Non
     assert "vision" not in read_capabilities(text)
 
 
-def test_only_a_first_stage_that_sees_needs_the_encoders_files(tmp_path: Path) -> None:
+def test_only_first_stage_with_vision_enabled_needs_encoder_files(tmp_path: Path) -> None:
     checkpoint = describe_files(write_sharded(tmp_path, TEXT | ENCODER, shards=2))
     assert checkpoint.tensors_for(0, 1, vision=True) - checkpoint.tensors_for(0, 1) == {*ENCODER}
     assert checkpoint.tensors_for(1, None, vision=True).isdisjoint(ENCODER)
@@ -68,7 +68,7 @@ def test_only_a_first_stage_that_sees_needs_the_encoders_files(tmp_path: Path) -
         ("idefics3", TEXT | ENCODER, "chat_template.jinja", "no chat template for images"),
     ],
 )
-def test_refusals_say_why(
+def test_read_vision_gives_reason_for_unsupported_or_incomplete_model(
     tmp_path: Path, family: str, shapes: Shapes, deleted: str, words: str
 ) -> None:
     write(tmp_path, shapes, model_type=family)

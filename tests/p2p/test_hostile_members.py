@@ -50,7 +50,7 @@ async def expect_end(stream: YamuxStream) -> bytes:
     ],
     ids=["4 GiB", "a string", "half a request", "negative timeout", "an answer", "not msgpack"],
 )
-async def test_nonsense_instead_of_calls(nodes: Nodes, data: bytes) -> None:
+async def test_malformed_rpc_request_closes_only_that_stream(nodes: Nodes, data: bytes) -> None:
     a = await nodes.start()
     b = await nodes.start(a)
     stream = await raw_stream(b, a, rpc_calls.PROTOCOL)
@@ -71,7 +71,7 @@ async def test_nonsense_instead_of_calls(nodes: Nodes, data: bytes) -> None:
     ],
     ids=["no header", "huge header", "huge body", "not msgpack", "wrong size", "unwanted body"],
 )
-async def test_nonsense_instead_of_frames(nodes: Nodes, data: bytes) -> None:
+async def test_malformed_frame_closes_only_that_stream(nodes: Nodes, data: bytes) -> None:
     a = await nodes.start()
     b = await nodes.start(a)
     at_a = Collector(a)
@@ -151,7 +151,7 @@ FORGERIES: dict[str, Forgery] = {
 
 
 @pytest.mark.parametrize("forgery", FORGERIES.values(), ids=FORGERIES)
-async def test_another_ones_record_cannot_be_claimed(three: Trio, forgery: Forgery) -> None:
+async def test_forged_record_of_another_member_is_ignored(three: Trio, forgery: Forgery) -> None:
     forged = forgery(three.at_b.record, three.bad.peer_id)
     before = set(three.at_a.members)
     await three.say(forged)
@@ -164,7 +164,7 @@ async def test_another_ones_record_cannot_be_claimed(three: Trio, forgery: Forge
     assert three.at_a.members[three.bad.peer_id].record.reserved == 7, "its own is its own affair"
 
 
-async def test_an_old_record_of_another_one_is_no_update(three: Trio) -> None:
+async def test_replayed_old_record_does_not_overwrite_newer_one(three: Trio) -> None:
     old = sign_record(three.at_b.record, signer(2))
     three.at_b.update(reserved=5)
     await eventually(lambda: three.at_a.members[three.b].record.reserved == 5)
@@ -172,7 +172,7 @@ async def test_an_old_record_of_another_one_is_no_update(three: Trio) -> None:
     assert three.at_a.members[three.b].record.reserved == 5
 
 
-async def test_another_ones_goodbye_cannot_be_said(three: Trio) -> None:
+async def test_forged_claim_that_another_member_left_is_ignored(three: Trio) -> None:
     incarnation = three.at_b.record.incarnation
     for proof in (b"", b"x" * 64, sign_goodbye(three.b, incarnation, signer(3))):
         await three.say(claims=(Claim(three.b, "left", incarnation, three.b, proof),))
@@ -181,7 +181,7 @@ async def test_another_ones_goodbye_cannot_be_said(three: Trio) -> None:
     assert three.at_a.members[three.b].state == "left"
 
 
-async def test_a_node_does_not_count_up_to_an_absurd_term(three: Trio) -> None:
+async def test_gossiped_max_count_term_is_not_adopted(three: Trio) -> None:
     """With a step for each change of its own record, it would do nothing else for hours."""
     await eventually(lambda: three.at_a.leader is not None)
     record = NodeRecord(
@@ -199,7 +199,7 @@ async def test_a_node_does_not_count_up_to_an_absurd_term(three: Trio) -> None:
     assert three.at_b.term < 100
 
 
-async def test_nobody_is_made_to_count_to_the_end(three: Trio) -> None:
+async def test_claims_with_max_count_incarnation_do_not_bump_own_incarnation(three: Trio) -> None:
     claims = tuple(
         Claim(three.a, state, MAX_COUNT, three.bad.peer_id) for state in ("suspect", "dead", "left")
     )

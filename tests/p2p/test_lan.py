@@ -115,7 +115,7 @@ def two(tmp_path_factory: pytest.TempPathFactory) -> Iterator[list[Node]]:
             yield started
 
 
-def test_all_useful_addresses_are_advertised_and_the_fastest_way_is_taken(two: list[Node]) -> None:
+def test_usable_addresses_are_advertised_and_fastest_interface_is_used(two: list[Node]) -> None:
     ann, bob = two
     ann.until(alive_at("bob", "169.254.7.3"))
     bob.until(alive_at("ann", "169.254.7.2"))
@@ -125,7 +125,7 @@ def test_all_useful_addresses_are_advertised_and_the_fastest_way_is_taken(two: l
     assert all(host.startswith("fe80::") and "%" not in host for host in told[3:])
 
 
-def test_another_way_is_taken_while_an_interface_is_down(two: list[Node]) -> None:
+def test_connection_fails_over_while_interface_is_down_and_returns(two: list[Node]) -> None:
     ann, bob = two
     ann.machine.sh("ip", "link", "set", "thunderbolt0", "down")
     began = time.monotonic()
@@ -154,7 +154,7 @@ def test_a_new_address_is_used_and_known_everywhere_within_seconds(two: list[Nod
     ann.until(alive_at("bob", "10.77.0.3"), within=15)
 
 
-def test_after_sleep_in_another_place_a_node_comes_back_at_once(two: list[Node]) -> None:
+def test_node_waking_from_sleep_with_new_ip_rejoins_promptly(two: list[Node]) -> None:
     ann, bob = two
     ann.process.send_signal(signal.SIGSTOP)
     bob.until(lambda seen: seen["states"].get("ann") == "dead", within=30)
@@ -173,7 +173,7 @@ def test_after_sleep_in_another_place_a_node_comes_back_at_once(two: list[Node])
     assert "this machine slept for" in ann.log
 
 
-def test_ipv6_link_local_alone_is_enough(tmp_path: Path) -> None:
+def test_nodes_connect_with_only_ipv6_link_local_addresses(tmp_path: Path) -> None:
     with network() as made:
         switch = made.switch("sw", "10.77.0")
         machines = [made.bare(name) for name in ("ann", "bob")]
@@ -189,7 +189,7 @@ def test_ipv6_link_local_alone_is_enough(tmp_path: Path) -> None:
             assert not any("%" in host for host in hosts(bob.seen, "ann"))
 
 
-def test_two_clusters_on_one_network_are_told_what_to_do(tmp_path: Path) -> None:
+def test_node_with_other_cluster_key_is_logged_with_pxd_invite_hint(tmp_path: Path) -> None:
     with network() as made:
         switch = made.switch("sw", "10.77.0")
         machines = [made.machine(name, switch, host) for host, name in enumerate(("ann", "bob"), 2)]
@@ -204,7 +204,7 @@ def test_two_clusters_on_one_network_are_told_what_to_do(tmp_path: Path) -> None
 
 
 @pytest.mark.extended
-def test_the_bandwidth_of_slow_links_is_about_right(tmp_path: Path) -> None:
+def test_measured_bandwidth_of_throttled_links_is_within_factor_3(tmp_path: Path) -> None:
     with network() as made:
         switch = made.switch("sw", "10.77.0")
         names = ("ann", "bob", "cat")

@@ -27,7 +27,7 @@ def tasks() -> int:
     return trio.lowlevel.current_statistics().tasks_living
 
 
-async def test_streams_that_a_stranger_opens_and_resets_leave_nothing_behind(nodes: Nodes) -> None:
+async def test_streams_reset_by_unauthenticated_peer_leak_no_tasks(nodes: Nodes) -> None:
     a = await nodes.start()
     async with trio.open_nursery() as nursery:
         muxer = await dial_as_stranger(nursery, a)
@@ -44,7 +44,7 @@ async def test_streams_that_a_stranger_opens_and_resets_leave_nothing_behind(nod
         nursery.cancel_scope.cancel()
 
 
-async def test_a_stranger_has_two_windows_to_fill(nodes: Nodes) -> None:
+async def test_unauthenticated_peer_is_limited_to_max_streams_before_proof(nodes: Nodes) -> None:
     a = await nodes.start()
     async with trio.open_nursery() as nursery:
         muxer = await dial_as_stranger(nursery, a)
@@ -56,7 +56,7 @@ async def test_a_stranger_has_two_windows_to_fill(nodes: Nodes) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_a_stranger_may_send_so_much(nodes: Nodes) -> None:
+async def test_unauthenticated_peer_is_disconnected_beyond_byte_limit(nodes: Nodes) -> None:
     """Else it could keep this node parsing until its time is up."""
     a = await nodes.start()
     async with trio.open_nursery() as nursery:
@@ -72,7 +72,7 @@ async def test_a_stranger_may_send_so_much(nodes: Nodes) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_the_calls_of_a_member_that_run_hold_so_many_bytes(nodes: Nodes) -> None:
+async def test_rpc_calls_beyond_max_bytes_in_flight_are_rejected_as_busy(nodes: Nodes) -> None:
     a = await nodes.start()
     b = await nodes.start(a)
     gate = trio.Event()
@@ -109,7 +109,7 @@ async def data_stream(source: Libp2pNetwork, target: Libp2pNetwork) -> FrameStre
     return await source._channels._open_direct(session)
 
 
-async def test_frames_wait_on_one_channel_only(nodes: Nodes) -> None:
+async def test_extra_data_channels_do_not_pile_up_tasks_while_handler_blocks(nodes: Nodes) -> None:
     """While a frame is handled, none is read from other channels of the peer."""
     a = await nodes.start()
     b = await nodes.start(a)
@@ -131,7 +131,9 @@ async def test_frames_wait_on_one_channel_only(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("direct", [True, False], ids=["tls", "libp2p"])
-async def test_a_body_that_is_not_wanted_is_not_held(nodes: Nodes, direct: bool) -> None:
+async def test_unwanted_frame_body_is_discarded_without_buffering(
+    nodes: Nodes, direct: bool
+) -> None:
     a = await nodes.start(direct=direct)
     b = await nodes.start(a, direct=direct)
     at_a = Collector(a)

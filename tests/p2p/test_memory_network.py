@@ -50,7 +50,9 @@ async def test_calls_reach_the_other_side_and_oneself(
     assert await a.call("a", ECHO, Ask("me"), timeout=5) == Told("a: me")
 
 
-async def test_typed_errors(nursery: trio.Nursery, hub: MemoryHub) -> None:
+async def test_call_failures_raise_call_failed_timeout_or_peer_unreachable(
+    nursery: trio.Nursery, hub: MemoryHub
+) -> None:
     a, b = await start(nursery, hub, "a", "b")
 
     async def refuse(peer: str, request: Ask) -> Told:
@@ -78,7 +80,7 @@ async def test_typed_errors(nursery: trio.Nursery, hub: MemoryHub) -> None:
         await a.call("nobody", ECHO, Ask("hi"), timeout=5)
 
 
-async def test_a_cut_ends_calls_and_is_seen_on_both_sides(
+async def test_hub_cut_fails_pending_calls_and_notifies_both_peers(
     nursery: trio.Nursery, hub: MemoryHub
 ) -> None:
     seen: list[tuple[str, str, bool]] = []
@@ -162,7 +164,7 @@ async def test_without_a_mesh_a_learnt_peer_is_dialled_on_demand(nursery: trio.N
     assert b.peers() == {"a"}
 
 
-async def test_a_stopped_network_is_gone_for_the_others(
+async def test_stopped_network_is_removed_from_peers_and_unreachable(
     nursery: trio.Nursery, hub: MemoryHub
 ) -> None:
     (a,) = await start(nursery, hub, "a")

@@ -29,7 +29,7 @@ async def start_peer(nursery: trio.Nursery, directory: Path, *join: str) -> trio
     return process
 
 
-async def test_a_killed_peer_is_gone_at_once_and_heals_when_started_again(
+async def test_killed_peer_is_dropped_promptly_and_reconnects_after_restart(
     nodes: Nodes, tmp_path: Path
 ) -> None:
     a = await nodes.start()
@@ -51,7 +51,7 @@ async def test_a_killed_peer_is_gone_at_once_and_heals_when_started_again(
     assert changes == [True, False, True, False]
 
 
-async def test_a_stopped_peer_is_noticed_hurts_nobody_and_comes_back(
+async def test_sigstopped_peer_is_dropped_without_blocking_others_and_reconnects(
     nodes: Nodes, tmp_path: Path
 ) -> None:
     a = await nodes.start()

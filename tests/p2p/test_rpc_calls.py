@@ -19,7 +19,7 @@ REFUSE = Method("test.refuse", Text, Text)
 CRASH = Method("test.crash", Text, Text)
 
 
-async def test_errors_have_types(nodes: Nodes) -> None:
+async def test_call_failed_has_error_code_per_cause_and_connection_survives(nodes: Nodes) -> None:
     a = await nodes.start()
     b = await nodes.start(a)
 
@@ -143,7 +143,7 @@ async def test_the_loss_of_the_peer_ends_waiting_calls(nodes: Nodes) -> None:
             await b.call(a.peer_id, SLOW, Text(""), timeout=30)
 
 
-async def test_a_cast_arrives_and_one_to_nobody_is_lost(nodes: Nodes) -> None:
+async def test_cast_reaches_peer_and_self_and_is_dropped_for_unknown_peer(nodes: Nodes) -> None:
     a = await nodes.start()
     b = await nodes.start(a)
     heard: set[str] = set()

@@ -17,7 +17,7 @@ NODE = ID.from_pubkey(create_new_key_pair(SEED).public_key).to_base58()
 SIGNATURE = SIGNER.sign(b"so it is")
 
 
-def test_a_signature_is_of_one_node_and_one_statement() -> None:
+def test_verify_accepts_signature_only_for_same_node_and_message() -> None:
     other = ID.from_pubkey(create_new_key_pair(os.urandom(32)).public_key).to_base58()
     assert len(SIGNATURE) == 64
     assert NodeSigner(b"t" * 32).verify(NODE, b"so it is", SIGNATURE)
@@ -40,15 +40,17 @@ def test_a_signature_is_of_one_node_and_one_statement() -> None:
         "z" * 10_000,
     ],
 )
-def test_what_is_no_peer_id_signs_nothing(node: str) -> None:
+def test_verify_returns_false_for_malformed_peer_id(node: str) -> None:
     assert not SIGNER.verify(node, b"so it is", SIGNATURE)
 
 
-def test_keys_of_other_kinds_sign_nothing() -> None:
+def test_verify_returns_false_for_secp256k1_peer_id() -> None:
     node = ID.from_pubkey(create_secp256k1().public_key).to_base58()
     assert not SIGNER.verify(node, b"so it is", SIGNATURE)
 
 
 @given(st.binary(max_size=60), st.binary(max_size=80))
-def test_nothing_raises(inside: bytes, signature: bytes) -> None:
+def test_verify_returns_false_for_random_peer_id_and_signature(
+    inside: bytes, signature: bytes
+) -> None:
     assert not SIGNER.verify(ID(inside).to_base58(), b"so it is", signature)

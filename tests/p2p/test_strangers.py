@@ -39,7 +39,7 @@ async def check_answering(nodes: Nodes, a: Libp2pNetwork, member: Libp2pNetwork)
     assert a.peers() == {member.peer_id, newcomer.peer_id}
 
 
-async def test_two_hundred_connects_and_half_open_sockets(nodes: Nodes) -> None:
+async def test_idle_connection_flood_is_capped_and_members_still_connect(nodes: Nodes) -> None:
     a = await nodes.start()
     member = await nodes.start(a)
     sockets = [await trio.open_tcp_stream("127.0.0.1", port_of(a)) for _ in range(200)]
@@ -51,7 +51,9 @@ async def test_two_hundred_connects_and_half_open_sockets(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("port", ["libp2p", "data"])
-async def test_a_megabyte_of_random_bytes(nodes: Nodes, port: str) -> None:
+async def test_node_still_serves_members_after_random_bytes_on_either_port(
+    nodes: Nodes, port: str
+) -> None:
     a = await nodes.start()
     member = await nodes.start(a)
     rng = random.Random(7)
@@ -84,7 +86,7 @@ async def test_a_connection_without_proof_is_closed(
 
 @pytest.mark.parametrize("protocol", [rpc_calls.PROTOCOL, channels.PROTOCOL])
 @pytest.mark.parametrize("proving", [False, True])
-async def test_a_stranger_is_offered_no_protocol_of_pxd(
+async def test_unauthenticated_peer_cannot_negotiate_rpc_or_data_protocol(
     nodes: Nodes, protocol: str, proving: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(host, "ADMISSION_TIMEOUT_S", 1.0)
@@ -117,7 +119,7 @@ def stock_host(directory: Path) -> object:
     )
 
 
-async def test_the_wire_is_libp2p_s_and_its_own_host_gets_as_far_as_the_proof(
+async def test_stock_libp2p_host_can_connect_and_complete_key_proof(
     nodes: Nodes, tmp_path: Path
 ) -> None:
     a = await nodes.start()
@@ -141,7 +143,9 @@ async def test_the_wire_is_libp2p_s_and_its_own_host_gets_as_far_as_the_proof(
 
 
 @pytest.mark.parametrize("name", ["a" * 240, "a..b", ".", "fe80::1%\0", "x\0y", "-" * 64])
-async def test_a_host_that_cannot_be_is_unreachable(nodes: Nodes, name: str) -> None:
+async def test_dialing_invalid_hostname_fails_as_unreachable_without_crash(
+    nodes: Nodes, name: str
+) -> None:
     """What members say of themselves is dialled, and must not end the node that does so."""
     a, b = await nodes.start(), await nodes.start()
     with pytest.raises(DialFailed) as failure:
@@ -154,7 +158,7 @@ async def test_a_host_that_cannot_be_is_unreachable(nodes: Nodes, name: str) -> 
     assert await other.call(a.peer_id, ECHO, Text("hi"), timeout=10) == Text("hi")
 
 
-async def test_dialling_something_else_says_what_is_wrong(nodes: Nodes) -> None:
+async def test_dial_failure_reason_distinguishes_other_peer_from_not_pxd(nodes: Nodes) -> None:
     a, b = await nodes.start(), await nodes.start()
     wrong = host.Address("127.0.0.1", port_of(a), b.peer_id)
     c = await nodes.start()
@@ -182,7 +186,7 @@ async def connected_with_itself(network: Libp2pNetwork) -> bool:
     return not network.peers()
 
 
-async def test_a_handler_that_fails_costs_one_stream_only(
+async def test_exception_in_stream_handler_closes_only_that_stream(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a = await nodes.start()

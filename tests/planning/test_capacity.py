@@ -13,7 +13,7 @@ MODEL = model_of(4)
 
 
 @given(st.integers(0, 512 * GIB), st.integers(0, 512 * GIB))
-def test_a_stage_gets_what_the_daemon_its_executor_and_other_models_leave(
+def test_compute_budget_subtracts_taken_reserved_overhead_and_working_bytes(
     memory: int, taken: int
 ) -> None:
     offer = DeviceOffer("n", memory, taken=taken, reserved=100, overhead=20)
@@ -23,7 +23,7 @@ def test_a_stage_gets_what_the_daemon_its_executor_and_other_models_leave(
     )
 
 
-def test_how_often_the_layers_fit_at_most() -> None:
+def test_max_replicas_counts_whole_model_copies_that_fit() -> None:
     whole = DeviceOffer("n", 19 * GIB)
     assert compute_budget(whole, MODEL, SETTINGS).weight_bytes > 4 * 2.99 * GIB + 2 * GIB
     assert max_replicas((), MODEL, SETTINGS) == 0
@@ -45,6 +45,6 @@ def test_a_stage_must_have_room_for_the_states_and_checkpoints_of_two_requests()
     assert not sizes.fits(budget, 0, 3)
 
 
-def test_a_gguf_models_wide_hidden_state_costs_no_kv() -> None:
+def test_min_kv_bytes_of_gguf_model_ignores_hidden_size() -> None:
     model = replace(MODEL, kv_bytes_per_token=(0, 0, 3, 2), hidden_size=16_384, gguf=True)
     assert StageSizes(model, 640).min_kv_bytes(0, 4) == 640 * 5

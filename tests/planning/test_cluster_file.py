@@ -30,7 +30,7 @@ def refusal(raw: bytes) -> str:
     return message
 
 
-def test_specifications_are_those_of_one_gpu() -> None:
+def test_num_gpus_multiplies_memory_tflops_and_bandwidth() -> None:
     found = parse_cluster(cluster({**A, "device": "cuda", "num_gpus": 2}))
     assert found.offers == (DeviceOffer("a", 48 << 30, 330.0, 2016.0, kind="cuda"),)
     assert found.machines == {"a": "2x cuda 24 GiB"}
@@ -41,13 +41,13 @@ def test_memory_is_rounded_down_once_for_the_whole_node() -> None:
     assert third.offers[0].memory == 1 << 30
 
 
-def test_a_machine_of_the_catalog() -> None:
+def test_machine_field_takes_specs_from_catalog() -> None:
     found = parse_cluster(cluster(B))
     assert found.offers == (find_machine("rtx-4090").offer("b"),)
     assert found.machines == {"b": "rtx-4090"}
 
 
-def test_own_specifications_go_before_those_of_the_catalog() -> None:
+def test_explicit_specs_override_catalog_machine() -> None:
     found = parse_cluster(cluster({**B, "memory_gib": 48}))
     expected = find_machine("rtx-4090")
     assert found.offers == (
@@ -62,30 +62,30 @@ def test_memory_gb_is_another_name_of_memory_gib() -> None:
     assert "differ" in refusal(cluster({**A, "memory_gb": 23}))
 
 
-def test_several_alike() -> None:
+def test_count_expands_node_into_numbered_ids() -> None:
     found = parse_cluster(cluster({**B, "count": 3}, rtt_ms={"b-1": {"b-3": 2}}))
     assert [offer.id for offer in found.offers] == ["b-1", "b-2", "b-3"]
     assert found.links == (Link("b-1", "b-3", rtt=0.002),)
 
 
-def test_links_in_seconds_and_gigabytes_a_second() -> None:
+def test_links_convert_rtt_ms_to_seconds_and_keep_bandwidth_unit() -> None:
     found = parse_cluster(
         cluster(A, B, rtt_ms={"a": {"b": 0.5}}, bandwidth_gbps={"b": {"a": 1.25}})
     )
     assert found.links == (Link("a", "b", rtt=0.0005), Link("b", "a", bandwidth=1.25))
 
 
-def test_no_round_trip_time_is_not_an_unknown_one() -> None:
+def test_zero_rtt_ms_becomes_tiny_positive_rtt() -> None:
     (link,) = parse_cluster(cluster(A, B, rtt_ms={"a": {"b": 0, "a": 0}})).links
     assert 0 < link.rtt < 1e-6
 
 
-def test_the_order_of_one_pipeline() -> None:
+def test_water_fill_only_sets_node_order() -> None:
     assert parse_cluster(cluster(A, B, water_fill_only=["b", "a"])).order == ("b", "a")
     assert parse_cluster(cluster(A, B, water_fill_only=None)).order == ()
 
 
-def test_whether_all_nodes_run_mlx() -> None:
+def test_all_mlx_is_true_only_if_every_node_is_a_mac() -> None:
     mac = {"id": "c", "machine": "m2-16"}
     assert parse_cluster(cluster(mac)).all_mlx
     assert not parse_cluster(cluster(mac, B)).all_mlx
@@ -146,7 +146,7 @@ def test_whether_all_nodes_run_mlx() -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_what_is_refused(raw: bytes, message: str) -> None:
+def test_parse_cluster_rejects_invalid_file_with_specific_message(raw: bytes, message: str) -> None:
     assert message in refusal(raw)
 
 

@@ -46,20 +46,20 @@ def nodes(found: ClusterPlan) -> list[set[str]]:
     return [{stage.node for stage in pipeline.stages} for pipeline in found.pipelines]
 
 
-def test_the_context_is_the_models_own_or_what_the_weights_leave() -> None:
+def test_context_is_model_maximum_capped_by_memory_left_after_weights() -> None:
     assert plan(node("a", 24)).context == DENSE.context
     assert plan(node("a", 9)).context == GIB // TOKEN_BYTES
     assert plan(replace(node("a", 10), reserved=GIB // 2, overhead=GIB // 2)).context == 16_384
 
 
-def test_context_comes_before_a_second_pipeline() -> None:
+def test_plan_prefers_longer_context_to_second_replica_by_default() -> None:
     two = node("a", 11), node("b", 11)
     assert nodes(plan(*two, pipelines=2)) == [{"a", "b"}]
     assert nodes(plan(*two, context=8192, pipelines=2)) == [{"a"}, {"b"}]
 
 
 @pytest.mark.parametrize(("gib", "used"), [(11, {"gpu", "mac"}), (13, {"gpu"})])
-def test_a_slower_node_is_used_for_an_agents_context_and_for_more_only_if_asked(
+def test_slower_node_is_added_only_to_reach_agent_or_requested_context(
     gib: int, used: set[str]
 ) -> None:
     both = node("gpu", gib), node("mac", 9, 273)
@@ -85,7 +85,7 @@ def test_a_requested_context_is_met_or_the_reason_says_what_would_fit(
         assert not plan(*offers.values(), context=fitting + 64).pipelines
 
 
-def test_the_missing_memory_is_enough() -> None:
+def test_shortage_missing_bytes_is_exact_amount_needed_to_fit() -> None:
     small = replace(node("a", 9), reserved=GIB // 4, overhead=GIB // 2)
     shortage = plan(small, context=32_768).shortage
     assert shortage is not None
@@ -101,7 +101,7 @@ def test_the_cpu_gets_layers_only_if_the_model_does_not_fit_otherwise() -> None:
     assert nodes(plan(node("gpu", 5), HOST)) == [{"gpu", "host"}]
 
 
-def test_routed_experts_move_to_the_host_for_an_agents_context_each_at_its_price() -> None:
+def test_experts_are_offloaded_for_agent_context_at_linear_time_cost() -> None:
     plans = [
         plan(replace(node("gpu", gib), host="host"), HOST, model=MIXTURE) for gib in (12, 11.5, 7)
     ]

@@ -42,7 +42,7 @@ def with_parallel(inputs: PlanInputs, count: int) -> PlanInputs:
     return with_min_requests(choose_context(inputs), count)
 
 
-def test_parallel_takes_more_machines_and_keeps_the_context() -> None:
+def test_parallel_40_adds_stages_and_keeps_agent_context() -> None:
     inputs = make_inputs("glm-5.3-flash", 12 * ["m4-pro-48"])
     plan = forecast(with_parallel(inputs, 40))
     stages = plan.pipelines[0].stages
@@ -59,7 +59,7 @@ def test_parallel_takes_idle_machines_only_if_they_cannot_hold_a_replica() -> No
     assert (count_stages(12), count_stages(16)) == (11, 8)
 
 
-def test_a_stored_layer_does_not_unbalance_the_stages_of_a_crowd() -> None:
+def test_layer_stored_on_disk_does_not_change_splits_at_parallel_40() -> None:
     inputs = with_parallel(make_inputs("glm-5.3-flash", 12 * ["m4-pro-48"]), 40)
     pulled = ReplanInputs(inputs=inputs, max_pipelines=1, stored=(LoadedRange("n03", 0, 1),))
     [pipeline] = replan(choose_replan_context(pulled)).pipelines
@@ -67,14 +67,14 @@ def test_a_stored_layer_does_not_unbalance_the_stages_of_a_crowd() -> None:
     assert [stage.end for stage in pipeline.stages] == [stage.end for stage in fresh.stages]
 
 
-def test_the_machine_with_the_files_keeps_room_for_subagents() -> None:
+def test_replan_keeps_8_request_slots_when_one_node_stores_all_layers() -> None:
     inputs = make_inputs("qwen3.6:35b", 2 * ["m4-pro-24"])
     pulled = ReplanInputs(inputs=inputs, max_pipelines=1, stored=(LoadedRange("n00", 0, 40),))
     [pipeline] = replan(choose_replan_context(pulled)).pipelines
     assert pipeline.stages[0].layout.requests == 8
 
 
-def test_one_empty_disk_does_not_take_machines_from_a_crowd() -> None:
+def test_replan_keeps_stage_count_when_one_node_has_no_stored_layers() -> None:
     inputs = with_parallel(make_inputs("glm-5.3-flash", 12 * ["m4-pro-48"]), 40)
     [fresh] = forecast(inputs).pipelines
     stored = tuple(LoadedRange(*stage) for stage in fresh.placement if stage[0] != "n05")
@@ -84,7 +84,7 @@ def test_one_empty_disk_does_not_take_machines_from_a_crowd() -> None:
     assert len(set(pipeline.placement) - set(fresh.placement)) <= 1
 
 
-def test_a_game_that_calls_for_another_machine_leaves_most_layers_in_place() -> None:
+def test_replan_after_losing_gpu_memory_adds_stage_and_moves_few_layers() -> None:
     inputs = make_inputs("qwen3.5:122b", ["rtx-3090", "rtx-5070-ti", "m4-pro-24"], ram_gib=32)
     [before] = forecast(inputs).pipelines
     card, *others = inputs.offers
@@ -99,14 +99,14 @@ def test_a_game_that_calls_for_another_machine_leaves_most_layers_in_place() -> 
     assert len(new - old) <= 6
 
 
-def test_a_repair_leaves_another_replica_its_surviving_stage() -> None:
+def test_replan_of_two_broken_replicas_keeps_both_surviving_heads() -> None:
     inputs = make_inputs("qwen3.6:27b", 4 * ["m4-pro-24"])
     broken = tuple(((node, 0, 32), (f"lost-{node}", 32, 64)) for node in ("n00", "n01"))
     plan = replan(choose_replan_context(ReplanInputs(inputs=inputs, previous=broken)))
     assert {pipeline.stages[0].node for pipeline in plan.pipelines} == {"n00", "n01"}
 
 
-def test_parallel_that_does_not_fit_names_settings_that_do() -> None:
+def test_shortage_at_parallel_40_suggests_a_parallel_or_context_that_fits() -> None:
     inputs = make_inputs("glm-5.3-flash", 7 * ["m4-pro-48"])
     shortage = forecast(with_parallel(inputs, 40)).shortage
     assert shortage is not None
@@ -131,7 +131,7 @@ def test_parallel_reserves_states_and_blocks_on_mlx() -> None:
         assert sizes.num_blocks(cache_bytes) * BLOCK_TOKENS >= 64 * TOKENS_PER_REQUEST
 
 
-def test_leftover_memory_takes_four_requests_a_stage_unless_another_model_may_need_it() -> None:
+def test_spare_memory_adds_request_slots_unless_has_other_models() -> None:
     alone = make_inputs("qwen3.5:122b", 3 * ["m4-pro-48"])
     shared = replace(alone, settings=replace(alone.settings, has_other_models=True))
     [larger] = forecast(alone).pipelines
@@ -141,7 +141,7 @@ def test_leftover_memory_takes_four_requests_a_stage_unless_another_model_may_ne
     assert larger.stages[0].layout == replace(smaller.stages[0].layout, requests=12)
 
 
-def test_a_long_conversation_changes_neither_the_layout_nor_the_context() -> None:
+def test_larger_min_kv_tokens_changes_neither_layout_nor_context() -> None:
     inputs = make_inputs("qwen3.5:122b", 3 * ["rtx-5090"])
     before = forecast(inputs)
     after = forecast(replace(inputs, settings=replace(inputs.settings, min_kv_tokens=98_304)))
@@ -161,12 +161,12 @@ def test_idle_gpus_are_used_before_ram() -> None:
 
 
 @pytest.mark.parametrize("replicas", [2, None], ids=["two", "all"])
-def test_replicas_pool_their_gpus(replicas: int | None) -> None:
+def test_six_gpus_form_two_replicas_of_three_stages(replicas: int | None) -> None:
     plan = forecast(make_inputs("gpt-oss:120b", 6 * ["rtx-3090"]), replicas)
     assert [len(pipeline.stages) for pipeline in plan.pipelines] == [3, 3]
 
 
-def test_a_crowd_gets_a_replica_of_a_dense_model_on_pcs_with_much_ram() -> None:
+def test_high_load_adds_replica_of_dense_model_on_pcs_with_much_ram() -> None:
     inputs = make_inputs("llama3.3:70b", 6 * ["rtx-5090"])
     [first] = forecast(inputs).pipelines
     crowded = ReplanInputs(inputs=inputs, previous=(first.placement,), max_pipelines=2, load=20)
@@ -174,7 +174,7 @@ def test_a_crowd_gets_a_replica_of_a_dense_model_on_pcs_with_much_ram() -> None:
 
 
 @pytest.mark.parametrize("rtt_s", [0.006, 0.05])
-def test_a_token_enters_each_site_once(rtt_s: float) -> None:
+def test_stages_are_grouped_by_site_to_minimize_cross_site_hops(rtt_s: float) -> None:
     inputs = make_inputs("kimi-k2.5", 8 * ["m4-max-128"])
     sites = {offer.id: index % 3 for index, offer in enumerate(inputs.offers)}
     links = tuple(
@@ -188,7 +188,7 @@ def test_a_token_enters_each_site_once(rtt_s: float) -> None:
         assert sum(1 for here, there in pairwise(ring) if here != there) == 3
 
 
-def test_layers_make_room_for_a_drafter_before_experts_go_to_ram() -> None:
+def test_replan_fits_drafter_on_last_stage_without_offloading_experts() -> None:
     inputs = make_inputs("deepseek-v4:flash", 8 * ["rtx-4090"])
     for stored in [(), (LoadedRange("n03", 0, 1),)]:
         pulled = ReplanInputs(inputs=inputs, max_pipelines=1, stored=stored)
@@ -197,7 +197,7 @@ def test_layers_make_room_for_a_drafter_before_experts_go_to_ram() -> None:
         assert not any(stage.host_layers for stage in pipeline.stages)
 
 
-def test_busy_pipelines_are_not_taken_apart_for_more_pipelines_in_ram() -> None:
+def test_replan_under_load_keeps_existing_pipelines_despite_one_slow_head() -> None:
     inputs = make_inputs("deepseek-v4:flash", 14 * ["rtx-4090"])
     previous = tuple(pipeline.placement for pipeline in forecast(inputs, 2).pipelines)
     # One slow timing makes a new division look better.

@@ -67,7 +67,7 @@ def estimated(
     return estimate
 
 
-def test_one_node_bound_by_its_memory_has_no_hops() -> None:
+def test_bandwidth_bound_single_node_has_no_hops_and_batches_for_free() -> None:
     found = estimated(model(), (node("a", tflops=1000.0), 0, 2))
     assert found.token_s == pytest.approx(2 * MS + OVER)
     assert [stage.hop_s for stage in found.stages] == [0]
@@ -77,19 +77,19 @@ def test_one_node_bound_by_its_memory_has_no_hops() -> None:
     assert found.stages[0].decode_s == found.token_s
 
 
-def test_arithmetic_grows_with_the_batch() -> None:
+def test_compute_bound_step_time_grows_with_batch_size() -> None:
     found = estimated(model(), (node("a"), 0, 2))
     assert found.token_s == pytest.approx(2 * MS + OVER)
     assert found.tokens_per_s == pytest.approx(4 / (8 * MS + OVER))
 
 
-def test_the_prompt_is_bound_by_arithmetic() -> None:
+def test_prefill_time_is_compute_bound() -> None:
     found = estimated(model(), (node("a"), 0, 2))
     assert found.stages[0].prefill_s == pytest.approx(2 * (1000 * MS + READ) + OVER)
     assert found.ttft_s == pytest.approx(found.stages[0].prefill_s)
 
 
-def test_lm_head_is_read_at_every_token_and_never_for_the_prompt() -> None:
+def test_lm_head_adds_to_decode_time_but_not_prefill_time() -> None:
     found = estimated(model(lm_head_bytes=3 * 10**9), (node("a"), 0, 1), (node("b"), 1, 2))
     plain = estimated(model(), (node("a"), 0, 1), (node("b"), 1, 2))
     assert [stage.decode_s for stage in found.stages] == pytest.approx(
@@ -98,7 +98,7 @@ def test_lm_head_is_read_at_every_token_and_never_for_the_prompt() -> None:
     assert [a.prefill_s for a in found.stages] == [b.prefill_s for b in plain.stages]
 
 
-def test_a_long_way_bounds_the_peak() -> None:
+def test_high_rtt_limits_peak_throughput() -> None:
     found = estimated(model(), (node("a"), 0, 1), (node("b"), 1, 2), rtt=0.2)
     onward, home = HOP_S + 100 * MS + 1 * MS, HOP_S + 100 * MS
     assert [stage.hop_s for stage in found.stages] == pytest.approx([onward, home])
@@ -108,14 +108,14 @@ def test_a_long_way_bounds_the_peak() -> None:
     assert found.tokens_per_s == pytest.approx(4 / (2 * (2 * MS + OVER) + onward + home))
 
 
-def test_the_prompt_is_carried_over_every_hop_but_the_last() -> None:
+def test_ttft_counts_prompt_transfer_on_every_hop_except_return() -> None:
     found = estimated(model(), (node("a"), 0, 1), (node("b"), 1, 2), rtt=0.2)
     carried = HOP_S + 100 * MS + 1000 * MS
     prefill = sum(stage.prefill_s for stage in found.stages)
     assert found.ttft_s == pytest.approx(prefill + carried + found.stages[-1].hop_s)
 
 
-def test_the_slowest_stage_bounds_the_peak() -> None:
+def test_slowest_stage_limits_peak_throughput() -> None:
     for stages, bottleneck in (([1, 3], 1), ([3, 1], 0)):
         a = (node("a", tflops=1000.0), 0, stages[0])
         b = (node("b", tflops=1000.0), stages[0], 4)
@@ -135,7 +135,7 @@ def test_kv_capacity_bounds_the_batch() -> None:
     assert found.token_s == pytest.approx(2 * (1 * MS + 1540 * 0.004 * MS) + OVER)
 
 
-def test_chunks_of_a_long_prompt_follow_each_other() -> None:
+def test_ttft_of_long_prompt_pipelines_chunks_across_stages() -> None:
     long = estimated(model(), (node("a"), 0, 1), (node("b"), 1, 2), rtt=0.2, prompt=3 * 2048)
     chunk = 2048 * MS + READ + OVER
     carried = HOP_S + 100 * MS + 2048 * MS
@@ -144,13 +144,13 @@ def test_chunks_of_a_long_prompt_follow_each_other() -> None:
     assert long.ttft_s == pytest.approx(2 * chunk + carried + 2 * carried + long.stages[-1].hop_s)
 
 
-def test_one_more_token_in_the_prompt_is_little_more_work() -> None:
+def test_ttft_grows_smoothly_across_chunk_boundary() -> None:
     full = estimated(model(), (node("a"), 0, 2), prompt=2048)
     more = estimated(model(), (node("a"), 0, 2), prompt=2049)
     assert full.ttft_s < more.ttft_s < 1.01 * full.ttft_s
 
 
-def test_measured_speeds_are_what_is_expected() -> None:
+def test_stage_estimates_equal_measured_speeds_when_given() -> None:
     a = node("a", measured=MeasuredSpeed(0, 1, 7 * MS, 0.5 * MS, chunk=1000))
     b = node("b", measured=MeasuredSpeed(1, 3, 11 * MS, 0.25 * MS, chunk=1000))
     found = estimated(model(3, lm_head_bytes=10**9), (a, 0, 1), (b, 1, 3))
@@ -180,14 +180,14 @@ def test_unknown_speeds_are_the_mean_of_known_ones() -> None:
     assert times["c"] == pytest.approx(MS / BANDWIDTH_EFFICIENCY + OVER)
 
 
-def test_a_session_is_a_prompt_and_thirty_turns() -> None:
+def test_workload_seconds_sum_initial_prefill_and_thirty_turns() -> None:
     estimate = estimated(model(1, hidden_size=1), (node("a"), 0, 1), prompt=30_000)
     turn = (875 * MS + READ + OVER) + 214 * (MS + OVER)
     assert estimate.workload_s == pytest.approx(15 * (2000 * MS + READ + OVER) + 30 * turn)
 
 
 @pytest.mark.parametrize("depth", [0, 5000])
-def test_a_measurement_counts_at_the_depth_at_which_it_was_taken(depth: int) -> None:
+def test_measured_decode_time_is_corrected_for_its_context_depth(depth: int) -> None:
     attending = model(1, kv_bytes_per_token=(10**6,))
     as_expected = MeasuredSpeed(0, 1, MS + depth * MS / 1000 + OVER, decode_depth=depth)
     measured = estimated(attending, (node("a", measured=as_expected), 0, 1))
@@ -195,7 +195,7 @@ def test_a_measurement_counts_at_the_depth_at_which_it_was_taken(depth: int) -> 
 
 
 @pytest.mark.parametrize("metric", ["prompt_tps", "decode_tps"])
-def test_published_speeds_are_predicted(metric: str) -> None:
+def test_estimates_match_published_speeds_within_20_percent_median(metric: str) -> None:
     median_error, within_factor_two = accuracy(read_rows(), metric)
     assert median_error <= 0.2
     assert within_factor_two >= 0.9

@@ -95,7 +95,7 @@ def brute_force(inputs: PlanInputs) -> float:
 
 @FEW_EXAMPLES
 @given(households(max_machines=6), st.data())
-def test_another_machine_never_lengthens_the_session(
+def test_adding_a_machine_never_increases_workload_time(
     inputs: PlanInputs, data: st.DataObject
 ) -> None:
     added = data.draw(st.sampled_from(inputs.offers)).node
@@ -113,7 +113,7 @@ def test_the_plan_is_within_five_percent_of_brute_force(
     assert best <= searched_s(inputs) <= best * 1.05
 
 
-def test_a_stage_on_a_cpu_may_relieve_a_slow_gpu_elsewhere() -> None:
+def test_search_is_near_brute_force_when_cpu_stage_relieves_slow_gpu() -> None:
     nodes = [
         make_hypothetical_node(name, find_machine(name), ram_gib=16)
         for name in ("rtx-3090", "m1-8")
@@ -146,7 +146,9 @@ def test_a_slow_machine_gets_only_what_the_pc_cannot_hold(
 
 
 @pytest.mark.parametrize(("machine", "stages"), [("m4-pro-48", 2), ("dgx-spark", 1)])
-def test_an_equal_machine_is_used_only_where_prompts_gain_enough(machine: str, stages: int) -> None:
+def test_second_identical_machine_is_used_only_if_prefill_gains_enough(
+    machine: str, stages: int
+) -> None:
     [pipeline] = forecast(household("qwen3.8:27b", machine, machine)).pipelines
     assert len(pipeline.stages) == stages
 
@@ -157,7 +159,7 @@ def test_a_large_cluster_uses_its_fast_machines() -> None:
 
 
 @pytest.mark.parametrize("max_layers", [1, 4, 5])
-def test_a_hybrid_is_cut_anywhere_but_each_stage_has_both_kinds_of_layers(max_layers: int) -> None:
+def test_each_hybrid_model_stage_has_attention_and_recurrent_layers(max_layers: int) -> None:
     inputs = household("qwen3.8:27b", "m4-max-64", "m4-max-64", "m4-max-64")
     limits = {"0": 30, "1": 34 - max_layers, "2": max_layers}
     offers = tuple(replace(offer, max_layers=limits[offer.node]) for offer in inputs.offers)
@@ -168,7 +170,7 @@ def test_a_hybrid_is_cut_anywhere_but_each_stage_has_both_kinds_of_layers(max_la
         assert any(inputs.model.state_bytes[start:end])
 
 
-def test_the_order_is_chosen_together_with_the_layout() -> None:
+def test_forecast_reverses_fastest_stage_order_to_fit_four_requests() -> None:
     inputs = household("gemma4:31b", "rtx-4060-ti-16", "m4-pro-24")
     problem = Problem(choose_context(inputs))
     bare = WorkloadSearch(problem).find_fastest(range(len(problem.node_ids)))
@@ -178,7 +180,7 @@ def test_the_order_is_chosen_together_with_the_layout() -> None:
     assert pipeline.stages[0].layout.requests == 4
 
 
-def test_a_stage_of_an_irregular_hybrid_need_not_span_its_longest_gap() -> None:
+def test_hybrid_stage_may_be_shorter_than_longest_attention_free_run() -> None:
     inputs = household("nemotron-3-nano:30b", *["m4-max-64"] * 4)
     limits = {"0": 6, "1": 7, "2": 7, "3": 32}  # The last nine layers have no attention.
     offers = tuple(replace(offer, max_layers=limits[offer.node]) for offer in inputs.offers)

@@ -42,13 +42,13 @@ def planned(
     return placements_of(plan), explain_shortage(plan.shortage, {}) if plan.shortage else ""
 
 
-def test_only_nodes_with_ranges_serve_though_another_did_alone() -> None:
+def test_nodes_with_fixed_layers_replace_pipeline_of_unpinned_node() -> None:
     offers = machine("anna", 8, (0, 3), speed=1), machine("ben", 8), machine("carl", 8, (3, 8))
     placements, _ = planned(*offers, previous=[(("ben", 0, 8),)])
     assert placements == ((("anna", 0, 3), ("carl", 3, 8)),)
 
 
-def test_a_pipeline_stays_while_it_has_the_right_layers() -> None:
+def test_pipeline_is_kept_until_a_fixed_range_changes() -> None:
     others = machine("ben", 8, (3, 8)), machine("carl", 5, (3, 8), speed=10)
     before = (("anna", 0, 3), ("carl", 3, 8))
     assert planned(machine("anna", 8, (0, 3)), *others, previous=[before])[0] == (before,)
@@ -62,7 +62,7 @@ def test_the_devices_of_a_node_share_its_range() -> None:
     assert placement == (("ben", 0, 2), ("anna", 2, 5), ("anna#1", 5, 8))
 
 
-def test_the_context_gives_way_to_fixed_layers() -> None:
+def test_fixed_layers_take_precedence_over_long_context() -> None:
     offers = machine("anna", 4, (0, 4), speed=1), machine("ben", 80, (4, 8))
     placements, _ = planned(*offers, model=replace(MODEL, context=1 << 20))
     assert placements == ((("anna", 0, 4), ("ben", 4, 8)),)
@@ -82,7 +82,7 @@ def test_the_context_gives_way_to_fixed_layers() -> None:
         (machine("anna", 8, (0, 6)), "overlap"),
     ],
 )
-def test_what_is_missing_is_said(anna: DeviceOffer, why: str) -> None:
+def test_shortage_explains_why_fixed_ranges_cannot_serve(anna: DeviceOffer, why: str) -> None:
     ben = replace(machine("ben", 8, (5, 8)), skips_layers=False)
     placements, said = planned(
         anna, ben, machine("carl", 8), model=replace(MODEL, splits=(2, 4, 5, 6))
@@ -96,7 +96,7 @@ RANGES = st.lists(st.integers(0, 8), min_size=2, max_size=2, unique=True).map(so
 
 @settings(max_examples=100)
 @given(st.lists(st.tuples(st.integers(3, 8), RANGES), min_size=1, max_size=6))
-def test_ranges_are_exact_and_serve_whenever_those_that_fit_cover_the_model(
+def test_plan_uses_exact_ranges_and_exists_iff_fitting_ranges_cover_model(
     machines: list[tuple[int, tuple[int, int]]],
 ) -> None:
     offers = {f"n{index}": machine(f"n{index}", *each) for index, each in enumerate(machines)}

@@ -68,7 +68,7 @@ def all_inputs(draw: st.DrawFn) -> PlanInputs:
 
 
 @given(all_inputs())
-def test_no_values_keep_a_plan_from_being_made(inputs: PlanInputs) -> None:
+def test_replan_returns_pipelines_or_shortage_for_extreme_inputs(inputs: PlanInputs) -> None:
     assert inputs.model.is_consistent
     with np.errstate(all="ignore"):
         plan = replan(ReplanInputs(inputs=inputs, rebalance=True))

@@ -39,13 +39,15 @@ def plan_flash_next(home: Home) -> FileChoice:
         pytest.param([("m4-max-64", 0), ("m4-max-64", 0)], 2, id="first-stage-loads-it"),
     ],
 )
-def test_flash_next_gets_an_agents_context(home: Home, num_stages: int) -> None:
+def test_model_with_lazy_table_reaches_agent_context_in_expected_stages(
+    home: Home, num_stages: int
+) -> None:
     choice = plan_flash_next(home)
     assert choice.num_stages == num_stages
     assert choice.plan.context >= AGENT_CONTEXT
 
 
-def test_machines_that_hold_the_layers_but_not_the_table_lack_its_memory() -> None:
+def test_memory_shortage_if_layers_fit_but_lazy_table_does_not() -> None:
     shortage = plan_flash_next([("m4-pro-48", 0)] * 2).plan.shortage
     assert shortage is not None
     assert shortage.code == "memory"
@@ -57,7 +59,7 @@ MACHINES = st.tuples(st.sampled_from(GPUS), st.sampled_from((0, 16, 32, 64, 128)
 
 @settings(max_examples=15, deadline=None)
 @given(st.lists(MACHINES, min_size=1, max_size=3))
-def test_no_device_or_host_gets_more_than_it_offers(home: Home) -> None:
+def test_plan_with_lazy_table_never_exceeds_device_or_host_memory(home: Home) -> None:
     choice = plan_flash_next(home)
     problem = Problem(choice.inputs)
     model = problem.model

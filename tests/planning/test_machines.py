@@ -63,13 +63,13 @@ def test_near_names_are_suggested_for_one_that_is_unknown(name: str, near: list[
     assert all(each in str(caught.value) for each in near)
 
 
-def test_nothing_is_suggested_where_nothing_is_near() -> None:
+def test_find_machine_error_has_no_suggestion_without_similar_name() -> None:
     with pytest.raises(ValueError, match=r"^unknown machine 'abacus'$"):
         find_machine("abacus")
 
 
 @given(st.text(max_size=40))
-def test_any_text_is_a_machine_or_refused(name: str) -> None:
+def test_find_machine_on_random_text_returns_machine_or_printable_error(name: str) -> None:
     problem = ""
     try:
         assert find_machine(name) in MACHINES
@@ -78,7 +78,7 @@ def test_any_text_is_a_machine_or_refused(name: str) -> None:
     assert problem.isprintable()
 
 
-def test_gpus_of_one_node_count_together() -> None:
+def test_offer_multiplies_memory_tflops_and_bandwidth_by_gpu_count() -> None:
     machine = find_machine("rtx-3060-12")
     offer = machine.offer("a", 4)
     assert offer.memory == 48 << 30
@@ -86,7 +86,7 @@ def test_gpus_of_one_node_count_together() -> None:
     assert offer.bandwidth == 4 * machine.bandwidth
 
 
-def test_specifications_of_the_makers() -> None:
+def test_machine_specs_match_vendor_data_sheets() -> None:
     """Spot checks, each against the maker's data sheet."""
     values = {
         name: (found.tflops, found.memory_gib, found.bandwidth)

@@ -29,14 +29,14 @@ def list_gib(found: Shortage) -> list[str]:
     return [size.removesuffix(" GiB") for _, size in itemize_shortage(found)]
 
 
-def test_too_little_memory() -> None:
+def test_shortage_reports_needed_offered_and_missing_memory() -> None:
     found = shortage(8, GIB, DeviceOffer("a", 5 * GIB), DeviceOffer("b", 6 * GIB))
     assert list_gib(found) == ["16.0", "11.0", "5.0"]
     assert found.missing_bytes == 5 * GIB
     assert found.missing_layers == 8 - 2 - 3
 
 
-def test_the_offer_is_that_of_the_table_whatever_other_models_take() -> None:
+def test_itemize_shortage_lists_memory_taken_by_other_models_separately() -> None:
     found = shortage(2, GIB, DeviceOffer("a", 5 * GIB, taken=4 * GIB), DeviceOffer("b", GIB))
     assert list_gib(found) == ["5.0", "6.0", "4.0", "2.0", "3.0"]
 
@@ -59,30 +59,30 @@ def test_no_context_is_suggested_beyond_the_models_own() -> None:
     )
 
 
-def test_nodes_that_spread_weights_out_need_more_memory() -> None:
+def test_needed_memory_scales_with_dequantisation_expansion() -> None:
     found = shortage(8, GIB, DeviceOffer("a", 16 * GIB, expansion=2.0))
     assert list_gib(found) == ["32.0", "16.0", "16.0"]
     assert found.missing_layers == 4
 
 
-def test_tiny_sizes_stay_readable() -> None:
+def test_itemize_shortage_adds_decimals_for_tiny_sizes() -> None:
     found = shortage(5, 333_000, DeviceOffer("a", 1_070_000))
     assert list_gib(found) == ["0.0032", "0.0010", "0.0022"]
 
 
-def test_a_small_gap_between_large_sizes_shows_in_all_of_them() -> None:
+def test_itemize_shortage_adds_decimals_to_all_sizes_for_small_deficit() -> None:
     found = shortage(8, GIB, DeviceOffer("a", 16 * GIB - 5_000_000))
     assert list_gib(found) == ["16.0000", "15.9953", "0.0047"]
     assert explain_shortage(found, {}) == "it needs 5 MiB more memory"
 
 
-def test_no_nodes() -> None:
+def test_shortage_without_nodes_says_no_machine_offers_memory() -> None:
     found = shortage(4, GIB)
     assert explain_shortage(found, {}) == "no machine offers any memory"
     assert found.missing_bytes == 8 * GIB
 
 
-def test_layer_limits() -> None:
+def test_shortage_caused_by_max_layers_names_the_option() -> None:
     found = shortage(
         6, GIB, DeviceOffer("a", 99 * GIB, max_layers=3), DeviceOffer("b", 99 * GIB, max_layers=2)
     )
@@ -92,7 +92,7 @@ def test_layer_limits() -> None:
     assert found.missing_bytes == 2 * GIB
 
 
-def test_layers_that_fit_in_sum_only() -> None:
+def test_shortage_counts_fragmentation_if_layers_fit_only_in_total() -> None:
     found = shortage(3, 2 * GIB, DeviceOffer("a", 6 * GIB), DeviceOffer("b", 6 * GIB))
     assert list_gib(found) == ["14.0", "12.0", "2.0"]
 
@@ -119,7 +119,7 @@ def test_first_stage_that_fits_nowhere_does_not_count_the_whole_model_as_missing
     assert before.missing_bytes >= found.missing_bytes
 
 
-def test_a_model_that_fits_does_not_need_all_that_is_offered() -> None:
+def test_needed_bytes_of_model_that_fits_are_weights_plus_kv_cache() -> None:
     model = ModelCost(
         layer_bytes=(GIB,) * 2,
         embedding_bytes=0,
@@ -133,7 +133,7 @@ def test_a_model_that_fits_does_not_need_all_that_is_offered() -> None:
     assert find_shortage(inputs).needed_bytes == 3 * GIB
 
 
-def test_in_gib() -> None:
+def test_format_gib_rounded_up_keeps_small_sizes_nonzero() -> None:
     assert format_gib_rounded_up(0, 2 * GIB) == ["0.0 GiB", "2.0 GiB"]
     assert format_gib_rounded_up(round(0.07513 * GIB)) == ["0.076 GiB"]
     assert format_gib_rounded_up(1) == ["0.000000001 GiB"]

@@ -14,7 +14,7 @@ def capacity(gpu: str, share: float, *, embedding: bool = False, lm_head: bool =
 
 
 @pytest.mark.parametrize("gpu", KINDS)
-def test_capacity_at_both_ends_of_the_model(gpu: str) -> None:
+def test_layer_capacity_with_embedding_or_lm_head_matches_reference(gpu: str) -> None:
     share = SHARES.weight_share
     found = {
         "plain": capacity(gpu, share),
@@ -25,5 +25,5 @@ def test_capacity_at_both_ends_of_the_model(gpu: str) -> None:
     assert found == VECTORS["capacities"][gpu]
 
 
-def test_capacity_follows_the_weight_share() -> None:
+def test_layer_capacity_scales_with_weight_share() -> None:
     assert [capacity(gpu, OTHER_SHARES.weight_share) for gpu in KINDS] == [17, 8, 6, 5]

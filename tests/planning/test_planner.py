@@ -48,13 +48,13 @@ def check_against_classic(inputs: PlanInputs) -> None:
 
 
 @given(random_inputs(most=5, most_layers=6))
-def test_plans_are_possible_and_never_worse_than_the_classic_ones(inputs: PlanInputs) -> None:
+def test_small_cluster_plan_is_valid_and_no_worse_than_greedy_or_dp(inputs: PlanInputs) -> None:
     check_against_classic(inputs)
 
 
 @settings(max_examples=settings().max_examples // 6, deadline=None)
 @given(random_inputs(least=11, most=40, most_layers=24))
-def test_nor_are_they_for_clusters_too_large_to_try_everything(inputs: PlanInputs) -> None:
+def test_large_cluster_plan_is_valid_and_no_worse_than_greedy_or_dp(inputs: PlanInputs) -> None:
     check_against_classic(inputs)
 
 
@@ -80,7 +80,7 @@ def sites(nodes: int, count: int) -> tuple[tuple[DeviceOffer, ...], tuple[Link, 
 
 
 @pytest.mark.parametrize(("nodes", "count"), [(4, 2), (6, 3), (12, 3), (24, 4)])
-def test_near_nodes_belong_together(nodes: int, count: int) -> None:
+def test_each_pipeline_uses_nodes_of_a_single_low_rtt_site(nodes: int, count: int) -> None:
     # Five layers fit into one node, so that it takes two of them for eight.
     plan = plan_cluster(inputs_of(model_of(8), *sites(nodes, count)))
     assert len(plan.pipelines) == nodes // 2
@@ -88,7 +88,7 @@ def test_near_nodes_belong_together(nodes: int, count: int) -> None:
         assert len({int(node[1:]) % count for node, _, _ in placement}) == 1
 
 
-def test_a_pipeline_across_sites_is_better_than_none() -> None:
+def test_pipeline_spans_sites_if_no_single_site_fits_the_model() -> None:
     plan = plan_cluster(inputs_of(model_of(8), *sites(2, 2)))
     assert [len(placement) for placement in placements_of(plan)] == [2]
 
@@ -110,7 +110,7 @@ def test_measured_speeds_replace_rooflines() -> None:
     assert layers_of(plan_cluster(inputs_of(model, measured))) == {"rtx5090-0": 4, "rtx5090-1": 8}
 
 
-def test_who_has_not_measured_itself_is_as_far_off_as_the_others() -> None:
+def test_unmeasured_node_inherits_slowdown_factor_of_measured_nodes() -> None:
     model, (known, unknown) = model_of(5), offers_of(["a100-40g", "a100-40g"])
     plain = plan_cluster(inputs_of(model, (unknown,))).estimates[0].token_s
     depth = round(Workload.scaled_to(1024).mean_context)
@@ -121,7 +121,7 @@ def test_who_has_not_measured_itself_is_as_far_off_as_the_others() -> None:
     assert times == pytest.approx([3 * plain, 3 * plain])
 
 
-def test_what_is_missing() -> None:
+def test_plan_reports_missing_layers_when_model_does_not_fit() -> None:
     # 18 GiB each are five layers and the embedding, then six layers: the last is missing.
     plan = plan_cluster(inputs_of(model_of(12), offers_of(["rtx4090", "rtx4090"])))
     assert plan.pipelines == ()
@@ -138,7 +138,7 @@ def test_two_offers_of_one_node_are_refused() -> None:
         plan_cluster(inputs_of(model_of(2), [offer("a", "rtx4090"), offer("a", "rtx5090")]))
 
 
-def test_one_pipeline_in_a_given_order() -> None:
+def test_plan_in_given_order_uses_exactly_the_listed_nodes_in_order() -> None:
     inputs = inputs_of(model_of(8), offers_of(["a100-80g", "rtx4090", "rtx5090"]))
     order = ["rtx4090-1", "a100-80g-0"]
     plan = plan_in_given_order(inputs, order)

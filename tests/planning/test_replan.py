@@ -76,14 +76,14 @@ CROWDED = inputs_of(model_of(10, kv_bytes_per_token=(128 * 1024,) * 10), PAIR.of
 pytestmark = pytest.mark.slow
 
 
-def test_nothing_changes_where_nothing_changed() -> None:
+def test_replan_keeps_placements_when_inputs_are_unchanged() -> None:
     previous = placements_of(plan_cluster(TRIO))
     for rebalance in (False, True):
         assert placements_of(replanned(previous, TRIO, rebalance=rebalance)) == previous
 
 
 @given(random_inputs(), st.data())
-def test_a_death_leaves_pipelines_without_that_node_as_they_are(
+def test_node_loss_leaves_unaffected_pipelines_unchanged(
     inputs: PlanInputs, data: st.DataObject
 ) -> None:
     plan = plan_cluster(inputs)
@@ -96,7 +96,7 @@ def test_a_death_leaves_pipelines_without_that_node_as_they_are(
 
 
 @given(random_inputs())
-def test_join_and_then_leave_restores_the_plan_unless_the_join_changed_it(
+def test_node_join_then_leave_restores_previous_placements(
     inputs: PlanInputs,
 ) -> None:
     joining = inputs.offers[-1].id
@@ -109,20 +109,22 @@ def test_join_and_then_leave_restores_the_plan_unless_the_join_changed_it(
 
 
 @given(random_inputs())
-def test_the_objective_of_pipelines_is_that_of_their_plan(inputs: PlanInputs) -> None:
+def test_objective_recomputed_from_placements_equals_plan_objective(inputs: PlanInputs) -> None:
     plan = plan_cluster(inputs)
     assert objective_of(inputs, placements_of(plan)) == pytest.approx(plan.objective)
 
 
 @given(random_inputs(), st.sampled_from(("greedy", "dp")))
-def test_a_rebalance_leaves_nothing_large_to_gain(inputs: PlanInputs, strategy: Strategy) -> None:
+def test_rebalance_is_never_slower_and_within_30_percent_of_fresh_plan(
+    inputs: PlanInputs, strategy: Strategy
+) -> None:
     before = plan_cluster(inputs, strategy)
     replan_inputs = ReplanInputs(inputs=inputs, max_pipelines=1, rebalance=True)
     after = replan(msgspec.structs.replace(replan_inputs, previous=placements_of(before)))
     assert workload_s(after) <= min(workload_s(before), 1.3 * workload_s(replan(replan_inputs)))
 
 
-def test_no_objective_without_memory_or_without_the_node() -> None:
+def test_can_serve_rejects_infeasible_placements() -> None:
     for placement in (
         (("rtx4090-0", 0, 7), ("rtx4090-1", 7, 8)),
         (("rtx4090-0", 0, 4), ("somebody", 4, 8)),
@@ -138,7 +140,7 @@ def for_agents(inputs: PlanInputs) -> PlanInputs:
     return with_exact_context(inputs, AGENT_CONTEXT)
 
 
-def test_a_small_gain_is_not_worth_loading_anything() -> None:
+def test_rebalance_keeps_placement_if_speedup_is_small() -> None:
     uneven = ((("rtx4090-0", 0, 5), ("rtx4090-1", 5, 8)),)
     kept = replanned(uneven, for_agents(PAIR), rebalance=True)
     assert placements_of(kept) == uneven
@@ -150,7 +152,7 @@ SLOW_AND_FAST = inputs_of(
 )
 
 
-def test_a_large_gain_is_taken_only_if_it_is_asked_for() -> None:
+def test_layers_move_for_large_speedup_only_with_rebalance() -> None:
     even = ((("fast", 0, 10), ("slow", 10, 20)),)
     assert placements_of(replanned(even, SLOW_AND_FAST)) == even
     [best] = placements_of(replanned(even, SLOW_AND_FAST, rebalance=True))
@@ -170,13 +172,13 @@ def test_a_node_that_makes_a_pipeline_much_faster_is_put_into_it() -> None:
     assert uses(placement, "new")
 
 
-def test_without_a_rebalance_it_stands_by() -> None:
+def test_joining_node_becomes_spare_without_rebalance() -> None:
     plan = joined(CROWDED, "rtx5090", rebalance=False)
     assert placements_of(plan) == placements_of(plan_cluster(CROWDED))
     assert [spare.node for spare in plan.spares] == ["new"]
 
 
-def test_a_pipeline_that_gains_little_is_left_alone() -> None:
+def test_rebalance_keeps_pipeline_if_joining_node_adds_little_speed() -> None:
     # Of two layers on the fastest card, a second card can only take one at the price of a hop.
     inputs = inputs_of(
         model_of(2), (offer("old", "a100-80g"),), request_mix=RequestMix(max_requests=1)
@@ -184,7 +186,7 @@ def test_a_pipeline_that_gains_little_is_left_alone() -> None:
     assert (("old", 0, 2),) in placements_of(joined(inputs, "rtx4090"))
 
 
-def test_a_new_pipeline_needs_no_interruption() -> None:
+def test_new_nodes_form_second_pipeline_without_changing_the_first() -> None:
     previous = placements_of(plan_cluster(PAIR))
     fourth = inputs_of(EIGHT, offers_of(["rtx4090"] * 4))
     for rebalance in (False, True):
@@ -202,7 +204,7 @@ def test_a_spare_that_holds_the_lost_layers_takes_over_without_loading() -> None
     assert placements_of(plan) == (taken,)
 
 
-def test_another_spare_loads_what_was_lost_and_no_more() -> None:
+def test_replacing_lost_node_loads_only_the_lost_layers() -> None:
     plan = plan_cluster(TRIO)
     (placement,) = placements_of(plan)
     for lost, start, end in placement:
@@ -223,7 +225,7 @@ def test_a_spare_can_stand_in_for_a_node_where_links_differ() -> None:
     assert not loaded(after, [placement], [spare])
 
 
-def test_a_node_that_offers_less_memory_is_as_good_as_lost() -> None:
+def test_node_whose_memory_no_longer_fits_its_stage_is_replaced() -> None:
     previous = placements_of(plan_cluster(TRIO))
     ((shrunk, _, _), (other, _, _)) = previous[0]
     offers = tuple(
@@ -235,7 +237,7 @@ def test_a_node_that_offers_less_memory_is_as_good_as_lost() -> None:
     assert uses(placement, other)
 
 
-def test_when_too_little_is_left_there_is_a_shortage() -> None:
+def test_replan_reports_shortage_if_remaining_nodes_cannot_fit_model() -> None:
     previous = placements_of(plan_cluster(PAIR))
     plan = replanned(previous, without(PAIR, "rtx4090-0"))
     assert plan.pipelines == ()
@@ -259,7 +261,7 @@ def replan_inputs_of(inputs: PlanInputs, *, rebalance: bool) -> ReplanInputs:
 
 
 @given(random_inputs(), st.booleans(), st.randoms(use_true_random=False))
-def test_everybody_decides_the_same(
+def test_replan_is_deterministic_across_serialization_and_input_order(
     inputs: PlanInputs, rebalance: bool, shuffler: random.Random
 ) -> None:
     replan_inputs = replan_inputs_of(inputs, rebalance=rebalance)
@@ -283,7 +285,7 @@ def test_everybody_decides_the_same(
 
 @settings(max_examples=20, deadline=None)
 @given(random_inputs(), st.data())
-def test_other_bandwidths_and_distances_alone_move_nothing(
+def test_link_rtt_and_bandwidth_changes_alone_keep_placements(
     inputs: PlanInputs, data: st.DataObject
 ) -> None:
     plan = plan_cluster(inputs)
@@ -299,7 +301,7 @@ def test_other_bandwidths_and_distances_alone_move_nothing(
     assert after.spares == plan.spares
 
 
-def test_nodes_get_the_layers_that_they_hold_unless_others_are_much_better() -> None:
+def test_replan_reuses_loaded_ranges_unless_other_split_is_much_faster() -> None:
     inputs = inputs_of(model_of(20), offers_of(["a100-80g"] * 2))
     one, other = (offer.id for offer in inputs.offers)
 
@@ -340,7 +342,7 @@ def test_stages_keep_their_order_when_the_boundaries_move(order: str) -> None:
 
 @pytest.mark.parametrize("first", ["a", "b"])
 @pytest.mark.parametrize("cut", [14, 16, 17])
-def test_a_restart_leaves_layers_on_their_disks(first: str, cut: int) -> None:
+def test_replan_after_restart_assigns_ranges_already_stored_on_disk(first: str, cut: int) -> None:
     offers = [msgspec.structs.replace(offer(name, "a100-80g"), max_layers=20) for name in "abc"]
     inputs = inputs_of(model_of(32), offers)
     placement = (first, 0, cut), ("c", cut, 32)

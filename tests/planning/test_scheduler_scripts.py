@@ -70,7 +70,7 @@ def hosted(cluster: Cluster) -> LayerLoads:
 pytestmark = pytest.mark.parametrize("strategy", EVERY)
 
 
-def test_initialize_and_dispatch(strategy: Strategy) -> None:
+def test_initial_plan_covers_all_layers_and_is_routable(strategy: Strategy) -> None:
     script = SCRIPTS["initialize_and_dispatch"]
     cluster = Cluster(script, strategy)
     cluster.join(*(offer(*row[:3]) for row in script["nodes"]))
@@ -82,7 +82,7 @@ def test_initialize_and_dispatch(strategy: Strategy) -> None:
     assert path.latency >= 0
 
 
-def test_join_and_leave(strategy: Strategy) -> None:
+def test_joining_node_becomes_spare_and_its_leaving_restores_plan(strategy: Strategy) -> None:
     script = SCRIPTS["join_and_leave"]
     cluster = Cluster(script, strategy)
     cluster.join(*(offer(*row[:3]) for row in script["initial"]))
@@ -96,7 +96,7 @@ def test_join_and_leave(strategy: Strategy) -> None:
     assert cluster.plan == before
 
 
-def test_who_comes_later_stands_by_and_may_leave(strategy: Strategy) -> None:
+def test_late_joiner_is_spare_and_pipeline_survives_its_leaving(strategy: Strategy) -> None:
     # The script waits for two nodes before it begins; the first alone could serve already.
     cluster = Cluster(SCRIPTS["bootstrap_wait_and_dynamic_events"], strategy)
     cluster.join(offer("a100-0", 312.0, 80.0), offer("5090-1", 165.0, 32.0))
@@ -111,7 +111,7 @@ def test_who_comes_later_stands_by_and_may_leave(strategy: Strategy) -> None:
     assert cluster.counts == (0, 0, 1)
 
 
-def test_a_single_node_leaves_and_comes_back(strategy: Strategy) -> None:
+def test_sole_node_gets_all_layers_again_after_rejoining(strategy: Strategy) -> None:
     script = SCRIPTS["single_node_leave_then_rejoin"]
     cluster, solo = Cluster(script, strategy), offer(*script["node"])
     cluster.join(solo)
@@ -122,7 +122,7 @@ def test_a_single_node_leaves_and_comes_back(strategy: Strategy) -> None:
     assert cluster.chains == (((solo.id, 0, script["L"]),),)
 
 
-def test_any_of_three_nodes_may_leave_and_come_back(strategy: Strategy) -> None:
+def test_pipeline_remains_when_any_of_three_nodes_leaves_and_rejoins(strategy: Strategy) -> None:
     script = SCRIPTS["three_nodes_sequential"]
     cluster = Cluster(script, strategy)
     first, second, third = (offer(*row[:3]) for row in script["nodes"])
@@ -140,7 +140,7 @@ def test_any_of_three_nodes_may_leave_and_come_back(strategy: Strategy) -> None:
         assert all(spare.start < spare.end for spare in cluster.plan.spares)
 
 
-def test_one_of_two_nodes_that_are_needed_stands_by(strategy: Strategy) -> None:
+def test_node_too_small_for_model_is_spare_until_second_node_joins(strategy: Strategy) -> None:
     cluster = Cluster(SCRIPTS["HEAD snapshot_standby"], strategy)
     cluster.join(offer("one", 312.0, 40.0))
     assert cluster.counts == (0, 0, 1)
@@ -150,7 +150,7 @@ def test_one_of_two_nodes_that_are_needed_stands_by(strategy: Strategy) -> None:
     assert cluster.counts == (1, 2, 0)
 
 
-def test_a_second_node_that_holds_everything_is_a_second_pipeline(strategy: Strategy) -> None:
+def test_second_node_that_fits_whole_model_forms_second_pipeline(strategy: Strategy) -> None:
     script = SCRIPTS["HEAD rr_expand_pipelines"]
     cluster = Cluster(script, strategy)
     cluster.join(offer("one", 312.0, script["mem_gb"]))
@@ -159,7 +159,7 @@ def test_a_second_node_that_holds_everything_is_a_second_pipeline(strategy: Stra
     assert cluster.counts == (2, 2, 0)
 
 
-def test_complicated_round_robin(strategy: Strategy) -> None:
+def test_pipeline_and_spare_counts_track_four_nodes_joining_and_leaving(strategy: Strategy) -> None:
     script = SCRIPTS["HEAD complicated_rr"]
     n1, n2, n3, n4 = (offer(f"n{i + 1}", 312.0, script["mem_gb"]) for i in range(script["nodes"]))
     cluster = Cluster(script, strategy)

@@ -31,30 +31,30 @@ def card(node: str) -> DeviceOffer:
     return offer(node, "rtx4090")
 
 
-def test_every_stage_gets_one_before_any_gets_two() -> None:
+def test_every_stage_gets_one_spare_before_any_gets_two() -> None:
     found = standing([PAIR], [card("x"), card("y")])
     assert sorted(found.values()) == [(0, 4), (4, 8)]
     found = standing([PAIR], [card("w"), card("x"), card("y"), card("z")])
     assert sorted(found.values()) == [(0, 4), (0, 4), (4, 8), (4, 8)]
 
 
-def test_the_stage_with_most_bytes_comes_first() -> None:
+def test_largest_stage_gets_a_spare_first() -> None:
     assert standing([(("a", 0, 3), ("b", 3, 8))], [card("x")]) == {"x": (3, 8)}
     assert standing([(("a", 0, 5), ("b", 5, 8))], [card("x")]) == {"x": (0, 5)}
 
 
-def test_the_fastest_pipeline_comes_first() -> None:
+def test_fastest_pipeline_gets_a_spare_first() -> None:
     with_more_hops = (("c", 0, 5), ("d", 5, 6), ("e", 6, 8))
     assert standing([with_more_hops, PAIR], [card("x")]) == {"x": (0, 4)}
 
 
-def test_who_holds_a_range_goes_on_doing_so() -> None:
+def test_spare_keeps_the_range_it_has_loaded() -> None:
     for held in ((0, 4), (4, 8)):
         assert standing([PAIR], [card("x")], {"x": {held}}) == {"x": held}
     assert standing([PAIR], [card("x"), card("y")], {"y": {(0, 4)}}) == {"x": (4, 8), "y": (0, 4)}
 
 
-def test_who_holds_what_is_no_longer_of_use_stands_by_as_others_do() -> None:
+def test_spare_whose_loaded_range_matches_no_stage_is_reassigned() -> None:
     assert standing([PAIR], [card("x")], {"x": {(2, 6)}}) == standing([PAIR], [card("x")])
 
 
@@ -65,5 +65,5 @@ def test_small_nodes_stand_by_for_stages_that_they_can_hold() -> None:
     assert standing([short], [small, tiny]) == {"small": (7, 8), "tiny": (0, 0)}
 
 
-def test_without_pipelines_there_is_nothing_to_stand_by_for() -> None:
+def test_spare_gets_empty_range_without_pipelines() -> None:
     assert standing([], [card("x")]) == {"x": (0, 0)}

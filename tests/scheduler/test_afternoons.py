@@ -140,7 +140,7 @@ def check_shares(home: Home, turns: list[Turn]) -> None:
 
 
 @pytest.mark.parametrize("seed", extended_except(range(60), *range(4)))
-def test_random_afternoon(seed: int) -> None:
+def test_random_workload_keeps_fair_shares_and_bounds_recomputation(seed: int) -> None:
     dice = random.Random(seed)
     home = choose_home(dice)
     conversations: list[list[Turn]] = []
@@ -159,7 +159,7 @@ def test_random_afternoon(seed: int) -> None:
     check_shares(home, list(replay.turns.values()))
 
 
-def test_a_prompt_beside_a_guests_output_keeps_whole_passes_and_half_the_time() -> None:
+def test_prefill_beside_other_keys_decode_keeps_chunks_and_half_the_time() -> None:
     alone = Chat("agent").turn(8000, 1)
     Replay(EXPERTS_IN_RAM).run(script(alone))
     shared = Chat("agent").turn(8000, 1)
@@ -171,7 +171,7 @@ def test_a_prompt_beside_a_guests_output_keeps_whole_passes_and_half_the_time() 
     assert longest_pause_s < 1.1 * EXPERTS_IN_RAM.pass_seconds(BATCH, [8000])
 
 
-def test_an_ordinary_turn_takes_one_full_pass_and_a_short_one() -> None:
+def test_agent_turn_prefills_in_two_chunks_without_disk_writes() -> None:
     def agent() -> Client:
         chat = Chat("agent", 1000)
         yield chat.turn(1000, 400)
@@ -186,7 +186,7 @@ def test_an_ordinary_turn_takes_one_full_pass_and_a_short_one() -> None:
     replay.run(agent())
 
 
-def test_a_long_answer_stays_cached_though_its_checkpoints_get_rarer() -> None:
+def test_next_turn_recomputes_under_a_fifth_of_a_long_output() -> None:
     def agent() -> Client:
         chat = Chat("agent")
         yield chat.turn(500, 4000)
@@ -201,7 +201,9 @@ def test_a_long_answer_stays_cached_though_its_checkpoints_get_rarer() -> None:
 
 @pytest.mark.parametrize("cancel_after_s", [1.5, 8], ids=["in-prompt", "in-output"])
 @pytest.mark.parametrize("host_checkpoints", [0, 2])
-def test_a_cancelled_request_leaves_its_state(host_checkpoints: int, cancel_after_s: float) -> None:
+def test_next_turn_resumes_from_checkpoint_of_cancelled_request(
+    host_checkpoints: int, cancel_after_s: float
+) -> None:
     def agent() -> Client:
         yield (cancelled := chat.turn(6000, 1000, cancel_after_s=cancel_after_s))
         yield (following := chat.turn(20, 1))
@@ -212,7 +214,7 @@ def test_a_cancelled_request_leaves_its_state(host_checkpoints: int, cancel_afte
     Replay(EXPERTS_IN_RAM._replace(host_checkpoints=host_checkpoints, disk_gib=0)).run(agent())
 
 
-def test_large_checkpoints_are_rare_in_a_prompt_and_yet_it_resumes_nearby() -> None:
+def test_large_checkpoints_are_sparse_but_cancelled_prefill_resumes_nearby() -> None:
     def agent() -> Client:
         yield (cancelled := chat.turn(30_000, 1, cancel_after_s=20))
         computed = sum(cancelled.chunks)
@@ -240,7 +242,7 @@ def test_a_guests_chat_evicts_its_own_checkpoints_and_not_the_agents() -> None:
     Replay(TIGHT_MAC._replace(disk_gib=0)).run(household())
 
 
-def test_short_side_requests_leave_the_agent_one_of_two_checkpoints() -> None:
+def test_short_requests_do_not_evict_checkpoint_of_long_conversation() -> None:
     def agent() -> Client:
         chat = Chat("agent", 15_000)
         yield chat.turn(15_000, 1)
@@ -252,7 +254,7 @@ def test_short_side_requests_leave_the_agent_one_of_two_checkpoints() -> None:
     Replay(TIGHT_MAC._replace(disk_gib=0)).run(agent())
 
 
-def test_branch_points_go_to_disk_if_two_checkpoints_are_too_few() -> None:
+def test_branch_point_checkpoints_are_offloaded_when_pool_is_small() -> None:
     def agent() -> Client:
         chat = Chat("agent", 15_000)
         yield (task := chat.turn(15_000, 1, is_user_turn=True))
@@ -338,7 +340,7 @@ def test_checkpoints_of_dropped_answers_are_not_written_to_disk() -> None:
 
 
 @pytest.mark.parametrize("pause_s", [10, 60], ids=["busy", "idle"])
-def test_disk_for_one_of_two_conversations_is_not_rewritten_each_turn(pause_s: float) -> None:
+def test_offload_writes_stay_bounded_if_disk_fits_only_one_of_two_chats(pause_s: float) -> None:
     def agents() -> Client:
         chats = [Chat(key, 30_000) for key in ("agent", "subagent")]
         for chat in chats * 10:
@@ -350,7 +352,7 @@ def test_disk_for_one_of_two_conversations_is_not_rewritten_each_turn(pause_s: f
     assert GIB < replay.written_bytes < 10 * GIB, "twenty saves would take 25 GiB"
 
 
-def test_a_model_that_is_copied_whole_is_not_written_at_every_turn() -> None:
+def test_whole_cache_checkpoints_are_not_written_to_disk_every_turn() -> None:
     def person() -> Client:
         for num_in in [20_000] + [200] * 8:
             yield chat.turn(num_in, 20)
@@ -363,7 +365,7 @@ def test_a_model_that_is_copied_whole_is_not_written_at_every_turn() -> None:
 
 
 @pytest.mark.extended
-def test_two_agents_that_take_turns_through_the_disk_stay_fast_for_eight_hours() -> None:
+def test_two_agents_swapping_kv_to_disk_keep_throughput_for_eight_hours() -> None:
     replay = Replay(Home(HYBRID_DENSE, "rtx-4090", 65_536))
     waits_by_hour: list[list[float]] = [[] for _ in range(9)]
 

@@ -15,7 +15,7 @@ def names(*tokens: int, root: bytes = b"m") -> list[bytes]:
     return BlockHashes(root, 2).hash_prefix(tokens, len(tokens) // 2)
 
 
-def test_a_name_covers_all_that_is_before_it_and_the_model() -> None:
+def test_block_hash_depends_on_all_earlier_tokens_and_the_root() -> None:
     assert names(1, 2, 3, 4)[0] == names(1, 2, 9, 9)[0]
     assert names(1, 2, 3, 4)[1] != names(9, 2, 3, 4)[1]
     assert names(1, 2)[0] != names(1, 2, root=b"n")[0]
@@ -24,7 +24,7 @@ def test_a_name_covers_all_that_is_before_it_and_the_model() -> None:
     assert growing.hash_prefix([1, 2, 3, 4], 2) == names(1, 2, 3, 4)
 
 
-def test_blocks_that_nobody_holds_are_found_until_they_are_needed() -> None:
+def test_released_blocks_stay_cached_until_evicted_tail_first() -> None:
     pool = BlockPool(4)
     first = pool.allocate(2)
     for block, name in zip(first, (b"a", b"b"), strict=True):
@@ -40,7 +40,7 @@ def test_blocks_that_nobody_holds_are_found_until_they_are_needed() -> None:
     pool.release(blank)
 
 
-def test_the_least_recently_used_prefix_goes_first() -> None:
+def test_block_pool_evicts_least_recently_used_prefix_first() -> None:
     pool = BlockPool(2)
     for name in (b"a", b"b"):
         [block] = pool.allocate(1)
@@ -54,7 +54,7 @@ def test_the_least_recently_used_prefix_goes_first() -> None:
     assert not pool.find([b"b"])
 
 
-def test_held_blocks_are_never_given_away() -> None:
+def test_allocate_never_takes_blocks_that_are_still_referenced() -> None:
     pool = BlockPool(2)
     held = pool.allocate(1)
     pool.acquire(held[0])
@@ -64,7 +64,7 @@ def test_held_blocks_are_never_given_away() -> None:
         pool.allocate(2)
 
 
-def test_what_was_lost_is_not_found() -> None:
+def test_uncache_removes_block_from_prefix_lookup() -> None:
     pool = BlockPool(2)
     [block] = pool.allocate(1)
     pool.register(block, b"a")
@@ -108,7 +108,7 @@ def new_request(request: int, *hits: int) -> NewRequest:
     return NewRequest(request, GREEDY, len(hits) * BLOCK_TOKENS, hits)
 
 
-def test_a_request_begins_with_what_others_have_left() -> None:
+def test_block_mirror_maps_prefix_hits_to_blocks_of_earlier_requests() -> None:
     mirror = BlockMirror()
     assert mirror.open(new_request(1)) == []
     mirror.assign([NewBlocks(1, (5, 6, 7))])
@@ -133,7 +133,9 @@ def test_a_request_begins_with_what_others_have_left() -> None:
         (NewRequest(2, GREEDY, 9, (5,)), {0: 8}),
     ],
 )
-def test_hits_that_are_not_there_are_refused(asked: NewRequest, full: dict[int, int]) -> None:
+def test_block_mirror_rejects_unknown_misplaced_or_partial_prefix_hits(
+    asked: NewRequest, full: dict[int, int]
+) -> None:
     mirror = BlockMirror()
     mirror.open(new_request(1))
     mirror.assign([NewBlocks(1, (5, 6))])
@@ -141,7 +143,7 @@ def test_hits_that_are_not_there_are_refused(asked: NewRequest, full: dict[int, 
         mirror.check([asked], full)
 
 
-def test_what_a_stage_has_lost_is_no_hit() -> None:
+def test_block_mirror_rejects_hits_on_blocks_of_discarded_request() -> None:
     mirror = BlockMirror()
     mirror.open(new_request(1))
     mirror.assign([NewBlocks(1, (5,))])
@@ -151,14 +153,14 @@ def test_what_a_stage_has_lost_is_no_hit() -> None:
         mirror.check([new_request(2, 5)], {0: 64})
 
 
-def test_a_huge_pool_costs_nothing_and_gives_its_lowest_blocks_first() -> None:
+def test_huge_block_pool_is_lazy_and_allocates_lowest_ids_first() -> None:
     pool = BlockPool(1 << 40)
     pool.allocate(5)
     pool.release([1, 3, 0])
     assert pool.allocate(4) == [0, 1, 3, 5]
 
 
-def test_a_pool_that_shrinks_keeps_what_is_held_and_what_was_used_last() -> None:
+def test_shrinking_pool_keeps_referenced_and_most_recently_used_blocks() -> None:
     pool = BlockPool(7)
     for block in pool.allocate(7):
         pool.register(block, bytes([block]))

@@ -3,7 +3,7 @@
 from pxd.scheduler.capabilities import Capabilities
 
 
-def test_a_pipeline_can_do_only_what_all_its_stages_can() -> None:
+def test_combine_takes_the_most_restrictive_capabilities_of_stages() -> None:
     first = Capabilities(
         kv_tokens=128, prefix_cache=True, can_rollback=True, offload_slots=9, step_tokens=64
     )

@@ -97,7 +97,9 @@ def with_fixed_chunks(machine: str, stages: int, prompt: int, chunk: int) -> flo
 
 @pytest.mark.parametrize("stages", [1, 2, 3])
 @pytest.mark.parametrize("machine", MACHINES)
-def test_it_is_nearly_as_fast_as_with_the_best_fixed_chunk(machine: str, stages: int) -> None:
+def test_adaptive_chunking_is_within_10_percent_of_best_fixed_chunk(
+    machine: str, stages: int
+) -> None:
     run, chunks = Simulation(machine, stages), range(64, MAX_CHUNK + 1, 64)
     best = min(with_fixed_chunks(machine, stages, 30_000, chunk) for chunk in chunks)
     assert run.prompt_s(30_000) <= 1.1 * best
@@ -115,7 +117,9 @@ def test_one_slow_step_does_not_keep_chunks_small(machine: str, stages: int) -> 
 
 @pytest.mark.parametrize("stages", [1, 3])
 @pytest.mark.parametrize("machine", MACHINES)
-def test_a_second_user_keeps_half_of_the_usual_speed(machine: str, stages: int) -> None:
+def test_decode_keeps_about_half_its_speed_during_another_users_prefill(
+    machine: str, stages: int
+) -> None:
     run = Simulation(machine, stages)
     run.scheduler.add(request(1, range(9), 10_000, source="second"))
     for _ in range(30):
@@ -126,7 +130,7 @@ def test_a_second_user_keeps_half_of_the_usual_speed(machine: str, stages: int) 
     assert tokens * (run.a + run.b) >= 0.45 * (run.now - began)
 
 
-def test_a_slow_machine_reads_little_more_than_a_block_in_one_step() -> None:
+def test_prompt_just_over_one_block_is_one_chunk_on_slow_machine() -> None:
     run = Simulation("cpu", 1)
     run.b = 0.2
     for number in range(6):
@@ -173,7 +177,7 @@ def test_the_last_chunk_has_at_least_a_block(prompt: int) -> None:
     assert min(counts) >= BLOCK_TOKENS
 
 
-def test_on_a_cpu_a_second_user_pauses_for_two_blocks_at_most() -> None:
+def test_cpu_prefill_stalls_another_users_decode_for_at_most_two_blocks() -> None:
     run = Simulation("cpu", 1)
     run.b /= 10
     run.scheduler.add(request(1, range(9), 10_000, source="second"))

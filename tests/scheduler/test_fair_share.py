@@ -30,7 +30,9 @@ def run(scheduler: Scheduler, pipeline: Pipeline, steps: int) -> dict[int, list[
 @pytest.mark.parametrize(
     "limits", [{"max_running": 4}, {"kv_tokens": 12 * BLOCK_TOKENS}], ids=["slots", "blocks"]
 )
-def test_a_source_that_takes_everything_gives_way(limits: dict[str, int]) -> None:
+def test_source_holding_all_slots_or_blocks_is_preempted_for_another(
+    limits: dict[str, int],
+) -> None:
     scheduler, pipeline = make(**limits), Pipeline()
     for number in range(1, 40):
         tokens = [number] * (BLOCK_TOKENS + 1)
@@ -66,7 +68,7 @@ def test_a_sources_only_sequence_is_not_preempted_for_a_new_one() -> None:
 
 
 @pytest.mark.parametrize("source", ["script", "key-{}"])
-def test_an_answer_that_has_begun_goes_before_new_requests(source: str) -> None:
+def test_resumed_request_is_scheduled_before_new_requests(source: str) -> None:
     scheduler = make(max_running=1)
     for number in range(1, 9):
         scheduler.add(request(number, QUESTION, 1, source=source.format(number)))
@@ -74,7 +76,7 @@ def test_an_answer_that_has_begun_goes_before_new_requests(source: str) -> None:
     assert next(iter(drain(scheduler, Pipeline()))) == 0
 
 
-def test_only_the_same_salt_finds_a_prompt_cached() -> None:
+def test_prefix_cache_hit_requires_same_cache_salt() -> None:
     scheduler, pipeline, cached = make(), Pipeline(), []
     for number, salt in enumerate((b"laura", b"guest", b"", b"laura")):
         scheduler.add(request(number, [1] * (BLOCK_TOKENS + 1), 1, cache_salt=salt))
@@ -84,7 +86,7 @@ def test_only_the_same_salt_finds_a_prompt_cached() -> None:
 
 
 @pytest.mark.parametrize("length", [BLOCK_TOKENS, 3000])
-def test_another_sources_prompts_get_half_of_the_time(length: int) -> None:
+def test_prefilling_and_decoding_sources_each_get_about_half_the_time(length: int) -> None:
     scheduler, pipeline = make(prefix_cache=False), Pipeline()
     scheduler.add(request(0, QUESTION, ENDLESS, source="owner"))
     positions = Counter[bool]()
@@ -100,7 +102,7 @@ def test_another_sources_prompts_get_half_of_the_time(length: int) -> None:
     assert 4 < positions[False] / positions[True] < 12
 
 
-def test_no_debt_outlasts_an_idle_pipeline() -> None:
+def test_time_charged_to_a_source_resets_when_pipeline_goes_idle() -> None:
     scheduler, pipeline = make(), Pipeline()
     scheduler.add(request(0, [1] * 100, 1, source="agent"))
     step = scheduler.schedule()
@@ -145,7 +147,9 @@ def serve_users(sources: list[str], stages: int, seconds: float) -> Counter[int]
     return answers
 
 
-def test_waves_speed_up_a_crowd_and_keep_the_shares(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_batching_prefills_in_waves_raises_throughput_and_stays_fair(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     sources = ["team"] * 12 + ["script"] * 24
     answers = serve_users(sources, stages=8, seconds=150)
     assert len(answers) == len(sources), "nobody starves"
@@ -154,12 +158,12 @@ def test_waves_speed_up_a_crowd_and_keep_the_shares(monkeypatch: pytest.MonkeyPa
     assert answers.total() > 1.3 * serve_users(sources, stages=8, seconds=150).total()
 
 
-def test_waiting_for_a_wave_is_no_lack_of_capacity() -> None:
+def test_lacks_capacity_is_false_while_requests_await_prefill_wave() -> None:
     assert serve_users(["team"] * 12, stages=8, seconds=30).total() > 12
 
 
 @pytest.mark.parametrize(("users", "stages"), [(2, 3), (8, 1)], ids=["two-users", "one-machine"])
-def test_a_household_gets_no_waves(
+def test_prefill_waves_have_no_effect_with_two_users_or_one_stage(
     monkeypatch: pytest.MonkeyPatch, users: int, stages: int
 ) -> None:
     sources = [str(user) for user in range(users)]

@@ -60,7 +60,7 @@ class System:
         assert self.answers == self.expected
 
 
-def test_a_block_has_the_hash_of_the_images_that_reach_into_it() -> None:
+def test_image_changes_block_hashes_from_its_first_block_onward() -> None:
     def hashes(*images: ImageSpan) -> list[bytes]:
         return BlockHashes(b"m", 4, images=images).hash_prefix([1] * 12, 3)
 
@@ -70,7 +70,7 @@ def test_a_block_has_the_hash_of_the_images_that_reach_into_it() -> None:
     assert hashes(image(8, 2, 1))[:2] == hashes()[:2]
 
 
-def test_the_text_before_an_image_and_other_requests_go_on_while_it_is_encoded() -> None:
+def test_image_encoding_blocks_neither_earlier_text_nor_other_requests() -> None:
     system = System()
     waiting = system.ask(60, [image(20, 30, 1)], source="a")
     other = system.ask(10, source="b")
@@ -83,7 +83,7 @@ def test_the_text_before_an_image_and_other_requests_go_on_while_it_is_encoded()
 
 
 @pytest.mark.parametrize("bidirectional", [False, True])
-def test_the_next_turn_encodes_nothing_unless_its_salt_differs(bidirectional: bool) -> None:
+def test_repeated_image_is_not_reencoded_unless_cache_salt_differs(bidirectional: bool) -> None:
     system, first = System(), image(10, 100, 1, bidirectional=bidirectional)
     for length, images, salt in [
         (115, [first], b""),
@@ -116,7 +116,7 @@ def test_many_images_take_bounded_memory_and_are_encoded_once(capacity: int, pea
     assert (system.peak, len(system.vision.done)) == (peak, 60)
 
 
-def test_sources_take_turns_and_so_do_their_clients() -> None:
+def test_image_encoding_is_round_robin_by_source_then_client() -> None:
     system = System()
     for number, (source, client) in enumerate(["ax", "ax", "ay", "bz"]):
         images = [image(10 * n, 5, 10 * number + n) for n in range(4)]
@@ -145,7 +145,7 @@ def test_a_bidirectional_image_that_never_fits_into_memory_fails() -> None:
     assert ended == [number]
 
 
-def test_no_checkpoint_moves_out_of_an_image_into_the_first_block() -> None:
+def test_move_out_of_images_drops_a_checkpoint_that_lands_in_the_first_block() -> None:
     images = [image(5, 256, 1, bidirectional=True)]
     assert move_out_of_images([256, 300], images, start=0) == [300]
 

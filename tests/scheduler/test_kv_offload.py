@@ -43,7 +43,7 @@ def names(system: Offloading, tokens: list[int]) -> list[bytes]:
     return system.scheduler.kv_cache.hashes(b"").hash_prefix(tokens, len(tokens) // BLOCK_TOKENS)
 
 
-def test_what_was_stored_is_hit_and_loaded_by_the_next_step(stages: int) -> None:
+def test_hit_on_offloaded_prefix_is_loaded_by_the_next_step(stages: int) -> None:
     system = Offloading(stages, blocks=7, slots=32)
     ask(system, 0, prompt(1, 2))
     system.settle()
@@ -64,7 +64,7 @@ def test_what_was_stored_is_hit_and_loaded_by_the_next_step(stages: int) -> None
     assert is_at_rest(system)
 
 
-def test_new_blocks_are_stored_once_nothing_runs(stages: int) -> None:
+def test_new_blocks_are_stored_only_when_scheduler_is_idle(stages: int) -> None:
     system = Offloading(stages, blocks=7, step_tokens=7 * BLOCK_TOKENS)
     ask(system, 0, prompt(1, 2), new=20)
     while 0 in system.scheduler.requests:
@@ -82,7 +82,7 @@ def test_new_blocks_are_stored_once_nothing_runs(stages: int) -> None:
     assert is_at_rest(system)
 
 
-def test_a_request_need_not_wait_until_all_new_blocks_are_stored(stages: int) -> None:
+def test_blocks_are_stored_in_bounded_batches_one_at_a_time(stages: int) -> None:
     system = Offloading(stages, blocks=256, slot_bytes=2 << 20)
     ask(system, 0, prompt(1, 40))
     system.run()
@@ -106,7 +106,7 @@ def test_the_latest_conversation_is_stored_first_and_kept_longest(stages: int) -
 
 
 @pytest.mark.parametrize(("uses", "allowed"), [(1, "evicted"), (2, "evicted"), (2, "nothing")])
-def test_a_busy_pipeline_stores_only_what_was_used_again(uses: int, allowed: OffloadMode) -> None:
+def test_offload_mode_evicted_stores_only_reused_blocks(uses: int, allowed: OffloadMode) -> None:
     system = Offloading(1, blocks=7)
     system.allowed = allowed
     for number in range(uses):
@@ -119,7 +119,7 @@ def test_a_busy_pipeline_stores_only_what_was_used_again(uses: int, allowed: Off
     )
 
 
-def test_no_request_begins_before_the_stages_were_asked_what_they_have() -> None:
+def test_requests_stay_queued_during_session_announcement_step() -> None:
     system = Offloading(1, reports=False)
     system.scheduler.announce_session()
     ask(system, 0, prompt(1, 2))
@@ -127,7 +127,7 @@ def test_no_request_begins_before_the_stages_were_asked_what_they_have() -> None
     assert system.scheduler.queued == [0]
 
 
-def test_a_new_session_finds_what_all_stages_still_have(stages: int) -> None:
+def test_new_session_loads_only_slots_restored_by_all_stages(stages: int) -> None:
     old = Offloading(stages, blocks=256)
     ask(old, 0, prompt(1, 3))
     old.settle()
@@ -176,7 +176,7 @@ def test_an_offloaded_block_takes_no_second_slot(stages: int) -> None:
 
 
 @pytest.mark.parametrize("touched", [False, True])
-def test_the_least_recently_used_slots_go_first(stages: int, touched: bool) -> None:
+def test_least_recently_used_slots_are_evicted_first(stages: int, touched: bool) -> None:
     system = Offloading(stages, blocks=16, slots=4, step_tokens=1024)
     ask(system, 0, prompt(1, 2))
     system.settle()
@@ -194,7 +194,7 @@ def test_the_least_recently_used_slots_go_first(stages: int, touched: bool) -> N
     assert system.offload.slots.num_free == 4
 
 
-def test_blocks_of_who_finishes_during_a_store_stay_until_it_is_done(stages: int) -> None:
+def test_blocks_of_finished_request_stay_pinned_until_store_completes(stages: int) -> None:
     system = Offloading(stages)
     ask(system, 0, prompt(1, 2))
     system.run()
@@ -206,7 +206,7 @@ def test_blocks_of_who_finishes_during_a_store_stay_until_it_is_done(stages: int
 
 
 @pytest.mark.parametrize("way", ["cancelled", "expired"])
-def test_blocks_of_who_leaves_during_a_load_stay_until_it_is_done(stages: int, way: str) -> None:
+def test_blocks_of_aborted_request_stay_pinned_until_load_completes(stages: int, way: str) -> None:
     system = stored_and_evicted(stages)
     ask(system, 2, prompt(1, 4, tail=8), deadline=10.0)
     system.run()
@@ -249,7 +249,7 @@ def test_blocks_without_a_hash_are_never_stored(stages: int) -> None:
 
 
 @pytest.mark.parametrize(("known", "loaded"), [(4, 2), (3, 1)])
-def test_a_load_fills_exactly_what_follows_the_local_hit(
+def test_load_covers_only_blocks_after_the_on_device_prefix_hit(
     stages: int, known: int, loaded: int
 ) -> None:
     """Four blocks are offloaded, the device still has two; the request knows `known` of them."""
@@ -288,7 +288,7 @@ def test_a_long_hit_is_loaded_in_parts(stages: int, monkeypatch: pytest.MonkeyPa
     assert is_at_rest(system)
 
 
-def test_blocks_being_stored_are_given_to_nobody(stages: int) -> None:
+def test_blocks_are_not_reallocated_while_being_stored(stages: int) -> None:
     system = Offloading(stages, blocks=4)
     ask(system, 0, prompt(1, 2))
     system.run()
@@ -302,7 +302,7 @@ def test_blocks_being_stored_are_given_to_nobody(stages: int) -> None:
     assert system.answers[1] == answer([9] * 3 * BLOCK_TOKENS, 1)
 
 
-def test_slots_being_loaded_from_are_given_to_nobody(stages: int) -> None:
+def test_slots_are_not_overwritten_while_being_loaded(stages: int) -> None:
     system = Offloading(stages, blocks=16, slots=4)
     ask(system, 0, prompt(1, 3))
     system.settle()
@@ -322,7 +322,7 @@ def test_slots_being_loaded_from_are_given_to_nobody(stages: int) -> None:
     assert is_at_rest(system)
 
 
-def test_others_run_and_are_let_in_while_a_hit_is_loaded(stages: int) -> None:
+def test_other_requests_are_admitted_and_run_during_a_load(stages: int) -> None:
     system = stored_and_evicted(stages)
     ask(system, 2, prompt(1, 4, tail=8), new=2)
     ask(system, 3, [11] * 10, new=5)
@@ -336,7 +336,7 @@ def test_others_run_and_are_let_in_while_a_hit_is_loaded(stages: int) -> None:
 
 
 @pytest.mark.parametrize("slots", [0, 1])
-def test_what_finds_no_slot_is_computed_again(stages: int, slots: int) -> None:
+def test_blocks_without_a_free_offload_slot_are_recomputed(stages: int, slots: int) -> None:
     system = Offloading(stages, blocks=7, slots=slots)
     ask(system, 0, prompt(1, 3))
     system.settle()
@@ -362,7 +362,7 @@ def test_a_store_that_fails_on_one_stage_is_offloaded_on_none(stages: int) -> No
     assert is_at_rest(system)
 
 
-def test_when_every_store_fails_it_is_given_up(stages: int) -> None:
+def test_failed_stores_are_not_retried(stages: int) -> None:
     """A full disk must not keep the pipeline busy for ever."""
     system = Offloading(stages, slots=8, step_tokens=8192)
     for number in range(12):
@@ -375,7 +375,7 @@ def test_when_every_store_fails_it_is_given_up(stages: int) -> None:
     assert is_at_rest(system)
 
 
-def test_who_waits_for_a_load_that_fails_is_computed_again(stages: int) -> None:
+def test_request_is_recomputed_from_the_slot_whose_load_failed(stages: int) -> None:
     system = stored_and_evicted(stages)
     slots = system.offload.find(names(system, prompt(1, 4)))
     ask(system, 2, prompt(1, 4, tail=8), new=2)
@@ -389,7 +389,7 @@ def test_who_waits_for_a_load_that_fails_is_computed_again(stages: int) -> None:
 
 
 @pytest.mark.parametrize("reached", [0, 1, 3])
-def test_copies_of_a_step_that_not_all_stages_saw_are_sent_again(stages: int, reached: int) -> None:
+def test_load_of_failed_step_is_resent_and_leaks_no_blocks(stages: int, reached: int) -> None:
     """`reached` stages have run the step; nothing is held for ever."""
     system = stored_and_evicted(stages)
     ask(system, 2, prompt(1, 4, tail=8))
@@ -410,7 +410,7 @@ def test_copies_of_a_step_that_not_all_stages_saw_are_sent_again(stages: int, re
     assert len(system.loads) == 2, "sent again, and the one for the last request"
 
 
-def test_a_lost_copy_does_not_keep_others_waiting(stages: int) -> None:
+def test_load_of_failed_step_does_not_block_request_needing_its_blocks(stages: int) -> None:
     """Nobody else runs whose steps could carry it, and its blocks are needed."""
     system = stored_and_evicted(stages)
     ask(system, 2, prompt(1, 4, tail=8))
@@ -424,7 +424,9 @@ def test_a_lost_copy_does_not_keep_others_waiting(stages: int) -> None:
 
 
 @pytest.mark.parametrize("kind", ["store", "load"])
-def test_a_stage_that_is_lost_in_the_middle_of_a_copy(stages: int, kind: str) -> None:
+def test_stage_lost_during_store_or_load_does_not_corrupt_next_session(
+    stages: int, kind: str
+) -> None:
     """The session ends. The others go on with what they had begun, into slots of the next one."""
     system = stored_and_evicted(stages, step_tokens=8192)
     tokens = prompt(1, 4, tail=8) if kind == "load" else prompt(5, 4)
@@ -453,7 +455,7 @@ def test_a_stage_that_is_lost_in_the_middle_of_a_copy(stages: int, kind: str) ->
     assert is_at_rest(after)
 
 
-def test_reports_that_nobody_waits_for_change_nothing(stages: int) -> None:
+def test_unknown_or_duplicate_copy_done_reports_are_ignored(stages: int) -> None:
     system = Offloading(stages, slots=8)
     ask(system, 0, prompt(1, 2))
     system.run()

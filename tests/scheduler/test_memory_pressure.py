@@ -37,7 +37,7 @@ class Cramped:
                 self.answers.setdefault(result.request, []).extend(result.tokens)
 
 
-def test_prompts_are_cut_shorter_first_and_then_fewer_run() -> None:
+def test_shrink_lowers_max_tokens_first_then_max_running() -> None:
     pressure = MemoryPressure(4096, 256)
     seen = []
     positions, running = 4096, 8
@@ -55,14 +55,14 @@ def test_prompts_are_cut_shorter_first_and_then_fewer_run() -> None:
     ]
 
 
-def test_steps_in_flight_that_fail_for_the_same_want_shrink_once() -> None:
+def test_two_oom_steps_of_the_same_size_shrink_max_tokens_once() -> None:
     pressure = MemoryPressure(4096, 256)
     assert pressure.shrink(4096, 8)
     assert pressure.shrink(4096, 8)
     assert pressure.max_tokens == 1024
 
 
-def test_more_is_tried_after_a_while_that_grows() -> None:
+def test_max_tokens_recovers_with_exponential_backoff() -> None:
     pressure = MemoryPressure(4096, 256)
     pressure.shrink(4096, 8)
     waits = []
@@ -77,7 +77,7 @@ def test_more_is_tried_after_a_while_that_grows() -> None:
 
 
 @pytest.mark.parametrize("flights", [1, 3])
-def test_nobody_is_lost_and_every_answer_is_right(flights: int) -> None:
+def test_all_requests_complete_correctly_after_oom_retries(flights: int) -> None:
     scheduler, cramped = make_scheduler(max_in_flight=flights), Cramped(70)
     prompts = {number: [number + 1] * (40 + 37 * number) for number in range(8)}
     for number, tokens in prompts.items():
@@ -89,7 +89,7 @@ def test_nobody_is_lost_and_every_answer_is_right(flights: int) -> None:
     assert len(cramped.refused) < 6
 
 
-def test_fewer_run_at_once_where_shorter_prompts_do_not_help() -> None:
+def test_concurrency_is_reduced_if_smaller_steps_still_hit_oom() -> None:
     scheduler, cramped = make_scheduler(), Cramped(4096, crowd=3)
     prompts = {number: [number + 1] * 30 for number in range(10)}
     for number, tokens in prompts.items():
@@ -111,7 +111,7 @@ def test_a_request_that_never_fits_in_memory_fails_and_the_others_do_not() -> No
     assert scheduler.kv_cache.pool.num_used == 0
 
 
-def test_nothing_new_is_sent_before_all_that_is_in_flight_is_back() -> None:
+def test_schedule_after_oom_waits_for_all_in_flight_steps() -> None:
     scheduler = make_scheduler(max_in_flight=3, step_tokens=100, prefill_chunk=100)
     pipeline = Pipeline()
     scheduler.add(request(1, [3] * 290, 4))
@@ -130,7 +130,7 @@ def test_nothing_new_is_sent_before_all_that_is_in_flight_is_back() -> None:
     assert len(again.tokens) == 16
 
 
-def test_who_came_back_while_the_release_was_lost_begins_once_more() -> None:
+def test_reopened_request_restarts_if_step_with_its_release_fails() -> None:
     """A step that releases both fails, while the next one has opened one of them again."""
     scheduler, pipeline = make_scheduler(max_in_flight=2, step_tokens=64), Pipeline()
     prompts = {number: [number + 1] * 17 for number in range(2)}

@@ -35,7 +35,7 @@ def frame(step: PlannedStep) -> wire.Step:
     )
 
 
-def test_a_request_that_comes_back_says_what_is_answer_already() -> None:
+def test_history_of_resumed_request_separates_prompt_from_output() -> None:
     """Both one that was resubmitted by its ingress and one that was preempted."""
     config = scheduler_config(kv_tokens=3 * BLOCK_TOKENS, prefix_cache=False)
     scheduler = Scheduler(config)
@@ -66,7 +66,7 @@ def test_a_request_that_comes_back_says_what_is_answer_already() -> None:
     assert {number: len(answer) for number, answer in answers.items()} == {0: 128, 1: 130}
 
 
-def test_a_step_opens_only_as_many_as_its_header_can_tell_of() -> None:
+def test_new_requests_per_step_are_limited_by_frame_header_size() -> None:
     size = 20_000
     config = scheduler_config(kv_tokens=128 * size, prefill_chunk=16)
     scheduler = Scheduler(config)
@@ -112,7 +112,7 @@ def test_the_largest_new_request_fits_into_a_header_that_is_full_otherwise() -> 
     wire.encode(frame(step), 1024)
 
 
-def test_a_request_without_a_next_token_ends_alone() -> None:
+def test_sampling_failure_ends_only_the_affected_request() -> None:
     scheduler = Scheduler(scheduler_config(kv_tokens=1024))
     for number in range(2):
         scheduler.add(EngineRequest(number=number, tokens=[1], max_new=2, sampling=NEEDS_ANSWER))
@@ -129,7 +129,7 @@ def test_a_request_without_a_next_token_ends_alone() -> None:
     assert step.releases == [0]
 
 
-def test_log_probabilities_go_with_their_token() -> None:
+def test_step_done_returns_logprobs_with_token_but_not_for_eos() -> None:
     scheduler = Scheduler(scheduler_config(kv_tokens=1024))
     scheduler.add(
         EngineRequest(
@@ -148,7 +148,7 @@ def test_log_probabilities_go_with_their_token() -> None:
         assert scheduler.step_done(step.number, sampled) == [expected]
 
 
-def test_embeddings_are_computed_whole_and_fit_into_a_header() -> None:
+def test_mean_pooling_skips_prefix_cache_and_vectors_per_step_are_capped() -> None:
     """Their hidden states are not in the blocks that an earlier request has left."""
     scheduler = Scheduler(scheduler_config(kv_tokens=1 << 15, shares_blocks=True))
     tokens, cached = range(BLOCK_TOKENS + 1), {}

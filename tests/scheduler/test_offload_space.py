@@ -77,7 +77,9 @@ class Pipeline:
 
 @pytest.mark.parametrize("is_whole", [False, True], ids=["paged", "whole"])
 @pytest.mark.parametrize(("room", "num_saved"), [(100, 0), (330, 100), (340, 300)])
-def test_only_a_checkpoint_that_fits_is_written(room: int, num_saved: int, is_whole: bool) -> None:
+def test_checkpoint_is_offloaded_only_if_it_fits_on_disk_with_its_prefix(
+    room: int, num_saved: int, is_whole: bool
+) -> None:
     pipeline = Pipeline(room, is_whole=is_whole)
     prompt = message(1, 100) + message(2, 200)
     pipeline.ask(prompt)
@@ -89,7 +91,9 @@ def test_only_a_checkpoint_that_fits_is_written(room: int, num_saved: int, is_wh
 @pytest.mark.parametrize(
     ("kind", "expected"), [("dense", [3, 6, 9]), ("hybrid", [3, 6, 9]), ("whole", [8])]
 )
-def test_a_busy_conversation_is_saved_once_in_each_stride(kind: str, expected: list[int]) -> None:
+def test_growing_conversation_is_saved_periodically_not_every_turn(
+    kind: str, expected: list[int]
+) -> None:
     pipeline = Pipeline(4096, is_whole=kind == "whole", has_state=kind != "dense")
     offload = pipeline.scheduler.kv_cache.offload
     saved_turns = []
@@ -105,7 +109,7 @@ def test_a_busy_conversation_is_saved_once_in_each_stride(kind: str, expected: l
 
 
 @pytest.mark.parametrize("is_whole", [False, True], ids=["paged", "whole"])
-def test_a_save_that_takes_several_turns_ends_and_spares_the_copy_before_it(
+def test_save_spanning_several_turns_completes_and_keeps_previous_copy(
     is_whole: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pxd.scheduler.kv_offload.MAX_UNSAVED_BLOCKS", 10)
@@ -127,7 +131,9 @@ def test_a_save_that_takes_several_turns_ends_and_spares_the_copy_before_it(
 
 
 @pytest.mark.parametrize(("room", "num_checkpoints"), [(4096, 2), (700, 8)], ids=["pool", "disk"])
-def test_a_save_with_little_room_ends_and_holds_up_no_turn(room: int, num_checkpoints: int) -> None:
+def test_save_with_small_pool_or_disk_completes_without_blocking_requests(
+    room: int, num_checkpoints: int
+) -> None:
     pipeline = Pipeline(room, is_whole=True)
     pipeline._capabilities = replace(
         pipeline._capabilities, host_checkpoints=num_checkpoints, kv_tokens=32768, slot_bytes=2**21
@@ -192,21 +198,21 @@ def test_no_request_waits_for_a_store_once_the_disk_is_full() -> None:
     assert pipeline.ask(message(2, 600)) == 600
 
 
-def test_a_short_side_request_is_not_written() -> None:
+def test_short_request_is_not_offloaded_without_whole_cache_checkpoints() -> None:
     pipeline = Pipeline(room=4096)
     pipeline.ask(message(1, 5) + message(2, 5))
     pipeline.reload()
     assert not pipeline.disk
 
 
-def test_a_short_chat_is_written_if_checkpoints_are_whole() -> None:
+def test_short_chat_is_offloaded_to_disk_with_whole_cache_checkpoints() -> None:
     pipeline = Pipeline(room=4096, is_whole=True)
     pipeline.ask(message(1, 10))
     pipeline.reload()
     assert pipeline.ask(message(1, 10)) == 10
 
 
-def test_an_ending_pipeline_writes_while_a_request_runs() -> None:
+def test_offload_mode_all_now_stores_while_a_request_runs() -> None:
     pipeline = Pipeline(room=4096)
     pipeline.ask(message(1, 100))
     pipeline.submit(message(2, 100))

@@ -4,17 +4,17 @@ from hypothesis import strategies as st
 from pxd.scheduler.prompt_lookup import MIN_MATCH, PromptLookup
 
 
-def test_what_followed_before_is_proposed_again() -> None:
+def test_propose_returns_tokens_that_followed_earlier_suffix_match() -> None:
     assert PromptLookup().propose([1, 2, 3, 4, 5, 9, 1, 2], 3) == [3, 4, 5]
     assert PromptLookup().propose([1, 2, 3, 4, 5], 4) == []
     assert PromptLookup().propose([], 4) == []
 
 
-def test_what_repeats_itself_is_taken_to_go_on() -> None:
+def test_propose_extends_a_periodic_pattern() -> None:
     assert PromptLookup().propose([8, 1, 2, 1, 2], 4) == [1, 2, 1, 2]
 
 
-def test_the_whole_conversation_is_searched() -> None:
+def test_propose_finds_match_200k_tokens_back() -> None:
     assert PromptLookup().propose([1, 2, 3, *range(10, 200_000), 1, 2], 1) == [3]
 
 
@@ -24,7 +24,7 @@ def test_tokens_that_were_generated_without_speculation_are_searched_too() -> No
     assert lookup.propose([1, 2, 3, *range(10, 5000), 70, 71], 2) == [72, 73]
 
 
-def test_a_copy_goes_on_after_an_edit() -> None:
+def test_propose_resumes_copied_passage_after_one_changed_token() -> None:
     lookup, original = PromptLookup(), list(range(100, 140))
     tokens = [*original, 121, 5, 6, *original[:20]]
     assert lookup.propose(tokens, 2) == [120, 121]

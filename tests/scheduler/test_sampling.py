@@ -76,7 +76,7 @@ def sampled(case: Case) -> int:
 
 
 @given(st.one_of(cases, long_cases))
-def test_equals_the_definition(case: Case) -> None:
+def test_sample_matches_naive_implementation(case: Case) -> None:
     assert sampled(case) == naive(case)
 
 
@@ -96,7 +96,7 @@ def test_a_state_that_was_updated_equals_one_rebuilt_from_the_history(
 
 
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
-def test_a_bias_of_a_hundred_is_a_must_and_of_minus_a_hundred_a_ban(temperature: float) -> None:
+def test_logit_bias_100_forces_token_and_minus_100_bans_it(temperature: float) -> None:
     """For logits as models have them."""
     logits = np.linspace(-20, 20, VOCABULARY).tolist()
     best = VOCABULARY - 1
@@ -107,7 +107,7 @@ def test_a_bias_of_a_hundred_is_a_must_and_of_minus_a_hundred_a_ban(temperature:
             assert sampled(Case(logits, sampling, [0] * position, [])) in allowed
 
 
-def test_only_penalties_need_a_history() -> None:
+def test_build_sampling_history_keeps_only_tokens_that_penalties_need() -> None:
     assert (
         build_sampling_history(SamplingParams(temperature=0, logit_bias=((1, 5.0),)), [1, 2], 1)
         is None
@@ -139,7 +139,7 @@ def test_the_noise_is_independent_and_gumbel_distributed() -> None:
         assert abs(correlation) < 4 / math.sqrt(uniform.size)
 
 
-def test_the_noise_never_changes() -> None:
+def test_gumbel_noise_matches_golden_values() -> None:
     """A request may continue on any node, so these values are part of the protocol."""
     assert gumbel_noise(0, 0, 2) == pytest.approx([1.22372203, -1.2682256])
     assert gumbel_noise(12345, 678, 2) == pytest.approx([-0.38626287, 2.14912799])
@@ -151,7 +151,7 @@ def test_a_tiny_temperature_takes_the_argmax() -> None:
         assert sampled(Case([-1e30, 3.0, 2.9999, -np.inf], setting, [], [])) == 1
 
 
-def test_only_what_may_change_the_argmax_needs_all_logits() -> None:
+def test_is_argmax_is_false_with_temperature_bias_or_active_suppression() -> None:
     silent = SamplingState(SamplingParams(temperature=0, suppressed=(1,), min_length=5), 3)
     assert silent.is_argmax(5)
     assert not silent.is_argmax(4)
@@ -160,7 +160,7 @@ def test_only_what_may_change_the_argmax_needs_all_logits() -> None:
 
 
 @pytest.mark.slow
-def test_a_large_vocabulary_is_filtered_without_losing_anyone() -> None:
+def test_sample_matches_naive_implementation_on_large_vocabulary() -> None:
     """Of peaked and of flat distributions."""
     generator = np.random.default_rng(5)
     logits = generator.normal(size=(7, 50_000)).astype(np.float32) * 3
@@ -194,7 +194,7 @@ def test_a_large_vocabulary_is_filtered_without_losing_anyone() -> None:
         ([0, -np.inf, 0, -np.inf], ((1, 100.0),)),
     ],
 )
-def test_a_mask_goes_before_everything_else(
+def test_grammar_mask_overrides_logit_bias(
     temperature: float, logits: list[float], bias: tuple[tuple[int, float], ...]
 ) -> None:
     mask = OnlySome()
@@ -204,7 +204,7 @@ def test_a_mask_goes_before_everything_else(
     assert tokens == mask.tokens == [1, 3]
 
 
-def test_if_only_the_end_is_allowed_it_is_not_suppressed() -> None:
+def test_min_length_does_not_suppress_eos_if_mask_allows_only_eos() -> None:
     mask = OnlySome()
     mask.add(1)
     state = SamplingState(

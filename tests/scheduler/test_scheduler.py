@@ -22,7 +22,7 @@ from tests.scheduler.pipeline import (
 )
 
 
-def test_a_greeting_is_one_step_that_does_nothing() -> None:
+def test_announce_session_schedules_one_empty_step() -> None:
     scheduler = make()
     assert scheduler.schedule() is None
     scheduler.announce_session()
@@ -33,7 +33,7 @@ def test_a_greeting_is_one_step_that_does_nothing() -> None:
     assert scheduler.schedule() is None
 
 
-def test_a_step_needs_no_more_logits_than_the_stages_allow() -> None:
+def test_samples_per_step_are_capped_at_step_samples() -> None:
     scheduler = make(step_samples=5)
     for number in range(8):
         scheduler.add(request(number, [1], 9))
@@ -56,7 +56,7 @@ def test_a_step_needs_no_more_logits_than_the_stages_allow() -> None:
     assert scored
 
 
-def test_the_last_prompt_token_is_a_decode() -> None:
+def test_last_prompt_token_is_scheduled_as_a_separate_decode_step() -> None:
     scheduler = make()
     scheduler.add(request(0, [1, 2, 3], 2))
     first = scheduler.schedule()
@@ -94,7 +94,7 @@ def counts(scheduler: Scheduler, pipeline: Pipeline | SharingPipeline) -> dict[i
     return {row.request: row.count for row in step.rows}
 
 
-def test_prompts_take_what_tokens_leave_of_the_budget() -> None:
+def test_prefill_gets_the_work_budget_left_after_decodes() -> None:
     scheduler = make(in_flight=2)
     scheduler.limit(work_budget=200)
     scheduler.add(request(1, [1], 9))
@@ -114,7 +114,7 @@ def test_short_prompts_overtake_a_long_one_that_gets_every_second_step() -> None
     assert served == [1, 0, 2, 0, 3, 0]
 
 
-def test_among_equals_the_first_to_come_is_the_first_to_be_done() -> None:
+def test_equal_length_prompts_finish_in_arrival_order() -> None:
     scheduler, pipeline = make(100_000), Pipeline()
     scheduler.limit(work_budget=100)
     for number in range(4):
@@ -123,7 +123,7 @@ def test_among_equals_the_first_to_come_is_the_first_to_be_done() -> None:
 
 
 @pytest.mark.parametrize("out_of_memory", [False, True])
-def test_prompts_go_on_however_many_requests_decode(out_of_memory: bool) -> None:
+def test_prefill_is_not_starved_by_many_decoding_requests(out_of_memory: bool) -> None:
     scheduler, pipeline = make(100_000), Pipeline()
     scheduler.limit(work_budget=64)
     for number in range(1, 100):
@@ -136,7 +136,7 @@ def test_prompts_go_on_however_many_requests_decode(out_of_memory: bool) -> None
     assert sum(steps) == 130
 
 
-def test_behind_a_long_context_pieces_are_smaller_but_never_below_a_block() -> None:
+def test_prefill_chunks_shrink_with_context_but_not_below_one_block() -> None:
     scheduler, pipeline = make(100_000), Pipeline()
     scheduler.limit(work_budget=500)
     scheduler.add(request(0, range(20_000), 1))
@@ -148,7 +148,7 @@ def test_behind_a_long_context_pieces_are_smaller_but_never_below_a_block() -> N
     assert counts(scheduler, pipeline) == {0: BLOCK_TOKENS}
 
 
-def test_end_of_sequence_is_not_part_of_the_answer() -> None:
+def test_eos_token_is_excluded_from_output() -> None:
     scheduler = make()
     scheduler.add(request(3, [1, 2], 10, eos=frozenset({EOS})))
     assert drain(scheduler, Pipeline(ends={3: 4})) == {3: answer([1, 2], 2)}
@@ -204,7 +204,7 @@ def test_a_failed_step_ends_its_requests_and_releases_them_everywhere() -> None:
     assert scheduler.requests == [1]
 
 
-def test_what_a_failed_request_has_left_is_not_used_again() -> None:
+def test_step_failed_removes_request_blocks_from_prefix_cache() -> None:
     scheduler, pipeline = make(), Pipeline()
     tokens = range(3 * BLOCK_TOKENS)
     scheduler.add(request(0, tokens, 9))
@@ -253,7 +253,7 @@ def test_deadlines_end_requests_in_every_state() -> None:
     assert not scheduler.cancel(0)
 
 
-def test_the_next_deadline_is_that_of_somebody_who_is_still_there() -> None:
+def test_next_deadline_ignores_cancelled_and_expired_requests() -> None:
     scheduler = make()
     assert scheduler.next_deadline == math.inf
     for number in range(500):
@@ -277,7 +277,7 @@ def order_of_admission(scheduler: Scheduler) -> list[int]:
     return order
 
 
-def test_priority_goes_first_but_starves_nobody() -> None:
+def test_high_priority_is_admitted_first_without_starving_oldest_request() -> None:
     scheduler = make(max_running=1)
     scheduler.add(request(0, [1], 1))
     for number in range(1, 30):
@@ -288,7 +288,7 @@ def test_priority_goes_first_but_starves_nobody() -> None:
     assert sorted(order) == list(range(30))
 
 
-def test_sources_take_turns() -> None:
+def test_admission_is_round_robin_across_sources() -> None:
     scheduler = make(max_running=1)
     for number in range(20):
         scheduler.add(request(number, [1], 1, source="crowd"))
@@ -299,7 +299,7 @@ def test_sources_take_turns() -> None:
     assert order[:1] == [0]
 
 
-def test_urgency_does_not_shut_out_other_sources() -> None:
+def test_high_priority_flood_does_not_starve_other_sources() -> None:
     """However much one source has queued before, and however urgent it says that it is."""
     scheduler = make(max_running=1)
     for number in range(400):
@@ -310,7 +310,7 @@ def test_urgency_does_not_shut_out_other_sources() -> None:
     assert max(order.index(number) for number in range(400, 410)) < 40
 
 
-def test_of_one_source_the_urgent_go_first_also_when_it_is_given_its_share() -> None:
+def test_priority_orders_requests_within_a_sources_fair_share() -> None:
     scheduler = make(max_running=1)
     for number in range(40):
         scheduler.add(request(number, [1], 1, source="one", priority=number % 2))
@@ -322,7 +322,7 @@ def test_of_one_source_the_urgent_go_first_also_when_it_is_given_its_share() -> 
     assert max(urgent) < 60
 
 
-def test_clients_of_a_source_take_turns() -> None:
+def test_admission_is_round_robin_across_clients_of_a_source() -> None:
     scheduler = make(max_running=1)
     for number in range(20):
         scheduler.add(request(number, [1], 1, source="s", client="crowd"))
@@ -340,7 +340,7 @@ def test_a_long_prompt_does_not_wait_for_all_short_ones_of_another_client() -> N
     assert order_of_admission(scheduler).index(20) < 4
 
 
-def test_a_source_is_not_given_more_for_having_many_clients() -> None:
+def test_fair_share_of_a_source_does_not_grow_with_its_client_count() -> None:
     scheduler = make(max_running=1)
     for number in range(50):
         scheduler.add(request(number, [1], 1, source="many", client=f"c{number}"))
@@ -350,7 +350,7 @@ def test_a_source_is_not_given_more_for_having_many_clients() -> None:
     assert max(order.index(number) for number in range(50, 60)) < 30
 
 
-def test_urgent_requests_do_not_make_the_same_one_give_way_for_ever() -> None:
+def test_request_finishes_despite_repeated_high_priority_preemption() -> None:
     """Before it has read its prompt again, somebody more urgent always needs its blocks."""
     scheduler = make(6 * BLOCK_TOKENS, prefix_cache=False, prefill_chunk=1, step_tokens=64)
     pipeline = Pipeline(capacity=6)
@@ -392,9 +392,7 @@ def test_a_common_prefix_is_computed_once() -> None:
 
 @pytest.mark.parametrize("shares", [False, True])
 @pytest.mark.parametrize("leaves", [False, True])
-def test_requests_that_come_at_once_compute_their_common_beginning_once(
-    shares: bool, leaves: bool
-) -> None:
+def test_concurrent_requests_compute_their_shared_prefix_once(shares: bool, leaves: bool) -> None:
     scheduler = make(100_000, shares_blocks=shares)
     scheduler.limit(work_budget=300)
     pipeline = SharingPipeline(100_000) if shares else Pipeline()
@@ -409,7 +407,7 @@ def test_requests_that_come_at_once_compute_their_common_beginning_once(
     assert computed == len(common) + (4 - leaves) * rest
 
 
-def test_a_prompt_that_is_all_known_still_feeds_its_last_token() -> None:
+def test_fully_cached_prompt_still_recomputes_its_last_block() -> None:
     scheduler, pipeline = make(), Pipeline()
     tokens = list(range(2 * BLOCK_TOKENS))
     for number in range(2):
@@ -418,7 +416,7 @@ def test_a_prompt_that_is_all_known_still_feeds_its_last_token() -> None:
     assert pipeline.copied == 2 * BLOCK_TOKENS - 1
 
 
-def test_shared_blocks_are_held_by_all_who_use_them() -> None:
+def test_shared_prefix_blocks_are_reference_counted() -> None:
     scheduler = make(shares_blocks=True)
     common = list(range(2 * BLOCK_TOKENS))
     scheduler.add(request(0, [*common, 1], 30))
@@ -455,7 +453,7 @@ def test_when_blocks_run_out_the_newest_request_is_preempted_and_still_finishes(
     assert answers == {n: answer(tokens, 4 * BLOCK_TOKENS) for n, tokens in prompts.items()}
 
 
-def test_a_hundred_thousand_tokens_and_ten_thousand_requests() -> None:
+def test_10k_requests_including_a_100k_token_prompt_all_complete() -> None:
     scheduler, pipeline = make(kv_tokens=200_000), Pipeline()
     scheduler.add(request(0, range(100_000), 1))
     for number in range(1, 10_000):
@@ -463,7 +461,7 @@ def test_a_hundred_thousand_tokens_and_ten_thousand_requests() -> None:
     assert len(drain(scheduler, pipeline)) == 10_000
 
 
-def test_requests_that_wait_for_a_common_beginning_never_run_without_blocks() -> None:
+def test_requests_waiting_for_shared_prefix_never_run_without_blocks() -> None:
     scheduler, pipeline = make(50 * BLOCK_TOKENS), Pipeline()
     common = list(range(10 * BLOCK_TOKENS))
     document = [*common, *range(5 * BLOCK_TOKENS)]
@@ -479,7 +477,7 @@ def test_requests_that_wait_for_a_common_beginning_never_run_without_blocks() ->
 
 
 @pytest.mark.parametrize("shares", [False, True])
-def test_cached_prefixes_make_room_for_the_padding_of_a_batch(shares: bool) -> None:
+def test_cached_blocks_are_evicted_for_batch_padding_unless_shares_blocks(shares: bool) -> None:
     scheduler = Scheduler(scheduler_config(kv_tokens=16 * BLOCK_TOKENS, shares_blocks=shares))
     pool = scheduler.kv_cache.pool
     for block in pool.allocate(16):

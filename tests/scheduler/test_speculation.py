@@ -82,7 +82,7 @@ def test_everything_from_the_first_rejected_token_is_rolled_back() -> None:
     assert list(result.tokens) == answer(PROMPT, 8)[3:]
 
 
-def test_nothing_is_proposed_beyond_the_last_token_nor_behind_the_end() -> None:
+def test_draft_is_truncated_at_max_new_and_at_eos() -> None:
     run = Run(draft_tokens=16)
     run.scheduler.add(request(0, PROMPT, 4))
     run.prefill()
@@ -110,7 +110,7 @@ def test_eos_among_draft_tokens_ends_the_request() -> None:
     assert run.scheduler.requests == []
 
 
-def test_each_token_that_is_taken_has_its_log_probabilities() -> None:
+def test_logprobs_are_returned_only_for_accepted_tokens() -> None:
     run = Run(wrong=[4])
     run.scheduler.add(request(0, PROMPT, 20))
     run.prefill()
@@ -121,7 +121,7 @@ def test_each_token_that_is_taken_has_its_log_probabilities() -> None:
     assert len(result.tokens) == 2
 
 
-def test_with_penalties_the_last_stage_is_told_the_draft_tokens() -> None:
+def test_step_frame_carries_draft_token_ids_when_penalties_are_set() -> None:
     run = Run()
     run.scheduler.add(
         request(0, PROMPT, 20, sampling=SamplingParams(temperature=0, presence_penalty=0.5))
@@ -181,7 +181,7 @@ def test_blocks_are_cached_only_as_far_as_draft_tokens_were_accepted() -> None:
     assert [new_request.cached for new_request in step.new_requests] == [BLOCK_TOKENS]
 
 
-def test_tokens_that_are_not_due_are_ignored() -> None:
+def test_step_done_ignores_duplicate_and_out_of_order_sampled_tokens() -> None:
     """The last stage may err; what it sent in order still counts."""
     run = Run()
     run.scheduler.add(request(0, PROMPT, 20))

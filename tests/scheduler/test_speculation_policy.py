@@ -168,13 +168,17 @@ class Simulation:
 @pytest.mark.parametrize("machine", [CPU, SLOW_LINKS, RECURRENT])
 @pytest.mark.parametrize("lookup", [False, True])
 @pytest.mark.slow
-def test_it_loses_next_to_nothing(machine: Machine, rate: float | Rate, lookup: bool) -> None:
+def test_speculation_is_at_most_3_percent_slower_than_plain_decoding(
+    machine: Machine, rate: float | Rate, lookup: bool
+) -> None:
     assert Simulation(machine, lookup=lookup).overall(3, rate) >= 0.97
 
 
 @pytest.mark.parametrize(("prompt", "output"), [(20, 12), (3000, 40), (3000, 300)])
 @pytest.mark.parametrize("machine", [CPU, SLOW_LINKS])
-def test_nor_with_long_prompts_or_short_answers(machine: Machine, prompt: int, output: int) -> None:
+def test_speculation_overhead_is_small_for_long_prompts_or_short_outputs(
+    machine: Machine, prompt: int, output: int
+) -> None:
     run = Simulation(machine)
     assert run.overall(600 // output, 0.7, prompt=prompt, output=output) >= 0.975
 
@@ -183,27 +187,29 @@ def test_nor_with_long_prompts_or_short_answers(machine: Machine, prompt: int, o
     ("machine", "rate", "lookup", "least"),
     [(SLOW_LINKS, 0.7, False, 1.3), (GPU, 0.7, False, 1.5), (SLOW_LINKS, 0.97, True, 2.0)],
 )
-def test_it_gains_where_it_can(machine: Machine, rate: float, lookup: bool, least: float) -> None:
+def test_speculation_speeds_up_decoding_on_gpu_and_slow_links(
+    machine: Machine, rate: float, lookup: bool, least: float
+) -> None:
     assert Simulation(machine, lookup=lookup).overall(3, rate) >= least
 
 
 @pytest.mark.parametrize("start", [0, 3, 25, 537])
 @pytest.mark.parametrize("length", [10, 17, 300])
 @pytest.mark.slow
-def test_a_disturbance_costs_few_drafts(start: int, length: int) -> None:
+def test_temporary_slowdown_disables_drafting_for_few_steps(start: int, length: int) -> None:
     run = Simulation(GPU)
     run.slow_steps = range(start, start + length)
     run.speedup(0.8, output=2500)
     assert run.draft_lengths.count(0) < 0.06 * len(run.draft_lengths)
 
 
-def test_a_wrong_drafter_is_paused_until_it_is_right() -> None:
+def test_drafting_pauses_at_zero_acceptance_and_resumes_when_it_rises() -> None:
     run = Simulation(GPU)
     assert run.speedup(0.0, output=500) > 0.97
     assert run.speedup(0.9, output=500) > 1.5
 
 
-def test_drafts_that_barely_pay_resume_after_a_harder_text() -> None:
+def test_drafting_on_cpu_resumes_after_low_acceptance_request() -> None:
     run = Simulation(CPU)
     run.speedup(0.3, output=1000)
     run.speedup(0.85, output=500)
@@ -215,14 +221,14 @@ def test_drafts_that_barely_pay_resume_after_a_harder_text() -> None:
     [replace(GPU, each=30), replace(GPU, any=80), replace(GPU, mtp=40)],
     ids=["each-token", "any-draft", "drafter"],
 )
-def test_the_clock_pauses_drafts_while_they_cost_more_than_predicted(machine: Machine) -> None:
+def test_drafting_pauses_while_measured_cost_exceeds_prediction(machine: Machine) -> None:
     run = Simulation(machine, predicted=GPU)
     assert run.speedup(0.7, output=2000) > 0.9
     run.machine = GPU
     assert run.speedup(0.7, output=500) > 1.4
 
 
-def test_a_slow_start_does_not_hide_costly_drafts_for_long() -> None:
+def test_costly_drafting_is_paused_despite_slow_warmup_steps() -> None:
     run = Simulation(replace(GPU, each=30), predicted=GPU)
     run.slow_steps = range(4)
     run.speedup(0.7, output=150)
@@ -234,7 +240,7 @@ def test_a_slow_start_does_not_hide_costly_drafts_for_long() -> None:
     [((21, 22, 23), list(range(21, 29))), ((21, 99, 23), [21, 99, 23])],
     ids=["agrees", "differs"],
 )
-def test_lookup_extends_only_a_draft_that_agrees(
+def test_prompt_lookup_extends_mtp_draft_only_if_they_agree(
     drafted: tuple[int, ...], expected: list[int]
 ) -> None:
     # A hybrid on llama.cpp with room for only one request drafts, too.
@@ -262,7 +268,7 @@ def test_lookup_extends_only_a_draft_that_agrees(
     ],
     ids=["two", "eight", "uneven-stages", "even-stages", "more-than-stages"],
 )
-def test_requests_that_run_together_keep_their_drafts(
+def test_speculation_speeds_up_concurrent_requests(
     requests: int, shares: tuple[float, ...], rows: int
 ) -> None:
     run = Simulation(replace(GPU, any=0, each=1.5, mtp=1), requests=requests, shares=shares)
@@ -277,7 +283,7 @@ def test_requests_that_run_together_keep_their_drafts(
     [(replace(GPU, batch=70), 0.95), (replace(GPU, batch=120), 0.95), (replace(GPU, each=30), 0.9)],
     ids=["a-little", "much", "a-pass-for-each-token"],
 )
-def test_the_clock_pauses_drafts_that_lose_in_a_batch(
+def test_batched_drafting_pauses_while_slower_than_plain_decoding(
     machine: Machine, min_speed: float, shares: tuple[float, ...], requests: int
 ) -> None:
     run = Simulation(machine, predicted=GPU, requests=requests, shares=shares)
@@ -286,14 +292,14 @@ def test_the_clock_pauses_drafts_that_lose_in_a_batch(
     assert run.speedup(0.75, output=500) > 1.4
 
 
-def test_a_pause_in_batches_leaves_a_lone_request_its_drafts() -> None:
+def test_single_request_still_drafts_while_batched_drafting_is_paused() -> None:
     run = Simulation(replace(GPU, batch=120), requests=2)
     run.speedup(0.75)
     run.requests = 1
     assert run.speedup(0.75) > 1.5
 
 
-def test_steps_of_unequal_size_do_not_mislead_the_clock() -> None:
+def test_uneven_batch_sizes_do_not_pause_drafting() -> None:
     run = Simulation(replace(GPU, any=0, each=1.5, mtp=1), requests=7, shares=(0.3, 0.3, 0.4))
     assert run.speedup(0.8) > 1.15
     assert run.draft_lengths.count(0) < 20

@@ -326,7 +326,7 @@ def open_window() -> HeadWindow:
     return window
 
 
-def test_a_step_is_stuck_after_many_checks_but_not_after_one_long_sleep() -> None:
+def test_is_stuck_counts_polls_and_ignores_a_clock_jump() -> None:
     window = open_window()
     for check in range(round(STEP_DEADLINE_S / CHECK_EVERY_S) + 1):
         assert not window.is_stuck
@@ -334,7 +334,7 @@ def test_a_step_is_stuck_after_many_checks_but_not_after_one_long_sleep() -> Non
     assert window.is_stuck
 
 
-def test_a_pipeline_is_cut_while_resends_are_in_vain() -> None:
+def test_is_cut_is_set_after_max_unanswered_resends_until_result_arrives() -> None:
     window = open_window()
     now = 0.0
     for _ in range(MAX_VAIN_RESENDS):
@@ -348,7 +348,7 @@ def test_a_pipeline_is_cut_while_resends_are_in_vain() -> None:
     assert not window.is_cut
 
 
-def test_a_head_that_acknowledges_nothing_cannot_fill_a_stage() -> None:
+def test_stage_window_bounds_unacknowledged_results() -> None:
     window = StageWindow()
     for number in range(3 * MAX_WINDOW):
         step = replace(make_step(1, number), follows=number - 1 if number else None)

@@ -34,7 +34,9 @@ def lines() -> dict[tuple[str, int], dict[str, Any]]:
 
 
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario["name"])
-def test_every_checked_step_is_reproduced(lines: dict[Any, Any], scenario: dict[str, Any]) -> None:
+def test_steps_script_output_matches_reference_step_tables(
+    lines: dict[Any, Any], scenario: dict[str, Any]
+) -> None:
     for checked in scenario["checked_steps"]:
         line = lines[scenario["name"], checked["step"]]
         expected = {key: checked[key] for key in line if key != "scenario"}
@@ -73,7 +75,9 @@ def test_a_request_that_never_fits_is_refused_and_the_others_go_on(tmp_path: Pat
         ),
     ],
 )
-def test_files_that_make_no_sense_are_refused(tmp_path: Path, content: str, words: str) -> None:
+def test_steps_script_exits_2_on_invalid_scenario_file(
+    tmp_path: Path, content: str, words: str
+) -> None:
     file = tmp_path / "bad.json"
     file.write_text(content)
     done = steps(file)
@@ -92,7 +96,7 @@ def test_files_that_make_no_sense_are_refused(tmp_path: Path, content: str, word
     st.none() | st.integers(2, 14),
     st.none() | st.integers(128, 900),
 )
-def test_the_bounds_hold_in_every_step_of_any_scenario(
+def test_padded_batch_respects_limits_and_finishes_in_random_scenarios(
     requests: list[tuple[int, int, int]],
     most: int,
     length_blocks: int,

@@ -103,7 +103,9 @@ def _arrival(
 
 @pytest.mark.parametrize("rtt", [0.0002, 0.02, 0.16])
 @pytest.mark.parametrize("speeds", [(1.0,), (1.0, 1.0), (2.0, 1.0, 1.0), (1.0, 1.0, 3.0, 1.0)])
-def test_the_planners_throughput_is_reached(speeds: tuple[float, ...], rtt: float) -> None:
+def test_simulated_throughput_is_within_5_percent_of_planner_estimate(
+    speeds: tuple[float, ...], rtt: float
+) -> None:
     given = problem(len(speeds), rtt, speeds)
     order = range(len(speeds))
     ends = [LAYERS * (place + 1) // len(speeds) for place in order]

@@ -36,7 +36,7 @@ GPU = Device(kind="cuda", tflops=1.0, executors=("sglang", "torch"))
 NO = ExecutorError("no such layers")
 
 
-def test_a_description_holds_for_both_executors() -> None:
+def test_merge_descriptions_takes_larger_sizes_and_records_refusals() -> None:
     torch = replace(description(3), kv_bytes_per_token=(4, 0, 9), state_bytes=(0, 7, 0))
     sglang = replace(description(3), kv_bytes_per_token=(6, 6, 6), splits=())
     sglang = replace(sglang, layer_bytes=(2 * GIB,) * 3)
@@ -54,7 +54,9 @@ def test_a_description_holds_for_both_executors() -> None:
     ("changes", "words"),
     [({"hidden_size": 2}, "incompatible"), ({"context": 100}, "only 100")],
 )
-def test_what_only_the_other_executor_gets_right(changes: dict[str, Any], words: str) -> None:
+def test_merge_descriptions_rejects_sglang_on_shape_or_context_mismatch(
+    changes: dict[str, Any], words: str
+) -> None:
     answers = {"sglang": replace(description(), **changes), "torch": description()}
     [refusal] = merge_descriptions(answers).refusals
     assert refusal.executor == "sglang"
@@ -70,7 +72,7 @@ class Float8(Models):
         return replace(spec, cost=cost)
 
 
-async def test_plans_count_on_the_sizes_of_the_executor_that_will_run(clock: MockClock) -> None:
+async def test_downgrade_from_sglang_replans_with_pytorchs_larger_weights(clock: MockClock) -> None:
     leader = Leader(Float8(description), a=12, b=12)
     for name in "ab":
         leader.device(name, GPU)
@@ -85,7 +87,7 @@ async def test_plans_count_on_the_sizes_of_the_executor_that_will_run(clock: Moc
     assert "SGLang: it failed" in problem
 
 
-def test_offers_follow_refusals_and_running_stages() -> None:
+def test_plan_inputs_reflect_executor_refusals_and_running_executor() -> None:
     leader = Leader(Models(description), a=12)
     cpu = Device(executors=("torch",), offer=GIB)
     leader.record("a", devices=(GPU, cpu))
@@ -150,7 +152,7 @@ async def test_pytorch_takes_over_at_once_if_sglang_fails_to_load(
         assert not cluster.members["a"].record.quarantined
 
 
-async def test_a_lost_gpu_is_said_and_sglang_returns_with_it(clock: MockClock) -> None:
+async def test_unusable_gpu_is_reported_and_sglang_is_used_after_recovery(clock: MockClock) -> None:
     async with ServingCluster("a").running() as cluster:
         node = node_with(cluster, sglang=ExecutorError("no GPU"), torch=GpuUnusable("error 999"))
         plan = cluster.publish("a")
@@ -189,7 +191,7 @@ async def test_a_lost_gpus_layers_go_to_the_cpu_unless_they_still_run(clock: Moc
     assert await planned_devices() == [0]
 
 
-async def test_a_lost_gpu_is_offered_again_once_it_computes(
+async def test_retry_lost_gpus_clears_lost_flag_once_measure_device_succeeds(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lost_gpus, "measure_device", AsyncMock(side_effect=[GpuUnusable(), GPU]))
@@ -202,7 +204,7 @@ async def test_a_lost_gpu_is_offered_again_once_it_computes(
             assert view.record.devices[0].lost == bool(view.record.problem) == is_lost
 
 
-async def test_a_refusal_in_the_plan_starts_no_sglang(clock: MockClock) -> None:
+async def test_sglang_refusal_in_plan_starts_torch_executor_directly(clock: MockClock) -> None:
     async with ServingCluster("a").running() as cluster:
         node, plan = node_with(cluster), cluster.make_plan("a")
         refusals = (ExecutorRefusal("sglang", "MLX's format"),)

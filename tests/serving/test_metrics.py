@@ -52,7 +52,9 @@ async def scrape(node: ServingNode) -> Samples:
     return found
 
 
-async def test_each_node_reports_its_clients_and_of_its_pipelines(clock: MockClock) -> None:
+async def test_ingress_exports_request_metrics_and_head_exports_queue_time(
+    clock: MockClock,
+) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         a, b = cluster.nodes["a"], cluster.nodes["b"]
         await cluster.ready(cluster.publish("b"))
@@ -79,7 +81,7 @@ async def test_each_node_reports_its_clients_and_of_its_pipelines(clock: MockClo
         assert await scrape(b) == {("vllm:request_queue_time_seconds_count", ""): 1}
 
 
-async def test_trouble_shows_and_each_request_can_have_its_line_in_the_log(
+async def test_aborts_and_recoveries_appear_in_metrics_and_request_log(
     clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.INFO, "pxd.requests")
@@ -129,7 +131,7 @@ async def test_trouble_shows_and_each_request_can_have_its_line_in_the_log(
     )
 
 
-async def test_what_was_cached_is_what_clients_are_told() -> None:
+async def test_prefix_cache_hits_metric_equals_cached_tokens_in_usage() -> None:
     async with serving("Yes.") as client:
         cached = 0
         for _ in range(2):

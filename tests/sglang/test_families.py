@@ -28,7 +28,7 @@ from tests.sglang.family_cases import KV_BYTES, OTHERS, loaded, make_reference
         pytest.param(FAMILIES["gpt-oss"], (2,), ["torch", "sglang"], id="gpt-oss beside PyTorch"),
     ],
 )
-def test_whatever_befalls_a_request(
+def test_matches_transformers_with_caching_batching_drafts_and_preemption(
     family: Family, cuts: Sequence[int], kinds: Sequence[str], tmp_path: Path
 ) -> None:
     """A prefix hit, a batch, rejected draft tokens, offloading and a preemption."""
@@ -38,12 +38,12 @@ def test_whatever_befalls_a_request(
             assert error < TOLERANCE, case
 
 
-def test_all_are_tested() -> None:
+def test_every_supported_architecture_has_a_test_case() -> None:
     assert {*OTHERS, "qwen3", "qwen3_5_text", "qwen3_5_moe_text", "gpt_oss"} == {*ARCHITECTURES}
 
 
 @pytest.mark.parametrize("name", OTHERS)
-def test_two_stages_answer_as_transformers(name: str, tmp_path: Path) -> None:
+def test_two_stage_pipeline_matches_transformers(name: str, tmp_path: Path) -> None:
     reference, prompts = make_reference(OTHERS[name], tmp_path / "model"), [text(0, 70), text(1, 5)]
     with loaded(reference.path, (3,), ["sglang"]) as pipeline:
         pipeline.start(prefill_chunk=40, offload_slots=0)
@@ -51,7 +51,7 @@ def test_two_stages_answer_as_transformers(name: str, tmp_path: Path) -> None:
             assert difference(reference, prompt, output) < TOLERANCE
 
 
-def test_a_multimodal_checkpoint_runs_with_the_sizes_described(tmp_path: Path) -> None:
+def test_multimodal_qwen_matches_transformers_and_described_cache_sizes(tmp_path: Path) -> None:
     """As Qwen publishes them, with a tied embedding as in their small models."""
     changes = {"tie_word_embeddings": True}
     reference = make_reference(Family("qwen3_5", changes), tmp_path / "model")

@@ -47,7 +47,7 @@ def plain_fp8() -> None:
     Fp8LinearMethod.apply = apply
 
 
-def test_fp8_of_qwen3_5(tmp_path: Path) -> None:
+def test_fp8_qwen3_5_loads_and_passes_validation(tmp_path: Path) -> None:
     """As Qwen publishes it: the names, also of what is not quantised, are the multimodal ones."""
     text = CONFIGS["qwen3_5"]["text_config"] | {
         "num_hidden_layers": 4,
@@ -92,7 +92,7 @@ def plain_awq() -> None:
     AWQLinearMethod.apply = apply
 
 
-def test_awq(tmp_path: Path) -> None:
+def test_awq_qwen3_loads_and_passes_validation(tmp_path: Path) -> None:
     base, [form] = make_torch_model("qwen3", tmp_path / "base", dtype="float16"), FORMATS["AWQ"]
     said = form.said | {"zero_point": True}
     load(save_changed(base, partial(stored_as, form), said, tmp_path / "stored"), [plain_awq])
@@ -118,7 +118,7 @@ def plain_mxfp4(order: tuple[int, int]) -> None:
     Mxfp4MoEMethod.process_weights_after_loading, Mxfp4MoEMethod.apply = dequantize, apply
 
 
-def test_mxfp4_of_gpt_oss(tmp_path: Path) -> None:
+def test_mxfp4_gpt_oss_passes_validation_unless_nibbles_are_swapped(tmp_path: Path) -> None:
     sizes = {"intermediate_size": 64, "sliding_window": 128}
     base = make_torch_model("gpt_oss", tmp_path / "base", dtype="bfloat16", **sizes)
 

@@ -66,27 +66,31 @@ def check(path: Path, kinds: str) -> None:
         ("mistral3", "sglang,sglang,sglang"),
     ],
 )
-def test_whatever_befalls_a_request_with_images(family: str, kinds: str, tmp_path: Path) -> None:
+def test_image_requests_match_transformers_in_all_scheduling_cases(
+    family: str, kinds: str, tmp_path: Path
+) -> None:
     check(make_vision_model(family, tmp_path), kinds)
 
 
-def test_every_rank_gets_the_embeddings(tmp_path: Path) -> None:
+def test_image_requests_match_transformers_with_tensor_parallelism(tmp_path: Path) -> None:
     check(make_vision_model("mistral3", tmp_path), "tp,torch")
 
 
 @pytest.mark.parametrize("more", [{}, {"mrope_section": [6, 1, 4]}], ids=["none", "too long"])
-def test_sections_mean_what_they_mean_to_transformers(more: dict[str, Any], tmp_path: Path) -> None:
+def test_missing_or_oversized_mrope_section_matches_transformers(
+    more: dict[str, Any], tmp_path: Path
+) -> None:
     rope = {"rope_type": "default", "rope_theta": 100.0, "partial_rotary_factor": 0.5} | more
     check(make_vision_model("qwen3_5", tmp_path, rope_parameters=rope), "sglang")
 
 
-def test_an_lm_head_in_the_files_counts_whatever_the_outer_config_says(tmp_path: Path) -> None:
+def test_stored_lm_head_is_used_despite_outer_tie_word_embeddings(tmp_path: Path) -> None:
     config = make_vision_model("mistral3", tmp_path) / "config.json"
     config.write_text(json.dumps(json.loads(config.read_text()) | {"tie_word_embeddings": True}))
     check(tmp_path, "sglang")
 
 
-def test_a_family_whose_images_it_cannot_take_is_refused_unless_vision_is_off(
+def test_describe_rejects_unsupported_vision_family_unless_vision_is_off(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     path = make_vision_model("mistral3", tmp_path)

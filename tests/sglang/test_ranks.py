@@ -33,7 +33,7 @@ PROMPTS = [text(0, 70), text(1, 5)]
         pytest.param(FAMILIES["Qwen3.5, 3.6 MoE"], (3,), ["mlx", "sglang"], id="hybrid after MLX"),
     ],
 )
-def test_two_ranks_give_the_tokens_of_one(
+def test_two_tp_ranks_generate_same_tokens_as_one_rank(
     family: Family, cuts: Sequence[int], kinds: Sequence[str], tmp_path: Path
 ) -> None:
     reference = make_reference(family, tmp_path / "model")
@@ -81,7 +81,9 @@ def without_sums() -> None:
         pytest.param(3, "cannot divide it among 3 GPUs", id="unequal shares"),
     ],
 )
-def test_ranks_that_would_be_wrong_do_not_load(num_gpus: int, reason: str, tmp_path: Path) -> None:
+def test_load_fails_on_broken_all_reduce_or_indivisible_gpu_count(
+    num_gpus: int, reason: str, tmp_path: Path
+) -> None:
     path = make_reference(FAMILIES["Qwen3"], tmp_path / "model").path
     spec = LoadSpec(path=str(path), start=0, end=3, kv_bytes=KV_BYTES, num_gpus=num_gpus)
     with pytest.raises(ExecutorError, match=reason), opened([spec], prepare=[without_sums]):

@@ -131,7 +131,7 @@ def test_outputs_are_those_of_transformers(case: Case) -> None:
     assert 0 < knowing.right < knowing.num_draft_tokens
 
 
-def test_logits_are_those_of_transformers_at_any_chunk_boundary(case: Case) -> None:
+def test_logprobs_match_transformers_at_any_chunk_boundary(case: Case) -> None:
     wanted = torch.log_softmax(case.reference.logits(PROMPT), dim=-1)[-1]
     for first in (0, 1, 7, 19):
         direct = Direct(case.stages)
@@ -168,7 +168,7 @@ def test_samples_depend_on_nothing_but_seed_and_position(case: Case) -> None:
     assert list(together.values()) == alone
 
 
-def test_what_does_not_fit_is_refused_and_harms_nobody(case: Case) -> None:
+def test_invalid_steps_are_rejected_without_affecting_running_request(case: Case) -> None:
     direct = Direct(case.stages)
     wanted = case.reference.answer(PROMPT, 2)
     direct.step([(1, 0, PROMPT[:-1], 0)])
@@ -188,7 +188,7 @@ def test_what_does_not_fit_is_refused_and_harms_nobody(case: Case) -> None:
     assert direct.step([(1, 20, wanted[:1], 1)]) == (wanted[1],)
 
 
-def test_requests_end_with_their_release_and_with_the_session(case: Case) -> None:
+def test_release_or_new_session_frees_request_state(case: Case) -> None:
     direct = Direct(case.stages)
     direct.step([(1, 0, PROMPT, 1), (2, 0, PROMPT[:5], 1), (3, 0, PROMPT[:9], 0)])
     last = case.stages.engines[-1]
@@ -240,7 +240,7 @@ def without(source: Path, target: Path, name: str) -> Path:
     return target
 
 
-def test_what_a_checkpoint_lacks_is_named(tmp_path: Path) -> None:
+def test_missing_tensor_fails_only_its_stage_and_is_named_in_the_error(tmp_path: Path) -> None:
     whole = make_torch_model("llama", tmp_path / "llama")
     path = without(whole, tmp_path / "lacking", "model.layers.4.self_attn.k_proj.weight")
     spec = LoadSpec(path=str(path), start=3, end=LAYERS, kv_bytes=KV_BYTES)
@@ -255,7 +255,7 @@ def test_what_a_checkpoint_lacks_is_named(tmp_path: Path) -> None:
         assert 0 < info.capabilities.kv_tokens * 3 * 2 * 2 * 16 * 4 <= KV_BYTES
 
 
-def test_a_model_is_described(tmp_path: Path) -> None:
+def test_describe_reports_splits_kv_bytes_hidden_size_and_context(tmp_path: Path) -> None:
     path = make_torch_model("qwen3", tmp_path / "qwen3")
     engine = RemoteEngine()
     try:

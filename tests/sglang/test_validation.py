@@ -79,7 +79,7 @@ def without_embeddings(runner: Any) -> Any:
     ],
     ids=["positions", "embeddings"],
 )
-def test_a_fault_that_only_images_meet_is_refused_unless_vision_is_off(
+def test_broken_mrope_or_image_embeddings_fail_load_unless_vision_is_off(
     part: str, fault: Any, words: str, tmp_path: Path
 ) -> None:
     path = make_vision_model("qwen3_5", tmp_path / "model")
@@ -110,7 +110,9 @@ def replay_does_nothing() -> None:
     ("fault", "words"),
     [(capture_runs_out_of_memory, "out of memory"), (replay_does_nothing, "differs from")],
 )
-def test_a_stage_does_without_graphs_that_fail(fault: Prepare, words: str, tmp_path: Path) -> None:
+def test_failing_cuda_graphs_are_disabled_and_output_stays_correct(
+    fault: Prepare, words: str, tmp_path: Path
+) -> None:
     path = make_torch_model("llama", tmp_path / "model", num_hidden_layers=2)
     with closing(RemoteEngine(prepare=(as_gpu.as_gpu, fault))) as engine:
         [graphs] = load(engine, path, 0, 2).fast_paths

@@ -26,12 +26,12 @@ def play(*names: object, module: str = "tests.checks.scenarios") -> str:
 
 
 @pytest.mark.slow
-def test_saved_scenarios_keep_the_promises() -> None:
+def test_saved_scenarios_replay_without_invariant_violations() -> None:
     play(*sorted(SCENARIOS.glob("*.json")))
 
 
 @pytest.mark.slow
-def test_a_seed_repeats_exactly() -> None:
+def test_same_seed_gives_identical_trace() -> None:
     [first], [second] = (re.findall(r"trace \w+", play(26)) for _ in range(2))
     assert first == second
 
@@ -44,7 +44,7 @@ def test_forecasts_agree_with_what_loads_beside_a_pinned_model() -> None:
 
 
 @pytest.mark.slow
-def test_a_crowd_keeps_four_stages_busy() -> None:
+def test_16_concurrent_users_on_four_stages_exceed_20_tokens_per_s() -> None:
     cluster = "--machines 4*m4-16 --model qwen3.6:27b --replicas 1 --parallel 16"
     users = "--users 16 --prompt 100 --output 40 --warm-s 20 --measured-s 40"
     output = play("qwen", *cluster.split(), *users.split(), module="tests.checks.crowd")

@@ -49,7 +49,7 @@ async def test_a_laptop_that_missed_an_update_fetches_it_and_then_frees_the_old_
     assert home.ben.used_bytes == size
 
 
-async def test_a_copy_that_an_earlier_pxd_stored_outlasts_a_missed_update(
+async def test_copy_with_legacy_manifest_catches_up_on_missed_update(
     clock: MockClock, home: Home
 ) -> None:
     home.upload()
@@ -68,7 +68,7 @@ async def test_a_copy_that_an_earlier_pxd_stored_outlasts_a_missed_update(
 
 
 @pytest.mark.parametrize("has_room", [True, False], ids=["roomy", "room-for-one"])
-async def test_old_files_serve_while_no_machine_at_hand_has_the_update(
+async def test_old_revision_serves_while_no_reachable_node_has_the_update(
     clock: MockClock, home: Home, has_room: bool
 ) -> None:
     old = home.upload()
@@ -95,7 +95,7 @@ async def test_old_files_serve_while_no_machine_at_hand_has_the_update(
     assert intact_layers(await home.ben.load_alone(), new) == ALL
 
 
-async def test_old_files_stay_while_their_view_cannot_be_built(
+async def test_old_revision_is_not_deleted_when_write_links_fails(
     clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home.upload()
@@ -114,7 +114,9 @@ async def test_old_files_stay_while_their_view_cannot_be_built(
     assert home.ben.used_bytes >= size
 
 
-async def test_a_failed_update_is_no_fallback(clock: MockClock, home: Home) -> None:
+async def test_offline_node_does_not_fall_back_to_revision_that_failed_its_test(
+    clock: MockClock, home: Home
+) -> None:
     home.upload()
     await home.anna.pull()
     home.upload(seed=1)
@@ -129,7 +131,7 @@ async def test_a_failed_update_is_no_fallback(clock: MockClock, home: Home) -> N
     assert home.ben.cluster.effective_settings == home.ben.table
 
 
-async def test_a_removed_model_is_no_fallback_for_another_of_its_name(
+async def test_offline_node_does_not_fall_back_to_removed_model_of_the_same_name(
     clock: MockClock, home: Home
 ) -> None:
     await home.ben.pull(await home.anna.pull(write_random(home.root / "a/tiny")))
@@ -144,7 +146,7 @@ async def test_a_removed_model_is_no_fallback_for_another_of_its_name(
 
 @pytest.mark.parametrize("order", [("rm", "pull"), ("pull", "rm")], ids="-then-".join)
 @pytest.mark.parametrize("command", ["pull", "pin"])
-async def test_a_removal_spares_a_pull_or_pin_that_it_did_not_know_of(
+async def test_pull_or_pin_on_partitioned_node_survives_concurrent_rm(
     clock: MockClock, home: Home, command: str, order: tuple[str, ...]
 ) -> None:
     original = home.upload()
@@ -169,7 +171,7 @@ async def test_a_removal_spares_a_pull_or_pin_that_it_did_not_know_of(
 
 
 @pytest.mark.parametrize("is_updated", [False, True], ids=["pulled", "updated"])
-async def test_a_name_that_was_reused_during_an_absence_costs_neither_model(
+async def test_name_conflict_after_partition_keeps_both_models(
     clock: MockClock, home: Home, is_updated: bool
 ) -> None:
     await home.ben.pull(await home.anna.pull(write_random(home.root / "a/tiny")))

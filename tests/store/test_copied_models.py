@@ -10,7 +10,9 @@ from tests.store.home import MODEL, Home
 
 
 @pytest.mark.parametrize("event", ["restart-midway", "rm-of-shared-files", "backup-after-rm"])
-async def test_a_copied_model_is_kept(clock: MockClock, home: Home, event: str) -> None:
+async def test_model_copied_into_store_by_hand_is_not_garbage_collected(
+    clock: MockClock, home: Home, event: str
+) -> None:
     home.upload()
     home.upload(note="other", name="acme/other")
     home.ben.leave()

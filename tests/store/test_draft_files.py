@@ -44,7 +44,9 @@ async def load_holes(machine: Machine, name: str) -> frozenset[str]:
 
 
 @pytest.mark.parametrize("fault", ["deleted", "overwritten"])
-async def test_a_lost_draft_file_blocks_no_stage(clock: MockClock, home: Home, fault: str) -> None:
+async def test_stage_loads_despite_deleted_or_corrupt_draft_file(
+    clock: MockClock, home: Home, fault: str
+) -> None:
     file = write(home.root / "own/dflash-M.gguf", "dflash")
     name = await home.anna.pull(write(home.root / "own/M.gguf"))
     if fault == "deleted":

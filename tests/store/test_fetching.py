@@ -45,7 +45,7 @@ async def test_each_node_stores_its_layers_and_asks_peers_before_the_hub(
     assert not (home.root / "cache").exists()
 
 
-async def test_a_download_outlasts_an_outage_a_restart_and_a_squashed_history(
+async def test_download_resumes_after_hub_outage_restart_and_squashed_commits(
     clock: MockClock, home: Home
 ) -> None:
     home.upload()
@@ -64,7 +64,9 @@ async def test_a_download_outlasts_an_outage_a_restart_and_a_squashed_history(
     assert home.hub.sent <= download.total - download.done
 
 
-async def test_layers_of_two_uploads_are_not_mixed(clock: MockClock, home: Home) -> None:
+async def test_load_fails_if_hub_no_longer_has_the_partly_fetched_revision(
+    clock: MockClock, home: Home
+) -> None:
     home.upload()
     await home.pin({"anna": (0, 2)})
     home.upload(seed=1)
@@ -73,14 +75,16 @@ async def test_layers_of_two_uploads_are_not_mixed(clock: MockClock, home: Home)
         await home.ben.load()
 
 
-async def test_a_mirror_may_ignore_ranges(clock: MockClock, home: Home) -> None:
+async def test_layers_are_fetched_from_mirror_without_range_support(
+    clock: MockClock, home: Home
+) -> None:
     original = home.upload()
     home.hub.supports_ranges = False
     await home.pin(HALVES)
     assert intact_layers(await home.ben.load(), original) == {2, 3}
 
 
-async def test_requests_start_no_download(clock: MockClock, home: Home) -> None:
+async def test_on_demand_load_does_not_start_a_download(clock: MockClock, home: Home) -> None:
     home.upload()
     home.on_demand = True
     with pytest.raises(ModelError, match="requests do not start downloads"):
@@ -133,7 +137,7 @@ async def test_only_a_damaged_chunk_is_fetched_again(
     "pattern",
     ["blobs/*.chunks", "blobs/*.proof", "blobs/*.verified", "manifests/*", "views/*/.pxd/*"],
 )
-async def test_damaged_bookkeeping_costs_no_weights(
+async def test_corrupt_store_metadata_is_recovered_without_hub_download(
     clock: MockClock, home: Home, pattern: str
 ) -> None:
     original = home.upload()
@@ -176,7 +180,9 @@ async def test_two_small_disks_swap_their_layers_without_the_hub(
     assert all(machine.used_bytes <= machine.capacity for machine in home.online)
 
 
-async def test_a_full_disk_keeps_the_last_copy(clock: MockClock, home: Home) -> None:
+async def test_full_disk_fails_load_instead_of_evicting_last_copy_of_layers(
+    clock: MockClock, home: Home
+) -> None:
     home.upload()
     await home.pin(HALVES)
     for machine in home.online:
@@ -196,7 +202,9 @@ async def test_a_node_restarts_and_serves_on_a_full_disk(clock: MockClock, home:
     await home.ben.load()
 
 
-async def test_a_pull_that_cannot_fit_leaves_nothing(clock: MockClock, home: Home) -> None:
+async def test_pull_without_disk_space_fails_and_leaves_no_files_or_entry(
+    clock: MockClock, home: Home
+) -> None:
     home.upload()
     home.anna.capacity = 3 * LAYER_BYTES
     with pytest.raises(ChoiceError, match=r"no space left.*`pxd pin`"):
@@ -205,7 +213,7 @@ async def test_a_pull_that_cannot_fit_leaves_nothing(clock: MockClock, home: Hom
     assert (home.anna.used_bytes, home.table.names) == (0, ())
 
 
-async def test_the_hubs_cache_is_used_in_place_and_not_replaced_unasked(
+async def test_hub_cache_is_used_in_place_and_if_deleted_refetched_only_by_pull(
     clock: MockClock, home: Home
 ) -> None:
     home.cache(home.upload())
@@ -245,7 +253,7 @@ async def test_peers_get_only_verified_chunks(clock: MockClock, home: Home) -> N
     assert home.ben.received == 0
 
 
-async def test_a_stage_notices_only_writes_that_change_its_bytes(
+async def test_have_changed_detects_modified_weights_but_not_chmod_or_pull(
     clock: MockClock, home: Home
 ) -> None:
     original = write_random(home.root / "own", shards=1)
@@ -288,13 +296,17 @@ async def test_a_deleted_blob_is_fetched_again(clock: MockClock, home: Home) -> 
 
 
 @pytest.mark.parametrize("name", ["vocab.txt", "model.safetensors", "model.gguf"])
-def test_a_path_from_a_peer_is_followed_only_to_weights(tmp_path: Path, name: str) -> None:
+def test_find_on_this_machine_ignores_peer_path_to_non_weights_file(
+    tmp_path: Path, name: str
+) -> None:
     (private := tmp_path / "pin").write_bytes(b"PIN 1234")
     guess = File(name, 8, hashlib.sha256(b"PIN 1234").hexdigest(), 8, path=str(private))
     assert not find_on_this_machine(guess)
 
 
-async def test_a_shared_file_is_read_only_where_it_is_used(clock: MockClock, home: Home) -> None:
+async def test_shared_folder_file_is_used_in_place_and_only_own_layers_verified(
+    clock: MockClock, home: Home
+) -> None:
     home.shares_folders = True
     [file] = (original := home.upload()).glob("*.safetensors")
     name = await home.pin(HALVES, original)

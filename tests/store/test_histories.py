@@ -275,7 +275,9 @@ class History:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(NUM_SEEDS))
-async def test_a_complete_model_stays_complete(clock: MockClock, home: Home, seed: int) -> None:
+async def test_complete_model_stays_complete_under_random_commands_and_faults(
+    clock: MockClock, home: Home, seed: int
+) -> None:
     history = History(home, seed)
     for _ in range(NUM_STEPS):
         await history.step()

@@ -39,7 +39,7 @@ def repository(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[None
         ("hf.co/a/b/blob/main/M-Q8_0/M-Q8_0-00002-of-00002.gguf", "M-Q8_0-00001-of-00002"),
     ],
 )
-def test_a_name_means_a_model_and_its_projector(asked: str, file: str) -> None:
+def test_import_hub_resolves_tag_or_url_to_gguf_file_and_mmproj(asked: str, file: str) -> None:
     source, imported = import_hub(normalize_model_name(asked))
     first, *_, projector = imported.manifest.files
     assert Path(first.hub.path).stem == file
@@ -51,12 +51,12 @@ def test_a_name_means_a_model_and_its_projector(asked: str, file: str) -> None:
 @pytest.mark.parametrize(
     ("tag", "problem"), [("F16", "is a vision encoder"), ("Q4", "has no GGUF model Q4")]
 )
-def test_a_tag_without_a_model_lists_the_others(tag: str, problem: str) -> None:
+def test_tag_matching_no_model_raises_error_listing_quantizations(tag: str, problem: str) -> None:
     with pytest.raises(NoSuchModel, match=f"{problem}.*UD-Q4_K_M, UD-Q4_K_XL"):
         import_hub(f"a/b:{tag}")
 
 
-def test_a_short_name_may_lack_its_only_size_or_have_a_quantization() -> None:
+def test_candidate_repositories_accepts_omitted_size_or_quant_suffix() -> None:
     assert candidate_repositories("smollm2") == candidate_repositories("smollm2:135m")
     assert candidate_repositories("qwen3") == ["qwen3"]
     for name in ("qwen3.6:35b-q8_0", "qwen3.6:35b-a3b-q8_0"):

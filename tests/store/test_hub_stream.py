@@ -89,7 +89,7 @@ async def download(received: bytearray, pace: Pace, deadline: float = math.inf) 
         return await stream.read(rest, append, deadline)
 
 
-async def test_connections_work_at_once_and_keep_their_links_until_they_expire(hub: Any) -> None:
+async def test_parallel_connections_reuse_signed_cdn_urls_until_they_expire(hub: Any) -> None:
     hub.together = threading.Barrier(MAX_CONNECTIONS, timeout=60)
     hub.refusals[MAX_CONNECTIONS + 3] = (403,)
     received = bytearray()
@@ -121,7 +121,7 @@ async def test_a_failed_download_resumes_with_fewer_connections(hub: Any) -> Non
     assert (received == CONTENT, pace.num_connections) == (True, MAX_CONNECTIONS)
 
 
-async def test_an_outage_and_a_stray_error_cost_no_connections(hub: Any) -> None:
+async def test_isolated_503_errors_do_not_reduce_connection_count(hub: Any) -> None:
     hub.refusals = {1: (503,), 5: (503,)}
     received = bytearray()
     pace = Pace()
@@ -156,7 +156,7 @@ async def test_a_rate_limit_is_waited_out(
     assert (received == CONTENT, trio.current_time()) == (True, wait_s)
 
 
-def test_pieces_shrink_on_a_slow_line() -> None:
+def test_pace_reduces_piece_size_after_slow_download() -> None:
     pace = Pace(piece_chunks=64)
     pace.record_piece(64, 32 * PIECE_S)
     assert pace.piece_chunks == 2

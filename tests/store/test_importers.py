@@ -38,12 +38,14 @@ LORA = {
         ("/no/such.gguf", "if it was moved"),
     ],
 )
-async def test_a_refusal_is_explained(clock: MockClock, home: Home, name: str, advice: str) -> None:
+async def test_pull_of_gated_private_or_missing_model_fails_with_advice(
+    clock: MockClock, home: Home, name: str, advice: str
+) -> None:
     with pytest.raises(ChoiceError, match=advice):
         await home.anna.pull(name)
 
 
-def test_no_password_of_a_mirror_is_reported() -> None:
+def test_redact_error_removes_url_password_and_signature() -> None:
     assert "secret" not in redact_error(OSError("https://me:secret@mirror/a?Signature=secret"))
 
 
@@ -60,14 +62,16 @@ def test_no_password_of_a_mirror_is_reported() -> None:
     ],
     ids=str,
 )
-def test_a_hostile_manifest_is_refused(change: dict[str, object]) -> None:
+def test_manifest_check_rejects_unsafe_paths_and_bad_sizes(change: dict[str, object]) -> None:
     file = File("config.json", 2, "a" * 64, 2)
     Manifest((file,)).check()
     with pytest.raises(ModelError):
         Manifest((replace(file, **change),)).check()
 
 
-async def test_only_the_models_own_files_make_its_revision(clock: MockClock, home: Home) -> None:
+async def test_unrelated_repository_files_do_not_change_revision(
+    clock: MockClock, home: Home
+) -> None:
     directory = home.upload(shards=2)
     revision = import_hub(MODEL)[1].manifest.revision
     for name in ("README.md", "code.py", "model-old.safetensors"):
@@ -75,14 +79,16 @@ async def test_only_the_models_own_files_make_its_revision(clock: MockClock, hom
     assert import_hub(MODEL)[1].manifest.revision == revision
 
 
-async def test_a_stale_index_is_ignored(clock: MockClock, home: Home) -> None:
+async def test_pull_ignores_safetensors_index_that_names_missing_shards(
+    clock: MockClock, home: Home
+) -> None:
     index = {"weight_map": {"old": "model-gone.safetensors"}}
     (home.upload() / "model.safetensors.index.json").write_text(json.dumps(index))
     await home.anna.pull()
     assert home.anna.copy().is_whole
 
 
-async def test_the_cache_stands_in_for_the_hub(
+async def test_offline_pull_uses_hugging_face_cache(
     clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home.cache(home.upload())
@@ -91,7 +97,7 @@ async def test_the_cache_stands_in_for_the_hub(
     assert "Could not look for an update" in (await home.anna.manager.pull(MODEL)).notes[0]
 
 
-async def test_a_short_name_whose_file_is_gone_lists_the_others_and_keeps_the_format(
+async def test_short_name_with_missing_gguf_lists_tags_without_switching_format(
     clock: MockClock, home: Home
 ) -> None:
     home.anna.cluster.update(devices=(Device(executors=("llama.cpp", "torch"), offer=64 << 30),))
@@ -106,7 +112,7 @@ async def test_a_short_name_whose_file_is_gone_lists_the_others_and_keeps_the_fo
 
 
 @pytest.mark.parametrize("is_damaged", [False, True])
-async def test_ollamas_file_is_taken_only_if_it_runs(
+async def test_pull_reuses_local_ollama_model_unless_it_is_damaged(
     clock: MockClock, home: Home, is_damaged: bool
 ) -> None:
     home.upload(name="mlx-community/Qwen3-8B-4bit")
@@ -122,7 +128,7 @@ async def test_ollamas_file_is_taken_only_if_it_runs(
 
 
 @pytest.mark.slow
-async def test_a_merged_adapter_is_a_model_of_its_own(tmp_path: Path) -> None:
+async def test_pull_merges_lora_adapter_into_a_separate_model(tmp_path: Path) -> None:
     write_peft(adapter := tmp_path / "sql", LORA)
     async with open_home(tmp_path) as home:
         home.hub.publish("acme/sql", adapter)
@@ -160,7 +166,9 @@ async def test_remote_code_runs_only_where_it_is_trusted(tmp_path: Path, is_loca
             await home.ben.manager.tokenizers.tokenizer(name)
 
 
-async def test_a_pin_is_checked_with_the_models_settings(clock: MockClock, home: Home) -> None:
+async def test_pin_rejects_model_whose_context_setting_is_too_large(
+    clock: MockClock, home: Home
+) -> None:
     home.upload()
     configure(home.anna.cluster, MODEL, {"context": 1 << 20})
     with pytest.raises(ModelError, match="--context"):

@@ -48,7 +48,7 @@ async def test_models_that_share_a_file_download_it_once(clock: MockClock, home:
     assert home.hub.sent < 1.5 * file.stat().st_size
 
 
-async def test_a_start_lists_all_models_and_builds_only_the_views_that_are_opened(
+async def test_restart_lists_all_models_but_builds_model_directories_lazily(
     clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     home.upload()

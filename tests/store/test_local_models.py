@@ -46,7 +46,7 @@ def put_manifest(home: Path, name: str, *kinds: str) -> Path:
     return path
 
 
-def test_all_programs_models_have_a_name_that_finds_them(home: Path) -> None:
+def test_local_models_finds_hf_ollama_lm_studio_and_llama_cpp_models(home: Path) -> None:
     snapshot = write_model(home / f"{HUB}tiny/snapshots/1")
     sharded = write_sharded(home / f"{HUB}part/snapshots/1", model_shapes())
     next(sharded.glob("model-*.safetensors")).unlink()
@@ -89,7 +89,7 @@ def test_a_model_that_pxd_uses_is_not_listed_twice(home: Path) -> None:
     assert [model.name for model in models] == ["other"]
 
 
-def test_plan_finds_another_programs_model(home: Path) -> None:
+def test_plan_command_finds_lm_studio_model_by_name(home: Path) -> None:
     shutil.copytree(DEMO_DIRECTORY, home / ".lmstudio/models/acme/sums")
     machines = home / "machines.json"
     machines.write_text(json.dumps({"nodes": [{"id": "a", "machine": "rtx-4090"}]}))
@@ -97,7 +97,7 @@ def test_plan_finds_another_programs_model(home: Path) -> None:
     assert result.exit_code == 0, result.stderr
 
 
-def test_lm_studio_says_where_its_models_are(home: Path) -> None:
+def test_local_models_follows_lm_studio_downloads_folder_setting(home: Path) -> None:
     put(home / "disk/acme/moved/moved.gguf")
     put(home / ".lmstudio/models/acme/old/old.gguf")
     (home / ".lmstudio/settings.json").write_text("{")

@@ -27,7 +27,7 @@ def pretend_mounted(monkeypatch: pytest.MonkeyPatch, mount_point: Path) -> None:
 
 @pytest.mark.parametrize("when", ["running", "stopped"])
 @pytest.mark.parametrize("mount_point", ["big", "big/pxd-models", "pxd-models"])
-async def test_models_return_with_their_disk(
+async def test_unmounted_disk_is_reported_and_models_load_after_remount(
     clock: MockClock, home: Home, mount_point: str, when: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ben = home.ben
@@ -61,7 +61,7 @@ async def test_models_return_with_their_disk(
     assert intact_layers(await ben.load_alone(), original) == {0, 1, 2, 3}
 
 
-async def test_scratch_is_emptied_only_at_the_start(
+async def test_scratch_directory_is_cleared_on_startup_but_not_on_remount(
     clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ben = home.ben
@@ -85,7 +85,7 @@ async def test_scratch_is_emptied_only_at_the_start(
     assert not merged.exists()
 
 
-def test_a_dead_disk_is_replaced_only_once_the_note_is_deleted(
+def test_claim_raises_disk_missing_until_store_location_file_is_deleted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pretend_mounted(monkeypatch, tmp_path / "big")
@@ -102,7 +102,7 @@ def test_a_dead_disk_is_replaced_only_once_the_note_is_deleted(
     mount.release()
 
 
-def test_a_store_beneath_the_mount_point_is_not_used(
+def test_claim_rejects_stale_store_exposed_by_unmounting_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     files = DataFiles(tmp_path)
@@ -164,7 +164,7 @@ def test_an_emptied_folder_on_the_system_disk_gets_a_new_store(
     mount.release()
 
 
-def test_a_backup_without_models_gets_a_new_store(tmp_path: Path) -> None:
+def test_claim_recreates_store_missing_from_data_directory(tmp_path: Path) -> None:
     files = DataFiles(tmp_path)
     Mount(files).claim()
     shutil.rmtree(files.store)
@@ -172,7 +172,7 @@ def test_a_backup_without_models_gets_a_new_store(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("lack", ["symbolic links", "sparse files"])
-def test_an_unsuitable_file_system_is_refused(
+def test_claim_rejects_file_system_without_symlinks_or_sparse_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lack: str
 ) -> None:
     if lack == "symbolic links":
@@ -200,7 +200,7 @@ async def test_a_node_starts_without_sparse_files_and_reports_it(
     probe.assert_called_once()
 
 
-def test_a_store_with_models_needs_links_but_no_sparse_files(
+def test_existing_store_requires_symlinks_but_not_sparse_file_support(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pxd.store.disk.mount._can_have_holes", lambda _: False)

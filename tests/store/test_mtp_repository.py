@@ -24,7 +24,7 @@ def repositories(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Path]:
     return {MODEL: model, HEAD: write_model(root / "head", shapes, {"model_type": "qwen3_5_mtp"})}
 
 
-def test_the_head_is_one_of_the_models_files(
+def test_mtp_tensors_from_separate_repository_go_to_last_stage(
     repositories: dict[str, Path], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with local_hub(repositories, monkeypatch), preview(MODEL) as directory:
@@ -36,7 +36,7 @@ def test_the_head_is_one_of_the_models_files(
 
 
 @pytest.mark.parametrize("fault", ["absent", "no weights", "damaged", "other size", "whole model"])
-def test_a_model_is_fetched_without_a_head_that_cannot_be_had(
+def test_missing_damaged_or_mismatched_mtp_head_is_skipped(
     repositories: dict[str, Path], monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     head = repositories[HEAD]

@@ -34,7 +34,7 @@ async def judge(home: Home, warning: str) -> None:
     await trio.sleep(1)
 
 
-async def test_a_pin_takes_no_new_upload(clock: MockClock, home: Home) -> None:
+async def test_pin_does_not_update_to_new_hub_revision(clock: MockClock, home: Home) -> None:
     home.upload()
     await home.pin(HALVES)
     before = home.table.entry_of(MODEL).revisions
@@ -45,7 +45,7 @@ async def test_a_pin_takes_no_new_upload(clock: MockClock, home: Home) -> None:
     assert home.table.entry_of(MODEL).revisions == before
 
 
-async def test_a_split_model_is_updated_and_its_old_files_go_after_the_test(
+async def test_update_of_split_model_frees_old_files_after_self_test_passes(
     clock: MockClock, home: Home
 ) -> None:
     home.upload()
@@ -63,7 +63,7 @@ async def test_a_split_model_is_updated_and_its_old_files_go_after_the_test(
     assert home.anna.manager.view_pull(MODEL).state == "here"
 
 
-async def test_a_new_template_moves_no_weights(clock: MockClock, home: Home) -> None:
+async def test_chat_template_update_transfers_no_weights(clock: MockClock, home: Home) -> None:
     home.upload()
     await home.pin(HALVES)
     home.place({})
@@ -100,7 +100,7 @@ async def test_the_old_files_serve_again_after_a_failed_update(
     assert home.ben.used_bytes == size
 
 
-async def test_a_warning_that_the_old_files_had_too_fails_no_update(
+async def test_update_passes_if_old_revision_had_same_self_test_warning(
     clock: MockClock, home: Home
 ) -> None:
     home.upload()
@@ -112,7 +112,9 @@ async def test_a_warning_that_the_old_files_had_too_fails_no_update(
     assert home.table.entry_of(MODEL).phase == Phase.DONE
 
 
-async def test_an_update_without_room_for_both_needs_consent(clock: MockClock, home: Home) -> None:
+async def test_update_without_disk_space_for_both_revisions_requires_replace(
+    clock: MockClock, home: Home
+) -> None:
     home.upload()
     await home.pin(HALVES)
     home.ben.capacity = home.ben.used_bytes + LAYER_BYTES + CHUNK_BYTES
@@ -126,7 +128,9 @@ async def test_an_update_without_room_for_both_needs_consent(clock: MockClock, h
     assert intact_layers(await home.ben.load(), new) == {2, 3}
 
 
-async def test_changed_local_files_count_only_after_a_pull(clock: MockClock, home: Home) -> None:
+async def test_modified_local_files_are_not_used_until_imported_again(
+    clock: MockClock, home: Home
+) -> None:
     original = write_random(home.root / "own")
     await home.pin(HALVES, original)
     (original / "tokenizer.json").write_text("{}")
@@ -151,7 +155,7 @@ async def test_moved_local_files_are_pulled_from_their_new_path(
     assert intact_layers(await home.anna.load("own"), moved) >= {0, 1}
 
 
-async def test_new_generated_json_needs_no_pull_and_no_hashing(
+async def test_restart_regenerates_gguf_generation_config_without_rehashing(
     clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await home.pin({"anna": (0, 1), "ben": (0, 1)}, write_gguf(home.root / "own.gguf"))
@@ -164,7 +168,9 @@ async def test_new_generated_json_needs_no_pull_and_no_hashing(
         assert json.loads(generated.read_text())["top_k"] == 7
 
 
-async def test_a_name_is_shared_only_by_the_same_files(clock: MockClock, home: Home) -> None:
+async def test_pull_reuses_name_for_identical_files_and_qualifies_it_otherwise(
+    clock: MockClock, home: Home
+) -> None:
     pull = home.anna.pull
     assert await pull(write_random(home.root / "a/tiny")) == "tiny"
     assert await home.ben.pull(write_random(home.root / "b/tiny")) == "tiny"
@@ -173,7 +179,9 @@ async def test_a_name_is_shared_only_by_the_same_files(clock: MockClock, home: H
     assert await pull(MODEL) == await pull(MODEL.upper()) == MODEL
 
 
-async def test_a_moved_file_keeps_its_name(clock: MockClock, home: Home) -> None:
+async def test_pull_of_a_moved_model_folder_keeps_its_name_and_updates_its_source(
+    clock: MockClock, home: Home
+) -> None:
     await home.anna.pull(write_random(home.root / "a/tiny"))
     moved = shutil.move(home.root / "a", home.root / "b") / "tiny"
     assert await home.anna.pull(moved) == "tiny"
@@ -190,7 +198,9 @@ async def test_a_refused_model_leaves_no_name_and_no_files(clock: MockClock, hom
     assert not [*home.anna.files.store.glob("*/*")]
 
 
-async def test_a_download_survives_the_loss_of_its_name(clock: MockClock, home: Home) -> None:
+async def test_stored_model_is_reregistered_if_its_name_is_lost_or_taken(
+    clock: MockClock, home: Home
+) -> None:
     await home.ben.stop()
     home.upload()
     await home.anna.pull()
@@ -224,7 +234,9 @@ async def test_a_store_can_be_moved_to_another_disk(clock: MockClock, home: Home
     assert intact_layers(await home.ben.load(), original) == {2, 3}
 
 
-async def test_a_copied_file_is_used_once_the_first_is_gone(clock: MockClock, home: Home) -> None:
+async def test_model_pulled_from_two_paths_stays_whole_if_first_is_deleted(
+    clock: MockClock, home: Home
+) -> None:
     await home.anna.pull(write_random(home.root / "a/tiny"))
     await home.anna.pull(shutil.copytree(home.root / "a", home.root / "b") / "tiny")
     shutil.rmtree(home.root / "a")
@@ -232,7 +244,9 @@ async def test_a_copied_file_is_used_once_the_first_is_gone(clock: MockClock, ho
     assert home.anna.copy("tiny").is_whole
 
 
-async def test_an_untested_update_outlasts_the_next_pull(clock: MockClock, home: Home) -> None:
+async def test_untested_update_stays_whole_while_next_update_is_incomplete(
+    clock: MockClock, home: Home
+) -> None:
     home.cache(home.upload())
     await home.anna.pull()
     home.upload(seed=1)
@@ -244,7 +258,9 @@ async def test_an_untested_update_outlasts_the_next_pull(clock: MockClock, home:
     assert home.anna.copy().is_whole
 
 
-async def test_a_pull_that_finds_an_update_copies_it_here(clock: MockClock, home: Home) -> None:
+async def test_pull_that_finds_update_stores_full_copy_on_pulling_node(
+    clock: MockClock, home: Home
+) -> None:
     home.upload()
     await home.anna.pull()
     new = home.upload(note="mended")
@@ -262,7 +278,9 @@ async def test_a_pull_copies_from_a_peer_what_the_hub_no_longer_has(
     assert intact_layers(await home.ben.load_alone(), original) == {0, 1, 2, 3}
 
 
-async def test_a_pull_never_swaps_the_file_that_a_name_meant(clock: MockClock, home: Home) -> None:
+async def test_pull_keeps_original_gguf_when_repository_adds_one_with_same_tag(
+    clock: MockClock, home: Home
+) -> None:
     mine = write_gguf(home.root / "upload/model-Q4_K_M.gguf")
     home.hub.publish(MODEL, mine.parent)
     name = await home.anna.pull(f"{MODEL}:{mine.name}")
@@ -276,7 +294,7 @@ async def test_a_pull_never_swaps_the_file_that_a_name_meant(clock: MockClock, h
     assert home.table.entry_of(name).revisions == revisions
 
 
-async def test_a_folder_gives_other_members_only_what_the_model_needs(
+async def test_unrelated_files_in_local_model_folder_are_not_sent_to_peers(
     clock: MockClock, home: Home
 ) -> None:
     folder = write_random(home.root / "own")
@@ -329,7 +347,9 @@ async def test_cancel_during_the_lookup_ends_the_pull(clock: MockClock, home: Ho
     assert not home.anna.manager.pulls.find(MODEL)
 
 
-async def test_cancel_keeps_a_model_whose_folder_is_away(clock: MockClock, home: Home) -> None:
+async def test_cancel_is_refused_for_a_pulled_model_whose_folder_is_missing(
+    clock: MockClock, home: Home
+) -> None:
     folder = write_random(home.root / "own", shards=1)
     name = await home.anna.pull(folder)
     await home.anna.stop()

@@ -74,7 +74,7 @@ async def test_nothing_is_deleted_while_the_model_is_in_use(clock: MockClock, ho
     assert not home.ben.used_bytes
 
 
-async def test_a_request_in_between_does_not_keep_the_model_loaded(
+async def test_request_during_removal_does_not_renew_keep_alive(
     clock: MockClock, home: Home
 ) -> None:
     home.upload()
@@ -101,7 +101,7 @@ async def test_one_machines_copy_is_freed_but_never_the_last(clock: MockClock, h
     assert [machine.copy().is_whole for machine in home.online] == [True, False]
 
 
-async def test_two_machines_do_not_each_rely_on_the_others_copy(
+async def test_concurrent_free_copy_on_two_nodes_keeps_one_whole_copy(
     clock: MockClock, home: Home
 ) -> None:
     async def free(machine: Machine) -> None:
@@ -119,7 +119,7 @@ async def test_two_machines_do_not_each_rely_on_the_others_copy(
     assert any(machine.copy().is_whole for machine in home.online)
 
 
-async def test_layers_that_a_borrowed_file_duplicates_are_freed_once_no_stage_uses_them(
+async def test_free_copy_frees_layers_duplicated_in_hub_cache_unless_in_use(
     clock: MockClock, home: Home
 ) -> None:
     original = home.upload()

@@ -16,7 +16,7 @@ from tests.store.home import LAYER_BYTES, LAYERS, Home
         pytest.param(8, True, False, id="slow-peer-hub-down"),
     ],
 )
-async def test_a_stage_leaves_a_slow_peer_for_the_hub(
+async def test_download_switches_from_slow_peer_to_hub_if_hub_is_up(
     clock: MockClock,
     home: Home,
     monkeypatch: pytest.MonkeyPatch,

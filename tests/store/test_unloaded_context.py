@@ -13,7 +13,7 @@ NATIVE_CONTEXT = 1 << 18
 TOKENS_PER_GIB = 1 << 12
 
 
-async def test_the_context_follows_the_memory_by_the_sizes_that_the_pull_found(
+async def test_context_forecast_scales_with_memory_using_cached_description(
     clock: MockClock, home: Home
 ) -> None:
     home.upload()

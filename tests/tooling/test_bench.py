@@ -44,11 +44,11 @@ def test_the_table_shows_medians_and_extremes() -> None:
     ("value", "shown"),
     [(0, "0"), (0.123, "0.12"), (1.5, "1.50"), (12.34, "12.3"), (1234.5, "1,234"), (-3, "-3.00")],
 )
-def test_numbers_have_no_more_digits_than_they_deserve(value: float, shown: str) -> None:
+def test_number_formats_larger_values_with_fewer_decimals(value: float, shown: str) -> None:
     assert number(value) == shown
 
 
-def test_saved_starts_are_compared_with_the_setup_that_has_the_best_median(tmp_path: Path) -> None:
+def test_tables_and_chart_compare_pxd_with_best_median_baseline(tmp_path: Path) -> None:
     path = tmp_path / "runs.jsonl"
     starts = [("wifi", 2, 1, 4), ("gigabit", 2, 1, 9), ("wifi", 9, 8, 3), ("wifi", 1, 8, 5)]
     for link, *seconds in starts:
@@ -73,7 +73,7 @@ def test_report_labels_bars_with_both_times_and_skips_unmeasured_rows() -> None:
     assert labels == ["pxd 15.0 s, RPC 30.0 s", "pxd 4.00 ms, RPC 2.00 ms"]
 
 
-def test_sides_take_turns() -> None:
+def test_alternate_interleaves_benchmark_runs_in_each_round() -> None:
     turns: list[tuple[str, int]] = []
 
     def side(name: str) -> Callable[[int], int]:

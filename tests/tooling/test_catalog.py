@@ -3,7 +3,7 @@
 from scripts.lib.catalog import split_config
 
 
-def test_a_configuration_is_split_into_the_language_model_and_its_quantisation() -> None:
+def test_split_config_separates_model_config_from_quantization_config() -> None:
     rules = {"bits": 4, "model.layers.0.mlp.gate": {"bits": 8}, "ignore": ["lm_head"]}
     text = {"hidden_size": 64, "quantization_config": rules}
     encoder = {"depth": 27, "hidden_act": "gelu"}

@@ -23,7 +23,7 @@ from tests.simulated_card.card import skip_without_card
         ((65_000,), "read", "1 summaries in 3 requests"),
     ],
 )
-def test_a_day_needs_two_late_summaries_and_an_end(
+def test_judge_requires_two_late_context_summaries_and_a_final_command(
     summarized_at: tuple[int, ...], last: str, result: str
 ) -> None:
     requests = []
@@ -45,7 +45,7 @@ def test_a_day_needs_two_late_summaries_and_an_end(
         ('echo "$OPENAI_API_KEY"; exit 1', True, "ended with 1: "),
     ],
 )
-def test_only_what_a_client_has_done_counts(
+def test_try_client_checks_exit_code_and_written_file_or_json_output(
     shell: str, fills: bool, result: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("OPENAI_API_KEY", "a user's own")
@@ -84,7 +84,7 @@ def test_an_unknown_client_is_refused_by_name() -> None:
 
 
 @pytest.mark.slow
-def test_makers_own_packages_do_their_tasks_on_real_nodes(
+def test_anthropic_ollama_and_openai_sdks_pass_against_real_nodes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Those that development needs anyway."""

@@ -39,7 +39,7 @@ LINUX = {"uname": "case $1 in -m) echo x86_64 ;; *) echo Linux ;; esac", "getcon
         ({"uname": "echo MINGW64_NT-10.0"}, "install WSL"),
     ],
 )
-def test_a_machine_where_pxd_cannot_work(
+def test_install_rejects_unsupported_os_cpu_or_libc_with_reason(
     commands: dict[str, str], reason: str, tmp_path: Path
 ) -> None:
     write_commands(tmp_path, commands)
@@ -139,7 +139,7 @@ def test_a_first_install_replaces_no_foreign_file(name: str, tmp_path: Path) -> 
         ((), ["cpu torch"], ""),
     ],
 )
-def test_what_suits_the_gpus(
+def test_install_picks_torch_build_by_driver_and_compute_capability(
     tmp_path: Path, gpus: tuple[str, ...], setups: list[str], words: str
 ) -> None:
     machine = Linux(tmp_path)
@@ -151,7 +151,7 @@ def test_what_suits_the_gpus(
     assert ("! " in output) == bool(words)
 
 
-def test_an_update_keeps_the_arguments_and_follows_the_driver(tmp_path: Path) -> None:
+def test_update_keeps_extras_and_matches_cuda_build_to_driver(tmp_path: Path) -> None:
     machine = Linux(tmp_path)
     machine.has("550.54", "8.9")
     assert machine.install("vlm")[0] == ["cu126 vlm torch"]
@@ -172,7 +172,7 @@ def test_an_update_installs_only_if_the_source_or_the_gpu_has_changed(tmp_path: 
     assert "Nothing to update" in machine.install(PXD_IF_CHANGED="1")[1]
 
 
-def test_an_update_tries_again_only_after_a_broken_download(tmp_path: Path) -> None:
+def test_unchanged_update_reinstalls_only_after_interrupted_download(tmp_path: Path) -> None:
     machine = Linux(tmp_path)
     fallback = """echo '; printf %s "$FALLBACK"' >>"$PXD_VENV/bin/python" """
     write_commands(tmp_path / "source/scripts", {"setup": SETUP + fallback})
@@ -181,7 +181,7 @@ def test_an_update_tries_again_only_after_a_broken_download(tmp_path: Path) -> N
     assert "Nothing to update" in machine.install(PXD_IF_CHANGED="1")[1]
 
 
-def test_a_broken_update_fails_and_goes_back(tmp_path: Path) -> None:
+def test_broken_update_fails_and_rolls_back(tmp_path: Path) -> None:
     machine = Linux(tmp_path)
     machine.install()
     python = tmp_path / ".local/lib/pxd/env/bin/python"
@@ -194,7 +194,7 @@ def test_a_broken_update_fails_and_goes_back(tmp_path: Path) -> None:
     assert python.read_text() == working
 
 
-def test_an_update_goes_back_if_only_sglang_fails(tmp_path: Path) -> None:
+def test_update_rolls_back_if_previously_installed_sglang_fails(tmp_path: Path) -> None:
     machine = Linux(tmp_path)
     machine.has("580.95", "8.9")
     machine.install("sglang")
@@ -205,7 +205,7 @@ def test_an_update_goes_back_if_only_sglang_fails(tmp_path: Path) -> None:
     assert "Updated" in machine.install()[1]
 
 
-def test_one_line_names_all_missing_packages(tmp_path: Path) -> None:
+def test_check_system_lists_missing_packages_in_one_apt_command(tmp_path: Path) -> None:
     write_commands(tmp_path, {"uname": "echo Linux", "id": "echo 1000", "ldconfig": ""})
     command = ["/bin/bash", INSTALL.parent / "packaging/check_system", "llama.cpp"]
     variables = {"PATH": tmp_path, "HOME": tmp_path}
@@ -224,7 +224,7 @@ def test_one_line_names_all_missing_packages(tmp_path: Path) -> None:
         pytest.param("open/archive", 0, id="only-the-archive"),
     ],
 )
-def test_lack_of_wheel_and_compiler_is_known_before_the_download(
+def test_install_fails_early_without_prebuilt_llama_cpp_or_compiler(
     tmp_path: Path, link: str, status: int
 ) -> None:
     machine = Linux(tmp_path)
@@ -260,7 +260,7 @@ def test_pxd_works_if_sglang_cannot_be_installed(tmp_path: Path, trouble: str) -
     assert not machine.sglang.exists()
 
 
-def test_linux_needs_llama_cpp_unless_it_is_refused(tmp_path: Path) -> None:
+def test_llama_cpp_failure_aborts_linux_install_unless_opted_out(tmp_path: Path) -> None:
     machine = Linux(tmp_path)
     failing = """echo '; [ $2 = -c ] || ! echo no compiler' >>"$PXD_VENV/bin/python" """
     write_commands(tmp_path / "source/scripts", {"setup": SETUP + failing})

@@ -125,7 +125,9 @@ def machine(site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Mach
     return machine
 
 
-def test_the_archive_comes_first_with_its_cuda_runtime(machine: Machine, site: Site) -> None:
+def test_archive_is_preferred_over_wheel_and_bundles_cuda_runtime(
+    machine: Machine, site: Site
+) -> None:
     site.publish("index/cu130", [WHEEL], "cu130")
     write_commands(site.directory / "cudart", {"libcudart.so.12": ""})
     site.publish_archive("cuda", site.directory / "llama-b1")
@@ -135,7 +137,7 @@ def test_the_archive_comes_first_with_its_cuda_runtime(machine: Machine, site: S
 
 
 @pytest.mark.parametrize("fault", ["wrong hash", "broke off", "status 404", "finds no GPU"])
-def test_a_bad_archive_leads_to_the_wheel(
+def test_bad_archive_falls_back_to_wheel(
     machine: Machine, site: Site, fault: str, capsys: pytest.CaptureFixture[str]
 ) -> None:
     site.publish("index/cu130", [WHEEL], "cu130")
@@ -162,7 +164,7 @@ def test_a_bad_archive_leads_to_the_wheel(
         ("2.41", "", "finds none"),
     ],
 )
-def test_the_cuda_archive_needs_a_new_system_and_driver(
+def test_cuda_archive_requires_minimum_glibc_and_driver(
     glibc: str, driver: str, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(platform, "system", lambda: "Linux")
@@ -173,7 +175,7 @@ def test_the_cuda_archive_needs_a_new_system_and_driver(
         assert len(script.find_archives("cu130")) == 2
 
 
-def test_the_note_says_why_each_source_was_passed_over(
+def test_cpu_fallback_explains_why_gpu_archive_wheel_and_build_failed(
     machine: Machine,
     site: Site,
     monkeypatch: pytest.MonkeyPatch,
@@ -213,7 +215,7 @@ def test_a_working_gpu_build_is_not_replaced_by_the_cpu_build(
     assert (script.main([]), machine.installed) == (status, "")
 
 
-def test_without_the_index_it_is_built_once_for_each_backend(
+def test_source_build_without_wheel_index_is_cached_per_backend(
     machine: Machine, capsys: pytest.CaptureFixture[str]
 ) -> None:
     assert (script.main([]), script.main([]), len(machine.builds)) == (0, 0, 1)
@@ -225,7 +227,7 @@ def test_without_the_index_it_is_built_once_for_each_backend(
     assert ["-DGGML_CUDA=ON" in options for options in machine.builds] == [False, True]
 
 
-def test_a_portable_wheel_is_always_built(machine: Machine, site: Site) -> None:
+def test_portable_flag_builds_from_source_without_openmp(machine: Machine, site: Site) -> None:
     site.publish("index/cpu", [WHEEL], "cpu")
     assert (script.main(["--portable"]), machine.installed) == (0, "built")
     assert "-DGGML_OPENMP=OFF" in machine.builds[0]
@@ -285,7 +287,7 @@ def test_the_probe_rejects_a_missing_or_wrong_gpu_but_not_a_full_one(
         pytest.param(b"compute buffer size", "size of the compute buffer", id="compute-log"),
     ],
 )
-def test_the_probe_rejects_a_build_with_other_internals(
+def test_probe_rejects_build_with_changed_symbols_or_log_messages(
     original: bytes, reason: str, tmp_path: Path
 ) -> None:
     skip_without_card()

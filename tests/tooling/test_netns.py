@@ -37,7 +37,7 @@ def test_machines_on_a_switch_reach_each_other_until_they_are_parted() -> None:
         assert pings(a, b.ip)
 
 
-def test_functions_run_inside() -> None:
+def test_machine_call_runs_function_in_its_network_namespace() -> None:
     def host_of() -> str:
         with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
             probe.connect(("10.77.0.99", 9))
@@ -47,7 +47,7 @@ def test_functions_run_inside() -> None:
         assert a.call(host_of) == a.ip
 
 
-def test_a_router_lets_out_but_not_in() -> None:
+def test_router_allows_outbound_and_blocks_inbound_connections() -> None:
     with network() as made:
         home, world = made.switch("home", "192.168.5"), made.switch("world", "198.51.100")
         made.router("router", home, world, 1)

@@ -53,7 +53,7 @@ def test_the_first_start_unpacks_and_later_ones_do_not(
     assert not running.exists()
 
 
-def test_half_a_download_leaves_nothing_behind(
+def test_truncated_release_file_fails_without_unpacking(
     file: Path, environment: dict[str, str], tmp_path: Path
 ) -> None:
     for length in (-100, 1000):
@@ -64,7 +64,7 @@ def test_half_a_download_leaves_nothing_behind(
     assert not (tmp_path / ".local").exists()
 
 
-def test_a_file_for_other_machines_says_so(
+def test_release_file_rejects_wrong_architecture(
     file: Path, environment: dict[str, str], tmp_path: Path
 ) -> None:
     uname = tmp_path / "bin/uname"
@@ -87,7 +87,7 @@ def test_a_cpu_without_avx2_is_refused(
 
 
 @only_x86
-def test_one_file_has_vulkan_and_openmp_and_the_cuda_file_names_its_glibc(
+def test_default_release_has_vulkan_and_openmp_and_cuda_one_checks_glibc(
     file: Path, environment: dict[str, str], tmp_path: Path
 ) -> None:
     assert run(file, "backend", env=environment).stdout == "vulkan\n"
@@ -98,7 +98,7 @@ def test_one_file_has_vulkan_and_openmp_and_the_cuda_file_names_its_glibc(
 
 
 @only_x86
-def test_without_archives_the_file_is_for_cpus_but_the_workflow_fails(
+def test_offline_release_is_cpu_only_or_fails_if_gpu_builds_are_required(
     environment: dict[str, str], tmp_path: Path
 ) -> None:
     environment["OFFLINE"] = "1"
@@ -110,7 +110,9 @@ def test_without_archives_the_file_is_for_cpus_but_the_workflow_fails(
 
 
 @only_x86
-def test_each_file_gets_an_image(environment: dict[str, str], tmp_path: Path) -> None:
+def test_release_builds_docker_images_for_vulkan_and_cuda(
+    environment: dict[str, str], tmp_path: Path
+) -> None:
     docker = 'echo "$@"; [ "$1" != save ] || touch "$3"'
     write_commands(tmp_path / "bin", {"docker": docker})
     commands = run(RELEASE, tmp_path / "dist", env=environment).stdout

@@ -26,7 +26,9 @@ def model(name: str = "big", **fields: Any) -> ModelView:
 
 
 @pytest.mark.parametrize("name", AGENTS)
-def test_a_shell_reads_what_is_printed_as_it_is_launched(name: str, tmp_path: Path) -> None:
+def test_to_shell_command_reproduces_recipe_arguments_env_and_files(
+    name: str, tmp_path: Path
+) -> None:
     recipe = AGENTS[name].recipe(ODD)
     assert ODD.key in recipe.env.values()
     assert ODD.key not in " ".join(recipe.command), "other users can read arguments"
@@ -55,7 +57,7 @@ def test_a_shell_reads_what_is_printed_as_it_is_launched(name: str, tmp_path: Pa
     ],
     ids=["no-choice", "own-mode", "own-settings", "mode-in-settings-file"],
 )
-def test_claude_asks_the_user_unless_told_otherwise(
+def test_claude_recipe_disables_auto_mode_unless_user_sets_a_mode(
     arguments: tuple[str, ...], added: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -65,7 +67,7 @@ def test_claude_asks_the_user_unless_told_otherwise(
 
 
 @pytest.mark.parametrize(("saved", "mode"), [("plan", "plan"), ("auto", "default")])
-def test_claude_keeps_a_stricter_saved_mode(
+def test_claude_recipe_keeps_saved_plan_mode_but_not_auto_mode(
     saved: str, mode: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
@@ -75,7 +77,7 @@ def test_claude_keeps_a_stricter_saved_mode(
     assert recipe.command[3:] == ["--permission-mode", mode]
 
 
-def test_the_settings_of_codex_are_also_the_top_of_its_file() -> None:
+def test_codex_recipe_overrides_are_valid_toml_naming_model_and_key() -> None:
     recipe = AGENTS["codex"].recipe(ODD)
     settings = tomllib.loads("\n".join(recipe.command[2::2]))
     provider = settings["model_providers"][settings["model_provider"]]
@@ -101,7 +103,9 @@ def test_the_settings_of_codex_are_also_the_top_of_its_file() -> None:
         ({"max_context": 40_960}, "supports more than 40,960"),
     ],
 )
-def test_a_small_context_comes_with_its_remedy(fields: dict[str, Any], remedy: str) -> None:
+def test_context_warning_says_how_to_get_a_longer_context(
+    fields: dict[str, Any], remedy: str
+) -> None:
     assert remedy in format_context_warning(
         "Claude Code", model(**{"max_context": 1 << 18} | fields)
     )

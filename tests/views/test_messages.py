@@ -23,13 +23,13 @@ def test_nested_message_has_one_remedy_per_line() -> None:
     assert sanitize_message(f"{message}\n\x1b") == f"{message}\ufffd\ufffd"
 
 
-def test_guest_keeps_the_clauses_without_commands() -> None:
+def test_for_guest_strips_clauses_that_contain_pxd_commands() -> None:
     headline = "Waiting for ben: run `pxd start` there; qwen3.6:35b cannot answer"
     assert for_guest(headline) == "Waiting for ben; qwen3.6:35b cannot answer"
 
 
 @pytest.mark.parametrize("is_guest", [False, True], ids=["local", "guest"])
-def test_only_a_guest_gets_no_commands(is_guest: bool) -> None:
+def test_errors_and_page_omit_pxd_commands_only_for_guests(is_guest: bool) -> None:
     daemon = FakeDaemon()
     daemon.cluster.models[0] = msgspec.structs.replace(daemon.cluster.models[0], degraded=OFFLINE)
     paths = ("/v1/chat/completions", "/v1/messages", "/api/chat")

@@ -105,7 +105,7 @@ def draw(report: PlanReport, width: int = 10_000) -> str:
     return "".join(f"{line.rstrip()}\n" for line in output.getvalue().splitlines())
 
 
-def test_a_plan_on_a_screen_of_80_columns() -> None:
+def test_plan_view_matches_snapshot_at_80_columns() -> None:
     assert draw(fitting(), 80).splitlines() == [
         "pxd plan big  40 layers, 40.8 GiB of weights",
         "strategy auto, weights 75% and KV 20% of memory",
@@ -130,7 +130,7 @@ def test_a_plan_on_a_screen_of_80_columns() -> None:
     ]
 
 
-def test_of_a_live_cluster_measured_speeds_are_shown_too() -> None:
+def test_plan_view_shows_measured_speed_when_available() -> None:
     report = fitting()
     placement, speed = (
         report.plan.pipelines[0].placement,
@@ -147,7 +147,7 @@ def test_a_wide_screen_shows_machines_and_hops_too() -> None:
     assert "0.52 ms" in text
 
 
-def test_a_shortage() -> None:
+def test_plan_view_shows_missing_memory_when_model_does_not_fit() -> None:
     assert draw(short(), 80).splitlines()[3:-2] == [
         "✗ the model does not fit: it needs 20.5 GiB more memory",
         "",
@@ -174,7 +174,7 @@ def test_a_shortage() -> None:
     st.dictionaries(st.sampled_from("abc"), st.text(max_size=80)),
     st.sampled_from([fitting(), short()]),
 )
-def test_names_of_strangers_steer_no_terminal(
+def test_plan_view_is_printable_and_fits_width_for_any_node_name(
     width: int, names: dict[str, str], machines: dict[str, str], report: PlanReport
 ) -> None:
     query = msgspec.structs.replace(report.query, names=names, machines=machines)
@@ -195,11 +195,11 @@ def test_names_of_strangers_steer_no_terminal(
         (12_345.0, "12 s"),
     ],
 )
-def test_times_have_three_digits_at_most(ms: float, words: str) -> None:
+def test_format_latency_uses_at_most_three_digits(ms: float, words: str) -> None:
     assert format_latency(ms / 1000) == words
 
 
-def test_rates_have_as_many_digits_as_they_deserve() -> None:
+def test_format_rate_uses_more_decimals_for_smaller_values() -> None:
     assert [format_rate(value) for value in (1234.5, 99.94, 2.345, 0.0123)] == [
         "1234",
         "100",

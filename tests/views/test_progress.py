@@ -3,7 +3,7 @@
 from pxd.views.progress import ProgressEstimator
 
 
-def test_a_wait_from_its_beginning_to_its_end() -> None:
+def test_progress_estimator_is_monotonic_and_hides_unreliable_eta() -> None:
     estimator = ProgressEstimator(0.0)
     for now, label, done, shown in [
         (1, "Downloading", 0.0, ""),

@@ -30,7 +30,7 @@ def make_status(ben: dict, demo: dict) -> ClusterStatus:
         ({"problem": "disk full"}, "there is 1 warning"),
     ],
 )
-def test_trouble_of_a_machine_rules_out_healthy(ben: dict, clause: str) -> None:
+def test_headline_names_node_problem_instead_of_healthy(ben: dict, clause: str) -> None:
     headline = StatusText(make_status(ben, {})).headline()
     assert headline == Headline("busy", f"{clause}; demo is loaded")
 
@@ -60,7 +60,9 @@ def test_the_headline_and_the_page_name_a_models_state(state: str, headline: Hea
         ("dead", "offline for 12 s", "wake it, or run `pxd start` there"),
     ],
 )
-def test_the_words_lead_with_a_needed_machine(state: str, words: str, remedy: str) -> None:
+def test_headline_and_doctor_start_with_the_absent_node_a_model_needs(
+    state: str, words: str, remedy: str
+) -> None:
     status = make_status({"state": state, "since": 12}, {"state": "no_memory", "absent": ("ben",)})
     headline = StatusText(status).headline()
     assert headline.text == f"Waiting for ben ({words}): {remedy}; demo cannot answer"
@@ -69,13 +71,13 @@ def test_the_words_lead_with_a_needed_machine(state: str, words: str, remedy: st
     assert finding.remedy == remedy
 
 
-def test_nothing_waits_after_a_failover() -> None:
+def test_headline_says_running_without_offline_node_after_failover() -> None:
     status = make_status({"state": "dead", "since": 12}, {"degraded": "slow", "absent": ("ben",)})
     headline = StatusText(status).headline()
     assert headline.text == "Running without ben (offline for 12 s); demo is degraded"
 
 
-def test_an_unfinished_standby_is_the_reason_for_no_failover() -> None:
+def test_describe_resilience_names_layers_a_standby_still_needs() -> None:
     standby = StandbyView(PEERS["ben"], 0, 3, on_disk=False)
     essential = EssentialNode(PEERS["anna"], "files")
     status = make_status({}, {"standby": [standby], "cannot_lose": [essential]})

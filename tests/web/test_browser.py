@@ -69,7 +69,9 @@ def page(browser: Browser) -> Iterator[Page]:
     assert hosts <= {"127.0.0.1", ""}  # The file of `pxd open` has no host.
 
 
-def test_a_request_outlives_a_machine_and_its_model_is_changed(page: Page, tmp_path: Path) -> None:
+def test_real_cluster_page_survives_node_kill_and_adds_model_node_and_key(
+    page: Page, tmp_path: Path
+) -> None:
     options = ("--model", "demo", "--max-layers", "4")
     ready = lambda status: len(own_stages(status)) >= 2  # noqa: E731
     with cluster(tmp_path, ("anna", "ben", "carl"), *options, ready=ready) as daemons:
@@ -148,7 +150,7 @@ def ask_demo(daemon: Daemon, key: str) -> int:
     return httpx.post(url, json=body, headers=headers, timeout=DEADLINE_S).status_code
 
 
-def test_whoever_is_signed_in_changes_things(page: Page) -> None:
+def test_signed_in_user_manages_models_settings_and_keys_by_keyboard(page: Page) -> None:
     """With the keyboard alone, and with no serious fault for those who cannot see the page."""
     with live_server() as server:
         choices, keys = server.daemon.served_models, server.daemon.api_keys
@@ -236,7 +238,7 @@ def check_for_all(page: Page) -> None:
         assert serious == []
 
 
-def test_keyboard_versions_and_memory(page: Page) -> None:
+def test_guest_can_regenerate_edit_reload_export_and_delete_a_chat(page: Page) -> None:
     """As a guest, who came by a key's link."""
     with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
         made = httpx.post(
@@ -286,7 +288,7 @@ def key_in_use(page: Page, link: str) -> str | None:
     return sent.value.headers.get("x-api-key")
 
 
-def test_link_replaces_neither_sign_in_nor_working_key(
+def test_hostile_link_cannot_replace_sign_in_or_valid_api_key(
     page: Page, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
@@ -390,7 +392,9 @@ def open_tab(page: Page, script: str = "") -> Page:
     return tab
 
 
-def test_tabs_keep_each_others_messages(page: Page, daemon: FakeDaemon) -> None:
+def test_conversation_syncs_across_tabs_without_losing_messages(
+    page: Page, daemon: FakeDaemon
+) -> None:
     chat(page, "one")
     second = open_tab(page)
     stale = open_tab(page, "addEventListener('storage', event => event.stopImmediatePropagation())")
@@ -449,7 +453,7 @@ def test_reply_continues_after_a_reload(page: Page, daemon: FakeDaemon) -> None:
 
 
 @pytest.mark.parametrize("daemon", ["desktop"], indirect=True)
-def test_earlier_versions_conversation_goes_on_without_refused_turn(
+def test_legacy_stored_chat_loads_and_omits_refused_turn_from_prompt(
     page: Page, daemon: FakeDaemon
 ) -> None:
     turns = [
@@ -468,7 +472,9 @@ def test_earlier_versions_conversation_goes_on_without_refused_turn(
     expect(page.locator(".user .text")).to_have_text(["one", "long", "two"])
 
 
-def test_thinking_gauge_rename_and_search(page: Page, daemon: FakeDaemon) -> None:
+def test_chat_sets_thinking_shows_context_use_and_can_be_renamed_and_searched(
+    page: Page, daemon: FakeDaemon
+) -> None:
     expect(page.get_by_label("Thinking")).to_be_hidden()
     thinker = msgspec.structs.replace(daemon.cluster.models[0], capabilities=["thinking"])
     daemon.cluster = msgspec.structs.replace(daemon.cluster, models=[thinker])
@@ -498,7 +504,7 @@ def test_thinking_gauge_rename_and_search(page: Page, daemon: FakeDaemon) -> Non
     check_for_all(page)
 
 
-def test_text_files_and_pdfs_are_attachments(
+def test_text_and_pdf_attachments_are_inlined_and_unreadable_ones_refused(
     page: Page, daemon: FakeDaemon, tmp_path: Path
 ) -> None:
     (tmp_path / "notes.md").write_text("Grüße\n```\n", "utf-8")
@@ -535,7 +541,7 @@ def test_text_files_and_pdfs_are_attachments(
     )
 
 
-def test_a_note_below_an_answer_scrolls_into_view(page: Page) -> None:
+def test_stream_error_below_a_reply_scrolls_into_view(page: Page) -> None:
     error = json.dumps({"error": {"message": "laptop is offline. " * 30}})
     delta = json.dumps({"choices": [{"delta": {"content": "Well"}}]})
     events = f"data: {delta}\n\ndata: {error}\n\n"
@@ -564,7 +570,7 @@ def test_buttons_do_not_cut_the_models_name_on_a_phone(page: Page) -> None:
         page.close()
 
 
-def test_recommendations_have_a_placeholder_until_they_fail(page: Page) -> None:
+def test_recommendations_show_a_placeholder_then_an_error_if_the_fetch_fails(page: Page) -> None:
     with live_server() as server:
         sign_in(page, server.url, TOKEN)
         expect(page.locator("#recommendations")).to_contain_text("Checking which models fit")
@@ -574,7 +580,7 @@ def test_recommendations_have_a_placeholder_until_they_fail(page: Page) -> None:
         page.close()
 
 
-def test_names_of_nodes_do_not_run(page: Page) -> None:
+def test_html_in_node_names_and_events_is_shown_as_text(page: Page) -> None:
     daemon = FakeDaemon()
     daemon.cluster.hints.append(EVIL)
     with live_server(daemon) as server:

@@ -26,7 +26,7 @@ def client() -> Iterator[httpx.Client]:
 
 
 @pytest.mark.slow
-def test_every_link_leads_somewhere(client: httpx.Client) -> None:
+def test_all_links_and_anchors_in_served_guides_resolve(client: httpx.Client) -> None:
     pages: dict[str, str] = {}
     waiting = [str(client.get(path).url) for path in ("/docs", "/docs/faq/", "/docs?q=tailscale")]
     while waiting:
@@ -39,7 +39,7 @@ def test_every_link_leads_somewhere(client: httpx.Client) -> None:
     assert {url.rpartition("/")[2] for url in pages} >= docs.titles().keys()
 
 
-def test_a_query_cannot_execute_and_a_topic_is_no_path(client: httpx.Client) -> None:
+def test_docs_route_escapes_search_query_and_rejects_path_traversal(client: httpx.Client) -> None:
     response = client.get("/docs/", params={"q": '"><script>files</script>'})
     assert "Where are my files?" in response.text
     assert "<script>files" not in response.text

@@ -55,14 +55,14 @@ EVIL = '<img src=x onerror="alert(1)"><svg/onload=alert(1)><script>alert(1)</scr
         r"$x < 3 & \unknown{<b>}$",
     ],
 )
-def test_nothing_in_a_completion_can_execute(text: str) -> None:
+def test_xss_payloads_render_only_allowed_tags_attributes_and_urls(text: str) -> None:
     for tag, attributes in Elements(html(text)).found:
         assert tag in TAGS
         assert set(attributes) <= ATTRIBUTES
         assert re.match(r"(https?|mailto):", attributes.get("href") or "https:")
 
 
-def test_what_people_expect() -> None:
+def test_render_supports_bold_math_tables_and_code_highlighting() -> None:
     shown = html(
         "**bold** $x^2$ costs $5 or $6\n\n| a |\n|--:|\n| 1 |\n\n```python\nreturn 1\n```\n"
     )
@@ -73,7 +73,7 @@ def test_what_people_expect() -> None:
     assert '<span class="k">return</span>' in shown
 
 
-def test_a_growing_completion_is_rendered_in_parts() -> None:
+def test_incremental_rendering_equals_rendering_the_whole_text() -> None:
     """What is done need not be sent again, and the parts together are the whole."""
     text = (
         "# 🙂 Title\r\n\r\nSome *text*\n\n- one\n- two\n\n```js\nlet a\n\nlet b\n```\n\nThe end\n"
@@ -98,5 +98,5 @@ def test_a_growing_completion_is_rendered_in_parts() -> None:
         r"\frac",
     ],
 )
-def test_a_formula_that_is_too_much_is_shown_as_written(latex: str) -> None:
+def test_oversized_invalid_or_macro_latex_is_shown_as_code(latex: str) -> None:
     assert '<code class="formula">' in html(f"${latex}$")

@@ -9,7 +9,7 @@ from pxd.web.markdown_process import MarkdownRenderer
 
 
 @pytest.mark.slow
-def test_expensive_texts_fall_back() -> None:
+def test_expensive_markdown_falls_back_to_uncolored_or_plain_text() -> None:
     renderer = MarkdownRenderer()
     exponential = '```scala\n"' + "\\" * 80
     assert renderer.render(exponential) == render(exponential, colors=False)

@@ -80,7 +80,7 @@ async def test_worker_is_killed_at_its_limits(
 
 
 @pytest.mark.slow
-async def test_hostile_caller_blocks_nobody_and_leaves_no_process() -> None:
+async def test_pdf_bombs_do_not_block_other_callers_or_leak_processes() -> None:
     children = set(psutil.Process().children())
     extractor = PdfExtractor()
     bomb = make_bomb()

@@ -34,7 +34,7 @@ def client() -> Iterator[httpx.Client]:
         yield client
 
 
-def test_only_browsers_get_the_page(client: httpx.Client) -> None:
+def test_root_returns_html_to_browsers_and_json_to_other_clients(client: httpx.Client) -> None:
     page = client.get("/", headers=BROWSER)
     assert page.headers["content-type"] == "text/html; charset=utf-8"
     assert "Healthy: demo is loaded" in page.text
@@ -44,7 +44,7 @@ def test_only_browsers_get_the_page(client: httpx.Client) -> None:
     assert (head.status_code, head.headers["content-type"]) == (200, "application/json")
 
 
-def test_the_browser_may_run_and_load_only_the_pages_own_files(client: httpx.Client) -> None:
+def test_page_responses_have_strict_csp_and_security_headers(client: httpx.Client) -> None:
     answers = [
         client.get("/", headers=BROWSER),
         client.get("/page/cluster"),
@@ -65,13 +65,13 @@ def test_the_browser_may_run_and_load_only_the_pages_own_files(client: httpx.Cli
     assert sum(len(answer.content) for answer in answers) < 130_000
 
 
-def test_no_url_leaves_the_path_below_which_a_proxy_serves_the_page() -> None:
+def test_static_files_and_templates_have_no_absolute_url_paths() -> None:
     absolute = re.compile(r"""(href|src|action)="/|url\(['"]?/|(fetch|EventSource|import)\(['`]/""")
     files = [*STATIC.iterdir(), *TEMPLATES.iterdir()]
     assert [file.name for file in files if absolute.search(file.read_text())] == []
 
 
-def test_pages_that_show_the_same_cost_nothing_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_dashboard_is_cached_until_visible_status_changes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pxd.web.dashboard_cache.POLL_INTERVAL_S", 0.0)
     daemon = FakeDaemon()
     calls = 0
@@ -98,7 +98,9 @@ def test_pages_that_show_the_same_cost_nothing_more(monkeypatch: pytest.MonkeyPa
         assert "anna is offline" in client.get("/page/cluster").text
 
 
-def test_a_rendering_that_fails_is_tried_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_dashboard_render_is_retried_on_next_request(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     daemon = FakeDaemon()
     of_fake = daemon.status_with_speeds
 
@@ -111,7 +113,9 @@ def test_a_rendering_that_fails_is_tried_again(monkeypatch: pytest.MonkeyPatch) 
         assert [client.get("/page/cluster").status_code for _ in range(2)] == [500, 200]
 
 
-def test_only_a_machine_that_is_here_can_be_resumed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resume_button_is_shown_only_if_drained_node_is_online(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("pxd.web.dashboard_cache.POLL_INTERVAL_S", 0.0)
     daemon = FakeDaemon()
     [anna, *_] = daemon.cluster.nodes
@@ -131,18 +135,20 @@ def test_only_a_machine_that_is_here_can_be_resumed(monkeypatch: pytest.MonkeyPa
         ({"http": "0.0.0.0:8470"}, "<code>--http 0.0.0.0:8470</code> keeps it open"),
     ],
 )
-def test_whoever_makes_a_key_learns_how_it_is_used(settings: dict[str, str], hint: str) -> None:
+def test_keys_page_shows_network_sharing_hint_for_the_listen_address(
+    settings: dict[str, str], hint: str
+) -> None:
     with client_of(FakeDaemon(**settings)) as client:
         assert hint in client.get("/page/keys", headers={"x-pxd-control": TOKEN}).text
 
 
-def test_another_site_cannot_have_text_rendered(client: httpx.Client) -> None:
+def test_cross_origin_text_plain_post_to_markdown_route_returns_415(client: httpx.Client) -> None:
     headers = {"origin": "https://evil.example", "content-type": "text/plain"}
     answer = client.post("/page/markdown", content='{"text": "a"}', headers=headers)
     assert answer.status_code == 415
 
 
-def test_what_the_browser_has_is_not_sent_again(client: httpx.Client) -> None:
+def test_static_file_with_matching_etag_returns_304(client: httpx.Client) -> None:
     url = "/page/page.js"
     tag = client.get(url).headers["etag"]
     again = client.get(url, headers={"if-none-match": tag})
@@ -165,7 +171,7 @@ class Acting(HTMLParser):
         self.found += [name for name in names if name.startswith("on") or name == "style"]
 
 
-def test_names_from_other_nodes_are_only_text() -> None:
+def test_page_escapes_html_in_node_and_model_names() -> None:
     daemon = FakeDaemon()
     status = daemon.cluster
     [model] = status.models
@@ -188,7 +194,7 @@ def test_names_from_other_nodes_are_only_text() -> None:
     assert EVIL in parser.values
 
 
-def test_the_recipes_have_the_address_that_the_browser_uses() -> None:
+def test_agent_launch_commands_use_the_url_sent_by_the_browser() -> None:
     daemon = FakeDaemon(http="0.0.0.0:0")
     models = daemon.cluster.models
     models[0] = msgspec.structs.replace(models[0], context=4096, capabilities=["completion"])

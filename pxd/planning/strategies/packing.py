@@ -6,7 +6,8 @@ memoizes failed states, and prunes those that the remaining nodes cannot complet
 
 `_add_next_node` defines the transitions. `max_pipelines`, `fewest_stages` and `_is_hopeless` are
 bounds on what those can achieve, so change them together. A loose bound only costs time, but one
-that is too tight silently loses solutions. `test_small_clusters_by_definition_ties_and_all` in
+that is too tight silently loses solutions.
+`test_allocate_dp_matches_naive_implementation_on_random_clusters` in
 `tests/planning/strategies/test_dynamic.py` compares the result with a search without pruning.
 
 Sizes count pieces, the runs of layers that cannot be split. In most models, a piece is one layer.

@@ -19,7 +19,7 @@ def asking() -> Iterator[LiveServer]:
         yield server
 
 
-def test_without_a_key_there_is_only_health(asking: LiveServer) -> None:
+def test_protected_routes_return_401_without_a_valid_key(asking: LiveServer) -> None:
     shapes = set()
     wrong = {"authorization": "Bearer none", "x-api-key": "none"}
     with httpx.Client(base_url=asking.url, headers=wrong) as client:
@@ -41,7 +41,7 @@ def test_without_a_key_there_is_only_health(asking: LiveServer) -> None:
     }
 
 
-def test_a_key_opens_all_but_the_control_routes(asking: LiveServer) -> None:
+def test_api_key_grants_all_but_control_routes_until_revoked(asking: LiveServer) -> None:
     key = make(asking, "laura")
     assert chat(asking, key).status_code == 200
     for headers in ({"x-api-key": key}, {"authorization": f"bearer {key}"}):
@@ -59,7 +59,7 @@ def test_a_key_opens_all_but_the_control_routes(asking: LiveServer) -> None:
     assert chat(asking, TOKEN).status_code == 401
 
 
-def test_the_limits_of_a_key(server: LiveServer) -> None:
+def test_key_restricted_to_other_models_gets_403(server: LiveServer) -> None:
     """They count on every node, also where nobody needs a key."""
     assert chat(server, "none").status_code == 200
     other = make(server, "other", "other")
@@ -69,7 +69,7 @@ def test_the_limits_of_a_key(server: LiveServer) -> None:
     assert chat(server, make(server, "demo", "demo")).json()["model"] == "demo"
 
 
-def test_a_browser_is_asked_for_the_key_and_learns_nothing(asking: LiveServer) -> None:
+def test_page_without_a_key_returns_401_and_leaks_no_names(asking: LiveServer) -> None:
     page = {"accept": "text/html"}
     refused = httpx.get(asking.url, headers=page)
     assert (refused.status_code, refused.headers["www-authenticate"]) == (401, "Bearer")

@@ -51,7 +51,9 @@ def running(stack: ExitStack, server: LiveServer, key: str, padding: int = 0) ->
     return end
 
 
-def test_a_key_gets_its_share_of_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_over_its_memory_share_gets_429_while_others_are_served(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(callers, "MAX_MEMORY", 1 << 20)
     with live_server() as server, ExitStack() as stack:
         guest = make(server, "guest")
@@ -61,7 +63,9 @@ def test_a_key_gets_its_share_of_memory(monkeypatch: pytest.MonkeyPatch) -> None
         others_get_through(server)
 
 
-def test_a_body_has_its_memory_before_it_arrives(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_content_length_over_memory_share_gets_429_before_body_arrives(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(callers, "MAX_MEMORY", 100_000)
     with live_server() as server, ExitStack() as stack:
         guest = make(server, "guest")
@@ -69,7 +73,9 @@ def test_a_body_has_its_memory_before_it_arrives(monkeypatch: pytest.MonkeyPatch
         read_until(begin(stack, server, guest, b"{", 40_000), b"HTTP/1.1 429")
 
 
-def test_a_key_gets_its_share_of_connections(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_over_its_connection_share_gets_429_while_others_are_served(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     for module in ("access.callers", "http.server"):
         monkeypatch.setattr(f"pxd.api.{module}.MAX_CONNECTIONS", 16)
     with live_server(FakeDaemon(http="0.0.0.0:0")) as server, ExitStack() as stack:
@@ -84,7 +90,9 @@ def test_a_key_gets_its_share_of_connections(monkeypatch: pytest.MonkeyPatch) ->
 
 
 @pytest.mark.slow
-def test_a_burst_waits_while_others_are_served(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_burst_over_a_keys_parallel_limit_queues_without_blocking_others(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     open_files.raise_limit()
     monkeypatch.setattr(callers, "CPU_BURST_S", 60)
     body = json.dumps(CHAT).encode()
@@ -102,7 +110,7 @@ def test_a_burst_waits_while_others_are_served(monkeypatch: pytest.MonkeyPatch) 
             read_until(connection, b"HTTP/1.1 200")
 
 
-async def test_only_a_part_of_a_burst_reaches_the_loader_and_the_pipeline(
+async def test_burst_is_capped_by_max_load_waiters_and_max_keyless_sequences(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(callers, "MAX_LOAD_WAITERS", 2)
@@ -133,7 +141,9 @@ async def test_only_a_part_of_a_burst_reaches_the_loader_and_the_pipeline(
         go_on.set()
 
 
-async def test_a_flood_slows_down_only_its_sender(autojump_clock: trio.testing.MockClock) -> None:
+async def test_cpu_quota_throttles_only_the_flooding_key(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     daemon = FakeDaemon()
     guest, laura = [(await daemon.api_keys.create(name, None, (), 0)).key for name in "ab"]
     async with httpx.AsyncClient(transport=httpx.ASGITransport(create_app(daemon))) as client:
@@ -163,7 +173,9 @@ async def test_a_flood_slows_down_only_its_sender(autojump_clock: trio.testing.M
     ids=["arrays", "objects", "numbers", "emoji", "escapes", "long", "long in quotes"],
 )
 @pytest.mark.parametrize("ensure_ascii", [True, False])
-def test_the_decoded_size_is_what_python_takes(value: object, ensure_ascii: bool) -> None:
+def test_estimate_decoded_bytes_approximates_measured_memory(
+    value: object, ensure_ascii: bool
+) -> None:
     body = json.dumps(value, ensure_ascii=ensure_ascii).encode()
     tracemalloc.start()
     try:
@@ -174,20 +186,22 @@ def test_the_decoded_size_is_what_python_takes(value: object, ensure_ascii: bool
     assert 0.9 * taken < estimate_decoded_bytes(body) < 3 * taken
 
 
-def test_a_small_body_that_would_grow_too_much_is_not_decoded(server: LiveServer) -> None:
+def test_small_body_with_huge_decoded_size_gets_413(server: LiveServer) -> None:
     url = f"{server.url}/v1/chat/completions"
     assert httpx.post(url, json=CHAT | {"x": [[]] * 300_000}).status_code == 413
     assert httpx.post(url, json=CHAT | {"x": "[]," * 300_000}).status_code == 200
 
 
-def test_numbers_that_are_slow_to_convert_count_for_more(server: LiveServer) -> None:
+def test_body_with_many_slow_to_parse_numbers_gets_413(server: LiveServer) -> None:
     url = f"{server.url}/v1/chat/completions"
     for slow in ([1e-320] * 30_000, [10**4000] * 1000):
         assert httpx.post(url, json=CHAT | {"x": slow}).status_code == 413
     assert httpx.post(url, json=CHAT | {"x": [True, 0.123456789, "1e-320"] * 30_000}).is_success
 
 
-async def test_each_piece_of_a_body_is_charged(autojump_clock: trio.testing.MockClock) -> None:
+async def test_each_body_chunk_is_charged_to_the_cpu_quota(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     async def pieces() -> AsyncIterator[bytes]:
         for _ in range(round(1.2 * callers.CPU_BURST_S / callers.MIN_CPU_S_PER_CHUNK)):
             yield b" "
@@ -208,7 +222,9 @@ def test_choices_and_embeddings_count_for_the_share_of_memory(
         assert response.status_code == status
 
 
-async def test_parallel_counts_sequences(autojump_clock: trio.testing.MockClock) -> None:
+async def test_key_parallel_limit_counts_sequences_not_requests(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     daemon, ends = FakeDaemon(), [trio.Event() for _ in range(6)]
     daemon.ingress.scripts += [[end, Delta("a", 1, "stop")] for end in ends]
     guest = {"x-api-key": (await daemon.api_keys.create("guest", None, (), 2)).key}
@@ -231,7 +247,7 @@ async def test_parallel_counts_sequences(autojump_clock: trio.testing.MockClock)
     assert [choice["index"] for choice in response.json()["choices"]] == list(range(6))
 
 
-def test_log_probabilities_count_for_the_share_of_memory(
+def test_logprobs_count_toward_the_memory_share_unless_streamed(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pxd.api.routes.choice_runner.LOGPROB_BYTES", callers.MAX_MEMORY // 8)
@@ -242,7 +258,7 @@ def test_log_probabilities_count_for_the_share_of_memory(
         assert (response.status_code, "error" in response.text) == (status, not stream)
 
 
-def test_keys_share_a_cache_only_if_the_owner_says_so(server: LiveServer) -> None:
+def test_keys_get_separate_cache_salts_unless_shares_cache_is_set(server: LiveServer) -> None:
     def key(name: str, *, shares: bool) -> str:
         body = {"name": name, "shares_cache": shares}
         url = f"{server.url}/cluster/api-keys/create"
@@ -257,7 +273,7 @@ def test_keys_share_a_cache_only_if_the_owner_says_so(server: LiveServer) -> Non
     assert [salts.index(salt) for salt in salts] == [0, 1, 2, 2, 2, 5, 6]
 
 
-def test_stored_responses_have_an_owner_and_a_share(
+def test_stored_responses_are_private_and_size_limited_per_key(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def respond(key: str, **body: object) -> httpx.Response:

@@ -18,21 +18,21 @@ from tests.api.fakes import FakeDaemon, live_server
         *(("host.docker.internal:8470", 200), ("internal.evil", 403), ("evilinternal", 403)),
     ],
 )
-def test_hosts(host: str, status: int) -> None:
+def test_host_header_must_be_an_ip_a_local_name_or_a_known_host(host: str, status: int) -> None:
     with live_server(FakeDaemon(known_hosts="pxd, chat.example")) as server:
         answer = httpx.get(f"{server.url}/v1/models", headers={"host": host})
         assert answer.status_code == status, answer.text
 
 
 @pytest.mark.parametrize(("http", "refused"), [("0.0.0.0:0", 401), ("127.0.0.1:0", 403)])
-def test_a_client_with_a_key_may_use_any_name(http: str, refused: int) -> None:
+def test_valid_api_key_bypasses_the_host_header_check(http: str, refused: int) -> None:
     with live_server(FakeDaemon(http=http)) as server:
         for key, status in ((make(server, "laura"), 200), ("wrong", refused)):
             headers = {"host": "anna.tail1234.ts.net", "x-api-key": key}
             assert httpx.get(f"{server.url}/v1/models", headers=headers).status_code == status
 
 
-def test_pages_of_other_sites() -> None:
+def test_cors_headers_are_sent_only_to_listed_origins() -> None:
     ask = {"access-control-request-method": "POST", "access-control-request-headers": "x-api-key"}
     with live_server(FakeDaemon(cors="https://chat.example", http="0.0.0.0:0")) as server:
         for origin, status in (("https://chat.example", 200), ("https://evil.example", 401)):
@@ -64,7 +64,7 @@ def test_wildcard_admits_no_foreign_domain(pattern: str, allowed: str, refused: 
     assert not _is_listed(refused, pattern)
 
 
-def test_origins_match_patterns_and_desktop_apps_reach_only_the_models() -> None:
+def test_cors_matches_patterns_and_limits_desktop_apps_to_model_routes() -> None:
     with live_server(FakeDaemon(cors="chrome-extension://*, https://*.home.example")) as server:
 
         def is_allowed(origin: str, path: str = "/api/chat") -> bool:
@@ -82,7 +82,7 @@ def test_origins_match_patterns_and_desktop_apps_reach_only_the_models() -> None
             assert not is_allowed("app://obsidian.md", path)
 
 
-def test_a_foreign_page_cannot_make_the_node_work() -> None:
+def test_cross_site_get_is_refused_unless_allowed_origin_or_link_to_page() -> None:
     with live_server(FakeDaemon(cors="https://chat.example")) as server:
 
         def status(path: str, mode: str, dest: str = "empty", **more: str) -> int:
@@ -100,7 +100,7 @@ def test_a_foreign_page_cannot_make_the_node_work() -> None:
 
 
 @pytest.mark.parametrize(("http", "status"), [("127.0.0.1:0", 403), ("0.0.0.0:0", 200)])
-def test_lan_names_count_only_on_a_node_that_listens_there(
+def test_lan_host_names_are_accepted_only_when_listening_on_the_lan(
     http: str, status: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("socket.gethostname", lambda: "mac.local")

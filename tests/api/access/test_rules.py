@@ -18,7 +18,9 @@ OWNER = {"X-Pxd-Control": TOKEN}
 
 
 @pytest.mark.parametrize("index", range(len(ROUTES)), ids=lambda index: ROUTES[index].path)
-async def test_a_route_keeps_its_rule(index: int, autojump_clock: trio.testing.MockClock) -> None:
+async def test_every_route_enforces_its_auth_body_limit_and_timeout(
+    index: int, autojump_clock: trio.testing.MockClock
+) -> None:
     daemon = FakeDaemon(http="0.0.0.0:0")
     app = create_app(daemon, page_routes)
     route = app.routes[index]
@@ -45,7 +47,7 @@ async def test_a_route_keeps_its_rule(index: int, autojump_clock: trio.testing.M
         assert trio.current_time() - began == pytest.approx(rule.timeout_s, abs=5)
 
 
-def test_only_status_planning_and_events_below_cluster_are_for_clients() -> None:
+def test_cluster_routes_are_owner_only_except_status_planning_events() -> None:
     paths = {route.path for route in ROUTES if route.rule.who != "owner"}
     assert {path for path in paths if path.startswith("/cluster/")} == {
         "/cluster/status",
@@ -54,7 +56,7 @@ def test_only_status_planning_and_events_below_cluster_are_for_clients() -> None
     }
 
 
-def test_the_hostile_key_of_scripts_abuse_tries_every_route_that_it_may_use() -> None:
+def test_abuse_script_attacks_every_non_owner_route() -> None:
     tried = {attack.path for attack in attacks()}
     missed = {
         route.path

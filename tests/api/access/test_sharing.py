@@ -42,7 +42,7 @@ def control(server: LiveServer, path: str, **body: str) -> Any:
 
 
 @on_linux
-def test_it_opens_with_keys_and_closes_without_cutting_answers(
+def test_sharing_toggles_port_and_key_check_without_cutting_streams(
     tmp_path: Path, http: httpx.Client
 ) -> None:
     with live_server(FakeDaemon(data_dir=tmp_path)) as server:
@@ -74,7 +74,7 @@ def test_it_opens_with_keys_and_closes_without_cutting_answers(
 
 
 @on_linux
-def test_it_stays_so_after_a_restart_and_open_does_not_lift_keys(
+def test_sharing_survives_restart_and_requires_keys_despite_open(
     tmp_path: Path, http: httpx.Client
 ) -> None:
     with live_server(FakeDaemon(data_dir=tmp_path)) as server:
@@ -87,7 +87,7 @@ def test_it_stays_so_after_a_restart_and_open_does_not_lift_keys(
 
 
 @on_linux
-def test_what_fails_changes_nothing(tmp_path: Path, http: httpx.Client) -> None:
+def test_failed_sharing_on_leaves_the_node_unshared(tmp_path: Path, http: httpx.Client) -> None:
     with live_server(FakeDaemon(data_dir=tmp_path / "gone")) as server:
         with socket.create_server(("127.0.0.2", server.port)):
             assert "in use" in control(server, "sharing/on")["error"]["message"]
@@ -99,7 +99,9 @@ def test_what_fails_changes_nothing(tmp_path: Path, http: httpx.Client) -> None:
             http.get(f"http://127.0.0.2:{server.port}/health")
 
 
-def test_a_proxy_does_not_get_around_keys(tmp_path: Path, http: httpx.Client) -> None:
+def test_proxied_requests_need_a_key_unless_the_host_is_known(
+    tmp_path: Path, http: httpx.Client
+) -> None:
     with live_server(FakeDaemon(data_dir=tmp_path, known_hosts="own.example")) as server:
         models, forwarded = f"{server.url}/v1/models", {"x-forwarded-for": "100.64.0.2"}
         for host, status in (("anna.ts.net", 401), ("localhost", 401), ("own.example", 200)):
@@ -111,7 +113,7 @@ def test_a_proxy_does_not_get_around_keys(tmp_path: Path, http: httpx.Client) ->
         assert http.get(models, headers={"x-api-key": make(server, "laura")}).status_code == 200
 
 
-async def test_a_change_that_waits_for_its_turn_does_not_reopen_the_port(
+async def test_share_url_queued_behind_stop_does_not_reopen_the_port(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     sharing = Sharing(Settings(data_dir=tmp_path, name="anna"))

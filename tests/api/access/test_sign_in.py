@@ -29,7 +29,7 @@ def enter(url: str) -> tuple[httpx.Client, httpx.Response]:
     return browser, answer
 
 
-def test_the_link_of_pxd_open(server: LiveServer) -> None:
+def test_sign_in_link_works_once_and_reuse_revokes_the_session(server: LiveServer) -> None:
     url = link(server)
     browser, answer = enter(url)
     assert (answer.status_code, answer.headers["cache-control"]) == (303, "no-store")
@@ -67,7 +67,9 @@ def test_the_link_of_pxd_open(server: LiveServer) -> None:
         {"via": "1.1 proxy"},
     ],
 )
-def test_other_pages_cannot_use_the_sign_in(server: LiveServer, headers: dict[str, str]) -> None:
+def test_session_is_refused_without_both_secrets_or_from_other_origins(
+    server: LiveServer, headers: dict[str, str]
+) -> None:
     browser, _ = enter(link(server))
     with closing(browser):
         for path in ("/cluster/ticket", "/page/invite", "/page/keys", "/page/doctor"):
@@ -85,7 +87,9 @@ def test_other_pages_cannot_use_the_sign_in(server: LiveServer, headers: dict[st
         {"host": "localhost:8080", "x-forwarded-for": "::1", "x-forwarded-proto": "http"},
     ],
 )
-def test_through_a_proxy_that_keeps_it_private(server: LiveServer, proxy: dict[str, str]) -> None:
+def test_sign_in_works_through_an_https_or_loopback_proxy(
+    server: LiveServer, proxy: dict[str, str]
+) -> None:
     entered = httpx.get(link(server), headers=proxy)
     assert entered.headers["location"].startswith("../#signed-in=")
     assert ("Secure" in entered.headers["set-cookie"]) == (proxy["x-forwarded-proto"] == "https")
@@ -98,7 +102,7 @@ def test_through_a_proxy_that_keeps_it_private(server: LiveServer, proxy: dict[s
     assert httpx.get(f"{server.url}/cluster/ticket", headers=proxy | browser).status_code == 200
 
 
-def test_a_node_that_asks_for_keys_lets_the_page_in() -> None:
+def test_signed_in_page_needs_no_api_key_but_cookie_alone_only_views() -> None:
     with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
         browser, _ = enter(link(server))
         chat = {"messages": [{"role": "user", "content": "one"}]}
@@ -119,7 +123,7 @@ def asks(client: str, scheme: str) -> Request:
     return Request({"type": "http", "client": (client, 5), "scheme": scheme, "path": "/", **host})
 
 
-async def test_links_and_sign_ins_end(
+async def test_link_codes_and_sessions_expire(
     autojump_clock: trio.testing.MockClock, tmp_path: Path
 ) -> None:
     sign_in = SignIn(TOKEN, tmp_path / "sessions", trio.current_time)
@@ -153,7 +157,7 @@ async def test_signing_in_and_out_survives_restarts(tmp_path: Path) -> None:
     assert not SignIn(TOKEN, path).is_signed_in(here)
 
 
-async def test_from_other_machines_only_with_tls(tmp_path: Path) -> None:
+async def test_remote_sign_in_requires_tls(tmp_path: Path) -> None:
     sign_in = SignIn(TOKEN, tmp_path / "sessions")
     code = sign_in.create_link_code()
     with pytest.raises(ApiError, match="--tls-cert"):
@@ -161,7 +165,7 @@ async def test_from_other_machines_only_with_tls(tmp_path: Path) -> None:
     assert (await sign_in.redeem_link_code(asks("192.0.2.9", "https"), code)).key
 
 
-def test_browser_cannot_make_links_or_allow_code(server: LiveServer) -> None:
+def test_browser_session_cannot_create_links_or_trust_remote_code(server: LiveServer) -> None:
     browser, _ = enter(link(server))
     pin = f"{server.url}/cluster/models/use"
     with_code = {"model": "demo", "trust_remote_code": True}

@@ -67,7 +67,7 @@ OPENAI_CHAT = [
 ]
 
 
-def test_a_whole_chat_completion(asked: LiveServer, client: openai.OpenAI) -> None:
+def test_chat_completion_returns_tool_calls(asked: LiveServer, client: openai.OpenAI) -> None:
     completion = client.chat.completions.create(
         model="demo", messages=OPENAI_CHAT, tools=[{"type": "function", "function": FUNCTION}]
     )
@@ -80,7 +80,9 @@ def test_a_whole_chat_completion(asked: LiveServer, client: openai.OpenAI) -> No
     assert calls == [("call_a", "weather", PARIS), ("call_b", "weather", "{}")]
 
 
-def test_a_streamed_chat_completion(asked: LiveServer, client: openai.OpenAI) -> None:
+def test_streamed_chat_completion_returns_tool_calls(
+    asked: LiveServer, client: openai.OpenAI
+) -> None:
     with client.chat.completions.stream(
         model="demo", messages=OPENAI_CHAT, tools=[{"type": "function", "function": FUNCTION}]
     ) as stream:
@@ -105,7 +107,9 @@ RESPONSES_INPUT = [
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_responses(asked: LiveServer, client: openai.OpenAI, stream: bool) -> None:
+def test_responses_api_returns_reasoning_text_and_function_calls(
+    asked: LiveServer, client: openai.OpenAI, stream: bool
+) -> None:
     tools = [{"type": "function", "strict": False, **FUNCTION}, {"type": "web_search"}]
     if stream:
         with client.responses.stream(model="demo", input=RESPONSES_INPUT, tools=tools) as events:
@@ -126,7 +130,9 @@ def test_responses(asked: LiveServer, client: openai.OpenAI, stream: bool) -> No
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_messages(asked: LiveServer, claude: anthropic.Anthropic, stream: bool) -> None:
+def test_anthropic_messages_returns_thinking_text_and_tool_use(
+    asked: LiveServer, claude: anthropic.Anthropic, stream: bool
+) -> None:
     chat = [
         {"role": "user", "content": ASKED},
         {
@@ -158,7 +164,7 @@ def test_messages(asked: LiveServer, claude: anthropic.Anthropic, stream: bool) 
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_ollama(server: LiveServer, stream: bool) -> None:
+def test_ollama_chat_returns_thinking_text_and_tool_calls(server: LiveServer, stream: bool) -> None:
     server.daemon.ingress.scripts.append(list(ANSWER))
     chat = [
         {"role": "user", "content": ASKED},
@@ -191,7 +197,7 @@ def test_ollama(server: LiveServer, stream: bool) -> None:
         ({"type": "function", "function": {"name": "time"}}, True, ["time"]),
     ],
 )
-def test_tool_choice(
+def test_tool_choice_sets_allowed_tools_and_must_call(
     server: LiveServer, client: openai.OpenAI, choice: object, must_call: bool, names: list[str]
 ) -> None:
     tools = [{"type": "function", "function": {"name": name}} for name in ("weather", "time")]
@@ -204,7 +210,7 @@ def test_tool_choice(
     assert generation.must_call == must_call
 
 
-def test_a_choice_that_is_not_offered(client: openai.OpenAI) -> None:
+def test_tool_choice_naming_an_unknown_tool_gets_400(client: openai.OpenAI) -> None:
     choice = {"type": "function", "function": {"name": "other"}}
     tools = [{"type": "function", "function": FUNCTION}]
     with pytest.raises(openai.BadRequestError, match="no tool is named 'other'"):

@@ -20,7 +20,7 @@ from tests.api.fakes import LiveServer
 HELLO = [{"role": "user", "content": "hello there you"}]
 
 
-def test_a_whole_response(client: openai.OpenAI) -> None:
+def test_non_streamed_response_has_message_finish_reason_and_usage(client: openai.OpenAI) -> None:
     completion = client.chat.completions.create(model="demo", messages=HELLO)
     assert completion.id == "chatcmpl-fake0"
     assert completion.object == "chat.completion"
@@ -38,7 +38,7 @@ def test_a_whole_response(client: openai.OpenAI) -> None:
     }
 
 
-def test_choices_begin_in_order(client: openai.OpenAI, server: LiveServer) -> None:
+def test_streamed_choices_begin_in_index_order(client: openai.OpenAI, server: LiveServer) -> None:
     server.daemon.ingress.scripts += [[trio.Event()], [Delta("b", 1), trio.Event()]]
     with client.chat.completions.stream(model="demo", messages=HELLO, n=2) as stream:
         next(event for event in stream if event.type == "content.delta" and event.delta)
@@ -46,12 +46,12 @@ def test_choices_begin_in_order(client: openai.OpenAI, server: LiveServer) -> No
     assert [choice.message.content for choice in choices] == ["", "b"]
 
 
-def test_the_largest_integer_is_no_limit(client: openai.OpenAI) -> None:
+def test_max_tokens_accepts_int64_max(client: openai.OpenAI) -> None:
     completion = client.chat.completions.create(model="demo", messages=HELLO, max_tokens=2**63 - 1)
     assert completion.choices[0].finish_reason == "stop"
 
 
-def test_a_streamed_response(client: openai.OpenAI) -> None:
+def test_stream_sends_role_then_content_then_finish_reason(client: openai.OpenAI) -> None:
     chunks = list(client.chat.completions.create(model="demo", messages=HELLO, stream=True))
     assert {chunk.id for chunk in chunks} == {"chatcmpl-fake0"}
     assert chunks[0].choices[0].delta.role == "assistant"
@@ -63,7 +63,7 @@ def test_a_streamed_response(client: openai.OpenAI) -> None:
     assert all(chunk.usage is None for chunk in chunks)
 
 
-def test_usage_comes_last_when_asked_for(client: openai.OpenAI) -> None:
+def test_include_usage_adds_a_final_usage_chunk(client: openai.OpenAI) -> None:
     *chunks, last = client.chat.completions.create(
         model="demo", messages=HELLO, stream=True, stream_options={"include_usage": True}
     )
@@ -89,7 +89,9 @@ THINKING = [
 ]
 
 
-def test_reasoning_is_kept_apart(server: LiveServer, client: openai.OpenAI) -> None:
+def test_reasoning_content_is_separate_from_content(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     server.daemon.ingress.scripts.append(list(THINKING))
     completion = client.chat.completions.create(model="demo", messages=HELLO)
     message = completion.choices[0].message
@@ -116,7 +118,9 @@ def test_reasoning_is_streamed_before_the_content(
     ]
 
 
-def test_options_of_the_template_arrive(server: LiveServer, client: openai.OpenAI) -> None:
+def test_chat_template_kwargs_become_template_options(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     options = {"enable_thinking": True, "budget": {"tokens": 3}}
     client.chat.completions.create(
         model="demo", messages=HELLO, extra_body={"chat_template_kwargs": options}
@@ -125,7 +129,9 @@ def test_options_of_the_template_arrive(server: LiveServer, client: openai.OpenA
     assert generation.template_options == options
 
 
-def test_every_parameter_arrives(server: LiveServer, client: openai.OpenAI) -> None:
+def test_messages_and_sampling_parameters_reach_the_ingress(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     client.chat.completions.create(
         model="demo",
         messages=[
@@ -190,7 +196,7 @@ def test_every_parameter_arrives(server: LiveServer, client: openai.OpenAI) -> N
     ]
 
 
-def test_defaults(server: LiveServer) -> None:
+def test_null_or_missing_fields_use_generation_defaults(server: LiveServer) -> None:
     body = {"messages": HELLO, "temperature": None, "stop": None, "stream": None}
     assert httpx.post(f"{server.url}/v1/chat/completions", json=body).status_code == 200
     assert server.daemon.ingress.calls[0][0] is None
@@ -216,14 +222,14 @@ def test_defaults(server: LiveServer) -> None:
         ),
     ],
 )
-def test_parameter_forms(
+def test_parameter_variants_map_to_generation_fields(
     server: LiveServer, client: openai.OpenAI, fields: dict, expected: Generation
 ) -> None:
     client.chat.completions.create(model="demo", messages=HELLO, **fields)
     assert server.daemon.ingress.calls[0][2] == expected
 
 
-def test_an_unknown_model(client: openai.OpenAI) -> None:
+def test_unknown_model_gets_404_model_not_found(client: openai.OpenAI) -> None:
     with pytest.raises(openai.NotFoundError) as caught:
         client.chat.completions.create(model="other", messages=HELLO)
     assert caught.value.code == "model_not_found"
@@ -231,7 +237,7 @@ def test_an_unknown_model(client: openai.OpenAI) -> None:
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_not_ready_says_when_to_come_back(
+def test_not_ready_gets_503_with_retry_after(
     server: LiveServer, client: openai.OpenAI, stream: bool
 ) -> None:
     server.daemon.ingress.refusals.append(NotReady("4.4 GiB are missing", retry_after=9))
@@ -244,7 +250,7 @@ def test_not_ready_says_when_to_come_back(
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_a_failure_before_the_first_piece_is_an_http_error(
+def test_failure_before_the_first_delta_gets_502(
     server: LiveServer, client: openai.OpenAI, stream: bool
 ) -> None:
     server.daemon.ingress.scripts.append([GenerationFailed("no pipeline came back")])
@@ -257,7 +263,9 @@ def test_a_failure_before_the_first_piece_is_an_http_error(
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_too_many_requests(server: LiveServer, client: openai.OpenAI, stream: bool) -> None:
+def test_overloaded_gets_429_with_retry_after(
+    server: LiveServer, client: openai.OpenAI, stream: bool
+) -> None:
     server.daemon.ingress.refusals.append(Overloaded("8192 are here already", retry_after=9))
     with pytest.raises(openai.RateLimitError) as caught:
         client.chat.completions.create(model="demo", messages=HELLO, stream=stream)
@@ -267,7 +275,7 @@ def test_too_many_requests(server: LiveServer, client: openai.OpenAI, stream: bo
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_the_client_does_not_try_again_when_the_time_is_over(
+def test_deadline_exceeded_gets_504_that_the_client_does_not_retry(
     server: LiveServer, stream: bool
 ) -> None:
     server.daemon.ingress.refusals.append(DeadlineExceeded("did not finish within 5 s"))
@@ -281,7 +289,7 @@ def test_the_client_does_not_try_again_when_the_time_is_over(
     assert len(server.daemon.ingress.calls) == 1
 
 
-def test_clients_are_told_apart(server: LiveServer) -> None:
+def test_client_id_differs_by_api_key_and_user(server: LiveServer) -> None:
     names = []
     for key, user in [("k1", "u"), ("k2", "u"), ("k1", "v"), ("k1", "u")]:
         with openai.OpenAI(base_url=f"{server.url}/v1", api_key=key) as client:
@@ -293,7 +301,7 @@ def test_clients_are_told_apart(server: LiveServer) -> None:
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_a_session_is_named_by_a_header_or_else_by_the_user(
+def test_session_comes_from_x_session_id_or_else_the_user_field(
     server: LiveServer, client: openai.OpenAI, stream: bool
 ) -> None:
     for headers, user in [({"X-Session-Id": "s"}, "u"), ({}, "u"), ({}, "")]:
@@ -305,7 +313,9 @@ def test_a_session_is_named_by_a_header_or_else_by_the_user(
     assert server.daemon.ingress.sessions[-3:] == ["s", "u", ""]
 
 
-def test_a_failure_in_mid_stream(server: LiveServer, client: openai.OpenAI) -> None:
+def test_mid_stream_failure_raises_api_error_in_the_client(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1), GenerationFailed("all heads gone")])
     chunks = client.chat.completions.create(model="demo", messages=HELLO, stream=True)
     assert [next(chunks).choices[0].delta.content for _ in range(2)] == ["", "so"]
@@ -313,7 +323,9 @@ def test_a_failure_in_mid_stream(server: LiveServer, client: openai.OpenAI) -> N
         next(chunks)
 
 
-def test_an_output_that_breaks_off_is_a_failure(server: LiveServer, client: openai.OpenAI) -> None:
+def test_output_ending_without_finish_reason_is_a_server_error(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1)])
     with pytest.raises(openai.InternalServerError, match="ended unexpectedly"):
         client.chat.completions.create(model="demo", messages=HELLO)

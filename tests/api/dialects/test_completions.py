@@ -6,24 +6,28 @@ from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs
 from tests.api.fakes import LiveServer
 
 
-def test_several_prompts(server: LiveServer, client: openai.OpenAI) -> None:
+def test_prompt_list_returns_one_choice_per_prompt(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     completion = client.completions.create(model="demo", prompt=["one two", "three"], max_tokens=5)
     assert [choice.text for choice in completion.choices] == ["one two", "three"]
     assert [prompt for _, prompt, _ in server.daemon.ingress.calls] == ["one two", "three"]
 
 
-def test_a_stream_with_an_echo(client: openai.OpenAI) -> None:
+def test_echo_streams_the_prompt_with_the_completion(client: openai.OpenAI) -> None:
     parts = client.completions.create(model="demo", prompt="one", echo=True, stream=True)
     assert "".join(part.choices[0].text for part in parts) == "oneone"
 
 
-def test_token_ids(server: LiveServer, client: openai.OpenAI) -> None:
+def test_prompt_accepts_token_ids(server: LiveServer, client: openai.OpenAI) -> None:
     client.completions.create(model="demo", prompt=[5, 6])
     client.completions.create(model="demo", prompt=[[5], [6, 7]])
     assert [prompt for _, prompt, _ in server.daemon.ingress.calls] == [(5, 6), (5,), (6, 7)]
 
 
-def test_an_echo_with_log_probabilities(server: LiveServer, client: openai.OpenAI) -> None:
+def test_echo_with_logprobs_includes_prompt_logprobs(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     """As lm-eval reads it: null for the first token, and the likeliest one's is the greatest."""
     half = (ScoredPiece(b"\xc3", -0.5), ScoredPiece(b"\xe2", -2.0))
     scored = [
@@ -45,7 +49,9 @@ def test_an_echo_with_log_probabilities(server: LiveServer, client: openai.OpenA
     assert server.daemon.ingress.calls[0][2].score_prompt
 
 
-def test_log_probabilities(server: LiveServer, client: openai.OpenAI) -> None:
+def test_logprobs_have_tokens_top_logprobs_and_text_offsets(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     scored = TokenLogprobs(ScoredPiece(b"a", -0.5), (ScoredPiece(b"b", -1.0),))
     server.daemon.ingress.scripts.append([Delta("a", 1, "length", (scored,))])
     completion = client.completions.create(model="demo", prompt="x", max_tokens=1, logprobs=1)

@@ -29,7 +29,7 @@ def test_openais_client_gets_a_vector_for_each_text(
         assert answer.data[1].embedding == "mpkZP83MTD8="
 
 
-def test_ollamas_endpoints(server: LiveServer) -> None:
+def test_ollama_embed_routes_return_vectors_and_accept_empty_input(server: LiveServer) -> None:
     def post(path: str, **body: object) -> dict[str, object]:
         return httpx.post(f"{server.url}{path}", json={"model": "demo", **body}).json()
 
@@ -42,7 +42,7 @@ def test_ollamas_endpoints(server: LiveServer) -> None:
     assert server.daemon.loader.calls[-1] == {"unload": "demo"}
 
 
-def test_api_embed_gives_length_one_whatever_the_model_gives() -> None:
+def test_ollama_embed_normalizes_vectors_to_unit_length() -> None:
     choice = Choice(0, "demo")
     choice.embedding = (0.0, -8.0)
     assert (

@@ -18,7 +18,9 @@ def claude(server: LiveServer) -> Iterator[anthropic.Anthropic]:
         yield client
 
 
-def test_the_line_that_changes_is_left_out(server: LiveServer, claude: anthropic.Anthropic) -> None:
+def test_billing_header_block_is_dropped_from_the_system_prompt(
+    server: LiveServer, claude: anthropic.Anthropic
+) -> None:
     system = [
         {"type": "text", "text": "x-anthropic-billing-header: cc_version=2; cch=8f1a"},
         {"type": "text", "text": "Be brief.", "cache_control": {"type": "ephemeral"}},
@@ -29,20 +31,24 @@ def test_the_line_that_changes_is_left_out(server: LiveServer, claude: anthropic
     assert generation.max_tokens == 5
 
 
-def test_the_line_may_begin_a_longer_text(server: LiveServer, claude: anthropic.Anthropic) -> None:
+def test_billing_header_line_is_stripped_from_a_system_string(
+    server: LiveServer, claude: anthropic.Anthropic
+) -> None:
     system = "x-anthropic-billing-header: cch=8f1a\nBe brief."
     claude.messages.create(model="demo", max_tokens=5, messages=HELLO, system=system)
     assert server.daemon.ingress.calls[0][1][0] == Message("system", "Be brief.")
 
 
-def test_the_rest_of_a_thread_is_not_answered_alone(claude: anthropic.Anthropic) -> None:
+def test_thread_continuation_is_refused_as_unsupported(claude: anthropic.Anthropic) -> None:
     body = {"thread": {"type": "continue", "previous_message_id": "msg_1"}}
     with pytest.raises(anthropic.BadRequestError) as raised:
         claude.messages.create(model="demo", max_tokens=5, messages=HELLO, extra_body=body)
     assert raised.value.body["error"]["details"] == {"error_code": "thread_unsupported_request"}
 
 
-def test_blocks(server: LiveServer, claude: anthropic.Anthropic) -> None:
+def test_document_tool_error_and_redacted_blocks_convert_to_messages(
+    server: LiveServer, claude: anthropic.Anthropic
+) -> None:
     paper = {"type": "text", "media_type": "text/plain", "data": "A paper."}
     failed = {"type": "tool_result", "tool_use_id": "a", "is_error": True, "content": "no file"}
     turns = [
@@ -63,7 +69,7 @@ def test_blocks(server: LiveServer, claude: anthropic.Anthropic) -> None:
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_why_it_ended_and_what_was_cached(
+def test_response_reports_stop_sequence_and_cache_read_tokens(
     server: LiveServer, claude: anthropic.Anthropic, stream: bool
 ) -> None:
     server.daemon.ingress.cached = 1
@@ -80,13 +86,15 @@ def test_why_it_ended_and_what_was_cached(
     assert (answer.usage.input_tokens, answer.usage.cache_read_input_tokens) == (1, 1)
 
 
-def test_errors_have_this_dialects_shape(claude: anthropic.Anthropic) -> None:
+def test_unknown_model_gets_anthropic_not_found_error(claude: anthropic.Anthropic) -> None:
     with pytest.raises(anthropic.NotFoundError) as caught:
         claude.messages.create(model="other", max_tokens=5, messages=HELLO)
     assert caught.value.body["error"]["type"] == "not_found_error"
 
 
-def test_a_failure_in_mid_stream(server: LiveServer, claude: anthropic.Anthropic) -> None:
+def test_mid_stream_failure_raises_api_error_in_the_client(
+    server: LiveServer, claude: anthropic.Anthropic
+) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1), GenerationFailed("all heads gone")])
     with (
         pytest.raises(anthropic.APIStatusError, match="all heads gone"),
@@ -95,6 +103,6 @@ def test_a_failure_in_mid_stream(server: LiveServer, claude: anthropic.Anthropic
         list(events)
 
 
-def test_tokens_are_counted(claude: anthropic.Anthropic) -> None:
+def test_count_tokens_includes_system_and_messages(claude: anthropic.Anthropic) -> None:
     counted = claude.messages.count_tokens(model="demo", messages=HELLO, system="Be brief.")
     assert counted.input_tokens == 4

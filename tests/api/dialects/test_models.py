@@ -21,7 +21,7 @@ from tests.api.fakes import LiveServer
 CAPABILITIES = ["completion", "tools"]
 
 
-def test_every_client_finds_context_and_capabilities(server: LiveServer) -> None:
+def test_every_dialect_reports_the_models_context_length(server: LiveServer) -> None:
     [listed] = openai.OpenAI(base_url=f"{server.url}/v1", api_key="x").models.list().data
     fields = listed.to_dict()
     for name in ("context_length", "context_window", "max_model_len"):
@@ -37,7 +37,9 @@ def test_every_client_finds_context_and_capabilities(server: LiveServer) -> None
 
 
 @pytest.mark.parametrize("sees", [False, True])
-def test_every_list_says_whether_a_model_can_see(server: LiveServer, sees: bool) -> None:
+def test_every_dialect_reports_whether_a_model_supports_images(
+    server: LiveServer, sees: bool
+) -> None:
     status = server.daemon.cluster
     model = replace(status.models[0], capabilities=CAPABILITIES + ["vision"] * sees)
     server.daemon.cluster = replace(status, models=[model])
@@ -49,7 +51,9 @@ def test_every_list_says_whether_a_model_can_see(server: LiveServer, sees: bool)
 
 
 @pytest.mark.parametrize("inserts", [False, True])
-def test_editors_learn_whether_a_model_takes_a_suffix(server: LiveServer, inserts: bool) -> None:
+def test_ollama_show_template_has_suffix_only_with_insert_capability(
+    server: LiveServer, inserts: bool
+) -> None:
     status = server.daemon.cluster
     model = replace(status.models[0], capabilities=["completion"] + ["insert"] * inserts)
     server.daemon.cluster = replace(status, models=[model])
@@ -87,13 +91,15 @@ def test_a_model_without_a_pipeline_has_no_context(server: LiveServer) -> None:
 @pytest.mark.parametrize(
     ("name", "status"), [("DEMO:latest", 200), ("demo", 200), ("gpt-4o", 404), ("a/b/demo", 404)]
 )
-def test_a_model_may_be_named_as_clients_do(server: LiveServer, name: str, status: int) -> None:
+def test_get_model_ignores_case_and_latest_tag_but_rejects_other_names(
+    server: LiveServer, name: str, status: int
+) -> None:
     answer = httpx.get(f"{server.url}/v1/models/{name}")
     assert answer.status_code == status
     assert "demo" in answer.text
 
 
-def test_aliases_are_listed_and_show_tells_the_settings_that_count(server: LiveServer) -> None:
+def test_aliases_are_listed_and_ollama_show_has_effective_settings(server: LiveServer) -> None:
     view, client = server.daemon.replicated_state.view, ollama.Client(server.url)
     values = {"system": "Be brief.", "top_k": 5, "max_tokens": 9, "stop": ("\n", "END")}
     view.model_settings = view.model_settings.with_changes(

@@ -8,7 +8,7 @@ from tests.api.fakes import LiveServer
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_generate(server: LiveServer, stream: bool) -> None:
+def test_generate_returns_text_and_ends_with_done_reason(server: LiveServer, stream: bool) -> None:
     client = ollama.Client(server.url)
     answer = client.generate("demo", "one two", system="Be brief.", stream=stream)
     parts = list(answer) if stream else [answer]
@@ -20,7 +20,7 @@ def test_generate(server: LiveServer, stream: bool) -> None:
     assert prompt == (Message("system", "Be brief."), Message("user", "one two"))
 
 
-def test_options(server: LiveServer) -> None:
+def test_options_raw_and_format_map_to_generation_fields(server: LiveServer) -> None:
     options = {"temperature": 0, "num_predict": 7, "num_ctx": 9, "seed": 3, "stop": ["x"]}
     client = ollama.Client(server.url)
     client.generate("demo", "one", raw=True, format="json", options=options)
@@ -32,7 +32,9 @@ def test_options(server: LiveServer) -> None:
 
 
 @pytest.mark.parametrize(("option", "value"), [("typical_p", 0.5), ("top_p", 2)])
-def test_options_that_are_refused(server: LiveServer, option: str, value: float) -> None:
+def test_unsupported_or_out_of_range_option_is_refused_by_name(
+    server: LiveServer, option: str, value: float
+) -> None:
     with pytest.raises(ollama.ResponseError, match=f"options.{option}"):
         ollama.Client(server.url).generate("demo", "one", options={option: value})
 
@@ -42,7 +44,7 @@ def test_options_that_ollama_has_dropped_are_ignored(server: LiveServer) -> None
     assert ollama.Client(server.url).generate("demo", "one", options=options).done
 
 
-def test_nothing_to_say_loads_the_model(server: LiveServer) -> None:
+def test_empty_prompt_or_messages_only_loads_the_model(server: LiveServer) -> None:
     client = ollama.Client(server.url)
     assert client.generate("demo", keep_alive=-1).done_reason == "load"
     assert [part.done for part in client.chat("demo", messages=[], stream=True)] == [True]
@@ -50,7 +52,7 @@ def test_nothing_to_say_loads_the_model(server: LiveServer) -> None:
         client.generate("other")
 
 
-def test_the_last_piece_has_text(server: LiveServer) -> None:
+def test_final_stream_chunk_has_both_text_and_done_reason(server: LiveServer) -> None:
     server.daemon.ingress.scripts.append([Delta("a", 1), Delta("b", 1, "length")])
     messages = [{"role": "user", "content": "one"}]
     parts = list(ollama.Client(server.url).chat("demo", messages=messages, stream=True))
@@ -58,7 +60,7 @@ def test_the_last_piece_has_text(server: LiveServer) -> None:
     assert parts[-1].done_reason == "length"
 
 
-def test_what_there_is(server: LiveServer) -> None:
+def test_list_ps_and_show_report_the_served_model(server: LiveServer) -> None:
     client = ollama.Client(server.url)
     assert [model.model for model in client.list().models] == ["demo"]
     assert [model.model for model in client.ps().models] == ["demo"]

@@ -51,7 +51,7 @@ def test_no_documents_give_no_results_and_are_no_unload_request(server: LiveServ
         {"truncate": "START"},
     ],
 )
-def test_what_cannot_be_done_is_refused_by_name(wrong: dict[str, Any]) -> None:
+def test_unsupported_or_invalid_field_is_refused_by_name(wrong: dict[str, Any]) -> None:
     with pytest.raises(InvalidRequest, match=next(iter(wrong))):
         answer(**{"documents": ["a"]} | wrong)
 

@@ -16,7 +16,9 @@ from pxd.serving.requests.generation import (
 from tests.api.fakes import LiveServer
 
 
-def test_a_conversation_goes_on(server: LiveServer, client: openai.OpenAI) -> None:
+def test_previous_response_id_prepends_the_stored_conversation(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     first = client.responses.create(model="demo", input="one", instructions="Be brief.")
     assert first.output_text == "one"
     second = client.responses.create(model="demo", input="two", previous_response_id=first.id)
@@ -28,7 +30,9 @@ def test_a_conversation_goes_on(server: LiveServer, client: openai.OpenAI) -> No
     )
 
 
-def test_parts_of_a_response_come_back(server: LiveServer, client: openai.OpenAI) -> None:
+def test_item_references_and_encrypted_reasoning_restore_history(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     """As a reference to what this node remembers, or unread by a client that wants no memory."""
     thinks = [Delta("", 1, reasoning="Hm."), Delta("one", 1, "stop")]
     server.daemon.ingress.scripts.extend([list(thinks), list(thinks), list(thinks)])
@@ -47,7 +51,9 @@ def test_parts_of_a_response_come_back(server: LiveServer, client: openai.OpenAI
     assert [server.daemon.ingress.calls[number][1] for number in (1, 3)] == [expected, expected]
 
 
-def test_errors_say_input(server: LiveServer, client: openai.OpenAI) -> None:
+def test_error_param_messages_is_reported_as_input(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     refusal = InvalidRequest("the template leaves it out", param="messages")
     server.daemon.ingress.refusals.append(refusal)
     with pytest.raises(openai.BadRequestError, match="the template") as caught:
@@ -55,7 +61,9 @@ def test_errors_say_input(server: LiveServer, client: openai.OpenAI) -> None:
     assert caught.value.param == "input"
 
 
-def test_log_probabilities(server: LiveServer, client: openai.OpenAI) -> None:
+def test_include_logprobs_adds_logprobs_to_output_text(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     scored = TokenLogprobs(ScoredPiece(b"a", -0.5), (ScoredPiece(b"b", -1.0),))
     server.daemon.ingress.scripts.append([Delta("a", 1, "stop", (scored,))])
     response = client.responses.create(
@@ -66,7 +74,9 @@ def test_log_probabilities(server: LiveServer, client: openai.OpenAI) -> None:
     assert server.daemon.ingress.calls[0][2].logprobs == 1
 
 
-def test_what_is_forgotten(client: openai.OpenAI, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_evicted_previous_response_id_gets_400(
+    client: openai.OpenAI, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("pxd.api.dialects.response_store.MAX_STORED_BYTES", 1200)
     first = client.responses.create(model="demo", input="one")
     client.responses.create(model="demo", input="not kept", store=False)
@@ -75,14 +85,18 @@ def test_what_is_forgotten(client: openai.OpenAI, monkeypatch: pytest.MonkeyPatc
         client.responses.create(model="demo", input="three", previous_response_id=first.id)
 
 
-def test_a_truncated_output(server: LiveServer, client: openai.OpenAI) -> None:
+def test_reaching_max_output_tokens_gives_status_incomplete(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1, "length")])
     response = client.responses.create(model="demo", input="one", max_output_tokens=1)
     assert response.status == "incomplete"
     assert response.incomplete_details.reason == "max_output_tokens"
 
 
-def test_a_failure_in_mid_stream(server: LiveServer, client: openai.OpenAI) -> None:
+def test_mid_stream_failure_ends_with_a_response_failed_event(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1), GenerationFailed("all heads gone")])
     request = {"model": "demo", "input": "one", "stream": True}
     with pytest.raises(openai.APIError, match="all heads gone"):
@@ -94,7 +108,7 @@ def test_a_failure_in_mid_stream(server: LiveServer, client: openai.OpenAI) -> N
     assert last["response"]["error"]["message"] == "all heads gone"
 
 
-def test_settings_come_back_as_sent(client: openai.OpenAI) -> None:
+def test_response_echoes_metadata_reasoning_and_temperature(client: openai.OpenAI) -> None:
     response = client.responses.create(
         model="demo", input="one", metadata={"a": "b"}, reasoning={"effort": "low"}, temperature=0
     )

@@ -47,7 +47,7 @@ async def sent(client: _Client, data: bytes) -> list[Event]:
     return protocol.heard
 
 
-async def test_a_large_response_may_take_its_time(autojump_clock: MockClock) -> None:
+async def test_send_timeout_applies_per_chunk_not_per_response(autojump_clock: MockClock) -> None:
     answer = bytes(range(256)) * (10 * SEND_CHUNK_BYTES // 256)
     client = _Client(speed=SEND_CHUNK_BYTES / (SEND_TIMEOUT_S - 1))
     assert await sent(client, answer) == []
@@ -56,6 +56,8 @@ async def test_a_large_response_may_take_its_time(autojump_clock: MockClock) -> 
 
 
 @pytest.mark.parametrize("most", [0, 3 * SEND_CHUNK_BYTES])
-async def test_who_takes_nothing_more_is_dropped(most: int, autojump_clock: MockClock) -> None:
+async def test_protocol_send_closes_the_connection_if_client_stops_reading(
+    most: int, autojump_clock: MockClock
+) -> None:
     [end] = await sent(_Client(speed=1e9, most=most), bytes(10 * SEND_CHUNK_BYTES))
     assert isinstance(end, Closed)

@@ -74,7 +74,7 @@ def test_a_client_that_leaves_cancels_its_request(server: LiveServer, stream: bo
     assert httpx.get(f"{server.url}/healthz").status_code == 200
 
 
-def test_a_client_that_leaves_before_the_first_piece(server: LiveServer) -> None:
+def test_disconnect_before_the_first_delta_cancels_the_request(server: LiveServer) -> None:
     server.daemon.ingress.scripts.append([trio.Event()])
     with connect(server) as connection:
         connection.sendall(request_bytes(True))
@@ -82,7 +82,7 @@ def test_a_client_that_leaves_before_the_first_piece(server: LiveServer) -> None
     assert answer.cancelled
 
 
-def test_a_client_that_leaves_amid_its_request(server: LiveServer) -> None:
+def test_disconnect_mid_body_never_reaches_the_ingress(server: LiveServer) -> None:
     with connect(server) as connection:
         connection.sendall(request_bytes(False)[:-5])
     assert httpx.get(f"{server.url}/healthz").status_code == 200
@@ -123,7 +123,9 @@ def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch, stream: b
 
 @pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/nothing", "/healthz"])
 @pytest.mark.parametrize("declared", [True, False])
-def test_a_body_that_is_too_large(server: LiveServer, path: str, declared: bool) -> None:
+def test_oversized_body_gets_413_unless_routing_fails_first(
+    server: LiveServer, path: str, declared: bool
+) -> None:
     for route in server.app.routes:
         route.rule = replace(route.rule, max_body=min(route.rule.max_body, 1 << 20))
 
@@ -194,7 +196,7 @@ def test_a_request_that_sends_forever_is_ended(
         b"GET http://evil/nothing/%ff%00 HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n",
     ],
 )
-def test_garbage_costs_only_its_own_connection(
+def test_malformed_http_gets_4xx_and_the_server_stays_up(
     server: LiveServer, garbage: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     with connect(server) as connection:
@@ -214,7 +216,7 @@ def test_garbage_costs_only_its_own_connection(
     ],
     ids=["silent", "headers", "answered", "body"],
 )
-def test_who_keeps_the_server_waiting_makes_way(
+def test_idle_connections_are_evicted_at_max_connections(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch, begun: bytes
 ) -> None:
     monkeypatch.setattr(pxd.api.http.server, "MAX_CONNECTIONS", 3)
@@ -230,7 +232,7 @@ def test_who_keeps_the_server_waiting_makes_way(
         assert not server.daemon.ingress.answers[0].left.is_set()
 
 
-def test_a_client_that_hangs_up_takes_up_no_connection(server: LiveServer) -> None:
+def test_half_closed_connection_is_closed_before_the_idle_timeout(server: LiveServer) -> None:
     assert DEADLINE_S < pxd.api.http.server.IDLE_TIMEOUT_S
     with connect(server) as connection:
         connection.shutdown(socket.SHUT_WR)
@@ -254,7 +256,9 @@ def test_shutdown_lets_a_running_request_end() -> None:
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_who_leaves_ends_requests_with_an_error(server: LiveServer, stream: bool) -> None:
+def test_leaving_node_refuses_new_requests_and_aborts_running_ones(
+    server: LiveServer, stream: bool
+) -> None:
     clients = server.daemon.clients
     gate = trio.Event()
     server.daemon.ingress.scripts.append([Delta("a", 1), gate, Delta("b", 1, "stop")])
@@ -275,7 +279,7 @@ def test_who_leaves_ends_requests_with_an_error(server: LiveServer, stream: bool
         assert clients.count == 0
 
 
-def test_shutdown_cuts_what_takes_too_long() -> None:
+def test_shutdown_cancels_requests_after_the_grace_period() -> None:
     with live_server(grace=0.2) as server, connect(server) as connection:
         server.daemon.ingress.scripts.append([Delta("a", 1), trio.Event()])
         connection.sendall(request_bytes(True))
@@ -303,7 +307,7 @@ async def test_a_taken_port_is_a_clear_error() -> None:
 
 
 @pytest.mark.parametrize("host", ["no-such-host.invalid", "192.0.2.1"])
-async def test_a_foreign_address_is_a_clear_error(host: str) -> None:
+async def test_serve_raises_bind_error_for_a_non_local_address(host: str) -> None:
     with trio.fail_after(DEADLINE_S), pytest.raises(BindError, match="cannot listen on"):
         await serve(create_app(FakeDaemon()), host, 0)
 
@@ -312,7 +316,7 @@ async def test_a_foreign_address_is_a_clear_error(host: str) -> None:
     ("host", "url"),
     [("127.0.0.1", "http://127.0.0.1:"), ("0.0.0.0", "http://127.0.0.1:"), ("localhost", "http")],
 )
-async def test_the_url_can_be_called(nursery: trio.Nursery, host: str, url: str) -> None:
+async def test_serve_returns_a_reachable_url(nursery: trio.Nursery, host: str, url: str) -> None:
     bound = await nursery.start(serve, create_app(FakeDaemon()), host, 0)
     assert bound.startswith(url)
     async with httpx.AsyncClient() as client:
@@ -320,7 +324,9 @@ async def test_the_url_can_be_called(nursery: trio.Nursery, host: str, url: str)
     nursery.cancel_scope.cancel()
 
 
-async def test_tls(nursery: trio.Nursery) -> None:
+async def test_tls_serves_despite_a_stalled_handshake_and_rejects_plain_http(
+    nursery: trio.Nursery,
+) -> None:
     """A client that says nothing holds up nobody, and one that speaks plain HTTP gets nothing."""
     context, certificate = server_context()
     app = create_app(FakeDaemon())

@@ -84,7 +84,7 @@ async def api() -> AsyncIterator[Client]:
         yield Client(daemon, http)
 
 
-async def test_images_keep_their_places_in_every_dialect(api: Client) -> None:
+async def test_images_keep_their_text_offsets_in_every_dialect(api: Client) -> None:
     wanted = ["user: <a>Is\nthis<b><c>it?"]
     for path, field, image in (
         (CHAT, "messages", chat_image),
@@ -106,7 +106,7 @@ async def test_images_keep_their_places_in_every_dialect(api: Client) -> None:
     assert await api.prompt("/api/chat", messages=messages) == tagged
 
 
-async def test_images_in_the_results_of_tools(api: Client) -> None:
+async def test_images_in_tool_results_reach_the_prompt(api: Client) -> None:
     result = {"type": "tool_result", "content": [text("Saved"), block("a")], "is_error": True}
     wanted = ["tool: Error: Saved<a>", "user: <b>"]
     assert await api.prompt(MESSAGES, messages=[user(result, block("b"))]) == wanted
@@ -117,7 +117,7 @@ async def test_images_in_the_results_of_tools(api: Client) -> None:
     assert await api.prompt(CHAT, messages=[tool]) == ["tool: <a>"]
 
 
-async def test_base64_as_clients_write_it(api: Client) -> None:
+async def test_bare_urlsafe_and_line_wrapped_base64_images_are_decoded(api: Client) -> None:
     for part in (
         url_part("data:image/jpg;base64,+/+/YQ=="),
         url_part(" DATA:application/octet-stream;name=a;BASE64,+/+/\r\nYQ==\n"),
@@ -147,7 +147,7 @@ async def test_base64_as_clients_write_it(api: Client) -> None:
         (MESSAGES, block("a") | {"transformations": {"oversized_image": "error"}}, "oversized"),
     ],
 )
-async def test_what_cannot_be_used_is_refused_once_and_then_a_note(
+async def test_unusable_attachment_is_refused_if_new_and_omitted_in_history(
     api: Client, path: str, part: dict[str, Any], words: str
 ) -> None:
     refusal = await api.refusal(path, messages=[user(text("a"), part)])
@@ -169,7 +169,7 @@ async def test_routes_without_a_chat_refuse_images(api: Client) -> None:
         assert (await api.refusal(path, images=["YQ=="], **body)).startswith("images: ")
 
 
-async def test_a_model_that_cannot_see_names_one_that_the_key_may_use(api: Client) -> None:
+async def test_image_for_text_model_is_refused_naming_an_allowed_vision_model(api: Client) -> None:
     daemon, asked = api.daemon, [user(url_part("https://example.com/a.png"))]
     daemon.ingress.sees = False
     assert "`pxd pull " in await api.refusal(CHAT, messages=asked)
@@ -184,7 +184,7 @@ async def test_a_model_that_cannot_see_names_one_that_the_key_may_use(api: Clien
     assert await api.prompt(MESSAGES, messages=[user(result)]) == [note]
 
 
-async def test_stored_responses_share_their_images(
+async def test_chained_stored_responses_count_an_image_only_once(
     api: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pxd.api.dialects.response_store.MAX_STORED_BYTES", 100_000)
@@ -197,7 +197,7 @@ async def test_stored_responses_share_their_images(
     assert prompt[0] == f"user: <{file}>"
 
 
-async def test_only_files_may_exceed_the_bounds_of_text(
+async def test_only_image_data_may_exceed_max_text_bytes(
     api: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pxd.api.http.body_size.MAX_TEXT_BYTES", 40_000)

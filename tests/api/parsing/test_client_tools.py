@@ -59,7 +59,9 @@ RESULTS = {
 
 
 @pytest.mark.parametrize("stream", [False, True])
-def test_responses(server: LiveServer, client: openai.OpenAI, stream: bool) -> None:
+def test_responses_api_round_trips_every_client_tool_type(
+    server: LiveServer, client: openai.OpenAI, stream: bool
+) -> None:
     event_type = TypeAdapter(ResponseStreamEvent)
     for tool, name, arguments, expected in RESPONSES:
         calls(server, name, arguments)
@@ -81,7 +83,9 @@ def test_responses(server: LiveServer, client: openai.OpenAI, stream: bool) -> N
     assert [tool.name for tool in server.daemon.ingress.calls[-1][2].tools][-1] == "is_done"
 
 
-def test_calls_that_a_model_gets_wrong(server: LiveServer, client: openai.OpenAI) -> None:
+def test_malformed_tool_call_is_repaired_or_sent_as_function_call(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     """A missing namespace or another key does no harm; the agent hears of anything worse."""
     for name, arguments, expected in (
         ("events", {}, {"name": "events", "namespace": "cal"}),
@@ -94,7 +98,9 @@ def test_calls_that_a_model_gets_wrong(server: LiveServer, client: openai.OpenAI
         assert item.to_dict().items() >= expected.items()
 
 
-def test_custom_tools_in_a_chat(server: LiveServer, client: openai.OpenAI) -> None:
+def test_chat_completions_round_trips_a_custom_tool_call(
+    server: LiveServer, client: openai.OpenAI
+) -> None:
     form = {"type": "grammar", "grammar": GRAMMAR}
     tool = {"type": "custom", "custom": {"name": "patch", "format": form}}
     body = {"model": "demo", "tools": [tool], "tool_choice": tool}
@@ -113,7 +119,7 @@ def generation(read: Any, **body: Any) -> Any:
     return read(json.dumps(given).encode())[0].generation
 
 
-def test_anthropics_tools_take_what_its_library_expects() -> None:
+def test_anthropic_builtin_tool_schemas_match_the_sdk() -> None:
     kinds = ("bash_20250124", "text_editor_20250728", "memory_20250818", "web_search_20250305")
     offers = [{"type": kind, "name": kind[:4]} for kind in kinds]
     bash, editor, memory = generation(messages.parse_request, tools=offers).tools
@@ -194,7 +200,7 @@ def test_readable_compaction_replaces_the_turns_before_it() -> None:
         (messages.parse_request, {"mcp_servers": [{}]}, "mcp_servers"),
     ],
 )
-def test_what_cannot_reach_the_model_is_refused_by_name(
+def test_unsupported_tool_or_block_is_refused_by_name(
     read: Any, body: dict[str, Any], named: str
 ) -> None:
     with pytest.raises(InvalidRequest, match=named):
@@ -208,7 +214,7 @@ SCHEMA = {"type": "object", "required": ["name"]}
     "form",
     [{"json_schema": SCHEMA}, {"json_schema": {"name": "a", "schema": SCHEMA}}, {"schema": SCHEMA}],
 )
-def test_a_schema_is_found_wherever_clients_put_it(form: dict[str, Any]) -> None:
+def test_response_format_schema_is_accepted_in_each_nesting(form: dict[str, Any]) -> None:
     form = {"type": "json_schema", **form}
     for found in (
         generation(chat_completions.parse_request, response_format=form),
@@ -217,7 +223,7 @@ def test_a_schema_is_found_wherever_clients_put_it(form: dict[str, Any]) -> None
         assert json.loads(found.constraint.text) == SCHEMA
 
 
-def test_arguments_may_be_an_object() -> None:
+def test_tool_call_arguments_may_be_a_json_object() -> None:
     called = {"name": "f", "arguments": {"a": 1}}
     for read, body in (
         (READ_RESPONSES, {"input": [{"type": "function_call", **called}]}),
@@ -230,7 +236,7 @@ def test_arguments_may_be_an_object() -> None:
         assert json.loads(message.calls[0].arguments) == {"a": 1}
 
 
-def test_what_one_of_codexs_agents_tells_another() -> None:
+def test_agent_message_item_becomes_a_user_message() -> None:
     parts = [{"text": "Task:"}, {"type": "encrypted_content", "encrypted_content": "Go."}]
     body = {"input": [{"type": "agent_message", "content": parts}]}
     assert READ_RESPONSES(json.dumps(body).encode())[0].prompts == (
@@ -238,7 +244,7 @@ def test_what_one_of_codexs_agents_tells_another() -> None:
     )
 
 
-def test_the_log_has_no_text_of_the_client(caplog: pytest.LogCaptureFixture) -> None:
+def test_skip_server_tools_logs_no_client_supplied_text(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level("INFO", "pxd.api"):
         skip_server_tools([f"web_search\n{number}" for number in range(9)], are_only_tools=False)
     assert caplog.messages == ["leaving out server tools: web_search"]

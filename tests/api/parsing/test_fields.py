@@ -98,7 +98,7 @@ def refused(fields: dict[str, Any]) -> InvalidRequest:
         ),
     ],
 )
-def test_values_that_mean_nothing(fields: dict[str, Any], param: str) -> None:
+def test_invalid_value_is_refused_with_its_param(fields: dict[str, Any], param: str) -> None:
     error = refused(fields)
     assert error.param == param
     assert str(error)
@@ -122,7 +122,7 @@ def test_values_that_mean_nothing(fields: dict[str, Any], param: str) -> None:
         ("continue_final_message", True),
     ],
 )
-def test_fields_that_would_change_the_output(field: str, value: Any) -> None:
+def test_unimplemented_field_is_refused_as_unsupported_parameter(field: str, value: Any) -> None:
     error = refused({field: value})
     assert error.param == field
     assert error.code == "unsupported_parameter"
@@ -143,7 +143,7 @@ def test_fields_that_would_change_the_output(field: str, value: Any) -> None:
         {"include_reasoning": True, "bad_words": [], "lora_path": None, "min_keep": 0.0},
     ],
 )
-def test_fields_that_change_nothing(fields: dict[str, Any]) -> None:
+def test_harmless_fields_and_no_op_values_are_accepted(fields: dict[str, Any]) -> None:
     assert chat(json.dumps({"messages": [USER]} | fields).encode()).prompts
 
 
@@ -159,7 +159,9 @@ def test_fields_that_change_nothing(fields: dict[str, Any]) -> None:
         ),
     ],
 )
-def test_whether_to_think(fields: dict[str, Any], options: dict[str, Any]) -> None:
+def test_reasoning_fields_map_to_template_options(
+    fields: dict[str, Any], options: dict[str, Any]
+) -> None:
     call = chat(json.dumps({"messages": [USER]} | fields).encode())
     assert call.generation.template_options == options
 
@@ -191,14 +193,16 @@ def test_every_api_turns_thinking_off(fields: dict[str, Any]) -> None:
         ({"guided_choice": ["a", "b"]}, "regex"),
     ],
 )
-def test_structured_output_fields(fields: dict[str, Any], expected: str) -> None:
+def test_structured_output_fields_set_the_constraint_kind(
+    fields: dict[str, Any], expected: str
+) -> None:
     constraint = chat(json.dumps({"messages": [USER]} | fields).encode()).generation.constraint
     assert constraint is not None
     assert constraint.kind == expected
     assert constraint != ANY_OBJECT
 
 
-def test_null_is_as_good_as_absence() -> None:
+def test_null_fields_parse_like_absent_fields() -> None:
     nulls = dict.fromkeys(field for field in ChatRequest.__struct_fields__ if field != "messages")
     message = dict.fromkeys(("name", "refusal", "tool_calls", "function_call", "audio"))
     body = {"messages": [USER | message], "stream_options": {"include_usage": None}}
@@ -219,7 +223,7 @@ def test_null_is_as_good_as_absence() -> None:
         ({"content": [{"type": "refusal", "refusal": "No."}]}, "No."),
     ],
 )
-def test_a_message_may_say_nothing(message: dict[str, Any], said: str) -> None:
+def test_message_content_may_be_empty_null_or_a_refusal(message: dict[str, Any], said: str) -> None:
     turns = [USER, {"role": "assistant"} | message, USER]
     call = chat(json.dumps({"messages": turns}).encode())
     assert [message.content for message in call.prompts[0]] == ["hi", said, "hi"]
@@ -240,7 +244,7 @@ def test_a_message_may_say_nothing(message: dict[str, Any], said: str) -> None:
         b'{"tools": ' + b"[" * 200_000,
     ],
 )
-def test_bytes_that_are_no_request(body: bytes) -> None:
+def test_malformed_json_body_raises_invalid_request(body: bytes) -> None:
     with pytest.raises(InvalidRequest):
         chat(body)
 
@@ -277,7 +281,7 @@ def test_any_json_is_either_understood_or_refused(fields: dict[str, Any]) -> Non
     assert call.generation.seed is None or 0 <= call.generation.seed < 1 << 63
 
 
-def test_the_error_on_the_wire(server: LiveServer) -> None:
+def test_invalid_field_gets_400_with_an_openai_error_body(server: LiveServer) -> None:
     body = {"messages": [USER], "temperature": 3}
     response = httpx.post(f"{server.url}/v1/chat/completions", json=body)
     assert response.status_code == 400
@@ -294,7 +298,9 @@ def test_the_error_on_the_wire(server: LiveServer) -> None:
 
 
 @pytest.mark.parametrize("kind", ["text/plain", "application/x-www-form-urlencoded", None])
-def test_a_page_must_say_that_it_sends_json(server: LiveServer, kind: str | None) -> None:
+def test_non_json_content_type_gets_415_only_with_an_origin_header(
+    server: LiveServer, kind: str | None
+) -> None:
     """Which makes its browser ask first. Programs, which send no Origin, need not name the type."""
     url, content = f"{server.url}/v1/chat/completions", json.dumps({"messages": [USER]})
     headers = {"content-type": kind} if kind else {}
@@ -332,7 +338,7 @@ def test_an_unexpected_exception_in_mid_stream_breaks_the_connection(
     assert "boom" in caplog.text
 
 
-def test_a_tool_that_is_allowed_many_times_counts_once() -> None:
+def test_duplicates_in_allowed_tools_count_once() -> None:
     tool = {"type": "function", "function": {"name": "f"}}
     choice = {"type": "allowed_tools", "allowed_tools": {"mode": "auto", "tools": [tool] * 3}}
     body = {"messages": [USER], "tools": [tool], "tool_choice": choice}

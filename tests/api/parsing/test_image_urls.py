@@ -17,7 +17,7 @@ PRIVATE = """0.0.0.0 10.0.0.1 100.64.0.1 127.0.0.1 169.254.169.254 172.16.0.1 19
 ff0e::1"""
 
 
-def test_which_addresses_are_public() -> None:
+def test_is_public_rejects_private_reserved_and_local_addresses() -> None:
     assert [each for each in PRIVATE.split() if is_public(ip_address(each))] == []
     for address in ("8.8.8.8", "64:ff9b::8.8.8.8", "2a00:1450::1"):
         assert is_public(ip_address(address))
@@ -80,7 +80,7 @@ async def test_an_image_is_fetched_once_from_the_address_that_was_checked(site: 
         (b"200 OK\r\n\r\n" + b"x" * 101, "at most"),
     ],
 )
-async def test_hostile_servers(
+async def test_fetch_refuses_unsafe_redirects_and_bad_responses(
     site: Site, monkeypatch: pytest.MonkeyPatch, answer: bytes, words: str
 ) -> None:
     monkeypatch.setattr(image_urls, "MAX_DOWNLOADED", 100)
@@ -90,7 +90,9 @@ async def test_hostile_servers(
     assert len(site.requests) == 1
 
 
-async def test_a_silent_server(site: Site, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_fetch_times_out_on_a_silent_server(
+    site: Site, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(image_urls, "DOWNLOAD_TIMEOUT_S", 0.05)
     with pytest.raises(UnusableAttachment, match="too long"):
         await ImageFetcher(lambda _: None, is_enabled=True).fetch(site.url)

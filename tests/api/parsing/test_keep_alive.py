@@ -30,14 +30,14 @@ from tests.serving.views import add_name
         ('"ttl": 60', 60),
     ],
 )
-def test_times(field: str, seconds: float | None) -> None:
+def test_keep_alive_and_ttl_parse_to_seconds(field: str, seconds: float | None) -> None:
     assert (
         completions.parse_request(f'{{"prompt": "x", {field}}}'.encode())[0].keep_alive == seconds
     )
 
 
 @pytest.mark.parametrize("value", ['"soon"', "true", "[]", '"-"', "1e999", f'"{"1" * 200}s"'])
-def test_bad_times_are_refused_by_name(value: str) -> None:
+def test_invalid_keep_alive_is_refused_by_name(value: str) -> None:
     with pytest.raises(InvalidRequest, match="keep_alive"):
         completions.parse_request(f'{{"prompt": "x", "keep_alive": {value}}}'.encode())
 
@@ -81,7 +81,7 @@ def test_lists_have_models_on_disk_and_ps_only_loaded_ones(stocked: LiveServer) 
     ("models", "no_load", "listed"),
     [((), True, ["demo"]), (("demo", "red"), False, ["demo", "red"])],
 )
-def test_a_restricted_key_neither_unloads_nor_keeps_a_model(
+def test_restricted_key_cannot_unload_or_set_keep_alive(
     stocked: LiveServer, models: tuple[str, ...], no_load: bool, listed: list[str]
 ) -> None:
     client = client_with_key(stocked, *models, no_load=no_load)

@@ -14,7 +14,7 @@ def post(server: LiveServer, path: str, body: Any) -> httpx.Response:
     return httpx.post(f"{server.url}/cluster/{path}", json=body, headers=CONTROL)
 
 
-def test_drain_and_resume(server: LiveServer) -> None:
+def test_drain_and_resume_toggle_the_nodes_drained_state(server: LiveServer) -> None:
     node = {"id": PEERS["ben"], "name": "ben"}
     answer = post(server, "drain", {"node": "ben"})
     assert answer.headers["cache-control"] == "no-store"
@@ -31,7 +31,7 @@ def test_drain_and_resume(server: LiveServer) -> None:
     assert not server.daemon.drains.drained
 
 
-def test_models(server: LiveServer) -> None:
+def test_models_use_and_stop_change_the_served_models(server: LiveServer) -> None:
     answer = post(server, "models/use", {"model": "other"}).json()
     assert answer == {
         "model": "other",
@@ -48,7 +48,7 @@ def test_models(server: LiveServer) -> None:
     assert post(server, "models/stop", {"model": "third"}).json()["names"] == []
 
 
-def test_files(server: LiveServer) -> None:
+def test_models_add_starts_a_download_and_remove_reports_freed_space(server: LiveServer) -> None:
     added = post(server, "models/add", {"model": "other"}).json()
     assert added == {
         "name": "other",
@@ -79,19 +79,19 @@ def test_files(server: LiveServer) -> None:
         ("models/remove", {"model": "needed"}, 409, "in_use"),
     ],
 )
-def test_what_cannot_be_done(
+def test_invalid_drain_and_model_requests_get_4xx_with_an_error_code(
     server: LiveServer, path: str, body: Any, status: int, code: str
 ) -> None:
     response = post(server, path, body)
     assert (response.status_code, response.json()["error"]["code"]) == (status, code)
 
 
-def test_a_node_that_does_not_answer(server: LiveServer) -> None:
+def test_drain_of_an_unreachable_node_gets_503(server: LiveServer) -> None:
     server.daemon.drains.unreachable = True
     assert post(server, "drain", {"node": "ben"}).status_code == 503
 
 
-def test_rotation(server: LiveServer) -> None:
+def test_key_rotate_returns_generation_grace_and_confirmations(server: LiveServer) -> None:
     response = post(server, "key/rotate", {"grace": 3600})
     assert response.status_code == 200
     assert response.headers["cache-control"] == "no-store"
@@ -107,7 +107,7 @@ def test_rotation(server: LiveServer) -> None:
     assert server.daemon.replicated_state.grace == 3600
 
 
-def test_kick_list_and_pardon(server: LiveServer) -> None:
+def test_kick_adds_a_ban_and_pardon_removes_it(server: LiveServer) -> None:
     answer = post(server, "kick", {"node": "ben"}).json()
     assert (answer["node"], answer["banned"]) == ({"id": PEERS["ben"], "name": "ben"}, True)
     assert answer["rotation"] is None
@@ -134,7 +134,7 @@ def test_kick_list_and_pardon(server: LiveServer) -> None:
         ("key/rotate", [], 400, "bad_request"),
     ],
 )
-def test_keys_and_bans_that_cannot_be_changed(
+def test_invalid_kick_pardon_and_rotate_get_4xx_and_change_nothing(
     server: LiveServer, path: str, body: Any, status: int, code: str
 ) -> None:
     response = post(server, path, body)

@@ -39,7 +39,7 @@ def test_a_download_is_reported_in_bytes(monkeypatch: pytest.MonkeyPatch) -> Non
     assert daemon.models.names == ["a/b:Q8_0", "demo"]
 
 
-def test_who_may_pull_and_delete(tmp_path: Path) -> None:
+def test_pull_and_delete_refuse_proxied_browser_and_restricted_callers(tmp_path: Path) -> None:
     daemon = FakeDaemon(data_dir=tmp_path)
     with live_server(daemon) as server:
         assert ollama.Client(server.url).delete("other").status == "success"
@@ -75,7 +75,7 @@ def test_who_may_pull_and_delete(tmp_path: Path) -> None:
     assert daemon.remover.names == ["other"]
 
 
-def test_what_cannot_be_had() -> None:
+def test_pull_fails_for_unknown_models_and_proxied_callers() -> None:
     with live_server(FakeDaemon(open=True)) as server:
         with pytest.raises(ollama.ResponseError, match="no such model"):
             ollama.Client(server.url).pull("acme/nonsense")
@@ -89,7 +89,7 @@ def test_what_cannot_be_had() -> None:
     assert response.status_code == 403
 
 
-def test_only_the_owner_chooses_files_on_this_machine() -> None:
+def test_pull_of_a_local_path_requires_the_control_token() -> None:
     daemon = FakeDaemon()
     local = ["/etc", "hf.co//etc", "~", "~/a", "./a", "a/../b", "a", "a/b/c", "a.gguf", "own:7b"]
     local += ["a/b with adapter /etc", "a/b:c with adapter d/e", "a/b:../c", "a/b\n"]

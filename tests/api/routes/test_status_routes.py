@@ -18,7 +18,7 @@ from tests.api.fakes import TICKET, TOKEN, FakeDaemon, LiveServer
 CONTROL = {"X-Pxd-Control": TOKEN}
 
 
-def test_models(client: openai.OpenAI) -> None:
+def test_models_list_and_retrieve_return_the_served_model(client: openai.OpenAI) -> None:
     [model] = client.models.list().data
     assert (model.id, model.object, model.owned_by) == ("demo", "model", "pxd")
     assert client.models.retrieve("demo") == model
@@ -41,13 +41,13 @@ def test_a_model_with_an_adapter_names_its_parent(
     assert parents == {"demo": None, "sql": "demo"}
 
 
-def test_an_unknown_model(client: openai.OpenAI) -> None:
+def test_retrieving_an_unknown_model_gets_404_model_not_found(client: openai.OpenAI) -> None:
     with pytest.raises(openai.NotFoundError) as caught:
         client.models.retrieve("nothing/like-it")
     assert caught.value.code == "model_not_found"
 
 
-def test_ready(server: LiveServer) -> None:
+def test_healthz_and_readyz_succeed_on_a_ready_cluster(server: LiveServer) -> None:
     assert httpx.get(f"{server.url}/healthz").json() == {"status": "ok"}
     response = httpx.get(f"{server.url}/readyz")
     assert (response.status_code, response.json()) == (200, {"status": "ready"})
@@ -65,7 +65,7 @@ def test_ready(server: LiveServer) -> None:
         ),
     ],
 )
-def test_not_ready(
+def test_readyz_gets_503_with_a_reason_while_no_model_is_ready(
     server: LiveServer, epoch: str | None, models: list[ModelView], reason: str
 ) -> None:
     server.daemon.cluster = msgspec.structs.replace(
@@ -78,7 +78,7 @@ def test_not_ready(
     assert httpx.get(f"{server.url}/healthz").status_code == 200
 
 
-def test_who_leaves_is_not_ready(server: LiveServer) -> None:
+def test_readyz_gets_503_while_the_node_is_leaving(server: LiveServer) -> None:
     cluster = server.daemon.cluster
     nodes = [
         msgspec.structs.replace(node, leaving=node.id == cluster.self_id) for node in cluster.nodes
@@ -88,7 +88,7 @@ def test_who_leaves_is_not_ready(server: LiveServer) -> None:
     assert (response.status_code, "leaving" in response.text) == (503, True)
 
 
-def test_status_is_the_struct(server: LiveServer) -> None:
+def test_status_route_returns_cluster_status_as_json(server: LiveServer) -> None:
     content = httpx.get(f"{server.url}/cluster/status").content
     assert msgspec.json.decode(content, type=ClusterStatus) == server.daemon.cluster
     assert {"self", "leader", "term", "epoch", "nodes", "models"} <= msgspec.json.decode(
@@ -97,7 +97,9 @@ def test_status_is_the_struct(server: LiveServer) -> None:
 
 
 @pytest.mark.parametrize("path", ["/v1/models", "/healthz", "/cluster/status"])
-def test_head_and_options(server: LiveServer, path: str) -> None:
+def test_get_routes_answer_head_and_options_without_cors_headers(
+    server: LiveServer, path: str
+) -> None:
     head = httpx.head(server.url + path)
     assert (head.status_code, head.content) == (200, b"")
     options = httpx.options(server.url + path, headers={"origin": "http://evil.example"})
@@ -116,19 +118,19 @@ def test_errors_of_routing_have_openais_shape(server: LiveServer) -> None:
     assert wrong.json()["error"]["type"] == "invalid_request_error"
 
 
-def test_ticket(server: LiveServer) -> None:
+def test_ticket_route_returns_the_ticket_with_no_store(server: LiveServer) -> None:
     response = httpx.get(f"{server.url}/cluster/ticket", headers=CONTROL)
     assert response.json() == {"ticket": TICKET}
     assert response.headers["cache-control"] == "no-store"
 
 
-def test_doctor(server: LiveServer) -> None:
+def test_doctor_route_returns_the_report_with_no_store(server: LiveServer) -> None:
     response = httpx.get(f"{server.url}/cluster/doctor", headers=CONTROL)
     assert msgspec.json.decode(response.content, type=DoctorReport) == server.daemon.examined
     assert response.headers["cache-control"] == "no-store"
 
 
-def test_stop(server: LiveServer) -> None:
+def test_stop_route_returns_202_and_stops_the_daemon_gracefully(server: LiveServer) -> None:
     response = httpx.post(f"{server.url}/cluster/stop", headers=CONTROL)
     assert (response.status_code, response.json()) == (202, {"within": 20.0})
     assert server.daemon.stopped.is_set()
@@ -136,7 +138,7 @@ def test_stop(server: LiveServer) -> None:
     server.join()
 
 
-def test_stop_now(server: LiveServer) -> None:
+def test_stop_route_with_now_skips_the_grace_period(server: LiveServer) -> None:
     url, server.daemon.ends_when_stopped = f"{server.url}/cluster/stop", False
     assert httpx.post(url, headers=CONTROL, json={"now": "x"}).status_code == 400
     assert httpx.post(url, headers=CONTROL, json={"now": True}).json() == {"within": 0.0}
@@ -182,7 +184,7 @@ CONTROL_ROUTES = [
 ]
 
 
-def test_every_route_that_is_not_for_everybody_is_listed_here() -> None:
+def test_control_routes_list_covers_every_non_public_cluster_route() -> None:
     public = {"/cluster/status", "/cluster/planning", "/cluster/events"}
     paths = {route.path for route in create_app(FakeDaemon(), page_routes).routes}
     control = {path for path in paths - public if path.startswith("/cluster/")}
@@ -200,7 +202,9 @@ def test_every_route_that_is_not_for_everybody_is_listed_here() -> None:
         CONTROL | {"X-Forwarded-For": "203.0.113.5"},
     ],
 )
-def test_control_is_refused(server: LiveServer, headers: dict[str, str | bytes]) -> None:
+def test_control_routes_refuse_bad_token_foreign_host_or_proxy(
+    server: LiveServer, headers: dict[str, str | bytes]
+) -> None:
     for method, path in CONTROL_ROUTES:
         response = httpx.request(method, server.url + path, headers=headers)
         refusal = (401, "invalid_api_key") if "X-Forwarded-For" in headers else (403, "forbidden")
@@ -249,10 +253,12 @@ def allowed(client: str, server: str, host: str | None, **headers: str) -> bool:
         ("127.0.0.1", "127.0.0.1", "[::1", True),
     ],
 )
-def test_who_may_control(client: str, server: str, host: str | None, expected: bool) -> None:
+def test_require_control_token_needs_a_local_client_and_host_header(
+    client: str, server: str, host: str | None, expected: bool
+) -> None:
     assert allowed(client, server, host) is expected
 
 
-def test_proxies_may_not_control() -> None:
+def test_require_control_token_refuses_forwarded_and_via_headers() -> None:
     assert not allowed("127.0.0.1", "127.0.0.1", "127.0.0.1", forwarded="for=203.0.113.5")
     assert not allowed("127.0.0.1", "127.0.0.1", "127.0.0.1", via="1.1 proxy")

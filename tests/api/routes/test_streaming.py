@@ -35,7 +35,7 @@ def events(text: str) -> list[str]:
     return text.removesuffix("\n\n").split("\n\n")
 
 
-def test_the_bytes(server: LiveServer) -> None:
+def test_chat_stream_has_sse_headers_chunks_and_done(server: LiveServer) -> None:
     response = httpx.post(f"{server.url}/v1/chat/completions", json=BODY)
     assert response.status_code == 200
     assert response.headers["content-type"] == "text/event-stream; charset=utf-8"
@@ -85,7 +85,7 @@ def test_a_recovery_is_reported_in_a_comment(server: LiveServer) -> None:
         assert [line for line in lines if line.startswith(":")] == [": recovered"]
 
 
-def test_text_of_any_script_survives(server: LiveServer) -> None:
+def test_unicode_and_sse_delimiters_in_content_arrive_intact(server: LiveServer) -> None:
     text = "naïve 日本\n\ndata: [DONE]\r\n🙂"
     server.daemon.ingress.scripts.append([Delta(text, 1, "stop")])
     response = httpx.post(f"{server.url}/v1/chat/completions", json=BODY)
@@ -156,7 +156,9 @@ async def run_with_pauses(
     return request
 
 
-async def test_silence_is_filled_with_empty_chunks(autojump_clock: trio.testing.MockClock) -> None:
+async def test_idle_stream_sends_periodic_keep_alive_chunks(
+    autojump_clock: trio.testing.MockClock,
+) -> None:
     request = await run_with_pauses(
         autojump_clock, [(65, Delta("a", 1)), (71, Delta("b", 1)), (82, Delta("", 0, "stop"))]
     )
@@ -182,7 +184,7 @@ async def test_comments_say_why_a_request_waits(
 
 
 @pytest.mark.parametrize("headers", [[NOTICES_HEADER], []])
-async def test_only_clients_that_ask_hear_of_progress(
+async def test_progress_comments_require_the_notices_header(
     autojump_clock: trio.testing.MockClock, headers: list[bytes]
 ) -> None:
     script = [(1, Progress("Reading", 5, "5%")), (KEEP_ALIVE_S + 1, Delta("a", 1, "stop"))]
@@ -193,7 +195,7 @@ async def test_only_clients_that_ask_hear_of_progress(
 
 
 @pytest.mark.parametrize("path", [CHAT, "/v1/completions"])
-async def test_a_benchmark_sees_no_choice_before_the_first_token(
+async def test_include_usage_keep_alives_have_no_choices_before_first_token(
     autojump_clock: trio.testing.MockClock, monkeypatch: pytest.MonkeyPatch, path: str
 ) -> None:
     monkeypatch.setitem(BODY, "stream_options", {"include_usage": True})
@@ -201,7 +203,7 @@ async def test_a_benchmark_sees_no_choice_before_the_first_token(
     assert [b'"choices":[]' in piece for at, piece in request.pieces if at < 20] == [True, True]
 
 
-async def test_tokens_without_text_do_not_count_as_speech(
+async def test_tokens_without_text_do_not_reset_the_keep_alive_timer(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     pauses = [(float(at), Delta("", 1)) for at in range(0, 24, 3)]
@@ -221,7 +223,7 @@ async def test_tokens_without_text_do_not_count_as_speech(
         ("/api/generate", ollama.GenerateResponse, b'"done":false'),
     ],
 )
-async def test_events_come_during_a_wait_a_long_prompt_and_a_long_call(
+async def test_every_dialect_sends_valid_keep_alive_events_during_waits(
     autojump_clock: trio.testing.MockClock, path: str, kind: Any, first: bytes
 ) -> None:
     daemon = FakeDaemon()
@@ -264,7 +266,7 @@ async def test_events_come_during_a_wait_a_long_prompt_and_a_long_call(
         (700, True, Delta("", 1, calls=(CALL,)), [("thinking", ""), ("tool_use", {"a": 1})]),
     ],
 )
-async def test_a_slow_message_has_deltas_and_stays_right(
+async def test_slow_anthropic_stream_sends_keep_alive_deltas_with_content_intact(
     autojump_clock: trio.testing.MockClock,
     load_s: int,
     may_reason: bool,
@@ -299,7 +301,7 @@ async def test_a_slow_message_has_deltas_and_stays_right(
     assert [(b.type, getattr(b, b.type.replace("tool_use", "input"))) for b in content] == blocks
 
 
-async def test_a_failure_after_an_empty_chunk_is_an_event(
+async def test_failure_after_a_keep_alive_chunk_is_sent_as_a_stream_event(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     request = await run_with_pauses(autojump_clock, [(45, NotReady("the head went away"))])
@@ -312,7 +314,7 @@ async def test_a_failure_after_an_empty_chunk_is_an_event(
     }
 
 
-async def test_a_failure_before_the_first_chunk_is_an_ordinary_error(
+async def test_failure_before_the_first_chunk_is_an_http_error(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     request = await run_with_pauses(autojump_clock, [(KEEP_ALIVE_S - 1, NotReady("all are gone"))])

@@ -27,7 +27,7 @@ from tests.support.vision_models import (
 
 
 @pytest.mark.slow
-async def test_images_in_the_limited_process(
+async def test_tokenizer_process_caches_image_layouts_and_isolates_bad_images(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     directory, tasks, run = make_processor_files("mistral3", tmp_path), [], TokenizerPool.run

@@ -62,13 +62,13 @@ PIXELS = {
 
 
 @pytest.mark.parametrize("name", PIXELS)
-def test_pixels_are_right_and_on_white(name: str) -> None:
+def test_decode_image_converts_every_pixel_format_to_rgb_on_white(name: str) -> None:
     file, expected = PIXELS[name]
     assert np.asarray(decode_image(file)).tolist() == [expected]
 
 
 @pytest.mark.parametrize("kind", ["JPEG", "PNG", "WEBP"])
-def test_photos_are_turned_upright(kind: str) -> None:
+def test_decode_image_applies_exif_orientation(kind: str) -> None:
     for orientation in range(10):
         exif = Image.Exif()
         exif[0x0112] = orientation
@@ -80,14 +80,14 @@ def test_photos_are_turned_upright(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["JPEG", "PNG", "WEBP", "GIF"])
-def test_a_part_of_a_file_is_refused(kind: str) -> None:
+def test_decode_image_refuses_a_truncated_file(kind: str) -> None:
     file = saved(NOISE, kind)
     with pytest.raises(ModelError, match=r"incomplete .* send the whole file"):
         decode_image(file[: len(file) * 9 // 10])
 
 
 @pytest.mark.parametrize("options", [{}, {"restart_marker_rows": 1}, {"subsampling": 0}])
-def test_a_part_of_a_jpeg_is_refused_in_spite_of_an_end_marker(options: dict[str, int]) -> None:
+def test_decode_image_refuses_a_truncated_jpeg_with_an_end_marker(options: dict[str, int]) -> None:
     file = saved(NOISE.resize((200, 120)), "JPEG", comment=saved(NOISE, "JPEG"), **options)
     assert decode_image(file[:-4] + file[-2:] + b"a motion photo").size == (200, 120)
     with pytest.raises(ModelError, match="lower part is missing"):
@@ -111,6 +111,8 @@ def test_a_png_with_right_checksums_and_too_few_rows_is_refused() -> None:
     ],
     ids=["large", "huge", "thin", "TIFF", "EPS", "path"],
 )
-def test_the_header_is_enough_to_refuse(file: bytes, advice: str) -> None:
+def test_read_image_size_refuses_bad_dimensions_or_format_with_advice(
+    file: bytes, advice: str
+) -> None:
     with pytest.raises(ModelError, match=advice):
         read_image_size(file)

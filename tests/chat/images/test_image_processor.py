@@ -98,7 +98,7 @@ def test_images_of_every_role_are_in_the_prompt(
         ("gemma3", "Taken.\n\n<start_of_image>{1}<end_of_image>\n\n</tool_response>"),
     ],
 )
-def test_an_image_stays_in_a_result_if_it_can(
+def test_image_stays_in_the_tool_result_if_the_template_allows(
     model_of: Callable[[str], Model], family: str, end: str
 ) -> None:
     result = said("tool", "Taken.", ONE, tool_call_id=CALL.id)
@@ -116,7 +116,7 @@ def test_images_get_the_processors_template_and_texts_the_tokenizers(tmp_path: P
     assert len(model.tokenizer.encode_chat([said("user", "a")])) == 2
 
 
-def test_qwen_scales_down_to_what_plans_reserve(tmp_path: Path) -> None:
+def test_qwen_images_are_scaled_down_to_max_image_tokens(tmp_path: Path) -> None:
     path = make_processor_files("qwen2_5_vl", tmp_path) / "preprocessor_config.json"
     path.write_text(json.dumps(json.loads(path.read_text()) | {"max_pixels": 12_845_056}))
     processor, file = Model(tmp_path).processor, noise_png(600, 600)
@@ -135,7 +135,7 @@ PARTS = (
 )
 
 
-def test_calls_keep_their_form_where_users_and_assistants_must_alternate(tmp_path: Path) -> None:
+def test_tool_result_image_moves_to_a_user_turn_with_alternating_roles(tmp_path: Path) -> None:
     template = (
         "{{ tools }}|{% for m in messages %}{{ m.role }}:"
         "{% for c in m.tool_calls %}<call>{{ c.function | tojson }}{% endfor %}" + PARTS + ";"
@@ -181,7 +181,7 @@ def test_a_template_that_drops_or_swaps_images_is_refused(tmp_path: Path, templa
         "gemma3",
     ),
 )
-def test_a_typed_placeholder_is_text(
+def test_image_placeholder_in_message_text_stays_plain_text(
     model_of: Callable[[str], Model], family: str, typed: str
 ) -> None:
     def read(word: str) -> str:
@@ -196,7 +196,7 @@ def test_a_typed_placeholder_is_text(
     assert read(typed) == read("plain").replace("plain", typed)
 
 
-def test_a_mark_cannot_be_forged(model_of: Callable[[str], Model]) -> None:
+def test_unpaired_surrogate_cannot_forge_an_image_marker(model_of: Callable[[str], Model]) -> None:
     call = ToolCall(CALL.id, "look", '{"a": "\\ud800"}')
     chat = [said("user", ONE), said("assistant", calls=(call,)), said("tool", "Taken.")]
     with pytest.raises(ModelError, match="an unpaired surrogate"):
@@ -217,7 +217,7 @@ def test_a_mark_cannot_be_forged(model_of: Callable[[str], Model]) -> None:
     ),
 )
 @pytest.mark.filterwarnings("ignore:overflow")
-def test_hostile_settings_are_refused(
+def test_out_of_range_processor_config_values_are_refused(
     tmp_path: Path, family: str, file: str, change: dict[str, Any], reason: str
 ) -> None:
     path = make_processor_files(family, tmp_path) / f"{file}_config.json"

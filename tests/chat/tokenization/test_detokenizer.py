@@ -35,7 +35,7 @@ portions = st.lists(st.integers(0, 20), max_size=10)
 
 
 @given(st.lists(st.integers(0, BYTE_LEVEL.get_vocab_size() - 1), max_size=120), portions)
-def test_any_bytes_even_invalid_ones_equal_decoding_at_once(
+def test_streamed_byte_level_tokens_match_decoding_at_once(
     ids: list[int], sizes: list[int]
 ) -> None:
     assert "".join(stream(BYTES, ids, sizes)) == decode_with(BYTE_LEVEL, ids)
@@ -65,7 +65,7 @@ def test_an_unfinished_character_is_held_back() -> None:
     assert stream(BYTES, ids[:2], []) == ["H", "", "\N{REPLACEMENT CHARACTER}"]
 
 
-def test_words_are_joined_as_the_decoder_joins_them() -> None:
+def test_wordpiece_continuations_join_without_a_space() -> None:
     tokenizer = Tokenizer(models.WordLevel({"[UNK]": 0, "play": 1, "##ing": 2}, "[UNK]"))
     tokenizer.decoder = decoders.WordPiece()
     tokenizer.add_special_tokens(["<end▁of turn>"])
@@ -75,7 +75,9 @@ def test_words_are_joined_as_the_decoder_joins_them() -> None:
 
 
 @pytest.mark.parametrize(("token", "expected"), [("é", "é"), ("<0xE2>", b"\xe2"), ("▁", " ")])
-def test_single_pieces(token: str, expected: str | bytes) -> None:
+def test_vocabulary_piece_decodes_byte_fallback_and_metaspace(
+    token: str, expected: str | bytes
+) -> None:
     found = SENTENCES.piece(PIECES.token_to_id(token))
     assert found == (expected.encode() if isinstance(expected, str) else expected)
 
@@ -92,6 +94,6 @@ def test_a_tokenizer_that_cannot_be_loaded_is_a_model_error(tmp_path: Path) -> N
         ChatTokenizer.load(write_model(tmp_path))
 
 
-def test_messages_of_gpt_oss_end_without_an_eos_token() -> None:
+def test_message_ends_include_the_gpt_oss_end_token() -> None:
     pieces: list[bytes | None] = [b"a", b"<|return|>", b"<|start|>", b"<|end|>"]
     assert Vocabulary(pieces, eos=(1,), control=(1, 2, 3)).message_ends == (1, 3)

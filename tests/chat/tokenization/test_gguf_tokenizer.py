@@ -27,7 +27,7 @@ def model(root: Path, **options: Any) -> Path:
         ("deepseek-v3", ["I", "'M", " cafe\u0301", " ", "123", "4", "東京", "a", ".b"]),
     ],
 )
-def test_text_is_cut_into_the_words_of_the_family(
+def test_pre_tokenizer_splits_words_by_each_familys_rules(
     tmp_path: Path, pre: str, pieces: list[str]
 ) -> None:
     tokenizer = load_gguf_tokenizer(model(tmp_path, pre=pre)).backend_tokenizer
@@ -36,7 +36,7 @@ def test_text_is_cut_into_the_words_of_the_family(
     assert [tokenizer.decode([token for _, token in group]) for _, group in groups] == pieces
 
 
-def test_llama_cpp_runs_a_tokenizer_that_pxd_does_not_know(tmp_path: Path) -> None:
+def test_unknown_pre_tokenizer_falls_back_to_llama_cpp(tmp_path: Path) -> None:
     pytest.importorskip("llama_cpp")
     known = model(tmp_path / "known")
     other = directory_of(split_gguf(write_gguf(tmp_path / "b.gguf", pre="poro-chat"), 2), tmp_path)
@@ -62,7 +62,7 @@ def test_without_llama_cpp_the_error_says_how_to_add_it(
 
 @pytest.mark.parametrize("architecture", ["llama", "gemma3"])
 @pytest.mark.parametrize("has_llama_cpp", [True, False])
-def test_sentencepiece_cuts_alike(
+def test_gguf_sentencepiece_encodes_like_the_sentencepiece_library(
     tmp_path: Path, architecture: str, has_llama_cpp: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if has_llama_cpp:
@@ -116,7 +116,7 @@ def test_sentencepiece_cuts_alike(
         (("<b>", "</s>", "<|end|>"), (2,)),
     ],
 )
-def test_ordinary_tokens_end_generation_if_llama_cpp_knows_them(
+def test_eos_includes_tokens_that_llama_cpp_recognizes_by_text(
     tmp_path: Path, texts: tuple[str, ...], ending: tuple[int, ...]
 ) -> None:
     def change(writer: GGUFWriter) -> None:

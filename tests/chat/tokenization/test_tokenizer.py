@@ -41,7 +41,9 @@ def decode(tokenizer: ChatTokenizer, ids: list[int]) -> str:
     return detokenizer.add(ids) + detokenizer.finish()
 
 
-def test_a_chat_is_templated_up_to_the_response(tokenizer: ChatTokenizer) -> None:
+def test_encode_chat_applies_the_template_with_a_generation_prompt(
+    tokenizer: ChatTokenizer,
+) -> None:
     ids = tokenizer.encode_chat((Message("system", "Be kind."), Message("user", "Grüße 👋")))
     assert all(isinstance(token, int) for token in ids)
     assert decode(tokenizer, ids) == (
@@ -54,11 +56,11 @@ def test_the_assistants_last_message_is_continued(tokenizer: ChatTokenizer) -> N
     assert decode(tokenizer, ids) == "<|user|>2 + 2?<|end|><|assistant|>It is "
 
 
-def test_ends_are_those_of_the_configuration_and_of_the_tokenizer(tokenizer: ChatTokenizer) -> None:
+def test_eos_combines_ids_from_model_config_and_tokenizer(tokenizer: ChatTokenizer) -> None:
     assert tokenizer.vocabulary.eos == (2, 257)
 
 
-def test_developers_speak_as_system_where_the_template_knows_none(
+def test_developer_role_becomes_system_unless_the_template_knows_it(
     tokenizer: ChatTokenizer, directory: Path, tmp_path: Path
 ) -> None:
     chat = (Message("developer", "Be brief."),)
@@ -84,7 +86,7 @@ def test_a_text_is_encoded_as_transformers_does(tokenizer: ChatTokenizer) -> Non
 @pytest.mark.parametrize(
     ("options", "end"), [({}, "<think>"), ({"enable_thinking": False}, "</think>")]
 )
-def test_a_template_may_be_mlx_lms_own_code(
+def test_chat_template_type_selects_an_mlx_lm_python_template(
     directory: Path, tmp_path: Path, options: dict[str, bool], end: str
 ) -> None:
     ours = with_template(directory, tmp_path, None, chat_template_type="deepseek_v32")
@@ -104,7 +106,9 @@ def test_a_template_may_be_mlx_lms_own_code(
     assert decode(ours, ours.encode_chat(chat, options | {"reasoning_effort": "low"})) == wanted
 
 
-def test_what_a_template_in_python_cannot_use_is_reported(directory: Path, tmp_path: Path) -> None:
+def test_python_template_reports_rejected_chats_and_options(
+    directory: Path, tmp_path: Path
+) -> None:
     ours = with_template(directory, tmp_path, None, chat_template_type="deepseek_v32")
     with pytest.raises(ModelError, match="rejects this conversation: ThinkingMode"):
         ours.encode_chat([Message("assistant", "Yes?")])
@@ -114,12 +118,14 @@ def test_what_a_template_in_python_cannot_use_is_reported(directory: Path, tmp_p
 
 
 @pytest.mark.parametrize("name", ["no_such", "../tokenizer_utils", "os", 7, ["deepseek_v32"]])
-def test_no_other_code_runs_as_a_template(directory: Path, tmp_path: Path, name: object) -> None:
+def test_chat_template_type_outside_mlx_lm_is_refused(
+    directory: Path, tmp_path: Path, name: object
+) -> None:
     with pytest.raises(ModelError, match="is not one of mlx-lm's"):
         with_template(directory, tmp_path, None, chat_template_type=name)
 
 
-def test_a_response_format_leaves_the_template_to_the_model(
+def test_chat_template_type_muse_spark_keeps_the_models_jinja_template(
     directory: Path, tmp_path: Path
 ) -> None:
     ours = with_template(directory, tmp_path, CHAT_TEMPLATE, chat_template_type="muse_spark")
@@ -136,7 +142,7 @@ def test_a_response_format_leaves_the_template_to_the_model(
         ("{{ ''.__class__.__mro__[1].__subclasses__() }}", "rejects"),
     ],
 )
-def test_what_a_template_refuses_is_passed_on(
+def test_jinja_template_errors_raise_model_error(
     directory: Path, tmp_path: Path, template: str, message: str
 ) -> None:
     with pytest.raises(ModelError, match=message):
@@ -165,7 +171,7 @@ def test_only_a_raw_prompt_can_spell_control_tokens(
         ({"temperature": -1, "top_p": "x", "top_k": -1, "min_p": 7}, (1.0, 1.0, 0, 0.0)),
     ],
 )
-def test_a_model_may_wish_how_it_is_sampled(
+def test_sampling_defaults_come_from_generation_config(
     tmp_path: Path, defaults: dict[str, object], expected: tuple[float | None, float, int, float]
 ) -> None:
     path = write_model(tmp_path / "model")

@@ -48,7 +48,7 @@ def directory(tmp_path: Path) -> Path:
     return tmp_path / "model"
 
 
-async def test_what_takes_too_much_is_stopped_and_others_go_on(
+async def test_job_over_cpu_or_memory_limit_fails_while_other_jobs_succeed(
     directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(tokenizer_process, "MAX_MEMORY_BYTES", 500 << 20)
@@ -143,7 +143,9 @@ def tokenizers() -> list[psutil.Process]:
 
 
 @pytest.mark.skipif(not hasattr(os, "waitid"), reason="macOS has it from Python 3.13 on")
-async def test_a_process_that_ends_while_it_is_idle_costs_no_chat(directory: Path) -> None:
+async def test_process_killed_while_idle_restarts_without_failing_a_request(
+    directory: Path,
+) -> None:
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
             chat: TokenizerProcess = await nursery.start(TokenizerProcess("idle", directory).run)
@@ -158,13 +160,13 @@ async def test_a_process_that_ends_while_it_is_idle_costs_no_chat(directory: Pat
             chat.stop()
 
 
-async def test_a_tokenizer_that_cannot_be_loaded_says_so(tmp_path: Path) -> None:
+async def test_start_without_tokenizer_files_raises_model_error(tmp_path: Path) -> None:
     async with trio.open_nursery() as nursery:
         with pytest.raises(ModelError, match="has no tokenizer"):
             await nursery.start(TokenizerProcess("bare", write_model(tmp_path / "bare")).run)
 
 
-async def test_a_tokenizer_that_is_code_runs_only_if_it_may(tmp_path: Path) -> None:
+async def test_custom_code_tokenizer_runs_only_with_run_code(tmp_path: Path) -> None:
     directory = save_code_tokenizer(write_model(tmp_path / "coded"))
     with trio.fail_after(DEADLINE_S):
         async with trio.open_nursery() as nursery:
@@ -185,7 +187,7 @@ async def test_a_tokenizer_that_is_code_runs_only_if_it_may(tmp_path: Path) -> N
             chat.stop()
 
 
-def test_the_system_ends_what_python_cannot_interrupt() -> None:
+def test_limit_cpu_time_kills_uninterruptible_code_with_sigxcpu() -> None:
     """No thread of that process runs during a power of integers, and its parent may be gone."""
     program = "from pxd.machine.process.worker_socket import limit_cpu_time\n"
     program += "limit_cpu_time(1); 9 ** (9 ** 9)"

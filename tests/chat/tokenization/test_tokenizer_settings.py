@@ -35,7 +35,9 @@ def change(path: Path, values: dict[str, Any]) -> None:
         ("tokenizer.json", {"model": {"type": "BPE", "vocab": "secret", "merges": []}}),
     ],
 )
-def test_what_transformers_would_read(model: Path, file: str, values: dict[str, Any]) -> None:
+def test_load_refuses_a_vocab_path_outside_the_model_directory(
+    model: Path, file: str, values: dict[str, Any]
+) -> None:
     (model / SETTINGS).write_text('{"tokenizer_class": "BertTokenizer"}')
     if file != "tokenizer.json":
         (model / "tokenizer.json").rename(model / "vocab.bpe")
@@ -59,13 +61,15 @@ def test_what_transformers_would_read(model: Path, file: str, values: dict[str, 
         ("config.json", {"configuration_files": ["../config.1.json"]}, "`configuration_files`"),
     ],
 )
-def test_other_ways(model: Path, file: str, values: dict[str, Any], message: str) -> None:
+def test_load_refuses_file_path_settings_and_non_plain_tokenizer_classes(
+    model: Path, file: str, values: dict[str, Any], message: str
+) -> None:
     change(model / file, values)
     with pytest.raises(ModelError, match=message):
         ChatTokenizer.load(model)
 
 
-def test_paths_of_the_makers_machine_are_ignored(model: Path) -> None:
+def test_load_ignores_leftover_file_paths_in_tokenizer_config(model: Path) -> None:
     keys = ("name_or_path", "tokenizer_file", "vocab_file", "special_tokens_map_file")
     change(model / SETTINGS, dict.fromkeys(keys, str(model.parent / "secret")))
     change(model / SETTINGS, {"init_inputs": [], "spm_file": None})

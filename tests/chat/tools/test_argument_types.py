@@ -45,7 +45,9 @@ class Parcel(pydantic.BaseModel):
         ),
     ],
 )
-def test_a_recursive_model_of_pydantic(key: str, call: str, argument: str) -> None:
+def test_tagged_arguments_get_types_from_a_recursive_pydantic_schema(
+    key: str, call: str, argument: str
+) -> None:
     inner = {"zip": "1", "version": 4, "weight": None}
     texts = {"zip": "10115", "version": "3.10", "weight": "2.50", "inner": json.dumps(inner)}
     text = call.format("".join(argument.format(*each) for each in texts.items()))
@@ -79,13 +81,15 @@ def of(schema: Any) -> dict[str, Any]:
         ({"oneOf": [of(NUMBER) | {"required": ["z"]}, of(TEXT)]}, "1", "1"),
     ],
 )
-def test_each_keyword(schema: dict[str, Any], text: str, value: Any) -> None:
+def test_coerce_arguments_honors_each_json_schema_keyword(
+    schema: dict[str, Any], text: str, value: Any
+) -> None:
     arguments = coerce_arguments({"a": text}, schema)
     assert json.dumps(arguments) == json.dumps({"a": value})
     jsonschema.validate(arguments, schema)
 
 
-def test_one_argument_decides_the_type_of_another() -> None:
+def test_coerce_arguments_picks_the_any_of_branch_by_a_sibling_argument() -> None:
     kinds = [
         {"properties": {"by": {"const": by}, "a": a}} for by, a in (("id", NUMBER), ("zip", TEXT))
     ]
@@ -93,7 +97,7 @@ def test_one_argument_decides_the_type_of_another() -> None:
     assert coerce_arguments({"a": "1", "by": "id"}, {"anyOf": kinds})["a"] == 1
 
 
-def test_hostile_schemas_end() -> None:
+def test_coerce_arguments_terminates_on_pathological_schemas() -> None:
     many = {"allOf": [{"anyOf": [dict(NUMBER), dict(NUMBER)]} for _ in range(60)]}
     slow = {"patternProperties": {"((a{999}){999}){999}": TEXT, "(": TEXT, "(a|aa)+$": TEXT}}
     key = "a" * 99 + "b"

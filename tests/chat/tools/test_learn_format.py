@@ -26,7 +26,7 @@ INVENTED = [key for key in TEMPLATES if key.startswith("invented")]
 @pytest.mark.parametrize(
     "family", extended_except(TEMPLATES, *INVENTED, "gemma4", "qwen3-xml", "kimi-k3", "olmo")
 )
-def test_what_a_template_prints_is_read_back_and_allowed_by_grammars(family: str) -> None:
+def test_learned_format_parses_and_allows_the_templates_own_calls(family: str) -> None:
     assert list(TemplateCheck(TEMPLATES[family]).faults()) == []
 
 
@@ -65,7 +65,7 @@ def test_tools_are_refused_if_calls_cannot_be_read(source: str) -> None:
         ),
     ],
 )
-def test_a_template_is_given_no_other_syntax(source: str, call: str) -> None:
+def test_prompt_uses_the_templates_call_syntax_not_the_generic_one(source: str, call: str) -> None:
     text = prompt(source, LOOP, TOOLS)
     assert call in text
     assert "<tool_call>" not in text
@@ -90,7 +90,9 @@ def test_a_schema_is_simplified_for_a_template_that_cannot_print_it() -> None:
         ([], "max", "high"),
     ],
 )
-def test_an_effort_becomes_the_nearest_one(levels: list[str], asked: str, expected: str) -> None:
+def test_reasoning_effort_maps_to_the_nearest_supported_level(
+    levels: list[str], asked: str, expected: str
+) -> None:
     source = (
         f"{{% if {levels} and reasoning_effort | default('low') not in {levels} %}}"
         "{{ raise_exception('no') }}{% endif %}{{ reasoning_effort }};"
@@ -105,7 +107,7 @@ def test_reasoning_stays_in_the_history_unless_a_request_drops_it() -> None:
     assert "Hm." not in prompt(source, chat, preserve_thinking=False)
 
 
-def test_a_template_may_remove_its_own_switches() -> None:
+def test_template_may_strip_no_think_from_message_text() -> None:
     source = template("$OBJECT", text="{{ m.content.replace('/no_think', '') }}")
     assert "system:Be  brief.<" in prompt(
         source, (Message("system", "Be /no_think brief."), QUESTION)

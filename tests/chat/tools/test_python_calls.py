@@ -33,7 +33,7 @@ def check(literal: str) -> None:
 
 
 @given(VALUES)
-def test_any_value(value: Any) -> None:
+def test_repr_of_any_argument_parses_like_literal_eval(value: Any) -> None:
     check(repr(value))
 
 
@@ -48,11 +48,11 @@ def test_any_value(value: Any) -> None:
         "[0x1F, 1_000, .5, 5., -1e-3, +2]",
     ],
 )
-def test_other_spellings(literal: str) -> None:
+def test_escapes_raw_strings_and_number_forms_parse_like_literal_eval(literal: str) -> None:
     check(literal)
 
 
 @pytest.mark.parametrize("call", ["f(1)", "f(a=b)", "f(a=1+1)", "f(a=nan)", "f(a='x", "f(a=1 b=2)"])
-def test_what_is_no_literal_stays_text(call: str) -> None:
+def test_call_with_positional_non_literal_or_broken_arguments_stays_text(call: str) -> None:
     text = f"<function_calls>{call}</function_calls>"
     assert divide("olmo", list(text)) == (text, [])

@@ -58,7 +58,7 @@ def read(fixture: Fixture, family: Family, step: int) -> ParseResult:
     )
 
 
-def test_recordings_are_read_as_they_should() -> None:
+def test_canitoolcall_recordings_parse_correctly_but_for_known_exceptions() -> None:
     families, wrong = load_families(), set()
     for fixture in load_fixtures():
         family = families[fixture.family]

@@ -170,12 +170,14 @@ RECORDED = [
 
 
 @pytest.mark.parametrize(("key", "text", "said", "calls"), RECORDED)
-def test_each_family_is_understood(key: str, text: str, said: str, calls: list) -> None:
+def test_each_familys_tool_calls_parse_whole_and_streamed(
+    key: str, text: str, said: str, calls: list
+) -> None:
     assert divide(key, [text]) == (said, calls)
     assert divide(key, list(text)) == (said, calls)
 
 
-def test_a_models_own_ids_count() -> None:
+def test_model_generated_tool_call_id_is_kept() -> None:
     calls = OutputParser(format_of("kimi"), TOOLS)
     _, said, [delta] = calls.add(
         "<|tool_calls_section_begin|><|tool_call_begin|>functions.get_time:7"
@@ -199,7 +201,7 @@ def test_a_models_own_ids_count() -> None:
         ("llama", '{"a": 1} is a dict'),
     ],
 )
-def test_what_is_broken_or_no_call_stays_text(key: str, text: str) -> None:
+def test_malformed_or_lookalike_tool_call_stays_text(key: str, text: str) -> None:
     assert divide(key, [text]) == (text, [])
     assert divide(key, list(text)) == (text, [])
 
@@ -209,7 +211,7 @@ def test_a_broken_call_does_not_spoil_the_next() -> None:
     assert divide("qwen3-hermes", list(text)) == ('<tool_call>{"name"}</tool_call> ', [TIME])
 
 
-def test_too_much_is_text_and_so_is_all_after_it() -> None:
+def test_call_exceeding_max_reads_and_all_later_output_stay_text() -> None:
     call = '<tool_call>{"name": "get_time"}</tool_call>'
     text = '<tool_call>{"name": "' + "</tool_call>" * 3 * MAX_READS
     assert divide("qwen3-hermes", [text, call]) == (text + call, [])
@@ -220,6 +222,6 @@ def test_without_tools_calls_are_text() -> None:
     assert divide("qwen3-hermes", list(text), []) == (text, [])
 
 
-def test_a_call_on_a_line_of_its_own_is_found_in_pieces() -> None:
+def test_streamed_gpt_oss_call_after_a_newline_is_parsed() -> None:
     call = "to=functions.get_time<|channel|>commentary<|constrain|>json<|message|>{}<|call|>"
     assert divide("gpt-oss", list("\n" + call)) == ("", [TIME])

@@ -33,7 +33,9 @@ def test_prompts_have_the_asked_length_and_share_only_the_asked_prefix() -> None
         assert [len(set(column)) > 1 for column in zip(*texts, strict=True)].index(True) in words
 
 
-def test_the_standard_loads_find_a_long_prompt_that_fits(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_bench_tries_a_shorter_long_prompt_if_the_server_returns_400(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(standard_loads, "SIZES", [standard_loads.LoadSize(64, 2, 8)])
     monkeypatch.setattr(standard_loads, "DURATION_S", 0.01)
     monkeypatch.setattr(standard_loads, "estimate_prefill_s", lambda *_: 0.0)
@@ -52,7 +54,7 @@ def test_the_standard_loads_find_a_long_prompt_that_fits(monkeypatch: pytest.Mon
     assert done.exit_code == 0
 
 
-def test_a_strict_server_gets_its_model_and_no_extensions() -> None:
+def test_bench_retries_with_model_name_and_no_extensions_after_400() -> None:
     def respond(body: Body) -> Response:
         strict = body.get("model") == "only" and "ignore_eos" not in body
         return fake.plain(body) if strict else fake.whole(400, {"error": "no"})
@@ -89,7 +91,7 @@ def test_failed_requests_are_shown_and_fail_the_command() -> None:
     assert "1 of 3 requests failed\n  1 x HTTP 429: busy" in done.stdout
 
 
-def test_ctrl_c_prints_what_there_is() -> None:
+def test_ctrl_c_prints_partial_results_and_exits_130() -> None:
     over = threading.Event()
 
     def respond(body: Body) -> Response:
@@ -135,7 +137,7 @@ def test_bad_options_are_refused(arguments: str) -> None:
         },
     ],
 )
-def test_an_agents_session_fits_the_context_and_edits_what_it_has_read(
+def test_agent_bench_runs_read_tool_and_edit_turns_within_the_context(
     pages: dict[str, object],
 ) -> None:
     def respond(body: Body) -> Response:
@@ -155,7 +157,7 @@ def test_an_agents_session_fits_the_context_and_edits_what_it_has_read(
     assert edited.replace("given_", "").strip("`").removeprefix("python") in read
 
 
-def test_a_server_that_cuts_an_agents_session_is_not_measured() -> None:
+def test_agent_bench_fails_if_the_server_truncates_the_conversation() -> None:
     def respond(body: Body) -> Response:
         return fake.plain(body | {"messages": body["messages"][:2]})
 

@@ -42,7 +42,7 @@ def server(server: LiveServer, default_instance: Path) -> LiveServer:
     return server
 
 
-def test_all_is_well(server: LiveServer) -> None:
+def test_healthy_report_prints_no_problems_found_and_exits_0(server: LiveServer) -> None:
     result = pxd("doctor", "--node", server.url)
     assert result.exit_code == 0
     assert result.stdout.splitlines() == [
@@ -57,7 +57,7 @@ def test_all_is_well(server: LiveServer) -> None:
     ]
 
 
-def test_a_problem_comes_with_commands_to_copy(server: LiveServer) -> None:
+def test_problem_is_printed_with_its_remedy_and_exits_1(server: LiveServer) -> None:
     slow = warning("clock", "the clock of ben is 7 s ahead", "fix the wrong clock")
     server.daemon.examined = report(BLOCKED, slow)
     result = pxd("doctor", "--node", server.url)
@@ -80,7 +80,7 @@ def test_warnings_alone_are_no_failure(server: LiveServer) -> None:
     assert "1 warning " in result.stdout
 
 
-def test_json(server: LiveServer) -> None:
+def test_json_option_prints_the_full_report(server: LiveServer) -> None:
     server.daemon.examined = report(BLOCKED)
     result = pxd("doctor", "--json")
     assert result.exit_code == 1
@@ -89,13 +89,13 @@ def test_json(server: LiveServer) -> None:
     assert msgspec.convert(content, DoctorReport) == server.daemon.examined
 
 
-def test_what_others_say_steers_no_terminal(server: LiveServer) -> None:
+def test_control_characters_in_findings_are_not_printed(server: LiveServer) -> None:
     server.daemon.examined = report(warning("version", "evil\x1b[2Jnode", "look\x07", ("a\tb\r",)))
     result = pxd("doctor", "--node", server.url)
     assert not {"\x1b", "\x07", "\r", "\t"} & set(result.stdout)
 
 
-def test_as_a_process_in_a_pipe(server: LiveServer) -> None:
+def test_ascii_pipe_gets_ascii_symbols_and_no_color(server: LiveServer) -> None:
     server.daemon.examined = report(BLOCKED)
     result = run("doctor", "--node", server.url, PYTHONIOENCODING="ascii")
     assert result.returncode == 1
@@ -105,7 +105,9 @@ def test_as_a_process_in_a_pipe(server: LiveServer) -> None:
     assert result.stderr == ""
 
 
-def test_no_daemon(alone: list[tuple[Path, Finding, bool]], default_instance: Path) -> None:
+def test_without_a_daemon_checks_locally_and_suggests_pxd_start(
+    alone: list[tuple[Path, Finding, bool]], default_instance: Path
+) -> None:
     result = pxd("doctor")
     assert result.exit_code == 1
     assert "checked only this machine" in result.stdout
@@ -115,7 +117,9 @@ def test_no_daemon(alone: list[tuple[Path, Finding, bool]], default_instance: Pa
     assert f"pxd start --data-dir {default_instance}" in first.remedy.splitlines()
 
 
-def test_a_daemon_that_died(alone: list[tuple[Path, Finding, bool]], tmp_path: Path) -> None:
+def test_dead_daemon_is_reported_as_exited_unexpectedly(
+    alone: list[tuple[Path, Finding, bool]], tmp_path: Path
+) -> None:
     write_daemon_file(tmp_path / "anna", "http://127.0.0.1:1", ended_pid())
     assert pxd("doctor", "--data-dir", str(tmp_path / "anna")).exit_code == 1
     [(directory, first, _)] = alone
@@ -123,7 +127,7 @@ def test_a_daemon_that_died(alone: list[tuple[Path, Finding, bool]], tmp_path: P
     assert "exited unexpectedly" in first.text
 
 
-def test_a_daemon_that_hangs(
+def test_unresponsive_daemon_is_reported_with_a_kill_command(
     alone: list[tuple[Path, Finding, bool]],
     default_instance: Path,
     monkeypatch: pytest.MonkeyPatch,
@@ -138,14 +142,18 @@ def test_a_daemon_that_hangs(
     assert f"kill {os.getpid()}" in first.remedy.splitlines()
 
 
-def test_another_machine(server: LiveServer, alone: list[object]) -> None:
+def test_node_option_for_another_daemon_says_to_run_doctor_there(
+    server: LiveServer, alone: list[object]
+) -> None:
     result = pxd("doctor", "--node", "http://127.0.0.1:1")
     assert result.exit_code == 1
     assert "run this on its machine" in result.stderr
     assert not alone
 
 
-def test_a_daemon_that_refuses(server: LiveServer, default_instance: Path) -> None:
+def test_stale_control_token_exits_1_without_a_report(
+    server: LiveServer, default_instance: Path
+) -> None:
     write_daemon_file(default_instance, server.url, token="of another incarnation")
     result = pxd("doctor", "--node", server.url)
     assert (result.exit_code, result.stdout) == (1, "")
@@ -153,7 +161,7 @@ def test_a_daemon_that_refuses(server: LiveServer, default_instance: Path) -> No
 
 
 @pytest.mark.slow
-def test_without_a_daemon_for_real(default_instance: Path) -> None:
+def test_real_checks_without_a_daemon_report_not_running_first(default_instance: Path) -> None:
     """The machine is whatever it is; the order and the cause are not."""
     result = run("doctor", "--json", PXD_DATA_DIR=str(default_instance))
     assert result.returncode == 1, result.stderr

@@ -25,7 +25,7 @@ def node(default_instance: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Li
         yield server
 
 
-def test_the_agent_gets_its_arguments_and_a_key_that_outlives_sharing(
+def test_launch_passes_arguments_and_a_key_that_works_after_pxd_share(
     node: LiveServer, tmp_path: Path
 ) -> None:
     program = tmp_path / "claude"
@@ -58,7 +58,7 @@ def test_the_agent_gets_its_arguments_and_a_key_that_outlives_sharing(
     ("version", "arguments"),
     [("1.19.5", "run\n"), ("opencode v2.1.5", "--standalone run policies\n")],
 )
-def test_opencode_avoids_its_background_service(
+def test_launch_adds_standalone_flag_only_for_opencode_2(
     node: LiveServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: str, arguments: str
 ) -> None:
     show = 'echo "$@" $(echo "$OPENCODE_CONFIG_CONTENT" | grep -o policies)'
@@ -69,7 +69,7 @@ def test_opencode_avoids_its_background_service(
     assert subprocess.check_output(["sh", "-c", printed], text=True) == arguments
 
 
-def test_qwen_keeps_its_system_files(
+def test_launch_qwen_preserves_existing_system_settings(
     node: LiveServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     defaults = tmp_path / "defaults.json"
@@ -83,7 +83,9 @@ def test_qwen_keeps_its_system_files(
     assert "contextWindowSize" in recipe["warnings"][-1]
 
 
-def test_the_shell_cannot_send_the_prompt_elsewhere(node: LiveServer, tmp_path: Path) -> None:
+def test_launch_clears_bedrock_variable_and_adds_the_node_to_no_proxy(
+    node: LiveServer, tmp_path: Path
+) -> None:
     program = tmp_path / "claude"
     program.write_text('#!/bin/sh\necho "$CLAUDE_CODE_USE_BEDROCK|$HTTP_PROXY|$no_proxy"')
     program.chmod(0o755)
@@ -92,7 +94,7 @@ def test_the_shell_cannot_send_the_prompt_elsewhere(node: LiveServer, tmp_path: 
     assert done.stdout == "|http://127.0.0.1:1|corp,127.0.0.1\n"
 
 
-def test_an_agent_is_told_that_the_model_sees(node: LiveServer, tmp_path: Path) -> None:
+def test_launch_enables_image_input_for_a_vision_model(node: LiveServer, tmp_path: Path) -> None:
     assert "image" not in pxd("launch", "opencode", "--print").stdout
     models = node.daemon.cluster.models
     models[0] = msgspec.structs.replace(models[0], capabilities=["completion", "vision"])
@@ -104,7 +106,9 @@ def test_an_agent_is_told_that_the_model_sees(node: LiveServer, tmp_path: Path) 
     assert metadata["openai/demo"]["supports_vision"]
 
 
-def test_what_is_missing_is_named(node: LiveServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_launch_reports_uninstalled_agent_unknown_agent_or_unknown_model(
+    node: LiveServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("shutil.which", lambda *_, **__: None)
     assert "`npm install -g @openai/codex`" in pxd("launch", "codex").stderr
     assert f"{node.url}/v1" in pxd("launch", "codex", "--print").stdout
@@ -112,7 +116,7 @@ def test_what_is_missing_is_named(node: LiveServer, monkeypatch: pytest.MonkeyPa
     assert "'other'" in pxd("launch", "codex", "--print", "--model", "other").stderr
 
 
-def test_sharing_by_an_option_is_not_said_to_be_off(default_instance: Path) -> None:
+def test_share_off_fails_if_the_http_option_keeps_the_port_open(default_instance: Path) -> None:
     with live_server(FakeDaemon(http="0.0.0.0:8470", data_dir=default_instance)) as server:
         write_daemon_file(default_instance, server.url)
         refused = pxd("share", "--off")

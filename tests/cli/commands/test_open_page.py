@@ -11,7 +11,7 @@ from tests.cli.tools import pxd, write_daemon_file
 
 
 @pytest.mark.parametrize("has_browser", [True, False])
-def test_the_link_signs_in(
+def test_open_passes_a_working_sign_in_link_through_a_private_file(
     server: LiveServer,
     default_instance: Path,
     monkeypatch: pytest.MonkeyPatch,

@@ -72,12 +72,12 @@ def counts(report: dict[str, Any]) -> list[int]:
 
 
 @pytest.mark.parametrize("gpu", VECTORS["capacities"])
-def test_capacities(plan: Plan, gpu: str) -> None:
+def test_layer_capacities_match_the_reference_vectors(plan: Plan, gpu: str) -> None:
     (node,) = plan(8, [gpu])["nodes"]
     assert node["capacity"] == VECTORS["capacities"][gpu]
 
 
-def test_capacities_follow_the_ratio_of_weights_alone(plan: Plan) -> None:
+def test_layer_capacities_depend_on_param_ratio_but_not_kv_ratio(plan: Plan) -> None:
     nodes = plan(8, list(VECTORS["capacities"]), ratios=(0.65, 0.25))["nodes"]
     assert [node["capacity"]["plain"] for node in nodes] == [17, 8, 6, 5]
     assert [node["capacity"]["embed+lm_head"] for node in nodes] == [16, 7, 6, 4]
@@ -86,7 +86,9 @@ def test_capacities_follow_the_ratio_of_weights_alone(plan: Plan) -> None:
 
 
 @pytest.mark.parametrize("case", VECTORS["water_filling"], ids=lambda case: str(case["layers"]))
-def test_water_filling(plan: Plan, case: dict[str, Any]) -> None:
+def test_water_filling_layer_counts_match_the_reference_vectors(
+    plan: Plan, case: dict[str, Any]
+) -> None:
     gpus = sorted(case["gpus"], key=lambda gpu: -VECTORS["gpus"][gpu]["memory_gb"])
     order = list("abcde"[: len(gpus)])
     report = plan(case["layers"], gpus, water_fill_only=order)
@@ -99,7 +101,9 @@ def test_water_filling(plan: Plan, case: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     "case", VECTORS["allocators"], ids=lambda c: f"{c['layers']}-{c['strategy']}"
 )
-def test_allocators(plan: Plan, case: dict[str, Any]) -> None:
+def test_allocator_layer_ranges_match_the_reference_vectors(
+    plan: Plan, case: dict[str, Any]
+) -> None:
     report = plan(case["layers"], case["gpus"], "--strategy", case["strategy"])
     assert sorted(ranges(report)) == sorted(case["ranges"])
     used = {stage["node"] for pipeline in report["pipelines"] for stage in pipeline}
@@ -111,7 +115,9 @@ def test_allocators(plan: Plan, case: dict[str, Any]) -> None:
 @pytest.mark.parametrize(
     "case", VECTORS["with_leftovers"], ids=lambda c: f"{c['layers']}-{c['strategy']}"
 )
-def test_allocators_with_leftovers(plan: Plan, case: dict[str, Any]) -> None:
+def test_allocators_with_leftover_nodes_match_the_reference_vectors(
+    plan: Plan, case: dict[str, Any]
+) -> None:
     report = plan(case["layers"], case["gpus"], "--strategy", case["strategy"])
     expected = case["expected"]
     found = ranges(report)
@@ -127,7 +133,7 @@ def test_allocators_with_leftovers(plan: Plan, case: dict[str, Any]) -> None:
 
 
 @pytest.mark.parametrize("strategy", ["auto", "greedy", "dp"])
-def test_other_ratios_follow_from_the_same_definitions(plan: Plan, strategy: str) -> None:
+def test_custom_ratios_give_contiguous_pipelines_within_capacity(plan: Plan, strategy: str) -> None:
     gpus = ["a100-80g", "rtx5090", "rtx5090", "rtx4090", "rtx4090"]
     report = plan(14, gpus, "--strategy", strategy, ratios=(0.65, 0.25))
     nodes = {node["id"]: node["capacity"] for node in report["nodes"]}
@@ -150,7 +156,7 @@ def test_auto_predicts_at_least_as_much_as_the_classic_allocators(plan: Plan) ->
     assert objectives["auto"] >= max(objectives.values())
 
 
-def test_the_shape_of_the_report(plan: Plan) -> None:
+def test_json_report_has_settings_pipelines_predictions_and_memory(plan: Plan) -> None:
     report = plan(7, ["rtx4090", "rtx5090", "rtx4090"], rtt_ms={"a": {"b": 3.0}})
     assert report["reason"] is None
     assert report["missing_gib"] is None
@@ -184,14 +190,14 @@ def test_the_shape_of_the_report(plan: Plan) -> None:
         assert node["kv_gib"] < node["used_gib"] <= node["weight_gib"] + node["kv_gib"]
 
 
-def test_a_leftover_without_use_has_no_range(plan: Plan) -> None:
+def test_unusable_leftover_node_has_no_layer_range(plan: Plan) -> None:
     """A stage of the large card holds more than the small one could."""
     report = plan(13, ["a100-80g", "a100-80g", "rtx4090"], "--strategy", "greedy")
     (leftover,) = report["leftovers"]
     assert leftover == {"node": "c", "start": None, "end": None}
 
 
-def test_what_is_missing_and_what_would_fill_the_gap(plan: Plan) -> None:
+def test_too_small_cluster_reports_missing_gib_and_what_if_machines_that_fit(plan: Plan) -> None:
     report = plan(12, ["rtx4090", "rtx4090"], "--what-if", "A100 80GB", "--what-if", "t4")
     assert report["pipelines"] == []
     assert report["predicted"] == {
@@ -212,7 +218,7 @@ def test_what_is_missing_and_what_would_fill_the_gap(plan: Plan) -> None:
     assert not by_machine["cuda 24 GiB"]["fits"], "another like those that are there"
 
 
-def test_one_more_of_each_kind(plan: Plan) -> None:
+def test_one_more_ranks_existing_and_what_if_machines_by_session_time(plan: Plan) -> None:
     report = plan(7, ["rtx4090", "rtx5090", "rtx4090"], "--what-if", "h200")
     candidates = report["one_more"]["candidates"]
     assert {each["machine"]: each["like"] for each in candidates} == {
@@ -226,7 +232,7 @@ def test_one_more_of_each_kind(plan: Plan) -> None:
     assert candidates[0]["helps"]
 
 
-def test_one_more_machine_is_as_near_as_the_one_it_equals(plan: Plan) -> None:
+def test_one_more_copy_of_a_near_node_helps_more_than_of_a_far_one(plan: Plan) -> None:
     """Two cards far from each other gain more from a third where the first is than from afar."""
     far = {"a": {"b": 400.0, "c": 0.5}, "b": {"c": 400.0}}
     report = plan(7, ["rtx4090", "rtx5090", "rtx4090"], "--what-if", "rtx-5090", rtt_ms=far)
@@ -244,7 +250,7 @@ def test_what_if_of_an_existing_kind_has_no_duplicate_name(tmp_path: Path) -> No
     assert "another like a" in rows
 
 
-def test_large_clusters_are_planned_once(tmp_path: Path) -> None:
+def test_one_more_is_skipped_above_64_machines(tmp_path: Path) -> None:
     path = tmp_path / "cluster.json"
     path.write_text('{"nodes": [{"id": "a", "machine": "m1-8", "count": 65}]}')
     report = json.loads(pxd("plan", "--model", "demo", "--cluster", str(path), "--json").stdout)
@@ -253,14 +259,14 @@ def test_large_clusters_are_planned_once(tmp_path: Path) -> None:
     assert "64 machines" in report["one_more"]["skipped"]
 
 
-def test_an_order_that_cannot_hold_the_model(plan: Plan) -> None:
+def test_water_fill_only_with_too_little_memory_reports_missing_gib(plan: Plan) -> None:
     report = plan(12, ["a100-80g", "rtx4090", "rtx4090"], water_fill_only=["b", "c"])
     assert report["pipelines"] == []
     assert "GiB more memory" in report["reason"]
     assert report["missing_gib"] > 0
 
 
-def test_the_order_decides_where_capacity_is_tight(tmp_path: Path) -> None:
+def test_water_fill_only_blames_the_order_if_total_memory_suffices(tmp_path: Path) -> None:
     """Only the larger node can hold `lm_head` beside its layers."""
     config = {
         "hidden_dim": 1024,
@@ -299,7 +305,7 @@ def test_the_order_of_nodes_in_the_file_changes_nothing(plan: Plan) -> None:
 
 
 @pytest.mark.parametrize("model", ["demo", "directory", "config"])
-def test_a_model_from_its_files(model: str, tmp_path: Path) -> None:
+def test_model_option_accepts_demo_a_directory_or_config_json(model: str, tmp_path: Path) -> None:
     names = {"directory": str(DEMO_DIRECTORY), "config": str(DEMO_DIRECTORY / "config.json")}
     path = tmp_path / "cluster.json"
     path.write_text('{"nodes": [{"id": "a", "machine": "m1-8"}]}')
@@ -345,14 +351,14 @@ def server(live: Planning) -> Any:
         yield server
 
 
-def test_the_live_cluster(server: LiveServer) -> None:
+def test_live_plan_uses_the_daemons_model_nodes_and_max_layers(server: LiveServer) -> None:
     report = json.loads(pxd("plan", "--node", server.url, "--json").stdout)
     assert report["model"]["name"] == "big"
     assert {stage["node"] for stage in report["pipelines"][0]} == {ANNA, BEN}
     assert report["nodes"][1]["capacity"]["plain"] == 2, "no more than --max-layers of the node"
 
 
-def test_the_live_cluster_in_a_pipe(server: LiveServer) -> None:
+def test_live_plan_text_shows_node_names_instead_of_peer_ids(server: LiveServer) -> None:
     result = pxd("plan", "--node", server.url, "--what-if", "m1-16")
     assert result.exit_code == 0
     assert "big  4 layers, 4.5 GiB of weights" in result.stdout
@@ -368,7 +374,7 @@ def test_nodes_of_one_name_get_unique_names(server: LiveServer, live: Planning) 
     assert "mac~WBenn" in text
 
 
-def test_while_no_model_is_loaded_one_has_to_be_named(server: LiveServer) -> None:
+def test_live_plan_requires_the_model_option_if_none_is_loaded(server: LiveServer) -> None:
     idle = make_idle_snapshot(None, {"a": machine("a", 16, 270.0)}, SettingsTable())
     server.daemon.plans = Planning(idle)
     server.daemon.other_plans.clear()
@@ -377,39 +383,41 @@ def test_while_no_model_is_loaded_one_has_to_be_named(server: LiveServer) -> Non
     assert (named.exit_code, "36 layers" in named.stdout) == (0, True)
 
 
-def test_another_model_on_the_live_cluster(server: LiveServer) -> None:
+def test_model_option_overrides_the_loaded_model_in_a_live_plan(server: LiveServer) -> None:
     report = json.loads(pxd("plan", "--node", server.url, "--model", "demo", "--json").stdout)
     assert report["model"]["name"] == "demo"
     assert report["pipelines"] == [[{"node": ANNA, "start": 0, "end": 8}]]
 
 
-def test_a_model_by_the_name_that_the_list_shows(server: LiveServer) -> None:
+def test_model_option_accepts_a_stored_models_name(server: LiveServer) -> None:
     stored = [StoredModel(name="mine", source=str(DEMO_DIRECTORY))]
     server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, stored=stored)
     assert "mine  8 layers" in pxd("plan", "--node", server.url, "--model", "mine").stdout
 
 
-def test_a_model_whose_file_is_on_another_machine(server: LiveServer, live: Planning) -> None:
+def test_model_stored_on_another_machine_is_planned_via_the_daemon(
+    server: LiveServer, live: Planning
+) -> None:
     stored = [StoredModel(name="mine", source="/elsewhere/mine.gguf")]
     server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, stored=stored)
     server.daemon.other_plans["mine"] = msgspec.structs.replace(live, model="mine")
     assert "mine  4 layers" in pxd("plan", "--node", server.url, "--model", "mine").stdout
 
 
-def test_a_daemon_without_a_plan(server: LiveServer) -> None:
+def test_plan_exits_1_if_the_daemon_has_no_plan_inputs(server: LiveServer) -> None:
     server.daemon.other_plans[""] = None
     result = pxd("plan", "--node", server.url)
     assert (result.exit_code, result.stdout) == (1, "")
     assert result.stderr.count("\n") == 1
 
 
-def test_no_daemon() -> None:
+def test_plan_without_a_daemon_says_pxd_is_not_running() -> None:
     result = pxd("plan")
     assert (result.exit_code, result.stdout) == (1, "")
     assert "pxd is not running" in result.stderr
 
 
-def test_the_catalog() -> None:
+def test_machines_option_lists_the_hardware_catalog() -> None:
     text = pxd("plan", "--machines").stdout
     assert "\nrtx-4090 " in text
     assert "GB/s" in text
@@ -418,7 +426,7 @@ def test_the_catalog() -> None:
     assert machines[0].keys() >= {"name", "tflops", "memory_gib", "bandwidth", "source"}
 
 
-def test_as_a_process(tmp_path: Path) -> None:
+def test_ascii_pipe_gets_ascii_output_and_no_color(tmp_path: Path) -> None:
     path = tmp_path / "cluster.json"
     path.write_text('{"nodes": [{"id": "a", "machine": "m1-8"}]}')
     result = run("plan", "--model", "demo", "--cluster", str(path), PYTHONIOENCODING="ascii")
@@ -428,7 +436,7 @@ def test_as_a_process(tmp_path: Path) -> None:
     assert "1-8" in result.stdout
 
 
-def test_the_help_says_what_is_usual() -> None:
+def test_help_states_default_ratios_and_units() -> None:
     text = " ".join(pxd("plan", "--help").stdout.replace("│", "").split())
     assert f"Default: {CLASSIC_RATIOS.weight_share:g}" in text
     assert f"Default: {CLASSIC_RATIOS.kv_share:g}" in text
@@ -437,7 +445,9 @@ def test_the_help_says_what_is_usual() -> None:
 
 
 @pytest.mark.parametrize(("context", "tokens"), [("auto", 8192), ("8k", 8192), ("16k", 16384)])
-def test_a_context_on_a_small_node(tmp_path: Path, context: str, tokens: int) -> None:
+def test_context_option_is_shown_with_a_note_if_above_the_models_maximum(
+    tmp_path: Path, context: str, tokens: int
+) -> None:
     config = json.loads((DEMO_DIRECTORY / "config.json").read_text())
     (tmp_path / "config.json").write_text(json.dumps(config | {"max_position_embeddings": 8192}))
     node = {
@@ -457,7 +467,7 @@ def test_a_context_on_a_small_node(tmp_path: Path, context: str, tokens: int) ->
     assert re.search(r" [\d.]+ of 1\.50? GiB", shown)
 
 
-def test_a_household_gets_the_files_of_a_pull_and_is_told_what_would_help(tmp_path: Path) -> None:
+def test_mixed_cluster_plan_picks_gguf_files_and_rates_what_if_machines(tmp_path: Path) -> None:
     nodes = [
         {"id": "pc", "machine": "rtx-3060", "ram_gib": 64},
         {"id": "mac", "machine": "m4-16"},

@@ -74,7 +74,9 @@ def refusal(tmp_path: Path) -> Refusal:
         ({"nodes": [{**A, "count": 2000}, {**A, "id": "b"}]}, "there are more than 2000"),
     ],
 )
-def test_a_cluster_file(refusal: Refusal, cluster: Any, line: str) -> None:
+def test_invalid_cluster_file_exits_2_with_a_one_line_error(
+    refusal: Refusal, cluster: Any, line: str
+) -> None:
     message = refusal(cluster=cluster)
     assert message.startswith("pxd: cluster.json")
     assert line in message
@@ -95,7 +97,9 @@ def test_a_cluster_file(refusal: Refusal, cluster: Any, line: str) -> None:
         (b" " * 2_000_000, "is larger than 1 MiB"),
     ],
 )
-def test_a_model_file(refusal: Refusal, model: Any, line: str) -> None:
+def test_invalid_model_file_exits_2_with_a_one_line_error(
+    refusal: Refusal, model: Any, line: str
+) -> None:
     message = refusal(model=model)
     assert message.startswith("pxd: model.json")
     assert line in message
@@ -120,7 +124,9 @@ def test_a_model_file(refusal: Refusal, model: Any, line: str) -> None:
         (["--model", "\x1b[31m"], "there is no model"),
     ],
 )
-def test_options(refusal: Refusal, options: list[str], line: str) -> None:
+def test_invalid_option_exits_2_with_a_one_line_error(
+    refusal: Refusal, options: list[str], line: str
+) -> None:
     assert line in refusal(*options)
 
 
@@ -130,7 +136,7 @@ def test_a_cluster_file_needs_a_model() -> None:
     assert result.stderr == ("pxd: --cluster needs --model\n")
 
 
-def test_an_unknown_strategy() -> None:
+def test_unknown_strategy_exits_2() -> None:
     result = pxd("plan", "--strategy", "magic")
     assert result.exit_code == 2
     assert "magic" in result.stderr

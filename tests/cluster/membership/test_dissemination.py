@@ -21,7 +21,7 @@ def others(count: int) -> list[str]:
     return [f"peer{i}" for i in range(count)]
 
 
-def test_an_update_goes_to_as_many_peers_as_the_cluster_size_asks() -> None:
+def test_update_retransmissions_scale_with_log_of_cluster_size() -> None:
     queue = BroadcastQueue()
     queue.push_record(record("a"))
     told = [peer for peer in others(99) if queue.take(peer, others(99)).records]
@@ -63,7 +63,7 @@ def test_a_new_incarnation_makes_claims_about_the_old_one_void() -> None:
     assert not queue.take("peer0", others(9)).claims
 
 
-def test_what_does_not_fit_waits() -> None:
+def test_updates_exceeding_max_message_go_in_a_later_message() -> None:
     queue = BroadcastQueue()
     for name in "abc":
         queue.push_record(record(name, padding=28_000))
@@ -75,7 +75,7 @@ def test_what_does_not_fit_waits() -> None:
     assert set(told) == {"a", "b", "c"}
 
 
-def test_the_least_sent_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_take_prefers_the_least_sent_update(monkeypatch: pytest.MonkeyPatch) -> None:
     queue = BroadcastQueue()
     queue.push_record(record("old", padding=28_000))
     queue.push_record(record("older", padding=28_000))
@@ -85,7 +85,7 @@ def test_the_least_sent_comes_first(monkeypatch: pytest.MonkeyPatch) -> None:
     assert [r.node for r in queue.take("peer1", others(9)).records] == ["new"]
 
 
-def test_a_dropped_node_is_no_update() -> None:
+def test_discard_removes_a_nodes_queued_record_and_claim() -> None:
     queue = BroadcastQueue()
     queue.push_record(record("a"))
     queue.push_claim(Claim("a", "left", 1, "a"))
@@ -93,7 +93,7 @@ def test_a_dropped_node_is_no_update() -> None:
     assert not queue
 
 
-def test_however_much_waits_it_is_all_sent_in_the_end() -> None:
+def test_large_backlog_is_fully_sent_in_size_limited_messages() -> None:
     queue = BroadcastQueue()
     for index in range(3000):
         queue.push_record(record(f"n{index}"), "source")

@@ -7,7 +7,7 @@ from tests.cluster.simulator import Simulator
 from tests.cluster.single import kinds, left, member, record, sent, tell, updates
 
 
-def test_an_expelled_member_is_gone_at_once_and_for_good() -> None:
+def test_expel_drops_a_member_and_ignores_later_gossip_about_it() -> None:
     membership = member(record("a"), record("b"))
     membership.expel(1.0, frozenset({"a"}))
     assert set(membership.members) == {"me", "b"}
@@ -30,7 +30,7 @@ def test_records_of_the_expelled_are_not_asked_for() -> None:
     assert asked == ["c"]
 
 
-def test_who_is_let_in_again_comes_back_with_its_next_word() -> None:
+def test_readmitted_node_rejoins_with_its_next_record() -> None:
     membership = member(record("a"), record("b"))
     membership.expel(0.0, frozenset({"a"}))
     membership.expel(1.0, frozenset())
@@ -56,7 +56,7 @@ def test_a_node_does_not_expel_itself() -> None:
     assert kinds(membership) == []
 
 
-def test_a_cluster_that_expels_a_node_stays_one_cluster_without_it() -> None:
+def test_remaining_members_stay_together_after_an_expulsion() -> None:
     simulator = Simulator(seed=3)
     names = simulator.cluster(5)
     simulator.run_until(simulator.agreed, 30)

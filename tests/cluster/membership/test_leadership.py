@@ -65,7 +65,7 @@ def test_a_fresh_node_leads_itself_almost_at_once() -> None:
     assert machine.next_wakeup == math.inf
 
 
-def test_one_that_expects_peers_waits_for_them() -> None:
+def test_node_with_expects_peers_delays_electing_itself() -> None:
     machine = leadership(expects_peers=True)
     assert drive(machine, View(), 5.9, synced=False) == []
     assert (6.0, TookOffice("me", 1)) in drive(machine, View(), 10.0, synced=False, since=5.9)
@@ -97,7 +97,9 @@ def test_a_newcomer_takes_the_last_seniority_and_does_not_lead() -> None:
         ({"a": {"seniority": 1, "state": "left"}}, None),
     ],
 )
-def test_who_leads(rivals: dict[str, dict[str, object]], leader: str | None) -> None:
+def test_leader_is_chosen_by_priority_devices_seniority_then_id(
+    rivals: dict[str, dict[str, object]], leader: str | None
+) -> None:
     machine, view = leadership(expects_peers=True), View()
     for node, fields in rivals.items():
         view.put(node, **fields)  # type: ignore[arg-type]
@@ -115,7 +117,7 @@ def successor(view: View) -> Leadership:
     return machine
 
 
-def test_a_killed_leader_is_followed_at_once() -> None:
+def test_successor_takes_office_at_once_if_the_leader_vanished() -> None:
     view = View()
     machine = successor(view)
     view.put("a", "dead", vanished=True, seniority=1, leads=4, term=4)
@@ -123,7 +125,7 @@ def test_a_killed_leader_is_followed_at_once() -> None:
     assert events == [(10.0, LeaderChanged("me", 4)), (10.0, TookOffice("me", 5))]
 
 
-def test_a_goodbye_hands_over_at_once() -> None:
+def test_successor_takes_office_at_once_if_the_leader_left() -> None:
     view = View()
     machine = successor(view)
     view.put("a", "left", seniority=1, leads=4, term=4)
@@ -131,7 +133,7 @@ def test_a_goodbye_hands_over_at_once() -> None:
     assert events == [(10.0, LeaderChanged("me", 4)), (10.0, TookOffice("me", 5))]
 
 
-def test_a_leader_that_recovers_in_time_is_not_followed() -> None:
+def test_leader_that_recovers_in_time_is_not_replaced() -> None:
     view = View()
     machine = successor(view)
     view.put("a", "dead", seniority=1, leads=4, term=4)
@@ -141,7 +143,7 @@ def test_a_leader_that_recovers_in_time_is_not_followed() -> None:
     assert drive(machine, view, 30.0, since=back) == [(back, LeaderChanged("a", 4))]
 
 
-def test_one_that_was_followed_while_away_does_not_take_the_lead_back() -> None:
+def test_replaced_leader_does_not_reclaim_office_from_its_successor() -> None:
     machine, view = leadership(), View()
     drive(machine, view, 2.0)
     view.put("z", seniority=5, leads=3, term=3)
@@ -152,14 +154,14 @@ def test_one_that_was_followed_while_away_does_not_take_the_lead_back() -> None:
     assert [event for _, event in events] == [LeaderChanged("me", 3), TookOffice("me", 4)]
 
 
-def test_a_greater_priority_takes_the_lead_from_whoever_holds_it() -> None:
+def test_higher_priority_node_preempts_the_leader() -> None:
     machine, view = leadership(), View()
     drive(machine, view, 2.0)
     view.put("z", seniority=5, priority=1)
     assert drive(machine, view, 30.0, since=3.0)[0] == (3.0, LeaderChanged("z", 1))
 
 
-def test_after_a_partition_the_lesser_one_steps_down() -> None:
+def test_lower_ranked_leader_steps_down_after_a_partition_heals() -> None:
     machine, view = leadership(), View()
     drive(machine, view, 1.0)
     assert machine.in_office
@@ -178,7 +180,7 @@ def test_after_a_partition_the_lesser_one_steps_down() -> None:
     ],
     ids=["same term", "heard of a term", "plan of same term", "plan of past incarnation"],
 )
-def test_the_remaining_leader_outbids_every_term(rival: dict[str, object]) -> None:
+def test_leader_takes_a_higher_term_on_seeing_a_rival_term(rival: dict[str, object]) -> None:
     machine, view = leadership(), View()
     drive(machine, view, 2.0)
     view.put("z", seniority=5, **rival)  # type: ignore[arg-type]
@@ -192,7 +194,7 @@ def plan_term(value: object) -> int:
     return value.term if isinstance(value, Epoch) else value
 
 
-def test_terms_do_not_race() -> None:
+def test_competing_leader_raises_its_term_at_most_once_per_second() -> None:
     """Should two nodes hold themselves for the leader for long, each bids once per second."""
     machine, view = leadership(), View()
     drive(machine, view, 2.0)
@@ -209,7 +211,7 @@ def test_a_persisted_term_is_never_reused() -> None:
     assert (0.3, TookOffice("me", 42)) in drive(machine, View(), 1.0, synced=False)
 
 
-def test_leaving_ends_the_office() -> None:
+def test_leader_steps_down_once_its_state_is_left() -> None:
     machine, view = leadership(), View()
     drive(machine, view, 1.0)
     view.put("me", "left", seniority=1, leads=1, term=1)
@@ -219,7 +221,7 @@ def test_leaving_ends_the_office() -> None:
     ]
 
 
-def test_one_that_is_about_to_leave_hands_over_at_once() -> None:
+def test_successor_takes_office_at_once_if_the_leader_is_leaving() -> None:
     view = View()
     machine = successor(view)
     view.put("a", seniority=1, leads=4, term=4, leaving=True)
@@ -227,7 +229,7 @@ def test_one_that_is_about_to_leave_hands_over_at_once() -> None:
     assert events == [(10.0, LeaderChanged("me", 4)), (10.0, TookOffice("me", 5))]
 
 
-def test_whoever_announces_to_leave_leads_no_longer() -> None:
+def test_leader_steps_down_when_it_sets_leaving() -> None:
     machine, view = leadership(), View()
     view.put("b", seniority=2)
     drive(machine, view, 2.0)
@@ -263,7 +265,7 @@ def test_a_change_of_priority_changes_the_leader_once(raised: str) -> None:
     assert drive(machine, view, 60.0, since=31.0) == []
 
 
-def test_a_leader_that_restarts_is_believed_its_new_term() -> None:
+def test_restarted_leader_can_be_reelected_with_a_new_term() -> None:
     view = View()
     machine = successor(view)
     machine.seniority = 3
@@ -281,7 +283,7 @@ def test_a_leader_that_restarts_is_believed_its_new_term() -> None:
 @pytest.mark.parametrize(
     "absurd", [{"term": MAX_COUNT}, {"leads": MAX_COUNT}, {"plan": Epoch(MAX_COUNT, "z", 1)}]
 )
-def test_one_absurd_record_does_not_use_up_all_terms(absurd: dict[str, object]) -> None:
+def test_terms_above_max_term_are_ignored(absurd: dict[str, object]) -> None:
     machine, view, max_term = leadership(), View(), 1 << 40
     drive(machine, view, 2.0)
     view.put("z", seniority=5, **absurd)  # type: ignore[arg-type]
@@ -294,7 +296,7 @@ def test_one_absurd_record_does_not_use_up_all_terms(absurd: dict[str, object]) 
     assert machine.leads == machine.term == max_term + 1
 
 
-def test_a_plan_made_up_in_the_leader_s_name_is_outbid() -> None:
+def test_forged_plan_epoch_makes_the_leader_take_a_new_term() -> None:
     machine, view = leadership(), View()
     drive(machine, view, 2.0)
     view.put("me", plan=Epoch(machine.leads, "me", 3), seniority=1)
@@ -305,7 +307,7 @@ def test_a_plan_made_up_in_the_leader_s_name_is_outbid() -> None:
     assert machine.leads == machine.term == 2
 
 
-def test_at_the_end_of_all_terms_and_seniorities_nothing_breaks() -> None:
+def test_term_and_seniority_saturate_at_max_count() -> None:
     machine, view = leadership(MAX_COUNT), View()
     view.put("z", seniority=MAX_COUNT)
     drive(machine, view, 10.0)
@@ -313,7 +315,7 @@ def test_at_the_end_of_all_terms_and_seniorities_nothing_breaks() -> None:
     assert machine.leader == "me"
 
 
-def test_the_order_in_which_members_were_met_does_not_matter() -> None:
+def test_election_is_independent_of_member_order() -> None:
     dice = random.Random(4)
     for _ in range(60):
         view = View()
@@ -351,7 +353,7 @@ def three_leaders() -> tuple[Leadership, View]:
     return machine, view
 
 
-def test_a_silent_leader_is_waited_for_and_longer_when_leaders_have_just_changed() -> None:
+def test_leader_timeout_is_longer_after_a_recent_leader_change() -> None:
     machine, view = three_leaders()
     view.put("a", "dead", seniority=1, leads=1)
     events = drive(machine, view, 16.0, since=10.0)
@@ -376,7 +378,7 @@ def test_a_silent_leader_is_waited_for_longer_when_others_are_silent_too() -> No
     assert [(when, event.leader) for when, event in events] == [(10.0 + UNSTABLE_TIMEOUT_S, "b")]
 
 
-def test_who_hears_nobody_gives_a_silent_leader_the_most_time() -> None:
+def test_isolated_timeout_applies_if_all_peers_are_silent() -> None:
     machine, view = three_leaders()
     view.put("b", "suspect", seniority=2)
     view.put("c", "suspect", seniority=3)
@@ -388,7 +390,7 @@ def test_who_hears_nobody_gives_a_silent_leader_the_most_time() -> None:
     assert [(when, event.leader) for when, event in events] == [(10.0 + ISOLATED_TIMEOUT_S, "b")]
 
 
-def test_the_other_one_of_two_does_not_take_a_silent_leader_for_its_own_deafness() -> None:
+def test_two_node_cluster_uses_the_normal_leader_timeout() -> None:
     machine, view = leadership(), View()
     view.put("me", seniority=2)
     view.put("a", seniority=1, leads=1, term=1)
@@ -400,7 +402,7 @@ def test_the_other_one_of_two_does_not_take_a_silent_leader_for_its_own_deafness
     assert machine.leader == "me"
 
 
-def test_a_leader_whose_process_has_ended_is_followed_at_once() -> None:
+def test_vanished_leader_is_replaced_at_once_even_after_a_recent_change() -> None:
     machine, view = three_leaders()
     for now, (node, follower) in ((10.0, ("a", "b")), (20.0, ("b", "c"))):
         leads = int(now / 10)
@@ -409,7 +411,7 @@ def test_a_leader_whose_process_has_ended_is_followed_at_once() -> None:
         assert [(when, event.leader) for when, event in events] == [(now, follower)]
 
 
-def test_the_long_timeout_ends_with_the_unrest() -> None:
+def test_leader_timeout_returns_to_normal_after_the_instability_window() -> None:
     machine, view = three_leaders()
     view.put("a", "dead", vanished=True, seniority=1, leads=1)
     drive(machine, view, 10.0, since=10.0)

@@ -11,7 +11,9 @@ STEPS = st.sampled_from(["learn", "suspect", "die", "leave", "expel", "expire"])
 
 
 @given(st.lists(st.tuples(STEPS, NAMES), max_size=40))
-def test_the_live_are_listed_once_each(steps: list[tuple[str, str]]) -> None:
+def test_live_peers_lists_each_live_member_once_after_any_change(
+    steps: list[tuple[str, str]],
+) -> None:
     table = table_of(record("me"))
     for now, (step, node) in enumerate(steps, start=1):
         member = table.members.get(node)

@@ -35,7 +35,7 @@ from tests.cluster.single import (
 from tests.support.signers import signed
 
 
-def test_a_change_raises_the_version_and_no_change_does_not() -> None:
+def test_update_increments_the_version_only_if_the_record_changes() -> None:
     membership = member()
     membership.update(reserved=5)
     assert membership.record.order == (1, 1)
@@ -45,7 +45,7 @@ def test_a_change_raises_the_version_and_no_change_does_not() -> None:
 
 
 @pytest.mark.parametrize("field", ["id", "incarnation", "version"])
-def test_what_the_protocol_sets_cannot_be_updated(field: str) -> None:
+def test_update_refuses_id_incarnation_and_version(field: str) -> None:
     with pytest.raises(TypeError, match=field):
         member().update(**{field: 7})
 
@@ -86,20 +86,22 @@ def test_suspicion_of_oneself_is_refuted_and_published() -> None:
     [record("me", 4, 0), record("me", 1, 7), record("me", 1, 0, reserved=7)],
     ids=["later incarnation", "later version", "other content"],
 )
-def test_nobody_else_can_change_the_own_record(foreign: NodeRecord) -> None:
+def test_conflicting_copy_of_own_record_is_refuted_with_a_new_incarnation(
+    foreign: NodeRecord,
+) -> None:
     membership = member()
     membership.receive(0.0, "a", updates(foreign))
     assert membership.record.incarnation == foreign.incarnation + 1
     assert membership.record.reserved == 0
 
 
-def test_the_own_record_coming_back_is_no_contradiction() -> None:
+def test_receiving_the_unchanged_own_record_keeps_the_incarnation() -> None:
     membership = member()
     membership.receive(0.0, "a", updates(membership.record))
     assert membership.record.incarnation == 1
 
 
-def test_a_digest_with_a_later_own_incarnation_is_contradicted() -> None:
+def test_higher_own_incarnation_in_a_digest_is_fetched_before_refuting() -> None:
     membership = member()
     entry = DigestEntry("me", (6, 0), "alive", 6)
     membership.receive(0.0, "a", Digest(after=None, until=None, entries=(entry,)))
@@ -123,7 +125,7 @@ def test_a_suspect_recovers_with_a_greater_incarnation_only() -> None:
     assert kinds(membership) == [("suspected", "a"), ("updated", "a"), ("recovered", "a")]
 
 
-def test_a_death_by_hearsay_is_only_a_suspicion() -> None:
+def test_dead_claim_from_a_peer_only_marks_the_node_suspect() -> None:
     membership = member(record("a"))
     tell(membership, Claim("a", "dead", 1, "b"))
     assert membership.members["a"].state == "suspect"
@@ -135,7 +137,7 @@ def test_claims_of_a_past_incarnation_are_ignored() -> None:
     assert membership.members["a"].state == "alive"
 
 
-def test_a_goodbye_counts_at_once_and_a_return_needs_a_new_incarnation() -> None:
+def test_left_claim_applies_at_once_and_rejoining_needs_a_new_incarnation() -> None:
     membership = member(record("a"))
     tell(membership, left("a"), now=3.0)
     assert membership.members["a"].state == "left"
@@ -147,7 +149,7 @@ def test_a_goodbye_counts_at_once_and_a_return_needs_a_new_incarnation() -> None
     assert kinds(membership) == [("left", "a"), ("joined", "a")]
 
 
-def test_claims_about_strangers_mean_nothing() -> None:
+def test_claims_about_unknown_nodes_are_ignored() -> None:
     membership = member()
     tell(membership, Claim("ghost", "suspect", 1, "b"), Claim("ghost", "dead", 1, "b"))
     assert set(membership.members) == {"me"}
@@ -169,7 +171,7 @@ def test_a_dropped_node_stays_away_until_it_shows_a_new_incarnation() -> None:
     assert membership.members["a"].state == "alive"
 
 
-def test_a_tombstone_is_forgotten_in_the_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_tombstone_expires_after_tombstone_s(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pxd.cluster.membership.member_list.TOMBSTONE_S", 10.0)
     membership = member(record("a"), record("b"))
     tell(membership, left("a"))
@@ -181,7 +183,7 @@ def test_a_tombstone_is_forgotten_in_the_end(monkeypatch: pytest.MonkeyPatch) ->
     assert "b" not in membership.members
 
 
-def test_an_ack_counts_only_from_the_one_asked() -> None:
+def test_ack_from_a_peer_that_was_not_pinged_is_ignored() -> None:
     membership = member(record("a"), record("b"), record("c"))
     membership.on_disconnected(0.0, "a")
     pings = sent(membership, Ping)
@@ -194,7 +196,7 @@ def test_an_ack_counts_only_from_the_one_asked() -> None:
 
 
 @pytest.mark.parametrize("witness", ["a", "b"])
-def test_an_ack_from_the_target_or_through_a_helper_clears_it(witness: str) -> None:
+def test_direct_or_indirect_ack_keeps_the_target_alive(witness: str) -> None:
     membership = member(record("a"), record("b"))
     membership.on_disconnected(0.0, "a")
     (request,) = sent(membership, PingRequest)
@@ -205,7 +207,7 @@ def test_an_ack_from_the_target_or_through_a_helper_clears_it(witness: str) -> N
     assert membership.members["a"].state == "alive"
 
 
-def test_a_ping_for_somebody_else_is_passed_on_and_its_ack_back() -> None:
+def test_ping_request_is_relayed_and_the_targets_ack_returned() -> None:
     membership = member(record("target"))
     membership.receive(0.0, "asker", PingRequest(seq=77, target="target", updates=Updates()))
     ((peer, ping),) = sent(membership, Ping)
@@ -220,7 +222,7 @@ def test_a_ping_for_somebody_else_is_passed_on_and_its_ack_back() -> None:
     assert ack.seq == 77
 
 
-def test_whoever_is_not_alive_hears_so_with_every_message() -> None:
+def test_ack_to_a_suspect_carries_the_suspect_claim() -> None:
     membership = member(record("a"))
     tell(membership, Claim("a", "suspect", 1, "b"))
     membership.take_outbox()
@@ -247,7 +249,7 @@ def measured(membership: Membership, now: float, delay: float) -> float | None:
     return membership.members[peer].rtt
 
 
-def test_leaving_says_goodbye_to_the_connected_and_goes_silent() -> None:
+def test_leave_notifies_connected_peers_and_then_sends_no_more() -> None:
     membership = member(record("a"), record("b"), record("c"))
     membership.on_connected("a")
     membership.on_connected("b")
@@ -267,7 +269,7 @@ def test_leaving_says_goodbye_to_the_connected_and_goes_silent() -> None:
     assert membership.record.incarnation == 1
 
 
-def test_the_accused_hears_of_it_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_new_suspect_is_sent_the_suspect_claim_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pxd.cluster.membership.membership.GOSSIP_EVERY_S", 100.0)
     membership = member(record("a"))
     membership.on_disconnected(0.0, "a")
@@ -281,7 +283,7 @@ def test_the_accused_hears_of_it_at_once(monkeypatch: pytest.MonkeyPatch) -> Non
     assert ("a", (Claim("a", "suspect", 1, "me"),)) in told
 
 
-def test_after_a_freeze_of_its_own_a_node_gives_suspects_time_to_answer() -> None:
+def test_local_freeze_extends_the_suspicion_timeout() -> None:
     membership = member(record("a"))
     tell(membership, Claim("a", "suspect", 1, "b"))
     membership.tick(500.0)
@@ -290,7 +292,7 @@ def test_after_a_freeze_of_its_own_a_node_gives_suspects_time_to_answer() -> Non
     assert membership.members["a"].state == "alive"
 
 
-def test_messages_that_come_first_after_a_freeze_do_not_hide_it() -> None:
+def test_local_freeze_is_detected_even_if_a_message_precedes_the_tick() -> None:
     membership = member(record("a"))
     tell(membership, Claim("a", "suspect", 1, "b"))
     membership.receive(500.0, "b", Ping(seq=1, updates=Updates()))
@@ -310,7 +312,7 @@ def digests_to(membership: Membership, peer: str) -> int:
     return sum(receiver == peer for receiver, _ in sent(membership, Digest))
 
 
-def test_a_new_connection_synchronises_unless_gossip_has_kept_both_in_touch() -> None:
+def test_on_connected_sends_a_digest_if_unsynced_unknown_or_reconnected() -> None:
     membership = member(record("a"), record("b"))
     membership.on_connected("a")
     assert digests_to(membership, "a") == 1
@@ -327,7 +329,7 @@ def test_a_new_connection_synchronises_unless_gossip_has_kept_both_in_touch() ->
     assert digests_to(membership, "b") == 1
 
 
-def test_a_connected_stranger_is_asked_again_until_it_answers() -> None:
+def test_digest_is_resent_to_an_unknown_peer_until_its_record_arrives() -> None:
     membership = member()
     membership.on_connected("stranger")
     membership.take_outbox()
@@ -338,7 +340,7 @@ def test_a_connected_stranger_is_asked_again_until_it_answers() -> None:
     assert digests_to(membership, "stranger") == 0
 
 
-def test_now_and_then_everything_is_compared_with_somebody() -> None:
+def test_full_sync_digest_is_sent_periodically() -> None:
     membership = member(record("a"))
     compared = 0
     while membership.next_wakeup <= 10 * SYNC_EVERY_S:
@@ -351,7 +353,7 @@ def test_now_and_then_everything_is_compared_with_somebody() -> None:
     assert 9 <= compared <= 11
 
 
-def test_the_dead_are_tried_again_even_when_they_have_been_dropped() -> None:
+def test_dead_nodes_still_get_digests_after_being_dropped() -> None:
     membership = member(record("a"))
     tell(membership, Claim("a", "suspect", 1, "b"))
     tried: list[float] = []
@@ -363,7 +365,7 @@ def test_the_dead_are_tried_again_even_when_they_have_been_dropped() -> None:
     assert max(tried) > 190
 
 
-def test_large_views_travel_in_bounded_messages() -> None:
+def test_digests_and_deltas_of_a_large_table_are_split_at_max_message() -> None:
     stages = tuple(
         StageReport(
             model="m" * 400, pipeline=f"p{i}", start=0, end=9, state="failed", reason="x" * 900
@@ -396,7 +398,7 @@ incarnations = st.tuples(st.sampled_from("abc"), st.integers(1, 3), st.integers(
 
 
 @given(st.lists(incarnations, max_size=12), st.randoms(use_true_random=False))
-def test_tables_that_heard_the_same_records_agree(
+def test_merge_record_is_order_independent(
     heard: list[tuple[str, int, int]], shuffler: object
 ) -> None:
     def after(order: list[tuple[str, int, int]]) -> dict[str, tuple[NodeRecord, str, int]]:
@@ -434,7 +436,7 @@ def test_one_exchange_of_digests_makes_two_views_equal(
     assert one.synced
 
 
-def test_a_change_after_a_quiet_time_is_no_freeze() -> None:
+def test_tick_after_a_local_update_is_not_mistaken_for_a_freeze() -> None:
     """The tick that a change calls for comes as late as the change, and excuses nobody."""
     membership = member(record("a"))
     tell(membership, Claim("a", "suspect", 1, "b"))

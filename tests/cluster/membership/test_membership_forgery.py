@@ -47,7 +47,7 @@ def hear(membership: Membership, *records: SignedRecord, by: str = "bad") -> Non
     membership.receive(1.0, by, GossipDelta(updates=Updates(records=records)))
 
 
-def test_nobody_else_can_sign_a_record() -> None:
+def test_forged_or_tampered_record_is_ignored_and_reported_once() -> None:
     membership = member(record("a", reserved=1))
     forgeries = (
         forge(record("a", 1, 1, reserved=666), by="bad"),
@@ -70,14 +70,14 @@ def test_nobody_else_can_sign_a_record() -> None:
     assert not run(membership, 0.5), "nothing of it is passed on"
 
 
-def test_a_stranger_cannot_be_made_up() -> None:
+def test_forged_record_of_an_unknown_node_adds_no_member() -> None:
     membership = member()
     hear(membership, forge(record("ghost"), by="bad"))
     assert set(membership.members) == {"me"}
     assert membership.take_ignored() == [IgnoredUpdate("forged", "bad", "ghost")]
 
 
-def test_a_record_cannot_go_by_another_name() -> None:
+def test_signed_record_containing_another_nodes_id_is_ignored() -> None:
     """`bad` signs a record of `a` in its own name."""
     membership = member(record("a", reserved=1))
     content = msgspec.msgpack.encode(record("a", 7, reserved=666))
@@ -99,7 +99,7 @@ class Relabelling(FakeSigner):
         return super().sign(statement[:-32] + hashlib.sha256(self._content).digest())
 
 
-def test_an_old_record_does_not_come_back() -> None:
+def test_replayed_old_record_is_ignored() -> None:
     membership = member(record("a", 2, 5, reserved=1))
     hear(membership, signed(record("a", 2, 4, reserved=2)), signed(record("a", 1, 9, reserved=3)))
     assert membership.members["a"].record == record("a", 2, 5, reserved=1)
@@ -108,7 +108,7 @@ def test_an_old_record_does_not_come_back() -> None:
     assert membership.members["a"].state == "left"
 
 
-def test_signed_nonsense_is_refused() -> None:
+def test_validly_signed_but_undecodable_record_is_refused() -> None:
     membership = member()
     content = b"\x93nonsense"
     nonsense = sign_record(record("bad"), Relabelling("bad", content))
@@ -117,7 +117,7 @@ def test_signed_nonsense_is_refused() -> None:
     assert membership.take_ignored() == [IgnoredUpdate("forged", "bad", "bad")]
 
 
-def test_records_of_later_versions_are_passed_on_as_they_were_signed() -> None:
+def test_record_with_unknown_fields_is_forwarded_unchanged() -> None:
     membership = member(record("b"))
     envelope = signed(
         LaterRecord(id="a", name="a", incarnation=1, reserved=7, invented_later=("x", "y"))
@@ -150,7 +150,7 @@ def test_records_of_later_versions_are_passed_on_as_they_were_signed() -> None:
     ],
     ids=["unsigned", "nonsense", "somebody else's", "of another incarnation", "of something else"],
 )
-def test_nobody_else_can_say_goodbye(claim: Claim) -> None:
+def test_left_claim_without_a_valid_proof_is_ignored(claim: Claim) -> None:
     membership = member(record("a"))
     tell(membership, claim, by="bad")
     entry = DigestEntry("a", (1, 0), "left", claim.incarnation, claim.proof)
@@ -165,7 +165,7 @@ def test_nobody_else_can_say_goodbye(claim: Claim) -> None:
     ]
 
 
-def test_a_goodbye_is_passed_on_with_its_proof() -> None:
+def test_left_claim_is_forwarded_with_its_proof() -> None:
     membership = member(record("a"), record("b"))
     tell(membership, left("a"))
     gossip = [
@@ -187,7 +187,7 @@ def test_a_goodbye_is_passed_on_with_its_proof() -> None:
     assert other.members["a"].state == "left"
 
 
-def test_claims_about_incarnations_nobody_has_shown_are_void() -> None:
+def test_claims_about_a_future_incarnation_are_ignored() -> None:
     membership = member(record("a", 3))
     for incarnation in (4, MAX_COUNT):
         tell(membership, Claim("a", "suspect", incarnation, "bad"), by="bad")
@@ -198,7 +198,7 @@ def test_claims_about_incarnations_nobody_has_shown_are_void() -> None:
 
 @pytest.mark.parametrize("state", ["suspect", "dead", "left"])
 @pytest.mark.parametrize("incarnation", [2, MAX_COUNT])
-def test_a_node_does_not_outbid_claims_about_incarnations_it_never_had(
+def test_unproven_claims_about_a_future_own_incarnation_are_not_refuted(
     state: str, incarnation: int
 ) -> None:
     membership = member(record("a"))
@@ -213,7 +213,7 @@ def test_a_node_does_not_outbid_claims_about_incarnations_it_never_had(
     assert membership.record.incarnation == 2, "suspicion of this incarnation is another matter"
 
 
-def test_at_the_end_of_all_numbers_nothing_breaks() -> None:
+def test_incarnation_and_version_saturate_at_max_count() -> None:
     membership = membership_of(record("me", MAX_COUNT))
     tell(membership, Claim("me", "suspect", MAX_COUNT, "a"))
     assert membership.record.order == (MAX_COUNT, 1)
@@ -224,7 +224,7 @@ def test_at_the_end_of_all_numbers_nothing_breaks() -> None:
     assert run(last, 5.0) == [], "there is nobody to talk to, and nothing to be done"
 
 
-def test_a_node_that_lost_its_counters_returns_though_it_has_been_dropped() -> None:
+def test_dropped_node_with_a_reset_incarnation_can_rejoin() -> None:
     """All that others keep of it is that it died, and the proof that it lived that long."""
     others = member(record("a", 10, 3))
     tell(others, Claim("a", "suspect", 10, "b"))
@@ -247,7 +247,7 @@ def talk(one: Membership, other: Membership, now: float) -> None:
                     target.receive(now, source.id, message)
 
 
-def test_slander_costs_the_cluster_no_more_than_a_record_per_second() -> None:
+def test_refutations_of_false_suspicion_are_limited_to_one_per_second() -> None:
     membership = member(record("a"))
     for step in range(1000):
         now = step / 100
@@ -261,7 +261,7 @@ def test_slander_costs_the_cluster_no_more_than_a_record_per_second() -> None:
     assert membership.record.incarnation == before
 
 
-def test_an_honest_update_counts_whoever_passes_it_on() -> None:
+def test_validly_signed_record_is_accepted_from_any_peer() -> None:
     membership = member(record("a"))
     membership.receive(1.0, "bad", updates(record("a", 1, 1, reserved=4)))
     assert membership.members["a"].record.reserved == 4

@@ -72,7 +72,9 @@ decoder = msgspec.msgpack.Decoder(GossipMessage)
 
 @settings(deadline=None)
 @given(steps)
-def test_anything_goes(said: list[tuple[str, GossipMessage, float]]) -> None:
+def test_arbitrary_gossip_never_crashes_and_replies_are_valid_and_bounded(
+    said: list[tuple[str, GossipMessage, float]],
+) -> None:
     membership = member(record("a"), record("b"))
     now = 0.0
     for peer, message, pause in said:

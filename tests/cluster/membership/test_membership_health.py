@@ -37,18 +37,18 @@ def of_four() -> Membership:
     return membership
 
 
-def test_helpers_that_answer_show_that_the_fault_is_not_here() -> None:
+def test_failed_probe_adds_no_health_penalty_if_all_helpers_nack() -> None:
     membership = of_four()
     assert worst_health(membership, "a", nacking="bc") == 0
     assert membership.members["a"].state != "alive"
 
 
-def test_every_missing_nack_counts() -> None:
+def test_each_missing_nack_raises_the_health_penalty() -> None:
     assert worst_health(of_four(), "a", nacking="b") == 1
     assert worst_health(of_four(), "a", nacking="") == 2
 
 
-def test_helpers_that_cannot_be_reached_prove_nothing() -> None:
+def test_disconnected_helpers_add_no_health_penalty() -> None:
     membership = of_four()
     membership.on_disconnected(0.0, "b")
     membership.receive(0.0, "b", Ack(seq=1, updates=EMPTY))
@@ -57,13 +57,13 @@ def test_helpers_that_cannot_be_reached_prove_nothing() -> None:
     assert worst_health(membership, "a", nacking="") == 0
 
 
-def test_without_helpers_a_failed_probe_itself_counts() -> None:
+def test_failed_probe_without_helpers_raises_the_health_penalty() -> None:
     membership = member(record("a"))
     membership.on_connected("a")
     assert worst_health(membership, "a", nacking="") >= 1
 
 
-def test_a_lost_connection_says_nothing_about_this_node() -> None:
+def test_lost_connection_adds_no_health_penalty() -> None:
     membership = of_four()
     membership.on_disconnected(0.0, "a")
     membership.tick(LOST_TIMEOUT_S)
@@ -71,7 +71,7 @@ def test_a_lost_connection_says_nothing_about_this_node() -> None:
     assert membership._prober.health_penalty == 0
 
 
-def test_being_suspected_is_a_bad_sign_and_answers_are_good_ones() -> None:
+def test_health_penalty_rises_when_suspected_and_falls_with_acks() -> None:
     membership = of_four()
     for incarnation in (1, 2):
         tell(membership, Claim("me", "suspect", incarnation, "a"), now=0.1)
@@ -80,7 +80,7 @@ def test_being_suspected_is_a_bad_sign_and_answers_are_good_ones() -> None:
     assert membership._prober.health_penalty == 0
 
 
-def test_it_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_penalty_is_capped_at_max_health_penalty(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("pxd.cluster.membership.probing.MAX_HEALTH_PENALTY", 3)
     monkeypatch.setattr("pxd.cluster.membership.member_list.DROP_AFTER_S", 1e9)
     membership = member(record("a"), record("b"))
@@ -92,7 +92,7 @@ def test_it_has_an_end(monkeypatch: pytest.MonkeyPatch) -> None:
     assert membership._prober.health_penalty == 3
 
 
-def test_ill_health_ends_when_there_is_nobody_left_to_judge() -> None:
+def test_health_penalty_resets_when_no_live_peer_remains() -> None:
     membership = member(record("a"))
     membership.on_connected("a")
     run(membership, 30.0)
@@ -101,7 +101,9 @@ def test_ill_health_ends_when_there_is_nobody_left_to_judge() -> None:
 
 
 @pytest.mark.parametrize("health", [0, 1, 3])
-def test_ill_health_stretches_the_probes(health: int, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_health_penalty_lengthens_the_probe_timeout(
+    health: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr("pxd.cluster.membership.dissemination._REFUTATION_BURST", 9.0)
     membership = of_four()
     for incarnation in range(1, health + 1):
@@ -113,7 +115,7 @@ def test_ill_health_stretches_the_probes(health: int, monkeypatch: pytest.Monkey
     assert length <= now <= length + PROBE_EVERY_S, "the first probe comes at random"
 
 
-def test_a_helper_says_in_time_that_it_has_heard_nothing() -> None:
+def test_helper_nacks_after_a_timeout_and_still_relays_a_late_ack() -> None:
     membership = member(record("target"))
     membership.receive(0.1, "asker", PingRequest(seq=77, target="target", updates=EMPTY))
     ((_, ping),) = sent(membership, Ping)
@@ -143,11 +145,11 @@ def test_a_helper_that_was_answered_does_not_nack() -> None:
     assert not sent(membership, PingNack)
 
 
-def test_only_those_who_were_asked_can_nack() -> None:
+def test_nack_from_a_peer_that_is_no_helper_is_ignored() -> None:
     assert worst_health(of_four(), "a", nacking="bc", as_="teller") == 2
 
 
-def test_those_who_can_be_reached_are_asked_first() -> None:
+def test_ping_requests_prefer_connected_helpers() -> None:
     membership = member(*(record(name) for name in "abcdefgh"))
     near = set("bdf")
     for peer in near:
@@ -156,7 +158,7 @@ def test_those_who_can_be_reached_are_asked_first() -> None:
     assert {peer for peer, _ in sent(membership, PingRequest)} == near
 
 
-def test_many_who_are_not_there_are_found_out_many_at_a_time() -> None:
+def test_200_unreachable_members_are_all_suspected_within_30_seconds() -> None:
     ghosts = [record(f"ghost{i}") for i in range(200)]
     membership = member(record("real"), *ghosts)
     membership.on_connected("real")
@@ -167,7 +169,7 @@ def test_many_who_are_not_there_are_found_out_many_at_a_time() -> None:
     assert {node for node, m in membership.members.items() if m.is_live} == {"me", "real"}
 
 
-def test_a_helper_that_does_not_know_the_target_says_so_at_once() -> None:
+def test_ping_request_for_an_unknown_target_is_nacked_at_once() -> None:
     membership = of_four()
     membership.receive(1.0, "b", PingRequest(seq=7, target="stranger", updates=EMPTY))
     assert [(peer, m.seq) for peer, m in sent(membership, PingNack)] == [("b", 7)]

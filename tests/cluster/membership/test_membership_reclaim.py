@@ -22,7 +22,7 @@ def kill(membership: Membership, node: str) -> None:
 
 
 @pytest.mark.parametrize("place", ["192.0.2.7:8471", "127.0.0.1:8471"])
-def test_a_dead_node_is_dropped_when_another_one_listens_in_its_place(place: str) -> None:
+def test_dead_node_is_dropped_when_a_new_node_has_its_address(place: str) -> None:
     membership = member(at("old", "198.51.100.1:1", place))
     kill(membership, "old")
     membership.take_events()
@@ -35,7 +35,7 @@ def test_a_dead_node_is_dropped_when_another_one_listens_in_its_place(place: str
     assert membership.members["old"].state == "alive", "a later incarnation is still welcome"
 
 
-def test_nor_does_it_stay_when_it_dies_after_the_other_one_came() -> None:
+def test_node_sharing_a_live_nodes_address_is_dropped_once_it_dies() -> None:
     membership = member(at("old", "192.0.2.7:8471"), at("new", "192.0.2.7:8471"))
     assert membership.members["old"].state == "alive", "nobody alive is touched"
     tell(membership, Claim("old", "suspect", 1, "b"))
@@ -50,14 +50,14 @@ def test_nor_does_it_stay_when_it_dies_after_the_other_one_came() -> None:
     ]
 
 
-def test_the_own_address_counts_too() -> None:
+def test_dead_node_at_the_local_nodes_address_is_dropped() -> None:
     membership = membership_of(at("me", "192.0.2.7:8471"))
     membership.receive(0.0, "teller", updates(at("old", "192.0.2.7:8471")))
     kill(membership, "old")
     assert set(membership.members) == {"me"}
 
 
-def test_an_address_learnt_later_counts_too() -> None:
+def test_dead_node_is_dropped_when_a_member_later_gains_its_address() -> None:
     membership = member(at("old", "192.0.2.7:8471"), record("new"))
     kill(membership, "old")
     assert "old" in membership.members
@@ -77,21 +77,23 @@ def test_an_address_learnt_later_counts_too() -> None:
     ],
     ids=["port", "host", "relayed", "somebody else's", "nonsense", "none"],
 )
-def test_other_addresses_replace_nobody(addresses: tuple[str, ...]) -> None:
+def test_different_relayed_or_invalid_address_does_not_drop_a_dead_node(
+    addresses: tuple[str, ...],
+) -> None:
     membership = member(at("old", "192.0.2.7:8471"))
     kill(membership, "old")
     membership.receive(5.0, "teller", updates(record("new", addresses=addresses)))
     assert membership.members["old"].state == "dead"
 
 
-def test_whoever_said_goodbye_may_stay_for_its_time() -> None:
+def test_node_that_left_is_not_dropped_when_its_address_is_reused() -> None:
     membership = member(at("old", "192.0.2.7:8471"))
     tell(membership, left("old"))
     membership.receive(5.0, "teller", updates(at("new", "192.0.2.7:8471")))
     assert membership.members["old"].state == "left"
 
 
-def test_the_dead_replace_nobody() -> None:
+def test_departed_node_does_not_replace_a_dead_one_at_its_address() -> None:
     membership = member(at("one", "192.0.2.7:8471"), at("two", "192.0.2.7:8471"))
     tell(membership, left("two"))
     kill(membership, "one")

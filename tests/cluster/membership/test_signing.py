@@ -16,14 +16,14 @@ SIGNER = FakeSigner("a")
 RECORD = NodeRecord(id="a", name="a", incarnation=3, version=4, reserved=5)
 
 
-def test_a_sealed_record_is_genuine_and_opens_as_what_it_was() -> None:
+def test_signed_record_verifies_and_decodes_to_the_original() -> None:
     sealed = sign_record(RECORD, SIGNER)
     assert (sealed.node, sealed.order) == ("a", (3, 4))
     assert verify_record(sealed, SIGNER)
     assert decode_record(sealed) == RECORD
 
 
-def test_every_part_of_it_is_signed() -> None:
+def test_verify_record_fails_if_any_field_is_changed() -> None:
     sealed = sign_record(RECORD, SIGNER)
     for change in (
         {"node": "b"},
@@ -35,13 +35,13 @@ def test_every_part_of_it_is_signed() -> None:
         assert not verify_record(msgspec.structs.replace(sealed, **change), SIGNER)
 
 
-def test_the_outside_must_be_that_of_the_inside() -> None:
+def test_decode_record_rejects_an_envelope_that_mismatches_its_content() -> None:
     sealed = sign_record(RECORD, SIGNER)
     for change in ({"node": "b"}, {"incarnation": 4}, {"version": 5}, {"content": b"\xc1"}):
         assert decode_record(msgspec.structs.replace(sealed, **change)) is None
 
 
-def test_a_goodbye_is_of_one_node_and_one_incarnation() -> None:
+def test_goodbye_proof_is_valid_only_for_its_node_and_incarnation() -> None:
     proof = sign_goodbye("a", 3, SIGNER)
     assert verify_claim(Claim("a", "left", 3, "x", proof), SIGNER)
     assert not verify_claim(Claim("a", "left", 4, "x", proof), SIGNER)
@@ -49,7 +49,7 @@ def test_a_goodbye_is_of_one_node_and_one_incarnation() -> None:
     assert not verify_claim(Claim("a", "left", 3, "x"), SIGNER)
 
 
-def test_evidence_of_an_incarnation_is_no_goodbye_and_the_other_way_round() -> None:
+def test_incarnation_proof_and_goodbye_proof_are_not_interchangeable() -> None:
     proof = make_incarnation_proof(sign_record(RECORD, SIGNER))
     assert verify_claim(Claim("a", "dead", 3, "x", proof), SIGNER)
     assert not verify_claim(Claim("a", "dead", 4, "x", proof), SIGNER)

@@ -18,27 +18,27 @@ def length(members: int, *accusers: str) -> float:
     return suspicion.deadline(members) - 100.0
 
 
-def test_it_lasts_longer_in_larger_clusters() -> None:
+def test_suspicion_timeout_grows_with_log_of_cluster_size() -> None:
     assert length(10, "a", "b", "c") == pytest.approx(3.0)
     assert length(100, "a", "b", "c") == pytest.approx(6.0)
     assert length(1000, "a", "b", "c") == pytest.approx(9.0)
 
 
-def test_confirmations_shorten_it() -> None:
+def test_confirmations_shorten_the_suspicion_timeout() -> None:
     assert length(10, "a") == pytest.approx(6.0)
     assert 3.0 < length(10, "a", "b") < 6.0
     assert length(10, "a", "b", "c") == pytest.approx(3.0)
 
 
-def test_one_accuser_counts_once() -> None:
+def test_repeated_confirmations_from_one_peer_count_once() -> None:
     assert length(10, "a", "a", "a", "a") == length(10, "a")
 
 
-def test_a_busy_member_of_a_small_cluster_has_six_seconds() -> None:
+def test_suspicion_timeout_is_six_seconds_with_two_or_three_members() -> None:
     assert length(2, "a") == length(3, "a") == length(3, "a", "b") == pytest.approx(6.0)
 
 
-def test_only_confirmations_that_matter_are_passed_on() -> None:
+def test_confirm_returns_false_for_duplicate_or_surplus_confirmations() -> None:
     suspicion = Suspicion(started=0.0)
     assert [suspicion.confirm(accuser) for accuser in "abbcd"] == [
         True,
@@ -54,7 +54,7 @@ def others(node: str) -> bool:
 
 
 @pytest.mark.parametrize("refused_at", [1.1, 1.8])
-def test_a_closed_port_and_a_failed_probe_make_a_death_certain(refused_at: float) -> None:
+def test_refused_connection_and_failed_probe_mark_a_node_vanished(refused_at: float) -> None:
     membership = member(record("a"), *(record(f"n{i}") for i in range(6)))
     run_answered(membership, 1.0)
     membership.on_connected("a")
@@ -68,7 +68,7 @@ def test_a_closed_port_and_a_failed_probe_make_a_death_certain(refused_at: float
     assert membership.members["a"].vanished
 
 
-def test_silence_alone_takes_longer_and_leaves_it_uncertain() -> None:
+def test_silent_node_dies_after_the_timeout_and_is_not_marked_vanished() -> None:
     membership = member(record("a"), *(record(f"n{i}") for i in range(6)))
     membership.on_connected("a")
     membership.on_disconnected(1.0, "a")
@@ -79,7 +79,7 @@ def test_silence_alone_takes_longer_and_leaves_it_uncertain() -> None:
     assert not membership.members["a"].vanished
 
 
-def test_one_that_others_reach_elsewhere_is_not_suspected_for_a_closed_port() -> None:
+def test_indirect_ack_overrides_a_refused_connection() -> None:
     membership = member(record("a"), *(record(f"n{i}") for i in range(6)))
     membership.on_disconnected(0.0, "a")
     membership.on_connection_refused(0.0, "a")
@@ -96,7 +96,7 @@ def test_one_that_others_reach_elsewhere_is_not_suspected_for_a_closed_port() ->
     assert membership.members["a"].state == "suspect"
 
 
-def test_what_is_asked_after_a_freeze_is_not_put_off() -> None:
+def test_probe_started_after_a_local_freeze_is_not_delayed() -> None:
     membership = member(record("a"), *(record(f"n{i}") for i in range(6)))
     membership.on_connected("a")
     run_answered(membership, 3.0)

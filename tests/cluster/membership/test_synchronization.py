@@ -47,7 +47,7 @@ def exchange(one: Membership, other: Membership) -> None:
                     there.receive(16.0, here.id, message)
 
 
-def test_who_holds_the_same_has_nothing_to_say() -> None:
+def test_compare_digest_finds_no_difference_between_equal_tables() -> None:
     assert difference(filled("n000"), filled("n001")) == Difference()
 
 
@@ -57,7 +57,7 @@ def test_a_digest_costs_few_bytes_per_node() -> None:
 
 
 @pytest.mark.parametrize("node", ["n000", "n031", "n032", "n077", "n099"])
-def test_one_difference_is_found_and_nothing_else_is_said(node: str) -> None:
+def test_compare_digest_sends_or_requests_only_the_newer_record(node: str) -> None:
     mine, yours = filled("n050"), filled("n051")
     newer = record(node, version=5)
     mine.merge_record(1.0, newer, signed(newer))
@@ -65,13 +65,13 @@ def test_one_difference_is_found_and_nothing_else_is_said(node: str) -> None:
     assert difference(yours, mine) == Difference(nodes_to_request=[node])
 
 
-def test_a_node_that_one_side_lacks_makes_a_difference() -> None:
+def test_compare_digest_sends_or_requests_a_missing_node() -> None:
     mine, yours = filled("n050"), filled("n051", skip="n070")
     assert difference(mine, yours) == Difference(records_to_send=[mine.signed_records["n070"]])
     assert difference(yours, mine) == Difference(nodes_to_request=["n070"])
 
 
-def test_who_is_gone_on_both_sides_makes_none_and_on_one_side_does() -> None:
+def test_compare_digest_sends_a_dead_claim_only_if_the_peer_lacks_it() -> None:
     mine, yours = filled("n050"), filled("n051")
     mine.mark_gone(1.0, "n010", "dead", 1)
     death = Claim("n010", "dead", 1, "n050")
@@ -86,13 +86,15 @@ def test_who_is_gone_on_both_sides_makes_none_and_on_one_side_does() -> None:
 
 
 @pytest.mark.parametrize("bounds", [("n020", "n010"), ("n010", "n010"), ("x", None)])
-def test_a_digest_of_no_nodes_is_told_of_none(bounds: tuple[str, str | None]) -> None:
+def test_compare_digest_finds_no_difference_for_an_empty_id_range(
+    bounds: tuple[str, str | None],
+) -> None:
     after, until = bounds
     made_up = Digest(after=after, until=until, entries=())
     assert compare_digest(filled("n050"), "n051", made_up) == Difference()
 
 
-def test_two_that_differ_are_one_after_a_digest() -> None:
+def test_digest_exchange_syncs_newer_records_and_claims() -> None:
     one, other = (member(*CROWD, node=node) for node in ("me", "you"))
     for here, there in ((one, other), (other, one)):
         here.receive(
@@ -112,7 +114,7 @@ def test_two_that_differ_are_one_after_a_digest() -> None:
     assert one.members[lost.id].state == "suspect"
 
 
-def test_a_suspicion_of_an_unknown_incarnation_comes_along_with_its_record() -> None:
+def test_sync_delivers_a_suspect_claim_with_the_newer_record_it_needs() -> None:
     one, other = member(record("a", 3)), member(record("a", 4), node="you")
     claim = Claim("a", "suspect", 4, "b")
     tell(one, claim)
@@ -125,7 +127,9 @@ def test_a_suspicion_of_an_unknown_incarnation_comes_along_with_its_record() -> 
 
 
 @pytest.mark.parametrize(("crowd", "told"), [(20, True), (100, False)])
-def test_in_a_crowd_an_echo_of_the_leader_is_no_rumour(crowd: int, told: bool) -> None:
+def test_followers_gossip_term_and_plan_changes_only_in_small_clusters(
+    crowd: int, told: bool
+) -> None:
     membership = member(*CROWD[:crowd])
     run_answered(membership, 5.0)
     membership.update(term=3)
@@ -137,14 +141,14 @@ def test_in_a_crowd_an_echo_of_the_leader_is_no_rumour(crowd: int, told: bool) -
     assert membership.record.plan == Epoch(3, "n000", 1)
 
 
-def test_the_author_of_a_plan_tells_of_it_in_any_crowd() -> None:
+def test_leader_gossips_its_own_plan_epoch_even_in_a_large_cluster() -> None:
     membership = member(*CROWD)
     run_answered(membership, 5.0)
     membership.update(plan=Epoch(3, "me", 1))
     assert tells_of(membership, 8.0)
 
 
-def test_later_versions_in_replies_are_not_passed_on_and_new_incarnations_are() -> None:
+def test_sync_reply_is_regossiped_only_for_new_incarnations() -> None:
     membership = member(*CROWD)
     membership.synced = True
     run_answered(membership, 5.0)
@@ -156,7 +160,7 @@ def test_later_versions_in_replies_are_not_passed_on_and_new_incarnations_are() 
     assert tells_of(membership, 9.0, "n003")
 
 
-def test_a_newcomer_to_a_crowd_tells_nobody_who_is_in_it() -> None:
+def test_newcomer_to_a_large_cluster_does_not_regossip_all_records() -> None:
     newcomer = membership_of(record("new"))
     newcomer.on_connected("n000")
     everybody = tuple(signed(each) for each in CROWD)
@@ -171,7 +175,7 @@ def test_a_newcomer_to_a_crowd_tells_nobody_who_is_in_it() -> None:
     assert len(told) <= SMALL_CLUSTER_SIZE + 1
 
 
-def test_a_newcomer_asks_a_few_of_those_it_meets_at_once() -> None:
+def test_newcomer_sends_digests_to_only_gossip_fanout_peers() -> None:
     newcomer = membership_of(record("new"))
     for other in CROWD:
         newcomer.on_connected(other.id)

@@ -14,7 +14,9 @@ from pxd.executors.checks.fast_paths import (
 from pxd.executors.worker.messages import Suspects
 
 
-def test_trials_are_announced_and_their_outcomes_suit_peers(request: pytest.FixtureRequest) -> None:
+def test_try_fast_path_reports_suspects_and_records_serializable_outcomes(
+    request: pytest.FixtureRequest,
+) -> None:
     def fails() -> None:
         raise RuntimeError("no kernel image " + "x" * 5000 + "\nmore advice")
 

@@ -38,7 +38,7 @@ def forward(batch: ForwardBatch, wrong: float, nudge: float, suppressed: float) 
         (0, 0, np.nan, False),
     ],
 )
-def test_a_difference_is_judged_by_the_models_own_rounding(
+def test_validator_tolerance_grows_with_model_rounding_up_to_a_cap(
     check: Any, wrong: float, rounding: float, suppressed: float, passes: bool
 ) -> None:
     runner = Mock(config=RunnerConfig(True, True, VOCABULARY, 0), ops=NumpyOps())
@@ -49,7 +49,9 @@ def test_a_difference_is_judged_by_the_models_own_rounding(
 
 
 @pytest.mark.parametrize(("error", "runs"), [(None, 1), (Mismatch("no"), 1), (MemoryError(), 2)])
-def test_a_later_load_repeats_only_what_could_not_run(error: Exception | None, runs: int) -> None:
+def test_check_once_caches_pass_and_mismatch_but_not_memory_error(
+    error: Exception | None, runs: int
+) -> None:
     check, outcomes = Mock(side_effect=error), dict[str, bytes]()
     for _ in range(2):
         with cache_trial_results(outcomes) as outcomes:

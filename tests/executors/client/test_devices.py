@@ -117,7 +117,7 @@ def box(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Box:
     ],
     ids=str,
 )
-async def test_devices_and_their_offers(
+async def test_memory_offers_follow_the_memory_devices_and_executor_options(
     box: Box, options: dict[str, Any], offers: dict[str, float]
 ) -> None:
     assert await box.offers(**options) == offers
@@ -128,7 +128,7 @@ def gpu(kind: str, gib: int, **more: Any) -> Device:
 
 
 @pytest.mark.usefixtures("box")
-async def test_joined_gpus_offer_twice_the_least_free_memory(
+async def test_tensor_parallel_pair_offers_twice_its_smaller_free_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     free_gib = {"0": 9, "1": 7, "2": 20}
@@ -275,7 +275,9 @@ def test_a_gpu_is_measured_within_its_free_memory() -> None:
     ],
     ids=str,
 )
-async def test_what_cannot_be_had_is_refused(box: Box, options: dict[str, Any], words: str) -> None:
+async def test_missing_gpu_or_no_memory_for_the_cpu_raises_startup_error(
+    box: Box, options: dict[str, Any], words: str
+) -> None:
     with pytest.raises(StartupError, match=words):
         await box.offers(**options)
 
@@ -283,7 +285,7 @@ async def test_what_cannot_be_had_is_refused(box: Box, options: dict[str, Any], 
 @pytest.mark.parametrize(
     "value", ["", "gpu", "cuda", "cuda:-1", "cuda:0,rocm:0", "cpu," * 17 + "cpu"]
 )
-def test_what_is_no_list_of_devices(value: str) -> None:
+def test_parse_devices_rejects_invalid_lists(value: str) -> None:
     with pytest.raises(ValueError, match=r"device|twice"):
         parse_devices(value)
 
@@ -296,7 +298,7 @@ async def test_a_gpu_that_fails_is_left_out_until_the_next_start(box: Box) -> No
 
 
 @pytest.mark.parametrize("gpu", ["0", "1"])
-async def test_a_full_gpu_is_found_once_it_is_free(box: Box, gpu: str) -> None:
+async def test_is_unused_gpu_free_turns_true_once_a_full_gpu_has_memory(box: Box, gpu: str) -> None:
     box.full_gpus = {gpu}
     found = await measure_devices(box.settings(), box.warnings.append)
     assert FULL_GPU_HINT in box.warnings[0]
@@ -306,18 +308,18 @@ async def test_a_full_gpu_is_found_once_it_is_free(box: Box, gpu: str) -> None:
     assert await is_unused_gpu_free(box.settings(), found, num_gpus)
 
 
-async def test_a_gpu_that_the_owner_has_left_out_causes_no_restart(box: Box) -> None:
+async def test_is_unused_gpu_free_ignores_gpus_excluded_by_the_devices_option(box: Box) -> None:
     settings = box.settings(devices="cuda:0")
     assert not await is_unused_gpu_free(settings, await measure_devices(settings), num_gpus=2)
 
 
-async def test_corrected_speeds_are_stored_but_not_offers(box: Box) -> None:
+async def test_store_speeds_caches_bandwidth_but_not_the_memory_offer(box: Box) -> None:
     first, *others = await measure_devices(box.settings())
     store_speeds(box.settings(), (replace(first, bandwidth=777.0, offer=5),))
     assert load_cached_devices(box.settings()) == (replace(first, bandwidth=777.0), *others)
 
 
-async def test_an_unusable_gpu_is_said_and_tried_again(box: Box) -> None:
+async def test_unusable_gpu_warns_and_the_cpu_fallback_is_not_cached(box: Box) -> None:
     box.gpus = {"0": 0}
     [cpu] = await measure_devices(box.settings(), box.warnings.append)
     assert (cpu.kind, cpu.executors) == ("cpu", ("torch",))
@@ -327,7 +329,9 @@ async def test_an_unusable_gpu_is_said_and_tried_again(box: Box) -> None:
     assert not load_cached_devices(box.settings())
 
 
-async def test_a_card_without_a_driver_is_said(box: Box, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_nvidia_card_without_driver_warns_unless_gpus_are_disabled(
+    box: Box, monkeypatch: pytest.MonkeyPatch
+) -> None:
     box.maker, box.gpus, box.driver, box.has_card = "", {}, "", True
     assert await box.offers(devices="cpu") == {"cpu": 48}
     with monkeypatch.context() as patch:
@@ -339,7 +343,7 @@ async def test_a_card_without_a_driver_is_said(box: Box, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize(("left", "gone"), [({}, "G24, G12"), ({"0": 12}, "G24")])
-async def test_a_gpu_that_is_gone_is_said_until_the_user_accepts_it(
+async def test_vanished_gpu_warns_until_the_devices_option_confirms_it(
     box: Box, left: dict[str, int], gone: str
 ) -> None:
     await box.offers()
@@ -353,7 +357,9 @@ async def test_a_gpu_that_is_gone_is_said_until_the_user_accepts_it(
     assert not box.warnings
 
 
-async def test_other_gpus_are_measured_again(box: Box, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_device_cache_is_invalidated_by_gpu_driver_or_selection_change(
+    box: Box, monkeypatch: pytest.MonkeyPatch
+) -> None:
     found = await measure_devices(box.settings())
     assert load_cached_devices(box.settings(memory=3)) == found
     assert not load_cached_devices(box.settings(devices="cuda:0"))
@@ -402,7 +408,7 @@ async def test_executors_see_only_gpus_that_the_user_has_listed(
 
 
 @pytest.mark.parametrize("kind", [kind for kind in ("mlx", "torch") if kind in installed_kinds()])
-def test_an_executor_that_finds_no_gpu_does_not_take_the_cpu(
+def test_executor_raises_gpu_unusable_if_a_required_gpu_is_missing(
     kind: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if sys.platform == "darwin" or hardware.gpu_maker():
@@ -416,7 +422,7 @@ def test_an_executor_that_finds_no_gpu_does_not_take_the_cpu(
 
 
 @pytest.mark.parametrize(("backend", "reason"), [("vulkan", "Vulkan"), ("cuda", "driver 580.95")])
-async def test_a_single_file_warns_only_if_llama_cpp_has_no_gpu(
+async def test_bundled_build_warns_only_if_llama_cpp_finds_no_gpu(
     box: Box, backend: str, reason: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PXD_BUNDLED_BACKEND", backend)
@@ -431,7 +437,7 @@ async def test_a_single_file_warns_only_if_llama_cpp_has_no_gpu(
     assert not box.warnings
 
 
-async def test_a_single_file_warns_if_it_finds_only_a_slow_integrated_gpu(
+async def test_bundled_build_warns_if_it_finds_only_a_slow_integrated_gpu(
     box: Box, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PXD_BUNDLED_BACKEND", "vulkan")
@@ -442,7 +448,7 @@ async def test_a_single_file_warns_if_it_finds_only_a_slow_integrated_gpu(
     assert "only an integrated GPU" in warning
 
 
-async def test_a_container_started_without_its_gpu_is_measured_again(
+async def test_device_cache_is_invalidated_when_render_nodes_disappear(
     box: Box, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     render_nodes = ["dev/dri/renderD128"]

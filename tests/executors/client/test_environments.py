@@ -58,7 +58,7 @@ def test_workers_get_the_libraries_of_their_own_environment(prefix: Path) -> Non
         resolve_worker_python("sglang")
 
 
-def test_auto_adds_it_on_nvidia_once_it_is_complete(prefix: Path) -> None:
+def test_auto_executor_adds_sglang_only_on_cuda_and_if_fully_installed(prefix: Path) -> None:
     gpu, settings = Device(kind="cuda", executors=("torch",)), Settings(data_dir=prefix, name="a")
     both = add_preferred_executor("auto", gpu)
     assert both.executors == ("sglang", "torch")

@@ -31,14 +31,14 @@ async def best(*found: Device | Exception) -> Device:
         return await measure_best_executor([str(number) for number in range(len(found))], 1.0)
 
 
-async def test_a_gpu_goes_before_a_cpu_and_the_faster_before_the_slower() -> None:
+async def test_measure_best_executor_prefers_gpu_then_speed() -> None:
     slow_gpu = device("torch", "cuda", 0.1)
     assert await best(device("mlx"), slow_gpu) == slow_gpu
     assert await best(device("mlx"), device("torch", speed=2.0)) == device("torch", speed=2.0)
     assert await best(device("mlx"), device("torch")) == device("mlx")
 
 
-async def test_one_that_takes_images_goes_before_a_faster_one(
+async def test_measure_best_executor_prefers_image_support_to_speed(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(executor_choice, "is_in_this_environment", lambda name: name != "mlx-vlm")
@@ -49,7 +49,7 @@ async def test_one_that_takes_images_goes_before_a_faster_one(
     assert executor_check.check_images(torch) == []
 
 
-async def test_one_that_does_not_work_is_passed_over() -> None:
+async def test_measure_best_executor_skips_failures_and_raises_if_all_fail() -> None:
     assert await best(ExecutorError("no"), device("torch")) == device("torch")
     assert await best(device("mlx"), ExecutorDied("killed")) == device("mlx")
     with pytest.raises(ExecutorError, match="0: no; 1: killed"):
@@ -68,7 +68,7 @@ async def test_one_that_does_not_work_is_passed_over() -> None:
         ("darwin", "torch", ["torch"]),
     ],
 )
-async def test_what_is_measured(
+async def test_choose_executor_measures_candidates_by_platform_and_option(
     monkeypatch: pytest.MonkeyPatch, platform: str, wanted: str, measured: list[str]
 ) -> None:
     seen = []
@@ -84,14 +84,16 @@ async def test_what_is_measured(
     assert (seen, found.executors) == (measured, (measured[0],))
 
 
-async def test_one_that_is_not_installed(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_choose_executor_suggests_installing_a_missing_executor(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(executor_choice, "installed_kinds", lambda: ("mlx",))
     monkeypatch.setattr(executor_choice, "is_installed", lambda _: False)
     with pytest.raises(ExecutorError, match="scripts/install torch"):
         await choose_executor("torch")
 
 
-def test_one_that_this_process_keeps_out_is_installed_still(
+def test_installed_kinds_ignores_imports_blocked_in_sys_modules(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     before = installed_kinds()

@@ -46,7 +46,7 @@ def executors(
     return ReadyExecutors([Device(executors=("mlx",))], open_new, tmp_path / "known", nursery)
 
 
-async def test_one_process_is_prepared_describes_a_model_and_runs_a_stage_of_it(
+async def test_prepared_process_is_reused_for_describe_and_the_first_stage(
     executors: ReadyExecutors, opened: list[WorkerExecutor], model: Path
 ) -> None:
     with trio.fail_after(DEADLINE_S):
@@ -60,7 +60,7 @@ async def test_one_process_is_prepared_describes_a_model_and_runs_a_stage_of_it(
         assert await executor.wait_died() == "it was stopped"
 
 
-async def test_a_process_is_ready_for_the_next_stage_when_one_has_ended(
+async def test_spare_process_is_spawned_after_a_stage_ends(
     executors: ReadyExecutors,
     opened: list[WorkerExecutor],
     model: Path,
@@ -76,7 +76,7 @@ async def test_a_process_is_ready_for_the_next_stage_when_one_has_ended(
             assert opened[1:] == [executor]
 
 
-async def test_only_llama_cpp_gets_gguf_and_no_other_process_is_kept_then(
+async def test_describing_gguf_needs_llama_cpp_and_stops_the_other_spare(
     executors: ReadyExecutors, nursery: trio.Nursery, model: Path, tmp_path: Path
 ) -> None:
     opened: dict[tuple[str, int], WorkerExecutor] = {}
@@ -96,7 +96,7 @@ async def test_only_llama_cpp_gets_gguf_and_no_other_process_is_kept_then(
         assert await opened["torch", 0].wait_died() == "it was stopped"
 
 
-async def test_a_process_that_has_described_a_model_runs_no_other(
+async def test_describe_process_is_not_reused_if_the_model_dir_was_replaced(
     executors: ReadyExecutors, model: Path, tmp_path: Path
 ) -> None:
     """Its sandbox holds the directory that it has seen, wherever that is now."""
@@ -123,7 +123,7 @@ async def test_a_model_is_described_again_when_its_files_or_the_libraries_have_c
             assert (await executors.describe(model)).context != second.context
 
 
-async def test_the_preferred_executor_describes_a_model_too(
+async def test_describe_records_the_preferred_executors_error_as_a_refusal(
     nursery: trio.Nursery, model: Path, tmp_path: Path
 ) -> None:
     def open_new(kind: str, _device: int) -> WorkerExecutor:
@@ -162,7 +162,7 @@ async def test_a_process_that_failed_is_not_used_again(
 @pytest.mark.parametrize(
     ("cpu_share", "factor"), [(0, 1), (0.25, 4), (2, 1)], ids=["hung", "starved", "endless"]
 )
-async def test_waiting_for_a_core_does_not_count_against_a_check(
+async def test_describe_timeout_is_extended_for_a_cpu_starved_worker(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch, cpu_share: float, factor: int
 ) -> None:
     executor = WorkerExecutor([])
@@ -199,7 +199,7 @@ async def test_with_limited_memory_no_process_is_kept_beside_a_stage(
     assert borrowed == [2]
 
 
-async def test_nobody_needs_it(
+async def test_unused_spare_process_is_stopped_after_its_lifetime(
     executors: ReadyExecutors, opened: list[WorkerExecutor], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ready_executors, "SPARE_LIFETIME_S", 0.01)

@@ -8,12 +8,12 @@ from pxd.executors.client.watchdog import MAX_TIMEOUT_S, MIN_TIMEOUT_S, TIMEOUT_
 steps = st.lists(st.tuples(st.integers(0, 1 << 20), st.floats(0, 1000)), max_size=30)
 
 
-def test_before_anything_is_known_it_is_long() -> None:
+def test_timeout_is_max_before_any_step_is_recorded() -> None:
     assert StepWatchdog().timeout_s(1) == MAX_TIMEOUT_S
     assert StepWatchdog().timeout_s(4096) == MAX_TIMEOUT_S
 
 
-def test_it_grows_with_the_step() -> None:
+def test_timeout_grows_with_step_size() -> None:
     watchdog = StepWatchdog()
     watchdog.record(1, 0.05)
     assert watchdog.timeout_s(1) == MIN_TIMEOUT_S
@@ -21,7 +21,7 @@ def test_it_grows_with_the_step() -> None:
     assert watchdog.timeout_s(4096) == MAX_TIMEOUT_S
 
 
-def test_a_duration_of_the_same_size_counts_more_than_one_of_another() -> None:
+def test_timeout_prefers_durations_recorded_for_the_same_step_size() -> None:
     watchdog = StepWatchdog()
     watchdog.record(1, 0.05)
     watchdog.record(2048, 4.0)
@@ -30,7 +30,7 @@ def test_a_duration_of_the_same_size_counts_more_than_one_of_another() -> None:
     assert watchdog.timeout_s(1) == MIN_TIMEOUT_S
 
 
-def test_it_learns_at_once_that_steps_take_longer_and_forgets_it_slowly() -> None:
+def test_timeout_jumps_after_a_slow_step_and_decays_after_fast_ones() -> None:
     watchdog = StepWatchdog()
     watchdog.record(1, 0.01)
     watchdog.record(1, 5.0)
@@ -40,14 +40,14 @@ def test_it_learns_at_once_that_steps_take_longer_and_forgets_it_slowly() -> Non
     assert watchdog.timeout_s(1) == MIN_TIMEOUT_S
 
 
-def test_a_step_without_rows_says_nothing() -> None:
+def test_recording_an_empty_step_does_not_change_the_timeout() -> None:
     watchdog = StepWatchdog()
     watchdog.record(0, 0.0001)
     assert watchdog.timeout_s(1) == MAX_TIMEOUT_S
 
 
 @given(steps, st.integers(0, 1 << 20))
-def test_no_step_as_usual_is_ever_taken_for_a_hang(
+def test_timeout_is_bounded_and_covers_the_last_step_of_that_size(
     known: list[tuple[int, float]], positions: int
 ) -> None:
     watchdog = StepWatchdog()
@@ -61,7 +61,7 @@ def test_no_step_as_usual_is_ever_taken_for_a_hang(
 
 
 @given(steps, st.integers(1, 1 << 20), st.integers(1, 1 << 20))
-def test_without_durations_of_its_size_a_larger_step_may_take_longer(
+def test_extrapolated_timeout_is_monotonic_in_step_size(
     known: list[tuple[int, float]], one: int, other: int
 ) -> None:
     watchdog = StepWatchdog()

@@ -57,7 +57,7 @@ async def test_worker_cannot_dump_core() -> None:
             assert psutil.Process(executor.pid).rlimit(psutil.RLIMIT_CORE) == (0, 0)
 
 
-async def test_copies_are_reported_besides_the_replies() -> None:
+async def test_kv_offload_events_arrive_alongside_step_replies() -> None:
     with trio.fail_after(DEADLINE_S):
         async with fake_executor() as executor:
             await executor.load(SPEC, lambda _: None)
@@ -73,7 +73,9 @@ async def test_copies_are_reported_besides_the_replies() -> None:
     assert sorted(events) == list(range(100, 120))
 
 
-async def test_images_are_encoded_beside_the_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_encode_image_runs_beside_steps_caches_results_and_reports_errors(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     fine = np.ones((1, 2, 1 << 21), np.float32)  # larger than a frame's header may be
 
     async def encode(key: int, action: str = "", values: Any = fine, keep: str = "") -> bool:
@@ -110,7 +112,7 @@ async def test_images_are_encoded_beside_the_steps(monkeypatch: pytest.MonkeyPat
                 await encode(3, "hang", np.ones(1))
 
 
-async def test_steps_are_answered_in_order_while_later_ones_wait() -> None:
+async def test_queued_steps_are_answered_in_submission_order() -> None:
     send, receive = trio.open_memory_channel[object](20)
     with trio.fail_after(DEADLINE_S):
         async with fake_executor() as executor:
@@ -192,7 +194,9 @@ async def test_a_caller_that_is_cancelled_does_not_put_later_replies_out_of_orde
 
 
 @pytest.mark.parametrize("end", ["crash", "stop"])
-async def test_what_an_executor_had_on_disk_goes_with_it(end: str, tmp_path: Path) -> None:
+async def test_scratch_directory_is_removed_on_worker_crash_or_stop(
+    end: str, tmp_path: Path
+) -> None:
     root = tmp_path / "scratch"
     directory = scratch.choose_directory_path(root)
     executor = WorkerExecutor(
@@ -219,7 +223,7 @@ async def test_what_an_executor_had_on_disk_goes_with_it(end: str, tmp_path: Pat
     assert not list(root.iterdir())
 
 
-async def test_kill_while_busy_reaches_all_waiters() -> None:
+async def test_killed_worker_raises_executor_died_in_all_pending_calls() -> None:
     deaths: list[str] = []
     with trio.fail_after(DEADLINE_S):
         async with fake_executor() as executor:
@@ -241,7 +245,7 @@ async def test_kill_while_busy_reaches_all_waiters() -> None:
     assert all("SIGKILL" in death for death in deaths)
 
 
-async def test_kill_while_idle_is_noticed_without_asking() -> None:
+async def test_wait_died_reports_a_worker_killed_while_idle() -> None:
     with trio.fail_after(DEADLINE_S):
         async with fake_executor() as executor:
             os.kill(executor.pid, signal.SIGKILL)
@@ -271,7 +275,7 @@ async def test_a_worker_that_hangs_is_killed() -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="macOS names a process after a link's target")
-async def test_a_compiler_counts_as_progress_while_it_works(
+async def test_running_compiler_defers_the_load_timeout(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PXD_SANDBOX", "off")
@@ -294,7 +298,7 @@ async def test_a_compiler_counts_as_progress_while_it_works(
 
 
 @pytest.mark.slow
-async def test_a_silent_load_hangs_only_once_it_stops_reading() -> None:
+async def test_silent_load_times_out_only_after_disk_reads_stop() -> None:
     spec = LoadSpec(path="/slow-disk", start=0, end=1, weight_bytes=200 << 20)
     fractions: list[float] = []
     with trio.fail_after(DEADLINE_S):
@@ -326,7 +330,7 @@ async def test_a_worker_that_is_frozen_between_steps_is_a_hang() -> None:
                 await executor.memory()
 
 
-async def test_a_step_that_takes_long_for_the_first_time_is_none() -> None:
+async def test_slow_first_step_is_not_treated_as_a_hang() -> None:
     with trio.fail_after(DEADLINE_S):
         async with fake_executor(watchdog=StepWatchdog(min_s=0.1)) as executor:
             await executor.load(SPEC, lambda _: None)
@@ -335,7 +339,7 @@ async def test_a_step_that_takes_long_for_the_first_time_is_none() -> None:
             assert not executor.hung
 
 
-async def test_a_refused_step_says_nothing_of_how_long_steps_take() -> None:
+async def test_nacked_step_does_not_shorten_the_watchdog_timeout() -> None:
     with trio.fail_after(DEADLINE_S):
         async with fake_executor(watchdog=StepWatchdog(min_s=0.1)) as executor:
             await executor.load(SPEC, lambda _: None)
@@ -343,7 +347,7 @@ async def test_a_refused_step_says_nothing_of_how_long_steps_take() -> None:
             assert isinstance(await run_step(executor, make_step("sleep:2"), BODY), Sampled)
 
 
-async def test_a_step_without_memory_leaves_the_worker_usable() -> None:
+async def test_out_of_memory_step_is_nacked_and_leaves_the_worker_usable() -> None:
     with trio.fail_after(DEADLINE_S):
         async with fake_executor() as executor:
             await executor.load(SPEC, lambda _: None)
@@ -380,7 +384,7 @@ async def test_cancellation_leaves_no_process() -> None:
     assert not psutil.pid_exists(executor.pid)
 
 
-async def test_what_the_body_raises_comes_out_as_it_is() -> None:
+async def test_executor_context_propagates_exceptions_unwrapped() -> None:
     with trio.fail_after(DEADLINE_S):
         with pytest.raises(KeyError):
             async with fake_executor():
@@ -393,7 +397,7 @@ async def test_a_process_that_cannot_be_started_counts_as_dead() -> None:
             pytest.fail("there is no such program")
 
 
-def test_an_unknown_kind_is_refused() -> None:
+def test_open_executor_rejects_an_unknown_engine() -> None:
     with pytest.raises(ExecutorError, match="unknown engine 'abacus'"):
         open_executor("abacus")
 

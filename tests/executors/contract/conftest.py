@@ -10,8 +10,8 @@ from tests.simulated_card.card import SimulatedCard, skip_without_card
 
 CUDA = ["torch on cuda"] if "torch" in installed_kinds() else []
 CARD = "llama.cpp on card"
-CARD_SAMPLE = ("decode_together", "blocks_that_others_have", "draft_tokens_share_a_step")
-LONG = ("are_the_same_on_any_pipeline", "after_reopening_in_the_middle")
+CARD_SAMPLE = ("decode_together", "live_or_released_blocks", "draft_tokens_share_a_step")
+LONG = ("identical_across_splits", "after_reopening_the_request")
 
 
 @pytest.fixture(scope="module", params=[*installed_kinds(), *CUDA, CARD, "toy"])

@@ -82,7 +82,7 @@ def sampling_for(vocabulary: Vocabulary, schema: Schema, **options: Any) -> Samp
 @pytest.mark.slow
 @settings(max_examples=settings().max_examples // 3, deadline=None)
 @given(schema=schemas, temperature=st.sampled_from([0.0, 1.0]), seed=st.integers(0, 99))
-def test_outputs_fit_and_are_the_same_on_any_pipeline(
+def test_json_schema_output_is_valid_and_identical_across_splits(
     pipelines: list[Pipeline],
     vocabulary: Vocabulary,
     schema: Schema,

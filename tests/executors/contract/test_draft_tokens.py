@@ -36,7 +36,7 @@ def model(kind: str, original: Path) -> Path:
 
 @pytest.mark.parametrize("cuts", [(), (3,), (2, 4)])
 @pytest.mark.parametrize("temperature", [0.0, 0.9])
-def test_several_samples_are_those_of_as_many_steps(
+def test_multi_sample_row_matches_stepwise_decoding_across_rollbacks(
     kind: str, model: Path, cuts: Sequence[int], temperature: float
 ) -> None:
     sampling = {1: SamplingParams(temperature=temperature, seed=7)}
@@ -80,7 +80,7 @@ def test_rows_with_and_without_draft_tokens_share_a_step(kind: str, model: Path)
         at = [place + count for place, count in zip(at, num_samples, strict=True)]
 
 
-def test_each_sample_has_its_log_probabilities(kind: str, model: Path) -> None:
+def test_multi_sample_row_has_the_logprobs_of_stepwise_decoding(kind: str, model: Path) -> None:
     pipeline = Pipeline.load(model, LAYERS, kinds=[kind])
     sampling = {1: SamplingParams(temperature=0, logprobs=2)}
     pipeline.prefill(1, PROMPT, samplings=sampling)
@@ -159,7 +159,9 @@ def test_positions_rolled_back_do_not_count_as_capacity(kind: str, model: Path) 
     assert "129 positions" in refused(engine, [Row(0, 124, 5, 5)])
 
 
-def test_windows_roll_back_or_say_that_they_cannot(kind: str, tmp_path: Path) -> None:
+def test_sliding_window_model_accepts_drafts_only_if_it_can_rollback(
+    kind: str, tmp_path: Path
+) -> None:
     if kind == "toy":
         pytest.skip("it runs no model with sliding windows")
     needs_safetensors(kind)
@@ -178,7 +180,7 @@ def test_windows_roll_back_or_say_that_they_cannot(kind: str, tmp_path: Path) ->
         run(engine, [Row(1, 0, 2, 1)], [NewRequest(1, GREEDY)])
 
 
-def test_penalties_need_the_draft_tokens(kind: str, model: Path) -> None:
+def test_draft_row_with_penalties_is_rejected_without_token_ids(kind: str, model: Path) -> None:
     engine, _ = loaded(kind, model)
     sampling = SamplingParams(presence_penalty=1.0)
     new_request = NewRequest(1, sampling, history=build_sampling_history(sampling, [1, 2], 1))

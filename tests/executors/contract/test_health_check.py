@@ -24,7 +24,9 @@ def model(tmp_path_factory: pytest.TempPathFactory, kind: str) -> Path:
     return in_format_of(kind, make_tiny_model("qwen3", tmp_path_factory.mktemp("models") / "qwen3"))
 
 
-def test_checks_between_steps_find_nothing_and_change_nothing(kind: str, model: Path) -> None:
+def test_health_checks_between_steps_pass_and_leave_output_unchanged(
+    kind: str, model: Path
+) -> None:
     ranges = (0, 2), (1 if EXECUTOR_KINDS[kind].can_skip_layers else 2, 4), (4, LAYERS)
     pipeline = Pipeline([load(kind, model, *layers) for layers in ranges])
     checks = [
@@ -42,7 +44,7 @@ def test_checks_between_steps_find_nothing_and_change_nothing(kind: str, model: 
 
 
 @pytest.mark.parametrize("layers", [(0, 2), (4, LAYERS)])
-def test_a_device_that_computes_wrongly_or_fails(
+def test_health_check_reports_wrong_results_and_errors_but_not_oom(
     kind: str, model: Path, monkeypatch: pytest.MonkeyPatch, layers: tuple[int, int]
 ) -> None:
     engine: Engine = load(kind, model, *layers)

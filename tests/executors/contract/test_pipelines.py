@@ -52,7 +52,7 @@ def opened(request: int, blocks: Sequence[int], **more: Any) -> dict[str, Any]:
     return {"new_requests": (new_request,), "new_blocks": (NewBlocks(request, tuple(blocks)),)}
 
 
-def test_any_cuts_and_chunks_give_the_same_tokens(kind: str, model: Path) -> None:
+def test_output_is_identical_for_any_split_and_prefill_chunk_size(kind: str, model: Path) -> None:
     whole = Pipeline.load(model, LAYERS, kinds=[kind])
     wanted = whole.generate(PROMPT, 10)
     assert len(set(wanted)) > 5
@@ -101,7 +101,7 @@ def test_requests_of_different_lengths_decode_together(kind: str, model: Path) -
         assert made[:6] == wanted[n][: len(made)]
 
 
-def test_a_hidden_state_that_is_off_by_a_hundredth_shows(kind: str, model: Path) -> None:
+def test_one_percent_hidden_state_error_changes_the_logprobs(kind: str, model: Path) -> None:
     """Or equal tokens would say nothing of the numbers."""
     first, _ = load(kind, model, 0, 3)
     last, _ = load(kind, model, 3, LAYERS)
@@ -125,7 +125,7 @@ def test_a_hidden_state_that_is_off_by_a_hundredth_shows(kind: str, model: Path)
     assert off > 1e-5
 
 
-def test_sizes_of_a_stage(kind: str, model: Path) -> None:
+def test_describe_and_load_report_layer_bytes_and_kv_capacity(kind: str, model: Path) -> None:
     described = Backend(kind).describe(model)
     checkpoint = describe_files(model)
     assert (described.layers, described.splits) == (LAYERS, (1, 2, 3, 4, 5))
@@ -140,7 +140,7 @@ def test_sizes_of_a_stage(kind: str, model: Path) -> None:
     assert engine.memory().requests == 0
 
 
-def test_the_device_is_measured(kind: str) -> None:
+def test_backend_measure_reports_device_kind_speed_and_memory(kind: str) -> None:
     device = Backend(kind).measure()
     assert device.executors == (kind,)
     assert device.kind in ("cpu", "metal", "cuda", "rocm", "vulkan")
@@ -150,7 +150,7 @@ def test_the_device_is_measured(kind: str) -> None:
     assert device.memory > 1 << 28
 
 
-def test_another_session_forgets_all_requests(kind: str, model: Path) -> None:
+def test_step_of_a_new_session_drops_all_open_requests(kind: str, model: Path) -> None:
     engine, _ = load(kind, model, 0, LAYERS)
     body = np.array(PROMPT, "<i4").tobytes()
     begun = step(0, [Row(1, 0, len(PROMPT), 0)], Tensor("i32", (len(PROMPT),)), **opened(1, [0]))
@@ -166,7 +166,7 @@ def test_another_session_forgets_all_requests(kind: str, model: Path) -> None:
 
 
 @pytest.mark.parametrize("cuts", [(), (2,)])
-def test_a_request_begins_with_blocks_that_others_have_or_had(
+def test_prefix_hits_use_live_or_released_blocks_but_not_reassigned_ones(
     kind: str, model: Path, cuts: Sequence[int]
 ) -> None:
     bounds = [0, *cuts, LAYERS]
@@ -204,7 +204,7 @@ def test_a_request_begins_with_blocks_that_others_have_or_had(
     assert (caught.value.code, caught.value.requests) == ("bad-step", (5,))
 
 
-def test_blocks_that_come_back_take_no_more_memory(kind: str, model: Path) -> None:
+def test_repeated_prefill_and_release_does_not_grow_memory(kind: str, model: Path) -> None:
     pipeline = Pipeline.load(model, LAYERS, kinds=[kind])
     [engine] = pipeline.engines
     held = []

@@ -103,7 +103,7 @@ def rejected(engine: Engine, step: Step, body: bytes) -> StepRejected:
         ([Row(1, 4, 2, 2), Row(1, 5, 1, 1)], [], "bad-step", (1,)),
     ],
 )
-def test_a_step_that_does_not_fit_is_rejected_and_harms_nobody(
+def test_invalid_step_is_rejected_and_leaves_open_requests_intact(
     kind: str,
     model: Path,
     rows: list[Row],
@@ -156,13 +156,13 @@ def test_a_step_beyond_the_kv_budget_is_rejected(kind: str, model: Path) -> None
     assert engine.step(same_blocks, body) == ()
 
 
-def test_nothing_runs_before_a_load(kind: str) -> None:
+def test_step_before_load_is_rejected_as_not_ready(kind: str) -> None:
     tensor, body = tokens(1)
     step = make_step([Row(1, 0, 1, 1)], tensor, [1])
     assert rejected(new_engine(kind), step, body).code == "not-ready"
 
 
-def test_a_step_without_rows_releases_and_answers(kind: str, model: Path) -> None:
+def test_empty_step_releases_requests_and_returns_empty_output(kind: str, model: Path) -> None:
     tensor, body = tokens(4)
     empty = make_step([], Tensor("i32", (0,)), releases=[1, 99])
     for engine, answer in (
@@ -175,7 +175,7 @@ def test_a_step_without_rows_releases_and_answers(kind: str, model: Path) -> Non
         assert engine.memory().requests == 0
 
 
-def test_it_reports_what_it_holds_and_what_it_keeps(kind: str, model: Path) -> None:
+def test_engine_memory_counts_in_use_and_cached_kv_blocks(kind: str, model: Path) -> None:
     engine = load(kind, model)
     tensor, body = tokens(BLOCK_TOKENS + 1)
     engine.step(make_step([Row(0, 0, BLOCK_TOKENS + 1, 0)], tensor, [0]), body)
@@ -188,7 +188,9 @@ def test_it_reports_what_it_holds_and_what_it_keeps(kind: str, model: Path) -> N
     assert (engine.memory().held, engine.memory().kept) == (2, 0)
 
 
-def test_one_step_may_fill_and_decode_and_mix_requests(kind: str, model: Path) -> None:
+def test_one_step_can_mix_prefill_and_decode_rows_of_several_requests(
+    kind: str, model: Path
+) -> None:
     pipeline = Pipeline.load(model, LAYERS, [2], kinds=[kind])
     wanted = {number: pipeline.generate(PROMPT[number:], 1) for number in (1, 2, 3)}
     pipeline.prefill(3, PROMPT[3:])
@@ -239,7 +241,7 @@ PENALTIES = {
 }
 
 
-def test_penalties_are_the_same_alone_in_a_batch_and_after_reopening_in_the_middle(
+def test_penalties_match_alone_batched_and_after_reopening_the_request(
     kind: str,
     model: Path,
 ) -> None:
@@ -275,7 +277,9 @@ def test_penalties_are_the_same_alone_in_a_batch_and_after_reopening_in_the_midd
         assert alone[number] != PROMPT[number:] + plain.generate(PROMPT[number:], 12)
 
 
-def test_tokens_that_do_not_exist_are_of_no_consequence(kind: str, model: Path) -> None:
+def test_out_of_vocabulary_ids_in_sampling_params_and_history_are_ignored(
+    kind: str, model: Path
+) -> None:
     """They may come from any head; the vocabulary is this stage's."""
     pipeline = Pipeline.load(model, LAYERS, kinds=[kind])
     wanted = pipeline.generate(PROMPT, 2)
@@ -320,7 +324,7 @@ def test_logits_that_are_not_finite_end_the_step_but_not_the_engine(
 
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), float("-inf")])
-def test_hidden_states_that_are_not_finite_are_named_where_they_arise(
+def test_non_finite_hidden_states_error_names_the_stages_layers(
     kind: str, original: Path, tmp_path: Path, bad: float
 ) -> None:
     def poison(weights: dict[str, mx.array]) -> dict[str, mx.array]:
@@ -374,7 +378,7 @@ def where_a_step_runs(kind: str) -> tuple[Any, str]:
         (ValueError("out of memory"), "executor-failed"),
     ],
 )
-def test_a_step_without_memory_says_so_and_frees_what_it_had(
+def test_forward_error_maps_to_oom_or_failed_and_releases_the_request(
     kind: str, model: Path, monkeypatch: pytest.MonkeyPatch, error: Exception, code: str
 ) -> None:
     runs_steps = where_a_step_runs(kind)
@@ -412,7 +416,7 @@ def test_only_own_layers_take_memory(kind: str, model: Path) -> None:
     assert 0 <= taken - sum(description.layer_bytes[2:4]) < 4096
 
 
-def test_progress_grows_to_one(kind: str, model: Path) -> None:
+def test_load_progress_rises_monotonically_to_one(kind: str, model: Path) -> None:
     seen: list[float] = []
     new_engine(kind).load(LoadSpec(path=str(model), start=0, end=LAYERS), seen.append)
     assert seen == sorted(seen)
@@ -429,7 +433,7 @@ def test_a_stage_loads_with_only_its_own_tensors(kind: str, sharded: Path, tmp_p
     assert Pipeline(engines).generate(PROMPT, 4) == wanted
 
 
-def test_refused_loads_say_why_and_may_be_followed_by_a_right_one(
+def test_invalid_load_gives_a_clear_error_and_leaves_the_engine_usable(
     kind: str, model: Path, tmp_path: Path
 ) -> None:
     engine = new_engine(kind)

@@ -54,7 +54,7 @@ def in_torch(array: mx.array) -> Any:
 
 
 @pytest.mark.parametrize("dtype", DTYPES)
-def test_every_bit_survives(kind: str, dtype: str) -> None:
+def test_to_wire_from_wire_round_trip_is_bit_exact(kind: str, dtype: str) -> None:
     values = [[1.5, -0.0, math.inf], [math.nan, 1e-7, -65504.0]]
     array = mx.array(values).astype(DTYPES[dtype])
     tensor, body = to_wire(array, kind)

@@ -48,7 +48,7 @@ def renamed(old: str, new: str) -> Editor:
         ),
     ],
 )
-def test_what_a_model_has_no_use_for_is_refused(
+def test_load_rejects_renamed_unused_or_misshapen_tensors(
     kind: str, model: Path, tmp_path: Path, edit: Editor, message: str
 ) -> None:
     path = edited_copy(model, tmp_path / "edited", edit)
@@ -56,7 +56,9 @@ def test_what_a_model_has_no_use_for_is_refused(
         load(kind, path)
 
 
-def test_what_makes_no_difference_is_left_out(kind: str, model: Path, tmp_path: Path) -> None:
+def test_load_ignores_extra_inv_freq_mtp_and_vision_tensors(
+    kind: str, model: Path, tmp_path: Path
+) -> None:
     def more(weights: dict[str, mx.array]) -> dict[str, mx.array]:
         extra = (
             "model.layers.0.self_attn.rotary_emb.inv_freq",
@@ -72,7 +74,7 @@ def test_what_makes_no_difference_is_left_out(kind: str, model: Path, tmp_path: 
     load(kind, path, 3, 6)
 
 
-def test_a_missing_end_of_the_model_is_noticed_where_it_is_needed(
+def test_missing_tied_embedding_fails_only_the_first_and_last_stage(
     kind: str, model: Path, tmp_path: Path
 ) -> None:
     path = edited_copy(
@@ -86,7 +88,7 @@ def test_a_missing_end_of_the_model_is_noticed_where_it_is_needed(
             load(kind, path, start, end)
 
 
-def test_tensors_of_the_wrong_shape_are_noticed(kind: str, model: Path, tmp_path: Path) -> None:
+def test_load_rejects_a_tensor_of_the_wrong_shape(kind: str, model: Path, tmp_path: Path) -> None:
     def widen(weights: dict[str, mx.array]) -> dict[str, mx.array]:
         name = "model.layers.1.mlp.up_proj.weight"
         return {**weights, name: mx.concatenate([weights[name]] * 2)}
@@ -96,7 +98,7 @@ def test_tensors_of_the_wrong_shape_are_noticed(kind: str, model: Path, tmp_path
         load(kind, path, 0, 3)
 
 
-def test_a_truncated_file_is_noticed(kind: str, model: Path, tmp_path: Path) -> None:
+def test_load_rejects_a_truncated_safetensors_file(kind: str, model: Path, tmp_path: Path) -> None:
     shutil.copytree(model, tmp_path / "cut")
     file = tmp_path / "cut" / "model.safetensors"
     file.write_bytes(file.read_bytes()[:-100])

@@ -19,7 +19,7 @@ def begun(tables: BlockTables, request: int, blocks: Sequence[int], length: int)
     tables.mark_written(request, 0, length)
 
 
-def test_a_table_is_what_was_allocated_in_order() -> None:
+def test_table_keeps_allocation_order_and_release_caches_written_blocks() -> None:
     tables = BlockTables(8)
     tables.open([new_request(1)], [NewBlocks(1, (5, 2)), NewBlocks(9, (3,))])
     tables.open([], [NewBlocks(1, (7,))])
@@ -31,7 +31,7 @@ def test_a_table_is_what_was_allocated_in_order() -> None:
     assert (tables.num_used, tables.num_cached) == (0, 2)
 
 
-def test_hits_are_copied_unless_they_stay_at_their_index() -> None:
+def test_open_copies_prefix_hit_block_only_if_assigned_a_different_block() -> None:
     tables = BlockTables(8)
     begun(tables, 1, [4, 6], 2 * BLOCK_TOKENS)
     tables.release([1])
@@ -51,7 +51,7 @@ def test_hits_are_copied_unless_they_stay_at_their_index() -> None:
         ([4, 6], BLOCK_TOKENS, "2 blocks for 64 positions"),
     ],
 )
-def test_hits_that_are_not_there_are_refused(
+def test_check_rejects_misordered_unwritten_or_miscounted_prefix_hits(
     hits: list[int], cached: int | None, words: str
 ) -> None:
     tables = BlockTables(8)
@@ -61,7 +61,7 @@ def test_hits_that_are_not_there_are_refused(
         tables.check([new_request(2, hits, cached)], [NewBlocks(2, (0, 1, 2))], {})
 
 
-def test_what_was_given_away_or_lost_is_no_hit() -> None:
+def test_check_rejects_hits_on_reassigned_discarded_or_cleared_blocks() -> None:
     tables = BlockTables(8)
     begun(tables, 1, [4], BLOCK_TOKENS)
     tables.release([1])
@@ -78,7 +78,7 @@ def test_what_was_given_away_or_lost_is_no_hit() -> None:
         tables.check([new_request(3, [1])], [NewBlocks(3, (0,))], {})
 
 
-def test_what_is_rolled_back_is_no_hit_any_more() -> None:
+def test_check_rejects_a_hit_on_a_rolled_back_block() -> None:
     tables = BlockTables(8)
     begun(tables, 1, [4], BLOCK_TOKENS)
     tables.mark_written(1, BLOCK_TOKENS - 4, BLOCK_TOKENS - 2)
@@ -86,7 +86,7 @@ def test_what_is_rolled_back_is_no_hit_any_more() -> None:
         tables.check([new_request(3, [4])], [NewBlocks(3, (0,))], {})
 
 
-def test_too_few_blocks_and_blocks_that_there_are_not() -> None:
+def test_check_rejects_too_few_or_out_of_range_blocks() -> None:
     tables = BlockTables(4)
     tables.check([new_request(1)], [NewBlocks(1, (3,))], {1: BLOCK_TOKENS})
     with pytest.raises(TableError, match="has too few blocks for 65 positions"):
@@ -97,7 +97,7 @@ def test_too_few_blocks_and_blocks_that_there_are_not() -> None:
     tables.check([], [NewBlocks(2, (1,))], {2: 2 * BLOCK_TOKENS})
 
 
-def test_whose_a_block_is_and_whether_it_is_full() -> None:
+def test_owners_and_is_full_track_writes_release_and_discard() -> None:
     tables = BlockTables(8)
     begun(tables, 1, [4, 6], BLOCK_TOKENS + 1)
     begun(tables, 2, [3], BLOCK_TOKENS)

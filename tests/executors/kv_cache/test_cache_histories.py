@@ -63,7 +63,7 @@ def make_gguf(family: str, layers: int, root: Path, monkeypatch: pytest.MonkeyPa
 
 @pytest.mark.parametrize("seed", extended_except(range(3), 0))
 @pytest.mark.parametrize("setup", extended_except(USUAL_SETUPS + OTHER_SETUPS, *USUAL_SETUPS))
-def test_answers_after_hits_within_blocks_equal_uncached_ones(
+def test_random_histories_with_mid_block_prefix_hits_match_uncached_output(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, setup: str, seed: int
 ) -> None:
     family, engines, cuts, kv_bits = setup.split()

@@ -127,7 +127,7 @@ class Served:
 
 
 @pytest.mark.parametrize(("kind", "cuts"), [case for case in CASES if case[0] in KINDS])
-def test_everybody_gets_what_it_would_get_alone(
+def test_concurrent_requests_with_offloading_match_their_solo_outputs(
     model: Path,
     requests: list[EngineRequest],
     alone: dict[int, list[int]],
@@ -200,7 +200,9 @@ def test_a_stage_that_skips_layers_can_offload(model: Path, tmp_path: Path, kind
 
 
 @pytest.mark.parametrize("damage", ["cut off", "changed", "deleted"])
-def test_what_cannot_be_read_is_computed_again(model: Path, tmp_path: Path, damage: str) -> None:
+def test_damaged_or_deleted_offload_files_are_recomputed(
+    model: Path, tmp_path: Path, damage: str
+) -> None:
     def harm() -> None:
         for file in tmp_path.glob("*/*"):
             size = file.stat().st_size
@@ -217,7 +219,7 @@ def test_what_cannot_be_read_is_computed_again(model: Path, tmp_path: Path, dama
     assert sum(bool(file.read_bytes().strip(b"\0")) for file in tmp_path.glob("*/*")) == 3
 
 
-def test_another_variant_of_a_model_has_other_files(model: Path, tmp_path: Path) -> None:
+def test_model_variants_do_not_share_offload_files(model: Path, tmp_path: Path) -> None:
     for variant in (ModelVariant(), ModelVariant(scaled_context=256)):
         offloading: Any = {"offload_bytes": 1 << 24, "offload_directory": str(tmp_path)}
         served = Served(Engines(model, (), "mlx", variant=variant, **offloading), kv_tokens=256)
@@ -231,7 +233,7 @@ def test_another_variant_of_a_model_has_other_files(model: Path, tmp_path: Path)
 
 
 @pytest.mark.parametrize("call", ["write", "read"])
-def test_no_error_of_a_copy_leaves_a_request_waiting(
+def test_request_completes_despite_offload_read_or_write_errors(
     model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
     served = Served(open_engines(model, (), tmp_path), kv_tokens=7 * BLOCK_TOKENS)
@@ -240,7 +242,9 @@ def test_no_error_of_a_copy_leaves_a_request_waiting(
     assert first == second
 
 
-def test_no_directory_and_no_space_mean_no_offloading(model: Path, tmp_path: Path) -> None:
+def test_offloading_is_off_with_an_unusable_directory_or_tiny_budget(
+    model: Path, tmp_path: Path
+) -> None:
     (tmp_path / "file").touch()
     for directory, size in ((tmp_path / "file" / "cache", 32 << 20), (tmp_path, 1000)):
         engine = Backend("mlx").engine()
@@ -269,7 +273,9 @@ def empty_step(number: int = 0, **more: Any) -> Step:
 
 
 @each_kind
-def test_absurd_copies_are_reported_as_failed(model: Path, tmp_path: Path, kind: str) -> None:
+def test_block_copies_with_invalid_blocks_or_slots_are_reported_as_failed(
+    model: Path, tmp_path: Path, kind: str
+) -> None:
     engines = open_engines(model, (), tmp_path, kind)
     [engine] = engines.stages
     slots = engines.info.capabilities.offload_slots
@@ -304,7 +310,9 @@ def test_absurd_copies_are_reported_as_failed(model: Path, tmp_path: Path, kind:
 
 
 @each_kind
-def test_who_leaves_during_a_load_leaves_nothing(model: Path, tmp_path: Path, kind: str) -> None:
+def test_cancel_during_an_offload_load_leaks_no_blocks(
+    model: Path, tmp_path: Path, kind: str
+) -> None:
     """Before the first of its blocks is there, so that it has no arrays yet."""
     served = Served(open_engines(model, (2,), tmp_path, kind), kv_tokens=7 * BLOCK_TOKENS)
 
@@ -327,7 +335,7 @@ def test_who_leaves_during_a_load_leaves_nothing(model: Path, tmp_path: Path, ki
 
 
 @each_kind
-def test_a_new_session_finds_what_the_last_one_stored(
+def test_new_session_loads_blocks_offloaded_by_the_previous_one(
     model: Path, tmp_path: Path, kind: str
 ) -> None:
     engines = open_engines(model, (2,), tmp_path, kind)

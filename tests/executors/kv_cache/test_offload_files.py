@@ -22,7 +22,7 @@ def fill(files: SlotFiles, count: int) -> None:
         files.touch(slot, bytes([slot]) * 32)
 
 
-def test_models_share_the_limit_and_the_least_recently_used_blocks_go(tmp_path: Path) -> None:
+def test_models_share_the_disk_limit_with_lru_eviction(tmp_path: Path) -> None:
     first, second = open_files(tmp_path, "first"), open_files(tmp_path, "second")
     fill(first, first.slots)
     assert len(first.contents()) == first.slots, "alone, it loses none"
@@ -36,7 +36,9 @@ def test_models_share_the_limit_and_the_least_recently_used_blocks_go(tmp_path: 
     assert (second.contents(), first.read(0)) == ({}, bytes(SLOT))
 
 
-def test_a_disk_is_never_filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_slot_files_respect_the_disk_reserve_and_recover_when_space_returns(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     disk = SimpleNamespace(free=DISK_RESERVE + 8 * FILE)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
     files = open_files(tmp_path, "model")
@@ -54,7 +56,7 @@ def test_a_disk_is_never_filled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 @pytest.mark.parametrize("other", ["block", "model"])
-def test_a_file_in_the_place_of_another_is_damaged(tmp_path: Path, other: str) -> None:
+def test_read_rejects_a_file_copied_from_another_block_or_model(tmp_path: Path, other: str) -> None:
     files = open_files(tmp_path, "model")
     fill(files, 2)
     target, source = sorted(tmp_path.glob("*/*"))

@@ -32,7 +32,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("dtype", ["float32", "bfloat16", "float16"])
-def test_each_value_is_within_a_step_of_its_own_group(dtype: str) -> None:
+def test_pack_unpack_error_is_bounded_by_the_groups_quantization_step(dtype: str) -> None:
     sizes = torch.tensor([0, 0.01, 300]).repeat_interleave(32)
     floats = (torch.randn(5, 2, 96) * sizes).to(getattr(torch, dtype))
     errors = (unpack(pack(floats).transpose(0, 1)).transpose(0, 1) - floats).abs()
@@ -43,7 +43,7 @@ def test_each_value_is_within_a_step_of_its_own_group(dtype: str) -> None:
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_hits_batches_draft_tokens_and_offloading_keep_the_values(
+def test_8_bit_kv_keeps_logprobs_across_hits_batches_drafts_and_offload(
     model: Path, kind: str, tmp_path: Path
 ) -> None:
     def load(**spec: Any) -> ScheduledPipeline:
@@ -73,7 +73,7 @@ def test_hits_batches_draft_tokens_and_offloading_keep_the_values(
     assert last.kv_cache.block_format().nbytes == 2 * size * BLOCK_TOKENS
 
 
-def test_mlx_has_the_values_of_its_quantized_cache(model: Path) -> None:
+def test_mlx_8_bit_kv_matches_mlx_lm_quantized_kv_cache(model: Path) -> None:
     import mlx.core as mx
     from mlx_lm.models.cache import KVCache, QuantizedKVCache
 
@@ -98,7 +98,9 @@ def test_mlx_batches_no_more_than_it_has_memory_to_dequantise(model: Path) -> No
 
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize("reason", ["heads have 16 values", "only state, windows"])
-def test_what_cannot_be_stored_so_is_refused(kind: str, reason: str, tmp_path: Path) -> None:
+def test_kv_bits_8_is_refused_for_small_head_dim_or_window_only_models(
+    kind: str, reason: str, tmp_path: Path
+) -> None:
     path = make_torch_model("llama", tmp_path)
     if "windows" in reason:
         config = json.loads((path / "config.json").read_text())

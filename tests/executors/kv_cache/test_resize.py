@@ -18,7 +18,7 @@ from tests.executors.scheduled import ScheduledPipeline
 pytestmark = pytest.mark.slow
 
 
-def test_a_cpu_has_pages_only_for_blocks_in_use() -> None:
+def test_torch_cpu_cache_is_resident_only_for_used_blocks_across_resizes() -> None:
     torch = pytest.importorskip("torch")
     from pxd.executors.torch.kv_cache import KVShape, TorchKVCache
 
@@ -38,7 +38,7 @@ def test_a_cpu_has_pages_only_for_blocks_in_use() -> None:
     assert (cache.values[1][: 20 * BLOCK_TOKENS] == 7).all()
 
 
-def test_no_row_reaches_beyond_a_pool_that_has_shrunk() -> None:
+def test_shrinking_drops_requests_and_rejects_blocks_beyond_the_new_pool() -> None:
     """This head never says which blocks it uses."""
     pytest.importorskip("torch")
     pipeline = Pipeline.load(DEMO_DIRECTORY, 3, kinds=["torch"])
@@ -59,7 +59,7 @@ def test_no_row_reaches_beyond_a_pool_that_has_shrunk() -> None:
     ("pass_cost", "max_padding", "sizes"),
     [(10**6, 10**6, [8]), (1024, 10**6, [1, 7]), (10**6, 1000, [1, 7]), (10**6, 100, [1] * 8)],
 )
-def test_mlx_pads_only_where_that_pays_and_fits(
+def test_group_by_length_limits_padding_by_pass_cost_and_max_padding(
     pass_cost: int, max_padding: int, sizes: list[int]
 ) -> None:
     pytest.importorskip("mlx.core")
@@ -70,7 +70,7 @@ def test_mlx_pads_only_where_that_pays_and_fits(
     assert [len(group) for group in groups] == sizes
 
 
-def test_mlx_holds_what_it_counts(
+def test_mlx_kv_memory_stays_within_its_block_budget(
     monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest
 ) -> None:
     """A conversation beside short requests, in a cache that they fill."""

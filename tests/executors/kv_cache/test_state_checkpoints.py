@@ -110,7 +110,9 @@ def test_the_latest_prefix_survives_when_the_cache_shrinks(pipeline: ScheduledPi
     assert_same(output, wanted)
 
 
-def test_a_turn_keeps_only_the_blocks_that_the_next_one_left(pipeline: ScheduledPipeline) -> None:
+def test_branching_turns_keep_few_blocks_and_the_longer_prefix_still_hits(
+    pipeline: ScheduledPipeline,
+) -> None:
     """The third prompt takes over the first four blocks, and the fourth needs the fifth again."""
     wanted = uncached(pipeline, TEXT[:370], 2)
     pipeline.start(offload_slots=0)
@@ -133,7 +135,7 @@ def test_rejected_draft_tokens_are_rolled_back(pipeline: ScheduledPipeline) -> N
 
 
 @pytest.mark.parametrize(("num_requests", "drafts"), [(1, 4), (2, 0)], ids=["drafts", "batch"])
-def test_the_next_turn_resumes_within_the_output(
+def test_next_turn_hits_a_checkpoint_inside_the_previous_output(
     pipeline: ScheduledPipeline, num_requests: int, drafts: int
 ) -> None:
     prompts = [TEXT[:124], TEXT[200:340]][:num_requests]
@@ -147,7 +149,7 @@ def test_the_next_turn_resumes_within_the_output(
     assert_same(got, wanted)
 
 
-def test_a_preempted_request_goes_on(pipeline: ScheduledPipeline) -> None:
+def test_preempted_request_resumes_with_the_same_output(pipeline: ScheduledPipeline) -> None:
     prompts = [TEXT[:126], TEXT[1:127]]
     wanted = [uncached(pipeline, prompt, 6) for prompt in prompts]
     pipeline.start(kv_tokens=5 * BLOCK_TOKENS, offload_slots=0)
@@ -192,7 +194,7 @@ def test_a_prefix_without_its_state_is_rejected(pipeline: ScheduledPipeline, fau
         pipeline.engines[0].step(step, bytes(4))
 
 
-def test_a_replay_takes_its_own_tokens_out_of_the_inputs() -> None:
+def test_replay_build_inputs_slices_out_the_requests_accepted_tokens() -> None:
     rows = (Row(1, 0, 1, 0), Row(2, 7, 3, 3))
     step = Step(pipeline="p", session=0, step=0, rows=rows, tensor=Tensor("f16", (4, 1)))
     replay = Replay.from_step(step, b"aabbccdd", 2, None)

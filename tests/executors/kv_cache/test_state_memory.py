@@ -67,7 +67,7 @@ def max_held(path: Path, kind: str, tokens: int, long: int) -> tuple[int, int]:
 
 
 @pytest.mark.parametrize(("kind", "architecture"), [("mlx", "qwen3_5"), ("torch", "gemma3_text")])
-def test_256_requests_stay_within_the_plan(
+def test_kv_and_state_of_256_requests_stay_within_the_planned_bytes(
     kind: str, architecture: str, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     # A reused buffer may be twice as large as one of these small arrays.

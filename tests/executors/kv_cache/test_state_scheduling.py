@@ -136,7 +136,7 @@ def test_an_agents_turns_compute_only_what_is_new(tmp_path: Path) -> None:
     assert computed(pipeline, SYSTEM + message(99, 100)) <= 100 + BLOCK_TOKENS
 
 
-def test_turns_resume_up_to_the_last_token_of_the_context(tmp_path: Path) -> None:
+def test_turns_hit_the_prefix_cache_until_the_context_is_full(tmp_path: Path) -> None:
     pipeline = pipeline_of(tmp_path, 32)
     pipeline.start(max_running=2)
     history = SYSTEM + message(1, 43)
@@ -147,7 +147,7 @@ def test_turns_resume_up_to_the_last_token_of_the_context(tmp_path: Path) -> Non
     assert len(history) + 5 == pipeline.scheduler.kv_cache.capacity
 
 
-def test_a_short_message_may_precede_the_system_prompt(tmp_path: Path) -> None:
+def test_system_prompt_is_checkpointed_even_after_a_short_first_message(tmp_path: Path) -> None:
     pipeline = pipeline_of(tmp_path, 99)
     pipeline.start()
     system = message(1, 70) + SYSTEM
@@ -155,7 +155,7 @@ def test_a_short_message_may_precede_the_system_prompt(tmp_path: Path) -> None:
     assert computed(pipeline, system + message(4, 100)) <= 100 + BLOCK_TOKENS
 
 
-def test_the_last_message_may_be_replaced(tmp_path: Path) -> None:
+def test_replacing_the_last_message_keeps_the_history_cached(tmp_path: Path) -> None:
     pipeline = pipeline_of(tmp_path, 99)
     pipeline.start()
     history = SYSTEM + message(1, 400)
@@ -163,7 +163,7 @@ def test_the_last_message_may_be_replaced(tmp_path: Path) -> None:
     assert computed(pipeline, history + message(3, 100) + THINK) <= 104 + BLOCK_TOKENS
 
 
-def test_without_ends_of_messages_state_is_saved_where_prompts_part(tmp_path: Path) -> None:
+def test_without_message_ends_state_is_saved_where_prompts_diverge(tmp_path: Path) -> None:
     pipeline = pipeline_of(tmp_path, 99)
     pipeline.start()
     prompts = (message(0, 2600) + message(seed, 200) for seed in (1, 2, 3))
@@ -188,7 +188,7 @@ def test_running_requests_take_no_blocks_for_their_state(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("states", [1, 2])
-def test_a_snapshot_for_draft_tokens_counts_as_a_state(tmp_path: Path, states: int) -> None:
+def test_draft_snapshot_counts_against_max_running(tmp_path: Path, states: int) -> None:
     pipeline, prompt = pipeline_of(tmp_path, 40), message(0, 9)
     pipeline.start(lambda: Guesser(prompt + answer(prompt, 9)), max_running=states, max_in_flight=3)
     (engine,), held = pipeline.engines, []

@@ -67,7 +67,7 @@ def largest_batch(card: SimulatedCard, pipeline: ScheduledPipeline) -> int:
 
 
 @pytest.mark.parametrize("family", ["gemma4", "qwen35moe", "glm-5", "deepseek4", "minimax-m3"])
-def test_a_simulation_needs_no_memory_and_says_what_a_context_takes(
+def test_simulate_context_bytes_matches_real_allocation_on_a_full_gpu(
     tmp_path: Path, card: SimulatedCard, family: str
 ) -> None:
     file = tiny_gguf(family, 6, tmp_path)
@@ -81,13 +81,17 @@ def test_a_simulation_needs_no_memory_and_says_what_a_context_takes(
     assert simulated == pytest.approx(allocated, rel=0.02)
 
 
-def test_free_memory_gives_two_contexts_and_the_largest_batch(card: SimulatedCard) -> None:
+def test_ample_memory_gives_kv_for_twice_the_context_and_the_full_batch(
+    card: SimulatedCard,
+) -> None:
     pipeline = load(card, free_mib=6000)
     assert pipeline.infos[0].capabilities.kv_tokens == 2 * CONTEXT
     assert largest_batch(card, pipeline) == FULL_BATCH
 
 
-def test_context_beyond_64k_shrinks_before_the_layout(card: SimulatedCard) -> None:
+def test_low_memory_shrinks_context_beyond_64k_before_batch_or_max_requests(
+    card: SimulatedCard,
+) -> None:
     allocated = load(card, free_mib=500, context=4 * CONTEXT).infos[0].capabilities
     assert CONTEXT <= allocated.kv_tokens < 2 * CONTEXT
     assert (allocated.batch, allocated.max_requests) == (FULL_BATCH, 4)
@@ -122,7 +126,7 @@ def test_a_refused_allocation_is_followed_by_a_smaller_one(
     assert largest_batch(card, pipeline) == FULL_BATCH
 
 
-def test_unified_memory_also_holds_the_compute_buffer_of_the_host(tmp_path: Path) -> None:
+def test_simulate_context_bytes_counts_host_buffers_on_unified_memory(tmp_path: Path) -> None:
     skip_without_card()
     file = tiny_gguf("gemma4", 6, tmp_path)
     size = ContextSize(CONTEXT, sequences=1)

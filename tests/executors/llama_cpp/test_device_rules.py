@@ -25,7 +25,7 @@ def needs_card() -> None:
 
 
 @pytest.mark.parametrize("cuts", [(), (2,)], ids=["logits", "hidden-states"])
-def test_a_late_failure_fails_its_own_step_and_the_health_check(
+def test_async_gpu_failure_fails_its_own_step_and_the_health_check(
     tmp_path: Path, cuts: tuple[int, ...]
 ) -> None:
     card = SimulatedCard(tmp_path / "card")
@@ -40,7 +40,7 @@ def test_a_late_failure_fails_its_own_step_and_the_health_check(
         assert "Insufficient Memory" in health_check.run().fault
 
 
-def test_the_engine_alone_frees_its_buffers_before_metal_checks_them(tmp_path: Path) -> None:
+def test_standalone_engine_exits_cleanly_on_metal(tmp_path: Path) -> None:
     card = SimulatedCard(tmp_path / "card", is_metal=True)
     program = """
 import pathlib, sys

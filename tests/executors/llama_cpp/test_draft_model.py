@@ -67,7 +67,7 @@ def test_drafts_are_those_of_llama_server(tmp_path: Path, kind: str, bounds: Seq
 
 @whole_and_split
 @pytest.mark.parametrize("kind", extended_except(list(TARGETS), "dflash"))
-def test_answers_stay_the_same_after_a_prefix_hit_and_beside_a_request(
+def test_drafts_keep_output_with_prefix_hits_and_concurrent_requests(
     tmp_path: Path, kind: str, bounds: Sequence[int]
 ) -> None:
     pipeline = load(write_with_drafter(kind, tmp_path), bounds)
@@ -109,7 +109,7 @@ def test_deepseek_v4_keeps_its_prefix_cache_with_drafts(tmp_path: Path, num_draf
         pytest.param("dflash", {}, "not finite", id="damaged-weights"),
     ],
 )
-def test_a_bad_draft_file_costs_only_the_drafts(
+def test_bad_draft_file_disables_drafting_but_the_model_still_serves(
     tmp_path: Path, kind: str, settings: dict, reason: str
 ) -> None:
     model = write_with_drafter(kind, tmp_path, **settings)
@@ -124,7 +124,7 @@ def test_a_bad_draft_file_costs_only_the_drafts(
     Reference(tmp_path).check(PROMPT[:20], output)
 
 
-def test_the_drafter_yields_to_the_context_and_returns_without_a_reload(tmp_path: Path) -> None:
+def test_rebuild_drops_the_drafter_for_context_and_restores_it_with_memory(tmp_path: Path) -> None:
     pipeline = load(write_with_drafter("dflash", tmp_path))
     [engine] = pipeline.engines
     weights = weakref.ref(engine.runner.config.mtp_head.model)
@@ -143,7 +143,7 @@ def test_the_drafter_yields_to_the_context_and_returns_without_a_reload(tmp_path
     assert any(step.rows[0].num_samples == 4 for step in pipeline.steps if step.rows)
 
 
-async def test_show_tells_of_a_drafter_that_fails_while_serving(
+async def test_why_no_drafter_reports_a_drafter_that_failed_while_serving(
     autojump_clock: MockClock, tmp_path: Path
 ) -> None:
     pipeline = load(write_with_drafter("dflash", tmp_path))

@@ -38,7 +38,7 @@ whole_and_split = pytest.mark.parametrize("bounds", [WHOLE, SPLIT], ids=["whole"
 @pytest.mark.parametrize(
     "family", extended_except(["qwen35", "qwen35moe", "qwen3next", "glm4moe"], "qwen35")
 )
-def test_requests_that_join_and_leave_share_passes_and_keep_their_tokens(
+def test_staggered_drafting_requests_are_batched_and_match_solo_output(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     family: str,
@@ -89,7 +89,7 @@ class RandomPolicy(SpeculationPolicy):
 
 @whole_and_split
 @pytest.mark.parametrize("seed", extended_except([str(seed) for seed in range(12)], "0"))
-def test_random_histories_give_llama_cpps_own_probabilities(
+def test_random_draft_schedules_match_plain_llama_cpp_logprobs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: str, bounds: Sequence[int]
 ) -> None:
     """All sequences are in use, while the cache spills to disk and health checks run."""

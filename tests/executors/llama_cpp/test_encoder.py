@@ -19,7 +19,7 @@ from tests.models.model_directory import make_model_directory
 
 
 @pytest.mark.parametrize("name", [name for name in ENCODERS if name != "bert-reranker"])
-def test_the_file_computes_what_the_original_does(
+def test_gguf_encoder_outputs_match_transformers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str
 ) -> None:
     monkeypatch.setattr(encoder, "CALL_TOKENS", 32)  # so that texts take several calls

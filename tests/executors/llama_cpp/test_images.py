@@ -104,7 +104,7 @@ def test_images_give_the_logits_of_llama_cpp(tmp_path: Path, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", extended_except(MODELS, "gemma3", "qwen3vl_merger"))
-def test_a_second_turn_with_an_image_gets_the_computed_answer(tmp_path: Path, name: str) -> None:
+def test_restored_cache_with_an_image_matches_recomputed_output(tmp_path: Path, name: str) -> None:
     directory = make_model_directory(tiny_seeing_gguf(name, LAYERS, tmp_path), tmp_path / "linked")
     tokenizer = ChatTokenizer.load(directory)
     processor = tokenizer.image_processor(directory)
@@ -124,7 +124,7 @@ def test_every_kind_of_projector_is_tested() -> None:
 @pytest.mark.parametrize(
     "name", extended_except(["idefics3", "gemma4v", "pixtral", "qwen2vl_merger"], "qwen2vl_merger")
 )
-def test_llama_cpp_keeps_the_size_that_pxd_chooses(tmp_path: Path, name: str) -> None:
+def test_image_embedding_count_matches_the_processors_layout(tmp_path: Path, name: str) -> None:
     file = tiny_seeing_gguf(name, LAYERS, tmp_path)
     directory = make_model_directory(file, tmp_path / "linked")
     processor = ChatTokenizer.load(directory).image_processor(directory)
@@ -142,7 +142,7 @@ def test_llama_cpp_keeps_the_size_that_pxd_chooses(tmp_path: Path, name: str) ->
         (b"mm.model.fc", b"mm.model.xx", "mm.model.fc"),
     ],
 )
-def test_text_works_without_an_encoder_that_cannot_run(
+def test_unusable_mmproj_disables_images_but_text_still_works(
     tmp_path: Path, old: bytes, new: bytes, why: str
 ) -> None:
     file, mmproj = tiny_seeing_gguf("idefics3", 2, tmp_path), tmp_path / "mmproj-model.gguf"

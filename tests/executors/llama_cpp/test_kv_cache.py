@@ -139,7 +139,7 @@ def test_answers_are_right_with_prefix_hits_drafts_offloading_and_rebuilds(
 
 
 @pytest.mark.parametrize("family", extended_except(["gemma4", "qwen35moe", "deepseek4"], "gemma4"))
-def test_a_conversation_is_kept_to_its_last_token_in_the_least_memory(
+def test_turns_hit_the_cache_up_to_full_context_with_minimal_kv_memory(
     tmp_path: Path, family: str
 ) -> None:
     path = model(family, tmp_path)
@@ -166,7 +166,7 @@ def test_a_conversation_is_kept_to_its_last_token_in_the_least_memory(
 
 @pytest.mark.parametrize("num_stages", [1, 2])
 @pytest.mark.parametrize("family", extended_except(FAMILIES, "qwen35moe", "deepseek4"))
-def test_a_turn_resumes_in_the_output_of_one_that_ended_or_was_cancelled(
+def test_next_turn_hits_cached_output_of_a_finished_or_cancelled_request(
     tmp_path: Path, family: str, num_stages: int
 ) -> None:
     path = model(family, tmp_path)
@@ -192,7 +192,7 @@ def test_a_turn_resumes_in_the_output_of_one_that_ended_or_was_cancelled(
         reference.check(prompt, output)
 
 
-def test_requests_that_share_a_prefix_each_have_room_for_a_window(tmp_path: Path) -> None:
+def test_sliding_window_requests_share_a_prefix_and_run_in_one_batch(tmp_path: Path) -> None:
     path = directory_of(tiny_gguf("gemma4", 6, tmp_path), tmp_path)
     pipeline = ScheduledPipeline.load(path, (0, 6), KIND, context=1536)
     pipeline.start()
@@ -206,7 +206,7 @@ def test_requests_that_share_a_prefix_each_have_room_for_a_window(tmp_path: Path
 @pytest.mark.parametrize(
     "family", extended_except(["llama", "qwen35moe", "gemma4", "deepseek4"], "qwen35moe")
 )
-def test_conversations_outnumber_sequences_and_outlast_a_rebuild(
+def test_prefixes_stay_cached_beyond_max_requests_and_across_a_rebuild(
     tmp_path: Path, family: str
 ) -> None:
     path = model(family, tmp_path)
@@ -229,7 +229,7 @@ def test_conversations_outnumber_sequences_and_outlast_a_rebuild(
 
 
 @pytest.mark.parametrize("family", ["deepseek4", "minimax-m3"])
-def test_an_offloaded_conversation_goes_on_with_another_number_of_streams(
+def test_offloaded_state_is_restored_only_with_the_same_stream_count(
     tmp_path: Path, family: str
 ) -> None:
     path = model(family, tmp_path)
@@ -245,7 +245,7 @@ def test_an_offloaded_conversation_goes_on_with_another_number_of_streams(
 
 
 @pytest.mark.parametrize("family", ["qwen35moe", "deepseek4"])
-def test_a_conversation_that_others_push_out_of_a_busy_pipeline_comes_back_from_disk(
+def test_evicted_long_conversation_is_restored_from_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str
 ) -> None:
     monkeypatch.setattr(kv_offload, "LONG_CONVERSATION_BLOCKS", 8)
@@ -262,7 +262,7 @@ def test_a_conversation_that_others_push_out_of_a_busy_pipeline_comes_back_from_
 @pytest.mark.parametrize(
     "family", extended_except(["llama", "qwen35moe", "gpt-oss", "gemma4"], "qwen35moe")
 )
-def test_two_conversations_stay_on_the_card(
+def test_two_alternating_chats_stay_on_the_card_without_new_allocations(
     tmp_path: Path, card: SimulatedCard, family: str
 ) -> None:
     context = 1536 if family == "gemma4" else 640
@@ -306,7 +306,7 @@ def test_blocks_of_two_saves_are_never_restored_as_one_checkpoint(tmp_path: Path
         assert computed == len(prompt) - cached
 
 
-def test_more_short_chats_than_llama_cpp_has_sequence_ids(tmp_path: Path) -> None:
+def test_prefix_cache_works_with_more_chats_than_sequence_ids(tmp_path: Path) -> None:
     path = directory_of(tiny_gguf("llama", 1, tmp_path), tmp_path)
     pipeline = ScheduledPipeline.load(path, (0, 1), KIND, context=32_768)
     pipeline.start()
@@ -320,7 +320,7 @@ def test_more_short_chats_than_llama_cpp_has_sequence_ids(tmp_path: Path) -> Non
 @pytest.mark.parametrize(
     ("family", "replays"), [("qwen35moe", False), ("gpt-oss", False), ("qwen3next", True)]
 )
-def test_rejected_draft_tokens_cost_no_second_pass_where_llama_cpp_keeps_their_states(
+def test_rejected_drafts_are_replayed_only_without_native_rollback(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str, replays: bool
 ) -> None:
     pipeline = ScheduledPipeline.load(model(family, tmp_path), (0, LAYERS), KIND)
@@ -349,7 +349,7 @@ class MixedGuesser(Guesser):
     [Layout(128, 2, snapshots=3, state_copies=1), Layout(128, 1, snapshots=1), Layout(128, 1)],
     ids=["copy-on-device", "one-snapshot", "no-snapshot"],
 )
-def test_long_drafts_change_no_token_and_take_no_further_memory_of_the_card(
+def test_long_drafts_change_no_token_and_allocate_no_gpu_memory(
     tmp_path: Path, bounds: tuple[int, ...], layout: Layout
 ) -> None:
     card = SimulatedCard(tmp_path / "card")

@@ -34,7 +34,7 @@ TOKENS = list(range(40, 90))
 
 
 @pytest.mark.parametrize("family", ["qwen3", "qwen3moe", "qwen35moe"])
-def test_a_longer_context_is_yarn_as_in_a_file_that_states_it(tmp_path: Path, family: str) -> None:
+def test_scaled_context_matches_a_gguf_with_yarn_metadata(tmp_path: Path, family: str) -> None:
     context = 262_144 if family == "qwen35moe" else 32_768
     yarn = {"type": "yarn", "factor": 2.0, "original_context_length": context}
     plain = {"context_length": context}
@@ -101,7 +101,7 @@ def test_a_lazy_table_takes_memory_only_on_a_first_stage(
     ],
     ids=["refused", "aborted"],
 )
-async def test_a_file_that_llama_cpp_cannot_load_gets_an_error_that_names_the_fault(
+async def test_describe_names_the_fault_of_a_file_llama_cpp_cannot_load(
     tmp_path: Path, nursery: trio.Nursery, settings: dict[str, int], fault: str
 ) -> None:
     path = directory_of(tiny_gguf("llama", 2, tmp_path, settings), tmp_path)
@@ -119,7 +119,7 @@ async def test_a_file_that_llama_cpp_cannot_load_gets_an_error_that_names_the_fa
         pytest.param(80, 0, 0, id="strix-halo-full"),
     ],
 )
-def test_the_free_memory_of_an_integrated_gpu(
+def test_integrated_gpu_free_memory_adds_its_carve_out_to_available_ram(
     monkeypatch: pytest.MonkeyPatch, beyond_ram: int, gpu_free: int, expected: int
 ) -> None:
     gpu_total = psutil.virtual_memory().total + beyond_ram

@@ -32,7 +32,9 @@ def model(family: str, root: Path, settings: dict | None = None) -> Path:
 
 @pytest.mark.parametrize("kv_bits", extended_except([16, 8], 16))
 @pytest.mark.parametrize("family", [*INDEXED, "gpt-oss"])
-def test_a_restore_changes_no_answer(tmp_path: Path, family: str, kv_bits: int) -> None:
+def test_restored_state_matches_recomputed_output_whole_and_split(
+    tmp_path: Path, family: str, kv_bits: int
+) -> None:
     path = model(family, tmp_path)
     variant = ModelVariant(kv_bits=kv_bits)
     whole, split = (
@@ -56,7 +58,7 @@ def test_rejected_draft_tokens_leave_nothing_in_an_indexer(
     assert answers[0] == answers[1]
 
 
-def test_flash_next_stays_whole_if_text_does_not_rotate_all_frequencies(tmp_path: Path) -> None:
+def test_qwen4exp_with_partial_rope_sections_cannot_be_split(tmp_path: Path) -> None:
     path = model("qwen4exp", tmp_path, {"rope.dimension_sections": [8, 4, 4, 0]})
     description = Backend("llama.cpp").describe(path)
     assert not description.splits

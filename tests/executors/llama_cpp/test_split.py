@@ -75,7 +75,9 @@ def shortest_stages(cost: ModelCost, cuts: Sequence[int]) -> list[int]:
 
 @pytest.mark.parametrize("kv_bits", [16, 8])
 @pytest.mark.parametrize("family", extended_except(FAMILIES, "deepseek4", "glm4moe", "qwen35"))
-def test_the_smallest_stages_are_exact(tmp_path: Path, family: str, kv_bits: int) -> None:
+def test_shortest_stages_match_plain_llama_cpp_logits(
+    tmp_path: Path, family: str, kv_bits: int
+) -> None:
     layers = 27 if family == "deepseek-lite" else 14  # llama.cpp knows it by its depth
     file = tiny_gguf(family, layers, tmp_path, short_window(family))
     cost = read_cost(file)
@@ -93,7 +95,7 @@ def test_the_smallest_stages_are_exact(tmp_path: Path, family: str, kv_bits: int
         [(name, n) for name, family in FAMILIES.items() for n in family.depths], ("gpt-oss", 24)
     ),
 )
-def test_up_to_three_stages_are_exact_at_real_depths(
+def test_one_to_three_stages_match_unsplit_model_at_real_layer_counts(
     tmp_path: Path, family: str, layers: int
 ) -> None:
     file = tiny_gguf(family, layers, tmp_path, short_window(family))
@@ -117,7 +119,7 @@ def test_a_looped_model_runs_whole_with_kv_for_each_pass(
 
 
 @pytest.mark.parametrize("on_card", [False, True], ids=["cpu", "card"])
-def test_overwritten_inputs_serve_several_sequences(
+def test_split_gemma4_matches_whole_logits_for_a_multi_sequence_batch(
     request: pytest.FixtureRequest, tmp_path: Path, on_card: bool
 ) -> None:
     if on_card:
@@ -132,7 +134,7 @@ def changed(header: GgufHeader, metadata: dict[str, Any], **tensors: GgufTensor)
     return GgufHeader(Metadata(encoded), {**header.tensors, **tensors})
 
 
-def test_what_depends_on_the_whole_file_is_spelled_out(tmp_path: Path) -> None:
+def test_stage_header_sets_implied_gating_and_renumbers_tensor_names(tmp_path: Path) -> None:
     header = read_header(tiny_gguf("glm-4.7-flash", 47, tmp_path))
     names = {"general.tensor_extra.name": ["blk.0.a", "blk.4.b", "output.weight"]}
     header = changed(header, names, **{EMBEDDING: GgufTensor((64, 154_880), 1)})
@@ -176,7 +178,7 @@ def test_what_depends_on_the_whole_file_is_spelled_out(tmp_path: Path) -> None:
         ),
     ],
 )
-def test_the_proof_rejects_a_wrong_stage(
+def test_prove_stage_rejects_a_tampered_stage_header(
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     family: str,
@@ -205,7 +207,7 @@ def test_the_proof_rejects_a_wrong_stage(
         pytest.param("glm-5.2", 12, (3, 12), "crosses", id="shared-indexer"),
     ],
 )
-def test_the_proof_finds_what_llama_cpp_derives(
+def test_prove_stage_rejects_cuts_that_break_architecture_constraints(
     tmp_path: Path, family: str, layers: int, stage: tuple[int, int], reason: str
 ) -> None:
     header = read_header(tiny_gguf(family, layers, tmp_path))
@@ -213,7 +215,9 @@ def test_the_proof_finds_what_llama_cpp_derives(
         SplitProver(header).prove_stage(*stage)
 
 
-def test_proofs_are_remembered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_split_proofs_are_cached_for_describe_and_load(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     directory = make_model_directory(tiny_gguf("llama", 3, tmp_path), tmp_path / "linked")
     backend = Backend("llama.cpp")
     spec = LoadSpec(path=str(directory), start=1, end=2)
@@ -237,7 +241,9 @@ def test_a_bad_number_of_layers_is_an_error(tmp_path: Path, setting: dict[str, A
 
 
 @pytest.mark.parametrize("pattern", [["a"] * 8, 0.5], ids=str)
-def test_a_model_with_a_bad_setting_has_no_cuts(tmp_path: Path, pattern: object) -> None:
+def test_find_splits_returns_no_cuts_for_invalid_sliding_window_pattern(
+    tmp_path: Path, pattern: object
+) -> None:
     header = read_header(tiny_gguf("gpt-oss", 8, tmp_path))
     splits = SplitProver(
         changed(header, {".attention.sliding_window_pattern": pattern})

@@ -70,7 +70,7 @@ def load(directory: Path, start: int = 0, end: int = 3) -> None:
         ),
     ],
 )
-def test_neither_described_nor_loaded(
+def test_describe_and_load_explain_a_bad_config_or_truncated_shard(
     directory: Path, spoil: Callable[[Path], object], message: str
 ) -> None:
     spoil(directory)
@@ -89,7 +89,9 @@ def test_neither_described_nor_loaded(
         ),
     ],
 )
-def test_tokenizers(directory: Path, spoil: Callable[[Path], object], message: str) -> None:
+def test_missing_or_corrupt_tokenizer_raises_model_error_with_a_remedy(
+    directory: Path, spoil: Callable[[Path], object], message: str
+) -> None:
     spoil(directory)
     with pytest.raises(ModelError, match=message):
         ChatTokenizer.load(directory)

@@ -68,7 +68,7 @@ CASES = [(name, each) for name, formats in FORMATS.items() for each in formats]
 
 
 @pytest.mark.parametrize("number", range(len(CASES)), ids=[name for name, _ in CASES])
-def test_logprobs_are_those_of_the_weights_that_are_meant(
+def test_quantized_formats_match_logprobs_of_dequantized_weights(
     number: int, models: list[Path], tmp_path: Path
 ) -> None:
     name, form = CASES[number]
@@ -83,7 +83,9 @@ def test_logprobs_are_those_of_the_weights_that_are_meant(
 @pytest.mark.parametrize(
     ("architecture", "name"), [("qwen3_moe", "AWQ"), ("mixtral", "MXFP4 of compressed-tensors")]
 )
-def test_experts(architecture: str, name: str, tmp_path: Path) -> None:
+def test_quantized_moe_experts_match_dequantized_logprobs(
+    architecture: str, name: str, tmp_path: Path
+) -> None:
     base = make_torch_model(architecture, tmp_path / "base", num_hidden_layers=LAYERS)
     [form], which = FORMATS[name], r"(_proj|w\d)\.weight$"
     stored = save_changed(base, partial(stored_as, form), form.said, tmp_path / "stored", which)
@@ -94,7 +96,7 @@ def _meant(form: Format, module: str, weight: Any) -> Tensors:
     return {f"{module}.weight": form.change(weight)[1]}
 
 
-def test_experts_of_gpt_oss(tmp_path: Path) -> None:
+def test_gpt_oss_mxfp4_experts_match_dequantized_logprobs(tmp_path: Path) -> None:
     kinds = ["sliding_attention", "full_attention"]
     sizes = {"num_hidden_layers": LAYERS, "layer_types": kinds}
     base = make_torch_model("gpt_oss", tmp_path / "base", **sizes)
@@ -105,7 +107,7 @@ def test_experts_of_gpt_oss(tmp_path: Path) -> None:
     check(MXFP4, in_mxfp4(base, tmp_path / "stored"), meant)
 
 
-def test_the_table_has_all_formats() -> None:
+def test_readme_table_lists_all_weight_formats() -> None:
     assert table().keys() == {*FORMATS, MXFP4}
 
 

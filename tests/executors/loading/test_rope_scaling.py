@@ -72,7 +72,7 @@ def test_logits_are_those_of_transformers_with_yarn(tmp_path: Path) -> None:
         ("qwen2", 32768, {"type": "linear", "factor": 4.0}, 32768),
     ],
 )
-def test_more_than_the_maximum_is_refused(
+def test_choose_yarn_scaling_refuses_a_context_above_the_models_maximum(
     architecture: str, own: int, rope: dict[str, Any] | None, maximum: int
 ) -> None:
     raw = {"model_type": architecture, "max_position_embeddings": own, "rope_scaling": rope}
@@ -87,7 +87,7 @@ def test_more_than_the_maximum_is_refused(
         choose_yarn_scaling(config, maximum + 1)
 
 
-def test_an_executor_refuses_what_cannot_be_scaled(tmp_path: Path) -> None:
+def test_load_refuses_scaled_context_for_a_model_without_yarn(tmp_path: Path) -> None:
     path = make_torch_model("llama", tmp_path)
     with pytest.raises(ExecutorError, match="--context 65536 is too long"):
         Pipeline.load(path, 6, variant=ModelVariant(scaled_context=65536))

@@ -22,7 +22,7 @@ GIB = 1 << 30
 
 
 @pytest.mark.parametrize("tied", [False, True])
-def test_stages_take_their_layers_and_ends(tmp_path: Path, tied: bool) -> None:
+def test_stage_weight_bytes_counts_layers_embedding_and_lm_head(tmp_path: Path, tied: bool) -> None:
     """Layers of 128, 256 and 384 bytes, a matrix of 160 at each end, a norm of 16."""
     checkpoint = describe_files(write_model(tmp_path, model_shapes(tied=tied)))
     assert stage_weight_bytes(checkpoint, 1, 2) == 256
@@ -31,7 +31,7 @@ def test_stages_take_their_layers_and_ends(tmp_path: Path, tied: bool) -> None:
     assert stage_weight_bytes(checkpoint, 0, 3) == 768 + 16 + (160 if tied else 320)
 
 
-def test_weights_have_to_fit_beside_a_reserve() -> None:
+def test_check_weights_fit_requires_weights_plus_the_memory_reserve() -> None:
     check_weights_fit(3 * GIB, 3 * GIB + MEMORY_RESERVE_BYTES, "")
     with pytest.raises(ExecutorError, match=r"take 3\.00 GiB.*only 2\.00 GiB.*; do this"):
         check_weights_fit(3 * GIB, 2 * GIB + MEMORY_RESERVE_BYTES, "do this")
@@ -39,7 +39,9 @@ def test_weights_have_to_fit_beside_a_reserve() -> None:
         check_weights_fit(3 * GIB, 0, "")
 
 
-def test_kv_gets_what_is_planned_or_what_is_there(caplog: pytest.LogCaptureFixture) -> None:
+def test_kv_cache_budget_is_clipped_to_free_memory_and_raises_if_none(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     assert kv_cache_budget(2 * GIB, 9 * GIB, 100, "") == 2 * GIB
     assert not caplog.records
     assert kv_cache_budget(2 * GIB, GIB + MEMORY_RESERVE_BYTES, 100, "") == GIB
@@ -57,7 +59,7 @@ def load_demo(kv_bytes: int) -> StageInfo:
 
 
 @pytest.mark.slow
-def test_the_engine_computes_what_it_takes_and_keeps_to_what_is_free(
+def test_mlx_load_refuses_weights_or_clips_kv_when_memory_is_short(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     plenty = load_demo(1 << 26)

@@ -31,13 +31,15 @@ def counts(max_threads: int, *windows: float) -> list[int]:
         ([CALM, BUSY, CALM, CALM, BUSY, CALM, CALM, CALM, CALM], [2, 1, 1, 2, 1, 1, 1, 1, 2]),
     ],
 )
-def test_threads_are_fewer_while_others_disturb_them(
+def test_thread_count_halves_under_contention_and_regrows_with_backoff(
     windows: list[float], wanted: list[int]
 ) -> None:
     assert counts(8, *windows) == wanted
 
 
-def test_short_steps_are_judged_together(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_adaptive_threads_adjusts_once_per_window_not_per_step(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     count = ThreadCount(2)
     count.adjust(0, 0)
     monkeypatch.setattr(threads, "read_run_queue_wait_s", lambda: BUSY)
@@ -65,7 +67,7 @@ def test_a_health_check_on_a_busy_machine_does_not_slow_the_next_step(
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells")
-def test_waiting_for_a_core_that_another_program_has_is_noticed() -> None:
+def test_read_run_queue_wait_s_grows_under_cpu_contention() -> None:
     cores = os.sched_getaffinity(0)
     os.sched_setaffinity(0, {min(cores)})
     with subprocess.Popen(["sh", "-c", "while :; do :; done"]) as other:

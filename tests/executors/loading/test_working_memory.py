@@ -69,7 +69,9 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @linux_only
 @pytest.mark.parametrize("kind", ["torch", "mlx"])
-def test_the_largest_step_fills_its_budget(model: Path, kind: str) -> None:
+def test_measure_steps_limit_keeps_prefill_peak_memory_near_the_budget(
+    model: Path, kind: str
+) -> None:
     engine, budget = Backend(kind).engine(), 16 * MIB
     info = engine.load(LoadSpec(path=str(model), start=0, end=1), lambda _: None)
     limits = engine.measure_steps(info, budget).capabilities
@@ -111,7 +113,7 @@ def test_sampling_on_a_gpu_keeps_to_its_scratch_space() -> None:
 
 
 @linux_only
-def test_loading_maps_no_weights(model: Path) -> None:
+def test_torch_load_leaves_no_weight_file_memory_mapped(model: Path) -> None:
     mapped = []
 
     def look(done: float) -> None:
@@ -124,7 +126,7 @@ def test_loading_maps_no_weights(model: Path) -> None:
 
 
 @linux_only
-def test_released_libraries_leave_memory_and_still_work() -> None:
+def test_memory_release_lowers_libtorch_rss_and_torch_still_works() -> None:
     def of_pytorch() -> int:
         return sum(each.rss for each in psutil.Process().memory_maps() if "libtorch" in each.path)
 
@@ -135,7 +137,7 @@ def test_released_libraries_leave_memory_and_still_work() -> None:
     np.testing.assert_array_equal(matrix @ matrix, product)
 
 
-def test_a_cache_counts_the_memory_of_forgotten_blocks_as_free(
+def test_torch_kv_cache_free_memory_counts_reserved_unused_blocks(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """Or it could not grow to its budget after a new session, in a cgroup that it has filled."""

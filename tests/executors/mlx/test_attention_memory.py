@@ -41,7 +41,7 @@ def load(architecture: str, tmp_path: Path, **spec: Any) -> ScheduledPipeline:
 
 
 @pytest.mark.parametrize("architecture", ["gpt_oss", "deepseek_v3"])
-def test_slices_change_no_token(architecture: str, tmp_path: Path) -> None:
+def test_sliced_attention_keeps_tokens_and_logprobs(architecture: str, tmp_path: Path) -> None:
     outputs = []
     for working_bytes in (0, 2):
         pipeline = load(architecture, tmp_path / str(working_bytes), working_bytes=working_bytes)
@@ -64,7 +64,7 @@ def list_chunks(pipeline: ScheduledPipeline, prompt: list[int]) -> list[int]:
     return [row.count for step in pipeline.steps for row in step.rows if not row.num_samples]
 
 
-def test_passes_stay_whole_until_the_plan_takes_their_memory_back(tmp_path: Path) -> None:
+def test_prefill_is_chunked_only_after_resize_removes_attention_memory(tmp_path: Path) -> None:
     pipeline = load("llama", tmp_path, layout=Layout(attention_bytes=64 * MIB))
     start_with_measured_steps(pipeline)
     assert list_chunks(pipeline, PROMPT) == [199]
@@ -72,7 +72,7 @@ def test_passes_stay_whole_until_the_plan_takes_their_memory_back(tmp_path: Path
     assert list_chunks(pipeline, PROMPT[::-1]) == [64, 64, 64, 7]
 
 
-def test_chunks_shrink_with_depth_if_the_model_stores_its_own_scores(tmp_path: Path) -> None:
+def test_prefill_chunks_shrink_with_position_for_deepseek_v3(tmp_path: Path) -> None:
     pipeline = load("deepseek_v3", tmp_path)
     start_with_measured_steps(pipeline)
     first, second, *_ = list_chunks(pipeline, PROMPT)

@@ -9,7 +9,7 @@ from pxd.executors.mlx.cpu_quantized import multiply_in_float32
 
 
 @pytest.mark.parametrize("experts", [False, True])
-def test_products_are_as_exact_as_their_type(experts: bool) -> None:
+def test_multiply_in_float32_keeps_error_within_bfloat16_rounding(experts: bool) -> None:
     layer = QuantizedSwitchLinear(1024, 64, 3) if experts else nn.QuantizedLinear(1024, 64)
     layer.set_dtype(mx.bfloat16)
     x = mx.random.normal((2, 1, 1024)).astype(mx.bfloat16)

@@ -42,7 +42,7 @@ def made(dtype: mx.Dtype) -> list[mx.array]:
 
 
 @pytest.mark.parametrize("dtype", [mx.float32, mx.bfloat16])
-def test_what_is_packed_comes_out_bit_by_bit(dtype: mx.Dtype) -> None:
+def test_pack_unpack_round_trip_is_bit_exact(dtype: mx.Dtype) -> None:
     hidden = mx.random.normal((2, 6, 8), key=mx.random.key(3)).astype(dtype)
     values = made(dtype)
     packed = pack(hidden, VALUES, values)
@@ -54,7 +54,7 @@ def test_what_is_packed_comes_out_bit_by_bit(dtype: mx.Dtype) -> None:
         assert mx.array_equal(got, wanted).item()
 
 
-def test_positions_can_be_packed_apart() -> None:
+def test_unpack_works_on_a_slice_of_batch_rows_and_positions() -> None:
     """As rows of a batch are that go different ways."""
     values = made(mx.float32)
     packed = pack(mx.zeros((2, 6, 8)), VALUES, values)
@@ -65,7 +65,7 @@ def test_positions_can_be_packed_apart() -> None:
     assert mx.array_equal(found[3], values[3][4:5, 1:]).item()
 
 
-def test_nothing_carried_changes_nothing() -> None:
+def test_pack_and_unpack_are_no_ops_without_carried_values() -> None:
     hidden = mx.zeros((1, 2, 8))
     assert pack(hidden, [], []) is hidden
     assert unpack(hidden, [], 8)[1] == []
@@ -80,7 +80,7 @@ class Bundle:
         self.raw, self.eps = mx.array([1.0]), 1e-5
 
 
-def test_arrays_are_found_and_replaced_wherever_they_are() -> None:
+def test_find_arrays_and_replace_at_path_handle_nested_arguments() -> None:
     a, b, c = (mx.array([float(n)]) for n in range(3))
     bundle = Bundle()
     arguments = merge_arguments([a, None, (b, 7)], {"blocks": bundle, "mask": "causal", "extra": c})
@@ -96,7 +96,7 @@ def test_arrays_are_found_and_replaced_wherever_they_are() -> None:
     np.testing.assert_array_equal(np.array(bundle.raw), [1.0])
 
 
-def test_steps_whose_output_fits_into_no_frame_are_to_be_smaller() -> None:
+def test_check_output_size_rejects_output_larger_than_a_frame() -> None:
     step = Step(
         pipeline="p",
         session=1,

@@ -25,7 +25,7 @@ def model(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return make_tiny_model("qwen3", tmp_path_factory.mktemp("models") / "qwen3")
 
 
-def test_releasing_gives_the_memory_back(model: Path) -> None:
+def test_release_frees_the_requests_kv_memory(model: Path) -> None:
     engine = Backend("mlx").engine()
     engine.load(LoadSpec(path=str(model), start=0, end=LAYERS), lambda _: None)
     before = mx.get_active_memory()
@@ -44,7 +44,7 @@ def test_releasing_gives_the_memory_back(model: Path) -> None:
     assert mx.get_active_memory() - before < held / 10
 
 
-def test_a_greedy_token_is_the_same_with_its_log_probabilities(model: Path) -> None:
+def test_logprobs_match_mlx_lm_and_do_not_change_greedy_tokens(model: Path) -> None:
     pipeline = Pipeline.load(model, LAYERS, [3])
     wanted = pipeline.generate(PROMPT, 4)
     pipeline.prefill(1, PROMPT, samplings={1: SamplingParams(temperature=0, logprobs=3)})
@@ -64,7 +64,7 @@ def test_a_greedy_token_is_the_same_with_its_log_probabilities(model: Path) -> N
         sequence.append(token)
 
 
-def test_mlx_works_where_the_system_allows_few_open_files() -> None:
+def test_mlx_executor_imports_under_a_low_open_file_limit() -> None:
     code = (
         "import resource, pxd.patches; pxd.patches.hide_torch(); import pxd.executors.mlx; "
         "print(resource.getrlimit(resource.RLIMIT_NOFILE))"

@@ -53,7 +53,7 @@ def runner_of(path: Path, **spec: Any) -> Any:
 
 
 @pytest.mark.parametrize("family", extended_except(FAMILIES, "qwen3_vl"))
-def test_batches_decode_ahead_and_offload_after_images(
+def test_image_prompts_match_reference_with_async_decode_and_offload(
     models: Models, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, family: str
 ) -> None:
     monkeypatch.setenv("PXD_ASYNC_DECODE", "on")
@@ -73,7 +73,7 @@ def test_batches_decode_ahead_and_offload_after_images(
 
 
 @pytest.mark.parametrize("family", extended_except(FAMILIES, "gemma4"))
-def test_little_memory_and_samples_inside_an_image_change_no_logits(
+def test_chunked_attention_and_sampling_inside_an_image_keep_logits(
     models: Models, monkeypatch: pytest.MonkeyPatch, family: str
 ) -> None:
     """Attention in the encoder is cut into pieces, as on Metal, and so is that of the prompt."""
@@ -124,7 +124,9 @@ def _can_quantize(module: Any) -> bool:
 
 
 @pytest.mark.parametrize("family", extended_except(FAMILIES, "idefics3"))
-def test_a_copy_by_mlx_vlm_sees_the_same(models: Models, tmp_path: Path, family: str) -> None:
+def test_mlx_vlm_format_checkpoint_gives_the_same_image_logprobs(
+    models: Models, tmp_path: Path, family: str
+) -> None:
     original = models(family)
     prompt = reference_prompt(original)
     images = [(span, prompt.inputs[span.digest]) for span in prompt.spans]
@@ -151,7 +153,7 @@ def test_a_copy_by_mlx_vlm_sees_the_same(models: Models, tmp_path: Path, family:
     assert logprobs(quantized) == pytest.approx(logprobs(dequantized), abs=10 * TOLERANCE)
 
 
-def test_text_is_served_where_images_cannot_be(
+def test_model_is_text_only_with_vision_off_bad_encoder_or_no_mlx_vlm(
     models: Models, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = models("qwen3_vl")

@@ -76,15 +76,13 @@ def check_drafts(pipeline: ScheduledPipeline, model: Path, source: str) -> int:
 
 @pytest.mark.parametrize("bounds", [WHOLE, SPLIT], ids=["whole", "split"])
 @pytest.mark.parametrize("family", WITH_HEADS)
-def test_drafts_are_those_of_the_librarys_loop(
-    models: Models, family: str, bounds: Sequence[int]
-) -> None:
+def test_mtp_drafts_match_mlx_vlm(models: Models, family: str, bounds: Sequence[int]) -> None:
     rounds = check_drafts(start(models(family), bounds), models(family), "makers")
     assert rounds < OUTPUT_TOKENS - 3 or family == "glm-5", "some are accepted"
 
 
 @pytest.mark.parametrize("bounds", [WHOLE, SPLIT], ids=["whole", "split"])
-def test_the_head_changes_no_token(
+def test_mtp_drafting_keeps_greedy_and_seeded_output(
     models: Models, bounds: Sequence[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PXD_ASYNC_DECODE", "on")
@@ -113,7 +111,9 @@ def changed_head(model: Path, target: Path, changes: dict[str, mx.array]) -> Pat
 
 
 @pytest.mark.parametrize("fault", extended_except(["shape", "finite", "memory"], "shape"))
-def test_a_model_answers_without_a_usable_head(models: Models, tmp_path: Path, fault: str) -> None:
+def test_unusable_mtp_head_is_disabled_and_the_model_still_serves(
+    models: Models, tmp_path: Path, fault: str
+) -> None:
     norms = {"shape": mx.ones(3), "finite": mx.full(64, mx.nan), "memory": mx.ones(64)}
     path = changed_head(models("moe"), tmp_path / "model", {"mtp.norm.weight": norms[fault]})
     pipeline = start(path, WHOLE, has_mtp_memory=fault != "memory")
@@ -135,7 +135,7 @@ def test_plans_count_the_head_and_the_embeddings_on_the_last_stage(models: Model
 
 @pytest.mark.extended
 @pytest.mark.parametrize("family", ["moe", "glm-5"])
-def test_a_head_in_8_bits_computes_nearly_the_same(
+def test_fp8_mtp_head_output_is_close_to_unquantized(
     models: Models, tmp_path: Path, family: str
 ) -> None:
     model, copy = models(family), tmp_path / "copy"
@@ -155,7 +155,7 @@ def test_a_head_in_8_bits_computes_nearly_the_same(
     assert 0 < np.linalg.norm(outputs[1] - outputs[0]) < 0.1 * np.linalg.norm(outputs[0])
 
 
-def test_a_head_from_its_own_repository_reaches_a_last_stage_on_another_node(
+def test_separate_mtp_head_file_works_on_a_partially_fetched_last_stage(
     models: Models, tmp_path: Path
 ) -> None:
     model, ignored = models("moe"), shutil.ignore_patterns(HEAD_FILE, "head")

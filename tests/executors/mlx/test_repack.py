@@ -37,7 +37,7 @@ def plain(tmp_path_factory: pytest.TempPathFactory) -> Path:
         (None, r"config\.json does not mention"),
     ],
 )
-def test_what_is_not_stored_as_the_configuration_says_is_refused(
+def test_mismatched_or_unsupported_quantization_config_is_refused(
     plain: Path, tmp_path: Path, said: dict[str, Any] | None, message: str
 ) -> None:
     def coded(module: str, weight: Any) -> Tensors:

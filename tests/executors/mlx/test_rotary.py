@@ -43,7 +43,9 @@ KINDS: list[dict[str, Any]] = [
 
 @pytest.mark.parametrize("kind", KINDS, ids=lambda kind: kind.get("rope_type", "default"))
 @pytest.mark.parametrize("new", [True, False], ids=["new", "older"])
-def test_columns_turn_as_in_transformers(tmp_path: Path, kind: dict[str, Any], new: bool) -> None:
+def test_rope_matches_transformers_for_each_scaling_type(
+    tmp_path: Path, kind: dict[str, Any], new: bool
+) -> None:
     config = {k: v for k, v in CONFIGS["llama"].items() if k != "rope_theta"}
     if new:
         config["rope_parameters"] = {"rope_theta": 54321.0, "rope_type": "default", **kind}

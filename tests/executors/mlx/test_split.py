@@ -146,7 +146,7 @@ def plan_of(loop: Loop) -> MlxSplitPlan:
 
 
 @pytest.mark.parametrize("loop", [plain, by_keyword, scaled_between, counting])
-def test_models_that_may_be_cut_anywhere(loop: Loop) -> None:
+def test_plan_split_allows_every_cut_of_a_sequential_model(loop: Loop) -> None:
     plan = plan_of(loop)
     assert plan.splits == (1, 2, 3)
     assert (plan.num_layers, plan.hidden_size, plan.vocab_size) == (LAYERS, HIDDEN, VOCABULARY)
@@ -157,14 +157,16 @@ def test_models_that_may_be_cut_anywhere(loop: Loop) -> None:
     ("loop", "splits"),
     [(looks_back, (1, 3)), (shared_cache, (1, 3)), (mixed_in, ()), (grown, (3,))],
 )
-def test_cuts_that_more_than_the_hidden_state_would_cross_are_not_allowed(
+def test_plan_split_forbids_cuts_across_skip_connections_or_shared_caches(
     loop: Loop, splits: tuple[int, ...]
 ) -> None:
     assert plan_of(loop).splits == splits
 
 
 @pytest.mark.parametrize(("loop", "carried"), [(from_embedding, [1, 1, 1]), (plain, [0, 0, 0])])
-def test_values_that_layers_are_given_can_be_carried(loop: Loop, carried: list[int]) -> None:
+def test_extra_layer_inputs_are_carried_across_cuts_as_added_columns(
+    loop: Loop, carried: list[int]
+) -> None:
     plan = plan_of(loop)
     assert plan.splits == (1, 2, 3)
     assert [len(plan.carried[cut]) for cut in plan.splits] == carried
@@ -186,7 +188,7 @@ def test_a_model_without_one_list_of_layers_cannot_be_split() -> None:
         plan_split(model, LAYERS)
 
 
-def test_a_model_of_other_layers_than_it_says_cannot_be_split() -> None:
+def test_plan_split_rejects_a_layer_count_that_differs_from_the_config() -> None:
     with pytest.raises(CannotSplit, match="code has 4 layers, its configuration 5"):
         plan_split(make(plain), LAYERS + 1)
 
@@ -208,13 +210,13 @@ def test_a_model_of_other_layers_than_it_says_cannot_be_split() -> None:
         ((1, 3, 8), (PROBE_BATCH_SIZE, 8), None),
     ],
 )
-def test_values_are_known_by_how_their_shapes_change(
+def test_infer_axis_order_finds_batch_and_token_axes_or_returns_none(
     first: tuple[int, ...], later: tuple[int, ...], axes: tuple[int, ...] | None
 ) -> None:
     assert infer_axis_order(first, later) == axes
 
 
-def test_the_dry_run_leaves_the_model_as_it_was_and_evaluates_nothing() -> None:
+def test_plan_split_leaves_layers_unchanged_and_allocates_no_memory() -> None:
     model = make(plain)
     layers = list(model.layers)
     # The keys of random numbers are its own affair.
@@ -242,7 +244,7 @@ def test_stages_compute_what_the_whole_model_does(loop: Loop, kinds: list[Any] |
         assert mx.array_equal(got, wanted).item()
 
 
-def test_a_cut_through_a_transformation_counts_it_once() -> None:
+def test_scaling_between_layers_at_a_cut_is_left_to_the_next_stage() -> None:
     """`scaled_between` halves the hidden state between layers; only the next stage may do so."""
     outgoing = part(scaled_between, 0, 2)
     hidden = outgoing.forward(mx.array([[1, 2]]), outgoing.make_caches())

@@ -62,7 +62,9 @@ def test_stages_compute_what_transformers_does(tmp_path: Path, family: Family, l
 
 
 @pytest.mark.parametrize("architecture", MLX_VLM_ONLY)
-def test_pytorch_refuses_them_by_name(tmp_path: Path, architecture: str) -> None:
+def test_torch_refuses_mlx_vlm_only_architectures_by_name(
+    tmp_path: Path, architecture: str
+) -> None:
     (tmp_path / "config.json").write_text(json.dumps(MLX_VLM_ONLY[architecture]))
     with pytest.raises(ModelRefused, match=r"^(DeepSeek|GLM|Qwen).* runs only on MLX: use"):
         read_config(tmp_path)
@@ -75,7 +77,7 @@ def likeliest(path: Path) -> dict[int, float]:
     return dict(pipeline.run([PROMPT], 1)[0].top[0][:5])
 
 
-def test_deepseek_v4_is_read_as_its_makers_publish_it(tmp_path: Path) -> None:
+def test_deepseek_v4_mxfp4_fp8_checkpoint_matches_dequantized_weights(tmp_path: Path) -> None:
     """Experts in MXFP4 and other projections in FP8, with powers of two as `scale`."""
     meant = Reference(DEEPSEEK_V4, tmp_path / "meant").path
     published = shutil.copytree(meant, tmp_path / "published")

@@ -114,7 +114,7 @@ async def test_the_demo_model_answers_a_batch_through_two_processes() -> None:
     assert report.requests == len(QUESTIONS)
 
 
-async def test_a_worker_that_stands_still_in_a_step_is_killed() -> None:
+async def test_worker_frozen_in_a_step_is_killed_by_the_watchdog() -> None:
     with trio.fail_after(DEADLINE_S):
         async with open_executor("mlx", watchdog=StepWatchdog(min_s=2.0)) as executor:
             spec = LoadSpec(path=str(DEMO_DIRECTORY), start=0, end=8, kv_bytes=1 << 26)
@@ -127,7 +127,9 @@ async def test_a_worker_that_stands_still_in_a_step_is_killed() -> None:
             assert executor.hung
 
 
-async def test_a_block_is_offloaded_and_comes_back(tmp_path: Path) -> None:
+async def test_offloaded_block_survives_restart_but_not_a_failed_health_check(
+    tmp_path: Path,
+) -> None:
     """Into another request, which then goes on as the first one did."""
     tokens = list(range(1, 1 + BLOCK_TOKENS))
 
@@ -204,7 +206,9 @@ def weight_stamps(pid: int) -> str:
     return maps.read_text() if maps.exists() else ""
 
 
-async def test_a_load_that_is_refused_or_killed(tmp_path: Path) -> None:
+async def test_load_raises_model_refused_on_bad_cut_and_executor_died_on_kill(
+    tmp_path: Path,
+) -> None:
     path = make_tiny_model("gemma4_text", tmp_path / "gemma4_text")
     with trio.fail_after(DEADLINE_S):
         async with open_executor("mlx") as executor:
@@ -237,7 +241,7 @@ REFUSED = [
 ]
 
 
-async def test_descriptions_say_what_can_be_split_and_what_cannot_be_run(
+async def test_describe_reports_splits_and_refuses_unsupported_configs(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("PXD_SANDBOX", "off")  # One process describes them all.

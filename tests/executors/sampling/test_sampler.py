@@ -62,7 +62,7 @@ def test_a_mixed_batch_equals_the_reference(ops: ArrayOps, batch: list[Case]) ->
 @pytest.mark.parametrize(
     ("top_k", "top_p", "min_p"), [(20, 0.95, 0), (64, 1, 0), (40, 0.9, 0.05), (0, 0.8, 0)]
 )
-def test_the_usual_settings_need_only_a_few_candidates(
+def test_try_sample_on_host_matches_reference_with_top_k_top_p_min_p(
     top_k: int, top_p: float, min_p: float
 ) -> None:
     vocab_size = 10_007
@@ -81,7 +81,7 @@ def test_the_usual_settings_need_only_a_few_candidates(
 
 
 @pytest.mark.parametrize("temperature", [0.01, 1.0, 5.0])
-def test_without_filters_the_host_finds_winners_among_unlikely_tokens(temperature: float) -> None:
+def test_try_sample_on_host_matches_reference_without_filters(temperature: float) -> None:
     logits = np.random.default_rng(0).normal(0, 2, 10_007).round(1).astype(np.float32)
     logits[::7] = -np.inf
     state = SamplingState(SamplingParams(temperature=temperature), len(logits))
@@ -90,7 +90,7 @@ def test_without_filters_the_host_finds_winners_among_unlikely_tokens(temperatur
         assert try_sample_on_host(logits, state, position) == expected
 
 
-def test_tokens_are_on_the_device_before_the_only_wait(ops: ArrayOps) -> None:
+def test_sampler_keeps_tokens_on_device_and_syncs_once_in_finish(ops: ArrayOps) -> None:
     mixed = [
         SamplingParams(temperature=0.6, top_k=20, top_p=0.8),
         SamplingParams(temperature=0),
@@ -158,7 +158,7 @@ def test_frequencies_follow_the_exact_distribution(
 
 @pytest.mark.parametrize("temperature", [0.0, 1.0])
 @pytest.mark.parametrize("logits", [[0, 9, 0, 0], [99, 50, 99, 0], [0, -np.inf, 0, -np.inf]])
-def test_a_mask_changes_only_its_own_row(
+def test_grammar_mask_affects_only_its_own_batch_row(
     ops: ArrayOps, temperature: float, logits: list[float]
 ) -> None:
     def states() -> list[SamplingState]:

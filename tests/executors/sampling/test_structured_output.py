@@ -37,7 +37,7 @@ def go_on(grammar: bytes, seed: int, answer: tuple[int, ...] = ()) -> tuple[int,
 
 
 @given(schema=schemas, seed=st.integers(0, 99))
-def test_every_finished_answer_fits_also_after_a_kill(schema: Schema, seed: int) -> None:
+def test_finished_output_fits_the_schema_and_resumes_identically(schema: Schema, seed: int) -> None:
     vocabulary = demo().vocabulary
     constraint = Constraint("json_schema", json.dumps(schema))
     grammar = write_grammar(vocabulary, constraint, None, starts_in_reasoning=False)
@@ -48,7 +48,7 @@ def test_every_finished_answer_fits_also_after_a_kill(schema: Schema, seed: int)
     assert go_on(grammar, seed, answer[: len(answer) // 2]) == answer
 
 
-def test_a_grammar_that_grows_expensive_fails_alone() -> None:
+def test_too_complex_grammar_fails_without_affecting_other_grammars() -> None:
     """llguidance's own limits let this one take longer with every token."""
     vocabulary = demo().vocabulary
     ambiguous, plain = (

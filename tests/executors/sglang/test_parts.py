@@ -49,7 +49,7 @@ def steps(draw: st.DrawFn) -> tuple[list[Row], list[list[int]]]:
 
 
 @given(steps(), st.integers(1, 4), st.booleans())
-def test_every_position_is_computed_once_and_behind_those_before_it(
+def test_split_batch_covers_each_position_once_and_in_order(
     step: tuple[list[Row], list[list[int]]], max_seqs: int, recurrent: bool
 ) -> None:
     rows, tables = step
@@ -76,7 +76,7 @@ def test_every_position_is_computed_once_and_behind_those_before_it(
     assert sampled == dict(enumerate(batch.logits_indices))
 
 
-def test_draft_tokens_are_decoded_unless_layers_are_recurrent() -> None:
+def test_split_batch_runs_drafts_in_decode_mode_unless_recurrent() -> None:
     batch = ForwardBatch.build([Row(0, 9, 3, 3), Row(1, 5, 1, 1)], [[0], [1]])
     assert [(part.is_decode, part.requests) for part in split_batch(batch)] == [
         (True, [0, 0, 0, 1])
@@ -85,7 +85,7 @@ def test_draft_tokens_are_decoded_unless_layers_are_recurrent() -> None:
     assert [(part.is_decode, part.requests) for part in passes] == [(False, [0]), (True, [1])]
 
 
-def test_the_tokens_of_images_are_extended_and_keep_their_embeddings() -> None:
+def test_split_batch_puts_image_tokens_and_embeddings_in_the_extend_pass() -> None:
     rows = [Row(0, 9, 1, 1), Row(1, 7, 1, 1), Row(2, 1, 3, 0)]
     span = ImageSpan(2, 6, bytes(32), rows=2, columns=3)
     encoded = {span.digest: np.arange(6, dtype=np.float32).reshape(1, 6, 1)}
@@ -97,7 +97,7 @@ def test_the_tokens_of_images_are_extended_and_keep_their_embeddings() -> None:
     assert images.embeddings[0, extend.embedding_rows, 0].tolist() == [5, 0, 1]
 
 
-def test_blocks_lie_behind_the_first_page() -> None:
+def test_split_batch_offsets_page_tables_and_slots_by_one_page() -> None:
     [part] = split_batch(ForwardBatch.build([Row(0, 63, 3, 0), Row(1, 0, 1, 0)], [(7, 2), (0, 9)]))
     assert part.page_tables.tolist() == [[8, 3], [1, 0]]
     assert part.slot_mapping.tolist() == [
@@ -121,7 +121,7 @@ def view_of(source: Path, target: Path, start: int, end: int) -> tuple[dict[str,
     return index, json.loads((target / "config.json").read_text())
 
 
-def test_a_view_shows_just_what_its_stage_needs(tmp_path: Path) -> None:
+def test_populate_stage_directory_includes_only_the_stages_files(tmp_path: Path) -> None:
     source = write_sharded(tmp_path / "model", model_shapes(), shards=6)
     index, config = view_of(source, tmp_path / "middle", 1, 2)
     assert "model.layers.1.mlp.weight" in index
@@ -193,7 +193,7 @@ def published(name: str, directory: Path, **changes: Any) -> Path:
         ("glm-4.7-flash", 47 * 1.125, 0, 1),
     ],
 )
-def test_sizes(
+def test_describe_reports_kv_state_and_layer_bytes_of_catalog_models(
     name: str, token_kib: float, state_mib: float, growth: float, tmp_path: Path
 ) -> None:
     found = describe_module.describe(published(name, tmp_path))
@@ -222,7 +222,9 @@ def test_fp8_experts_are_refused_on_ampere(tmp_path: Path, monkeypatch: pytest.M
         ("mistral-small:24b", {"sliding_window": 4096}, "ignores its sliding window"),
     ],
 )
-def test_refusals(name: str, changes: dict[str, Any], words: str, tmp_path: Path) -> None:
+def test_describe_refuses_unsupported_architectures_and_weight_formats(
+    name: str, changes: dict[str, Any], words: str, tmp_path: Path
+) -> None:
     with pytest.raises(ModelRefused, match=words):
         describe_module.describe(published(name, tmp_path, **changes))
 
@@ -231,7 +233,7 @@ def test_refusals(name: str, changes: dict[str, Any], words: str, tmp_path: Path
     ("version", "words"),
     [(None, "not installed"), ("0.5.22", r"0\.5\.22 is installed"), ("0.5.23", "")],
 )
-def test_another_release_is_refused(
+def test_check_version_rejects_a_missing_or_different_sglang_release(
     monkeypatch: pytest.MonkeyPatch, version: str | None, words: str
 ) -> None:
     def installed(_name: str) -> str:

@@ -23,13 +23,13 @@ from pxd.executors.sglang.weights import check_all_loaded
     ("start", "end", "place", "parts"),
     [(0, 6, 0, [6]), (0, 2, 0, [2, 4]), (2, 4, 1, [2, 2, 2]), (3, 6, 1, [3, 3])],
 )
-def test_a_stage_is_one_of_up_to_three_parts(
+def test_partition_layers_gives_the_stages_rank_and_partition_sizes(
     start: int, end: int, place: int, parts: list[int]
 ) -> None:
     assert partition_layers(start, end, 6) == (place, parts)
 
 
-def test_the_pipeline_group_stub_transports_nothing() -> None:
+def test_pipeline_group_stub_reports_ranks_and_refuses_all_reduce() -> None:
     group = PipelineGroupStub(SimpleNamespace(local_rank=0, device="cpu"), 1, 3)
     assert (group.is_first_rank, group.is_last_rank, group.ranks) == (False, False, [0, 1, 2])
     assert PipelineGroupStub(SimpleNamespace(local_rank=0, device="cpu"), 2, 3).is_last_rank
@@ -37,7 +37,9 @@ def test_the_pipeline_group_stub_transports_nothing() -> None:
         group.all_reduce(torch.zeros(1))
 
 
-def test_the_device(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_choose_device_requires_cuda_unless_the_cpu_engine_is_enabled(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(torch.cuda, "is_available", lambda: False)
     monkeypatch.delenv(CPU_ENGINE_ENV, raising=False)
     with pytest.raises(ExecutorError, match="needs an NVIDIA GPU"):
@@ -73,12 +75,12 @@ def gone(shape: tuple[int, ...], rows: slice) -> torch.Tensor:
         gone((128, 4, 8), slice(5, 6)),
     ],
 )
-def test_what_was_never_written_is_named(value: torch.Tensor) -> None:
+def test_check_all_loaded_names_fully_or_partly_unloaded_parameters(value: torch.Tensor) -> None:
     with pytest.raises(ExecutorError, match=r"lacks all or parts of bad$"):
         check_all_loaded(model_of(good=torch.ones(4, 4), bad=value))
 
 
-def test_values_of_the_checkpoint_are_not_taken_for_gaps() -> None:
+def test_check_all_loaded_accepts_nan_in_real_weights() -> None:
     poisoned = torch.ones(288, 8)
     poisoned[7] = torch.nan
     scattered = torch.full((4, 8), torch.nan)

@@ -81,7 +81,7 @@ def test_per_layer_inputs_cross_cuts_and_shared_kv_does_not(tmp_path: Path, cuts
             assert score == pytest.approx(wanted[token], abs=2e-3)
 
 
-def test_experts_are_stacked_from_the_files_of_the_own_layers(tmp_path: Path) -> None:
+def test_moe_stage_loads_only_its_own_layers_and_reports_progress(tmp_path: Path) -> None:
     path = make_torch_model("mixtral", tmp_path / "mixtral")
     description = describe(path)
     engine = Backend("torch").engine()
@@ -92,7 +92,7 @@ def test_experts_are_stacked_from_the_files_of_the_own_layers(tmp_path: Path) ->
     assert seen[-1] == 1.0
 
 
-def test_what_the_executor_cannot_run_is_refused_with_a_reason(tmp_path: Path) -> None:
+def test_describe_refuses_chunked_attention_layers(tmp_path: Path) -> None:
     path = make_torch_model("llama4_text", tmp_path / "chunked")
     with pytest.raises(ExecutorError, match="layers of type chunked_attention"):
         describe(path)
@@ -102,7 +102,7 @@ def load(path: Path) -> None:
     Backend("torch").engine().load(LoadSpec(path=str(path), start=0, end=LAYERS), lambda _: None)
 
 
-def test_attention_that_this_executor_does_not_know_is_noticed(
+def test_load_validation_fails_if_attention_ignores_sinks(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As if a model gave its attention something that ours ignores."""
@@ -117,7 +117,7 @@ def test_attention_that_this_executor_does_not_know_is_noticed(
         load(path)
 
 
-def test_rounding_that_adds_up_over_layers_is_no_reason_to_refuse(
+def test_load_validation_tolerates_rounding_accumulated_over_layers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = make_tiny_model("llama", tmp_path / "llama", dtype="bfloat16")
@@ -128,7 +128,7 @@ def test_rounding_that_adds_up_over_layers_is_no_reason_to_refuse(
     assert worst_layer < whole
 
 
-def test_a_difference_is_judged_by_the_models_own_rounding(
+def test_load_validation_allows_model_rounding_but_not_a_wrong_scale(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Gemma 4 does not scale its attention scores, so wide heads amplify rounding."""
@@ -148,7 +148,7 @@ def test_a_difference_is_judged_by_the_models_own_rounding(
         load(path)
 
 
-def test_blocks_of_keys_and_values_are_bytes_that_can_be_put_elsewhere() -> None:
+def test_kv_cache_read_blocks_and_write_blocks_round_trip() -> None:
     pool = TorchKVCache(
         {2: KVShape(2, 4, 3), 5: KVShape(1, 6, 6)}, 3, torch.bfloat16, torch.device("cpu")
     )
@@ -202,7 +202,7 @@ class ToyLayer(torch.nn.Module):
         return hidden + made[:, 0]
 
 
-def test_what_crosses_a_cut_besides_the_hidden_state_forbids_it() -> None:
+def test_plan_split_forbids_a_cut_across_a_skip_connection() -> None:
     with torch.device("meta"):
         plain, looks_back = Toy(False), Toy(True)
     plan = plan_split(plain, 4)

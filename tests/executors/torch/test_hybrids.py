@@ -121,7 +121,7 @@ def test_logits_are_those_of_transformers(
     Compared(make(architecture, tmp_path)).load(cuts).mixed_batches()
 
 
-def test_no_cut_parts_a_layer_from_its_indexer(tmp_path: Path) -> None:
+def test_splits_keep_layers_with_a_shared_indexer_together(tmp_path: Path) -> None:
     assert describe(make("glm_moe_dsa", tmp_path)).splits == (1, 3, 4)
 
 
@@ -150,7 +150,9 @@ def test_the_language_model_of_a_multimodal_checkpoint_is_served(
     compared.load([4]).step((1, 0, 20, 1))
 
 
-def test_kernels_for_gpus_are_left_alone(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_gpu_only_hub_kernels_are_not_called_on_cpu(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     def on_a_gpu_only(*_: Any, **__: Any) -> None:
         raise AssertionError("no GPU")
 

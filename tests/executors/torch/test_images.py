@@ -81,12 +81,14 @@ def test_three_stages_compute_what_transformers_does(references: References, fam
         ["gemma4_per_layer", "smolvlm", "qwen2_5_vl", "qwen3_vl_moe"], "gemma4_per_layer"
     ),
 )
-def test_one_stage_does(references: References, family: str) -> None:
+def test_single_stage_image_prompt_matches_transformers(
+    references: References, family: str
+) -> None:
     reference = references(family)
     assert error_of(reference, load(reference.path, ["torch"])) < TOLERANCE
 
 
-def test_an_image_sees_itself_in_blocks_and_in_pieces_of_the_context(
+def test_bidirectional_image_attention_is_correct_with_paged_chunked_kv(
     references: References, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(split, "MAX_STATE_WINDOW", 4)
@@ -99,13 +101,13 @@ def test_an_image_sees_itself_in_blocks_and_in_pieces_of_the_context(
     assert error < TOLERANCE
 
 
-def test_a_gpu_sees_images(references: References) -> None:
+def test_image_prompt_matches_transformers_on_simulated_cuda(references: References) -> None:
     reference = references("gemma4")
     with pretend_cuda():
         assert error_of(reference, load(reference.path, ["torch"])) < TOLERANCE
 
 
-def test_only_a_model_that_sees_keeps_its_deepstack_layers_together(references: References) -> None:
+def test_deepstack_layers_can_be_split_only_with_vision_off(references: References) -> None:
     path, text_only = references("qwen3_vl").path, ModelVariant(vision=False)
     assert Backend("torch").describe(path).splits == (3, 4, 5)
     with pytest.raises(ModelRefused, match="cannot be split after layer 2"):
@@ -114,7 +116,7 @@ def test_only_a_model_that_sees_keeps_its_deepstack_layers_together(references: 
     assert not info.capabilities.takes_images
 
 
-def test_steps_go_on_during_an_encoding(
+def test_text_steps_run_concurrently_with_encode_image(
     references: References,
 ) -> None:
     reference = references("idefics3")
@@ -155,7 +157,7 @@ def test_a_quantised_vision_encoder_is_dequantised(references: References, tmp_p
     assert error_of(meant, load(stored, ["torch"])) < TOLERANCE
 
 
-def test_a_vision_encoder_that_does_not_fit_leaves_text(
+def test_missing_or_misshapen_vision_tensor_falls_back_to_text_only(
     references: References, tmp_path: Path
 ) -> None:
     reference, lost = references("idefics3"), "model.connector.modality_projection.proj.weight"
@@ -174,7 +176,7 @@ def test_a_vision_encoder_that_does_not_fit_leaves_text(
 
 
 @pytest.mark.extended
-def test_a_tie_that_only_the_outer_configuration_states_holds(
+def test_tie_word_embeddings_in_the_outer_config_is_honored(
     references: References, tmp_path: Path
 ) -> None:
     def untied(tensors: dict[str, Any]) -> dict[str, Any]:
@@ -187,7 +189,7 @@ def test_a_tie_that_only_the_outer_configuration_states_holds(
 
 
 @pytest.mark.extended
-def test_float32_in_the_outer_configuration_holds_for_weights_of_16_bits(
+def test_outer_config_float32_overrides_bfloat16_weights(
     references: References, tmp_path: Path
 ) -> None:
     original = references("idefics3").path

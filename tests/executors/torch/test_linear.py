@@ -17,7 +17,7 @@ from pxd.executors.torch.linear import (
 
 @pytest.mark.parametrize("bias", [False, True])
 @pytest.mark.parametrize("outputs", [7, CHUNK_ELEMENTS // 64 + 5])
-def test_results_are_those_of_pytorch_to_rounding_for_any_number_of_positions(
+def test_patched_linear_is_exact_to_bfloat16_rounding_at_any_length(
     outputs: int, bias: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(module, "_float32_is_faster", lambda _: True)

@@ -14,7 +14,9 @@ from tests.support.tiny_models import make_in_process
 
 
 @pytest.mark.parametrize("family", ["qwen3_5", "qwen3_next", "gpt_oss", "deepseek_v3"])
-def test_every_stage_is_refused(family: str, tmp_path: Path) -> None:
+def test_torch_refuses_mlx_layout_weights_in_describe_and_every_stage(
+    family: str, tmp_path: Path
+) -> None:
     """In Qwen3.5's attention layers all shapes fit, but the norms are off by 1."""
     path = make_in_process(family, tmp_path)
     with pytest.raises(ModelRefused, match="pull a GGUF version"):

@@ -33,7 +33,7 @@ def cuda() -> Iterator[None]:
     ("window", "scratch_bytes", "has_sinks"),
     [(None, 1 << 28, False), (None, 1, True), (100, 1 << 20, True)],
 )
-def test_rows_attend_to_their_own_blocks(
+def test_paged_attention_matches_dense_attention_on_simulated_cuda(
     window: int | None, scratch_bytes: int, has_sinks: bool
 ) -> None:
     """Decodes, draft tokens and chunks, with a shared prefix. All other slots hold NaN."""
@@ -67,7 +67,9 @@ def test_rows_attend_to_their_own_blocks(
 
 
 @pytest.mark.parametrize("architecture", ["gpt_oss", "qwen3_5", "qwen3_moe"])
-def test_experts_and_recurrent_layers(architecture: str, tmp_path: Path) -> None:
+def test_moe_and_recurrent_models_match_cpu_on_simulated_cuda(
+    architecture: str, tmp_path: Path
+) -> None:
     path = make_torch_model(architecture, tmp_path)
     wanted = scores(path, ["torch"], [])
     with pretend_cuda():

@@ -89,7 +89,7 @@ GPTQ = {"quant_method": "gptq", "bits": 4, "group_size": 32, "desc_act": True}
 
 
 @pytest.mark.parametrize(("change", "said"), [(as_fp8, FP8), (as_gptq, GPTQ)])
-def test_a_quantised_model_is_that_of_its_plain_weights(
+def test_fp8_and_gptq_models_match_their_dequantized_logprobs(
     tmp_path: Path, change: Any, said: dict[str, Any]
 ) -> None:
     base = make_torch_model("llama", tmp_path / "base")
@@ -104,7 +104,7 @@ def test_a_quantised_model_is_that_of_its_plain_weights(
     )
 
 
-def test_fp8_blocks_at_the_ends_may_be_smaller(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_fp8_dequantization_handles_partial_edge_blocks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(repack, "CHUNK_ELEMENTS", 700)  # a few rows at a time
     weight, scales = random(100, 70).to(torch.float8_e4m3fn), random(3, 3, seed=1)
     got = read({"w": weight, "w_scale_inv": scales}, FP8)["w"][...]
@@ -174,7 +174,7 @@ def test_gptq_weights_follow_their_groups_and_zero_points(bits: int, form: str) 
         ({"bits": 4, "group_size": 64}, "MLX's format, .* pull a GGUF"),
     ],
 )
-def test_other_kinds_are_refused_before_anything_is_read(
+def test_describe_and_load_refuse_unsupported_quantization_configs(
     tmp_path: Path, said: dict[str, Any], reason: str
 ) -> None:
     base = make_torch_model("llama", tmp_path / "base")
@@ -192,7 +192,7 @@ def load(path: Path) -> Any:
     )
 
 
-def test_what_belongs_to_quantised_weights_is_not_left_out(tmp_path: Path) -> None:
+def test_load_ignores_input_scale_but_rejects_unknown_quantization_tensors(tmp_path: Path) -> None:
     base = make_torch_model("llama", tmp_path / "base")
     unused = {"input_scale": random(1)}
 
@@ -205,7 +205,7 @@ def test_what_belongs_to_quantised_weights_is_not_left_out(tmp_path: Path) -> No
         load(save_changed(base, also, FP8, tmp_path / "unknown"))
 
 
-def test_what_weights_take_dequantised_is_what_has_to_fit(
+def test_load_checks_free_memory_against_the_dequantized_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     base = make_torch_model("llama", tmp_path / "base")
@@ -217,7 +217,7 @@ def test_what_weights_take_dequantised_is_what_has_to_fit(
         load(path)
 
 
-def test_weights_that_are_loaded_do_not_follow_the_file(tmp_path: Path) -> None:
+def test_loaded_tensor_is_unaffected_by_overwriting_its_file(tmp_path: Path) -> None:
     """As when somebody copies new ones over it while the model is served."""
     directory = shutil.copytree(DEMO_DIRECTORY, tmp_path / "model")
     checkpoint, name = describe_files(directory), "model.layers.3.mlp.up_proj.weight"
@@ -229,7 +229,7 @@ def test_weights_that_are_loaded_do_not_follow_the_file(tmp_path: Path) -> None:
     assert torch.equal(tensor, before)
 
 
-def test_a_file_that_is_replaced_meanwhile_counts_as_it_was(tmp_path: Path) -> None:
+def test_replacing_the_weights_file_during_load_keeps_the_original_weights(tmp_path: Path) -> None:
     path = make_torch_model("llama", tmp_path)
     wanted = Pipeline.load(path, LAYERS, kinds=["torch"]).generate([1, 2, 3], 4)
 

@@ -62,7 +62,7 @@ def waits_of_decodes(pipeline: Pipeline, samplings: Sequence[SamplingParams]) ->
     return waits
 
 
-def test_each_stage_waits_once_for_a_step(path: Path) -> None:
+def test_each_stage_syncs_with_the_device_once_per_decode_step(path: Path) -> None:
     with as_on_a_gpu():
         pipeline = Pipeline.load(path, LAYERS, (2, 4))
     for samplings in ([GREEDY], [USUAL], [GREEDY, USUAL, NUCLEUS]):
@@ -70,7 +70,7 @@ def test_each_stage_waits_once_for_a_step(path: Path) -> None:
         assert len(waits) == 3, waits
 
 
-def test_a_whole_model_has_started_the_next_token_when_it_waits(
+def test_unsplit_model_queues_the_next_token_before_syncing(
     whole: ScheduledPipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert FastPath(FAST_PATH) in whole.infos[0].fast_paths
@@ -121,7 +121,7 @@ def eventful_run(pipeline: ScheduledPipeline) -> list[Any]:
     return results
 
 
-def test_the_output_is_that_of_plain_decoding_to_the_last_bit(
+def test_async_decode_output_is_bit_identical_to_plain_decoding(
     whole: ScheduledPipeline, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(async_decode, "MAX_PAUSE_STEPS", 0)
@@ -140,7 +140,7 @@ def test_the_output_is_that_of_plain_decoding_to_the_last_bit(
     assert {each.request for each in found} == {1, 2, 3, 4}
 
 
-def test_it_pauses_while_its_predictions_fail(whole: ScheduledPipeline) -> None:
+def test_async_decode_backs_off_after_mispredicted_tokens(whole: ScheduledPipeline) -> None:
     pipeline = Pipeline(whole.engines)
     with counting_waits() as waits:
         for position, token in enumerate(TEXT[:24]):
@@ -149,7 +149,7 @@ def test_it_pauses_while_its_predictions_fail(whole: ScheduledPipeline) -> None:
     assert 0 < sum(wait.queued > 0 for wait in waits) <= 5
 
 
-def test_it_is_off_on_a_cpu_and_if_it_fails_validation(
+def test_async_decode_is_off_on_cpu_and_after_failed_validation(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     assert FAST_PATH not in [each.name for each in Pipeline.load(path, LAYERS).infos[0].fast_paths]

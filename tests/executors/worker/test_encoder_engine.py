@@ -74,7 +74,9 @@ def test_embeddings_and_scores_are_those_of_transformers(
 
 @pytest.mark.parametrize("pooling", ["cls", "max"])
 @torch.no_grad()
-def test_pooling_and_dense_follow_the_files(tmp_path: Path, pooling: str) -> None:
+def test_pooling_and_dense_modules_follow_sentence_transformers_config(
+    tmp_path: Path, pooling: str
+) -> None:
     model, dense = write(tmp_path, "bert"), torch.nn.Linear(32, 5)
     settings = {
         "1_Pooling": {"pooling_mode": pooling},
@@ -103,7 +105,7 @@ def test_pooling_and_dense_follow_the_files(tmp_path: Path, pooling: str) -> Non
         ("ForTokenClassification", {}, "not use classifier"),
     ],
 )
-def test_what_would_be_wrong_is_refused(
+def test_load_refuses_multi_label_alibi_and_token_classifier_models(
     tmp_path: Path, head: str, settings: dict[str, Any], words: str
 ) -> None:
     write(tmp_path, "bert", head, **settings)
@@ -112,7 +114,7 @@ def test_what_would_be_wrong_is_refused(
             load(kind, tmp_path)
 
 
-def test_only_whole_texts_within_the_positions_are_run(tmp_path: Path) -> None:
+def test_encoder_rejects_overlong_text_generation_and_sglang(tmp_path: Path) -> None:
     write(tmp_path, "xlm-roberta")
     engine = load("mlx", tmp_path)
     with pytest.raises(StepRejected, match="context of 30"):
@@ -123,5 +125,5 @@ def test_only_whole_texts_within_the_positions_are_run(tmp_path: Path) -> None:
         Backend("sglang").describe(tmp_path)
 
 
-def test_batches_stay_within_their_tokens_and_pad_little() -> None:
+def test_group_by_length_batches_similar_lengths_within_the_token_limit() -> None:
     assert group_by_length([10, 100, 9, 90, 80, 300], 200) == [[5], [1, 3], [4], [0, 2]]

@@ -158,7 +158,7 @@ def opened(request: int, *blocks: int, **more: Any) -> dict[str, Any]:
     }
 
 
-def test_what_is_sampled_follows_from_all_positions_before() -> None:
+def test_sampled_tokens_use_all_earlier_positions_except_rejected_drafts() -> None:
     driven = Driven()
     assert (driven.info.capabilities.kv_tokens, driven.info.capabilities.can_rollback) == (
         BLOCKS * BLOCK_TOKENS,
@@ -184,7 +184,9 @@ KEY = bytes(32)
         ((ImageSpan(4, 2, b"x" * 32),), "no encoding"),
     ],
 )
-def test_a_step_with_wrong_images_is_rejected(images: tuple[ImageSpan, ...], reason: str) -> None:
+def test_step_with_invalid_or_unencoded_image_spans_is_rejected(
+    images: tuple[ImageSpan, ...], reason: str
+) -> None:
     driven, rows = Driven(), [(1, 0, [1] * 5, 0)]
     assert "cannot take" in driven.refused(rows, **opened(1, 0, images=images)).reason
     driven.runner.config = driven.runner.config._replace(takes_images=True)
@@ -196,7 +198,7 @@ def test_a_step_with_wrong_images_is_rejected(images: tuple[ImageSpan, ...], rea
     assert driven.step(rows, **opened(1, 0, images=(ImageSpan(3, 2, KEY), later))) == ()
 
 
-def test_a_prefix_stays_where_it_is_or_is_copied() -> None:
+def test_prefix_hit_blocks_are_reused_in_place_or_copied() -> None:
     driven = Driven()
     driven.step([(1, 0, [1] * 70, 1)], **opened(1, 4, 0))
     begins = {"cached": BLOCK_TOKENS, "hits": (4,)}
@@ -240,7 +242,7 @@ def test_two_requests_hold_the_blocks_of_a_long_prefix_once() -> None:
     assert answers[2] == [132 % 50, 164 % 50, 178 % 50, 206 % 50]
 
 
-def test_what_is_longer_than_the_context_is_refused() -> None:
+def test_row_beyond_the_context_length_is_rejected() -> None:
     driven = Driven()
     driven.step([(1, 0, [1] * CONTEXT, 0)], **opened(1, 0, 1, 2, 3))
     error = driven.refused([(1, CONTEXT, [1], 1)])
@@ -256,7 +258,9 @@ def test_what_is_longer_than_the_context_is_refused() -> None:
         (RuntimeError("shapes do not match"), "executor-failed"),
     ],
 )
-def test_a_step_that_fails_loses_those_that_took_part(error: Exception, code: str) -> None:
+def test_failed_step_drops_only_its_own_requests_and_their_blocks(
+    error: Exception, code: str
+) -> None:
     driven = Driven()
     driven.step([(1, 0, [1] * 64, 0)], **opened(1, 0, 1))
     driven.step([(2, 0, [1], 0)], **opened(2, 2))
@@ -272,7 +276,7 @@ def test_a_step_that_fails_loses_those_that_took_part(error: Exception, code: st
 
 
 @pytest.mark.parametrize("last", [True, False])
-def test_what_is_not_finite_is_reported_by_request(last: bool) -> None:
+def test_non_finite_output_error_names_the_affected_request(last: bool) -> None:
     driven = Driven(last)
     driven.step([(1, 0, [1], 0)], **opened(1, 0))
     driven.step([(2, 0, [1], 0)], **opened(2, 2))
@@ -282,7 +286,7 @@ def test_what_is_not_finite_is_reported_by_request(last: bool) -> None:
     assert "requests (2,) are not finite" in caught.reason
 
 
-def test_another_session_begins_with_nothing() -> None:
+def test_new_session_drops_all_requests_and_kv_blocks() -> None:
     driven = Driven()
     driven.step([(1, 0, [1] * 64, 0)], **opened(1, 0))
     assert driven.refused([(1, 64, [1], 1)], session=1).code == "unknown-request"
@@ -298,7 +302,7 @@ def test_a_session_whose_kv_is_gone_is_refused() -> None:
     assert driven.refused([(2, 64, [1], 1)], follows=0, **cached).code == "session-closed"
 
 
-def test_nothing_is_loaded_twice() -> None:
+def test_second_load_on_the_same_engine_is_refused() -> None:
     driven = Driven()
     with pytest.raises(ExecutorError, match="already holds a stage"):
         driven.engine.load(LoadSpec(path="", start=0, end=1), lambda _: None)
@@ -319,7 +323,7 @@ def test_a_block_goes_to_disk_and_comes_back(tmp_path: Path) -> None:
     assert driven.step([(3, 64, [4], 1)], **begun) == (68 % VOCABULARY,)
 
 
-def test_a_load_that_is_sent_twice_is_written_once(tmp_path: Path) -> None:
+def test_duplicate_offload_load_writes_its_block_once(tmp_path: Path) -> None:
     written: list[int] = []
 
     class RecordingSlots(OffloadableSlots):
@@ -348,7 +352,7 @@ def test_a_cache_without_a_block_format_is_not_offloaded(tmp_path: Path) -> None
 
 @pytest.mark.parametrize("dtype", ["bf16", "f16", "f32"])
 @pytest.mark.parametrize("bad", [np.nan, -np.nan, np.inf, -np.inf])
-def test_the_finite_check_knows_the_bits_of_each_dtype(dtype: DType, bad: float) -> None:
+def test_check_finite_detects_nan_and_inf_in_each_dtype(dtype: DType, bad: float) -> None:
     largest = {"bf16": 3.38e38, "f16": 65504, "f32": np.finfo(np.float32).max}[dtype]
     values = np.array([[largest, -largest], [0, -0.0], [-1, bad], [1, 2]], np.float32)
 
@@ -363,7 +367,7 @@ def test_the_finite_check_knows_the_bits_of_each_dtype(dtype: DType, bad: float)
         check([Row(7, 0, 1, 0), Row(8, 0, 2, 0), Row(9, 0, 1, 0)])
 
 
-def test_a_batch_is_laid_out_as_flat_arrays() -> None:
+def test_forward_batch_build_computes_positions_slots_and_block_tables() -> None:
     rows = [Row(5, BLOCK_TOKENS - 1, 3, 2), Row(6, 0, 1, 0), Row(6, 1, 1, 1)]
     batch = ForwardBatch.build(rows, [(7, 2), (4,), (4,)])
     assert batch.positions.tolist() == [63, 64, 65, 0, 1]

@@ -7,7 +7,7 @@ from pxd.executors.worker.messages import Check, command_decoder
 from pxd.machine.process.worker_socket import FrameSocket, socket_pair
 
 
-def test_it_beats_only_for_a_while_after_a_step_and_never_before_a_command() -> None:
+def test_heartbeat_runs_for_keep_alive_after_extend_and_yields_to_commands() -> None:
     now, ops = 0.0, Mock()
 
     def nothing_comes(seconds: float) -> bool:
@@ -25,7 +25,7 @@ def test_it_beats_only_for_a_while_after_a_step_and_never_before_a_command() -> 
     assert ops.to_numpy.call_count == KEEP_ALIVE_S / INTERVAL_S
 
 
-def test_a_command_that_was_read_ahead_ends_the_wait() -> None:
+def test_frame_socket_wait_returns_true_for_buffered_frames_and_eof() -> None:
     daemon, worker = (FrameSocket(end, command_decoder) for end in socket_pair())
     daemon.send(Check())
     daemon.send(Check())

@@ -66,7 +66,7 @@ CASES = [
         ("torch", (), 37, 10, 16),
     ),
 )
-def test_everybody_gets_what_it_would_get_alone(
+def test_concurrent_requests_match_their_solo_outputs(
     model: Path,
     requests: list[EngineRequest],
     alone: list[list[int]],

@@ -12,7 +12,7 @@ from pxd.machine.process import compilers
     ("free", "coming", "users", "jobs"),
     [(3, 0, None, "1"), (40, 15, None, "3"), (900, 0, None, "20"), (3, 0, "6", "6")],
 )
-def test_jobs_fit_into_free_memory(
+def test_limit_compile_jobs_fits_max_jobs_to_memory_unless_user_set(
     monkeypatch: pytest.MonkeyPatch, free: int, coming: int, users: str | None, jobs: str
 ) -> None:
     monkeypatch.setenv("MAX_JOBS", "")

@@ -33,7 +33,7 @@ def read(path: Path, query: LogQuery) -> tuple[list[str], LogQuery]:
 
 
 @pytest.mark.parametrize("last", [0, 1, 12, 13, 20, 34, 1000])
-def test_the_last_lines_come_from_both_files(path: Path, last: int) -> None:
+def test_read_log_tail_spans_the_current_and_rotated_files(path: Path, last: int) -> None:
     written = write(LogFileHandler(path), range(100))
     assert [file.stat().st_size for file in sorted(path.parent.iterdir())] == [12 * 9, 22 * 9]
     assert path.stat().st_mode & 0o777 == 0o600
@@ -53,7 +53,7 @@ def test_a_follower_gets_each_line_once_across_rotations_and_restarts(
     assert seen == written
 
 
-def test_stderr_that_is_the_file_stays_in_it(path: Path) -> None:
+def test_redirected_stderr_still_reaches_the_log_after_rotation(path: Path) -> None:
     with path.open("ab", buffering=0) as stderr:
         write(LogFileHandler(path), range(30))
         stderr.write(b"Segmentation")

@@ -33,7 +33,7 @@ def log() -> Log:
     return Log()
 
 
-def test_one_call_site_logs_so_much_and_says_what_it_left_out(log: Log) -> None:
+def test_rate_limiter_caps_each_call_site_separately_at_burst(log: Log) -> None:
     for number in range(10_000):
         log.logger.warning("a frame of %s", number)
     assert len(log.lines) == BURST
@@ -46,7 +46,7 @@ def test_one_call_site_logs_so_much_and_says_what_it_left_out(log: Log) -> None:
     assert len(log.lines) == BURST + 4
 
 
-def test_what_was_left_out_is_counted(log: Log) -> None:
+def test_rate_limiter_reports_the_number_of_suppressed_lines(log: Log) -> None:
     def complain(number: int) -> None:
         log.logger.warning("a frame of %s", number)
 
@@ -60,28 +60,28 @@ def test_what_was_left_out_is_counted(log: Log) -> None:
     assert log.lines[-1].endswith("a frame of 1001")
 
 
-def test_no_line_about_a_request_is_left_out(log: Log) -> None:
+def test_request_log_is_exempt_from_rate_limiting(log: Log) -> None:
     log.logger.name = "pxd.requests"
     for number in range(1000):
         log.logger.info("request %s", number)
     assert len(log.lines) == 1000
 
 
-def test_a_message_is_one_line(log: Log) -> None:
+def test_formatter_escapes_newlines_and_control_characters(log: Log) -> None:
     log.logger.warning("from %s", "x\n2026-11-21 10:00:30.123 WARNING pxd.node: forged\x1b[2J")
     [line] = log.lines
     assert "forged" in line
     assert "\x1b" not in line
 
 
-def test_people_who_watch_see_short_lines() -> None:
+def test_terminal_format_shortens_timestamp_and_peer_id() -> None:
     record = logging.LogRecord("pxd.p2p", logging.WARNING, "", 0, "%s left", (PEER,), None)
     line = TextFormatter(is_terminal=True).format(record)
     assert line[2] == line[5] == ":"
     assert line[8:] == f" warning: ~{PEER[-5:]} left"
 
 
-def test_nodes_have_their_names_and_secrets_are_hidden(
+def test_formatter_replaces_peer_ids_with_names_and_hides_secrets(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_output, "_node_names", lambda: {PEER: "ben\x1b"})

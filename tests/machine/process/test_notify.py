@@ -8,7 +8,9 @@ from pxd.machine.process.notify import notify_systemd
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="elsewhere the path is too long for a socket")
-def test_the_service_manager_hears_of_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_notify_systemd_sends_the_message_to_notify_socket(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager:
         manager.bind(str(tmp_path / "notify"))
         monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
@@ -17,7 +19,7 @@ def test_the_service_manager_hears_of_it(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 @pytest.mark.parametrize("address", ["", "relative"])
-def test_where_nobody_listens_nothing_happens(
+def test_notify_systemd_returns_false_for_an_empty_or_relative_socket(
     address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("NOTIFY_SOCKET", address)

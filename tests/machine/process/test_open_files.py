@@ -23,7 +23,7 @@ def test_the_soft_limit_is_raised_to_the_hard_one(soft: int, hard: int, connecti
     assert [int(number) for number in told.split()] == [hard, connections]
 
 
-def test_where_macos_takes_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_raise_limit_falls_back_to_macos_max(monkeypatch: pytest.MonkeyPatch) -> None:
     infinite = open_files.resource.RLIM_INFINITY
     limits = [(256, infinite)]
 

@@ -57,7 +57,7 @@ def probe(root: Path) -> dict[str, bool]:
     return json.loads(subprocess.check_output(command, cwd=root, env=environment, timeout=60))
 
 
-def test_a_confined_process_sees_only_what_it_was_given(tmp_path: Path) -> None:
+def test_confine_limits_file_access_to_the_granted_paths(tmp_path: Path) -> None:
     allowed = {"read model", "write copy", "write temporary", "import"}
     allowed |= {"older thread"} if landlock_version() < 8 else set()
     assert {name for name, works in probe(tmp_path).items() if works} == allowed
@@ -65,7 +65,9 @@ def test_a_confined_process_sees_only_what_it_was_given(tmp_path: Path) -> None:
     assert check_sandbox(Path("/opt/pxd"))[0].level == "warning"
 
 
-def test_it_can_be_turned_off(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sandbox_env_var_off_disables_confinement(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv(ENV_VAR, "off")
     assert probe(tmp_path)["read secret"]
     assert "without a sandbox" in check_sandbox(tmp_path)[0].text
@@ -111,7 +113,9 @@ async def test_an_executor_is_confined_to_its_first_model(tmp_path: Path) -> Non
     ],
     ids=["tokenizer", "converter"],
 )
-def test_the_other_readers_are_confined(tmp_path: Path, start: str) -> None:
+def test_tokenizer_and_merge_workers_cannot_read_outside_the_sandbox(
+    tmp_path: Path, start: str
+) -> None:
     (tmp_path / "secret").touch()
     code = f"import sys; sys.modules['torch'] = None; {start}; open('secret')"
     command, environment = [sys.executable, "-P", "-c", code], worker_environment()

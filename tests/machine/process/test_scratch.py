@@ -24,7 +24,7 @@ def test_the_workers_of_one_user_share_a_private_directory(shared: Path) -> None
     assert worker_environment()["TMPDIR"] == str(directory)
 
 
-def test_a_link_that_was_planted_under_its_name_is_not_followed(shared: Path) -> None:
+def test_worker_tmpdir_does_not_follow_a_planted_symlink(shared: Path) -> None:
     target = shared / "target"
     target.mkdir(mode=0o700)
     (shared / f"pxd-tmp-{os.getuid()}").symlink_to(target)

@@ -10,7 +10,7 @@ from pxd.models.formats.mapped_file import read_mapped
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux lists the mappings of a process")
 @pytest.mark.parametrize("rows", [slice(100, 3000), np.arange(3000, 100, -1)])
-def test_pages_that_were_read_do_not_stay(tmp_path: Path, rows) -> None:
+def test_read_mapped_returns_rows_and_leaves_no_pages_resident(tmp_path: Path, rows) -> None:
     values = np.arange(4 << 20, dtype=np.uint32).reshape(-1, 1024)
     values.tofile(path := tmp_path / "values")
     mapped = np.asarray(np.memmap(path, np.uint32, "r")).reshape(values.shape)

@@ -46,14 +46,14 @@ def find(tensors: dict[str, Any], form: Format) -> dict[str, StoredWeight]:
 
 
 @pytest.mark.parametrize("bits", MLX_BITS)
-def test_codes_are_one_stream_of_bits(bits: int) -> None:
+def test_unpack_bits_recovers_packed_codes_at_each_bit_width(bits: int) -> None:
     codes = torch.randint(1 << bits, (3, 64), dtype=torch.uint8)
     stream = packed(codes, bits).numpy().view(np.uint8)
     assert np.array_equal(unpack_bits(stream, bits), codes.numpy())
 
 
 @each_format
-def test_numpy_and_mlx_decode_the_weight_that_is_meant(form: Format) -> None:
+def test_numpy_and_mlx_dequantize_each_format_to_the_expected_weight(form: Format) -> None:
     tensors, meant = quantize(form)
     stored = find(tensors, form)["m.weight"]
     parts = [array(tensors[part]) for part in stored.parts]
@@ -64,7 +64,7 @@ def test_numpy_and_mlx_decode_the_weight_that_is_meant(form: Format) -> None:
 
 
 @each_format
-def test_a_part_of_the_wrong_shape_is_refused(form: Format) -> None:
+def test_find_quantized_rejects_component_tensors_of_the_wrong_shape(form: Format) -> None:
     tensors, _ = quantize(form)
     parts = find(tensors, form)["m.weight"].parts
     # A single scale fits a weight of any shape.
@@ -75,7 +75,7 @@ def test_a_part_of_the_wrong_shape_is_refused(form: Format) -> None:
                 find(tensors | {part: wrong}, form)
 
 
-def test_fp8_needs_a_scale_but_the_zero_point_of_its_inputs_does_not() -> None:
+def test_find_quantized_rejects_unscaled_fp8_tensor_except_input_zero_point() -> None:
     form = FORMATS["FP8, with a scale for all, for each row or for blocks"][0]
     tensors, other = quantize(form)[0], torch.zeros(1, 1, dtype=torch.float8_e4m3fn)
     assert [*find(tensors | {"m.input_zero_point": other}, form)] == ["m.weight"]
@@ -84,7 +84,7 @@ def test_fp8_needs_a_scale_but_the_zero_point_of_its_inputs_does_not() -> None:
 
 
 @pytest.mark.parametrize("group", [-1, 16])
-def test_a_g_idx_without_a_scale_is_refused(group: int) -> None:
+def test_find_quantized_rejects_an_out_of_range_g_idx(group: int) -> None:
     [form] = FORMATS["GPTQ with `desc_act`"]
     tensors, _ = quantize(form)
     tensors["m.g_idx"][5] = group

@@ -42,7 +42,7 @@ def test_every_family_is_described_and_has_a_cost(tmp_path: Path, family: str) -
     assert any(each and each.bytes_each for each in cost.experts) == has_experts
 
 
-def test_nothing_is_refused_for_being_unknown(tmp_path: Path) -> None:
+def test_unknown_architecture_tensor_and_metadata_key_are_accepted(tmp_path: Path) -> None:
     def change(writer: GGUFWriter) -> None:
         writer.add_tensor("blk.0.tomorrow.weight", np.ones(4, np.float32))
         writer.add_uint32("new-one.tomorrow", 1)
@@ -51,7 +51,7 @@ def test_nothing_is_refused_for_being_unknown(tmp_path: Path) -> None:
     assert read_cost(directory_of(file, tmp_path)).layers == 1
 
 
-def test_a_longer_context_is_scaled_as_for_the_family(tmp_path: Path) -> None:
+def test_choose_yarn_scaling_extends_context_of_qwen3moe_gguf(tmp_path: Path) -> None:
     file = write_gguf(
         tmp_path / "a.gguf", lambda w: w.add_context_length(32768), "qwen2", "qwen3moe"
     )
@@ -60,7 +60,7 @@ def test_a_longer_context_is_scaled_as_for_the_family(tmp_path: Path) -> None:
     assert (yarn.original, yarn.factor) == (32768, 2)
 
 
-def test_a_users_directory_cannot_have_such_links(tmp_path: Path) -> None:
+def test_list_files_rejects_pxd_marker_and_links_pointing_outside(tmp_path: Path) -> None:
     directory = directory_of(write_gguf(tmp_path / "a.gguf"), tmp_path)
     with pytest.raises(ModelError, match=r"has \.pxd"):
         list_files(directory)
@@ -69,7 +69,7 @@ def test_a_users_directory_cannot_have_such_links(tmp_path: Path) -> None:
         list_files(directory)
 
 
-def test_a_file_of_the_hub_is_compared_with_its_digest(tmp_path: Path) -> None:
+def test_import_path_raises_checksum_error_for_corrupt_hub_blob(tmp_path: Path) -> None:
     data = write_gguf(tmp_path / "a.gguf").read_bytes()
     blob = tmp_path / "blobs" / hashlib.sha256(data).hexdigest()
     blob.parent.mkdir()
@@ -79,7 +79,7 @@ def test_a_file_of_the_hub_is_compared_with_its_digest(tmp_path: Path) -> None:
         import_path(tmp_path / "b.gguf", FileHasher())
 
 
-def test_the_same_weights_with_another_modelfile_are_another_model(tmp_path: Path) -> None:
+def test_manifest_revision_changes_with_modelfile_system_prompt(tmp_path: Path) -> None:
     file, digests = write_gguf(tmp_path / "a.gguf"), []
     for system in "aba":
         imported = import_path(write_ollama(tmp_path, file, system=system), FileHasher())
@@ -98,7 +98,7 @@ def test_the_same_weights_with_another_modelfile_are_another_model(tmp_path: Pat
         ("mmproj-F16", 2 * HIDDEN, "tiny-Q8_0", False),
     ],
 )
-def test_a_vision_encoder_must_belong_to_the_model(
+def test_mmproj_file_is_used_only_if_name_and_dimension_match_model(
     tmp_path: Path, name: str, size: int, other: str, belongs: bool
 ) -> None:
     metadata = {"general.architecture": "clip", "clip.vision.projection_dim": size}
@@ -145,11 +145,13 @@ _HUGE_ARRAY = struct.pack("<4sIQQQ1sIIQ", b"GGUF", 3, 0, 1, 1, b"a", 9, 0, 1 << 
         (lambda f: split_gguf(write_gguf(f), 2).with_stem("a-00002-of-00002"), "several parts"),
     ],
 )
-def test_the_fault_of_a_bad_file_is_named(tmp_path: Path, damage, fault: str) -> None:
+def test_why_unusable_names_the_defect_of_a_damaged_gguf(
+    tmp_path: Path, damage, fault: str
+) -> None:
     assert fault in why_unusable(str(damage(tmp_path / "a.gguf")))
 
 
-def test_a_damaged_header_costs_no_more_than_an_error(tmp_path: Path) -> None:
+def test_random_header_corruption_raises_only_model_error(tmp_path: Path) -> None:
     file, rng = write_gguf(tmp_path / "a.gguf"), np.random.default_rng(0)
     data, size = file.read_bytes(), read_model_header(directory_of(file, tmp_path)).size
     refused = 0
@@ -178,7 +180,7 @@ def test_sampling_settings_and_named_templates_are_kept(tmp_path: Path) -> None:
     assert read_templates(directory).keys() == {"default", "tool_use"}
 
 
-def test_a_diffusion_model_is_not_taken_for_an_encoder(tmp_path: Path) -> None:
+def test_non_causal_llada_gguf_is_rejected_as_diffusion_model(tmp_path: Path) -> None:
     file = write_gguf(
         tmp_path / "a.gguf", lambda writer: writer.add_causal_attention(False), architecture="llada"
     )
@@ -186,7 +188,7 @@ def test_a_diffusion_model_is_not_taken_for_an_encoder(tmp_path: Path) -> None:
         directory_of(file, tmp_path)
 
 
-def test_a_decoder_for_embeddings_keeps_its_pooling_and_its_last_token(tmp_path: Path) -> None:
+def test_pooling_type_sets_capabilities_and_embedding_input_ends_in_eos(tmp_path: Path) -> None:
     def pooled(pooling: PoolingType) -> Path:
         def change(writer: GGUFWriter) -> None:
             writer.add_pooling_type(pooling)

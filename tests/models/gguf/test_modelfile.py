@@ -28,14 +28,14 @@ def prompt(directory: Path, *chat: Message) -> str:
     return tokenizer.vocabulary.detokenizer().add(tokenizer.encode_chat(chat))
 
 
-def test_system_and_messages_come_first(tmp_path: Path) -> None:
+def test_modelfile_system_and_messages_are_prepended_to_chat(tmp_path: Path) -> None:
     messages = '[{"role": "user", "content": "a"}, {"role": "assistant", "content": "b"}]'
     directory, asked = linked(tmp_path, system="own", messages=messages), Message("user", "c")
     assert prompt(directory, asked) == "s:own;u:a;a:b;u:c;"
     assert prompt(directory, Message("system", "other"), asked) == "s:other;u:a;a:b;u:c;"
 
 
-def test_parameters_are_defaults_or_are_named(tmp_path: Path) -> None:
+def test_parameters_become_defaults_and_unsupported_ones_are_listed(tmp_path: Path) -> None:
     params = (
         '{"temperature": 0.25, "stop": ["5"], "repeat_penalty": 1.5, "num_predict": 9, "seed": 0,'
         '"mirostat": 2, "typical_p": 1, "num_gpu": 3}'
@@ -47,7 +47,9 @@ def test_parameters_are_defaults_or_are_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("go", "is_named"), [("<{{ .Prompt }}>", True), ("{{ .Prompt }}", False)])
-def test_the_files_own_template_is_used(tmp_path: Path, go: str, is_named: bool) -> None:
+def test_gguf_jinja_template_overrides_modelfile_go_template(
+    tmp_path: Path, go: str, is_named: bool
+) -> None:
     directory = linked(tmp_path, template=go)
     assert prompt(directory, Message("user", "c")) == "u:c;"
     assert ("TEMPLATE" in str(ModelConfig.read(directory).left_out)) == is_named
@@ -68,7 +70,7 @@ def test_a_model_with_only_a_go_template_takes_raw_prompts_and_no_chats(tmp_path
         ({"params": "[]"}, "Modelfile cannot be read"),
     ],
 )
-def test_what_cannot_be_left_out_is_refused(
+def test_modelfile_with_adapter_or_malformed_params_is_rejected(
     tmp_path: Path, layers: dict[str, str], reason: str
 ) -> None:
     with pytest.raises(ModelError, match=reason):

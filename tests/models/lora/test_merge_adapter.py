@@ -61,7 +61,7 @@ def copied(model: Path, adapter: Path, target: Path) -> Path:
 
 
 @pytest.mark.parametrize("keys", [None, ["self_attn.q_proj", "model.embed_tokens"]])
-def test_the_copy_is_the_model_that_mlx_lm_fuses(tmp_path: Path, keys: list[str] | None) -> None:
+def test_merged_weights_match_mlx_lm_fuse(tmp_path: Path, keys: list[str] | None) -> None:
     adapter = write_mlx(tmp_path / "a", DEMO_DIRECTORY, keys=keys)
     ours = weights(copied(DEMO_DIRECTORY, adapter, tmp_path / "b"))
     theirs, before = fused_by_mlx_lm(DEMO_DIRECTORY, adapter), weights(DEMO_DIRECTORY)
@@ -71,7 +71,7 @@ def test_the_copy_is_the_model_that_mlx_lm_fuses(tmp_path: Path, keys: list[str]
     assert len(changed) == (3 if keys else 14)
 
 
-def test_experts_are_merged_wherever_they_are(tmp_path: Path) -> None:
+def test_merge_matches_mlx_lm_for_stacked_and_separate_experts(tmp_path: Path) -> None:
     """mlx-lm stacks them; files from elsewhere have each on its own."""
     stacked = make_in_process("qwen3_moe", tmp_path / "stacked", dtype="bfloat16")
     apart = Path(shutil.copytree(stacked, tmp_path / "apart"))
@@ -95,7 +95,7 @@ def test_experts_are_merged_wherever_they_are(tmp_path: Path) -> None:
     assert is_same(merged, theirs[gate.format("switch_mlp")])
 
 
-def test_rows_get_the_length_that_dora_learned(tmp_path: Path) -> None:
+def test_dora_merge_scales_row_norms_to_learned_magnitudes(tmp_path: Path) -> None:
     adapter = write_mlx(tmp_path / "a", DEMO_DIRECTORY, kind="dora")
     ours = values(
         copied(DEMO_DIRECTORY, adapter, tmp_path / "b"), f"model.layers.7.{DOWN[15:]}.weight"
@@ -104,7 +104,7 @@ def test_rows_get_the_length_that_dora_learned(tmp_path: Path) -> None:
     assert np.allclose(np.linalg.norm(ours, axis=1), np.array(learned), rtol=1e-3)
 
 
-def test_every_setting_of_peft_counts(tmp_path: Path) -> None:
+def test_peft_merge_applies_dora_rslora_patterns_and_adapter_tokenizer(tmp_path: Path) -> None:
     inner = "base_model.model."
     shapes = {
         f"{inner}{QUERY}.lora_A.weight": (RANK, 128),
@@ -175,7 +175,7 @@ def test_changes_below_the_precision_of_the_weights_are_kept_on_average(tmp_path
         ({}, {}, "it is empty"),
     ],
 )
-def test_what_cannot_be_merged_is_refused_by_name(
+def test_merge_rejects_unsupported_or_mismatched_adapter_with_reason(
     tmp_path: Path, shapes: Mapping[str, tuple[int, ...]], changes: dict[str, Any], words: str
 ) -> None:
     write_peft(tmp_path / "a", shapes, **changes)
@@ -183,7 +183,7 @@ def test_what_cannot_be_merged_is_refused_by_name(
         list(merge(DEMO_DIRECTORY, tmp_path / "a", tmp_path / "b", sample_mlx_weights))
 
 
-def test_other_weights_than_those_that_were_trained_are_refused(tmp_path: Path) -> None:
+def test_merge_rejects_quantized_base_model_and_full_fine_tune(tmp_path: Path) -> None:
     adapter = write_mlx(tmp_path / "a", DEMO_DIRECTORY)
     model = Path(shutil.copytree(DEMO_DIRECTORY, tmp_path / "model"))
     config = json.loads((model / "config.json").read_text())

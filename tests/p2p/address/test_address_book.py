@@ -11,7 +11,7 @@ PEER = "12D3KooWK99VoVxNE7XzyBwXEzW7xhK7Gpv85r9F3V3fyKSUKPH5"
 OTHER = "12D3KooWJWoaqZhDaoEFshF7Rh1bpY9ohihFhzcW6d69Lr2NASuq"
 
 
-def test_the_book_keeps_what_works_first_and_remembers_it(
+def test_working_address_is_listed_first_and_survives_save_and_load(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     book = AddressBook(tmp_path / "peers.json")
@@ -35,7 +35,7 @@ def test_the_book_keeps_what_works_first_and_remembers_it(
     assert again.addresses(PEER) == (told[7], *told[:3])
 
 
-def test_the_book_keeps_no_zone_and_notices_changes() -> None:
+def test_ipv6_zone_is_stripped_and_learn_returns_whether_addresses_changed() -> None:
     book = AddressBook(Path("/nonexistent/peers.json"))
     here, there = Address("fe80::1", 1, PEER), Address("192.0.2.1", 1, PEER)
     assert book.learn(PEER, (here, there))
@@ -49,7 +49,7 @@ def test_the_book_keeps_no_zone_and_notices_changes() -> None:
     assert not book.learn(OTHER, ())
 
 
-def test_the_book_is_bounded() -> None:
+def test_oldest_peers_are_evicted_beyond_max_peers() -> None:
     book = AddressBook(Path("/nonexistent/peers.json"))
     for number in range(address_book.MAX_PEERS + 100):
         peer = f"peer{number}"
@@ -59,7 +59,7 @@ def test_the_book_is_bounded() -> None:
     assert not book.addresses("peer0")
 
 
-def test_peers_without_an_address_are_not_remembered_for_ever() -> None:
+def test_peers_without_addresses_are_evicted_beyond_max_peers() -> None:
     book = AddressBook(Path("/nonexistent/peers.json"))
     peers = [f"peer{number}" for number in range(3 * address_book.MAX_PEERS)]
     for peer in peers:
@@ -79,7 +79,7 @@ def test_a_damaged_file_is_reported_and_ignored(
     assert book.known_peers() == ()
 
 
-def test_a_node_knows_whether_it_ever_met_another(tmp_path: Path) -> None:
+def test_has_saved_peers_is_true_only_for_seen_peer_or_corrupt_file(tmp_path: Path) -> None:
     path = tmp_path / "peers.json"
     assert not address_book.has_saved_peers(path)
     book = AddressBook(path)

@@ -16,7 +16,7 @@ from tests.p2p.nat.dial_back_service import serve
 from tests.p2p.nodes import Nodes
 
 
-def test_the_forms_of_an_address() -> None:
+def test_parse_announced_normalizes_valid_addresses_and_rejects_invalid() -> None:
     forms = {
         "203.0.113.7": "203.0.113.7",
         "Home.Example.org.:9000": "home.example.org:9000",
@@ -31,7 +31,7 @@ def test_the_forms_of_an_address() -> None:
             parse_announced(text)
 
 
-def test_a_neighbour_takes_the_data_port_itself_and_others_the_forwarded_one() -> None:
+def test_data_port_endpoints_prefer_local_port_on_lan_else_forwarded() -> None:
     there = DataPort(8472, b"", bytes(32), (("home.example.org", 9001),))
     known = ["home.example.org", "10.0.0.2"]
     assert there.endpoints("10.0.0.2", known) == [("10.0.0.2", 8472), ("home.example.org", 9001)]
@@ -53,7 +53,7 @@ async def forward(port: int, outer: trio.SocketStream) -> None:
         both.start_soon(copy, inner, outer)
 
 
-async def test_members_dial_an_announced_name(nodes: Nodes) -> None:
+async def test_node_is_reachable_at_announced_dns_name_via_forwarded_ports(nodes: Nodes) -> None:
     outer = await listen("127.0.0.1", 0)
     port = outer[0].socket.getsockname()[1]
     outer_data = await listen_on_next_port("127.0.0.1", port)

@@ -12,13 +12,13 @@ OTHER = "12D3KooWJWoaqZhDaoEFshF7Rh1bpY9ohihFhzcW6d69Lr2NASuq"
     st.one_of(st.ip_addresses().map(str), st.just("node-7.example")),
     st.integers(1, 65535),
 )
-def test_addresses_survive_being_written_down(host: str, port: int) -> None:
+def test_address_round_trips_through_str_and_parse_address(host: str, port: int) -> None:
     address = Address(host, port, PEER)
     assert parse_address(str(address)) == address
 
 
 @given(st.text(max_size=200))
-def test_other_text_is_no_address(text: str) -> None:
+def test_parse_address_rejects_random_text(text: str) -> None:
     with pytest.raises(ValueError, match=r"is not|has no|ends in"):
         parse_address(text)
 
@@ -40,17 +40,17 @@ def test_other_text_is_no_address(text: str) -> None:
         f"/ip6/fe80::1%eth0/tcp/1/p2p/{PEER}",
     ],
 )
-def test_almost_addresses_are_refused(text: str) -> None:
+def test_parse_address_rejects_invalid_host_port_protocol_or_peer_id(text: str) -> None:
     with pytest.raises(ValueError, match=r"is not|has no|ends in"):
         parse_address(text)
 
 
-def test_addresses_of_somebody_else_are_dropped() -> None:
+def test_parse_peer_addresses_drops_addresses_with_other_peer_id() -> None:
     texts = (f"/ip4/192.0.2.1/tcp/1/p2p/{PEER}", f"/ip4/192.0.2.1/tcp/1/p2p/{OTHER}", "?")
     assert parse_peer_addresses(PEER, texts) == [Address("192.0.2.1", 1, PEER)]
 
 
-def test_names_are_not_taken_from_peers() -> None:
+def test_parse_peer_addresses_drops_dns_names_by_default() -> None:
     texts = (f"/dns4/home.example/tcp/1/p2p/{PEER}", f"/ip6/2001:db8::1/tcp/1/p2p/{PEER}")
     assert parse_peer_addresses(PEER, texts) == [Address("2001:db8::1", 1, PEER)]
     assert len(parse_peer_addresses(PEER, texts, max_dns_names=1)) == 2

@@ -6,7 +6,7 @@ from pxd.p2p.address.network_monitor import (
 )
 
 
-def test_a_move_is_a_change_of_addresses_or_a_poll_that_comes_late() -> None:
+def test_poll_reports_network_change_on_new_addresses_or_system_sleep() -> None:
     one, two = frozenset({"192.0.2.1"}), frozenset({"192.0.2.2"})
     watch = NetworkMonitor(100.0, 5000.0, one)
     assert watch.poll(101.0, 5001.0, one) is None

@@ -58,7 +58,9 @@ def here(monkeypatch: pytest.MonkeyPatch) -> tuple[LocalAddress, ...]:
     return local_addresses()
 
 
-def test_a_wildcard_stands_for_what_others_may_reach(here: tuple[LocalAddress, ...]) -> None:
+def test_reachable_hosts_expands_wildcard_to_usable_interface_addresses(
+    here: tuple[LocalAddress, ...],
+) -> None:
     v4 = ["192.0.2.7", "198.51.100.7", "169.254.9.9", "100.64.0.7"]
     v6 = ["2001:db8::1", "2001:db8::2", "fe80::9", "fe80::8", "fe80::7"]
     assert reachable_hosts(["0.0.0.0"], here) == v4
@@ -75,7 +77,9 @@ def test_a_wildcard_stands_for_what_others_may_reach(here: tuple[LocalAddress, .
     assert reachable_hosts(["::"], alone) == ["::1"]
 
 
-def test_multicast_is_spoken_once_per_interface(here: tuple[LocalAddress, ...]) -> None:
+def test_select_multicast_hosts_keeps_one_ipv6_address_per_interface(
+    here: tuple[LocalAddress, ...],
+) -> None:
     told = reachable_hosts(["0.0.0.0", "::"], here)
     spoken = select_multicast_hosts(told, here)
     assert {host for host in spoken if ":" not in host} == {host for host in told if "." in host}
@@ -86,7 +90,7 @@ def _at(*hosts: str) -> list[Address]:
     return [Address(host, 8471, PEER) for host in hosts]
 
 
-def test_the_fastest_direct_way_is_tried_first(here: tuple[LocalAddress, ...]) -> None:
+def test_rank_addresses_puts_fastest_local_link_first(here: tuple[LocalAddress, ...]) -> None:
     told = _at("10.0.0.1", "198.51.100.9", "fe80::1", "203.0.113.9", "192.0.2.9", "169.254.1.2")
     assert [address.host for address in rank_addresses(told, here)] == [
         "169.254.1.2",
@@ -101,7 +105,7 @@ def test_the_fastest_direct_way_is_tried_first(here: tuple[LocalAddress, ...]) -
     ]
 
 
-def test_what_cannot_be_dialled_directly_comes_last_and_without_a_zone_not_at_all() -> None:
+def test_rank_addresses_demotes_or_drops_unreachable_link_local_hosts() -> None:
     wired = [LocalAddress("192.0.2.7", "eth0", "192.0.2.0/24")]
     told = _at("169.254.1.2", "fe80::1", "desk.example", "10.0.0.1")
     assert [a.host for a in rank_addresses(told, wired)] == [
@@ -112,7 +116,7 @@ def test_what_cannot_be_dialled_directly_comes_last_and_without_a_zone_not_at_al
 
 
 @given(st.lists(st.ip_addresses(), max_size=16), st.integers(0, 12))
-def test_routes_are_bounded_and_each_is_somewhere_that_was_announced(
+def test_rank_addresses_returns_bounded_subset_of_announced_addresses(
     told: list[object], count: int
 ) -> None:
     among = [LocalAddress("fe80::1", f"eth{n}", "fe80::/64", Medium.WIRED, n) for n in range(count)]
@@ -124,7 +128,7 @@ def test_routes_are_bounded_and_each_is_somewhere_that_was_announced(
     assert len(set(zones)) == min(count, MAX_ZONES) == len(zones)
 
 
-def test_a_cable_is_nearer_than_the_air_and_a_name_is_nowhere(
+def test_estimate_path_cost_prefers_wired_to_wifi_and_is_none_for_dns(
     here: tuple[LocalAddress, ...],
 ) -> None:
     ways = ("fe80::1%bridge0", "192.0.2.9", "198.51.100.9", "10.0.0.1")
@@ -134,7 +138,7 @@ def test_a_cable_is_nearer_than_the_air_and_a_name_is_nowhere(
     assert estimate_path_cost("relay.example", here) is None
 
 
-def test_a_cable_in_the_same_subnet_replaces_wi_fi_at_either_end() -> None:
+def test_find_faster_addresses_prefers_wired_to_wifi_in_same_subnet() -> None:
     def faster(remote: str, local: str, *among: LocalAddress) -> list[str]:
         preferred = ("203.0.113.9", "192.0.2.8", "192.0.2.9")
         known = _at(*reversed(preferred))

@@ -14,7 +14,7 @@ async def _learns(network: Libp2pNetwork) -> None:
         await network.copied.wait()
 
 
-async def test_a_member_tells_the_copy_and_keeps_the_original(nodes: Nodes) -> None:
+async def test_member_notifies_clone_and_stays_connected_to_original(nodes: Nodes) -> None:
     member = await nodes.start()
     original = await nodes.start(member, seed=SEED)
     copy = await nodes.run(nodes.make(member, seed=SEED))
@@ -25,7 +25,7 @@ async def test_a_member_tells_the_copy_and_keeps_the_original(nodes: Nodes) -> N
     assert not original.copied.is_set()
 
 
-async def test_the_copy_is_told_when_the_original_comes_later(nodes: Nodes) -> None:
+async def test_clone_is_notified_even_if_original_connects_later(nodes: Nodes) -> None:
     member = await nodes.start()
     original = nodes.make(member, seed=SEED)
     copy = await nodes.start(member, seed=SEED)
@@ -37,7 +37,7 @@ async def test_the_copy_is_told_when_the_original_comes_later(nodes: Nodes) -> N
     assert not original.copied.is_set()
 
 
-async def test_through_a_relay(nodes: Nodes) -> None:
+async def test_clone_is_detected_when_dialing_original_through_relay(nodes: Nodes) -> None:
     relay = await nodes.start()
     original = await nodes.start(relay, seed=SEED)
     relay.use_relays(frozenset())
@@ -48,14 +48,14 @@ async def test_through_a_relay(nodes: Nodes) -> None:
     assert not original.copied.is_set()
 
 
-async def test_two_alone_find_out_by_themselves(nodes: Nodes) -> None:
+async def test_clone_is_detected_when_dialing_original_without_third_member(nodes: Nodes) -> None:
     original = await nodes.start(seed=SEED)
     copy = await nodes.run(nodes.make(*original.addresses(), seed=SEED))
     await _learns(copy)
     assert not original.copied.is_set()
 
 
-async def test_a_node_is_no_copy_of_itself_nor_of_its_former_incarnation(
+async def test_restarted_node_dialing_own_address_is_not_flagged_as_clone(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("DEBUG", "pxd.p2p")

@@ -43,7 +43,7 @@ def elsewhere(code: str) -> str:
     return str((int(code[0]) + 1) % 10) + code[1:]
 
 
-async def test_a_code_lets_one_machine_in_and_members_connect_as_ever(
+async def test_code_is_redeemable_once_and_members_can_still_connect(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     a = await nodes.start()
@@ -56,7 +56,9 @@ async def test_a_code_lets_one_machine_in_and_members_connect_as_ever(
     await nodes.start(a)
 
 
-async def test_the_third_wrong_code_ends_it(nodes: Nodes, caplog: pytest.LogCaptureFixture) -> None:
+async def test_invitation_becomes_void_after_max_wrong_guesses(
+    nodes: Nodes, caplog: pytest.LogCaptureFixture
+) -> None:
     a = await nodes.start()
     code = a.invite(lambda: TICKET).code
     assert await show(elsewhere(code), port_of(a)) == "unknown", "it costs no try"
@@ -89,7 +91,7 @@ async def test_key_rotation_ends_an_open_invitation(nodes: Nodes) -> None:
     assert await show(a.invite(lambda: TICKET).code, port_of(a)) == TICKET
 
 
-async def test_of_several_at_once_one_gets_in(nodes: Nodes) -> None:
+async def test_only_one_of_concurrent_redeems_gets_the_ticket(nodes: Nodes) -> None:
     a = await nodes.start()
     code, heard = a.invite(lambda: TICKET).code, Counter[str]()
 
@@ -102,7 +104,7 @@ async def test_of_several_at_once_one_gets_in(nodes: Nodes) -> None:
     assert heard == {TICKET: 1, "used": 4}
 
 
-async def test_guesses_made_at_once_are_counted_one_by_one(nodes: Nodes) -> None:
+async def test_concurrent_wrong_codes_cannot_exceed_max_wrong_guesses(nodes: Nodes) -> None:
     a = await nodes.start()
     code, heard = a.invite(lambda: TICKET).code, Counter[str]()
 
@@ -115,7 +117,7 @@ async def test_guesses_made_at_once_are_counted_one_by_one(nodes: Nodes) -> None
     assert heard == {"wrong": MAX_WRONG_GUESSES, "void": 3}
 
 
-async def test_who_listens_learns_nothing_and_cannot_repeat_it(
+async def test_eavesdropper_sees_no_code_or_ticket_and_cannot_replay(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level(logging.DEBUG)
@@ -159,7 +161,9 @@ async def test_who_listens_learns_nothing_and_cannot_repeat_it(
 
 
 @pytest.mark.parametrize("share", [b"A" + bytes(32), b"B" + b"\1" * 32, b"\xff" * 33])
-async def test_nonsense_is_refused(nodes: Nodes, share: bytes) -> None:
+async def test_invalid_key_share_closes_stream_and_leaves_code_valid(
+    nodes: Nodes, share: bytes
+) -> None:
     a = await nodes.start()
     code = a.invite(lambda: TICKET).code
     stream = TcpStream(await trio.open_tcp_stream("127.0.0.1", port_of(a)))

@@ -39,14 +39,16 @@ def prover(key: bytes, peer: str, *others: bytes) -> KeyProof:
 
 
 @given(EXCHANGES, EXCHANGES)
-def test_a_proof_is_good_for_its_own_exchange_only(one: Parts, other: Parts) -> None:
+def test_transcript_mac_is_deterministic_and_differs_between_exchanges(
+    one: Parts, other: Parts
+) -> None:
     assume(one != other)
     assert proof(one) == proof(one)
     assert proof(one) != proof(other)
 
 
 @given(EXCHANGES, st.integers(0, 6), EXCHANGES)
-def test_changing_any_one_part_makes_another_proof(
+def test_transcript_mac_changes_with_any_single_input(
     exchange: Parts, part: int, other: Parts
 ) -> None:
     assume(exchange[part] != other[part])
@@ -55,7 +57,7 @@ def test_changing_any_one_part_makes_another_proof(
 
 
 @given(PEERS, PEERS, HELLOS)
-def test_parts_cannot_be_shifted_into_each_other(a: str, b: str, hello: bytes) -> None:
+def test_transcript_mac_depends_on_field_boundaries(a: str, b: str, hello: bytes) -> None:
     assume(b)
     one = ProofTranscript(SESSION, a + b, "", hello, hello)
     assert one.mac(KEY, "dialer") != ProofTranscript(SESSION, a, b, hello, hello).mac(KEY, "dialer")
@@ -97,7 +99,7 @@ async def ends(nursery: trio.Nursery) -> Ends:
     return Ends(nursery)
 
 
-async def test_holders_of_the_key_learn_each_other_s_instance(ends: Ends) -> None:
+async def test_proof_with_same_key_returns_peer_instance_id_on_both_sides(ends: Ends) -> None:
     a, b = prover(KEY, "a"), prover(KEY, "b")
     assert await prove(ends, a, b) == [b.instance, a.instance]
 
@@ -107,7 +109,7 @@ async def test_another_key_is_refused_on_both_sides(ends: Ends) -> None:
     assert outcomes == ["wrong-key", "wrong-key"]
 
 
-async def test_a_listener_without_the_key_cannot_pretend(ends: Ends) -> None:
+async def test_dialer_rejects_listener_with_reflected_or_bogus_mac(ends: Ends) -> None:
     """It says that all is well and sends back what it got: the dialer's own MAC, then noise."""
     a = prover(KEY, "a")
     for reflect in (True, False):
@@ -123,7 +125,7 @@ async def test_a_listener_without_the_key_cannot_pretend(ends: Ends) -> None:
         assert outcomes[0] == "wrong-key"
 
 
-async def test_a_listener_s_proof_cannot_be_sent_back_to_it(ends: Ends) -> None:
+async def test_listener_rejects_its_own_mac_reflected_by_dialer(ends: Ends) -> None:
     """The attacker has the listener prove in one exchange and uses that in another one."""
     b, hello = prover(KEY, "b"), key_proof.Hello.fresh(bytes(16)).encode()
     exchanges = []
@@ -162,14 +164,14 @@ async def test_a_proof_for_another_peer_or_session_is_refused(
     ],
     ids=["new to old", "old to new", "both new", "two rotations at once"],
 )
-async def test_members_around_a_rotation_have_one_key_in_common(
+async def test_proof_succeeds_during_key_rotation_if_one_key_is_shared(
     ends: Ends, dialer: tuple[bytes, ...], listener: tuple[bytes, ...]
 ) -> None:
     a, b = prover(dialer[0], "a", *dialer[1:]), prover(listener[0], "b", *listener[1:])
     assert await prove(ends, a, b) == [b.instance, a.instance]
 
 
-async def test_a_replaced_key_is_refused_by_name_once_its_time_is_over(ends: Ends) -> None:
+async def test_rotated_key_is_rejected_as_old_key_after_grace_period(ends: Ends) -> None:
     ring = Keyring.first(KEY).rotated(OTHER_KEY, until=1000.0)
     late = KeyProof(Admission(ring, clock=lambda: 1000.0), "b")
     assert await prove(ends, prover(KEY, "a"), late) == ["old-key", "old-key"]
@@ -180,7 +182,7 @@ async def test_a_replaced_key_is_refused_by_name_once_its_time_is_over(ends: End
     assert await prove(ends, late_dialer, prover(KEY, "b")) == ["wrong-key", "wrong-key"]
 
 
-async def test_a_banned_peer_is_refused_by_name_if_it_has_the_key(ends: Ends) -> None:
+async def test_banned_peer_gets_reason_banned_only_if_it_has_the_key(ends: Ends) -> None:
     b = prover(KEY, "b")
     b._admission.banned = frozenset({"a"})
     assert await prove(ends, prover(KEY, "a"), b) == ["banned", "banned"]
@@ -202,7 +204,9 @@ async def test_a_banned_peer_is_not_dialled(ends: Ends) -> None:
 
 
 @pytest.mark.parametrize(("version", "reason"), [(1, "older"), (999, "newer")])
-async def test_another_version_is_refused_by_name(ends: Ends, version: int, reason: str) -> None:
+async def test_protocol_version_mismatch_is_rejected_as_older_or_newer(
+    ends: Ends, version: int, reason: str
+) -> None:
     """Whichever side is the other one; versions before 2 sent one MAC and nothing before it."""
     a, b = prover(KEY, "a"), prover(KEY, "b")
     hello = key_proof.Hello(bytes(32), bytes(16), version).encode()
@@ -225,7 +229,9 @@ async def test_another_version_is_refused_by_name(ends: Ends, version: int, reas
 
 
 @pytest.mark.parametrize("count", [0, 3, 255])
-async def test_the_number_of_proofs_is_bounded(ends: Ends, count: int) -> None:
+async def test_listener_rejects_zero_or_too_many_macs_as_protocol_error(
+    ends: Ends, count: int
+) -> None:
     b = prover(KEY, "b")
 
     async def guess(stream: YamuxStream) -> bytes:
@@ -238,7 +244,7 @@ async def test_the_number_of_proofs_is_bounded(ends: Ends, count: int) -> None:
     assert outcomes[1] == "protocol"
 
 
-async def test_a_stranger_hears_nothing_but_a_nonce_and_a_refusal(ends: Ends) -> None:
+async def test_dialer_without_key_receives_only_fresh_hello_and_rejection(ends: Ends) -> None:
     b = prover(KEY, "b")
     heard = bytearray()
 
@@ -291,7 +297,7 @@ async def test_a_recorded_proof_cannot_be_replayed(ends: Ends) -> None:
     assert await exchange(ends, replay, listen) == [b"wrongkey", "wrong-key"]
 
 
-async def test_garbage_is_a_failed_proof_and_nothing_else(ends: Ends) -> None:
+async def test_random_bytes_from_peer_raise_only_proof_failed(ends: Ends) -> None:
     a, b = prover(KEY, "a"), prover(KEY, "b", OTHER_KEY)
     rng = random.Random(11)
     hello = key_proof.Hello.fresh(bytes(16)).encode()

@@ -118,7 +118,7 @@ class Middle:
 
 
 @pytest.mark.parametrize("stolen", [False, True], ids=["its own identity", "stolen identities"])
-async def test_a_man_in_the_middle_gets_nothing_from_passing_proofs_on(
+async def test_key_proof_relayed_by_man_in_the_middle_is_rejected(
     nodes: Nodes, stolen: bool
 ) -> None:
     """Even with the node keys of both ends, but not the cluster key, the sessions are two."""
@@ -182,7 +182,7 @@ async def test_the_same_proof_in_another_session_of_the_same_two_peers_is_refuse
 
 
 @pytest.mark.parametrize("stage", ["multistream", "noise", "proof"])
-async def test_bytes_dribbled_in_do_not_extend_the_deadline(
+async def test_slowloris_connection_is_closed_at_admission_timeout(
     nodes: Nodes, stage: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A slow loris is cut off when its time is over, however busy it looks."""

@@ -24,7 +24,7 @@ async def test_members_connect_and_call_each_other(nodes: Nodes) -> None:
 
 
 @pytest.mark.parametrize("had_dialled", [True, False])
-async def test_a_peer_has_vanished_only_if_its_lost_route_leads_nowhere(
+async def test_on_vanished_fires_when_peer_stops_but_not_on_connection_reset(
     nodes: Nodes, had_dialled: bool
 ) -> None:
     a = await nodes.start()
@@ -42,7 +42,7 @@ async def test_a_peer_has_vanished_only_if_its_lost_route_leads_nowhere(
     await eventually(lambda: peer in vanished)
 
 
-async def test_a_wrong_key_gets_nothing_and_both_sides_say_why(
+async def test_wrong_cluster_key_is_rejected_and_logged_on_both_sides(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     a = await nodes.start()
@@ -110,7 +110,7 @@ async def test_both_dial_at_once_and_end_with_one_connection(
     assert changes == [True]
 
 
-async def test_a_restarted_peer_replaces_its_former_self(
+async def test_restarted_peer_replaces_its_stale_session(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def dead(*_: object) -> bool:
@@ -149,14 +149,14 @@ async def test_a_stopped_node_is_seen_as_gone_at_once(nodes: Nodes) -> None:
         await b.call(a.peer_id, ECHO, Text("hi"), timeout=5)
 
 
-async def test_a_taken_port_is_an_error_that_says_so(nodes: Nodes) -> None:
+async def test_listen_port_in_use_raises_os_error_naming_the_port(nodes: Nodes) -> None:
     a = await nodes.start()
     port = int(a.addresses()[0].split("/")[4])
     with pytest.raises(OSError, match=f"cannot listen on 127.0.0.1 port {port}"):
         await nodes.make(port=port).run()
 
 
-async def test_a_second_connection_makes_a_dead_first_one_be_found_out(nodes: Nodes) -> None:
+async def test_second_connection_closes_dead_first_one_and_keeps_session(nodes: Nodes) -> None:
     a = await nodes.start()
     b = await nodes.start(a)
     session = a._sessions.get(b.peer_id)

@@ -30,7 +30,7 @@ def fail(penalties: HandshakeLimiter, host: str, times: float, now: float = 0.0)
         penalties.record_failure(host, now)
 
 
-def test_a_stranger_has_some_tries_and_gets_them_back_slowly() -> None:
+def test_handshake_limiter_blocks_host_after_failure_burst_until_refill() -> None:
     penalties = HandshakeLimiter()
     fail(penalties, HOST, BURST - 1)
     assert penalties.allows(HOST, 0)
@@ -44,7 +44,7 @@ def test_a_stranger_has_some_tries_and_gets_them_back_slowly() -> None:
     assert penalties.allows(HOST, 10.0 + 1.1 / FAILURES_PER_SECOND)
 
 
-def test_where_a_member_got_in_far_more_may_fail() -> None:
+def test_handshake_limiter_allows_larger_burst_after_a_success() -> None:
     penalties = HandshakeLimiter()
     fail(penalties, HOST, BURST)
     penalties.record_success(HOST, 0)
@@ -62,7 +62,7 @@ def test_where_a_member_got_in_far_more_may_fail() -> None:
     assert not penalties.allows(HOST, TRUST_DURATION_S + 1)
 
 
-def test_a_whole_ipv6_network_is_one_subscriber_and_a_link_is_not() -> None:
+def test_handshake_limiter_groups_ipv6_by_64_prefix_except_link_local() -> None:
     penalties = HandshakeLimiter()
     fail(penalties, "2001:db8:1:2::1", BURST)
     assert not penalties.allows("2001:db8:1:2:ffff::9", 0)
@@ -74,7 +74,7 @@ def test_a_whole_ipv6_network_is_one_subscriber_and_a_link_is_not() -> None:
     assert not penalties.allows(HOST, 0)
 
 
-def test_the_table_is_bounded_and_members_addresses_stay_longest() -> None:
+def test_handshake_limiter_is_bounded_and_flood_evicts_no_trusted_host() -> None:
     penalties = HandshakeLimiter(capacity=100)
     penalties.record_success(HOST, 0)
     fail(penalties, HOST, BURST)
@@ -92,7 +92,9 @@ def test_the_table_is_bounded_and_members_addresses_stay_longest() -> None:
 
 
 @given(st.lists(st.tuples(st.sampled_from("fao"), st.floats(0, 100)), max_size=200))
-def test_nobody_is_shut_out_for_longer_than_a_token_takes(steps: list[tuple[str, float]]) -> None:
+def test_handshake_limiter_never_blocks_longer_than_one_refill_interval(
+    steps: list[tuple[str, float]],
+) -> None:
     penalties, now = HandshakeLimiter(), 0.0
     for step, pause in steps:
         now += pause
@@ -110,7 +112,7 @@ def knock(victim: Libp2pNetwork) -> Address:
     return Address("127.0.0.1", port, victim.peer_id)
 
 
-async def test_wrong_proofs_close_connections_before_noise_and_members_get_in(
+async def test_rate_limited_host_is_dropped_before_noise_but_can_be_dialed(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(penalties_module, "BURST", 3.0)
@@ -142,7 +144,7 @@ async def test_wrong_proofs_close_connections_before_noise_and_members_get_in(
     assert await a.call(member.peer_id, ECHO, Text("hi"), timeout=10) == Text("hi")
 
 
-async def test_a_member_s_address_is_forgiven_when_it_gets_in(
+async def test_member_connecting_raises_failure_limit_of_its_address(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(penalties_module, "BURST", 3.0)
@@ -160,7 +162,7 @@ async def test_a_member_s_address_is_forgiven_when_it_gets_in(
     assert await member.call(a.peer_id, ECHO, Text("hi"), timeout=10) == Text("hi")
 
 
-async def test_keys_and_bans_take_effect_on_a_running_network(nodes: Nodes) -> None:
+async def test_set_banned_disconnects_peer_and_blocks_dials_until_unbanned(nodes: Nodes) -> None:
     a = await nodes.start()
     b = await nodes.start(a)
     assert isinstance(a._host._proof, KeyProof)
@@ -180,7 +182,7 @@ async def test_keys_and_bans_take_effect_on_a_running_network(nodes: Nodes) -> N
     await eventually(lambda: a.peers() == {b.peer_id})  # The dialer may finish first.
 
 
-async def test_pending_connections_give_up_the_oldest_of_the_busiest(
+async def test_pending_connections_evict_oldest_of_the_busiest_address(
     nursery: trio.Nursery, autojump_clock: MockClock
 ) -> None:
     pending = PendingConnections(per_address=3, total=5)

@@ -47,7 +47,7 @@ async def test_frames_arrive_in_order_with_their_bodies(
     assert not [record for record in caplog.records if record.levelno > logging.INFO]
 
 
-async def test_without_a_direct_way_frames_take_the_libp2p_connection(
+async def test_frames_fall_back_to_libp2p_when_data_port_is_blocked(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     a = await nodes.start()
@@ -115,7 +115,7 @@ async def test_small_frames_wait_for_a_slow_reader_and_none_is_lost(
     assert [frame.step for _, frame, _ in frames if isinstance(frame, wire.Step)] == [*range(total)]
 
 
-async def test_a_slow_reader_holds_back_its_sender_and_nobody_else(
+async def test_slow_reader_backpressure_does_not_block_other_peers_or_rpc(
     nodes: Nodes, nursery: trio.Nursery
 ) -> None:
     a = await nodes.start()
@@ -176,7 +176,7 @@ async def test_a_failing_handler_closes_that_channel_and_the_sender_learns_of_it
     assert {body for _, _, body in frames} == {b"bb", b"cc", b"dd"}
 
 
-async def test_channels_go_with_the_peer_and_come_back_with_it(nodes: Nodes) -> None:
+async def test_send_fails_while_peer_is_down_and_works_after_its_restart(nodes: Nodes) -> None:
     a = await nodes.start()
     b = await nodes.start(a, seed=60)
     await a.send(b.peer_id, wire.Cancel(request="first"))
@@ -199,7 +199,7 @@ async def test_a_frame_beyond_the_limits_is_refused_at_the_sender(nodes: Nodes) 
     assert await a.call(b.peer_id, ECHO, Text("fine"), timeout=5)
 
 
-async def test_a_secret_admits_only_the_peer_that_asked_for_it_and_once(nodes: Nodes) -> None:
+async def test_channel_secret_is_single_use_and_bound_to_requesting_peer(nodes: Nodes) -> None:
     """Else frames of others would count as that peer's."""
     a = await nodes.start()
     b = await nodes.start(a)
@@ -223,7 +223,7 @@ async def test_a_secret_admits_only_the_peer_that_asked_for_it_and_once(nodes: N
     assert at_a.frames == [(b.peer_id, wire.Cancel(request=b.peer_id), b"")]
 
 
-async def test_another_certificate_than_agreed_is_refused(nodes: Nodes) -> None:
+async def test_connect_rejects_tls_certificate_other_than_announced(nodes: Nodes) -> None:
     a = await nodes.start()
     b = await nodes.start(a)
     there = await b.call(a.peer_id, channels.OPEN, None, timeout=5)

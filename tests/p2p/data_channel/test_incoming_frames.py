@@ -38,12 +38,12 @@ def handler(nursery: trio.Nursery) -> Handler:
     return Handler(nursery)
 
 
-async def test_a_frame_is_handled_before_its_sender_goes_on(handler: Handler) -> None:
+async def test_send_to_self_handles_frame_before_returning(handler: Handler) -> None:
     await handler.send("1")
     assert handler.handled == ["1"]
 
 
-async def test_frames_behind_one_that_waits_keep_their_order_and_hold_nobody_back(
+async def test_send_to_self_queues_in_order_without_blocking_on_busy_handler(
     handler: Handler, nursery: trio.Nursery
 ) -> None:
     handler.gate = trio.Event()
@@ -59,7 +59,7 @@ async def test_frames_behind_one_that_waits_keep_their_order_and_hold_nobody_bac
     assert handler.handled[-1] == "5"
 
 
-async def test_a_sender_that_is_cancelled_takes_only_its_own_frame_back(
+async def test_cancelled_send_to_self_drops_only_its_own_frame(
     handler: Handler, nursery: trio.Nursery
 ) -> None:
     scope = trio.CancelScope()

@@ -73,7 +73,7 @@ async def outbox(nursery: trio.Nursery) -> Outbox:
     return Outbox(nursery)
 
 
-async def test_a_channel_at_rest_takes_the_better_way(
+async def test_outbox_switches_to_better_route_only_when_channel_is_idle(
     outbox: Outbox, autojump_clock: MockClock
 ) -> None:
     await outbox.send(b"1")

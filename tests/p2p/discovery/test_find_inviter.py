@@ -38,7 +38,7 @@ def pretend(network: Libp2pNetwork, code: str) -> Invitation:
     return guess
 
 
-async def test_one_who_answers_first_gets_one_guess(
+async def test_find_ticket_reaches_inviter_and_tries_impostor_at_most_once(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     false, idle, member = await nodes.start(), await nodes.start(), await nodes.start()
@@ -66,7 +66,7 @@ async def test_the_next_address_is_tried_if_one_leads_to_another_node(
     assert await find_ticket(code) == (TICKET, [])
 
 
-async def test_one_with_many_names_gets_three_guesses(
+async def test_find_ticket_stops_after_max_wrong_guesses_across_impostors(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(find_inviter, "AFTER_REFUSAL_S", 1.0)
@@ -78,7 +78,7 @@ async def test_one_with_many_names_gets_three_guesses(
     assert sum(len(guess.status().wrong) for guess in attempts) == MAX_WRONG_GUESSES
 
 
-async def test_it_says_why_there_is_no_ticket(
+async def test_find_ticket_error_explains_each_cause_of_failure(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(find_inviter, "SEARCH_TIMEOUT_S", 1.0)

@@ -76,7 +76,7 @@ async def discovery(
     )
 
 
-async def test_it_never_gives_up_and_logs_once(
+async def test_reconnector_retries_forever_and_warns_once(
     discovery: Reconnector,
     dialer: FakeDialer,
     caplog: pytest.LogCaptureFixture,
@@ -111,7 +111,7 @@ async def test_a_lost_peer_is_dialled_again_within_seconds(
     assert dialer.times[-1] - lost <= 1
 
 
-async def test_a_sighting_leads_to_an_attempt_at_once_but_not_where_refused(
+async def test_add_peer_redials_immediately_except_after_wrong_key(
     discovery: Reconnector,
     dialer: FakeDialer,
     autojump_clock: MockClock,
@@ -132,7 +132,7 @@ async def test_a_sighting_leads_to_an_attempt_at_once_but_not_where_refused(
     assert before + 3600 / 90 - 1 <= len(dialer.times) <= before + 3600 / 60
 
 
-async def test_after_a_move_everybody_is_tried_at_once_and_often_again(
+async def test_retry_all_redials_immediately_and_resets_backoff(
     discovery: Reconnector, dialer: FakeDialer, autojump_clock: MockClock
 ) -> None:
     dialer.failure = DialFailed("wrong-key", "another cluster")
@@ -145,7 +145,7 @@ async def test_after_a_move_everybody_is_tried_at_once_and_often_again(
     assert before + 4 <= len(dialer.times) <= before + 6
 
 
-async def test_a_peer_that_came_by_itself_is_sought_once_it_is_lost(
+async def test_inbound_peer_is_dialed_only_after_it_disconnects(
     discovery: Reconnector,
     dialer: FakeDialer,
     sessions: FakeSessions,
@@ -159,7 +159,7 @@ async def test_a_peer_that_came_by_itself_is_sought_once_it_is_lost(
     assert dialer.times
 
 
-def test_backoff_doubles_up_to_its_longest_and_starts_again() -> None:
+def test_backoff_doubles_up_to_max_and_restarts_on_reset() -> None:
     backoff = Backoff(1.0, 10.0, random.Random(3))
     delays = [backoff.next_delay() for _ in range(2000)]
     for number, delay in enumerate(delays):

@@ -23,7 +23,7 @@ def announcement(properties: dict[str, str], hosts: list[str], port: int = 8471)
     )
 
 
-def test_members_recognise_each_other_and_nobody_else_does() -> None:
+def test_read_announcement_reports_member_only_for_valid_membership_tag() -> None:
     info = announcement(
         {"id": PEER, "badge": compute_membership_tag(KEY, PEER)}, ["192.0.2.7", "fe80::1"]
     )
@@ -46,7 +46,9 @@ def test_members_recognise_each_other_and_nobody_else_does() -> None:
     st.dictionaries(st.sampled_from(["id", "badge", "other"]), st.text(max_size=40)),
     st.integers(0, 65535),
 )
-def test_nonsense_is_ignored_or_a_value_error(properties: dict[str, str], port: int) -> None:
+def test_random_announcement_is_non_member_or_raises_value_error(
+    properties: dict[str, str], port: int
+) -> None:
     info = announcement(properties, ["192.0.2.7"], port)
     with contextlib.suppress(ValueError):
         assert read_announcement(info, KEY).kind == "stranger"
@@ -100,7 +102,7 @@ async def test_nodes_on_one_network_find_each_other(
         (False, ["fe80::1", "fe80::2"], IPVersion.V6Only, ["fe80::1", "fe80::2"]),
     ],
 )
-def test_ipv6_never_costs_ipv4_where_a_socket_cannot_do_both(
+def test_open_multicast_prefers_ipv4_without_dual_stack(
     monkeypatch: pytest.MonkeyPatch,
     dual_stack: bool,
     hosts: list[str],
@@ -114,7 +116,7 @@ def test_ipv6_never_costs_ipv4_where_a_socket_cannot_do_both(
     assert [(each["ip_version"], each["interfaces"]) for each in opened] == [(version, used)]
 
 
-async def test_without_multicast_the_node_runs_and_says_so(
+async def test_multicast_failure_is_logged_and_node_keeps_running(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     def fail(**options: object) -> None:

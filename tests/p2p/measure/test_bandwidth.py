@@ -53,7 +53,7 @@ def filler(
     return wire.Filler(number=number, round=round_, tensor=wire.Tensor("i32", (size // 4,)))
 
 
-async def test_a_measurement_takes_little_and_yields_a_bandwidth(
+async def test_measure_returns_bandwidth_with_bounded_traffic_and_rate_limit(
     two: tuple[Measured, Measured],
 ) -> None:
     a, b = two
@@ -65,7 +65,7 @@ async def test_a_measurement_takes_little_and_yields_a_bandwidth(
     assert await b.meter.measure(a.network.peer_id) > 0
 
 
-async def test_a_slow_link_ends_it_after_the_first_round(
+async def test_measure_stops_after_first_round_on_slow_link(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bandwidth, "TARGET_ROUND_S", 0.0)
@@ -75,7 +75,7 @@ async def test_a_slow_link_ends_it_after_the_first_round(
     assert b.bytes == ROUND_BYTES[0]
 
 
-async def test_nobody_is_measured_while_either_end_is_busy(
+async def test_measure_fails_while_either_end_is_busy(
     two: tuple[Measured, Measured],
 ) -> None:
     a, b = two
@@ -103,7 +103,7 @@ async def test_nobody_is_measured_while_either_end_is_busy(
         await b.meter.measure(a.network.peer_id)
 
 
-async def test_only_one_may_measure_at_a_time(nodes: Nodes) -> None:
+async def test_concurrent_measurement_by_second_peer_is_rejected_as_busy(nodes: Nodes) -> None:
     a = Measured(await nodes.start())
     b = Measured(await nodes.start(a.network))
     c = await nodes.start(a.network)
@@ -112,7 +112,7 @@ async def test_only_one_may_measure_at_a_time(nodes: Nodes) -> None:
         await c.call(a.network.peer_id, BEGIN, BeginMeasurement(1), timeout=5)
 
 
-async def test_filler_that_nobody_agreed_to_closes_the_channel(
+async def test_unsolicited_or_excess_filler_frame_closes_data_channel(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
     a = Measured(await nodes.start())
@@ -149,7 +149,7 @@ async def test_filler_that_nobody_agreed_to_closes_the_channel(
     assert await b.call(a.network.peer_id, ECHO, Text("hi"), timeout=5) == Text("hi")
 
 
-async def test_what_never_arrives_is_not_waited_for_for_ever(
+async def test_round_sent_call_times_out_when_filler_frames_are_missing(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(bandwidth, "REPLY_TIMEOUT_S", 0.2)
@@ -163,7 +163,7 @@ async def test_what_never_arrives_is_not_waited_for_for_ever(
         await b.call(a.network.peer_id, SENT, RoundSent(1, 0), timeout=5)
 
 
-async def test_many_members_together_cannot_have_a_node_measured_all_the_time(
+async def test_measurements_are_rate_limited_globally_and_per_peer(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     class Nowhere:

@@ -8,7 +8,7 @@ from pxd.p2p.network import NetworkError
 from tests.p2p.nodes import Nodes
 
 
-async def test_a_peer_whose_clock_is_ahead(nodes: Nodes) -> None:
+async def test_compare_measures_peer_clock_offset_within_uncertainty(nodes: Nodes) -> None:
     a = await nodes.start()
     b = await nodes.start(a)
     ahead = ClockProber(wall=lambda: trio.current_time() + 100.0, steady=trio.current_time)
@@ -36,7 +36,7 @@ class Scripted:
         return ClockReading(self.time + 5.0)
 
 
-async def test_the_quickest_sample_counts() -> None:
+async def test_compare_uses_sample_with_lowest_round_trip_time() -> None:
     network = Scripted(0.4, 0.02, 0.2)
     clock = ClockProber(wall=lambda: network.time, steady=lambda: network.time)
     offset = await clock.compare(network, "ben", timeout=1)  # type: ignore[arg-type]
@@ -46,12 +46,12 @@ async def test_the_quickest_sample_counts() -> None:
     assert SAMPLES == 3
 
 
-async def test_a_peer_that_does_not_tell(nodes: Nodes) -> None:
+async def test_compare_raises_network_error_if_peer_lacks_clock_rpc(nodes: Nodes) -> None:
     a = await nodes.start()
     b = await nodes.start(a)
     with pytest.raises(NetworkError):
         await ClockProber().compare(b, a.peer_id, timeout=5)
 
 
-async def test_the_response_is_the_wall_clock() -> None:
+async def test_clock_prober_serve_returns_wall_clock_time() -> None:
     assert await ClockProber(wall=lambda: 12.5).serve("anybody", None) == ClockReading(12.5)

@@ -36,7 +36,7 @@ async def closed_port() -> int:
     return int(port)
 
 
-async def test_a_peer_tells_where_it_gets_through(nodes: Nodes) -> None:
+async def test_dial_back_reports_listen_and_data_port_outcome_per_address(nodes: Nodes) -> None:
     a = await nodes.start()
     b = await nodes.start(a)
     closed = await closed_port()
@@ -72,7 +72,7 @@ async def test_only_addresses_of_the_asking_node_are_dialled(nodes: Nodes) -> No
     assert refused.value.code == "no-address"
 
 
-async def test_another_node_at_ones_address(nodes: Nodes) -> None:
+async def test_dial_back_reports_other_when_a_different_peer_id_answers(nodes: Nodes) -> None:
     a = await nodes.start()
     b = await nodes.start(a)
     there = parse_address(a.addresses()[0])
@@ -81,7 +81,7 @@ async def test_another_node_at_ones_address(nodes: Nodes) -> None:
     assert await dialled(b, a, 0) == (DialResult(wrong, "other", "skipped"),)
 
 
-async def test_something_else_than_pxd_answers(nodes: Nodes, nursery: trio.Nursery) -> None:
+async def test_probe_returns_other_for_non_pxd_server(nodes: Nodes, nursery: trio.Nursery) -> None:
     a = await nodes.start()
 
     async def http(stream: trio.SocketStream) -> None:
@@ -96,7 +96,7 @@ async def test_something_else_than_pxd_answers(nodes: Nodes, nursery: trio.Nurse
     assert await probe("127.0.0.1", port) == "ok"
 
 
-async def test_a_silent_port_takes_bounded_time(
+async def test_probe_returns_timeout_for_silent_port(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a = await nodes.start()
@@ -108,7 +108,9 @@ async def test_a_silent_port_takes_bounded_time(
         assert await probe(*address, a.identity) == "timeout"
 
 
-async def test_a_peer_may_not_ask_often(nodes: Nodes, autojump_clock: object) -> None:
+async def test_dial_back_requests_are_rate_limited_per_peer(
+    nodes: Nodes, autojump_clock: object
+) -> None:
     service = DialBackService(_identity(nodes), lambda peer: (address(peer),), lambda peer: None)
     for _ in range(BURST):
         [found] = (await service.serve(PEER, DialBack(0))).results
@@ -124,7 +126,7 @@ async def test_a_peer_may_not_ask_often(nodes: Nodes, autojump_clock: object) ->
         await service.serve(PEER, DialBack(0))
 
 
-async def test_who_asks_too_often_is_remembered_among_many(
+async def test_rate_limited_peer_stays_limited_when_the_table_overflows(
     nodes: Nodes, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dial_back, "MAX_REQUESTERS", 2)
@@ -138,7 +140,7 @@ async def test_who_asks_too_often_is_remembered_among_many(
     assert len(service._rate_limiters) == 2
 
 
-async def test_only_so_many_at_once(
+async def test_dial_back_beyond_max_concurrent_requests_is_rejected_as_busy(
     nodes: Nodes, nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     gate, begun = trio.Event(), trio.Event()
@@ -192,11 +194,13 @@ def _identity(nodes: Nodes) -> dial_back.Libp2pIdentity:
         ("victim.example", True, False),
     ],
 )
-def test_what_is_never_dialled(host: str, loopback: bool, expected: bool) -> None:
+def test_is_dialable_rejects_loopback_wildcard_multicast_and_dns_names(
+    host: str, loopback: bool, expected: bool
+) -> None:
     assert is_dialable(host, allow_loopback=loopback) is expected
 
 
-async def test_loopback_is_for_those_who_come_from_there(
+async def test_loopback_address_is_probed_only_for_requester_on_loopback(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async def works(*_: object) -> Outcome:
@@ -212,7 +216,7 @@ async def test_loopback_is_for_those_who_come_from_there(
 
 
 @given(st.binary(max_size=200))
-def test_garbage_is_no_request(data: bytes) -> None:
+def test_dial_back_decoders_raise_only_decode_error_on_random_bytes(data: bytes) -> None:
     for decoder in (DIAL.request, DIAL.response):
         try:
             decoder.decode(data)

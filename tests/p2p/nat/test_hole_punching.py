@@ -13,7 +13,7 @@ from tests.p2p.nat.star import Star, link
 from tests.p2p.nodes import ECHO, Text, eventually
 
 
-async def test_hole_punching_cannot_be_asked_for_all_the_time(
+async def test_repeated_or_unexpected_punch_request_is_rejected_as_not_due(
     star: Star, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hole_punching, "ROUND_TIMEOUT_S", 0.3)
@@ -37,7 +37,7 @@ async def test_hole_punching_cannot_be_asked_for_all_the_time(
     assert a.relayed() == {b.peer_id}
 
 
-async def test_an_address_is_reported_as_it_is_seen(star: Star) -> None:
+async def test_observed_rpc_returns_caller_ip_or_empty_when_relayed(star: Star) -> None:
     a, b = await star.joined()
     with trio.fail_after(5):
         assert await a.call(star.middle.peer_id, OBSERVED, None, timeout=5) == "127.0.0.1"
@@ -46,7 +46,7 @@ async def test_an_address_is_reported_as_it_is_seen(star: Star) -> None:
 
 
 @pytest.mark.parametrize("host", ["192.0.2.1%..", "192.0.2.1%victim.example"])
-def test_nobody_makes_this_node_look_names_up(host: str) -> None:
+def test_punch_rejects_host_with_zone_suffix_that_would_trigger_dns(host: str) -> None:
     with pytest.raises(msgspec.ValidationError):
         msgspec.convert({"hosts": [host], "port": 1}, Punch)
 

@@ -56,7 +56,7 @@ def family(
                 relay.kill()
 
 
-def test_members_behind_two_routers_meet_at_a_relay_and_then_directly(tmp_path: Path) -> None:
+def test_peers_behind_two_nats_upgrade_from_relay_by_hole_punching(tmp_path: Path) -> None:
     with family(tmp_path, False, False) as ([a, b], [relay]):
         assert a.call(b) == "hi"
         wait_for(lambda: a.path(b) == b.path(a) == "punched", "a direct connection")
@@ -67,7 +67,7 @@ def test_members_behind_two_routers_meet_at_a_relay_and_then_directly(tmp_path: 
 
 
 @pytest.mark.parametrize("other", [False, True])
-def test_a_router_that_gives_every_connection_another_port_needs_the_relay(
+def test_connection_stays_relayed_behind_symmetric_nat(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, other: bool
 ) -> None:
     monkeypatch.setattr(hole_punching, "ROUND_TIMEOUT_S", 0.5)
@@ -96,7 +96,9 @@ def test_when_a_relay_is_killed_another_one_carries_on(tmp_path: Path) -> None:
         assert b.call(a) == "hi"
 
 
-def test_a_way_that_opens_later_is_found(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_relayed_connection_becomes_direct_after_partition_heals(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(hole_punching, "FIRST_DELAY", 0.2)
     monkeypatch.setattr(hole_punching, "ROUND_TIMEOUT_S", 0.5)
     with lan(["relay", "a", "b"]) as (middle, *machines):

@@ -43,7 +43,7 @@ async def test_calls_and_frames_pass_in_both_directions(star: Star) -> None:
     assert star.circuits == 1
 
 
-async def test_the_relay_sees_neither_calls_nor_keys(
+async def test_relay_sees_no_plaintext_of_calls_or_key_proof(
     star: Star, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     seen = bytearray()
@@ -65,7 +65,7 @@ async def test_the_relay_sees_neither_calls_nor_keys(
     assert b"/pxd/proof" not in seen
 
 
-async def test_a_member_that_was_not_chosen_relays_only_to_a_peer_that_is_alive(star: Star) -> None:
+async def test_dialer_uses_any_member_as_relay_only_if_target_is_alive(star: Star) -> None:
     a, b = await star.member(), await star.member()
     a.use_relays(frozenset(), alive=frozenset({star.middle.peer_id}))
     assert "no address" in str(await a._dialer.dial(b.peer_id))
@@ -76,7 +76,7 @@ async def test_a_member_that_was_not_chosen_relays_only_to_a_peer_that_is_alive(
     assert a.circuit_addresses() == ()
 
 
-async def test_a_ticket_may_lead_through_a_relay(star: Star) -> None:
+async def test_node_can_bootstrap_from_a_circuit_address(star: Star) -> None:
     a = await star.member()
     [through] = a.circuit_addresses()
     [at] = star.middle.addresses()
@@ -96,7 +96,7 @@ async def test_a_ticket_may_lead_through_a_relay(star: Star) -> None:
         "/p2p-circuit/p2p/{a}",
     ],
 )
-def test_what_is_no_address_through_a_relay(text: str) -> None:
+def test_split_circuit_rejects_malformed_circuit_addresses(text: str) -> None:
     with pytest.raises(ValueError):
         relay.split_circuit(text.format(a="A" * 40, b="B" * 40))
 
@@ -113,7 +113,7 @@ async def hop(member: Connection, request: bytes) -> AsyncIterator[tuple[str, Ya
         stream.reset()
 
 
-async def test_nonsense_costs_a_stream(star: Star) -> None:
+async def test_invalid_hop_or_stop_request_fails_only_its_own_stream(star: Star) -> None:
     a, b = await star.joined()
     for one, other, protocol in ((a, star.middle, HOP_PROTOCOL), (star.middle, a, STOP_PROTOCOL)):
         for message in (b"\xff" * 9, pack(""), pack("x" * 129), pack(7), pack("x" * 1000)):
@@ -132,7 +132,7 @@ async def test_nonsense_costs_a_stream(star: Star) -> None:
     assert (await a.call(b.peer_id, ECHO, Text("still"), timeout=5)).text == "still"
 
 
-async def test_garbage_instead_of_a_handshake_harms_nobody(star: Star) -> None:
+async def test_garbage_handshake_closes_only_that_circuit(star: Star) -> None:
     a, b = await star.member(), await star.member()
     async with hop(link(a, star.middle), pack(b.peer_id)) as (outcome, stream):
         assert outcome == "connected"
@@ -144,7 +144,7 @@ async def test_garbage_instead_of_a_handshake_harms_nobody(star: Star) -> None:
     assert (await a.call(b.peer_id, ECHO, Text("hi"), timeout=10)).text == "hi"
 
 
-async def test_who_comes_over_a_relay_is_who_the_relay_says_or_nobody(star: Star) -> None:
+async def test_relayed_dial_fails_if_relay_announced_a_different_peer_id(star: Star) -> None:
     a, b = await star.member(), await star.member()
     # A relay that lies: it announces itself, and passes a on.
     onward = await link(star.middle, b).open_stream(STOP_PROTOCOL)
@@ -154,7 +154,7 @@ async def test_who_comes_over_a_relay_is_who_the_relay_says_or_nobody(star: Star
     assert b.peers() == {star.middle.peer_id}
 
 
-async def test_a_stranger_is_offered_no_relay(star: Star) -> None:
+async def test_peer_with_wrong_cluster_key_gets_no_circuit(star: Star) -> None:
     a = await star.member()
     stranger = star.nodes.make(star.middle, key=b"x" * 32)
     stranger.use_relays(frozenset({star.middle.peer_id}))
@@ -165,7 +165,7 @@ async def test_a_stranger_is_offered_no_relay(star: Star) -> None:
     assert star.circuits == 0
 
 
-async def test_a_key_of_another_cluster_does_not_help_over_a_relay(star: Star) -> None:
+async def test_cluster_key_is_verified_end_to_end_over_relay(star: Star) -> None:
     """The relay lets both in, but the two ends prove the key to each other, too."""
     a, b = await star.member(), await star.member()
     ring = b._admission.ring
@@ -176,7 +176,7 @@ async def test_a_key_of_another_cluster_does_not_help_over_a_relay(star: Star) -
     assert [refusal.reason for refusal in b.refusals()] == ["wrong-key"]
 
 
-async def test_a_banned_member_is_passed_on_by_nobody(star: Star) -> None:
+async def test_peer_banned_by_relay_or_target_is_not_relayed(star: Star) -> None:
     a, b = await star.joined()
     await star.middle.set_banned(frozenset({a.peer_id}))
     await eventually(lambda: not b.peers() - {star.middle.peer_id})
@@ -190,7 +190,7 @@ async def test_a_banned_member_is_passed_on_by_nobody(star: Star) -> None:
         await c._relay_client.dial(link(c, star.middle), b.peer_id)
 
 
-async def test_nothing_is_relayed_over_a_relayed_connection(star: Star) -> None:
+async def test_hop_request_over_relayed_connection_is_denied(star: Star) -> None:
     a, b = await star.member(), await star.nodes.start(star.middle)
     a.use_relays(frozenset({star.middle.peer_id, b.peer_id}))
     assert (await a.call(b.peer_id, ECHO, Text("hi"), timeout=10)).text == "hi"
@@ -220,7 +220,7 @@ async def test_circuits_are_bounded(
     assert (await a.call(b.peer_id, ECHO, Text("hi"), timeout=10)).text == "hi"
 
 
-async def test_bulk_does_not_keep_the_relay_from_answering(star: Star) -> None:
+async def test_relay_serves_rpc_calls_during_bulk_transfer(star: Star) -> None:
     a, b = await star.joined()
     arrived = 0
 
@@ -249,7 +249,7 @@ async def test_bulk_does_not_keep_the_relay_from_answering(star: Star) -> None:
         nursery.cancel_scope.cancel()
 
 
-async def test_an_end_that_does_not_read_holds_the_other_back(
+async def test_circuit_applies_backpressure_when_target_does_not_read(
     star: Star, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, b = await star.member(), await star.member()
@@ -301,7 +301,7 @@ async def _accept_and_say_nothing(_connection: Connection, stream: YamuxStream) 
     await stream.read(1)
 
 
-async def test_a_target_that_does_not_answer_costs_a_deadline(
+async def test_hop_to_silent_target_times_out_and_frees_circuit(
     star: Star, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(relay, "HANDSHAKE_TIMEOUT", 0.2)

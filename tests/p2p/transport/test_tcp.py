@@ -34,7 +34,7 @@ def pair(tmp_path: Path, request: pytest.FixtureRequest) -> Iterator[list[Remote
                 member.stop()
 
 
-def test_large_calls_and_frames_get_through(pair: list[Remote]) -> None:
+def test_large_calls_and_frames_survive_path_mtu_black_hole(pair: list[Remote]) -> None:
     ann, bob = pair
     text = "x" * 60_000
     assert bob.call(ann, text) == text

@@ -35,7 +35,9 @@ async def test_bytes_arrive_in_order_and_the_end_is_seen(ends: Ends) -> None:
 
 @given(st.lists(st.integers(0, 700_000), min_size=1, max_size=4), st.integers(1, 300_000))
 @settings(max_examples=15, deadline=None)
-def test_any_amount_in_both_directions_at_once(sizes: list[int], step: int) -> None:
+def test_concurrent_bidirectional_transfers_of_any_size_arrive_intact(
+    sizes: list[int], step: int
+) -> None:
     async def main() -> None:
         async with trio.open_nursery() as nursery:
             ends = Ends(nursery)
@@ -57,9 +59,7 @@ def test_any_amount_in_both_directions_at_once(sizes: list[int], step: int) -> N
     trio.run(main)
 
 
-async def test_a_stream_that_nobody_reads_holds_back_its_writer_only(
-    ends: Ends, nursery: trio.Nursery
-) -> None:
+async def test_unread_stream_blocks_only_its_own_writer(ends: Ends, nursery: trio.Nursery) -> None:
     stuck, _ = await ends.stream()
     nursery.start_soon(stuck.write, bytes(4 << 20))
     await trio.testing.wait_all_tasks_blocked()
@@ -96,7 +96,7 @@ async def test_a_cancelled_write_leaves_other_streams_alone(ends: Ends) -> None:
     assert await its_end.read(4 << 20) == bytes(4 << 20)
 
 
-async def test_a_peer_may_reset_a_stream_once_it_has_read_everything(ends: Ends) -> None:
+async def test_write_succeeds_if_peer_resets_stream_after_reading_all_data(ends: Ends) -> None:
     for _ in range(20):
         here, there = await ends.stream()
 
@@ -109,7 +109,7 @@ async def test_a_peer_may_reset_a_stream_once_it_has_read_everything(ends: Ends)
             await here.write(b"hello")
 
 
-async def test_a_reset_that_leaves_nothing_to_send_harms_no_other_stream(ends: Ends) -> None:
+async def test_reset_of_stream_with_queued_data_leaves_other_streams_working(ends: Ends) -> None:
     free, other = await ends.stream()
     late, _ = await ends.stream()
     late._outgoing.append(memoryview(b"late"))
@@ -121,7 +121,7 @@ async def test_a_reset_that_leaves_nothing_to_send_harms_no_other_stream(ends: E
     assert await other.read(4) == b"fine"
 
 
-async def test_what_arrived_before_the_connection_ended_can_be_read(ends: Ends) -> None:
+async def test_buffered_data_is_readable_after_connection_closes(ends: Ends) -> None:
     here, there = await ends.stream()
     await here.write(b"last words")
     await ends.a.close("done")
@@ -178,7 +178,7 @@ OPEN = frame(yamux.WINDOW_UPDATE, yamux.SYN, 1, 0)
         "data after the end",
     ],
 )
-async def test_a_peer_that_breaks_the_rules_is_cut_off(attack: bytes) -> None:
+async def test_protocol_violation_closes_the_connection(attack: bytes) -> None:
     _, victim, near, _ = pair()
 
     async def keep(stream: YamuxStream) -> None:
@@ -205,7 +205,7 @@ async def flood(pipe: Pipe, data: bytes, times: int) -> None:
 
 
 @given(st.binary(max_size=400), st.integers(1, 50))
-def test_random_bytes_end_the_connection_at_worst(data: bytes, step: int) -> None:
+def test_random_bytes_do_not_crash_the_muxer(data: bytes, step: int) -> None:
     async def main() -> None:
         _, victim, near, _ = pair()
         async with trio.open_nursery() as nursery:
@@ -219,7 +219,7 @@ def test_random_bytes_end_the_connection_at_worst(data: bytes, step: int) -> Non
     trio.run(main)
 
 
-async def test_a_silent_peer_is_noticed_and_what_waits_for_it_fails(
+async def test_missed_pings_close_connection_and_fail_pending_write(
     ends: Ends, autojump_clock: MockClock
 ) -> None:
     stream, _ = await ends.stream()
@@ -233,7 +233,7 @@ async def test_a_silent_peer_is_noticed_and_what_waits_for_it_fails(
     assert trio.current_time() - started <= yamux.PING_INTERVAL * (yamux.MAX_MISSED_PINGS + 1)
 
 
-async def test_a_check_ends_a_connection_that_is_dead_and_no_other(
+async def test_abort_if_unresponsive_closes_only_a_dead_connection(
     ends: Ends, autojump_clock: MockClock
 ) -> None:
     await ends.a.abort_if_unresponsive(1.5)
@@ -251,7 +251,7 @@ async def test_a_check_ends_a_connection_that_is_dead_and_no_other(
     assert not ends.a.was_closed_cleanly
 
 
-async def test_both_ends_know_that_an_end_was_meant(ends: Ends) -> None:
+async def test_close_sets_was_closed_cleanly_on_both_ends(ends: Ends) -> None:
     await ends.stream()
     await ends.a.close("enough")
     await ends.b.closed.wait()
@@ -259,7 +259,9 @@ async def test_both_ends_know_that_an_end_was_meant(ends: Ends) -> None:
     assert ends.b.was_closed_cleanly
 
 
-async def test_a_peer_that_asks_without_reading_is_cut_off(nursery: trio.Nursery) -> None:
+async def test_ping_flood_without_reading_replies_closes_the_connection(
+    nursery: trio.Nursery,
+) -> None:
     _, victim, near, its_pipe = pair()
     its_pipe.blocked = True
     nursery.start_soon(victim.run, refuse)

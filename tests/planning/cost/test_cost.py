@@ -32,7 +32,7 @@ UNUSUAL = (
 
 
 @pytest.mark.parametrize("name", MODELS)
-def test_published_parameter_counts(name: str) -> None:
+def test_weight_bytes_approximate_published_parameter_counts(name: str) -> None:
     model = cost(name, quantization_config=None, dtype="bfloat16")
     assert (
         0.9 < total_bytes(model) / 2e9 / MODELS[name]["total"] < (1.75 if name in UNUSUAL else 1.02)
@@ -40,7 +40,7 @@ def test_published_parameter_counts(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", [name for name in MODELS if "active" in MODELS[name]])
-def test_published_active_parameters(name: str) -> None:
+def test_flops_approximate_published_active_parameter_counts(name: str) -> None:
     model = cost(name, quantization_config=None, dtype="bfloat16")
     with_head = (sum(model.layer_flops) + model.lm_head_flops) / 2
     counted = [with_head, with_head + model.embedding_bytes / 2, sum(model.layer_flops) / 2]
@@ -65,13 +65,13 @@ def test_published_active_parameters(name: str) -> None:
         ("llama-3.1-8b", {"quantization_config": {"quant_method": "fbgemm_fp8"}}, 9.08e9),
     ],
 )
-def test_published_sizes_of_quantised_checkpoints(
+def test_weight_bytes_match_published_sizes_of_quantised_models(
     name: str, quantisation: dict[str, Any], published: float
 ) -> None:
     assert total_bytes(cost(name, **quantisation)) == pytest.approx(published, rel=0.01)
 
 
-def test_grouped_attention_keeps_keys_and_values_of_few_heads() -> None:
+def test_gqa_kv_bytes_per_token_count_only_kv_heads() -> None:
     model = cost("llama-3.1-8b")
     assert set(model.kv_bytes_per_token) == {2 * 8 * 128 * 2}
     assert set(model.attention_flops) == {2 * 32 * (128 + 128)}
@@ -81,12 +81,12 @@ def test_grouped_attention_keeps_keys_and_values_of_few_heads() -> None:
     assert not any(model.experts)
 
 
-def test_latent_attention_keeps_one_latent_per_position() -> None:
+def test_mla_kv_bytes_per_token_count_one_latent_vector() -> None:
     model = cost("deepseek-v3")
     assert set(model.kv_bytes_per_token) == {(512 + 64) * 2}
 
 
-def test_leading_dense_layers_and_shared_experts() -> None:
+def test_deepseek_cost_counts_leading_dense_layers_and_shared_expert() -> None:
     model = cost("deepseek-v3")
     assert [bool(one) for one in model.experts] == [False] * 3 + [True] * 58
     one = model.experts[-1]
@@ -97,7 +97,7 @@ def test_leading_dense_layers_and_shared_experts() -> None:
     assert model.layer_flops[-1] - alone.layer_flops[-1] == one.bytes_each
 
 
-def test_which_layers_are_windowed() -> None:
+def test_per_layer_sliding_windows_follow_model_family_pattern() -> None:
     def windows(name: str, **changes: Any) -> tuple[int, ...]:
         return cost(name, **changes).windows
 
@@ -108,7 +108,7 @@ def test_which_layers_are_windowed() -> None:
     assert windows("llama-4-scout")[:5] == (8192, 8192, 8192, 0, 8192)
 
 
-def test_a_window_may_be_switched_off() -> None:
+def test_sliding_window_is_ignored_if_disabled_or_as_long_as_context() -> None:
     named: dict[str, Any] = {"sliding_window": 4096, "max_window_layers": 30}
     assert not any(cost("qwen3-8b", **named, use_sliding_window=False).windows)
     assert not any(cost("qwen3-8b", **named, use_sliding_window=None).windows)
@@ -124,7 +124,7 @@ def test_linear_attention_keeps_a_state_in_place_of_a_cache() -> None:
     assert model.attention_flops[3] > 0
 
 
-def test_nemotron_layers_are_one_thing_each() -> None:
+def test_nemotron_kv_and_state_bytes_follow_hybrid_layer_pattern() -> None:
     pattern = config("nemotron-nano-9b-v2")["hybrid_override_pattern"]
     model = cost("nemotron-nano-9b-v2")
     assert [bool(kv) for kv in model.kv_bytes_per_token] == [c == "*" for c in pattern]
@@ -134,7 +134,7 @@ def test_nemotron_layers_are_one_thing_each() -> None:
     assert cost("nemotron-nano-9b-v2", **spelt) == model
 
 
-def test_layers_may_list_sizes_of_their_own() -> None:
+def test_intermediate_size_may_be_a_per_layer_list() -> None:
     model = cost("llama-3.1-8b", intermediate_size=[1024] * 31 + [4096])
     assert model.layer_bytes[0] == model.layer_bytes[30]
     assert model.layer_bytes[31] - model.layer_bytes[0] == 3 * 4096 * 3072 * 2
@@ -142,7 +142,7 @@ def test_layers_may_list_sizes_of_their_own() -> None:
         cost("llama-3.1-8b", intermediate_size=[1024] * 2)
 
 
-def test_ends_are_tied_where_the_family_says_so() -> None:
+def test_tied_embeddings_follow_config_or_family_default() -> None:
     assert cost("qwen3-0.6b").tied
     assert cost("gemma-3-27b").tied  # its configuration does not say
     assert not cost("llama-3.1-8b").tied
@@ -150,13 +150,13 @@ def test_ends_are_tied_where_the_family_says_so() -> None:
     assert tied.embedding_bytes == tied.lm_head_bytes == tied.non_layer_bytes() == 128256 * 4096 * 2
 
 
-def test_float32_doubles_everything() -> None:
+def test_float32_doubles_weight_and_kv_bytes() -> None:
     model, double = cost("qwen3-0.6b"), cost("qwen3-0.6b", torch_dtype="float32")
     assert total_bytes(double) == 2 * total_bytes(model)
     assert double.kv_bytes_per_token[0] == 2 * model.kv_bytes_per_token[0]
 
 
-def test_context_by_any_name() -> None:
+def test_context_length_is_read_from_alternative_config_keys() -> None:
     assert cost("gpt2").context == 1024
     assert cost("kimi-linear-48b-a3b").context == 1 << 20
     assert cost("falcon-7b").context == 0
@@ -182,7 +182,7 @@ def counted(config: dict[str, Any], sizes: dict[str, int]) -> ModelCost:
     return refine_with_tensors(cost_from_config(config), config, tensors)
 
 
-def test_tensors_beat_every_formula() -> None:
+def test_refine_with_tensors_overrides_estimated_bytes_and_flops() -> None:
     small = config("mixtral-8x7b", num_hidden_layers=2, num_local_experts=2, num_experts_per_tok=1)
     formula, model = cost_from_config(small), counted(small, TENSORS)
     assert model.layer_bytes == (10 + 8 + 8 + 5, 40)
@@ -192,14 +192,14 @@ def test_tensors_beat_every_formula() -> None:
     assert model.kv_bytes_per_token == formula.kv_bytes_per_token
 
 
-def test_tensors_tell_whether_the_ends_are_tied() -> None:
+def test_missing_lm_head_tensor_implies_tied_embeddings() -> None:
     small = config("mixtral-8x7b", num_hidden_layers=2, num_local_experts=2)
     tied = {name: size for name, size in TENSORS.items() if name != "lm_head.weight"}
     model = counted(small, tied)
     assert (model.embedding_bytes, model.lm_head_bytes, model.tied) == (1000, 1003, True)
 
 
-def test_layers_without_numbers_get_equal_parts() -> None:
+def test_layer_bytes_are_split_evenly_if_tensors_lack_layer_numbers() -> None:
     small = config("llama-3.1-8b", num_hidden_layers=3)
     model = counted(small, {"model.embed_tokens.weight": 10, "model.all": 301})
     assert model.layer_bytes == (101, 101, 101)

@@ -30,7 +30,7 @@ def hub(method: str, **options: Any) -> dict[str, Any]:
     return {"quantization_config": {"quant_method": method, **options}}
 
 
-def test_mlx_quantises_the_ends_too_and_keeps_a_scale_and_a_bias_per_group() -> None:
+def test_mlx_quantisation_covers_embeddings_and_counts_scales_and_biases() -> None:
     quantised = model(DENSE, quantization={"bits": 4, "group_size": 64})
     assert quantised.layer_bytes[0] == (ATTENTION + MLP) * (4 / 8 + 4 / 64)
     assert quantised.embedding_bytes == quantised.lm_head_bytes == ENDS * (4 / 8 + 4 / 64)
@@ -63,7 +63,7 @@ def test_mxfp4_is_for_experts_only() -> None:
         (hub("quite-new"), 2),  # better too much memory than too little
     ],
 )
-def test_methods_of_the_hub_leave_the_ends_alone(
+def test_hf_quant_methods_shrink_layers_but_not_embedding_or_lm_head(
     quantisation: dict[str, Any], per_weight: float
 ) -> None:
     quantised = model(DENSE, **quantisation)
@@ -82,6 +82,8 @@ def test_methods_of_the_hub_leave_the_ends_alone(
         (hub("compressed-tensors", config_groups=[1]), "config_groups"),
     ],
 )
-def test_what_cannot_be_right_is_refused(quantisation: dict[str, Any], complaint: str) -> None:
+def test_invalid_quantisation_config_raises_error_naming_the_field(
+    quantisation: dict[str, Any], complaint: str
+) -> None:
     with pytest.raises(ValueError, match=complaint):
         model(DENSE, **quantisation)

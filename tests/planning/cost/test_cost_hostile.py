@@ -39,7 +39,7 @@ from tests.planning.cost.model_configs import LLAMA, MODELS
         ("kv_lora_rank", 512),  # without the dimensions that belong to it
     ],
 )
-def test_one_clear_line(name: str, value: Any) -> None:
+def test_invalid_config_value_raises_one_line_error_naming_the_field(name: str, value: Any) -> None:
     experts = {"num_experts": 8, "num_experts_per_tok": 2}
     named = "v_head_dim" if name == "kv_lora_rank" else name
     with pytest.raises(ValueError, match=named) as caught:
@@ -48,17 +48,17 @@ def test_one_clear_line(name: str, value: Any) -> None:
     assert len(str(caught.value)) < 200
 
 
-def test_the_field_is_named_as_the_file_has_it() -> None:
+def test_error_names_the_field_by_the_alias_used_in_config() -> None:
     with pytest.raises(ValueError, match="n_layer = -1"):
         cost_from_config({**MODELS["gpt2"]["config"], "n_layer": -1})
 
 
-def test_more_active_experts_than_there_are() -> None:
+def test_num_experts_per_tok_above_num_experts_is_rejected() -> None:
     with pytest.raises(ValueError, match="num_experts_per_tok"):
         cost_from_config({**LLAMA, "num_experts": 4, "num_experts_per_tok": 5})
 
 
-def test_sizes_that_are_too_large_together() -> None:
+def test_total_model_size_above_2_pow_60_is_rejected() -> None:
     large = {"hidden_size": 1 << 22, "intermediate_size": 1 << 24, "num_hidden_layers": 2000}
     with pytest.raises(ValueError, match="more than 2\\^60"):
         cost_from_config({**LLAMA, **large, "num_experts": 1 << 20, "num_experts_per_tok": 2})
@@ -78,7 +78,7 @@ FIELDS = sorted({key for entry in MODELS.values() for key in entry["config"]} - 
     name=st.sampled_from(sorted(MODELS)),
     changes=st.dictionaries(st.sampled_from(FIELDS), JSON, min_size=1, max_size=3),
 )
-def test_any_value_anywhere_gives_a_sane_cost_or_a_clear_line(
+def test_fuzzed_config_gives_valid_cost_or_one_line_error(
     name: str, changes: dict[str, Any]
 ) -> None:
     cost, complaint = None, ""

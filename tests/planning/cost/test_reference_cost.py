@@ -36,7 +36,7 @@ def shape(label: str) -> tuple[int, int, int]:
     return int(batch), int(target), int(source)
 
 
-def test_sizes_of_the_vectors() -> None:
+def test_to_model_cost_sizes_match_reference_vectors() -> None:
     cost = to_model_cost(model())
     [expert] = set(cost.experts)
     assert expert is not None
@@ -51,22 +51,22 @@ def test_sizes_of_the_vectors() -> None:
 @pytest.mark.parametrize(
     ("label", "size"), DERIVED["decoder_layer_io_bytes(roofline=True)"].items()
 )
-def test_bytes_read_for_a_step(label: str, size: int) -> None:
+def test_layer_io_bytes_match_reference_vectors(label: str, size: int) -> None:
     assert layer_io_bytes(model(), *shape(label)) == size
 
 
 @pytest.mark.parametrize(("label", "flops"), DERIVED["decoder_layer_flops"].items())
-def test_flops_of_a_step(label: str, flops: int) -> None:
+def test_layer_flops_match_reference_vectors(label: str, flops: int) -> None:
     assert layer_flops(model(), *shape(label)) == flops
 
 
 @pytest.mark.parametrize(("label", "experts"), DERIVED["expected_num_activated_experts"].items())
-def test_expected_experts(label: str, experts: int) -> None:
+def test_expected_experts_match_reference_vectors(label: str, experts: int) -> None:
     assert expected_experts(model(), int(label[1:])) == experts
 
 
 @pytest.mark.parametrize("gpu", VECTORS["capacities"])
-def test_capacities(gpu: str) -> None:
+def test_layer_capacity_per_gpu_matches_reference_vectors(gpu: str) -> None:
     cost = to_model_cost(model())
     room = math.floor(VECTORS["gpus"][gpu]["memory_gb"] * 2**30 * 0.5)
     found = {
@@ -78,7 +78,7 @@ def test_capacities(gpu: str) -> None:
     assert found == VECTORS["capacities"][gpu]
 
 
-def test_capacities_follow_the_ratio() -> None:
+def test_layer_capacity_per_gpu_is_as_expected_at_65_percent_of_memory() -> None:
     rooms = [math.floor(gpu["memory_gb"] * 2**30 * 0.65) for gpu in VECTORS["gpus"].values()]
     cost = to_model_cost(model())
     plain = [layer_capacity(room, cost, embedding=False, lm_head=False) for room in rooms]
@@ -86,7 +86,7 @@ def test_capacities_follow_the_ratio() -> None:
 
 
 @pytest.mark.parametrize("node", VECTORS["latencies"])
-def test_roofline_latency(node: dict[str, Any]) -> None:
+def test_roofline_layer_latency_matches_reference_vectors(node: dict[str, Any]) -> None:
     """The vectors' values were made without any request running, so that no expert is read."""
     start, end = node["range"]
     stage = ReferenceStage(
@@ -99,7 +99,7 @@ def test_roofline_latency(node: dict[str, Any]) -> None:
     assert layer_latency_ms(model(), stage) == pytest.approx(node["layer_latency_ms"], rel=1e-9)
 
 
-def test_compute_bounds_a_slow_chip() -> None:
+def test_layer_latency_is_compute_bound_at_low_tflops() -> None:
     stage = ReferenceStage(
         layers=2, embedding=False, head=False, tflops=1, bandwidth=1e6, requests=8
     )
@@ -108,7 +108,7 @@ def test_compute_bounds_a_slow_chip() -> None:
     assert layer_latency_ms(model(), stage) == pytest.approx(flops / 1.6e9)
 
 
-def test_a_measured_latency_beats_the_roofline() -> None:
+def test_measured_layer_latency_overrides_roofline_and_grows_with_load() -> None:
     def stage(requests: int) -> ReferenceStage:
         return ReferenceStage(
             layers=2,
@@ -125,7 +125,7 @@ def test_a_measured_latency_beats_the_roofline() -> None:
     assert layer_latency_ms(model(), stage(16)) == math.inf  # overloaded
 
 
-def test_speed_counts_active_experts_only() -> None:
+def test_layer_flops_count_only_active_experts() -> None:
     mixture, dense = to_model_cost(model()), to_model_cost(read_cost_fields(DENSE))
     expert = 2 * 3 * 2880 * 2880
     assert mixture.layer_flops[0] - dense.layer_flops[0] == (4 - 1) * expert
@@ -135,12 +135,12 @@ def test_speed_counts_active_experts_only() -> None:
     assert dense.experts[0] is None
 
 
-def test_heads_share_the_hidden_size_where_theirs_is_not_given() -> None:
+def test_head_size_defaults_to_hidden_size_divided_by_heads() -> None:
     assert model(head_size=None).value_size == 2880 // 64
     assert model(qk_nope_head_dim=128, qk_rope_head_dim=64).key_size == 192
 
 
-def test_mlx_weights_may_take_other_sizes() -> None:
+def test_mlx_param_bytes_per_element_applies_only_to_mlx_cost() -> None:
     fields = model(mlx_param_bytes_per_element=0.5)
     usual, mlx = to_model_cost(fields), to_model_cost(fields, mlx=True)
     assert usual == to_model_cost(model())
@@ -164,13 +164,13 @@ def test_mlx_weights_may_take_other_sizes() -> None:
         ("tie_embedding", "no"),
     ],
 )
-def test_what_cannot_be_right_is_refused_by_name(name: str, value: Any) -> None:
+def test_read_cost_fields_rejects_invalid_value_and_names_the_field(name: str, value: Any) -> None:
     with pytest.raises(ValueError, match=name) as caught:
         model(**{name: value})
     assert "\n" not in str(caught.value)
 
 
-def test_a_model_larger_than_any_is_refused() -> None:
+def test_to_model_cost_rejects_size_above_2_pow_60() -> None:
     with pytest.raises(ValueError, match="more than 2\\^60"):
         to_model_cost(
             model(hidden_dim=1 << 24, intermediate_dim=1 << 24, num_local_experts=1 << 20)

@@ -34,12 +34,12 @@ def groups(text: str, latency_s: float) -> list[Hosted]:
 
 
 @pytest.mark.parametrize("test", ["num_full_pipelines", "num_full_pipelines_2"])
-def test_number_of_full_pipelines(test: str) -> None:
+def test_count_chains_matches_reference_vectors(test: str) -> None:
     vector = MANAGEMENT[test]
     assert count_chains(ranges(vector["active"]), vector["L"]) == vector["expected"]
 
 
-def test_only_active_nodes_make_pipelines() -> None:
+def test_count_chains_matches_reference_as_nodes_are_activated() -> None:
     vector = MANAGEMENT["respects_active_state"]
     active: dict[str, list[int]] = {}
     for step, expected in vector["expected"]:
@@ -48,7 +48,7 @@ def test_only_active_nodes_make_pipelines() -> None:
         assert count_chains(ranges(active), vector["L"]) == expected
 
 
-def test_a_node_without_layers_is_ignored_and_one_with_impossible_layers_refused() -> None:
+def test_count_chains_rejects_out_of_bounds_layer_range() -> None:
     vector = MANAGEMENT["invalid_range_raises"]
     allocated = {node: span for node, span in vector["active"].items() if span is not None}
     with pytest.raises(ValueError, match=r"'n3' has layers \[0, 999\)"):
@@ -57,7 +57,7 @@ def test_a_node_without_layers_is_ignored_and_one_with_impossible_layers_refused
     assert count_chains(ranges(allocated), vector["L"]) == 1
 
 
-def test_discovery_of_overlapping_pipelines() -> None:
+def test_candidate_chains_finds_both_pipelines_among_overlapping_ranges() -> None:
     vector = case("round_robin", "pipeline_discovery_overlapping")
     hosts = ranges(vector["ranges"])
     found = set(candidate_chains(hosts, vector["num_layers"]))
@@ -102,7 +102,7 @@ def diversity(*, roofline_s: dict[str, float] | None = None) -> list[Hosted]:
     return hosts
 
 
-def test_the_fastest_head_goes_first_and_takes_its_best_chain() -> None:
+def test_disjoint_chains_gives_fastest_head_its_cheapest_chain() -> None:
     hosts = diversity()
     chains = disjoint_chains(hosts, 3, no_rtt(hosts))
     assert [chain.nodes for chain in chains] == [("h2", "m1", "t1")]
@@ -117,7 +117,9 @@ def test_the_fastest_head_goes_first_and_takes_its_best_chain() -> None:
         {"h2": 0.0069, "m1": 0.0069, "t1": 0.0069},
     ],
 )
-def test_the_second_pipeline_makes_do_with_what_is_left(roofline_s: dict[str, float]) -> None:
+def test_disjoint_chains_builds_second_pipeline_from_unused_nodes(
+    roofline_s: dict[str, float],
+) -> None:
     hosts = diversity(roofline_s=roofline_s)
     rtts = {(a.node, b.node): 0.0 for a in hosts for b in hosts}
     rtts |= {("m2", "t2"): 0.004, ("t2", "m2"): 0.004}
@@ -125,7 +127,7 @@ def test_the_second_pipeline_makes_do_with_what_is_left(roofline_s: dict[str, fl
     assert [chain.nodes for chain in chains] == [("h1", "m1", "t2"), ("h2", "m2", "t1")]
 
 
-def test_neighbours_in_the_network_go_together() -> None:
+def test_disjoint_chains_pairs_nodes_with_low_rtt() -> None:
     hosts = ranges({"a": [0, 1], "b": [0, 1], "c": [1, 2], "d": [1, 2]})
     links = Links([Link("a", "d", 0.001), Link("b", "c", 0.001), Link("a", "c", 0.1)])
     chains = disjoint_chains(hosts, 2, DecodeCost(links, 0))
@@ -140,7 +142,7 @@ def test_candidates_stop_at_the_limit() -> None:
     assert len(disjoint_chains(hosts, 100, DecodeCost(Links(), 0))) == 2
 
 
-def test_dead_ends_cost_nothing() -> None:
+def test_chain_search_prunes_dead_ends_when_last_layer_is_missing() -> None:
     """As above, but the last layer is missing: walking on until there would never end."""
     hosts = [Hosted(f"{i:03}{side}", i, i + 1) for i in range(100) for side in "ab"]
     assert list(candidate_chains(hosts, 101)) == []
@@ -148,7 +150,7 @@ def test_dead_ends_cost_nothing() -> None:
 
 
 @given(host_lists())
-def test_candidates_are_all_chains(hosts: list[Hosted]) -> None:
+def test_candidate_chains_match_brute_force_enumeration(hosts: list[Hosted]) -> None:
     expected = {tuple(host.node for host in chain) for chain in all_chains(hosts, LAYERS)}
     found = list(candidate_chains(hosts, LAYERS))
     assert set(found) == expected
@@ -170,7 +172,7 @@ def test_pipelines_are_disjoint_and_cover_the_model(hosts: list[Hosted], cost: R
 
 
 @given(host_lists(), costs)
-def test_the_first_pipeline_is_the_best_and_none_is_left_over(
+def test_disjoint_chains_start_with_shortest_path_and_are_maximal(
     hosts: list[Hosted], cost: RouteCost
 ) -> None:
     chains = disjoint_chains(hosts, LAYERS, cost)
@@ -181,7 +183,7 @@ def test_the_first_pipeline_is_the_best_and_none_is_left_over(
 
 
 @given(host_lists(), st.permutations(range(9)))
-def test_each_head_in_turn_takes_its_cheapest_chain_of_what_is_left(
+def test_disjoint_chains_gives_each_head_its_cheapest_remaining_chain(
     hosts: list[Hosted], order: list[int]
 ) -> None:
     # Powers of two: no two chains cost the same.
@@ -203,7 +205,7 @@ def test_each_head_in_turn_takes_its_cheapest_chain_of_what_is_left(
 
 
 @given(host_lists(), costs, st.randoms(use_true_random=False))
-def test_the_order_of_hosts_does_not_matter(
+def test_disjoint_chains_are_independent_of_host_order(
     hosts: list[Hosted], cost: RouteCost, shuffler: random.Random
 ) -> None:
     shuffled = list(hosts)

@@ -25,7 +25,7 @@ def idle(nodes: str) -> dict[str, NodeLoad]:
     return {node: NodeLoad(0, 16) for node in nodes}
 
 
-def test_two_pipelines_alternate() -> None:
+def test_round_robin_alternates_between_two_pipelines() -> None:
     vector = case("round_robin", "rr_cycle_two_pipelines")
     hosts = vector_hosts(vector["nodes"])
     chains = disjoint_chains(hosts, vector["num_layers"], vector_cost(vector["nodes"]))
@@ -57,7 +57,7 @@ def test_pipelines_with_dead_nodes_are_skipped_and_come_back_with_them() -> None
     assert [turns.next(1, idle("abcd")) for _ in range(2)] == [AB, CD]
 
 
-def test_another_epoch_is_refused() -> None:
+def test_next_raises_stale_epoch_for_a_different_epoch() -> None:
     turns = EpochPipelines("term 1", [AB])
     with pytest.raises(StaleEpoch, match="of epoch term 1, not of term 2"):
         turns.next("term 2", idle("ab"))
@@ -69,7 +69,7 @@ def test_pipelines_that_share_a_node_are_refused() -> None:
         EpochPipelines(1, [AB, Path(("b", "c"), 1.0)])
 
 
-def test_pipeline_capacity() -> None:
+def test_pipeline_total_and_free_capacity_match_reference_vectors() -> None:
     vector = MANAGEMENT["pipeline_capacity"]
     limit, requests = vector["max_requests"], vector["current_requests"]
     turns = EpochPipelines(1, [Path(tuple(nodes), 1.0) for nodes in vector["pipelines"]])
@@ -92,7 +92,7 @@ def test_pipeline_capacity() -> None:
     assert sum(room.free for room in rooms("a", "d")) == ready["current"]
 
 
-def test_a_node_that_leaves_takes_its_pipeline_with_it_and_frees_the_others() -> None:
+def test_removing_node_drops_its_pipeline_and_returns_freed_nodes() -> None:
     vector = MANAGEMENT["remove_detaches_pipeline"]
     turns = EpochPipelines(1, [Path(tuple(vector["pipeline"]), 1.0)])
     assert turns.remove("a") == ("b",)
@@ -110,7 +110,7 @@ def test_a_node_that_leaves_takes_its_pipeline_with_it_and_frees_the_others() ->
         (3, "f", [AB, CD, AB]),
     ],
 )
-def test_the_turn_goes_on_where_it_was_when_a_pipeline_is_gone(
+def test_round_robin_keeps_its_position_when_a_pipeline_is_removed(
     asked: int, leaves: str, then: list[Path]
 ) -> None:
     turns = EpochPipelines(1, [AB, CD, EF])
@@ -121,7 +121,7 @@ def test_the_turn_goes_on_where_it_was_when_a_pipeline_is_gone(
 
 
 @given(st.integers(1, 6), st.sets(st.integers(0, 5)), st.integers(0, 5), st.integers(1, 40))
-def test_those_that_can_take_requests_get_equally_many(
+def test_round_robin_spreads_requests_evenly_over_non_full_pipelines(
     count: int, full: set[int], before: int, asked: int
 ) -> None:
     paths = [Path((f"n{i}",), 1.0) for i in range(count)]

@@ -22,7 +22,7 @@ ALLOCATORS: dict[str, Allocator] = {"greedy": allocate_greedy, "dp": allocate_dp
 
 
 @pytest.mark.parametrize("case", OTHER, ids=lambda case: f"{case['test']}-{case['strategy']}")
-def test_pipelines_and_left_overs(case: dict[str, Any]) -> None:
+def test_allocation_with_place_left_over_matches_reference_vectors(case: dict[str, Any]) -> None:
     cost, nodes = model(case["num_layers"]), vector_offers(gpus_of(case))
     chains = ALLOCATORS[case["strategy"]](cost, nodes, SHARES)
     placed = place_left_over(cost, nodes, chains, SHARES)
@@ -71,7 +71,7 @@ class Cluster:
             self.bootstrap()
 
 
-def test_join_and_leave() -> None:
+def test_node_gets_layer_range_on_join_and_loses_it_on_leave() -> None:
     script = SCRIPTS["join_and_leave"]
     cluster = Cluster(script["L"], script["strategy"])
     assert cluster.bootstrap(*(offer(*row[:3]) for row in script["initial"]))
@@ -82,7 +82,7 @@ def test_join_and_leave() -> None:
     assert joining.id not in cluster.loads.ranges
 
 
-def test_bootstrap_then_join_then_leave_of_what_was_alone() -> None:
+def test_layers_stay_covered_if_spare_node_leaves_but_not_sole_host() -> None:
     script = SCRIPTS["bootstrap_wait_and_dynamic_events"]
     cluster = Cluster(script["L"], script["strategy"])
     first, second = offer("a100-0", 312.0, 80.0), offer("5090-1", 165.0, 32.0)
@@ -96,7 +96,7 @@ def test_bootstrap_then_join_then_leave_of_what_was_alone() -> None:
     assert not cluster.loads.covered
 
 
-def test_a_single_node_leaves_and_comes_back() -> None:
+def test_sole_node_gets_all_layers_again_after_rejoining() -> None:
     script = SCRIPTS["single_node_leave_then_rejoin"]
     cluster = Cluster(script["L"], script["strategy"])
     solo = offer(*script["node"])
@@ -107,7 +107,7 @@ def test_a_single_node_leaves_and_comes_back() -> None:
     assert cluster.loads.ranges == {solo.id: (0, script["L"])}
 
 
-def test_three_nodes_of_which_any_may_leave_and_come_back() -> None:
+def test_layers_stay_covered_when_any_of_three_nodes_leaves_and_rejoins() -> None:
     script = SCRIPTS["three_nodes_sequential"]
     cluster = Cluster(script["L"], script["strategy"])
     nodes = [offer(*row[:3]) for row in script["nodes"]]
@@ -137,7 +137,7 @@ def small_model(layers: int, head: int = 0) -> ModelCost:
     )
 
 
-def test_a_joining_node_takes_the_lightest_layer_and_those_after_it() -> None:
+def test_join_assigns_range_starting_at_least_provisioned_layer() -> None:
     loads = LayerLoads(small_model(8, head=10), SETTINGS)
     loads.host(DeviceOffer("a", 1000), 0, 3)
     loads.host(DeviceOffer("b", 1000), 5, 8)
@@ -145,7 +145,7 @@ def test_a_joining_node_takes_the_lightest_layer_and_those_after_it() -> None:
     assert loads.join(DeviceOffer("c", 60)) == ("c", 3, 6)
 
 
-def test_who_reaches_the_end_pays_for_lm_head_and_who_begins_for_the_embedding() -> None:
+def test_join_budgets_embedding_on_first_stage_and_lm_head_on_last() -> None:
     loads = LayerLoads(small_model(8, head=20), SETTINGS)
     loads.host(DeviceOffer("a", 1000), 0, 5)
     assert loads.join(DeviceOffer("b", 60)) == ("b", 5, 7)
@@ -153,7 +153,7 @@ def test_who_reaches_the_end_pays_for_lm_head_and_who_begins_for_the_embedding()
     assert LayerLoads(small_model(8), SETTINGS).join(DeviceOffer("d", 60)) == ("d", 0, 2)
 
 
-def test_who_cannot_hold_the_lightest_layer_begins_at_the_next() -> None:
+def test_join_starts_at_next_layer_if_lightest_layer_does_not_fit() -> None:
     loads = LayerLoads(small_model(4), SETTINGS)
     assert loads.join(DeviceOffer("a", 20)) == ("a", 1, 2)
     assert loads.join(DeviceOffer("b", 19)) is None
@@ -175,14 +175,14 @@ def test_rebalance_when_no_pipeline_is_left_or_loads_differ_too_much() -> None:
     assert not loads.covered
 
 
-def test_ranges_that_overlap_without_meeting_are_no_cover() -> None:
+def test_covered_is_false_for_overlapping_ranges_without_shared_boundary() -> None:
     loads = LayerLoads(small_model(4), SETTINGS)
     loads.host(DeviceOffer("a", 1000), 0, 3)
     loads.host(DeviceOffer("b", 1000), 2, 4)
     assert not loads.covered
 
 
-def test_what_is_refused() -> None:
+def test_layer_loads_rejects_double_join_unknown_node_and_invalid_range() -> None:
     loads = LayerLoads(small_model(4), SETTINGS)
     loads.host(DeviceOffer("a", 1000), 0, 4)
     with pytest.raises(ValueError, match="already"):
@@ -207,7 +207,7 @@ def recount(cost: ModelCost, nodes: Sequence[DeviceOffer], loads: LayerLoads) ->
 
 
 @given(models(), offers(), st.data())
-def test_sums_are_a_recount_and_leaving_undoes_joining(
+def test_layer_loads_match_recomputation_and_leave_undoes_join(
     cost: ModelCost, nodes: list[DeviceOffer], data: st.DataObject
 ) -> None:
     loads, sizes = LayerLoads(cost, SETTINGS), StageSizes(cost, SETTINGS.min_kv_tokens)
@@ -228,7 +228,7 @@ def test_sums_are_a_recount_and_leaving_undoes_joining(
 
 
 @given(models(), offers(), st.randoms(use_true_random=False))
-def test_left_overs_do_not_depend_on_order(
+def test_place_left_over_is_independent_of_node_order(
     cost: ModelCost, nodes: list[DeviceOffer], shuffler: Any
 ) -> None:
     chains: tuple[Placement, ...] = allocate_greedy(cost, nodes, SETTINGS)

@@ -25,7 +25,7 @@ from tests.planning.reference.shortest import NO_PATH, RouteGraph, shortest_path
 
 
 @pytest.mark.parametrize("vector", ROUTING["dp_shortest_path"], ids=lambda one: one["test"])
-def test_shortest_path_of_the_reference(vector: dict[str, Any]) -> None:
+def test_shortest_path_matches_reference_vectors(vector: dict[str, Any]) -> None:
     nodes = vector["nodes"]
     if vector["test"] == "optimal_path_missing_rtt":
         # Its note: a measured reverse counts, so both directions must be missing.
@@ -43,7 +43,7 @@ def test_an_rtt_measured_in_one_direction_counts_for_the_other() -> None:
     assert path.latency == pytest.approx(0.2 + 2 * 0.0021958656)
 
 
-def test_the_reference_spreads_the_ends_over_the_layers_and_counts_a_node_once() -> None:
+def test_reference_stage_cost_amortizes_embedding_or_lm_head_per_layer() -> None:
     # From the vectors: five layers with an end, six layers with an end, five without.
     cost = ReferenceCost({})
     assert cost.stage(Hosted("a", 0, 5, 0.2654208, 11.5826688)) == pytest.approx(2.58195456)
@@ -51,7 +51,7 @@ def test_the_reference_spreads_the_ends_over_the_layers_and_counts_a_node_once()
     assert cost.stage(Hosted("a", 5, 10, 0.2654208)) == pytest.approx(0.2654208)
 
 
-def test_measured_latency_beats_the_roofline_and_grows_with_the_load_in_the_reference() -> None:
+def test_reference_cost_prefers_measured_latency_and_grows_with_load() -> None:
     host = Hosted("a", 0, 5, layer_s=1.0, ends_s=1.0, measured_s=0.002)
     cost = ReferenceCost({}, {"a": NodeLoad(requests=4, max_requests=16)})
     assert cost.stage(host) == pytest.approx(0.002 + 4 * 0.05e-3)
@@ -59,14 +59,14 @@ def test_measured_latency_beats_the_roofline_and_grows_with_the_load_in_the_refe
 
 
 @pytest.mark.parametrize("load", [NodeLoad(16, 16), NodeLoad(17, 16), NodeLoad(0, 16, alive=False)])
-def test_nobody_is_sent_to_a_node_that_is_overloaded_or_dead(load: NodeLoad) -> None:
+def test_overloaded_or_dead_node_has_infinite_cost_and_no_path(load: NodeLoad) -> None:
     host = Hosted("a", 0, 5, 1.0, measured_s=1.0)
     assert ReferenceCost({}, {"a": load}).stage(host) == math.inf
     assert DecodeCost(Links(), 0, {"a": load}).stage(host) == math.inf
     assert shortest_path([host], 5, ReferenceCost({}, {"a": load})) == NO_PATH
 
 
-def test_the_decode_cost_counts_layers_ends_hops_bytes_and_the_way_home() -> None:
+def test_decode_cost_sums_stage_times_transfers_and_return_hop() -> None:
     hosts = [Hosted("a", 0, 3, 0.01, 0.002), Hosted("b", 3, 7, 1.0, 1.0, measured_s=0.02)]
     links = Links([Link("a", "b", rtt=0.006, bandwidth=0.5), Link("b", "a", rtt=0.008)])
     path = shortest_path(hosts, 7, DecodeCost(links, position_bytes=500_000))
@@ -76,23 +76,23 @@ def test_the_decode_cost_counts_layers_ends_hops_bytes_and_the_way_home() -> Non
     assert path.latency == pytest.approx(stages + onward + home)
 
 
-def test_one_node_has_no_way_home() -> None:
+def test_decode_cost_of_single_node_has_no_return_hop() -> None:
     assert shortest_path([Hosted("a", 0, 4, 0.25)], 4, DecodeCost(Links(), 1e9)).latency == 1.0
 
 
-def test_the_way_home_decides_which_tail_is_best() -> None:
+def test_shortest_path_avoids_last_stage_with_slow_return_hop() -> None:
     hosts = ranges({"head": [0, 2], "far": [2, 4], "near": [2, 4]})
     links = Links([Link("head", "far", 0.001), Link("far", "head", 1.0), Link("head", "near", 0.1)])
     assert shortest_path(hosts, 4, DecodeCost(links, 0)).nodes == ("head", "near")
 
 
-def test_the_decode_cost_prefers_fast_layers_where_the_reference_sees_fewer_nodes() -> None:
+def test_decode_cost_picks_two_fast_nodes_where_reference_picks_one_slow() -> None:
     hosts = [Hosted("slow", 0, 4, 0.3), Hosted("a", 0, 2, 0.2), Hosted("b", 2, 4, 0.2)]
     assert shortest_path(hosts, 4, no_rtt(hosts)).nodes == ("slow",)
     assert shortest_path(hosts, 4, DecodeCost(Links(), 0)).nodes == ("a", "b")
 
 
-def test_no_path_through_nothing_or_over_a_gap() -> None:
+def test_shortest_path_returns_no_path_without_hosts_or_with_layer_gap() -> None:
     assert shortest_path([], 4, ReferenceCost({})) == NO_PATH
     hosts = ranges({"a": [0, 2], "b": [3, 4], "c": [2, 3]})
     assert shortest_path(hosts[:2], 4, no_rtt(hosts)) == NO_PATH
@@ -100,7 +100,7 @@ def test_no_path_through_nothing_or_over_a_gap() -> None:
 
 
 @pytest.mark.parametrize("span", [(0, 999), (-1, 2), (2, 2), (3, 1), (4, 5)])
-def test_a_range_that_is_not_the_models_is_refused(span: tuple[int, int]) -> None:
+def test_shortest_path_rejects_empty_or_out_of_bounds_layer_range(span: tuple[int, int]) -> None:
     with pytest.raises(ValueError, match="no range of a model with 4"):
         shortest_path([Hosted("a", 0, 4), Hosted("b", *span)], 4, ReferenceCost({}))
 
@@ -116,7 +116,7 @@ def test_two_ranges_of_one_node_are_refused() -> None:
 
 
 @pytest.mark.parametrize("seconds", [(-1.0, 0.0, 0.0), (0.0, math.nan, 0.0), (0.0, 0.0, -0.1)])
-def test_latencies_must_be_times(seconds: tuple[float, float, float]) -> None:
+def test_hosted_rejects_negative_or_nan_latency(seconds: tuple[float, float, float]) -> None:
     with pytest.raises(ValueError, match="'a'"):
         Hosted("a", 0, 2, *seconds)
 
@@ -135,7 +135,7 @@ def test_shortest_is_the_cheapest_of_all_chains(hosts: list[Hosted], cost: Route
 
 
 @given(host_lists(), costs, st.sets(st.integers(0, 8).map("n{}".format)))
-def test_each_heads_best_path_past_taken_nodes(
+def test_route_graph_finds_cheapest_path_per_head_avoiding_taken_nodes(
     hosts: list[Hosted], cost: RouteCost, taken: set[str]
 ) -> None:
     graph = RouteGraph(hosts, LAYERS, cost)
@@ -152,7 +152,7 @@ def test_each_heads_best_path_past_taken_nodes(
 
 
 @given(host_lists(), costs, st.randoms(use_true_random=False))
-def test_the_order_of_hosts_does_not_matter(
+def test_shortest_path_is_independent_of_host_order(
     hosts: list[Hosted], cost: RouteCost, shuffler: random.Random
 ) -> None:
     shuffled = list(hosts)
@@ -160,7 +160,7 @@ def test_the_order_of_hosts_does_not_matter(
     assert shortest_path(shuffled, LAYERS, cost) == shortest_path(hosts, LAYERS, cost)
 
 
-def test_a_thousand_nodes_are_searched_in_blocks() -> None:
+def test_shortest_path_finds_best_chain_among_999_nodes() -> None:
     """Three groups of 333 equal nodes but one each: 37 million chains, one of them best."""
     hosts = [Hosted(f"n{i:03}", i % 3, i % 3 + 1, 0.001) for i in range(999)]
     fast = {500, 700, 900}

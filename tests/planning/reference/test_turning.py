@@ -19,7 +19,7 @@ def points(hosts: Sequence[Hosted], rtt: RttMs, layers: int) -> set[TurningPoint
 
 
 @pytest.mark.parametrize("case", VECTORS["routing"]["turning_points"])
-def test_vectors(case: dict[str, Any]) -> None:
+def test_turning_points_match_reference_vectors(case: dict[str, Any]) -> None:
     rows = [(node["id"], node["range"], node["layer_latency_ms"]) for node in case["nodes"]]
     hosts = [Hosted(name, start, end, layer_ms) for name, (start, end), layer_ms in rows]
     rtt = {(n["id"], other): ms for n in case["nodes"] for other, ms in n["rtt"].items()}
@@ -27,13 +27,13 @@ def test_vectors(case: dict[str, Any]) -> None:
     assert points(hosts, rtt, case["num_layers"]) == expected
 
 
-def test_a_measured_latency_beats_the_roofline() -> None:
+def test_turning_points_prefer_measured_latency_to_roofline() -> None:
     slow = Hosted("a", 0, 6, layer_s=0.1, measured_s=9.0)
     fast = Hosted("b", 3, 8, layer_s=9.0, measured_s=0.1)
     assert points([slow, fast], {("a", "b"): 0.1}, 8) == {("a", 3, "tail")}
 
 
-def test_a_node_that_the_path_comes_back_to_keeps_what_lies_between() -> None:
+def test_no_turning_point_for_node_that_the_path_leaves_and_reenters() -> None:
     around, short = Hosted("around", 0, 9, layer_s=5.0), Hosted("short", 3, 6, layer_s=0.1)
     rtt = {("around", "short"): 1.0, ("short", "around"): 1.0}
     assert points([around, short], rtt, 9) == set()
@@ -44,7 +44,7 @@ def test_equally_fast_paths_change_nodes_as_little_as_possible() -> None:
     assert points(hosts, {("a", "b"): 0.0, ("b", "a"): 0.0}, 4) == set()
 
 
-def test_without_a_path_there_are_none() -> None:
+def test_turning_points_are_empty_without_a_complete_path() -> None:
     gap = [Hosted("a", 0, 3, layer_s=1.0), Hosted("b", 4, 6, layer_s=1.0)]
     unlinked = [Hosted("a", 0, 4, layer_s=1.0), Hosted("b", 3, 6, layer_s=1.0)]
     assert points(gap, {("a", "b"): 1.0}, 6) == set()
@@ -66,7 +66,7 @@ def fastest(hosts: Sequence[Hosted], rtt: RttMs, layers: int) -> float:
 
 
 @given(st.data())
-def test_what_is_given_up_costs_nothing(data: st.DataObject) -> None:
+def test_trimming_ranges_at_turning_points_preserves_best_latency(data: st.DataObject) -> None:
     layers = 5
     hosts = []
     for node in "abc":

@@ -32,14 +32,14 @@ CASES = [case for case in VECTORS["allocators"] if case["strategy"] == "dp"]
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_vectors(case: dict[str, Any]) -> None:
+def test_allocate_dp_matches_reference_vectors(case: dict[str, Any]) -> None:
     placements = allocate_dp(model(case["num_layers"]), vector_offers(gpus_of(case)), SHARES)
     assert spans(placements) == sorted(case["expected_ranges_multiset"])
 
 
 @pytest.mark.parametrize("shares", [SHARES, OTHER_SHARES])
 @pytest.mark.parametrize("case", VECTORS["allocators"] + VECTORS["allocators_other"])
-def test_every_cluster_of_the_vectors_by_definition(
+def test_allocate_dp_matches_naive_implementation_on_reference_clusters(
     case: dict[str, Any], shares: PlanSettings
 ) -> None:
     cost, nodes = model(case["num_layers"]), vector_offers(gpus_of(case))
@@ -48,7 +48,7 @@ def test_every_cluster_of_the_vectors_by_definition(
 
 
 @given(with_small_ends())
-def test_small_clusters_by_definition_ties_and_all(
+def test_allocate_dp_matches_naive_implementation_on_random_clusters(
     drawn: tuple[ModelCost, list[DeviceOffer]],
 ) -> None:
     cost, nodes = drawn
@@ -59,7 +59,7 @@ def test_small_clusters_by_definition_ties_and_all(
     )
 
 
-def test_what_greedy_misses() -> None:
+def test_allocate_dp_finds_two_pipelines_where_greedy_finds_one() -> None:
     """Interleaved pipelines: (40, 20, 10) twice, where the largest first make one of two nodes."""
     cost = ModelCost(
         layer_bytes=(1,) * 70,
@@ -76,7 +76,7 @@ def test_what_greedy_misses() -> None:
 
 
 @given(models(), offers(MAX_EXHAUSTIVE_NODES + 8), st.randoms(use_true_random=False))
-def test_valid_independent_of_order_and_never_worse_than_greedy(
+def test_allocate_dp_is_valid_order_independent_and_no_worse_than_greedy(
     cost: ModelCost, nodes: list[DeviceOffer], shuffler: random.Random
 ) -> None:
     found = allocate_dp(cost, nodes, SETTINGS)
@@ -91,7 +91,7 @@ def valid_groups(inputs: SortedNodes, groups: list[list[int]]) -> bool:
 
 
 @given(with_small_ends(most=MAX_EXHAUSTIVE_NODES))
-def test_the_bounded_form_finds_real_pipelines_and_none_beyond_the_optimum(
+def test_search_bounded_is_valid_and_scores_between_best_fit_and_optimum(
     drawn: tuple[ModelCost, list[DeviceOffer]],
 ) -> None:
     inputs = SortedNodes(*drawn, SETTINGS)
@@ -111,7 +111,7 @@ def random_capacities(rng: random.Random, nodes: int, pieces: int) -> list[Capac
     return [Capacity(size, size - (size % 2), size - (size % 2), size - 1) for size in plain]
 
 
-def test_the_bounded_form_is_mostly_the_optimum() -> None:
+def test_search_bounded_matches_exhaustive_search_in_90_percent_of_cases() -> None:
     rng = random.Random(3)
     ratios = []
     for _ in range(60):
@@ -124,7 +124,7 @@ def test_the_bounded_form_is_mostly_the_optimum() -> None:
 
 
 @pytest.mark.parametrize("nodes", [100, 1000])
-def test_many_mixed_nodes(nodes: int) -> None:
+def test_allocate_dp_beats_greedy_on_large_heterogeneous_clusters(nodes: int) -> None:
     rng = random.Random(nodes)
     kinds = [8, 12, 16, 24, 32, 48, 64, 80, 96, 141, 192]
     cluster = [

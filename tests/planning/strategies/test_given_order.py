@@ -34,12 +34,12 @@ def rooms_of(*weights: int) -> list[Budget]:
     return [Budget(size, 0, 99) for size in weights]
 
 
-def test_targets_that_fit_stay() -> None:
+def test_split_near_targets_keeps_boundaries_that_fit() -> None:
     sizes, rooms = sizes_of(*[1] * 9), rooms_of(5, 5, 5)
     assert split_near_targets(sizes, rooms, [2, 5, 9]) == [(0, 2), (2, 5), (5, 9)]
 
 
-def test_targets_move_no_farther_than_they_must() -> None:
+def test_split_near_targets_moves_boundaries_minimally_to_fit() -> None:
     sizes = sizes_of(*[1] * 9)
     assert split_near_targets(sizes, rooms_of(2, 5, 5), [4, 6, 9]) == [(0, 2), (2, 6), (6, 9)]
     assert split_near_targets(sizes, rooms_of(9, 5, 2), [3, 6, 9]) == [(0, 3), (3, 7), (7, 9)]
@@ -47,7 +47,7 @@ def test_targets_move_no_farther_than_they_must() -> None:
 
 
 @given(models(8), offers(4), st.data())
-def test_sound_and_complete_where_every_node_can_hold_every_piece(
+def test_split_near_targets_is_valid_and_complete_if_each_piece_fits_any_node(
     cost: ModelCost, nodes: list[DeviceOffer], data: st.DataObject
 ) -> None:
     sizes = StageSizes(cost, SETTINGS.min_kv_tokens)
@@ -63,37 +63,39 @@ def test_sound_and_complete_where_every_node_can_hold_every_piece(
 nodes = st.lists(st.tuples(st.integers(0, 40), st.floats(0.01, 1000)), min_size=1, max_size=12)
 
 
-def test_equal_nodes_share_equally() -> None:
+def test_water_fill_splits_layers_equally_among_equal_nodes() -> None:
     assert water_fill([100, 100, 100], [5.0, 5.0, 5.0], 9) == [3, 3, 3]
 
 
-def test_ties_go_to_the_first() -> None:
+def test_water_fill_gives_remainder_layer_to_first_node() -> None:
     assert water_fill([100, 100, 100], [5.0, 5.0, 5.0], 10) == [4, 3, 3]
 
 
-def test_shares_follow_compute() -> None:
+def test_water_fill_assigns_layers_in_proportion_to_compute() -> None:
     assert water_fill([100, 100], [30.0, 10.0], 8) == [6, 2]
 
 
-def test_what_a_full_node_cannot_take_goes_to_the_others() -> None:
+def test_water_fill_redistributes_layers_beyond_a_nodes_capacity() -> None:
     assert water_fill([3, 100, 100], [1000.0, 1.0, 1.0], 9) == [3, 3, 3]
 
 
-def test_a_slow_node_gets_nothing_unless_promised() -> None:
+def test_water_fill_gives_slow_node_no_layers_unless_minimum_is_set() -> None:
     assert water_fill([100, 100], [1000.0, 1.0], 4) == [4, 0]
     assert water_fill([100, 100], [1000.0, 1.0], 4, minimum=1) == [3, 1]
 
 
-def test_too_little_capacity() -> None:
+def test_water_fill_returns_none_if_layers_exceed_total_capacity() -> None:
     assert water_fill([2, 3], [1.0, 1.0], 6) is None
 
 
-def test_more_promises_than_layers() -> None:
+def test_water_fill_returns_none_if_minimums_exceed_layer_count() -> None:
     assert water_fill([5, 5, 5], [1.0, 1.0, 1.0], 2, minimum=1) is None
 
 
 @given(nodes, st.data())
-def test_exact_and_within_bounds(given_nodes: list[tuple[int, float]], data: st.DataObject) -> None:
+def test_water_fill_assigns_all_layers_within_minimum_and_capacity(
+    given_nodes: list[tuple[int, float]], data: st.DataObject
+) -> None:
     capacities = [capacity for capacity, _ in given_nodes]
     compute = [speed for _, speed in given_nodes]
     minimum = data.draw(st.integers(0, 2))
@@ -107,7 +109,7 @@ def test_exact_and_within_bounds(given_nodes: list[tuple[int, float]], data: st.
 
 
 @given(nodes)
-def test_among_nodes_with_capacity_the_faster_never_gets_less(
+def test_water_fill_never_gives_faster_uncapped_node_fewer_layers(
     given_nodes: list[tuple[int, float]],
 ) -> None:
     compute = [speed for _, speed in given_nodes]

@@ -23,14 +23,14 @@ CASES = [case for case in VECTORS["allocators"] if case["strategy"] == "greedy"]
 
 
 @pytest.mark.parametrize("case", CASES)
-def test_vectors(case: dict[str, Any]) -> None:
+def test_allocate_greedy_matches_reference_vectors(case: dict[str, Any]) -> None:
     placements = allocate_greedy(model(case["num_layers"]), vector_offers(gpus_of(case)), SHARES)
     assert spans(placements) == sorted(case["expected_ranges_multiset"])
 
 
 @pytest.mark.parametrize("shares", [SHARES, OTHER_SHARES])
 @pytest.mark.parametrize("case", VECTORS["allocators"] + VECTORS["allocators_other"])
-def test_every_cluster_of_the_vectors_by_definition(
+def test_greedy_matches_naive_implementation_on_reference_clusters(
     case: dict[str, Any], shares: PlanSettings
 ) -> None:
     cost, nodes = model(case["num_layers"]), vector_offers(gpus_of(case))
@@ -39,7 +39,9 @@ def test_every_cluster_of_the_vectors_by_definition(
 
 
 @given(with_small_ends(most=12))
-def test_random_clusters_by_definition(drawn: tuple[ModelCost, list[DeviceOffer]]) -> None:
+def test_greedy_matches_naive_implementation_on_random_clusters(
+    drawn: tuple[ModelCost, list[DeviceOffer]],
+) -> None:
     cost, nodes = drawn
     expected = Restated(cost, nodes, SETTINGS).greedy()
     found = allocate_greedy(cost, nodes, SETTINGS)
@@ -48,21 +50,21 @@ def test_random_clusters_by_definition(drawn: tuple[ModelCost, list[DeviceOffer]
     ]
 
 
-def test_a_node_that_holds_all_pays_for_both_ends() -> None:
+def test_single_node_pipeline_must_fit_both_embedding_and_lm_head() -> None:
     # Twelve layers fit beside both ends of an 80 GiB card, thirteen beside one of them.
     nodes = vector_offers(["a100-80g", "a100-80g"])
     assert spans(allocate_greedy(model(12), nodes, SHARES)) == [[0, 12], [0, 12]]
     assert spans(allocate_greedy(model(13), nodes, SHARES)) == [[0, 7], [7, 13]]
 
 
-def test_a_small_node_alone_spares_the_large_ones_for_models_that_are_left() -> None:
+def test_each_node_that_fits_the_whole_model_gets_its_own_pipeline() -> None:
     placements = allocate_greedy(
         model(5), vector_offers(["a100-80g", "a100-40g", "rtx4090"]), SHARES
     )
     assert by_kind(placements) == [[("a100-40g", 0, 5)], [("a100-80g", 0, 5)]]
 
 
-def test_unequal_layers_get_one_more_node_where_the_mean_promised_too_much() -> None:
+def test_greedy_adds_a_node_if_unequal_layers_defeat_mean_size_estimate() -> None:
     cost = ModelCost(
         layer_bytes=(30, 30, 6, 6),
         embedding_bytes=0,
@@ -75,7 +77,7 @@ def test_unequal_layers_get_one_more_node_where_the_mean_promised_too_much() -> 
     assert [len(placement) for placement in allocate_greedy(cost, nodes, SETTINGS)] == [3]
 
 
-def test_a_layer_that_no_node_can_hold() -> None:
+def test_allocate_greedy_returns_no_pipelines_if_a_layer_fits_no_node() -> None:
     cost = ModelCost(
         layer_bytes=(100, 1, 1, 1),
         embedding_bytes=0,
@@ -90,7 +92,7 @@ def test_a_layer_that_no_node_can_hold() -> None:
 
 
 @given(models(), offers(), st.randoms(use_true_random=False))
-def test_valid_and_independent_of_order(
+def test_allocate_greedy_is_valid_and_independent_of_node_order(
     cost: ModelCost, nodes: list[DeviceOffer], shuffler: random.Random
 ) -> None:
     check(cost, nodes, allocate_greedy(cost, nodes, SETTINGS))

@@ -23,7 +23,7 @@ def in_order(
 
 
 @pytest.mark.parametrize("case", WATER_FILLING)
-def test_water_filling(case: dict[str, Any]) -> None:
+def test_plan_in_given_order_matches_water_filling_reference_vectors(case: dict[str, Any]) -> None:
     nodes = offers(case["gpus"])
     placement = in_order(model(case["num_layers"]), nodes, SHARES)
     assert placement is not None
@@ -38,19 +38,21 @@ def test_water_filling(case: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize("settings", [SHARES, OTHER_SHARES])
 @pytest.mark.parametrize("case", WATER_FILLING)
-def test_water_filling_follows_its_definition(case: dict[str, Any], settings: PlanSettings) -> None:
+def test_plan_in_given_order_matches_naive_water_filling(
+    case: dict[str, Any], settings: PlanSettings
+) -> None:
     cost, nodes = model(case["num_layers"]), offers(case["gpus"])
     assert in_order(cost, nodes, settings) == Restated(cost, nodes, settings).filled(nodes)
 
 
-def test_the_first_node_pays_for_the_embedding_and_the_last_for_lm_head() -> None:
+def test_first_node_must_fit_embedding_and_last_node_lm_head() -> None:
     cost = model_of(4, 1.0, embedding_bytes=2 * GIB, lm_head_bytes=GIB)
     small, large = DeviceOffer("small", 4 * GIB, 1.0), DeviceOffer("large", 11 * GIB, 9.0)
     assert in_order(cost, [large, small], HALVES) == (("large", 0, 3), ("small", 3, 4))
     assert in_order(cost, [small, large], HALVES) is None
 
 
-def test_compute_that_is_not_known_counts_as_the_mean() -> None:
+def test_unknown_tflops_default_to_mean_of_other_nodes() -> None:
     nodes = [
         DeviceOffer("a", 90 * GIB),
         DeviceOffer("b", 90 * GIB, 30),
@@ -68,7 +70,7 @@ def test_unequal_layers_are_cut_by_their_sizes() -> None:
     assert in_order(cost, nodes, HALVES) == (("a", 0, 1), ("b", 1, 5))
 
 
-def test_nodes_that_cannot_hold_the_model_in_this_order_or_have_no_layer_to_take() -> None:
+def test_no_pipeline_if_memory_is_short_or_nodes_outnumber_layers() -> None:
     assert in_order(model(14), offers(["rtx4090", "rtx4090"]), SHARES) is None
     assert in_order(model(2), offers(["rtx4090"] * 3), SHARES) is None
     assert in_order(model(2), [], SHARES) is None

@@ -14,7 +14,7 @@ def plan(*placements: str) -> Plan:
     return Plan(Epoch(1, "a", 1), (ModelPlan(name="m", pipelines=pipelines),))
 
 
-def test_partners_are_the_nodes_of_the_same_pipelines() -> None:
+def test_pipeline_peers_are_nodes_sharing_a_pipeline_with_this_node() -> None:
     cluster = view("a")
     assert cluster.pipeline_peers == frozenset()
     cluster.plan = plan("abc", "de", "fa")
@@ -23,7 +23,7 @@ def test_partners_are_the_nodes_of_the_same_pipelines() -> None:
     assert cluster.pipeline_peers == frozenset()
 
 
-def test_problems_of_several_sources_stand_side_by_side() -> None:
+def test_report_problem_joins_messages_and_clears_them_per_source() -> None:
     cluster = view("a")
     cluster.report_problem("disk", "it is full")
     cluster.report_problem("audit", "the plan is odd")

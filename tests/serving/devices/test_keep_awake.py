@@ -22,7 +22,7 @@ class FakeInhibitor:
         await trio.lowlevel.checkpoint()
 
 
-async def test_it_may_sleep_only_a_while_after_the_last_request(
+async def test_sleep_inhibitor_runs_while_busy_and_stops_after_linger_time(
     autojump_clock: trio.abc.Clock, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery
 ) -> None:
     started: list[FakeInhibitor] = []
@@ -49,7 +49,7 @@ async def test_it_may_sleep_only_a_while_after_the_last_request(
     assert await after(LINGER_S) == [False, False]
 
 
-async def test_without_an_inhibitor_it_says_so_once(
+async def test_missing_sleep_inhibitor_command_is_logged_once(
     autojump_clock: trio.abc.Clock,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,

@@ -22,7 +22,7 @@ GIB = 1 << 30
 SETTINGS = Settings(data_dir=Path(), name="a")
 
 
-async def test_a_macs_offer_follows_large_changes_within_its_limits(
+async def test_mac_offer_tracks_large_changes_in_usable_ram_within_limits(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(hardware, "memory_total", lambda: 32 * GIB)
@@ -36,7 +36,7 @@ async def test_a_macs_offer_follows_large_changes_within_its_limits(
         assert leader.view.record.memory == expected * GIB
 
 
-async def test_a_card_offers_what_is_free_and_what_its_stages_hold(
+async def test_gpu_offer_is_free_memory_plus_memory_of_own_stages(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     card = Device(kind="cuda", memory=24 * GIB, free=24 * GIB, offer=24 * GIB - GPU_MARGIN)
@@ -66,7 +66,7 @@ async def test_a_card_offers_what_is_free_and_what_its_stages_hold(
 
 
 @pytest.mark.parametrize("user", ["nobody", "a-model", "another-program"])
-async def test_a_card_that_nobody_uses_is_not_woken(
+async def test_gpu_memory_is_polled_only_while_the_gpu_is_in_use(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch, user: str
 ) -> None:
     card = Device(kind="cuda", memory=24 * GIB, is_shared=user == "another-program")
@@ -81,7 +81,9 @@ async def test_a_card_that_nobody_uses_is_not_woken(
     assert (call(read_gpus=True) in update.mock_calls) == (user != "nobody")
 
 
-def test_promised_memory_need_not_be_free(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_available_host_memory_is_total_ram_when_memory_is_promised(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(hardware, "memory_available", lambda: 0)
     assert stage_memory.available_host_memory() == 0
     monkeypatch.setattr(stage_memory, "_is_promised", True)

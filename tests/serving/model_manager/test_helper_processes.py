@@ -55,7 +55,7 @@ def threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     return run
 
 
-async def test_threads_follow_the_cores_and_the_memory(threads) -> None:
+async def test_merge_thread_count_is_limited_by_cores_and_memory(threads) -> None:
     assert await threads(HelperProcesses(node(1000 * MIB), has_memory_limit=True)) == 8
     cluster = node(200 * MIB)
     assert await threads(HelperProcesses(cluster, has_memory_limit=True), memory=100 * MIB) == 2
@@ -64,12 +64,12 @@ async def test_threads_follow_the_cores_and_the_memory(threads) -> None:
         await threads(HelperProcesses(cluster, has_memory_limit=True), memory=180 * MIB)
 
 
-async def test_a_process_that_takes_more_is_killed(threads) -> None:
+async def test_merge_process_exceeding_memory_limit_is_killed(threads) -> None:
     with pytest.raises(MergeError, match="raise that limit"):
         await threads(HelperProcesses(node(60 * MIB), has_memory_limit=True), takes=70 * MIB)
 
 
-async def test_nothing_starts_before_the_caches_have_shrunk(
+async def test_merge_fails_if_kv_caches_do_not_shrink_in_time(
     threads, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(helper_processes, "SHRINK_TIMEOUT_S", 0.01)
@@ -86,7 +86,7 @@ async def test_nothing_starts_before_the_caches_have_shrunk(
     assert claimed == [300 * MIB]
 
 
-async def test_memory_is_lent_even_if_the_caches_do_not_shrink(
+async def test_borrow_memory_proceeds_if_kv_caches_do_not_shrink_in_time(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(helper_processes, "BORROW_TIMEOUT_S", 0.01)
@@ -97,7 +97,7 @@ async def test_memory_is_lent_even_if_the_caches_do_not_shrink(
     assert cluster.record.copy_bytes == 0
 
 
-async def test_a_copy_that_does_not_fit_is_not_written(
+async def test_merge_raises_disk_full_before_writing_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     adapter = write_mlx(tmp_path / "adapter", DEMO_DIRECTORY)

@@ -53,25 +53,25 @@ def test_unsetting_a_short_context_is_refused_if_parallel_needs_it() -> None:
         home().check(sized(4096, parallel=16), sized(parallel=16))
 
 
-def test_less_memory_is_accepted_even_if_it_is_still_too_much() -> None:
+def test_reducing_context_is_accepted_even_if_it_still_does_not_fit() -> None:
     assert "still does not fit" in home().check(sized(262144), sized(250_000))
 
 
-def test_an_absent_machine_counts_until_it_is_forgotten() -> None:
+def test_fit_check_counts_offline_machine_until_it_is_forgotten() -> None:
     laptop = make_former_member(LAPTOP, "dead", 0, 0.0)
     assert "once laptop is back" in home(DESK, laptop).check(sized(), sized(200_000))
     with pytest.raises(ModelError):
         home(DESK, replace(laptop, state="forgotten")).check(sized(), sized(200_000))
 
 
-def test_memory_that_a_game_holds_counts_but_not_what_a_setting_withholds() -> None:
+def test_fit_check_counts_memory_of_other_programs_but_obeys_memory_setting() -> None:
     short = replace(DESK, devices=(replace(DESK.devices[0], offer=10 * GIB),))
     assert "other programs" in home(short).check(sized(), sized(32768))
     with pytest.raises(ModelError):
         home(replace(short, memory_setting=10 * GIB)).check(sized(), sized(32768))
 
 
-def test_a_setting_names_its_costs_and_the_way_back() -> None:
+def test_describe_costs_names_tradeoffs_and_the_undo_command() -> None:
     assert not home().describe_costs(sized(), sized(32768))
     costs = home().describe_costs(sized(parallel=2), sized(4096, parallel=16))
     assert "Speculative decoding" in costs

@@ -56,7 +56,7 @@ async def two_nodes() -> AsyncIterator[tuple[Node, Node]]:
         nursery.cancel_scope.cancel()
 
 
-async def test_another_node_and_oneself(clock: MockClock) -> None:
+async def test_drain_state_is_set_and_persisted_for_remote_or_own_node(clock: MockClock) -> None:
     async with two_nodes() as (a, b):
         done = await a.drains.set("b-name", Drain(True))
         assert (done.node.id, done.drained, done.changed) == ("b", True, True)
@@ -66,7 +66,7 @@ async def test_another_node_and_oneself(clock: MockClock) -> None:
         assert (b.record.drained, b.disk.state.drained, a.record.drained) == (False, False, False)
 
 
-async def test_a_drain_ends_by_the_time_of_day_of_its_own_node(clock: MockClock) -> None:
+async def test_timed_drain_expires_by_wall_clock_of_drained_node(clock: MockClock) -> None:
     async with two_nodes() as (a, b):
         b.now += 500
         done = await a.drains.set("b", Drain(True, force=True, seconds=7200))
@@ -95,7 +95,7 @@ async def test_a_drain_ends_by_the_time_of_day_of_its_own_node(clock: MockClock)
         assert b.record.drained
 
 
-async def test_a_node_that_left_a_model_by_itself_is_resumed_the_same_way(
+async def test_undrain_resets_failures_of_quarantined_node(
     clock: MockClock,
 ) -> None:
     async with two_nodes() as (a, b):
@@ -108,7 +108,7 @@ async def test_a_node_that_left_a_model_by_itself_is_resumed_the_same_way(
         assert not (await a.drains.set("b", Drain(False))).changed
 
 
-async def test_what_is_not_written_down_is_not_so(clock: MockClock) -> None:
+async def test_drain_fails_without_effect_if_it_cannot_be_persisted(clock: MockClock) -> None:
     async with two_nodes() as (a, b):
         a.disk.full = b.disk.full = True
         with pytest.raises(NodeCallError, match="cannot write") as own:
@@ -119,7 +119,7 @@ async def test_what_is_not_written_down_is_not_so(clock: MockClock) -> None:
         assert (a.record.drained, b.record.drained) == (False, False)
 
 
-async def test_unknown_and_unreachable_nodes(clock: MockClock) -> None:
+async def test_draining_unknown_or_offline_node_raises_node_call_error(clock: MockClock) -> None:
     async with two_nodes() as (a, b):
         with pytest.raises(NodeCallError, match="no such machine"):
             await a.drains.set("c", Drain(True))
@@ -128,7 +128,7 @@ async def test_unknown_and_unreachable_nodes(clock: MockClock) -> None:
             await a.drains.set("gone", Drain(True))
 
 
-async def test_a_member_cannot_keep_a_disk_busy(clock: MockClock) -> None:
+async def test_drain_changes_from_a_peer_are_rate_limited(clock: MockClock) -> None:
     async with two_nodes() as (a, b):
         for number in range(int(CHANGES_AT_ONCE)):
             await a.network.call("b", DRAIN, Drain(number % 2 == 0), timeout=5)

@@ -43,7 +43,9 @@ class Observer:
 BEN, CARL = NodeRecord(id="B", name="ben", incarnation=3), NodeRecord(id="C", name="carl")
 
 
-async def test_restarts_newcomers_and_forgetting(clock: MockClock, tmp_path: Path) -> None:
+async def test_former_members_persist_and_propagate_until_forgotten_or_back(
+    clock: MockClock, tmp_path: Path
+) -> None:
     anna = Observer("anna", tmp_path).sees(BEN, "dead").sees(CARL, "left")
     assert await anna.shows(100) == {"ben": ("dead", 100), "carl": ("left", 100)}
     anna = Observer("anna", tmp_path)
@@ -64,7 +66,7 @@ async def test_restarts_newcomers_and_forgetting(clock: MockClock, tmp_path: Pat
     assert await anna.sees(again, "dead").shows() == {"ben": ("dead", 1)}
 
 
-async def test_a_machine_that_went_while_this_node_was_off(
+async def test_member_unseen_since_restart_is_listed_dead_after_grace_period(
     clock: MockClock, tmp_path: Path
 ) -> None:
     assert await Observer("anna", tmp_path).sees(BEN).sees(CARL).shows() == {}
@@ -72,7 +74,7 @@ async def test_a_machine_that_went_while_this_node_was_off(
     assert await Observer("anna", tmp_path).sees(CARL).shows(20) == {"ben": ("dead?", 20)}
 
 
-async def test_machines_that_stop_together_expect_each_other_back(
+async def test_member_leaving_during_own_shutdown_is_not_recorded_as_left(
     clock: MockClock, tmp_path: Path
 ) -> None:
     anna = Observer("anna", tmp_path).sees(BEN)
@@ -90,7 +92,7 @@ async def test_an_uninstalled_machine_is_forgotten(clock: MockClock, tmp_path: P
     assert anna.cluster.dismissed == {ben.cluster.me}
 
 
-def test_the_list_is_bounded_and_keeps_the_dead() -> None:
+def test_merge_caps_former_members_and_prefers_dead_to_left() -> None:
     stopped = [
         make_former_member(NodeRecord(id=str(n), name="x"), "left", 0, 9 + n) for n in range(99)
     ]
@@ -99,7 +101,7 @@ def test_the_list_is_bounded_and_keeps_the_dead() -> None:
     assert {"B", "98"} <= {each.id for each in kept}
 
 
-def test_a_machine_that_is_banned_or_set_up_anew_is_not_missed() -> None:
+def test_merge_drops_banned_member_and_forgets_reinstalled_one() -> None:
     def at(peer: str, host: int) -> NodeRecord:
         return NodeRecord(id=peer, name="ben", addresses=(f"/ip4/10.0.0.{host}/tcp/1/p2p/{peer}",))
 
@@ -109,7 +111,7 @@ def test_a_machine_that_is_banned_or_set_up_anew_is_not_missed() -> None:
     assert [each.state for each in merge(dead, [at("namesake", 2)], (), 2)] == ["dead"]
 
 
-async def test_a_reinstalled_machines_name_means_the_online_one(tmp_path: Path) -> None:
+async def test_find_member_prefers_online_node_among_same_names(tmp_path: Path) -> None:
     anna = Observer("anna", tmp_path).sees(BEN, "dead")
     assert find_member("ben", anna.cluster).id == "B"
     anna.sees(NodeRecord(id="new", name="ben"))

@@ -49,7 +49,7 @@ def files(tmp_path: Path) -> DataFiles:
 
 
 @pytest.mark.parametrize("way", ["ticket", "start-first", "copied-key", "after-update"])
-def test_a_moved_machine_brings_only_its_models(
+def test_switching_cluster_drops_replicated_state_except_pulled_models(
     files: DataFiles, way: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     files.cluster_key.unlink()
@@ -73,7 +73,9 @@ def test_a_moved_machine_brings_only_its_models(
 
 
 @pytest.mark.parametrize("way", ["same-key", "update", "always-alone"])
-def test_a_machine_that_leaves_no_cluster_keeps_everything(files: DataFiles, way: str) -> None:
+def test_state_is_kept_if_cluster_is_unchanged_or_node_was_always_alone(
+    files: DataFiles, way: str
+) -> None:
     if way == "update":
         files.state_origin.unlink()
     else:
@@ -84,18 +86,18 @@ def test_a_machine_that_leaves_no_cluster_keeps_everything(files: DataFiles, way
     assert list_state(stored) == {"own", "other", "banned", "pinned", "configured"}
 
 
-def test_deleting_the_key_does_not_hide_a_missed_rotation(files: DataFiles) -> None:
+def test_missed_rotation_drops_state_even_if_key_file_was_deleted(files: DataFiles) -> None:
     files.cluster_key.unlink()
     assert list_state(start(files, OLD.rotated(b"r" * 32, 0.0))) == {"own"}
 
 
-def test_copying_the_key_does_not_hide_a_missed_rotation(files: DataFiles) -> None:
+def test_missed_rotation_drops_state_even_if_new_key_file_was_copied_in(files: DataFiles) -> None:
     identity.write_keyring(files.cluster_key, OLD.rotated(b"r" * 32, 0.0))
     assert list_state(start(files)) == {"own"}
 
 
 @pytest.mark.parametrize("ring", [OLD.rotated(b"r" * 32, 0.0), NEW], ids=["rotation", "first-join"])
-def test_nothing_is_lost_if_a_key_is_stored_but_not_its_origin(
+def test_state_survives_crash_between_storing_key_and_state_origin(
     files: DataFiles, ring: Keyring, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     before = list_state(start(files))

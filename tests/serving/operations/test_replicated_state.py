@@ -135,7 +135,7 @@ def refs(*nodes: str) -> list[NodeRef]:
     return [NodeRef(id=node, name=NAMES[node]) for node in nodes]
 
 
-async def test_a_new_key_reaches_everybody_and_the_old_one_counts_for_a_while(
+async def test_rotate_replicates_new_key_and_keeps_old_one_for_grace_period(
     house: House,
     clock: MockClock,
 ) -> None:
@@ -154,7 +154,9 @@ async def test_a_new_key_reaches_everybody_and_the_old_one_counts_for_a_while(
     assert all(len(changes) == 1 for changes in house.in_force.values())
 
 
-async def test_who_was_off_is_reported_and_catches_up(house: House, clock: MockClock) -> None:
+async def test_member_offline_during_rotation_is_unconfirmed_and_catches_up(
+    house: House, clock: MockClock
+) -> None:
     house.states["c"] = "dead"
     house.hub.cut("c")
     rotation = await house.controls["a"].rotate(100.0)
@@ -173,7 +175,9 @@ async def test_who_was_off_is_reported_and_catches_up(house: House, clock: MockC
     assert house.controls["c"].ring.grace_remaining_s(house.now) == 40
 
 
-async def test_a_member_that_does_not_answer_is_reported(house: House, clock: MockClock) -> None:
+async def test_unreachable_member_is_unconfirmed_and_gets_new_key_via_peer(
+    house: House, clock: MockClock
+) -> None:
     house.hub.cut("b", "a")
     rotation = await house.controls["a"].rotate(100.0)
     assert rotation.confirmations.unconfirmed == refs("b")
@@ -236,7 +240,7 @@ async def test_a_key_that_cannot_be_stored_is_not_used(
     assert house.agreed()
 
 
-async def test_a_rotation_that_is_cancelled_is_finished_or_never_was(
+async def test_rotation_cancelled_during_key_write_still_completes(
     house: House, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A key that is stored and that nobody else is told of would lock the node out."""
@@ -256,7 +260,7 @@ async def test_a_rotation_that_is_cancelled_is_finished_or_never_was(
     assert house.agreed()
 
 
-async def test_a_kick_that_is_cancelled_is_in_force_all_the_same(
+async def test_kick_cancelled_midway_still_applies_and_replicates_ban(
     house: House, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     a, merge = house.controls["a"], BanTable.merge
@@ -273,7 +277,9 @@ async def test_a_kick_that_is_cancelled_is_in_force_all_the_same(
     assert house.agreed("a", "b")
 
 
-async def test_a_kick_reaches_everybody_but_the_kicked(house: House, clock: MockClock) -> None:
+async def test_kick_replicates_ban_to_other_members_and_unban_reverts_it(
+    house: House, clock: MockClock
+) -> None:
     kick = await house.controls["a"].kick("carl")
     assert kick.node == NodeRef(id="c", name="carl")
     assert (kick.confirmations.confirmed, kick.rotation) == (refs("b"), None)
@@ -315,9 +321,7 @@ async def test_the_kicked_never_gets_the_new_key(house: House, clock: MockClock)
     assert [ring.generation for ring, _ in house.in_force["d"]] == [0, 1]
 
 
-async def test_calls_of_the_banned_that_are_on_their_way_are_refused(
-    house: House, clock: MockClock
-) -> None:
+async def test_pull_and_push_from_banned_peer_are_rejected(house: House, clock: MockClock) -> None:
     await house.controls["a"].kick("c", rotate=True)
     house.hub.heal("c", "a")
     network = house.controls["c"]._network
@@ -341,7 +345,9 @@ def state(access: ReplicatedState, **changes: object) -> AccessState:
     return AccessState(**(fields | changes))  # type: ignore[arg-type]
 
 
-async def test_numbers_cannot_be_used_up(house: House, clock: MockClock) -> None:
+async def test_push_with_huge_key_generation_and_ban_counter_is_ignored(
+    house: House, clock: MockClock
+) -> None:
     network, a = house.controls["c"]._network, house.controls["a"]
     ban = Ban("b", (1 << 48) - 1, True, "c")
     jam = state(house.controls["c"], generation=(1 << 48) - 1, key=b"z" * 32, bans=(ban,))
@@ -350,7 +356,7 @@ async def test_numbers_cannot_be_used_up(house: House, clock: MockClock) -> None
     assert not a.banned()
 
 
-async def test_numbers_driven_up_by_a_member_keep_nobody_out(
+async def test_kick_and_rotation_replicate_after_counters_pushed_to_max_count(
     house: House, clock: MockClock
 ) -> None:
     """Neither those who are there nor one who comes later."""
@@ -373,7 +379,7 @@ async def test_numbers_driven_up_by_a_member_keep_nobody_out(
     assert house.controls["b"].ring.generation == most + 1
 
 
-async def test_members_that_cannot_be_asked_keep_nobody_from_asking_others(
+async def test_unreachable_members_do_not_block_pulling_state_from_others(
     house: House, clock: MockClock
 ) -> None:
     for fake in ("0", "1", "2"):
@@ -386,7 +392,7 @@ async def test_members_that_cannot_be_asked_keep_nobody_from_asking_others(
     assert house.agreed("a", "c")
 
 
-async def test_one_member_makes_a_node_store_only_so_much(house: House, clock: MockClock) -> None:
+async def test_state_pushes_are_rate_limited_per_member(house: House, clock: MockClock) -> None:
     network, a = house.controls["c"]._network, house.controls["a"]
     refused = 0
     for number in range(100):
@@ -401,7 +407,7 @@ async def test_one_member_makes_a_node_store_only_so_much(house: House, clock: M
     assert "c" in a.bans.banned
 
 
-async def test_the_log_of_one_change_is_short(
+async def test_push_of_1000_bans_is_logged_as_a_short_summary(
     house: House, clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
     bans = tuple(Ban(f"x{number}", 1, True, "c") for number in range(1000))
@@ -421,7 +427,7 @@ async def test_the_log_of_one_change_is_short(
         ("", "unknown_node", "no such machine"),
     ],
 )
-async def test_who_cannot_be_kicked(
+async def test_kick_rejects_own_node_and_unknown_node(
     house: House, clock: MockClock, wanted: str, code: str, message: str
 ) -> None:
     with pytest.raises(AccessError, match=message) as failure:
@@ -430,7 +436,9 @@ async def test_who_cannot_be_kicked(
     assert house.agreed()
 
 
-async def test_a_full_list_is_not_made_to_forget(house: House, clock: MockClock) -> None:
+async def test_kick_of_new_peer_fails_when_ban_table_is_full(
+    house: House, clock: MockClock
+) -> None:
     bans = (Ban(f"x{number}", 1, True, "b") for number in range(MAX_BANS))
     house.controls["a"].bans = BanTable(bans)
     with pytest.raises(AccessError, match="full"):
@@ -440,7 +448,7 @@ async def test_a_full_list_is_not_made_to_forget(house: House, clock: MockClock)
 
 
 @pytest.mark.parametrize("grace", [-1.0, 31 * 86400.0, float("nan"), float("inf")])
-async def test_grace_periods_that_make_no_sense(
+async def test_rotate_rejects_grace_period_outside_0_to_30_days(
     house: House, clock: MockClock, grace: float
 ) -> None:
     with pytest.raises(AccessError, match="30 days"):
@@ -448,7 +456,7 @@ async def test_grace_periods_that_make_no_sense(
     assert house.controls["a"].ring == FIRST
 
 
-async def test_a_change_that_cannot_be_stored_is_an_error_and_lets_nobody_in(
+async def test_full_disk_raises_and_applies_revoke_and_kick_but_not_create_or_unban(
     house: House, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     access, keys, write = house.controls["a"], house.api_keys["a"], identity.write_private
@@ -481,7 +489,7 @@ async def test_a_change_that_cannot_be_stored_is_an_error_and_lets_nobody_in(
     assert read_api_keys(house.files("a").api_keys) == access.api_keys
 
 
-def test_a_damaged_list_is_not_taken_for_an_empty_one(tmp_path: Path) -> None:
+def test_read_bans_raises_on_damaged_file(tmp_path: Path) -> None:
     path = tmp_path / "bans.json"
     assert read_bans(path) == BanTable()
     table = BanTable([Ban("a", 1, True, "b", "anna")])
@@ -494,7 +502,7 @@ def test_a_damaged_list_is_not_taken_for_an_empty_one(tmp_path: Path) -> None:
             read_bans(path)
 
 
-def test_digests_tell_apart_what_differs() -> None:
+def test_digest_changes_with_keyring_bans_and_api_keys() -> None:
     rings = [FIRST, FIRST.rotated(b"x" * 32, 0.0), FIRST.rotated(b"y" * 32, 0.0)]
     tables = [BanTable(), BanTable([Ban("a", 1, True, "b")])]
     api_keys = [ApiKeyTable([ApiKey(end, 1, b"h" * 32, "laura", "a")]) for end in (False, True)]
@@ -517,7 +525,9 @@ async def ignore(ring: Keyring, banned: frozenset[str]) -> None:
     raise AssertionError("nothing changes here")
 
 
-async def test_a_revoked_api_key_ends_everywhere(house: House, clock: MockClock) -> None:
+async def test_api_key_revocation_reaches_all_members_including_offline_ones(
+    house: House, clock: MockClock
+) -> None:
     """Also where it was heard of late, and after a restart."""
     keys = house.api_keys
     made = await keys["a"].create("laura", None, (), 0)
@@ -552,7 +562,7 @@ async def test_a_revoked_api_key_ends_everywhere(house: House, clock: MockClock)
     assert again.find(made.key, house.now) is None
 
 
-async def test_only_a_node_that_was_always_alone_moves_to_another_cluster(
+async def test_adopt_ticket_of_other_cluster_requires_node_to_be_alone(
     nursery: trio.Nursery, tmp_path: Path
 ) -> None:
     house = House(nursery, tmp_path)
@@ -647,7 +657,7 @@ async def test_kick_with_rotation_revokes_all_keys_even_late_ones(
     assert not house.api_keys["a"].find(late.key)
 
 
-async def test_member_with_a_new_ticket_brings_nothing_from_a_kicked_machine(
+async def test_adopt_ticket_drops_bans_and_settings_made_by_kicked_machine(
     house: House, clock: MockClock, capsys: pytest.CaptureFixture[str]
 ) -> None:
     anna, ben, carl = house.controls.values()
@@ -695,7 +705,7 @@ async def test_member_with_a_new_ticket_keeps_its_settings_if_nobody_is_banned(
     assert anna._cluster.model_settings.for_model("m").system == "Be brief."
 
 
-async def test_rotation_locks_out_a_peer_that_is_not_in_the_status(
+async def test_rotation_locks_out_connected_peer_missing_from_member_list(
     house: House, clock: MockClock
 ) -> None:
     silent = house.hub.network("silent")

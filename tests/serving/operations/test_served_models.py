@@ -46,12 +46,12 @@ def test_pins_merge_by_model_and_keep_their_order() -> None:
     assert home.merge(laptop).choice.names == ("z", "home")
 
 
-def test_a_member_cannot_make_a_pin_that_nothing_replaces() -> None:
+def test_merge_ignores_pin_with_stamp_far_in_the_future() -> None:
     absurd = SettingsTable(pins=(PinEntry(MAX_COUNT, "bad", "pinned"),))
     assert SettingsTable().merge(absurd, max_count(NOW)).choice == NOTHING
 
 
-def test_models_beside_each_other_and_in_place_of_each_other() -> None:
+def test_pin_model_adds_or_replaces_and_unpin_model_removes() -> None:
     both = pin_model(pin_model(NOTHING, "demo"), "org/two")
     assert (both.names, both.outgoing) == (("demo", "org/two"), ())
     assert pin_model(both, "demo") == both
@@ -67,13 +67,13 @@ def test_models_beside_each_other_and_in_place_of_each_other() -> None:
         unpin_model(none, "demo")
 
 
-def test_whoever_stops_the_new_model_gets_no_old_one_instead() -> None:
+def test_unpinning_the_replacement_model_clears_outgoing_models() -> None:
     only = pin_model(pin_model(NOTHING, "old"), "one", only=True)
     assert only.outgoing == ("old",)
     assert unpin_model(only, "one").outgoing == ()
 
 
-def test_there_is_an_end_to_how_many_are_chosen() -> None:
+def test_pin_model_rejects_more_than_max_chosen_models() -> None:
     choice = NOTHING
     for number in range(MAX_CHOSEN):
         choice = pin_model(choice, f"m{number}")
@@ -155,7 +155,7 @@ async def test_the_startup_model_is_pinned_once_the_node_has_settled(
         assert node.chosen == expected
 
 
-async def test_demo_never_stands_in_for_the_option_even_after_a_restart(
+async def test_failing_startup_model_is_retried_across_restart_without_demo_fallback(
     clock: trio.testing.MockClock,
 ) -> None:
     node = Node(asked="demo with adapter /home/ann/slow")
@@ -182,7 +182,7 @@ async def test_demo_never_stands_in_for_the_option_even_after_a_restart(
         nursery.cancel_scope.cancel()
 
 
-async def test_demo_is_no_default_while_its_replacement_is_prepared(
+async def test_default_model_is_empty_instead_of_demo_while_a_pin_is_pending(
     clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     node = Node()
@@ -196,12 +196,14 @@ async def test_demo_is_no_default_while_its_replacement_is_prepared(
     assert (node.view.choice.names, node.view.choice.outgoing) == (("slow",), ())
 
 
-async def test_a_model_that_has_ended_is_not_said_to_go_on(clock: trio.testing.MockClock) -> None:
+async def test_pin_result_omits_outgoing_model_that_is_no_longer_served(
+    clock: trio.testing.MockClock,
+) -> None:
     node = Node(ModelChoice(("one",), ("zero",)))
     assert (await node.served_models.pin("two")).outgoing == []
 
 
-async def test_a_choice_that_cannot_be_stored_is_an_error() -> None:
+async def test_pin_raises_choice_error_when_disk_is_full() -> None:
     node = Node()
     node.saved.full = True
     with pytest.raises(ChoiceError, match="nothing has changed"):
@@ -211,7 +213,7 @@ async def test_a_choice_that_cannot_be_stored_is_an_error() -> None:
     assert node.chosen == ModelChoice(("real",))
 
 
-async def test_a_model_that_does_not_exist_is_not_chosen() -> None:
+async def test_pin_rejects_unknown_model_and_is_idempotent_for_known_one() -> None:
     node = Node()
     with pytest.raises(ChoiceError, match="no such model"):
         await node.served_models.pin("nonsense", only=True)
@@ -223,7 +225,7 @@ async def test_a_model_that_does_not_exist_is_not_chosen() -> None:
     assert (await node.served_models.stop("qwen3:8b")).names == ["real"]
 
 
-async def test_code_is_trusted_by_its_source() -> None:
+async def test_trust_code_is_saved_per_hugging_face_id_or_path() -> None:
     node = Node()
     with pytest.raises(ChoiceError, match="specify the Hugging Face ID"):
         await node.served_models.pin("real", trust_code=True)
@@ -238,7 +240,7 @@ async def test_code_is_trusted_by_its_source() -> None:
     assert node.saved.state.trusted == ("acme/real",)
 
 
-async def test_a_full_disk_is_tried_again_in_a_while_and_not_with_every_change(
+async def test_save_on_full_disk_is_retried_at_intervals_not_on_every_change(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
     class Disk(Remembered):
@@ -268,7 +270,7 @@ async def test_a_full_disk_is_tried_again_in_a_while_and_not_with_every_change(
         nursery.cancel_scope.cancel()
 
 
-async def test_a_node_chooses_nothing_before_it_has_found_its_cluster(
+async def test_pin_waits_or_times_out_until_node_has_joined_its_cluster(
     clock: trio.testing.MockClock, nursery: trio.Nursery
 ) -> None:
     node = Node(seniority=0)
@@ -283,7 +285,7 @@ async def test_a_node_chooses_nothing_before_it_has_found_its_cluster(
     assert node.chosen is not None
 
 
-def test_a_pin_from_before_the_update_does_not_undo_an_unpin() -> None:
+def test_merging_stale_legacy_pin_does_not_undo_an_unpin() -> None:
     old = SettingsTable(pins=(PinEntry(5, "x", "pinned"), PinEntry(5, "y", "pinned", 1)))
     home = old.with_choice(NOW, unpin_model(old.choice, "x"), "x")
     laptop = old.with_choice(NOW + 9, pin_model(old.choice, "z"), "z")

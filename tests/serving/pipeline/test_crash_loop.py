@@ -24,7 +24,7 @@ def models(backoff: CrashLoopBackoff, now: float) -> list[str]:
     return [each.model for each in backoff.get_quarantines(now)]
 
 
-def test_failures_that_are_close_together_count() -> None:
+def test_max_crashes_within_window_quarantine_the_model() -> None:
     backoff = CrashLoopBackoff()
     now = fail(backoff, MAX_CRASHES - 1, 0.0)
     backoff.record_failure("other", now, "killed")
@@ -35,7 +35,7 @@ def test_failures_that_are_close_together_count() -> None:
     assert quarantined.reason == "it keeps failing: killed; paused for 1 min"
 
 
-def test_failures_that_are_far_apart_do_not() -> None:
+def test_failures_spread_beyond_window_do_not_quarantine() -> None:
     backoff = CrashLoopBackoff()
     assert (
         models(backoff, fail(backoff, 50, 0.0, every=FAILURE_WINDOW_S / (MAX_CRASHES - 1) + 1))
@@ -43,7 +43,7 @@ def test_failures_that_are_far_apart_do_not() -> None:
     )
 
 
-def test_fewer_loads_are_enough_since_each_may_take_minutes_to_fail() -> None:
+def test_max_failed_loads_within_window_quarantine_the_model() -> None:
     backoff = CrashLoopBackoff()
     for number in range(MAX_FAILED_LOADS):
         now = number * 0.4 * FAILURE_WINDOW_S
@@ -52,7 +52,7 @@ def test_fewer_loads_are_enough_since_each_may_take_minutes_to_fail() -> None:
     assert models(backoff, now) == ["m"]
 
 
-def test_the_pause_grows_and_begins_anew_after_a_good_time() -> None:
+def test_quarantine_duration_grows_and_resets_after_healthy_period() -> None:
     backoff, now, pauses = CrashLoopBackoff(), 0.0, []
     for _ in range(6):
         began = fail(backoff, MAX_CRASHES, now)
@@ -70,14 +70,14 @@ def test_the_pause_grows_and_begins_anew_after_a_good_time() -> None:
     assert models(backoff, now + QUARANTINE_DURATIONS_S[0]) == []
 
 
-def test_failures_during_the_pause_do_not_make_it_longer() -> None:
+def test_failures_during_quarantine_do_not_extend_it() -> None:
     backoff = CrashLoopBackoff()
     now = fail(backoff, MAX_CRASHES, 0.0)
     fail(backoff, 20, now)
     assert models(backoff, now + QUARANTINE_DURATIONS_S[0]) == []
 
 
-def test_a_person_may_end_the_pause() -> None:
+def test_reset_clears_quarantine_and_failure_count() -> None:
     backoff = CrashLoopBackoff()
     now = fail(backoff, MAX_CRASHES, 0.0)
     backoff.reset()
@@ -87,7 +87,7 @@ def test_a_person_may_end_the_pause() -> None:
 
 
 @given(st.lists(st.floats(0, 2000), min_size=1, max_size=400))
-def test_however_it_fails_the_plan_changes_seldom(gaps: list[float]) -> None:
+def test_quarantine_rate_is_bounded_for_any_failure_timing(gaps: list[float]) -> None:
     backoff, now, changes, before = CrashLoopBackoff(), 0.0, 0, False
     for gap in gaps:
         now += gap
@@ -100,7 +100,7 @@ def test_however_it_fails_the_plan_changes_seldom(gaps: list[float]) -> None:
     assert changes <= len(QUARANTINE_DURATIONS_S) + now / QUARANTINE_DURATIONS_S[1]
 
 
-def test_a_machine_that_returns_ends_only_the_pauses_for_missing_files() -> None:
+def test_on_member_joined_lifts_only_quarantines_for_missing_files() -> None:
     backoff = CrashLoopBackoff()
     backoff.record_failure("elsewhere", 0, "no other node offers it", threshold=1, lacks_files=True)
     backoff.record_failure("crashing", 0, "its engine died", threshold=1)

@@ -45,7 +45,7 @@ async def test_failing_steps_restart_only_an_executor_that_fails_its_check(
 
 
 @pytest.mark.slow
-async def test_a_faulty_node_is_named_and_replaced_if_a_restart_does_not_help(
+async def test_second_failed_health_check_quarantines_and_reports_the_node(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pxd.serving.data_plane.REPORT_EVERY_S", 4.0)  # It takes over an hour.
@@ -73,7 +73,7 @@ async def test_a_faulty_node_is_named_and_replaced_if_a_restart_does_not_help(
         assert not member.record.faults
 
 
-async def test_a_new_process_must_compute_what_the_first_one_did(clock: MockClock) -> None:
+async def test_changed_probe_result_after_fault_restart_causes_quarantine(clock: MockClock) -> None:
     async with ServingCluster("a").running() as cluster:
         node, member = cluster.nodes["a"], cluster.members["a"]
         node.baseline = ProbeResult(struct.pack("<2f", 1, 1))
@@ -88,7 +88,9 @@ async def test_a_new_process_must_compute_what_the_first_one_did(clock: MockCloc
         await cluster.ready(plan)
 
 
-async def test_findings_are_reused_while_a_stage_computes_the_same(clock: MockClock) -> None:
+async def test_restart_reuses_validation_outcomes_unless_probe_result_changes(
+    clock: MockClock,
+) -> None:
     async with ServingCluster("a").running() as cluster:
         node = cluster.nodes["a"]
         node.baseline = ProbeResult(struct.pack("<2f", 1, 1))

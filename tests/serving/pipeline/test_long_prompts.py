@@ -44,7 +44,9 @@ def slow_cluster() -> ServingCluster:
 
 
 @pytest.mark.parametrize("stages", [1, 3])
-async def test_a_newcomer_hardly_waits_behind_a_long_prompt(stages: int, clock: MockClock) -> None:
+async def test_short_request_has_low_latency_during_long_prefill(
+    stages: int, clock: MockClock
+) -> None:
     async with slow_cluster().running() as cluster, trio.open_nursery() as nursery:
         await cluster.ready(cluster.publish(*NAMES[:stages]))
         began, ended = trio.current_time(), []
@@ -68,7 +70,7 @@ async def test_a_newcomer_hardly_waits_behind_a_long_prompt(stages: int, clock: 
         assert ended[0] - began < (1 + 0.12 * stages) * (LONG_S + newcomers)
 
 
-async def test_steps_fit_the_working_memory_of_every_stage(clock: MockClock) -> None:
+async def test_step_size_is_capped_by_smallest_step_tokens_of_any_stage(clock: MockClock) -> None:
     sizes = []
 
     class Tight(ArithmeticExecutor):
@@ -89,7 +91,7 @@ async def test_steps_fit_the_working_memory_of_every_stage(clock: MockClock) -> 
     assert max(sizes) == 128
 
 
-async def test_stages_do_not_idle_while_pieces_of_a_prompt_travel(clock: MockClock) -> None:
+async def test_pipelined_prefill_chunks_hide_link_latency(clock: MockClock) -> None:
     async with slow_cluster().running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
         for node in cluster.nodes.values():
@@ -99,7 +101,7 @@ async def test_stages_do_not_idle_while_pieces_of_a_prompt_travel(clock: MockClo
         assert trio.current_time() - began < 1.15 * LONG_S
 
 
-async def test_a_long_prompt_has_a_bar_until_its_first_token(clock: MockClock) -> None:
+async def test_wait_notice_shows_prefill_progress_until_first_token(clock: MockClock) -> None:
     cluster, notice, shown = slow_cluster(), WaitNotice(), []
     notice.changed.notify = lambda: shown.append(notice.progress)  # type: ignore[method-assign]
     for node in cluster.nodes.values():
@@ -115,7 +117,7 @@ async def test_a_long_prompt_has_a_bar_until_its_first_token(clock: MockClock) -
     assert last is None
 
 
-async def test_a_node_that_dies_during_a_long_prompt_costs_a_pause(clock: MockClock) -> None:
+async def test_request_survives_node_death_during_long_prefill(clock: MockClock) -> None:
     async with slow_cluster().running() as cluster, trio.open_nursery() as nursery:
         await cluster.ready(cluster.publish("a", "b"))
 
@@ -129,7 +131,7 @@ async def test_a_node_that_dies_during_a_long_prompt_costs_a_pause(clock: MockCl
         assert (await ask(cluster.nodes["a"], LONG, 5))[0] == expected(LONG, 5, 2)
 
 
-async def test_a_key_that_keeps_a_pipeline_full_hardly_delays_another(clock: MockClock) -> None:
+async def test_tenant_saturating_pipeline_barely_delays_another_tenant(clock: MockClock) -> None:
     async def seconds(tenant: str, text: str, tokens: int) -> float:
         began, generation = trio.current_time(), Generation(max_tokens=tokens, ignore_eos=True)
         ingress = cluster.nodes["a"].ingress

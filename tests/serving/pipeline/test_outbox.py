@@ -42,7 +42,7 @@ def outbox_to(ingress: Ingress, nursery: trio.Nursery) -> Outbox:
     return Outbox(ingress, nursery)  # type: ignore[arg-type]
 
 
-async def test_what_waits_becomes_one_output_for_each_request(nursery: trio.Nursery) -> None:
+async def test_queued_outputs_are_merged_per_request(nursery: trio.Nursery) -> None:
     ingress = Ingress()
     outbox = outbox_to(ingress, nursery)
     outbox.put("x", output("a", 0, 1))
@@ -64,7 +64,7 @@ async def test_what_waits_becomes_one_output_for_each_request(nursery: trio.Nurs
 
 
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 3), st.booleans()), max_size=50))
-def test_whatever_the_pace_every_token_comes_once_and_in_order(
+def test_tokens_are_delivered_once_and_in_order_at_any_read_rate(
     events: list[tuple[str, int, bool]],
 ) -> None:
     async def main() -> None:
@@ -91,7 +91,7 @@ def test_whatever_the_pace_every_token_comes_once_and_in_order(
     trio.run(main)
 
 
-async def test_it_is_bounded_by_requests_and_not_by_tokens(
+async def test_max_waiting_limits_queued_requests_not_tokens(
     nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outbox_module, "MAX_WAITING", 2)
@@ -106,7 +106,7 @@ async def test_it_is_bounded_by_requests_and_not_by_tokens(
     assert ingress.got == [output("b", 0, *range(1000)), output("c", 0)]
 
 
-async def test_a_slow_ingress_holds_back_no_other_one(nursery: trio.Nursery) -> None:
+async def test_slow_ingress_does_not_block_sends_to_another_ingress(nursery: trio.Nursery) -> None:
     ingress = Ingress()
     outbox = outbox_to(ingress, nursery)
     for name in ("x", "y"):
@@ -117,7 +117,7 @@ async def test_a_slow_ingress_holds_back_no_other_one(nursery: trio.Nursery) -> 
     assert {each.request for each in ingress.got} == {"x", "y"}
 
 
-async def test_it_tries_again_until_the_ingress_is_gone(
+async def test_failed_send_is_retried_until_ingress_is_gone(
     clock: MockClock, nursery: trio.Nursery
 ) -> None:
     ingress = Ingress()
@@ -139,7 +139,7 @@ async def test_it_tries_again_until_the_ingress_is_gone(
     assert ingress.got == [output("a", 0, 1), output("new", 0, 1)]
 
 
-async def test_log_probabilities_come_in_frames_that_hold_them(
+async def test_output_is_split_at_max_logprobs_per_frame(
     nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(outbox_module, "MAX_LOGPROBS_PER_FRAME", 2)

@@ -124,7 +124,9 @@ def frames(cluster: ServingCluster, kind: type) -> list:
     return [frame for _, _, frame in cluster.frames if isinstance(frame, kind)]
 
 
-async def test_answers_go_on_in_one_session(clock: MockClock) -> None:
+async def test_requests_continue_in_same_session_as_kv_cache_shrinks_and_grows(
+    clock: MockClock,
+) -> None:
     texts = [f"question {number}" * 10 for number in range(5)]
 
     async def answered(text: str) -> None:
@@ -147,7 +149,7 @@ async def test_answers_go_on_in_one_session(clock: MockClock) -> None:
     assert (len(a.executors), len(b.executors)) == (1, 2)
 
 
-async def test_a_stage_that_misses_moved_blocks_ends_the_session(
+async def test_failed_block_move_resumes_request_in_new_session(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     run = Budgeted.step
@@ -171,7 +173,7 @@ async def test_a_stage_that_misses_moved_blocks_ends_the_session(
     assert len({step.session for step in frames(cluster, Step)}) == 2
 
 
-async def test_a_prompt_that_no_longer_fits_is_told_so(clock: MockClock) -> None:
+async def test_shrinking_below_running_prompt_raises_context_exceeded(clock: MockClock) -> None:
     async def shrink() -> None:
         await cluster.until(lambda: cluster.nodes["a"].running)
         publish(cluster, 2, 8)
@@ -183,7 +185,9 @@ async def test_a_prompt_that_no_longer_fits_is_told_so(clock: MockClock) -> None
 
 
 @pytest.mark.parametrize("state", ["idle", "without a head", "spare", "stuck"])
-async def test_memory_is_freed_before_another_stage_loads(state: str, clock: MockClock) -> None:
+async def test_new_stage_loads_only_after_kv_cache_shrinks_or_times_out(
+    state: str, clock: MockClock
+) -> None:
     async with serving(8, 8) as cluster:
         b, began = cluster.nodes["b"], trio.current_time()
         if state == "without a head":
@@ -196,7 +200,7 @@ async def test_memory_is_freed_before_another_stage_loads(state: str, clock: Moc
         assert b.executors[1].blocks_at_load == [8 if state == "stuck" else 3, 5]  # type: ignore[attr-defined]
 
 
-async def test_memory_that_was_not_free_at_load_is_taken_later(
+async def test_kv_cache_clipped_at_load_grows_when_memory_becomes_free(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Pool, "free_tokens", 16 * BLOCK_TOKENS)
@@ -210,7 +214,7 @@ async def test_memory_that_was_not_free_at_load_is_taken_later(
             )
 
 
-async def test_a_fixed_pool_is_loaded_again_only_to_shrink(
+async def test_stage_with_fixed_size_kv_pool_is_reloaded_only_to_shrink(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(Budgeted, "sizes", None)
@@ -224,7 +228,9 @@ async def test_a_fixed_pool_is_loaded_again_only_to_shrink(
         assert cluster.members["b"].record.stages[0].restarts == 0
 
 
-async def test_a_preallocated_cache_is_rebuilt_only_for_memory_or_context(clock: MockClock) -> None:
+async def test_preallocated_cache_is_rebuilt_only_to_free_memory_or_grow_context(
+    clock: MockClock,
+) -> None:
     async def answered() -> None:
         assert (await ask(b, "hello", 100))[0] == expected("hello", 100, 2)
 

@@ -17,7 +17,9 @@ from tests.serving.prompts import ask, expected, prompt
 @pytest.mark.parametrize(
     "devices", ["a a#1", "a#2 a#1 a", "b a#1 a", "a#1 b a", "a b#1 b", "b#1"], ids=str
 )
-async def test_a_pipeline_goes_through_any_devices(devices: str, clock: MockClock) -> None:
+async def test_pipeline_output_is_correct_for_any_order_of_devices(
+    devices: str, clock: MockClock
+) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         plan = cluster.publish(*devices.split())
         assert not find_plan_error(plan)
@@ -30,7 +32,9 @@ async def test_a_pipeline_goes_through_any_devices(devices: str, clock: MockCloc
 
 
 @pytest.mark.parametrize("victim", [0, 1])
-async def test_an_answer_outlives_the_executor_of_one_device(victim: int, clock: MockClock) -> None:
+async def test_request_survives_executor_death_and_only_that_device_restarts(
+    victim: int, clock: MockClock
+) -> None:
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a", "a#1"))
         node, text = cluster.nodes["a"], ""
@@ -54,7 +58,7 @@ async def test_layers_that_move_to_another_device_are_loaded_there(clock: MockCl
         assert (await ask(cluster.nodes["a"], "hello"))[0] == expected("hello", 20, 2)
 
 
-async def test_two_pipelines_of_one_node_have_loads_of_their_own(clock: MockClock) -> None:
+async def test_build_candidates_counts_load_per_pipeline_on_one_node(clock: MockClock) -> None:
     async with ServingCluster("a").running() as cluster, trio.open_nursery() as nursery:
         plans = [cluster.make_plan(device) for device in ("a", "a#1")]
         pipelines = tuple(plan.models[0].pipelines[0] for plan in plans)
@@ -72,7 +76,7 @@ async def test_two_pipelines_of_one_node_have_loads_of_their_own(clock: MockCloc
         node.gate.set()
 
 
-async def test_a_report_from_a_device_without_a_stage_is_ignored(clock: MockClock) -> None:
+async def test_copy_done_from_device_without_a_stage_is_ignored(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
         [head] = cluster.nodes["a"].heads._heads.values()

@@ -50,7 +50,7 @@ def _is_step(frame: object, to: str) -> bool:
     return isinstance(frame, Step) and to == "b"
 
 
-async def test_slow_links_are_passed_less_often(clock: MockClock) -> None:
+async def test_speculation_reduces_pipeline_passes_over_slow_links(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         passes = await passes_of_an_answer(cluster, "ab", speculate="on", delay=0.05)
     assert passes < LENGTH / 4
@@ -62,7 +62,7 @@ async def test_with_speculation_off_nothing_is_proposed(clock: MockClock) -> Non
     assert passes >= LENGTH
 
 
-async def test_one_stage_that_cannot_take_back_is_enough(clock: MockClock) -> None:
+async def test_one_stage_without_rollback_disables_speculation(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         cluster.nodes["b"].can_rollback = False
         passes = await passes_of_an_answer(cluster, "ab", speculate="on", delay=0.05)
@@ -100,7 +100,7 @@ class Ending(ArithmeticExecutor):
         return 50 if len(values) == 75 else CYCLE[len(values) % len(CYCLE)]
 
 
-async def test_a_stop_string_that_begins_among_accepted_draft_tokens(clock: MockClock) -> None:
+async def test_stop_string_starting_in_accepted_draft_tokens_ends_output(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         for node in cluster.nodes.values():
             node.executor_type, node.delay = Ending, 0.01

@@ -62,7 +62,9 @@ async def say(client: Client, text: str, messages: list[dict[str, Any]]) -> dict
     return response.json()
 
 
-async def test_later_turns_compute_only_what_is_new(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_tool_call_turns_hit_prefix_cache_and_compute_only_new_tokens(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     use_template(monkeypatch, TEMPLATE)
     messages: list[dict[str, Any]] = [
         {"role": "system", "content": "You are an agent. " * 20},
@@ -90,7 +92,7 @@ async def test_later_turns_compute_only_what_is_new(monkeypatch: pytest.MonkeyPa
     assert known > 1000
 
 
-async def test_a_hybrid_resumes_near_where_its_template_rewrites_the_conversation(
+async def test_hybrid_model_hits_prefix_cache_when_template_drops_reasoning(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     use_template(monkeypatch, TEMPLATE + OPENS_REASONING)

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.slow
 
 
 @BOTH
-async def test_before_the_first_piece_it_is_an_http_error(stream: bool) -> None:
+async def test_deadline_before_first_token_returns_504(stream: bool) -> None:
     async with serving("abc") as client:
         client.node.gate = trio.Event()
         response = await client.ask(stream=stream, timeout=1)
@@ -35,7 +35,7 @@ async def test_before_the_first_piece_it_is_an_http_error(stream: bool) -> None:
         assert (await client.answer(stream=stream)).text == "abc"
 
 
-async def test_in_mid_stream_it_is_an_event_and_the_end() -> None:
+async def test_deadline_mid_stream_ends_with_error_event() -> None:
     async with serving("one two three", hangs_at=4) as client:
         response = await client.ask(stream=True, timeout=2)
     assert response.status_code == 200
@@ -51,7 +51,7 @@ async def test_in_mid_stream_it_is_an_event_and_the_end() -> None:
     assert "with 4 tokens generated" in error["error"]["message"]
 
 
-async def test_an_answer_cut_off_is_no_whole_answer() -> None:
+async def test_non_streaming_deadline_returns_504_instead_of_partial_output() -> None:
     async with serving("one two three", hangs_at=4) as client:
         response = await client.ask(timeout=2)
     assert response.status_code == 504
@@ -72,7 +72,9 @@ def submissions(monkeypatch: pytest.MonkeyPatch) -> list[Submission]:
     return seen
 
 
-async def test_priority_and_client_reach_the_head(submissions: list[Submission]) -> None:
+async def test_submission_carries_priority_timeout_and_anonymized_client(
+    submissions: list[Submission],
+) -> None:
     async with serving("abc") as client:
         for user in ("anna", "ben", "anna"):
             await client.ask(priority=-3, timeout=30, user=user)
@@ -86,7 +88,7 @@ async def test_priority_and_client_reach_the_head(submissions: list[Submission])
     assert 30 < submissions[3].timeout <= 86400
 
 
-async def test_waiting_for_its_turn(clock: MockClock) -> None:
+async def test_queued_request_times_out_and_leaves_the_queue(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         await cluster.ready(cluster.publish("b"))
         node, head = cluster.nodes["a"], cluster.nodes["b"]
@@ -103,7 +105,7 @@ async def test_waiting_for_its_turn(clock: MockClock) -> None:
             head.gate.set()
 
 
-async def test_the_time_goes_on_while_a_request_is_brought_elsewhere(
+async def test_resubmitted_request_gets_only_the_remaining_timeout(
     clock: MockClock, submissions: list[Submission]
 ) -> None:
     async with ServingCluster("a", "b").running() as cluster:
@@ -124,7 +126,7 @@ async def test_the_time_goes_on_while_a_request_is_brought_elsewhere(
         assert second.timeout < 91
 
 
-async def test_a_recovery_ends_with_the_deadline(clock: MockClock) -> None:
+async def test_deadline_expires_while_waiting_for_offline_node(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         await cluster.ready(cluster.publish("b"))
         cluster.nodes["b"].pace = 1.0
@@ -141,7 +143,7 @@ async def test_a_recovery_ends_with_the_deadline(clock: MockClock) -> None:
         assert trio.current_time() - began <= 30 + 1
 
 
-async def test_a_head_that_says_nothing_is_not_waited_for(clock: MockClock) -> None:
+async def test_ingress_enforces_deadline_when_head_sends_no_output(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         await cluster.ready(cluster.publish("b"))
         node = cluster.nodes["a"]
@@ -153,7 +155,7 @@ async def test_a_head_that_says_nothing_is_not_waited_for(clock: MockClock) -> N
         await cluster.until(lambda: cluster.nodes["b"].running == 0)
 
 
-async def test_the_daemon_has_a_limit_of_its_own(
+async def test_max_timeout_caps_missing_or_larger_request_timeout(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with ServingCluster("a").running() as cluster:
@@ -166,7 +168,7 @@ async def test_the_daemon_has_a_limit_of_its_own(
                 await ask(node, "x", 400, timeout=timeout)
 
 
-async def test_who_reads_slowly_gets_what_was_done_in_time(clock: MockClock) -> None:
+async def test_slow_reader_gets_full_output_generated_before_deadline(clock: MockClock) -> None:
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         generation = Generation(max_tokens=20, sampling=Sampling(temperature=0), timeout=10)
@@ -181,7 +183,9 @@ async def test_who_reads_slowly_gets_what_was_done_in_time(clock: MockClock) -> 
         assert answer.recoveries == 0
 
 
-async def test_no_pipeline_in_time(clock: MockClock) -> None:
+async def test_failed_pipeline_raises_deadline_exceeded_then_later_not_ready(
+    clock: MockClock,
+) -> None:
     """One that was ready a moment ago is waited for, but not beyond the deadline."""
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
@@ -196,7 +200,7 @@ async def test_no_pipeline_in_time(clock: MockClock) -> None:
             await ask(node, "x", timeout=10)
 
 
-async def test_who_says_how_long_it_can_wait_waits_for_a_pipeline(clock: MockClock) -> None:
+async def test_request_with_timeout_waits_for_a_pipeline_to_become_ready(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster, trio.open_nursery() as nursery:
         node = cluster.nodes["b"]
         with pytest.raises(NotReady, match="no plan yet"):
@@ -231,7 +235,7 @@ async def test_who_says_how_long_it_can_wait_waits_for_a_pipeline(clock: MockClo
         assert set(answers) == {expected("x", 20, 1)}
 
 
-async def test_nobody_waits_for_what_will_not_come(clock: MockClock) -> None:
+async def test_failed_model_raises_not_ready_immediately_despite_timeout(clock: MockClock) -> None:
     async with ServingCluster("a").running() as cluster:
         node = cluster.nodes["a"]
         plan = cluster.make_plan("a")
@@ -246,7 +250,7 @@ async def test_nobody_waits_for_what_will_not_come(clock: MockClock) -> None:
             await ask(node, "x", timeout=100)
 
 
-async def test_every_request_of_a_pipeline_may_end_at_once(clock: MockClock) -> None:
+async def test_thousand_simultaneous_timeouts_are_all_reported(clock: MockClock) -> None:
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["a"]

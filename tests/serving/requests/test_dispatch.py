@@ -37,7 +37,7 @@ def found(served: ModelPlan, asked: str, *sources: tuple[str, str]) -> str:
     return find_model(cluster, asked)
 
 
-def test_a_client_gets_no_other_model_than_it_asks_for() -> None:
+def test_find_model_does_not_substitute_a_similarly_named_model() -> None:
     """`tuned/mini` is not served yet, or was stopped."""
     model = ModelPlan(name="mini", source="/home/ann/mini")
     known = ("mini", "/home/ann/mini"), ("tuned/mini", "/home/ben/tuned/mini")
@@ -47,7 +47,7 @@ def test_a_client_gets_no_other_model_than_it_asks_for() -> None:
             found(model, asked, *known)
 
 
-def test_a_client_may_use_the_short_name_by_which_it_chose_a_model() -> None:
+def test_find_model_resolves_short_name_unless_another_model_has_it() -> None:
     repository = "mlx-community/Qwen3-8B-4bit"
     served = ModelPlan(name="Qwen3-8B-4bit", source=repository)
     assert found(served, "qwen3:8b", (served.name, repository)) == served.name
@@ -73,7 +73,7 @@ async def chat(node: ServingNode, text: str, session: str = "") -> str:
         return "".join([delta.text async for delta in answer])
 
 
-async def test_a_session_stays_on_one_replica_at_whatever_node_it_comes_in(
+async def test_session_is_routed_to_same_replica_from_every_ingress(
     clock: MockClock,
 ) -> None:
     async with ServingCluster("a", "b", "c").running() as cluster:
@@ -96,7 +96,7 @@ class Caching(ArithmeticExecutor):
         return with_capabilities(await super().load(spec, progress), prefix_cache=True)
 
 
-async def test_a_conversation_goes_on_where_it_began(
+async def test_conversation_turns_stay_on_one_replica_by_prefix_affinity(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The arithmetic model keeps no blocks, so the heads are told that it does not: only the
@@ -130,7 +130,7 @@ async def test_a_conversation_goes_on_where_it_began(
             assert sum(homes[number]) == 1
 
 
-async def test_short_requests_are_shared_out_evenly(clock: MockClock) -> None:
+async def test_short_requests_are_balanced_evenly_across_replicas(clock: MockClock) -> None:
     async with ServingCluster("a", "b", "c").running() as cluster:
         await replicas(cluster, "a", "b", "c")
         for number in range(9):
@@ -139,7 +139,7 @@ async def test_short_requests_are_shared_out_evenly(clock: MockClock) -> None:
         assert len(set(steps(cluster, "abc"))) == 1
 
 
-async def test_where_one_is_full_another_is_tried_before_anybody_waits(
+async def test_overloaded_replica_spills_over_to_another_without_delay(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(head_module, "TOKEN_QUOTA", 4 * head_module.MIN_QUOTA_TOKENS)
@@ -172,7 +172,7 @@ async def test_where_one_is_full_another_is_tried_before_anybody_waits(
                 each.gate.set()
 
 
-async def test_a_replica_that_always_fails_is_left_alone_for_a_while(clock: MockClock) -> None:
+async def test_circuit_breaker_skips_failing_replica_until_pause_ends(clock: MockClock) -> None:
     async with ServingCluster("a", "b", "c").running() as cluster:
         await replicas(cluster, "a", "b")
         tries: list[float] = []
@@ -268,7 +268,7 @@ class DelayedRecords:
             self.cluster.on_change()
 
 
-async def test_one_death_of_an_executor_counts_once(clock: MockClock) -> None:
+async def test_executor_death_reported_twice_does_not_fail_the_request(clock: MockClock) -> None:
     """Its record comes after its NACK: meanwhile the head begins again and fails again."""
     async with ServingCluster("a", "b").running() as cluster, trio.open_nursery() as nursery:
         await cluster.ready(cluster.publish("a"))
@@ -311,7 +311,9 @@ class Fragile(ArithmeticExecutor):
         return await super().step(step, body)
 
 
-async def test_a_poisonous_request_takes_nobody_with_it(clock: MockClock) -> None:
+async def test_request_that_crashes_executor_twice_fails_while_others_finish(
+    clock: MockClock,
+) -> None:
     """It is stopped after two executors, and whoever was beside it goes on, from wherever."""
     async with ServingCluster("a", "b", "c").running() as cluster:
         for node in cluster.nodes.values():

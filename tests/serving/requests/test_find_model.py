@@ -9,7 +9,7 @@ from pxd.serving.requests.generation import UnknownModel
 from tests.serving.views import Member, add_name, view
 
 
-async def test_a_model_whose_machine_is_offline_is_not_unknown() -> None:
+async def test_find_model_resolves_model_held_only_by_offline_member() -> None:
     members = {name: Member(NodeRecord(id=name, name=name)) for name in "ab"}
     cluster = view("a", members)
     cluster.plan = Plan(Epoch(1, "a", 1), ())
@@ -26,7 +26,7 @@ async def test_a_model_whose_machine_is_offline_is_not_unknown() -> None:
         find_model(cluster, "removed")
 
 
-async def test_an_alias_without_files_says_which_pull_mends_it() -> None:
+async def test_unknown_model_error_for_alias_target_suggests_pxd_pull() -> None:
     cluster = view("a")
     cluster.plan = Plan(Epoch(1, "a", 1), ())
     cluster.model_settings = cluster.model_settings.with_changes(

@@ -11,7 +11,7 @@ from tests.serving.requests.http_harness import BOTH, demo, encode, serving
 
 
 @BOTH
-async def test_characters_of_several_tokens_come_whole(stream: bool) -> None:
+async def test_multi_token_utf8_characters_are_never_split(stream: bool) -> None:
     text = "a🙂b👩‍👩‍👧é 東京🙂"
     assert len(encode("🙂")) == 4, "the demo's tokenizer has a token for each of its bytes"
     async with serving(text) as client:
@@ -23,7 +23,7 @@ async def test_characters_of_several_tokens_come_whole(stream: bool) -> None:
 
 
 @BOTH
-async def test_a_character_cut_off_by_max_tokens_shows_as_one_that_could_not_be_read(
+async def test_character_cut_by_max_tokens_becomes_replacement_character(
     stream: bool,
 ) -> None:
     """Which is what decoding these tokens gives."""
@@ -44,7 +44,7 @@ async def test_a_character_cut_off_by_max_tokens_shows_as_one_that_could_not_be_
         ("one two TH", "THE_END", "one two TH"),
     ],
 )
-async def test_nothing_of_a_stop_string_is_sent(
+async def test_stop_string_is_excluded_from_text_and_logprobs(
     text: str, stop: str, seen: str, stream: bool
 ) -> None:
     assert len(encode(stop)) > 1 or text == "one two"
@@ -72,7 +72,7 @@ async def test_nothing_of_a_stop_string_is_sent(
         (["x", "y", "z", "THE_END three"], "one two "),
     ],
 )
-async def test_of_several_stop_strings_the_first_to_begin_counts(
+async def test_output_ends_at_earliest_starting_stop_string(
     stops: list[str], seen: str, stream: bool
 ) -> None:
     async with serving("one two THE_END three") as client:
@@ -100,7 +100,7 @@ async def test_a_stop_string_ends_the_answer_also_before_min_tokens() -> None:
 
 
 @BOTH
-async def test_logprobs_have_a_token_each(stream: bool) -> None:
+async def test_logprobs_have_one_entry_per_token_with_bytes_and_top_logprobs(stream: bool) -> None:
     async with serving("b🙂") as client:
         answer = await client.answer(stream=stream, logprobs=True, top_logprobs=2)
     assert answer.logprobs is not None
@@ -120,7 +120,7 @@ async def test_logprobs_have_a_token_each(stream: bool) -> None:
 
 
 @BOTH
-async def test_without_logprobs_there_are_none(stream: bool) -> None:
+async def test_logprobs_are_omitted_unless_requested(stream: bool) -> None:
     """Though this model gives some unasked."""
     async with serving("abc") as client:
         assert (await client.answer(stream=stream)).logprobs is None
@@ -133,7 +133,7 @@ async def test_stop_tokens_end_the_answer() -> None:
 
 
 @BOTH
-async def test_an_answer_that_goes_on_elsewhere_says_what_it_has_already(stream: bool) -> None:
+async def test_resumed_request_keeps_text_logprobs_and_penalty_history(stream: bool) -> None:
     """And neither text nor log probabilities come twice or get lost."""
     text = "aab🙂🙂"
     async with serving(text, dies_at=6) as client:
@@ -148,7 +148,7 @@ async def test_an_answer_that_goes_on_elsewhere_says_what_it_has_already(stream:
     assert list(again.history.output) == encode(text)[:6]
 
 
-async def test_every_parameter_reaches_the_last_stage() -> None:
+async def test_all_sampling_parameters_reach_the_executor() -> None:
     fields = {
         "temperature": 0.5,
         "top_p": 0.9,
@@ -208,7 +208,7 @@ async def test_a_default_temperature_is_for_models_without_their_own(
         ((1.05, 256), {"repeat_last_n": -1}, (1.05, MAX_CONTEXT)),
     ],
 )
-async def test_penalties_are_the_requests_or_else_the_models(
+async def test_request_repetition_penalty_and_window_override_model_defaults(
     own: tuple, fields: dict[str, Any], expected: tuple, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     changes = {"repetition_penalty": own[0], "penalty_window": own[1]}
@@ -234,7 +234,9 @@ async def test_penalties_are_the_requests_or_else_the_models(
         ({"max_completion_tokens": 0}, "max_completion_tokens", "max_completion_tokens"),
     ],
 )
-async def test_what_cannot_be_is_refused(fields: dict[str, Any], param: str, message: str) -> None:
+async def test_out_of_vocabulary_ids_and_zero_max_tokens_return_400(
+    fields: dict[str, Any], param: str, message: str
+) -> None:
     async with serving("abc") as client:
         response = await client.ask(**fields)
     assert response.status_code == 400
@@ -245,7 +247,7 @@ async def test_what_cannot_be_is_refused(fields: dict[str, Any], param: str, mes
 
 
 @pytest.mark.parametrize("name", ["chat_template", "add_generation_prompt"])
-async def test_the_template_itself_is_not_for_a_client_to_choose(name: str) -> None:
+async def test_reserved_keys_in_chat_template_kwargs_return_400(name: str) -> None:
     async with serving("one") as client:
         response = await client.ask(chat_template_kwargs={name: "{{ 1 }}"})
         fine = await client.ask(chat_template_kwargs={"enable_thinking": True})
@@ -255,7 +257,7 @@ async def test_the_template_itself_is_not_for_a_client_to_choose(name: str) -> N
     assert fine.status_code == 200
 
 
-async def test_a_text_is_continued_without_a_template() -> None:
+async def test_completions_use_no_chat_template_or_reasoning_parser() -> None:
     """Also one of token ids. No space is lost, and reasoning is text like any other."""
     text, wanted = "The capital", " <think>is</think> Paris"
     for prompt in (text, encode(text)):
@@ -290,7 +292,7 @@ async def test_a_prompt_of_unknown_tokens_is_refused_and_so_is_an_empty_one() ->
             assert words in response.json()["error"]["message"]
 
 
-async def test_an_end_token_may_be_one_like_any_other() -> None:
+async def test_ignore_eos_emits_eos_as_text_until_max_tokens() -> None:
     async with serving("ab") as client:
         fields = {"max_tokens": 5, "ignore_eos": True}
         answer = await client.answer(stream=False, **fields)

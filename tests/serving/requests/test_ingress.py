@@ -46,7 +46,9 @@ FORM = {"type": "json_schema", "json_schema": {"name": "place", "schema": PLACE}
         {"guided_grammar": 'start: "red" | "green"'},
     ],
 )
-async def test_an_answer_has_the_form_asked_for(fields: dict[str, Any], stream: bool) -> None:
+async def test_structured_output_matches_constraint_across_executor_restart(
+    fields: dict[str, Any], stream: bool
+) -> None:
     async with serving("", executor=Babbler, dies_at=2) as client:
         answer = await client.answer(stream=stream, temperature=1, **fields)
         assert len(client.script.new_requests) == 2
@@ -66,7 +68,7 @@ async def test_an_answer_has_the_form_asked_for(fields: dict[str, Any], stream: 
     ],
 )
 @pytest.mark.slow
-async def test_a_call_has_arguments_that_fit(
+async def test_strict_tool_call_obeys_tool_choice_and_argument_schema(
     fields: dict[str, Any], called: set[Any], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tests.serving.harness.CONTEXT", 2048)
@@ -85,7 +87,7 @@ async def test_a_call_has_arguments_that_fit(
             assert choice["finish_reason"] == ("tool_calls" if "id" in call else "stop")
 
 
-async def test_the_answer_ends_after_one_call_if_it_may_have_only_one() -> None:
+async def test_parallel_tool_calls_false_stops_after_first_call() -> None:
     call = '<tool_call>{"name": "news"}</tool_call>'
     async with serving(call * 3) as client:
         tools = [{"type": "function", "function": {"name": "news"}}]
@@ -104,14 +106,16 @@ async def test_the_answer_ends_after_one_call_if_it_may_have_only_one() -> None:
         ({"guided_regex": "("}, "unclosed"),
     ],
 )
-async def test_what_cannot_be_enforced_is_refused(fields: dict[str, Any], param: str) -> None:
+async def test_unsupported_schema_or_invalid_regex_returns_400(
+    fields: dict[str, Any], param: str
+) -> None:
     async with serving("") as client:
         response = await client.ask(**fields)
     assert response.status_code == 400
     assert param in response.json()["error"]["message"]
 
 
-async def test_a_model_may_think_although_its_files_do_not_say_so() -> None:
+async def test_undeclared_think_tags_are_parsed_in_chat_but_not_completions() -> None:
     text = "<think>Hm.</think>Yes."
     async with serving(text) as client:
         message = (await client.ask()).json()["choices"][0]["message"]
@@ -122,7 +126,7 @@ async def test_a_model_may_think_although_its_files_do_not_say_so() -> None:
         ] == text
 
 
-async def test_a_request_overrides_the_defaults_of_its_model(
+async def test_request_stop_overrides_model_default_stop(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     own = msgspec.structs.replace(demo().vocabulary, defaults=RequestDefaults(stop=("3",)))
@@ -132,7 +136,9 @@ async def test_a_request_overrides_the_defaults_of_its_model(
         assert (await client.answer(stream=False, stop="5")).text == "1 2 3 4 "
 
 
-async def test_a_suffix_is_filled_in_or_refused(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_suffix_uses_infill_template_or_returns_400_without_one(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with serving("one<|user|>two") as client:
         model = client.node.view.plan.models[0].name
         body = {"model": model, "prompt": "a", "suffix": "z", "stream": False}
@@ -152,7 +158,7 @@ async def test_a_suffix_is_filled_in_or_refused(monkeypatch: pytest.MonkeyPatch)
     ("markers", "effort", "expected"),
     [(None, None, False), (THINK, None, True), (THINK, "none", False)],
 )
-async def test_whether_reasoning_may_come_is_known_before_the_first_token(
+async def test_may_reason_requires_reasoning_markers_and_effort_other_than_none(
     monkeypatch: pytest.MonkeyPatch,
     markers: ReasoningMarkers | None,
     effort: str | None,

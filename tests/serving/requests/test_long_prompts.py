@@ -96,7 +96,7 @@ def body(content: str, count: int) -> dict[str, object]:
     return {"messages": [message], "temperature": 0, "max_tokens": count, "min_tokens": count}
 
 
-async def test_it_runs_in_chunks_while_others_go_on(
+async def test_100k_token_prompt_is_prefilled_in_chunks_beside_another_request(
     model: Path, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(harness, "CONTEXT", CONTEXT)
@@ -140,7 +140,7 @@ async def test_it_runs_in_chunks_while_others_go_on(
     assert mx.get_peak_memory() - before < 6 * len(tokens) * 256
 
 
-async def test_beyond_the_context_it_is_refused(
+async def test_prompt_exceeding_model_context_returns_400(
     model: Path, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(harness, "CONTEXT", 100_000)
@@ -162,7 +162,7 @@ async def test_beyond_the_context_it_is_refused(
     assert seen.rows == []
 
 
-async def test_beyond_the_cache_it_is_refused(
+async def test_prompt_exceeding_kv_cache_capacity_returns_400(
     model: Path, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The model could, but this pipeline cannot hold it, however long one waits."""

@@ -4,7 +4,7 @@ from pxd.serving.requests.notice import WaitNotice
 from tests.serving.views import view
 
 
-async def test_the_texts_of_one_batch_are_one_lost_answer() -> None:
+async def test_lost_answer_log_counts_a_batch_request_once() -> None:
     cluster, batch = view("a"), WaitNotice()
     log = LostAnswerLog(cluster)
     for notice in (batch, batch, WaitNotice(), batch):

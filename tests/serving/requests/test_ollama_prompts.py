@@ -9,7 +9,9 @@ from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from tests.serving.requests.http_harness import demo, encode, serving
 
 
-async def test_a_bare_prompt_reaches_the_model_as_it_is(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_generate_sends_raw_prompt_for_identity_template_or_base_model(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     async with serving("") as client:
 
         async def generate(**fields: Any) -> Any:

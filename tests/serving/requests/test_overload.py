@@ -33,7 +33,7 @@ def text_of(events: str) -> str:
     return "".join(choice["delta"].get("content", "") for choice in choices)
 
 
-async def test_thousands_of_requests_at_once(
+async def test_request_burst_is_served_up_to_quota_and_the_rest_get_429(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the JSON body to the last event. One node may fill half of what a head can hold."""
@@ -73,7 +73,7 @@ async def test_thousands_of_requests_at_once(
         assert not len(node.ingress.dispatch.attempts)
 
 
-async def test_one_node_cannot_shut_out_another(
+async def test_high_priority_flood_from_one_ingress_does_not_starve_another(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither by the number of its requests nor by calling them urgent."""
@@ -108,7 +108,7 @@ async def test_one_node_cannot_shut_out_another(
         assert nursery.cancel_scope.cancelled_caught
 
 
-async def test_prompts_are_bounded_together(
+async def test_total_prompt_tokens_over_quota_raise_overloaded(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(head_module, "TOKEN_QUOTA", 1000)
@@ -128,7 +128,7 @@ async def test_prompts_are_bounded_together(
         assert (await ask(node, "y" * 400))[0] == expected("y" * 400, 20, 1)
 
 
-async def test_another_pipeline_takes_what_one_cannot_hold(
+async def test_overloaded_is_raised_only_when_all_pipelines_are_full(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(head_module, "TOKEN_QUOTA", 4 * head_module.MIN_QUOTA_TOKENS)
@@ -157,7 +157,7 @@ async def test_another_pipeline_takes_what_one_cannot_hold(
     st.integers(2, 1000),
     st.lists(st.tuples(st.sampled_from("abc"), st.integers(1, 400), st.booleans()), max_size=60),
 )
-def test_a_quota_is_never_exceeded_and_nobody_takes_all(
+def test_quota_is_never_exceeded_and_caps_each_holder_at_half(
     limit: int, events: list[tuple[str, int, bool]]
 ) -> None:
     quota = Quota(limit)
@@ -174,7 +174,7 @@ def test_a_quota_is_never_exceeded_and_nobody_takes_all(
             assert sum(held[holder]) <= limit / 2
 
 
-async def test_who_does_not_read_is_given_up_before_others_are_short_of_memory(
+async def test_slow_reader_over_buffer_quota_fails_without_affecting_others(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(dispatch, "MAX_BUFFERED_BYTES", 40_000)
@@ -193,7 +193,7 @@ async def test_who_does_not_read_is_given_up_before_others_are_short_of_memory(
         assert node.ingress.dispatch.buffer_quota._usage == {}
 
 
-async def test_who_reads_late_gets_all_as_long_as_the_buffer_holds_it(clock: MockClock) -> None:
+async def test_late_reader_within_buffer_quota_gets_full_output(clock: MockClock) -> None:
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["a"]

@@ -87,7 +87,7 @@ async def test_a_stage_that_fails_after_a_few_tokens_each_time_ends_the_request(
             assert num_steps == MAX_EARLY_FAILURES * interval
 
 
-async def test_an_executor_that_refuses_a_step_is_a_failure_like_any_other(
+async def test_executor_error_in_step_raises_generation_failed_with_reason(
     clock: MockClock,
 ) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
@@ -101,7 +101,7 @@ async def test_an_executor_that_refuses_a_step_is_a_failure_like_any_other(
             await ask(cluster.nodes["a"], "hello")
 
 
-async def test_a_prompt_has_the_same_log_probabilities_though_a_stage_dies(
+async def test_prompt_logprobs_are_unchanged_by_executor_death(
     clock: MockClock,
 ) -> None:
     tokens = tuple(place % VOCABULARY for place in range(400))
@@ -158,7 +158,7 @@ async def test_a_constraint_error_is_not_tried_again(
         assert (await ask(cluster.nodes["a"], "hello"))[0] == expected("hello", 20, 3)
 
 
-async def test_a_process_that_cannot_be_started_does_not_end_the_daemon(clock: MockClock) -> None:
+async def test_executor_spawn_error_marks_stage_failed_and_is_retried(clock: MockClock) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         node = cluster.nodes["b"]
         good = node.stages.open_executor
@@ -176,7 +176,7 @@ async def test_a_process_that_cannot_be_started_does_not_end_the_daemon(clock: M
         assert (await ask(cluster.nodes["a"], "hello"))[0] == expected("hello", 20, 3)
 
 
-async def test_after_a_quiet_time_too_a_restart_is_waited_for(clock: MockClock) -> None:
+async def test_request_waits_for_executor_restart_after_long_idle_period(clock: MockClock) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
         await trio.sleep(600)
@@ -209,7 +209,7 @@ async def test_a_long_prefill_is_not_taken_for_a_stall(
         assert answer.recoveries == 0
 
 
-async def test_a_cancellation_that_overtakes_its_submission(clock: MockClock) -> None:
+async def test_request_stops_early_when_cancel_arrives_before_submit(clock: MockClock) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         plan = cluster.publish(*NAMES)
         await cluster.ready(plan)
@@ -232,7 +232,7 @@ async def test_a_cancellation_that_overtakes_its_submission(clock: MockClock) ->
         assert sum(len(output.tokens) for output in outputs) < 100
 
 
-async def test_a_lost_connection_to_the_head_costs_a_pause(clock: MockClock) -> None:
+async def test_request_resumes_after_connection_to_head_is_lost(clock: MockClock) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
         node = cluster.nodes["c"]
@@ -249,7 +249,7 @@ async def test_a_lost_connection_to_the_head_costs_a_pause(clock: MockClock) -> 
         assert answer.recoveries == 1
 
 
-async def test_another_model_ends_an_answer_in_words(clock: MockClock) -> None:
+async def test_model_eviction_fails_running_request_with_a_reason(clock: MockClock) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
         generation = Generation(max_tokens=200, sampling=Sampling(temperature=0))
@@ -332,7 +332,7 @@ async def begun(cluster: ServingCluster, tokens: int) -> tuple[float, str, Excep
     return trio.current_time() - lost_at, text, failure
 
 
-async def test_without_a_token_a_request_is_refused_once_there_is_no_hope(clock: MockClock) -> None:
+async def test_outage_before_first_token_raises_not_ready_after_timeout(clock: MockClock) -> None:
     async with ServingCluster("a", "c").running() as cluster:
         seconds, text, error = await begun(cluster, 0)
         assert isinstance(error, NotReady)
@@ -342,7 +342,7 @@ async def test_without_a_token_a_request_is_refused_once_there_is_no_hope(clock:
             await ask(cluster.nodes["c"], "new")
 
 
-async def test_a_request_that_comes_during_a_failure_waits_like_one_that_ran(
+async def test_request_arriving_during_outage_waits_for_new_pipeline(
     clock: MockClock,
 ) -> None:
     async with ServingCluster("a", "c").running() as cluster:
@@ -357,7 +357,9 @@ async def test_a_request_that_comes_during_a_failure_waits_like_one_that_ran(
         assert (await ask(cluster.nodes["c"], "new", 5))[0] == expected("new", 5, 1)
 
 
-async def test_lost_answers_are_published_for_a_while(clock: MockClock) -> None:
+async def test_disconnect_during_recovery_appears_in_lost_answers_until_expiry(
+    clock: MockClock,
+) -> None:
     """Also one whose client has given up waiting."""
     async with ServingCluster("a", "c").running() as cluster:
         with trio.move_on_after(60):
@@ -368,7 +370,7 @@ async def test_lost_answers_are_published_for_a_while(clock: MockClock) -> None:
         assert cluster.members["c"].record.lost_answers is None
 
 
-async def test_an_answer_that_has_begun_waits_as_long(clock: MockClock) -> None:
+async def test_outage_mid_stream_raises_generation_failed_after_timeout(clock: MockClock) -> None:
     async with ServingCluster("a", "c").running() as cluster:
         seconds, text, error = await begun(cluster, 5)
         assert expected("far", 30, 1).startswith(text)
@@ -376,7 +378,9 @@ async def test_an_answer_that_has_begun_waits_as_long(clock: MockClock) -> None:
         assert seconds == pytest.approx(OUTAGE_S, abs=3)
 
 
-async def test_whatever_comes_back_in_time_is_waited_for(clock: MockClock) -> None:
+async def test_request_resumes_if_new_pipeline_appears_within_outage_timeout(
+    clock: MockClock,
+) -> None:
     for tokens in (0, 5):
         async with (
             ServingCluster("a", "c").running() as cluster,
@@ -394,7 +398,7 @@ async def test_whatever_comes_back_in_time_is_waited_for(clock: MockClock) -> No
             assert 19 < seconds < 30
 
 
-async def test_what_a_dead_ingress_left_behind_is_not_taken_out_on_the_next_one(
+async def test_stale_outbox_retry_does_not_disturb_reconnected_ingress(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is dead and back while its last tokens are still to be tried once more."""

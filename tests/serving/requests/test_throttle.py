@@ -7,7 +7,9 @@ from trio.testing import MockClock
 from pxd.serving.requests.throttle import BURST_S, NEGLIGIBLE_S, TIME_FRACTION, Throttle
 
 
-async def test_a_tenant_gets_its_share_of_the_time(autojump_clock: MockClock) -> None:
+async def test_throttle_delays_only_the_tenant_that_exceeded_its_burst(
+    autojump_clock: MockClock,
+) -> None:
     throttle = Throttle()
     throttle.charge("guest", BURST_S + 1)
     await throttle.charge_and_wait("other", BURST_S)

@@ -83,7 +83,7 @@ class Anna:
 BEN, CARL = node("ben"), node("carl")
 
 
-def test_a_planned_move_is_no_fault() -> None:
+def test_model_loading_on_another_node_is_reported_as_moving() -> None:
     anna = Anna()
     anna.sees(BEN, model("anna"))
     anna.sees(BEN, model("ben", state="loading"))
@@ -100,7 +100,7 @@ def test_a_new_split_over_the_same_machines_is_a_move(start: int, said: str) -> 
     assert anna.sees(BEN, loading) == [said]
 
 
-def test_a_day_in_a_cluster() -> None:
+def test_observe_emits_events_for_node_and_model_lifecycle_changes() -> None:
     anna, dead = Anna(), node("ben", "dead")
     assert anna.sees(model(state="loading")) == ["anna started"]
     assert anna.sees(BEN, model("anna", "ben")) == ["ben joined", "m is loaded on anna and ben"]
@@ -129,7 +129,7 @@ def test_a_day_in_a_cluster() -> None:
     assert anna.sees() == ["carl is no longer in the cluster"]
 
 
-def test_a_model_that_cannot_be_loaded_on_demand_is_an_event_though_no_plan_has_it() -> None:
+def test_failed_pending_model_emits_one_cannot_be_loaded_event() -> None:
     refused = msgspec.structs.replace(
         status(),
         pending=[ModelView(name="big", state="failed", reason="why", layers=0, pipelines=[])],
@@ -140,7 +140,7 @@ def test_a_model_that_cannot_be_loaded_on_demand_is_an_event_though_no_plan_has_
     ]
 
 
-def test_answers_are_counted_once() -> None:
+def test_resumed_and_lost_requests_are_reported_once() -> None:
     anna = Anna()
     anna.sees(BEN)
     assert anna.sees(node("ben", resumed_answers=1)) == [
@@ -156,7 +156,7 @@ def test_answers_are_counted_once() -> None:
 
 
 @pytest.mark.parametrize("crashed", [False, True])
-def test_a_restart_invents_nothing(crashed: bool) -> None:
+def test_restart_emits_only_own_stop_and_start_events(crashed: bool) -> None:
     anna, dora = Anna(), node("dora", "dead")
     anna.sees(BEN, node("carl", drained=True), node("dora"), model("ben"))
     anna.sees(BEN, node("carl", drained=True), dora, model("ben"))
@@ -170,7 +170,7 @@ def test_a_restart_invents_nothing(crashed: bool) -> None:
         assert anna.sees(BEN, node("carl", drained=True), dora, model("ben")) == []
 
 
-def test_what_changed_meanwhile_gets_no_false_time() -> None:
+def test_changes_during_own_downtime_are_reported_without_durations() -> None:
     anna = Anna()
     anna.sees(BEN, CARL, model("anna"))
     anna.sees(node("ben", "dead"), CARL, model("anna"))
@@ -184,7 +184,7 @@ def test_what_changed_meanwhile_gets_no_false_time() -> None:
     ]
 
 
-def test_those_who_were_there_first_have_not_joined_however_late_they_are_found() -> None:
+def test_preexisting_members_are_reported_as_discovered_not_joined() -> None:
     anna = Anna(joins=True)
     assert anna.sees(after=50, plan=False) == ["anna started"]
     assert anna.sees(BEN) == []
@@ -193,7 +193,9 @@ def test_those_who_were_there_first_have_not_joined_however_late_they_are_found(
 
 
 @pytest.mark.parametrize(("seconds", "span"), [(8, "8 s"), (7200, "2 h")])
-def test_a_laptop_that_slept_does_not_blame_the_others(seconds: float, span: str) -> None:
+def test_waking_from_sleep_emits_woke_up_and_no_peer_offline_events(
+    seconds: float, span: str
+) -> None:
     anna = Anna()
     anna.sees(BEN, model("ben"))
     anna.sleep(seconds)
@@ -213,7 +215,7 @@ TROUBLES = [
 """What a model may go through while a machine is away, and just after its return."""
 
 
-def test_a_lapse_is_one_line_that_names_the_silent_machine() -> None:
+def test_brief_peer_outage_collapses_into_one_out_of_reach_event() -> None:
     anna = Anna()
     anna.sees(BEN, CARL, ON_ALL)
     before = anna.lines()
@@ -228,7 +230,7 @@ def test_a_lapse_is_one_line_that_names_the_silent_machine() -> None:
     assert anna.lines() == [*before, "ben was out of reach for about 25 s"]
 
 
-def test_a_machine_that_was_cut_off_names_itself() -> None:
+def test_losing_all_peers_is_reported_as_own_node_being_cut_off() -> None:
     anna = Anna()
     anna.sees(BEN, CARL, ON_ALL)
     before = anna.lines()
@@ -243,7 +245,7 @@ def test_a_machine_that_was_cut_off_names_itself() -> None:
     assert anna.lines() == [*before, "anna was cut off from the other machines for about 30 s"]
 
 
-def test_of_two_machines_either_may_have_been_cut_off() -> None:
+def test_two_node_outage_event_says_either_end_may_have_failed() -> None:
     anna = Anna()
     anna.sees(BEN)
     anna.sees(SILENT_BEN)
@@ -252,7 +254,9 @@ def test_of_two_machines_either_may_have_been_cut_off() -> None:
 
 
 @pytest.mark.parametrize("ben", [SILENT_BEN, BEN], ids=["stays-away", "returns"])
-def test_a_model_that_stays_down_after_a_silence_is_reported(ben: NodeView) -> None:
+def test_model_still_down_spare_ttl_after_peer_outage_emits_unavailable_event(
+    ben: NodeView,
+) -> None:
     anna = Anna()
     anna.sees(BEN, CARL, ON_ALL)
     anna.sees(SILENT_BEN, CARL, ON_ALL)
@@ -261,7 +265,7 @@ def test_a_model_that_stays_down_after_a_silence_is_reported(ben: NodeView) -> N
     assert anna.sees(ben, CARL, down, after=SPARE_TTL_S) == ["m is unavailable: why"]
 
 
-def test_a_model_that_waits_for_a_sleeper_is_no_event() -> None:
+def test_model_paused_for_sleeping_node_emits_no_unavailable_event() -> None:
     anna = Anna()
     anna.sees(BEN, CARL, ON_ALL)
     before = anna.lines()
@@ -272,7 +276,7 @@ def test_a_model_that_waits_for_a_sleeper_is_no_event() -> None:
     assert anna.lines() == [*before, "ben was out of reach for about 22 min"]
 
 
-def test_neither_loads_nor_a_flapping_machine_displace_a_death() -> None:
+def test_routine_and_flapping_events_do_not_evict_an_offline_event() -> None:
     anna = Anna()
     anna.sees(BEN)
     anna.sees(node("ben", "dead"))
@@ -285,7 +289,7 @@ def test_neither_loads_nor_a_flapping_machine_displace_a_death() -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"\xff{", b'{"events":[{"at":1e300,"kind":"died"}]}'])
-async def test_a_damaged_file_and_a_full_disk_cost_nothing_else(
+async def test_event_log_survives_corrupt_file_and_full_disk(
     content: bytes, tmp_path: Path, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def full(*_: object) -> None:
@@ -306,7 +310,7 @@ async def test_a_damaged_file_and_a_full_disk_cost_nothing_else(
     assert [each.kind for each in read_history(path)[0].events] == ["started", "met", "stopped"]
 
 
-def test_an_event_of_another_version_does_not_cost_the_history(tmp_path: Path) -> None:
+def test_read_history_skips_unknown_event_kinds(tmp_path: Path) -> None:
     path = tmp_path / "events.json"
     path.write_text('{"events": [{"at": 1, "kind": "grouped"}, {"at": 2, "kind": "stopped"}]}')
     history, _ = read_history(path)

@@ -34,7 +34,7 @@ def hinted(
     )
 
 
-def test_a_node_that_is_alone_says_why() -> None:
+def test_connection_hints_name_foreign_cluster_and_recent_refusals() -> None:
     foreign = DiscoveryStatus(
         "", (), (DiscoveredNode("x", ("/ip4/10.0.0.9/tcp/8471/p2p/x",), 3.0),)
     )
@@ -54,13 +54,13 @@ def test_a_node_that_is_alone_says_why() -> None:
     ]
 
 
-def test_a_node_that_was_never_meant_to_have_company_is_left_alone() -> None:
+def test_no_connection_hints_if_no_peers_expected_or_just_started() -> None:
     assert hinted(expects_peers=False) == []
     assert hinted(uptime=5.0) == []
     assert len(hinted()) == 1
 
 
-def test_an_offline_machine_is_not_expected_to_answer() -> None:
+def test_failed_dial_to_known_offline_member_gives_no_hint() -> None:
     failed_dial = Refusal("10.0.0.2:8471", "laptop", "is pxd running on that machine?", 990.0)
     offline = FormerMember("laptop", 1, "dead", 900.0)
     assert hinted(NOTHING, failed_dial, expects_peers=False)
@@ -88,7 +88,7 @@ def test_the_machine_with_the_older_protocol_is_named(reason: str, behind: str, 
     assert with_other_protocols(before, refusals, names, 1000.0 + REJECTION_SHOWN_S) == before
 
 
-def test_only_a_member_can_make_the_status_ask_for_an_update() -> None:
+def test_newer_protocol_of_non_member_does_not_trigger_update_hint() -> None:
     before = replace(serving_status(), nodes=[node("anna"), node("ben", state="dead")])
     names = {each.id: each.name for each in before.nodes} | {"kicked": "eve"}
     strangers = [Refusal("10.0.0.9", peer, "newer", 1000.0) for peer in ("unknown", "kicked")]

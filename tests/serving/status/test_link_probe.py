@@ -62,7 +62,9 @@ class Surroundings:
         return self.view.record.links
 
 
-async def test_a_new_way_is_measured_soon_and_then_seldom(clock: MockClock) -> None:
+async def test_new_link_is_measured_promptly_then_only_when_result_expires(
+    clock: MockClock,
+) -> None:
     around = Surroundings({"b": "eth"})
     assert await around.go(2 * LONGEST_S) == ["b"]
     await around.go(LONGEST_S)
@@ -72,7 +74,9 @@ async def test_a_new_way_is_measured_soon_and_then_seldom(clock: MockClock) -> N
     assert len(around.measured) <= hours / MEASURED_FOR_S + 1
 
 
-async def test_another_way_to_a_node_is_measured_anew(clock: MockClock) -> None:
+async def test_link_is_remeasured_on_address_change_and_dropped_when_peer_dies(
+    clock: MockClock,
+) -> None:
     around = Surroundings({"b": "wifi"})
     await around.go(3 * LONGEST_S)
     around.hosts["b"], around.speeds["b"] = "cable", 5.0
@@ -88,7 +92,7 @@ async def test_another_way_to_a_node_is_measured_anew(clock: MockClock) -> None:
     assert around.links == ()
 
 
-async def test_who_refuses_is_asked_again(clock: MockClock) -> None:
+async def test_failed_link_measurement_is_retried_periodically(clock: MockClock) -> None:
     around = Surroundings({"b": "eth"})
     around.speeds["b"] = 0.0
     asked = len(await around.go(3600))
@@ -96,19 +100,19 @@ async def test_who_refuses_is_asked_again(clock: MockClock) -> None:
     assert around.links == (PeerLink("b", 0.01),)
 
 
-async def test_nothing_is_measured_while_the_node_works(clock: MockClock) -> None:
+async def test_bandwidth_is_not_measured_while_node_is_transferring(clock: MockClock) -> None:
     around = Surroundings({"b": "eth"})
     around.is_transferring = True
     assert await around.go(3600) == []
     assert around.links == (PeerLink("b", 0.01),)
 
 
-async def test_no_more_than_a_record_holds_are_measured(clock: MockClock) -> None:
+async def test_at_most_max_links_peers_are_measured(clock: MockClock) -> None:
     around = Surroundings({f"n{i:03}": "eth" for i in range(100)})
     assert set(await around.go(MEASURED_FOR_S)) == {f"n{i:03}" for i in range(MAX_LINKS)}
 
 
-async def test_partners_come_first_then_the_nearest(clock: MockClock) -> None:
+async def test_prober_prefers_pipeline_peers_then_lowest_rtt(clock: MockClock) -> None:
     around = Surroundings({f"n{i:02}": "eth" for i in range(40)})
     for place, member in enumerate(around.members.values()):
         member.rtt = 0.5 - 0.01 * place
@@ -120,7 +124,7 @@ async def test_partners_come_first_then_the_nearest(clock: MockClock) -> None:
     assert [link.peer for link in around.links] == ["n03", *near]
 
 
-async def test_equals_do_not_take_turns(clock: MockClock) -> None:
+async def test_published_peer_is_replaced_only_by_one_with_much_lower_rtt(clock: MockClock) -> None:
     around = Surroundings({f"n{i:02}": "eth" for i in range(40)})
     await around.go(LONGEST_S)
     published = around.links
@@ -132,7 +136,7 @@ async def test_equals_do_not_take_turns(clock: MockClock) -> None:
     assert around.links[-1].peer == "n39"
 
 
-async def test_the_cluster_hears_only_of_what_moves_clearly(clock: MockClock) -> None:
+async def test_links_are_republished_only_on_large_rtt_change(clock: MockClock) -> None:
     around = Surroundings({"b": "eth"})
     await around.go(3 * LONGEST_S)
     published = around.links
@@ -144,7 +148,7 @@ async def test_the_cluster_hears_only_of_what_moves_clearly(clock: MockClock) ->
     assert around.links == (PeerLink("b", 0.02, 1.0),)
 
 
-async def test_only_a_lasting_lack_of_connection_with_a_live_member_is_published(
+async def test_unreachable_lists_only_live_peers_disconnected_past_timeout(
     clock: MockClock,
 ) -> None:
     around = Surroundings({"b": "eth", "c": "eth", "d": "eth"})
@@ -159,7 +163,9 @@ async def test_only_a_lasting_lack_of_connection_with_a_live_member_is_published
     assert around.view.record.unreachable == ()
 
 
-async def test_a_connection_between_two_rounds_counts_at_once(clock: MockClock) -> None:
+async def test_connection_between_probe_rounds_clears_unreachable_immediately(
+    clock: MockClock,
+) -> None:
     around = Surroundings({"b": "eth"})
     del around.hosts["b"]
     await around.go(UNREACHABLE_S + 2 * LONGEST_S)

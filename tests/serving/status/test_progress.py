@@ -8,7 +8,7 @@ from pxd.serving.model_state.progress import ModelProgress
 from tests.serving.views import Member, view
 
 
-async def test_a_load_names_the_lost_machine_that_had_the_model(
+async def test_load_progress_names_offline_node_that_served_the_model(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     stage = StageReport(model="big", pipeline="p", start=0, end=4, state="ready")

@@ -33,7 +33,7 @@ def test_encoders_come_after_all_chat_models() -> None:
     assert not any(each.missing or each.slow for each in found if each.encoder)
 
 
-def test_the_most_capable_that_fit_and_are_fast_come_first() -> None:
+def test_models_that_fit_come_first_and_more_nodes_upgrade_top_choice() -> None:
     one = recommend({"a": machine("a", 16, 270.0)})
     fitting = [each for each in one if not each.missing]
     assert fitting == one[: len(fitting)], "then come those that do not fit"
@@ -55,7 +55,9 @@ def test_the_most_capable_that_fit_and_are_fast_come_first() -> None:
         pytest.param("m4-pro-48", ("qwen3.6:35b", "MLX 4-bit", 16), id="dense-is-too-slow"),
     ],
 )
-def test_the_first_choice_is_what_owners_run(hardware: str, expected: tuple[str, str, int]) -> None:
+def test_top_recommendation_has_expected_model_and_quantization_per_gpu(
+    hardware: str, expected: tuple[str, str, int]
+) -> None:
     first, *_ = recommend(
         {"a": Member(make_hypothetical_node("a", find_machine(hardware), ram_gib=64))}
     )
@@ -66,7 +68,7 @@ def test_the_first_choice_is_what_owners_run(hardware: str, expected: tuple[str,
 @pytest.mark.parametrize(
     "machines", [("rtx-4070", "m4-24"), ("rtx-5070-ti", "m4-16")], ids="+".join
 )
-def test_a_slower_estimate_takes_no_bits(machines: tuple[str, ...]) -> None:
+def test_slower_gpu_plus_mac_cluster_keeps_q4_recommendation(machines: tuple[str, ...]) -> None:
     nodes = (make_hypothetical_node(name, find_machine(name), ram_gib=32) for name in machines)
     models = {model.name: model for model in recommend({node.id: Member(node) for node in nodes})}
     assert models["qwen3.8:27b"].quantization == "GGUF Q4"
@@ -82,7 +84,9 @@ def test_without_machines_nothing_is_recommended() -> None:
     assert recommend({}) == []
 
 
-def test_only_nodes_that_run_a_model_count_for_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_recommend_counts_only_memory_of_nodes_with_a_matching_executor(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     [known] = [each for each in catalog() if each.name == "qwen3:8b"]
     only = msgspec.structs.replace(known.repositories[0], id="mlx/only", executors=("mlx",))
     entry = msgspec.structs.replace(known, repositories=[only])
@@ -101,7 +105,9 @@ def test_only_nodes_that_run_a_model_count_for_it(monkeypatch: pytest.MonkeyPatc
         ("gpt-oss:20b", "metal", [16, 16]),
     ],
 )
-def test_usual_machines_have_an_agents_context(name: str, kind: str, sizes: list[int]) -> None:
+def test_recommended_context_is_at_least_32k_on_common_hardware(
+    name: str, kind: str, sizes: list[int]
+) -> None:
     members = {}
     for node, gib in zip("ab", sizes, strict=False):
         executor, memory = "llama.cpp" if kind == "cuda" else "mlx", gib * GIB
@@ -113,7 +119,7 @@ def test_usual_machines_have_an_agents_context(name: str, kind: str, sizes: list
     assert found.context >= 32_768
 
 
-def test_an_encoder_lacks_what_the_largest_machine_lacks() -> None:
+def test_missing_memory_for_encoder_does_not_shrink_with_more_nodes() -> None:
     def missing(*names: str) -> dict[str, int]:
         found = recommendations.recommend({name: machine(name, 1, 270.0) for name in names})
         return {each.name: each.missing for each in found if each.encoder}

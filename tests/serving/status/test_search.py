@@ -57,7 +57,9 @@ def test_each_result_says_whether_it_runs_and_fits(
     }
 
 
-def test_without_the_hub_the_catalog_answers(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_search_falls_back_to_catalog_when_hub_is_unreachable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr("huggingface_hub.constants.ENDPOINT", "http://user:secret@127.0.0.1:1")
     result = search.search_models("Qwen3 coder", 5, MEMBERS)
     assert {each.name for each in result.models} == {"qwen3-coder:30b", "qwen3-coder:480b"}

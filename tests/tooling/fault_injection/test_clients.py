@@ -99,7 +99,7 @@ async def once(cluster: Cluster) -> Tally:
         ),
     ],
 )
-async def test_what_becomes_of_a_request(
+async def test_responses_are_classified_as_finished_wrong_lost_or_error(
     script: bytes, outcome: str, why: str, tmp_path: Path
 ) -> None:
     async with saying(script, root=tmp_path) as cluster:
@@ -118,14 +118,14 @@ async def test_a_client_asks_another_node_where_its_own_is_gone(tmp_path: Path) 
     assert (tally.sent, tally.elsewhere, tally.outcomes) == (1, 1, {"finished": 1})
 
 
-async def test_a_node_that_dies_with_a_request_has_cut_it(tmp_path: Path) -> None:
+async def test_truncated_response_from_dead_node_is_classified_as_cut(tmp_path: Path) -> None:
     async with saying(CHUNKED, root=tmp_path) as cluster:
         cluster.nodes[0].responsive = False
         tally = await once(cluster)
     assert tally.outcomes == {"cut": 1}
 
 
-async def test_a_node_that_says_nothing_has_lost_the_request(
+async def test_request_without_response_is_reported_after_timeout_plus_grace(
     tmp_path: Path, autojump_clock: trio.testing.MockClock
 ) -> None:
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
@@ -140,7 +140,7 @@ async def test_a_node_that_says_nothing_has_lost_the_request(
         await listener.aclose()
 
 
-def test_a_frozen_node_is_frozen_until_it_goes_on(tmp_path: Path) -> None:
+def test_is_frozen_and_was_frozen_follow_recorded_freeze_intervals(tmp_path: Path) -> None:
     node = Node("ann", tmp_path, NodeEnv(tmp_path, "", ""), [])
     node.frozen = [(10.0, 20.0)]
     assert not node.is_frozen

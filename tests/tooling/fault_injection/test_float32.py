@@ -7,7 +7,7 @@ from pxd.models import DEMO_DIRECTORY
 from tests.checks.bench.float32 import copy_in_float32
 
 
-def test_a_copy_in_float32_is_the_same_model(tmp_path: Path) -> None:
+def test_copy_in_float32_changes_dtype_but_not_weight_values(tmp_path: Path) -> None:
     copy = copy_in_float32(DEMO_DIRECTORY, tmp_path / "copy")
     settings, before = (
         json.loads((path / "config.json").read_text()) for path in (copy, DEMO_DIRECTORY)

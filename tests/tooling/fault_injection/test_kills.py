@@ -40,7 +40,7 @@ RESUMED = log(
 )
 
 
-def test_a_pause_is_what_comes_after_the_death_could_be_known() -> None:
+def test_pause_is_measured_from_when_the_kill_became_detectable() -> None:
     found = pause(STORY, DEATH, RESUMED, 0.0)
     assert found is not None
     assert found.resumed
@@ -49,14 +49,14 @@ def test_a_pause_is_what_comes_after_the_death_could_be_known() -> None:
     assert parts == pytest.approx((0.2, 0.3, 0.9, 0.1), abs=0.002)
 
 
-def test_clients_and_daemons_may_have_other_clocks() -> None:
+def test_pause_corrects_for_clock_offset_between_client_and_daemon() -> None:
     earlier = msgspec.structs.replace(
         STORY, sent=-92.0, ended=-80.0, gaps=[(b - 100, e - 100) for b, e in STORY.gaps]
     )
     assert pause(earlier, DEATH, RESUMED, 100.0) == pause(STORY, DEATH, RESUMED, 0.0)
 
 
-def test_a_request_that_did_not_fail_only_waited() -> None:
+def test_pause_of_request_that_was_not_resumed_has_only_a_duration() -> None:
     other = msgspec.structs.replace(STORY, id="chatcmpl-cc")
     assert pause(other, DEATH, RESUMED, 0.0) == Pause(seconds=1.5)
     assert pause(msgspec.structs.replace(other, gaps=[]), DEATH, RESUMED, 0.0) == Pause(seconds=0.0)
@@ -98,21 +98,23 @@ def ended(outcome: Outcome, why: str = "", **changes: object) -> RequestTrace:
         ("restart", ended("lost", "no end", timeout=11), True),
     ],
 )
-def test_what_is_bad(kind: Kind, trace: RequestTrace, bad: bool) -> None:
+def test_kill_report_flags_lost_wrong_late_and_unexpectedly_failed_requests(
+    kind: Kind, trace: RequestTrace, bad: bool
+) -> None:
     found = kill_report(kind, [DEATH], [trace], RESUMED, 0.0)
     assert bool(found.bad) == bad
     assert found.passed != bad
     assert all(words in "\n".join(lines([found])) for words in found.bad)
 
 
-def test_time_to_complete_begins_after_the_last_death_that_a_request_met() -> None:
+def test_kill_report_excuses_error_if_last_kill_left_too_little_time() -> None:
     later = msgspec.structs.replace(DEATH, at=17.0, detectable=17.0, over=19.0)
     trace = ended("error", "503 not_ready", timeout=16 - 8 + SLACK_S + 1)
     assert kill_report("restart", [DEATH], [trace], RESUMED, 0.0).bad
     assert not kill_report("restart", [DEATH, later], [trace], RESUMED, 0.0).bad
 
 
-def test_a_request_whose_ingress_died_waits_for_that_node() -> None:
+def test_kill_report_excludes_pauses_of_requests_sent_to_the_victim() -> None:
     at_bob = msgspec.structs.replace(STORY, node="bob")
     found = kill_report("freeze", [DEATH], [STORY, at_bob], RESUMED, 0.0)
     assert (found.requests, found.resumed, found.pauses.count, found.others.count) == (2, 1, 1, 0)
@@ -143,22 +145,22 @@ def status(*pipelines: str, leader: str = "a", loads: str = "") -> dict[str, obj
         ("tail", "d"),
     ],
 )
-def test_the_victims_of_each_kind(kind: Kind, found: str) -> None:
+def test_victims_are_nodes_whose_role_matches_the_kill_kind(kind: Kind, found: str) -> None:
     shown = status("a", "bcd")
     assert victims(kind, shown) == set(found)
     assert choose(random.Random(1), kind, shown) in found
 
 
 @pytest.mark.parametrize("kind", [kind for kind in KINDS if kind != "restart"])
-def test_nobody_is_killed_whom_no_other_pipeline_replaces(kind: Kind) -> None:
+def test_no_victim_is_chosen_unless_another_ready_pipeline_survives(kind: Kind) -> None:
     assert choose(random.Random(1), kind, status("abc")) is None
     assert choose(random.Random(1), kind, status("abc", "d", loads="d")) is None
     assert victims(kind, status("ab", "cb", leader="b")) <= {"a", "c"}
 
 
-def test_one_kind_leaves_no_pipeline() -> None:
+def test_restart_kind_may_kill_nodes_of_the_only_pipeline() -> None:
     assert victims("restart", status("abc")) == {"a", "b", "c"}
 
 
-def test_every_kind_has_a_cluster() -> None:
+def test_every_kill_kind_is_in_exactly_one_layout() -> None:
     assert sorted(kind for layout in LAYOUTS for kind in layout.kinds) == sorted(KINDS)

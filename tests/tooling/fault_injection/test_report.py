@@ -33,11 +33,13 @@ CLEAN = Report(
         ({"failures": ["drain"]}, False),
     ],
 )
-def test_what_passes(changes: dict[str, object], passed: bool) -> None:
+def test_report_tolerates_errors_but_fails_on_wrong_lost_leak_or_crash(
+    changes: dict[str, object], passed: bool
+) -> None:
     assert msgspec.structs.replace(CLEAN, **changes).passed == passed
 
 
-def test_every_failure_is_reported() -> None:
+def test_report_text_lists_wrong_and_lost_requests_errors_and_leaks() -> None:
     report = msgspec.structs.replace(
         CLEAN,
         wrong=[ending("wrong", "x instead of y")],
@@ -53,7 +55,7 @@ def test_every_failure_is_reported() -> None:
         assert words in text
 
 
-def test_endings_are_counted_by_kind() -> None:
+def test_tally_counts_request_outcomes_errors_and_pauses() -> None:
     tally = Tally()
     for each, waits in (
         (ending("finished"), Waits(first=0.5, pauses=[0.1, 3.0], longest_at=17.0)),
@@ -74,20 +76,20 @@ def test_endings_are_counted_by_kind() -> None:
     assert tally.longest[0].at == 7.0
 
 
-def test_the_longest_pause_has_its_time() -> None:
+def test_waits_records_longest_pause_with_its_timestamp() -> None:
     waits = Waits()
     for seconds, now in ((1.0, 5.0), (4.0, 9.0), (2.0, 11.0)):
         waits.pause(seconds, now)
     assert (waits.longest, waits.longest_at) == (4.0, 9.0)
 
 
-def test_quantiles() -> None:
+def test_quantile_handles_unsorted_and_empty_input() -> None:
     values = [float(n) for n in range(100, 0, -1)]
     assert (quantile(values, 0.5), quantile(values, 0.99), quantile([], 0.5)) == (51, 100, 0)
     assert percentiles(values).longest == 100
 
 
-def test_leaks_are_what_is_too_much() -> None:
+def test_descriptor_and_thread_growth_and_leftover_requests_are_leaks() -> None:
     before = ResourceUsage(descriptors=40, threads=10, kinds={"socket": 20, "pipe": 20})
     as_before = ResourceUsage(descriptors=44, threads=12, kinds={"socket": 24, "pipe": 20})
     leaking = ResourceUsage(descriptors=140, threads=60, kinds={"socket": 19, "pipe": 121})

@@ -21,7 +21,7 @@ SECONDS = st.floats(0, 600)
 
 
 @given(st.integers(), SECONDS, NODES, SOME_KINDS)
-def test_a_schedule_keeps_its_promises(
+def test_scheduled_faults_obey_duration_overlap_and_capacity_rules(
     seed: int, seconds: float, nodes: int, kinds: set[Kind]
 ) -> None:
     capacities = CAPACITIES[nodes]
@@ -44,7 +44,9 @@ def test_a_schedule_keeps_its_promises(
 
 
 @given(st.integers(), SECONDS, NODES, SOME_KINDS)
-def test_a_seed_gives_one_schedule(seed: int, seconds: float, nodes: int, kinds: set[Kind]) -> None:
+def test_same_seed_gives_same_schedule_for_any_order_of_kinds(
+    seed: int, seconds: float, nodes: int, kinds: set[Kind]
+) -> None:
     def make(order: list[Kind]) -> tuple[Fault, ...]:
         return schedule(seed, seconds, CAPACITIES[nodes], EIGHTHS, order)
 
@@ -52,7 +54,7 @@ def test_a_seed_gives_one_schedule(seed: int, seconds: float, nodes: int, kinds:
 
 
 @pytest.mark.parametrize("nodes", CAPACITIES)
-def test_everything_happens_in_time_and_to_everybody(nodes: int) -> None:
+def test_long_schedule_covers_every_fault_kind_and_node(nodes: int) -> None:
     faults = schedule(1, 600, CAPACITIES[nodes], EIGHTHS, KINDS)
     assert {fault.kind for fault in faults} == set(KINDS)
     assert {index for fault in faults for index in fault.indices} == set(range(nodes))

@@ -29,13 +29,13 @@ from tests.cli.tools import command, pxd
 pytestmark = pytest.mark.slow
 
 
-def test_one_completion_and_nothing_else(server: LiveServer) -> None:
+def test_run_with_a_prompt_prints_only_the_completion(server: LiveServer) -> None:
     result = pxd("run", "--node", server.url, "What is", "2 + 3?")
     assert (result.exit_code, result.stdout, result.stderr) == (0, "What is 2 + 3?\n", "")
     assert server.daemon.ingress.calls[0][1] == (Message("user", "What is 2 + 3?"),)
 
 
-def test_options_reach_the_model(server: LiveServer) -> None:
+def test_run_passes_sampling_options_and_system_prompt_to_the_model(server: LiveServer) -> None:
     options = ["demo", "--max-tokens", "9", "--temperature", "0", "--seed", "4"]
     result = pxd("run", "--node", server.url, *options, "--system", "Be kind.", "hi")
     assert result.exit_code == 0
@@ -60,7 +60,7 @@ def test_the_options_of_ollama_are_honoured(server: LiveServer) -> None:
     assert translate_arguments("run", ["m", "--think", "off"])[1:] == ["m", "--reasoning=off"]
 
 
-def test_a_question_on_the_standard_input(server: LiveServer) -> None:
+def test_run_reads_the_prompt_from_stdin(server: LiveServer) -> None:
     assert pxd("run", "--node", server.url, stdin="hello\n").stdout == "hello\n"
     assert pxd("run", "--node", server.url, stdin="\n").exit_code == 2
 
@@ -90,12 +90,14 @@ def test_only_images_that_the_user_names_are_attached(server: LiveServer, photo:
     assert len(server.daemon.ingress.calls) == 3
 
 
-def test_control_characters_are_not_passed_on(server: LiveServer) -> None:
+def test_run_replaces_control_characters_in_the_output(server: LiveServer) -> None:
     server.daemon.ingress.scripts.append([Delta("a\x1b[2Jb", 1, "stop")])
     assert pxd("run", "--node", server.url, "demo", "hi").stdout == "a\ufffd[2Jb\n"
 
 
-def test_not_ready_is_waited_for(server: LiveServer, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_run_retries_while_the_model_is_not_ready(
+    server: LiveServer, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(conversation_module, "DEFAULT_RETRY_S", 0.01)
     server.daemon.ingress.refusals += [NotReady("ben is loading")] * 3
     result = pxd("run", "--node", server.url, "demo", "hi")
@@ -103,7 +105,7 @@ def test_not_ready_is_waited_for(server: LiveServer, monkeypatch: pytest.MonkeyP
     assert result.stderr == "  waiting: ben is loading\n"
 
 
-def test_not_ready_is_not_waited_for_forever(
+def test_run_gives_up_after_the_not_ready_timeout(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(chat_module, "NOT_READY_TIMEOUT_S", 0.0)
@@ -113,7 +115,7 @@ def test_not_ready_is_not_waited_for_forever(
     assert "pxd: 4 GiB are missing\n" in result.stderr
 
 
-def test_failures_in_plain_words(server: LiveServer) -> None:
+def test_run_exits_1_with_a_message_on_generation_or_connection_failure(server: LiveServer) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1), GenerationFailed("all heads are gone")])
     result = pxd("run", "--node", server.url, "demo", "hi")
     assert (result.exit_code, result.stdout) == (1, "so\n")
@@ -124,7 +126,7 @@ def test_failures_in_plain_words(server: LiveServer) -> None:
     assert "cannot connect" in result.stderr
 
 
-def test_a_server_that_ends_mid_stream(server: LiveServer) -> None:
+def test_server_shutdown_mid_stream_raises_stream_failed(server: LiveServer) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1), trio.Event()])
     with closing(Conversation(Client(server.url)).ask(UserMessage("hi"))) as pieces:
         assert next(pieces) == "so"
@@ -150,7 +152,7 @@ def test_reasoning_is_not_part_of_the_completion(server: LiveServer) -> None:
     assert [message.content for message in messages] == ["well?", "Yes", "and?"]
 
 
-def test_a_conversation_remembers(server: LiveServer) -> None:
+def test_conversation_resends_history_until_clear_history(server: LiveServer) -> None:
     talk = Conversation(Client(server.url), system="Be kind.")
     assert "".join(talk.ask(UserMessage("one"))) == "one"
     assert (talk.last_stats.tokens, talk.last_stats.finish) == (2, "stop")
@@ -169,7 +171,9 @@ def test_a_conversation_remembers(server: LiveServer) -> None:
     )
 
 
-def test_closing_a_stream_cancels_it_and_remembers_its_beginning(server: LiveServer) -> None:
+def test_closing_a_stream_cancels_it_and_keeps_partial_output_in_history(
+    server: LiveServer,
+) -> None:
     server.daemon.ingress.scripts.append([Delta("so", 1), trio.Event()])
     talk = Conversation(Client(server.url))
     with closing(talk.ask(UserMessage("one"))) as pieces:
@@ -236,7 +240,9 @@ def first_answer(server: LiveServer) -> FakeAnswer:
     return server.daemon.ingress.answers[0]
 
 
-def test_a_conversation_at_a_terminal(server: LiveServer, terminal: Terminal, photo: Path) -> None:
+def test_interactive_run_handles_ctrl_c_clear_errors_and_images(
+    server: LiveServer, terminal: Terminal, photo: Path
+) -> None:
     server.daemon.ingress.scripts.append([Delta("The beginning", 1), trio.Event()])
     terminal.expect("demo (loaded)")
     terminal.expect("> ")
@@ -274,7 +280,7 @@ def test_a_conversation_at_a_terminal(server: LiveServer, terminal: Terminal, ph
     assert [m.content for m in server.daemon.ingress.calls[2][1]] == ["again"]
 
 
-def test_pasted_lines_are_one_message_and_commands_are_none(
+def test_multiline_paste_is_one_message_and_slash_commands_are_not_sent(
     server: LiveServer, terminal: Terminal, default_instance: Path, tmp_path: Path
 ) -> None:
     terminal.expect("> ")
@@ -314,7 +320,7 @@ def test_pasted_lines_are_one_message_and_commands_are_none(
     assert history.stat().st_mode & 0o777 == 0o600
 
 
-def test_waiting_at_a_terminal_can_be_stopped(server: LiveServer, terminal: Terminal) -> None:
+def test_ctrl_c_stops_waiting_for_a_loading_model(server: LiveServer, terminal: Terminal) -> None:
     server.daemon.ingress.refusals += [NotReady("ben is loading")] * 1000
     terminal.expect("> ")
     terminal.type("hi\n")
@@ -323,7 +329,7 @@ def test_waiting_at_a_terminal_can_be_stopped(server: LiveServer, terminal: Term
     terminal.expect("(stopped)")
 
 
-def test_a_conversation_needs_a_daemon(server: LiveServer) -> None:
+def test_interactive_run_exits_1_if_it_cannot_connect(server: LiveServer) -> None:
     server.__exit__()
     with closing(Terminal("run", "--node", server.url)) as terminal:
         terminal.expect("cannot connect")

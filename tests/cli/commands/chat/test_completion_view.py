@@ -46,7 +46,7 @@ def seen(pieces: list[str], monkeypatch: pytest.MonkeyPatch) -> list[str]:
 
 
 @pytest.mark.parametrize("size", [1, 7, 50])
-def test_every_line_stays_once_however_the_completion_arrives(
+def test_rendered_markdown_is_independent_of_chunk_size(
     size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pieces = [ANSWER[at : at + size] for at in range(0, len(ANSWER), size)]
@@ -68,13 +68,13 @@ def test_decoded_link_cannot_control_the_terminal(
 
 
 @given(st.text("a#`|-\n *1.>"), st.text("a#`|-\n *1.>"))
-def test_more_lines_change_the_last_block_only(text: str, more: str) -> None:
+def test_split_blocks_keeps_finished_blocks_when_lines_are_appended(text: str, more: str) -> None:
     done = split_blocks(text)[:-1]
     assert split_blocks(f"{text}\n{more}")[: len(done)] == done
     assert not done or "\n".join(split_blocks(text)) == text
 
 
-def test_code_that_takes_for_ever_to_colour_is_shown_plain(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_code_is_shown_plain_if_highlighting_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(completion_view, "RENDER_TIMEOUT_S", 0.2)
     lines = seen(['```scala\n"', "\\" * 80, "\n```\n\nThe end"], monkeypatch)
     assert "".join(lines).count("\\") == 80

@@ -21,7 +21,7 @@ def home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 
 
 @pytest.mark.parametrize("name", ["a.png", SHOT, ODD])
-def test_every_way_to_write_a_path(home: Path, name: str) -> None:
+def test_find_images_accepts_quoted_escaped_relative_and_uri_paths(home: Path, name: str) -> None:
     path = home / name
     escaped = "".join(f"\\{each}" if each in " '()" else each for each in str(path))
     typed = name.replace("\u202f", " ")
@@ -43,7 +43,7 @@ def test_every_way_to_write_a_path(home: Path, name: str) -> None:
         ("这是什么~/a.png呢", "这是什么[image]呢"),
     ],
 )
-def test_a_sentence_keeps_its_sense(message: str, text: str) -> None:
+def test_find_images_replaces_mid_sentence_paths_with_placeholders(message: str, text: str) -> None:
     assert find_images(message).text() == text
 
 
@@ -58,5 +58,7 @@ def test_a_sentence_keeps_its_sense(message: str, text: str) -> None:
         ("a.png.bak, a.pngs, a .png file", [], []),
     ],
 )
-def test_what_is_no_file_stays_text(message: str, missing: list[str], unknown: list[str]) -> None:
+def test_find_images_leaves_missing_files_urls_and_code_as_text(
+    message: str, missing: list[str], unknown: list[str]
+) -> None:
     assert find_images(message) == ([message], [], missing, unknown)

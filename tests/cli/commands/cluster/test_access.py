@@ -14,7 +14,7 @@ def instance(server: LiveServer, default_instance: Path) -> None:
     write_daemon_file(default_instance, server.url)
 
 
-def test_rotation_says_what_to_do_next(server: LiveServer) -> None:
+def test_rotate_prints_grace_period_confirmations_and_ticket_hint(server: LiveServer) -> None:
     result = pxd("cluster-key", "rotate")
     assert result.exit_code == 0, result.stderr
     assert server.daemon.replicated_state.grace == 86400
@@ -24,32 +24,32 @@ def test_rotation_says_what_to_do_next(server: LiveServer) -> None:
     assert "1 other machine confirmed it" in result.stdout
 
 
-def test_rotation_at_once(server: LiveServer) -> None:
+def test_rotate_with_grace_0_says_the_old_key_no_longer_works(server: LiveServer) -> None:
     result = pxd("cluster-key", "rotate", "--grace", "0")
     assert server.daemon.replicated_state.grace == 0
     assert "no longer works" in result.stdout
     assert "--join TICKET" in result.stdout
 
 
-def test_rotation_for_programs() -> None:
+def test_rotate_json_has_generation_grace_and_confirmations() -> None:
     content = json.loads(pxd("cluster-key", "rotate", "--json", "--grace", "2m").stdout)
     assert (content["generation"], content["grace"]) == (1, 120)
     assert content["confirmations"]["unconfirmed"] == [{"id": PEERS["carl"], "name": "carl"}]
 
 
-def test_rotation_refused() -> None:
+def test_rotate_refuses_a_grace_over_30_days() -> None:
     result = pxd("cluster-key", "rotate", "--grace", "31d")
     assert (result.exit_code, result.stdout) == (1, "")
     assert "between 0 and 30 days" in result.stderr
 
 
-def test_what_is_no_length_of_time() -> None:
+def test_rotate_refuses_a_negative_grace() -> None:
     result = pxd("cluster-key", "rotate", "--grace=-1h")
     assert result.exit_code == 2
     assert "--grace: '-1h' is not a duration" in result.stderr
 
 
-def test_kick_list_and_undo(server: LiveServer) -> None:
+def test_kick_bans_a_machine_and_lists_it_until_undo(server: LiveServer) -> None:
     assert "No machine is banned" in pxd("kick", "--list").stdout
     kicked = pxd("kick", "ben")
     assert kicked.exit_code == 0, kicked.stderr
@@ -64,7 +64,7 @@ def test_kick_list_and_undo(server: LiveServer) -> None:
     assert not server.daemon.replicated_state.bans
 
 
-def test_kick_and_rotate(server: LiveServer) -> None:
+def test_kick_with_rotate_rotates_the_key_without_grace(server: LiveServer) -> None:
     result = pxd("kick", "--rotate", "ben")
     assert server.daemon.replicated_state.grace == 0
     assert "no longer works" in result.stdout
@@ -72,7 +72,7 @@ def test_kick_and_rotate(server: LiveServer) -> None:
     assert json.loads(pxd("kick", "--rotate", "--json", "ben").stdout)["rotation"]["grace"] == 0
 
 
-def test_kick_of_oneself_and_of_nobody() -> None:
+def test_kick_refuses_the_own_or_an_unknown_machine() -> None:
     own = pxd("kick", "anna")
     assert (own.exit_code, own.stdout) == (1, "")
     assert "`pxd stop`" in own.stderr
@@ -83,7 +83,9 @@ def test_kick_of_oneself_and_of_nobody() -> None:
     "arguments",
     [[], ["ben", "--list"], ["ben", "--undo", "--rotate"], ["--list", "--undo"], ["--undo"]],
 )
-def test_kick_with_options_that_make_no_sense(server: LiveServer, arguments: list[str]) -> None:
+def test_kick_refuses_missing_or_conflicting_arguments(
+    server: LiveServer, arguments: list[str]
+) -> None:
     result = pxd("kick", *arguments)
     assert result.exit_code == 2
     assert not server.daemon.replicated_state.bans

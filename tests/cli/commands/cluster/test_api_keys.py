@@ -9,7 +9,7 @@ from tests.api.fakes import FakeDaemon, live_server
 from tests.cli.tools import pxd, write_daemon_file
 
 
-def test_a_key_lets_the_command_in_from_elsewhere(
+def test_created_key_in_pxd_api_key_grants_access_until_revoked(
     default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
@@ -33,12 +33,12 @@ def test_a_key_lets_the_command_in_from_elsewhere(
         assert "there is no API key 'laura'" in pxd("key", "revoke", "laura").stderr
 
 
-def test_what_is_missing_to_reach_another_machine() -> None:
+def test_unreachable_remote_node_error_suggests_pxd_share() -> None:
     result = pxd("status", "--node", "http://ben.invalid:8470")
     assert result.exit_code == 1
     assert "pxd share" in result.stderr
 
 
 @pytest.mark.parametrize("options", [("--expires", "0"), ("--expires", "x"), ("--parallel", "-1")])
-def test_limits_that_make_no_sense(options: tuple[str, str]) -> None:
+def test_key_create_refuses_invalid_expires_or_parallel(options: tuple[str, str]) -> None:
     assert pxd("key", "create", "laura", *options).exit_code == 2

@@ -40,7 +40,7 @@ def asked(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     return asked
 
 
-def test_a_node_that_runs_moves(
+def test_join_by_code_or_ticket_moves_a_running_node_to_the_cluster(
     server: LiveServer,
     default_instance: Path,
     asked: list[object],
@@ -68,7 +68,7 @@ def test_a_node_that_runs_moves(
     assert (server.daemon.joined, len(asked)) == (ticket, 1)
 
 
-def test_no_code_is_used_up_by_a_machine_with_company(
+def test_join_refuses_before_using_the_code_if_already_in_a_cluster(
     server: LiveServer, default_instance: Path, asked: list[object]
 ) -> None:
     write_daemon_file(default_instance, server.url)
@@ -78,7 +78,7 @@ def test_no_code_is_used_up_by_a_machine_with_company(
     assert not asked
 
 
-def test_a_code_that_fails_starts_and_saves_nothing(
+def test_join_with_a_wrong_code_starts_no_node_and_saves_no_config(
     asked: list[object], default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.delattr(detach.subprocess, "Popen")
@@ -91,12 +91,14 @@ def test_a_code_that_fails_starts_and_saves_nothing(
 
 
 @pytest.mark.parametrize("arguments", [["48219037"], ["48219037x"], ["482190371", "--at", ":1"]])
-def test_what_is_no_code_or_address(asked: list[object], arguments: list[str]) -> None:
+def test_join_refuses_a_malformed_code_or_address(
+    asked: list[object], arguments: list[str]
+) -> None:
     assert pxd("join", *arguments).exit_code == 2
     assert not asked
 
 
-def test_who_has_the_key_but_no_connection_is_warned(
+def test_join_exits_1_with_a_hint_if_no_peer_connects(
     server: LiveServer,
     default_instance: Path,
     asked: list[object],
@@ -111,7 +113,7 @@ def test_who_has_the_key_but_no_connection_is_warned(
     assert "any other machine yet. It will keep trying: a firewall" in result.stderr
 
 
-def test_an_invitation_shows_the_code_and_how_it_ended(
+def test_invite_prints_the_code_and_reports_expiry_or_wrong_attempts(
     server: LiveServer, default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_daemon_file(default_instance, server.url)

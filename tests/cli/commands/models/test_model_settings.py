@@ -58,14 +58,16 @@ def test_values_are_shown_with_their_origins_until_they_are_unset() -> None:
         ("set demo --unset topk", "unknown setting 'topk'"),
     ],
 )
-def test_bad_input_changes_nothing(server: LiveServer, line: str, words: str) -> None:
+def test_set_with_invalid_input_fails_and_changes_no_setting(
+    server: LiveServer, line: str, words: str
+) -> None:
     done = pxd(*line.split())
     assert (done.exit_code > 0, words in done.stderr) == (True, True), done.stderr
     table = server.daemon.model_settings.table
     assert table.entries == table.aliases == ()
 
 
-def test_an_alias_neither_widens_a_key_nor_hides_a_model(server: LiveServer) -> None:
+def test_alias_neither_extends_api_key_access_nor_shadows_a_model(server: LiveServer) -> None:
     pxd("set", "demo", "--alias", "coder")
     key = json.loads(pxd("key", "create", "guest", "--models", "coder", "--json").stdout)["key"]
 

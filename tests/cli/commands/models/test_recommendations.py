@@ -12,7 +12,9 @@ from tests.api.fakes import LiveServer
 from tests.cli.tools import pxd, write_daemon_file
 
 
-def test_it_says_what_fits_and_what_is_missing(server: LiveServer, default_instance: Path) -> None:
+def test_search_lists_models_that_fit_and_memory_missing_for_others(
+    server: LiveServer, default_instance: Path
+) -> None:
     write_daemon_file(default_instance, server.url)
     lines = pxd("search").stdout.splitlines()
     assert " ".join(lines[1].split()) == "qwen3:8b MLX 4-bit 5.0 GiB 40k 1,200 in, 12 out reasoning"
@@ -21,7 +23,9 @@ def test_it_says_what_fits_and_what_is_missing(server: LiveServer, default_insta
     assert json.loads(pxd("search", "--json").stdout)[0]["repository"].endswith("Qwen3-8B-4bit")
 
 
-def test_quicker_start_is_not_a_larger_download(capsys: pytest.CaptureFixture[str]) -> None:
+def test_first_step_does_not_suggest_a_faster_but_larger_model(
+    capsys: pytest.CaptureFixture[str],
+) -> None:
     first = Recommendation("small", "acme/small", "chat", 256 << 20, 1 << 30, 5.0, 0, slow=True)
     larger = replace(first, name="larger", size=486 << 20, prompt_tokens_per_s=100.0)
     _print_first_step([first, larger])

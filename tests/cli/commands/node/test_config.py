@@ -60,7 +60,7 @@ def test_the_command_line_beats_the_file_and_the_file_the_defaults(
         (("model", "demo"), "use `pxd pin MODEL`"),
     ],
 )
-def test_what_start_would_refuse_is_not_kept(
+def test_config_refuses_invalid_options_without_saving(
     default_instance: Path, arguments: tuple[str, ...], reason: str
 ) -> None:
     result = pxd("config", *arguments)
@@ -78,7 +78,7 @@ def test_what_start_would_refuse_is_not_kept(
         ("memory =", "config.toml: "),
     ],
 )
-def test_a_bad_file_stops_the_start(
+def test_start_exits_2_on_an_invalid_config_file(
     node: FakeNode,
     default_instance: Path,
     text: str,

@@ -49,7 +49,7 @@ def pxd(home: Path, *arguments: str, typed: str = "") -> "subprocess.CompletedPr
     )
 
 
-def test_an_update_installs_again_from_the_same_place(home: Path) -> None:
+def test_update_reinstalls_from_the_recorded_source(home: Path) -> None:
     result = pxd(home, "update")
     assert result.stdout == "installing https://example.org/pxd.tar.gz\n", result.stderr
 
@@ -88,7 +88,7 @@ def test_uninstall_lets_the_service_manager_stop_a_daemon_that_does_not_answer(
     assert not home.exists()
 
 
-def test_what_something_else_installed_is_left_alone(home: Path) -> None:
+def test_update_and_uninstall_refuse_an_install_made_by_another_tool(home: Path) -> None:
     (home / "source").unlink()
     for command in ("update", "uninstall"):
         result = pxd(home, command)
@@ -97,7 +97,9 @@ def test_what_something_else_installed_is_left_alone(home: Path) -> None:
     assert (home / "env").exists()
 
 
-def test_a_single_file_is_left_to_its_owner(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_update_of_a_single_file_install_says_to_replace_the_file(
+    home: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (home / "source").unlink()
     monkeypatch.setenv("PXD_FILE", "/usr/local/bin/pxd")
     result = pxd(home, "update")

@@ -12,7 +12,7 @@ from pxd.serving.status.events import EventHistory
 from tests.cli.tools import pxd
 
 
-def test_the_log_is_there_without_a_node_and_cannot_drive_the_terminal(
+def test_logs_reads_the_file_without_a_node_and_replaces_control_codes(
     default_instance: Path,
 ) -> None:
     assert "pxd.log does not exist" in pxd("logs").stderr
@@ -25,7 +25,7 @@ def test_the_log_is_there_without_a_node_and_cannot_drive_the_terminal(
     assert "Start it: `pxd start" in pxd("logs", "ben").stderr
 
 
-def test_events_are_there_without_a_node(default_instance: Path) -> None:
+def test_events_reads_the_saved_history_without_a_node(default_instance: Path) -> None:
     assert pxd("events").exit_code == 1
     history = EventHistory((Event(at=1e9, kind="died", nodes={"b": "ben\x1b"}),))
     (default_instance / "events.json").write_bytes(msgspec.json.encode(history))
@@ -40,7 +40,7 @@ def test_a_restart_without_a_node_says_how_to_start_one(default_instance: Path) 
     assert "Start it: `pxd start" in result.stderr
 
 
-def test_the_check_before_a_restart(
+def test_restart_dry_run_reports_overridden_options_and_invalid_config(
     default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def check(config: str) -> tuple[int, str]:

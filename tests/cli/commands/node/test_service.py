@@ -57,7 +57,7 @@ def manager(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> FakeManager:
     return fake
 
 
-def test_a_service_from_its_first_to_its_last_day(
+def test_service_install_status_and_uninstall_drive_the_service_manager(
     server: LiveServer,
     manager: FakeManager,
     default_instance: Path,
@@ -110,7 +110,7 @@ def test_options_of_an_old_unit_are_kept_and_those_of_a_failed_install_are_not(
     assert variables.read_text() == "HF_HOME=/mine\n"
 
 
-def test_a_model_is_chosen_once_and_not_whenever_the_service_starts(
+def test_install_pins_the_model_but_omits_it_from_the_service_command(
     server: LiveServer, manager: FakeManager, default_instance: Path
 ) -> None:
     manager.starts = lambda: write_daemon_file(default_instance, server.url)
@@ -134,7 +134,7 @@ def test_restart_starts_a_service_that_is_stopped(
     assert pxd("restart").stdout == "Started the service.\n"
 
 
-def test_a_service_starts_the_single_file_and_not_what_it_unpacked(
+def test_service_command_is_the_single_file_executable_if_there_is_one(
     manager: FakeManager, default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(start_options, "SINGLE_FILE", "/usr/local/bin/pxd")
@@ -142,7 +142,7 @@ def test_a_service_starts_the_single_file_and_not_what_it_unpacked(
     assert manager.command[:2] == ["/usr/local/bin/pxd", "start"]
 
 
-def test_the_service_takes_over_from_a_running_node(
+def test_install_stops_a_running_node_before_starting_the_service(
     manager: FakeManager, default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     steps: list[object] = []

@@ -75,12 +75,14 @@ def test_systemd_accepts_the_unit(
     assert r'"--name=a \"b\" 5%%n$$HOME"' in unit.read_text()
 
 
-def test_the_files_in_the_repository_are_current() -> None:
+def test_checked_in_service_files_match_the_generated_ones() -> None:
     for path, content in build_service_files().items():
         assert path.read_text() == content, "run scripts/docs"
 
 
-def test_a_service_of_systemd(script: Script, tmp_path: Path) -> None:
+def test_systemd_install_enables_the_unit_with_the_ticket_in_an_env_file(
+    script: Script, tmp_path: Path
+) -> None:
     script("systemctl", "case $* in *MainPID*) echo 4711 ;; esac")
     script("loginctl", "")
     manager = Systemd()
@@ -110,7 +112,7 @@ def test_a_service_of_systemd(script: Script, tmp_path: Path) -> None:
     assert not manager.definition.exists()
 
 
-def test_where_systemd_does_not_run_nothing_is_written(script: Script) -> None:
+def test_systemd_install_writes_no_unit_if_systemd_is_not_running(script: Script) -> None:
     script("systemctl", "echo 'Failed to connect to bus' >&2; exit 1")
     manager = Systemd()
     with pytest.raises(CommandError, match="Failed to connect to bus"):
@@ -118,7 +120,9 @@ def test_where_systemd_does_not_run_nothing_is_written(script: Script) -> None:
     assert not manager.definition.exists()
 
 
-def test_a_service_of_launchd(script: Script, tmp_path: Path) -> None:
+def test_launchd_install_bootstraps_a_system_job_and_uninstall_removes_it(
+    script: Script, tmp_path: Path
+) -> None:
     script("launchctl", LAUNCHCTL)
     script("sudo", 'shift 2; exec "$@"')
     (tmp_path / "LaunchDaemons").mkdir()

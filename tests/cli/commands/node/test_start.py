@@ -63,7 +63,9 @@ def test_every_option_becomes_a_setting(
     )
 
 
-def test_defaults(node: FakeNode, default_instance: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_start_without_options_uses_defaults_and_the_environment(
+    node: FakeNode, default_instance: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setenv("PXD_JOIN", TICKET)
     assert pxd("start").exit_code == 0
     assert node.settings is not None
@@ -76,7 +78,7 @@ def test_defaults(node: FakeNode, default_instance: Path, monkeypatch: pytest.Mo
     assert (node.settings.http, node.settings.listen, node.settings.model) == (None, None, None)
 
 
-def test_the_welcome(node: FakeNode, default_instance: Path) -> None:
+def test_start_prints_the_api_url_and_next_commands(node: FakeNode, default_instance: Path) -> None:
     output = pxd("start", "--name", "anna").stdout
     assert "is running on anna" in output
     assert "http://127.0.0.1:8470/v1" in output
@@ -122,7 +124,7 @@ main()
 
 
 @pytest.mark.parametrize("command", ["start", "status", "run demo hi", "doctor", "ticket", "stop"])
-def test_without_a_home_one_line_says_what_to_set(command: str) -> None:
+def test_commands_without_a_home_directory_ask_for_a_data_directory(command: str) -> None:
     kept = {name: os.environ[name] for name in ("PATH", "PYTHONPATH") if name in os.environ}
     result = subprocess.run(
         [sys.executable, "-c", _NOBODY, *command.split()],
@@ -149,14 +151,16 @@ def test_caches_go_below_the_data_directory_where_there_is_no_home(
 
 
 @pytest.mark.parametrize("error", [StartupError, IdentityError])
-def test_what_people_must_know_is_one_line(node: FakeNode, error: type[Exception]) -> None:
+def test_startup_and_identity_errors_print_one_line_and_exit_1(
+    node: FakeNode, error: type[Exception]
+) -> None:
     node.failure = error("the port is taken; choose another")
     result = pxd("start")
     assert result.exit_code == 1
     assert result.stderr == "pxd: the port is taken; choose another\n"
 
 
-def test_an_interrupt_before_the_daemon_is_up(node: FakeNode) -> None:
+def test_ctrl_c_during_startup_exits_130(node: FakeNode) -> None:
     node.failure = KeyboardInterrupt()
     assert pxd("start").exit_code == 130
 
@@ -188,7 +192,7 @@ def test_an_interrupt_before_the_daemon_is_up(node: FakeNode) -> None:
         ("--model", "", "no such directory"),
     ],
 )
-def test_bad_values_end_early_with_one_line(
+def test_start_with_invalid_option_value_exits_2_with_a_one_line_error(
     node: FakeNode, option: str, value: str, reason: str
 ) -> None:
     result = pxd("start", option, value)
@@ -199,14 +203,16 @@ def test_bad_values_end_early_with_one_line(
     assert node.settings is None
 
 
-def test_bad_values_as_a_process() -> None:
+def test_bad_option_in_a_subprocess_exits_2_without_a_traceback() -> None:
     result = run("start", "--join", "nonsense")
     assert result.returncode == 2
     assert result.stderr.count("\n") == 1
     assert "Traceback" not in result.stderr
 
 
-def test_models(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_resolve_model_path_makes_local_paths_absolute_and_keeps_names(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (tmp_path / "org" / "name").mkdir(parents=True)
     (tmp_path / "demo").mkdir()
     monkeypatch.chdir(tmp_path)
@@ -234,17 +240,17 @@ def record(message: str, *arguments: object) -> logging.LogRecord:
     return logging.LogRecord("pxd.p2p", logging.WARNING, "f", 1, message, arguments, None)
 
 
-def test_a_log_line_as_text() -> None:
+def test_text_formatter_escapes_newlines_and_control_characters() -> None:
     line = log_output.TextFormatter().format(record("refused %s", "ben\n2026 ERROR forged\x1b[2J"))
     assert line.endswith(r"WARNING pxd.p2p: refused ben\n2026 ERROR forged\x1b[2J")
 
 
 @given(st.text())
-def test_a_message_is_one_line_whatever_it_quotes(text: str) -> None:
+def test_text_formatter_logs_any_message_as_one_line(text: str) -> None:
     assert len(log_output.TextFormatter().format(record("%s", text)).splitlines()) == 1
 
 
-def test_what_is_logged() -> None:
+def test_debug_log_has_pxd_debug_but_only_warnings_of_libraries() -> None:
     script = (
         "import logging, warnings; from pxd.machine.process import log_output\n"
         "log_output.set_up('debug')\n"
@@ -275,7 +281,7 @@ def test_a_directory_in_a_newer_format_is_refused_and_left_alone(
     assert [path.name for path in root.iterdir()] == ["format"]
 
 
-def test_a_new_format_is_marked_only_once_the_node_has_started(
+def test_data_format_file_is_written_only_after_a_successful_start(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("pxd.cli.commands.node.data_format.DATA_FORMAT", 2)

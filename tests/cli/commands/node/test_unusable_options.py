@@ -29,7 +29,9 @@ def start(node: FakeNode, *options: str) -> tuple[int, list[str]]:
     ]
 
 
-def test_saved_options_are_ignored_until_they_are_mended(node: FakeNode, tmp_path: Path) -> None:
+def test_unusable_saved_tp_is_ignored_with_a_warning_until_fixed(
+    node: FakeNode, tmp_path: Path
+) -> None:
     (tmp_path / "config.toml").write_text("tp = 4\n")
     assert pxd("config", "relay", "true").exit_code == 0
     assert start(node) == (1, ["tp"])
@@ -40,7 +42,7 @@ def test_saved_options_are_ignored_until_they_are_mended(node: FakeNode, tmp_pat
 @pytest.mark.parametrize(
     "variable", ["PXD_RESTART=run", "NOTIFY_SOCKET=@x", "XPC_SERVICE_NAME=dev.pxd"]
 )
-def test_the_command_of_a_service_or_restart_counts_as_saved(
+def test_unusable_tp_only_warns_under_a_service_or_restart(
     variable: str, node: FakeNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(*variable.split("="))
@@ -57,7 +59,9 @@ def test_the_command_of_a_service_or_restart_counts_as_saved(
         ("start --tp 2 --memory 0", "--memory 0"),
     ],
 )
-def test_typed_options_are_refused(command: str, reason: str, node: FakeNode) -> None:
+def test_unusable_tp_on_the_command_line_is_refused(
+    command: str, reason: str, node: FakeNode
+) -> None:
     result = pxd(*command.split())
     assert result.exit_code == 2
     assert reason in " ".join(result.stderr.split())

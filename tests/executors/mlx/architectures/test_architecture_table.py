@@ -35,7 +35,7 @@ def test_every_architecture_has_a_row() -> None:
     assert f"mlx-lm {version('mlx-lm')} " in table, "run scripts/check architectures mlx"
 
 
-def test_what_is_written_can_be_read() -> None:
+def test_rendered_table_parses_back_to_its_rows_and_cells() -> None:
     some = Row(name="a", layers=6, cuts=(2, 4), batches=True, reference="same")
     every = Row(name="b", layers=3, cuts=(1, 2), draft_tokens=True)
     none = Row(name="c", layers=3, cuts=(), reason="it crosses a|b")

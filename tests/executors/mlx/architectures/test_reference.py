@@ -53,7 +53,7 @@ def test_logits_are_those_of_transformers(
     assert compare(name, tmp_path, **changes) == (SAME, "")
 
 
-def test_windows_that_pxd_adds_hold_in_every_stage(tmp_path: Path) -> None:
+def test_added_sliding_window_gives_the_same_tokens_whole_and_split(tmp_path: Path) -> None:
     """Each layer makes its mask from its own cache, whichever stage it is in."""
     assert compare("mixtral", tmp_path, sliding_window=32) == (SAME, "")
     prompt = list(range(5, 80))
@@ -61,7 +61,7 @@ def test_windows_that_pxd_adds_hold_in_every_stage(tmp_path: Path) -> None:
     assert Pipeline.load(tmp_path, 6, [2, 4]).generate(prompt, 8, chunk=50) == alone
 
 
-def test_a_stage_that_was_fetched_knows_how_its_makers_store_experts(tmp_path: Path) -> None:
+def test_mixtral_stage_loads_from_partial_files_without_layer_zero(tmp_path: Path) -> None:
     """mlx-lm's code tells it by the first layer, which is not here."""
     whole = make_torch_model("mixtral", tmp_path / "whole")
     checkpoint = describe_files(whole)
@@ -70,7 +70,7 @@ def test_a_stage_that_was_fetched_knows_how_its_makers_store_experts(tmp_path: P
     assert Backend("mlx").engine().load(spec, lambda _: None).capabilities.kv_tokens > 0
 
 
-def test_the_indexer_is_that_of_transformers_or_refused(
+def test_glm_indexer_eps_matches_transformers_and_sharing_needs_mlx_vlm(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = AutoConfig.for_model(**config_of("glm_moe_dsa", {}))
@@ -85,7 +85,7 @@ def test_the_indexer_is_that_of_transformers_or_refused(
 
 
 @pytest.mark.parametrize(("where", "wanted"), [("vision", SAME), ("all", REFUSED)])
-def test_attention_in_both_directions_matters_only_for_text(
+def test_bidirectional_attention_is_accepted_for_vision_and_refused_for_all(
     tmp_path: Path, where: str, wanted: str
 ) -> None:
     plain = {"num_kv_shared_layers": 0, "hidden_size_per_layer_input": 0}
@@ -95,7 +95,7 @@ def test_attention_in_both_directions_matters_only_for_text(
     assert wanted == SAME or "use_bidirectional_attention" in reason
 
 
-def test_what_code_does_not_read_is_refused(tmp_path: Path) -> None:
+def test_hidden_act_that_mlx_lm_ignores_is_refused(tmp_path: Path) -> None:
     found, reason = compare("llama", tmp_path, hidden_act="relu")
     assert found == REFUSED
     assert "hidden_act = 'relu'" in reason

@@ -26,7 +26,7 @@ async def encoded(
     ]
 
 
-async def test_ids_are_truncated_like_their_text() -> None:
+async def test_truncating_token_id_input_keeps_cls_and_sep() -> None:
     assert await encoded(CLS, 1, 2, 3, SEP) == [CLS, 1, 2, SEP]
     assert await encoded(CLS, 1, 2, 3, SEP, max_seq_length=3) == [CLS, 1, SEP]
     assert await encoded(CLS, 1, 2, 3, 4, template=f"{CLS} $") == [CLS, 1, 2, 3]
@@ -34,12 +34,14 @@ async def test_ids_are_truncated_like_their_text() -> None:
 
 
 @pytest.mark.parametrize("template", ["1 $ 2", "1 $", "$ 2", "$", "9906 $ 2", "1 $ 1917"])
-async def test_the_ids_of_other_tokenizers_are_refused(template: str) -> None:
+async def test_embedding_input_with_another_tokenizers_ids_raises_invalid_request(
+    template: str,
+) -> None:
     with pytest.raises(InvalidRequest, match="check_embedding_ctx_length=False"):
         await encoded(9906, 1917, template=template)
 
 
-def test_a_gguf_model_embeds_only_if_it_is_made_for_that() -> None:
+def test_check_task_rejects_embedding_with_non_embedding_gguf_model() -> None:
     check_task("m", "embedding", "embedding", is_gguf=True)
     with pytest.raises(InvalidRequest, match="does not support embeddings"):
         check_task("m", "", "embedding", is_gguf=True)

@@ -51,11 +51,11 @@ def chat_of(roles: str) -> tuple[Message, ...]:
         ("system* user assistant user", False),
     ],
 )
-def test_which_images_are_new(roles: str, is_new: bool) -> None:
+def test_list_new_images_excludes_earlier_turns_and_tool_results(roles: str, is_new: bool) -> None:
     assert bool(list_new_images(chat_of(roles))) == is_new
 
 
-def test_a_note_has_a_line_and_other_images_keep_their_places() -> None:
+def test_omit_images_inserts_note_lines_and_shifts_remaining_offsets() -> None:
     images = tuple(
         MessageImage(b"", at, name) for name, at in zip("wxyz", (1, 2, 3, 3), strict=True)
     )
@@ -65,7 +65,7 @@ def test_a_note_has_a_line_and_other_images_keep_their_places() -> None:
     assert [message.content[image.offset] for image in message.images] == ["c"]
 
 
-def test_the_oldest_images_go_and_later_turns_keep_the_prefix() -> None:
+def test_omit_oldest_images_enforces_max_images_with_stable_prefix() -> None:
     full, over, more = (chat_of("tool* " * (MAX_IMAGES + extra)) for extra in (0, 1, 9))
     assert omit_oldest_images(full) == full
     left = omit_oldest_images(over)
@@ -94,7 +94,7 @@ class Refusing(InThisProcess):
         ("", True, "it is damaged", "it is damaged"),
     ],
 )
-async def test_the_ingress_refuses_new_images_and_omits_old_ones(
+async def test_ingress_rejects_unusable_images_if_new_and_omits_them_if_old(
     monkeypatch: pytest.MonkeyPatch, why: str, takes_images: bool, refusal: str, note: str
 ) -> None:
     async def tokenizer(*_: object) -> InThisProcess:

@@ -34,7 +34,7 @@ async def asked(client: Client, path: str, **fields: Any) -> dict[str, Any]:
     return response.json()
 
 
-async def test_settings_fill_in_what_requests_leave_open() -> None:
+async def test_model_settings_fill_unset_request_fields_in_every_dialect() -> None:
     async with serving("one two three") as client:
         model = client.node.view.plan.models[0].name
 
@@ -59,7 +59,7 @@ async def test_settings_fill_in_what_requests_leave_open() -> None:
                 client.script.prompt = 0
 
 
-async def test_a_request_can_switch_a_setting_off() -> None:
+async def test_request_can_disable_max_tokens_stop_and_penalty_settings() -> None:
     async with serving("one two three") as client:
         model = client.node.view.plan.models[0].name
         values = {"system": SET, "max_tokens": 1, "stop": (" three",), "frequency_penalty": 1.0}
@@ -101,7 +101,9 @@ async def test_a_resumed_answer_keeps_the_settings_with_which_it_began() -> None
         ("none", "high", False),
     ],
 )
-def test_reasoning(request_says: str | bool | None, setting: Reasoning, result: str | bool) -> None:
+def test_reasoning_setting_applies_unless_request_overrides_it(
+    request_says: str | bool | None, setting: Reasoning, result: str | bool
+) -> None:
     assert apply_reasoning_setting(thinking_options(request_says), setting) == thinking_options(
         result
     )
@@ -109,5 +111,7 @@ def test_reasoning(request_says: str | bool | None, setting: Reasoning, result: 
 
 @pytest.mark.parametrize("switch", ["thinking", "enable_thinking"])
 @pytest.mark.parametrize("setting", [None, "off", "high"])
-def test_either_switch_alone_turns_reasoning_off(switch: str, setting: Reasoning | None) -> None:
+def test_thinking_or_enable_thinking_false_turns_reasoning_off(
+    switch: str, setting: Reasoning | None
+) -> None:
     assert apply_reasoning_setting({switch: False}, setting) == thinking_options(False)

@@ -24,7 +24,7 @@ async def encode_characters(chat: Any, context: int) -> Any:
 
 
 @pytest.mark.parametrize("system_length", [100, 4000], ids=["short-system", "long-system"])
-async def test_truncated_chat_keeps_its_beginning_in_most_turns(system_length: int) -> None:
+async def test_truncation_keeps_prompt_prefix_stable_across_most_turns(system_length: int) -> None:
     lengths = random.Random(0)
     system = "s" * system_length
     chat = [Message("developer", system)]

@@ -32,7 +32,7 @@ def naive(text: str, stop: list[str]) -> tuple[str, bool]:
 
 @settings(deadline=None)
 @given(texts, stops, st.lists(st.integers(0, 99), max_size=8))
-def test_pieces_give_what_the_whole_text_gives(
+def test_stop_matcher_output_is_independent_of_chunking(
     text: str, stop: list[str], places: list[int]
 ) -> None:
     matcher = StopMatcher(stop)
@@ -49,7 +49,9 @@ def test_pieces_give_what_the_whole_text_gives(
 
 @settings(deadline=None)
 @given(texts, stops)
-def test_nothing_is_held_back_that_cannot_become_a_stop_string(text: str, stop: list[str]) -> None:
+def test_stop_matcher_buffers_only_possible_stop_string_prefixes(
+    text: str, stop: list[str]
+) -> None:
     matcher = StopMatcher(stop)
     certain, stopped = matcher.add(text)
     held = text[len(certain) :]
@@ -65,7 +67,7 @@ def test_text_after_a_stop_string_is_dropped() -> None:
     assert matcher.finish() == ""
 
 
-def test_without_stop_strings_everything_passes_at_once() -> None:
+def test_stop_matcher_ignores_empty_stop_string() -> None:
     matcher = StopMatcher([""])
     assert matcher.add("abc") == ("abc", False)
     assert matcher.finish() == ""
@@ -76,7 +78,7 @@ def test_without_stop_strings_everything_passes_at_once() -> None:
     st.lists(st.text("ab🙂🙃é", min_size=1, max_size=3), max_size=2),
     st.lists(st.integers(0, 40), max_size=8),
 )
-def test_pieces_and_log_probabilities_are_those_of_the_text_that_counts(
+def test_delta_text_and_logprobs_cover_exactly_the_text_before_stop(
     text: str, stops: list[str], places: list[int]
 ) -> None:
     tokens = [NAMES[bytes([byte])] for byte in text.encode()]
@@ -111,7 +113,7 @@ def test_tokens_behind_a_stop_string_are_not_counted() -> None:
     assert (delta.text, delta.tokens) == ("a", 2)
 
 
-def test_calls_come_apart_from_the_text() -> None:
+def test_output_text_separates_tool_calls_from_content() -> None:
     text = 'So.\n<tool_call>{"name": "f", "arguments": {"a": 1}}</tool_call>'
     tokens = [NAMES[bytes([byte])] for byte in text.encode()]
     answer = OutputText(VOCABULARY, (), (), [Tool("f")])

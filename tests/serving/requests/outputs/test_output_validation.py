@@ -12,7 +12,7 @@ CALL = '<tool_call>{"name": "f", "arguments": %s}</tool_call>'
 
 @BOTH
 @pytest.mark.parametrize(("fields", "text"), [(FORM, "%s"), (STRICT, CALL)])
-async def test_a_set_with_an_item_twice(
+async def test_output_violating_unique_items_returns_an_error(
     fields: dict[str, object], text: str, stream: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tests.serving.harness.CONTEXT", 2048)

@@ -31,7 +31,9 @@ def text_of(tokens: list[int]) -> str:
         ("/v1/messages", {"max_tokens": 99, "thinking": {"type": "enabled", "budget_tokens": 5}}),
     ],
 )
-async def test_the_content_follows_a_spent_budget(path: str, fields: dict[str, Any]) -> None:
+async def test_exhausted_budget_ends_reasoning_and_content_follows(
+    path: str, fields: dict[str, Any]
+) -> None:
     # The script goes by position, so the content is in its place only after the right cut.
     unsaid = WORD * len(demo().vocabulary.end_of_reasoning)
     async with serving("", dies_at=len(BEGIN) + 2) as client:
@@ -41,7 +43,7 @@ async def test_the_content_follows_a_spent_budget(path: str, fields: dict[str, A
     assert '"Yes."' in text
 
 
-async def test_a_grammar_holds_after_continued_reasoning_is_cut(
+async def test_guided_choice_applies_after_budget_cuts_continued_reasoning(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     vocabulary = msgspec.structs.replace(demo().vocabulary, markers=THINK)
@@ -73,7 +75,7 @@ async def test_a_grammar_holds_after_continued_reasoning_is_cut(
     ],
     ids=["none", "character", "ends-itself", "content", "wrap-up"],
 )
-def test_the_cut_follows_from_the_tokens_alone(
+def test_reasoning_budget_cutoff_is_independent_of_chunk_size(
     output: str, tokens: int, expected: str | None, size: int
 ) -> None:
     budget = ReasoningBudget(demo().vocabulary.with_think_tags(), [], tokens)
@@ -98,7 +100,7 @@ def test_the_cut_follows_from_the_tokens_alone(
         (None, "low", None, True, None),
     ],
 )
-def test_which_budget_counts(
+def test_budget_comes_from_request_else_from_effort_and_model_setting(
     asked: int | None,
     effort: str,
     setting: int | None,
@@ -127,7 +129,7 @@ def test_which_budget_counts(
         pytest.param({"constraint": Constraint("regex", "a+")}, None, None, id="no-json"),
     ],
 )
-def test_reasoning_leaves_room_for_json(
+def test_json_schema_with_max_tokens_caps_default_reasoning_budget(
     fields: dict[str, Any], setting: int | None, expected: int | None
 ) -> None:
     tagger = Generation(max_tokens=256, constraint=Constraint("json_schema", "{}"))

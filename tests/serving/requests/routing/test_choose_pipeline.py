@@ -57,7 +57,7 @@ def open_circuit(router: Router, name: str, now: float) -> None:
 # Sessions.
 
 
-def test_a_session_stays_where_it_is() -> None:
+def test_session_keeps_its_pipeline_while_load_is_within_slack() -> None:
     router = Router()
     own = rendezvous_hash("s", NAMES)
     for load in range(SESSION_SLACK + 1):
@@ -74,7 +74,7 @@ def test_a_session_leaves_an_overloaded_pipeline_and_comes_back() -> None:
     assert choose(router, pool(), session="s") == own
 
 
-def test_all_ingresses_agree_on_a_session() -> None:
+def test_separate_routers_choose_the_same_pipeline_for_a_session() -> None:
     sessions = [str(number) for number in range(50)]
     routers = Router(), Router()
     chosen = [[choose(router, pool(), session=s) for s in sessions] for router in routers]
@@ -85,7 +85,7 @@ def test_all_ingresses_agree_on_a_session() -> None:
 # Prefixes.
 
 
-def test_a_conversation_goes_on_where_its_cache_is() -> None:
+def test_router_prefers_pipeline_with_cached_prefix() -> None:
     router = Router()
     first = prefix(range(100), 10)
     router.record_prefix(first, "q")
@@ -122,7 +122,7 @@ def test_agents_with_one_system_prompt_are_spread_and_then_stay(start: str, sess
     [(100, 3), (100, 0), (MAX_PREFIX_BLOCKS, -3)],
     ids=["short-turns", "regenerated", "very-long"],
 )
-def test_turns_without_a_new_block_are_no_branches(blocks: int, growth: int) -> None:
+def test_turns_that_add_no_full_block_keep_prefix_affinity(blocks: int, growth: int) -> None:
     router = Router()
     names = prefix(range(blocks), blocks)
     router.record_prefix(names, "q")
@@ -132,7 +132,9 @@ def test_turns_without_a_new_block_are_no_branches(blocks: int, growth: int) -> 
 
 @pytest.mark.parametrize("num_dropped", [0, 2], ids=["whole-output", "part-of-output"])
 @pytest.mark.parametrize("num_side_requests", [2, 7])
-def test_side_requests_do_not_move_a_conversation(num_side_requests: int, num_dropped: int) -> None:
+def test_requests_branching_off_a_conversation_keep_prefix_affinity(
+    num_side_requests: int, num_dropped: int
+) -> None:
     router = Router()
     router.record_prefix(prefix(range(100), 100), "q")  # the prompt
     router.record_prefix(prefix(range(105), 105), "q")  # with its output
@@ -143,7 +145,7 @@ def test_side_requests_do_not_move_a_conversation(num_side_requests: int, num_dr
         router.record_prefix(hashes, "q")
 
 
-def test_questions_shorter_than_a_block_are_spread() -> None:
+def test_short_questions_sharing_a_system_prompt_are_load_balanced() -> None:
     router = Router()
     system = prefix(range(200), 200)
     router.record_prefix(system, "q")
@@ -151,12 +153,12 @@ def test_questions_shorter_than_a_block_are_spread() -> None:
     assert [router.choose(pool()[:2], hint, 0.0) for hint in hints].count("p") >= 6
 
 
-def test_an_answer_goes_on_where_its_reasoning_was_cut() -> None:
+def test_continues_on_hint_pins_pipeline_unless_it_failed() -> None:
     assert choose(Router(), pool(q=9), continues_on="q") == "q"
     assert choose(Router(), pool(), continues_on="q", failures={"q": 1}) != "q"
 
 
-def test_the_longest_known_beginning_counts() -> None:
+def test_router_picks_pipeline_with_longest_matching_prefix() -> None:
     router = Router()
     router.record_prefix(prefix(range(100), 20), "q")
     router.record_prefix(prefix(range(100), 8), "r")  # others with the same system prompt
@@ -164,7 +166,7 @@ def test_the_longest_known_beginning_counts() -> None:
     assert choose(router, pool(), prefix=prefix([*range(8), 0, 0, 0], 11)) == "r"
 
 
-def test_the_longer_the_beginning_the_longer_it_is_waited_for() -> None:
+def test_longer_cached_prefix_tolerates_more_load_before_rerouting() -> None:
     router = Router()
     long, short = prefix(range(900), 4 * BLOCKS_PER_SLACK), prefix(range(50, 90), 2)
     for known in (long, short):
@@ -174,7 +176,7 @@ def test_the_longer_the_beginning_the_longer_it_is_waited_for() -> None:
     assert choose(router, pool(q=HASHED_SLACK + 1), prefix=short) != "q"
 
 
-def test_ingresses_that_know_nothing_choose_the_same() -> None:
+def test_fresh_routers_pick_same_pipeline_for_same_prefix() -> None:
     chosen = Counter()
     for number in range(60):
         names = prefix([number] * 9, 9)
@@ -183,7 +185,7 @@ def test_ingresses_that_know_nothing_choose_the_same() -> None:
     assert set(chosen) == set(NAMES)
 
 
-def test_a_pipeline_that_keeps_no_prefixes_is_not_sought_for_one() -> None:
+def test_prefix_affinity_ignores_pipeline_without_prefix_cache() -> None:
     router = Router()
     router.record_prefix(prefix(range(100), 50), "q")
     candidates = [replace(one, prefix_cache=one.id != "q") for one in pool(p=2, q=2, r=0)]
@@ -196,7 +198,7 @@ def test_a_pipeline_that_keeps_no_prefixes_is_not_sought_for_one() -> None:
     st.lists(st.tuples(st.lists(st.integers(0, 2), max_size=12), st.sampled_from(NAMES))),
     st.integers(1, 20),
 )
-def test_the_memory_is_bounded_and_forgets_ends_first(
+def test_prefix_affinity_is_bounded_and_evicts_last_blocks_first(
     served: list[tuple[list[int], str]], limit: int
 ) -> None:
     memory = PrefixAffinity(limit)
@@ -209,7 +211,7 @@ def test_the_memory_is_bounded_and_forgets_ends_first(
         assert found == [(length, pipeline_id) for length in range(min(len(names), limit), 0, -1)]
 
 
-def test_one_endless_prompt_does_not_push_out_all_others() -> None:
+def test_very_long_prompt_does_not_evict_other_prefix_affinity_entries() -> None:
     memory = PrefixAffinity(MAX_PREFIX_BLOCKS + 1)
     memory.remember([b"other"], "q")
     memory.remember(prefix([0] * 5000, 5000), "p")
@@ -237,7 +239,7 @@ def test_a_circuit_opens_and_lets_one_probe_through_after_a_pause() -> None:
     assert [choose(router, busy, later) for _ in range(5)] == ["p"] * 5
 
 
-def test_a_probe_that_nobody_hears_of_again_blocks_nothing() -> None:
+def test_open_circuit_allows_new_probe_if_previous_one_has_no_result() -> None:
     router = Router()
     open_circuit(router, "p", 0.0)
     busy = pool(q=5, r=5)
@@ -245,21 +247,21 @@ def test_a_probe_that_nobody_hears_of_again_blocks_nothing() -> None:
     assert choose(router, busy, 2 * PAUSES_S[0]) == "p"
 
 
-def test_what_many_lose_at_once_is_one_failure() -> None:
+def test_simultaneous_request_failures_do_not_open_circuit_breaker() -> None:
     circuit = CircuitBreaker()
     for number in range(50):
         circuit.record_failure(number / 100, 1.0 + number / 100)
     assert not circuit.is_open(1.5)
 
 
-def test_with_all_circuits_open_requests_are_served_all_the_same() -> None:
+def test_router_picks_least_loaded_pipeline_when_all_circuits_are_open() -> None:
     router = Router()
     for name in NAMES:
         open_circuit(router, name, 0.0)
     assert choose(router, pool(p=1, r=1), 0.1) == "q"
 
 
-def test_without_a_healthy_pipeline_there_is_none() -> None:
+def test_choose_raises_no_pipeline_without_healthy_candidate() -> None:
     with pytest.raises(NoPipeline):
         choose(Router(), [candidate("p", healthy=False)])
     with pytest.raises(NoPipeline):
@@ -270,7 +272,9 @@ def test_without_a_healthy_pipeline_there_is_none() -> None:
 
 
 @given(st.integers(1, 5), st.integers(10, 60), st.booleans())
-def test_no_pipeline_starves(pipelines: int, requests: int, alike: bool) -> None:
+def test_in_flight_requests_are_balanced_even_with_identical_prefixes(
+    pipelines: int, requests: int, alike: bool
+) -> None:
     """Requests that stay are shared out, even if all begin alike and no head says a word."""
     router = Router()
     candidates = [candidate(str(number)) for number in range(pipelines)]
@@ -366,7 +370,7 @@ TestRouterMachine = RouterMachine.TestCase
     st.text(min_size=1),
     st.lists(st.sampled_from(["come", "go"]), max_size=20),
 )
-def test_a_session_is_sticky_while_its_pipeline_is_well(
+def test_session_is_sticky_until_its_pipeline_is_degraded(
     loads: list[int], session: str, events: list[str]
 ) -> None:
     router = Router()
@@ -383,7 +387,9 @@ def test_a_session_is_sticky_while_its_pipeline_is_well(
     ("used", "total", "kv_pressure"),
     [(0, 9, 0), (699, 1000, 0), (700, 1000, 1), (850, 1000, 2), (950, 1000, 3), (2100, 3001, 0)],
 )
-def test_pressure_levels(used: int, total: int, kv_pressure: int) -> None:
+def test_kv_pressure_rises_at_70_85_and_95_percent_usage(
+    used: int, total: int, kv_pressure: int
+) -> None:
     assert KvUsage(total, total - used, 0).pressure == kv_pressure
 
 
@@ -392,7 +398,7 @@ keys = st.lists(st.text(), min_size=1, max_size=20)
 
 
 @given(keys, members, st.text(min_size=4))
-def test_a_member_that_joins_takes_keys_for_itself_only(
+def test_rendezvous_hash_moves_keys_only_to_the_new_member(
     keys: list[str], members: list[str], newcomer: str
 ) -> None:
     """And read the other way: one that leaves moves its own keys only."""
@@ -404,7 +410,7 @@ def test_a_member_that_joins_takes_keys_for_itself_only(
 
 
 @given(st.text(), members, st.randoms(use_true_random=False))
-def test_the_order_of_members_does_not_matter(
+def test_rendezvous_hash_ignores_member_order(
     key: str, members: list[str], shuffler: random.Random
 ) -> None:
     shuffled = list(members)
@@ -412,7 +418,7 @@ def test_the_order_of_members_does_not_matter(
     assert rendezvous_hash(key, shuffled) == rendezvous_hash(key, members)
 
 
-def test_keys_spread_evenly_and_few_move() -> None:
+def test_rendezvous_hash_spreads_keys_evenly_and_moves_few_on_join() -> None:
     sessions = [f"session-{i}" for i in range(4000)]
     four, five = ["a", "b", "c", "d"], ["a", "b", "c", "d", "e"]
     shares = Counter(rendezvous_hash(session, four) for session in sessions)
@@ -421,16 +427,16 @@ def test_keys_spread_evenly_and_few_move() -> None:
     assert abs(moved - 800) < 100
 
 
-def test_the_choice_is_the_same_in_every_process_and_release() -> None:
+def test_rendezvous_hash_matches_golden_values() -> None:
     chosen = "".join(rendezvous_hash(f"session-{i}", list("abc")) for i in range(12))
     assert chosen == "bbbcabaaccca"
 
 
-def test_any_text_is_a_key() -> None:
+def test_rendezvous_hash_accepts_key_with_lone_surrogate() -> None:
     assert rendezvous_hash("\ud800 not utf-8", ["a"]) == "a"
 
 
-def test_where_the_key_ends_and_the_member_starts_counts() -> None:
+def test_rendezvous_hash_depends_on_boundary_between_key_and_member() -> None:
     whole = [rendezvous_hash(f"{i}1", ["x", "y"]) for i in range(20)]
     assert whole != [rendezvous_hash(f"{i}", ["1x", "1y"])[1] for i in range(20)]
 
@@ -445,7 +451,7 @@ def test_a_slower_pipeline_gets_requests_only_while_the_fastest_is_busy(session:
     assert "p" in {router.choose(candidates, hints, 0.0) for _ in range(16)}
 
 
-def test_a_new_conversation_goes_where_it_is_answered_soonest() -> None:
+def test_uncached_requests_are_routed_by_speed_weighted_load() -> None:
     router = Router()
     candidates = [PipelineCandidate(id="mac", slowdown=1.5), PipelineCandidate(id="card")]
     for number in range(20):
