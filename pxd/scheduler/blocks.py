@@ -16,7 +16,8 @@ import heapq
 from array import array
 from collections import OrderedDict
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from itertools import islice
+from itertools import islice, takewhile
+from operator import eq
 
 import msgspec
 
@@ -95,6 +96,11 @@ def round_up_to_blocks(tokens: int) -> int:
 
 def round_down_to_blocks(tokens: int) -> int:
     return tokens - tokens % BLOCK_TOKENS
+
+
+def count_common(first: Iterable[object], second: Iterable[object]) -> int:
+    """Return the length of the common prefix."""
+    return sum(takewhile(bool, map(eq, first, second)))
 
 
 class BlockPool:

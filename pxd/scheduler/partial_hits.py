@@ -5,11 +5,15 @@ compared with those of the cached blocks that follow the same prefix. The stages
 them to a block of the new request.
 """
 
-from itertools import takewhile
-from operator import eq
 from typing import NamedTuple
 
-from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHash, BlockPool, round_down_to_blocks
+from pxd.scheduler.blocks import (
+    BLOCK_TOKENS,
+    BlockHash,
+    BlockPool,
+    count_common,
+    round_down_to_blocks,
+)
 from pxd.scheduler.requests import Sequence
 
 MAX_SIBLINGS = 64
@@ -35,7 +39,7 @@ class PartialHitIndex:
         wanted = _list_inputs(sequence, start, min(start + BLOCK_TOKENS, len(sequence.tokens)) - 1)
         best = PartialHit()
         for block_hash, inputs in self._find_cached(sequence.hash_up_to(start)).items():
-            num_common = sum(takewhile(bool, map(eq, inputs, wanted)))
+            num_common = count_common(inputs, wanted)
             if num_common > best.num_tokens:
                 best = PartialHit(num_common, block_hash)
         return best

@@ -24,7 +24,7 @@ import hashlib
 from collections.abc import Collection, Iterable, Sequence
 from enum import IntEnum, auto
 
-from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHash, round_down_to_blocks
+from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHash, count_common, round_down_to_blocks
 from pxd.wire import ImageSpan, find_split_bidirectional_span
 
 TAIL_TOKENS = 4
@@ -75,6 +75,20 @@ def find_system_prompt_end(tokens: Sequence[int], message_end_ids: Collection[in
         if tokens[index] in message_end_ids:
             return index
     return 0
+
+
+def find_stable_end(tokens: Sequence[int], message_end_ids: Collection[int]) -> int:
+    """Return how many of a prompt's tokens the next turn is likely to repeat.
+
+    Of those that open the answer, only as many count as also open an earlier message.
+    """
+    end = max(0, len(tokens) - TAIL_TOKENS)
+    starts = [index + 1 for index, token in enumerate(tokens) if token in message_end_ids]
+    if not starts or not end - BLOCK_TOKENS < starts[-1] < end:
+        return end
+    opening = tokens[starts[-1] : end]
+    earlier = (tokens[start : start + len(opening)] for start in starts[:-1])
+    return starts[-1] + max((count_common(opening, other) for other in earlier), default=0)
 
 
 def choose_save_positions(

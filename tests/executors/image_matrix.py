@@ -24,7 +24,6 @@ from pxd.executors.batch_images import BatchImages
 from pxd.executors.protocol import ExecutorError
 from pxd.models.vision import read_vision
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.scheduler.state_checkpoints import TAIL_TOKENS
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
 from tests.support.vision_models import (
     FAMILIES,
@@ -46,7 +45,7 @@ class ImageReference:
     have a token for each `x`.
 
     `prompt` has two images of different sizes, and a block ends in the middle of the second one,
-    at `boundary`. `follow_up` differs after them, and `swapped` only in the second image's pixels.
+    at `boundary`. `follow_up` has a longer question, and `swapped` other pixels in that image.
     """
 
     def __init__(self, path: Path) -> None:
@@ -57,14 +56,13 @@ class ImageReference:
         self.boundary = (middle // BLOCK_TOKENS + 1) * BLOCK_TOKENS
         padding = self.boundary - middle
         self.prompt, self.swapped = self._prompt(padding), self._prompt(padding, seed=3)
-        self.follow_up = self._prompt(padding, question="Why?")
+        self.follow_up = self._prompt(padding, question="How? Why?")
         self.text = reference_prompt(path, ["No image here."])
 
     def _prompt(self, padding: int, seed: int = 2, question: str = "How?") -> VisionPrompt:
-        """State is saved before the last `TAIL_TOKENS`, which are the question."""
         images = noise_png(56, 32, seed=1), noise_png(24, 48, seed)
         content: list[str | bytes] = ["See ", images[0], "x" * (1 + padding), images[1]]
-        return reference_prompt(self.path, [*content, question + "x" * (TAIL_TOKENS - 4)])
+        return reference_prompt(self.path, [*content, question])
 
     def difference(self, prompt: VisionPrompt, output: Output) -> float:
         """The max difference from transformers, over the likeliest tokens at each position."""
@@ -115,7 +113,9 @@ def cases(reference: ImageReference, pipeline: ScheduledPipeline) -> Iterator[tu
     assert inside != first_image.bidirectional, "chunks must end inside images, if they may"
     yield "chunks", error
 
-    (hit,), error = run(reference, pipeline, reference.follow_up)
+    # State is saved only after the question.
+    following = prompt if pipeline.state_blocks else reference.follow_up
+    (hit,), error = run(reference, pipeline, following)
     assert hit.cached >= second_image.end, "no prefix hit after the image"
     yield "prefix hit", error
 

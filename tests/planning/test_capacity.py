@@ -39,7 +39,7 @@ def test_a_stage_must_have_room_for_the_states_and_checkpoints_of_two_requests()
     )
     sizes, budget = (
         StageSizes(model, 128),
-        Budget(weight_bytes=1 << 50, kv_bytes=4256, max_layers=4),
+        Budget(weight_bytes=1 << 50, kv_bytes=4512, max_layers=4),
     )
     assert [sizes.fits(budget, start, 4) for start in range(3)] == [False, True, True]
     assert not sizes.fits(budget, 0, 3)

@@ -58,6 +58,7 @@ class OffloadExecutor(ArithmeticExecutor):
             for run in runs:
                 end = (run.first + run.count) * BLOCK_TOKENS
                 piece += self.pieces[run.segment][run.first * BLOCK_TOKENS : end]
+            del piece[new_request.cached :]
             self.caches[new_request.request] = piece
             self.pieces[self.mirror.segment_of(new_request.request)] = piece
         for piece_number in self.mirror.assign(step.new_blocks):

@@ -86,6 +86,8 @@ class ScriptedExecutor(ArithmeticExecutor):
         self.caches.update(
             (new_request.request, [0.0] * new_request.cached) for new_request in step.new_requests
         )
+        for restore in step.restores:
+            self.caches[restore.request] = [0.0] * restore.position
 
     def choose(self, request: int, place: int) -> int:
         """The answer's token at a place."""

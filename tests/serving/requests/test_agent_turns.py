@@ -12,7 +12,6 @@ from transformers import AutoTokenizer
 
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.protocol import LoadSpec, StageInfo
-from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests.scheduler.configs import with_capabilities
 from tests.serving import harness
 from tests.serving.requests import http_harness
@@ -76,7 +75,7 @@ async def test_tool_call_turns_hit_prefix_cache_and_compute_only_new_tokens(
             answer = await say(client, text, messages)
             usage = answer["usage"]
             cached = usage["prompt_tokens_details"]["cached_tokens"]
-            assert known - BLOCK_TOKENS < cached <= known
+            assert cached == known
             assert client.script.computed == usage["total_tokens"] - cached
             known = usage["total_tokens"]
             message = answer["choices"][0]["message"]
@@ -95,7 +94,8 @@ async def test_tool_call_turns_hit_prefix_cache_and_compute_only_new_tokens(
 async def test_hybrid_model_hits_prefix_cache_when_template_drops_reasoning(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    use_template(monkeypatch, TEMPLATE + OPENS_REASONING)
+    # The head finds the opening of an answer after the token that ends a message.
+    use_template(monkeypatch, TEMPLATE.replace("<|im_end|>", "<|end|>") + OPENS_REASONING)
     messages: list[dict[str, Any]] = [
         {"role": "system", "content": "You are an agent. " * 20},
         {"role": "user", "content": "Look at my files."},
@@ -106,7 +106,7 @@ async def test_hybrid_model_hits_prefix_cache_when_template_drops_reasoning(
         for text in CALLS:
             answer = await say(client, f"Let me see.\n</think>\n\n{text}", messages)
             usage, message = answer["usage"], answer["choices"][0]["message"]
-            assert kept - 128 <= usage["prompt_tokens_details"]["cached_tokens"]
+            assert kept - 20 <= usage["prompt_tokens_details"]["cached_tokens"]
             assert message["reasoning_content"].strip() == "Let me see."
             if messages[-1]["role"] == "user":
                 after_user.append(usage["prompt_tokens"])
