@@ -4,6 +4,8 @@ import random
 from collections.abc import Sequence
 from typing import Any
 
+import numpy as np
+
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.state_checkpoints import TAIL_TOKENS
 from tests.executors.scheduled import ScheduledPipeline
@@ -13,9 +15,13 @@ ANSWER_TOKENS = 4
 
 
 def check_restores(
-    pipeline: ScheduledPipeline, num_blocks: int = 3, prefix: Sequence[int] = (), **request: Any
+    pipeline: ScheduledPipeline,
+    num_blocks: int = 3,
+    prefix: Sequence[int] = (),
+    tolerance: float = 0.0,
+    **request: Any,
 ) -> list:
-    """Compare a computed answer with those after hits in memory and on disk, bit for bit.
+    """Compare a computed answer with hits in memory and on disk, by default bit for bit.
 
     The hits end within a block. All compute the same chunks after that, so rounding explains no
     difference. The `num_blocks` full blocks begin with `prefix`, and must exceed the model's
@@ -40,13 +46,16 @@ def check_restores(
         assert any(step.load for step in pipeline.steps) == (source == "disk"), f"not from {source}"
         return output.top
 
+    def is_same(answer: list) -> bool:
+        return np.allclose(answer, computed, rtol=0, atol=tolerance)
+
     pipeline.start(prefill_chunk=BLOCK_TOKENS, samples_with_prefill=False)
     computed = ask(prompt, "nowhere")
-    assert ask(prompt, "memory") == computed, "a cache hit changes the answer"
-    assert ask(other, "nowhere") != computed, "the answer does not depend on the cached part"
-    assert ask(prompt, "memory") == computed, "a hit after another prompt changes the answer"
+    assert is_same(ask(prompt, "memory")), "a cache hit changes the answer"
+    assert not is_same(ask(other, "nowhere")), "the answer does not depend on the cached part"
+    assert is_same(ask(prompt, "memory")), "a hit after another prompt changes the answer"
     pipeline.start(prefill_chunk=BLOCK_TOKENS, samples_with_prefill=False)
     ask(other, "disk")  # This overwrites what the last session has left in the engine's buffers.
     pipeline.start(prefill_chunk=BLOCK_TOKENS, samples_with_prefill=False)
-    assert ask(prompt, "disk") == computed, "a restore from disk changes the answer"
+    assert is_same(ask(prompt, "disk")), "a restore from disk changes the answer"
     return computed

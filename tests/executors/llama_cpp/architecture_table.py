@@ -29,6 +29,8 @@ MIN_LAYERS = 9
 """Enough for three stages of a model that can be cut at every fourth layer."""
 EXACT = "exact"
 FAILED = "FAILED"
+RESTORE_TOLERANCES = {"grok": 1e-3}
+"""Grok has no flash attention, so its sums round by the place of its cells, even without a hit."""
 
 
 def build_generator(directory: Path) -> Path:
@@ -69,7 +71,7 @@ def sharpen(file: Path) -> None:
                 values *= 10 / tensor.shape[0] ** 0.5
 
 
-def check_model(file: Path) -> tuple[object, ...]:
+def check_model(file: Path, tolerance: float = 0.0) -> tuple[object, ...]:
     """Compare a model's logits in one, two and three stages, and its answers after restores.
     Return the table's cells."""
     sharpen(file)
@@ -86,7 +88,9 @@ def check_model(file: Path) -> tuple[object, ...]:
     num_blocks = 3 + simulate(read_header(file)).window // BLOCK_TOKENS
     context = 2 * (num_blocks + 2) * BLOCK_TOKENS
     answers = [
-        check_restores(load_for_restores(directory, bounds, context), num_blocks)
+        check_restores(
+            load_for_restores(directory, bounds, context), num_blocks, tolerance=tolerance
+        )
         for bounds in {(0, layers), tuple(sorted({0, *cuts[:1], *cuts[-1:], layers}))}
     ]
     assert answers[0] == answers[-1], "a split changes the answer"
@@ -105,7 +109,7 @@ def check_architecture(generator: Path, architecture: str) -> str:
         file = Path(scratch, "model.gguf")
         cells: tuple[object, ...] = ("", "", "llama.cpp generates no model of it")
         if generate(generator, architecture, file):
-            result = pool.submit(check_model, file)
+            result = pool.submit(check_model, file, RESTORE_TOLERANCES.get(architecture, 0.0))
             error = result.exception()
             cells = ("", "", f"{FAILED}: {error!r}") if error else result.result()
     return f"| {architecture} | {' | '.join(map(str, cells))} |\n"
