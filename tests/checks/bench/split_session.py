@@ -219,6 +219,7 @@ class Session:
         request = self._build_request(self._history, self._lengths.reply)
         chunks: list[ChatChunk] = []
         timing = await time_request(self._api, request, on_chunk=chunks.append)
+        say(f"    {timing.cached_tokens or 0} of {timing.prompt_tokens} prompt tokens were cached")
         reply = "".join(map(_get_text, chunks))
         self._history.append({"role": "assistant", "content": reply})
         return timing
