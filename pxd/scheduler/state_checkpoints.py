@@ -5,7 +5,8 @@ large as the KV of thousands of tokens, so they lie only where later prompts are
 Positions count tokens. `CheckpointManager` applies these rules.
 
 A conversation gets:
-1. *Planned* checkpoints in each prompt (`choose_save_positions`). Each ends a chunk.
+1. *Planned* checkpoints in each prompt (`choose_save_positions`). Each ends a chunk. After a long
+   read, the last lies at a block's end, and only a roomy pool gets one at the very end, too.
 2. *Progress* checkpoints, which cost no pass: now and then after a chunk or a block of output, and
    after the answer. They are left out if they would cost others much.
 

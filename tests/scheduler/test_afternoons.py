@@ -314,16 +314,31 @@ def test_long_system_prompt_is_cached_to_its_end_once_it_recurs() -> None:
     assert [turn.rows[0].position for turn in turns] == [0, 2944, 3000]
 
 
-def test_client_that_removes_a_suffix_from_its_prompts_misses_only_once() -> None:
+@pytest.mark.parametrize("num_checkpoints", [1, 16])
+def test_client_that_removes_a_suffix_from_its_prompts_still_hits(num_checkpoints: int) -> None:
     def person() -> Client:
         chat = Chat("owner", 3000)
         for index in range(6):
             known = len(chat.tokens)
             yield (turn := chat.turn(150, 20))
-            assert index < 2 or turn.rows[0].position > known - BLOCK_TOKENS
+            assert index == 0 or turn.rows[0].position > known - BLOCK_TOKENS
             chat.tokens = chat.tokens[: turn.num_prompt_tokens - 2 * TAIL_TOKENS]
 
-    Replay(EXPERTS_IN_RAM._replace(host_checkpoints=1, disk_gib=0)).run(person())
+    Replay(EXPERTS_IN_RAM._replace(host_checkpoints=num_checkpoints, disk_gib=0)).run(person())
+
+
+def test_dropped_answers_leave_room_for_an_edit_of_the_last_message() -> None:
+    def person() -> Client:
+        chat = Chat("owner", 3000)
+        for num_in in (6000, 150, 150, 150, 150):
+            history = chat.tokens
+            yield chat.turn(num_in, 20)
+            chat.tokens = chat.tokens[:-20]
+        chat.tokens = history
+        yield (edit := chat.turn(150, 20))
+        assert edit.rows[0].position == len(history) - TAIL_TOKENS
+
+    Replay(EXPERTS_IN_RAM._replace(host_checkpoints=4, disk_gib=0)).run(person())
 
 
 def test_checkpoints_of_dropped_answers_are_not_written_to_disk() -> None:

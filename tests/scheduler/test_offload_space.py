@@ -139,14 +139,15 @@ def test_save_with_small_pool_or_disk_completes_without_blocking_requests(
         pipeline._capabilities, host_checkpoints=num_checkpoints, kv_tokens=32768, slot_bytes=2**21
     )
     pipeline._load()
+    system_prompt = [2] * (5 * BLOCK_TOKENS - 1) + [END]
     for length in range(400, 440, 5):
         before = pipeline.disk.copy()
-        pipeline.ask(message(1, length))
+        pipeline.ask(system_prompt + message(1, length))
         assert pipeline.disk == before
         if pipeline.scheduler.kv_cache.offload.is_behind:
             pipeline._run("all-now", max_steps=5)
     pipeline._load()
-    assert pipeline.ask(message(1, 440)) >= 400
+    assert pipeline.ask(system_prompt + message(1, 440)) >= 400
 
 
 def test_an_older_conversation_is_not_written_without_its_checkpoint() -> None:
