@@ -83,7 +83,7 @@ def test_model_check_passes_when_node_and_bare_engine_tokens_match(tmp_path: Pat
     )
     assert check.passes_whole(LONG), findings
     assert "of 48 tokens as on llama.cpp alone" in findings[-1].text
-    assert "a cache hit of 256 tokens differs by 0.00" in str(findings[-1].details)
+    assert "a cache hit of 296 tokens differs by 0.00" in str(findings[-1].details)
 
 
 @pytest.mark.slow

@@ -57,7 +57,9 @@ def test_stages_compute_what_transformers_does(tmp_path: Path, family: Family, l
     pipeline = ScheduledPipeline.load(reference.path, (0, 2, 4, 6), kinds, **disk)
     for case, error in islice(cases(reference, pipeline, length), 2):  # alone, and a prefix hit
         assert error < TOLERANCE, case
-    check_restores(pipeline)
+    # DeepSeek computes a short chunk token by token, which rotates its window. A restored window
+    # is in order, so attention sums the same terms in another order.
+    check_restores(pipeline, tolerance=1e-5 if family is DEEPSEEK_V4 else 0.0)
     assert mx.get_active_memory() < 1 << 40, "something was written outside of an array"
 
 

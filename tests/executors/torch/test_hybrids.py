@@ -186,7 +186,9 @@ def test_blocks_and_the_state_of_all_requests_fit_into_the_budget(tmp_path: Path
     ]
     spare = cache.spec.block_bytes  # for health checks
     held_bytes = sum(one.untyped_storage().nbytes() for one in held) - spare
-    checkpoint_bytes = info.capabilities.num_checkpoints * cache.spec.state_bytes
+    checkpoint_bytes = info.capabilities.num_checkpoints * (
+        cache.spec.state_bytes + cache.spec.block_bytes
+    )
     assert 0.9 * budget < held_bytes + checkpoint_bytes <= budget
     with pytest.raises(StepRejected, match="room for the state of"):
         pipeline.step([(info.capabilities.max_requests, 0, [1, 2], 1)])
