@@ -150,6 +150,19 @@ def test_save_with_small_pool_or_disk_completes_without_blocking_requests(
     assert pipeline.ask(system_prompt + message(1, 440)) >= 400
 
 
+@pytest.mark.parametrize(("num_messages", "num_cached"), [(2, 0), (4, 12)])
+def test_whole_checkpoint_of_short_chat_is_stored_before_eviction_unless_side_request(
+    num_messages: int, num_cached: int
+) -> None:
+    pipeline = Pipeline(4096, is_whole=True)
+    pipeline._capabilities = replace(pipeline._capabilities, host_checkpoints=1, kv_tokens=8192)
+    pipeline._load()
+    chat = message(1, 3) * num_messages
+    pipeline.ask(chat)
+    pipeline.ask(message(2, 120))
+    assert pipeline.ask(chat + message(3, 1)) == num_cached
+
+
 def test_an_older_conversation_is_not_written_without_its_checkpoint() -> None:
     pipeline = Pipeline(room=250)
     pipeline.ask(message(1, 100))
