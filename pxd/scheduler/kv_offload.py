@@ -203,7 +203,7 @@ class OffloadManager:
     ) -> None:
         """Make the blocks of an ended request candidates for storing.
 
-        In `hashes`, a block precedes those that depend on it. `length` is the request's, in blocks.
+        In `hashes`, a block precedes those that depend on it. `length` in blocks sets their worth.
         They must fit into `room`. With `ends`, a request can resume only after one of those.
         """
         self.touch(hashes)

@@ -18,7 +18,9 @@ It *keeps* its latest checkpoint of each `Role`, and only those go to disk. Its 
 3. Other conversations' replaced checkpoints.
 4. Those that the least recent conversation keeps, in the order of `Role`.
 
-What a long conversation keeps is written to disk before it gives way.
+Unless the pool is roomy, an answer's checkpoint goes as soon as a prompt has dropped that answer.
+What a long conversation keeps is written to disk before it gives way. If sequences are copied
+whole, any chat with earlier turns counts as long.
 """
 
 import hashlib
