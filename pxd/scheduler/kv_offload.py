@@ -117,7 +117,7 @@ class OffloadManager:
         self.num_new_tokens = 0
         """What ended requests have computed since blocks last became `overdue`."""
         self.is_rewriting = False
-        """Whether a small or failing disk has lost the latest conversation since its last save."""
+        """Whether a small or failing disk has lost a conversation within the last stride."""
         self._num_written = 0
         self._in_flight: dict[int, _InFlightCopy] = {}
         self._lost: list[_InFlightCopy] = []  # copies that wait for `resend`
@@ -314,8 +314,9 @@ class OffloadManager:
         """Record by how many blocks the latest candidates are ahead of their copy on disk."""
         stride = num_strides * MAX_UNSAVED_BLOCKS
         is_far_ahead = num_blocks >= stride and not self.overdue
-        self.is_rewriting = is_far_ahead and blocks_for(self.num_new_tokens) < stride
-        if is_far_ahead and not self.is_rewriting:
+        has_grown = blocks_for(self.num_new_tokens) >= stride
+        self.is_rewriting = (self.is_rewriting or is_far_ahead) and not has_grown
+        if is_far_ahead and has_grown:
             self.num_new_tokens = 0
             self.overdue = set(self._unstored)
             self._is_refresh_overdue = True

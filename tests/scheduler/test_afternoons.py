@@ -354,12 +354,20 @@ def test_checkpoints_of_dropped_answers_are_not_written_to_disk() -> None:
     assert 2 < (replay.written_bytes - kv_bytes) / HYBRID_MOE.state_bytes < 4
 
 
-@pytest.mark.parametrize("pause_s", [10, 60], ids=["busy", "idle"])
-def test_offload_writes_stay_bounded_if_disk_fits_only_one_of_two_chats(pause_s: float) -> None:
+@pytest.mark.parametrize(
+    ("pause_s", "has_side_requests"),
+    [(10, False), (60, False), (60, True)],
+    ids=["busy", "idle", "idle-after-side-request"],
+)
+def test_offload_writes_stay_bounded_if_disk_fits_only_one_of_two_chats(
+    pause_s: float, has_side_requests: bool
+) -> None:
     def agents() -> Client:
         chats = [Chat(key, 30_000) for key in ("agent", "subagent")]
-        for chat in chats * 10:
+        for seed, chat in enumerate(chats * 10):
             yield chat.turn(500, 8)
+            if has_side_requests:
+                yield Chat(chat.key, seed=seed).turn(200, 8)
             yield pause_s
 
     replay = Replay(Home(HYBRID_DENSE, "rtx-4090", 131_072, disk_gib=2))
