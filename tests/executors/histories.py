@@ -5,7 +5,6 @@ together, with wrong drafts, small pools, two salts, cancels, failed saves and r
 """
 
 import random
-from collections import Counter
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from unittest.mock import patch
@@ -38,14 +37,15 @@ class History:
         self._chats: list[tuple[list[int], list[int]]] = [(self._system, [])] * NUM_CHATS
         self._texts: dict[bytes, list[list[int]]] = {b"owner": [[]], b"guest": [[]]}  # by salt
         self._drafted: list[int] = []
-        self.events: Counter[str] = Counter()
+        self._has_failed = False
+        self._num_partial_hits = 0
 
     def run(self, num_sessions: int) -> None:
         for _ in range(num_sessions):
             self._restart()
             for _ in range(ROUNDS_PER_SESSION):
                 self._take_turns()
-        assert self.events["hits within a block"] >= num_sessions
+        assert self._num_partial_hits >= num_sessions
 
     def _message(self, length: int) -> list[int]:
         return [*self._dice.choices(range(5, 90), k=length), MESSAGE_END]
@@ -99,6 +99,8 @@ class History:
 
         can_draft = all(info.capabilities.can_rollback for info in pipeline.infos)
         with self._break_saves() as fault:
+            # A failed step's releases and copies are sent again with the next round's first step.
+            may_fail = fault is not None or self._has_failed
             outputs = pipeline.run(
                 prompts,
                 count,
@@ -106,13 +108,14 @@ class History:
                 stores=dice.choice(["all", "all-now", "evicted"]),
                 arrivals=[dice.choice([0, 0, 9]) for _ in prompts],
                 after_step=cancel_once,
-                may_fail=fault is not None or self.events["faults"] > 0,
+                may_fail=may_fail,
                 eos=eos,
                 cache_salt=salt,
                 message_ends=frozenset([MESSAGE_END]),
             )
-        self.events["faults"] += fault is not None and fault.called
-        self.events["cancels"] += len(cancelled)
+        self._has_failed = fault is not None and fault.called
+        if not may_fail:
+            assert sum(not output.has_finished for output in outputs) <= len(cancelled)
         texts = [prompt + output.tokens for prompt, output in zip(prompts, expected, strict=True)]
         for index, output in enumerate(outputs):
             prompt = prompts[index]
@@ -120,7 +123,7 @@ class History:
             assert prompt[: output.cached] in [text[: output.cached] for text in others]
             self._compare(output, expected[index])
             self._chats[chats[index]] = prompt, output.tokens
-            self.events["hits within a block"] += output.cached % BLOCK_TOKENS > 0
+            self._num_partial_hits += output.cached % BLOCK_TOKENS > 0
         self._texts[salt] += [*texts, *(prompts[i] + out.tokens for i, out in enumerate(outputs))]
 
     def _compare(self, output: Output, expected: Output) -> None:

@@ -39,6 +39,7 @@ class Output:
     top: list[Sequence[tuple[int, float]]] = field(default_factory=list)
     cached: int = 0
     vector: bytes = b""
+    has_finished: bool = False
 
 
 class Guesser:
@@ -162,6 +163,7 @@ class ScheduledPipeline:
                     output.top += (each.top for each in result.logprobs)
                     output.cached += result.cached
                     output.vector += result.vector
+                    output.has_finished = result.finish is not None
                 after_step()
             elif self.scheduler.kv_cache.offload.oldest_event is not None:
                 self._take_report()
