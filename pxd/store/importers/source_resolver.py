@@ -192,4 +192,5 @@ def _warn_of_awaited_memory(
     smaller = choose_files(entry, usual.present)
     if not smaller.plan.pipelines or smaller.repository.size >= choice.repository.size:
         return [warning, "To find a smaller model: `pxd search --all`"]
-    return [warning, f"For a smaller file, of lower quality: `pxd pull {smaller.repository.id}`"]
+    commands = f"`pxd pull {entry.name} --cancel`, then `pxd pull {smaller.repository.id}`"
+    return [warning, f"For a smaller file, of lower quality: {commands}"]
