@@ -348,7 +348,7 @@ def test_is_cut_is_set_after_max_unanswered_resends_until_result_arrives() -> No
     assert not window.is_cut
 
 
-def test_stage_window_bounds_unacknowledged_results() -> None:
+def test_stage_window_without_acks_admits_steps_but_keeps_few_results() -> None:
     window = StageWindow()
     for number in range(3 * MAX_WINDOW):
         step = replace(make_step(1, number), follows=number - 1 if number else None)

@@ -241,7 +241,9 @@ async def test_patched_weights_in_the_hubs_cache_are_neither_used_nor_deleted(
     assert intact_layers(file.parent, original) == {0, 1, 2}
 
 
-async def test_peers_get_only_verified_chunks(clock: MockClock, home: Home) -> None:
+async def test_peer_read_of_a_borrowed_blob_changed_on_disk_fails(
+    clock: MockClock, home: Home
+) -> None:
     original = write_random(home.root / "own", shards=1)
     await home.anna.pull(original)
     [blob] = [blob for blob in home.anna.store.disk.blobs.values() if blob.is_borrowed]

@@ -46,7 +46,7 @@ def test_restored_state_matches_recomputed_output_whole_and_split(
 
 @pytest.mark.parametrize("snapshots", [0, 3])
 @pytest.mark.parametrize("family", extended_except(INDEXED, "qwen4exp"))
-def test_rejected_draft_tokens_leave_nothing_in_an_indexer(
+def test_indexer_model_answer_is_independent_of_rejected_drafts(
     tmp_path: Path, family: str, snapshots: int
 ) -> None:
     pipeline = load_for_restores(model(family, tmp_path), (0, 4, LAYERS), snapshots=snapshots)
