@@ -14,6 +14,7 @@ from pxd.control.predict import make_idle_snapshot, predict
 from pxd.control.usual_cluster import UsualCluster, find_usual_cluster
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.file_choice import choose_files
+from pxd.store.importers.source_resolver import _warn_of_awaited_memory
 from pxd.units import GIB
 from pxd.wire import ModelOptions
 from scripts.lib.docs import SETUPS, Setup, node
@@ -67,6 +68,16 @@ def test_describe_awaited_names_a_machine_only_if_the_model_needs_it() -> None:
         small = choose_files(find_catalog_entry("qwen3:8b"), usual.nodes)
         assert usual.describe_awaited(large.inputs, large.plan) == f"a ({state})"
         assert not usual.describe_awaited(small.inputs, small.plan)
+
+
+def test_pull_that_awaits_a_machine_names_a_file_that_fits_without_it() -> None:
+    asleep, awake = name_machines(node("m4-pro-24"), node("m4-pro-24"))
+    usual = make_states([asleep, awake], asleep)["offline"]
+    entry = find_catalog_entry("qwen3.6:35b")
+    warning, advice = _warn_of_awaited_memory(entry, choose_files(entry, usual.nodes), usual)
+    assert "a (offline)" in warning
+    smaller = choose_files(entry, [awake]).repository.id
+    assert advice.endswith(f"`pxd pull qwen3.6:35b --cancel`, then `pxd pull {smaller}`")
 
 
 def test_usual_cluster_omits_a_forgotten_machine() -> None:

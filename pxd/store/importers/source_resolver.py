@@ -190,7 +190,8 @@ def _warn_of_awaited_memory(
         return []
     warning = f"Right now it does not fit with its context: it counts on the memory of {awaited}."
     smaller = choose_files(entry, usual.present)
-    if not smaller.plan.pipelines or smaller.repository.size >= choice.repository.size:
+    is_smaller = smaller.inputs.model.total_bytes < choice.inputs.model.total_bytes
+    if not (smaller.plan.pipelines and is_smaller):
         return [warning, "To find a smaller model: `pxd search --all`"]
     commands = f"`pxd pull {entry.name} --cancel`, then `pxd pull {smaller.repository.id}`"
     return [warning, f"For a smaller file, of lower quality: {commands}"]
