@@ -80,6 +80,16 @@ def test_pull_that_awaits_a_machine_names_a_file_that_fits_without_it() -> None:
     assert advice.endswith(f"`pxd pull qwen3.6:35b --cancel`, then `pxd pull {smaller}`")
 
 
+def test_pull_that_awaits_a_machine_does_not_offer_the_same_file_as_smaller() -> None:
+    records = name_machines(node("rtx-3060"), node("m4-16"), node("m4-16"))
+    usual = make_states(records, records[0])["offline"]
+    entry = find_catalog_entry("qwen3.8:27b")
+    choice = choose_files(entry, usual.nodes)
+    assert choose_files(entry, usual.present).repository == choice.repository
+    _, advice = _warn_of_awaited_memory(entry, choice, usual)
+    assert "pxd search" in advice
+
+
 def test_usual_cluster_omits_a_forgotten_machine() -> None:
     gone = make_former_member(node("m4-16"), "dead", 0, 0.0)
     assert not find_usual_cluster({}, [make_tombstone(gone, 0.0)]).nodes

@@ -190,7 +190,8 @@ def _warn_of_awaited_memory(
         return []
     warning = f"Right now it does not fit with its context: it counts on the memory of {awaited}."
     smaller = choose_files(entry, usual.present)
-    is_smaller = smaller.inputs.model.total_bytes < choice.inputs.model.total_bytes
+    chosen_bytes = entry.cost(choice.repository).total_bytes
+    is_smaller = entry.cost(smaller.repository).total_bytes < chosen_bytes
     if not (smaller.plan.pipelines and is_smaller):
         return [warning, "To find a smaller model: `pxd search --all`"]
     commands = f"`pxd pull {entry.name} --cancel`, then `pxd pull {smaller.repository.id}`"
