@@ -124,8 +124,8 @@ def _format_table(series: Sequence[Run]) -> Iterator[str]:
     first = series[0]
     busy_percent = max(run.busy_percent for run in series)
     yield f"**{first.model}**, `--link {first.link} --text {first.text}`, at `{first.commit}`."
-    pools = sorted({run.kv_tokens for run in series})
-    yield f"Each server has a KV pool of {' or '.join(map(number, pools))} tokens."
+    if pools := sorted({run.kv_tokens for run in series if run.kv_tokens}):
+        yield f"Each server has a KV pool of {' or '.join(map(number, pools))} tokens."
     yield f"{first.host}; at most {busy_percent:.0f} % busy before a start.\n"
     yield f"| each start | {' | '.join(first.times)} | pxd's speed |"
     yield "| --- " * (len(first.times) + 2) + "|"
