@@ -6,6 +6,7 @@ The last line of its output says how far it came.
 import ctypes
 import json
 import sys
+from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
 from statistics import median
@@ -18,12 +19,16 @@ from pxd.cluster.records import LLAMA_CPP
 from pxd.doctor.full.models import DEPTHS, KNOWN_LOGPROBS, KNOWN_PROMPT, write_tiny_model
 from pxd.executors.client.unusable_gpu import is_gpu_required
 from pxd.executors.llama_cpp import alone
-from pxd.executors.llama_cpp.context import ContextOptions, ContextSize, LlamaContext
+from pxd.executors.llama_cpp.context import Batch, ContextOptions, ContextSize, LlamaContext
+from pxd.executors.llama_cpp.graph_cut import join_rows
 from pxd.executors.llama_cpp.internals import SYMBOLS
-from pxd.executors.llama_cpp.library import LIBRARY_DIRECTORY, find_gpus
+from pxd.executors.llama_cpp.library import LIBRARY_DIRECTORY, find_gpus, llama
 from pxd.executors.llama_cpp.measure import measure
 from pxd.executors.llama_cpp.memory import find_paged_kv
-from pxd.executors.llama_cpp.model import LlamaModel
+from pxd.executors.llama_cpp.model import Embedding, LlamaModel
+from pxd.executors.llama_cpp.splits import find_graph_part
+from pxd.executors.llama_cpp.stage_header import keep_own_tensors
+from pxd.models.formats.gguf import read_header
 from pxd.settings import DEMO_MODEL
 
 MAX_ERROR_NATS = 0.25
@@ -47,6 +52,38 @@ def check_context(path: Path) -> None:
             sys.exit("pxd does not recognize the class of its KV cache")
 
 
+def compute_split_logits(path: Path, depth: int) -> Iterator[np.ndarray]:
+    """Yield the logits that predict `KNOWN_PROMPT`, from two stages with a restore."""
+    header = read_header(path)
+    stages = []
+    for layers in (range(depth // 2), range(depth // 2, depth)):
+        absent = header.tensors.keys() - keep_own_tensors(header, layers).tensors.keys()
+        options = ContextOptions(part=find_graph_part(header, layers, has_image_grids=False))
+        stages.append(LlamaContext(LlamaModel(header, absent=absent), ContextSize(256, 1), options))
+        stages[-1].set_threads(1)
+    tokens = np.array(KNOWN_PROMPT[:-1], np.int32)
+    # Most tokens follow the restore, as the median error decides.
+    for positions in np.split(np.arange(len(tokens), dtype=np.int32), [len(tokens) // 3]):
+        values = join_rows([Embedding(header)(tokens[positions])], tokens[positions])
+        for stage in stages:
+            batch = Batch(values, positions, 0 * positions, np.ones(len(positions), bool))
+            values = stage.decode(batch)
+            saved = stage.save(0)
+            llama.llama_memory_clear(stage.memory, True)
+            stage.load(0, saved)
+        yield from values
+
+
+def check_logits(rows: list[np.ndarray], depth: int, problem: str) -> None:
+    known = json.loads(KNOWN_LOGPROBS.read_text())[f"{DEMO_MODEL} {depth}"]
+    errors = [
+        abs(logits[token] - np.logaddexp.reduce(logits) - logprob)
+        for logits, token, logprob in zip(rows, KNOWN_PROMPT[1:], known, strict=True)
+    ]
+    if not np.isfinite(errors).all() or median(errors) > MAX_ERROR_NATS:
+        sys.exit(problem)
+
+
 def main(backend: str) -> None:
     check_symbols()
     library = LIBRARY_DIRECTORY / f"libggml-{backend}.so"
@@ -63,14 +100,10 @@ def main(backend: str) -> None:
         score = alone.load(path)
         first, *tokens = KNOWN_PROMPT
         rows = list(score([first], tokens))
+        split_rows = list(compute_split_logits(path, depth))
     print("computed", flush=True)
-    known = json.loads(KNOWN_LOGPROBS.read_text())[f"{DEMO_MODEL} {depth}"]
-    errors = [
-        abs(logits[token] - np.logaddexp.reduce(logits) - logprob)
-        for logits, token, logprob in zip(rows, tokens, known, strict=True)
-    ]
-    if not np.isfinite(errors).all() or median(errors) > MAX_ERROR_NATS:
-        sys.exit("a tiny model gives wrong answers")
+    check_logits(rows, depth, "a tiny model gives wrong answers")
+    check_logits(split_rows, depth, "a tiny model gives wrong answers when split and restored")
 
 
 if __name__ == "__main__":

@@ -116,7 +116,7 @@ class ReadyExecutors:
         self._cached_refusals: dict[tuple[str, str], str] = {}
         """Why the preferred kind refuses some files, which saves a process the next time."""
         self._gguf_outcomes: dict[str, dict[str, bytes]] = {}
-        """A GGUF model's split proofs and template test, by file digest, for all variants."""
+        """A GGUF model's cuts and template test, by file digest, for all variants."""
 
     def _find_kinds_for_format(self, gguf: bool) -> dict[str, int]:
         """Return the kinds for a format, the preferred one first, each with its first device."""

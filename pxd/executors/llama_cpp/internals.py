@@ -11,20 +11,21 @@ from enum import StrEnum
 CACHE_SIZE_LOG = re.compile(r"[:,] size = +([\d.]+) MiB")
 COMPUTE_BUFFER_LOG = re.compile(r"(\S+) compute buffer size = *([\d.]+) MiB")
 
-GRAPH_RESERVE = "_Z19llama_graph_reserveP13llama_contextjjj"
+KV_STATE_CLEAR = "_ZN14llama_kv_cache11state_clearEi"
 MTMD_MEMORY_USAGE = "_Z21mtmd_get_memory_usagePKc19mtmd_context_params"
 
 
 class MemoryClass(StrEnum):
     """The implementations of `llama_memory_t` that pxd tells apart.
 
-    `iswa` is interleaved sliding-window attention, and `dsa` is DeepSeek's sparse attention.
+    `iswa` is interleaved sliding-window attention, and `dsa` and `msa` are sparse attention.
     """
 
     KV = "llama_kv_cache"
     ISWA = "llama_kv_cache_iswa"
     DSA = "llama_kv_cache_dsa"
     DSA_ISWA = "llama_kv_cache_dsa_iswa"
+    MSA = "llama_kv_cache_msa"
     DSV4 = "llama_kv_cache_dsv4"
     RECURRENT = "llama_memory_recurrent"
     HYBRID = "llama_memory_hybrid"
@@ -43,10 +44,23 @@ ATTENTION_GETTERS = {
     MemoryClass.DSA_ISWA: "_ZNK23llama_kv_cache_dsa_iswa7get_dsaEv",
 }
 """The classes that wrap several memories, each with the method that leads to full attention."""
+KV_GETTERS = (
+    *ATTENTION_GETTERS.items(),
+    (MemoryClass.ISWA, "_ZNK19llama_kv_cache_iswa7get_swaEv"),
+    (MemoryClass.DSA_ISWA, "_ZNK23llama_kv_cache_dsa_iswa7get_swaEv"),
+    (MemoryClass.DSA, "_ZNK18llama_kv_cache_dsa7get_mlaEv"),
+    (MemoryClass.DSA, "_ZNK18llama_kv_cache_dsa7get_lidEv"),
+    (MemoryClass.MSA, "_ZNK18llama_kv_cache_msa8get_baseEv"),
+    (MemoryClass.MSA, "_ZNK18llama_kv_cache_msa7get_idxEv"),
+    (MemoryClass.DSV4, "_ZNK19llama_kv_cache_dsv47get_rawEv"),
+    (MemoryClass.HYBRID_IDX, ATTENTION_GETTERS[MemoryClass.HYBRID]),
+    (MemoryClass.HYBRID_IDX, "_ZNK23llama_memory_hybrid_idx11get_mem_idxEv"),
+)
+"""The methods that lead to all KV, also that of windows and indexers."""
 
 SYMBOLS = (
-    GRAPH_RESERVE,
+    KV_STATE_CLEAR,
     MTMD_MEMORY_USAGE,
     *(memory_class.vtable_symbol for memory_class in MemoryClass),
-    *ATTENTION_GETTERS.values(),
+    *(getter for _, getter in KV_GETTERS),
 )

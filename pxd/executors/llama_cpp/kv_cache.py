@@ -104,6 +104,8 @@ class LlamaKVCache(PagedKVCache):
         self._remove_sequences(requests)
 
     def discard(self, requests: Collection[int]) -> Collection[int]:
+        for request in self._running.keys() & requests:
+            self.context.erase_kv(self.sequence_of(request))
         self._remove_sequences(requests)
         return super().discard(requests)
 
@@ -237,7 +239,7 @@ class SharedPrefixCache(LlamaKVCache):
     def discard(self, requests: Collection[int]) -> Collection[int]:
         blocks = self._tables.blocks_in_use()
         lost = super().discard(requests)
-        self._cells.remove(blocks - self._tables.blocks_in_use())
+        self._cells.erase(blocks - self._tables.blocks_in_use())
         return lost
 
     def clear(self) -> None:

@@ -12,6 +12,7 @@ import psutil
 from pxd.cluster.records import LLAMA_CPP, Device
 from pxd.executors.client.unusable_gpu import fail_if_gpu_required
 from pxd.executors.llama_cpp.library import count_cores, declare, find_gpus, ggml
+from pxd.executors.llama_cpp.structs import DeviceProperties, InitParams
 from pxd.executors.loading.device_speed import estimate_gpu_context_bytes, measure_speed
 from pxd.executors.protocol import ExecutorError
 from pxd.machine import hardware
@@ -24,45 +25,19 @@ _F32 = 0  # GGML_TYPE_F32
 _F16 = 1  # GGML_TYPE_F16
 _POINTER = ctypes.c_void_p
 _INT = ctypes.c_int
-_SIZE = ctypes.c_size_t
 _TEXT = ctypes.c_char_p
 
 
-class _Properties(ctypes.Structure):
-    """`ggml_backend_dev_props`."""
-
-    _fields_ = (
-        ("name", _TEXT),
-        ("description", _TEXT),
-        ("free", _SIZE),
-        ("total", _SIZE),
-        ("type", _INT),
-        ("pci_id", _TEXT),
-        ("capabilities", ctypes.c_bool * 32),
-    )
-
-
-class _InitParams(ctypes.Structure):
-    _fields_ = (("size", _SIZE), ("buffer", _POINTER), ("no_alloc", ctypes.c_bool))
-
-
-declare("ggml_backend_dev_get_props", None, _POINTER, ctypes.POINTER(_Properties))
+declare("ggml_backend_dev_get_props", None, _POINTER, ctypes.POINTER(DeviceProperties))
 declare("ggml_backend_dev_by_type", _POINTER, _INT)
 declare("ggml_backend_dev_init", _POINTER, _POINTER, _TEXT)
-declare("ggml_init", _POINTER, _InitParams)
-declare("ggml_free", None, _POINTER)
-declare("ggml_new_tensor_2d", _POINTER, _POINTER, _INT, ctypes.c_int64, ctypes.c_int64)
-declare("ggml_mul_mat", _POINTER, _POINTER, _POINTER, _POINTER)
-declare("ggml_new_graph", _POINTER, _POINTER)
-declare("ggml_build_forward_expand", None, _POINTER, _POINTER)
 declare("ggml_backend_alloc_ctx_tensors", _POINTER, _POINTER, _POINTER)
 declare("ggml_backend_buffer_clear", None, _POINTER, ctypes.c_uint8)
-declare("ggml_backend_buffer_free", None, _POINTER)
 declare("ggml_backend_graph_compute", _INT, _POINTER, _POINTER)
 
 
-def _read_properties(device: int) -> _Properties:
-    properties = _Properties()
+def _read_properties(device: int) -> DeviceProperties:
+    properties = DeviceProperties()
     ggml.ggml_backend_dev_get_props(device, properties)
     return properties
 
@@ -78,7 +53,7 @@ def _find_hardware_gpus() -> list[int]:
 
 def free_gpu_memory() -> int:
     """Return the free bytes of the GPU that this process sees."""
-    return sum(_read_properties(gpu).free for gpu in _find_hardware_gpus())
+    return sum(_read_properties(gpu).memory_free for gpu in _find_hardware_gpus())
 
 
 def measure() -> Device:
@@ -103,23 +78,24 @@ def measure() -> Device:
             buffers.close()  # Free the tensors of the previous product.
             return _build_matmul(backend, buffers, rows, inputs, outputs, dtype)
 
-        free = _read_properties(device).free if has_own_memory else None
-        tflops, bandwidth = measure_speed(make_matmul, initial.total, on_cpu=not gpus, free=free)
+        free = _read_properties(device).memory_free if has_own_memory else None
+        tflops, bandwidth = measure_speed(
+            make_matmul, initial.memory_total, on_cpu=not gpus, free=free
+        )
+    # The GPU memory that the runtime keeps, now that the tensors are freed.
+    runtime_bytes = initial.memory_free - _read_properties(device).memory_free
     return Device(
         kind=kind,
         name=(initial.description.decode() if gpus else hardware.device_name())[:128],
-        memory=initial.total if has_own_memory else host_bytes,
+        memory=initial.memory_total if has_own_memory else host_bytes,
         # How much of the host's memory a GPU without its own may use; 0 for other devices.
-        memory_limit=initial.total if gpus and not has_own_memory else 0,
+        memory_limit=initial.memory_total if gpus and not has_own_memory else 0,
         tflops=tflops,
         bandwidth=bandwidth,
         executors=(LLAMA_CPP,),
-        # The GPU memory that the runtime keeps, now that the tensors are freed.
-        overhead=estimate_gpu_context_bytes(initial.free - _read_properties(device).free)
-        if has_own_memory
-        else 0,
+        overhead=estimate_gpu_context_bytes(runtime_bytes) if has_own_memory else 0,
         integrated=integrated,
-        uuid=(initial.pci_id or b"").decode()[:64],
+        uuid=(initial.device_id or b"").decode()[:64],
     )
 
 
@@ -131,7 +107,7 @@ def _build_matmul(
     Closing `buffers` frees its tensors.
     """
     # The 1 MiB is for the graph and the tensors' structs. Their data is allocated below.
-    context = ggml.ggml_init(_InitParams(size=1 << 20, buffer=None, no_alloc=True))
+    context = ggml.ggml_init(InitParams(mem_size=1 << 20, no_alloc=True))
     buffers.callback(ggml.ggml_free, context)
     weight = ggml.ggml_new_tensor_2d(context, _F32 if dtype == "float32" else _F16, inputs, outputs)
     x = ggml.ggml_new_tensor_2d(context, _F32, inputs, rows)

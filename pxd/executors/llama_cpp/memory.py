@@ -8,6 +8,7 @@ llama.h edits all three together, but a cached prefix must hold KV alone. Each p
 
 import ctypes
 
+from pxd.executors.llama_cpp import internals
 from pxd.executors.llama_cpp.internals import ATTENTION_GETTERS, MemoryClass
 from pxd.executors.llama_cpp.library import declare, llama
 
@@ -35,6 +36,20 @@ def find_paged_kv(memory: int, *, has_state: bool) -> int | None:
         return NULL_MEMORY
     is_plain = memory_class in (MemoryClass.KV, MemoryClass.DSA)
     return memory if is_plain and not has_state else None
+
+
+def erase_kv(memory: int | None, sequence: int) -> None:
+    """Remove a sequence's KV, and fill the cells that no other sequence has with zeros.
+
+    Some attention kernels multiply masked cells by 0, so a NaN in a free cell reaches all requests.
+    """
+    memory_class = _find_class(memory) if memory else None
+    if memory_class == MemoryClass.KV:
+        declare(internals.KV_STATE_CLEAR, None, ctypes.c_void_p, ctypes.c_int32)(memory, sequence)
+    for wrapper_class, getter in internals.KV_GETTERS:
+        if memory_class == wrapper_class:
+            get_part = declare(getter, ctypes.c_void_p, ctypes.c_void_p)
+            erase_kv(get_part(memory), sequence)
 
 
 def can_remove_last_positions(memory: int) -> bool:

@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from pxd.executors.llama_cpp.context import LlamaContext
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.wire import MAX_PARALLEL
+from pxd.wire import MAX_CONTEXT, MAX_PARALLEL
 
 PARKING_HOLDER = MAX_PARALLEL
 """Holds the KV of a running sequence whose id is needed for a moment."""
@@ -66,6 +66,14 @@ class SharedCells:
             self._holders_at[slot.position].remove(slot.holder)
         for holder, positions in _merge_adjacent(removed):
             self._context.remove_kv(holder, positions)
+
+    def erase(self, blocks: Iterable[int]) -> None:
+        """Remove blocks, and zero their cells. llama.cpp is fast only for adjacent cells."""
+        for block in self._slots.keys() & blocks:
+            self.share([block], PARKING_HOLDER)
+            self.remove([block])
+            self._context.erase_kv(PARKING_HOLDER)
+            self._context.remove_kv(PARKING_HOLDER, range(MAX_CONTEXT))
 
     def clear(self) -> None:
         self.remove(list(self._slots))

@@ -1,9 +1,9 @@
 """Presents a header and tensors of other files to llama.cpp as one GGUF file, without a copy.
 
-llama.cpp cannot load a part of a file, but it can read from a C stream that calls back into Python.
+That lets pxd change a header: llama.cpp can read from a C stream that calls back into Python.
 
 This virtual file is the encoded header, followed by each tensor's bytes, which are read on demand
-from the real file. A tensor without a path is a placeholder, and reads as zeros.
+from the real file.
 """
 
 import ctypes
@@ -63,7 +63,7 @@ class _VirtualFile:
             return 0
         tensor = self._tensors[index]
         inner_offset = position - self._offsets[index]
-        if tensor.path is None or inner_offset >= tensor.nbytes:  # a placeholder, or padding
+        if tensor.path is None or inner_offset >= tensor.nbytes:  # padding
             count = min(size, self._offsets[index + 1] - position)
             ctypes.memset(address, 0, count)
             return count

@@ -2,6 +2,12 @@
 
 import re
 
+from pxd.executors.llama_cpp.structs import tensor_at
+from pxd.models.gguf.layer_loop import LayerLoop
+
+NO_LAYER = -1
+EMBEDDING_TABLE = -2
+
 _LAYER_INDEX = re.compile(
     rb"(?<=^blk\.)\d+"  # a weight: blk.7.attn_q.weight
     rb"|(?<=_l)\d+$"  # KV or recurrent state: cache_k_l7
@@ -16,11 +22,16 @@ def parse_layer_index(name: bytes) -> int | None:
     return int(match[0]) if match else None
 
 
-def strip_layer_index(name: bytes) -> bytes:
-    """Return the name that a tensor has in all layers: b"cache_k_l" for b"cache_k_l7"."""
-    return _LAYER_INDEX.sub(b"", name)
+def layer_at(loop: LayerLoop, address: int) -> int:
+    """Return the file's layer that has a weight or cache; or `EMBEDDING_TABLE` or `NO_LAYER`."""
+    name = tensor_at(address).name
+    if (index := parse_layer_index(name)) is not None:
+        return loop.stored_layer(index)
+    if name.startswith(b"token_embd.weight"):
+        return EMBEDDING_TABLE
+    return 0 if b"token_embd." in name else NO_LAYER  # The first stage has all other tables.
 
 
 def is_cache_name(name: bytes) -> bool:
     """Whether a tensor with this name holds KV or recurrent state."""
-    return _CACHE_NAME.fullmatch(strip_layer_index(name)) is not None
+    return _CACHE_NAME.fullmatch(_LAYER_INDEX.sub(b"", name)) is not None

@@ -58,8 +58,8 @@ def is_long_enough(
 ) -> bool:
     """Whether layers [start, end) are enough for a stage.
 
-    With sliding windows, llama.cpp needs two. A hybrid's stage needs a recurrent layer and one with
-    attention. The sequences say, in any unit, which layers have KV, state and a window.
+    A hybrid's stage budgets both blocks and checkpoints, so it gets a layer of each kind; with
+    windows, any two. The sequences say, in any unit, which layers have KV, state and a window.
     """
     if not any(state) or not any(kv):
         return True

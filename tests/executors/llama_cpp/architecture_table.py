@@ -19,6 +19,7 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from scripts.packaging.llama_cpp_source import llama_cpp_source
 from tests.executors.llama_cpp.answers import load_for_restores
 from tests.executors.llama_cpp.plain import batch_logits
+from tests.executors.llama_cpp.same_cuts import check_same_cuts
 from tests.executors.restores import check_restores
 from tests.models.model_directory import make_model_directory
 from tests.simulated_card.build import installed_libraries
@@ -97,6 +98,7 @@ def check_model(file: Path, tolerance: float = 0.0) -> tuple[object, ...]:
     expected = batch_logits(file, layers, ())
     if not cuts:
         return layers, "", "whole: " + description.unsupported.partition(": ")[2]
+    check_same_cuts(file)
     for chosen in {(cuts[len(cuts) // 2],), tuple(sorted({cuts[0], cuts[-1]}))}:
         if not (batch_logits(file, layers, chosen) == expected).all():
             return layers, "", f"{FAILED}: the logits differ with cuts at {chosen}"
@@ -133,7 +135,7 @@ def main() -> None:
     TABLE.write_text(introduction + COLUMNS + "".join(sorted(rows.values())))
     print(f"{sum(f'| {EXACT} |' in row for row in rows.values())} of {len(rows)} split exactly")
     if failed := [name for name, row in rows.items() if FAILED in row]:
-        sys.exit(f"{', '.join(failed)} failed; split_proof.py's NEVER_SPLIT keeps a model whole")
+        sys.exit(f"{', '.join(failed)} failed; splits.py's NEVER_SPLIT keeps a model whole")
 
 
 if __name__ == "__main__":

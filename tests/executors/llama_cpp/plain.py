@@ -37,6 +37,15 @@ class PlainLlama:
         assert llama.llama_decode(self.context, llama.llama_batch_get_one(ids, len(ids))) == 0
         return self.logits()
 
+    def decode_all(self, tokens: Sequence[int]) -> tuple[np.ndarray, np.ndarray]:
+        """Return the logits ``(tokens, vocab)``, and final hidden states ``(tokens, hidden)``."""
+        llama.llama_set_embeddings(self.context, True)  # This makes all tokens outputs.
+        vocab_size = len(self.decode(tokens))
+        width = llama.llama_model_n_embd(self.model)
+        logits = llama.llama_get_logits(self.context)[: len(tokens) * vocab_size]
+        hidden = llama.llama_get_embeddings(self.context)[: len(tokens) * width]
+        return np.reshape(logits, (-1, vocab_size)), np.reshape(hidden, (-1, width))
+
     def logits(self) -> np.ndarray:
         """Of the last token, float32 ``(vocab,)``."""
         size = llama.llama_vocab_n_tokens(llama.llama_model_get_vocab(self.model))
@@ -52,10 +61,16 @@ def load_stages(
 ) -> tuple[Pipeline, list[np.ndarray]]:
     """Also returns the list that gets the logits of each step."""
     # Earlier stages are in reference cycles, and the collector does not see llama.cpp's memory.
-    # Gigabytes of them would slow down every fork of the split proofs.
+    # Gigabytes of them would slow down every fork.
     gc.collect()
     directory = make_model_directory(file, file.parent / "linked")
-    pipeline, logits = Pipeline.load(directory, layers, cuts, ("llama.cpp",), variant), []
+    pipeline = Pipeline.load(directory, layers, cuts, ("llama.cpp",), variant)
+    return pipeline, record_logits(pipeline)
+
+
+def record_logits(pipeline: Pipeline) -> list[np.ndarray]:
+    """Let all stages use one thread, and return a list that gets the logits of each step."""
+    logits: list[np.ndarray] = []
     for engine in pipeline.engines:
         runner: Any = engine.runner
         runner._threads = ThreadCount(1)  # Attention rounds differently with more.
@@ -67,7 +82,7 @@ def load_stages(
         return output
 
     runner.forward = record
-    return pipeline, logits
+    return logits
 
 
 def batch_logits(file: Path, layers: int, cuts: Sequence[int]) -> np.ndarray:

@@ -117,6 +117,16 @@ def test_restored_cache_with_an_image_matches_recomputed_output(tmp_path: Path, 
         check_restores(pipeline, blocks_for(len(tokens)) + 1, tokens, images=images)
 
 
+def test_unsplit_model_with_image_grids_is_not_cut(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr("pxd.executors.llama_cpp.context.GraphCutter")
+    file = tiny_seeing_gguf("qwen2vl_merger", LAYERS, tmp_path)
+    pipeline, _ = load_stages(file, LAYERS, (), SEEING)
+    assert pipeline.infos[0].capabilities.takes_images
+    assert len(pipeline.generate([1, 2, 3], 2)) == 2
+
+
 def test_every_kind_of_projector_is_tested() -> None:
     assert KINDS.keys() <= MODELS.keys()
 

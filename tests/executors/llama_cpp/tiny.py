@@ -7,7 +7,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from pxd.models.formats.gguf import encode_value, write_file
+from pxd.models.formats.gguf import INT32, UINT32, encode_value, write_file
 
 WIDTH, HEAD, FFN, EXPERTS = 64, 32, 32, 4
 SHORT_WINDOW = 24
@@ -24,6 +24,9 @@ TEMPLATE = (
     "{% if add_generation_prompt %}<|im_start|>assistant\n{% endif %}"
 )
 VOCAB_SIZE = 320
+_FLOAT32_MATRICES = re.compile(
+    "conv1d|_conv$|_conv_base|_ape|_clip|_query|_rel_bias|position|engram_gate"
+)
 
 
 def _norms(names: str, size: int = WIDTH) -> Shapes:
@@ -411,7 +414,67 @@ LOOPED_FAMILIES = {
     ),
     "nanbeige": Family("nanbeige", (8,), LLAMA, {"num_loops": 2}),
 }
-"""Their layers run several times, so they are never split."""
+"""Their layers run several times, so they are split only outside that loop."""
+
+_KV_SOURCES = [2, 4, 6, 8]
+_NGRAM_LAYERS = [1, 6]
+
+
+def _deepseek41_layer(i: int) -> Shapes:
+    v4_layer: Any = FAMILIES["deepseek4"].layer
+    shapes = {name: shape for name, shape in v4_layer(3).items() if "compressor" not in name}
+    if i in _KV_SOURCES:
+        shapes |= {
+            "attn_compressor_kv": (WIDTH, WIDTH), "attn_compressor_norm": (WIDTH,),
+            "attn_compressor_gate": (WIDTH, WIDTH) if i < _KV_SOURCES[-1] else (),
+            "indexer.attn_k": (WIDTH, 128), "indexer.k_norm": (128,),
+            "indexer.proj": (WIDTH, 8), "indexer.attn_q_b": (WIDTH, 8 * 128),
+        }  # fmt: skip
+    if i in _NGRAM_LAYERS:
+        shapes |= {"engram_kv": (4 * 32, 5 * WIDTH), "engram_gate": (WIDTH, 4)}
+    return shapes
+
+
+def _kimi_k3_layer(i: int) -> Shapes:
+    linear = KDA | {"ssm_a": (2,), "ssm_g_a": (), "ssm_g_b": (), "ssm_g": (WIDTH, 64)}
+    attention = MLA | LOW_RANK_QUERIES if i % 4 == 3 else linear
+    return _deepseek(attention)(i) | _norms("attn_res_score ffn_res_score")
+
+
+WIDE_CUT_FAMILIES = {
+    "deepseek41": Family(
+        "deepseek41",
+        (12,),
+        _deepseek41_layer,
+        DEEPSEEK4 | {
+            "hash_layer_count": 0, "attention.compress_ratios": [0] * 2 + [2] * 6 + [1] * 4,
+            "attention.kv_source_layers": encode_value(UINT32, _KV_SOURCES),
+            "attention.indexer.source_layers": encode_value(UINT32, _KV_SOURCES),
+            "attention.indexer.candidate_source_layer": encode_value(INT32, _KV_SOURCES[-1]),
+            "attention.indexer.candidate_top_k_blocks": 8, "attention.indexer.top_k": 16,
+            "attention.indexer.candidate_block_size": 8, "attention.indexer.head_count": 8,
+            "ple.layers": encode_value(UINT32, _NGRAM_LAYERS), "ple.ngram_size": 3,
+            "ple.heads_per_ngram": 2, "embedding_length_per_layer_input": 32,
+            "ple.layer_multipliers": encode_value(UINT64, [*range(3, 15, 2)]),
+            "ple.head_offsets": encode_value(UINT64, [*range(0, 808, 101)]),
+            "ple.head_vocab_sizes": encode_value(UINT64, [101] * 8),
+            "engram.pad_token_id": 2, "engram.token_map": [*range(VOCAB_SIZE)],
+        },
+        UNTIED | {"per_layer_token_embd": (32, 808)},
+    ),
+    "kimi-k3": Family(
+        "kimi-k3",
+        (12,),
+        _kimi_k3_layer,
+        V3 | SSM | SPARSE | {
+            "kda.head_dim": 32, "attention.head_count_kv": lambda i: int(i % 4 == 3),
+            "attn_res.block_size": 4, "activation.situ_beta": 4.0,
+            "activation.situ_linear_beta": 25.0,
+        },
+        UNTIED | _norms("output_res_score"),
+    ),
+}  # fmt: skip
+"""Several tensors cross their cuts."""
 
 
 def short_window(family: str) -> dict[str, int]:
@@ -432,7 +495,7 @@ def tiny_gguf(
 
     `settings` replace the family's, such as `context_length`. `special` are further special tokens.
     """
-    families = FAMILIES | LOOPED_FAMILIES | FIXED_DEPTH_FAMILIES
+    families = FAMILIES | LOOPED_FAMILIES | FIXED_DEPTH_FAMILIES | WIDE_CUT_FAMILIES
     architecture, _, layer, defaults, others, mtp = families[family]
     blocks = [layer(i) if callable(layer) else layer for i in range(layers)]
     blocks += [MTP | mtp] if mtp else []
@@ -476,7 +539,7 @@ def write_gguf(path: Path, metadata: Mapping[str, Any], shapes: Shapes) -> Path:
             values = 1 + 0.1 * values
         else:
             values *= shape[0] ** -0.5
-            if not re.search("conv1d|_conv$|_conv_base|_ape|_clip|_query|_rel_bias|position", name):
+            if not _FLOAT32_MATRICES.search(name):
                 values = values.astype(np.float16)
         named = ".weight" in name or name.endswith(
             ("bias", ".scale", "ssm_a", "ssm_d", "img_break", "_conv_base")

@@ -1,0 +1,153 @@
+"""The guards around a cut graph, and the traps in llama.cpp that the cutter avoids."""
+
+import ctypes
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+pytest.importorskip("llama_cpp")
+
+from pxd.executors.llama_cpp import structs
+from pxd.executors.llama_cpp.context import Batch
+from pxd.executors.llama_cpp.dataflow import Cut, Dataflow
+from pxd.executors.llama_cpp.graph import Graph
+from pxd.executors.llama_cpp.graph_cut import GraphCutter
+from pxd.executors.llama_cpp.library import ggml
+from pxd.executors.llama_cpp.loader import load_runner
+from pxd.executors.llama_cpp.runner import LlamaRunner
+from pxd.executors.llama_cpp.struct_check import check_structs
+from pxd.executors.llama_cpp.structs import INPUT_FLAG, tensor_at
+from pxd.executors.protocol import LoadSpec, StageRejected
+from tests.executors.llama_cpp.plain import load_stages
+from tests.executors.llama_cpp.same_cuts import check_same_cuts
+from tests.executors.llama_cpp.tiny import tiny_gguf
+from tests.models.model_directory import make_model_directory
+from tests.simulated_card.card import skip_without_card
+
+LAYERS = 12
+
+
+def load(family: str, root: Path, start: int, end: int, **spec: Any) -> LlamaRunner:
+    directory = make_model_directory(tiny_gguf(family, LAYERS, root), root / "linked")
+    return load_runner(LoadSpec(path=str(directory), start=start, end=end, **spec), lambda _: None)
+
+
+@pytest.fixture
+def graphs(monkeypatch: pytest.MonkeyPatch) -> list[Graph]:
+    """All graphs that were cut. Only the last is valid."""
+    recorded: list[Graph] = []
+    cut = GraphCutter.cut
+
+    def record(cutter: GraphCutter, graph: Graph) -> None:
+        cut(cutter, graph)
+        recorded.append(graph)
+
+    monkeypatch.setattr(GraphCutter, "cut", record)
+    return recorded
+
+
+@pytest.mark.parametrize("layers", [(0, 6), (6, LAYERS)], ids=["outputs", "inputs"])
+def test_swap_of_two_crossing_tensors_fails_the_load(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, layers: tuple[int, int]
+) -> None:
+    find_cut = Dataflow.find_cut
+
+    def swap(dataflow: Dataflow, layer: int) -> Cut | None:
+        cut = find_cut(dataflow, layer)
+        return cut and cut._replace(crossing=cut.crossing[::-1])
+
+    monkeypatch.setattr(Dataflow, "find_cut", swap)
+    with pytest.raises(StageRejected, match="cross the cut instead of"):
+        load("kimi-k3", tmp_path, *layers)
+
+
+@pytest.mark.parametrize("family", ["deepseek41", "kimi-k3", "inkling"])
+def test_same_tensors_cross_on_any_device(tmp_path: Path, family: str) -> None:
+    skip_without_card()
+    check_same_cuts(tiny_gguf(family, LAYERS, tmp_path))
+
+
+@pytest.mark.usefixtures("card")
+def test_stage_on_a_gpu_keeps_flash_attention(tmp_path: Path, graphs: list[Graph]) -> None:
+    context = load("llama", tmp_path, 4, 7).kv_cache.context
+    context.decode_dummy_token(0)
+    ops = [ggml.ggml_op_name(tensor_at(node).op) for node in graphs[-1].nodes().tolist()]
+    assert sum(op.startswith(b"FLASH_ATTN_EXT") for op in ops) == 3
+
+
+def test_ggml_sees_the_size_of_a_mask_that_only_other_stages_use(
+    tmp_path: Path, graphs: list[Graph]
+) -> None:
+    context = load("gemma3", tmp_path, 1, 3).kv_cache.context  # only layers with windows
+    context.decode_dummy_token(0)
+    inputs = {leaf for leaf in graphs[-1].leaves().tolist() if tensor_at(leaf).flags & INPUT_FLAG}
+    assert sum(b"mask" in tensor_at(leaf).name for leaf in inputs) == 2
+    # ggml compares only the operands of nodes with the memory that it has planned for them.
+    assert inputs <= {leaf for node in graphs[-1].nodes().tolist() for leaf in tensor_at(node).src}
+
+
+def test_only_other_stages_weights_are_absent_beside_the_cpus_buffer_type(
+    tmp_path: Path, graphs: list[Graph]
+) -> None:
+    runner = load("llama", tmp_path, 4, 7)
+    runner.kv_cache.context.decode_dummy_token(0)
+    leaves = [tensor_at(leaf) for leaf in graphs[-1].leaves().tolist()]
+    weights = [leaf for leaf in leaves if leaf.name.startswith(b"blk.")]
+    assert {weight.name.split(b".")[1] for weight in weights} == {b"4", b"5", b"6"}
+    allocated = sum(
+        structs.BackendBuffer.from_address(buffer).size
+        for buffer in {weight.buffer for weight in weights}
+    )
+    assert allocated < (tmp_path / "model.gguf").stat().st_size / 3
+
+
+def test_token_ids_do_not_outweigh_hidden_states_in_a_health_check(tmp_path: Path) -> None:
+    pipeline, _ = load_stages(tiny_gguf("llama", 3, tmp_path), 3, (1, 2))
+    runner: Any = pipeline.engines[1].runner
+    rows = np.full((1, runner.input_width("f32")), -1, np.float32)
+    zero = np.zeros(1, np.int32)
+    assert runner.kv_cache.context.decode(Batch(rows, zero, zero, np.ones(1, bool)))[0, -1] == 0
+
+
+@pytest.mark.parametrize("length", [4, 100, -1], ids=["count", "spans", "values"])
+def test_truncated_state_of_a_stage_is_refused(tmp_path: Path, length: int) -> None:
+    context = load("qwen35", tmp_path, 4, 8).kv_cache.context
+    context.decode_dummy_token(0)
+    with pytest.raises(RuntimeError, match="a saved sequence"):
+        context.load(0, context.save(0)[:length])
+
+
+def test_exception_in_a_callback_ends_the_process() -> None:
+    program = """
+import ctypes, resource
+from pxd.executors.llama_cpp.library import abort_on_error
+resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
+ctypes.CFUNCTYPE(None)(abort_on_error()(lambda: 1 / 0))()
+"""
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=120)
+    assert ended.returncode < 0
+    assert b"ZeroDivisionError" in ended.stderr
+
+
+@pytest.mark.parametrize(
+    ("name", "c_name"),
+    [
+        ("GgmlTensor", "ggml_tensor"),
+        ("CGraph", "ggml_cgraph"),
+        ("BackendBuffer", "ggml_backend_buffer"),
+        ("BackendBufferType", "ggml_backend_buffer_type"),
+    ],
+)
+def test_struct_that_has_lost_any_field_is_refused_by_name(
+    monkeypatch: pytest.MonkeyPatch, name: str, c_name: str
+) -> None:
+    fields = getattr(structs, name)._fields_
+    for index in range(len(fields) - 1):
+        shifted = (*fields[:index], ("lost", ctypes.c_void_p), *fields[index:])
+        monkeypatch.setattr(structs, name, type(name, (ctypes.Structure,), {"_fields_": shifted}))
+        with pytest.raises(ImportError, match=f"in {c_name};"):
+            check_structs(ggml)
