@@ -1,4 +1,4 @@
-"""Builds llama.cpp's Vulkan backend as the card's engine, and runs pytest with it on lavapipe.
+"""Builds llama.cpp's Vulkan backend and tests it on lavapipe: alone, and as the card's engine.
 
 Compiling all shaders would take long, and a run needs few. So this build embeds the compiler's
 arguments in place of each shader, and `lazy_shaders.h` compiles a shader when it is first used.
@@ -11,6 +11,8 @@ import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
+import pytest
+
 from scripts.packaging.install_llama_cpp import Unavailable, say
 from tests.simulated_card.build import CACHE, build_card, compile_backend, ggml_source
 
@@ -18,6 +20,10 @@ MESA = CACHE / "mesa"
 SHADER_CACHE = CACHE / "shaders"
 BACKEND = CACHE / "libggml-vulkan.so"
 PACKAGES = ("mesa-lavapipe", "shaderc", "libvulkan-headers", "libvulkan-loader", "spirv-headers")
+CARD_TESTS = (
+    *("tests/executors/contract", "tests/executors/llama_cpp/test_kv_cache.py"),
+    *("-k", "(llama.cpp and card) or on-card or on_the_card"),
+)
 SHADERS_HEADER = "ggml-vulkan-shaders.hpp"
 CREATE_SHADER = "vk::ShaderModuleCreateInfo shader_module_create_info({}, spv_size"
 RECORD_ARGUMENTS = """#!/bin/sh
@@ -99,9 +105,22 @@ def vulkan_environment() -> dict[str, str]:
     }
 
 
-if __name__ == "__main__":
+def main(arguments: list[str]) -> int:
+    """Run both sets of tests, with further arguments of pytest."""
     try:
-        os.environ.update(vulkan_environment())
+        environment = os.environ | vulkan_environment()
     except Unavailable as reason:
         sys.exit(f"no simulated card with Vulkan: {reason}")
-    os.execv(sys.executable, [sys.executable, "-m", "pytest", *sys.argv[1:]])
+    command = [sys.executable, "-m", "pytest", "-m", ""]
+    # The card's tests compare unequal batches, with a CPU's tolerances. So they get Vulkan's
+    # float32 arithmetic, while those on its own device run its usual float16.
+    in_float32 = environment | {"GGML_VK_DISABLE_F16": "1"}
+    statuses = {
+        subprocess.call([*command, "tests/checks/on_vulkan.py", *arguments], env=environment),
+        subprocess.call([*command, *CARD_TESTS, *arguments], env=in_float32),
+    }
+    return max(statuses - {pytest.ExitCode.NO_TESTS_COLLECTED}, key=abs, default=1)
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))

@@ -23,6 +23,8 @@ from tests.support.tiny_models import make_tiny_model
 
 LAYERS = 6
 PROMPT = list(range(30, 60))
+KV_BYTES = 1 << 24
+"""With many more tokens, Vulkan's attention mask would exceed the working memory."""
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +41,7 @@ def model(kind: str, original: Path) -> Path:
 
 def load(kind: str, path: Path, start: int, end: int) -> tuple[Engine, StageInfo]:
     engine = new_engine(kind)
-    spec = LoadSpec(path=str(path), start=start, end=end, kv_bytes=1 << 26)
+    spec = LoadSpec(path=str(path), start=start, end=end, kv_bytes=KV_BYTES)
     return engine, engine.load(spec, lambda _: None)
 
 
@@ -116,7 +118,9 @@ def test_one_percent_hidden_state_error_changes_the_logprobs(kind: str, model: P
         given = (hidden * np.float32(factor)).astype("<f4").tobytes()
         request = msgspec.structs.replace(rows[0], request=number)
         more = opened(number, [number])
-        [sampled] = last.step(step(number, [request], tensor, **more), given)
+        # A new session empties the cache. Vulkan rounds by where in it the KV lies.
+        alone = msgspec.structs.replace(step(number, [request], tensor, **more), session=number)
+        [sampled] = last.step(alone, given)
         return list(sampled.logprobs.top)
 
     right = scores(1, 1.0)
@@ -136,7 +140,7 @@ def test_describe_and_load_report_layer_bytes_and_kv_capacity(kind: str, model: 
     assert described.kv_bytes_per_token == (token_bytes,) * LAYERS
     assert described.layer_bytes == tuple(n + padding * token_bytes for n in checkpoint.layer_bytes)
     engine, info = load(kind, model, 1, 3)
-    assert info.capabilities.kv_tokens == (1 << 26) // (2 * token_bytes)
+    assert info.capabilities.kv_tokens == KV_BYTES // (2 * token_bytes)
     assert engine.memory().requests == 0
 
 
