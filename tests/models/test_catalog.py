@@ -22,6 +22,7 @@ from pxd.planning.cost.config import cost_from_config
 PUBLISHED = {
     "glm-5.3": 744,
     "deepseek-v4:flash": 284,
+    "deepseek-v4.1:flash": 552,  # without its table of n-grams
     "qwen3.8:27b": 27,
     "glm-5.2": 744,
     "glm-5.3-flash": 313,  # 320 with its MTP head
@@ -169,8 +170,11 @@ def test_gguf_bits_per_weight_are_plausible_and_in_descending_order() -> None:
         bits = [8 * size / 1e9 / PUBLISHED[entry.name] for size in sizes]
         assert bits == sorted(bits, reverse=True)
         min_bits, max_bits = (16, 16.5) if entry.parameters else (4.2, 6)
+        if entry.name == "deepseek-v4.1:flash":
+            # Its only file has two bits. Its place in the catalog stands for their penalty.
+            min_bits, max_bits = 2.3, 2.5
         assert all(min_bits < each < max_bits for each in bits[:1])
-        assert all(each > 2.5 for each in bits)
+        assert all(each > 2.5 for each in bits[1:])
 
 
 def test_match_abbreviation_allows_omitted_quantization_if_unambiguous() -> None:

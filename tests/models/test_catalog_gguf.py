@@ -26,7 +26,7 @@ pytest.importorskip("llama_cpp")
     extended_except(
         [
             *("qwen3.5:9b", "gemma4:26b", "gpt-oss:20b"),
-            *("deepseek-v4:flash", "qwen3.8-flash-next", "inkling-2-mini"),
+            *("deepseek-v4:flash", "deepseek-v4.1:flash", "qwen3.8-flash-next", "inkling-2-mini"),
         ],
         "qwen3.5:9b",
     ),

@@ -28,8 +28,10 @@ from tests.executors.llama_cpp.tiny import (
     DEEPSEEK4,
     FLASH_NEXT,
     INKLING,
+    INT32,
     SPECIAL,
     TEMPLATE,
+    UINT32,
     UINT64,
     Shapes,
     inkling_layer,
@@ -53,6 +55,7 @@ TEMPLATES = {
     "gemma4": "google-gemma-4-31B-it",
     "gpt-oss": "openai-gpt-oss-120b",
     "deepseek4": "deepseek-ai-DeepSeek-V4-Flash-0731",
+    "deepseek41": "deepseek-ai-DeepSeek-V4-Flash-0731",  # llama.cpp lacks its own.
 }
 FIRST_TOKEN = [*SPECIAL, *BYTES].index("I")
 """Templates trim an answer, so one that begins with a space would not be found in the cache."""
@@ -343,23 +346,28 @@ def _hyper_connection(prefix: str, width: int, mixes: int, scales: int) -> Shape
     }
 
 
-def _deepseek_v4_flash(*, real_size: bool = False) -> ModelShape:
-    width = 4096
-    vocab_size = 129_280
-    experts = 256 if real_size else 6
-    plain = _vectors("attn_norm ffn_norm", width) | {
+def _deepseek_v4_layer(width: int, *, query_rank: int, inner: int, experts: int) -> Shapes:
+    layer = _vectors("attn_norm ffn_norm", width) | {
         "attn_sinks": (64,),
-        "attn_q_a": (width, 1024),
-        "attn_q_a_norm": (1024,),
-        "attn_q_b": (1024, 64 * 512),
+        "attn_q_a": (width, query_rank),
+        "attn_q_a_norm": (query_rank,),
+        "attn_q_b": (query_rank, 64 * 512),
         "attn_kv": (width, 512),
         "attn_kv_a_norm": (512,),
         "attn_output_a": (4096, 8192),
         "attn_output_b": (8192, width),
         "exp_probs_b.bias": (experts,),
     }
-    plain |= _experts(width, 2048, experts) | _mlp(width, 2048, "_shexp")
-    plain |= _hyper_connection("hc_attn", width, 24, 3) | _hyper_connection("hc_ffn", width, 24, 3)
+    layer |= _experts(width, inner, experts) | _mlp(width, inner, "_shexp")
+    layer |= _hyper_connection("hc_attn", width, 24, 3) | _hyper_connection("hc_ffn", width, 24, 3)
+    return layer
+
+
+def _deepseek_v4_flash(*, real_size: bool = False) -> ModelShape:
+    width = 4096
+    vocab_size = 129_280
+    experts = 256 if real_size else 6
+    plain = _deepseek_v4_layer(width, query_rank=1024, inner=2048, experts=experts)
     indexer = _compressor("indexer", width, 4, 128)
     indexer |= {"indexer.proj": (width, 64), "indexer.attn_q_b": (1024, 64 * 128)}
     layer_by_ratio = {
@@ -393,6 +401,56 @@ def _deepseek_v4_flash(*, real_size: bool = False) -> ModelShape:
     return ModelShape("deepseek4", width, vocab_size, settings, layers, output)
 
 
+def _deepseek_v41_flash(*, real_size: bool = False) -> ModelShape:
+    """Four layers have KV, which the layers after them share. The table of n-grams is full size."""
+    v4 = _deepseek_v4_flash()
+    width = 5120
+    experts = 384 if real_size else 6
+    kv_sources = [2, 8, 14, 20]
+    indexers = [*kv_sources, 24, 28, 32, 36]
+    ngram_layers = [1, 14]
+    rows_per_head = 16_000_000
+    ratios = [0] * 2 + [2] * 18 + [1] * 20
+    plain = _deepseek_v4_layer(width, query_rank=1280, inner=2304, experts=experts)
+    layers = [dict(plain) for _ in ratios]
+    for index in kv_sources:
+        layers[index] |= {
+            "attn_compressor_kv": (width, 512),
+            "attn_compressor_gate": (width, 512) if ratios[index] > 1 else (),
+            "attn_compressor_norm": (512,),
+            "indexer.attn_k": (512, 128),
+            "indexer.k_norm": (128,),
+        }
+    for index in indexers:
+        layers[index] |= {"indexer.proj": (width, 32), "indexer.attn_q_b": (1280, 32 * 128)}
+    for index in ngram_layers:
+        layers[index] |= {"engram_kv": (24 * 256, 5 * width), "engram_gate": (width, 4)}
+    settings = v4.settings | _expert_settings(2304, 6, experts)
+    settings |= {
+        "hash_layer_count": 0,
+        "embedding_length_out": 4 * width,
+        "embedding_length_per_layer_input": 256,
+        "attention.q_lora_rank": 1280,
+        "attention.compress_ratios": [*ratios, 0, 0, 0],  # The last three are its drafter's.
+        "attention.kv_source_layers": encode_value(UINT32, kv_sources),
+        "attention.indexer.head_count": 32,
+        "attention.indexer.source_layers": encode_value(UINT32, indexers),
+        "attention.indexer.candidate_source_layer": encode_value(INT32, kv_sources[-1]),
+        "attention.indexer.candidate_top_k_blocks": 2048,
+        "attention.indexer.candidate_block_size": 8,
+        "ple.layers": encode_value(UINT32, ngram_layers),
+        "ple.ngram_size": 4,
+        "ple.heads_per_ngram": 8,
+        "ple.layer_multipliers": encode_value(UINT64, [*range(3, 19, 2)]),
+        "ple.head_offsets": encode_value(UINT64, [rows_per_head * head for head in range(48)]),
+        "ple.head_vocab_sizes": encode_value(UINT64, [rows_per_head] * 48),
+        "engram.pad_token_id": 2,
+        "engram.token_map": [*range(v4.vocab_size)],
+    }
+    tables: Shapes = {"output": (width, v4.vocab_size), NGRAM_TABLE: (256, 768_022_850)}
+    return ModelShape("deepseek41", width, v4.vocab_size, settings, layers, tables)
+
+
 def _text_config(name: str) -> Config:
     """Return the config.json of a catalog model's language model."""
     [config] = (entry.config for entry in catalog() if entry.name == name)
@@ -411,6 +469,8 @@ def catalog_shape(name: str, *, real_size: bool = False) -> ModelShape | None:
             return _gpt_oss(config, real_size=real_size)
         case "deepseek_v4":
             return _deepseek_v4_flash(real_size=real_size)
+        case "deepseek_v41_text":
+            return _deepseek_v41_flash(real_size=real_size)
         case "qwen4_exp_text":
             return _flash_next(config, real_size=real_size)
         case "inkling2_loop_text":
@@ -457,7 +517,8 @@ def _smallest_type(name: str, shape: tuple[int, ...]) -> int:
     if name.endswith("tid2eid"):
         return I32
     if name == NGRAM_TABLE:
-        return IQ4_NL
+        # As in the catalog's files. Flash-Next's rows are too short for Q5_K.
+        return IQ4_NL if shape[0] % TYPES[Q5_K].block_values else Q5_K
     if len(shape) == 1 or shape[0] % 32 or name.endswith(("bias", "ape", "_clip", "_query")):
         return F32
     return Q1_0 if shape[0] % 128 == 0 else Q4_0
@@ -517,7 +578,7 @@ def write_draft_file(name: str, model_file: Path) -> None:
 
 
 def _type_in_q4(name: str, shape: tuple[int, ...], *, has_experts: bool) -> int:
-    if _smallest_type(name, shape) in (I32, IQ4_NL):
+    if name == NGRAM_TABLE or _smallest_type(name, shape) == I32:
         return _smallest_type(name, shape)
     if _smallest_type(name, shape) == F32 or name.endswith("gate_inp"):
         return F32
@@ -532,8 +593,9 @@ def _type_in_q4(name: str, shape: tuple[int, ...], *, has_experts: bool) -> int:
 
 def _requantize(tensors: dict[str, GgufTensor], size: int) -> dict[str, GgufTensor]:
     """Return the tensors of under eight bits, in types with which all together have `size`."""
-    fixed = (I32, F32, Q8_0, IQ4_NL)
+    fixed = (I32, F32, Q8_0)
     chosen = {name: old for name, old in tensors.items() if old.type not in fixed}
+    chosen.pop(NGRAM_TABLE, None)
     excess = sum(tensor.nbytes for tensor in tensors.values()) - size
     factor = 1 - excess / sum(tensor.nbytes for tensor in chosen.values())
     budget = 0.0  # Each tensor makes up for the rounding of those before it.
