@@ -9,9 +9,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from pxd.executors.loading.stage_memory import (
-    LOW_MEMORY_ADVICE,
-)
+from pxd.executors.loading.stage_memory import LOW_MEMORY_ADVICE
 from pxd.executors.protocol import CacheTarget, NoMemory
 from pxd.planning.context import bisect_max_tokens
 from pxd.planning.cost.llama_cpp_cache import LayerSizes

@@ -17,7 +17,7 @@ it and used after it *cross* it, and are sent to the next stage: here 2 and 4.
 
 Tensors 0 and 1 are *local*: they depend on no layer. Each stage computes them, so they never cross.
 
-A stage's operations are the whole model's own, so no architecture needs a rule. All of this is
+A stage's operations are the whole model's own, whatever its architecture. All of this is
 vectorized: a graph has thousands of tensors, and the device waits while it is cut.
 """
 

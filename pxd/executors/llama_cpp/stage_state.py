@@ -16,9 +16,6 @@ from pxd.executors.llama_cpp.absent import TensorCopies, list_copies
 from pxd.executors.llama_cpp.library import ggml
 from pxd.wire import Buffer
 
-FORMAT = "spans"
-"""Part of the key of KV on disk. Rename it when the format changes."""
-
 
 def save_stage_state(
     own_tensors: list[int],

@@ -12,17 +12,15 @@ import pytest
 pytest.importorskip("llama_cpp")
 
 from pxd.executors.llama_cpp import structs
-from pxd.executors.llama_cpp.context import Batch
 from pxd.executors.llama_cpp.dataflow import Cut, Dataflow
 from pxd.executors.llama_cpp.graph import Graph
-from pxd.executors.llama_cpp.graph_cut import GraphCutter
+from pxd.executors.llama_cpp.graph_cut import GraphCutter, join_rows, read_token_ids
 from pxd.executors.llama_cpp.library import ggml
 from pxd.executors.llama_cpp.loader import load_runner
 from pxd.executors.llama_cpp.runner import LlamaRunner
 from pxd.executors.llama_cpp.struct_check import check_structs
 from pxd.executors.llama_cpp.structs import INPUT_FLAG, tensor_at
 from pxd.executors.protocol import LoadSpec, StageRejected
-from tests.executors.llama_cpp.plain import load_stages
 from tests.executors.llama_cpp.same_cuts import check_same_cuts
 from tests.executors.llama_cpp.tiny import tiny_gguf
 from tests.models.model_directory import make_model_directory
@@ -105,12 +103,16 @@ def test_only_other_stages_weights_are_absent_beside_the_cpus_buffer_type(
     assert allocated < (tmp_path / "model.gguf").stat().st_size / 3
 
 
-def test_token_ids_do_not_outweigh_hidden_states_in_a_health_check(tmp_path: Path) -> None:
-    pipeline, _ = load_stages(tiny_gguf("llama", 3, tmp_path), 3, (1, 2))
-    runner: Any = pipeline.engines[1].runner
-    rows = np.full((1, runner.input_width("f32")), -1, np.float32)
-    zero = np.zeros(1, np.int32)
-    assert runner.kv_cache.context.decode(Batch(rows, zero, zero, np.ones(1, bool)))[0, -1] == 0
+def test_token_ids_in_rows_are_exact_and_hardly_add_to_their_norm() -> None:
+    tokens = np.arange(300_000, dtype=np.int32)
+    rows = join_rows([], tokens)
+    np.testing.assert_array_equal(read_token_ids(rows, len(tokens)), tokens)
+    assert rows.max() < 0.3
+
+
+def test_any_value_in_a_row_gives_a_valid_token_id() -> None:
+    rows = np.array([[np.nan], [np.inf], [-1], [1], [3e38]], np.float32)
+    assert set(read_token_ids(rows, 10).tolist()) <= set(range(10))
 
 
 @pytest.mark.parametrize("length", [4, 100, -1], ids=["count", "spans", "values"])
