@@ -67,7 +67,8 @@ def test_staggered_drafting_requests_are_batched_and_match_solo_output(
         if len(decodes) > 1 and decodes[0].count > 1:
             num_batches += 1
     assert num_batches > 5
-    assert len(passes) <= num_passes * len(pipeline.engines), "no token runs twice"
+    if family != "qwen3next":  # llama.cpp has no snapshots of its state, so rollbacks replay.
+        assert len(passes) <= num_passes * len(pipeline.engines), "no token runs twice"
 
 
 class RandomPolicy(SpeculationPolicy):
