@@ -36,7 +36,6 @@ FAMILIES = (
     *("deepseek4", "deepseek41", "kimi-k3", "inkling"),
 )
 WHOLE = (0, 12)
-SPLIT = (0, 4, 8, 12)
 TOKENS_BY_REQUEST = ({1: 70}, {2: 5, 1: 9}, {1: 1, 2: 1}, {1: 3}, {1: 1}, {1: 1}, {1: 1})
 VULKAN = "vulkan"
 VULKAN_NO_FLASH = "vulkan, no flash"
@@ -55,9 +54,14 @@ def use_vulkan(is_on: bool = True) -> None:
     assert is_on == bool(find_gpus())
 
 
+def split_of(model: Path) -> tuple[int, ...]:
+    """Return the bounds of three stages. Inkling's loop has the layers [2, 6)."""
+    return (0, 6, 8, 12) if "inkling" in model.parts else (0, 4, 8, 12)
+
+
 def write_model(family: str, root: Path) -> Path:
-    settings = {"loop.start": 6, "loop.end": 8} if family == "inkling" else {}
-    return make_model_directory(tiny_gguf(family, WHOLE[-1], root, settings), root / "linked")
+    root /= family
+    return make_model_directory(tiny_gguf(family, WHOLE[-1], root), root / "linked")
 
 
 @pytest.fixture(params=FAMILIES)
@@ -78,7 +82,7 @@ def compute_logits(
     gc.collect()
     engines: list[Any] = []
     infos = []
-    bounds = SPLIT if len(devices) > 1 else WHOLE
+    bounds = split_of(model) if len(devices) > 1 else WHOLE
     for (start, end), device in zip(pairwise(bounds), devices, strict=True):
         use_vulkan(VULKAN in device)
         spec = LoadSpec(
@@ -141,7 +145,7 @@ def test_hits_and_restores_give_the_whole_models_answers(model: Path) -> None:
     """Vulkan rounds by where the cells lie, so each hit is compared with the same hit."""
     prompts = np.random.default_rng(0).integers(2, 100, (2, BLOCK_TOKENS + 5 + TAIL_TOKENS))
     logprobs = []
-    for bounds in (WHOLE, SPLIT):
+    for bounds in (WHOLE, split_of(model)):
         pipeline = load_for_restores(model, bounds)
         outputs = []
         for session in ((0, 0, 1, 0), (1,), (0,)):  # Later sessions have only the disk.
