@@ -29,15 +29,16 @@ FETCH_PRICE = 0.25
 LOAD_PRICE = 0.025
 """For loading the whole model. An SSD is ten times as fast as gigabit Ethernet."""
 URGENCY = 4
-"""Multiplies both in the repair of a model's last pipeline, since interrupted requests wait."""
+"""Multiplies both in the repair of a model's last pipeline, since interrupted requests wait.
+Fetching the whole model then costs as much as running at half the speed."""
 FIRST_LOAD = 0.1
 """Multiplies both in a first load. Where a model was pulled is chance, and its placement lasts."""
 REPLACE_PRICE = 0.05
-"""For replacing a pipeline that works, whose KV cache is lost."""
+"""For replacing a pipeline that works. Its KV cache is lost, so a near tie must keep it."""
 CROWD_WEIGHT = 0.1
 """A crowd's weight beside one agent. Subagents and guests come unannounced, but seldom."""
 PARALLEL_CROWD_WEIGHT = 0.5
-"""The same if `--parallel` announces a crowd."""
+"""The same if `--parallel` announces a crowd. One user alone still counts as much."""
 
 
 def _has_been_split(disks: Iterable[Bools]) -> bool:
