@@ -21,9 +21,24 @@ def _step(
     return [Message("assistant", text, reasoning, calls), *results]
 
 
+def _within_step(kind: str, message: Message) -> dict[str, list[Message]]:
+    """Return steps that have `message` at each place between a call and its result, by name."""
+    call, result = _step(3)
+    other_call, other_result = _step(4)
+    calls, first, second = _step(3, num_calls=2)
+    return {
+        f"{kind} before result": [call, message, result],
+        f"{kind} twice before result": [call, message, message, result],
+        f"{kind} before results": [calls, message, first, second],
+        f"{kind} between results": [calls, first, message, second],
+        f"{kind} between calls": [call, message, other_call, result, other_result],
+    }
+
+
 SYSTEM = Message("system", "Be brief.")
 DEVELOPER = Message("developer", "Use tabs.")
 NOTE = Message("system", "Plan mode is on.")
+REMINDER = Message("user", "<system-reminder>Run the tests.</system-reminder>")
 TASK = Message("user", "Fix it.")
 ANSWER = Message("assistant", "Done.")
 QUESTION = Message("user", "Why?")
@@ -45,6 +60,11 @@ SAME_TURN = {
     "cut-off call": _step(3, arguments='{"path": "a'),
     "call with a list": _step(3, arguments="[1]"),
     "system after result": [NOTE],
+    "developer after result": [DEVELOPER],
+    "reminder after result": [REMINDER],
+    **_within_step("system", NOTE),
+    **_within_step("developer", DEVELOPER),
+    **_within_step("reminder", REMINDER),
 }
 NEW_TURN = {
     "question": [ANSWER, QUESTION],
@@ -52,6 +72,8 @@ NEW_TURN = {
     "two answers": [ANSWER, ANSWER, QUESTION],
     "empty answer": [Message("assistant", ""), QUESTION],
     "interruption": [QUESTION],
+    **_within_step("question", QUESTION),
+    **_within_step("answer", ANSWER),
     "call without result": [_step(3)[0], QUESTION],
     "result without call": [ANSWER, _step(3)[1]],
     "system after question": [ANSWER, QUESTION, NOTE],
@@ -97,6 +119,11 @@ KNOWN_CHANGES = (
         [_GPT_OSS],
         loops=["reasoning", "text"],
         additions=["reasoning, text and call", "text and parallel calls"],
+    ),
+    KnownChange(
+        "it refuses a result after a user message, so all results become user messages",
+        ["Apertus-8B-Instruct", "mistral3"],
+        additions=[*_within_step("question", QUESTION)],
     ),
     KnownChange("it moves the tools to the last user message", [_MISTRAL_SMALL, _MISTRAL_NEMO]),
     KnownChange(

@@ -174,6 +174,15 @@ def test_normalize_chat_appends_system_notes_to_the_preceding_tool_result(
     assert normalize_chat(chat) == (attached if is_attached else chat)
 
 
+def test_note_between_call_and_result_moves_behind_the_result() -> None:
+    asked, called, paris, rome = CALLED
+    note = Message("developer", "Approved.")
+    early = normalize_chat([asked, called, note, paris, rome])
+    assert early == normalize_chat([asked, called, paris, note, rome])
+    assert normalize_chat([asked, called, note, asked])[2:] == [note, asked]
+    assert normalize_chat([asked, called, note])[2:] == [note]
+
+
 @pytest.mark.parametrize("name", ["qwen3_6", "gemma4", "mistral3"])
 def test_appended_message_keeps_the_earlier_prompt_of_real_templates(name: str) -> None:
     path = Path(__file__).parents[1] / f"support/vision_templates/{name}.jinja"
