@@ -327,11 +327,14 @@ class Store:
                 )
 
     async def advance_names(self) -> None:
-        """Take the steps that need no command. All nodes take the same, so any may be first."""
+        """Take the steps that need no command. Nodes that take one at once agree on it."""
         cluster = self._cluster
-        for entry in cluster.model_settings.names:
-            if (advanced := updates.advance(entry, cluster.live_records())) != entry:
-                await self.set_entry(advanced)
+        # An entry can outrun the records that justify it. The leader would then plan an update
+        # as if a machine lacked its layers, and move them.
+        if cluster.leader in (cluster.me, None):
+            for entry in cluster.model_settings.names:
+                if (advanced := updates.advance(entry, cluster.live_records())) != entry:
+                    await self.set_entry(advanced)
         for revision in self.sync.decision.orphans:
             table = cluster.model_settings
             copy = self.disk.copies.get(revision)
