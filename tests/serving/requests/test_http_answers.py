@@ -185,14 +185,14 @@ async def test_all_sampling_parameters_reach_the_executor() -> None:
     assert new_request.history.prompt
 
 
-@pytest.mark.parametrize(("wish", "expected"), [(None, 0.7), (0.6, 0.6)])
+@pytest.mark.parametrize(("wish", "expected"), [(None, 1.0), (0.6, 0.6)])
 async def test_a_default_temperature_is_for_models_without_their_own(
     wish: float | None, expected: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     vocabulary = msgspec.structs.replace(demo().vocabulary, temperature=wish)
     monkeypatch.setattr(demo(), "vocabulary", vocabulary)
     async with serving("abc") as client:
-        await client.ask(default_temperature=0.7, temperature=None)
+        await client.ask(temperature=None)
     assert client.script.new_requests[0].sampling.temperature == expected
 
 

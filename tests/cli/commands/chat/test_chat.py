@@ -43,7 +43,6 @@ def test_run_passes_sampling_options_and_system_prompt_to_the_model(server: Live
     assert model == "demo"
     assert messages == (Message("system", "Be kind."), Message("user", "hi"))
     assert (generation.max_tokens, generation.sampling.temperature, generation.seed) == (9, 0, 4)
-    assert generation.sampling.default_temperature == 0.7
 
 
 def test_the_options_of_ollama_are_honoured(server: LiveServer) -> None:
