@@ -102,17 +102,18 @@ class PlanQuery(msgspec.Struct, frozen=True):
 class PlanReport(msgspec.Struct, frozen=True):
     query: PlanQuery
     plan: ClusterPlan
-    one_more: WhatIfResult
+    one_more: WhatIfResult | None
+    """None without `--what-if`."""
     strategy: str
     """`water_fill_only` if the cluster file gives the order of the nodes."""
 
 
 def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSpec]) -> PlanReport:
-    """Plan as asked, and again with one more machine."""
+    """Plan as asked, and again with each `wanted` machine."""
     if query.order:
-        what_if = WhatIfResult([], "not with water_fill_only, which names the machines to use")
+        skipped = WhatIfResult([], "not with water_fill_only, which names the machines to use")
         chosen = _plan_in_order(query.inputs, query.order)
-        return PlanReport(query, chosen, what_if, "water_fill_only")
+        return PlanReport(query, chosen, skipped if wanted else None, "water_fill_only")
 
     def planner(inputs: PlanInputs) -> ClusterPlan:
         if inputs.settings.has_ratios:
@@ -123,7 +124,7 @@ def make_report(query: PlanQuery, strategy: Strategy, wanted: Sequence[MachineSp
     if plan.shortage and query.other_cost:
         shortage = with_vision_saving(plan.shortage, query.inputs, query.other_cost)
         plan = msgspec.structs.replace(plan, shortage=shortage)
-    what_if = evaluate_extra_machines(query.inputs, query.machines, plan, planner, wanted)
+    what_if = evaluate_extra_machines(query.inputs, plan, planner, wanted) if wanted else None
     return PlanReport(query, plan, what_if, strategy)
 
 

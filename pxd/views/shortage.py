@@ -61,7 +61,7 @@ def itemize_shortage(shortage: Shortage) -> list[tuple[str, str]]:
 def format_plan_command(model: str, context: int = 0) -> str:
     """Return the command that shows what `context` would take. It changes nothing."""
     option = f" --context {context}" if context else ""
-    return f"`pxd plan --model {shlex.quote(model)}{option}`"
+    return f"`pxd plan {shlex.quote(model)}{option}`"
 
 
 def format_missing_size(size: int) -> str:

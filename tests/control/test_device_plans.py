@@ -165,8 +165,6 @@ async def test_status_dashboard_and_plan_show_one_machine_with_layers_per_device
     report = make_report(query_for_known_model(live), "auto", [])
     assert "a cuda:1 " in drawn(PlanView(report))
     assert "#" not in drawn(PlanView(report))
-    [more] = report.one_more.candidates
-    assert (more.like, more.helps) == ("a", False)
 
 
 def test_each_gpu_of_a_cluster_file_gets_a_stage(tmp_path: Path) -> None:

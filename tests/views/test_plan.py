@@ -67,8 +67,8 @@ def fitting() -> PlanReport:
     )
     more = WhatIfResult(
         [
-            WhatIfCandidate("h100", None, True, True, 0, 125.5, None),
-            WhatIfCandidate("", "c", True, False, 0, 251.0, None),
+            WhatIfCandidate("h100", True, True, 0, 125.5, None),
+            WhatIfCandidate("t4", True, False, 0, 251.0, None),
         ]
     )
     inputs = PlanInputs(model=MODEL, offers=OFFERS, settings=CLASSIC_RATIOS)
@@ -88,8 +88,8 @@ def short() -> PlanReport:
     )
     more = WhatIfResult(
         [
-            WhatIfCandidate("h100", None, True, True, 0, 50.4, None),
-            WhatIfCandidate("t4", None, False, False, 0, None, 4.5),
+            WhatIfCandidate("h100", True, True, 0, 50.4, None),
+            WhatIfCandidate("t4", False, False, 0, None, 4.5),
         ]
     )
     spares = tuple(LoadedRange(name, 0, 0) for name in "abc")
@@ -122,8 +122,8 @@ def test_plan_view_matches_snapshot_at_80_columns() -> None:
         "  carl  can stand in for 1–10",
         "",
         "one more machine",
-        "  h100               helps: 2.1 min for a session, 50% less",
-        "  another like carl  would not help one conversation",
+        "  h100  helps: 2.1 min for a session, 50% less",
+        "  t4    would not help one conversation",
         "",
         "A session means a coding agent's work: a prompt of 30,000 tokens, then 30 turns.",
         "Estimates are often off by 25%, and sometimes by a factor of two.",

@@ -66,7 +66,7 @@ def query_from_file(path: Path, model: str | None, *, by_ratios: bool) -> PlanQu
     A plan `by_ratios` treats all GPUs of a node as one.
     """
     if model is None:
-        raise UsageError("--cluster needs --model")
+        raise UsageError("--cluster needs a model")
     try:
         cluster = parse_cluster(_read_limited(path))
     except ValueError as error:
@@ -152,9 +152,7 @@ def query_from_daemon(client: Client, model: str | None) -> tuple[PlanQuery, Pla
     path = f"/cluster/planning?model={quote(wanted, errors='replace')}"
     live = client.get(path, Planning, no_timeout=True)  # It waits for the cluster to form.
     if model is None and not live.model:
-        raise UsageError(
-            "no model is loaded; choose one with --model, such as `pxd plan --model qwen3:8b`"
-        )
+        raise UsageError("no model is loaded; name one, as in `pxd plan qwen3:8b`")
     if live.model:
         return query_for_known_model(live), live
     source = sources[stored_name] if stored_name else _resolve_local_model(wanted)

@@ -7,6 +7,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 from pxd.models import DEMO_DIRECTORY
+from pxd.models.catalog import catalog
 from pxd.models.errors import ModelError, NoSuchModel
 from pxd.settings import DEMO_MODEL
 from pxd.store.core.manifest import is_hub_id
@@ -37,6 +38,8 @@ def _prepare(source: str, scratch: Path) -> Path:
     if source == DEMO_MODEL:
         return DEMO_DIRECTORY
     if not is_hub_id(source.partition(":")[0]):
+        if sizes := [entry.name for entry in catalog() if entry.name.startswith(f"{source}:")]:
+            raise NoSuchModel(f"{source} has several sizes; choose {' or '.join(sizes)}")
         raise NoSuchModel(
             f"there is no model {source!r}: it is neither a name from `pxd search`, nor a "
             "directory on this machine, nor a Hugging Face ID such as Qwen/Qwen3-0.6B"

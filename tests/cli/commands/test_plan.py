@@ -215,45 +215,21 @@ def test_too_small_cluster_reports_missing_gib_and_what_if_machines_that_fit(pla
     assert by_machine["a100-80"]["helps"]
     assert not by_machine["t4"]["fits"]
     assert by_machine["t4"]["missing_gib"] == pytest.approx(needed - 48 - 16)
-    assert not by_machine["cuda 24 GiB"]["fits"], "another like those that are there"
 
 
-def test_one_more_ranks_existing_and_what_if_machines_by_session_time(plan: Plan) -> None:
-    report = plan(7, ["rtx4090", "rtx5090", "rtx4090"], "--what-if", "h200")
-    candidates = report["one_more"]["candidates"]
-    assert {each["machine"]: each["like"] for each in candidates} == {
-        "cuda 24 GiB": "a",
-        "cuda 32 GiB": "b",
-        "h200": None,
-    }
-    sessions = [candidate["session_s"] for candidate in candidates]
-    assert sessions == sorted(sessions)
-    assert candidates[0]["machine"] == "h200"
+def test_only_what_if_machines_are_ranked_by_session_time(plan: Plan) -> None:
+    nodes = ["rtx4090", "rtx5090", "rtx4090"]
+    assert plan(7, nodes)["one_more"] is None
+    candidates = plan(7, nodes, "--what-if", "t4", "--what-if", "h200")["one_more"]["candidates"]
+    assert [candidate["machine"] for candidate in candidates] == ["h200", "t4"]
     assert candidates[0]["helps"]
-
-
-def test_one_more_copy_of_a_near_node_helps_more_than_of_a_far_one(plan: Plan) -> None:
-    """Two cards far from each other gain more from a third where the first is than from afar."""
-    far = {"a": {"b": 400.0, "c": 0.5}, "b": {"c": 400.0}}
-    report = plan(7, ["rtx4090", "rtx5090", "rtx4090"], "--what-if", "rtx-5090", rtt_ms=far)
-    by_machine = {each["machine"]: each for each in report["one_more"]["candidates"]}
-    assert by_machine["cuda 24 GiB"]["helps"]
-    assert by_machine["cuda 24 GiB"]["session_s"] < by_machine["cuda 32 GiB"]["session_s"]
-
-
-def test_what_if_of_an_existing_kind_has_no_duplicate_name(tmp_path: Path) -> None:
-    path = tmp_path / "cluster.json"
-    path.write_text('{"nodes": [{"id": "a", "machine": "rtx-4090"}]}')
-    text = pxd("plan", "--model", "demo", "--cluster", str(path), "--what-if", "rtx-4090").stdout
-    _, _, rows = text.partition("one more machine")
-    assert rows.count("rtx-4090") == 1
-    assert "another like a" in rows
 
 
 def test_one_more_is_skipped_above_64_machines(tmp_path: Path) -> None:
     path = tmp_path / "cluster.json"
     path.write_text('{"nodes": [{"id": "a", "machine": "m1-8", "count": 65}]}')
-    report = json.loads(pxd("plan", "--model", "demo", "--cluster", str(path), "--json").stdout)
+    result = pxd("plan", "demo", "--cluster", str(path), "--what-if", "t4", "--json")
+    report = json.loads(result.stdout)
     assert len(report["nodes"]) == 65
     assert report["one_more"]["candidates"] == []
     assert "64 machines" in report["one_more"]["skipped"]
@@ -363,7 +339,7 @@ def test_live_plan_text_shows_node_names_instead_of_peer_ids(server: LiveServer)
     assert result.exit_code == 0
     assert "big  4 layers, 4.5 GiB of weights" in result.stdout
     assert re.search(r"^  anna .* \d(–\d)? ", result.stdout, re.MULTILINE)
-    assert "another like anna" in result.stdout
+    assert "anna" in result.stdout
     assert "12D3KooW" not in result.stdout
 
 

@@ -133,7 +133,7 @@ def test_invalid_option_exits_2_with_a_one_line_error(
 def test_a_cluster_file_needs_a_model() -> None:
     result = pxd("plan", "--cluster", "home.json")
     assert (result.exit_code, result.stdout) == (2, "")
-    assert result.stderr == ("pxd: --cluster needs --model\n")
+    assert result.stderr == ("pxd: --cluster needs a model\n")
 
 
 def test_unknown_strategy_exits_2() -> None:

@@ -60,7 +60,7 @@ def pull(
         typer.Option("--replace", help="Update without keeping the old files to go back to."),
     ] = False,
     cancel: Annotated[
-        bool, typer.Option("--cancel", help="Cancel a download or update, and delete its files.")
+        bool, typer.Option("--cancel", help="Cancel a download or update. A new model is deleted.")
     ] = False,
     no_wait: progress.NoWait = False,
     node: Node = None,

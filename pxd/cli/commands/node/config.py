@@ -20,7 +20,7 @@ from pxd.cli.options import DataDir, Json, UsageError, build_help, print_json
 from pxd.cli.output import show
 from pxd.settings import SERVICE_DATA_DIR, Option, Settings, data_dir_option
 from pxd.units import parse_size
-from pxd.views.formats import sanitize
+from pxd.views.formats import GIB, format_size, sanitize
 from pxd.views.tables import GREY, PIPE_WIDTH, Column, build_table
 
 HELP = build_help(
@@ -66,11 +66,22 @@ def config(
         )
         return
     _show_options(options, saved)
+    if name == "memory" and value and not value[-1].isalpha():
+        _warn_if_above_ram(saved["memory"])
     if value is not None or unset:
         dir_option = "" if root == SERVICE_DATA_DIR else data_dir_option(root)
         show("", f"Takes effect after `pxd start{dir_option}` or `pxd restart{dir_option}`.")
     elif name is None:
         show("", "`pxd start --help-all` describes them.")
+
+
+def _warn_if_above_ram(gib: float) -> None:
+    """Catch megabytes that were typed without a unit. It is no error, as GPUs count too."""
+    from pxd.machine.hardware import memory_total
+
+    if gib * GIB > memory_total():
+        ram = format_size(memory_total())
+        show("", f"Warning: a number without a unit means GiB. This machine has {ram} of RAM.")
 
 
 def _show_options(options: dict[str, ConfigOption], saved: dict[str, object]) -> None:
