@@ -7,11 +7,10 @@ from typing import assert_never
 
 import msgspec
 from rich.table import Table
-from rich.text import Text
 
 from pxd.api_types.status import Event, EventKind, NodeView
 from pxd.views.formats import disambiguate_names, format_duration, format_list, sanitize
-from pxd.views.tables import AMBER, GREY
+from pxd.views.tables import AMBER, GREY, WrappedText
 
 WARNING_EVENTS: frozenset[EventKind] = frozenset(
     {"crashed", "isolated", "died", "missing", "interrupted", "failed", "lost"}
@@ -125,7 +124,7 @@ def build_event_table(lines: Iterable[EventLine]) -> Table:
     grid.add_column(style=GREY, no_wrap=True)
     grid.add_column(overflow="fold")
     for line in lines:
-        grid.add_row(line.time, Text(line.words, AMBER if line.is_warning else ""))
+        grid.add_row(line.time, WrappedText(line.words, AMBER if line.is_warning else ""))
     return grid
 
 

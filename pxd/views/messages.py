@@ -2,7 +2,7 @@
 
     M does not fit: it needs 19 MiB more memory for a context of 2,048 tokens.
       Use a shorter context: `pxd set M --context 1216`
-      See where the memory goes: `pxd plan --model M --context 2048`
+      See where the memory goes: `pxd plan M --context 2048`
 
 A message is a plain string, so that every API can carry it. Text may be put before a message, but
 add to its end only with `with_lines`.
@@ -15,6 +15,7 @@ from pxd.views.formats import sanitize
 
 NEXT_LINE = "\n  "
 _COMMAND = re.compile(r"`(pxd |scripts/|sudo )")
+_BEFORE_LAST_WORD = re.compile(r"(?<=\S) (?=[^\s`]{1,60}$)", re.MULTILINE)
 _CLAUSE_START = re.compile(r"(?=[;:.] )")
 
 
@@ -38,9 +39,10 @@ def as_one_line(message: str) -> str:
 
 
 def wrap_message(text: str, width: int) -> str:
-    """Break long lines between words, but not within commands."""
+    """Break long lines between words, but neither within commands nor before a last word."""
     # Turn the spaces within backticks into NULs for now, so that textwrap does not break there.
     protected = re.sub("`[^`]+`", lambda command: command[0].replace(" ", "\0"), text)
+    protected = _BEFORE_LAST_WORD.sub("\0", protected)
     wrapper = textwrap.TextWrapper(max(width, 8), break_long_words=False, break_on_hyphens=False)
     lines = []
     for line in protected.split("\n"):

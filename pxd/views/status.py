@@ -1,10 +1,10 @@
 """Draws what a node knows of its cluster, for `pxd status`."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
 from typing import NamedTuple
 
 import msgspec
+from rich.columns import Columns
 from rich.console import Console, ConsoleOptions, Group, RenderableType, RenderResult
 from rich.padding import Padding
 from rich.table import Table
@@ -41,6 +41,7 @@ from pxd.views.tables import (
     GREY,
     RED,
     Column,
+    WrappedText,
     build_table,
     draw_bar,
     total_width,
@@ -58,15 +59,6 @@ class _DeviceRow(NamedTuple):
     device: DeviceView
 
 
-@dataclass
-class _Message:
-    text: str
-    style: str = ""
-
-    def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
-        yield Text(wrap_message(self.text, options.max_width), self.style)
-
-
 class Overview:
     """Draws the status in the width it is given. No meaning depends on color alone."""
 
@@ -76,18 +68,18 @@ class Overview:
         self.node_name = self._rows.node_name
 
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
-        yield self._heading()
+        yield self._heading(options.max_width)
         yield Text()
         yield self.models()
         yield Text()
         yield self._node_table(options.max_width)
         for line in describe_downloads(self._status):
-            yield Text(line, BLUE)
+            yield WrappedText(line, BLUE)
         if problems := self._rows.list_problems():
             grid = Table.grid(padding=(0, 1, 0, 0))
             grid.add_column(style=AMBER, no_wrap=True)
             for name, problem in problems:
-                grid.add_row(Text(f"! {name}"), _Message(problem))
+                grid.add_row(Text(f"! {name}"), WrappedText(problem))
             yield Text()
             yield grid
         if events := select_recent_events(self._status.events, notable=5, routine=1):
@@ -114,7 +106,7 @@ class Overview:
             return Text("no model is loaded; a request or `pxd pin NAME` loads one")
         return Group(*(part for model in models for part in self._draw_model(model)))
 
-    def _heading(self) -> Text:
+    def _heading(self, width: int) -> Text:
         status = self._status
         headline = self._rows.headline()
         return Text.assemble(
@@ -122,7 +114,7 @@ class Overview:
             (self.node_name(status.self_id), "bold"),
             f"  {sanitize(status.http)}",
             (f"  up {format_duration(status.uptime)}  {sanitize(status.version)}\n", GREY),
-            (headline.text, _HEALTH_COLORS[headline.health]),
+            (wrap_message(headline.text, width), _HEALTH_COLORS[headline.health]),
             (
                 f"\n{self._rows.format_machine_count()} · leader {self.node_name(status.leader)}",
                 GREY,
@@ -137,11 +129,11 @@ class Overview:
             )
             facts = _list_pipeline_facts(model, row)
             if facts:
-                below.append(Padding.indent(Text("; ".join(facts), GREY), 2))
+                below.append(Padding.indent(WrappedText("; ".join(facts), GREY), 2))
         styles = {"info": GREY, "warning": AMBER, "reason": _state_color(model.state)}
-        for note in self._rows.list_notes(model, model.reason):
+        for note in self._rows.list_notes(model):
             prefix = "! " if note.kind == "warning" else ""
-            below.append(_Message(prefix + note.text, styles[note.kind]))
+            below.append(WrappedText(prefix + note.text, styles[note.kind]))
         return [_draw_model_heading(model), *(Padding.indent(line, 2) for line in below)]
 
     def _node_table(self, width: int) -> Table:
@@ -162,7 +154,7 @@ class Overview:
         states = Column(
             "state", node_cells(lambda node: _draw_state(node.state, format_node_state(node)))
         )
-        layers = Column("layers", [self._draw_layers(row, bar_width) for row in rows], min_width=31)
+        layers = Column("layers", [self._draw_layers(row, bar_width) for row in rows], min_width=32)
         return build_table(
             names,
             states,
@@ -219,26 +211,25 @@ class Overview:
         if show_model:
             # On the same line, it would push the state off a narrow screen.
             text = Text(f"{sanitize(stage.model)}\n").append(text)
-        text.append(format_stage_state(stage.state, stage, brief=False), color)
+        text.append(format_stage_state(stage), color)
         if stage.executor:
             text.append(f" {sanitize(stage.executor)}", GREY)
         return text
 
 
-def _draw_model_heading(model: ModelView) -> Text:
-    state = model.state
-    heading = _draw_state(state, format_model_state(model)).append(
-        f"  {sanitize(model.name)}", "bold"
-    )
-    heading.no_wrap = False
-    if model.layers:
-        heading.append(f"  {model.layers} layers", GREY)
+def _draw_model_heading(model: ModelView) -> Columns:
+    """Draw a model's state, name and context. A part that does not fit goes to the next line."""
+    title = _draw_state(model.state, format_model_state(model))
+    title.append(f"  {sanitize(model.name)}", "bold")
+    title.no_wrap = False
+    title.overflow = "fold"
+    parts = [title]
     if model.context:
-        heading.append(f"  {format_context(model)}", AMBER if model.context_warning else GREY)
+        parts.append(Text(f"  {format_context(model)}", AMBER if model.context_warning else GREY))
     base, adapter = split_adapter(model.source)
     if adapter:
-        heading.append(f"  {sanitize(join_adapter(base, adapter))}", GREY)
-    return heading
+        parts.append(Text(f"  {sanitize(join_adapter(base, adapter))}", GREY))
+    return Columns(parts, padding=0)
 
 
 def _list_pipeline_facts(model: ModelView, row: PipelineRow) -> list[str]:
@@ -256,7 +247,7 @@ def _draw_pipeline(row: PipelineRow) -> Text:
         if number > 0:
             text.append(" → ", GREY)
         text.append(stage.name, "bold").append(f" {stage.layers}")
-        if stage.state != "ready":
+        if stage.state not in ("ready", "loading"):  # The table shows how far a load is.
             text.append(f" {stage.label}", _state_color(stage.state))
     return text
 

@@ -17,9 +17,10 @@ from pxd.api_types.status import (
 )
 from pxd.cluster.records import OVERLOADED_S, StageReport
 from pxd.units import format_layer_range
+from pxd.views.formats import sanitize
 from pxd.views.messages import sanitize_message, with_lines
 from pxd.views.speeds import format_speed
-from pxd.views.status_text import StatusText, format_stage_state
+from pxd.views.status_text import NODE_STATES, StatusText
 
 _NODE_STATE_ORDER = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
 
@@ -39,7 +40,7 @@ class StageRow(msgspec.Struct, frozen=True):
     state: str
     """The state in `report` unless that is "ready", and otherwise the state in `view`."""
     label: str
-    """The state, with its progress."""
+    """The state in words. Its progress is shown with its machine."""
 
 
 class PipelineRow(msgspec.Struct, frozen=True):
@@ -85,13 +86,13 @@ class StatusRows(StatusText):
             rows.append(self._pipeline_row(model, stages, is_retiring=True))
         return rows
 
-    def list_notes(self, model: ModelView, reason: str) -> list[Note]:
-        """Return the lines to show below a model, including the `reason` for its state."""
+    def list_notes(self, model: ModelView) -> list[Note]:
+        """Return the lines to show below a model, including the reason for its state."""
+        reason = reason_without_progress(self._status, model)
         notes = [
             Note(sanitize_message(reason), "reason"),
             Note(sanitize_message(model.degraded), "warning"),
             _describe_requests(model),
-            Note(self.describe_spares(model)),
             Note(self.describe_resilience(model)),
             Note(_format_speculation(model.speculation) if model.speculation else ""),
             Note(
@@ -125,18 +126,18 @@ class StatusRows(StatusText):
         state = report.state if report and report.state != "ready" else stage.state
         name = self.device_name(stage.node, stage.device)
         layers = format_layer_range(stage.start, stage.end)
-        return StageRow(stage, report, name, layers, state, format_stage_state(state, report))
-
-
-def stage_reports(status: ClusterStatus, model: str) -> list[StageReport]:
-    return [stage for node in status.nodes for stage in node.stages if stage.model == model]
+        return StageRow(stage, report, name, layers, state, NODE_STATES.get(state, sanitize(state)))
 
 
 def reason_without_progress(status: ClusterStatus, model: ModelView) -> str:
     """Explain a model's state without its loading progress, for use beside progress bars."""
-    if model.state != "loading":
+    lists_progress = model.state == "loading" and model.cause == "stages"
+    if model.reason and not lists_progress:
         return model.reason
-    reasons = (stage.reason for stage in stage_reports(status, model.name))
+    downloading = {download.node for download in status.downloads if download.model == model.name}
+    stages = (stage for node in status.nodes if node.id not in downloading for stage in node.stages)
+    loading = (stage for stage in stages if stage.state == "loading")
+    reasons = (stage.reason for stage in loading if stage.model == model.name)
     return "; ".join(dict.fromkeys(filter(None, reasons)))
 
 

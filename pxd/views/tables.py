@@ -4,8 +4,11 @@ from collections.abc import Sequence
 
 import msgspec
 from rich.cells import cell_len
+from rich.console import Console, ConsoleOptions, RenderResult
 from rich.table import Table
 from rich.text import Text
+
+from pxd.views.messages import wrap_message
 
 # These are readable on white and on black. The terminal's own green, yellow, cyan and gray are
 # not: each vanishes on some background.
@@ -17,6 +20,16 @@ GREY = "#7a7a7a"
 
 PIPE_WIDTH = 10_000
 _GAP = 2
+
+
+class WrappedText(msgspec.Struct):
+    """Text that breaks into lines as `wrap_message` does, in whatever width it gets."""
+
+    text: str
+    style: str = ""
+
+    def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
+        yield Text(wrap_message(self.text, options.max_width), self.style)
 
 
 class Column(msgspec.Struct):

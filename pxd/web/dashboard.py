@@ -30,7 +30,7 @@ from pxd.views.formats import (
     sanitize,
     shorten_device_name,
 )
-from pxd.views.status_rows import Note, PipelineRow, StatusRows, reason_without_progress
+from pxd.views.status_rows import Note, PipelineRow, StatusRows
 from pxd.views.status_text import (
     Health,
     describe_model_state,
@@ -235,7 +235,7 @@ class _DashboardBuilder:
         name = sanitize(model.name)
         location = f" on {format_list(map(self._name, nodes))}" if nodes else ""
         speeds = [row.speed for row in rows if row.speed]
-        notes = self._rows.list_notes(model, reason_without_progress(self._status, model))
+        notes = self._rows.list_notes(model)
         if len(model.pipelines) > MAX_DETAILED_PIPELINES:
             notes.append(Note(f"{len(model.pipelines)} replicas serve in parallel"))
         return ModelCard(
@@ -366,7 +366,7 @@ def _describe_stage(node: NodeView, stage: StageReport, only_model: str | None) 
         text = f"{short_model_name(stage.model)}: {text}"
     if device_label := node.label(stage.device):
         text += f" on {sanitize(device_label)}"
-    state = format_stage_state(stage.state, stage)
+    state = format_stage_state(stage)
     if state != "ready":
         text += f", {state}"
     return text

@@ -399,7 +399,8 @@ def test_status_shows_loading_progress_and_the_source_peer(server: LiveServer) -
     coming = stage(0, 8, state="loading", progress=0.25, reason="fetching from ben")
     show(server, node("anna", coming), node("ben"))
     shown = pxd("status").stdout
-    assert "loading 25% (fetching from ben)" in shown
+    assert "loading 25%" in shown
+    assert "fetching from ben" in shown
     assert "PROBLEM" not in shown
 
 

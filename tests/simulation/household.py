@@ -37,6 +37,8 @@ class Household:
             name: Machine(self, name, kind, root) for name, kind in scenario.machines.items()
         }
         self._desk = self._family["anna"]
+        if len(self._family) == 1:  # It has no cluster to miss.
+            self._desk.settings.files.peers.unlink()
         self._visitor = Machine(self, "visitor", "m4-max-64", root)
         self._keys: dict[str, str] = {}
         self._conversation = ""

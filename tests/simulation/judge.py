@@ -561,7 +561,7 @@ class Judge(logging.Handler):
             events = (known.event for known in self._list_recent(0))
             return all(event.machine in names for event in events if event.kind in GAPS)
         clauses = re.findall(
-            r"Waiting for [^:]*|[Rr]unning without [^;]*|[^;]* (?:is|are) offline", headline
+            r"Waiting for [^;]*|[Rr]unning without [^;]*|[^;]* (?:is|are) offline", headline
         )
         blamed = re.findall(r"\w+", " ".join(clauses))
         blames_memory = self._has_only_gaps() and "does not fit" in headline

@@ -65,7 +65,8 @@ def test_headline_and_doctor_start_with_the_absent_node_a_model_needs(
 ) -> None:
     status = make_status({"state": state, "since": 12}, {"state": "no_memory", "absent": ("ben",)})
     headline = StatusText(status).headline()
-    assert headline.text == f"Waiting for ben ({words}): {remedy}; demo cannot answer"
+    assert headline.text == "Waiting for ben; demo cannot answer"
+    assert StatusText(status).list_problems() == []
     [finding] = cluster_health.check_models(fakes.facts(status=status))
     assert finding.text.startswith(f"waiting for ben ({words})")
     assert finding.remedy == remedy
@@ -74,7 +75,13 @@ def test_headline_and_doctor_start_with_the_absent_node_a_model_needs(
 def test_headline_says_running_without_offline_node_after_failover() -> None:
     status = make_status({"state": "dead", "since": 12}, {"degraded": "slow", "absent": ("ben",)})
     headline = StatusText(status).headline()
-    assert headline.text == "Running without ben (offline for 12 s); demo is degraded"
+    assert headline.text == "Running without ben; demo is degraded"
+
+
+def test_forgetting_is_advised_after_a_month_offline() -> None:
+    status = make_status({"state": "dead", "since": 30 * 24 * 3600}, {})
+    [(_, problem)] = StatusText(status).list_problems()
+    assert "`pxd forget ben`" in problem
 
 
 def test_describe_resilience_names_layers_a_standby_still_needs() -> None:

@@ -144,17 +144,20 @@ class ModelProgress:
     def _get_download_phase(self, name: str) -> _Phase | None:
         """Return the model's least advanced download from Hugging Face, on any node."""
         records = self._cluster.live_records()
-        downloads = [
-            download
+        downloads = {
+            record.id: download
             for record in records
             for download in record.downloads
             if download.model == name and download.total
-        ]
+        }
         if not downloads:
             return None
-        slowest = min(downloads, key=lambda download: download.done / download.total)
+        node = min(downloads, key=lambda node: downloads[node].done / downloads[node].total)
+        slowest = downloads[node]
         done = min(slowest.done, slowest.total)
         amount = format_size_fraction(done, slowest.total)
+        if len(records) > 1:  # It may be only that machine's share of the model.
+            amount += f" for {sanitize(self._cluster.name_of(node))}"
         if slowest.speed == 0:
             amount += ", waiting for Hugging Face"
         return _Phase("Downloading", done / slowest.total, amount)

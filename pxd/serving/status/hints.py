@@ -17,6 +17,7 @@ from pxd.p2p.address.local_network_privacy import (
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.discovery.mdns import DiscoveryStatus
 from pxd.views.formats import format_list
+from pxd.views.status_text import NO_CONNECTION
 
 REJECTION_SHOWN_S = 180.0
 """How long a refusal stays in the status. Peers that refused are tried again within half of it."""
@@ -135,9 +136,7 @@ def get_connection_hints(
             "`pxd join CODE --at HOST`"
         )
     if expects_peers and not offline_ids and uptime >= SETTLING_S:
-        messages.append(
-            "no connection with another machine of the cluster; `pxd doctor` can diagnose this"
-        )
+        messages.append(NO_CONNECTION)
     return messages
 
 
