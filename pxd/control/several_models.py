@@ -125,6 +125,9 @@ def plan_models(requests: Sequence[PlanRequest], reserved: BytesByDevice) -> lis
         later_plans = filter(None, guaranteed[index + 1 :])
         taken = reserved + bytes_reserved_by_models(plans) + bytes_reserved_by_models(later_plans)
         plan = _plan_model(request, taken, guaranteed[index])
+        if plan.cause and plan.cause.lack == "speed":
+            # A longer context is too slow for its floor, but the guaranteed one is not.
+            plan = guaranteed[index] or plan
         # New pipelines first try to do without the memory of those stages.
         is_new = not set(plan.placements).issubset(request.replan_inputs.previous)
         if kept_for_recovery and is_new and guaranteed[index]:

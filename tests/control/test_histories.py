@@ -11,3 +11,8 @@ from tests.support.markers import extended_except
 def test_reconcile_invariants_hold_in_random_histories(first: int) -> None:
     for seed in range(first, first + 20):
         histories.run(seed)
+
+
+@pytest.mark.slow
+def test_no_model_is_evicted_for_one_that_is_fast_enough_with_less_context() -> None:
+    histories.run(531)
