@@ -70,7 +70,7 @@ class Overview:
     def __rich_console__(self, _: Console, options: ConsoleOptions) -> RenderResult:
         yield self._heading(options.max_width)
         yield Text()
-        yield self.models()
+        yield self.models(options.max_width)
         yield Text()
         yield self._node_table(options.max_width)
         for line in describe_downloads(self._status):
@@ -97,14 +97,14 @@ class Overview:
             return msgspec.structs.replace(event, reason="")
         return event
 
-    def models(self) -> RenderableType:
+    def models(self, width: int) -> RenderableType:
         """List the models with their pipelines, and why those that are waited for have none."""
         models = (*self._status.models, *self._status.pending)
         if not models:
             if self._status.epoch is None:
                 return _draw_state("waiting", "no plan yet")
             return Text("no model is loaded; a request or `pxd pin NAME` loads one")
-        return Group(*(part for model in models for part in self._draw_model(model)))
+        return Group(*(part for model in models for part in self._draw_model(model, width)))
 
     def _heading(self, width: int) -> Text:
         status = self._status
@@ -121,12 +121,10 @@ class Overview:
             ),
         )
 
-    def _draw_model(self, model: ModelView) -> list[RenderableType]:
+    def _draw_model(self, model: ModelView, width: int) -> list[RenderableType]:
         below: list[RenderableType] = []
         for row in self._rows.build_pipeline_rows(model):
-            below.append(
-                Text("retiring: " if row.is_retiring else "", GREY).append(_draw_pipeline(row))
-            )
+            below += _draw_pipeline(row, width - 2)
             facts = _list_pipeline_facts(model, row)
             if facts:
                 below.append(Padding.indent(WrappedText("; ".join(facts), GREY), 2))
@@ -241,15 +239,18 @@ def _list_pipeline_facts(model: ModelView, row: PipelineRow) -> list[str]:
     return facts
 
 
-def _draw_pipeline(row: PipelineRow) -> Text:
-    text = Text(style="default")
+def _draw_pipeline(row: PipelineRow, width: int) -> list[Text]:
+    """Draw the stages in order, in lines that break between them."""
+    lines = [Text.assemble(("retiring: " if row.is_retiring else "", GREY))]
     for number, stage in enumerate(row.stages):
-        if number > 0:
-            text.append(" → ", GREY)
-        text.append(stage.name, "bold").append(f" {stage.layers}")
+        arrow = " → " if number > 0 else ""
+        text = Text.assemble((arrow, GREY), (stage.name, "bold"), f" {stage.layers}")
         if stage.state not in ("ready", "loading"):  # The table shows how far a load is.
             text.append(f" {stage.label}", _state_color(stage.state))
-    return text
+        if number > 0 and lines[-1].cell_len + text.cell_len > width:
+            lines.append(Text(" "))
+        lines[-1].append(text)
+    return lines
 
 
 def _state_color(state: str) -> str:
