@@ -116,7 +116,7 @@ def get_connection_hints(
         return []
     # macOS may deny a program access to the local network, which explains all else.
     if expects_peers and is_local_network_denied():
-        return [f"{LOCAL_NETWORK_DENIED}: {LOCAL_NETWORK_REMEDY}"]
+        return [f"{NO_CONNECTION}; {LOCAL_NETWORK_DENIED}: {LOCAL_NETWORK_REMEDY}"]
     recent = [refusal for refusal in refusals if now - refusal.at <= RECENT_S]
     # The status already says that these are offline.
     offline_ids = {member.id for member in former_members if member.state != "unseen"}
@@ -136,7 +136,7 @@ def get_connection_hints(
             "`pxd join CODE --at HOST`"
         )
     if expects_peers and not offline_ids and uptime >= SETTLING_S:
-        messages.append(NO_CONNECTION)
+        messages.append(f"{NO_CONNECTION}; `pxd doctor` can diagnose this")
     return messages
 
 

@@ -95,3 +95,12 @@ def test_newer_protocol_of_non_member_does_not_trigger_update_hint() -> None:
     assert with_other_protocols(before, strangers, names, 1001.0) == before
     member = Refusal("10.0.0.2", PEERS["ben"], "newer", 1000.0)
     assert with_other_protocols(before, [member], names, 1001.0).outdated
+
+
+@pytest.mark.parametrize("is_denied", [False, True])
+def test_machine_that_never_reached_its_cluster_is_not_healthy(
+    is_denied: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("pxd.serving.status.hints.is_local_network_denied", lambda: is_denied)
+    status = replace(serving_status(), nodes=[node("anna")], models=[], hints=hinted())
+    assert StatusText(status).headline().text == "this machine has not reached its cluster"
