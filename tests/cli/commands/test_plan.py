@@ -339,7 +339,6 @@ def test_live_plan_text_shows_node_names_instead_of_peer_ids(server: LiveServer)
     assert result.exit_code == 0
     assert "big  4 layers, 4.5 GiB of weights" in result.stdout
     assert re.search(r"^  anna .* \d(–\d)? ", result.stdout, re.MULTILINE)
-    assert "anna" in result.stdout
     assert "12D3KooW" not in result.stdout
 
 

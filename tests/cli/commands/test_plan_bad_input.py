@@ -146,3 +146,11 @@ def test_a_missing_engine_is_not_blamed_on_memory() -> None:
     node = NodeRecord(id="a", name="a", devices=(Device(executors=("llama.cpp",), offer=1 << 35),))
     with pytest.raises(UsageError, match=r"no machine has an engine .*install torch"):
         _build_query("all-minilm", UsualCluster([node], [node]))
+
+
+def test_family_without_a_size_lists_its_sizes(tmp_path: Path) -> None:
+    path = tmp_path / "home.json"
+    path.write_text(json.dumps({"nodes": [A]}))
+    result = pxd("plan", "gpt-oss", "--cluster", str(path))
+    assert result.exit_code == 2
+    assert "gpt-oss:120b or gpt-oss:20b" in result.stderr

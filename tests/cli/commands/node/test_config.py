@@ -89,3 +89,11 @@ def test_start_exits_2_on_an_invalid_config_file(
     assert result.exit_code == 2
     assert reason in result.stderr
     assert node.settings is None
+
+
+@pytest.mark.usefixtures("default_instance")
+@pytest.mark.parametrize(("size", "warns"), [("64000", True), ("1", False), ("8000MB", False)])
+def test_memory_warns_of_megabytes_without_a_unit(size: str, warns: bool) -> None:
+    result = pxd("config", "memory", size)
+    assert result.exit_code == 0
+    assert ("means GiB" in result.stdout) == warns
