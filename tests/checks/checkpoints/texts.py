@@ -27,7 +27,7 @@ REMINDER = [Passage(4, 25)]
 class Ask(NamedTuple):
     key: str
     label: str
-    """The kind of turn, for `--why`."""
+    """The kind of turn."""
     prompt: Text
     answer: Text
     is_user_turn: bool = True
