@@ -335,6 +335,26 @@ def test_cancel_during_an_offload_load_leaks_no_blocks(
 
 
 @each_kind
+def test_loaded_blocks_are_hit_after_a_cancel_just_after_the_load(
+    model: Path, tmp_path: Path, kind: str
+) -> None:
+    served = Served(open_engines(model, (2,), tmp_path, kind), kv_tokens=7 * BLOCK_TOKENS)
+
+    def leave() -> None:
+        prompt = tokens_of(random.Random(3), 3 * BLOCK_TOKENS + 5)
+        served.scheduler.add(EngineRequest(number=9, tokens=prompt, max_new=10, sampling=GREEDY))
+        served.turn()
+        while served.turn(send=False):
+            pass
+        assert served.loads == 3
+        assert served.scheduler.cancel(9)
+
+    first, second = served_twice(served, leave)
+    assert first == second
+    assert served.loads == 3
+
+
+@each_kind
 def test_new_session_loads_blocks_offloaded_by_the_previous_one(
     model: Path, tmp_path: Path, kind: str
 ) -> None:
