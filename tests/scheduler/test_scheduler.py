@@ -500,3 +500,14 @@ def test_costly_checkpoints_are_further_apart(price_in_blocks: int, expected: li
         samples = [SampledToken(0, row.position + 1, 1) for row in step.rows]
         scheduler.step_done(step.number, samples)
     assert positions == expected
+
+
+def test_partial_hit_of_a_failed_step_is_not_offered_again() -> None:
+    scheduler = make(shares_blocks=True)
+    scheduler.add(request(0, range(30), 1))
+    drain(scheduler, SharingPipeline(100))
+    for request_id, num_cached in ((1, 30), (2, 0)):
+        scheduler.add(request(request_id, range(40), 1))
+        step = scheduler.schedule()
+        assert step.new_requests[0].cached == num_cached
+        scheduler.step_failed(step.number)

@@ -20,10 +20,11 @@ from pxd.planning.model import Layout
 from pxd.scheduler import kv_offload
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
+from pxd.scheduler.requests import EngineRequest
 from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.answers import END, Reference, message, offloading
 from tests.executors.llama_cpp.tiny import EXPERTS, WIDTH, tiny_gguf
-from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.executors.scheduled import GREEDY, Guesser, ScheduledPipeline
 from tests.models.gguf_files import directory_of
 from tests.simulated_card.card import SimulatedCard
 
@@ -304,6 +305,27 @@ def test_blocks_of_two_saves_are_never_restored_as_one_checkpoint(tmp_path: Path
         pipeline.run([prompt], 1)
         computed = sum(row.count for step in pipeline.steps for row in step.rows)
         assert computed == len(prompt) - cached
+
+
+def test_late_release_does_not_cache_its_kv_in_another_requests_block(tmp_path: Path) -> None:
+    path = directory_of(tiny_gguf("llama", 2, tmp_path), tmp_path)
+    pipeline = ScheduledPipeline.load(path, (0, 2), KIND)
+    pipeline.start()
+    scheduler = pipeline.scheduler
+    scheduler.add(EngineRequest(number=1000, tokens=message(0, 30), max_new=5, sampling=GREEDY))
+    failed = scheduler.schedule()
+    pipeline._execute(failed)
+    scheduler.step_failed(failed.number)
+    prompt = message(1, 30)
+    scheduler.add(EngineRequest(number=1001, tokens=prompt, max_new=1, sampling=GREEDY))
+    step = scheduler.schedule()
+    assert step.new_blocks[0].blocks == failed.new_blocks[0].blocks
+    step.releases.remove(1000)
+    scheduler.step_done(step.number, pipeline._execute(step))
+    pipeline.engines[0].release([1000])
+    [output] = pipeline.run([prompt], 5)
+    assert output.cached == len(prompt) - 1
+    Reference(path).check(prompt, output)
 
 
 def test_prefix_cache_works_with_more_chats_than_sequence_ids(tmp_path: Path) -> None:
