@@ -88,12 +88,8 @@ def test_checkpoint_is_offloaded_only_if_it_fits_on_disk_with_its_prefix(
     assert pipeline.ask(prompt) == num_saved
 
 
-@pytest.mark.parametrize(
-    ("kind", "expected"), [("dense", [3, 6, 9]), ("hybrid", [3, 6, 9]), ("whole", [8])]
-)
-def test_growing_conversation_is_saved_periodically_not_every_turn(
-    kind: str, expected: list[int]
-) -> None:
+@pytest.mark.parametrize("kind", ["dense", "hybrid", "whole"])
+def test_growing_conversation_is_saved_periodically_not_every_turn(kind: str) -> None:
     pipeline = Pipeline(4096, is_whole=kind == "whole", has_state=kind != "dense")
     offload = pipeline.scheduler.kv_cache.offload
     saved_turns = []
@@ -103,9 +99,9 @@ def test_growing_conversation_is_saved_periodically_not_every_turn(
             saved_turns.append(turn)
             pipeline._run("all-now")
             assert not offload.is_behind
-    assert saved_turns == expected
+    assert saved_turns == [3, 6, 9]
     pipeline._load()
-    assert pipeline.ask(message(1, 500)) == 50 * expected[-1]
+    assert pipeline.ask(message(1, 500)) == 450
 
 
 @pytest.mark.parametrize("is_whole", [False, True], ids=["paged", "whole"])
@@ -150,15 +146,17 @@ def test_save_with_small_pool_or_disk_completes_without_blocking_requests(
     assert pipeline.ask(system_prompt + message(1, 440)) >= 400
 
 
-@pytest.mark.parametrize(("num_messages", "num_cached"), [(2, 0), (4, 12)])
+@pytest.mark.parametrize(("num_turns", "num_cached"), [(1, 0), (2, 12)])
 def test_whole_checkpoint_of_short_chat_is_stored_before_eviction_unless_side_request(
-    num_messages: int, num_cached: int
+    num_turns: int, num_cached: int
 ) -> None:
     pipeline = Pipeline(4096, is_whole=True)
     pipeline._capabilities = replace(pipeline._capabilities, host_checkpoints=1, kv_tokens=8192)
     pipeline._load()
-    chat = message(1, 3) * num_messages
-    pipeline.ask(chat)
+    chat = []
+    for _ in range(num_turns):
+        chat += message(1, 6)
+        pipeline.ask(chat)
     pipeline.ask(message(2, 120))
     assert pipeline.ask(chat + message(3, 1)) == num_cached
 
@@ -212,18 +210,55 @@ def test_no_request_waits_for_a_store_once_the_disk_is_full() -> None:
     assert pipeline.ask(message(2, 600)) == 600
 
 
-def test_short_request_is_not_offloaded_without_whole_cache_checkpoints() -> None:
-    pipeline = Pipeline(room=4096)
-    pipeline.ask(message(1, 5) + message(2, 5))
+@pytest.mark.parametrize("is_whole", [False, True], ids=["paged", "whole"])
+def test_short_single_requests_are_not_offloaded(is_whole: bool) -> None:
+    pipeline = Pipeline(room=4096, is_whole=is_whole)
+    for token in range(10, 40):
+        pipeline.ask(message(1, 8) + message(token, 16))
     pipeline.reload()
     assert not pipeline.disk
 
 
 def test_short_chat_is_offloaded_to_disk_with_whole_cache_checkpoints() -> None:
     pipeline = Pipeline(room=4096, is_whole=True)
+    pipeline.ask(message(1, 5))
     pipeline.ask(message(1, 10))
     pipeline.reload()
     assert pipeline.ask(message(1, 10)) == 10
+
+
+@pytest.mark.parametrize("is_whole", [False, True], ids=["paged", "whole"])
+@pytest.mark.parametrize("chat_blocks", [20, 50])
+def test_chats_do_not_push_an_agent_off_a_small_disk(chat_blocks: int, is_whole: bool) -> None:
+    pipeline = Pipeline(room=700, is_whole=is_whole)
+    pipeline.ask(message(1, 500))
+    for token in range(10, 25):
+        pipeline.ask(message(token, chat_blocks))
+        pipeline.ask(message(token, chat_blocks + 2))
+        pipeline._run("all")
+    pipeline.reload()
+    assert pipeline.ask(message(1, 500)) == 500
+
+
+def test_no_request_waits_for_a_victim_that_the_disk_refuses() -> None:
+    pipeline = Pipeline(room=550)
+    pipeline._capabilities = replace(pipeline._capabilities, host_checkpoints=1)
+    pipeline._load()
+    for token, num_blocks in enumerate([500, 50, 50, 50]):
+        pipeline.ask(message(token, num_blocks))
+        assert not pipeline.scheduler.requests
+    assert pipeline.ask(message(0, 500)) == 500
+
+
+def test_checkpoint_stays_in_memory_while_its_copy_on_disk_is_overwritten() -> None:
+    pipeline = Pipeline(room=400)
+    pipeline._capabilities = replace(pipeline._capabilities, host_checkpoints=16)
+    pipeline._load()
+    for token, first_length in ((1, 300), (2, 330)):
+        for num_blocks in range(first_length, first_length + 10):
+            pipeline.ask(message(token, num_blocks))
+        pipeline._run("all")
+    assert pipeline.ask(message(1, 309)) == 309
 
 
 def test_offload_mode_all_now_stores_while_a_request_runs() -> None:

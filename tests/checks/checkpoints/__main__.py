@@ -61,6 +61,9 @@ def list_runs(seed: int) -> Iterator[tuple[str, Home, str]]:
         for kind in ("whole", "tight", "roomy"):
             home = dice.choice([home for home in HOMES if classify(home) == kind])
             yield workload, home, workload
+    tight = dice.choice([home for home in with_gpu if classify(home) == "tight"])
+    for slots in DISK_SLOTS.values():
+        yield "long day", replace(tight, slots=slots), "long day"
 
 
 def measure(seed: int, only: str) -> Totals:

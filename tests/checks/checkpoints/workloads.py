@@ -247,7 +247,12 @@ SCRIPTS: dict[str, Workload] = {
     "script": lambda dice: [single_requests(dice, 20, 1500)],
     "script with instructions": lambda dice: [single_requests(dice, 500, 1000)],
 }
-WORKLOADS = HOUSEHOLDS | BLIND_WORKLOADS | SCRIPTS | {"crowd": lambda dice: family(dice, 60, 6)}
+WORKLOADS = HOUSEHOLDS | BLIND_WORKLOADS | SCRIPTS
+WORKLOADS["crowd"] = lambda dice: family(dice, 60, 6)
+WORKLOADS["long day"] = lambda dice: [
+    agent(dice, 200, side_requests=0.1, subagents=0.03, drops_reasoning=True),
+    *family(dice, 2, 40),
+]
 
 
 def build_events(workload: str, seed: str | int) -> list[tuple[float, Event]]:

@@ -1,0 +1,61 @@
+"""Which checkpoint gives way, mostly in the example of the policy's docstring."""
+
+from pxd.scheduler.capabilities import Capabilities
+from pxd.scheduler.checkpoint_policy import CheckpointPolicy, Conversation, Landmark, Tiers
+from pxd.scheduler.state_checkpoints import Checkpoint
+from pxd.wire import MAX_CONTEXT
+
+SIZE = 50
+AGENT = [Checkpoint(b"agent", at, SIZE, []) for at in (10_000, 12_000, 29_000, 30_000)]
+SYSTEM, USER_TURN, TOOL_CALL, PROMPT = AGENT
+NO_DISK = Tiers(usable=set(AGENT), on_disk=set(), storable=set(), overdue=set())
+
+
+def add_conversation(policy: CheckpointPolicy, checkpoints: list[Checkpoint]) -> Conversation:
+    last = checkpoints[-1]
+    landmarks = {Landmark.PROMPT: last.position, Landmark.ANSWER: MAX_CONTEXT}
+    conversation = Conversation([last.prefix], last.prefix, landmarks, set(checkpoints))
+    policy.add(conversation, lambda _: last.prefix)
+    conversation.is_running = False
+    return conversation
+
+
+def make_policy() -> CheckpointPolicy:
+    policy = CheckpointPolicy(Capabilities(state_blocks=SIZE))
+    add_conversation(policy, AGENT).landmarks |= {
+        Landmark.SYSTEM_PROMPT: SYSTEM.position,
+        Landmark.BEFORE_USER_TURN: SYSTEM.position,
+        Landmark.USER_TURN: USER_TURN.position,
+    }
+    return policy
+
+
+def test_each_eviction_raises_the_value_of_the_next_checkpoint() -> None:
+    eviction = make_policy().choose_victims(3 * SIZE, AGENT, NO_DISK)
+    assert eviction == ([TOOL_CALL, USER_TURN, SYSTEM], [])
+
+
+def test_copy_on_disk_gives_way_before_one_that_must_be_written() -> None:
+    tiers = NO_DISK._replace(on_disk={PROMPT}, storable={SYSTEM, USER_TURN})
+    eviction = make_policy().choose_victims(2 * SIZE, [SYSTEM, USER_TURN, PROMPT], tiers)
+    assert eviction == ([PROMPT, SYSTEM], [SYSTEM])
+
+
+def test_only_a_long_prompt_displaces_a_more_valuable_checkpoint() -> None:
+    for position, expected in ((1500, None), (2500, ([SYSTEM], []))):
+        policy = make_policy()
+        new = Checkpoint(b"guest", position, SIZE, [])
+        add_conversation(policy, [new])
+        assert policy.choose_victims(SIZE, [SYSTEM], NO_DISK, new, ends_prompt=True) == expected
+
+
+def test_idle_conversation_gives_way_to_a_shorter_one_in_the_end() -> None:
+    policy = make_policy()
+    victims = []
+    for index in range(100):
+        latest = Checkpoint(b"%d" % index, 5000, SIZE, [])
+        add_conversation(policy, [latest])
+        tiers = NO_DISK._replace(usable={PROMPT, latest})
+        victims += policy.choose_victims(SIZE, [PROMPT, latest], tiers).victims
+    assert victims[0] is not PROMPT
+    assert victims[-1] is PROMPT
