@@ -240,6 +240,16 @@ def test_chats_do_not_push_an_agent_off_a_small_disk(chat_blocks: int, is_whole:
     assert pipeline.ask(message(1, 500)) == 500
 
 
+def test_chat_overwrites_its_earlier_copies_before_an_agent_from_before_a_restart() -> None:
+    pipeline = Pipeline(room=800)
+    pipeline.ask(message(1, 500))
+    pipeline.reload()
+    for num_blocks in range(50, 70, 2):
+        pipeline.ask(message(2, num_blocks))
+        pipeline._run("all")
+    assert pipeline.ask(message(1, 500)) == 500
+
+
 def test_no_request_waits_for_a_victim_that_the_disk_refuses() -> None:
     pipeline = Pipeline(room=550)
     pipeline._capabilities = replace(pipeline._capabilities, host_checkpoints=1)
