@@ -150,14 +150,14 @@ def test_only_the_last_stage_needs_the_files_of_a_draft_layer(tmp_path: Path) ->
 
 
 @pytest.mark.parametrize(
-    "name", ["../model.safetensors", "/etc/passwd", "sub/model.safetensors", "model.bin", "evil.py"]
+    "name", ["../model.safetensors", "/etc/passwd", "/model.safetensors", "model.bin", "evil.py"]
 )
-def test_an_index_may_only_name_weight_files_beside_it(tmp_path: Path, name: str) -> None:
+def test_an_index_may_only_name_weight_files_in_its_folder(tmp_path: Path, name: str) -> None:
     write_sharded(tmp_path, model_shapes())
     index = json.loads((tmp_path / INDEX_NAME).read_text())
     index["weight_map"]["model.norm.weight"] = name
     (tmp_path / INDEX_NAME).write_text(json.dumps(index))
-    with pytest.raises(ModelError, match="which is not a model"):
+    with pytest.raises(ModelError, match="is not a safetensors file"):
         describe_files(tmp_path)
 
 

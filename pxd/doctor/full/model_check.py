@@ -40,7 +40,9 @@ from pxd.doctor.full.private_cluster import (
 from pxd.doctor.full.requests import CheckClient, tokens_per_s
 from pxd.executors.client.environments import resolve_worker_python
 from pxd.executors.protocol import ExecutorError
+from pxd.models.shards import read_indexed_files
 from pxd.store.importers.file_names import resolve_gguf_path
+from pxd.store.importers.local import write_directory
 from pxd.units import format_layer_range
 from pxd.views.formats import format_duration, format_rate
 
@@ -374,6 +376,9 @@ class ModelCheck:
         completions = [completion for group in self._completions.values() for completion in group]
         (self._root / engine_alone.COMPLETIONS).write_bytes(msgspec.json.encode(completions))
         path = self._model.path
+        if self._kind == "mlx" and read_indexed_files(path):
+            path = self._root / "links"  # mlx-lm ignores an index, and reads model*.safetensors.
+            write_directory(self._model.path, path)
         python, environment = resolve_worker_python(self._kind)
         arguments = (self._kind, path if path.is_dir() else resolve_gguf_path(path), self._root)
         # On a busy machine, more threads than idle cores would mostly wait for each other.

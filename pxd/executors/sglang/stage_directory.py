@@ -16,7 +16,8 @@ from pxd.models.config import Config
 from pxd.models.describe import ModelFiles
 from pxd.models.shards import INDEX_NAME
 
-TIED_LM_HEAD_FILE = "model-tied-head.safetensors"
+TIED_LM_HEAD_FILE = "tied-head.safetensors"
+"""No shard has this name, so it is never written through a link to one."""
 
 
 def populate_stage_directory(

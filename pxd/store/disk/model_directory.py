@@ -25,7 +25,7 @@ from pxd.models.errors import ModelError
 from pxd.models.formats.gguf import read_parts
 from pxd.models.gguf.directory import DRAFT_FILE, MTP_HEAD, WEIGHTS
 from pxd.models.gguf.metadata_files import GENERATED_FILES, generate_metadata_files
-from pxd.models.shards import read_tensor_spans
+from pxd.models.shards import INDEX_NAME, name_shards, read_index_file, read_tensor_spans
 from pxd.store.core.chunks import Chunks, mask_of_bytes
 from pxd.store.core.manifest import OLLAMA_PREFIX, Layout, Manifest
 from pxd.store.disk import writes
@@ -81,7 +81,14 @@ def read_index(directory: Path) -> ModelDirectory | None:
 
 
 def generate_files(title: Path, files: Mapping[str, Path]) -> dict[str, str]:
-    """Return the JSON files for a GGUF model; none for safetensors. `title` is for errors."""
+    """Return the JSON files for a GGUF model, or the index of shards that have got other names.
+    `title` is for errors."""
+    if INDEX_NAME in files:
+        index = read_index_file(files[INDEX_NAME])
+        names = name_shards(set(index.weight_map.values()))
+        if any(path != name for path, name in names.items()):
+            index.weight_map = {tensor: names[path] for tensor, path in index.weight_map.items()}
+            return {INDEX_NAME: msgspec.json.encode(index).decode()}
     parts = [files[name] for name in sorted(files) if fnmatch(name, WEIGHTS)]
     ollama_layers = {
         name.removeprefix(OLLAMA_PREFIX): path
@@ -92,7 +99,7 @@ def generate_files(title: Path, files: Mapping[str, Path]) -> dict[str, str]:
 
 
 def write_links(directory: Path, files: Mapping[str, Path], texts: Mapping[str, str]) -> None:
-    """Make `directory` hold these links and texts.
+    """Make `directory` hold these links and texts. A text takes the place of a link.
 
     What is right already is left alone: a stage may be using it, and the disk may be full.
     """
@@ -103,7 +110,7 @@ def write_links(directory: Path, files: Mapping[str, Path], texts: Mapping[str, 
     for name in names:
         (directory / name).parent.mkdir(exist_ok=True)
     for name, target in files.items():
-        if os.path.realpath(directory / name) != os.path.realpath(target):
+        if name not in texts and os.path.realpath(directory / name) != os.path.realpath(target):
             link = directory / _NEW_LINK
             link.symlink_to(os.path.realpath(target))
             link.replace(directory / name)
