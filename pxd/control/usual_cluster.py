@@ -36,6 +36,11 @@ class UsualCluster(NamedTuple):
             return ""
         return ", ".join(self._describe(node) for node in self.nodes if node.id in short)
 
+    def describe_absent(self) -> str:
+        """Name the machines that are offline or drained; empty if there are none."""
+        present = {node.id for node in self.present}
+        return ", ".join(self._describe(node) for node in self.nodes if node.id not in present)
+
     def _describe(self, node: NodeRecord) -> str:
         if any(node.id == other.id for other in self.present):
             return f"{node.name} (in use by other programs)"

@@ -70,6 +70,8 @@ class PlanQuery(msgspec.Struct, frozen=True):
     """For a catalog name, the repository that `pxd pull` would choose."""
     counts_on: str = ""
     """The machines whose memory those files need, and cannot have right now."""
+    absent: str = ""
+    """The machines that the plan leaves out, as they are offline or drained."""
     kv_bits: int = 16
     measured: Mapping[Placement, SpeedMetrics | None] | None = None
     """The running pipelines, with their speeds if known. None for the machines of a file."""
@@ -216,6 +218,7 @@ def to_json(report: PlanReport) -> dict[str, Any]:
         "nodes": [
             _node_json(offer, query, used_bytes.get(offer.id, 0)) for offer in query.inputs.offers
         ],
+        "absent": query.absent or None,
         "one_more": report.one_more,
         "missing_gib": shortage.missing_bytes / GIB if shortage else None,
         "reason": explain_shortage(shortage, query.names) if shortage else query.obstacle or None,

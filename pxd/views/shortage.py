@@ -88,7 +88,8 @@ def _explain_missing(shortage: Shortage, node: str, layer_limit: str) -> str:
         case "memory" | "division":
             return f"it needs {missing}"
         case "max-layers":
-            limited = f"{nodes} {'are' if several else 'is'} limited to {shortage.allowed_layers}"
+            verb = "are" if several and not node else "is"
+            limited = f"{node or nodes} {verb} limited to {shortage.allowed_layers}"
             return f"{missing_layers} do not fit: {limited} by {layer_limit}"
         case "order":
             return "the machines of water_fill_only cannot hold the model in this order"

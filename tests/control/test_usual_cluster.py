@@ -80,6 +80,19 @@ def test_pull_that_awaits_a_machine_names_a_file_that_fits_without_it() -> None:
     assert advice.endswith(f"`pxd pull qwen3.6:35b --cancel`, then `pxd pull {smaller}`")
 
 
+def test_pull_names_an_absent_machine_only_if_it_changes_the_files() -> None:
+    for present, absent, is_named in (
+        ("rtx-4090", "rtx-3090", True),
+        ("m4-max-64", "m4-16", False),
+    ):
+        records = name_machines(node(absent), node(present))
+        usual = make_states(records, records[0])["offline"]
+        entry = find_catalog_entry("qwen3.6:35b")
+        notes = " ".join(_warn_of_awaited_memory(entry, choose_files(entry, usual.nodes), usual))
+        assert ("a (offline)" in notes) == is_named
+        assert "forget" not in notes
+
+
 def test_pull_that_awaits_a_machine_does_not_offer_the_same_file_as_smaller() -> None:
     records = name_machines(node("rtx-3060"), node("m4-16"), node("m4-16"))
     usual = make_states(records, records[0])["offline"]

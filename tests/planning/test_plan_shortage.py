@@ -92,6 +92,13 @@ def test_shortage_caused_by_max_layers_names_the_option() -> None:
     assert found.missing_bytes == 2 * GIB
 
 
+def test_one_limited_machine_is_named_instead_of_missing_memory() -> None:
+    found = shortage(6, GIB, DeviceOffer("a", 8 * GIB), DeviceOffer("b", 8 * GIB, max_layers=1))
+    assert explain_shortage(found, {}, "its disk") == (
+        "1 of 6 layers do not fit: b is limited to 1 by its disk"
+    )
+
+
 def test_shortage_counts_fragmentation_if_layers_fit_only_in_total() -> None:
     found = shortage(3, 2 * GIB, DeviceOffer("a", 6 * GIB), DeviceOffer("b", 6 * GIB))
     assert list_gib(found) == ["14.0", "12.0", "2.0"]

@@ -153,12 +153,12 @@ def query_from_daemon(client: Client, model: str | None) -> tuple[PlanQuery, Pla
     live = client.get(path, Planning, no_timeout=True)  # It waits for the cluster to form.
     if model is None and not live.model:
         raise UsageError("no model is loaded; name one, as in `pxd plan qwen3:8b`")
-    if live.model:
-        return query_for_known_model(live), live
-    source = sources[stored_name] if stored_name else _resolve_local_model(wanted)
     usual = find_usual_cluster(live.idle.members, live.absent)
+    if live.model:
+        return replace(query_for_known_model(live), absent=usual.describe_absent()), live
+    source = sources[stored_name] if stored_name else _resolve_local_model(wanted)
     nodes = usual.present
-    query = _build_query(source, usual)
+    query = replace(_build_query(source, usual), absent=usual.describe_absent())
     if live.idle.settings.for_model(wanted).kv_bits == 8 and query.kv_bits == 16:
         query = _with_8_bit_kv(query)
     sized = apply_byte_budget(query, 0)

@@ -10,6 +10,7 @@ import msgspec
 import pytest
 
 from pxd.api_types.status import StoredModel
+from pxd.cluster.former_members import make_former_member
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.records import Device, NodeRecord
@@ -340,6 +341,17 @@ def test_live_plan_text_shows_node_names_instead_of_peer_ids(server: LiveServer)
     assert "big  4 layers, 4.5 GiB of weights" in result.stdout
     assert re.search(r"^  anna .* \d(–\d)? ", result.stdout, re.MULTILINE)
     assert "12D3KooW" not in result.stdout
+
+
+def test_live_plan_names_a_sleeper_and_suggests_no_other_machine(
+    server: LiveServer, live: Planning
+) -> None:
+    asleep = make_former_member(machine("laptop", 16, 270.0).record, "dead", 0, 0.0)
+    server.daemon.other_plans[""] = msgspec.structs.replace(live, absent=[asleep])
+    text = pxd("plan", "--node", server.url).stdout
+    assert "planned without laptop (offline)" in text
+    assert "another like" not in text
+    assert "laptop" in json.loads(pxd("plan", "--node", server.url, "--json").stdout)["absent"]
 
 
 def test_nodes_of_one_name_get_unique_names(server: LiveServer, live: Planning) -> None:
