@@ -421,7 +421,7 @@ class FakePulls:
         return False
 
     async def pull(
-        self, name: str, wanted: str = "", *, hub_only: bool = False, replace: bool = False
+        self, name: str, wanted: str = "", *, hub_only: bool = False, **_: bool
     ) -> PulledModelView:
         await trio.lowlevel.checkpoint()
         self.asked.append((name, hub_only))

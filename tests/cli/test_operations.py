@@ -155,6 +155,8 @@ def test_pin_says_why_a_model_is_not_served(server: LiveServer) -> None:
     done = pxd("pin", "other")
     assert done.exit_code == 1
     assert "no room for it alongside demo" in done.stderr
+    assert "other stays pinned" in done.stderr
+    assert "`pxd stop other`" in done.stderr
     assert "no such model" in pxd("pin", "nonsense").stderr
     assert pxd("pin", "./nowhere").exit_code == 2
 

@@ -10,6 +10,7 @@ import random
 import re
 import sys
 import tempfile
+from collections.abc import Callable
 from contextlib import redirect_stdout, suppress
 from pathlib import Path
 from typing import Any
@@ -44,6 +45,9 @@ class Forecasts(Household):
         if not (refusal := self._compare_with_load()):
             return []
         assert MAIN in refusal, refusal
+        assert not self._order(self._desk, "models/add", {"model": OTHER})["fits"]
+        run = self._call("POST", "/cluster/models/add", {"model": OTHER, "must_fit": True})
+        assert f"pxd pin --only {OTHER}" in json.loads(run)["error"]["message"]
         command = rng.choice(re.findall(r"`pxd ((?:set|unpin) .*?)`", refusal))
         verb, name, *options = command.split()
         if verb == "set":
@@ -52,6 +56,7 @@ class Forecasts(Household):
             self._order(self._desk, "models/unpin", {"model": name})
         self.world.run(30)
         assert not self._compare_with_load(), command
+        assert self._order(self._desk, "models/add", {"model": OTHER, "must_fit": True})["fits"]
         return [command]
 
     def _compare_with_load(self) -> str:
@@ -123,7 +128,7 @@ def play(seed: int, root: Path) -> None:
         print("loads after", house.check(rng), flush=True)
 
 
-def _play_in_fork(seed: int) -> int | None:
+def play_in_fork(play: Callable[[int, Path], None], seed: int) -> int | None:
     with tempfile.TemporaryDirectory() as root:
         process = multiprocessing.get_context("fork").Process(target=play, args=(seed, Path(root)))
         process.start()
@@ -132,5 +137,5 @@ def _play_in_fork(seed: int) -> int | None:
 
 
 if __name__ == "__main__":
-    exit_codes = [_play_in_fork(int(seed)) for seed in sys.argv[1:]]
+    exit_codes = [play_in_fork(play, int(seed)) for seed in sys.argv[1:]]
     sys.exit(any(exit_codes))

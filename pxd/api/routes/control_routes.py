@@ -87,6 +87,8 @@ class NamedBody(ModelBody):
     """What a new model with an adapter is to be called; empty for the adapter's own name."""
     replace: bool = False
     """Whether an update may delete the old files before it has passed its self-test."""
+    must_fit: bool = False
+    """Whether to refuse a model that could not load now."""
 
 
 class RemoveBody(ModelBody):
@@ -262,7 +264,7 @@ class _Handlers:
 
     async def add_model(self, body: NamedBody) -> object:
         return await self._daemon.models.pull(
-            self._resolve_alias(body.model), body.name, replace=body.replace
+            self._resolve_alias(body.model), body.name, replace=body.replace, must_fit=body.must_fit
         )
 
     async def cancel_pull(self, body: ModelBody) -> object:

@@ -170,7 +170,7 @@ class Describer:
         cluster = self._cluster
 
         def is_wanted() -> bool:
-            return name in cluster.choice.names or cluster.is_on_demand(name)
+            return cluster.is_pinned(name) or cluster.is_on_demand(name)
 
         # The query may have overtaken the gossip about the model and about who has its files.
         with trio.move_on_after(GOSSIP_WAIT_S):

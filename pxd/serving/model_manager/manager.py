@@ -7,7 +7,8 @@
 
 import logging
 import math
-from collections.abc import Awaitable, Callable, Iterable, Mapping
+import shlex
+from collections.abc import Awaitable, Callable, Mapping
 from pathlib import Path
 
 import msgspec
@@ -22,10 +23,11 @@ from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.model_status import ModelStatus
 from pxd.cluster.partial_copies import find_fallback
 from pxd.cluster.plans import ModelPlan
-from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import inputs_from_records, schedulable_nodes
+from pxd.control.predict import predict
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription
 from pxd.models.errors import ModelError, NoSuchModel
+from pxd.models.file_choice import with_kv_bits
 from pxd.models.read_cost import read_cost
 from pxd.models.rope_scaling import choose_yarn_scaling
 from pxd.p2p.network import Network
@@ -48,7 +50,7 @@ from pxd.store.store import Store
 from pxd.store.stored import stored_models
 from pxd.store.threads import in_thread
 from pxd.views.causes import explain_cause
-from pxd.views.messages import first_line
+from pxd.views.messages import first_line, with_lines
 from pxd.views.slow_engine import explain_slow_engine
 from pxd.wire import ModelOptions, ModelVariant
 
@@ -271,14 +273,26 @@ class ModelManager:
         *,
         hub_only: bool = False,
         replace: bool = False,
+        must_fit: bool = False,
     ) -> PulledModelView:
-        """Check a model, and start to fetch or update it; see `Request`. Raises `ChoiceError`."""
+        """Check a model, and start to fetch or update it; see `Request`. Raises `ChoiceError`.
+
+        Unless it `must_fit`, a model that cannot load now is pulled anyway: more machines may join.
+        """
+        no_fit = ""
 
         async def check(name: str, revision: str) -> None:
+            nonlocal no_fit
             if model := await self.specs.check(name, revision):
-                records = self._cluster.live_records()
-                entry = self._cluster.model_settings.entry_of(name)
-                request.notes += await in_thread(_memory_notes, name, model, records, entry)
+                no_fit = await self._explain_no_fit(name, requested, model)
+                if no_fit and must_fit:
+                    anyway = f"Pull it anyway: `pxd pull {shlex.quote(requested)}`"
+                    raise ChoiceError("bad_model", with_lines(no_fit, anyway))
+                if no_fit:
+                    current = self._cluster.model_settings.revision_of(name)
+                    undo = f"pxd pull {name} --cancel" if current else f"pxd rm {name}"
+                    advice = "" if current == model.revision else f"Cancel the pull: `{undo}`"
+                    request.notes.append(with_lines(f"Warning: {no_fit}", advice))
                 request.notes += self._speed_notes(name, model.cost)
             await self._apply_pending_8_bit_kv(name, revision)
 
@@ -292,7 +306,30 @@ class ModelManager:
                 message = f"{shortest_unique_name(requested)} is not available: {error}"
             raise ChoiceError("bad_model", " ".join((*request.notes, message))) from error
         view = self.view_pull(name)
-        return msgspec.structs.replace(view, notes=(*request.notes, *view.notes))
+        return msgspec.structs.replace(view, notes=(*request.notes, *view.notes), fits=not no_fit)
+
+    async def _explain_no_fit(self, name: str, requested: str, model: DescribedModel) -> str:
+        """Say why memory would keep a model from loading after its pull; empty if it would not."""
+        cluster = self._cluster
+        idle = cluster.idle_snapshot()
+        # The pull itself checks this disk, on which other programs' files need no room.
+        me = idle.members[cluster.me]
+        me = msgspec.structs.replace(me, record=msgspec.structs.replace(me.record, free_disk=None))
+        idle = msgspec.structs.replace(idle, members={**idle.members, cluster.me: me})
+        options = cluster.options_of(name)
+        cost = model.cost
+        context = 0 if cost.encoder else min(MIN_CONTEXT, cost.context)
+        inputs = inputs_from_records(name, cost, schedulable_nodes(idle.members), context)
+        if inputs.offers and not await in_thread(can_hold_model, inputs):
+            absent = cluster.usual().describe_absent()
+            where = "on the machines that are online" + (f", without {absent}" if absent else "")
+            unsplit = model.description.unsupported
+            return f"{name} does not fit {where}" + (f", and {unsplit}." if unsplit else ".")
+        spec = ModelSpec.from_costs(with_kv_bits(cost, options.kv_bits), None)
+        cause = (await in_thread(predict, idle, name, spec, options)).cause
+        if cause is None or cause.code != "crowded":
+            return ""
+        return f"{name} cannot be loaded: {explain_cause(cause, requested, idle.members)}"
 
     def _speed_notes(self, name: str, cost: ModelCost) -> list[str]:
         warning = explain_slow_engine(name, cost, schedulable_nodes(self._cluster.members))
@@ -347,21 +384,3 @@ class ModelManager:
                 if cluster.effective_settings.is_current(name, served.spec.revision):
                     return
                 await cluster.changed.event.wait()
-
-
-def _memory_notes(
-    name: str, model: DescribedModel, nodes: Iterable[NodeRecord], entry: ModelEntry | None
-) -> list[str]:
-    """Warn of a model that cannot be loaded now. It is pulled anyway: more machines may join."""
-    cost = model.cost
-    context = 0 if cost.encoder else min(MIN_CONTEXT, cost.context)
-    inputs = inputs_from_records(name, cost, nodes, context)
-    if not inputs.offers or can_hold_model(inputs):
-        return []
-    unsplit = f", and {model.description.unsupported}" if model.description.unsupported else ""
-    warning = f"Warning: {name} does not fit on the machines that are online{unsplit}."
-    if entry is None or not entry.current:
-        return [f"{warning} `pxd rm {name}` cancels the pull."]
-    if entry.current != model.revision:
-        return [f"{warning} `pxd pull {name} --cancel` cancels the update."]
-    return [warning]

@@ -43,7 +43,7 @@ def offline_models(cluster: Cluster) -> dict[str, str]:
 def find_missing_machines(cluster: Cluster, name: str) -> MissingMachines | None:
     """Return the offline machines whose files or memory a model lacks, if that is its problem."""
     status = cluster.status(name)
-    may_be_downloading = status.is_starting and name in cluster.choice.names
+    may_be_downloading = status.is_starting and cluster.is_pinned(name)
     if status.ready_pipeline_ids or may_be_downloading:
         return None
     copies = {

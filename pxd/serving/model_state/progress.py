@@ -13,6 +13,8 @@ import trio
 from msgspec.structs import replace
 
 from pxd.api_types.status import Progress, PulledModelView
+from pxd.cluster.causes import Cause
+from pxd.cluster.partial_copies import copies_of
 from pxd.cluster.pipeline_status import stage_report
 from pxd.cluster.plans import PipelinePlan
 from pxd.cluster.records import StageReport
@@ -124,6 +126,12 @@ class ModelProgress:
         if added := self._fetching.get(name):
             verb = CHECKING if added.reason == CHECKING_WEIGHTS else "Downloading"
             return _Phase(verb, added.progress)
+        if model and status and status.cause == Cause("fetching"):
+            copies = copies_of(model.spec.revision, cluster.live_records()).values()
+            if missing := [copy for copy in copies if copy.missing_bytes]:
+                done = sum(copy.managed_bytes for copy in missing)
+                total = done + sum(copy.missing_bytes for copy in missing)
+                return _Phase("Copying", done / total)
         if status and status.cause and status.cause.code in ("planning", "describing"):
             return _Phase("Loading")
         return None

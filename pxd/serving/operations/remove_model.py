@@ -177,11 +177,7 @@ class ModelRemover:
 
     def _refuse_if_being_replaced(self, name: str) -> None:
         """Refuse a model that was unpinned in favor of another, and serves until that is ready."""
-        model = self._cluster.get_model_plan(name)
-        # `outgoing` also names models that stopped long ago, and may be back on demand.
-        was_replaced = name in self._cluster.choice.outgoing
-        is_kept_loaded = model is not None and not model.on_demand and model.state != "stopped"
-        if was_replaced and is_kept_loaded:
+        if name in self._cluster.choice.outgoing and self._cluster.is_pinned(name):
             message = f"{name} stays loaded until its replacement is ready; `pxd stop {name}` first"
             raise ChoiceError("in_use", message)
 

@@ -181,10 +181,7 @@ class ServedModels:
         return await self._apply(unpin_model, name)
 
     def is_pinned(self, name: str) -> bool:
-        """Whether a model is pinned, or stays loaded until its replacement is ready."""
-        model = self._cluster.get_model_plan(name)
-        is_outgoing = model is not None and model.state == "outgoing"
-        return name in self._cluster.choice.names or is_outgoing
+        return self._cluster.is_pinned(name)
 
     async def _wait_until_settled(self) -> None:
         """Wait until this node knows its cluster, whose choice it would miss otherwise."""
@@ -210,7 +207,10 @@ class ServedModels:
 
         def change(table: SettingsTable) -> SettingsTable:
             now = self._cluster.now()
-            table = table.with_choice(now, command(table.choice, model), model)
+            # A restart during this switch must not bring back the models of an earlier one.
+            staying = tuple(filter(self.is_pinned, table.choice.outgoing))
+            choice = command(ModelChoice(table.choice.names, staying), model)
+            table = table.with_choice(now, choice, model)
             # Store even empty settings, or those of a node that joins later would apply.
             return (
                 table.merge(SettingsTable((SettingsEntry(model),)))
@@ -223,16 +223,11 @@ class ServedModels:
         except AccessError as error:
             raise ChoiceError("storage", str(error)) from error
         choice = self._cluster.choice
-        changed = choice.names != before.names or set(choice.outgoing) != set(before.outgoing)
+        changed = choice.names != before.names or model in before.outgoing
         if changed:
             log.info("pinned: %s", ", ".join(choice.names) or "no model")
         options = self._cluster.options_of(model)
-        # `choice.outgoing` still names models that stopped long ago.
-        outgoing = []
-        for name in choice.outgoing:
-            planned = self._cluster.get_model_plan(name)
-            if planned and planned.state != "stopped":
-                outgoing.append(name)
+        outgoing = list(filter(self.is_pinned, choice.outgoing))
         return ModelChoiceResult(model, list(choice.names), outgoing, changed, left_out, options)
 
     async def _pin_startup_model(self) -> None:

@@ -152,7 +152,7 @@ def _list_pinned_models(cluster: Cluster, planned: Collection[ModelPlan]) -> lis
 
     Models that have a pipeline come first.
     """
-    resident = [model for model in planned if not model.on_demand and model.state != "stopped"]
+    resident = [model for model in planned if model.is_pinned]
     with_pipelines = [model.name for model in resident if model.all_pipelines]
     without_pipelines = [model.name for model in resident if not model.all_pipelines]
     return [*with_pipelines, *without_pipelines, *cluster.choice.names]

@@ -163,7 +163,7 @@ class ModelLoader:
         cluster = self._cluster
         began = trio.current_time()
         name = await self.find(requested_name, capability, may_load=may_load, deadline=deadline)
-        is_pinned = name in cluster.choice.names
+        is_pinned = cluster.is_pinned(name)
         if not is_pinned:
             self._check_on_demand(name, capability, may_load=may_load)
         if not self._is_planned(name):
@@ -327,7 +327,7 @@ class ModelLoader:
         Raises `InvalidRequest` if the model is pinned, and otherwise as `find` does.
         """
         name = await self.find(requested_name)
-        if name in self._cluster.choice.names:
+        if self._cluster.is_pinned(name):
             raise InvalidRequest(
                 f"{name} is pinned, so it stays loaded; `pxd stop {name}` unloads it",
                 param="keep_alive",

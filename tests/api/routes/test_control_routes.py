@@ -56,6 +56,7 @@ def test_models_add_starts_a_download_and_remove_reports_freed_space(server: Liv
         "progress": 0.0,
         "reason": "",
         "notes": [],
+        "fits": True,
     }
     assert server.daemon.models.names == ["other"]
     removed = post(server, "models/remove", {"model": "other"}).json()

@@ -175,7 +175,8 @@ def _pull_if_missing(client: Client, name: str, source: str) -> ModelEntry:
 
     if full_name := match_abbreviation(name, [model.name for model in client.status().stored]):
         return client.model(full_name)
-    return client.model(pull_model(client, {"model": source}, wait=True, quiet=False).name)
+    body = {"model": source, "must_fit": True}
+    return client.model(pull_model(client, body, wait=True, quiet=False).name)
 
 
 def _print_embedding(client: Client, request: dict[str, Any], message: UserMessage | None) -> None:

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Mapping
 from typing import Annotated, TypeVar
 
+import msgspec
 import typer
 
 from pxd.api_types.status import ClusterStatus, Progress, PulledModelView, RemovedModel
@@ -87,7 +88,8 @@ def pull(
     model = sanitize(result.name)
     if result.state == "here":
         status = client.status()
-        text = f"Pulled {model}.{_format_usage_hint(status, result.name)}"
+        hint = _format_usage_hint(status, result.name) if result.fits else " It does not fit now."
+        text = f"Pulled {model}.{hint}"
         formats = {stored.name: stored.details.format for stored in status.stored}
         if formats.get(result.name) == "safetensors":
             text = f"{text}\n{suggest_sglang(nvidia_capabilities())}".rstrip()
@@ -121,7 +123,7 @@ def pull_model(
     with progress.exit_on_ctrl_c("the pull continues in the background", undo=undo):
         added = call_with_progress(client, "add", PulledModelView, body, quiet=quiet)
         for note in added.notes:
-            typer.echo(sanitize(note), err=True)
+            typer.echo(sanitize_message(note), err=True)
         if not wait or added.state == "here":
             return added
         status = progress.poll_until_done(
@@ -131,7 +133,7 @@ def pull_model(
     for note in pulled.notes:
         if note not in added.notes:
             typer.echo(sanitize(note), err=True)
-    return pulled
+    return msgspec.structs.replace(pulled, fits=added.fits)
 
 
 def rm(
