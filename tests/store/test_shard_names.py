@@ -86,3 +86,12 @@ def test_shard_in_a_subfolder_cannot_link_outside(tmp_path: Path) -> None:
     shard.symlink_to(shutil.move(shard, tmp_path))
     with pytest.raises(ModelError, match="points outside"):
         list_files(source)
+
+
+@pytest.mark.parametrize("path", ["\u017f", f"{'a' * 60}/{'b' * 200}"], ids=["long s", "long"])
+def test_shard_needs_a_name_that_every_disk_keeps(
+    import_model: Import, tmp_path: Path, path: str
+) -> None:
+    """A case-insensitive disk may take a long s for an s, although `str.lower` does not."""
+    with pytest.raises(ModelError, match="is not a safetensors file"):
+        import_model(write_named(tmp_path / "source", "s", path))
