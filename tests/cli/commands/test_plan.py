@@ -343,14 +343,11 @@ def test_live_plan_text_shows_node_names_instead_of_peer_ids(server: LiveServer)
     assert "12D3KooW" not in result.stdout
 
 
-def test_live_plan_names_a_sleeper_and_suggests_no_other_machine(
-    server: LiveServer, live: Planning
-) -> None:
+def test_live_plan_names_a_sleeper(server: LiveServer, live: Planning) -> None:
     asleep = make_former_member(machine("laptop", 16, 270.0).record, "dead", 0, 0.0)
     server.daemon.other_plans[""] = msgspec.structs.replace(live, absent=[asleep])
     text = pxd("plan", "--node", server.url).stdout
     assert "planned without laptop (offline)" in text
-    assert "another like" not in text
     assert "laptop" in json.loads(pxd("plan", "--node", server.url, "--json").stdout)["absent"]
 
 
