@@ -30,6 +30,11 @@ class ModelChoice(NamedTuple):
     outgoing: tuple[str, ...] = ()
     """Models chosen earlier, which are served until those in `names` are."""
 
+    @property
+    def successor(self) -> str:
+        """The pin that replaces the `outgoing` models. The others were pinned after it."""
+        return self.names[0] if self.names else ""
+
 
 class PinEntry(msgspec.Struct, frozen=True, order=True):
     stamp: Count

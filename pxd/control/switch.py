@@ -1,4 +1,4 @@
-"""Puts off the switch of `pxd pin --only` until the new models are on disk (rule 10)."""
+"""Puts off the switch of `pxd pin --only` until the new model is on disk (rule 10)."""
 
 from collections.abc import Collection
 
@@ -19,7 +19,7 @@ def list_old_pins(snapshot: Snapshot) -> tuple[str, ...]:
     def stays(name: str) -> bool:
         has_served = name in snapshot.preferred
         if snapshot.plan is None:  # After a restart, only the saved placements tell.
-            return has_served and snapshot.preferred.keys().isdisjoint(snapshot.choice.names)
+            return has_served and snapshot.choice.successor not in snapshot.preferred
         model = snapshot.model(name)
         if model is None or not model.is_pinned or model.is_fetching:
             return False

@@ -175,9 +175,9 @@ class ServedModels:
         served = self._cluster.model_settings.sources_of((*current.names, *current.outgoing))
         name = match_model_name(name, served) or name
         serving = tuple(filter(self.is_pinned, current.outgoing))
-        if current.names == (name,) and serving:
+        if name == current.successor and serving:
             # Their replacement is called off, so they stay.
-            return await self._apply(lambda *_: ModelChoice(serving), name)
+            return await self._apply(lambda *_: ModelChoice(serving + current.names[1:]), name)
         return await self._apply(unpin_model, name)
 
     def is_pinned(self, name: str) -> bool:
@@ -207,10 +207,11 @@ class ServedModels:
 
         def change(table: SettingsTable) -> SettingsTable:
             now = self._cluster.now()
+            choice = table.choice
             # A restart during this switch must not bring back the models of an earlier one.
-            staying = tuple(filter(self.is_pinned, table.choice.outgoing))
-            choice = command(ModelChoice(table.choice.names, staying), model)
-            table = table.with_choice(now, choice, model)
+            if model != choice.successor:
+                choice = ModelChoice(choice.names, tuple(filter(self.is_pinned, choice.outgoing)))
+            table = table.with_choice(now, command(choice, model), model)
             # Store even empty settings, or those of a node that joins later would apply.
             return (
                 table.merge(SettingsTable((SettingsEntry(model),)))
@@ -227,7 +228,7 @@ class ServedModels:
         if changed:
             log.info("pinned: %s", ", ".join(choice.names) or "no model")
         options = self._cluster.options_of(model)
-        outgoing = list(filter(self.is_pinned, choice.outgoing))
+        outgoing = [*filter(self.is_pinned, choice.outgoing)] if model == choice.successor else []
         return ModelChoiceResult(model, list(choice.names), outgoing, changed, left_out, options)
 
     async def _pin_startup_model(self) -> None:

@@ -302,6 +302,21 @@ async def test_stop_of_a_replacement_keeps_the_old_model_if_that_still_serves(
     assert node.view.choice == ModelChoice(pinned)
 
 
+async def test_later_pin_replaces_nothing_and_leaves_the_switch_undoable() -> None:
+    node = Node(ModelChoice(("new",), ("old",)))
+    node.view.plan = Plan(Epoch(1, "a", 1), (ModelPlan(name="old"),))
+    result = await node.served_models.pin("embedder")
+    await node.served_models.stop("new")
+    assert set(node.view.choice.names) == {"old", "embedder"}
+    assert result.outgoing == []
+
+
+async def test_repeated_pin_before_the_first_plan_keeps_the_old_model() -> None:
+    node = Node(ModelChoice(("new",), ("old",)))
+    await node.served_models.pin("new", only=True)
+    assert node.view.choice == ModelChoice(("new",), ("old",))
+
+
 async def test_pin_cancels_earlier_pins_only_if_it_replaces_them() -> None:
     node = Node()
     await node.served_models.pin("one")
