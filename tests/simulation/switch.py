@@ -31,6 +31,8 @@ class Switch(Forecasts):
         self._expect_old_model()
         assert "Hugging Face" in self._new_model().reason
         assert "Downloading" in self._watch_progress()
+        refusal = self._call("POST", "/cluster/models/remove", {"model": MAIN})
+        assert "is pinned" in json.loads(refusal)["error"]["message"]
 
         embedding = self._call("POST", "/v1/embeddings", {"model": EMBEDDER, "input": "hello"})
         assert "data" in json.loads(embedding), embedding

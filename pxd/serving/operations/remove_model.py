@@ -171,15 +171,8 @@ class ModelRemover:
         return RemovedCopy(node=peer, name=name, freed=reply.num_bytes, left=left)
 
     def _refuse_if_pinned(self, name: str) -> None:
-        choice = self._cluster.choice
-        if name in choice.names:
+        if self._cluster.is_pinned(name):
             raise ChoiceError("in_use", f"{name} is pinned; `pxd stop {name}` first")
-
-    def _refuse_if_being_replaced(self, name: str) -> None:
-        """Refuse a model that was unpinned in favor of another, and serves until that is ready."""
-        if name in self._cluster.choice.outgoing and self._cluster.is_pinned(name):
-            message = f"{name} stays loaded until its replacement is ready; `pxd stop {name}` first"
-            raise ChoiceError("in_use", message)
 
     async def _unload(self, name: str) -> None:
         """Have the model unloaded, and wait until no node runs it. Raises `ChoiceError`."""
@@ -191,7 +184,6 @@ class ModelRemover:
                 stage.model == name for stage in stages
             )
 
-        self._refuse_if_being_replaced(name)
         with trio.move_on_after(UNLOAD_TIMEOUT_S):
             while is_loaded():
                 changed = cluster.changed.event
