@@ -134,7 +134,9 @@ def reason_without_progress(status: ClusterStatus, model: ModelView) -> str:
     lists_progress = model.state == "loading" and model.cause == "stages"
     if model.reason and not lists_progress:
         return model.reason
-    downloading = {download.node for download in status.downloads if download.model == model.name}
+    # A download has its own line, but only the stage says why it has stalled.
+    moving = (download for download in status.downloads if download.bytes_per_s != 0)
+    downloading = {download.node for download in moving if download.model == model.name}
     stages = (stage for node in status.nodes if node.id not in downloading for stage in node.stages)
     loading = (stage for stage in stages if stage.state == "loading")
     reasons = (stage.reason for stage in loading if stage.model == model.name)
