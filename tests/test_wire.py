@@ -41,9 +41,9 @@ async def test_concatenated_frames_round_trip_through_read_frame() -> None:
         (step(), bytes(24)),
         (wire.Sampled(pipeline="p", session=5, step=1, tokens=(wire.SampledToken(1, 3, 9),)), b""),
         (wire.Nack(pipeline="p", session=5, step=1, code="bad-step", reason="gap"), b""),
-        (wire.Output(request="r", index=0, tokens=(1, 2), finish="stop"), b""),
-        (wire.Output(request="r", index=0, tokens=(1,), logprobs=(wire.Logprobs(-1.5),)), b""),
-        (wire.Cancel(request="r"), b""),
+        (wire.Output(attempt_id="r", index=0, tokens=(1, 2), finish="stop"), b""),
+        (wire.Output(attempt_id="r", index=0, tokens=(1,), logprobs=(wire.Logprobs(-1.5),)), b""),
+        (wire.Cancel(attempt_id="r"), b""),
         (wire.Weights(number=1, size=3), b"abc"),
     ]
     data = b"".join(wire.encode(header, len(body)) + body for header, body in frames)
@@ -100,15 +100,21 @@ def test_step_frame_whose_body_size_mismatches_tensor_is_refused(size: int) -> N
     "header",
     [
         {"type": "step"},
-        {"type": "cancel", "request": ""},
-        {"type": "cancel", "request": "x" * 129},
+        {"type": "cancel", "attempt_id": ""},
+        {"type": "cancel", "attempt_id": "x" * 129},
         {"type": "nothing"},
-        {"type": "output", "request": "r", "index": -1},
-        {"type": "output", "request": "r", "index": 1 << 48},
-        {"type": "output", "request": "r", "index": 0, "tokens": [1 << 31]},
-        {"type": "output", "request": "r", "index": 0, "tokens": [1, 2], "logprobs": [[-1.0, []]]},
-        {"type": "output", "request": "r", "index": 0, "tokens": [1], "logprobs": [[0.5, []]]},
-        {"type": "output", "request": "r", "index": 0, "tokens": [1], "logprobs": [[NAN, []]]},
+        {"type": "output", "attempt_id": "r", "index": -1},
+        {"type": "output", "attempt_id": "r", "index": 1 << 48},
+        {"type": "output", "attempt_id": "r", "index": 0, "tokens": [1 << 31]},
+        {
+            "type": "output",
+            "attempt_id": "r",
+            "index": 0,
+            "tokens": [1, 2],
+            "logprobs": [[-1.0, []]],
+        },
+        {"type": "output", "attempt_id": "r", "index": 0, "tokens": [1], "logprobs": [[0.5, []]]},
+        {"type": "output", "attempt_id": "r", "index": 0, "tokens": [1], "logprobs": [[NAN, []]]},
         {"type": "nack", "pipeline": "p", "session": 1, "step": 1, "code": "odd", "reason": ""},
         [],
         7,
@@ -182,7 +188,7 @@ def test_default_fields_are_omitted_from_encoding() -> None:
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(wire.SamplingParams())) == {}
     new_request = wire.NewRequest(1, wire.SamplingParams(temperature=0))
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(new_request)) == {
-        "request": 1,
+        "request_id": 1,
         "sampling": {"temperature": 0},
     }
 

@@ -239,8 +239,8 @@ def get_token_id(result: StepSample) -> int | None:
 class StepRejected(Exception):
     """A step that this engine cannot run. The state of `requests` is lost or unknown."""
 
-    def __init__(self, code: NackCode, reason: str, requests: tuple[int, ...] = ()) -> None:
+    def __init__(self, code: NackCode, reason: str, request_ids: tuple[int, ...] = ()) -> None:
         super().__init__(reason)
         self.code = code
         self.reason = reason
-        self.requests = requests
+        self.request_ids = request_ids

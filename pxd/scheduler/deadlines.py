@@ -8,7 +8,7 @@ from pxd.scheduler.requests import EngineRequest
 
 class Deadlines:
     def __init__(self) -> None:
-        self._entries: list[tuple[float, int]] = []  # (deadline, request number), sorted
+        self._entries: list[tuple[float, int]] = []  # (deadline, request id), sorted
 
     @property
     def earliest(self) -> float:
@@ -16,13 +16,13 @@ class Deadlines:
         return self._entries[0][0] if self._entries else math.inf
 
     def add(self, request: EngineRequest) -> None:
-        insort(self._entries, (request.deadline, request.number))
+        insort(self._entries, (request.deadline, request.request_id))
 
     def remove(self, request: EngineRequest) -> None:
-        del self._entries[bisect_left(self._entries, (request.deadline, request.number))]
+        del self._entries[bisect_left(self._entries, (request.deadline, request.request_id))]
 
     def find_expired(self, now: float) -> list[int]:
-        """The numbers of the requests whose deadline has passed."""
-        # Infinity sorts after every request number, so a deadline of exactly `now` is due.
+        """The ids of the requests whose deadline has passed."""
+        # Infinity sorts after every request id, so a deadline of exactly `now` is due.
         count = bisect_right(self._entries, (now, math.inf))
-        return [number for _, number in self._entries[:count]]
+        return [request_id for _, request_id in self._entries[:count]]

@@ -88,9 +88,9 @@ class _RoundRobin:
     @staticmethod
     def _level_keys(request: EngineRequest) -> list[tuple[object, ...]]:
         return [
-            (request.source,),
-            (request.source, request.client),
-            (request.source, request.client, request.number),
+            (request.tenant,),
+            (request.tenant, request.client),
+            (request.tenant, request.client, request.request_id),
         ]
 
 

@@ -1,6 +1,6 @@
 """Chooses which requests to preempt when KV blocks or slots run out.
 
-Sources (tenants) get max-min fair shares: one that holds more gives way to one that holds less. It
+Tenants get max-min fair shares: one that holds more gives way to one that holds less. It
 always keeps its first sequence, since computing a long prompt again costs more than the wait.
 
 A preempted sequence loses its blocks, and is computed again later. Only an idle one, with no rows
@@ -28,10 +28,10 @@ def choose_victim_for_decode(sequence: Sequence, running: Items[Sequence]) -> Se
     Returns None if it has to wait for steps in flight. One sequence is always spared, so the
     pipeline makes progress.
     """
-    sources = _group_by_source(running)
-    largest = max(sources.values(), key=_count_blocks)
-    if len(sources) > 1 and len(largest) > 1:
-        # The source with the most blocks gives way, except for its first sequence.
+    tenants = _group_by_tenant(running)
+    largest = max(tenants.values(), key=_count_blocks)
+    if len(tenants) > 1 and len(largest) > 1:
+        # The tenant with the most blocks gives way, except for its first sequence.
         candidates = largest[1:]
     else:
         # Only the sequence itself, or a less urgent one, gives way.
@@ -41,40 +41,40 @@ def choose_victim_for_decode(sequence: Sequence, running: Items[Sequence]) -> Se
 
 def choose_victims_for_admission(
     running: Iterable[Sequence],
-    source: str,
+    tenant: str,
     blocks: int,
     *,
     missing_blocks: int,
     missing_slots: int,
     ref_count: Callable[[int], int],
 ) -> list[Sequence]:
-    """Choose sequences to preempt for a new sequence of `source` that needs `blocks` blocks.
+    """Choose sequences to preempt for a new sequence of `tenant` that needs `blocks` blocks.
 
     Returns none unless they free all that is missing. A slot is a place among the running
     sequences. `ref_count` says how many sequences share a block.
     """
-    sources = _group_by_source(running)
-    same_source = sources.pop(source, [])
+    tenants = _group_by_tenant(running)
+    same_tenant = tenants.pop(tenant, [])
     chosen: list[Sequence] = []
     while missing_blocks > 0 or missing_slots > 0:
-        # Shares are measured in whichever resource is missing.
+        # Shares are measured in whichever retenant is missing.
         share_of: Callable[[Items[Sequence]], int]
         if missing_slots > 0:
             share_of = len
-            wanted_share = len(same_source) + 1
+            wanted_share = len(same_tenant) + 1
         else:
             share_of = _count_blocks
-            wanted_share = _count_blocks(same_source) + blocks
+            wanted_share = _count_blocks(same_tenant) + blocks
         candidates: list[tuple[int, Sequence]] = []
-        for sequences in sources.values():
+        for sequences in tenants.values():
             share = share_of(sequences)
             if share > wanted_share:
                 candidates += [(share, seq) for seq in sequences[1:] if seq.is_idle]
         if not candidates:
             return []
-        # Take the least urgent sequence of the source with the largest share.
+        # Take the least urgent sequence of the tenant with the largest share.
         _, victim = max(candidates, key=lambda pair: (pair[0], rank(pair[1])))
-        sources[victim.request.source].remove(victim)
+        tenants[victim.request.tenant].remove(victim)
         chosen.append(victim)
         num_freed = sum(1 for block in victim.blocks if ref_count(block) == 1)
         # Admission also leaves one block for each running sequence.
@@ -83,12 +83,12 @@ def choose_victims_for_admission(
     return chosen
 
 
-def _group_by_source(running: Iterable[Sequence]) -> dict[str, list[Sequence]]:
-    """Each source's sequences, by rank."""
-    sources = defaultdict(list)
+def _group_by_tenant(running: Iterable[Sequence]) -> dict[str, list[Sequence]]:
+    """Each tenant's sequences, by rank."""
+    tenants = defaultdict(list)
     for sequence in sorted(running, key=rank):
-        sources[sequence.request.source].append(sequence)
-    return sources
+        tenants[sequence.request.tenant].append(sequence)
+    return tenants
 
 
 def _count_blocks(sequences: Items[Sequence]) -> int:

@@ -1,18 +1,18 @@
-"""Orders waiting requests: urgent ones first, fairly among sources.
+"""Orders waiting requests: urgent ones first, fairly among tenants.
 
-Within a source, the lowest `priority` goes first, and clients of equal priority take turns. Among
+Within a tenant, the lowest `priority` goes first, and clients of equal priority take turns. Among
 the slots that become free,
 
-- every second goes to the lowest priority of all sources,
-- the others go to the source that has received least, whatever its priorities,
+- every second goes to the lowest priority of all tenants,
+- the others go to the tenant that has received least, whatever its priorities,
 - and every `OLDEST_EVERY`-th goes to the request that has waited longest.
 
-So priority matters, but no source can use it to shut out another, and no request starves. Turns
+So priority matters, but no tenant can use it to shut out another, and no request starves. Turns
 follow start-time fair queuing (Goyal, Vin, Cheng 1996): whoever has received the least work goes
 first, and nobody is compensated for time spent away.
 
-A source is a tenant, and may have several clients. A *start tag* is the work that a source or
-client has been charged before a request. Lower tags go first. Sources are charged tokens. Clients
+A tenant may have several clients. A *start tag* is the work that a tenant or
+client has been charged before a request. Lower tags go first. Tenants are charged tokens. Clients
 are charged requests, or one message without a token limit would cost a chat dozens of turns.
 """
 
@@ -41,13 +41,13 @@ class _SortKey(NamedTuple):
     priority: int
     tag: float  # the client's start tag
     arrival: int
-    number: int
+    request_id: int
 
 
 class _Candidate(NamedTuple):
-    """The next request of one source."""
+    """The next request of one tenant."""
 
-    source_tag: float  # the source's start tag
+    tenant_tag: float  # the tenant's start tag
     key: _SortKey
 
 
@@ -64,7 +64,7 @@ class _FairQueueClock:
         self._finish_tags: dict[str, float] = {}  # by name, the tag at which its charged work ends
 
     def start_tag(self, name: str) -> float:
-        """Return the start tag of the next request of the source or client `name`."""
+        """Return the start tag of the next request of the tenant or client `name`."""
         return max(self._virtual_time, self._finish_tags.get(name, 0.0))
 
     def charge(self, name: str, work: int) -> None:
@@ -81,18 +81,18 @@ class _FairQueueClock:
             }
 
 
-class _SourceQueue:
-    """The waiting requests of one source, in order."""
+class _TenantQueue:
+    """The waiting requests of one tenant, in order."""
 
-    def __init__(self, source: str) -> None:
-        self.source = source
+    def __init__(self, tenant: str) -> None:
+        self.tenant = tenant
         self.clients = _FairQueueClock()
         self.keys: list[_SortKey] = []
 
 
 class _Entry(NamedTuple):
     sequence: Sequence
-    queue: _SourceQueue
+    queue: _TenantQueue
     key: _SortKey
 
 
@@ -102,21 +102,21 @@ class WaitingQueue:
     def __init__(self, limit: int) -> None:
         self._limit = limit
         self._entries: OrderedDict[int, _Entry] = OrderedDict()
-        self._queues: dict[str, _SourceQueue] = {}
-        self._preempted = _SourceQueue("")
-        self._sources = _FairQueueClock()
+        self._queues: dict[str, _TenantQueue] = {}
+        self._preempted = _TenantQueue("")
+        self._tenants = _FairQueueClock()
         self._num_turns = 0
         self._num_arrivals = 0
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def __contains__(self, number: int) -> bool:
-        return number in self._entries
+    def __contains__(self, request_id: int) -> bool:
+        return request_id in self._entries
 
     @property
-    def numbers(self) -> list[int]:
-        """The numbers of the waiting requests, in order of arrival."""
+    def request_ids(self) -> list[int]:
+        """The ids of the waiting requests, in order of arrival."""
         return list(self._entries)
 
     @property
@@ -132,12 +132,12 @@ class WaitingQueue:
             return
         if len(self._entries) >= self._limit:
             raise QueueFull(f"{self._limit} requests are already waiting")
-        queue = self._queues.setdefault(request.source, _SourceQueue(request.source))
+        queue = self._queues.setdefault(request.tenant, _TenantQueue(request.tenant))
         tag = queue.clients.start_tag(request.client)
         queue.clients.charge(request.client, 1)
         self._num_arrivals += 1
         self._insert(
-            sequence, queue, _SortKey(request.priority, tag, self._num_arrivals, request.number)
+            sequence, queue, _SortKey(request.priority, tag, self._num_arrivals, request.request_id)
         )
 
     def requeue_preempted(self, sequence: Sequence) -> None:
@@ -145,10 +145,10 @@ class WaitingQueue:
         self._num_arrivals += 1
         # The negated arrival puts the most recently preempted request first.
         key = _SortKey(
-            sequence.request.priority, _PREEMPTED_TAG, -self._num_arrivals, sequence.number
+            sequence.request.priority, _PREEMPTED_TAG, -self._num_arrivals, sequence.request_id
         )
         self._insert(sequence, self._preempted, key)
-        self._entries.move_to_end(sequence.number, last=False)
+        self._entries.move_to_end(sequence.request_id, last=False)
 
     def peek(self) -> Sequence | None:
         """The request to admit next; the same until the queue changes."""
@@ -158,39 +158,39 @@ class WaitingQueue:
         if turn == OLDEST_EVERY - 1:
             return next(iter(self._entries.values())).sequence
         candidates = [
-            _Candidate(self._sources.start_tag(queue.source), queue.keys[0])
+            _Candidate(self._tenants.start_tag(queue.tenant), queue.keys[0])
             for queue in self._queues.values()
         ]
         if self._preempted.keys:
             candidates.append(_Candidate(_PREEMPTED_TAG, self._preempted.keys[0]))
         ignores_priority = turn % 2 == 1
         if ignores_priority:
-            chosen = min(candidates, key=lambda c: (c.source_tag, c.key.arrival))
+            chosen = min(candidates, key=lambda c: (c.tenant_tag, c.key.arrival))
         else:
-            chosen = min(candidates, key=lambda c: (c.key.priority, c.source_tag, c.key.arrival))
-        return self._entries[chosen.key.number].sequence
+            chosen = min(candidates, key=lambda c: (c.key.priority, c.tenant_tag, c.key.arrival))
+        return self._entries[chosen.key.request_id].sequence
 
     def peek_least_served(self, first: Sequence) -> Sequence:
-        """The next request of the source that has received least; `first` if that is its source."""
+        """The next request of the tenant that has received least; `first` if that is its tenant."""
         keys = [*self._preempted.keys, *(queue.keys[0] for queue in self._queues.values())]
-        sequences = [first, *(self._entries[key.number].sequence for key in keys)]
-        return min(sequences, key=lambda sequence: self._sources.start_tag(sequence.request.source))
+        sequences = [first, *(self._entries[key.request_id].sequence for key in keys)]
+        return min(sequences, key=lambda sequence: self._tenants.start_tag(sequence.request.tenant))
 
     def admit(self, sequence: Sequence, *, in_turn: bool = True) -> None:
         """Remove a request that is now admitted: the result of `peek`, or one that overtakes it."""
         if in_turn:
             self._num_turns += 1
-        entry = self._entries[sequence.number]
+        entry = self._entries[sequence.request_id]
         queue = entry.queue
         if queue is not self._preempted:
             queue.clients.advance(entry.key.tag)
-            self._sources.advance(self._sources.start_tag(queue.source))
-            self._sources.charge(queue.source, _estimate_work(sequence))
-        self.remove(sequence.number)
+            self._tenants.advance(self._tenants.start_tag(queue.tenant))
+            self._tenants.charge(queue.tenant, _estimate_work(sequence))
+        self.remove(sequence.request_id)
 
-    def remove(self, number: int) -> Sequence | None:
+    def remove(self, request_id: int) -> Sequence | None:
         """Remove a request; returns None if it was not waiting."""
-        entry = self._entries.pop(number, None)
+        entry = self._entries.pop(request_id, None)
         if entry is None:
             return None
         queue = entry.queue
@@ -198,10 +198,10 @@ class WaitingQueue:
         if queue is not self._preempted:
             queue.clients.prune(len(queue.keys))
             if not queue.keys:
-                del self._queues[queue.source]
-                self._sources.prune(len(self._queues))
+                del self._queues[queue.tenant]
+                self._tenants.prune(len(self._queues))
         return entry.sequence
 
-    def _insert(self, sequence: Sequence, queue: _SourceQueue, key: _SortKey) -> None:
+    def _insert(self, sequence: Sequence, queue: _TenantQueue, key: _SortKey) -> None:
         insort(queue.keys, key)
-        self._entries[sequence.number] = _Entry(sequence, queue, key)
+        self._entries[sequence.request_id] = _Entry(sequence, queue, key)

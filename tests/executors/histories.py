@@ -93,8 +93,8 @@ class History:
         cancelled = []
 
         def cancel_once() -> None:
-            if len(pipeline.steps) == cancel_at and pipeline.scheduler.requests:
-                cancelled.append(dice.choice(pipeline.scheduler.requests))
+            if len(pipeline.steps) == cancel_at and pipeline.scheduler.request_ids:
+                cancelled.append(dice.choice(pipeline.scheduler.request_ids))
                 pipeline.scheduler.cancel(cancelled[0])
 
         can_draft = all(info.capabilities.can_rollback for info in pipeline.infos)

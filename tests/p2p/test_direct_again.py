@@ -19,8 +19,8 @@ async def test_an_idle_link_tries_the_data_port_again(
     receiver.on_frame(lambda _peer, frame, _body: arrived.send(frame))
 
     async def is_sent_directly(request: str) -> bool:
-        await sender.send(receiver.peer_id, Cancel(request=request))
-        assert (await arrivals.receive()).request == request
+        await sender.send(receiver.peer_id, Cancel(attempt_id=request))
+        assert (await arrivals.receive()).attempt_id == request
         streams = sender._sessions.get(receiver.peer_id).streams
         return not any(isinstance(stream, send_queue.Libp2pFrames) for stream in streams)
 

@@ -67,7 +67,7 @@ async def test_malformed_rpc_request_closes_only_that_stream(nodes: Nodes, data:
         b"\0\0\0\x01\xff\xff\xff\xff",
         b"\0\0\0\x04\0\0\0\0\xc1\xc1\xc1\xc1",
         wire.encode(step(1, 100), 7) + b"1234567",
-        wire.encode(wire.Cancel(request="x"), 1) + b"1",
+        wire.encode(wire.Cancel(attempt_id="x"), 1) + b"1",
     ],
     ids=["no header", "huge header", "huge body", "not msgpack", "wrong size", "unwanted body"],
 )

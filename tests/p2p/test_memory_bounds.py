@@ -126,8 +126,8 @@ async def test_extra_data_channels_do_not_pile_up_tasks_while_handler_blocks(nod
     assert tasks() < before + 20
     at_a.gate.set()
     last = await data_stream(b, a)
-    await last.write(wire.encode(wire.Cancel(request="last")))
-    await eventually(lambda: at_a.frames[-1][1] == wire.Cancel(request="last"))
+    await last.write(wire.encode(wire.Cancel(attempt_id="last")))
+    await eventually(lambda: at_a.frames[-1][1] == wire.Cancel(attempt_id="last"))
 
 
 @pytest.mark.parametrize("direct", [True, False], ids=["tls", "libp2p"])

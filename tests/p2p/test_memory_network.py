@@ -30,7 +30,7 @@ async def hub(nursery: trio.Nursery) -> MemoryHub:
 
 async def send_for_ever(network: MemoryNetwork) -> None:
     while True:
-        await network.send("b", wire.Cancel(request="bad"))
+        await network.send("b", wire.Cancel(attempt_id="bad"))
 
 
 async def start(nursery: trio.Nursery, hub: MemoryHub, *names: str) -> list[MemoryNetwork]:
@@ -117,7 +117,7 @@ async def test_frames_keep_their_order_and_a_failing_handler_closes_one_channel(
     send, receive = trio.open_memory_channel(float("inf"))
 
     async def handle(peer: str, frame: wire.Frame, body: wire.Buffer) -> None:
-        if isinstance(frame, wire.Cancel) and frame.request == "bad":
+        if isinstance(frame, wire.Cancel) and frame.attempt_id == "bad":
             raise RuntimeError("no")
         await send.send((peer, frame, bytes(body)))
 
@@ -127,16 +127,16 @@ async def test_frames_keep_their_order_and_a_failing_handler_closes_one_channel(
     step = wire.Step(pipeline="p", session=1, step=0, rows=(), tensor=tensor)
     await a.send("b", step, b"12345678")
     for number in range(50):
-        await a.send("b", wire.Cancel(request=str(number)))
-    await a.send("a", wire.Cancel(request="self"))
+        await a.send("b", wire.Cancel(attempt_id=str(number)))
+    await a.send("a", wire.Cancel(attempt_id="self"))
     got = [await receive.receive() for _ in range(52)]
-    at_b = [item for item in got if item[1] != wire.Cancel(request="self")]
+    at_b = [item for item in got if item[1] != wire.Cancel(attempt_id="self")]
     assert at_b[0] == ("a", step, b"12345678")
-    assert [item[1].request for item in at_b[1:]] == [str(n) for n in range(50)]
+    assert [item[1].attempt_id for item in at_b[1:]] == [str(n) for n in range(50)]
     with pytest.raises(PeerUnreachable):
         await send_for_ever(a)
-    await a.send("b", wire.Cancel(request="again"))
-    assert (await receive.receive())[1] == wire.Cancel(request="again")
+    await a.send("b", wire.Cancel(attempt_id="again"))
+    assert (await receive.receive())[1] == wire.Cancel(attempt_id="again")
 
 
 async def test_casts_arrive_in_order_and_never_raise(nursery: trio.Nursery, hub: MemoryHub) -> None:
@@ -174,4 +174,4 @@ async def test_stopped_network_is_removed_from_peers_and_unreachable(
         other.cancel_scope.cancel()
     assert a.peers() == frozenset()
     with pytest.raises(PeerUnreachable):
-        await a.send("b", wire.Cancel(request="x"))
+        await a.send("b", wire.Cancel(attempt_id="x"))

@@ -47,7 +47,7 @@ async def test_killed_peer_is_dropped_promptly_and_reconnects_after_restart(
             process.send_signal(signal.SIGKILL)
             await eventually(lambda: not a.peers(), within=5)
             with pytest.raises(PeerUnreachable):
-                await a.send(peer, wire.Cancel(request="too late"))
+                await a.send(peer, wire.Cancel(attempt_id="too late"))
     assert changes == [True, False, True, False]
 
 

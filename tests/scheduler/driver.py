@@ -29,13 +29,13 @@ def drain(scheduler: Scheduler, pipeline: Pipeline) -> dict[int, list[int]]:
             assert len(flying) <= scheduler.config.max_in_flight
             continue
         if not flying:
-            assert not scheduler.requests
+            assert not scheduler.request_ids
             assert not pipeline.open
             assert set(finished) == set(answers)
             assert pool(scheduler).num_used == 0
             return answers
         for result in scheduler.step_done(*flying.popleft()):
-            assert result.request not in finished
-            answers.setdefault(result.request, []).extend(result.tokens)
+            assert result.request_id not in finished
+            answers.setdefault(result.request_id, []).extend(result.tokens)
             if result.finish:
-                finished[result.request] = result.finish
+                finished[result.request_id] = result.finish

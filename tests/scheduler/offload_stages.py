@@ -187,7 +187,7 @@ class Offloading:
         if step is not None:
             self.steps.append(step)
             for result in self.scheduler.step_done(step.number, self.stages.run(step)):
-                self.answers.setdefault(result.request, []).extend(result.tokens)
+                self.answers.setdefault(result.request_id, []).extend(result.tokens)
         return step
 
     def run(self) -> None:

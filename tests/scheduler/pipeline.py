@@ -29,7 +29,7 @@ def request(
     **more: object,
 ) -> EngineRequest:
     return EngineRequest(
-        number=number,
+        request_id=number,
         tokens=list(tokens),
         max_new=max_new,
         sampling=sampling,
@@ -95,9 +95,9 @@ class Pipeline:
         self.tables = {r: [moves.get(b, b) for b in table] for r, table in self.tables.items()}
         self.mirror.check(step.new_requests, {k: len(v) for k, v in self.pieces.items()})
         for new_request in step.new_requests:
-            assert new_request.request not in self.open
+            assert new_request.request_id not in self.open
             runs = self.mirror.open(new_request)
-            number = self.mirror.segment_of(new_request.request)
+            number = self.mirror.segment_of(new_request.request_id)
             self.pieces[number] = [
                 token
                 for run in runs
@@ -107,11 +107,11 @@ class Pipeline:
             ][: new_request.cached]
             assert len(self.pieces[number]) == new_request.cached
             self.copied += new_request.cached
-            self.open[new_request.request] = number
-            self.given[new_request.request] = scored_tokens(new_request.task)
-            self.tables[new_request.request] = []
+            self.open[new_request.request_id] = number
+            self.given[new_request.request_id] = scored_tokens(new_request.task)
+            self.tables[new_request.request_id] = []
         for allocation in step.new_blocks:
-            self.tables[allocation.request] += allocation.blocks
+            self.tables[allocation.request_id] += allocation.blocks
         for piece in (*self.mirror.unassign(step.evicted), *self.mirror.assign(step.new_blocks)):
             del self.pieces[piece]
         self._check_blocks()
@@ -137,19 +137,19 @@ class Pipeline:
         assert sum(row.count for row in step.rows) == len(step.tokens)
         sampled, offset = [], 0
         for row in step.rows:
-            known = self.pieces[self.open[row.request]]
-            assert 0 <= len(known) - row.position <= self.num_draft_tokens.pop(row.request, 0)
+            known = self.pieces[self.open[row.request_id]]
+            assert 0 <= len(known) - row.position <= self.num_draft_tokens.pop(row.request_id, 0)
             del known[row.position :]
             known.extend(step.tokens[offset : offset + row.count])
             offset += row.count
-            assert len(known) <= len(self.tables[row.request]) * BLOCK_TOKENS
+            assert len(known) <= len(self.tables[row.request_id]) * BLOCK_TOKENS
             assert row.num_samples <= row.count
             for place in range(len(known) - row.num_samples + 1, len(known) + 1):
-                ends = self.ends.get(row.request) == place
-                token = drawn(known[:place], self.given[row.request], ends=ends)
-                sampled.append(SampledToken(row.request, place, token))
+                ends = self.ends.get(row.request_id) == place
+                token = drawn(known[:place], self.given[row.request_id], ends=ends)
+                sampled.append(SampledToken(row.request_id, place, token))
             if row.num_samples > 1:
-                self.num_draft_tokens[row.request] = row.num_samples - 1
+                self.num_draft_tokens[row.request_id] = row.num_samples - 1
         return sampled
 
 
@@ -174,16 +174,16 @@ class SharingPipeline:
         self.tables.release(step.releases)
         self.tables.move(dict(step.moves))
         move_keys(self.content, dict(step.moves))
-        lengths = {row.request: row.position + row.count for row in step.rows}
+        lengths = {row.request_id: row.position + row.count for row in step.rows}
         self.tables.check(step.new_requests, step.new_blocks, lengths)
         copies = self.tables.open(step.new_requests, step.new_blocks)
         partial = [new.hits[-1] for new in step.new_requests if new.cached % BLOCK_TOKENS]
         assert [source for source, _ in copies] == partial, "nothing else is copied"
         self.content |= {target: self.content[source] for source, target in copies}
         for new_request in step.new_requests:
-            assert new_request.request not in self.open
-            self.open[new_request.request] = new_request.cached
-            self.given[new_request.request] = scored_tokens(new_request.task)
+            assert new_request.request_id not in self.open
+            self.open[new_request.request_id] = new_request.cached
+            self.given[new_request.request_id] = scored_tokens(new_request.task)
         return self._compute(step)
 
     def known(self, request: int) -> list[int]:
@@ -207,18 +207,18 @@ class SharingPipeline:
         for row in step.rows:
             assert (
                 0
-                <= self.open[row.request] - row.position
-                <= self.num_draft_tokens.pop(row.request, 0)
+                <= self.open[row.request_id] - row.position
+                <= self.num_draft_tokens.pop(row.request_id, 0)
             )
-            self.put(row.request, row.position, step.tokens[offset : offset + row.count])
+            self.put(row.request_id, row.position, step.tokens[offset : offset + row.count])
             offset += row.count
-            known = self.known(row.request)
+            known = self.known(row.request_id)
             for place in range(len(known) - row.num_samples + 1, len(known) + 1):
-                ends = self.ends.get(row.request) == place
-                token = drawn(known[:place], self.given[row.request], ends=ends)
-                sampled.append(SampledToken(row.request, place, token))
+                ends = self.ends.get(row.request_id) == place
+                token = drawn(known[:place], self.given[row.request_id], ends=ends)
+                sampled.append(SampledToken(row.request_id, place, token))
             if row.num_samples > 1:
-                self.num_draft_tokens[row.request] = row.num_samples - 1
+                self.num_draft_tokens[row.request_id] = row.num_samples - 1
         return sampled
 
 
@@ -257,16 +257,16 @@ class VisionStage:
         if job is not None:
             span = job.request.images[job.index]
             self.encoded[job.key] = seen(job.request.tokens, [span])[span.start : span.end]
-            self.done.append((job.request.number, job.index))
+            self.done.append((job.request.request_id, job.index))
             self._scheduler.image_cache.finish_job(span.count)
         return job is not None
 
     def merge(self, step: PlannedStep) -> PlannedStep:
-        self._spans |= {new.request: new.images for new in step.new_requests}
+        self._spans |= {new.request_id: new.images for new in step.new_requests}
         tokens, first = list(step.tokens), 0
         for row in step.rows:
             end = row.position + row.count
-            for span in self._spans[row.request]:
+            for span in self._spans[row.request_id]:
                 assert not (span.bidirectional and span.start < end < span.end)
                 for position in range(max(span.start, row.position), min(span.end, end)):
                     value = self.encoded[span.digest][position - span.start]

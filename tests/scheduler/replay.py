@@ -206,7 +206,7 @@ class Replay:
             active = [self.turns[request_id] for request_id in self._clients]
             tokens = sum(len(turn.tokens) + 2 * BLOCK_TOKENS for turn in active)
             if tokens > self.home.tokens or len(active) > self.home.requests:
-                for request_id in self.scheduler.queued:
+                for request_id in self.scheduler.waiting_ids:
                     self.turns[request_id].queued_s += when - self.now
         self.now = when
 
@@ -233,7 +233,7 @@ class Replay:
                 request_id,
                 turn.tokens,
                 turn.max_new,
-                source=turn.key,
+                tenant=turn.key,
                 cache_salt=turn.key.encode(),
                 message_ends=frozenset([MESSAGE_END]),
                 is_user_turn=turn.is_user_turn,
@@ -275,19 +275,19 @@ class Replay:
         for new in step.new_blocks:
             self._in_memory.update(dict.fromkeys(new.blocks))
         for restore in step.restores:
-            seen = hash(tuple(self.turns[restore.request].tokens[: restore.position]))
+            seen = hash(tuple(self.turns[restore.request_id].tokens[: restore.position]))
             assert {self._in_memory[block] for block in restore.blocks} == {seen}
         if step.load:
             for block, slot in zip(step.load.blocks, step.load.slots, strict=True):
                 self._in_memory[block] = self._on_disk[slot]
         self.num_saves += len(step.saves)
         for save in step.saves:
-            seen = hash(tuple(self.turns[save.request].tokens[: save.position]))
+            seen = hash(tuple(self.turns[save.request_id].tokens[: save.position]))
             self._in_memory.update(dict.fromkeys(save.blocks, seen))
 
     def _send(self, step: PlannedStep) -> None:
         for row in step.rows:
-            self.turns[row.request].rows.append(row)
+            self.turns[row.request_id].rows.append(row)
         stage_s = self.home.step_seconds(step.rows) / self.home.stages
         self.card_s += stage_s
         done_at = self.now
@@ -304,14 +304,14 @@ class Replay:
     def _receive(self, step: PlannedStep) -> None:
         rows = [row for row in step.rows if row.num_samples]
         sampled = [
-            SampledToken(row.request, row.position + row.count, OUTPUT_TOKEN) for row in rows
+            SampledToken(row.request_id, row.position + row.count, OUTPUT_TOKEN) for row in rows
         ]
         seconds = self._timings.get_step_seconds(step.number, self.now)
         results = self.scheduler.step_done(step.number, sampled, seconds)
         running = self.scheduler.num_running
         self._timings.on_step_returned(step.number, results, self.now, running=running)
         for result in results:
-            self.turns[result.request].tokens += result.tokens
-            self.turns[result.request].token_times.append(self.now)
+            self.turns[result.request_id].tokens += result.tokens
+            self.turns[result.request_id].token_times.append(self.now)
             if result.finish:
-                self._end(result.request)
+                self._end(result.request_id)

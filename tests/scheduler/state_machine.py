@@ -88,13 +88,13 @@ class SchedulerMachine(RuleBasedStateMachine):
         new=st.integers(1, 70),
         eos=st.none() | st.integers(0, 40),
         priority=st.integers(0, 2),
-        source=st.sampled_from(["a", "b"]),
+        tenant=st.sampled_from(["a", "b"]),
         timeout=st.none() | st.integers(1, 30),
         scored=st.booleans(),
         contents=st.lists(st.integers(0, 2), max_size=len(IMAGES)),
     )
     def somebody_asks(
-        self, family, shared, own, new, eos, priority, source, timeout, scored, contents
+        self, family, shared, own, new, eos, priority, tenant, timeout, scored, contents
     ) -> None:
         number = len(self.prompts)
         tokens = [family * 1000 + i for i in range(shared)] + [number + 5000] * own
@@ -112,7 +112,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             task=Score(given) if scored else Generate(),
             eos=frozenset({EOS}),
             priority=priority,
-            source=source,
+            tenant=tenant,
             images=images,
             deadline=float("inf") if timeout is None else self.now + timeout,
         )
@@ -143,7 +143,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         kv_tokens = max(
             self.largest.capabilities.kv_tokens - fewer_blocks * BLOCK_TOKENS, 2 * BLOCK_TOKENS
         )
-        for number in self.scheduler.requests:
+        for number in self.scheduler.request_ids:
             self.capacities[number].add(kv_tokens)
         before = self.scheduler.config.capabilities
         resized = replace(before, kv_tokens=kv_tokens, max_requests=running)
@@ -179,10 +179,10 @@ class SchedulerMachine(RuleBasedStateMachine):
                 assert self.scheduler.step_failed(number) == []
                 continue
             for result in self.scheduler.step_done(number, sampled, seconds=1.0):
-                assert result.request not in self.ended
-                self.answers[result.request] += result.tokens
+                assert result.request_id not in self.ended
+                self.answers[result.request_id] += result.tokens
                 if result.finish:
-                    self.ended[result.request] = result.finish
+                    self.ended[result.request_id] = result.finish
 
     @rule(count=st.integers(1, 6))
     def steps_are_sent(self, count: int) -> None:
@@ -194,13 +194,13 @@ class SchedulerMachine(RuleBasedStateMachine):
             has_any = any(span.bidirectional for spans in self.spans(step) for span in spans)
             assert len(step.tokens) <= self.scheduler.config.step_tokens + 47 * has_any
             self.check_limits(step)
-            self.members[step.number] = {row.request for row in step.rows}
+            self.members[step.number] = {row.request_id for row in step.rows}
             self.flying.append((step.number, self.pipeline.run(self.vision.merge(step))))
             assert len(self.flying) <= self.scheduler.config.max_in_flight
         self.vision.begin()
 
     def spans(self, step: PlannedStep) -> list[tuple[ImageSpan, ...]]:
-        return [self.scheduler._running[row.request].images for row in step.rows]
+        return [self.scheduler._running[row.request_id].images for row in step.rows]
 
     @precondition(lambda self: self.vision.job)
     @rule(fails=st.sampled_from([False, False, False, True]))
@@ -209,8 +209,8 @@ class SchedulerMachine(RuleBasedStateMachine):
         if fails:
             self.vision.job = None
             self.scheduler.image_cache.abort_job()
-            if self.scheduler.cancel(job.request.number):
-                self.ended[job.request.number] = "failed"
+            if self.scheduler.cancel(job.request.request_id):
+                self.ended[job.request.request_id] = "failed"
         self.vision.finish()
 
     @precondition(lambda self: self.prompts)
@@ -265,7 +265,7 @@ class SchedulerMachine(RuleBasedStateMachine):
     def nothing_is_lost(self) -> None:
         if not hasattr(self, "scheduler"):
             return
-        here = self.scheduler.requests
+        here = self.scheduler.request_ids
         assert len(here) == len(set(here))
         assert set(here) == self.prompts.keys() - self.ended.keys()
         pool = self.scheduler.kv_cache.pool
@@ -286,7 +286,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             self.steps_are_sent(8)
             if not (self.something_happens() or self.vision.finish()):
                 break
-        assert not self.scheduler.requests, "somebody starves"
+        assert not self.scheduler.request_ids, "somebody starves"
         assert self.scheduler.kv_cache.pool.num_used == 0
         assert not self.scheduler.kv_cache.pool.excess_blocks
         config = self.scheduler.config

@@ -36,8 +36,8 @@ class FaultyPipeline(CountingPipeline):
             scheduler.resize(replace(capabilities, host_checkpoints=dice.randint(1, 8)))
         if dice.random() < 0.02:
             scheduler.kv_cache.offload.set_room(dice.choice([0, 150, 5000]))
-        if dice.random() < 0.02 and scheduler.requests:
-            scheduler.cancel(dice.choice(scheduler.requests))
+        if dice.random() < 0.02 and scheduler.request_ids:
+            scheduler.cancel(dice.choice(scheduler.request_ids))
         while self._unreported and dice.random() < 0.3:
             self._report_oldest()
 

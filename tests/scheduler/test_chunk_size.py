@@ -70,13 +70,13 @@ class Simulation:
                 self.in_flight.append((step, done))
             step, self.now = self.in_flight.popleft()
             rows = (row for row in step.rows if row.num_samples)
-            sampled = [SampledToken(row.request, row.position + row.count, 1) for row in rows]
+            sampled = [SampledToken(row.request_id, row.position + row.count, 1) for row in rows]
             seconds = self.timings.get_step_seconds(step.number, self.now)
             results = self.scheduler.step_done(step.number, sampled, seconds)
             self.timings.on_step_returned(
                 step.number, results, self.now, running=self.scheduler.num_running
             )
-            served += (result.request for result in results)
+            served += (result.request_id for result in results)
         return served
 
     def prompt_s(self, tokens: int) -> float:
@@ -121,11 +121,11 @@ def test_decode_keeps_about_half_its_speed_during_another_users_prefill(
     machine: str, stages: int
 ) -> None:
     run = Simulation(machine, stages)
-    run.scheduler.add(request(1, range(9), 10_000, source="second"))
+    run.scheduler.add(request(1, range(9), 10_000, tenant="second"))
     for _ in range(30):
         run.until_token_of(1)
     began = run.now
-    run.scheduler.add(request(0, range(30_000), 1, source="first"))
+    run.scheduler.add(request(0, range(30_000), 1, tenant="first"))
     tokens = run.until_token_of(0).count(1)
     assert tokens * (run.a + run.b) >= 0.45 * (run.now - began)
 
@@ -180,7 +180,7 @@ def test_the_last_chunk_has_at_least_a_block(prompt: int) -> None:
 def test_cpu_prefill_stalls_another_users_decode_for_at_most_two_blocks() -> None:
     run = Simulation("cpu", 1)
     run.b /= 10
-    run.scheduler.add(request(1, range(9), 10_000, source="second"))
+    run.scheduler.add(request(1, range(9), 10_000, tenant="second"))
     run.until_token_of(1)
     run.prompt_s(2000)
     assert run.longest <= run.a + 2 * BLOCK_TOKENS * run.b

@@ -1,4 +1,4 @@
-"""One source cannot keep another from its share of slots and KV blocks, or read its cache."""
+"""One tenant cannot keep another from its share of slots and KV blocks, or read its cache."""
 
 import random
 from collections import Counter, deque
@@ -23,22 +23,22 @@ def run(scheduler: Scheduler, pipeline: Pipeline, steps: int) -> dict[int, list[
         step = scheduler.schedule()
         assert step is not None
         for result in scheduler.step_done(step.number, pipeline.run(step)):
-            answers.setdefault(result.request, []).extend(result.tokens)
+            answers.setdefault(result.request_id, []).extend(result.tokens)
     return answers
 
 
 @pytest.mark.parametrize(
     "limits", [{"max_running": 4}, {"kv_tokens": 12 * BLOCK_TOKENS}], ids=["slots", "blocks"]
 )
-def test_source_holding_all_slots_or_blocks_is_preempted_for_another(
+def test_tenant_holding_all_slots_or_blocks_is_preempted_for_another(
     limits: dict[str, int],
 ) -> None:
     scheduler, pipeline = make(**limits), Pipeline()
     for number in range(1, 40):
         tokens = [number] * (BLOCK_TOKENS + 1)
-        scheduler.add(request(number, tokens, ENDLESS, source="guest", priority=-10))
+        scheduler.add(request(number, tokens, ENDLESS, tenant="guest", priority=-10))
     run(scheduler, pipeline, 70)
-    scheduler.add(request(0, QUESTION, 200, source="owner"))
+    scheduler.add(request(0, QUESTION, 200, tenant="owner"))
     assert run(scheduler, pipeline, 2)[0] == answer(QUESTION, 1), "as soon as if it were alone"
     sequence = scheduler._running[0]
     run(scheduler, pipeline, 210)
@@ -48,31 +48,31 @@ def test_source_holding_all_slots_or_blocks_is_preempted_for_another(
     )
 
 
-def test_a_request_that_does_not_fit_holds_up_no_other_source() -> None:
+def test_a_request_that_does_not_fit_holds_up_no_other_tenant() -> None:
     scheduler, pipeline = make(kv_tokens=10 * BLOCK_TOKENS), Pipeline()
     for number in (1, 2):
         tokens = [number] * (5 * BLOCK_TOKENS)
-        scheduler.add(request(number, tokens, 100, source="guest", priority=-10))
+        scheduler.add(request(number, tokens, 100, tenant="guest", priority=-10))
         run(scheduler, pipeline, 1)
-    scheduler.add(request(0, QUESTION, 1, source="owner"))
+    scheduler.add(request(0, QUESTION, 1, tenant="owner"))
     assert run(scheduler, pipeline, 2)[0] == answer(QUESTION, 1)
 
 
-def test_a_sources_only_sequence_is_not_preempted_for_a_new_one() -> None:
+def test_a_tenants_only_sequence_is_not_preempted_for_a_new_one() -> None:
     scheduler, pipeline = make(kv_tokens=4 * BLOCK_TOKENS), Pipeline()
-    scheduler.add(request(1, [1] * (3 * BLOCK_TOKENS + 1), 20, source="agent"))
+    scheduler.add(request(1, [1] * (3 * BLOCK_TOKENS + 1), 20, tenant="agent"))
     run(scheduler, pipeline, 1)
-    scheduler.add(request(0, QUESTION, 1, source="guest"))
+    scheduler.add(request(0, QUESTION, 1, tenant="guest"))
     assert run(scheduler, pipeline, 20).keys() == {1}
     assert drain(scheduler, pipeline) == {0: answer(QUESTION, 1)}
 
 
-@pytest.mark.parametrize("source", ["script", "key-{}"])
-def test_resumed_request_is_scheduled_before_new_requests(source: str) -> None:
+@pytest.mark.parametrize("tenant", ["script", "key-{}"])
+def test_resumed_request_is_scheduled_before_new_requests(tenant: str) -> None:
     scheduler = make(max_running=1)
     for number in range(1, 9):
-        scheduler.add(request(number, QUESTION, 1, source=source.format(number)))
-    scheduler.add(request(0, QUESTION, 1, source=source.format(0), generated=1))
+        scheduler.add(request(number, QUESTION, 1, tenant=tenant.format(number)))
+    scheduler.add(request(0, QUESTION, 1, tenant=tenant.format(0), generated=1))
     assert next(iter(drain(scheduler, Pipeline()))) == 0
 
 
@@ -86,35 +86,35 @@ def test_prefix_cache_hit_requires_same_cache_salt() -> None:
 
 
 @pytest.mark.parametrize("length", [BLOCK_TOKENS, 3000])
-def test_prefilling_and_decoding_sources_each_get_about_half_the_time(length: int) -> None:
+def test_prefilling_and_decoding_tenants_each_get_about_half_the_time(length: int) -> None:
     scheduler, pipeline = make(prefix_cache=False), Pipeline()
-    scheduler.add(request(0, QUESTION, ENDLESS, source="owner"))
+    scheduler.add(request(0, QUESTION, ENDLESS, tenant="owner"))
     positions = Counter[bool]()
     for number in range(1, 300):
-        if len(scheduler.requests) == 1:
-            scheduler.add(request(number, [1] * length, 1, source="guest"))
+        if len(scheduler.request_ids) == 1:
+            scheduler.add(request(number, [1] * length, 1, tenant="guest"))
         step = scheduler.schedule()
         assert step is not None
         # A decode takes as long as 8 tokens of a prompt.
         scheduler.step_done(step.number, pipeline.run(step), seconds=7 + len(step.tokens))
         for row in step.rows:
-            positions[row.request == 0] += row.count
+            positions[row.request_id == 0] += row.count
     assert 4 < positions[False] / positions[True] < 12
 
 
-def test_time_charged_to_a_source_resets_when_pipeline_goes_idle() -> None:
+def test_time_charged_to_a_tenant_resets_when_pipeline_goes_idle() -> None:
     scheduler, pipeline = make(), Pipeline()
-    scheduler.add(request(0, [1] * 100, 1, source="agent"))
+    scheduler.add(request(0, [1] * 100, 1, tenant="agent"))
     step = scheduler.schedule()
     scheduler.step_done(step.number, pipeline.run(step), seconds=10)
     drain(scheduler, pipeline)
-    scheduler.add(request(1, [1], ENDLESS, source="guest"))
+    scheduler.add(request(1, [1], ENDLESS, tenant="guest"))
     run(scheduler, pipeline, 3)
-    scheduler.add(request(2, QUESTION, 1, source="agent"))
+    scheduler.add(request(2, QUESTION, 1, tenant="agent"))
     assert 2 in run(scheduler, pipeline, 3)
 
 
-def serve_users(sources: list[str], stages: int, seconds: float) -> Counter[int]:
+def serve_users(tenants: list[str], stages: int, seconds: float) -> Counter[int]:
     """Return how many answers each user gets in that time, who asks again at once."""
     scheduler = make(stages=stages, in_flight=stages, max_running=16, prefix_cache=False)
     pipeline = Pipeline()
@@ -122,10 +122,10 @@ def serve_users(sources: list[str], stages: int, seconds: float) -> Counter[int]
     users: list[int] = []  # by request
 
     def ask(user: int) -> None:
-        scheduler.add(request(len(users), [1] * 60, dice.randint(40, 120), source=sources[user]))
+        scheduler.add(request(len(users), [1] * 60, dice.randint(40, 120), tenant=tenants[user]))
         users.append(user)
 
-    for user in range(len(sources)):
+    for user in range(len(tenants)):
         ask(user)
     answers = Counter[int]()
     in_flight: deque[tuple[PlannedStep, float]] = deque()
@@ -137,12 +137,12 @@ def serve_users(sources: list[str], stages: int, seconds: float) -> Counter[int]
             for stage in range(stages):
                 end = busy_until[stage] = max(end, busy_until[stage]) + len(step.tokens) / 200
             in_flight.append((step, end))
-        assert scheduler.lacks_capacity == (len(sources) > 16)
+        assert scheduler.lacks_capacity == (len(tenants) > 16)
         step, end = in_flight.popleft()
         for result in scheduler.step_done(step.number, pipeline.run(step), end - now):
             if result.finish:
-                answers[users[result.request]] += 1
-                ask(users[result.request])
+                answers[users[result.request_id]] += 1
+                ask(users[result.request_id])
         now = end
     return answers
 
@@ -150,12 +150,12 @@ def serve_users(sources: list[str], stages: int, seconds: float) -> Counter[int]
 def test_batching_prefills_in_waves_raises_throughput_and_stays_fair(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    sources = ["team"] * 12 + ["script"] * 24
-    answers = serve_users(sources, stages=8, seconds=150)
-    assert len(answers) == len(sources), "nobody starves"
+    tenants = ["team"] * 12 + ["script"] * 24
+    answers = serve_users(tenants, stages=8, seconds=150)
+    assert len(answers) == len(tenants), "nobody starves"
     assert sum(answers[user] for user in range(12)) > 0.4 * answers.total()
     monkeypatch.setattr(fair_share, "MAX_TURN", 0)
-    assert answers.total() > 1.3 * serve_users(sources, stages=8, seconds=150).total()
+    assert answers.total() > 1.3 * serve_users(tenants, stages=8, seconds=150).total()
 
 
 def test_lacks_capacity_is_false_while_requests_await_prefill_wave() -> None:
@@ -166,7 +166,7 @@ def test_lacks_capacity_is_false_while_requests_await_prefill_wave() -> None:
 def test_prefill_waves_have_no_effect_with_two_users_or_one_stage(
     monkeypatch: pytest.MonkeyPatch, users: int, stages: int
 ) -> None:
-    sources = [str(user) for user in range(users)]
-    answers = serve_users(sources, stages, seconds=20)
+    tenants = [str(user) for user in range(users)]
+    answers = serve_users(tenants, stages, seconds=20)
     monkeypatch.setattr(fair_share, "MAX_TURN", 0)
-    assert answers == serve_users(sources, stages, seconds=20)
+    assert answers == serve_users(tenants, stages, seconds=20)

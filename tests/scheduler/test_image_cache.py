@@ -48,8 +48,8 @@ class System:
             self.steps.append(step)
             sampled = self.stages.run(self.vision.merge(step))
             for result in self.scheduler.step_done(step.number, sampled):
-                self.answers[result.request] += result.tokens
-                self.cached.setdefault(result.request, result.cached)
+                self.answers[result.request_id] += result.tokens
+                self.cached.setdefault(result.request_id, result.cached)
         self.vision.begin()
         return step is not None
 
@@ -72,8 +72,8 @@ def test_image_changes_block_hashes_from_its_first_block_onward() -> None:
 
 def test_image_encoding_blocks_neither_earlier_text_nor_other_requests() -> None:
     system = System()
-    waiting = system.ask(60, [image(20, 30, 1)], source="a")
-    other = system.ask(10, source="b")
+    waiting = system.ask(60, [image(20, 30, 1)], tenant="a")
+    other = system.ask(10, tenant="b")
     while system.step():
         pass
     assert system.answers == {waiting: [], other: system.expected[other]}
@@ -116,11 +116,11 @@ def test_many_images_take_bounded_memory_and_are_encoded_once(capacity: int, pea
     assert (system.peak, len(system.vision.done)) == (peak, 60)
 
 
-def test_image_encoding_is_round_robin_by_source_then_client() -> None:
+def test_image_encoding_is_round_robin_by_tenant_then_client() -> None:
     system = System()
-    for number, (source, client) in enumerate(["ax", "ax", "ay", "bz"]):
+    for number, (tenant, client) in enumerate(["ax", "ax", "ay", "bz"]):
         images = [image(10 * n, 5, 10 * number + n) for n in range(4)]
-        system.ask(50, images, source=source, client=client)
+        system.ask(50, images, tenant=tenant, client=client)
     system.finish()
     assert [number for number, _ in system.vision.done[:8]] == [0, 3, 2, 3, 1, 3, 2, 3]
 
@@ -154,11 +154,13 @@ def test_state_is_saved_before_a_bidirectional_image_instead_of_inside() -> None
     system = System(state_blocks=1)
     system.ask(450, [image(n, 150, 1, bidirectional=True) for n in (140, 299)])
     saves, scheduler = [], system.scheduler
-    while scheduler.requests:
+    while scheduler.request_ids:
         if step := scheduler.schedule():
             system.vision.merge(step)
             saves += [save.position for save in step.saves]
-            ends = [(row.request, row.position + row.count) for row in step.rows if row.num_samples]
+            ends = [
+                (row.request_id, row.position + row.count) for row in step.rows if row.num_samples
+            ]
             scheduler.step_done(step.number, [SampledToken(*end, 1) for end in ends])
         system.vision.begin()
         assert system.vision.finish() or step

@@ -35,7 +35,7 @@ def evict_everything(system: Offloading, number: int) -> None:
 
 def is_at_rest(system: Offloading) -> bool:
     """Nobody holds anything, and nothing is missing."""
-    assert not system.scheduler.requests
+    assert not system.scheduler.request_ids
     return system.pool.num_used == system.offload.slots.num_used == 0
 
 
@@ -59,7 +59,7 @@ def test_hit_on_offloaded_prefix_is_loaded_by_the_next_step(stages: int) -> None
     assert (system.loading, system.scheduler.num_running) == (1, 1)
     system.settle()
     assert system.answers[2] == answer(prompt(1, 2, tail=8), 3)
-    assert next(r.position for s in system.steps for r in s.rows if r.request == 2) == 128
+    assert next(r.position for s in system.steps for r in s.rows if r.request_id == 2) == 128
     assert [stage.loaded for stage in system.stages.all] == [2] * stages
     assert is_at_rest(system)
 
@@ -67,7 +67,7 @@ def test_hit_on_offloaded_prefix_is_loaded_by_the_next_step(stages: int) -> None
 def test_new_blocks_are_stored_only_when_scheduler_is_idle(stages: int) -> None:
     system = Offloading(stages, blocks=7, step_tokens=7 * BLOCK_TOKENS)
     ask(system, 0, prompt(1, 2), new=20)
-    while 0 in system.scheduler.requests:
+    while 0 in system.scheduler.request_ids:
         step = system.step()
         assert step is not None
         assert step.store is None
@@ -124,7 +124,7 @@ def test_requests_stay_queued_during_session_announcement_step() -> None:
     system.scheduler.announce_session()
     ask(system, 0, prompt(1, 2))
     assert system.step()
-    assert system.scheduler.queued == [0]
+    assert system.scheduler.waiting_ids == [0]
 
 
 def test_new_session_loads_only_slots_restored_by_all_stages(stages: int) -> None:
@@ -198,7 +198,7 @@ def test_blocks_of_finished_request_stay_pinned_until_store_completes(stages: in
     system = Offloading(stages)
     ask(system, 0, prompt(1, 2))
     system.run()
-    assert not system.scheduler.requests
+    assert not system.scheduler.request_ids
     for stage in range(stages):
         assert system.pool.num_used == system.offload.slots.num_used == 2
         system.finish(only=[stage])
@@ -215,7 +215,7 @@ def test_blocks_of_aborted_request_stay_pinned_until_load_completes(stages: int,
         assert system.scheduler.cancel(2)
     else:
         assert system.scheduler.expire(10.0) == [2]
-    assert not system.scheduler.requests
+    assert not system.scheduler.request_ids
     system.run()
     for stage in range(stages):
         assert system.pool.num_used == system.offload.slots.num_used == 4
@@ -240,7 +240,7 @@ def test_blocks_without_a_hash_are_never_stored(stages: int) -> None:
     ask(system, 0, [5] * (BLOCK_TOKENS + 30), new=20)
     ask(system, 1, [6] * 40, new=10)
     system.settle()
-    table = next(g.blocks for s in system.steps for g in s.new_blocks if g.request == 0)
+    table = next(g.blocks for s in system.steps for g in s.new_blocks if g.request_id == 0)
     assert [copy.blocks for copy in system.stores] == [(table[0],)]
     blind = Offloading(stages, prefix_cache=False)
     ask(blind, 0, prompt(1, 4))
@@ -272,7 +272,7 @@ def test_load_covers_only_blocks_after_the_on_device_prefix_hit(
     assert list(step.load.blocks) == list(allocation.blocks[2 : 2 + loaded])
     assert list(step.load.slots) == system.offload.find(names(system, tokens))[2:known]
     system.settle()
-    first = next(r for s in system.steps for r in s.rows if r.request == 2)
+    first = next(r for s in system.steps for r in s.rows if r.request_id == 2)
     assert first.position == (2 + loaded) * BLOCK_TOKENS
     assert system.answers[2] == answer(tokens, 2)
     assert is_at_rest(system)
@@ -295,7 +295,7 @@ def test_blocks_are_not_reallocated_while_being_stored(stages: int) -> None:
     assert system.pool.num_free == 2
     ask(system, 1, [9] * 3 * BLOCK_TOKENS)
     system.run()
-    assert system.scheduler.queued == [1]
+    assert system.scheduler.waiting_ids == [1]
     system.finish()
     assert system.pool.num_free == 4
     system.settle()
@@ -329,7 +329,7 @@ def test_other_requests_are_admitted_and_run_during_a_load(stages: int) -> None:
     system.run()
     assert system.answers[3] == answer([11] * 10, 5)
     assert 2 not in system.answers
-    assert system.scheduler.requests == [2]
+    assert system.scheduler.request_ids == [2]
     system.settle()
     assert system.answers[2] == answer(prompt(1, 4, tail=8), 2)
     assert is_at_rest(system)
@@ -434,7 +434,7 @@ def test_stage_lost_during_store_or_load_does_not_corrupt_next_session(
     system.run()
     assert system.offload.is_copying
     assert system.pool.num_used >= 4
-    given_up = system.scheduler.requests
+    given_up = system.scheduler.request_ids
     assert given_up == ([2] if kind == "load" else [])
     survivors = system.stages.all[:-1]
     late = [stage.jobs.copy() for stage in survivors]

@@ -34,7 +34,7 @@ class Cramped:
                 self.failed += scheduler.step_failed(step.number, out_of_memory=True)
                 continue
             for result in scheduler.step_done(step.number, sampled):
-                self.answers.setdefault(result.request, []).extend(result.tokens)
+                self.answers.setdefault(result.request_id, []).extend(result.tokens)
 
 
 def test_shrink_lowers_max_tokens_first_then_max_running() -> None:
@@ -104,7 +104,7 @@ def test_a_request_that_never_fits_in_memory_fails_and_the_others_do_not() -> No
     prompts = {number: [number + 1] * 30 for number in range(4)}
     for number, tokens in prompts.items():
         scheduler.add(request(number, tokens, 12))
-    cramped.has_memory = lambda step, _: all(row.request != 2 for row in step.rows)  # type: ignore[method-assign]
+    cramped.has_memory = lambda step, _: all(row.request_id != 2 for row in step.rows)  # type: ignore[method-assign]
     cramped.run(scheduler)
     assert cramped.failed == [2]
     assert cramped.answers == {n: answer(tokens, 12) for n, tokens in prompts.items() if n != 2}
@@ -116,7 +116,7 @@ def test_schedule_after_oom_waits_for_all_in_flight_steps() -> None:
     pipeline = Pipeline()
     scheduler.add(request(1, [3] * 290, 4))
     steps = [scheduler.schedule() for _ in range(3)]
-    assert all(step is not None and step.rows[0].request == 1 for step in steps)
+    assert all(step is not None and step.rows[0].request_id == 1 for step in steps)
     results = [pipeline.run(step) for step in steps if step is not None]
     assert scheduler.step_done(0, results[0]) == []
     assert scheduler.step_failed(1, out_of_memory=True) == []
@@ -126,7 +126,7 @@ def test_schedule_after_oom_waits_for_all_in_flight_steps() -> None:
     again = scheduler.schedule()
     assert again is not None
     assert again.releases == [1]
-    assert [new_request.request for new_request in again.new_requests] == [1]
+    assert [new_request.request_id for new_request in again.new_requests] == [1]
     assert len(again.tokens) == 16
 
 
@@ -152,5 +152,5 @@ def test_reopened_request_restarts_if_step_with_its_release_fails() -> None:
     scheduler.step_done(behind.number, sampled)
     while (step := scheduler.schedule()) is not None:
         for result in scheduler.step_done(step.number, pipeline.run(step)):
-            answers[result.request] += result.tokens
+            answers[result.request_id] += result.tokens
     assert answers == {number: answer(tokens, 3) for number, tokens in prompts.items()}

@@ -43,7 +43,7 @@ def test_history_of_resumed_request_separates_prompt_from_output() -> None:
     for number, generated in ((0, 0), (1, 2)):
         scheduler.add(
             EngineRequest(
-                number=number,
+                request_id=number,
                 tokens=prompts[number],
                 max_new=2 * BLOCK_TOKENS,
                 generated=generated,
@@ -54,14 +54,16 @@ def test_history_of_resumed_request_separates_prompt_from_output() -> None:
     new_requests = Counter[int]()
     while (step := scheduler.schedule()) is not None:
         for new_request in step.new_requests:
-            new_requests[new_request.request] += 1
-            prompt = {0: (1, 1, 2), 1: (5, 6)}[new_request.request]
-            assert new_request.history == History(prompt, tuple(answers[new_request.request]))
+            new_requests[new_request.request_id] += 1
+            prompt = {0: (1, 1, 2), 1: (5, 6)}[new_request.request_id]
+            assert new_request.history == History(prompt, tuple(answers[new_request.request_id]))
         sampled = [
-            SampledToken(r.request, r.position + 1, r.position) for r in step.rows if r.num_samples
+            SampledToken(r.request_id, r.position + 1, r.position)
+            for r in step.rows
+            if r.num_samples
         ]
         for result in scheduler.step_done(step.number, sampled):
-            answers[result.request] += result.tokens
+            answers[result.request_id] += result.tokens
     assert new_requests == {0: 2, 1: 1}
     assert {number: len(answer) for number, answer in answers.items()} == {0: 128, 1: 130}
 
@@ -74,7 +76,7 @@ def test_new_requests_per_step_are_limited_by_frame_header_size() -> None:
     for number in range(80):
         scheduler.add(
             EngineRequest(
-                number=number,
+                request_id=number,
                 tokens=range(7 * number, 7 * number + 7 * size, 7),
                 max_new=10,
                 sampling=SamplingParams(
@@ -87,7 +89,7 @@ def test_new_requests_per_step_are_limited_by_frame_header_size() -> None:
         step = scheduler.schedule()
         assert step is not None
         assert step.new_requests
-        opened += [new_request.request for new_request in step.new_requests]
+        opened += [new_request.request_id for new_request in step.new_requests]
         wire.encode(frame(step), 4 * len(step.tokens))
         scheduler.step_done(step.number, [])
     assert opened == list(range(80))
@@ -115,7 +117,9 @@ def test_the_largest_new_request_fits_into_a_header_that_is_full_otherwise() -> 
 def test_sampling_failure_ends_only_the_affected_request() -> None:
     scheduler = Scheduler(scheduler_config(kv_tokens=1024))
     for number in range(2):
-        scheduler.add(EngineRequest(number=number, tokens=[1], max_new=2, sampling=NEEDS_ANSWER))
+        scheduler.add(
+            EngineRequest(request_id=number, tokens=[1], max_new=2, sampling=NEEDS_ANSWER)
+        )
     step = scheduler.schedule()
     assert step is not None
     failure = Failure.from_detail("constraint", "why")
@@ -125,7 +129,7 @@ def test_sampling_failure_ends_only_the_affected_request() -> None:
     assert other == Generated(1, (7,), None)
     step = scheduler.schedule()
     assert step is not None
-    assert [row.request for row in step.rows] == [1]
+    assert [row.request_id for row in step.rows] == [1]
     assert step.releases == [0]
 
 
@@ -133,7 +137,11 @@ def test_step_done_returns_logprobs_with_token_but_not_for_eos() -> None:
     scheduler = Scheduler(scheduler_config(kv_tokens=1024))
     scheduler.add(
         EngineRequest(
-            number=0, tokens=[1], max_new=2, sampling=SamplingParams(logprobs=1), eos=frozenset({9})
+            request_id=0,
+            tokens=[1],
+            max_new=2,
+            sampling=SamplingParams(logprobs=1),
+            eos=frozenset({9}),
         )
     )
     scores = Logprobs(-0.5, ((4, -0.5),))
@@ -158,19 +166,21 @@ def test_mean_pooling_skips_prefix_cache_and_vectors_per_step_are_capped() -> No
         sampling = SamplingParams(temperature=0)
         task = Embed(pooling) if pooling else Generate()
         scheduler.add(
-            EngineRequest(number=number, tokens=tokens, max_new=1, sampling=sampling, task=task)
+            EngineRequest(request_id=number, tokens=tokens, max_new=1, sampling=sampling, task=task)
         )
         if number > 2:
             continue
         while (step := scheduler.schedule()) is not None:
-            cached |= {new_request.request: new_request.cached for new_request in step.new_requests}
+            cached |= {
+                new_request.request_id: new_request.cached for new_request in step.new_requests
+            }
             scheduler.step_done(step.number, [SampledToken(number, len(tokens), 0)])
     assert cached == {0: 0, 1: BLOCK_TOKENS, 2: BLOCK_TOKENS}
     while (step := scheduler.schedule()) is not None:
         assert not any(new_request.cached for new_request in step.new_requests)
         vector = bytes(wire.MAX_VECTOR_BYTES)
         sampled = [
-            SampledToken(row.request, len(tokens), 0, vector=vector)
+            SampledToken(row.request_id, len(tokens), 0, vector=vector)
             for row in step.rows
             if row.num_samples
         ]
@@ -179,7 +189,7 @@ def test_mean_pooling_skips_prefix_cache_and_vectors_per_step_are_capped() -> No
         assert all(result.vector == vector for result in results)
         most = max(most, len(results))
     assert most == wire.MAX_VECTORS
-    assert not scheduler.requests
+    assert not scheduler.request_ids
 
 
 def test_an_encoder_gets_each_prompt_in_one_row() -> None:
@@ -187,12 +197,16 @@ def test_an_encoder_gets_each_prompt_in_one_row() -> None:
     for number, size in enumerate((3000, 1, 40, 30, 20)):
         sampling, task = SamplingParams(), wire.EncoderPass()
         scheduler.add(
-            EngineRequest(number=number, tokens=[5] * size, max_new=1, sampling=sampling, task=task)
+            EngineRequest(
+                request_id=number, tokens=[5] * size, max_new=1, sampling=sampling, task=task
+            )
         )
     steps = []
     while (step := scheduler.schedule()) is not None:
         assert all((row.position, row.num_samples) == (0, 1) for row in step.rows)
         steps.append([row.count for row in step.rows])
-        scheduler.step_done(step.number, [SampledToken(r.request, r.count, 0) for r in step.rows])
+        scheduler.step_done(
+            step.number, [SampledToken(r.request_id, r.count, 0) for r in step.rows]
+        )
     assert steps == [[3000], [1, 40, 20], [30], []]
-    assert not scheduler.requests
+    assert not scheduler.request_ids

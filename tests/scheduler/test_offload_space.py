@@ -48,7 +48,7 @@ class Pipeline:
 
     def submit(self, prompt: list[int]) -> None:
         request = EngineRequest(
-            number=next(self._numbers),
+            request_id=next(self._numbers),
             tokens=prompt.copy(),
             max_new=1,
             sampling=SamplingParams(),
@@ -66,7 +66,7 @@ class Pipeline:
         steps = iter(lambda: self.scheduler.schedule(StepLimits(stores=stores)), None)
         for step in itertools.islice(steps, max_steps):
             rows = (row for row in step.rows if row.num_samples)
-            tokens = [SampledToken(row.request, row.position + row.count, 1) for row in rows]
+            tokens = [SampledToken(row.request_id, row.position + row.count, 1) for row in rows]
             cached += sum(result.cached for result in self.scheduler.step_done(step.number, tokens))
             if step.store:
                 self.disk.update(zip(step.store.slots, step.store.hashes, strict=True))
@@ -256,7 +256,7 @@ def test_no_request_waits_for_a_victim_that_the_disk_refuses() -> None:
     pipeline._load()
     for token, num_blocks in enumerate([500, 50, 50, 50]):
         pipeline.ask(message(token, num_blocks))
-        assert not pipeline.scheduler.requests
+        assert not pipeline.scheduler.request_ids
     assert pipeline.ask(message(0, 500)) == 500
 
 

@@ -47,7 +47,7 @@ def test_samples_per_step_are_capped_at_step_samples() -> None:
         scheduler.step_done(
             step.number,
             [
-                SampledToken(row.request, row.position + n + 1, 2)
+                SampledToken(row.request_id, row.position + n + 1, 2)
                 for row in step.rows
                 for n in range(row.count)
             ],
@@ -76,11 +76,11 @@ def test_long_prompts_are_chunked_and_other_requests_go_on() -> None:
     scheduler.add(request(0, [1], 50))
     scheduler.add(request(1, range(20), 1))
     mixed = 0
-    while 1 in scheduler.requests:
+    while 1 in scheduler.request_ids:
         step = scheduler.schedule()
         assert step is not None
         assert len(step.tokens) <= 8
-        counts = {row.request: row.count for row in step.rows}
+        counts = {row.request_id: row.count for row in step.rows}
         mixed += counts.get(0) == 1 and counts.get(1, 0) > 1
         scheduler.step_done(step.number, pipeline.run(step))
     assert mixed >= 3
@@ -91,7 +91,7 @@ def counts(scheduler: Scheduler, pipeline: Pipeline | SharingPipeline) -> dict[i
     step = scheduler.schedule()
     assert step is not None
     scheduler.step_done(step.number, pipeline.run(step))
-    return {row.request: row.count for row in step.rows}
+    return {row.request_id: row.count for row in step.rows}
 
 
 def test_prefill_gets_the_work_budget_left_after_decodes() -> None:
@@ -177,7 +177,7 @@ def test_the_queue_is_bounded() -> None:
         scheduler.add(request(2, [1], 1))
     assert scheduler.cancel(0)
     scheduler.add(request(2, [1], 1))
-    assert scheduler.queued == [1, 2]
+    assert scheduler.waiting_ids == [1, 2]
 
 
 def test_decodes_are_spread_over_the_steps_in_flight() -> None:
@@ -201,7 +201,7 @@ def test_a_failed_step_ends_its_requests_and_releases_them_everywhere() -> None:
     after = scheduler.schedule()
     assert after is not None
     assert after.releases == [0]
-    assert scheduler.requests == [1]
+    assert scheduler.request_ids == [1]
 
 
 def test_step_failed_removes_request_blocks_from_prefix_cache() -> None:
@@ -249,7 +249,7 @@ def test_deadlines_end_requests_in_every_state() -> None:
     assert scheduler.expire(4.9) == []
     assert scheduler.expire(5.0) == [1]
     assert scheduler.expire(20.0) == [0]
-    assert scheduler.requests == [2]
+    assert scheduler.request_ids == [2]
     assert not scheduler.cancel(0)
 
 
@@ -263,7 +263,7 @@ def test_next_deadline_ignores_cancelled_and_expired_requests() -> None:
     assert scheduler.next_deadline == 0.0
     assert scheduler.expire(250.0) == list(range(0, 251, 5))
     assert scheduler.next_deadline == 255.0
-    for number in scheduler.requests:
+    for number in scheduler.request_ids:
         scheduler.cancel(number)
     assert scheduler.next_deadline == math.inf
 
@@ -272,7 +272,7 @@ def order_of_admission(scheduler: Scheduler) -> list[int]:
     """With one request at a time and one token for each."""
     pipeline, order = Pipeline(), []
     while (step := scheduler.schedule()) is not None:
-        order += [row.request for row in step.rows if row.num_samples]
+        order += [row.request_id for row in step.rows if row.num_samples]
         scheduler.step_done(step.number, pipeline.run(step))
     return order
 
@@ -288,46 +288,46 @@ def test_high_priority_is_admitted_first_without_starving_oldest_request() -> No
     assert sorted(order) == list(range(30))
 
 
-def test_admission_is_round_robin_across_sources() -> None:
+def test_admission_is_round_robin_across_tenants() -> None:
     scheduler = make(max_running=1)
     for number in range(20):
-        scheduler.add(request(number, [1], 1, source="crowd"))
+        scheduler.add(request(number, [1], 1, tenant="crowd"))
     for number in range(20, 23):
-        scheduler.add(request(number, [1], 1, source="single"))
+        scheduler.add(request(number, [1], 1, tenant="single"))
     order = order_of_admission(scheduler)
     assert all(order.index(number) <= latest for number, latest in ((20, 1), (21, 4), (22, 7)))
     assert order[:1] == [0]
 
 
-def test_high_priority_flood_does_not_starve_other_sources() -> None:
-    """However much one source has queued before, and however urgent it says that it is."""
+def test_high_priority_flood_does_not_starve_other_tenants() -> None:
+    """However much one tenant has queued before, and however urgent it says that it is."""
     scheduler = make(max_running=1)
     for number in range(400):
-        scheduler.add(request(number, [1], 1, source="flood", priority=-10))
+        scheduler.add(request(number, [1], 1, tenant="flood", priority=-10))
     for number in range(400, 410):
-        scheduler.add(request(number, [1], 1, source="calm", priority=10))
+        scheduler.add(request(number, [1], 1, tenant="calm", priority=10))
     order = order_of_admission(scheduler)
     assert max(order.index(number) for number in range(400, 410)) < 40
 
 
-def test_priority_orders_requests_within_a_sources_fair_share() -> None:
+def test_priority_orders_requests_within_a_tenants_fair_share() -> None:
     scheduler = make(max_running=1)
     for number in range(40):
-        scheduler.add(request(number, [1], 1, source="one", priority=number % 2))
+        scheduler.add(request(number, [1], 1, tenant="one", priority=number % 2))
     for number in range(40, 80):
-        scheduler.add(request(number, [1], 1, source="two"))
+        scheduler.add(request(number, [1], 1, tenant="two"))
     order = order_of_admission(scheduler)
     urgent = [order.index(number) for number in range(0, 40, 2)]
     assert sum(urgent) < sum(order.index(number) for number in range(1, 40, 2))
     assert max(urgent) < 60
 
 
-def test_admission_is_round_robin_across_clients_of_a_source() -> None:
+def test_admission_is_round_robin_across_clients_of_a_tenant() -> None:
     scheduler = make(max_running=1)
     for number in range(20):
-        scheduler.add(request(number, [1], 1, source="s", client="crowd"))
+        scheduler.add(request(number, [1], 1, tenant="s", client="crowd"))
     for number in range(20, 23):
-        scheduler.add(request(number, [1] * 30, 1, source="s", client="single"))
+        scheduler.add(request(number, [1] * 30, 1, tenant="s", client="single"))
     order = order_of_admission(scheduler)
     assert max(order.index(number) for number in (20, 21, 22)) < 8
 
@@ -340,12 +340,12 @@ def test_a_long_prompt_does_not_wait_for_all_short_ones_of_another_client() -> N
     assert order_of_admission(scheduler).index(20) < 4
 
 
-def test_fair_share_of_a_source_does_not_grow_with_its_client_count() -> None:
+def test_fair_share_of_a_tenant_does_not_grow_with_its_client_count() -> None:
     scheduler = make(max_running=1)
     for number in range(50):
-        scheduler.add(request(number, [1], 1, source="many", client=f"c{number}"))
+        scheduler.add(request(number, [1], 1, tenant="many", client=f"c{number}"))
     for number in range(50, 60):
-        scheduler.add(request(number, [1], 1, source="one", client="c"))
+        scheduler.add(request(number, [1], 1, tenant="one", client="c"))
     order = order_of_admission(scheduler)
     assert max(order.index(number) for number in range(50, 60)) < 30
 
@@ -358,13 +358,13 @@ def test_request_finishes_despite_repeated_high_priority_preemption() -> None:
     finished: set[int] = set()
     urgent = 0
     for number in range(3000):
-        if number % 37 == 0 and sum(other > 0 for other in scheduler.requests) < 2:
+        if number % 37 == 0 and sum(other > 0 for other in scheduler.request_ids) < 2:
             urgent += 1
             scheduler.add(request(urgent, [urgent], 150, priority=-3))
         step = scheduler.schedule()
         assert step is not None
         results = scheduler.step_done(step.number, pipeline.run(step))
-        finished |= {result.request for result in results if result.finish}
+        finished |= {result.request_id for result in results if result.finish}
     assert 0 in finished
     assert len(finished) > 10
 
@@ -402,7 +402,7 @@ def test_concurrent_requests_compute_their_shared_prefix_once(shares: bool, leav
     computed = sum(counts(scheduler, pipeline).values())
     if leaves:
         scheduler.cancel(0)
-    while scheduler.requests:
+    while scheduler.request_ids:
         computed += sum(counts(scheduler, pipeline).values())
     assert computed == len(common) + (4 - leaves) * rest
 
@@ -430,7 +430,7 @@ def test_shared_prefix_blocks_are_reference_counted() -> None:
     step = scheduler.schedule()
     assert step is not None
     [new_request] = step.new_requests
-    [allocation] = [allocation for allocation in step.new_blocks if allocation.request == 1]
+    [allocation] = [allocation for allocation in step.new_blocks if allocation.request_id == 1]
     assert allocation.blocks[:2] == new_request.hits
     assert pool(scheduler).num_used == used + 1
     scheduler.cancel(0)
@@ -447,8 +447,8 @@ def test_when_blocks_run_out_the_newest_request_is_preempted_and_still_finishes(
     answers: dict[int, list[int]] = {number: [] for number in prompts}
     while (step := scheduler.schedule()) is not None:
         for result in scheduler.step_done(step.number, pipeline.run(step)):
-            answers[result.request] += result.tokens
-            order += [result.request] if result.finish else []
+            answers[result.request_id] += result.tokens
+            order += [result.request_id] if result.finish else []
     assert order == [0, 1, 2]
     assert answers == {n: answer(tokens, 4 * BLOCK_TOKENS) for n, tokens in prompts.items()}
 

@@ -107,7 +107,7 @@ def test_eos_among_draft_tokens_ends_the_request() -> None:
     run.prefill()
     _, (result,) = run.step()
     assert (list(result.tokens), result.finish) == (answer(PROMPT, 2), "stop")
-    assert run.scheduler.requests == []
+    assert run.scheduler.request_ids == []
 
 
 def test_logprobs_are_returned_only_for_accepted_tokens() -> None:
@@ -115,7 +115,9 @@ def test_logprobs_are_returned_only_for_accepted_tokens() -> None:
     run.scheduler.add(request(0, PROMPT, 20))
     run.prefill()
     step, sampled = run.send()
-    scored = [SampledToken(d.request, d.position, d.token, Logprobs(-d.position)) for d in sampled]
+    scored = [
+        SampledToken(d.request_id, d.position, d.token, Logprobs(-d.position)) for d in sampled
+    ]
     (result,) = run.scheduler.step_done(step.number, scored)
     assert [scores.token for scores in result.logprobs] == [-3, -4]
     assert len(result.tokens) == 2

@@ -110,9 +110,13 @@ class Simulation:
         for row in step.rows:
             end = row.position + row.count
             for place in range(end - row.num_samples + 1, end + 1):
-                ahead = self._drafted[row.request][place + 1 : place + 1 + (step.mtp_tokens or 0)]
-                token = self._texts[row.request][place]
-                yield SampledToken(row.request, place, token, drafts=Drafts(tuple(ahead), mtp_ms))
+                ahead = self._drafted[row.request_id][
+                    place + 1 : place + 1 + (step.mtp_tokens or 0)
+                ]
+                token = self._texts[row.request_id][place]
+                yield SampledToken(
+                    row.request_id, place, token, drafts=Drafts(tuple(ahead), mtp_ms)
+                )
 
     def _time(self, step: PlannedStep, *, rolls_back: bool) -> tuple[float, float]:
         """Return the time of a step's decodes, and that of its drafter. Prompts take none."""
@@ -154,7 +158,7 @@ class Simulation:
             num_new = sum(len(result.tokens) for result in results)
             has_rejected = 0 < num_new < len(step.tokens)
             num_tokens += num_new
-        for number in scheduler.requests:
+        for number in scheduler.request_ids:
             scheduler.cancel(number)
         rows = cdiv(self.requests, len(self.shares))
         plain_ms = max(self.shares) * self.machine.verify_ms(0, rows) / rows

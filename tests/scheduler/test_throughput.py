@@ -77,7 +77,7 @@ def tokens_per_s(problem: Problem, order: Sequence[int], ends: Sequence[int], co
             )
         now, number, tokens = heapq.heappop(arrivals)
         results = scheduler.step_done(number, tokens)
-        decoding.update(result.request for result in results)
+        decoding.update(result.request_id for result in results)
         if len(decoding) == count:
             told += [now] * len(results)
         if any(result.finish for result in results):

@@ -57,7 +57,7 @@ class Stages:
         config = scheduler_config(kv_tokens=self.kv_tokens, max_in_flight=flights, **options)
         scheduler = Scheduler(config, PromptLookup if proposer is None else lambda: proposer)
         limits = StepLimits(max_draft_tokens=0 if proposer is None else MAX_DRAFT_TOKENS)
-        answers: dict[int, list[int]] = {request.number: [] for request in requests}
+        answers: dict[int, list[int]] = {request.request_id: [] for request in requests}
         for request in requests:
             scheduler.add(request)
         flying: deque[tuple[int, list[SampledToken]]] = deque()
@@ -67,10 +67,10 @@ class Stages:
                 flying.append((planned.number, self.run(planned)))
             elif flying:
                 for result in scheduler.step_done(*flying.popleft()):
-                    answers[result.request] += result.tokens
+                    answers[result.request_id] += result.tokens
             else:
                 break
-        assert not scheduler.requests
+        assert not scheduler.request_ids
         assert scheduler.kv_cache.pool.num_used == 0
         return answers
 

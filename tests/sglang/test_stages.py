@@ -54,7 +54,7 @@ def requests_of(dice: random.Random, count: int) -> list[EngineRequest]:
     families = [[dice.randrange(VOCABULARY) for _ in range(150)] for _ in range(2)]
     return [
         EngineRequest(
-            number=number,
+            request_id=number,
             tokens=[
                 *dice.choice(families)[: dice.choice([0, 64, 100, 128, 150])],
                 *(dice.randrange(VOCABULARY) for _ in range(dice.randint(1, 40))),
@@ -123,9 +123,9 @@ class Direct:
 def test_outputs_are_those_of_transformers(case: Case) -> None:
     assert Direct(case.stages).step([(1, 0, PROMPT, 1)]) == tuple(case.reference.answer(PROMPT, 1))
     requests = requests_of(random.Random(1), 6)
-    wanted = {r.number: case.reference.answer(r.tokens, r.max_new) for r in requests}
+    wanted = {r.request_id: case.reference.answer(r.tokens, r.max_new) for r in requests}
     assert case.stages.serve(requests, prefill_chunk=37, step_tokens=64) == wanted
-    texts = [[*r.tokens, *wanted[r.number]] for r in requests]
+    texts = [[*r.tokens, *wanted[r.request_id]] for r in requests]
     knowing = Knowing(texts, random.Random(2))
     assert case.stages.serve(requests, knowing, max_running=4) == wanted
     assert 0 < knowing.right < knowing.num_draft_tokens
@@ -158,13 +158,13 @@ def test_a_hidden_state_that_is_a_little_off_changes_the_logits(case: Case) -> N
 def test_samples_depend_on_nothing_but_seed_and_position(case: Case) -> None:
     requests = [
         msgspec.structs.replace(
-            request, sampling=SamplingParams(temperature=0.9, top_p=0.95, seed=request.number)
+            request, sampling=SamplingParams(temperature=0.9, top_p=0.95, seed=request.request_id)
         )
         for request in requests_of(random.Random(3), 5)
     ]
     together = case.stages.serve(requests)
     assert together == case.stages.serve(requests[::-1], prefill_chunk=16, max_running=2)
-    alone = [case.stages.serve([request])[request.number] for request in requests]
+    alone = [case.stages.serve([request])[request.request_id] for request in requests]
     assert list(together.values()) == alone
 
 
@@ -228,7 +228,7 @@ def test_a_pipeline_may_mix_executors(tmp_path: Path) -> None:
     path = make_torch_model("qwen3_moe", tmp_path / "qwen3_moe")
     requests = requests_of(random.Random(5), 4)
     reference = Reference(path)
-    wanted = {r.number: reference.answer(r.tokens, r.max_new) for r in requests}
+    wanted = {r.request_id: reference.answer(r.tokens, r.max_new) for r in requests}
     with pipeline(path, (2, 4), ["sglang", "torch", "sglang"]) as stages:
         assert stages.serve(requests, prefill_chunk=50) == wanted
 

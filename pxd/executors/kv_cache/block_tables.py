@@ -81,22 +81,22 @@ class BlockTables:
         for table in self._tables.values():
             table[:] = (moves.get(block, block) for block in table)
 
-    def table(self, request: int) -> Sequence[int]:
+    def table(self, request_id: int) -> Sequence[int]:
         """The request's blocks in the order of its positions."""
-        return self._tables[request]
+        return self._tables[request_id]
 
     def owners(self, blocks: Sequence[int]) -> list[tuple[int | None, int]]:
         """Return (request, index in its table) for each block; (None, 0) if it is in no table."""
         owners: dict[int, tuple[int | None, int]] = {
-            block: (request, index)
-            for request, table in self._tables.items()
+            block: (request_id, index)
+            for request_id, table in self._tables.items()
             for index, block in enumerate(table)
         }
         return [owners.get(block, (None, 0)) for block in blocks]
 
-    def partial_blocks(self, request: int) -> list[int]:
+    def partial_blocks(self, request_id: int) -> list[int]:
         """Return the request's partly written block, if it has one."""
-        table = self._tables[request]
+        table = self._tables[request_id]
         return [block for block in table if self._contents[block].num_written % BLOCK_TOKENS]
 
     def is_full(self, block: int) -> bool:
@@ -124,17 +124,17 @@ class BlockTables:
                 num_needed = min(new_request.cached - index * BLOCK_TOKENS, BLOCK_TOKENS)
                 if content.table_index != index or content.num_written < num_needed:
                     raise TableError(f"block {block} does not hold block {index} of a prefix")
-        num_blocks = {number: len(table) for number, table in self._tables.items()}
-        num_blocks.update((new_request.request, 0) for new_request in new_requests)
+        num_blocks = {request_id: len(table) for request_id, table in self._tables.items()}
+        num_blocks.update((new_request.request_id, 0) for new_request in new_requests)
         for allocation in new_blocks:
             beyond = [block for block in allocation.blocks if block >= self.capacity]
             if beyond:
                 raise TableError(f"no block {beyond[0]}: this stage has {self.capacity}")
-            if allocation.request in num_blocks:
-                num_blocks[allocation.request] += len(allocation.blocks)
-        for request, length in lengths.items():
-            if num_blocks.get(request, 0) * BLOCK_TOKENS < length:
-                raise TableError(f"request {request} has too few blocks for {length} positions")
+            if allocation.request_id in num_blocks:
+                num_blocks[allocation.request_id] += len(allocation.blocks)
+        for request_id, length in lengths.items():
+            if num_blocks.get(request_id, 0) * BLOCK_TOKENS < length:
+                raise TableError(f"request {request_id} has too few blocks for {length} positions")
 
     def open(
         self, new_requests: Sequence[NewRequest], new_blocks: Iterable[NewBlocks]
@@ -143,14 +143,14 @@ class BlockTables:
 
         Returns (source, target) pairs of blocks, which must be copied before any block is written.
         """
-        hits = {new_request.request: new_request.hits for new_request in new_requests}
-        self._tables.update((request, []) for request in hits)
+        hits = {new_request.request_id: new_request.hits for new_request in new_requests}
+        self._tables.update((request_id, []) for request_id in hits)
         copies = []
         for allocation in new_blocks:
-            table = self._tables.get(allocation.request)
+            table = self._tables.get(allocation.request_id)
             if table is None:
                 continue
-            prefix = hits.get(allocation.request, ())
+            prefix = hits.get(allocation.request_id, ())
             for block in allocation.blocks:
                 index = len(table)
                 if index < len(prefix) and prefix[index] != block:
@@ -160,20 +160,22 @@ class BlockTables:
                 num_written = BLOCK_TOKENS if index < len(prefix) else 0
                 self._contents[block] = _Content(index, num_written)
         for new_request in new_requests:
-            self.truncate(new_request.request, new_request.cached)  # Its last hit may be partial.
+            self.truncate(
+                new_request.request_id, new_request.cached
+            )  # Its last hit may be partial.
         return copies
 
-    def mark_written(self, request: int, start: int, end: int) -> None:
+    def mark_written(self, request_id: int, start: int, end: int) -> None:
         """Record that the request holds its positions [start, end), and none after them."""
-        table = self._tables[request]
+        table = self._tables[request_id]
         for index in range(start // BLOCK_TOKENS, cdiv(end, BLOCK_TOKENS)):
             self._contents[table[index]] = _Content(
                 index, min(end - index * BLOCK_TOKENS, BLOCK_TOKENS)
             )
 
-    def truncate(self, request: int, length: int) -> None:
+    def truncate(self, request_id: int, length: int) -> None:
         """Record that the request holds no positions from `length` on."""
-        table = self._tables[request]
+        table = self._tables[request_id]
         for index in range(length // BLOCK_TOKENS, len(table)):
             block = table[index]
             max_written = max(0, length - index * BLOCK_TOKENS)
@@ -185,16 +187,16 @@ class BlockTables:
         for block in blocks:
             self._contents.pop(block, None)
 
-    def release(self, requests: Iterable[int]) -> None:
+    def release(self, request_ids: Iterable[int]) -> None:
         """End requests; their blocks keep their content. Unknown requests are ignored."""
-        for request in requests:
-            self._tables.pop(request, None)
+        for request_id in request_ids:
+            self._tables.pop(request_id, None)
 
-    def discard(self, request: int) -> None:
+    def discard(self, request_id: int) -> None:
         """Forget a request and the content of its blocks, which can no longer be relied on.
 
         Blocks shared with other requests keep theirs: they are full, so nothing writes to them.
         """
-        lost = set(self._tables.pop(request, ()))
+        lost = set(self._tables.pop(request_id, ()))
         for block in lost.difference(*self._tables.values()):
             self._contents.pop(block, None)

@@ -173,7 +173,7 @@ class KVOffloader:
     def finish_loads(self) -> None:
         """Write loaded blocks to the cache, for the requests that are still open and need them."""
         for load, data in self._thread.pop_finished_loads():
-            request = self._requests.get(load.request)
+            request = self._requests.get(load.request_id)
             if request is None or request is not load.request_state:
                 continue  # It has ended meanwhile, or was opened anew under the same id.
             if request.seq_len != load.num_preceding_blocks * BLOCK_TOKENS:
@@ -181,7 +181,7 @@ class KVOffloader:
             if load.is_checkpoint:
                 self._checkpoints.write(request.seq_len, request.state_blocks, data)
             else:
-                self._cache.write(load.request, load.num_preceding_blocks, data)
+                self._cache.write(load.request_id, load.num_preceding_blocks, data)
                 request.seq_len += len(data) * BLOCK_TOKENS
 
     def report_contents(self, step: Step) -> None:

@@ -32,8 +32,8 @@ THREADS = 4
 class SlotLoad(msgspec.Struct, frozen=True):
     """The slots to load for one request: blocks of KV, or a checkpoint."""
 
-    request: int
-    request_state: object  # identifies the request even if its number is used again
+    request_id: int
+    request_state: object  # identifies the request even if its id is used again
     num_preceding_blocks: int  # the request's blocks before the loaded KV or checkpoint
     slots: tuple[int, ...]
     is_checkpoint: bool = False

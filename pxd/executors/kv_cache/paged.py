@@ -72,7 +72,7 @@ class PagedKVCache(ABC):
         try:
             self._tables.check(step.new_requests, step.new_blocks, seq_lens)
         except TableError as error:
-            new = tuple(new_request.request for new_request in step.new_requests)
+            new = tuple(new_request.request_id for new_request in step.new_requests)
             raise StepRejected("bad-step", str(error), new) from error
 
     def open(self, step: Step) -> None:
@@ -93,21 +93,21 @@ class PagedKVCache(ABC):
             self.copy_blocks(pairs)
         self._tables.move(moves)
 
-    def block_table(self, request: int) -> Sequence[int]:
-        return self._tables.table(request)
+    def block_table(self, request_id: int) -> Sequence[int]:
+        return self._tables.table(request_id)
 
-    def truncate(self, request: int, length: int) -> None:
-        self._tables.truncate(request, length)
+    def truncate(self, request_id: int, length: int) -> None:
+        self._tables.truncate(request_id, length)
 
-    def commit(self, request: int, start: int, end: int) -> None:
-        self._tables.mark_written(request, start, end)
+    def commit(self, request_id: int, start: int, end: int) -> None:
+        self._tables.mark_written(request_id, start, end)
 
-    def free(self, requests: Collection[int]) -> None:
-        self._tables.release(requests)
+    def free(self, request_ids: Collection[int]) -> None:
+        self._tables.release(request_ids)
 
-    def discard(self, requests: Collection[int]) -> Collection[int]:
-        for request in requests:
-            self._tables.discard(request)
+    def discard(self, request_ids: Collection[int]) -> Collection[int]:
+        for request_id in request_ids:
+            self._tables.discard(request_id)
         return ()
 
     def clear(self) -> None:
@@ -136,14 +136,14 @@ class PagedKVCache(ABC):
         data = dict(zip(full, self.read_blocks(full), strict=True))
         return [data.get(block) for block in blocks]
 
-    def write(self, request: int, index: int, data: Sequence[Buffer]) -> None:
+    def write(self, request_id: int, index: int, data: Sequence[Buffer]) -> None:
         end = index + len(data)
-        self.write_blocks(self.block_table(request)[index:end], data)
-        self.commit(request, index * BLOCK_TOKENS, end * BLOCK_TOKENS)
+        self.write_blocks(self.block_table(request_id)[index:end], data)
+        self.commit(request_id, index * BLOCK_TOKENS, end * BLOCK_TOKENS)
 
-    def read_state(self, request: int) -> Buffer:
-        return bytearray().join(self.read_blocks(self._tables.partial_blocks(request)))
+    def read_state(self, request_id: int) -> Buffer:
+        return bytearray().join(self.read_blocks(self._tables.partial_blocks(request_id)))
 
-    def write_state(self, request: int, data: Buffer) -> None:
-        if blocks := self._tables.partial_blocks(request):
+    def write_state(self, request_id: int, data: Buffer) -> None:
+        if blocks := self._tables.partial_blocks(request_id):
             self.write_blocks(blocks, [memoryview(data)[: self.spec.block_bytes]])

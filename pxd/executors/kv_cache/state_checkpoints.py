@@ -86,60 +86,66 @@ class StateCheckpoints:
             raise StepRejected(
                 "bad-step",
                 f"this stage has room for the state of {max_requests} requests",
-                tuple(new.request for new in step.new_requests),
+                tuple(new.request_id for new in step.new_requests),
             )
         if not (self._spec.state_bytes or step.restores or step.state_blocks):
             return
         for new in step.new_requests:
             if new.state_blocks:
-                self._check_blocks(new.request, new.state_blocks)
+                self._check_blocks(new.request_id, new.state_blocks)
         self._check_restores(step)
         self._check_saves(step, seq_lens)
 
     def _check_restores(self, step: Step) -> None:
         """Check that each request restores a complete checkpoint at its length before it runs."""
         new_requests = {
-            new.request: RequestState.from_new_request(new) for new in step.new_requests
+            new.request_id: RequestState.from_new_request(new) for new in step.new_requests
         }
         requests = {**self._requests, **new_requests}
-        lacking_state = {number for number, request in requests.items() if request.lacks_state}
+        lacking_state = {
+            request_id for request_id, request in requests.items() if request.lacks_state
+        }
         for restore in step.restores:
             found = self._by_block.get(restore.blocks[0])
             if (
-                restore.request not in lacking_state
-                or requests[restore.request].seq_len != round_down_to_blocks(restore.position)
+                restore.request_id not in lacking_state
+                or requests[restore.request_id].seq_len != round_down_to_blocks(restore.position)
                 or found is None
                 or (found.position, found.blocks) != (restore.position, restore.blocks)
             ):
-                raise bad_step_error(restore.request, f"cannot restore position {restore.position}")
-            lacking_state.remove(restore.request)
+                raise bad_step_error(
+                    restore.request_id, f"cannot restore position {restore.position}"
+                )
+            lacking_state.remove(restore.request_id)
         for row in step.rows + step.final_rows:
-            if row.request in lacking_state:
-                raise bad_step_error(row.request, "has a cached prefix, but no checkpoint for it")
+            if row.request_id in lacking_state:
+                raise bad_step_error(
+                    row.request_id, "has a cached prefix, but no checkpoint for it"
+                )
 
     def _check_saves(self, step: Step, seq_lens: Mapping[int, int]) -> None:
         """Check that each request saves at most once, at the position where its rows end."""
-        running = {row.request for row in step.rows + step.final_rows}
+        running = {row.request_id for row in step.rows + step.final_rows}
         for save in step.saves:
-            self._check_blocks(save.request, save.blocks)
-            if save.request not in running or seq_lens[save.request] != save.position:
-                raise bad_step_error(save.request, f"does not end at position {save.position}")
-            running.remove(save.request)
+            self._check_blocks(save.request_id, save.blocks)
+            if save.request_id not in running or seq_lens[save.request_id] != save.position:
+                raise bad_step_error(save.request_id, f"does not end at position {save.position}")
+            running.remove(save.request_id)
 
-    def _check_blocks(self, request: int, blocks: Sequence[int]) -> None:
+    def _check_blocks(self, request_id: int, blocks: Sequence[int]) -> None:
         spec = self._spec
         if len(set(blocks)) != len(blocks) or len(blocks) < spec.checkpoint_blocks:
-            raise bad_step_error(request, f"needs {spec.checkpoint_blocks} blocks for its state")
+            raise bad_step_error(request_id, f"needs {spec.checkpoint_blocks} blocks for its state")
         if min(blocks) < FIRST_CHECKPOINT_BLOCK:
-            raise bad_step_error(request, "needs blocks outside the KV cache for its state")
+            raise bad_step_error(request_id, "needs blocks outside the KV cache for its state")
 
     def open(self, step: Step) -> None:
         """Restore the step's checkpoints, and then forget those whose blocks it reuses. Call it
         after `KVCache.open`."""
         for restore in step.restores:
-            request = self._requests[restore.request]
-            self._cache.commit(restore.request, request.seq_len, restore.position)
-            self._cache.write_state(restore.request, self._by_block[restore.blocks[0]].state)
+            request = self._requests[restore.request_id]
+            self._cache.commit(restore.request_id, request.seq_len, restore.position)
+            self._cache.write_state(restore.request_id, self._by_block[restore.blocks[0]].state)
             request.seq_len = restore.position
             request.has_state = True
         self._forget(step.state_blocks)
@@ -147,9 +153,9 @@ class StateCheckpoints:
     def save(self, step: Step, rows: Sequence[Row]) -> None:
         """Save the step's checkpoints that follow `rows`, after those have run."""
         for save in step.saves:
-            if all(row.request != save.request for row in rows):
+            if all(row.request_id != save.request_id for row in rows):
                 continue
-            state = self._cache.read_state(save.request)
+            state = self._cache.read_state(save.request_id)
             capacity = min(len(save.blocks), self._num_blocks(save.position)) * self._payload_bytes
             if len(state) > capacity:
                 raise RuntimeError(f"a checkpoint takes {len(state)} bytes, not {capacity}")
@@ -206,5 +212,5 @@ class StateCheckpoints:
                 del self._by_block[block]
 
 
-def bad_step_error(request: int, reason: str) -> StepRejected:
-    return StepRejected("bad-step", f"request {request} {reason}", (request,))
+def bad_step_error(request_id: int, reason: str) -> StepRejected:
+    return StepRejected("bad-step", f"request {request_id} {reason}", (request_id,))

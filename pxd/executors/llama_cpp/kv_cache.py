@@ -53,18 +53,18 @@ class LlamaKVCache(PagedKVCache):
         self._free_ids = set(range(context.size.sequences))
         self._keeps_draft_states = False  # the latest result of `keep_draft_states`
 
-    def sequence_of(self, request: int) -> int:
-        return self._running[request].id
+    def sequence_of(self, request_id: int) -> int:
+        return self._running[request_id].id
 
     def open(self, step: Step) -> None:
         self._tables.open(step.new_requests, step.new_blocks)
         for new in step.new_requests:
-            sequence = self._running[new.request] = _Sequence(min(self._free_ids))
+            sequence = self._running[new.request_id] = _Sequence(min(self._free_ids))
             self._free_ids.remove(sequence.id)
 
-    def commit(self, request: int, start: int, end: int) -> None:
-        super().commit(request, start, end)
-        sequence = self._running[request]
+    def commit(self, request_id: int, start: int, end: int) -> None:
+        super().commit(request_id, start, end)
+        sequence = self._running[request_id]
         sequence.length = end
         sequence.has_draft_states = self._keeps_draft_states
 
@@ -81,8 +81,8 @@ class LlamaKVCache(PagedKVCache):
         self._keeps_draft_states = keeps_windows and keeps_recurrent
         return self._keeps_draft_states
 
-    def snapshot(self, request: int) -> Buffer:
-        sequence = self.sequence_of(request)
+    def snapshot(self, request_id: int) -> Buffer:
+        sequence = self.sequence_of(request_id)
         return self.context.save(
             sequence,
             state_only=True,
@@ -90,32 +90,32 @@ class LlamaKVCache(PagedKVCache):
             kv_bytes=self.spec.block_bytes,
         )
 
-    def restore(self, request: int, snapshot: object) -> None:
+    def restore(self, request_id: int, snapshot: object) -> None:
         assert isinstance(snapshot, memoryview)
-        sequence = self.sequence_of(request)
+        sequence = self.sequence_of(request_id)
         self.context.load(sequence, snapshot, state_only=True, on_device=self._has_copy(sequence))
 
     def _has_copy(self, sequence: int) -> bool:
         """Whether the device has room for a copy of its state. Requests take the lowest free id."""
         return sequence < self.spec.built.layout.state_copies
 
-    def free(self, requests: Collection[int]) -> None:
-        super().free(requests)
-        self._remove_sequences(requests)
+    def free(self, request_ids: Collection[int]) -> None:
+        super().free(request_ids)
+        self._remove_sequences(request_ids)
 
-    def discard(self, requests: Collection[int]) -> Collection[int]:
-        for request in self._running.keys() & requests:
-            self.context.erase_kv(self.sequence_of(request))
-        self._remove_sequences(requests)
-        return super().discard(requests)
+    def discard(self, request_ids: Collection[int]) -> Collection[int]:
+        for request_id in self._running.keys() & request_ids:
+            self.context.erase_kv(self.sequence_of(request_id))
+        self._remove_sequences(request_ids)
+        return super().discard(request_ids)
 
     def clear(self) -> None:
         super().clear()
         self._remove_sequences(list(self._running))
 
-    def _remove_sequences(self, requests: Collection[int]) -> None:
-        for request in requests:
-            if sequence := self._running.pop(request, None):
+    def _remove_sequences(self, request_ids: Collection[int]) -> None:
+        for request_id in request_ids:
+            if sequence := self._running.pop(request_id, None):
                 self.context.remove(sequence.id)
                 self._free_ids.add(sequence.id)
 
@@ -151,28 +151,28 @@ class WholeSequenceCache(LlamaKVCache):
         new_requests = tuple(replace(new, cached=0) for new in step.new_requests)
         super().check(replace(step, new_requests=new_requests), seq_lens)
 
-    def truncate(self, request: int, length: int) -> None:
+    def truncate(self, request_id: int, length: int) -> None:
         """Roll a request back to `length` tokens, or leave that to the `restore` that follows."""
-        super().truncate(request, length)
-        sequence = self._running[request]
+        super().truncate(request_id, length)
+        sequence = self._running[request_id]
         sequence.length = length
         if sequence.has_draft_states or length == 0:
             self.context.remove(sequence.id, length)
 
-    def restore(self, request: int, snapshot: object) -> None:
-        super().restore(request, snapshot)
+    def restore(self, request_id: int, snapshot: object) -> None:
+        super().restore(request_id, snapshot)
         # llama.cpp removes KV only once the recurrent state is no longer ahead of it.
-        sequence = self._running[request]
+        sequence = self._running[request_id]
         self.context.remove(sequence.id, sequence.length)
 
     def read(self, blocks: Sequence[int]) -> list[Buffer | None]:
         return [None] * len(blocks)  # No single block can be offloaded.
 
-    def read_state(self, request: int) -> Buffer:
-        return self.context.save(self.sequence_of(request))
+    def read_state(self, request_id: int) -> Buffer:
+        return self.context.save(self.sequence_of(request_id))
 
-    def write_state(self, request: int, data: Buffer) -> None:
-        self.context.load(self.sequence_of(request), data)
+    def write_state(self, request_id: int, data: Buffer) -> None:
+        self.context.load(self.sequence_of(request_id), data)
 
 
 class SharedPrefixCache(LlamaKVCache):
@@ -192,43 +192,45 @@ class SharedPrefixCache(LlamaKVCache):
         super().open(step)
         in_place: set[int] = set()  # hits that keep their block id in the request's table
         for new in step.new_requests:
-            self._cells.share(new.hits, self.sequence_of(new.request))
+            self._cells.share(new.hits, self.sequence_of(new.request_id))
             if new.cached % BLOCK_TOKENS:
-                self.context.remove_kv(self.sequence_of(new.request), _ALL_POSITIONS[new.cached :])
-            pairs = zip(new.hits, self.block_table(new.request), strict=False)
+                self.context.remove_kv(
+                    self.sequence_of(new.request_id), _ALL_POSITIONS[new.cached :]
+                )
+            pairs = zip(new.hits, self.block_table(new.request_id), strict=False)
             in_place.update(hit for hit, block in pairs if hit == block)
         # A newly assigned block loses its old content, unless it is such a hit. This must follow
         # the sharing above, since a hit may be evicted in the same step.
-        assigned = {block: new.request for new in step.new_blocks for block in new.blocks}
+        assigned = {block: new.request_id for new in step.new_blocks for block in new.blocks}
         self._assignees |= assigned
         self._tables.forget(step.evicted)
         self._cells.remove((*(assigned.keys() - in_place), *step.evicted))
         for new in step.new_requests:
-            self.commit(new.request, 0, new.cached)
+            self.commit(new.request_id, 0, new.cached)
 
-    def free(self, requests: Collection[int]) -> None:
+    def free(self, request_ids: Collection[int]) -> None:
         """Keep each request's partly filled block too, until the head evicts it."""
-        for request in self._running.keys() & requests:
-            index, count = divmod(self._running[request].length, BLOCK_TOKENS)
-            last = self.block_table(request)[index : index + 1]
+        for request_id in self._running.keys() & request_ids:
+            index, count = divmod(self._running[request_id].length, BLOCK_TOKENS)
+            last = self.block_table(request_id)[index : index + 1]
             # A release that was lost arrives late, when the block may be another request's.
-            if count and not self._in_scratch and self._assignees[last[0]] == request:
-                self._cells.add(self.sequence_of(request), last, index)
-        super().free(requests)
+            if count and not self._in_scratch and self._assignees[last[0]] == request_id:
+                self._cells.add(self.sequence_of(request_id), last, index)
+        super().free(request_ids)
 
-    def commit(self, request: int, start: int, end: int) -> None:
+    def commit(self, request_id: int, start: int, end: int) -> None:
         """Record that positions [start, end) are computed, and keep the full blocks for reuse."""
-        super().commit(request, start, end)
+        super().commit(request_id, start, end)
         first_block = start // BLOCK_TOKENS
-        full_blocks = self.block_table(request)[first_block : end // BLOCK_TOKENS]
+        full_blocks = self.block_table(request_id)[first_block : end // BLOCK_TOKENS]
         if full_blocks:
-            self._cells.add(self.sequence_of(request), full_blocks, first_block)
+            self._cells.add(self.sequence_of(request_id), full_blocks, first_block)
 
-    def truncate(self, request: int, length: int) -> None:
+    def truncate(self, request_id: int, length: int) -> None:
         """Roll a request back to `length` tokens."""
-        super().truncate(request, length)
-        self._cells.remove(self.block_table(request)[length // BLOCK_TOKENS :])
-        sequence = self._running[request]
+        super().truncate(request_id, length)
+        self._cells.remove(self.block_table(request_id)[length // BLOCK_TOKENS :])
+        sequence = self._running[request_id]
         if sequence.has_draft_states or length == 0:
             self.context.remove(sequence.id, length)
         else:
@@ -236,9 +238,9 @@ class SharedPrefixCache(LlamaKVCache):
             self.context.remove_kv(sequence.id, range(length, sequence.length))
         sequence.length = length
 
-    def discard(self, requests: Collection[int]) -> Collection[int]:
+    def discard(self, request_ids: Collection[int]) -> Collection[int]:
         blocks = self._tables.blocks_in_use()
-        lost = super().discard(requests)
+        lost = super().discard(request_ids)
         self._cells.erase(blocks - self._tables.blocks_in_use())
         return lost
 
@@ -298,29 +300,29 @@ class SharedPrefixCache(LlamaKVCache):
                 self.context.remove(sequence)
         return saved
 
-    def write(self, request: int, index: int, data: Sequence[Buffer]) -> None:
+    def write(self, request_id: int, index: int, data: Sequence[Buffer]) -> None:
         """Load blocks from `read_blocks` into a request, from its block number `index` on."""
         positions = range(index * BLOCK_TOKENS, (index + len(data)) * BLOCK_TOKENS)
-        sequence = self.sequence_of(request)
+        sequence = self.sequence_of(request_id)
         # A load replaces a whole sequence. This one has no state yet, so parking copies nothing.
         with self._parked(sequence):
             for block in data:
                 self.context.load(sequence, block)
                 self.context.share_kv(sequence, PARKING_HOLDER, positions)
-        self.commit(request, positions.start, positions.stop)
+        self.commit(request_id, positions.start, positions.stop)
 
-    def read_state(self, request: int) -> Buffer:
-        with self._without_full_blocks(request) as sequence:
+    def read_state(self, request_id: int) -> Buffer:
+        with self._without_full_blocks(request_id) as sequence:
             return self.context.save(sequence, kv_bytes=self.spec.block_bytes)
 
-    def write_state(self, request: int, data: Buffer) -> None:
-        with self._without_full_blocks(request) as sequence:
+    def write_state(self, request_id: int, data: Buffer) -> None:
+        with self._without_full_blocks(request_id) as sequence:
             self.context.load(sequence, data)
 
     @contextmanager
-    def _without_full_blocks(self, request: int) -> Iterator[int]:
+    def _without_full_blocks(self, request_id: int) -> Iterator[int]:
         """Yield a request's sequence, which has only its state and its last block meanwhile."""
-        sequence = self._running[request]
+        sequence = self._running[request_id]
         full = range(round_down_to_blocks(sequence.length))
         self.context.share_kv(sequence.id, PARKING_HOLDER, full)
         self.context.remove_kv(sequence.id, full)

@@ -20,7 +20,7 @@ class RowChunk(NamedTuple):
     """Tokens [start, end) of the batch, which belong to one row and begin at `position`."""
 
     row: int
-    request: int
+    request_id: int
     position: int
     start: int
     end: int
@@ -56,11 +56,13 @@ def split_batch(batch: ForwardBatch, *, batch_decodes: bool) -> list[list[RowChu
             prefill_end -= 1
         if prefill_end > start:
             prefills.append(
-                RowChunk(index, row.request, row.position, start, prefill_end, needs_logits=False)
+                RowChunk(
+                    index, row.request_id, row.position, start, prefill_end, needs_logits=False
+                )
             )
         if row.num_samples:
             position = row.position + prefill_end - start
-            chunk = RowChunk(index, row.request, position, prefill_end, end, needs_logits=True)
+            chunk = RowChunk(index, row.request_id, position, prefill_end, end, needs_logits=True)
             if chunk.num_tokens == 1:
                 decodes.append(chunk)
             else:
@@ -73,7 +75,7 @@ def split_batch(batch: ForwardBatch, *, batch_decodes: bool) -> list[list[RowChu
     for chunk in decodes:
         # An empty cache cannot be merged into a batch. And requests for embeddings (`pooled`) need
         # hidden states that only a pass of their own returns.
-        if batch_decodes and chunk.position > 0 and chunk.request not in batch.pooled:
+        if batch_decodes and chunk.position > 0 and chunk.request_id not in batch.pooled:
             batched.append(chunk)
         else:
             passes.append([chunk])

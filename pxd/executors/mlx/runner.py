@@ -205,9 +205,9 @@ class MlxRunner:
         before_pass: Callable[[Caches], None],
     ) -> _PassGraph:
         """Build the pass of several decodes, on their merged caches."""
-        by_request = {chunk.request: chunk for chunk in chunks}
-        requests, caches = self.kv_cache.merge_into_batch(list(by_request))
-        chunks = [by_request[request] for request in requests]
+        by_request = {chunk.request_id: chunk for chunk in chunks}
+        request_ids, caches = self.kv_cache.merge_into_batch(list(by_request))
+        chunks = [by_request[request_id] for request_id in request_ids]
         before_pass(caches)
         with self._install_image_hooks(batch, chunks):
             output = self._forward_decodes(inputs, chunks, caches)
@@ -221,12 +221,12 @@ class MlxRunner:
         before_pass: Callable[[Caches], None],
     ) -> _PassGraph:
         """Build the pass of a single chunk, on its request's own caches."""
-        caches = self.kv_cache.unbatch_request(chunk.request)
+        caches = self.kv_cache.unbatch_request(chunk.request_id)
         before_pass(caches)
         keeps_states = batch is self._draft_batch and not chunk.is_prefill
         with (
             self._install_image_hooks(batch, [chunk]),
-            self.kv_cache.record_draft_states(chunk.request) if keeps_states else nullcontext(),
+            self.kv_cache.record_draft_states(chunk.request_id) if keeps_states else nullcontext(),
         ):
             output, final_hidden = self._forward_chunk(inputs, chunk, caches, batch)
         compact_state(caches)
@@ -253,7 +253,7 @@ class MlxRunner:
         align_growth_to_blocks(caches, chunk.num_tokens)
         if batch.for_mtp and self._mtp_head is not None:
             output, final_hidden = self._mtp_head.forward_stage(self.stage, pass_inputs, caches)
-        elif chunk.request in batch.pooled:
+        elif chunk.request_id in batch.pooled:
             output, final_hidden = self.stage.forward_with_final_hidden(pass_inputs, caches)
         else:
             return self.stage.forward(pass_inputs, caches)[0], None
@@ -296,15 +296,15 @@ class MlxRunner:
 
         The KV cache makes room for their padding, and dissolves the batches that this splits.
         """
-        by_request = {chunk.request: chunk for chunk in decodes}
-        lengths = {chunk.request: chunk.position for chunk in decodes}
+        by_request = {chunk.request_id: chunk for chunk in decodes}
+        lengths = {chunk.request_id: chunk.position for chunk in decodes}
         groups = self.kv_cache.plan_decode_batches(lengths, self._weight_bytes)
         passes = []
         for group in groups:
-            padded_length = max(lengths[request] for request in group)
+            padded_length = max(lengths[request_id] for request_id in group)
             row_bytes = self.stage.dequant_bytes_per_token * padded_length  # 0 for unquantized KV
             max_rows = max(1, self._scratch_bytes // row_bytes) if row_bytes else len(group)
-            chunks = [by_request[request] for request in group]
+            chunks = [by_request[request_id] for request_id in group]
             passes += [
                 chunks[first : first + max_rows] for first in range(0, len(chunks), max_rows)
             ]

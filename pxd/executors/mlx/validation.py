@@ -74,7 +74,7 @@ def _forward_perturbed(runner: MlxRunner, dtype: mx.Dtype, batch: ForwardBatch) 
     for row in batch.rows:
         if row.position == 0:
             continue  # Its caches are still empty.
-        for cache in runner.kv_cache.unbatch_request(row.request):
+        for cache in runner.kv_cache.unbatch_request(row.request_id):
             cache.state = tree_map(perturb, cache.state)
     return runner.forward(batch)
 

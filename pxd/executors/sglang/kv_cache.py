@@ -129,22 +129,22 @@ class StatefulSglangKVCache(SglangKVCache):
             state_bytes=ranks.count * sum(state[:, 0].numel() for state in pools.states)
         )
 
-    def get_state_slot(self, request: int) -> int:
+    def get_state_slot(self, request_id: int) -> int:
         """Return the request's state slot. The first call allocates it and fills it with 0."""
-        if request not in self._slots:
-            self._slots[request] = self._free_slots.pop()
-            self._ranks.call(self._pools.clear_state, self._slots[request])
-        return self._slots[request]
+        if request_id not in self._slots:
+            self._slots[request_id] = self._free_slots.pop()
+            self._ranks.call(self._pools.clear_state, self._slots[request_id])
+        return self._slots[request_id]
 
-    def free(self, requests: Collection[int]) -> None:
-        super().free(requests)
+    def free(self, request_ids: Collection[int]) -> None:
+        super().free(request_ids)
         self._free_slots += [
-            self._slots.pop(request) for request in requests if request in self._slots
+            self._slots.pop(request_id) for request_id in request_ids if request_id in self._slots
         ]
 
-    def discard(self, requests: Collection[int]) -> Collection[int]:
-        lost = super().discard(requests)
-        self.free(requests)
+    def discard(self, request_ids: Collection[int]) -> Collection[int]:
+        lost = super().discard(request_ids)
+        self.free(request_ids)
         return lost
 
     def clear(self) -> None:
@@ -168,17 +168,17 @@ class StatefulSglangKVCache(SglangKVCache):
         shapes = [tuple(state[:, 0].shape) for state in self._pools.states]
         return kv_format._replace(layout=f"{kv_format.layout} {shapes}")
 
-    def read_state(self, request: int) -> Buffer:
-        slot = self.get_state_slot(request)
-        blocks = self._tables.partial_blocks(request)
+    def read_state(self, request_id: int) -> Buffer:
+        slot = self.get_state_slot(request_id)
+        blocks = self._tables.partial_blocks(request_id)
         return _concatenate(self._ranks.call(self._pools.read_state, slot, blocks))
 
-    def write_state(self, request: int, data: Buffer) -> None:
-        blocks = self._tables.partial_blocks(request)
-        self._ranks.call(self._pools.write_state, self.get_state_slot(request), blocks, data)
+    def write_state(self, request_id: int, data: Buffer) -> None:
+        blocks = self._tables.partial_blocks(request_id)
+        self._ranks.call(self._pools.write_state, self.get_state_slot(request_id), blocks, data)
 
-    def snapshot(self, request: int) -> object:
-        snapshot = _Snapshot(self.get_state_slot(request))
+    def snapshot(self, request_id: int) -> object:
+        snapshot = _Snapshot(self.get_state_slot(request_id))
         kept_slots = {other.slot for other in self._snapshots} - {snapshot.slot}
         self._ranks.call(self._pools.snapshot, snapshot.slot, kept_slots)
         self._snapshots.add(snapshot)

@@ -29,7 +29,7 @@ class SglangPass(NamedTuple):
     block b is page b + 1."""
 
     is_decode: bool
-    requests: list[int]  # of each sequence
+    request_ids: list[int]  # of each sequence
     token_indices: Indices  # (tokens,): into the whole batch, sequence by sequence
     positions: Indices  # (tokens,)
     slot_mapping: Indices  # (tokens,)
@@ -60,17 +60,17 @@ def split_batch(
     # The rows of one request continue each other.
     indices_by_request: dict[int, list[int]] = {}
     for row, start in zip(batch.rows, batch.query_start_loc.tolist(), strict=False):
-        indices_by_request.setdefault(row.request, []).extend(range(start, start + row.count))
+        indices_by_request.setdefault(row.request_id, []).extend(range(start, start + row.count))
     # Decoding computes logits for every token, so use it only where all of them are wanted.
     decodable = {*batch.logits_indices.tolist()} - {*_get_image_token_indices(batch).tolist()}
     max_decoded = 1 if recurrent else MAX_DECODED
     extends = []
     decodes = []
-    for request, indices in indices_by_request.items():
+    for request_id, indices in indices_by_request.items():
         if (
             len(indices) <= max_decoded
             and decodable.issuperset(indices)
-            and request not in batch.pooled
+            and request_id not in batch.pooled
         ):
             decodes += [[index] for index in indices]
         else:
@@ -101,7 +101,7 @@ def _make_pass(batch: ForwardBatch, seqs: list[list[int]], is_decode: bool) -> S
     rope = batch.images.rope_positions if batch.images else None
     return SglangPass(
         is_decode,
-        requests=[batch.rows[row].request for row in batch.row_indices[last_token_indices]],
+        request_ids=[batch.rows[row].request_id for row in batch.row_indices[last_token_indices]],
         token_indices=token_indices,
         positions=batch.positions[token_indices],
         slot_mapping=batch.slot_mapping[token_indices] + BLOCK_TOKENS,

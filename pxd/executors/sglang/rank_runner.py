@@ -150,7 +150,7 @@ class RankRunner:
 
     def _prepare_pass(self, model_pass: SglangPass, slots: dict[int, int]) -> PassTensors:
         """Upload a pass's index arrays, and clear the KV pages that it begins to fill."""
-        state_slots = [slots[request] for request in model_pass.requests] if slots else []
+        state_slots = [slots[request_id] for request_id in model_pass.request_ids] if slots else []
         tensors = PassTensors.upload(model_pass, state_slots, self._device)
         if len(tensors.new_pages):
             self.pools.zero_pages(tensors.new_pages)
@@ -217,7 +217,7 @@ def _split_hidden_by_row(
     """Return the slice of `final_hidden` ``(tokens, hidden)`` for each embedding request's row."""
     rows = batch.row_indices[model_pass.token_indices]
     values = final_hidden.float().cpu().numpy()
-    pooled = (row for row in set(rows.tolist()) if batch.rows[row].request in batch.pooled)
+    pooled = (row for row in set(rows.tolist()) if batch.rows[row].request_id in batch.pooled)
     return {row: values[rows == row] for row in pooled}
 
 

@@ -56,7 +56,9 @@ class SglangRunner:
     def forward(self, batch: ForwardBatch) -> ForwardOutput:
         slots = {}
         if isinstance(self.kv_cache, StatefulSglangKVCache):
-            slots = {row.request: self.kv_cache.get_state_slot(row.request) for row in batch.rows}
+            slots = {
+                row.request_id: self.kv_cache.get_state_slot(row.request_id) for row in batch.rows
+            }
         parts = batch.rows, batch.block_tables, batch.inputs, batch.body, tuple(batch.pooled)
         with self._ranks.in_lockstep(self._local.follow, *parts, batch.images, slots):
             return self._local.forward(batch, slots)

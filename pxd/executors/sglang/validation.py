@@ -267,5 +267,5 @@ class _Baseline:
 
     def _forward(self, batch: ForwardBatch) -> ForwardOutput:
         """Run a batch with the test image's positions in the first prompt, which is request 0."""
-        spans = [[self._image] if row.request == 0 else [] for row in batch.rows]
+        spans = [[self._image] if row.request_id == 0 else [] for row in batch.rows]
         return self._runner.forward(replace(batch, images=BatchImages.from_rows(batch.rows, spans)))

@@ -192,16 +192,16 @@ class StatefulTorchKVCache(TorchKVCache):
 
     def open(self, step: Step) -> None:
         super().open(step)
-        self.states.update((new_request.request, {}) for new_request in step.new_requests)
+        self.states.update((new_request.request_id, {}) for new_request in step.new_requests)
 
-    def free(self, requests: Collection[int]) -> None:
-        super().free(requests)
-        for request in requests:
-            self.states.pop(request, None)
+    def free(self, request_ids: Collection[int]) -> None:
+        super().free(request_ids)
+        for request_id in request_ids:
+            self.states.pop(request_id, None)
 
-    def discard(self, requests: Collection[int]) -> Collection[int]:
-        lost = super().discard(requests)
-        self.free(requests)
+    def discard(self, request_ids: Collection[int]) -> Collection[int]:
+        lost = super().discard(request_ids)
+        self.free(request_ids)
         return lost
 
     def clear(self) -> None:
@@ -223,24 +223,24 @@ class StatefulTorchKVCache(TorchKVCache):
         kv_format = super().block_format()
         return kv_format._replace(layout=f"{kv_format.layout} {self.state_layout}")
 
-    def read_state(self, request: int) -> Buffer:
+    def read_state(self, request_id: int) -> Buffer:
         """Serialize a request's state. Skipped layers and unfilled windows are padded with 0."""
-        kv = super().read_state(request)
+        kv = super().read_state(request_id)
         data = torch.zeros(self.spec.state_bytes + len(kv), dtype=torch.uint8)
         data.numpy().data[self.spec.state_bytes :] = kv
-        state = self.states[request]
+        state = self.states[request_id]
         for layer, name, template, part in self._split_state_bytes(data):
             if layer in state:
                 tensor_bytes = state[layer][name].to(template.dtype).flatten().view(torch.uint8)
                 part[: len(tensor_bytes)].copy_(tensor_bytes)
         return data.numpy().data
 
-    def write_state(self, request: int, data: Buffer) -> None:
-        super().write_state(request, memoryview(data)[self.spec.state_bytes :])
+    def write_state(self, request_id: int, data: Buffer) -> None:
+        super().write_state(request_id, memoryview(data)[self.spec.state_bytes :])
         state_data = torch.frombuffer(data, dtype=torch.uint8)
         for layer, name, template, part in self._split_state_bytes(state_data):
             tensor = part.to(self.device, copy=True).view(template.dtype).view(template.shape)
-            self.states[request].setdefault(layer, {})[name] = tensor
+            self.states[request_id].setdefault(layer, {})[name] = tensor
 
     def _split_state_bytes(
         self, data: torch.Tensor
@@ -251,13 +251,13 @@ class StatefulTorchKVCache(TorchKVCache):
                 yield layer, name, template, data[: template.nbytes]
                 data = data[template.nbytes :]
 
-    def snapshot(self, request: int) -> object:
+    def snapshot(self, request_id: int) -> object:
         """Save a request's state before a pass with draft tokens, to undo just that pass.
 
         A shallow copy is enough, because such a pass replaces the state's tensors. A plain decode
         would write into the saved sliding windows.
         """
-        return dict(self.states[request])
+        return dict(self.states[request_id])
 
-    def restore(self, request: int, snapshot: object) -> None:
-        self.states[request] = cast(State, snapshot)
+    def restore(self, request_id: int, snapshot: object) -> None:
+        self.states[request_id] = cast(State, snapshot)

@@ -49,7 +49,7 @@ def state_bytes(state: State) -> int:
 
 def is_plain_decode(row: Row, rows_per_request: Mapping[int, int]) -> bool:
     """Whether a row is its request's only token in the batch, and continues an existing state."""
-    return row.count == 1 and row.position > 0 and rows_per_request[row.request] == 1
+    return row.count == 1 and row.position > 0 and rows_per_request[row.request_id] == 1
 
 
 class MixerCache:
@@ -128,10 +128,10 @@ class RecurrentBatch:
     def __init__(self, rows: Sequence[Row], states: Mapping[int, State]) -> None:
         self._calls: list[_MixerCall] = []
         decodes: dict[int, State] = {}  # by the token's index in the batch
-        rows_per_request = Counter(row.request for row in rows)
+        rows_per_request = Counter(row.request_id for row in rows)
         start = 0
         for row in rows:
-            state = states[row.request]
+            state = states[row.request_id]
             end = start + row.count
             if is_plain_decode(row, rows_per_request):
                 decodes[start] = state

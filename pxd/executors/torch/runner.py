@@ -57,7 +57,7 @@ class TorchRunner:
         normed = {
             index: by_row[index].float().cpu().numpy()
             for index, row in enumerate(batch.rows)
-            if row.request in batch.pooled
+            if row.request_id in batch.pooled
         }
         return ForwardOutput(output, normed)
 

@@ -77,7 +77,7 @@ class WindowBatch:
         # Both are keyed by the index in the batch of the row's first token.
         self.decode_rows: dict[int, Row] = {}  # These write into their ring in place.
         self.prefill_rows: dict[int, Row] = {}  # all others, including draft tokens
-        rows_per_request = Counter(row.request for row in rows)
+        rows_per_request = Counter(row.request_id for row in rows)
         first_token = 0
         for row in rows:
             if is_plain_decode(row, rows_per_request):
@@ -100,7 +100,7 @@ class WindowBatch:
         for token, row in self.prefill_rows.items():
             row_kv = kv[token : token + row.count]
             joined = _append_to_ring(
-                self._states[row.request], cache_id, template, row.position, row_kv
+                self._states[row.request_id], cache_id, template, row.position, row_kv
             )
             prefills.append(joined.transpose(0, 1)[None])
         return WindowKV(layer, keys.shape[3], decodes, prefills)
@@ -110,7 +110,7 @@ class WindowBatch:
         stacked_len = min(self._max_decode_len, window)
         rings = []
         for token, row in self.decode_rows.items():
-            state = self._states[row.request]
+            state = self._states[row.request_id]
             ring = state[cache_id][RING_BUFFER]
             # Pad a ring that is too short to twice the needed length, so that it seldom grows.
             if len(ring) < stacked_len:

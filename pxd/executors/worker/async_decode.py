@@ -160,9 +160,11 @@ class AsyncDecoder:
             self._backoff.steps_left -= 1
             return
         rows = tuple(replace(row, position=row.position + 1) for row in step.rows)
-        tables = [self._runner.kv_cache.block_table(row.request) for row in rows]
+        tables = [self._runner.kv_cache.block_table(row.request_id) for row in rows]
         tokens = self._sampler.device_tokens(samples).reshape(-1)
-        images = BatchImages.from_rows(rows, [self._requests[row.request].images for row in rows])
+        images = BatchImages.from_rows(
+            rows, [self._requests[row.request_id].images for row in rows]
+        )
         output, undo = self._runner.forward_async(
             ForwardBatch.build(rows, tables, images=images, for_mtp=step.mtp_tokens is not None),
             tokens,

@@ -126,26 +126,26 @@ class EncoderEngine:
         if not step.rows:
             return ()
         texts = self._split_into_texts(step, body)
-        requests = unique_request_ids(step.rows)
+        request_ids = unique_request_ids(step.rows)
         try:
             vectors = self._encode(texts)
             if not np.isfinite(vectors).all():
-                raise NotFinite("the results", requests)
+                raise NotFinite("the results", request_ids)
         except Exception as error:
             log.exception("step %d failed", step.step)
             reason = f"{type(error).__name__}: {error}"
-            raise StepRejected(classify_step_error(error), reason, requests) from error
+            raise StepRejected(classify_step_error(error), reason, request_ids) from error
         return tuple(vector.tobytes() for vector in vectors)
 
     def _split_into_texts(self, step: Step, body: Buffer) -> list[_Text]:
         """Split a step into texts. Steps come from other nodes; bad ones raise `StepRejected`."""
         check_tokens(step, body, self._vocab_size)
-        check_max_len({row.request: row.count for row in step.rows}, self._context)
-        tasks = {new.request: new.task for new in step.new_requests}
+        check_max_len({row.request_id: row.count for row in step.rows}, self._context)
+        tasks = {new.request_id: new.task for new in step.new_requests}
         tokens = np.frombuffer(body, "<i4").astype(np.int64)
         texts = []
         for row in step.rows:
-            task = tasks.pop(row.request, None)
+            task = tasks.pop(row.request_id, None)
             is_whole = row.position == 0 and row.num_samples == 1
             if not isinstance(task, EncoderPass) or not is_whole or len(step.rows) > MAX_VECTORS:
                 reason = "an encoder takes only whole texts, and does not generate"

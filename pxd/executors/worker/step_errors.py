@@ -17,8 +17,8 @@ _OUT_OF_MEMORY_PHRASES = (
 class NotFinite(Exception):
     """The model computed NaN or infinity for these requests."""
 
-    def __init__(self, what: str, requests: tuple[int, ...]) -> None:
-        super().__init__(f"{what} of requests {requests} are not finite")
+    def __init__(self, what: str, request_ids: tuple[int, ...]) -> None:
+        super().__init__(f"{what} of requests {request_ids} are not finite")
 
 
 def classify_step_error(error: Exception) -> NackCode:

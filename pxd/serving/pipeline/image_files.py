@@ -21,9 +21,9 @@ FILE_TIMEOUT_S = 300.0
 
 
 class ImageRead(msgspec.Struct, frozen=True):
-    """Asks for a piece of an image of the submission `request`. Only its head may."""
+    """Asks for a piece of a request's image. Only the attempt's head may."""
 
-    request: Identifier
+    attempt_id: Identifier
     digest: ImageDigest
     offset: Count
 
@@ -36,14 +36,14 @@ class ImagePiece(msgspec.Struct, frozen=True):
 READ_IMAGE = Method("ingress.read-image", ImageRead, ImagePiece, limit=1024)
 
 
-async def fetch_image(network: Network, ingress: str, request: str, digest: bytes) -> bytes:
+async def fetch_image(network: Network, ingress: str, attempt_id: str, digest: bytes) -> bytes:
     """Fetch the file with this SHA-256 from `ingress`, even if local. Raises `NetworkError`."""
     pieces = []
     hasher = hashlib.sha256()
     with trio.move_on_after(FILE_TIMEOUT_S) as scope:
         # A file of exactly the max size ends with an empty piece, hence the + 1.
         for offset in range(0, MAX_FILE_BYTES + 1, PIECE_BYTES):
-            read = ImageRead(request, digest, offset)
+            read = ImageRead(attempt_id, digest, offset)
             piece = await network.call(ingress, READ_IMAGE, read, timeout=PIECE_TIMEOUT_S)
             pieces.append(piece.data)
             hasher.update(piece.data)

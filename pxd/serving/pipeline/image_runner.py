@@ -47,10 +47,10 @@ class ImageRunner:
         self.cache_bytes = vision.cache_bytes if vision else MIN_CACHE_BYTES
         """The memory that the plan has for recent encodings."""
 
-    async def encode(self, job: ImageJob, ingress: str, request: str, tenant: str) -> int:
+    async def encode(self, job: ImageJob, ingress: str, attempt_id: str, tenant: str) -> int:
         """Encode an image at the first stage, and return the size of the result in bytes.
 
-        `request` is the request's name at `ingress`, which has the file. Raises `ImageFailed`.
+        The file is fetched from `ingress`. Raises `ImageFailed`.
         """
         name = f"image {job.index + 1}"
         node_name = self._stages.settings.name
@@ -61,7 +61,7 @@ class ImageRunner:
             # No variable holds the inputs, which may be large, while the encoder runs.
             result = await executor.encode_image(
                 job.key,
-                await self._fetch_and_preprocess(job, name, ingress, request, tenant),
+                await self._fetch_and_preprocess(job, name, ingress, attempt_id, tenant),
                 job.keep,
             )
         except NetworkError as error:
@@ -79,11 +79,11 @@ class ImageRunner:
         return result.nbytes
 
     async def _fetch_and_preprocess(
-        self, job: ImageJob, name: str, ingress: str, request: str, tenant: str
+        self, job: ImageJob, name: str, ingress: str, attempt_id: str, tenant: str
     ) -> ImageInputs:
         span = job.request.images[job.index]
         tokenizer = await self._stages.tokenizers.tokenizer(self._model)
-        file = await fetch_image(self._stages.network, ingress, request, span.digest)
+        file = await fetch_image(self._stages.network, ingress, attempt_id, span.digest)
         try:
             inputs = await tokenizer.preprocess_image(file, tenant=tenant)
         except TokenizerStopped:

@@ -41,7 +41,7 @@ class Outbox:
         if queue is None:
             queue = self._queues[ingress] = {}
             self._nursery.start_soon(self._flush_queue, ingress, queue)
-        unsent = queue.get(output.request)
+        unsent = queue.get(output.attempt_id)
         if unsent is not None:
             output = replace(
                 output,
@@ -53,7 +53,7 @@ class Outbox:
         elif len(queue) >= MAX_WAITING:
             # The ingress notices the missing tokens and submits the request again.
             _pop_oldest(queue)
-        queue[output.request] = output
+        queue[output.attempt_id] = output
 
     def on_ingress_gone(self, ingress: str) -> None:
         """Give up what is queued once a send fails. The ingress may still be connected."""
@@ -66,7 +66,7 @@ class Outbox:
             output = _pop_oldest(queue)
             if len(output.logprobs) > MAX_LOGPROBS_PER_FRAME:
                 output, rest = _split_output(output)
-                queue[output.request] = rest
+                queue[output.attempt_id] = rest
             await self._send(ingress, output)
         del self._queues[ingress]
         self._gone.discard(ingress)

@@ -35,7 +35,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     """A request for the head of a pipeline."""
 
     pipeline: Identifier
-    request: Identifier
+    attempt_id: Identifier
     tokens: Annotated[tuple[TokenId, ...], msgspec.Meta(min_length=1, max_length=MAX_CONTEXT)]
     generated: Count
     """How many of the last `tokens` already belong to the output."""

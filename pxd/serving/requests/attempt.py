@@ -35,23 +35,23 @@ class RequestAttempt:
 
     def __init__(
         self,
-        name: str,
+        attempt_id: str,
         model: str,
         pipeline: PipelinePlan,
         num_tokens: int,
         members: Members,
         buffer_quota: Quota,
-        quota_holder: str = "",
+        tenant: str = "",
     ) -> None:
         """Start an attempt.
 
         Args:
-            name: The request's name at the head. Each attempt has a new one.
+            attempt_id: Identifies the attempt at its head.
             num_tokens: The context that the request needs now.
             buffer_quota: Limits the bytes that all attempts of this node buffer for their clients.
-            quota_holder: Whose share of `buffer_quota` to use. If empty, the attempt has its own.
+            tenant: Whose share of `buffer_quota` to use. If empty, the attempt has its own.
         """
-        self.name = name
+        self.id = attempt_id
         self.model = model
         self.pipeline_id = pipeline.id
         self.offered_ids: set[str] = set()
@@ -80,7 +80,7 @@ class RequestAttempt:
         self.image_files: Mapping[bytes, bytes] = {}
         """The request's images by digest, for its head to fetch."""
         self._buffer_quota = buffer_quota
-        self._quota_holder = quota_holder or name
+        self._tenant = tenant or attempt_id
         self.last_output_arrived_at = self.started_at
         """When the output that was taken last arrived."""
         self._send, self._outputs = trio.open_memory_channel[tuple[float, Output]](math.inf)
@@ -102,14 +102,14 @@ class RequestAttempt:
             if output.finish is not None or output.failure is not None:
                 self.on_end()
         else:
-            log.warning("request %s aborted: its client reads too slowly", self.name)
+            log.warning("request %s aborted: its client reads too slowly", self.id)
             self._drop_outputs()
             self.fail(Failure.from_detail("too-slow", "the client reads the response too slowly"))
 
     def _reserve_buffer(self, output: Output) -> bool:
         if output.failure is not None:
             return True  # Failures need no quota, so they always get through.
-        return self._buffer_quota.acquire(self._quota_holder, estimate_output_bytes(output))
+        return self._buffer_quota.acquire(self._tenant, estimate_output_bytes(output))
 
     def fail(self, failure: Failure) -> None:
         """End the attempt with an error, after the outputs that are already queued."""
@@ -117,7 +117,7 @@ class RequestAttempt:
             self.is_closed = True
             self.submit_scope.cancel()
             self.on_end()
-            output = Output(request=self.name, index=0, failure=failure)
+            output = Output(attempt_id=self.id, index=0, failure=failure)
             self._send.send_nowait((trio.current_time(), output))
 
     def get_nowait(self) -> Output:
@@ -131,7 +131,7 @@ class RequestAttempt:
         """Release the quota of an output that has left the queue, and note when it arrived."""
         self.last_output_arrived_at = arrived
         if output.failure is None:
-            self._buffer_quota.release(self._quota_holder, estimate_output_bytes(output))
+            self._buffer_quota.release(self._tenant, estimate_output_bytes(output))
         return output
 
     def close(self) -> None:

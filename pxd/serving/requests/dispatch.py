@@ -82,37 +82,36 @@ class Dispatch:
         return self._crash_suspect_locks.setdefault(model, trio.Semaphore(1))
 
     def route_and_open_attempt(
-        self, name: str, model: ModelPlan, hints: RoutingHints, num_tokens: int, quota_holder: str
+        self, attempt_id: str, model: ModelPlan, hints: RoutingHints, num_tokens: int, tenant: str
     ) -> tuple[RequestAttempt, PipelinePlan]:
         """Open an attempt at the best pipeline for a request that needs `num_tokens` positions.
         Raises `NotReady`.
 
-        `name` identifies the attempt, and `quota_holder` says whose share of `buffer_quota` buffers
-        its output.
+        Its output is buffered within `tenant`'s share of `buffer_quota`.
         """
         members = self.cluster.members
         now = trio.current_time()
         router = self.router(model.name)
         pipeline = pick_pipeline(router, model, members, hints, tokens=num_tokens, now=now)
-        return self.open_attempt(name, model.name, pipeline, num_tokens, quota_holder), pipeline
+        return self.open_attempt(attempt_id, model.name, pipeline, num_tokens, tenant), pipeline
 
     def open_attempt(
-        self, name: str, model: str, pipeline: PipelinePlan, num_tokens: int, quota_holder: str = ""
+        self, attempt_id: str, model: str, pipeline: PipelinePlan, num_tokens: int, tenant: str = ""
     ) -> RequestAttempt:
-        """Receive the output of the request `name` from `pipeline`, until `close_attempt`."""
+        """Receive the output of a request from `pipeline`, until `close_attempt`."""
         members = self.cluster.members
         attempt = RequestAttempt(
-            name, model, pipeline, num_tokens, members, self.buffer_quota, quota_holder
+            attempt_id, model, pipeline, num_tokens, members, self.buffer_quota, tenant
         )
-        self.attempts[name] = attempt
+        self.attempts[attempt_id] = attempt
         return attempt
 
     def close_attempt(self, attempt: RequestAttempt, *, cancel: bool) -> None:
         """Stop receiving an attempt's output. With `cancel`, also ask its head to stop."""
         attempt.close()
-        self.attempts.pop(attempt.name, None)
+        self.attempts.pop(attempt.id, None)
         if cancel:
-            self._nursery.start_soon(self._cancel, attempt.head, attempt.name)
+            self._nursery.start_soon(self._cancel, attempt.head, attempt.id)
 
     async def submit(self, attempt: RequestAttempt, submission: Submission) -> bool:
         """Submit a request; return whether the head accepted it before the attempt was lost.
@@ -125,7 +124,7 @@ class Dispatch:
 
     def receive_output(self, peer: str, frame: Output) -> None:
         """Receive tokens from a head."""
-        attempt = self.attempts.get(frame.request)
+        attempt = self.attempts.get(frame.attempt_id)
         if attempt is not None and attempt.head == peer:
             attempt.last_message_at = trio.current_time()
             attempt.put(frame)
@@ -135,27 +134,27 @@ class Dispatch:
             if self._num_orphan_cancellations >= MAX_ORPHAN_CANCELLATIONS:
                 return
             self._num_orphan_cancellations += 1
-            self._nursery.start_soon(self._cancel_orphan, peer, frame.request)
+            self._nursery.start_soon(self._cancel_orphan, peer, frame.attempt_id)
 
     async def _read_image(self, peer: str, read: ImageRead) -> ImagePiece:
         """Serve a piece of a request's image, but only to the head that runs the request."""
-        attempt = self.attempts.get(read.request)
+        attempt = self.attempts.get(read.attempt_id)
         if attempt is None or attempt.head != peer or read.digest not in attempt.image_files:
             raise CallFailed("unknown-image", "no request that it runs has this image")
         return ImagePiece(attempt.image_files[read.digest][read.offset : read.offset + PIECE_BYTES])
 
-    async def _cancel_orphan(self, head: str, request: str) -> None:
+    async def _cancel_orphan(self, head: str, attempt_id: str) -> None:
         try:
-            await self._cancel(head, request)
+            await self._cancel(head, attempt_id)
         finally:
             self._num_orphan_cancellations -= 1
 
-    async def _cancel(self, head: str, request: str) -> None:
+    async def _cancel(self, head: str, attempt_id: str) -> None:
         try:
             with trio.move_on_after(SUBMIT_TIMEOUT_S):
-                await self._network.send(head, Cancel(request=request))
+                await self._network.send(head, Cancel(attempt_id=attempt_id))
         except NetworkError as error:
-            log.info("could not cancel request %s at its head: %s", request, error)
+            log.info("could not cancel request %s at its head: %s", attempt_id, error)
 
     def on_head_lost(self, peer: str, reason: str) -> None:
         """Give up all attempts whose head is at `peer`, as its last messages may be lost."""

@@ -176,20 +176,20 @@ class CountingPipeline:
         for ask in asks:
             turn = Turn(ask, self._tree)
             request = EngineRequest(
-                number=len(self.turns),
+                request_id=len(self.turns),
                 tokens=turn.tokens[: turn.num_prompt],
                 max_new=9000,
                 sampling=SamplingParams(),
                 eos=END_IDS,
                 message_ends=END_IDS,
                 is_user_turn=ask.is_user_turn,
-                source=ask.key,
+                tenant=ask.key,
                 cache_salt=ask.key.encode(),
             )
             self.scheduler.add(request)
             self.turns.append(turn)
         self.run(until=0)
-        assert not self.scheduler.requests, "the scheduler is stuck"
+        assert not self.scheduler.request_ids, "the scheduler is stuck"
 
     def run(self, until: float) -> None:
         """Run all requests, and other steps `until` that time."""
@@ -197,7 +197,7 @@ class CountingPipeline:
         in_flight: deque[PlannedStep] = deque()
         for _ in range(100_000):
             step = None
-            if is_busy := bool(scheduler.requests):
+            if is_busy := bool(scheduler.request_ids):
                 self._pacer.mark_busy(scheduler)
             if (is_busy or self._now <= until) and len(in_flight) < self.home.stages:
                 stores = self._pacer.choose_blocks_to_store(scheduler)
@@ -217,11 +217,11 @@ class CountingPipeline:
         seconds = 0.0
         if not step.rows:  # Otherwise the disk works beside the pass.
             seconds = num_disk_blocks * self._block_gb / DISK_GB_PER_S
-            self._counts["awaited"] += num_disk_blocks if self.scheduler.requests else 0
+            self._counts["awaited"] += num_disk_blocks if self.scheduler.request_ids else 0
         prefill_speed, decode_speed = self.home.speeds
         sampled = []
         for row in step.rows:
-            turn = self.turns[row.request]
+            turn = self.turns[row.request_id]
             end = row.position + row.count
             turn.compute(row.position, end, self._computed)
             if row.position < turn.num_prompt:
@@ -231,17 +231,17 @@ class CountingPipeline:
                 seconds += row.count / decode_speed
             if row.num_samples:
                 verified = range(end - row.num_samples + 1, end)
-                sampled += [SampledToken(row.request, at, turn.tokens[at]) for at in verified]
+                sampled += [SampledToken(row.request_id, at, turn.tokens[at]) for at in verified]
                 drafts_end = int(min(end + 1 + NUM_DRAFTS, turn.ask.cancel_at))
                 drafts = Drafts(tuple(turn.tokens[end + 1 : drafts_end]), 0)
-                sampled.append(SampledToken(row.request, end, turn.tokens[end], drafts=drafts))
+                sampled.append(SampledToken(row.request_id, end, turn.tokens[end], drafts=drafts))
         self._now += seconds
         self.scheduler.step_done(step.number, sampled, seconds)
         for copy in filter(None, (step.store, step.load)):
             self.report(copy)
         for row in step.rows:
-            if row.position + row.count >= self.turns[row.request].ask.cancel_at:
-                self.scheduler.cancel(row.request)
+            if row.position + row.count >= self.turns[row.request_id].ask.cancel_at:
+                self.scheduler.cancel(row.request_id)
 
     def report(self, copy: BlockCopy) -> None:
         self.scheduler.copy_done(copy.event, 0)
@@ -260,12 +260,14 @@ class CountingPipeline:
                 num_disk_blocks = len(store.slots)
                 self._counts["written"] += num_disk_blocks
         for restore in step.restores:
-            prefix = self.turns[restore.request].prefix_at(restore.position)
+            prefix = self.turns[restore.request_id].prefix_at(restore.position)
             assert set(map(memory.get, restore.blocks)) == {prefix}, "a wrong state is restored"
         if load := step.load:
             memory.update(zip(load.blocks, map(self._disk.get, load.slots), strict=True))
             num_disk_blocks += len(load.slots)
         for save in step.saves:
-            memory |= dict.fromkeys(save.blocks, self.turns[save.request].prefix_at(save.position))
+            memory |= dict.fromkeys(
+                save.blocks, self.turns[save.request_id].prefix_at(save.position)
+            )
             self._counts.update(copies=1, copied=len(save.blocks))
         return num_disk_blocks

@@ -104,14 +104,16 @@ class FakeEngine:
         elif action == "reject":
             raise StepRejected("unknown-request", "never heard of it", (7,))
         elif action == "starve":
-            raise StepRejected("out-of-memory", "no room", tuple(row.request for row in step.rows))
+            raise StepRejected(
+                "out-of-memory", "no room", tuple(row.request_id for row in step.rows)
+            )
         elif action == "forward":
             return step.tensor, bytes(body)
         elif action == "copy" and step.store:
             copied = CopyDone(pipeline=step.pipeline, session=step.session, event=step.store.event)
             # Its own thread, and this step's reply after it or before it.
             threading.Thread(target=self.report, args=(copied,)).start()
-        return tuple(100 + row.request for row in step.rows if row.num_samples)
+        return tuple(100 + row.request_id for row in step.rows if row.num_samples)
 
     def probe(self) -> StepOutput:
         return Tensor("f32", (2, 1)), bytes(8)

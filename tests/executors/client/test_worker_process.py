@@ -140,7 +140,7 @@ async def test_a_step_before_a_load_and_a_rejected_step_are_answered_with_a_nack
         step=4,
         code="unknown-request",
         reason="never heard of it",
-        requests=(7,),
+        request_ids=(7,),
     )
 
 
@@ -353,7 +353,7 @@ async def test_out_of_memory_step_is_nacked_and_leaves_the_worker_usable() -> No
             await executor.load(SPEC, lambda _: None)
             starved = await run_step(executor, make_step("starve"), BODY)
             assert isinstance(starved, Nack)
-            assert (starved.code, starved.requests) == ("out-of-memory", (1,))
+            assert (starved.code, starved.request_ids) == ("out-of-memory", (1,))
             assert isinstance(await run_step(executor, make_step("echo"), BODY), Sampled)
 
 

@@ -113,7 +113,7 @@ def run(engine: Engine, rows: Sequence[Row], new_requests: Sequence[NewRequest] 
         rows=tuple(rows),
         tensor=Tensor("i32", (count,)),
         new_requests=tuple(new_requests),
-        new_blocks=tuple(allocated(new_request.request) for new_request in new_requests),
+        new_blocks=tuple(allocated(new_request.request_id) for new_request in new_requests),
     )
     return engine.step(step, np.ones(count, "<i4").tobytes())
 

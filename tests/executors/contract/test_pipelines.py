@@ -116,7 +116,7 @@ def test_one_percent_hidden_state_error_changes_the_logprobs(kind: str, model: P
 
     def scores(number: int, factor: float) -> list[tuple[int, float]]:
         given = (hidden * np.float32(factor)).astype("<f4").tobytes()
-        request = msgspec.structs.replace(rows[0], request=number)
+        request = msgspec.structs.replace(rows[0], request_id=number)
         more = opened(number, [number])
         # A new session empties the cache. Vulkan rounds by where in it the KV lies.
         alone = msgspec.structs.replace(step(number, [request], tensor, **more), session=number)
@@ -162,7 +162,7 @@ def test_step_of_a_new_session_drops_all_open_requests(kind: str, model: Path) -
     later = step(1, [Row(1, len(PROMPT), 1, 1)], Tensor("i32", (1,)))
     with pytest.raises(StepRejected) as caught:
         engine.step(msgspec.structs.replace(later, session=2), body[:4])
-    assert (caught.value.code, caught.value.requests) == ("unknown-request", (1,))
+    assert (caught.value.code, caught.value.request_ids) == ("unknown-request", (1,))
     assert engine.memory().requests == 0
     # Nor does the old session come back.
     with pytest.raises(StepRejected, match="not open"):
@@ -205,7 +205,7 @@ def test_prefix_hits_use_live_or_released_blocks_but_not_reassigned_ones(
     gone = opened(5, [10, 11, 12], cached=2 * BLOCK_TOKENS, hits=(4, 2))
     with pytest.raises(StepRejected) as caught:
         run([Row(5, 2 * BLOCK_TOKENS, rest, 1)], **gone)
-    assert (caught.value.code, caught.value.requests) == ("bad-step", (5,))
+    assert (caught.value.code, caught.value.request_ids) == ("bad-step", (5,))
 
 
 def test_repeated_prefill_and_release_does_not_grow_memory(kind: str, model: Path) -> None:

@@ -116,7 +116,7 @@ def test_invalid_step_is_rejected_and_leaves_open_requests_intact(
     engine.step(make_step([Row(1, 0, 4, 0)], tensor, [1]), body)
     tensor, body = tokens(sum(row.count for row in rows))
     error = rejected(engine, make_step(rows, tensor, new_requests), body)
-    assert (error.code, error.requests) == (code, names)
+    assert (error.code, error.request_ids) == (code, names)
     assert engine.memory().requests == 1
     tensor, body = tokens(1)
     assert len(engine.step(make_step([Row(1, 4, 1, 1)], tensor), body)) == 1
@@ -126,7 +126,7 @@ def test_invalid_step_is_rejected_and_leaves_open_requests_intact(
 def test_token_ids_outside_the_vocabulary_are_rejected(kind: str, model: Path, token: int) -> None:
     tensor, body = tokens(2, token)
     error = rejected(load(kind, model), make_step([Row(1, 0, 2, 1)], tensor, [1]), body)
-    assert (error.code, error.requests) == ("bad-step", (1,))
+    assert (error.code, error.request_ids) == ("bad-step", (1,))
 
 
 @pytest.mark.parametrize(
@@ -318,7 +318,7 @@ def test_logits_that_are_not_finite_end_the_step_but_not_the_engine(
     with pytest.raises(StepRejected) as caught:
         pipeline.step([(2, 2, [9], True)])
     assert caught.value.code == "not-finite"
-    assert caught.value.requests == (2,)
+    assert caught.value.request_ids == (2,)
     assert "the logits of requests (2,) are not finite" in caught.value.reason
     assert list(pipeline.step([(1, len(PROMPT) - 1, PROMPT[-1:], True)])) == wanted[:1]
 
@@ -343,7 +343,7 @@ def test_non_finite_hidden_states_error_names_the_stages_layers(
         with pytest.raises(StepRejected) as caught:
             pipeline.step(rows)
         assert caught.value.code == "not-finite"
-        assert caught.value.requests == (rows[0][0],)
+        assert caught.value.request_ids == (rows[0][0],)
         assert "layers 3–4: NotFinite: the hidden states" in caught.value.reason
 
 
@@ -393,7 +393,7 @@ def test_forward_error_maps_to_oom_or_failed_and_releases_the_request(
         patch.setattr(*runs_steps, fail)
         with pytest.raises(StepRejected) as caught:
             pipeline.step([(7, len(PROMPT) - 1, PROMPT[-1:], True)])
-    assert (caught.value.code, caught.value.requests) == (code, (7,))
+    assert (caught.value.code, caught.value.request_ids) == (code, (7,))
     [engine] = pipeline.engines
     assert engine.memory().requests == 0
     assert pipeline.generate(PROMPT, 3) == wanted

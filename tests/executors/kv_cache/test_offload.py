@@ -58,7 +58,7 @@ def requests() -> list[EngineRequest]:
 @pytest.fixture(scope="module")
 def alone(model: Path, requests: list[EngineRequest]) -> dict[int, list[int]]:
     engines = Engines(model, ())
-    return {request.number: answer_alone(engines, request) for request in requests}
+    return {request.request_id: answer_alone(engines, request) for request in requests}
 
 
 def open_engines(model: Path, cuts: tuple[int, ...], directory: Path, kind: str = "mlx") -> Engines:
@@ -112,7 +112,7 @@ class Served:
             self.flying.append((step.number, self.engines.run(step)))
         elif self.flying:
             for result in self.scheduler.step_done(*self.flying.popleft()):
-                self.answers.setdefault(result.request, []).extend(result.tokens)
+                self.answers.setdefault(result.request_id, []).extend(result.tokens)
         elif self.scheduler.kv_cache.offload.is_copying:
             self.take_reports(wait=True)
         else:
@@ -122,7 +122,7 @@ class Served:
     def settle(self) -> None:
         while self.turn():
             pass
-        assert not self.scheduler.requests
+        assert not self.scheduler.request_ids
         assert self.scheduler.kv_cache.pool.num_used == 0
 
 
@@ -143,7 +143,7 @@ def test_concurrent_requests_with_offloading_match_their_solo_outputs(
         prefill_chunk=90,
     )
     arrivals = deque(requests)
-    while arrivals or served.scheduler.requests:
+    while arrivals or served.scheduler.request_ids:
         if arrivals and rng.random() < 0.4:
             served.scheduler.add(arrivals.popleft())
         served.turn(send=rng.random() < 0.7)
@@ -166,7 +166,7 @@ def served_twice(served: Served, meanwhile: Callable[[], None] = lambda: None) -
             meanwhile()
         tokens = tokens_of(rng, capacity - 10) if number == 1 else prompt
         served.scheduler.add(
-            EngineRequest(number=number, tokens=tokens, max_new=10, sampling=GREEDY)
+            EngineRequest(request_id=number, tokens=tokens, max_new=10, sampling=GREEDY)
         )
         served.settle()
     return [served.answers[0], served.answers[2]]
@@ -226,7 +226,9 @@ def test_model_variants_do_not_share_offload_files(model: Path, tmp_path: Path) 
         served.settle()
         while served.scheduler.kv_cache.offload.is_awaiting_slot_reports:
             served.take_reports(wait=True)
-        served.scheduler.add(EngineRequest(number=0, tokens=[1] * 70, max_new=1, sampling=GREEDY))
+        served.scheduler.add(
+            EngineRequest(request_id=0, tokens=[1] * 70, max_new=1, sampling=GREEDY)
+        )
         served.settle()
         assert served.loads == 0
     assert len([*tmp_path.glob("*/*")]) == 2
@@ -319,14 +321,18 @@ def test_cancel_during_an_offload_load_leaks_no_blocks(
     def leave() -> None:
         rng = random.Random(3)
         prompt = tokens_of(rng, 3 * BLOCK_TOKENS + 5)
-        served.scheduler.add(EngineRequest(number=9, tokens=prompt, max_new=10, sampling=GREEDY))
+        served.scheduler.add(
+            EngineRequest(request_id=9, tokens=prompt, max_new=10, sampling=GREEDY)
+        )
         step = served.scheduler.schedule()
         assert step is not None
         assert step.load is not None
         served.engines.run(step)
         assert served.scheduler.cancel(9)
         served.scheduler.step_done(step.number, [])
-        served.scheduler.add(EngineRequest(number=8, tokens=[1, 2], max_new=10, sampling=GREEDY))
+        served.scheduler.add(
+            EngineRequest(request_id=8, tokens=[1, 2], max_new=10, sampling=GREEDY)
+        )
         served.settle()
 
     first, second = served_twice(served, leave)
@@ -342,7 +348,9 @@ def test_loaded_blocks_are_hit_after_a_cancel_just_after_the_load(
 
     def leave() -> None:
         prompt = tokens_of(random.Random(3), 3 * BLOCK_TOKENS + 5)
-        served.scheduler.add(EngineRequest(number=9, tokens=prompt, max_new=10, sampling=GREEDY))
+        served.scheduler.add(
+            EngineRequest(request_id=9, tokens=prompt, max_new=10, sampling=GREEDY)
+        )
         served.turn()
         while served.turn(send=False):
             pass
@@ -366,7 +374,9 @@ def test_new_session_loads_blocks_offloaded_by_the_previous_one(
         served.settle()
         while served.scheduler.kv_cache.offload.slots.num_cached < loads:
             served.take_reports(wait=True)
-        served.scheduler.add(EngineRequest(number=1, tokens=prompt, max_new=10, sampling=GREEDY))
+        served.scheduler.add(
+            EngineRequest(request_id=1, tokens=prompt, max_new=10, sampling=GREEDY)
+        )
         served.settle()
         assert served.loads == loads
         answers.append(served.answers[1])

@@ -59,7 +59,7 @@ class Model(PagedKVCache):
         tokens, predicted = np.frombuffer(batch.body, "<i4"), []
         self.pool.flat[batch.slot_mapping] = tokens
         for token, row, position in zip(tokens, batch.row_indices, batch.positions, strict=True):
-            request = batch.rows[row].request
+            request = batch.rows[row].request_id
             self.states[request] = advance(self.states[request], int(token))
             total = self.pool[batch.block_tables[row]].flat[: position + 1].sum()
             predicted.append(predict(self.states[request], total))
@@ -67,7 +67,7 @@ class Model(PagedKVCache):
 
     def open(self, step: Step) -> None:
         super().open(step)
-        self.states |= {new.request: 0 for new in step.new_requests}
+        self.states |= {new.request_id: 0 for new in step.new_requests}
 
     def copy_blocks(self, pairs: Sequence[tuple[int, int]]) -> None:
         self.pool[[target for _, target in pairs]] = self.pool[[source for source, _ in pairs]]

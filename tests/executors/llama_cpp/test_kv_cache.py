@@ -130,7 +130,7 @@ def test_answers_are_right_with_prefix_hits_drafts_offloading_and_rebuilds(
                 12,
                 drafts=drafts,
                 stores=stores,
-                sources=("owner", "guest"),
+                tenants=("owner", "guest"),
                 message_ends=frozenset([END]),
             )
             for prompt, output in zip(prompts, outputs, strict=True):
@@ -179,7 +179,7 @@ def test_next_turn_hits_cached_output_of_a_finished_or_cancelled_request(
     def cancel_the_longest() -> None:
         for row in pipeline.steps[-1].rows:
             if row.position >= 260:
-                pipeline.scheduler.cancel(row.request)
+                pipeline.scheduler.cancel(row.request_id)
 
     prompts = [message(1, 120), message(2, 190)]
     outputs = pipeline.run(prompts, 80, drafts=drafts, after_step=cancel_the_longest)
@@ -187,7 +187,7 @@ def test_next_turn_hits_cached_output_of_a_finished_or_cancelled_request(
     outputs += pipeline.run(turns, 5)
     after_cancel = 256 if pipeline.state_blocks else len(turns[1]) - 1
     assert [output.cached for output in outputs] == [0, 0, 199, after_cancel]
-    served = [row.request for step in pipeline.steps for row in step.rows]
+    served = [row.request_id for step in pipeline.steps for row in step.rows]
     assert len(set(served[:10])) == 2, "the requests did not run at the same time"
     for prompt, output in zip(prompts + turns, outputs, strict=True):
         reference.check(prompt, output)
@@ -312,12 +312,12 @@ def test_late_release_does_not_cache_its_kv_in_another_requests_block(tmp_path: 
     pipeline = ScheduledPipeline.load(path, (0, 2), KIND)
     pipeline.start()
     scheduler = pipeline.scheduler
-    scheduler.add(EngineRequest(number=1000, tokens=message(0, 30), max_new=5, sampling=GREEDY))
+    scheduler.add(EngineRequest(request_id=1000, tokens=message(0, 30), max_new=5, sampling=GREEDY))
     failed = scheduler.schedule()
     pipeline._execute(failed)
     scheduler.step_failed(failed.number)
     prompt = message(1, 30)
-    scheduler.add(EngineRequest(number=1001, tokens=prompt, max_new=1, sampling=GREEDY))
+    scheduler.add(EngineRequest(request_id=1001, tokens=prompt, max_new=1, sampling=GREEDY))
     step = scheduler.schedule()
     assert step.new_blocks[0].blocks == failed.new_blocks[0].blocks
     step.releases.remove(1000)

@@ -107,4 +107,4 @@ def test_check_output_size_rejects_output_larger_than_a_frame() -> None:
     check_output_size(step, FRAME_BYTES // 2048)
     with pytest.raises(StepRejected, match="256 MiB that fit into one frame") as caught:
         check_output_size(step, FRAME_BYTES // 2048 + 1)
-    assert (caught.value.code, caught.value.requests) == ("out-of-memory", (1, 2))
+    assert (caught.value.code, caught.value.request_ids) == ("out-of-memory", (1, 2))

@@ -98,7 +98,7 @@ def test_mtp_drafting_keeps_greedy_and_seeded_output(
             verified = [
                 step for step in pipeline.steps if any(r.num_samples > 1 for r in step.rows)
             ]
-            assert len({step.rows[0].request for step in verified}) == 2 * bool(drafts)
+            assert len({step.rows[0].request_id for step in verified}) == 2 * bool(drafts)
             outputs.append((first.tokens, second.tokens))
         assert outputs[0] == outputs[1]
 

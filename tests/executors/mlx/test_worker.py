@@ -64,7 +64,7 @@ class Chain:
             rows=tuple(rows),
             tensor=Tensor("i32", (len(tokens),)),
             new_requests=tuple(
-                NewRequest(row.request, SamplingParams(temperature=0)) for row in rows
+                NewRequest(row.request_id, SamplingParams(temperature=0)) for row in rows
             )
             if opened
             else (),
@@ -88,11 +88,11 @@ async def answer_all(chain: Chain, tokenizer: ChatTokenizer, questions: Sequence
     open_requests = set(range(len(prompts)))
     while open_requests:
         rows = [Row(n, len(sequences[n]) - 1, 1, 1) for n in sorted(open_requests)]
-        for sampled in await chain.step(rows, [sequences[row.request][-1] for row in rows]):
+        for sampled in await chain.step(rows, [sequences[row.request_id][-1] for row in rows]):
             if sampled.token in tokenizer.vocabulary.eos:
-                open_requests.discard(sampled.request)
+                open_requests.discard(sampled.request_id)
             else:
-                sequences[sampled.request].append(sampled.token)
+                sequences[sampled.request_id].append(sampled.token)
     texts = []
     for prompt, sequence in zip(prompts, sequences, strict=True):
         detokenizer = tokenizer.vocabulary.detokenizer()

@@ -58,15 +58,15 @@ def test_split_batch_covers_each_position_once_and_in_order(
     assert sorted(index for part in passes for index in part.token_indices) == list(
         range(sum(row.count for row in rows))
     )
-    owners = [(row.request, row.position + i) for row in rows for i in range(row.count)]
-    reached = {row.request: row.position for row in reversed(rows)}
+    owners = [(row.request_id, row.position + i) for row in rows for i in range(row.count)]
+    reached = {row.request_id: row.position for row in reversed(rows)}
     sampled = {}
     for part in passes:
         assert 1 <= len(part.seq_lens) <= max_seqs
-        assert not recurrent or len(set(part.requests)) == len(part.requests)
+        assert not recurrent or len(set(part.request_ids)) == len(part.request_ids)
         sampled.update(zip(part.logits_rows, part.token_indices[part.sample_indices], strict=True))
         indices = iter(part.token_indices)
-        seqs = zip(part.requests, part.query_lens, part.seq_lens, part.page_tables, strict=True)
+        seqs = zip(part.request_ids, part.query_lens, part.seq_lens, part.page_tables, strict=True)
         for request, count, end, pages in seqs:
             assert count == 1 or not part.is_decode
             assert pages[0] == 1000 * request + 1
@@ -78,11 +78,11 @@ def test_split_batch_covers_each_position_once_and_in_order(
 
 def test_split_batch_runs_drafts_in_decode_mode_unless_recurrent() -> None:
     batch = ForwardBatch.build([Row(0, 9, 3, 3), Row(1, 5, 1, 1)], [[0], [1]])
-    assert [(part.is_decode, part.requests) for part in split_batch(batch)] == [
+    assert [(part.is_decode, part.request_ids) for part in split_batch(batch)] == [
         (True, [0, 0, 0, 1])
     ]
     passes = split_batch(batch, recurrent=True)
-    assert [(part.is_decode, part.requests) for part in passes] == [(False, [0]), (True, [1])]
+    assert [(part.is_decode, part.request_ids) for part in passes] == [(False, [0]), (True, [1])]
 
 
 def test_split_batch_puts_image_tokens_and_embeddings_in_the_extend_pass() -> None:
@@ -91,7 +91,7 @@ def test_split_batch_puts_image_tokens_and_embeddings_in_the_extend_pass() -> No
     encoded = {span.digest: np.arange(6, dtype=np.float32).reshape(1, 6, 1)}
     images = BatchImages.from_rows(rows, [[span]] * 3, encoded)
     extend, decode = split_batch(ForwardBatch.build(rows, [[0], [1], [2]], images=images))
-    assert (decode.requests, decode.rope_positions.tolist()) == ([0], [[6]] * 3)
+    assert (decode.request_ids, decode.rope_positions.tolist()) == ([0], [[6]] * 3)
     assert extend.rope_positions.tolist() == [[2, 1, 2, 2], [3, 1, 2, 2], [4, 1, 2, 3]]
     assert (decode.image_tokens.tolist(), extend.image_tokens.tolist()) == ([], [0, 2, 3])
     assert images.embeddings[0, extend.embedding_rows, 0].tolist() == [5, 0, 1]

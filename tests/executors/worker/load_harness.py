@@ -66,7 +66,10 @@ def make_requests(rng: random.Random) -> list[EngineRequest]:
         )
         requests.append(
             EngineRequest(
-                number=number, tokens=shared + own, max_new=rng.randint(1, 24), sampling=sampling
+                request_id=number,
+                tokens=shared + own,
+                max_new=rng.randint(1, 24),
+                sampling=sampling,
             )
         )
     return requests

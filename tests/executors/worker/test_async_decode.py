@@ -88,7 +88,9 @@ def eventful_run(pipeline: ScheduledPipeline) -> list[Any]:
 
     def add(number: int, prompt: Sequence[int], count: int, **sampling: Any) -> None:
         params = SamplingParams(logprobs=2, seed=number, **sampling)
-        scheduler.add(EngineRequest(number=number, tokens=prompt, max_new=count, sampling=params))
+        scheduler.add(
+            EngineRequest(request_id=number, tokens=prompt, max_new=count, sampling=params)
+        )
 
     def run(steps: int, drafts: int = 0) -> None:
         for _ in range(steps):
@@ -114,7 +116,7 @@ def eventful_run(pipeline: ScheduledPipeline) -> list[Any]:
     run(5)
     add(
         4,
-        [*TEXT[:56], *(token for each in results if each.request == 2 for token in each.tokens)],
+        [*TEXT[:56], *(token for each in results if each.request_id == 2 for token in each.tokens)],
         3,
     )
     run(7)
@@ -137,7 +139,7 @@ def test_async_decode_output_is_bit_identical_to_plain_decoding(
     assert len(started) > 20
     monkeypatch.setattr(whole.engines[0], "_async_decoder", None)
     assert found == eventful_run(whole)
-    assert {each.request for each in found} == {1, 2, 3, 4}
+    assert {each.request_id for each in found} == {1, 2, 3, 4}
 
 
 def test_async_decode_backs_off_after_mispredicted_tokens(whole: ScheduledPipeline) -> None:

@@ -192,7 +192,7 @@ def test_step_with_invalid_or_unencoded_image_spans_is_rejected(
     driven.runner.config = driven.runner.config._replace(takes_images=True)
     driven.engine.encoded_images[KEY] = np.zeros((1, 2, 1), np.float32)
     rejected = driven.refused(rows, **opened(1, 0, images=images))
-    assert (rejected.code, rejected.requests) == ("bad-step", (1,))
+    assert (rejected.code, rejected.request_ids) == ("bad-step", (1,))
     assert reason in rejected.reason
     later = ImageSpan(5, 2, b"x" * 32)
     assert driven.step(rows, **opened(1, 0, images=(ImageSpan(3, 2, KEY), later))) == ()
@@ -207,9 +207,9 @@ def test_prefix_hit_blocks_are_reused_in_place_or_copied() -> None:
     assert driven.step([(3, 64, [4], 1)], releases=(1,), **stays) == (68 % VOCABULARY,)
     memory = driven.engine.memory()
     assert (memory.requests, memory.held, memory.kept) == (2, 4, 1)
-    assert driven.refused([(5, 64, [1], 1)], **opened(5, 0, 1, cached=64, hits=(0,))).requests == (
-        5,
-    )
+    assert driven.refused(
+        [(5, 64, [1], 1)], **opened(5, 0, 1, cached=64, hits=(0,))
+    ).request_ids == (5,)
 
 
 def test_two_requests_hold_the_blocks_of_a_long_prefix_once() -> None:
@@ -228,7 +228,7 @@ def test_two_requests_hold_the_blocks_of_a_long_prefix_once() -> None:
             return False
         sampled = driven.engine.step(*wire_step(planned, session=0))
         for result in scheduler.step_done(planned.number, sampled_tokens(planned, sampled)):
-            answers[result.request] += result.tokens
+            answers[result.request_id] += result.tokens
         return True
 
     for number, last in ((1, 3), (2, 4)):
@@ -246,7 +246,7 @@ def test_row_beyond_the_context_length_is_rejected() -> None:
     driven = Driven()
     driven.step([(1, 0, [1] * CONTEXT, 0)], **opened(1, 0, 1, 2, 3))
     error = driven.refused([(1, CONTEXT, [1], 1)])
-    assert (error.code, error.requests) == ("bad-step", (1,))
+    assert (error.code, error.request_ids) == ("bad-step", (1,))
     assert f"context of {CONTEXT}" in error.reason
 
 
@@ -266,7 +266,7 @@ def test_failed_step_drops_only_its_own_requests_and_their_blocks(
     driven.step([(2, 0, [1], 0)], **opened(2, 2))
     driven.runner.error = error
     caught = driven.refused([(1, 64, [1], 1)])
-    assert (caught.code, caught.requests) == (code, (1,))
+    assert (caught.code, caught.request_ids) == (code, (1,))
     driven.runner.error = None
     assert driven.engine.memory().requests == 1
     # Nobody may begin with what was in its blocks.

@@ -98,7 +98,7 @@ def test_concurrent_requests_match_their_solo_outputs(
     answers: dict[int, list[int]] = {number: [] for number in range(REQUESTS)}
     flying: deque[tuple[int, list[SampledToken]]] = deque()
     used_again = 0
-    while arrivals or scheduler.requests or flying:
+    while arrivals or scheduler.request_ids or flying:
         # Only a lone request gets draft tokens, so the later ones arrive seldom.
         is_quiet = draft_tokens and len(arrivals) < REQUESTS // 2
         if arrivals and rng.random() < (0.01 if is_quiet else 0.4):
@@ -109,10 +109,10 @@ def test_concurrent_requests_match_their_solo_outputs(
             flying.append((step.number, engines.run(step)))
         elif flying:
             for result in scheduler.step_done(*flying.popleft()):
-                answers[result.request] += result.tokens
-                if result.request in cancelled and rng.random() < 0.3:
-                    scheduler.cancel(result.request)
-                    wanted[result.request] = answers[result.request][:]
+                answers[result.request_id] += result.tokens
+                if result.request_id in cancelled and rng.random() < 0.3:
+                    scheduler.cancel(result.request_id)
+                    wanted[result.request_id] = answers[result.request_id][:]
     assert answers == dict(enumerate(wanted))
     assert used_again > 0
     assert (0 < knowing.right < knowing.num_draft_tokens) == bool(draft_tokens)

@@ -68,7 +68,7 @@ async def test_node_is_reachable_at_announced_dns_name_via_forwarded_ports(nodes
         for listeners, inner in zip((outer, outer_data), hidden.ports(), strict=True):
             router.start_soon(trio.serve_listeners, partial(forward, inner), listeners)
         other.learn(hidden.peer_id, announced)
-        await other.send(hidden.peer_id, wire.Cancel(request="r"))
+        await other.send(hidden.peer_id, wire.Cancel(attempt_id="r"))
         await arrived.wait_for(1)
 
         serve(other, lambda peer: announced)

@@ -162,7 +162,7 @@ async def test_second_connection_closes_dead_first_one_and_keeps_session(nodes: 
     session = a._sessions.get(b.peer_id)
     assert session
     [first] = session.connections
-    await a.send(b.peer_id, Cancel(request="opens a data channel"))
+    await a.send(b.peer_id, Cancel(attempt_id="opens a data channel"))
     assert session.streams
 
     # As if its packets went nowhere: what is written is taken, and nothing comes any more.

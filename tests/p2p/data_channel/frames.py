@@ -26,7 +26,7 @@ class Collector:
 
     async def handle(self, peer: str, frame: wire.Frame, body: wire.Buffer) -> None:
         await self.gate.wait()
-        if isinstance(frame, wire.Cancel) and frame.request == "bad":
+        if isinstance(frame, wire.Cancel) and frame.attempt_id == "bad":
             raise RuntimeError("a handler that fails")
         self.frames.append((peer, frame, bytes(body)))
 

@@ -30,7 +30,7 @@ async def test_frames_arrive_in_order_with_their_bodies(
 
     async def send_all(source: Libp2pNetwork, target: Libp2pNetwork) -> None:
         for number, (size, body) in enumerate(zip(sizes, bodies, strict=True)):
-            frame = step(number, size) if size else wire.Cancel(request="small")
+            frame = step(number, size) if size else wire.Cancel(attempt_id="small")
             await source.send(
                 target.peer_id, frame, (bytes, bytearray, memoryview)[number % 3](body)
             )
@@ -168,7 +168,7 @@ async def test_a_failing_handler_closes_that_channel_and_the_sender_learns_of_it
 
     lost: list[str] = []
     b.on_frames_lost(lost.append)
-    await b.send(a.peer_id, wire.Cancel(request="bad"))
+    await b.send(a.peer_id, wire.Cancel(attempt_id="bad"))
     await eventually(lambda: lost == [a.peer_id])
     await b.send(a.peer_id, step(1, 1), b"bb")
     await c.send(a.peer_id, step(2, 1), b"dd")
@@ -179,16 +179,16 @@ async def test_a_failing_handler_closes_that_channel_and_the_sender_learns_of_it
 async def test_send_fails_while_peer_is_down_and_works_after_its_restart(nodes: Nodes) -> None:
     a = await nodes.start()
     b = await nodes.start(a, seed=60)
-    await a.send(b.peer_id, wire.Cancel(request="first"))
+    await a.send(b.peer_id, wire.Cancel(attempt_id="first"))
     await nodes.stop(b)
     await eventually(lambda: not a.peers())
     with pytest.raises(PeerUnreachable):
-        await a.send(b.peer_id, wire.Cancel(request="nobody there"))
+        await a.send(b.peer_id, wire.Cancel(attempt_id="nobody there"))
     again = await nodes.run(nodes.make(a, seed=60))
     at_again = Collector(again)
     await connected(again, a)
-    await a.send(again.peer_id, wire.Cancel(request="second"))
-    assert await at_again.wait_for(1) == [(a.peer_id, wire.Cancel(request="second"), b"")]
+    await a.send(again.peer_id, wire.Cancel(attempt_id="second"))
+    assert await at_again.wait_for(1) == [(a.peer_id, wire.Cancel(attempt_id="second"), b"")]
 
 
 async def test_a_frame_beyond_the_limits_is_refused_at_the_sender(nodes: Nodes) -> None:
@@ -210,7 +210,7 @@ async def test_channel_secret_is_single_use_and_bound_to_requesting_peer(nodes: 
     async def enter(network: Libp2pNetwork) -> None:
         stream = await network._channels._connect("127.0.0.1", there.port, there)
         with contextlib.suppress(StreamClosed):
-            await stream.write(wire.encode(wire.Cancel(request=network.peer_id)))
+            await stream.write(wire.encode(wire.Cancel(attempt_id=network.peer_id)))
             await stream.read(1)
 
     with trio.fail_after(10):
@@ -220,7 +220,7 @@ async def test_channel_secret_is_single_use_and_bound_to_requesting_peer(nodes: 
             await at_a.wait_for(1)
             nursery.cancel_scope.cancel()
         await enter(b)
-    assert at_a.frames == [(b.peer_id, wire.Cancel(request=b.peer_id), b"")]
+    assert at_a.frames == [(b.peer_id, wire.Cancel(attempt_id=b.peer_id), b"")]
 
 
 async def test_connect_rejects_tls_certificate_other_than_announced(nodes: Nodes) -> None:

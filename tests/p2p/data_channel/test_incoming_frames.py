@@ -25,12 +25,12 @@ class Handler:
         assert isinstance(frame, Cancel)
         assert peer == "me"
         await self.gate.wait()
-        if frame.request == "bad":
+        if frame.attempt_id == "bad":
             raise RuntimeError("a handler that fails")
-        self.handled.append(frame.request)
+        self.handled.append(frame.attempt_id)
 
     async def send(self, name: str) -> None:
-        await self.inbox.send_to_self(Cancel(request=name), b"")
+        await self.inbox.send_to_self(Cancel(attempt_id=name), b"")
 
 
 @pytest.fixture

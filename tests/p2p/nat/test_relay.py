@@ -19,7 +19,7 @@ from tests.p2p.nodes import ECHO, Text, connected, eventually
 
 pytestmark = pytest.mark.slow
 
-FRAME = wire.Cancel(request="r")
+FRAME = wire.Cancel(attempt_id="r")
 
 
 async def test_calls_and_frames_pass_in_both_directions(star: Star) -> None:

@@ -5,14 +5,14 @@ from tests.serving.harness import ArithmeticExecutor
 
 
 def nack(step: Step, code: NackCode, reason: str) -> Nack:
-    rows = tuple(row.request for row in step.rows)
+    rows = tuple(row.request_id for row in step.rows)
     return Nack(
         pipeline=step.pipeline,
         session=step.session,
         step=step.step,
         code=code,
         reason=reason,
-        requests=rows,
+        request_ids=rows,
     )
 
 
@@ -26,13 +26,13 @@ class Frail(ArithmeticExecutor):
 
     async def step(self, step: Step, body: Buffer) -> Sampled | Nack | tuple[Step, Buffer]:
         await self.release(step.releases)
-        known = {*self.caches, *(new_request.request for new_request in step.new_requests)}
-        if any(row.request not in known for row in step.rows):
+        known = {*self.caches, *(new_request.request_id for new_request in step.new_requests)}
+        if any(row.request_id not in known for row in step.rows):
             return nack(step, "unknown-request", "never heard of it")
         code = self.code_for(step)
         if code is None:
             return await super().step(step, body)
         self.failed += 1
         for row in step.rows:
-            self.caches.pop(row.request, None)
+            self.caches.pop(row.request_id, None)
         return nack(step, code, "layers 3–4: why")

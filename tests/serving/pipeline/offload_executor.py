@@ -59,8 +59,8 @@ class OffloadExecutor(ArithmeticExecutor):
                 end = (run.first + run.count) * BLOCK_TOKENS
                 piece += self.pieces[run.segment][run.first * BLOCK_TOKENS : end]
             del piece[new_request.cached :]
-            self.caches[new_request.request] = piece
-            self.pieces[self.mirror.segment_of(new_request.request)] = piece
+            self.caches[new_request.request_id] = piece
+            self.pieces[self.mirror.segment_of(new_request.request_id)] = piece
         for piece_number in self.mirror.assign(step.new_blocks):
             del self.pieces[piece_number]
         for copy, work in ((step.store, self._store), (step.load, self._load)):

@@ -14,7 +14,7 @@ from pxd.wire import Failure, Logprobs, Output
 
 def output(request: str, index: int, *tokens: int, **more: object) -> Output:
     logprobs = tuple(Logprobs(-float(token)) for token in tokens)
-    return Output(request=request, index=index, tokens=tokens, logprobs=logprobs, **more)  # type: ignore[arg-type]
+    return Output(attempt_id=request, index=index, tokens=tokens, logprobs=logprobs, **more)  # type: ignore[arg-type]
 
 
 class Ingress:
@@ -82,7 +82,7 @@ def test_tokens_are_delivered_once_and_in_order_at_any_read_rate(
             for _ in events:
                 await ingress.take()
         for request, tokens in put.items():
-            got = [each for each in ingress.got if each.request == request]
+            got = [each for each in ingress.got if each.attempt_id == request]
             assert [token for each in got for token in each.tokens] == tokens
             for each in got:
                 assert list(each.tokens) == tokens[each.index : each.index + len(each.tokens)]
@@ -114,7 +114,7 @@ async def test_slow_ingress_does_not_block_sends_to_another_ingress(nursery: tri
         outbox.put(name, output("later", 0))
     for _ in range(2):
         await ingress.take()
-    assert {each.request for each in ingress.got} == {"x", "y"}
+    assert {each.attempt_id for each in ingress.got} == {"x", "y"}
 
 
 async def test_failed_send_is_retried_until_ingress_is_gone(

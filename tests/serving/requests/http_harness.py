@@ -84,10 +84,11 @@ class ScriptedExecutor(ArithmeticExecutor):
         super().open(step)
         # What the model samples does not depend on it.
         self.caches.update(
-            (new_request.request, [0.0] * new_request.cached) for new_request in step.new_requests
+            (new_request.request_id, [0.0] * new_request.cached)
+            for new_request in step.new_requests
         )
         for restore in step.restores:
-            self.caches[restore.request] = [0.0] * restore.position
+            self.caches[restore.request_id] = [0.0] * restore.position
 
     def choose(self, request: int, place: int) -> int:
         """The answer's token at a place."""
@@ -115,7 +116,7 @@ class ScriptedExecutor(ArithmeticExecutor):
                 script.dies_at = -1
                 self.die("killed by signal 9")
                 raise ExecutorDied("killed by signal 9")
-            token = self.choose(item.request, place)
+            token = self.choose(item.attempt_id, place)
             scores = Logprobs(-place / 8, ((token, -place / 8), (demo().vocabulary.eos[0], -9.0)))
             tokens.append(msgspec.structs.replace(item, token=token, logprobs=scores))
         return msgspec.structs.replace(result, tokens=tuple(tokens))
@@ -143,7 +144,7 @@ class Babbler(ScriptedExecutor):
         super().open(step)
         for new_request in step.new_requests:
             mask = GrammarMask(new_request, demo_masks(), SIZE)
-            self.samplers[new_request.request] = SamplingState(
+            self.samplers[new_request.request_id] = SamplingState(
                 new_request.sampling, SIZE, None, mask, new_request.task
             )
 

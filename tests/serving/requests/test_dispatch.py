@@ -227,7 +227,7 @@ async def test_tokens_that_come_twice_or_late_are_dropped(clock: MockClock) -> N
                     cluster.nodes["b"].executors[-1].die("killed by signal 9")
         assert (text, tokens) == (expected("echo", 30, 2), 30)
         assert answer.recoveries == 1
-        assert len({frame.request for _, frame in seen}) == 2
+        assert len({frame.attempt_id for _, frame in seen}) == 2
 
 
 async def test_more_tokens_than_were_asked_for_are_dropped(clock: MockClock) -> None:

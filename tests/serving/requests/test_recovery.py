@@ -216,10 +216,10 @@ async def test_request_stops_early_when_cancel_arrives_before_submit(clock: Mock
         for node in cluster.nodes.values():
             node.pace = 0.1
         network = cluster.nodes["c"].network
-        await network.send("a", Cancel(request="x.1"))
+        await network.send("a", Cancel(attempt_id="x.1"))
         submission = Submission(
             pipeline=plan.models[0].pipelines[0].id,
-            request="x.1",
+            attempt_id="x.1",
             tokens=(1, 2),
             generated=0,
             max_new=400,

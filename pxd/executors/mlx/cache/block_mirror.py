@@ -90,8 +90,8 @@ class BlockMirror:
     def num_segments(self) -> int:
         return len(self._segments)
 
-    def segment_of(self, request: int) -> int:
-        return self._segment_ids[request]
+    def segment_of(self, request_id: int) -> int:
+        return self._segment_ids[request_id]
 
     def locate(self, block: int) -> BlockLocation | None:
         """Return the segment that holds a block, and the block's index in it."""
@@ -135,7 +135,7 @@ class BlockMirror:
         """
         runs = _merge_runs(self._locations[block] for block in new_request.hits)
         self._segments[self._next_segment_id] = _Segment()
-        self._segment_ids[new_request.request] = self._next_segment_id
+        self._segment_ids[new_request.request_id] = self._next_segment_id
         self._next_segment_id += 1
         return runs
 
@@ -143,7 +143,7 @@ class BlockMirror:
         """Assign blocks to their requests' segments; returns the emptied segments."""
         emptied = []
         for allocation in new_blocks:
-            segment_id = self._segment_ids.get(allocation.request)
+            segment_id = self._segment_ids.get(allocation.request_id)
             if segment_id is None:
                 continue  # The request is not open here.
             segment = self._segments[segment_id]
@@ -174,19 +174,19 @@ class BlockMirror:
         """`unassign` all blocks with an id of `first` or more."""
         return self.unassign([block for block in self._locations if block >= first])
 
-    def release(self, requests: Iterable[int]) -> list[int]:
+    def release(self, request_ids: Iterable[int]) -> list[int]:
         """End requests; returns the emptied segments. Unknown requests are ignored."""
         emptied = []
-        for request in requests:
-            segment_id = self._segment_ids.pop(request, None)
+        for request_id in request_ids:
+            segment_id = self._segment_ids.pop(request_id, None)
             if segment_id is not None:
                 self._segments[segment_id].is_running = False
                 emptied += self._drop_if_empty(segment_id)
         return emptied
 
-    def discard(self, request: int) -> None:
+    def discard(self, request_id: int) -> None:
         """Forget a request's segment, whose content is lost. Unknown requests are ignored."""
-        segment_id = self._segment_ids.pop(request, None)
+        segment_id = self._segment_ids.pop(request_id, None)
         if segment_id is None:
             return
         for index, block in enumerate(self._segments.pop(segment_id).blocks):

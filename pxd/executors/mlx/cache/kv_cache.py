@@ -67,9 +67,9 @@ class MlxKVCache:
 
     # Batching: the runner calls these to get the caches for a forward pass.
 
-    def unbatch_request(self, request: int) -> Caches:
+    def unbatch_request(self, request_id: int) -> Caches:
         """Take a request out of any batch, and return its caches, with a batch size of 1."""
-        return unbatch(self._requests[request])
+        return unbatch(self._requests[request_id])
 
     def plan_decode_batches(self, lengths: Mapping[int, int], weight_bytes: int) -> list[list[int]]:
         """Divide decoding requests into batches, and make room for their padding.
@@ -80,7 +80,7 @@ class MlxKVCache:
         """
         if not self._kv_bytes_per_token:
             return [list(lengths)]  # No KV, or none of known size, so padding does not matter.
-        decoding = {self._requests[request]: length for request, length in lengths.items()}
+        decoding = {self._requests[request_id]: length for request_id, length in lengths.items()}
 
         # A batch with a member that is not decoding now stays as it is, and keeps its padding.
         padding_budget = self._count_unallocated_tokens()
@@ -99,20 +99,20 @@ class MlxKVCache:
                 batch.dissolve()
         if self._prefix_cache is not None:
             self._prefix_cache.copy_hits_and_compact(hits={}, max_garbage=padding_budget - padding)
-        return [[entry.request for entry in group] for group in groups]
+        return [[entry.request_id for entry in group] for group in groups]
 
     def merge_into_batch(
-        self, requests: Sequence[int], *, in_order: bool = False
+        self, request_ids: Sequence[int], *, in_order: bool = False
     ) -> tuple[list[int], Caches]:
         """Merge the caches of requests. Returns the request in each row, and the batch caches.
 
-        The rows follow the order of `requests` only if `in_order` is set, which may cost a copy.
+        The rows follow the order of `request_ids` only if `in_order` is set, which may cost a copy.
         """
-        members = [self._requests[request] for request in requests]
+        members = [self._requests[request_id] for request_id in request_ids]
         batch = merge_into_batch(members)
         if in_order and batch.members != members:
             batch.reorder(members)
-        return [member.request for member in batch.members], batch.caches
+        return [member.request_id for member in batch.members], batch.caches
 
     # The life cycle of requests. For each step, the engine calls `free`, `check`, `open` and, after
     # rejected drafts, `truncate`. It then runs the forward pass, and calls `commit`.
@@ -131,9 +131,9 @@ class MlxKVCache:
         hits = self._prefix_cache.assign(step) if self._prefix_cache is not None else {}
         for new in step.new_requests:
             caches = self._stage.make_caches()
-            self._requests[new.request] = RequestCaches(new.request, new.cached, caches)
+            self._requests[new.request_id] = RequestCaches(new.request_id, new.cached, caches)
         for allocation in step.new_blocks:
-            if (entry := self._requests.get(allocation.request)) is not None:
+            if (entry := self._requests.get(allocation.request_id)) is not None:
                 entry.num_blocks += len(allocation.blocks)
         unused_tokens = self._shrink_padding_to_fit()
         if self._prefix_cache is not None:
@@ -170,8 +170,8 @@ class MlxKVCache:
     def block_table(self, _request: int) -> Sequence[int]:
         return ()  # KV is not addressed by block.
 
-    def truncate(self, request: int, length: int) -> None:
-        entry = self._requests[request]
+    def truncate(self, request_id: int, length: int) -> None:
+        entry = self._requests[request_id]
         if length < entry.seq_len:
             for cache in state.get_kv_caches(unbatch(entry)):
                 cache.trim(entry.seq_len - length)
@@ -180,38 +180,42 @@ class MlxKVCache:
             entry.seq_len = length
         entry.draft_states = None
 
-    def commit(self, request: int, _start: int, end: int) -> None:
-        self._requests[request].seq_len = end
+    def commit(self, request_id: int, _start: int, end: int) -> None:
+        self._requests[request_id].seq_len = end
 
-    def free(self, requests: Collection[int]) -> None:
+    def free(self, request_ids: Collection[int]) -> None:
         """End requests, and keep their KV as prefixes."""
-        ended = [self._requests.pop(request) for request in requests if request in self._requests]
+        ended = [
+            self._requests.pop(request_id)
+            for request_id in request_ids
+            if request_id in self._requests
+        ]
         if self._prefix_cache is not None:
             for entry in ended:
                 self._prefix_cache.release(entry)
         free_caches(ended)
 
-    def discard(self, requests: Collection[int]) -> Collection[int]:
+    def discard(self, request_ids: Collection[int]) -> Collection[int]:
         """Drop the requests of a failed step. Return the others that were lost with them."""
-        batch_mates = self._find_batch_mates(requests)
-        for request in (*requests, *batch_mates):
-            if (entry := self._requests.pop(request, None)) is not None:
+        batch_mates = self._find_batch_mates(request_ids)
+        for request_id in (*request_ids, *batch_mates):
+            if (entry := self._requests.pop(request_id, None)) is not None:
                 entry.batch = entry.caches = None
             if self._prefix_cache is not None:
-                self._prefix_cache.discard(request)
+                self._prefix_cache.discard(request_id)
         mx.clear_cache()
         return batch_mates
 
-    def _find_batch_mates(self, requests: Collection[int]) -> list[int]:
-        """Return the other requests whose KV is in the same arrays as that of `requests`."""
+    def _find_batch_mates(self, request_ids: Collection[int]) -> list[int]:
+        """Return the other requests whose KV is in the same arrays as that of `request_ids`."""
         batch_mates = []
-        for request in requests:
-            entry = self._requests.get(request)
+        for request_id in request_ids:
+            entry = self._requests.get(request_id)
             if entry is None or entry.batch is None:
                 continue
             for member in entry.batch.members:
-                if member.request not in requests and member.request not in batch_mates:
-                    batch_mates.append(member.request)
+                if member.request_id not in request_ids and member.request_id not in batch_mates:
+                    batch_mates.append(member.request_id)
         return batch_mates
 
     def clear(self) -> None:
@@ -280,34 +284,34 @@ class MlxKVCache:
                 serialized.append(data.ljust(self.spec.block_bytes, b"\0"))
         return serialized
 
-    def write(self, request: int, index: int, data: Sequence[Buffer]) -> None:
+    def write(self, request_id: int, index: int, data: Sequence[Buffer]) -> None:
         """Append blocks from `read` to a request that has `index` full blocks."""
         layout = self._get_layout()
-        serialization.append_kv_blocks(self.unbatch_request(request), layout, data)
-        self.commit(request, index * BLOCK_TOKENS, (index + len(data)) * BLOCK_TOKENS)
+        serialization.append_kv_blocks(self.unbatch_request(request_id), layout, data)
+        self.commit(request_id, index * BLOCK_TOKENS, (index + len(data)) * BLOCK_TOKENS)
 
     # The state of recurrent and sliding-window layers. It is serialized into checkpoints for
     # the prefix cache, and snapshotted on the device to roll back rejected draft tokens.
 
-    def read_state(self, request: int) -> Buffer:
-        entry = self._requests[request]
+    def read_state(self, request_id: int) -> Buffer:
+        entry = self._requests[request_id]
         return serialization.serialize_state(unbatch(entry), self._get_layout(), entry.seq_len)
 
-    def write_state(self, request: int, data: Buffer) -> None:
-        entry = self._requests[request]
+    def write_state(self, request_id: int, data: Buffer) -> None:
+        entry = self._requests[request_id]
         serialization.load_state(unbatch(entry), self._get_layout(), data, entry.seq_len)
 
-    def record_draft_states(self, request: int) -> AbstractContextManager[None]:
+    def record_draft_states(self, request_id: int) -> AbstractContextManager[None]:
         """Let the next `truncate` roll back the state of the pass that this block builds."""
-        entry = self._requests[request]
+        entry = self._requests[request_id]
         entry.draft_states = DraftStates(unbatch(entry))
         return entry.draft_states.record()
 
-    def snapshot(self, request: int) -> object:
-        return state.snapshot(self.unbatch_request(request))
+    def snapshot(self, request_id: int) -> object:
+        return state.snapshot(self.unbatch_request(request_id))
 
-    def restore(self, request: int, snapshot: Any) -> None:
-        state.restore(self.unbatch_request(request), snapshot)
+    def restore(self, request_id: int, snapshot: Any) -> None:
+        state.restore(self.unbatch_request(request_id), snapshot)
 
     def _require_prefix_cache(self) -> PrefixCache:
         if self._prefix_cache is None:

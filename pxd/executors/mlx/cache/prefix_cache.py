@@ -95,19 +95,19 @@ class PrefixCache:
         try:
             self._mirror.check(step.new_requests, lengths)
         except MirrorError as error:
-            new = tuple(new_request.request for new_request in step.new_requests)
+            new = tuple(new_request.request_id for new_request in step.new_requests)
             raise StepRejected("bad-step", str(error), new) from error
 
     def assign(self, step: Step) -> dict[int, list[BlockRun]]:
         """Give blocks to their new owners. Returns the prefix hits of the new requests."""
         # Locate the hits first: this step may evict or reassign their blocks. Their KV stays in
         # place until `copy_hits_and_compact`.
-        hits = {new.request: self._mirror.open(new) for new in step.new_requests}
+        hits = {new.request_id: self._mirror.open(new) for new in step.new_requests}
         self._mirror.unassign(step.evicted)
         self._mirror.assign(step.new_blocks)
         if step.new_blocks or step.evicted:
             self._recount()
-        return {request: runs for request, runs in hits.items() if runs}
+        return {request_id: runs for request_id, runs in hits.items() if runs}
 
     def move(self, moves: Mapping[int, int]) -> None:
         self._mirror.move(moves)
@@ -162,8 +162,8 @@ class PrefixCache:
                 )
         finally:
             self._recount()
-        for request, arrays in zip(hits, prefix_copies, strict=True):
-            _set_kv(self._requests[request], arrays)
+        for request_id, arrays in zip(hits, prefix_copies, strict=True):
+            _set_kv(self._requests[request_id], arrays)
 
     def _find_live_spans(self, segments: Sequence[int]) -> list[tuple[int, _Span]]:
         """Return the spans of retained segments that hold live blocks, each with its segment."""
@@ -238,28 +238,30 @@ class PrefixCache:
             if location is None:
                 result.append((None, -1))
             elif location.segment in running:
-                result.append((running[location.segment].request, location.block_index))
+                result.append((running[location.segment].request_id, location.block_index))
             else:
                 result.append((None, location.block_index))
         return result
 
     def _get_running_by_segment(self) -> dict[int, RequestCaches]:
         """Return the running requests by their segment ids."""
-        return {self._mirror.segment_of(entry.request): entry for entry in self._requests.values()}
+        return {
+            self._mirror.segment_of(entry.request_id): entry for entry in self._requests.values()
+        }
 
     def release(self, entry: RequestCaches) -> None:
         """Keep the KV of a request that ends. Call this before its caches are dropped."""
-        segment = self._mirror.segment_of(entry.request)
-        emptied = self._mirror.release([entry.request])
+        segment = self._mirror.segment_of(entry.request_id)
+        emptied = self._mirror.release([entry.request_id])
         if not emptied and entry.seq_len:
             caches = get_kv_caches(unbatch(entry))
             arrays = [array for cache in caches for array in (cache.keys, cache.values)]
             self._retained[segment] = [_KVChunk(0, entry.seq_len, arrays)]
             self._add_to_count(segment)
 
-    def discard(self, request: int) -> None:
+    def discard(self, request_id: int) -> None:
         """Record that a request's caches are lost."""
-        self._mirror.discard(request)
+        self._mirror.discard(request_id)
 
 
 def _set_kv(request: RequestCaches, arrays: Sequence[mx.array]) -> None:

@@ -27,7 +27,7 @@ class RequestCaches:
     One of `caches` and `batch` is set. Both are None once the request is dropped.
     """
 
-    request: int
+    request_id: int
     seq_len: int
     caches: Caches | None
     batch: "DecodeBatch | None" = None
@@ -130,7 +130,7 @@ def unbatch(request: RequestCaches) -> Caches:
     if request.batch is not None:
         request.batch.remove([request], keep_caches=True)
     if request.caches is None:
-        raise RuntimeError(f"request {request.request} has lost its caches")
+        raise RuntimeError(f"request {request.request_id} has lost its caches")
     return request.caches
 
 
