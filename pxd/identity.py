@@ -173,7 +173,7 @@ class NodeState(msgspec.Struct, frozen=True, kw_only=True):
     drained: bool = False
     drain_forced: bool = False
     drained_until: Annotated[float, msgspec.Meta(ge=0, le=1e11)] = 0.0
-    """The state of `pxd drain`; these three fields are as in `NodeRecord`."""
+    """The state of `pxd drain`. Existing files have two flags for `NodeRecord.drain`."""
     trusted: tuple[str, ...] = ()
     """The sources of models whose remote code may run on this node."""
 

@@ -44,7 +44,7 @@ async def test_concatenated_frames_round_trip_through_read_frame() -> None:
         (wire.Output(attempt_id="r", index=0, tokens=(1, 2), finish="stop"), b""),
         (wire.Output(attempt_id="r", index=0, tokens=(1,), logprobs=(wire.Logprobs(-1.5),)), b""),
         (wire.Cancel(attempt_id="r"), b""),
-        (wire.Weights(number=1, size=3), b"abc"),
+        (wire.Weights(read_id=1, size=3), b"abc"),
     ]
     data = b"".join(wire.encode(header, len(body)) + body for header, body in frames)
     read = reader(data)
@@ -76,15 +76,15 @@ def test_decode_prefix_rejects_empty_header_and_oversized_lengths(
 
 def test_encode_rejects_body_over_limit() -> None:
     with pytest.raises(wire.WireError, match="too large"):
-        wire.encode(step(), 100, wire.Limits(body=99))
+        wire.encode(step(), 100, wire.Limits(body_bytes=99))
 
 
 @pytest.mark.parametrize("size", [0, 3, 5])
 def test_weights_frame_with_mismatched_or_oversized_body_is_refused(size: int) -> None:
-    header = msgspec.msgpack.encode(wire.Weights(number=1, size=4))
+    header = msgspec.msgpack.encode(wire.Weights(read_id=1, size=4))
     with pytest.raises(wire.WireError, match="body of"):
         wire.decode_header(header, size, wire.frame_decoder)
-    large = msgspec.msgpack.encode(wire.Weights(number=1, size=wire.MAX_WEIGHTS_BYTES + 1))
+    large = msgspec.msgpack.encode(wire.Weights(read_id=1, size=wire.MAX_WEIGHTS_BYTES + 1))
     with pytest.raises(wire.WireError, match="bad header"):
         wire.decode_header(large, wire.MAX_WEIGHTS_BYTES + 1, wire.frame_decoder)
 
@@ -160,7 +160,9 @@ def test_sampling_out_of_bounds_is_refused(sampling: dict[str, object]) -> None:
 def test_decode_header_requires_body_size_equal_to_tensor_nbytes(
     tensor: dict[str, object], size: int
 ) -> None:
-    header = msgspec.msgpack.encode({"type": "filler", "number": 1, "round": 0, "tensor": tensor})
+    header = msgspec.msgpack.encode(
+        {"type": "filler", "measurement_id": 1, "round": 0, "tensor": tensor}
+    )
     assert wire.decode_header(header, size, wire.frame_decoder).tensor.nbytes == size
     for wrong in (size - 1, size + 1):
         with pytest.raises(wire.WireError, match="body of"):
@@ -175,7 +177,9 @@ def test_decode_header_requires_body_size_equal_to_tensor_nbytes(
     ],
 )
 def test_an_invalid_tensor_is_refused(tensor: dict[str, object]) -> None:
-    header = msgspec.msgpack.encode({"type": "filler", "number": 1, "round": 0, "tensor": tensor})
+    header = msgspec.msgpack.encode(
+        {"type": "filler", "measurement_id": 1, "round": 0, "tensor": tensor}
+    )
     with pytest.raises(wire.WireError, match="bad header"):
         wire.decode_header(header, 0, wire.frame_decoder)
 

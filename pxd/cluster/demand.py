@@ -46,27 +46,29 @@ def _update_use(
 ) -> ModelUse:
     """Return a model's new use, from its `demands` by node and those of them that `changed`."""
     waiting_since = None
-    if any(demand.waiting for demand in demands.values()):
+    if any(demand.has_waiting for demand in demands.values()):
         waiting_since = now if before.waiting_since is None else before.waiting_since
-    busy = [demand for demand in demands.values() if demand.running or demand.waiting]
+    busy = [demand for demand in demands.values() if demand.has_running or demand.has_waiting]
     prompts = (
         prompt
         for demand in demands.values()
-        if demand.waiting
+        if demand.has_waiting
         for prompt in demand.prompts or (WaitingPrompt(demand.tokens),)
     )
     use = msgspec.structs.replace(
         before,
         waiting_since=waiting_since,
         waiting_prompts=frozenset(prompts),
-        running=any(demand.running for demand in demands.values()),
+        running=any(demand.has_running for demand in demands.values()),
         context_needed=max((demand.tokens for demand in busy or demands.values()), default=0),
-        stops=frozenset((node, demand.stop) for node, demand in demands.items() if demand.stop),
+        stops=frozenset(
+            (node, demand.stop_serial) for node, demand in demands.items() if demand.stop_serial
+        ),
     )
     # Restart the idle time. `is_busy` can change without a changed demand, when a node dies.
     if changed or use.is_busy != before.is_busy:
         keep_alives = [
-            math.inf if demand.keep_alive is None else demand.keep_alive for demand in changed
+            math.inf if demand.keep_alive_s is None else demand.keep_alive_s for demand in changed
         ]
         keep_alive = max(keep_alives, default=before.keep_alive)
         use = msgspec.structs.replace(use, used_at=now, keep_alive=keep_alive)

@@ -29,7 +29,7 @@ def make_former_member(
     record: NodeRecord, state: FormerState, incarnation: int, at: float
 ) -> FormerMember:
     """Build the entry for a node that has gone, from its last record. `at` is Unix time."""
-    if record.leaves_for_good:
+    if record.departure == "uninstall":
         return FormerMember(record.id, incarnation, "forgotten", at)
     device = record.devices[0] if record.devices else None
     device_label = f"{device.kind}: {device.name}".removesuffix(": ")[:64] if device else ""
@@ -40,14 +40,14 @@ def make_former_member(
         id=record.id,
         incarnation=incarnation,
         state=state,
-        at=at,
+        ended_at=at,
         name=record.name,
         device=device_label,
-        memory=record.memory,
+        offered_bytes=record.memory,
         machine=_machine_digest(record),
         models=tuple(models),
         devices=record.devices,
-        memory_setting=record.memory_setting,
+        memory_setting_bytes=record.memory_setting_bytes,
         max_layers=record.max_layers,
     )
 
@@ -73,7 +73,9 @@ def merge(
         current = merged.get(entry.id)
         if current is None or _precedence(entry) > _precedence(current):
             # Another node's clock may be ahead.
-            merged[entry.id] = entry if entry.at <= now else msgspec.structs.replace(entry, at=now)
+            merged[entry.id] = (
+                entry if entry.ended_at <= now else msgspec.structs.replace(entry, ended_at=now)
+            )
     if not merged:
         return ()
     # A member with the same name and addresses is the same machine under a new identity.
@@ -83,7 +85,7 @@ def merge(
         for entry in merged.values()
     ]
     # The front of the list is evicted: machines that left on purpose, then the oldest.
-    entries.sort(key=lambda entry: (entry.state != "left", entry.at, entry.id))
+    entries.sort(key=lambda entry: (entry.state != "left", entry.ended_at, entry.id))
     machines = [entry for entry in entries if entry.state != "forgotten"][-MAX_FORMER_MEMBERS:]
     tombstones = [entry for entry in entries if entry.state == "forgotten"][-MAX_FORMER_MEMBERS:]
     return (*machines, *tombstones)

@@ -32,7 +32,7 @@ def storable_layers(record: NodeRecord, model: str, cost: ModelCost) -> int | No
     Also returns None if the node reports no free space figure.
     """
     stored = next((stored for stored in record.models if stored.name == model), None)
-    if record.free_disk is None or (stored and stored.is_whole):
+    if record.free_disk_bytes is None or (stored and stored.is_whole):
         return None
     # The layers that the node stores already count as available.
     room = disk_budget(record, stored.revision if stored else "")

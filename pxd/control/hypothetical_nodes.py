@@ -49,20 +49,20 @@ def make_hypothetical_node(name: str, *specs: MachineSpec, ram_gib: float = 0.0)
         devices = [replace(device, gpu=index) for index, device in enumerate(devices)]
     if ram_gib and devices[0].has_own_memory:
         devices.append(_make_device(replace(CPU, memory_gib=ram_gib)))
-    return NodeRecord(id=name, name=name, devices=tuple(devices), reserved=DAEMON_BYTES)
+    return NodeRecord(id=name, name=name, devices=tuple(devices), reserved_bytes=DAEMON_BYTES)
 
 
 def make_former_node(former: FormerMember) -> NodeRecord:
     """Estimate the record of an absent machine. Unknown devices count as one."""
     kinds = {device.kind: device for device in _DEVICES.values()}
     device = kinds.get(former.device.partition(":")[0], _DEVICES["cuda"])
-    device = replace(device, memory=former.memory, offer=former.memory)
+    device = replace(device, memory=former.offered_bytes, offer=former.offered_bytes)
     return NodeRecord(
         id=former.id,
         name=former.name,
         devices=former.devices or (device,),
-        reserved=DAEMON_BYTES,
-        memory_setting=former.memory_setting,
+        reserved_bytes=DAEMON_BYTES,
+        memory_setting_bytes=former.memory_setting_bytes,
         max_layers=former.max_layers,
     )
 
@@ -70,7 +70,9 @@ def make_former_node(former: FormerMember) -> NodeRecord:
 def without_other_programs(record: NodeRecord) -> NodeRecord:
     """Estimate a node's record once other programs have freed their memory."""
     ram_offer = sum(device.offer for device in record.devices if not device.has_own_memory)
-    allowed = record.memory_setting - record.memory if record.memory_setting else math.inf
+    allowed = (
+        record.memory_setting_bytes - record.memory if record.memory_setting_bytes else math.inf
+    )
     devices = []
     for device in record.devices:
         idle_offer = _estimate_offer(device) + device.carve_out

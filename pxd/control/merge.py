@@ -140,7 +140,7 @@ def _preference(model: ModelPlan, snapshot: Snapshot) -> _Preference:
     loaded = _loaded_pipelines(model, snapshot.members)
     has_revision = settings.is_current(model.name, model.spec.revision)
     has_options = model.options == settings.for_model(model.name).options
-    num_requests = sum(snapshot.members[pipeline.head].record.running for pipeline in loaded)
+    num_requests = sum(snapshot.members[pipeline.head].record.num_running for pipeline in loaded)
     num_stages = sum(len(pipeline.stages) for pipeline in loaded)
     return _Preference(
         has_current_revision=model.spec.is_known and has_revision,

@@ -199,7 +199,7 @@ class _Residency:
         if not has_kv and not self._snapshot.usage_of(name).is_busy:
             return False  # It is repaired only for a request.
         nodes = {node for pipeline in model.all_pipelines for node in pipeline.nodes}
-        is_draining = any(members[node].record.drained for node in nodes & members.keys())
+        is_draining = any(members[node].record.is_drained for node in nodes & members.keys())
         others = (other for other in self._snapshot.uses if other != name)
         wait_s = SPARE_TTL_S if model.suspended else NO_FIT_S
         use = self._snapshot.usage_of(name)

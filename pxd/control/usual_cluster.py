@@ -44,15 +44,15 @@ class UsualCluster(NamedTuple):
     def _describe(self, node: NodeRecord) -> str:
         if any(node.id == other.id for other in self.present):
             return f"{node.name} (in use by other programs)"
-        return f"{node.name} ({'drained' if node.drained else 'offline'})"
+        return f"{node.name} ({'drained' if node.is_drained else 'offline'})"
 
 
 def find_usual_cluster(members: Members, absent: Iterable[FormerMember] = ()) -> UsualCluster:
     """An `absent` machine counts until the owner has it forgotten."""
-    records = {former.id: make_former_node(former) for former in absent if former.memory}
+    records = {former.id: make_former_node(former) for former in absent if former.offered_bytes}
     records |= {peer: member.record for peer, member in members.items() if member.is_live}
     nodes = [
-        replace(without_other_programs(record), slow=0.0, quarantined=())
+        replace(without_other_programs(record), slowdown=0.0, quarantined=())
         for _, record in sorted(records.items())
         if record.devices
     ]

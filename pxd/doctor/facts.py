@@ -120,7 +120,9 @@ def gather_facts(
     }
     names = disambiguate_names({peer: member.record.name for peer, member in members.items()})
     relayed = network.relayed()
-    bandwidths = {link.peer: link.bandwidth for link in own_record.links if link.bandwidth > 0}
+    bandwidths = {
+        link.peer: link.bandwidth_gbs for link in own_record.links if link.bandwidth_gbs > 0
+    }
     peers = []
     for peer, member in members.items():
         if peer == network.peer_id:

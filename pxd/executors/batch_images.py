@@ -50,7 +50,7 @@ class BatchImages:
         """
         if not any(images):
             return None
-        num_tokens = sum(row.count for row in rows)
+        num_tokens = sum(row.num_tokens for row in rows)
         rope = np.empty((3, num_tokens), np.int64)
         ends = np.empty(num_tokens, np.int64)
         indices: list[int] = []
@@ -58,12 +58,12 @@ class BatchImages:
         row_start = 0
         has_bidirectional_image = False
         for row, spans in zip(rows, images, strict=True):
-            positions = np.arange(row.position, row.position + row.count)
-            rope[:, row_start : row_start + row.count] = rope_positions(positions, spans)
-            ends[row_start : row_start + row.count] = positions
+            positions = np.arange(row.position, row.position + row.num_tokens)
+            rope[:, row_start : row_start + row.num_tokens] = rope_positions(positions, spans)
+            ends[row_start : row_start + row.num_tokens] = positions
             for span in spans:
                 overlap_start = max(span.start, row.position)
-                overlap_end = min(span.end, row.position + row.count)
+                overlap_end = min(span.end, row.position + row.num_tokens)
                 if overlap_start >= overlap_end:
                     continue
                 in_batch = range(
@@ -76,7 +76,7 @@ class BatchImages:
                 if encoded is not None:
                     in_image = slice(overlap_start - span.start, overlap_end - span.start)
                     embeddings.append(encoded[span.digest][:, in_image])
-            row_start += row.count
+            row_start += row.num_tokens
         has_mrope = any(span.rows for spans in images for span in spans)
         if not (has_mrope or has_bidirectional_image or embeddings):
             return None
@@ -102,7 +102,7 @@ def rope_positions(positions: NDArray[np.int64], spans: Sequence[ImageSpan]) -> 
         # All three axes start at the image's position. Row and column add the place in the grid.
         rope[:, low:high] = span.start - shift
         rope[1:, low:high] += np.divmod(positions[low:high] - span.start, span.columns)
-        positions_saved = span.count - max(span.rows, span.columns)
+        positions_saved = span.num_tokens - max(span.rows, span.columns)
         rope[:, high:] -= positions_saved
         shift += positions_saved
     return rope

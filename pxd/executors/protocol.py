@@ -170,7 +170,7 @@ class MemoryReport(msgspec.Struct, frozen=True, kw_only=True):
     held: Count = 0  # blocks of those requests
     kept: Count = 0  # blocks of requests that have ended
     has_lost_drafter: bool = False  # it has failed since the cache was built
-    offload_room: Count | None = None  # see `StageReport`
+    num_fitting_slots: Count | None = None  # see `StageReport`
 
 
 class ModelDescription(msgspec.Struct, frozen=True, kw_only=True):

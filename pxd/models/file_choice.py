@@ -232,7 +232,9 @@ def _build_plan_inputs(
     """Build the planner's inputs. Leave out what changes by the minute, as a download should not
     depend on it."""
     # Disks are left out: the model may already be on them, under another name.
-    capable_nodes = (replace(node, free_disk=None) for node in nodes if repository.runs_on(node))
+    capable_nodes = (
+        replace(node, free_disk_bytes=None) for node in nodes if repository.runs_on(node)
+    )
     inputs = inputs_from_records(repository.id, cost, capable_nodes)
     return replace(with_rated_speeds(inputs), links=())
 

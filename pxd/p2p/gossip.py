@@ -9,8 +9,8 @@ about itself.
 
 Invariants (`tests/p2p/test_gossip.py`):
 - `_dispatch` never awaits or nests. So handlers see events in order, even if they call `update`.
-- This node announces that it leads only after it has tried to store the term: publish `leads`, and
-  not `_leadership.leads`.
+- This node announces that it leads only after it has tried to store the term: publish
+  `leader_term`, and not `_leadership.leader_term`.
 """
 
 import logging
@@ -122,14 +122,14 @@ class Gossip:
         return self._leadership.term
 
     @property
-    def leads(self) -> int:
+    def leader_term(self) -> int:
         """The term in which this node is in office; 0 if it is not.
 
         A new term is hidden until it is on disk, so that this node cannot reuse it after a restart.
         If the write fails, the term counts anyway: a bad disk must not stop the leader.
         """
-        leads = self._leadership.leads
-        return leads if leads <= self._usable_term else 0
+        term = self._leadership.leader_term
+        return term if term <= self._usable_term else 0
 
     def on_event(self, handler: Callable[[GossipEvent], None]) -> None:
         """Call `handler` with every event after it took effect. It must not block.
@@ -199,16 +199,16 @@ class Gossip:
 
     async def _hand_over(self) -> None:
         """Return when another member is known to lead instead of this one, or none ever will."""
-        own_term = self._leadership.leads
+        own_term = self._leadership.leader_term
         if not own_term:
             return
-        self.update(leaving=True)
+        self.update(departure=self.record.departure or "stop")
         while self._leadership.leader is not None and not self._has_leader_after(own_term):
             await self.wait_changed()
 
     def _has_leader_after(self, term: int) -> bool:
         return any(
-            member.is_live and member.record.leads > term for member in self.members.values()
+            member.is_live and member.record.leader_term > term for member in self.members.values()
         )
 
     async def _say_goodbye(self, peer: str, message: GossipMessage, timeout: float) -> None:
@@ -277,8 +277,8 @@ class Gossip:
         previous_term = self._usable_term
         self._usable_term = term
         # If the term in which this node leads has just become usable, report it now.
-        if previous_term < self._leadership.leads <= term:
-            self._emit(TookOffice(self._leadership.leader, self._leadership.leads))
+        if previous_term < self._leadership.leader_term <= term:
+            self._emit(TookOffice(self._leadership.leader, self._leadership.leader_term))
         self._dispatch()
         return stored
 
@@ -317,7 +317,9 @@ class Gossip:
             )
         for event in events:
             self._handle(event)
-        membership.update(seniority=leadership.seniority, term=leadership.term, leads=self.leads)
+        membership.update(
+            seniority=leadership.seniority, term=leadership.term, leader_term=self.leader_term
+        )
         for ignored in membership.take_ignored():
             level = logging.DEBUG if ignored.reason == "flood" else logging.WARNING
             log.log(level, _IGNORED_TEXTS[ignored.reason], ignored.peer, ignored.node)

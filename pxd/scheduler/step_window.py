@@ -9,7 +9,7 @@ A step's *outcome* is the `Sampled` of the last stage, or the `Nack` of the stag
 failed. The head takes outcomes in order, and thereby *acknowledges* them.
 
 Invariants (`tests/scheduler/test_step_window.py`):
-- A stage runs a step only right after the one that it `follows`. If it has lost the session, it
+- A stage runs a step only right after its `previous_step`. If it has lost the session, it
   refuses, and the head begins a new one.
 - A session's first step is empty, and travels alone. It is the only one that a stage takes without
   having the session, and a stage that restarts may run it twice.
@@ -102,7 +102,7 @@ class HeadWindow:
         """Keep the next step, and return it as it is to be sent. Steps are numbered from 0."""
         assert step.step == self._num_acked + len(self._steps)
         follows = step.step - 1 if step.step else None
-        step = replace(step, follows=follows, num_acked=self._num_acked)
+        step = replace(step, previous_step=follows, num_acked_steps=self._num_acked)
         self._steps.append((step, body))
         return step, body
 
@@ -153,8 +153,8 @@ class HeadWindow:
         request = Resend(
             pipeline=self._pipeline,
             session=self.session,
-            num_acked=self._num_acked,
-            oldest_copy=oldest_copy,
+            num_acked_steps=self._num_acked,
+            oldest_copy_event=oldest_copy,
         )
         return [*self._steps, (request, b"")]
 
@@ -181,20 +181,20 @@ class StageWindow:
     def admit(self, step: Step) -> Literal["run", "drop", "gap"]:
         """Say what to do with a step. At a "gap", drop it, and report a loss to the head."""
         if not self._holds(step.session):
-            if step.follows is not None or step.session in self._ended_sessions:
+            if step.previous_step is not None or step.session in self._ended_sessions:
                 self._refuse(step)
                 return "drop"
             self.end_session()
             self._first_step = step
         elif step.step <= self._last_admitted:
             return "drop"
-        elif step.follows != self._last_admitted:
-            if step.follows is not None and step.follows >= step.num_acked:
+        elif step.previous_step != self._last_admitted:
+            if step.previous_step is not None and step.previous_step >= step.num_acked_steps:
                 return "gap"
             self._refuse(step)  # Nobody keeps the missing step.
             return "drop"
         self._last_admitted = step.step
-        self._forget_acked(step.num_acked)
+        self._forget_acked(step.num_acked_steps)
         return "run"
 
     def add_result(self, result: Step | Outcome, body: Buffer = b"") -> None:
@@ -203,7 +203,7 @@ class StageWindow:
             return
         if isinstance(result, Step):
             # The next stage gets no step that has failed here.
-            result = replace(result, follows=self._last_passed_on)
+            result = replace(result, previous_step=self._last_passed_on)
             self._last_passed_on = result.step
         self._results.append((result, body))
         self._unsent_results.append((result, body))
@@ -222,12 +222,12 @@ class StageWindow:
         """Queue again all that the head may lack, followed by `request` for the next stage."""
         if not self._holds(request.session):
             # Unless the head has acknowledged the first step, that may still come.
-            if request.num_acked or request.session in self._ended_sessions:
+            if request.num_acked_steps or request.session in self._ended_sessions:
                 self._refuse(request)
             return
-        self._forget_acked(request.num_acked)
+        self._forget_acked(request.num_acked_steps)
         self._unsent_reports = deque([self._offloaded] if self._offloaded else [])
-        if (oldest := request.oldest_copy) is not None:
+        if (oldest := request.oldest_copy_event) is not None:
             self._unsent_reports.extend(done for done in self._copies_done if done.event >= oldest)
         self._unsent_results.clear()
         self._unsent_results.extend([*self._results, (request, b"")])

@@ -45,7 +45,7 @@ def describe_demo() -> ModelOnDisk:
     """Describe the built-in model. It is not in the store, so that it runs on a full disk."""
     revision = import_path(DEMO_DIRECTORY, FileHasher()).manifest.revision
     summary = summarize(DEMO_DIRECTORY, revision)
-    return replace(summary, name=DEMO_MODEL, layer_ranges=((0, summary.layers),))
+    return replace(summary, name=DEMO_MODEL, layer_ranges=((0, summary.num_layers),))
 
 
 def proof_state(blobs: Iterable[Blob]) -> ProofState:
@@ -84,11 +84,11 @@ class Inventory:
         published = _sort_served_first(
             replace(record, models=tuple(models[:num_fitting])), situation
         )
-        old_free = -1 if record.free_disk is None else record.free_disk
+        old_free = -1 if record.free_disk_bytes is None else record.free_disk_bytes
         is_close = math.isclose(free, old_free, rel_tol=FREE_DISK_TOLERANCE)
         # The planner adds a model's size to the free space, so both change at once.
         if published != record.models or not is_close:
-            self._cluster.update(models=published, free_disk=free)
+            self._cluster.update(models=published, free_disk_bytes=free)
 
         problem = ""
         if omitted := [model.name for model in models[num_fitting:] if model.name != DEMO_MODEL]:

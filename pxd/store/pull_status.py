@@ -101,9 +101,9 @@ def download_views(records: Iterable[NodeRecord]) -> list[DownloadView]:
             node=record.id,
             model=download.model,
             repository=download.repository,
-            done=min(download.done, download.total),
-            total=download.total,
-            bytes_per_s=download.speed,
+            done=min(download.done_bytes, download.total_bytes),
+            total=download.total_bytes,
+            bytes_per_s=download.bytes_per_s,
         )
         for record in sorted(records, key=lambda record: record.name)
         for download in record.downloads

@@ -37,11 +37,11 @@ def _summarize_copies(
     # complete if possible.
     current = [held for held in copies if table.is_current(name, held.revision)]
     complete = [held for held in current if has_all_layers(held, current)]
-    best = max(complete or current or copies, key=lambda held: (held.layers > 0, held.is_whole))
+    best = max(complete or current or copies, key=lambda held: (held.num_layers > 0, held.is_whole))
     # Use the earliest date: later ones only say when another node fetched the files.
     identical = [held for held in copies if held.revision == best.revision]
     modified = min(
-        (held.details.modified for held in identical if held.details.modified), default=0
+        (held.details.modified_at for held in identical if held.details.modified_at), default=0
     )
     unavailable = set()
     if table.for_model(name).vision == "off" or is_complete_without_vision(identical):
@@ -53,14 +53,14 @@ def _summarize_copies(
     return StoredModel(
         name=best.name,
         source="" if source == name else source,
-        size=best.size,
+        size=best.weight_bytes,
         capabilities=[ability for ability in best.capabilities if ability not in unavailable],
         max_context=best.context,
         complete=bool(complete),
-        is_outdated=not current and best.layers > 0,
+        is_outdated=not current and best.num_layers > 0,
         copies=[_summarize_node(node, held, table) for node, held in by_node.items()],
         revision=best.revision,
-        details=replace(best.details, modified=modified),
+        details=replace(best.details, modified_at=modified),
     )
 
 

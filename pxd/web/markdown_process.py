@@ -19,7 +19,7 @@ from pxd.wire import Limits
 
 log = logging.getLogger(__name__)
 
-FRAME_LIMITS = Limits(header=4 << 20, body=0)
+FRAME_LIMITS = Limits(header_bytes=4 << 20, body_bytes=0)
 IDLE_TIMEOUT_S = 30.0
 
 Style = Literal["colors", "no colors", "guide"]

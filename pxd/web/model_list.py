@@ -56,8 +56,8 @@ def build_disk_items(status: ClusterStatus) -> list[DiskItem]:
 def describe_weights(details: ModelDetails) -> list[str]:
     """Return a model's number of parameters and its quantization, as far as they are known."""
     facts = []
-    if details.parameters:
-        facts.append(f"{format_parameter_count(details.parameters)} parameters")
+    if details.num_parameters:
+        facts.append(f"{format_parameter_count(details.num_parameters)} parameters")
     if details.precision:
         facts.append(details.precision)
     return facts

@@ -23,7 +23,7 @@ MAX_MEMORY_BYTES = 512 << 20
 CPU_LIMIT_S = 30
 POLL_S = 0.05
 MAX_WORKERS = 3
-FRAME_LIMITS = Limits(header=MAX_PDF_BYTES + 1024, body=0)
+FRAME_LIMITS = Limits(header_bytes=MAX_PDF_BYTES + 1024, body_bytes=0)
 TOO_COMPLEX = "The PDF takes too much time or memory to read.\nAttach only the pages that you need."
 
 

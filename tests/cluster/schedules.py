@@ -86,7 +86,7 @@ class Schedule:
             followed = {p.name: p.leadership.leader for p in running}
             return f"{leaders} are in office, followed are {followed}"
         terms = {process.leadership.term for process in running}
-        led = self.simulator.processes[leaders[0]].leadership.leads
+        led = self.simulator.processes[leaders[0]].leadership.leader_term
         if terms != {led}:
             return f"{leaders} leads in term {led}, known are {sorted(terms)}"
         for process in running:

@@ -87,10 +87,10 @@ class Process:
         return self.membership.members
 
     @property
-    def leads(self) -> int:
+    def leader_term(self) -> int:
         """As in `Gossip`: a term counts once it is persisted."""
-        leads = self.leadership.leads
-        return leads if leads <= self._persisted_term else 0
+        term = self.leadership.leader_term
+        return term if term <= self._persisted_term else 0
 
     def happened(self, kind: str, node: str | None = None) -> list[float]:
         """Times at which this process saw a member event."""
@@ -165,9 +165,9 @@ class Process:
 
     def leave(self) -> None:
         """As `Gossip.leave`: who leads waits a moment for another one to take over."""
-        if self.leadership.leads:
-            self._leaving_led = self.leadership.leads
-            self.membership.update(leaving=True)
+        if self.leadership.leader_term:
+            self._leaving_led = self.leadership.leader_term
+            self.membership.update(departure="stop")
             self.after(HAND_OVER_S, self._say_goodbye)
         else:
             self._say_goodbye()
@@ -215,7 +215,9 @@ class Process:
             self._synced = membership.synced
             conclusions = leadership.observe(now, membership.members, synced=self._synced)
             self._handle(events, conclusions)
-        membership.update(seniority=leadership.seniority, term=leadership.term, leads=self.leads)
+        membership.update(
+            seniority=leadership.seniority, term=leadership.term, leader_term=self.leader_term
+        )
         outbox = membership.take_outbox()
         for peer, message in outbox:
             self._world.send(self, peer, message)
@@ -232,7 +234,7 @@ class Process:
             else:
                 self._tell(conclusion)
         self.plans.follow(events)
-        if self.leads:
+        if self.leader_term:
             self.plans.inputs_changed()
 
     def _tell(self, event: GossipEvent) -> None:
@@ -249,8 +251,8 @@ class Process:
     def _stored(self, incarnation: int, term: int) -> None:
         self.disk.incarnation, self.disk.term = incarnation, term
         before, self._persisted_term = self._persisted_term, term
-        if before < self.leadership.leads <= term:
-            self._tell(TookOffice(self.leadership.leader, self.leadership.leads))
+        if before < self.leadership.leader_term <= term:
+            self._tell(TookOffice(self.leadership.leader, self.leadership.leader_term))
             self.plans.inputs_changed()
         self._persisting = False
         if self._to_persist:
@@ -258,7 +260,7 @@ class Process:
 
     def _is_handed_over(self, led: int) -> bool:
         return self.leadership.leader is None or any(
-            member.is_live and member.record.leads > led for member in self.members.values()
+            member.is_live and member.record.leader_term > led for member in self.members.values()
         )
 
     def _say_goodbye(self) -> None:

@@ -62,7 +62,7 @@ class Host(Protocol):
     name: str
 
     @property
-    def leads(self) -> int: ...
+    def leader_term(self) -> int: ...
     @property
     def members(self) -> Members: ...
     def send(self, peer: str, message: PlanMessage) -> None: ...
@@ -105,17 +105,17 @@ class SimulatedPlans:
 
     def _replan(self, waited_s: float = 0.0) -> None:
         host, current = self._host, self.plan
-        if host.leads and waited_s < MERGE_TIMEOUT_S and not self._fetch_diverged():
+        if host.leader_term and waited_s < MERGE_TIMEOUT_S and not self._fetch_diverged():
             host.after(MERGE_POLL_S, self._replan, waited_s + MERGE_POLL_S)
             return
         plans = [plan for plan in (current, *self._fetched.values()) if plan]
         self._fetched = {}
         self._planning = False
-        if not host.leads or (model := toy_model(plans, host.members)) is None:
+        if not host.leader_term or (model := toy_model(plans, host.members)) is None:
             return
-        again = current is not None and current.epoch.term == host.leads
+        again = current is not None and current.epoch.term == host.leader_term
         version = current.epoch.version + 1 if current is not None and again else 1
-        epoch = Epoch(host.leads, host.name, version)
+        epoch = Epoch(host.leader_term, host.name, version)
         if not current or current.models != (model,) or must_reissue(current, epoch, host.members):
             self._publish(Plan(epoch, (model,), members=reachable_members(host.members)))
 
@@ -127,7 +127,7 @@ class SimulatedPlans:
         holders = {epoch: peer for peer, epoch in diverged_members(self.plan, host.members).items()}
         for epoch in sorted(holders.keys() - self._fetched.keys()):
             host.send(holders[epoch], Pull(MERGE_CALL))
-        return can_merge(holders, self._fetched, host.name, host.leads, host.members)
+        return can_merge(holders, self._fetched, host.name, host.leader_term, host.members)
 
     def _publish(self, plan: Plan) -> None:
         if not self._offer(plan):
@@ -240,4 +240,4 @@ def toy_model(plans: Iterable[Plan], members: Members) -> ModelPlan | None:
 
 
 def _takes_part(member: "Member") -> bool:
-    return member.is_live and not member.record.leaving and member.record.seniority > 0
+    return member.is_live and not member.record.is_leaving and member.record.seniority > 0

@@ -292,7 +292,7 @@ class Simulator:
             id=name,
             name=name[-8:],
             incarnation=disk.incarnation,
-            started=self.now,
+            started_at=self.now,
             seniority=seniority,
             addresses=(f"/ip4/10.0.{number >> 8}.{number & 255}/tcp/4001/p2p/{name}",),
         )

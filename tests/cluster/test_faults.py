@@ -88,7 +88,7 @@ class ClusterUnderFaults(RuleBasedStateMachine):
         for name, process in self.simulator.processes.items():
             assert process.membership.members[name].state == "alive"
             check_history(name, process)
-            assert process.leadership.leads in (0, *range(process.leadership.term + 1))
+            assert process.leadership.leader_term in (0, *range(process.leadership.term + 1))
 
     def teardown(self) -> None:
         if not hasattr(self, "simulator"):

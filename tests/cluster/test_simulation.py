@@ -220,7 +220,7 @@ def test_healed_partition_converges_on_the_leader_with_the_later_term(
     [name] = simulator.in_office()
     assert name == (names[3] if length >= 30 else names[0])
     leader = simulator.processes[name].leadership
-    assert {p.leadership.term for p in simulator.processes.values()} == {leader.leads}
+    assert {p.leadership.term for p in simulator.processes.values()} == {leader.leader_term}
     assert sum(simulator.processes[n].terms_taken() - took[n] for n in names) <= 2
 
 

@@ -52,7 +52,7 @@ async def test_reduced_context_is_restored_only_when_a_request_needs_it(clock: M
     leader.choose("sums")
     assert await settled_context(leader) == shared
     assert leader.model().full_context == CONTEXT
-    leader.record("a", demands=(ModelDemand("sums", 1, waiting=True, tokens=shared + 1),))
+    leader.record("a", demands=(ModelDemand("sums", 1, has_waiting=True, tokens=shared + 1),))
     assert await settled_context(leader) == CONTEXT
 
 
@@ -61,12 +61,12 @@ async def test_growing_conversation_enlarges_the_context_in_one_large_step(
 ) -> None:
     leader = leader_on("cuda")
     leader.choose()
-    other = ModelDemand("other", 1, waiting=True, tokens=100)
+    other = ModelDemand("other", 1, has_waiting=True, tokens=100)
     leader.record("a", demands=(replace(other, name="sums"), other))
     shared = await settled_context(leader)
     contexts = set()
     for tokens in range(shared + 4096, shared + 16_384, 4096):
-        leader.record("a", demands=(ModelDemand("sums", 1, waiting=True, tokens=tokens), other))
+        leader.record("a", demands=(ModelDemand("sums", 1, has_waiting=True, tokens=tokens), other))
         contexts.add(await settled_context(leader))
     assert len(contexts) == 1
     assert contexts.pop() > shared
@@ -83,7 +83,7 @@ async def test_pinned_model_keeps_its_allocated_kv_cache_when_another_loads(
     allocated = min(before.kv_bytes, 12 << 30)
     [report] = leader.cluster.members["a"].record.stages
     leader.record("a", stages=(replace(report, built=Cache(allocated, CONTEXT)),))
-    leader.record("a", demands=(ModelDemand("other", 1, waiting=True, tokens=CONTEXT),))
+    leader.record("a", demands=(ModelDemand("other", 1, has_waiting=True, tokens=CONTEXT),))
     await settled_context(leader)
     [after] = leader.model().pipelines[0].stages
     assert after.kv_bytes >= allocated
@@ -102,7 +102,7 @@ async def test_beside_a_pinned_model_that_fills_the_card_another_runs_on_the_cpu
     leader.record("a", devices=(replace(card, offer=15 << 30), replace(card, kind="cpu")))
     await settled_context(leader)
     before = leader.model().pipelines[0].stages[0]
-    leader.record("a", demands=(ModelDemand("other", 1, waiting=True, tokens=100),))
+    leader.record("a", demands=(ModelDemand("other", 1, has_waiting=True, tokens=100),))
     assert await settled_context(leader) == before.context
     assert 1 in [stage.device for stage in leader.model("other").pipelines[0].stages]
 
@@ -111,7 +111,7 @@ async def test_long_request_takes_no_context_from_another_pinned_model(clock: Mo
     leader = leader_on("cuda")
     leader.choose("sums", "other")
     shared = await settled_context(leader)
-    leader.record("a", demands=(ModelDemand("other", 1, waiting=True, tokens=CONTEXT),))
+    leader.record("a", demands=(ModelDemand("other", 1, has_waiting=True, tokens=CONTEXT),))
     assert await settled_context(leader) == shared
 
 
@@ -131,7 +131,7 @@ async def test_waiting_requests_get_the_same_pipeline_back_when_a_node_returns(
         leader.device(node, device)
     await settled_context(leader)
     [before] = leader.model().pipelines
-    leader.record("a", demands=(ModelDemand("sums", 1, waiting=True, tokens=100),))
+    leader.record("a", demands=(ModelDemand("sums", 1, has_waiting=True, tokens=100),))
     leader.cluster.members["b"].state = "dead"
     await leader.run_for(10)
     assert not leader.model().pipelines
@@ -151,7 +151,7 @@ async def test_hybrid_stage_layout_fits_the_full_context_without_replanning(
     assert 65_536 < context == leader.model().full_context < CONTEXT
     [before] = leader.model().pipelines
     assert before.stages[0].layout == Layout(batch=1024, requests=5, snapshots=3, state_copies=1)
-    leader.record("a", demands=(ModelDemand("sums", 1, waiting=True, tokens=context),))
+    leader.record("a", demands=(ModelDemand("sums", 1, has_waiting=True, tokens=context),))
     await settled_context(leader)
     assert leader.model().pipelines == (before,)
 
@@ -165,7 +165,7 @@ async def test_blocked_drain_keeps_all_stages_and_suggests_a_smaller_context(
     assert await settled_context(leader) == 65_536
     assert not leader.model().standby
     pipelines = leader.model().pipelines
-    leader.record("b", drained=True)
+    leader.record("b", drain="graceful")
     await leader.run_for(200)
     assert leader.model().retiring == pipelines
     assert "`pxd set sums --context " in leader.reason()

@@ -58,13 +58,13 @@ async def test_nodes_that_join_one_after_the_other_are_planned_together(clock: M
 
 async def test_first_plan_after_a_start_is_not_debounced(clock: MockClock) -> None:
     leader = Leader(Models(description), a=8)
-    leader.described.leads = 0
+    leader.described.leader_term = 0
     async with leading(leader):
         await trio.sleep(10)
         join(leader, "b", 8)
         await trio.sleep(0.6 * QUIET_S)
-        leader.described.leads = 3
-        leader.record("a", leads=3)
+        leader.described.leader_term = 3
+        leader.record("a", leader_term=3)
         assert await seconds_until_planned(leader) < 0.1 * QUIET_S
 
 

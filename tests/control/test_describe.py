@@ -233,7 +233,7 @@ async def test_replica_of_restarting_node_moves_to_idle_node_only_after_timeout(
         leader.obey()
         before = leader.model().placements
         name = leader.model().pipelines[1].head
-        leader.record(name, leaving=True, restarting=True)
+        leader.record(name, departure="restart")
         leader.cluster.members[name].state = "left"
         await leader.run_for(20)
         assert leader.model().placements == before[:1]
@@ -256,7 +256,7 @@ async def test_surviving_replica_node_becomes_standby_once_a_restart_is_overdue(
         await leader.run_for(5)
         leader.obey()
         gone, remaining = leader.model().pipelines[1].stages
-        leader.record(gone.node, leaving=True, restarting=True)
+        leader.record(gone.node, departure="restart")
         leader.cluster.members[gone.node].state = "left"
         await leader.run_for(100)
         assert [standby.node for standby in leader.model().standby] == [remaining.node]

@@ -111,7 +111,9 @@ async def test_the_cpu_holds_only_what_the_gpus_cannot(clock: MockClock) -> None
 
 
 @pytest.mark.parametrize(
-    "change", [{}, {"drained": True}, {"quarantined": (Quarantine("sums", "it dies"),)}], ids=str
+    "change",
+    [{}, {"drain": "graceful"}, {"quarantined": (Quarantine("sums", "it dies"),)}],
+    ids=str,
 )
 async def test_dead_drained_or_quarantined_node_leaves_the_plan_with_all_devices(
     change: dict[str, object], clock: MockClock

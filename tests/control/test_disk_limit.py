@@ -26,11 +26,11 @@ COST = ModelCost(
         pytest.param(1400, ModelOnDisk("other", "a", missing_bytes=800), 4, id="other-download"),
         pytest.param(100, ModelOnDisk("m", managed_bytes=500), 4, id="during-the-download"),
         pytest.param(
-            0, ModelOnDisk("m", layers=10, layer_ranges=((0, 10),)), None, id="users-file"
+            0, ModelOnDisk("m", num_layers=10, layer_ranges=((0, 10),)), None, id="users-file"
         ),
     ],
 )
 def test_the_disk_limits_the_layers(free: int, held: ModelOnDisk, limit: int | None) -> None:
     device = Device(executors=("llama.cpp",), offer=8 << 30)
-    record = NodeRecord(id="a", name="a", devices=(device,), free_disk=free, models=(held,))
+    record = NodeRecord(id="a", name="a", devices=(device,), free_disk_bytes=free, models=(held,))
     assert inputs_from_records("m", COST, [record]).offers[0].max_layers == limit

@@ -17,7 +17,7 @@ from tests.serving.prompts import ask, expected, prompt
 
 async def force(cluster: ServingCluster, name: str) -> None:
     """Its stages end while the plan still has them."""
-    cluster.update(name, drained=True, drain_forced=True)
+    cluster.update(name, drain="forced")
     cluster.nodes[name].stages.reconcile_again()
     await cluster.until(lambda: not cluster.members[name].record.stages)
     assert all(executor.scope.cancel_called for executor in cluster.nodes[name].executors)
@@ -55,7 +55,7 @@ async def test_requests_do_not_wait_for_a_model_that_a_drain_has_stopped(clock: 
             replan_inputs=replan_inputs,
         )
 
-        cluster.update("b", drained=True)
+        cluster.update("b", drain="graceful")
         stays = replace(plan, models=(replace(waiting, retiring=model.pipelines),))
         moves = replace(plan, models=(replace(model, retiring=model.pipelines),))
         assert find_models_blocking_drain("b", stays, cluster.members) == ["sums"]

@@ -20,7 +20,7 @@ def test_plan_inputs_exclude_dead_left_leaving_and_deviceless_nodes() -> None:
         "b": member("b", "suspect"),
         "c": member("c", "dead"),
         "d": member("d", "left"),
-        "e": member("e", leaving=True),
+        "e": member("e", departure="stop"),
         "f": member("f", devices=()),
     }
     inputs = inputs_from_members("m", model_of(4), members)

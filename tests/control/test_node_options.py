@@ -21,8 +21,8 @@ async def test_only_pinned_models_get_fixed_layers(clock: MockClock) -> None:
     [why] = _explain_exclusion_by_fixed_layers(leader.plan, "c")
     assert why.startswith("it holds none of sums: only machines whose `--layers`")
 
-    leader.record("b", drained=True, drain_forced=True)
-    leader.record("a", demands=(ModelDemand("other", 1, waiting=True),))
+    leader.record("b", drain="forced")
+    leader.record("a", demands=(ModelDemand("other", 1, has_waiting=True),))
     await leader.run_for(5)
     assert "`--layers` leave out 1–4 of its 6 layers" in leader.reason()
     assert leader.model("other").pipelines[0].placement[0][1:] == (0, 6)
@@ -30,7 +30,7 @@ async def test_only_pinned_models_get_fixed_layers(clock: MockClock) -> None:
 
 async def test_cluster_without_devices_reports_that_no_machine_has_memory(clock: MockClock) -> None:
     leader = Leader(Models(description), a=0)
-    leader.record("a", devices=(), demands=(ModelDemand("other", 1, waiting=True),))
+    leader.record("a", devices=(), demands=(ModelDemand("other", 1, has_waiting=True),))
     async with trio.open_nursery() as nursery:
         nursery.start_soon(leader.run_for, 20)
         await trio.sleep(5)
@@ -68,5 +68,5 @@ async def test_memory_error_names_the_machine_that_its_setting_limits(clock: Moc
     leader = Leader(Models(description), a=2, b=2)
     await leader.run_for(5)
     assert "Find a model that fits: `pxd search`" in leader.reason()
-    leader.record("b", memory_setting=1 << 30)
+    leader.record("b", memory_setting_bytes=1 << 30)
     assert "Raise the memory limit on b:" in leader.reason()

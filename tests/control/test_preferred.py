@@ -35,7 +35,7 @@ async def join(leader: Leader, ram_gib: float = 0, **machines: str) -> None:
         if name != "a":
             leader.add(name, 1)
         node = make_hypothetical_node(name, find_machine(machine), ram_gib=ram_gib)
-        leader.record(name, devices=node.devices, reserved=node.reserved)
+        leader.record(name, devices=node.devices, reserved_bytes=node.reserved_bytes)
     await leader.run_for(5)
     leader.obey()
     await leader.run_for(5)
@@ -52,7 +52,7 @@ async def restart(leader: Leader) -> Leader:
 async def test_repair_waits_for_a_dead_node_before_moving_layers_to_cpu(clock: MockClock) -> None:
     leader = Leader(Qwen(description), a=1)
     await join(leader, ram_gib=32, a="rtx-5070-ti", b="m4-16")
-    leader.record("a", demands=(ModelDemand("sums", 1, waiting=True),))
+    leader.record("a", demands=(ModelDemand("sums", 1, has_waiting=True),))
     leader.cluster.members["b"].state = "dead"
     await leader.run_for(REPAIR_WAIT_S - 10)
     assert leader.model().cause.lack == "speed"
@@ -71,7 +71,9 @@ async def test_restart_with_gpu_memory_taken_is_degraded_until_it_is_freed(
     gpu, cpu = record.devices
 
     restarted = await restart(before)
-    restarted.record("a", devices=(replace(gpu, offer=1 << 30), cpu), reserved=record.reserved)
+    restarted.record(
+        "a", devices=(replace(gpu, offer=1 << 30), cpu), reserved_bytes=record.reserved_bytes
+    )
     await join(restarted)
     assert restarted.plan.preferred["sums"].lacks == ("speed",)
 
@@ -100,7 +102,7 @@ async def test_a_slow_first_ping_after_a_restart_moves_no_layers(
     await restarted.run_for(delay_s)
     restarted.add("b", 1)
     for name, record in records.items():
-        restarted.record(name, devices=record.devices, reserved=record.reserved)
+        restarted.record(name, devices=record.devices, reserved_bytes=record.reserved_bytes)
     restarted.record("a", links=(PeerLink("b", 0.2),))
     await restarted.run_for(5)
     assert restarted.model().pipelines[0].placement == pipeline.placement
@@ -115,7 +117,7 @@ async def test_a_restart_prefers_stored_layers_to_the_saved_placement(clock: Moc
     await join(before, a="m4-pro-24", b="m4-pro-24")
     assert ("a", 0, 32) in before.model().placements[0]
     restarted = await restart(before)
-    copy = ModelOnDisk("sums", "m", layers=64, layer_ranges=((32, 64),))
+    copy = ModelOnDisk("sums", "m", num_layers=64, layer_ranges=((32, 64),))
     restarted.record("a", models=(copy,))
     await join(restarted, a="m4-pro-24", b="m4-pro-24")
     assert ("a", 32, 64) in restarted.model().placements[0]
@@ -157,9 +159,9 @@ async def test_pinned_model_is_placed_as_if_alone_despite_an_idle_on_demand_mode
 
     leader = Leader(Qwen(description, tiny=lambda: description(layer_bytes=1 << 20)), a=1)
     leader.choose()
-    leader.record("a", demands=(ModelDemand("tiny", 1, waiting=True),))
+    leader.record("a", demands=(ModelDemand("tiny", 1, has_waiting=True),))
     await join(leader, a="m4-32")
-    leader.record("a", demands=(ModelDemand("tiny", 1, keep_alive=300.0),))
+    leader.record("a", demands=(ModelDemand("tiny", 1, keep_alive_s=300.0),))
     leader.choose("sums")
     await join(leader)
     assert leader.model().pipelines == alone.model().pipelines

@@ -40,11 +40,11 @@ def as_members(*records: NodeRecord) -> dict[str, Member]:
 def make_states(records: list[NodeRecord], record: NodeRecord) -> dict[str, UsualCluster]:
     others = [other for other in records if other is not record]
     devices = tuple(replace(device, offer=device.offer // 3) for device in record.devices)
-    busy = replace(record, devices=devices, slow=3.0)
+    busy = replace(record, devices=devices, slowdown=3.0)
     asleep = make_former_member(busy, "dead", 0, 0.0)
     return {
         "offline": find_usual_cluster(as_members(*others), [asleep]),
-        "drained": find_usual_cluster(as_members(*others, replace(record, drained=True))),
+        "drained": find_usual_cluster(as_members(*others, replace(record, drain="graceful"))),
         "in use by other programs": find_usual_cluster(as_members(*others, busy)),
     }
 
@@ -130,7 +130,7 @@ def test_first_placement_keeps_context_and_speed_wherever_the_files_are(
     cost = choose_files(find_catalog_entry("qwen3.6:35b"), records).inputs.model
     spec = replace(ModelSpec.from_costs(cost, None), revision="r")
     ranges = ((0, cost.layers - missing_layers),)
-    copy = ModelOnDisk("m", "r", layers=cost.layers, layer_ranges=ranges)
+    copy = ModelOnDisk("m", "r", num_layers=cost.layers, layer_ranges=ranges)
     best_context, best_s = rate_first_placement(spec, *records)
     for record in records:
         context, seconds = rate_first_placement(spec, *records, replace(record, models=(copy,)))

@@ -103,7 +103,7 @@ async def test_a_download_without_the_encoder_serves_text_until_that_is_fetched(
     clock: MockClock,
 ) -> None:
     leader = Leader(seeing(), a=12)
-    held = ModelOnDisk("sums", "m", layers=6, layer_ranges=((0, 6),), lacks_vision=True)
+    held = ModelOnDisk("sums", "m", num_layers=6, layer_ranges=((0, 6),), lacks_vision=True)
     leader.record("a", models=(held,))
     await settle(leader)
     assert (layers(leader), leader.model().why_no_images) == ([6], Cause("vision-not-fetched"))

@@ -209,11 +209,12 @@ def test_check_files_flags_a_missing_path_unless_a_node_has_the_model(
     gone = str(tmp_path / "gone")
     assert only(versions_and_files.check_files(facts(), {"gone": gone})).level == "problem"
     made_here = facts(
-        own_record=record("me", models=(ModelOnDisk("gone", layers=1, layer_ranges=((0, 1),)),))
+        own_record=record("me", models=(ModelOnDisk("gone", num_layers=1, layer_ranges=((0, 1),)),))
     )
     assert versions_and_files.check_files(made_here, {"gone": gone}) == []
     holder = msgspec.structs.replace(
-        BEN, record=record("ben", models=(ModelOnDisk("gone", layers=1, layer_ranges=((0, 1),)),))
+        BEN,
+        record=record("ben", models=(ModelOnDisk("gone", num_layers=1, layer_ranges=((0, 1),)),)),
     )
     both = facts(holder, own_record=made_here.own_record)
     assert versions_and_files.check_files(both, {"gone": gone}) == []

@@ -41,7 +41,7 @@ def largest(identity: str, version: int) -> NodeRecord:
         version=version,
         addresses=addresses,
         problem=pad,
-        started=time.time(),
+        started_at=time.time(),
     )
     assert len(msgspec.msgpack.encode(record)) < MAX_RECORD
     return record

@@ -125,7 +125,7 @@ def test_a_second_daemon_on_the_same_data_directory_is_refused(three: list[Daemo
 def all_given_back(status: dict[str, Any]) -> bool:
     """No request is left, and no KV block of one, neither at a head nor at a stage."""
     blocks = [kv for model in status["models"] for kv in model["kv"]]
-    held = [stage["kv_held"] for node in status["nodes"] for stage in node["stages"]]
+    held = [stage["num_held_blocks"] for node in status["nodes"] for stage in node["stages"]]
     requests = [node["running"] + node["waiting"] for node in status["nodes"]]
     return all(kv["free"] == kv["total"] > 0 for kv in blocks) and not any(held + requests)
 
@@ -165,7 +165,7 @@ def test_a_killed_executor_is_restarted(three: list[Daemon]) -> None:
         assert daemon.answer("What is 17 + 25?") == "42"
         daemon.wait_status(
             lambda status, daemon=daemon: any(
-                stage["restarts"] > 0 and stage["state"] == "ready"
+                stage["num_restarts"] > 0 and stage["state"] == "ready"
                 for node in status["nodes"]
                 if node["name"] == daemon.name
                 for stage in node["stages"]

@@ -39,6 +39,8 @@ def test_two_device_split_matches_mlx_lm_and_survives_an_executor_kill(tmp_path:
                     pieces.append(text)
         assert "".join(pieces) == answers[0]["text"]
         box.wait_status(
-            lambda now: sorted(each["restarts"] for each in now["nodes"][0]["stages"]) == [0, 1],
+            lambda now: (
+                sorted(each["num_restarts"] for each in now["nodes"][0]["stages"]) == [0, 1]
+            ),
             "only the killed executor has restarted",
         )

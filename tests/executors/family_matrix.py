@@ -84,14 +84,18 @@ def cases(
     # Two of these fill windows of 128 and 1,024 positions while they decode.
     pipeline.steps.clear()
     _, error = run(prompt, prompt[:3], prompt[:125], prompt[:1021])
-    assert any(sum(row.count == 1 for row in step.rows) > 1 for step in pipeline.steps), "no batch"
+    assert any(sum(row.num_tokens == 1 for row in step.rows) > 1 for step in pipeline.steps), (
+        "no batch"
+    )
     yield "batch", error
 
     known += prompt + first.tokens
     pipeline.steps.clear()
     (guessed,), error = run(prompt, drafts=4)
     rows = [row for step in pipeline.steps for row in step.rows]
-    assert sum(row.count for row in rows) >= length - guessed.cached + count, "none was rejected"
+    assert sum(row.num_tokens for row in rows) >= length - guessed.cached + count, (
+        "none was rejected"
+    )
     assert sum(row.num_samples > 0 for row in rows) < count, "no draft token was accepted"
     yield "draft tokens", error
 

@@ -52,7 +52,7 @@ class ImageReference:
         self.path, self._model = path, load_reference(path)
         self._known: dict[tuple[object, ...], np.ndarray] = {}
         second = self._prompt(0).spans[1]
-        middle = second.start + second.count // 2
+        middle = second.start + second.num_tokens // 2
         self.boundary = (middle // BLOCK_TOKENS + 1) * BLOCK_TOKENS
         padding = self.boundary - middle
         self.prompt, self.swapped = self._prompt(padding), self._prompt(padding, seed=3)
@@ -108,7 +108,7 @@ def cases(reference: ImageReference, pipeline: ScheduledPipeline) -> Iterator[tu
     first_image, second_image = prompt.spans
     pipeline.start(lambda: Guesser(known), prefill_chunk=CHUNK)
     (first,), error = run(reference, pipeline, prompt)
-    ends = {row.position + row.count for step in pipeline.steps for row in step.rows}
+    ends = {row.position + row.num_tokens for step in pipeline.steps for row in step.rows}
     inside = any(span.start < end < span.end for span in prompt.spans for end in ends)
     assert inside != first_image.bidirectional, "chunks must end inside images, if they may"
     yield "chunks", error

@@ -167,7 +167,7 @@ def _hidden_states(data: bytes) -> None:
         check_hidden_states(step, HIDDEN)
         array = from_wire(step.tensor, body)
         mx.eval(array)
-        if array.shape != (sum(row.count for row in step.rows), HIDDEN):
+        if array.shape != (sum(row.num_tokens for row in step.rows), HIDDEN):
             raise AssertionError("not one hidden state for each position")
 
 

@@ -42,7 +42,7 @@ class Node:
             expects_peers=not alone,
             persist=self.persist,
         )
-        self.gossip.on_event(lambda event: self.events.append((event, self.gossip.leads)))
+        self.gossip.on_event(lambda event: self.events.append((event, self.gossip.leader_term)))
         self.scope = trio.CancelScope()
 
     async def persist(self, incarnation: int, term: int) -> None:
@@ -87,6 +87,6 @@ async def settle(*nodes: Node) -> None:
             lambda node=node: (
                 {n for n, s in node.states().items() if s == "alive"} == names  # type: ignore[misc]
                 and all(m.record.seniority for m in node.gossip.members.values())
-                and node.gossip.members[nodes[0].gossip.record.id].record.leads > 0
+                and node.gossip.members[nodes[0].gossip.record.id].record.leader_term > 0
             )
         )

@@ -38,7 +38,7 @@ class LanNode:
             peers_file=directory / "peers.json",
         )
         own = self.network.peer_id
-        record = NodeRecord(id=own, name=directory.name, incarnation=1, started=time.time())
+        record = NodeRecord(id=own, name=directory.name, incarnation=1, started_at=time.time())
         self.gossip = Gossip(
             self.network,
             record,

@@ -131,21 +131,21 @@ async def forget(incarnation: int, term: int) -> None:
 Forgery = Callable[[NodeRecord, str], SignedRecord]
 FORGERIES: dict[str, Forgery] = {
     "own signature": lambda record, bad: sign_record(
-        msgspec.structs.replace(record, incarnation=9, reserved=666), signer(3)
+        msgspec.structs.replace(record, incarnation=9, reserved_bytes=666), signer(3)
     ),
     "own name outside": lambda record, bad: msgspec.structs.replace(
-        sign_record(msgspec.structs.replace(record, incarnation=9, reserved=666), signer(3)),
+        sign_record(msgspec.structs.replace(record, incarnation=9, reserved_bytes=666), signer(3)),
         node=bad,
     ),
     "content replaced": lambda record, bad: msgspec.structs.replace(
         sign_record(record, signer(2)),
         version=record.version + 9,
         content=msgspec.msgpack.encode(
-            msgspec.structs.replace(record, version=record.version + 9, reserved=666)
+            msgspec.structs.replace(record, version=record.version + 9, reserved_bytes=666)
         ),
     ),
     "no peer id": lambda record, bad: sign_record(
-        msgspec.structs.replace(record, id="b", reserved=666), signer(3)
+        msgspec.structs.replace(record, id="b", reserved_bytes=666), signer(3)
     ),
 }
 
@@ -156,20 +156,22 @@ async def test_forged_record_of_another_member_is_ignored(three: Trio, forgery: 
     before = set(three.at_a.members)
     await three.say(forged)
     assert set(three.at_a.members) == before
-    assert three.at_a.members[three.b].record.reserved == 0
+    assert three.at_a.members[three.b].record.reserved_bytes == 0
     assert three.at_a.members[three.b].record.incarnation < 9
     await three.say(
-        sign_record(NodeRecord(id=three.bad.peer_id, name="bad", reserved=7), signer(3))
+        sign_record(NodeRecord(id=three.bad.peer_id, name="bad", reserved_bytes=7), signer(3))
     )
-    assert three.at_a.members[three.bad.peer_id].record.reserved == 7, "its own is its own affair"
+    assert three.at_a.members[three.bad.peer_id].record.reserved_bytes == 7, (
+        "its own is its own affair"
+    )
 
 
 async def test_replayed_old_record_does_not_overwrite_newer_one(three: Trio) -> None:
     old = sign_record(three.at_b.record, signer(2))
-    three.at_b.update(reserved=5)
-    await eventually(lambda: three.at_a.members[three.b].record.reserved == 5)
+    three.at_b.update(reserved_bytes=5)
+    await eventually(lambda: three.at_a.members[three.b].record.reserved_bytes == 5)
     await three.say(old)
-    assert three.at_a.members[three.b].record.reserved == 5
+    assert three.at_a.members[three.b].record.reserved_bytes == 5
 
 
 async def test_forged_claim_that_another_member_left_is_ignored(three: Trio) -> None:
@@ -189,7 +191,7 @@ async def test_gossiped_max_count_term_is_not_adopted(three: Trio) -> None:
         name="bad",
         seniority=MAX_COUNT,
         term=MAX_COUNT,
-        leads=MAX_COUNT,
+        leader_term=MAX_COUNT,
         plan=Epoch(MAX_COUNT, three.bad.peer_id, MAX_COUNT),
     )
     with trio.fail_after(10):

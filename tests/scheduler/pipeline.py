@@ -104,9 +104,9 @@ class Pipeline:
                 for token in self.pieces[run.segment][
                     run.first * BLOCK_TOKENS : (run.first + run.count) * BLOCK_TOKENS
                 ]
-            ][: new_request.cached]
-            assert len(self.pieces[number]) == new_request.cached
-            self.copied += new_request.cached
+            ][: new_request.num_cached_tokens]
+            assert len(self.pieces[number]) == new_request.num_cached_tokens
+            self.copied += new_request.num_cached_tokens
             self.open[new_request.request_id] = number
             self.given[new_request.request_id] = scored_tokens(new_request.task)
             self.tables[new_request.request_id] = []
@@ -134,16 +134,16 @@ class Pipeline:
             assert all(0 <= block < self.capacity for block in held)
 
     def _compute(self, step: PlannedStep) -> list[SampledToken]:
-        assert sum(row.count for row in step.rows) == len(step.tokens)
+        assert sum(row.num_tokens for row in step.rows) == len(step.tokens)
         sampled, offset = [], 0
         for row in step.rows:
             known = self.pieces[self.open[row.request_id]]
             assert 0 <= len(known) - row.position <= self.num_draft_tokens.pop(row.request_id, 0)
             del known[row.position :]
-            known.extend(step.tokens[offset : offset + row.count])
-            offset += row.count
+            known.extend(step.tokens[offset : offset + row.num_tokens])
+            offset += row.num_tokens
             assert len(known) <= len(self.tables[row.request_id]) * BLOCK_TOKENS
-            assert row.num_samples <= row.count
+            assert row.num_samples <= row.num_tokens
             for place in range(len(known) - row.num_samples + 1, len(known) + 1):
                 ends = self.ends.get(row.request_id) == place
                 token = drawn(known[:place], self.given[row.request_id], ends=ends)
@@ -174,15 +174,17 @@ class SharingPipeline:
         self.tables.release(step.releases)
         self.tables.move(dict(step.moves))
         move_keys(self.content, dict(step.moves))
-        lengths = {row.request_id: row.position + row.count for row in step.rows}
+        lengths = {row.request_id: row.position + row.num_tokens for row in step.rows}
         self.tables.check(step.new_requests, step.new_blocks, lengths)
         copies = self.tables.open(step.new_requests, step.new_blocks)
-        partial = [new.hits[-1] for new in step.new_requests if new.cached % BLOCK_TOKENS]
+        partial = [
+            new.hits[-1] for new in step.new_requests if new.num_cached_tokens % BLOCK_TOKENS
+        ]
         assert [source for source, _ in copies] == partial, "nothing else is copied"
         self.content |= {target: self.content[source] for source, target in copies}
         for new_request in step.new_requests:
             assert new_request.request_id not in self.open
-            self.open[new_request.request_id] = new_request.cached
+            self.open[new_request.request_id] = new_request.num_cached_tokens
             self.given[new_request.request_id] = scored_tokens(new_request.task)
         return self._compute(step)
 
@@ -210,8 +212,8 @@ class SharingPipeline:
                 <= self.open[row.request_id] - row.position
                 <= self.num_draft_tokens.pop(row.request_id, 0)
             )
-            self.put(row.request_id, row.position, step.tokens[offset : offset + row.count])
-            offset += row.count
+            self.put(row.request_id, row.position, step.tokens[offset : offset + row.num_tokens])
+            offset += row.num_tokens
             known = self.known(row.request_id)
             for place in range(len(known) - row.num_samples + 1, len(known) + 1):
                 ends = self.ends.get(row.request_id) == place
@@ -230,7 +232,7 @@ def seen(tokens: Sequence[int], images: Sequence[ImageSpan]) -> list[int]:
     """The tokens as the model gets them, with the content of images in the place of theirs."""
     values = list(tokens)
     for span in images:
-        values[span.start : span.end] = [9000 + span.digest[0]] * span.count
+        values[span.start : span.end] = [9000 + span.digest[0]] * span.num_tokens
     return values
 
 
@@ -258,20 +260,20 @@ class VisionStage:
             span = job.request.images[job.index]
             self.encoded[job.key] = seen(job.request.tokens, [span])[span.start : span.end]
             self.done.append((job.request.request_id, job.index))
-            self._scheduler.image_cache.finish_job(span.count)
+            self._scheduler.image_cache.finish_job(span.num_tokens)
         return job is not None
 
     def merge(self, step: PlannedStep) -> PlannedStep:
         self._spans |= {new.request_id: new.images for new in step.new_requests}
         tokens, first = list(step.tokens), 0
         for row in step.rows:
-            end = row.position + row.count
+            end = row.position + row.num_tokens
             for span in self._spans[row.request_id]:
                 assert not (span.bidirectional and span.start < end < span.end)
                 for position in range(max(span.start, row.position), min(span.end, end)):
                     value = self.encoded[span.digest][position - span.start]
                     tokens[first + position - row.position] = value
-            first += row.count
+            first += row.num_tokens
         return dataclasses.replace(step, tokens=tokens)
 
 

@@ -80,11 +80,11 @@ class Home(NamedTuple):
 
     def step_seconds(self, rows: Sequence[Row]) -> float:
         """As in llama.cpp: with state, only rows of one token share a pass."""
-        shared = [row for row in rows if row.count == 1 or not self.model.state_bytes]
+        shared = [row for row in rows if row.num_tokens == 1 or not self.model.state_bytes]
         seconds = 0.0
         for group in [shared, *([row] for row in rows if row not in shared)]:
-            total = sum(row.count for row in group)
-            depths = [row.position + row.count // 2 for row in group]
+            total = sum(row.num_tokens for row in group)
+            depths = [row.position + row.num_tokens // 2 for row in group]
             for done in range(0, total, BATCH):
                 seconds += self.pass_seconds(min(BATCH, total - done), depths)
         return seconds
@@ -122,7 +122,7 @@ class Turn:
 
     @property
     def chunks(self) -> list[int]:
-        return [row.count for row in self.rows if row.count > 1]
+        return [row.num_tokens for row in self.rows if row.num_tokens > 1]
 
 
 class Chat:
@@ -304,7 +304,8 @@ class Replay:
     def _receive(self, step: PlannedStep) -> None:
         rows = [row for row in step.rows if row.num_samples]
         sampled = [
-            SampledToken(row.request_id, row.position + row.count, OUTPUT_TOKEN) for row in rows
+            SampledToken(row.request_id, row.position + row.num_tokens, OUTPUT_TOKEN)
+            for row in rows
         ]
         seconds = self._timings.get_step_seconds(step.number, self.now)
         results = self.scheduler.step_done(step.number, sampled, seconds)

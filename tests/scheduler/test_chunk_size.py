@@ -60,7 +60,7 @@ class Simulation:
                     stores="all",
                 )
             ):
-                self.chunks += (row.count for row in step.rows)
+                self.chunks += (row.num_tokens for row in step.rows)
                 self.timings.on_step_sent(step.number, step.rows, self.now)
                 seconds, done = bool(step.rows) * self.a + self.b * len(step.tokens), self.now
                 seconds *= 3 if step.number == self.slow_step else 1
@@ -70,7 +70,9 @@ class Simulation:
                 self.in_flight.append((step, done))
             step, self.now = self.in_flight.popleft()
             rows = (row for row in step.rows if row.num_samples)
-            sampled = [SampledToken(row.request_id, row.position + row.count, 1) for row in rows]
+            sampled = [
+                SampledToken(row.request_id, row.position + row.num_tokens, 1) for row in rows
+            ]
             seconds = self.timings.get_step_seconds(step.number, self.now)
             results = self.scheduler.step_done(step.number, sampled, seconds)
             self.timings.on_step_returned(

@@ -98,7 +98,7 @@ def test_prefilling_and_decoding_tenants_each_get_about_half_the_time(length: in
         # A decode takes as long as 8 tokens of a prompt.
         scheduler.step_done(step.number, pipeline.run(step), seconds=7 + len(step.tokens))
         for row in step.rows:
-            positions[row.request_id == 0] += row.count
+            positions[row.request_id == 0] += row.num_tokens
     assert 4 < positions[False] / positions[True] < 12
 
 

@@ -159,7 +159,9 @@ def test_state_is_saved_before_a_bidirectional_image_instead_of_inside() -> None
             system.vision.merge(step)
             saves += [save.position for save in step.saves]
             ends = [
-                (row.request_id, row.position + row.count) for row in step.rows if row.num_samples
+                (row.request_id, row.position + row.num_tokens)
+                for row in step.rows
+                if row.num_samples
             ]
             scheduler.step_done(step.number, [SampledToken(*end, 1) for end in ends])
         system.vision.begin()

@@ -268,7 +268,7 @@ def test_load_covers_only_blocks_after_the_on_device_prefix_hit(
     assert step is not None
     [new_request], [allocation] = step.new_requests, step.new_blocks
     assert step.load is not None
-    assert (new_request.cached, list(new_request.hits)) == (2 * BLOCK_TOKENS, held[:2])
+    assert (new_request.num_cached_tokens, list(new_request.hits)) == (2 * BLOCK_TOKENS, held[:2])
     assert list(step.load.blocks) == list(allocation.blocks[2 : 2 + loaded])
     assert list(step.load.slots) == system.offload.find(names(system, tokens))[2:known]
     system.settle()

@@ -172,12 +172,13 @@ def test_mean_pooling_skips_prefix_cache_and_vectors_per_step_are_capped() -> No
             continue
         while (step := scheduler.schedule()) is not None:
             cached |= {
-                new_request.request_id: new_request.cached for new_request in step.new_requests
+                new_request.request_id: new_request.num_cached_tokens
+                for new_request in step.new_requests
             }
             scheduler.step_done(step.number, [SampledToken(number, len(tokens), 0)])
     assert cached == {0: 0, 1: BLOCK_TOKENS, 2: BLOCK_TOKENS}
     while (step := scheduler.schedule()) is not None:
-        assert not any(new_request.cached for new_request in step.new_requests)
+        assert not any(new_request.num_cached_tokens for new_request in step.new_requests)
         vector = bytes(wire.MAX_VECTOR_BYTES)
         sampled = [
             SampledToken(row.request_id, len(tokens), 0, vector=vector)
@@ -204,9 +205,9 @@ def test_an_encoder_gets_each_prompt_in_one_row() -> None:
     steps = []
     while (step := scheduler.schedule()) is not None:
         assert all((row.position, row.num_samples) == (0, 1) for row in step.rows)
-        steps.append([row.count for row in step.rows])
+        steps.append([row.num_tokens for row in step.rows])
         scheduler.step_done(
-            step.number, [SampledToken(r.request_id, r.count, 0) for r in step.rows]
+            step.number, [SampledToken(r.request_id, r.num_tokens, 0) for r in step.rows]
         )
     assert steps == [[3000], [1, 40, 20], [30], []]
     assert not scheduler.request_ids

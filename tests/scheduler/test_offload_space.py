@@ -66,7 +66,9 @@ class Pipeline:
         steps = iter(lambda: self.scheduler.schedule(StepLimits(stores=stores)), None)
         for step in itertools.islice(steps, max_steps):
             rows = (row for row in step.rows if row.num_samples)
-            tokens = [SampledToken(row.request_id, row.position + row.count, 1) for row in rows]
+            tokens = [
+                SampledToken(row.request_id, row.position + row.num_tokens, 1) for row in rows
+            ]
             cached += sum(result.cached for result in self.scheduler.step_done(step.number, tokens))
             if step.store:
                 self.disk.update(zip(step.store.slots, step.store.hashes, strict=True))

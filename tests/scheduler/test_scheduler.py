@@ -49,7 +49,7 @@ def test_samples_per_step_are_capped_at_step_samples() -> None:
             [
                 SampledToken(row.request_id, row.position + n + 1, 2)
                 for row in step.rows
-                for n in range(row.count)
+                for n in range(row.num_tokens)
             ],
         )
     assert max(samples) == 5
@@ -61,12 +61,12 @@ def test_last_prompt_token_is_scheduled_as_a_separate_decode_step() -> None:
     scheduler.add(request(0, [1, 2, 3], 2))
     first = scheduler.schedule()
     assert first is not None
-    assert [(r.position, r.count, r.num_samples) for r in first.rows] == [(0, 2, 0)]
+    assert [(r.position, r.num_tokens, r.num_samples) for r in first.rows] == [(0, 2, 0)]
     assert scheduler.schedule() is None, "one stage takes one step at a time"
     scheduler.step_done(first.number, [])
     second = scheduler.schedule()
     assert second is not None
-    assert [(r.position, r.count, r.num_samples) for r in second.rows] == [(2, 1, 1)]
+    assert [(r.position, r.num_tokens, r.num_samples) for r in second.rows] == [(2, 1, 1)]
     assert second.tokens == [3]
 
 
@@ -80,7 +80,7 @@ def test_long_prompts_are_chunked_and_other_requests_go_on() -> None:
         step = scheduler.schedule()
         assert step is not None
         assert len(step.tokens) <= 8
-        counts = {row.request_id: row.count for row in step.rows}
+        counts = {row.request_id: row.num_tokens for row in step.rows}
         mixed += counts.get(0) == 1 and counts.get(1, 0) > 1
         scheduler.step_done(step.number, pipeline.run(step))
     assert mixed >= 3
@@ -91,7 +91,7 @@ def counts(scheduler: Scheduler, pipeline: Pipeline | SharingPipeline) -> dict[i
     step = scheduler.schedule()
     assert step is not None
     scheduler.step_done(step.number, pipeline.run(step))
-    return {row.request_id: row.count for row in step.rows}
+    return {row.request_id: row.num_tokens for row in step.rows}
 
 
 def test_prefill_gets_the_work_budget_left_after_decodes() -> None:
@@ -100,7 +100,7 @@ def test_prefill_gets_the_work_budget_left_after_decodes() -> None:
     scheduler.add(request(1, [1], 9))
     scheduler.add(request(2, range(1000), 9))
     steps = [scheduler.schedule(), scheduler.schedule()]
-    assert [[row.count for row in step.rows] for step in steps if step] == [[1, 191], [128]]
+    assert [[row.num_tokens for row in step.rows] for step in steps if step] == [[1, 191], [128]]
 
 
 def test_short_prompts_overtake_a_long_one_that_gets_every_second_step() -> None:
@@ -378,7 +378,7 @@ def test_a_common_prefix_is_computed_once() -> None:
     first = scheduler.schedule()
     assert first is not None
     [new_request] = first.new_requests
-    assert (new_request.cached, len(new_request.hits)) == (2 * BLOCK_TOKENS, 2)
+    assert (new_request.num_cached_tokens, len(new_request.hits)) == (2 * BLOCK_TOKENS, 2)
     assert [(row.position, row.num_samples) for row in first.rows] == [(2 * BLOCK_TOKENS, 1)]
     [result] = scheduler.step_done(first.number, pipeline.run(first))
     assert result.cached == 2 * BLOCK_TOKENS
@@ -509,5 +509,5 @@ def test_partial_hit_of_a_failed_step_is_not_offered_again() -> None:
     for request_id, num_cached in ((1, 30), (2, 0)):
         scheduler.add(request(request_id, range(40), 1))
         step = scheduler.schedule()
-        assert step.new_requests[0].cached == num_cached
+        assert step.new_requests[0].num_cached_tokens == num_cached
         scheduler.step_failed(step.number)

@@ -64,7 +64,7 @@ def test_accepted_draft_tokens_come_with_a_bonus_token() -> None:
     run.scheduler.add(request(0, PROMPT, 20))
     run.prefill()
     step, (result,) = run.step()
-    assert [(row.position, row.count, row.num_samples) for row in step.rows] == [(2, 5, 5)]
+    assert [(row.position, row.num_tokens, row.num_samples) for row in step.rows] == [(2, 5, 5)]
     assert list(result.tokens) == answer(PROMPT, 5)
     step, _ = run.step()
     assert step.rows[0].position == 7
@@ -160,7 +160,7 @@ def test_draft_tokens_stay_within_the_step_and_the_free_blocks() -> None:
         run.scheduler.add(request(0, prompt, 60))
         run.prefill()
         step, _ = run.step()
-        assert (step.rows[0].position, step.rows[0].count) == (BLOCK_TOKENS - 4, count)
+        assert (step.rows[0].position, step.rows[0].num_tokens) == (BLOCK_TOKENS - 4, count)
 
 
 def test_blocks_are_cached_only_as_far_as_draft_tokens_were_accepted() -> None:
@@ -174,13 +174,13 @@ def test_blocks_are_cached_only_as_far_as_draft_tokens_were_accepted() -> None:
     assert run.scheduler.kv_cache.pool.num_cached == 0
     run.scheduler.add(request(1, known, 5))
     step, _ = run.step()
-    assert [new_request.cached for new_request in step.new_requests] == [0]
+    assert [new_request.num_cached_tokens for new_request in step.new_requests] == [0]
     run.scheduler.cancel(1)
     run.step()
     assert run.scheduler.kv_cache.pool.num_cached == 1
     run.scheduler.add(request(2, known, 5))
     step, _ = run.step()
-    assert [new_request.cached for new_request in step.new_requests] == [BLOCK_TOKENS]
+    assert [new_request.num_cached_tokens for new_request in step.new_requests] == [BLOCK_TOKENS]
 
 
 def test_step_done_ignores_duplicate_and_out_of_order_sampled_tokens() -> None:

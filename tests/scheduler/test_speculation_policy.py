@@ -108,7 +108,7 @@ class Simulation:
 
     def _sample(self, step: PlannedStep, mtp_ms: float) -> Iterator[SampledToken]:
         for row in step.rows:
-            end = row.position + row.count
+            end = row.position + row.num_tokens
             for place in range(end - row.num_samples + 1, end + 1):
                 ahead = self._drafted[row.request_id][
                     place + 1 : place + 1 + (step.mtp_tokens or 0)
@@ -120,7 +120,7 @@ class Simulation:
 
     def _time(self, step: PlannedStep, *, rolls_back: bool) -> tuple[float, float]:
         """Return the time of a step's decodes, and that of its drafter. Prompts take none."""
-        counts = [row.count - 1 for row in step.rows if row.num_samples]
+        counts = [row.num_tokens - 1 for row in step.rows if row.num_samples]
         if not counts:
             return 0, 0
         [count] = set(counts)

@@ -351,7 +351,7 @@ def test_is_cut_is_set_after_max_unanswered_resends_until_result_arrives() -> No
 def test_stage_window_without_acks_admits_steps_but_keeps_few_results() -> None:
     window = StageWindow()
     for number in range(3 * MAX_WINDOW):
-        step = replace(make_step(1, number), follows=number - 1 if number else None)
+        step = replace(make_step(1, number), previous_step=number - 1 if number else None)
         assert window.admit(step) == "run"
         window.add_result(step, b"hidden states")
     bodies = [body for _, body in iter(window.next_frame, None)]

@@ -174,7 +174,7 @@ async def check_cluster(
             devices = (Device(tflops=1.0),) * rng.choice((1, 1, 2))
             cluster.update(name, devices=devices, software=models.kind)
             if name == "a":
-                node.view._gossip.leads = 1
+                node.view._gossip.leader_term = 1
                 sync = SimpleNamespace(
                     publish=cluster.publish_plan, fetch_diverged=AsyncMock(return_value=())
                 )

@@ -140,7 +140,7 @@ async def test_pytorch_takes_over_at_once_if_sglang_fails_to_load(
         await cluster.ready(cluster.publish("a"))
         assert trio.current_time() - began < 0.1
         [report] = cluster.members["a"].record.stages
-        assert (report.executor, report.restarts, report.reason) == ("torch", 0, "")
+        assert (report.executor, report.num_restarts, report.reason) == ("torch", 0, "")
         [path] = report.fast_paths
         assert path == FastPath(
             "SGLang", "it has died" if error is ExecutorDied else "no nvcc", "load"

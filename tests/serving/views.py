@@ -39,7 +39,7 @@ class Described:
         self.members = {} if members is None else members
         self.members.setdefault(own, Member(NodeRecord(id=own, name=own, seniority=1)))
         self.leader: str | None = None
-        self.leads = 0
+        self.leader_term = 0
         self._own, self._told = own, told
 
     @property

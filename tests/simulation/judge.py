@@ -289,7 +289,7 @@ class Judge(logging.Handler):
                 continue
             self._serving[executor.first_layer] = executor
             if executor.first_layer == 0:
-                end = row.position + row.count
+                end = row.position + row.num_tokens
                 self._num_reread += max(0, min(end, self._num_read) - row.position)
                 self._num_read = max(self._num_read, end)
 

@@ -249,7 +249,7 @@ class Network:
     async def send(self, peer: str, frame: wire.Frame, body: wire.Buffer = b"") -> None:
         seconds = len(body) / BYTES_PER_S.get(type(frame), math.inf)
         if isinstance(frame, wire.Step) and body and peer != self.peer_id:
-            seconds += sum(row.count for row in frame.rows) * self.machine.hidden_state_s
+            seconds += sum(row.num_tokens for row in frame.rows) * self.machine.hidden_state_s
         await trio.sleep(seconds)
         connection = await self._connect(peer)
         connection.has_sent_frames = True

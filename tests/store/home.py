@@ -113,7 +113,7 @@ class Machine:
             self.store.sources.receiver.on_frame(peer, frame, self.home.tamper(peer, bytes(body)))
 
         async def unload(name: str) -> None:
-            cluster.update(demands=(ModelDemand(name, 0, keep_alive=0),))
+            cluster.update(demands=(ModelDemand(name, 0, keep_alive_s=0),))
 
         cluster = self.cluster
         self.store_settings = AsyncMock()

@@ -54,14 +54,14 @@ async def test_download_resumes_after_hub_outage_restart_and_squashed_commits(
     await trio.sleep(60)
     assert home.anna.manager.view_pull(MODEL).state == "fetching"
     [download] = home.anna.cluster.record.downloads
-    assert (download.speed, download.done > CHUNK_BYTES) == (0, True)
+    assert (download.bytes_per_s, download.done_bytes > CHUNK_BYTES) == (0, True)
     home.hub.sent = 0
     await home.anna.stop()
     home.upload()
     home.hub.fails_after = None
     await home.anna.start()
     await home.anna.manager.wait_until_pulled(MODEL)
-    assert home.hub.sent <= download.total - download.done
+    assert home.hub.sent <= download.total_bytes - download.done_bytes
 
 
 async def test_load_fails_if_hub_no_longer_has_the_partly_fetched_revision(

@@ -82,10 +82,10 @@ async def test_request_during_removal_does_not_renew_keep_alive(
     home.on_demand = True
     home.place(HALVES)
     anna = home.anna.cluster
-    anna.update(demands=(ModelDemand(MODEL, 1, running=True, keep_alive=300),))
+    anna.update(demands=(ModelDemand(MODEL, 1, has_running=True, keep_alive_s=300),))
     home.nursery.start_soon(home.anna.remover.remove, MODEL)
     await trio.sleep(1)
-    anna.update(demands=(ModelDemand(MODEL, 2, keep_alive=300),))
+    anna.update(demands=(ModelDemand(MODEL, 2, keep_alive_s=300),))
     await trio.sleep(1)
     assert anna.model_uses()[MODEL].keep_alive == 0
 

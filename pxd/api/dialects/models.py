@@ -192,7 +192,7 @@ class ModelRoutes:
 
     def _modified_at(self, model: _ListedModel) -> int:
         """Return the Unix time of the model's files, or of the API's start if no node has any."""
-        return model.details.modified or self._created
+        return model.details.modified_at or self._created
 
     def _format_for_ollama(self, model: _ListedModel) -> dict[str, Any]:
         identity = model.revision or model.alias_of or model.name
@@ -321,7 +321,7 @@ def _format_date(seconds: float) -> str:
 
 
 def _details_json(details: ModelDetails) -> dict[str, Any]:
-    count = details.parameters
+    count = details.num_parameters
     return {
         "format": details.format or "safetensors",
         "family": details.family,
@@ -336,7 +336,7 @@ def _model_info(model: _ListedModel) -> dict[str, Any]:
     family = model.details.family or "pxd"
     metadata = {
         "general.architecture": family,
-        "general.parameter_count": model.details.parameters,
+        "general.parameter_count": model.details.num_parameters,
         f"{family}.context_length": model.context,
         f"{family}.embedding_length": model.details.hidden_size,
     }

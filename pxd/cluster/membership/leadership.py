@@ -80,7 +80,7 @@ class _Candidate(NamedTuple):
 
 class Leadership:
     """Derives the leader on one node. Feed it every change of the membership view, and call it
-    again at `next_wakeup`. `seniority`, `term` and `leads` belong in this node's record."""
+    again at `next_wakeup`. `seniority`, `term` and `leader_term` belong in this node's record."""
 
     def __init__(self, node: str, *, term: int, expects_peers: bool) -> None:
         """Start without a leader or a seniority.
@@ -91,7 +91,7 @@ class Leadership:
         self.leader: str | None = None
         self.term = term
         """The greatest term seen."""
-        self.leads = 0
+        self.leader_term = 0
         """The term in which this node is in office; 0 if it is not."""
         self.seniority = 0
         """This node's position in join order; 0 until it has settled."""
@@ -110,7 +110,7 @@ class Leadership:
 
     @property
     def in_office(self) -> bool:
-        return self.leads > 0
+        return self.leader_term > 0
 
     def start(self, now: float) -> None:
         self._started = now
@@ -172,10 +172,10 @@ class Leadership:
             return []
         self._silent_since = None
         # Only the loss of a leader that was in office counts as a sign of instability.
-        if previous is not None and previous.record.leads:
+        if previous is not None and previous.record.leader_term:
             self._leader_changed_at = now
         is_gone = previous is not None and (
-            previous.state == "left" or previous.record.leaving or previous.vanished
+            previous.state == "left" or previous.record.is_leaving or previous.vanished
         )
         is_alone = not any(
             member.is_live for node, member in members.items() if node != self._node_id
@@ -189,7 +189,12 @@ class Leadership:
     ) -> bool:
         """Return whether a leader that went silent still has time to answer."""
         # Wait only for a leader that was in office, and was declared dead for its silence alone.
-        if leader is None or leader.state != "dead" or leader.vanished or not leader.record.leads:
+        if (
+            leader is None
+            or leader.state != "dead"
+            or leader.vanished
+            or not leader.record.leader_term
+        ):
             return False
         if self._silent_since is None:
             self._silent_since = now
@@ -223,7 +228,7 @@ class Leadership:
         if self.leader != self._node_id:
             if not self.in_office:
                 return []
-            self.leads = 0
+            self.leader_term = 0
             return [LeftOffice(self.leader, self.term)]
         # A leader in office begins another term only to win over a rival's plans.
         if self.in_office:
@@ -238,7 +243,7 @@ class Leadership:
         if now < self._next_term_allowed_at:
             return []
         self.term = min(self.term + 1, MAX_COUNT)
-        self.leads = self.term
+        self.leader_term = self.term
         self._was_contested = False
         # Rate-limit new terms, in case two nodes both believe that they lead.
         self._next_term_allowed_at = now + TAKEOVER_DELAY_S
@@ -246,15 +251,15 @@ class Leadership:
 
     def _is_contested(self, members: Mapping[str, Member]) -> bool:
         """Return whether another node's plans could beat those of this node's term."""
-        if self.term > self.leads:
+        if self.term > self.leader_term:
             return True
         own_plan = members[self._node_id].record.plan
         for member in members.values():
             record = member.record
-            if record.id != self._node_id and record.leads == self.leads:
+            if record.id != self._node_id and record.leader_term == self.leader_term:
                 return True
             plan = record.plan
-            if plan is None or plan.term != self.leads:
+            if plan is None or plan.term != self.leader_term:
                 continue
             # Another node may also have forged a plan in this node's name.
             if plan.leader != self._node_id or own_plan is None or plan > own_plan:
@@ -268,9 +273,9 @@ class Leadership:
             record = member.record
             is_self = record.id == self._node_id
             seniority = self.seniority if is_self else record.seniority
-            if not member.is_live or record.leaving or seniority == 0:
+            if not member.is_live or record.is_leaving or seniority == 0:
                 continue
-            term_in_office = self.leads if is_self else record.leads
+            term_in_office = self.leader_term if is_self else record.leader_term
             if term_in_office > self.term:
                 term_in_office = 0  # `observe` has rejected this term as implausibly high.
             candidates.append(
@@ -303,4 +308,4 @@ def _is_silent(member: Member, since: float) -> bool:
 
 def _terms(record: NodeRecord) -> tuple[int, int, int]:
     plan_term = record.plan.term if record.plan is not None else 0
-    return record.term, record.leads, plan_term
+    return record.term, record.leader_term, plan_term

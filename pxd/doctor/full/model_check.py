@@ -279,7 +279,7 @@ class ModelCheck:
                         self._add_finding(
                             warning, f"{layout}: {where}, without {path.name}", path.reason
                         )
-                if stage.restarts:
+                if stage.num_restarts:
                     self._fail(layout, [f"layers {layers}"], "the engine has crashed")
 
     def _compare(self) -> None:

@@ -33,7 +33,7 @@ def build_prompt_step(
         pipeline="health-check",
         session=0,
         step=0,
-        rows=(Row(request_id=0, position=0, count=count, num_samples=num_samples),),
+        rows=(Row(request_id=0, position=0, num_tokens=count, num_samples=num_samples),),
         tensor=tensor,
         new_requests=(NewRequest(0, SamplingParams(temperature=0, logprobs=MAX_LOGPROBS)),),
         new_blocks=(NewBlocks(0, tuple(blocks)),),

@@ -147,7 +147,7 @@ class Validator:
                     Row(
                         request_id=prompt,
                         position=start,
-                        count=end - start,
+                        num_tokens=end - start,
                         num_samples=end - start,
                     )
                     for prompt, start, end in spans

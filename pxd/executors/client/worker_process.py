@@ -279,7 +279,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
             await self._image_call.done.wait()  # Its caller has gone, but the encoder runs on.
         call = ImageCall(len(inputs.tokens))
         body = msgspec.msgpack.encode(inputs)
-        if len(body) > Limits().body:
+        if len(body) > Limits().body_bytes:
             raise ExecutorError(f"it has {len(body) >> 20} MiB of pixels; send a smaller image")
         # The reply comes out of order, so the call stays out of `_pending`.
         self._enqueue(EncodeImageInputs(key=key, keep=keep, size=len(body)), body, None)
@@ -308,7 +308,7 @@ class WorkerExecutor(AbstractAsyncContextManager["WorkerExecutor"]):
         `callback` is called once with the result, before `wait_died` returns. Raises
         `ExecutorDied`.
         """
-        self._enqueue(step, body, StepCall(sum(row.count for row in step.rows), callback))
+        self._enqueue(step, body, StepCall(sum(row.num_tokens for row in step.rows), callback))
 
     def check(self, callback: Callable[[Checked], None]) -> None:
         """Queue a health check; `callback` gets its result unless the process dies. Raises

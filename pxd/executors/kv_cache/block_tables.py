@@ -115,13 +115,13 @@ class BlockTables:
         Raises `TableError` otherwise.
         """
         for new_request in new_requests:
-            if cdiv(new_request.cached, BLOCK_TOKENS) != len(new_request.hits):
+            if cdiv(new_request.num_cached_tokens, BLOCK_TOKENS) != len(new_request.hits):
                 raise TableError(
-                    f"{len(new_request.hits)} blocks for {new_request.cached} positions"
+                    f"{len(new_request.hits)} blocks for {new_request.num_cached_tokens} positions"
                 )
             for index, block in enumerate(new_request.hits):
                 content = self._contents.get(block, _Content(index, 0))
-                num_needed = min(new_request.cached - index * BLOCK_TOKENS, BLOCK_TOKENS)
+                num_needed = min(new_request.num_cached_tokens - index * BLOCK_TOKENS, BLOCK_TOKENS)
                 if content.table_index != index or content.num_written < num_needed:
                     raise TableError(f"block {block} does not hold block {index} of a prefix")
         num_blocks = {request_id: len(table) for request_id, table in self._tables.items()}
@@ -161,7 +161,7 @@ class BlockTables:
                 self._contents[block] = _Content(index, num_written)
         for new_request in new_requests:
             self.truncate(
-                new_request.request_id, new_request.cached
+                new_request.request_id, new_request.num_cached_tokens
             )  # Its last hit may be partial.
         return copies
 

@@ -148,7 +148,7 @@ class WholeSequenceCache(LlamaKVCache):
 
     def check(self, step: Step, seq_lens: Mapping[int, int]) -> None:
         # A cached prefix needs no blocks here, only its checkpoint.
-        new_requests = tuple(replace(new, cached=0) for new in step.new_requests)
+        new_requests = tuple(replace(new, num_cached_tokens=0) for new in step.new_requests)
         super().check(replace(step, new_requests=new_requests), seq_lens)
 
     def truncate(self, request_id: int, length: int) -> None:
@@ -193,9 +193,9 @@ class SharedPrefixCache(LlamaKVCache):
         in_place: set[int] = set()  # hits that keep their block id in the request's table
         for new in step.new_requests:
             self._cells.share(new.hits, self.sequence_of(new.request_id))
-            if new.cached % BLOCK_TOKENS:
+            if new.num_cached_tokens % BLOCK_TOKENS:
                 self.context.remove_kv(
-                    self.sequence_of(new.request_id), _ALL_POSITIONS[new.cached :]
+                    self.sequence_of(new.request_id), _ALL_POSITIONS[new.num_cached_tokens :]
                 )
             pairs = zip(new.hits, self.block_table(new.request_id), strict=False)
             in_place.update(hit for hit, block in pairs if hit == block)
@@ -206,7 +206,7 @@ class SharedPrefixCache(LlamaKVCache):
         self._tables.forget(step.evicted)
         self._cells.remove((*(assigned.keys() - in_place), *step.evicted))
         for new in step.new_requests:
-            self.commit(new.request_id, 0, new.cached)
+            self.commit(new.request_id, 0, new.num_cached_tokens)
 
     def free(self, request_ids: Collection[int]) -> None:
         """Keep each request's partly filled block too, until the head evicts it."""

@@ -48,7 +48,7 @@ def split_batch(batch: ForwardBatch, *, batch_decodes: bool) -> list[list[RowChu
     joined_to_next = _find_inseparable_tokens(batch)
     start = 0
     for index, row in enumerate(batch.rows):
-        end = start + row.count
+        end = start + row.num_tokens
         # The last token of a prompt is a normal decode: the logits before it are never needed.
         prefill_end = end - row.num_samples
         # If the prefill would end within an image, move that whole image to the sampled chunk.

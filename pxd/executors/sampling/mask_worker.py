@@ -24,7 +24,7 @@ from pxd.machine.process.fork_server import serve_forks, set_cpu_time_alarm
 from pxd.machine.process.worker_socket import FrameSocket
 from pxd.wire import Limits
 
-FRAME_LIMITS = Limits(header=128 << 20, body=0)
+FRAME_LIMITS = Limits(header_bytes=128 << 20, body_bytes=0)
 
 BUILD_BUDGET_S = 2.0
 """Processor time for building a matcher. The ingress has already built one in less."""

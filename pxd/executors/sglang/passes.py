@@ -60,7 +60,9 @@ def split_batch(
     # The rows of one request continue each other.
     indices_by_request: dict[int, list[int]] = {}
     for row, start in zip(batch.rows, batch.query_start_loc.tolist(), strict=False):
-        indices_by_request.setdefault(row.request_id, []).extend(range(start, start + row.count))
+        indices_by_request.setdefault(row.request_id, []).extend(
+            range(start, start + row.num_tokens)
+        )
     # Decoding computes logits for every token, so use it only where all of them are wanted.
     decodable = {*batch.logits_indices.tolist()} - {*_get_image_token_indices(batch).tolist()}
     max_decoded = 1 if recurrent else MAX_DECODED

@@ -55,7 +55,7 @@ SECOND_CHUNK_STARTS = (40, 3, 2)
 REFERENCE_CHECK = "comparison with transformers"
 REFERENCE_SPAN = Span(prompt=1, start=0, end=PROMPT_LENGTHS[1])
 """The prompt that transformers computes, too."""
-TEST_IMAGE = ImageSpan(start=8, count=48, digest=bytes(32), rows=6, columns=8)
+TEST_IMAGE = ImageSpan(start=8, num_tokens=48, digest=bytes(32), rows=6, columns=8)
 """The image in the first prompt. It spans both chunks."""
 
 
@@ -228,7 +228,7 @@ class _Baseline:
         self._image = (
             TEST_IMAGE
             if has_grid
-            else ImageSpan(TEST_IMAGE.start, TEST_IMAGE.count, TEST_IMAGE.digest)
+            else ImageSpan(TEST_IMAGE.start, TEST_IMAGE.num_tokens, TEST_IMAGE.digest)
         )
         self._outputs = self._validator.run_whole_prompts(self._forward)
 

@@ -296,7 +296,7 @@ class PagedAttention(TransformersCacheShim):
             yield self._window_decodes.attend(queries, *kv, params._replace(window=None))
         prefill_rows = self._windows.prefill_rows.items()
         for (first_token, row), row_kv in zip(prefill_rows, window_kv.prefills, strict=True):
-            tokens = slice(first_token, first_token + row.count)
+            tokens = slice(first_token, first_token + row.num_tokens)
             _, kv_heads, num_keys, key_and_value_dim = row_kv.shape
             kv_sizes = kv_heads * key_dim, kv_heads * (key_and_value_dim - key_dim)
             read_kv = partial(_read_window, row_kv, key_dim, params)
@@ -339,7 +339,7 @@ class PagedAttention(TransformersCacheShim):
             if isinstance(slots, slice):
                 slots = torch.arange(slots.start, slots.stop, device=self.kv_cache.device)[None]
             max_tokens = max(
-                1, self._scratch_bytes // INDEXER_BYTES_PER_PAIR // (row.position + row.count)
+                1, self._scratch_bytes // INDEXER_BYTES_PER_PAIR // (row.position + row.num_tokens)
             )
             for start in range(tokens.start, tokens.stop, max_tokens):
                 end = min(start + max_tokens, tokens.stop)
@@ -370,7 +370,7 @@ class PagedAttention(TransformersCacheShim):
             tokens = self._get_token_slice(index)
             slots = self._slots.get_row_slots(index)
             row_queries = queries[:, :, tokens]
-            if row.count > 1:
+            if row.num_tokens > 1:
                 sparse = params._replace(topk_indices=topk_indices[:, tokens])
                 parts.append(
                     self._attend_single_row(layer, row_queries[0].transpose(0, 1), index, sparse)

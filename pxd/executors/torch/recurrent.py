@@ -49,7 +49,7 @@ def state_bytes(state: State) -> int:
 
 def is_plain_decode(row: Row, rows_per_request: Mapping[int, int]) -> bool:
     """Whether a row is its request's only token in the batch, and continues an existing state."""
-    return row.count == 1 and row.position > 0 and rows_per_request[row.request_id] == 1
+    return row.num_tokens == 1 and row.position > 0 and rows_per_request[row.request_id] == 1
 
 
 class MixerCache:
@@ -132,7 +132,7 @@ class RecurrentBatch:
         start = 0
         for row in rows:
             state = states[row.request_id]
-            end = start + row.count
+            end = start + row.num_tokens
             if is_plain_decode(row, rows_per_request):
                 decodes[start] = state
             else:

@@ -53,7 +53,7 @@ class TorchRunner:
         # Requests for embeddings (`pooled`) also need the hidden states after the final norm.
         if not batch.pooled or stage.final_hidden is None:
             return ForwardOutput(output)
-        by_row = stage.final_hidden.split([row.count for row in batch.rows])
+        by_row = stage.final_hidden.split([row.num_tokens for row in batch.rows])
         normed = {
             index: by_row[index].float().cpu().numpy()
             for index, row in enumerate(batch.rows)

@@ -84,7 +84,7 @@ class WindowBatch:
                 self.decode_rows[first_token] = row
             else:
                 self.prefill_rows[first_token] = row
-            first_token += row.count
+            first_token += row.num_tokens
         # The tokens of the longest decoding request, including its new one.
         self._max_decode_len = 1 + max(
             (row.position for row in self.decode_rows.values()), default=0
@@ -98,7 +98,7 @@ class WindowBatch:
         decodes = self._append_decodes(cache_id, len(template), kv) if self.decode_rows else None
         prefills = []
         for token, row in self.prefill_rows.items():
-            row_kv = kv[token : token + row.count]
+            row_kv = kv[token : token + row.num_tokens]
             joined = _append_to_ring(
                 self._states[row.request_id], cache_id, template, row.position, row_kv
             )

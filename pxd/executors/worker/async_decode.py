@@ -70,7 +70,7 @@ class _Prediction:
 
 def _is_decode(row: Row) -> bool:
     """Whether a row feeds one token, and samples the next."""
-    return row.count == row.num_samples == 1
+    return row.num_tokens == row.num_samples == 1
 
 
 class _Backoff:
@@ -125,11 +125,11 @@ class AsyncDecoder:
         predicted = replace(
             prediction.step,
             step=step.step,
-            follows=step.follows,
-            num_acked=step.num_acked,
+            previous_step=step.previous_step,
+            num_acked_steps=step.num_acked_steps,
             cache_limits=step.cache_limits,
             token_ids=step.token_ids,
-            mtp_tokens=step.mtp_tokens,
+            num_mtp_tokens=step.num_mtp_tokens,
         )
         if step != predicted or bytes(body) != tokens.astype("<i4").tobytes():
             self.cancel()
@@ -154,7 +154,7 @@ class AsyncDecoder:
     def launch_next_step(self, step: Step, samples: PendingSamples) -> None:
         """Start the pass that is likely to follow `step`, with the tokens that it samples."""
         # Rows that are not sampled, and upcoming draft tokens, make the next step unpredictable.
-        if samples.precomputed or step.mtp_tokens or not self._can_predict_next_step(step.rows):
+        if samples.precomputed or step.num_mtp_tokens or not self._can_predict_next_step(step.rows):
             return
         if self._backoff.steps_left:
             self._backoff.steps_left -= 1
@@ -166,7 +166,9 @@ class AsyncDecoder:
             rows, [self._requests[row.request_id].images for row in rows]
         )
         output, undo = self._runner.forward_async(
-            ForwardBatch.build(rows, tables, images=images, for_mtp=step.mtp_tokens is not None),
+            ForwardBatch.build(
+                rows, tables, images=images, for_mtp=step.num_mtp_tokens is not None
+            ),
             tokens,
             samples.arrays,
         )

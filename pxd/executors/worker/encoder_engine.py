@@ -140,7 +140,7 @@ class EncoderEngine:
     def _split_into_texts(self, step: Step, body: Buffer) -> list[_Text]:
         """Split a step into texts. Steps come from other nodes; bad ones raise `StepRejected`."""
         check_tokens(step, body, self._vocab_size)
-        check_max_len({row.request_id: row.count for row in step.rows}, self._context)
+        check_max_len({row.request_id: row.num_tokens for row in step.rows}, self._context)
         tasks = {new.request_id: new.task for new in step.new_requests}
         tokens = np.frombuffer(body, "<i4").astype(np.int64)
         texts = []
@@ -150,8 +150,8 @@ class EncoderEngine:
             if not isinstance(task, EncoderPass) or not is_whole or len(step.rows) > MAX_VECTORS:
                 reason = "an encoder takes only whole texts, and does not generate"
                 raise StepRejected("bad-step", reason, unique_request_ids(step.rows))
-            texts.append(_Text(tokens[: row.count], task))
-            tokens = tokens[row.count :]
+            texts.append(_Text(tokens[: row.num_tokens], task))
+            tokens = tokens[row.num_tokens :]
         return texts
 
     def _encode(self, texts: Sequence[_Text]) -> Floats:
@@ -173,8 +173,8 @@ class EncoderEngine:
             length = len(text.tokens)
             tokens[row, :length] = text.tokens
             mask[row, :length] = 1
-            if text.task.second_segment and self._has_segment_ids:
-                types[row, text.task.second_segment : length] = 1
+            if text.task.second_segment_start and self._has_segment_ids:
+                types[row, text.task.second_segment_start : length] = 1
         return tokens, mask, types
 
     def _postprocess(self, output: Floats, text: _Text) -> Floats:

@@ -34,7 +34,7 @@ class RequestState:
         cls, new_request: NewRequest, sampling: SamplingState | None = None
     ) -> "RequestState":
         return cls(
-            seq_len=new_request.cached,
+            seq_len=new_request.num_cached_tokens,
             num_scored=len(scored_tokens(new_request.task)),
             needs_history=new_request.sampling.needs_history,
             sampling=sampling,

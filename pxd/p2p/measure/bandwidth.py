@@ -157,7 +157,7 @@ class BandwidthProber:
             body = memoryview(self._filler)[: round_bytes // FRAMES_PER_ROUND]
             # A frame's body must be described as a tensor. The type does not matter here.
             tensor = wire.Tensor("i32", (len(body) // wire.DTYPE_BYTES["i32"],))
-            frame = wire.Filler(number=number, round=index, tensor=tensor)
+            frame = wire.Filler(measurement_id=number, round=index, tensor=tensor)
             for _ in range(FRAMES_PER_ROUND):
                 if self._is_busy():
                     raise Interrupted
@@ -180,7 +180,7 @@ class BandwidthProber:
         incoming = self._incoming
         if (
             incoming is None
-            or (incoming.peer, incoming.number) != (peer, frame.number)
+            or (incoming.peer, incoming.number) != (peer, frame.measurement_id)
             or frame.round >= len(ROUND_BYTES)
             or frame.tensor.nbytes > ROUND_BYTES[frame.round] // FRAMES_PER_ROUND
         ):

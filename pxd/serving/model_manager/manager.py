@@ -171,7 +171,9 @@ class ModelManager:
             return None
         status = cluster.status(entry.name)
         stages = (stage for record in cluster.live_records() for stage in record.stages)
-        num_crashes = sum(stage.restarts for stage in stages if stage.pipeline in status.pipelines)
+        num_crashes = sum(
+            stage.num_restarts for stage in stages if stage.pipeline in status.pipelines
+        )
         if status.state not in ("failed", "no_memory") and num_crashes <= MAX_UPDATE_CRASHES:
             return None
         if self._is_short_of_memory(entry, status):
@@ -184,7 +186,7 @@ class ModelManager:
         if status.state != "no_memory":
             stages = (stage for record in records for stage in record.stages)
             return any(stage.lacks_memory for stage in stages if stage.pipeline in status.pipelines)
-        sizes = {copy.revision: copy.size for record in records for copy in record.models}
+        sizes = {copy.revision: copy.weight_bytes for record in records for copy in record.models}
         growth = sizes.get(entry.next, 0) - sizes.get(entry.current, 0)
         shortage = status.cause and status.cause.shortage
         return growth <= 0 or not shortage or shortage.missing_bytes > growth
@@ -314,7 +316,9 @@ class ModelManager:
         idle = cluster.idle_snapshot()
         # The pull itself checks this disk, on which other programs' files need no room.
         me = idle.members[cluster.me]
-        me = msgspec.structs.replace(me, record=msgspec.structs.replace(me.record, free_disk=None))
+        me = msgspec.structs.replace(
+            me, record=msgspec.structs.replace(me.record, free_disk_bytes=None)
+        )
         idle = msgspec.structs.replace(idle, members={**idle.members, cluster.me: me})
         options = cluster.options_of(name)
         cost = model.cost

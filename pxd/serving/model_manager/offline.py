@@ -69,7 +69,7 @@ def find_missing_machines(cluster: Cluster, name: str) -> MissingMachines | None
         advice = suggest_shorter_context(status.cause, name)
     else:
         return None
-    lost_at = max(member.at for member in holders)
+    lost_at = max(member.ended_at for member in holders)
     reason = with_lines(explain_absent(names, cluster.members, problem), advice)
     return MissingMachines(names, reason, lost_at)
 
@@ -78,7 +78,7 @@ def list_alternative_models(cluster: Cluster, name: str) -> list[str]:
     """List the other chat models that are loaded, or on disk and within the online machines'
     memory. The largest comes first. The demo model is no substitute for any."""
     records = cluster.live_records()
-    memory = sum(record.memory for record in records if not record.drained)
+    memory = sum(record.memory for record in records if not record.is_drained)
     stored = stored_models(records, cluster.model_settings)
     names = []
     for model in sorted(stored, key=lambda model: -model.size):
@@ -103,7 +103,7 @@ def _lacks_memory_of(machines: list[FormerMember], cluster: Cluster, name: str) 
     if cause is None or cause.code not in ("no-memory", "no-executor"):
         return False
     for record in cluster.live_records():
-        if record.drained or any(entry.model == name for entry in record.quarantined):
+        if record.is_drained or any(entry.model == name for entry in record.quarantined):
             return False
     missing_bytes = cause.shortage.missing_bytes if cause.shortage else 0
-    return sum(machine.memory for machine in machines) > missing_bytes
+    return sum(machine.offered_bytes for machine in machines) > missing_bytes

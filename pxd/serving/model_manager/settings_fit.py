@@ -142,15 +142,15 @@ class SettingsFit(NamedTuple):
         """Return a clause on what must come back for the model to fit; empty if nothing helps."""
 
         def fits_on(records: Iterable[NodeRecord]) -> bool:
-            back = (replace(record, drained=False, leaving=False) for record in records)
+            back = (replace(record, drain=None, departure=None) for record in records)
             members = {record.id: Member(record, "alive", 0.0, 0) for record in back}
             return self._find_cause(sized, {**self.idle.members, **members}) is None
 
         online = [member.record for member in self.idle.members.values() if member.is_live]
-        present = [record for record in online if not record.drained]
-        absent = [record for record in online if record.drained]
+        present = [record for record in online if not record.is_drained]
+        absent = [record for record in online if record.is_drained]
         for former in self.former_members:
-            if former.state != "forgotten" and former.memory:
+            if former.state != "forgotten" and former.offered_bytes:
                 member = self.idle.members.get(former.id)
                 absent.append(member.record if member else make_former_node(former))
         freed = "other programs have freed their memory"

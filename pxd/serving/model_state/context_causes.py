@@ -137,7 +137,7 @@ def _explain_memory_limit(
         absent_nodes = [
             member.record.name
             for member in members.values()
-            if not member.is_live or member.record.drained or member.record.leaving
+            if not member.is_live or member.record.is_drained or member.record.is_leaving
         ]
     summary = f"There is only enough memory for a context of {tokens}"
     if absent_nodes:

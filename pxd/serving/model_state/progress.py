@@ -156,19 +156,21 @@ class ModelProgress:
             record.id: download
             for record in records
             for download in record.downloads
-            if download.model == name and download.total
+            if download.model == name and download.total_bytes
         }
         if not downloads:
             return None
-        node = min(downloads, key=lambda node: downloads[node].done / downloads[node].total)
+        node = min(
+            downloads, key=lambda node: downloads[node].done_bytes / downloads[node].total_bytes
+        )
         slowest = downloads[node]
-        done = min(slowest.done, slowest.total)
-        amount = format_size_fraction(done, slowest.total)
+        done = min(slowest.done_bytes, slowest.total_bytes)
+        amount = format_size_fraction(done, slowest.total_bytes)
         if len(records) > 1:  # It may be only that machine's share of the model.
             amount += f" for {sanitize(self._cluster.name_of(node))}"
-        if slowest.speed == 0:
+        if slowest.bytes_per_s == 0:
             amount += ", waiting for Hugging Face"
-        return _Phase("Downloading", done / slowest.total, amount)
+        return _Phase("Downloading", done / slowest.total_bytes, amount)
 
 
 def _get_loaded_share(report: StageReport | None) -> float:

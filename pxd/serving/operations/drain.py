@@ -14,7 +14,7 @@ import trio
 
 from pxd.api_types.operations import DrainResult, DrainSeconds
 from pxd.cluster.membership.token_bucket import TokenBucket
-from pxd.cluster.records import Timestamp
+from pxd.cluster.records import DrainMode, Timestamp
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.find_node import NodeCallError, find_member
@@ -51,13 +51,19 @@ DRAIN: Method[Drain, DrainDone] = Method("node.drain", Drain, DrainDone)
 
 
 class _DrainState(NamedTuple):
-    drained: bool
-    force: bool = False
+    mode: DrainMode | None
     until: float = 0.0
     """As in `DrainDone`."""
 
 
-_IN_SERVICE = _DrainState(drained=False)
+_IN_SERVICE = _DrainState(mode=None)
+
+
+def choose_drain_mode(*, drained: bool, force: bool) -> DrainMode | None:
+    """Convert the two flags of a `Drain`, or of the saved state."""
+    if not drained:
+        return None
+    return "forced" if force else "graceful"
 
 
 class Drains:
@@ -105,7 +111,7 @@ class Drains:
 
     async def run(self) -> None:
         """Apply the drain that this node started with, and end expired drains, until cancelled."""
-        await self._keep_executor_ready(not self._cluster.record.drained)
+        await self._keep_executor_ready(not self._cluster.record.is_drained)
         while True:
             async with self._state_lock:
                 if 0 < self._cluster.record.drained_until <= self._cluster.now():
@@ -121,12 +127,12 @@ class Drains:
     async def _serve(self, peer: str, request: Drain) -> DrainDone:
         """Drain or resume this node. If the change cannot be stored, it is not applied."""
         drained = request.drained
-        force = drained and request.force
+        mode = choose_drain_mode(drained=drained, force=request.force)
         until = self._cluster.now() + request.seconds if drained and request.seconds else 0.0
-        new_state = _DrainState(drained, force, until)
+        new_state = _DrainState(mode, until)
         async with self._state_lock:
             record = self._cluster.record
-            old_state = _DrainState(record.drained, record.drain_forced, record.drained_until)
+            old_state = _DrainState(record.drain, record.drained_until)
             # Resuming also applies to a node that gave up a model or a fast path by itself.
             gave_up = record.quarantined != () or self._stages.fallbacks.has_active_fallbacks
             changed = old_state != new_state or (not drained and gave_up)
@@ -136,7 +142,7 @@ class Drains:
                         "too-often", "too many drain and resume requests; try again shortly"
                     )
                 state = "drained" if drained else "no longer drained"
-                if force:
+                if mode == "forced":
                     state += " by force"
                 log.warning(
                     "this machine is %s (requested by %s)", state, self._cluster.name_of(peer)
@@ -153,12 +159,12 @@ class Drains:
 
     async def _save(self, state: _DrainState) -> None:
         await self._cluster.save(
-            drained=state.drained, drain_forced=state.force, drained_until=state.until
+            drained=state.mode is not None,
+            drain_forced=state.mode == "forced",
+            drained_until=state.until,
         )
 
     async def _apply(self, state: _DrainState) -> None:
-        self._cluster.update(
-            drained=state.drained, drain_forced=state.force, drained_until=state.until
-        )
+        self._cluster.update(drain=state.mode, drained_until=state.until)
         self._stages.reconcile_again()
-        await self._keep_executor_ready(not state.drained)
+        await self._keep_executor_ready(state.mode is None)

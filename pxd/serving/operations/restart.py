@@ -74,7 +74,7 @@ class Restarter:
         record = self._cluster.record
         node = NodeRef(id=record.id, name=record.name)
         return Restarting(
-            node=node, started=record.started, within=max_wait_s, overridden=overridden
+            node=node, started=record.started_at, within=max_wait_s, overridden=overridden
         )
 
 

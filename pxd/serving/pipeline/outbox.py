@@ -48,7 +48,7 @@ class Outbox:
                 index=unsent.index,
                 tokens=unsent.tokens + output.tokens,
                 logprobs=unsent.logprobs + output.logprobs,
-                cached=unsent.cached or output.cached,
+                num_cached_tokens=unsent.num_cached_tokens or output.num_cached_tokens,
             )
         elif len(queue) >= MAX_WAITING:
             # The ingress notices the missing tokens and submits the request again.
@@ -106,6 +106,6 @@ def _split_output(output: Output) -> tuple[Output, Output]:
             index=output.index + MAX_LOGPROBS_PER_FRAME,
             tokens=output.tokens[rest],
             logprobs=output.logprobs[rest],
-            cached=0,
+            num_cached_tokens=0,
         ),
     )

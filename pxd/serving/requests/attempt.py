@@ -90,13 +90,13 @@ class RequestAttempt:
         attempt fails and its queue is dropped."""
         if self.is_closed:
             return
-        if output.awaited_image:
-            self.progress.show_image_encoding(output.awaited_image)
+        if output.awaited_image_number:
+            self.progress.show_image_encoding(output.awaited_image_number)
         else:
             self.progress.clear_image_encoding()
-            if output.prefilled:
-                self.num_prefilled = output.prefilled
-                self.progress.show_prefill(output.prefilled / self.num_tokens)
+            if output.num_prefilled_tokens:
+                self.num_prefilled = output.num_prefilled_tokens
+                self.progress.show_prefill(output.num_prefilled_tokens / self.num_tokens)
         if self._reserve_buffer(output):
             self._send.send_nowait((trio.current_time(), output))
             if output.finish is not None or output.failure is not None:
@@ -157,6 +157,6 @@ def _get_incarnations(pipeline: PipelinePlan, members: Members) -> Incarnations:
     for stage in pipeline.stages:
         if member := members.get(stage.node):
             report = stage_report(member.record, pipeline.id, stage.device)
-            num_restarts = report.restarts if report else 0
-            incarnations.append((member.record.started, num_restarts))
+            num_restarts = report.num_restarts if report else 0
+            incarnations.append((member.record.started_at, num_restarts))
     return tuple(incarnations)

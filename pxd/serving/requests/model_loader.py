@@ -412,13 +412,13 @@ class ModelLoader:
         active = {
             demand.name
             for demand in demands
-            if demand.running or demand.stop or self._is_planned(demand.name)
+            if demand.has_running or demand.stop_serial or self._is_planned(demand.name)
         }
         self._forget_idle_models(demands, active)
         demands = [demand for demand in demands if demand.name in self._requests]
         # Active models first, then awaited ones. Those beyond `MAX_DEMANDS` get their turn later.
         demands.sort(
-            key=lambda demand: (demand.name not in active, not demand.waiting, demand.name)
+            key=lambda demand: (demand.name not in active, not demand.has_waiting, demand.name)
         )
         published = tuple(demands[:MAX_DEMANDS])
         if published != self._cluster.record.demands:
@@ -427,7 +427,9 @@ class ModelLoader:
     def _forget_idle_models(self, demands: list[ModelDemand], active: set[str]) -> None:
         """Forget models that are neither active nor awaited, except the last `MAX_IDLE_DEMANDS`."""
         idle = [
-            demand.name for demand in demands if not demand.waiting and demand.name not in active
+            demand.name
+            for demand in demands
+            if not demand.has_waiting and demand.name not in active
         ]
         for name in idle[:-MAX_IDLE_DEMANDS]:
             if not self._requests[name].leases:
@@ -465,11 +467,11 @@ class ModelLoader:
         demand = msgspec.structs.replace(
             old,
             serial=requests.serial,
-            waiting=waiting,
+            has_waiting=waiting,
             prompts=_summarize_waiting_prompts(requests.holds),
-            running=self._is_running(name, requests),
+            has_running=self._is_running(name, requests),
             tokens=tokens,
-            stop=requests.stop_serial if trio.current_time() < requests.stop_until else 0,
+            stop_serial=requests.stop_serial if trio.current_time() < requests.stop_until else 0,
         )
         if demand == old:
             return old
@@ -478,7 +480,9 @@ class ModelLoader:
             # Not `old.keep_alive`: a later request at another node may have changed the value.
             seconds = self._get_cluster_usage(name).keep_alive
         # In a published demand, unlike elsewhere in this file, None means "forever".
-        return msgspec.structs.replace(demand, keep_alive=None if seconds == math.inf else seconds)
+        return msgspec.structs.replace(
+            demand, keep_alive_s=None if seconds == math.inf else seconds
+        )
 
     def _is_running(self, name: str, requests: _ModelRequests) -> bool:
         """Whether a prompt of this node runs on the model, or did so a moment ago."""

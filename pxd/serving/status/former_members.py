@@ -30,12 +30,12 @@ def with_former_members(
             name=former.name,
             state="left" if former.state == "left" else "dead",
             device=former.device,
-            memory_gib=round(former.memory / GIB, 6),
+            memory_gib=round(former.offered_bytes / GIB, 6),
             stages=[],
             # An endpoint only takes requests, and has no device to run layers on.
             endpoint=not former.device,
         )
-        seconds_gone = round(max(0.0, now - former.at), 3)
+        seconds_gone = round(max(0.0, now - former.ended_at), 3)
         views[former.id] = msgspec.structs.replace(
             view, since=seconds_gone, unseen=former.state == "unseen"
         )

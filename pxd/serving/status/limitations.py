@@ -70,7 +70,7 @@ def _describe_small_disks(model: ModelPlan, members: Members) -> list[str]:
             if report.model != model.name or not report.capabilities.offload_slots:
                 continue
             if tokens < context:
-                is_disk_full = report.offload_room is not None
+                is_disk_full = report.num_fitting_slots is not None
                 advice = "free disk space" if is_disk_full else "raise `pxd config kv-offload SIZE`"
                 notes.append(
                     f"{record.name} can save only {tokens:,} tokens of a conversation to disk, so "

@@ -132,7 +132,7 @@ class LinkProber:
 
         def sort_key(link: PeerLink) -> tuple[bool, float, str]:
             # Keep listed links unless others are clearly nearer, so that equals do not alternate.
-            distance = link.rtt
+            distance = link.rtt_s
             if link.peer in published:
                 distance *= 1 - MIN_CHANGE
             return link.peer not in partners, distance, link.peer
@@ -165,7 +165,7 @@ class LinkProber:
 def _is_worth_publishing(published: tuple[PeerLink, ...], now: tuple[PeerLink, ...]) -> bool:
     """Whether the change is worth a new record, which travels to every node."""
     return [link.peer for link in published] != [link.peer for link in now] or any(
-        abs(new.rtt - old.rtt) > max(MIN_CHANGE * old.rtt, MIN_CHANGE_S)
-        or abs(new.bandwidth - old.bandwidth) > MIN_CHANGE * old.bandwidth
+        abs(new.rtt_s - old.rtt_s) > max(MIN_CHANGE * old.rtt_s, MIN_CHANGE_S)
+        or abs(new.bandwidth_gbs - old.bandwidth_gbs) > MIN_CHANGE * old.bandwidth_gbs
         for old, new in zip(published, now, strict=True)
     )

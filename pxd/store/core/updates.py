@@ -102,7 +102,7 @@ def assign_shares(
     its old version, or else to this one.
     """
     copies = copies_of(old.current, records) | copies_of(old.served, records)
-    old_layers = max((copy.layers for copy in copies.values()), default=0) or num_layers
+    old_layers = max((copy.num_layers for copy in copies.values()), default=0) or num_layers
     all_layers = mask_of(range(num_layers))
     masks = {}
     for record in records:

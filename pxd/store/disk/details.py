@@ -36,11 +36,11 @@ def read_details(directory: Path, model_files: ModelFiles) -> ModelDetails:
     )
     return ModelDetails(
         family=_sanitize(model_files.architecture),
-        parameters=min(parameters, MAX_COUNT),
+        num_parameters=min(parameters, MAX_COUNT),
         precision=_sanitize(precision),
         hidden_size=model_files.hidden_size or 0,
         format=model_files.format,
-        modified=min(max(0, int(dated_file.stat().st_mtime)), MAX_DATE),
+        modified_at=min(max(0, int(dated_file.stat().st_mtime)), MAX_DATE),
     )
 
 

@@ -341,8 +341,8 @@ def summarize(directory: Path, revision: str) -> ModelOnDisk:
     return ModelOnDisk(
         name="",
         revision=revision,
-        layers=model_files.layers,
-        size=min(model_files.total_bytes + model_files.vision_bytes, MAX_COUNT),
+        num_layers=model_files.layers,
+        weight_bytes=min(model_files.total_bytes + model_files.vision_bytes, MAX_COUNT),
         context=model_files.context or 0,
         capabilities=capabilities,
         details=read_details(directory, model_files),

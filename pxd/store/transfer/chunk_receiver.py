@@ -39,13 +39,13 @@ class ChunkReceiver:
         return bool(self._pending_reads)
 
     def expects(self, peer: str, frame: Weights) -> bool:
-        pending = self._pending_reads.get(frame.number)
+        pending = self._pending_reads.get(frame.read_id)
         return pending is not None and (pending.peer, pending.size) == (peer, frame.size)
 
     def on_frame(self, peer: str, frame: Weights, body: Buffer) -> None:
         """Hand a frame's bytes to the read that waits for them. Ignore any other frame."""
         if self.expects(peer, frame) and len(body) == frame.size:
-            pending = self._pending_reads[frame.number]
+            pending = self._pending_reads[frame.read_id]
             pending.body = body
             pending.filled.set()
 

@@ -80,7 +80,9 @@ class FileServer:
             try:
                 with trio.fail_after(READ_TIMEOUT_S):
                     data = await in_thread(self._read, request)
-                await self._network.send(peer, Weights(number=request.number, size=len(data)), data)
+                await self._network.send(
+                    peer, Weights(read_id=request.number, size=len(data)), data
+                )
             except (ModelError, OSError, NetworkError) as error:
                 raise CallFailed("not-sent", str(error)) from error
             except trio.TooSlowError as error:

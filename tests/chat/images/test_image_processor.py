@@ -72,8 +72,8 @@ def test_tokens_spans_and_arrays_are_those_of_transformers(
         tokens = expected.tokens[span.start : span.end]
         num_placeholders = max(map(tokens.count, set(tokens)))
         omits_markers = family in ("idefics3", "smolvlm", "mistral3")
-        min_estimate = num_placeholders if omits_markers else span.count
-        assert min_estimate <= model.processor.estimate(file) <= span.count + 3
+        min_estimate = num_placeholders if omits_markers else span.num_tokens
+        assert min_estimate <= model.processor.estimate(file) <= span.num_tokens + 3
 
 
 @pytest.mark.parametrize("family", extended_except(FAMILIES, "qwen3_5", "gemma3"))

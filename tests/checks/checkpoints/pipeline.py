@@ -222,13 +222,13 @@ class CountingPipeline:
         sampled = []
         for row in step.rows:
             turn = self.turns[row.request_id]
-            end = row.position + row.count
+            end = row.position + row.num_tokens
             turn.compute(row.position, end, self._computed)
             if row.position < turn.num_prompt:
                 self._counts["passes"] += 1
-                seconds += row.count / prefill_speed
+                seconds += row.num_tokens / prefill_speed
             else:
-                seconds += row.count / decode_speed
+                seconds += row.num_tokens / decode_speed
             if row.num_samples:
                 verified = range(end - row.num_samples + 1, end)
                 sampled += [SampledToken(row.request_id, at, turn.tokens[at]) for at in verified]
@@ -240,7 +240,7 @@ class CountingPipeline:
         for copy in filter(None, (step.store, step.load)):
             self.report(copy)
         for row in step.rows:
-            if row.position + row.count >= self.turns[row.request_id].ask.cancel_at:
+            if row.position + row.num_tokens >= self.turns[row.request_id].ask.cancel_at:
                 self.scheduler.cancel(row.request_id)
 
     def report(self, copy: BlockCopy) -> None:

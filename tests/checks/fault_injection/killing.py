@@ -183,7 +183,7 @@ class Killing:
     async def _resume_slow_nodes(self, status: Status | None) -> None:
         """Where all nodes are on one machine, one that is slow only has busy neighbours."""
         for node in status["nodes"] if status else ():
-            if node["slow"]:
+            if node["slowdown"]:
                 await self._cluster.awake[0].command("resume", node["name"])
 
     def _death(self, act: _Kill, events: LogEvents) -> Death:

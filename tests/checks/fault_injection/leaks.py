@@ -88,11 +88,11 @@ def blocks(name: str, status: Status) -> list[str]:
     """KV blocks that were not freed, at the heads of pipelines or at their stages. A spare keeps
     its session."""
     held = [
-        f"{name} says that {node['name']} holds {stage['kv_held']} KV blocks of "
+        f"{name} says that {node['name']} holds {stage['num_held_blocks']} KV blocks of "
         f"[{stage['start']},{stage['end']})"
         for node in status["nodes"]
         for stage in node["stages"]
-        if stage["kv_held"] and not stage["pipeline"].startswith(SPARE_PREFIX)
+        if stage["num_held_blocks"] and not stage["pipeline"].startswith(SPARE_PREFIX)
     ]
     return held + [
         f"{name} says that pipeline {number} of {model['name']} has {kv['free']} free KV blocks "

@@ -117,7 +117,7 @@ def load_macs(gpu: PricedGpu, machines: Sequence[str], path: Path) -> tuple[list
             kv_bytes=sizes.min_kv_bytes(stage.start, stage.end),
             layout=stage.layout,
             working_bytes=working_bytes_on(cost, "metal"),
-            memory_limit=device.offer - node.reserved - device.overhead,
+            memory_limit=device.offer - node.reserved_bytes - device.overhead,
         )
         working_bytes = spec.working_bytes + stage.layout.attention_bytes
         planned_bytes = stage.weight_bytes + spec.kv_bytes + working_bytes
@@ -187,7 +187,7 @@ def check_home(gpu: PricedGpu, machines: Sequence[str], model: str) -> Iterator[
         their_read_s, their_decode_s = time_mlx_lm(gpu, path)
 
     rows = [row for step in agent.pipeline.steps for row in step.rows]
-    pass_tokens = max(row.count for row in rows)
+    pass_tokens = max(row.num_tokens for row in rows)
     computed = agent.num_computed / len(agent.tokens)
     peaks = (f"{mac.peak_bytes / GIB:.1f} of {mac.planned_bytes / GIB:.1f}" for mac in macs)
     print(

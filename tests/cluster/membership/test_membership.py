@@ -37,9 +37,9 @@ from tests.support.signers import signed
 
 def test_update_increments_the_version_only_if_the_record_changes() -> None:
     membership = member()
-    membership.update(reserved=5)
+    membership.update(reserved_bytes=5)
     assert membership.record.order == (1, 1)
-    membership.update(reserved=5)
+    membership.update(reserved_bytes=5)
     assert membership.record.order == (1, 1)
     assert kinds(membership) == [("updated", "me")]
 
@@ -51,12 +51,12 @@ def test_update_refuses_id_incarnation_and_version(field: str) -> None:
 
 
 def test_only_newer_records_replace_older_ones() -> None:
-    membership = member(record("a", 2, 5, reserved=1))
-    membership.receive(0.0, "a", updates(record("a", 2, 4, reserved=2)))
-    membership.receive(0.0, "a", updates(record("a", 1, 9, reserved=3)))
-    assert membership.members["a"].record.reserved == 1
-    membership.receive(0.0, "a", updates(record("a", 2, 6, reserved=4)))
-    assert membership.members["a"].record.reserved == 4
+    membership = member(record("a", 2, 5, reserved_bytes=1))
+    membership.receive(0.0, "a", updates(record("a", 2, 4, reserved_bytes=2)))
+    membership.receive(0.0, "a", updates(record("a", 1, 9, reserved_bytes=3)))
+    assert membership.members["a"].record.reserved_bytes == 1
+    membership.receive(0.0, "a", updates(record("a", 2, 6, reserved_bytes=4)))
+    assert membership.members["a"].record.reserved_bytes == 4
     assert kinds(membership) == [("updated", "a")]
 
 
@@ -83,7 +83,7 @@ def test_suspicion_of_oneself_is_refuted_and_published() -> None:
 
 @pytest.mark.parametrize(
     "foreign",
-    [record("me", 4, 0), record("me", 1, 7), record("me", 1, 0, reserved=7)],
+    [record("me", 4, 0), record("me", 1, 7), record("me", 1, 0, reserved_bytes=7)],
     ids=["later incarnation", "later version", "other content"],
 )
 def test_conflicting_copy_of_own_record_is_refuted_with_a_new_incarnation(
@@ -92,7 +92,7 @@ def test_conflicting_copy_of_own_record_is_refuted_with_a_new_incarnation(
     membership = member()
     membership.receive(0.0, "a", updates(foreign))
     assert membership.record.incarnation == foreign.incarnation + 1
-    assert membership.record.reserved == 0
+    assert membership.record.reserved_bytes == 0
 
 
 def test_receiving_the_unchanged_own_record_keeps_the_incarnation() -> None:
@@ -117,9 +117,9 @@ def test_higher_own_incarnation_in_a_digest_is_fetched_before_refuting() -> None
 def test_a_suspect_recovers_with_a_greater_incarnation_only() -> None:
     membership = member(record("a", 3))
     tell(membership, Claim("a", "suspect", 3, "b"))
-    membership.receive(0.0, "a", updates(record("a", 3, 1, reserved=9)))
+    membership.receive(0.0, "a", updates(record("a", 3, 1, reserved_bytes=9)))
     assert membership.members["a"].state == "suspect"
-    assert membership.members["a"].record.reserved == 9
+    assert membership.members["a"].record.reserved_bytes == 9
     membership.receive(0.0, "a", updates(record("a", 4)))
     assert membership.members["a"].state == "alive"
     assert kinds(membership) == [("suspected", "a"), ("updated", "a"), ("recovered", "a")]
@@ -444,6 +444,6 @@ def test_tick_after_a_local_update_is_not_mistaken_for_a_freeze() -> None:
         now = step * 0.3
         while membership.next_wakeup <= now - 0.001:
             membership.tick(membership.next_wakeup)
-        membership.update(reserved=step)
+        membership.update(reserved_bytes=step)
         membership.tick(now)
     assert membership.members["a"].state == "dead"

@@ -48,21 +48,21 @@ def hear(membership: Membership, *records: SignedRecord, by: str = "bad") -> Non
 
 
 def test_forged_or_tampered_record_is_ignored_and_reported_once() -> None:
-    membership = member(record("a", reserved=1))
+    membership = member(record("a", reserved_bytes=1))
     forgeries = (
-        forge(record("a", 1, 1, reserved=666), by="bad"),
-        forge(record("a", 9, 0, reserved=666), by="bad"),
-        msgspec.structs.replace(signed(record("a", reserved=1)), version=5),
-        msgspec.structs.replace(signed(record("a", reserved=1)), incarnation=5),
+        forge(record("a", 1, 1, reserved_bytes=666), by="bad"),
+        forge(record("a", 9, 0, reserved_bytes=666), by="bad"),
+        msgspec.structs.replace(signed(record("a", reserved_bytes=1)), version=5),
+        msgspec.structs.replace(signed(record("a", reserved_bytes=1)), incarnation=5),
         msgspec.structs.replace(
             signed(record("a", 1, 1)),
-            content=msgspec.msgpack.encode(record("a", 1, 1, reserved=666)),
+            content=msgspec.msgpack.encode(record("a", 1, 1, reserved_bytes=666)),
         ),
     )
     for index, forged in enumerate(forgeries):
         hear(membership, forged, by=f"bad{index}")
         hear(membership, forged, by=f"bad{index}")
-    assert membership.members["a"].record == record("a", reserved=1)
+    assert membership.members["a"].record == record("a", reserved_bytes=1)
     assert kinds(membership) == []
     assert membership.take_ignored() == [
         IgnoredUpdate("forged", f"bad{index}", "a") for index in range(len(forgeries))
@@ -79,12 +79,12 @@ def test_forged_record_of_an_unknown_node_adds_no_member() -> None:
 
 def test_signed_record_containing_another_nodes_id_is_ignored() -> None:
     """`bad` signs a record of `a` in its own name."""
-    membership = member(record("a", reserved=1))
-    content = msgspec.msgpack.encode(record("a", 7, reserved=666))
+    membership = member(record("a", reserved_bytes=1))
+    content = msgspec.msgpack.encode(record("a", 7, reserved_bytes=666))
     own = signed(record("bad", 7))
     relabelled = sign_record(record("bad", 7), Relabelling("bad", content))
     hear(membership, msgspec.structs.replace(relabelled, content=content), own)
-    assert membership.members["a"].record.reserved == 1
+    assert membership.members["a"].record.reserved_bytes == 1
     assert membership.members["bad"].record == record("bad", 7)
 
 
@@ -100,11 +100,15 @@ class Relabelling(FakeSigner):
 
 
 def test_replayed_old_record_is_ignored() -> None:
-    membership = member(record("a", 2, 5, reserved=1))
-    hear(membership, signed(record("a", 2, 4, reserved=2)), signed(record("a", 1, 9, reserved=3)))
-    assert membership.members["a"].record == record("a", 2, 5, reserved=1)
+    membership = member(record("a", 2, 5, reserved_bytes=1))
+    hear(
+        membership,
+        signed(record("a", 2, 4, reserved_bytes=2)),
+        signed(record("a", 1, 9, reserved_bytes=3)),
+    )
+    assert membership.members["a"].record == record("a", 2, 5, reserved_bytes=1)
     tell(membership, left("a", 2))
-    hear(membership, signed(record("a", 2, 5, reserved=1)), signed(record("a", 2, 6)))
+    hear(membership, signed(record("a", 2, 5, reserved_bytes=1)), signed(record("a", 2, 6)))
     assert membership.members["a"].state == "left"
 
 
@@ -120,10 +124,10 @@ def test_validly_signed_but_undecodable_record_is_refused() -> None:
 def test_record_with_unknown_fields_is_forwarded_unchanged() -> None:
     membership = member(record("b"))
     envelope = signed(
-        LaterRecord(id="a", name="a", incarnation=1, reserved=7, invented_later=("x", "y"))
+        LaterRecord(id="a", name="a", incarnation=1, reserved_bytes=7, invented_later=("x", "y"))
     )
     hear(membership, envelope, by="a")
-    assert membership.members["a"].record.reserved == 7
+    assert membership.members["a"].record.reserved_bytes == 7
     passed_on = [
         told
         for _, _, message in run(membership, 2.0)
@@ -219,7 +223,7 @@ def test_incarnation_and_version_saturate_at_max_count() -> None:
     assert membership.record.order == (MAX_COUNT, 1)
     last = membership_of(record("me", MAX_COUNT, MAX_COUNT))
     tell(last, Claim("me", "suspect", MAX_COUNT, "a"))
-    last.update(reserved=7)
+    last.update(reserved_bytes=7)
     assert last.record.order == (MAX_COUNT, MAX_COUNT)
     assert run(last, 5.0) == [], "there is nobody to talk to, and nothing to be done"
 
@@ -263,5 +267,5 @@ def test_refutations_of_false_suspicion_are_limited_to_one_per_second() -> None:
 
 def test_validly_signed_record_is_accepted_from_any_peer() -> None:
     membership = member(record("a"))
-    membership.receive(1.0, "bad", updates(record("a", 1, 1, reserved=4)))
-    assert membership.members["a"].record.reserved == 4
+    membership.receive(1.0, "bad", updates(record("a", 1, 1, reserved_bytes=4)))
+    assert membership.members["a"].record.reserved_bytes == 4

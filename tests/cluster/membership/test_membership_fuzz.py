@@ -85,7 +85,7 @@ def test_arbitrary_gossip_never_crashes_and_replies_are_valid_and_bounded(
                 break
             membership.tick(now)
         assert membership.next_wakeup > now, "it comes to rest"
-        membership.update(reserved=int(now * 1000))
+        membership.update(reserved_bytes=int(now * 1000))
         for _, answer in membership.take_outbox():
             data = msgspec.msgpack.encode(answer)
             assert len(data) <= MAX_MESSAGE

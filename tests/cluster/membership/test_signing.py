@@ -13,7 +13,7 @@ from pxd.cluster.records import NodeRecord
 from tests.support.signers import FakeSigner
 
 SIGNER = FakeSigner("a")
-RECORD = NodeRecord(id="a", name="a", incarnation=3, version=4, reserved=5)
+RECORD = NodeRecord(id="a", name="a", incarnation=3, version=4, reserved_bytes=5)
 
 
 def test_signed_record_verifies_and_decodes_to_the_original() -> None:

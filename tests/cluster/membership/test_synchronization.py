@@ -136,7 +136,7 @@ def test_followers_gossip_term_and_plan_changes_only_in_small_clusters(
     membership.update(plan=Epoch(3, "n000", 1))
     assert tells_of(membership, 8.0) == told
     # What matters brings the echo along.
-    membership.update(reserved=7)
+    membership.update(reserved_bytes=7)
     assert tells_of(membership, 30.0)
     assert membership.record.plan == Epoch(3, "n000", 1)
 

@@ -105,7 +105,7 @@ def loaded(kind: str, path: Path) -> tuple[Engine, bool]:
 
 
 def run(engine: Engine, rows: Sequence[Row], new_requests: Sequence[NewRequest] = ()) -> object:
-    count = sum(row.count for row in rows)
+    count = sum(row.num_tokens for row in rows)
     step = Step(
         pipeline="p",
         session=0,

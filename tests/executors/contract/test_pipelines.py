@@ -181,7 +181,9 @@ def test_prefix_hits_use_live_or_released_blocks_but_not_reassigned_ones(
     numbers = iter(range(100))
 
     def run(rows: Sequence[Row], **more: Any) -> Any:
-        fed = np.array([t for r in rows for t in text[r.position : r.position + r.count]], "<i4")
+        fed = np.array(
+            [t for r in rows for t in text[r.position : r.position + r.num_tokens]], "<i4"
+        )
         given, body = step(next(numbers), rows, Tensor("i32", fed.shape), **more), fed.tobytes()
         output: Any = ()
         for engine, _ in loaded:
@@ -194,15 +196,15 @@ def test_prefix_hits_use_live_or_released_blocks_but_not_reassigned_ones(
     [wanted] = run([Row(1, 0, whole, 1)], **opened(1, [4, 2, 9]))
     behind = [Row(2, 2 * BLOCK_TOKENS, rest, 1)]
     # From a request that goes on, into blocks of its own, numbered the other way round.
-    shared = opened(2, [2 + 3, 1, 0], cached=2 * BLOCK_TOKENS, hits=(4, 2))
+    shared = opened(2, [2 + 3, 1, 0], num_cached_tokens=2 * BLOCK_TOKENS, hits=(4, 2))
     assert run(behind, **shared)[0].token == wanted.token
     # From one that has ended, one block staying where it is.
     rows = [Row(3, 2 * BLOCK_TOKENS, rest, 1)]
-    stays = opened(3, [4, 7, 8], cached=2 * BLOCK_TOKENS, hits=(4, 2))
+    stays = opened(3, [4, 7, 8], num_cached_tokens=2 * BLOCK_TOKENS, hits=(4, 2))
     assert run(rows, releases=(1,), **stays)[0].token == wanted.token
     # Block 2 is now given to another text; what was in it cannot be used any more.
     run([Row(4, 0, 3, 0)], **opened(4, [2]))
-    gone = opened(5, [10, 11, 12], cached=2 * BLOCK_TOKENS, hits=(4, 2))
+    gone = opened(5, [10, 11, 12], num_cached_tokens=2 * BLOCK_TOKENS, hits=(4, 2))
     with pytest.raises(StepRejected) as caught:
         run([Row(5, 2 * BLOCK_TOKENS, rest, 1)], **gone)
     assert (caught.value.code, caught.value.request_ids) == ("bad-step", (5,))

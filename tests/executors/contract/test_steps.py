@@ -114,7 +114,7 @@ def test_invalid_step_is_rejected_and_leaves_open_requests_intact(
     engine = load(kind, model)
     tensor, body = tokens(4)
     engine.step(make_step([Row(1, 0, 4, 0)], tensor, [1]), body)
-    tensor, body = tokens(sum(row.count for row in rows))
+    tensor, body = tokens(sum(row.num_tokens for row in rows))
     error = rejected(engine, make_step(rows, tensor, new_requests), body)
     assert (error.code, error.request_ids) == (code, names)
     assert engine.memory().requests == 1

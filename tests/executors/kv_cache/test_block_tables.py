@@ -11,7 +11,7 @@ from pxd.wire import NewBlocks, NewRequest, SamplingParams
 
 def new_request(request: int, hits: Sequence[int] = (), cached: int | None = None) -> NewRequest:
     positions = len(hits) * BLOCK_TOKENS if cached is None else cached
-    return NewRequest(request, SamplingParams(), cached=positions, hits=tuple(hits))
+    return NewRequest(request, SamplingParams(), num_cached_tokens=positions, hits=tuple(hits))
 
 
 def begun(tables: BlockTables, request: int, blocks: Sequence[int], length: int) -> None:

@@ -130,7 +130,7 @@ def test_rejected_draft_tokens_are_rolled_back(pipeline: ScheduledPipeline) -> N
     pipeline.start(lambda: Guesser(TEXT[:30] + wanted.tokens), offload_slots=0)
     assert_same(pipeline.run([TEXT[:30]], 12, drafts=4)[0], wanted)
     rows = [row for step in pipeline.steps for row in step.rows]
-    assert sum(row.count for row in rows) > 30 + 12, "no draft token was rejected"
+    assert sum(row.num_tokens for row in rows) > 30 + 12, "no draft token was rejected"
     assert len(rows) < 12, "no draft token was accepted"
 
 

@@ -62,9 +62,9 @@ def test_staggered_drafting_requests_are_batched_and_match_solo_output(
     assert [output.tokens for output in outputs] == expected
     num_passes = num_batches = 0
     for step in pipeline.steps:
-        decodes = [row for row in step.rows if row.num_samples == row.count]
+        decodes = [row for row in step.rows if row.num_samples == row.num_tokens]
         num_passes += len(step.rows) - len(decodes[1:])
-        if len(decodes) > 1 and decodes[0].count > 1:
+        if len(decodes) > 1 and decodes[0].num_tokens > 1:
             num_batches += 1
     assert num_batches > 5
     if family != "qwen3next":  # llama.cpp has no snapshots of its state, so rollbacks replay.

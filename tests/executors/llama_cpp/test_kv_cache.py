@@ -303,7 +303,7 @@ def test_blocks_of_two_saves_are_never_restored_as_one_checkpoint(tmp_path: Path
     for cached in (0, 196):
         pipeline.start()
         pipeline.run([prompt], 1)
-        computed = sum(row.count for step in pipeline.steps for row in step.rows)
+        computed = sum(row.num_tokens for step in pipeline.steps for row in step.rows)
         assert computed == len(prompt) - cached
 
 
@@ -388,7 +388,7 @@ def test_long_drafts_change_no_token_and_allocate_no_gpu_memory(
         pipeline.start(lambda: MixedGuesser(prompt + plain.tokens), prefix_cache=False)
         [drafted] = pipeline.run([prompt], 50, drafts=9)
         assert card.held_bytes(0) == held_bytes
-    assert {4, 10} <= {row.count for step in pipeline.steps for row in step.rows}
+    assert {4, 10} <= {row.num_tokens for step in pipeline.steps for row in step.rows}
     assert drafted.tokens == plain.tokens
     has_read_state = any(event.name.startswith("kv_get") for event in card.new_events())
     assert has_read_state == (not layout.state_copies)

@@ -61,7 +61,7 @@ def start_with_measured_steps(pipeline: ScheduledPipeline) -> None:
 def list_chunks(pipeline: ScheduledPipeline, prompt: list[int]) -> list[int]:
     pipeline.steps.clear()
     pipeline.run([prompt], 1)
-    return [row.count for step in pipeline.steps for row in step.rows if not row.num_samples]
+    return [row.num_tokens for step in pipeline.steps for row in step.rows if not row.num_samples]
 
 
 def test_prefill_is_chunked_only_after_resize_removes_attention_memory(tmp_path: Path) -> None:

@@ -40,7 +40,7 @@ def test_a_stage_replays_drafts_only_if_it_reports_no_snapshots(
         assert drafted.tokens == plain.tokens
         assert drafted.logprobs == pytest.approx(plain.logprobs, abs=1e-4)
         rows = [row for step in pipeline.steps for row in step.rows]
-        assert sum(row.count for row in rows) > len(PROMPT) + NUM_TOKENS, "none was rejected"
+        assert sum(row.num_tokens for row in rows) > len(PROMPT) + NUM_TOKENS, "none was rejected"
         assert (forward.call_count > len(rows)) == replays
 
 

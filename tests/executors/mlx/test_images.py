@@ -63,7 +63,7 @@ def test_image_prompts_match_reference_with_async_decode_and_offload(
     pipeline.start()
     run(reference, pipeline, reference.prompt)  # Otherwise the text would be done before it.
     assert run(reference, pipeline, reference.text, reference.prompt)[1] < TOLERANCE
-    batched = any([row.count for row in step.rows] == [1, 1] for step in pipeline.steps)
+    batched = any([row.num_tokens for row in step.rows] == [1, 1] for step in pipeline.steps)
 
     pipeline.start()
     [loaded], error = run(reference, pipeline, reference.prompt)
@@ -91,9 +91,11 @@ def test_chunked_attention_and_sampling_inside_an_image_keep_logits(
         Step(pipeline="p", session=1, step=0, rows=(), tensor=Tensor("i32", (0,)), new_requests=new)
     )
     for row in (Row(1, 0, 1, 0), Row(1, 1, total - 1, total - first)):
-        body = np.array(prompt.tokens[row.position :][: row.count], "<i4").tobytes()
+        body = np.array(prompt.tokens[row.position :][: row.num_tokens], "<i4").tobytes()
         images = BatchImages.from_rows([row], [prompt.spans], encoded)
-        batch = ForwardBatch.build([row], [()], Tensor("i32", (row.count,)), body, images=images)
+        batch = ForwardBatch.build(
+            [row], [()], Tensor("i32", (row.num_tokens,)), body, images=images
+        )
         logits = runner.forward(batch).values
     wanted = reference_logits(load_reference(path), prompt)[first:]
     assert np.abs(np.array(logits) - wanted).max() < TOLERANCE

@@ -137,7 +137,7 @@ async def test_offloaded_block_survives_restart_but_not_a_failed_health_check(
         fed = [
             tokens[p % BLOCK_TOKENS]
             for row in rows
-            for p in range(row.position, row.position + row.count)
+            for p in range(row.position, row.position + row.num_tokens)
         ]
         step = Step(
             pipeline="demo",

@@ -56,9 +56,9 @@ def test_split_batch_covers_each_position_once_and_in_order(
     batch = ForwardBatch.build(rows, tables)
     passes = split_batch(batch, max_seqs, recurrent=recurrent)
     assert sorted(index for part in passes for index in part.token_indices) == list(
-        range(sum(row.count for row in rows))
+        range(sum(row.num_tokens for row in rows))
     )
-    owners = [(row.request_id, row.position + i) for row in rows for i in range(row.count)]
+    owners = [(row.request_id, row.position + i) for row in rows for i in range(row.num_tokens)]
     reached = {row.request_id: row.position for row in reversed(rows)}
     sampled = {}
     for part in passes:

@@ -43,7 +43,9 @@ def test_paged_attention_matches_dense_attention_on_simulated_cuda(
     tables = [[*range(2, 12), 0], [2, 3, 20], [15, 14, 13], [16], [18, 17], [2, 21, 22]]
     pools = torch.full((2, 24 * BLOCK_TOKENS, 2, 16), torch.nan).bfloat16()
     slots = [
-        torch.arange(24 * BLOCK_TOKENS).view(24, -1)[table].flatten()[: row.position + row.count]
+        torch.arange(24 * BLOCK_TOKENS)
+        .view(24, -1)[table]
+        .flatten()[: row.position + row.num_tokens]
         for row, table in zip(rows, tables, strict=True)
     ]
     pools[:, torch.cat(slots).unique()] = torch.randn(

@@ -201,14 +201,14 @@ def test_step_with_invalid_or_unencoded_image_spans_is_rejected(
 def test_prefix_hit_blocks_are_reused_in_place_or_copied() -> None:
     driven = Driven()
     driven.step([(1, 0, [1] * 70, 1)], **opened(1, 4, 0))
-    begins = {"cached": BLOCK_TOKENS, "hits": (4,)}
+    begins = {"num_cached_tokens": BLOCK_TOKENS, "hits": (4,)}
     assert driven.step([(2, 64, [2], 1)], **opened(2, 3, 5, **begins)) == (66 % VOCABULARY,)
     stays = opened(3, 4, 2, **begins)
     assert driven.step([(3, 64, [4], 1)], releases=(1,), **stays) == (68 % VOCABULARY,)
     memory = driven.engine.memory()
     assert (memory.requests, memory.held, memory.kept) == (2, 4, 1)
     assert driven.refused(
-        [(5, 64, [1], 1)], **opened(5, 0, 1, cached=64, hits=(0,))
+        [(5, 64, [1], 1)], **opened(5, 0, 1, num_cached_tokens=64, hits=(0,))
     ).request_ids == (5,)
 
 
@@ -270,7 +270,7 @@ def test_failed_step_drops_only_its_own_requests_and_their_blocks(
     driven.runner.error = None
     assert driven.engine.memory().requests == 1
     # Nobody may begin with what was in its blocks.
-    again = opened(3, 4, 5, cached=64, hits=(0,))
+    again = opened(3, 4, 5, num_cached_tokens=64, hits=(0,))
     assert driven.refused([(3, 64, [1], 1)], **again).code == "bad-step"
     assert driven.step([(2, 1, [4], 1)]) == (5,)
 
@@ -298,8 +298,8 @@ def test_a_session_whose_kv_is_gone_is_refused() -> None:
     driven = Driven()
     driven.step([(1, 0, [1] * 64, 0)], **opened(1, 0))
     driven.step([], session=1)
-    cached = opened(2, 0, 1, cached=64, hits=(0,))
-    assert driven.refused([(2, 64, [1], 1)], follows=0, **cached).code == "session-closed"
+    cached = opened(2, 0, 1, num_cached_tokens=64, hits=(0,))
+    assert driven.refused([(2, 64, [1], 1)], previous_step=0, **cached).code == "session-closed"
 
 
 def test_second_load_on_the_same_engine_is_refused() -> None:
@@ -319,7 +319,7 @@ def test_a_block_goes_to_disk_and_comes_back(tmp_path: Path) -> None:
     assert driven.reported() == (8, ())
     assert driven.step([(2, 64, [3], 1)]) == (67 % VOCABULARY,)
     # Others may begin with it, too.
-    begun = opened(3, 1, 2, cached=BLOCK_TOKENS, hits=(5,))
+    begun = opened(3, 1, 2, num_cached_tokens=BLOCK_TOKENS, hits=(5,))
     assert driven.step([(3, 64, [4], 1)], **begun) == (68 % VOCABULARY,)
 
 
@@ -357,7 +357,7 @@ def test_check_finite_detects_nan_and_inf_in_each_dtype(dtype: DType, bad: float
     values = np.array([[largest, -largest], [0, -0.0], [-1, bad], [1, 2]], np.float32)
 
     def check(rows: list[Row]) -> None:
-        some = values[: sum(row.count for row in rows)]
+        some = values[: sum(row.num_tokens for row in rows)]
         typed = some.view("<u2")[:, 1::2] if dtype == "bf16" else some
         body = (some.astype("<f2") if dtype == "f16" else typed).tobytes()
         check_finite(rows, Tensor(dtype, some.shape), body)
@@ -381,5 +381,5 @@ def test_a_block_that_is_rolled_back_is_no_prefix_hit() -> None:
     driven = Driven()
     driven.step([(1, 0, [1] * BLOCK_TOKENS * 2, 9)], **opened(1, 4, 0))
     driven.step([(1, BLOCK_TOKENS * 2 - 8, [1], 0)])
-    stale = opened(2, 1, 2, 3, cached=2 * BLOCK_TOKENS, hits=(4, 0))
+    stale = opened(2, 1, 2, 3, num_cached_tokens=2 * BLOCK_TOKENS, hits=(4, 0))
     assert "block 0 does not hold" in driven.refused([(2, 128, [1], 1)], **stale).reason

@@ -105,7 +105,7 @@ def test_concurrent_requests_match_their_solo_outputs(
             scheduler.add(arrivals.popleft())
         step = scheduler.schedule(limits) if rng.random() < 0.7 else None
         if step is not None:
-            used_again += sum(new_request.cached for new_request in step.new_requests)
+            used_again += sum(new_request.num_cached_tokens for new_request in step.new_requests)
             flying.append((step.number, engines.run(step)))
         elif flying:
             for result in scheduler.step_done(*flying.popleft()):

@@ -195,7 +195,7 @@ async def test_a_frame_beyond_the_limits_is_refused_at_the_sender(nodes: Nodes) 
     a = await nodes.start()
     b = await nodes.start(a)
     with pytest.raises(wire.WireError):
-        await a.send(b.peer_id, step(0, 1), bytes(wire.Limits().body + 1))
+        await a.send(b.peer_id, step(0, 1), bytes(wire.Limits().body_bytes + 1))
     assert await a.call(b.peer_id, ECHO, Text("fine"), timeout=5)
 
 

@@ -50,7 +50,7 @@ async def two(nodes: Nodes, request: pytest.FixtureRequest) -> tuple[Measured, M
 def filler(
     number: int, round_: int = 0, size: int = ROUND_BYTES[0] // FRAMES_PER_ROUND
 ) -> wire.Filler:
-    return wire.Filler(number=number, round=round_, tensor=wire.Tensor("i32", (size // 4,)))
+    return wire.Filler(measurement_id=number, round=round_, tensor=wire.Tensor("i32", (size // 4,)))
 
 
 async def test_measure_returns_bandwidth_with_bounded_traffic_and_rate_limit(

@@ -45,6 +45,6 @@ def test_large_calls_and_frames_survive_path_mtu_black_hole(pair: list[Remote]) 
 
     ann.do(ann.network.on_frame, take)
     sent = bytes(range(256)) * 4000
-    frame = wire.Filler(number=1, round=0, tensor=wire.Tensor("i32", (len(sent) // 4,)))
+    frame = wire.Filler(measurement_id=1, round=0, tensor=wire.Tensor("i32", (len(sent) // 4,)))
     bob.run(bob.network.send, ann.id, frame, sent)
     assert arrived.get(timeout=20) == sent

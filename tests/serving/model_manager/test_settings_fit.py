@@ -68,7 +68,7 @@ def test_fit_check_counts_memory_of_other_programs_but_obeys_memory_setting() ->
     short = replace(DESK, devices=(replace(DESK.devices[0], offer=10 * GIB),))
     assert "other programs" in home(short).check(sized(), sized(32768))
     with pytest.raises(ModelError):
-        home(replace(short, memory_setting=10 * GIB)).check(sized(), sized(32768))
+        home(replace(short, memory_setting_bytes=10 * GIB)).check(sized(), sized(32768))
 
 
 def test_describe_costs_names_tradeoffs_and_the_undo_command() -> None:

@@ -16,7 +16,7 @@ async def test_a_pinned_model_with_files_gets_its_tokenizer_before_any_plan(
     nursery: trio.Nursery, tmp_path: Path
 ) -> None:
     cluster = view("a")
-    cluster.update(models=(ModelOnDisk("here", layers=6, layer_ranges=((0, 3),)),))
+    cluster.update(models=(ModelOnDisk("here", num_layers=6, layer_ranges=((0, 3),)),))
     choose(cluster, "here", "nowhere")
     is_started = trio.Event()
 
@@ -58,7 +58,7 @@ async def test_tokenizers_of_the_latest_unloaded_models_stay_if_memory_allows(
         task_status.started()
 
     cluster = view("a")
-    cluster.update(memory_setting=memory_setting)
+    cluster.update(memory_setting_bytes=memory_setting)
     store = Mock(metadata=AsyncMock(return_value=tmp_path))
     tokenizers = Tokenizers(cluster, store, lambda *_, **__: Mock(run=run), nursery)
     processes = {name: await tokenizers.tokenizer(name) for name in "abc"}

@@ -60,10 +60,14 @@ async def test_drain_state_is_set_and_persisted_for_remote_or_own_node(clock: Mo
     async with two_nodes() as (a, b):
         done = await a.drains.set("b-name", Drain(True))
         assert (done.node.id, done.drained, done.changed) == ("b", True, True)
-        assert (b.record.drained, b.disk.state.drained) == (True, True)
+        assert (b.record.is_drained, b.disk.state.drained) == (True, True)
         assert (await a.drains.set("b", Drain(True))).changed is False
         assert (await b.drains.set("b", Drain(False))).changed is True
-        assert (b.record.drained, b.disk.state.drained, a.record.drained) == (False, False, False)
+        assert (b.record.is_drained, b.disk.state.drained, a.record.is_drained) == (
+            False,
+            False,
+            False,
+        )
 
 
 async def test_timed_drain_expires_by_wall_clock_of_drained_node(clock: MockClock) -> None:
@@ -73,7 +77,7 @@ async def test_timed_drain_expires_by_wall_clock_of_drained_node(clock: MockCloc
         assert done.until == b.record.drained_until == b.disk.state.drained_until == NOW + 7700
         b.now += 7199
         await trio.sleep(5)
-        assert (b.record.drain_forced, b.disk.state.drain_forced, b.keeps_ready) == (
+        assert (b.record.drain == "forced", b.disk.state.drain_forced, b.keeps_ready) == (
             True,
             True,
             False,
@@ -81,7 +85,7 @@ async def test_timed_drain_expires_by_wall_clock_of_drained_node(clock: MockCloc
         # The machine sleeps: its timers stand still.
         b.now += 3600
         await trio.sleep(2)
-        assert (b.record.drained, b.record.drain_forced, b.record.drained_until) == (
+        assert (b.record.is_drained, b.record.drain == "forced", b.record.drained_until) == (
             False,
             False,
             0,
@@ -92,7 +96,7 @@ async def test_timed_drain_expires_by_wall_clock_of_drained_node(clock: MockCloc
         assert (await b.drains.set(None, Drain(True))).changed
         b.now += 20
         await trio.sleep(5)
-        assert b.record.drained
+        assert b.record.is_drained
 
 
 async def test_undrain_resets_failures_of_quarantined_node(
@@ -116,7 +120,7 @@ async def test_drain_fails_without_effect_if_it_cannot_be_persisted(clock: MockC
         with pytest.raises(NodeCallError, match="cannot write") as other:
             await a.drains.set("b", Drain(True))
         assert (own.value.code, other.value.code) == ("storage", "storage")
-        assert (a.record.drained, b.record.drained) == (False, False)
+        assert (a.record.is_drained, b.record.is_drained) == (False, False)
 
 
 async def test_draining_unknown_or_offline_node_raises_node_call_error(clock: MockClock) -> None:

@@ -79,7 +79,7 @@ async def test_member_leaving_during_own_shutdown_is_not_recorded_as_left(
 ) -> None:
     anna = Observer("anna", tmp_path).sees(BEN)
     await anna.shows()
-    anna.cluster.update(leaving=True)
+    anna.cluster.update(departure="stop")
     await anna.sees(BEN, "left").shows()
     assert await Observer("anna", tmp_path).shows(20) == {"ben": ("dead?", 20)}
 

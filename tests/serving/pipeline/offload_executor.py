@@ -58,7 +58,7 @@ class OffloadExecutor(ArithmeticExecutor):
             for run in runs:
                 end = (run.first + run.count) * BLOCK_TOKENS
                 piece += self.pieces[run.segment][run.first * BLOCK_TOKENS : end]
-            del piece[new_request.cached :]
+            del piece[new_request.num_cached_tokens :]
             self.caches[new_request.request_id] = piece
             self.pieces[self.mirror.segment_of(new_request.request_id)] = piece
         for piece_number in self.mirror.assign(step.new_blocks):

@@ -25,7 +25,7 @@ LONG_S = POSITION_S * len(LONG) * (1 + len(LONG) / 2 / CONTEXT)
 
 class Attending(ArithmeticExecutor):
     async def step(self, step: Step, body: Buffer) -> Sampled | Nack | tuple[Step, Buffer]:
-        seen = sum(row.count * (row.position + row.count / 2) for row in step.rows)
+        seen = sum(row.num_tokens * (row.position + row.num_tokens / 2) for row in step.rows)
         await trio.sleep(self.node.pace * seen / CONTEXT)
         return await super().step(step, body)
 
@@ -78,7 +78,7 @@ async def test_step_size_is_capped_by_smallest_step_tokens_of_any_stage(clock: M
             return with_capabilities(await super().load(spec, progress), step_tokens=128)
 
         async def step(self, step: Step, body: Buffer) -> Sampled | Nack | tuple[Step, Buffer]:
-            sizes.append(sum(row.count for row in step.rows))
+            sizes.append(sum(row.num_tokens for row in step.rows))
             return await super().step(step, body)
 
     cluster = slow_cluster()

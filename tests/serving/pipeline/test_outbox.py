@@ -145,12 +145,12 @@ async def test_output_is_split_at_max_logprobs_per_frame(
     monkeypatch.setattr(outbox_module, "MAX_LOGPROBS_PER_FRAME", 2)
     ingress = Ingress()
     outbox = outbox_to(ingress, nursery)
-    outbox.put("x", output("a", 0, 1, cached=64))
+    outbox.put("x", output("a", 0, 1, num_cached_tokens=64))
     outbox.put("x", output("a", 1, 2, 3, 4, 5, finish="length"))
     for _ in range(3):
         await ingress.take()
     assert ingress.got == [
-        output("a", 0, 1, 2, cached=64),
+        output("a", 0, 1, 2, num_cached_tokens=64),
         output("a", 2, 3, 4),
         output("a", 4, 5, finish="length"),
     ]

@@ -143,7 +143,9 @@ async def test_requests_continue_in_same_session_as_kv_cache_shrinks_and_grows(
         assert a.waiting
         publish(cluster, 30, 40)
         await cluster.until(lambda: not a.waiting)
-        assert [report.kv.total for report in a.heads.reports().values() if report.kv] == [30]
+        assert [report.kv.total_blocks for report in a.heads.reports().values() if report.kv] == [
+            30
+        ]
     assert len({step.session for step in frames(cluster, Step)}) == 1
     assert not any(output.failure for output in frames(cluster, Output))
     assert (len(a.executors), len(b.executors)) == (1, 2)
@@ -225,7 +227,7 @@ async def test_stage_with_fixed_size_kv_pool_is_reloaded_only_to_shrink(
             await trio.sleep(1)
             assert (blocks_of(b), len(b.executors)) == ([blocks], loads)
         assert (await ask(b, "hello"))[0] == expected("hello", 20, 2)
-        assert cluster.members["b"].record.stages[0].restarts == 0
+        assert cluster.members["b"].record.stages[0].num_restarts == 0
 
 
 async def test_preallocated_cache_is_rebuilt_only_to_free_memory_or_grow_context(

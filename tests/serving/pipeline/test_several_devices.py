@@ -46,7 +46,7 @@ async def test_request_survives_executor_death_and_only_that_device_restarts(
                     next(each for each in node.executors if each.device == victim).die("killed")
                 text += delta.text
         assert text == expected("hello", 20, 2)
-        restarts = {each.device: each.restarts for each in cluster.members["a"].record.stages}
+        restarts = {each.device: each.num_restarts for each in cluster.members["a"].record.stages}
         assert restarts == {victim: 1, 1 - victim: 0}
 
 
@@ -69,7 +69,7 @@ async def test_build_candidates_counts_load_per_pipeline_on_one_node(clock: Mock
         node.gate = trio.Event()
         for text in "xyz":
             nursery.start_soon(ask, node, text)
-        await cluster.until(lambda: cluster.members["a"].record.running == 3)
+        await cluster.until(lambda: cluster.members["a"].record.num_running == 3)
         states = [pipeline_status(pipeline, cluster.members) for pipeline in pipelines]
         loads = [each.load for each in build_candidates(model, states, cluster.members, 1)]
         assert sorted(loads) == [1, 2]

@@ -84,7 +84,7 @@ class ScriptedExecutor(ArithmeticExecutor):
         super().open(step)
         # What the model samples does not depend on it.
         self.caches.update(
-            (new_request.request_id, [0.0] * new_request.cached)
+            (new_request.request_id, [0.0] * new_request.num_cached_tokens)
             for new_request in step.new_requests
         )
         for restore in step.restores:
@@ -100,7 +100,7 @@ class ScriptedExecutor(ArithmeticExecutor):
         assert isinstance(result, Sampled)
         script = self.script
         script.new_requests += step.new_requests
-        script.computed += sum(row.count for row in step.rows)
+        script.computed += sum(row.num_tokens for row in step.rows)
         tokens = []
         for item in result.tokens:
             if tokens and step.token_ids and tokens[-1].token != step.token_ids[len(tokens)]:

@@ -307,7 +307,7 @@ class Fragile(ArithmeticExecutor):
             if row.position == 0 and first[offset] == ord(POISON):
                 self.die("segmentation fault")
                 raise ExecutorDied("segmentation fault")
-            offset += row.count
+            offset += row.num_tokens
         return await super().step(step, body)
 
 

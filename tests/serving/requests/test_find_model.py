@@ -43,5 +43,5 @@ async def test_default_model_is_a_pulled_one_even_if_demo_was_used_last() -> Non
     assert find_model(cluster, None) == "demo"
     add_name(cluster, "red")
     revision = cluster.model_settings.revision_of("red")
-    cluster.update(models=(ModelOnDisk("red", revision, layers=2, layer_ranges=((0, 2),)),))
+    cluster.update(models=(ModelOnDisk("red", revision, num_layers=2, layer_ranges=((0, 2),)),))
     assert find_model(cluster, None) == "red"

@@ -71,7 +71,7 @@ class EngineExecutor(ArithmeticExecutor):
     async def step(self, step: Step, body: Buffer) -> Sampled:
         await self.node.gate.wait()
         if step.rows:
-            self.seen.positions.append(sum(row.count for row in step.rows))
+            self.seen.positions.append(sum(row.num_tokens for row in step.rows))
             self.seen.rows.append(len(step.rows))
         drawn = self.engine.step(step, body)
         tokens = tuple(

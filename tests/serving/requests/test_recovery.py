@@ -196,7 +196,7 @@ async def test_a_long_prefill_is_not_taken_for_a_stall(
         run = executor.step
 
         async def slow(step: Step, body: Buffer):
-            await trio.sleep(sum(row.count for row in step.rows) / 50)
+            await trio.sleep(sum(row.num_tokens for row in step.rows) / 50)
             return await run(step, body)
 
         executor.step = slow

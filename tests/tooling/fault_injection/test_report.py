@@ -108,7 +108,9 @@ def test_descriptor_and_thread_growth_and_leftover_requests_are_leaks() -> None:
 
 
 def test_kv_blocks_that_are_not_freed_are_leaks() -> None:
-    held, none = ({"pipeline": "p", "start": 0, "end": 4, "kv_held": count} for count in (7, 0))
+    held, none = (
+        {"pipeline": "p", "start": 0, "end": 4, "num_held_blocks": count} for count in (7, 0)
+    )
     nodes = [{"name": "ann", "stages": [none]}, {"name": "bob", "stages": [none, held]}]
     all_back, one_out, unknown = (
         {"total": total, "free": free} for total, free in ((9, 9), (9, 8), (0, 0))

@@ -255,8 +255,8 @@ def _print_overview(client: Client, view: SettingsView) -> None:
 def _format_details(model: StoredModel) -> str:
     details = model.details
     facts = [details.family]
-    if details.parameters:
-        facts.append(f"{format_parameter_count(details.parameters)} parameters")
+    if details.num_parameters:
+        facts.append(f"{format_parameter_count(details.num_parameters)} parameters")
     facts.append(f"{details.format} {details.precision}".strip())
     if model.max_context:
         facts.append(f"context up to {model.max_context:,}")

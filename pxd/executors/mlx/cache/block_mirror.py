@@ -113,12 +113,12 @@ class BlockMirror:
     def check(self, new_requests: Iterable[NewRequest], lengths: Mapping[int, int]) -> None:
         """Raise `MirrorError` if a prefix hit is missing. `lengths` has each segment's tokens."""
         for new_request in new_requests:
-            if blocks_for(new_request.cached) != len(new_request.hits):
+            if blocks_for(new_request.num_cached_tokens) != len(new_request.hits):
                 raise MirrorError(
-                    f"{len(new_request.hits)} blocks for {new_request.cached} positions"
+                    f"{len(new_request.hits)} blocks for {new_request.num_cached_tokens} positions"
                 )
             for index, block in enumerate(new_request.hits):
-                if not self._is_valid_hit(block, index, new_request.cached, lengths):
+                if not self._is_valid_hit(block, index, new_request.num_cached_tokens, lengths):
                     raise MirrorError(f"block {block} does not hold block {index} of a prefix")
 
     def _is_valid_hit(self, block: int, index: int, end: int, lengths: Mapping[int, int]) -> bool:

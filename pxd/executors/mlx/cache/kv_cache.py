@@ -121,7 +121,7 @@ class MlxKVCache:
         """Raise `StepRejected` if a prefix hit is missing, or the step exceeds the capacity."""
         if self._prefix_cache is not None:
             self._prefix_cache.check(step)
-        elif any(new_request.cached for new_request in step.new_requests):
+        elif any(new_request.num_cached_tokens for new_request in step.new_requests):
             raise StepRejected("bad-step", "this model's caches cannot be shared")
         if step.rows and self._enforces_capacity:
             check_capacity(step, seq_lens, self.spec.capabilities.kv_tokens)
@@ -131,7 +131,9 @@ class MlxKVCache:
         hits = self._prefix_cache.assign(step) if self._prefix_cache is not None else {}
         for new in step.new_requests:
             caches = self._stage.make_caches()
-            self._requests[new.request_id] = RequestCaches(new.request_id, new.cached, caches)
+            self._requests[new.request_id] = RequestCaches(
+                new.request_id, new.num_cached_tokens, caches
+            )
         for allocation in step.new_blocks:
             if (entry := self._requests.get(allocation.request_id)) is not None:
                 entry.num_blocks += len(allocation.blocks)
