@@ -3,7 +3,8 @@
 The result is never published. `reconcile` starts from it, and applies its usual rules.
 
 A "version" is one side's plan for a model. `retiring` pipelines are being replaced but still serve,
-and `spares` are loaded stages outside any pipeline.
+and `spares` are loaded stages outside any pipeline. A *temporary* pipeline stands in for the
+model's preferred placement while that is not possible, as when one of its machines is cut off.
 """
 
 from collections.abc import Sequence
@@ -35,14 +36,16 @@ def merge_plans(snapshot: Snapshot) -> Plan | None:
             running = _keep_running_pipelines(model, versions.get(model.name, []), members)
             if running.all_pipelines or model.name in versions:
                 versions.setdefault(model.name, []).append(running)
-    # If the owner has changed anything since the better placement served, it gets void.
+    # Keep each model's best preferred placement, even from an older plan. If the user has changed
+    # the model's settings since, `preferred.void_outdated` discards it.
     entries = (entry for plan in (latest, *earlier) for entry in plan.preferred.items())
     preferred = dict(sorted(entries, key=lambda entry: _rank_preferred(entry[1])))
     snapshot = replace(snapshot, preferred=preferred)
     models = [_merge_model(candidates, snapshot) for candidates in versions.values()]
-    # Earlier models get their memory first.
+    # Memory is planned in this order, so loaded models go first.
     models.sort(key=lambda model: not _loaded_pipelines(model, members))
-    # `pending` is dropped: a model that failed on one side may be serving on the other.
+    # The reasons why models could not load (`Plan.pending`) are left out: such a model may be
+    # serving on the other side.
     return Plan(latest.epoch, tuple(models[:MAX_MERGED_MODELS]), preferred=preferred)
 
 
@@ -58,7 +61,7 @@ def _keep_running_pipelines(
 
     def is_kept(pipeline: PipelinePlan) -> bool:
         status = pipeline_status(pipeline, members)
-        # A stage is only "planned" if its node does not report it.
+        # The state "planned" means that the node does not report the stage, so it has given it up.
         return (
             pipeline.id not in known_ids and not status.is_lost and "planned" not in status.states
         )
@@ -71,7 +74,11 @@ def _keep_running_pipelines(
 
 
 def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan:
-    """Merge the plans for one model. A model has one variant, so the others' pipelines are lost."""
+    """Merge the plans for one model.
+
+    All pipelines of a model must have the same files and options, such as the bits of their KV
+    cache. Versions that differ in those from the best one are dropped, with their pipelines.
+    """
     members = snapshot.members
     ranked = sorted(versions, key=lambda version: _preference(version, snapshot), reverse=True)
     best = ranked[0]
@@ -89,8 +96,10 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
     usable = _drop_undersized_pipelines(best, candidates, snapshot)
     max_pipelines = len(usable)
     if (preferred := snapshot.preferred.get(best.name)) and preferred.lacks:
-        usable = list(filter(preferred.is_of, usable)) or usable  # No temporary one stays.
-        # Both sides' temporary pipelines would pass for replicas that the load has called for.
+        # The model has left its preferred placement. If one side still runs that, keep only it.
+        usable = list(filter(preferred.is_of, usable)) or usable
+        # Each side may have built a temporary pipeline. Limit their number, or the leader would
+        # keep them all, as if it had added them as replicas for many requests.
         max_pipelines = max(1, len(best.pipelines), best.options.replicas)
     placements = select_disjoint(pipeline.placement for pipeline in usable)[:max_pipelines]
     retiring = [pipeline for version in compatible for pipeline in version.retiring]
@@ -116,8 +125,8 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
 def _drop_undersized_pipelines(
     model: ModelPlan, pipelines: Sequence[PipelinePlan], snapshot: Snapshot
 ) -> list[PipelinePlan]:
-    """Leave out the duplicates that are too small for the model's requests. The planner would
-    enlarge them, at the cost of other models that serve on their nodes."""
+    """Leave out the pipelines whose KV cache is too small for the model's requests, except for the
+    largest. The planner would enlarge them, at the cost of other models on their nodes."""
     contexts = {pipeline.id: pipeline_kv_capacity(model, pipeline) for pipeline in pipelines}
     needed = min(snapshot.usage_of(model.name).context_needed, max(contexts.values(), default=0))
     return [pipeline for pipeline in pipelines if contexts[pipeline.id] >= needed]
