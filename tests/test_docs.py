@@ -16,7 +16,7 @@ from pxd.cli.commands.node.config_file import find_config_option, validate_optio
 from pxd.cli.main import app
 from pxd.models.catalog import catalog
 from scripts.lib import docs as generator
-from scripts.lib.split_report import draw_chart, read_runs
+from scripts.lib.split_report import count_losses, draw_chart, read_runs
 from tests.api.fakes import FakeDaemon
 from tests.e2e.daemons import cluster
 from tests.support.markers import extended_except
@@ -113,7 +113,10 @@ def test_the_command_reference_is_current() -> None:
 def test_the_published_speeds_are_those_of_the_saved_runs() -> None:
     page = (docs.DIRECTORY / "benchmarks.md").read_text()
     assert page == generator.rewritten("benchmarks"), OUTDATED
-    assert generator.CHART.read_text() == draw_chart(read_runs(generator.SPLIT_RUNS)), OUTDATED
+    runs = read_runs(generator.SPLIT_RUNS)
+    assert generator.CHART.read_text() == draw_chart(runs), OUTDATED
+    num_lost, num_rows = count_losses(runs)
+    assert f"pxd loses {num_lost} of all {num_rows} " in (ROOT / "README.md").read_text()
 
 
 SETUPS = {setup.title: setup for setup in generator.SETUPS}

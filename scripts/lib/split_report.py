@@ -52,6 +52,14 @@ ROWS = {
     "restart": Row("Loading after a restart"),
     "load": Row("The first load"),
 }
+CHART_TITLES = {
+    "passage": ROWS["passage"].title,
+    "question": ROWS["question"].title,
+    "prose": ROWS["prose"].title,
+    "pause_600": "A guest's longest pause during such a paste",
+    "load": ROWS["load"].title,
+}
+"""The rows that the README's chart shows."""
 
 COLORS = ("#0969da", "#bc4c00", "#1a7f37", "#8250df")
 # The chart's layout, in pixels.
@@ -115,6 +123,17 @@ def _compare(series: Sequence[Run], key: str) -> tuple[float, float]:
     return ours, min(medians.values())
 
 
+def count_losses(runs: Sequence[Run]) -> tuple[int, int]:
+    """Return in how many of the tables' timed rows pxd is slower, and how many there are."""
+    medians = [
+        _compare(series, key)
+        for series in _group_by_series(runs)
+        for key, row in _list_rows(series).items()
+        if row.is_time
+    ]
+    return sum(1 for ours, theirs in medians if ours > theirs), len(medians)
+
+
 def format_tables(runs: Sequence[Run]) -> str:
     """Return a table in Markdown for each series, with every run."""
     return "\n\n".join("\n".join(_format_table(series)) for series in _group_by_series(runs))
@@ -146,8 +165,8 @@ def draw_chart(runs: Sequence[Run]) -> str:
     colored = list(zip(_group_by_series(runs), cycle(COLORS)))
     bars = {
         key: [(series, color) for series, color in colored if key in _list_rows(series)]
-        for key, row in _list_rows(runs).items()
-        if row.is_time
+        for key in CHART_TITLES
+        if key in _list_rows(runs)
     }
     medians = (_compare(series, key) for key in bars for series, _ in bars[key])
     scale = MAX_BAR / max(1, *(abs(math.log2(theirs / ours)) for ours, theirs in medians))
@@ -178,7 +197,7 @@ def draw_chart(runs: Sequence[Run]) -> str:
         for index, (series, color) in enumerate(row_bars):
             y += LINE
             if index == 0:
-                write(12, row.title)
+                write(12, CHART_TITLES[key])
             ours, theirs = _compare(series, key)
             bar = scale * math.log2(theirs / ours)
             fill(TIE_X + min(0, bar), y - 11, abs(bar), 13, color)

@@ -9,6 +9,7 @@ import pytest
 from scripts.lib.split_report import (
     ROWS,
     Run,
+    count_losses,
     draw_chart,
     format_tables,
     number,
@@ -65,9 +66,10 @@ def test_tables_and_chart_compare_pxd_with_best_median_baseline(tmp_path: Path) 
 
 def test_report_labels_bars_with_both_times_and_skips_unmeasured_rows() -> None:
     short = {"pxd": {"prose": [0.004], "guest": [9.0]}, "rpc": {"prose": [0.002], "guest": [0.0]}}
-    long = {"pxd": {"long_prompt": [15.0]}, "rpc": {"long_prompt": [30.0]}}
+    long = {"pxd": {"passage": [15.0]}, "rpc": {"passage": [30.0]}}
     runs = [Run("a", "", "", "", "", 0, short), Run("b", "", "", "", "", 0, long)]
     assert "| 9 tokens | 0 tokens | – |" in format_tables(runs)
+    assert count_losses(runs) == (1, 2)
     texts = ElementTree.fromstring(draw_chart(runs)).itertext()
     labels = [text for text in texts if ", RPC" in text]
     assert labels == ["pxd 15.0 s, RPC 30.0 s", "pxd 4.00 ms, RPC 2.00 ms"]
