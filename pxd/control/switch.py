@@ -48,8 +48,11 @@ def wait_for_layers(future: ModelPlan, snapshot: Snapshot) -> ModelPlan | None:
         # While a machine that it needs is away, the others go on with their downloads.
         if current and current.is_fetching and current.spec.revision == future.spec.revision:
             nodes = {part.node for part in current.standby} - snapshot.dismissed
-            if find_absent_machines(dict.fromkeys(nodes, ""), snapshot.members):
-                return replace(current, cause=Cause("fetching", lack="placement"))
+            if not nodes <= snapshot.members.keys():
+                return current  # The member list drops a machine after a while, and so its name.
+            names = {node: snapshot.members[node].record.name for node in nodes}
+            if absent := find_absent_machines(names, snapshot.members):
+                return replace(current, cause=Cause("fetching", machines=absent))
         return future
     stages = [stage for pipeline in future.pipelines for stage in pipeline.stages]
     standby = tuple(Standby(stage.node, stage.start, stage.end) for stage in stages)
