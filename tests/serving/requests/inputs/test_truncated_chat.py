@@ -44,13 +44,20 @@ async def test_truncation_keeps_prompt_prefix_stable_across_most_turns(system_le
     assert 0 < num_rereads < 30
 
 
-async def test_truncation_keeps_all_results_of_a_task_that_fits() -> None:
+@pytest.mark.parametrize(
+    "notes",
+    [[], [Message("user", "<system-reminder>Hurry.</system-reminder>")]],
+    ids=["plain", "reminder"],
+)
+async def test_truncation_keeps_all_results_of_a_task_that_fits(notes: list[Message]) -> None:
     chat = []
     for task in range(6):
         chat.append(Message("user", "Go."))
         for step in range(22):
             chat += [Message("assistant", ""), Message("tool", f"<{task}>".ljust(100))]
-            encoded, _ = await encode_with_truncation(encode_characters, None, tuple(chat), 3000)
+            if step % 4 == 0:
+                chat += notes
+            encoded, _ = await encode_with_truncation(encode_characters, None, tuple(chat), 3300)
             assert str(encoded.tokens).count(f"<{task}>") == step + 1
 
 
