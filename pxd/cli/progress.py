@@ -58,7 +58,8 @@ def spinner_text(state: str | Progress, width: int) -> Text:
     if isinstance(state, str) or state.percent is None:
         return Text(sanitize(as_one_line(str(state))), GREY)
     text = Text(sanitize(state.label), GREY)
-    text.truncate(max(12, width - BAR_COLUMNS - NOTE_COLUMNS - 4), overflow="ellipsis")
+    note_columns = max(NOTE_COLUMNS, len(state.note))
+    text.truncate(max(12, width - BAR_COLUMNS - note_columns - 4), overflow="ellipsis")
     drawn = draw_bar(0, state.percent, 100, BAR_COLUMNS, color=BLUE)
     text = Text(" ").join((text, drawn, Text(sanitize(state.note), GREY)))
     text.truncate(width - 2, overflow="ellipsis")

@@ -24,9 +24,10 @@ def test_piped_spinner_throttles_updates_that_change_only_numbers(
     ]
 
 
+@pytest.mark.parametrize("share", ["", " for annas-macbook"], ids=["whole", "share"])
 @pytest.mark.parametrize("width", [40, 80])
-def test_progress_bar_fits_the_terminal_width(width: int) -> None:
-    state = Progress("Downloading " + "x" * 99, 50, "2.0 of 4.0 GiB, 20 s left")
+def test_progress_bar_fits_the_terminal_width(width: int, share: str) -> None:
+    state = Progress("Downloading " + "x" * 99, 50, f"2.0 of 4.0 GiB{share}, 20 s left")
     line = progress.spinner_text(state, width).plain
     assert len(line) <= width - 2
     assert line.count("━") == line.count("─") > 0
