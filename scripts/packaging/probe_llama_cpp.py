@@ -62,7 +62,6 @@ def compute_split_logits(path: Path, depth: int) -> Iterator[np.ndarray]:
         stages.append(LlamaContext(LlamaModel(header, absent=absent), ContextSize(256, 1), options))
         stages[-1].set_threads(1)
     tokens = np.array(KNOWN_PROMPT[:-1], np.int32)
-    # Most tokens follow the restore, as the median error decides.
     for positions in np.split(np.arange(len(tokens), dtype=np.int32), [len(tokens) // 3]):
         values = join_rows([Embedding(header)(tokens[positions])], tokens[positions])
         for stage in stages:
@@ -71,6 +70,8 @@ def compute_split_logits(path: Path, depth: int) -> Iterator[np.ndarray]:
             saved = stage.save(0)
             llama.llama_memory_clear(stage.memory, True)
             stage.load(0, saved)
+            if stage.save(0) != saved:  # Lost KV changes this model's logits too little.
+                sys.exit("a stage cannot restore its KV cache")
         yield from values
 
 

@@ -11,6 +11,8 @@ import pytest
 
 pytest.importorskip("llama_cpp")
 
+from pxd.cluster.records import LLAMA_CPP
+from pxd.doctor.full.models import write_tiny_model
 from pxd.executors.llama_cpp import structs
 from pxd.executors.llama_cpp.dataflow import Cut, Dataflow
 from pxd.executors.llama_cpp.graph import Graph
@@ -20,9 +22,13 @@ from pxd.executors.llama_cpp.loader import load_runner
 from pxd.executors.llama_cpp.runner import LlamaRunner
 from pxd.executors.llama_cpp.struct_check import check_structs
 from pxd.executors.llama_cpp.structs import INPUT_FLAG, tensor_at
-from pxd.executors.protocol import LoadSpec, StageRejected
+from pxd.executors.protocol import LoadSpec, StageRejected, StepRejected
+from pxd.settings import DEMO_MODEL
+from pxd.wire import Embed
+from scripts.packaging.probe_llama_cpp import compute_split_logits
+from tests.executors.llama_cpp.plain import load_stages
 from tests.executors.llama_cpp.same_cuts import check_same_cuts
-from tests.executors.llama_cpp.tiny import tiny_gguf
+from tests.executors.llama_cpp.tiny import FAMILIES, MLP, NORMS, QWEN3, WIDTH, Family, tiny_gguf
 from tests.models.model_directory import make_model_directory
 from tests.simulated_card.card import skip_without_card
 
@@ -121,6 +127,39 @@ def test_truncated_state_of_a_stage_is_refused(tmp_path: Path, length: int) -> N
     context.decode_dummy_token(0)
     with pytest.raises(RuntimeError, match="a saved sequence"):
         context.load(0, context.save(0)[:length])
+
+
+def test_installers_probe_notices_a_restore_that_copies_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = write_tiny_model(DEMO_MODEL, 2, LLAMA_CPP, tmp_path).path
+    assert list(compute_split_logits(path, 2))
+    monkeypatch.setattr(ggml, "ggml_backend_tensor_set_n", lambda *_: None)
+    with pytest.raises(SystemExit, match="restore"):
+        list(compute_split_logits(path, 2))
+
+
+def test_embedding_from_a_split_lfm2_fails_without_a_crash(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    norms = {"output_norm": (), "token_embd_norm": (WIDTH,)}
+    convolution = {
+        "shortconv.conv": (3, WIDTH),
+        "shortconv.in_proj": (WIDTH, 3 * WIDTH),
+        "shortconv.out_proj": (WIDTH, WIDTH),
+    }
+    lfm2 = Family(
+        "lfm2",
+        (LAYERS,),
+        lambda i: QWEN3 if i % 2 else NORMS | MLP | convolution,
+        {"shortconv.l_cache": 3, "attention.head_count_kv": lambda i: i % 2},
+        norms,
+    )
+    monkeypatch.setitem(FAMILIES, "lfm2", lfm2)
+    pipeline, _ = load_stages(tiny_gguf("lfm2", LAYERS, tmp_path), LAYERS, (6,))
+    with pytest.raises(StepRejected, match="no embeddings"):
+        pipeline.step([(1, 0, [5, 6, 7], 1)], tasks={1: Embed("mean")})
+    assert pipeline.step([(2, 0, [5, 6, 7], 1)])
 
 
 def test_exception_in_a_callback_ends_the_process() -> None:

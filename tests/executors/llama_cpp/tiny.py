@@ -25,7 +25,7 @@ TEMPLATE = (
 )
 VOCAB_SIZE = 320
 _FLOAT32_MATRICES = re.compile(
-    "conv1d|_conv$|_conv_base|_ape|_clip|_query|_rel_bias|position|engram_gate"
+    "conv1d|[._]conv$|_conv_base|_ape|_clip|_query|_rel_bias|position|engram_gate"
 )
 
 
