@@ -1,4 +1,4 @@
-"""Real daemons split the GGUF models whose cuts are proven, and refuse the others."""
+"""Real daemons split the GGUF models that have cuts, and refuse the others."""
 
 import json
 from collections.abc import Callable, Iterator

@@ -11,7 +11,7 @@ import psutil
 
 from pxd.cluster.records import LLAMA_CPP, Device
 from pxd.executors.client.unusable_gpu import fail_if_gpu_required
-from pxd.executors.llama_cpp.library import count_cores, declare, find_gpus, ggml
+from pxd.executors.llama_cpp.library import count_cores, declare, find_gpus, ggml, llama
 from pxd.executors.llama_cpp.structs import DeviceProperties, InitParams
 from pxd.executors.loading.device_speed import estimate_gpu_context_bytes, measure_speed
 from pxd.executors.protocol import ExecutorError
@@ -21,12 +21,9 @@ _KINDS = {"CUDA": "cuda", "ROCm": "rocm", "Vulkan": "vulkan", "MTL": "metal"}
 """pxd's kind of device, by ggml's name for the device without its number."""
 _CPU = 0  # GGML_BACKEND_DEVICE_TYPE_CPU
 _INTEGRATED = 2  # GGML_BACKEND_DEVICE_TYPE_IGPU
-_F32 = 0  # GGML_TYPE_F32
-_F16 = 1  # GGML_TYPE_F16
 _POINTER = ctypes.c_void_p
 _INT = ctypes.c_int
 _TEXT = ctypes.c_char_p
-
 
 declare("ggml_backend_dev_get_props", None, _POINTER, ctypes.POINTER(DeviceProperties))
 declare("ggml_backend_dev_by_type", _POINTER, _INT)
@@ -109,8 +106,9 @@ def _build_matmul(
     # The 1 MiB is for the graph and the tensors' structs. Their data is allocated below.
     context = ggml.ggml_init(InitParams(mem_size=1 << 20, no_alloc=True))
     buffers.callback(ggml.ggml_free, context)
-    weight = ggml.ggml_new_tensor_2d(context, _F32 if dtype == "float32" else _F16, inputs, outputs)
-    x = ggml.ggml_new_tensor_2d(context, _F32, inputs, rows)
+    weight_type = llama.GGML_TYPE_F32 if dtype == "float32" else llama.GGML_TYPE_F16
+    weight = ggml.ggml_new_tensor_2d(context, weight_type, inputs, outputs)
+    x = ggml.ggml_new_tensor_2d(context, llama.GGML_TYPE_F32, inputs, rows)
     graph = ggml.ggml_new_graph(context)
     ggml.ggml_build_forward_expand(graph, ggml.ggml_mul_mat(context, weight, x))
     if not (buffer := ggml.ggml_backend_alloc_ctx_tensors(context, backend)):
