@@ -11,12 +11,14 @@ SYSTEM, USER_TURN, TOOL_CALL, PROMPT = AGENT
 NO_DISK = Tiers(usable=set(AGENT), on_disk=set(), storable=set(), overdue=set())
 
 
-def add_conversation(policy: CheckpointPolicy, checkpoints: list[Checkpoint]) -> Conversation:
+def add_conversation(
+    policy: CheckpointPolicy, checkpoints: list[Checkpoint], *, is_running: bool = False
+) -> Conversation:
     last = checkpoints[-1]
     landmarks = {Landmark.PROMPT: last.position, Landmark.ANSWER: MAX_CONTEXT}
     conversation = Conversation([last.prefix], last.prefix, landmarks, set(checkpoints))
     policy.add(conversation, lambda _: last.prefix)
-    conversation.is_running = False
+    conversation.is_running = is_running
     return conversation
 
 
@@ -59,3 +61,17 @@ def test_idle_conversation_gives_way_to_a_shorter_one_in_the_end() -> None:
         victims += policy.choose_victims(SIZE, [PROMPT, latest], tiers).victims
     assert victims[0] is not PROMPT
     assert victims[-1] is PROMPT
+
+
+def test_request_that_is_allocated_again_counts_once() -> None:
+    """That happens after each chunk of a prefix that it waits for."""
+    policy = make_policy()
+    [agent] = policy.conversations
+    prompt = [Checkpoint(b"document", 5000, SIZE, [])]
+    twins = [add_conversation(policy, prompt, is_running=True) for _ in range(3)]
+    age = agent.age
+    for index in [1, 2] * 10:
+        twins[index].is_running = False
+        twins[index] = add_conversation(policy, prompt, is_running=True)
+    assert set(policy.conversations) == {agent, *twins}
+    assert agent.age == age
