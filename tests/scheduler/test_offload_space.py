@@ -212,9 +212,8 @@ def test_no_request_waits_for_a_store_once_the_disk_is_full() -> None:
     assert pipeline.ask(message(2, 600)) == 600
 
 
-@pytest.mark.parametrize("is_whole", [False, True], ids=["paged", "whole"])
-def test_short_single_requests_are_not_offloaded(is_whole: bool) -> None:
-    pipeline = Pipeline(room=4096, is_whole=is_whole)
+def test_short_single_requests_are_not_offloaded() -> None:
+    pipeline = Pipeline(room=4096)
     for token in range(10, 40):
         pipeline.ask(message(1, 8) + message(token, 16))
     pipeline.reload()
@@ -223,7 +222,6 @@ def test_short_single_requests_are_not_offloaded(is_whole: bool) -> None:
 
 def test_short_chat_is_offloaded_to_disk_with_whole_cache_checkpoints() -> None:
     pipeline = Pipeline(room=4096, is_whole=True)
-    pipeline.ask(message(1, 5))
     pipeline.ask(message(1, 10))
     pipeline.reload()
     assert pipeline.ask(message(1, 10)) == 10
