@@ -73,9 +73,7 @@ def merge(
         current = merged.get(entry.id)
         if current is None or _precedence(entry) > _precedence(current):
             # Another node's clock may be ahead.
-            merged[entry.id] = (
-                entry if entry.ended_at <= now else msgspec.structs.replace(entry, ended_at=now)
-            )
+            merged[entry.id] = msgspec.structs.replace(entry, ended_at=min(entry.ended_at, now))
     if not merged:
         return ()
     # A member with the same name and addresses is the same machine under a new identity.

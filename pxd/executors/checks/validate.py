@@ -144,12 +144,7 @@ class Validator:
             for spans in steps:
                 # Every position counts as a sample, so that a last stage returns all logits.
                 rows = [
-                    Row(
-                        request_id=prompt,
-                        position=start,
-                        num_tokens=end - start,
-                        num_samples=end - start,
-                    )
+                    Row(prompt, start, num_tokens=end - start, num_samples=end - start)
                     for prompt, start, end in spans
                 ]
                 inputs = np.concatenate([self.prompts[n][start:end] for n, start, end in spans])

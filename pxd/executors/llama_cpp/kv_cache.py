@@ -192,11 +192,10 @@ class SharedPrefixCache(LlamaKVCache):
         super().open(step)
         in_place: set[int] = set()  # hits that keep their block id in the request's table
         for new in step.new_requests:
-            self._cells.share(new.hits, self.sequence_of(new.request_id))
+            sequence = self.sequence_of(new.request_id)
+            self._cells.share(new.hits, sequence)
             if new.num_cached_tokens % BLOCK_TOKENS:
-                self.context.remove_kv(
-                    self.sequence_of(new.request_id), _ALL_POSITIONS[new.num_cached_tokens :]
-                )
+                self.context.remove_kv(sequence, _ALL_POSITIONS[new.num_cached_tokens :])
             pairs = zip(new.hits, self.block_table(new.request_id), strict=False)
             in_place.update(hit for hit, block in pairs if hit == block)
         # A newly assigned block loses its old content, unless it is such a hit. This must follow

@@ -47,15 +47,15 @@ _RoundIndex = Annotated[int, msgspec.Meta(ge=0, lt=len(ROUND_BYTES))]
 
 
 class BeginMeasurement(msgspec.Struct, frozen=True):
-    """Asks for permission to send measurement `number`. A refusal is an error."""
+    """Asks for permission to send a measurement. A refusal is an error."""
 
-    number: _MeasurementId
+    measurement_id: _MeasurementId
 
 
 class RoundSent(msgspec.Struct, frozen=True):
     """Says that a round is on its way. The response comes once the round has arrived."""
 
-    number: _MeasurementId
+    measurement_id: _MeasurementId
     round: _RoundIndex
 
 
@@ -78,9 +78,9 @@ class Interrupted(Exception):
 class _IncomingMeasurement:
     """A measurement by `peer` that this node has accepted."""
 
-    def __init__(self, peer: str, number: int, deadline: float) -> None:
+    def __init__(self, peer: str, measurement_id: int, deadline: float) -> None:
         self.peer = peer
-        self.number = number
+        self.id = measurement_id
         self.deadline = deadline
         self.arrivals: list[list[float]] = [[] for _ in ROUND_BYTES]
         """The arrival times of each round's frames."""
@@ -150,19 +150,20 @@ class BandwidthProber:
         # Random bytes, because something on the path may compress.
         if not self._filler:
             self._filler = os.urandom(ROUND_BYTES[-1] // FRAMES_PER_ROUND)
-        number = next(self._measurement_ids)
-        await self._network.call(peer, BEGIN, BeginMeasurement(number), timeout=REPLY_TIMEOUT_S)
+        measurement_id = next(self._measurement_ids)
+        begin = BeginMeasurement(measurement_id)
+        await self._network.call(peer, BEGIN, begin, timeout=REPLY_TIMEOUT_S)
         gb_per_s = 0.0
         for index, round_bytes in enumerate(ROUND_BYTES):
             body = memoryview(self._filler)[: round_bytes // FRAMES_PER_ROUND]
             # A frame's body must be described as a tensor. The type does not matter here.
             tensor = wire.Tensor("i32", (len(body) // wire.DTYPE_BYTES["i32"],))
-            frame = wire.Filler(measurement_id=number, round=index, tensor=tensor)
+            frame = wire.Filler(measurement_id=measurement_id, round=index, tensor=tensor)
             for _ in range(FRAMES_PER_ROUND):
                 if self._is_busy():
                     raise Interrupted
                 await self._network.send(peer, frame, body)
-            sent = RoundSent(number, index)
+            sent = RoundSent(measurement_id, index)
             duration = await self._network.call(peer, SENT, sent, timeout=REPLY_TIMEOUT_S)
             # The time that the first frame took is unknown.
             gb_per_s = (
@@ -180,7 +181,7 @@ class BandwidthProber:
         incoming = self._incoming
         if (
             incoming is None
-            or (incoming.peer, incoming.number) != (peer, frame.measurement_id)
+            or (incoming.peer, incoming.id) != (peer, frame.measurement_id)
             or frame.round >= len(ROUND_BYTES)
             or frame.tensor.nbytes > ROUND_BYTES[frame.round] // FRAMES_PER_ROUND
         ):
@@ -199,11 +200,11 @@ class BandwidthProber:
         if since_last_s < MIN_PEER_INTERVAL_S or not self._rate_limiter.take(now):
             raise CallFailed("too-often", "this machine was measured a short while ago")
         self._granted_at[peer] = now
-        self._incoming = _IncomingMeasurement(peer, begin.number, now + MAX_DURATION_S)
+        self._incoming = _IncomingMeasurement(peer, begin.measurement_id, now + MAX_DURATION_S)
 
     async def _on_sent(self, peer: str, sent: RoundSent) -> RoundDuration:
         incoming = self._incoming
-        if incoming is None or (incoming.peer, incoming.number) != (peer, sent.number):
+        if incoming is None or (incoming.peer, incoming.id) != (peer, sent.measurement_id):
             raise CallFailed("unknown-measurement", "this machine knows nothing of it")
         with trio.move_on_after(REPLY_TIMEOUT_S):
             await incoming.complete[sent.round].wait()

@@ -1,7 +1,7 @@
 """Requests bytes of model files from other nodes, and matches the frames that arrive.
 
-A read has two halves. The READ call carries a request number, and its response has no data. The
-bytes come separately, in a `Weights` frame with that number. Either may arrive first.
+A read has two halves. The READ call carries an id, and its response has no data. The
+bytes come separately, in a `Weights` frame with that id. Either may arrive first.
 """
 
 import itertools
@@ -31,7 +31,7 @@ class ChunkReceiver:
     def __init__(self, network: Network) -> None:
         self._network = network
         # Start at random: frames that were requested before a restart may still arrive.
-        self._request_ids = itertools.count(int.from_bytes(os.urandom(5), "big"))
+        self._read_ids = itertools.count(int.from_bytes(os.urandom(5), "big"))
         self._pending_reads: dict[int, _PendingRead] = {}
 
     @property
@@ -55,11 +55,11 @@ class ChunkReceiver:
         """Fetch bytes [offset, offset + size) of a file. Also returns whether `peer` is busy.
         Raises `NetworkError`."""
         busy = False
-        number = next(self._request_ids)
-        pending = self._pending_reads[number] = _PendingRead(peer, size)
+        read_id = next(self._read_ids)
+        pending = self._pending_reads[read_id] = _PendingRead(peer, size)
         try:
             with trio.move_on_after(READ_TIMEOUT_S):
-                request = ReadRequest(number, file, offset, size, of_proof)
+                request = ReadRequest(read_id, file, offset, size, of_proof)
                 sent = await self._network.call(peer, READ, request, timeout=READ_TIMEOUT_S)
                 busy = sent.busy
                 await pending.filled.wait()
@@ -68,7 +68,7 @@ class ChunkReceiver:
             if not pending.filled.is_set():
                 raise
         finally:
-            del self._pending_reads[number]
+            del self._pending_reads[read_id]
         if not pending.filled.is_set():
             raise CallTimeout(
                 f"{size} bytes did not arrive from {peer} within {READ_TIMEOUT_S:g} s"

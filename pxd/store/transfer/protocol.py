@@ -40,9 +40,9 @@ class OffersResponse(msgspec.Struct, frozen=True):
 
 class ReadRequest(msgspec.Struct, frozen=True):
     """Asks for whole chunks of a file, or for any bytes of its proof. They arrive in a `Weights`
-    frame with this `number`, before or after the response."""
+    frame with this `read_id`, before or after the response."""
 
-    number: Count
+    read_id: Count
     file: Sha256
     offset: Count
     size: Annotated[int, msgspec.Meta(ge=1, le=MAX_WEIGHTS_BYTES)]

@@ -81,7 +81,7 @@ class FileServer:
                 with trio.fail_after(READ_TIMEOUT_S):
                     data = await in_thread(self._read, request)
                 await self._network.send(
-                    peer, Weights(read_id=request.number, size=len(data)), data
+                    peer, Weights(read_id=request.read_id, size=len(data)), data
                 )
             except (ModelError, OSError, NetworkError) as error:
                 raise CallFailed("not-sent", str(error)) from error

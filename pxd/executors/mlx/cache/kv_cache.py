@@ -187,11 +187,8 @@ class MlxKVCache:
 
     def free(self, request_ids: Collection[int]) -> None:
         """End requests, and keep their KV as prefixes."""
-        ended = [
-            self._requests.pop(request_id)
-            for request_id in request_ids
-            if request_id in self._requests
-        ]
+        open_ids = filter(self._requests.__contains__, request_ids)
+        ended = [self._requests.pop(request_id) for request_id in open_ids]
         if self._prefix_cache is not None:
             for entry in ended:
                 self._prefix_cache.release(entry)
