@@ -119,7 +119,7 @@ def test_padded_batch_respects_limits_and_finishes_in_random_scenarios(
     batch = PaddedBatch(scenario)
     for time in range(4000):
         scheduled, late = batch.step()
-        tokens.update(request.request_id for request in scheduled)
+        tokens.update(request.number for request in scheduled)
         refused += len(late)
         ended = sum(request.generated == request.tokens for request in scheduled)
         running = len(batch.running) + ended

@@ -116,7 +116,7 @@ class ScriptedExecutor(ArithmeticExecutor):
                 script.dies_at = -1
                 self.die("killed by signal 9")
                 raise ExecutorDied("killed by signal 9")
-            token = self.choose(item.attempt_id, place)
+            token = self.choose(item.request_id, place)
             scores = Logprobs(-place / 8, ((token, -place / 8), (demo().vocabulary.eos[0], -9.0)))
             tokens.append(msgspec.structs.replace(item, token=token, logprobs=scores))
         return msgspec.structs.replace(result, tokens=tuple(tokens))
