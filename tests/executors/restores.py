@@ -3,17 +3,22 @@
 import random
 from collections.abc import Sequence
 from typing import Any
+from unittest.mock import patch
 
 import numpy as np
 
+from pxd.scheduler import checkpoint_manager
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.state_checkpoints import TAIL_TOKENS
+from pxd.wire import MAX_CONTEXT
 from tests.executors.scheduled import ScheduledPipeline
 
 PARTIAL_TOKENS = 5
 ANSWER_TOKENS = 4
 
 
+# Otherwise a prompt that exceeds a large window would be saved at the end of a block.
+@patch.object(checkpoint_manager, "LONG_TURN", MAX_CONTEXT)
 def check_restores(
     pipeline: ScheduledPipeline,
     num_blocks: int = 3,
