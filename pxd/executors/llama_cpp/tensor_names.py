@@ -13,7 +13,8 @@ _LAYER_INDEX = re.compile(
     rb"|(?<=_l)\d+$"  # KV or recurrent state: cache_k_l7
     rb"|(?<=^conv_states_all-)\d+"  # a state that Kimi Linear's graph renames: conv_states_all-7
 )
-_CACHE_NAME = re.compile(rb"(cache|dsv4)_\w+_l|conv_states_all-")  # without its layer index
+_CACHE_NAME = re.compile(rb"(cache|dsv4)_\w+(?<!_rot)_l|conv_states_all-")
+"""Without its layer index. `cache_k_rot_l7` is a constant, which rotates quantized KV."""
 
 
 def parse_layer_index(name: bytes) -> int | None:
