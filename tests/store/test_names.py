@@ -87,7 +87,9 @@ async def test_the_old_files_serve_again_after_a_failed_update(
     if fault == "noise":
         await judge(home, "it is broken")
     else:
-        state = {"state": "failed"} if fault == "load" else {"state": "restarting", "restarts": 3}
+        state = (
+            {"state": "failed"} if fault == "load" else {"state": "restarting", "num_restarts": 3}
+        )
         report = StageReport(
             model=MODEL, pipeline=MODEL, start=2, end=4, reason="it is broken", **state
         )
