@@ -122,7 +122,7 @@ def test_status_reports_a_server_that_is_not_pxd(
 def test_piped_status_uses_pxd_node_and_prints_no_color(server: LiveServer) -> None:
     result = run("status", PXD_NODE=server.url)
     assert result.returncode == 0
-    assert "loaded  demo" in result.stdout
+    assert "loaded  demo  2,048 tokens of context" in result.stdout
     assert "\x1b" not in result.stdout
     assert result.stderr == ""
 
