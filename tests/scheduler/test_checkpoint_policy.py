@@ -43,6 +43,15 @@ def test_copy_on_disk_gives_way_before_one_that_must_be_written() -> None:
     assert eviction == ([PROMPT, SYSTEM], [SYSTEM])
 
 
+def test_checkpoint_that_the_disk_gets_anyway_gives_way_before_the_prompts() -> None:
+    """Otherwise a guest's turn would cost the agent its last turn, to postpone a write."""
+    policy = make_policy()
+    [agent] = policy.conversations
+    agent.offered = [USER_TURN, PROMPT]
+    tiers = NO_DISK._replace(storable={USER_TURN, PROMPT})
+    assert policy.choose_victims(SIZE, [PROMPT, USER_TURN], tiers) == ([USER_TURN], [USER_TURN])
+
+
 def test_only_a_long_prompt_displaces_a_more_valuable_checkpoint() -> None:
     for position, expected in ((1500, None), (2500, ([SYSTEM], []))):
         policy = make_policy()

@@ -101,6 +101,9 @@ class Month:
                 self._play(gamer)
         with self._event("the agent fills its context", Promise.SHARE):
             self._work(max(1, self._context - SPARE_TOKENS - self._agent.num_tokens))
+            # Since the restart, pxd does not know the guest's short chat. Until a turn continues
+            # it, it counts as a single request, for which a full memory evicts little.
+            self._guest.send(GUEST_TOKENS, ANSWER_TOKENS)
             self._take_turns()
         if self._laptop is not self._home.owner:
             with self._event(f"{self._laptop.name} sleeps for good", Promise.KEEPS):
