@@ -47,9 +47,16 @@ def test_checkpoint_that_the_disk_gets_anyway_gives_way_before_the_prompts() -> 
     """Otherwise a guest's turn would cost the agent its last turn, to postpone a write."""
     policy = make_policy()
     [agent] = policy.conversations
-    agent.offered = [USER_TURN, PROMPT]
-    tiers = NO_DISK._replace(storable={USER_TURN, PROMPT})
+    previous = Checkpoint(b"agent", PROMPT.position - 50, SIZE, [])  # PROMPT is not worth a write.
+    agent.checkpoints.add(previous)
+    agent.offered = [USER_TURN, previous]
+    tiers = Tiers({*AGENT, previous}, {previous}, storable={USER_TURN, PROMPT}, overdue=set())
     assert policy.choose_victims(SIZE, [PROMPT, USER_TURN], tiers) == ([USER_TURN], [USER_TURN])
+
+    # This one is worth more than PROMPT, but less than a write.
+    new = Checkpoint(b"guest", 1000, SIZE, [])
+    add_conversation(policy, [new])
+    assert policy.choose_victims(SIZE, [PROMPT, USER_TURN], tiers, new) == ([PROMPT], [])
 
 
 def test_only_a_long_prompt_displaces_a_more_valuable_checkpoint() -> None:
