@@ -47,7 +47,7 @@ SETTINGS = {
 
 def model(family: str, root: Path) -> Path:
     settings = SETTINGS.get(family, {})
-    if family not in ("llama", "gemma4", "nemotron_h", "deepseek4"):
+    if family not in ("llama", "gemma4", "nemotron_h"):
         # With all experts in use, rounding cannot change which ones a token gets.
         settings = settings | {"expert_used_count": EXPERTS}
     file = tiny_gguf(family, LAYERS, root / family, settings)

@@ -521,6 +521,9 @@ def tiny_gguf(
     shapes = {"token_embd": (WIDTH, VOCAB_SIZE), "output_norm": (WIDTH,), **others}
     for index, block in enumerate(blocks):
         shapes |= {f"blk.{index}.{name}": shape for name, shape in block.items()}
+        if block.get("ffn_gate_tid2eid"):  # It lists as many experts as a token uses.
+            num_used = metadata[f"{architecture}.expert_used_count"]
+            shapes[f"blk.{index}.ffn_gate_tid2eid"] = (num_used, VOCAB_SIZE)
     return write_gguf(directory / "model.gguf", metadata, {k: v for k, v in shapes.items() if v})
 
 
