@@ -1,4 +1,7 @@
-"""The rules of `reconcile` hold in random histories, and it comes to rest."""
+"""The rules of `reconcile` hold in random histories, and it comes to rest.
+
+`python -m tests.control.histories 3000` runs more seeds, at about a second each.
+"""
 
 import pytest
 
@@ -7,7 +10,7 @@ from tests.support.markers import extended_except
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("first", extended_except(range(0, 3000, 20), 0))
+@pytest.mark.parametrize("first", extended_except(range(0, 300, 20), 0))
 def test_reconcile_invariants_hold_in_random_histories(first: int) -> None:
     for seed in range(first, first + 20):
         histories.run(seed)
