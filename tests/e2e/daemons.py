@@ -165,7 +165,8 @@ class Daemon:
 
     def replicate(self, model: str = "demo") -> None:
         """Have every node hold layers of a model, as a replica or as a spare."""
-        assert self.url
+        # The daemon answers before it has imported the file of its `--model`.
+        self.wait_status(lambda status: status["models"], "the model is imported")
         result = self.pxd("set", model, "--replicas", "all", "--no-wait")
         assert result.returncode == 0, result.stderr
 

@@ -43,7 +43,7 @@ def test_copy_on_disk_gives_way_before_one_that_must_be_written() -> None:
     assert eviction == ([PROMPT, SYSTEM], [SYSTEM])
 
 
-def test_checkpoint_that_the_disk_gets_anyway_gives_way_before_the_prompts() -> None:
+def test_checkpoint_that_the_disk_gets_anyway_gives_way_first_if_worth_a_write() -> None:
     """Otherwise a guest's turn would cost the agent its last turn, to postpone a write."""
     policy = make_policy()
     [agent] = policy.conversations
@@ -53,7 +53,7 @@ def test_checkpoint_that_the_disk_gets_anyway_gives_way_before_the_prompts() -> 
     tiers = Tiers({*AGENT, previous}, {previous}, storable={USER_TURN, PROMPT}, overdue=set())
     assert policy.choose_victims(SIZE, [PROMPT, USER_TURN], tiers) == ([USER_TURN], [USER_TURN])
 
-    # This one is worth more than PROMPT, but less than a write.
+    # The exception: this one is worth more than PROMPT, but less than a write.
     new = Checkpoint(b"guest", 1000, SIZE, [])
     add_conversation(policy, [new])
     assert policy.choose_victims(SIZE, [PROMPT, USER_TURN], tiers, new) == ([PROMPT], [])
