@@ -278,8 +278,8 @@ def test_replicas_serve_the_whole_model_and_fail_over_mid_stream(demo: str, tmp_
             lambda status: all(node["running"] == 0 for node in status["nodes"]), "all are idle"
         )
         check_plan(daemons[0])
-        # Of idle pipelines the first is taken.
-        victim = holder(daemons, lines[0][0])
+        # Idle pipelines take turns, and the stream will be its node's third request.
+        victim = holder(daemons, lines[2][0])
         others = [daemon for daemon in daemons if daemon is not victim]
         kept = [daemon.executors() for daemon in others]
         check_kill_in_the_middle(others[0], victim)
