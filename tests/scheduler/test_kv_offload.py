@@ -423,6 +423,22 @@ def test_load_of_failed_step_does_not_block_request_needing_its_blocks(stages: i
     assert is_at_rest(system)
 
 
+def test_load_of_failed_step_does_not_block_a_later_load(stages: int) -> None:
+    """It uses up the budget for loads, and nobody else runs whose steps could carry it."""
+    system = Offloading(stages, blocks=7, slots=32, slot_bytes=64 << 20)
+    ask(system, 0, prompt(1, 2))
+    system.settle()
+    evict_everything(system, 1)
+    ask(system, 2, prompt(1, 2))
+    step = system.scheduler.schedule()
+    assert step is not None
+    assert system.scheduler.step_failed(step.number) == [2]
+    ask(system, 3, prompt(1, 2))
+    system.settle()
+    assert system.answers[3] == answer(prompt(1, 2), 1)
+    assert is_at_rest(system)
+
+
 @pytest.mark.parametrize("kind", ["store", "load"])
 def test_stage_lost_during_store_or_load_does_not_corrupt_next_session(
     stages: int, kind: str
