@@ -19,3 +19,9 @@ def test_reconcile_invariants_hold_in_random_histories(first: int) -> None:
 @pytest.mark.slow
 def test_no_model_is_evicted_for_one_that_is_fast_enough_with_less_context() -> None:
     histories.run(531)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [993, 1029])
+def test_reconcile_invariants_hold_in_histories_that_once_failed(seed: int) -> None:
+    histories.run(seed)
