@@ -1,6 +1,7 @@
 """The rules of `reconcile` hold in random histories, and it comes to rest.
 
 `python -m tests.control.histories 3000` runs more seeds, at about a second each.
+Seeds 1375, 1601, 1712, 2057, 2510, 2827 and 2987 are known to fail; their causes are open.
 """
 
 import pytest
