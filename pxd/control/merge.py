@@ -14,8 +14,9 @@ from msgspec.structs import replace
 
 from pxd.cluster.pipeline_status import Members, pipeline_status
 from pxd.cluster.plan_memory import pipeline_kv_capacity
-from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, PreferredPlacement
+from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, PreferredPlacement, StagePlan
 from pxd.control.fit_planner import MAX_LOADED_MODELS
+from pxd.control.lapses import find_report
 from pxd.control.snapshot import Snapshot
 from pxd.planning.replan import select_disjoint
 
@@ -118,8 +119,31 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
         spares=tuple(spares.values()),
     )
     if merged.pipelines:
-        return replace(merged, state="planned", cause=None)
-    return merged
+        merged = replace(merged, state="planned", cause=None)
+    return _drop_obsolete_suspensions(merged, members)
+
+
+def _drop_obsolete_suspensions(model: ModelPlan, members: Members) -> ModelPlan:
+    """Forget the suspended pipelines that the other side has kept running, or has unloaded.
+
+    Resuming the former would undo the merge's choice among the running pipelines. The latter would
+    load again as a duplicate, in memory that another model may be using by now.
+    """
+    running_ids = {pipeline.id for pipeline in _loaded_pipelines(model, members)}
+    if not running_ids:
+        return model
+
+    def is_unloaded(stage: StagePlan) -> bool:
+        is_online = stage.node in members and members[stage.node].is_live
+        return is_online and find_report(model, stage, members) is None
+
+    suspended = (
+        entry
+        for entry in model.suspended
+        if entry.pipeline.id not in running_ids
+        if entry.is_restarting or not any(map(is_unloaded, entry.pipeline.stages))
+    )
+    return replace(model, suspended=tuple(suspended))
 
 
 def _drop_undersized_pipelines(

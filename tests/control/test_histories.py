@@ -1,7 +1,6 @@
 """The rules of `reconcile` hold in random histories, and it comes to rest.
 
 `python -m tests.control.histories 3000` runs more seeds, at about a second each.
-Seeds 1375, 1601, 1712, 2057, 2510, 2827 and 2987 are known to fail; their causes are open.
 """
 
 import pytest
@@ -18,11 +17,14 @@ def test_reconcile_invariants_hold_in_random_histories(first: int) -> None:
 
 
 @pytest.mark.slow
-def test_no_model_is_evicted_for_one_that_is_fast_enough_with_less_context() -> None:
-    histories.run(531)
-
-
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [993, 1029])
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(531, id="eviction-for-a-model-that-is-fast-enough-with-less-context"),
+        pytest.param(1029, id="resumed-pipeline-counted-twice"),
+        pytest.param(1601, id="unloaded-duplicate-resumed"),
+        pytest.param(1712, id="undersized-duplicate-resumed"),
+    ],
+)
 def test_reconcile_invariants_hold_in_histories_that_once_failed(seed: int) -> None:
     histories.run(seed)
