@@ -95,13 +95,18 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
     candidates = [pipeline for version in compatible for pipeline in version.pipelines]
     candidates.sort(key=lambda pipeline: not pipeline_status(pipeline, members).is_loaded)
     usable = _drop_undersized_pipelines(best, candidates, snapshot)
+    suspended = {entry.pipeline.id: entry for version in compatible for entry in version.suspended}
     max_pipelines = len(usable)
     if (preferred := snapshot.preferred.get(best.name)) and preferred.lacks:
-        # The model has left its preferred placement. If one side still runs that, keep only it.
-        usable = list(filter(preferred.is_of, usable)) or usable
+        # The model has left its preferred placement. If one side still runs that, temporary
+        # pipelines are not needed. One that the other side has suspended predates the partition,
+        # so it is a replica.
+        lasting = [line for line in usable if preferred.is_of(line) or line.id in suspended]
+        if any(map(preferred.is_of, usable)):
+            usable = lasting
         # Each side may have built a temporary pipeline. Limit their number, or the leader would
         # keep them all, as if it had added them as replicas for many requests.
-        max_pipelines = max(1, len(best.pipelines), best.options.replicas)
+        max_pipelines = max(1, len(best.pipelines), best.options.replicas, len(lasting))
     placements = select_disjoint(pipeline.placement for pipeline in usable)[:max_pipelines]
     retiring = [pipeline for version in compatible for pipeline in version.retiring]
     retiring += [
@@ -110,7 +115,6 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
         if pipeline.placement not in placements and pipeline_status(pipeline, members).is_loaded
     ]
     spares = {spare.device_and_layers: spare for version in compatible for spare in version.spares}
-    suspended = {entry.pipeline.id: entry for version in compatible for entry in version.suspended}
     merged = replace(
         best,
         suspended=tuple(suspended.values()),
@@ -124,10 +128,11 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
 
 
 def _drop_obsolete_suspensions(model: ModelPlan, members: Members) -> ModelPlan:
-    """Forget the suspended pipelines that the other side has kept running, or has unloaded.
+    """Forget the suspended pipelines that `lapses.py` must not resume while the model serves.
 
-    Resuming the former would undo the merge's choice among the running pipelines. The latter would
-    load again as a duplicate, in memory that another model may be using by now.
+    - The other side has kept it running. The merge has decided whether it stays or retires.
+    - The other side has unloaded it, and not for a restart. It would load again as a duplicate, in
+      memory that another model may be using by now.
     """
     running_ids = {pipeline.id for pipeline in _loaded_pipelines(model, members)}
     if not running_ids:
