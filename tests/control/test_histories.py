@@ -1,6 +1,7 @@
 """The rules of `reconcile` hold in random histories, and it comes to rest.
 
 `python -m tests.control.histories 3000` runs more seeds, at about a second each.
+Of the next 3,000, these fail: 3118, 3523, 3967, 4043, 4567, 4813, 5088, 5478, 5494 and 5679.
 """
 
 import pytest
