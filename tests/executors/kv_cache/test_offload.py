@@ -91,6 +91,10 @@ class Served:
         self.loads = 0
         engines.session += 1
         self.scheduler.announce_session()
+        self.settle()
+        # As the head does: nothing is stored or found before all stages have listed their slots.
+        while self.scheduler.kv_cache.offload.is_awaiting_slot_reports:
+            self.take_reports(wait=True)
 
     def take_reports(self, *, wait: bool = False) -> None:
         while wait or not self.engines.copied.empty():
@@ -223,9 +227,6 @@ def test_model_variants_do_not_share_offload_files(model: Path, tmp_path: Path) 
     for variant in (ModelVariant(), ModelVariant(scaled_context=256)):
         offloading: Any = {"offload_bytes": 1 << 24, "offload_directory": str(tmp_path)}
         served = Served(Engines(model, (), "mlx", variant=variant, **offloading), kv_tokens=256)
-        served.settle()
-        while served.scheduler.kv_cache.offload.is_awaiting_slot_reports:
-            served.take_reports(wait=True)
         served.scheduler.add(
             EngineRequest(request_id=0, tokens=[1] * 70, max_new=1, sampling=GREEDY)
         )
@@ -371,9 +372,6 @@ def test_new_session_loads_blocks_offloaded_by_the_previous_one(
     answers = []
     for loads in (0, 5):
         served = Served(engines, kv_tokens=20 * BLOCK_TOKENS)
-        served.settle()
-        while served.scheduler.kv_cache.offload.slots.num_cached < loads:
-            served.take_reports(wait=True)
         served.scheduler.add(
             EngineRequest(request_id=1, tokens=prompt, max_new=10, sampling=GREEDY)
         )
