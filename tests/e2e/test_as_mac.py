@@ -14,7 +14,7 @@ import pytest
 from pxd.executors.worker.async_decode import FAST_PATH
 from pxd.identity import Ticket
 from tests.support.netns import needs_netns, network, why_not
-from tests.support.processes import wait_ended
+from tests.support.processes import wait_ended, with_argument
 
 from .daemons import DEADLINE_S, Daemon, serving_on, wait_for
 
@@ -82,7 +82,7 @@ def test_mac_node_serves_and_its_sleep_inhibitor_exits_with_it(mac: Daemon) -> N
     assert "Traceback" not in mac.log
 
     def assertions() -> list[psutil.Process]:
-        return [each for each in mac.children() if f"--pid={mac.process.pid}" in each.cmdline()]
+        return with_argument(mac.children(), f"--pid={mac.process.pid}")
 
     [assertion] = wait_for(assertions, "it prevents sleep")
     mac.process.kill()

@@ -5,6 +5,7 @@ import json
 import re
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -308,10 +309,19 @@ def test_a_node_that_has_just_started_answers_with_demo_on_demand(tmp_path: Path
         assert daemon.answer("What is 17 + 25?") == "42"
         assert [(m["name"], m["on_demand"]) for m in daemon.status()["models"]] == [("demo", True)]
         # No process carries PyTorch along. What one has mapped shows on Linux only.
-        processes = (psutil.Process(daemon.process.pid), *daemon.children())
-        for process in processes if psutil.LINUX else ():
-            mapped = {Path(mapped.path).name for mapped in process.memory_maps()}
-            assert any(name.startswith("libc.") for name in mapped)
+        if psutil.LINUX:
+            mapped = list_mapped_files(daemon)
+            assert any("mlx" in name for name in mapped), "the executor was not examined"
             assert not any("torch" in name for name in mapped)
     finally:
         daemon.end()
+
+
+def list_mapped_files(daemon: Daemon) -> set[str]:
+    """Return the names of the files that the daemon and its children have mapped."""
+    maps = psutil.Process(daemon.process.pid).memory_maps()
+    for child in daemon.children():
+        # Some end at once, such as a sleep inhibitor that the system refuses.
+        with suppress(psutil.NoSuchProcess):
+            maps += child.memory_maps()
+    return {Path(each.path).name for each in maps}

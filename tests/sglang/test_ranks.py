@@ -21,7 +21,7 @@ from tests.executors.families import FAMILIES, LAYERS, Family
 from tests.executors.family_matrix import TOLERANCE, cases, difference, text
 from tests.sglang.family_cases import KV_BYTES, OTHERS, loaded, make_reference
 from tests.sglang.remote import opened
-from tests.support.processes import wait_ended
+from tests.support.processes import wait_ended, with_argument
 
 PROMPTS = [text(0, 70), text(1, 5)]
 
@@ -91,11 +91,7 @@ def test_load_fails_on_broken_all_reduce_or_indivisible_gpu_count(
 
 
 def find_ranks(daemon: Daemon) -> list[psutil.Process]:
-    [second] = [
-        child
-        for child in daemon.children()
-        if "pxd.executors.sglang.rank_runner" in child.cmdline()
-    ]
+    [second] = with_argument(daemon.children(), "pxd.executors.sglang.rank_runner")
     return [second.parent(), second]
 
 

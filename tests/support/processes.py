@@ -58,15 +58,20 @@ def _runs(process: psutil.Process) -> bool:
         return False
 
 
-def executors_among(processes: Iterable[psutil.Process]) -> list[psutil.Process]:
-    """Leaves out the daemon's other children, such as tokenizer processes."""
+def with_argument(processes: Iterable[psutil.Process], argument: str) -> list[psutil.Process]:
+    """Return those that still run, and have `argument` in their command line."""
     found = []
     for process in processes:
         # It may have ended meanwhile.
         with suppress(psutil.NoSuchProcess):
-            if "pxd.executors.worker" in process.cmdline():
+            if argument in process.cmdline():
                 found.append(process)
     return found
+
+
+def executors_among(processes: Iterable[psutil.Process]) -> list[psutil.Process]:
+    """Leaves out the daemon's other children, such as tokenizer processes."""
+    return with_argument(processes, "pxd.executors.worker")
 
 
 class Program:
@@ -120,7 +125,11 @@ class Program:
 
     def memory_mib(self) -> float:
         """Return the proportional set size of the family; outside Linux, its unique set size."""
-        sizes = [process.memory_full_info() for process in self.family()]
+        sizes = []
+        for process in self.family():
+            # One that has ended holds no memory.
+            with suppress(psutil.NoSuchProcess):
+                sizes.append(process.memory_full_info())
         return sum(getattr(size, "pss", size.uss) for size in sizes) / 2**20
 
     @property

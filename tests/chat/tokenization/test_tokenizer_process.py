@@ -5,7 +5,6 @@ import os
 import signal
 import subprocess
 import sys
-from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
@@ -23,6 +22,7 @@ from pxd.machine.process.child_process import worker_environment
 from pxd.models.errors import ModelError
 from pxd.serving.requests.generation import Message
 from tests.models.files import write_model
+from tests.support.processes import with_argument
 from tests.support.tiny_models import CHAT_TEMPLATE, save_code_tokenizer, save_tokenizer
 
 pytestmark = pytest.mark.slow
@@ -133,13 +133,7 @@ async def test_a_busy_tenant_gets_the_lowest_priority_and_delays_nobody(
 
 
 def tokenizers() -> list[psutil.Process]:
-    found = []
-    for child in psutil.Process().children():
-        # This process adopts the orphans of daemons that earlier tests have killed.
-        with suppress(psutil.NoSuchProcess):
-            if "pxd.chat.tokenization.chat_worker" in child.cmdline():
-                found.append(child)
-    return found
+    return with_argument(psutil.Process().children(), "pxd.chat.tokenization.chat_worker")
 
 
 @pytest.mark.skipif(not hasattr(os, "waitid"), reason="macOS has it from Python 3.13 on")
