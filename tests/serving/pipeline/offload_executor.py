@@ -49,7 +49,7 @@ class OffloadExecutor(ArithmeticExecutor):
         if step.session != self.session:
             self._forget()
             self.session = step.session
-            self.send_tier.send_nowait(
+            self.report_slots(
                 OffloadedBlocks(pipeline=step.pipeline, session=step.session, blocks=self.names)
             )
         for new_request in step.new_requests:
@@ -66,6 +66,9 @@ class OffloadExecutor(ArithmeticExecutor):
         for copy, work in ((step.store, self._store), (step.load, self._load)):
             if copy is not None:
                 self.jobs.append((step, copy, work))
+
+    def report_slots(self, report: OffloadedBlocks) -> None:
+        self.send_tier.send_nowait(report)
 
     def _store(self, copy: BlockCopy) -> None:
         for block, slot, name in zip(copy.blocks, copy.slots, copy.hashes, strict=True):
