@@ -111,7 +111,10 @@ class MemoryWatcher:
 
 
 def _resident(process: psutil.Process) -> float:
-    return float(process.memory_info().rss) / 2**20
+    try:
+        return float(process.memory_info().rss) / 2**20
+    except psutil.NoSuchProcess:  # It has ended since it was listed.
+        return 0.0
 
 
 class Crowd:
