@@ -216,10 +216,17 @@ def _format_top_logprobs(position: TokenLogprobs) -> dict[str, float | None] | N
     """List the likeliest tokens and, as OpenAI does, the one that is there."""
     if position.token.logprob is None:
         return None
-    # Partial characters may have the same text. The likeliest comes last, and so wins.
+    # Special tokens may have the same text. The likeliest comes last, and so wins.
     tokens = (position.token, *reversed(position.top))
     return {_token_text(token): token.logprob for token in tokens}
 
 
 def _token_text(token: ScoredPiece) -> str:
-    return token.piece.decode("utf-8", "replace")
+    """Return a token's text. A part of a character is spelled as OpenAI does, as in `bytes:\\xe2`.
+
+    The texts are the keys of `top_logprobs`, so a replacement character would merge such tokens.
+    """
+    try:
+        return token.piece.decode()
+    except UnicodeDecodeError:
+        return "bytes:" + "".join(f"\\x{byte:02x}" for byte in token.piece)

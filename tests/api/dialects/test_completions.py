@@ -44,7 +44,8 @@ def test_echo_with_logprobs_includes_prompt_logprobs(
         ).choices
         assert choice.text == texts
         assert choice.logprobs.token_logprobs == [None, -0.5, -1.0, -3.0][: len(offsets)]
-        assert choice.logprobs.top_logprobs[:2] == [None, {"\ufffd": -0.5}]
+        halves = {r"bytes:\xc3": -0.5, r"bytes:\xe2": -2.0}
+        assert choice.logprobs.top_logprobs[:2] == [None, halves]
         assert choice.logprobs.text_offset == offsets
     assert server.daemon.ingress.calls[0][2].score_prompt
 
