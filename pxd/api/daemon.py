@@ -4,6 +4,7 @@ from collections.abc import Sequence
 from typing import Protocol
 
 from pxd.api.access.sharing import Sharing
+from pxd.api_types.operations import EngineFailureReport
 from pxd.api_types.status import (
     ClusterStatus,
     LocalModelView,
@@ -65,6 +66,9 @@ class Daemon(Protocol):
 
     def metrics(self) -> bytes:
         """Return this node's metrics in the Prometheus text format."""
+
+    async def engine_failures(self) -> list[EngineFailureReport]:
+        """Return the latest failures of this node's engines, the oldest first."""
 
     async def doctor(self) -> DoctorReport:
         """Examine this node and its connections to others; takes up to ten seconds."""

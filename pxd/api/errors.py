@@ -17,6 +17,7 @@ from pxd.serving.requests.generation import (
     CannotLoad,
     ContextExceeded,
     DeadlineExceeded,
+    EngineFailed,
     GenerationFailed,
     InvalidRequest,
     KeyRevoked,
@@ -103,6 +104,9 @@ def from_request_error(error: RequestError, *, is_guest: bool) -> ApiError:
     headers = {}
     if isinstance(error, NotReady):
         headers["retry-after"] = str(max(1, error.retry_after))
+    elif isinstance(error, CannotLoad | DeadlineExceeded | EngineFailed):
+        # The clients of OpenAI and Anthropic would retry at once, and fail in the same way.
+        headers["x-should-retry"] = "false"
     # Subclasses must come before their base classes.
     match error:
         case ContextExceeded():
@@ -117,20 +121,19 @@ def from_request_error(error: RequestError, *, is_guest: bool) -> ApiError:
         case KeyRevoked():
             return ApiError(401, message, type="authentication_error", code="invalid_api_key")
         case CannotLoad():
-            headers = {"x-should-retry": "false"}
             return ApiError(503, message, type=SERVER_ERROR, code="cannot_load", headers=headers)
         case Overloaded():
             return ApiError(429, message, type=OVERLOADED_ERROR, code="overloaded", headers=headers)
         case NotReady():
             return ApiError(503, message, type=SERVER_ERROR, code="not_ready", headers=headers)
         case DeadlineExceeded():
-            # OpenAI's clients would retry at once and wait just as long again.
-            headers = {"x-should-retry": "false"}
             return ApiError(
                 504, message, type=SERVER_ERROR, code="deadline_exceeded", headers=headers
             )
         case GenerationFailed():
-            return ApiError(502, message, type=SERVER_ERROR, code="generation_failed")
+            return ApiError(
+                502, message, type=SERVER_ERROR, code="generation_failed", headers=headers
+            )
     return ApiError(500, message, type=SERVER_ERROR)
 
 

@@ -4,8 +4,23 @@ from typing import Annotated, Any
 
 import msgspec
 
+from pxd.cluster.engine_failure import EngineFailure
 from pxd.cluster.model_settings import ModelSettings
 from pxd.wire import Identifier, ModelOptions
+
+
+class EngineFailureReport(msgspec.Struct, frozen=True, kw_only=True):
+    """A failure of an engine on the node that is asked, with all that a maintainer needs."""
+
+    at: float
+    """In seconds since the epoch."""
+    model: str
+    failure: EngineFailure
+    is_at_load: bool
+    left_out: tuple[str, ...]
+    """The fast paths that were turned off."""
+    output: tuple[str, ...]
+    """The engine's last lines."""
 
 
 class LayoutView(msgspec.Struct, frozen=True, kw_only=True):

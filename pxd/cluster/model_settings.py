@@ -15,6 +15,7 @@ import msgspec.inspect
 from msgspec import Meta
 
 from pxd.cluster import replicated
+from pxd.cluster.engine_failure import LoadOrder
 from pxd.cluster.model_choice import (
     MIN_TIME_STAMP,
     ModelChoice,
@@ -261,6 +262,18 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         stamp = max(MIN_TIME_STAMP, next_stamp(now, self.all_entries))
         return self.merge(SettingsTable(pins=list_changed_pins(self.pins, choice, stamp, named)))
 
+    def with_switch_ended(self, choice: ModelChoice) -> "SettingsTable":
+        """Return the table after a switch has committed or rolled back to `choice`.
+
+        Both sides of a partition may end the same switch, at any time. So the stamp follows from
+        the switch itself: a rollback beats a commit, and every later command beats both.
+        """
+        before = self.choice
+        names = before.successor, *before.outgoing
+        began = max(MIN_TIME_STAMP, *(entry.stamp for entry in self.pins if entry.key in names))
+        stamp = min(began + (1 if before.successor in choice.names else 2), MAX_COUNT)
+        return self.merge(SettingsTable(pins=list_changed_pins(self.pins, choice, stamp)))
+
     @cached_property
     def digest(self) -> bytes:
         return replicated.digest(self)
@@ -299,6 +312,19 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     def is_current(self, model: str, revision: str) -> bool:
         """Return False if the name now means other files."""
         return self.revision_of(model) in ("", revision)
+
+    def pin_stamp_of(self, model: str) -> int:
+        """Return the stamp of the latest command that pinned a model; 0 unless it is pinned."""
+        entries = (entry for entry in self.pins if entry.key == model and entry.state == "pinned")
+        return next((entry.stamp for entry in entries), 0)
+
+    def supersedes(self, model: str, order: LoadOrder) -> bool:
+        """Whether a model has got other files or options since `order`, or was pinned again."""
+        return (
+            not self.is_current(model, order.revision)
+            or self.for_model(model).options != order.options
+            or self.pin_stamp_of(model) > order.pin_stamp
+        )
 
     def with_entry(self, entry: ModelEntry) -> "SettingsTable":
         """Return the table with `entry`, unless it has a later one for that name."""

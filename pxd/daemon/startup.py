@@ -86,8 +86,8 @@ def _load_identity(settings: Settings) -> StoredIdentity:
         state = msgspec.structs.replace(state, preferred=None, last_used=(0, ""))
     model_settings = read_model_settings(files.model_settings)
     if state.models and not model_settings.pins and not key_change.drops_state:
-        counter, _author, names, outgoing = state.models
-        pins = list_changed_pins((), ModelChoice(names, outgoing), counter)
+        counter, _author, names, _outgoing = state.models
+        pins = list_changed_pins((), ModelChoice(names), counter)
         model_settings = model_settings.merge(SettingsTable(pins=pins))
     if ticket and alone:
         # This node is joining its first cluster, whose settings and pins must win over its own.

@@ -86,6 +86,8 @@ def check_models(facts: Facts) -> list[Finding]:
     if not facts.status.models:
         return [findings.note("model", "no model is loaded")]
     results = [_check_model(view, StatusText(facts.status)) for view in facts.status.models]
+    if switch := facts.status.failed_switch:
+        results.insert(0, findings.warning("model", switch.reason))
     for stage in facts.own_record.stages:
         if stage.state in ("failed", "restarting"):
             layers = format_layer_range(stage.start, stage.end)
@@ -111,6 +113,10 @@ def _check_model(view: ModelView, words: StatusText) -> Finding:
             )
         return findings.warning("model", f"running without {machines}; {name} is degraded", remedy)
     text = explain_model_state(view)
+    if view.needs_excluded_device:  # The text ends with the next step.
+        return (findings.warning if view.state == "serving" else findings.problem)("model", text)
+    if view.decode_mismatch:
+        return findings.warning("model", view.decode_mismatch)
     more_memory = "add a machine, or choose a smaller model with `pxd pin --only M`"
     if view.absent or words.describe_missing_links():
         more_memory = "mend the connection between the machines first"

@@ -17,6 +17,7 @@ from pxd.executors.client.unusable_gpu import INSTALL_LLAMA_CPP_HINT, explain_un
 from pxd.executors.protocol import ExecutorError
 from pxd.machine.install_advice import how_to_add
 from pxd.units import format_layer_range
+from pxd.views.engine_failures import describe_failure
 from pxd.views.formats import format_size
 from pxd.views.speeds import format_device_speed
 
@@ -114,9 +115,9 @@ def check_images(device: Device | None) -> list[Finding]:
 
 def check_downgrades(record: NodeRecord) -> list[Finding]:
     """Name the models that this node's preferred executor should run, but does not."""
-    remedy = "`pxd logs` has details; `pxd restart` tries again"
+    remedy = "plans avoid that engine; `pxd logs` has details, and `pxd resume` tries it again"
     return [
-        findings.warning("engine", f"{downgrade.model} avoids {downgrade.reason}", remedy)
+        findings.warning("engine", describe_failure(downgrade.model, downgrade.failure), remedy)
         for downgrade in record.downgrades
     ]
 

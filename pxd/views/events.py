@@ -13,7 +13,7 @@ from pxd.views.formats import disambiguate_names, format_duration, format_list, 
 from pxd.views.tables import AMBER, GREY, WrappedText
 
 WARNING_EVENTS: frozenset[EventKind] = frozenset(
-    {"crashed", "isolated", "died", "missing", "interrupted", "failed", "lost"}
+    {"crashed", "isolated", "died", "missing", "interrupted", "failed", "engine_failed", "lost"}
 )
 ROUTINE_EVENTS: frozenset[EventKind] = frozenset({"loaded", "unloaded", "moving", "moved"})
 """These are frequent where models load on demand, so they never displace the other kinds."""
@@ -25,6 +25,8 @@ def format_event(event: Event, names: Mapping[str, str]) -> str:
 
     `names` maps peer ids to current names. Other machines keep the name recorded in the event.
     """
+    if event.kind == "engine_failed" and event.reason:
+        return sanitize(event.reason)
     node_names = []
     for peer_id, recorded_name in event.nodes.items():
         short_id = f"~{peer_id[-5:]}"
@@ -87,6 +89,8 @@ def _describe_event(event: Event, who: str) -> str:
             return f"{model} is unavailable"
         case "failed":
             return f"{model} cannot be loaded"
+        case "engine_failed":
+            return f"{model} has failed"
         case "recovered":
             downtime = f", after {span} of downtime" if span else ""
             return f"{model} is loaded{on}{downtime}"

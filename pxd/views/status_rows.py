@@ -89,8 +89,11 @@ class StatusRows(StatusText):
     def list_notes(self, model: ModelView) -> list[Note]:
         """Return the lines to show below a model, including the reason for its state."""
         reason = reason_without_progress(self._status, model)
+        if model.needs_excluded_device and model.state == "failed":
+            return [Note(sanitize_message(reason), "reason")]  # All else would distract from it.
         notes = [
             Note(sanitize_message(reason), "reason"),
+            Note(sanitize_message(model.decode_mismatch), "warning"),
             Note(sanitize_message(model.degraded), "warning"),
             _describe_requests(model),
             Note(self.describe_resilience(model)),

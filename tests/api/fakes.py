@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import trio
+from msgspec.structs import replace
 
 from pxd.api.access.sharing import Sharing
 from pxd.api.app import create_app
@@ -515,11 +516,11 @@ class FakeDaemon:
         self.shutdown = trio.Event()
 
     def status(self) -> ClusterStatus:
-        return self.cluster
+        return replace(self.cluster, pinned=self.served_models.choice.names)
 
     async def status_with_speeds(self) -> ClusterStatus:
         await trio.lowlevel.checkpoint()
-        return self.cluster
+        return self.status()
 
     def metrics(self) -> bytes:
         return b""

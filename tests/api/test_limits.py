@@ -43,7 +43,7 @@ UNNOTICED = {
         "MAX_OFFLOADED_BLOCKS",
         "MAX_EVICTED",
     ),
-    *("MAX_WEIGHTS_BYTES", "MAX_COUNTED_CRASHES", "MAX_COUNT", "MAX_NAME"),
+    *("MAX_WEIGHTS_BYTES", "MAX_COUNT", "MAX_NAME"),
     # They limit advice, and settings.
     *("_MAX_SUGGESTIONS", "MAX_REPLICAS", "MAX_PARALLEL"),
     # They choose a pipeline, or when to try another.

@@ -21,6 +21,7 @@ from pxd.api_types.status import (
 from pxd.cli import progress
 from pxd.cli.commands.cluster.drain import _drain_progress
 from pxd.cli.http_client import Client
+from pxd.cluster.model_choice import ModelChoice
 from pxd.cluster.model_names import join_adapter
 from pxd.models.catalog import candidate_repositories
 from pxd.serving.operations.drain import Drain
@@ -139,7 +140,7 @@ def test_pin_waits_until_the_model_is_loaded(
     server: LiveServer, unfinished: list[ClusterStatus]
 ) -> None:
     show(server, models=[*serving_status().models, model("other", "loading")])
-    unfinished += [server.daemon.cluster] * 5
+    unfinished += [msgspec.structs.replace(server.daemon.cluster, pinned=("demo", "other"))] * 5
     served = model("other", "serving", pipelines=[pipeline(("anna", 0, 8))])
     show(server, models=[*serving_status().models, served])
     done = pxd("pin", "other")
@@ -420,7 +421,7 @@ def test_status_shows_loading_progress_and_the_source_peer(server: LiveServer) -
 def test_ctrl_c_while_waiting_exits_130_and_prints_the_undo_command(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch, command: str, undo: str
 ) -> None:
-    server.daemon.cluster = msgspec.structs.replace(serving_status(), pinned=("demo", "acme/old"))
+    server.daemon.served_models.choice = ModelChoice(("demo", "acme/old"))
     monkeypatch.setattr("pxd.cli.progress.poll_until_done", Mock(side_effect=KeyboardInterrupt))
     done = pxd(*command.split())
     assert done.exit_code == 130
@@ -431,7 +432,6 @@ def test_ctrl_c_while_waiting_exits_130_and_prints_the_undo_command(
 def test_stop_and_unpin_cancel_a_pending_pin_and_name_the_remaining_pins(
     server: LiveServer, command: str
 ) -> None:
-    server.daemon.cluster = msgspec.structs.replace(serving_status(), pinned=("demo",))
     server.daemon.models.pulls = pulls = Mock(find=lambda _: None)
     assert "Still pinned: demo." in pxd(command, "acme/new").stdout
     pulls.cancel_lookups.assert_called_once_with("pin", "acme/new")

@@ -10,7 +10,6 @@ from trio.testing import MockClock
 
 from pxd.cli.commands.plan_inputs import query_for_known_model
 from pxd.cluster.causes import Cause
-from pxd.cluster.records import RejectedCut
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models.errors import ModelError
 from pxd.serving.leader.describer import Describer
@@ -113,16 +112,6 @@ async def test_unsupported_model_lists_each_nodes_reason_until_a_capable_one_joi
 async def test_layer_split_is_one_that_both_nodes_executors_support(clock: MockClock) -> None:
     async with mixed(8, cutting(2, 3), b=cutting(2, 4)) as leader:
         assert (leader.used, leader.cuts) == ({"a", "b"}, {2})
-
-
-async def test_rejected_cut_is_replanned_at_another_layer(clock: MockClock) -> None:
-    models = cutting(2, 3, 4)
-    async with mixed(8, models, b=models) as leader:
-        [cut] = leader.cuts
-        leader.record("b", rejected_cuts=(RejectedCut(leader.model().spec.revision, cut),))
-        await leader.run_for(5)
-        [new_cut] = leader.cuts
-        assert new_cut != cut
 
 
 @pytest.mark.parametrize("other", [lambda: cutting(2), lambda: cutting(3, width=2)])

@@ -10,6 +10,7 @@ from trio.testing import MockClock
 
 from pxd.api_types.status import ClusterStatus
 from pxd.cli.commands.plan_inputs import apply_byte_budget, query_for_known_model, query_from_file
+from pxd.cluster.engine_failure import LoadOrder
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plan_acceptance import find_plan_error
@@ -28,7 +29,8 @@ from pxd.views.plan import PlanView
 from pxd.views.plan_report import PlanQuery, make_report, to_json
 from pxd.views.status import Overview
 from pxd.web.dashboard import build_dashboard
-from tests.control.leader import GIB, Leader, Models, description
+from pxd.wire import MAX_REPLICAS, ModelOptions
+from tests.control.leader import CRASH, GIB, Leader, Models, description
 
 
 @pytest.mark.parametrize(
@@ -112,7 +114,17 @@ async def test_the_cpu_holds_only_what_the_gpus_cannot(clock: MockClock) -> None
 
 @pytest.mark.parametrize(
     "change",
-    [{}, {"drain": "graceful"}, {"quarantined": (Quarantine("sums", "it dies"),)}],
+    [
+        {},
+        {"drain": "graceful"},
+        {
+            "quarantined": (
+                Quarantine(
+                    "sums", CRASH, LoadOrder("m", ModelOptions(replicas=MAX_REPLICAS), 1 << 60)
+                ),
+            )
+        },
+    ],
     ids=str,
 )
 async def test_dead_drained_or_quarantined_node_leaves_the_plan_with_all_devices(

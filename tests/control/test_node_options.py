@@ -24,7 +24,7 @@ async def test_only_pinned_models_get_fixed_layers(clock: MockClock) -> None:
     leader.record("b", drain="forced")
     leader.record("a", demands=(ModelDemand("other", 1, has_waiting=True),))
     await leader.run_for(5)
-    assert "`--layers` leave out 1–4 of its 6 layers" in leader.reason()
+    assert leader.reason().startswith("b is drained")
     assert leader.model("other").pipelines[0].placement[0][1:] == (0, 6)
 
 
@@ -70,3 +70,10 @@ async def test_memory_error_names_the_machine_that_its_setting_limits(clock: Moc
     assert "Find a model that fits: `pxd search`" in leader.reason()
     leader.record("b", memory_setting_bytes=1 << 30)
     assert "Raise the memory limit on b:" in leader.reason()
+
+
+async def test_gap_in_fixed_layers_is_named(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=40)
+    leader.record("a", fixed_layers=(4, 0))
+    await leader.run_for(5)
+    assert "`--layers` leave out 1–4 of its 6 layers" in leader.reason()

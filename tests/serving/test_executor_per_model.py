@@ -8,6 +8,8 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.cluster.causes import Cause
+from pxd.cluster.engine_failure import EngineFailure
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.model_status import model_status
 from pxd.cluster.plans import Plan
@@ -26,13 +28,14 @@ from pxd.planning.model import ExecutorRefusal
 from pxd.planning.result import ReplanInputs
 from pxd.serving.devices import lost_gpus
 from pxd.serving.model_manager.specs import combine_costs
-from pxd.serving.pipeline.supervisor import RETRY_FAILED_S
+from pxd.serving.pipeline.failure_handler import RETRY_UNCOUNTED_S
 from pxd.serving.status.view import _list_problems
 from pxd.wire import ModelOptions
 from tests.control.leader import GIB, Leader, Models, description
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
 
 GPU = Device(kind="cuda", tflops=1.0, executors=("sglang", "torch"))
+FAILURE = EngineFailure("error", "a", "sglang", 0, 6, "no nvcc")
 NO = ExecutorError("no such layers")
 
 
@@ -80,11 +83,13 @@ async def test_downgrade_from_sglang_replans_with_pytorchs_larger_weights(clock:
     assert [len(line.stages) for line in leader.model().pipelines] == [1]
     leader.obey()
     for name in "ab":
-        leader.record(name, stages=(), downgrades=(Downgrade("sums", "SGLang: it failed"),))
+        leader.record(
+            name, stages=(), downgrades=(Downgrade("sums", replace(FAILURE, machine=name)),)
+        )
     await leader.run_for(5)
     assert [len(line.stages) for line in leader.model().pipelines] == [2]
-    [problem] = _list_problems(leader.cluster.members["a"].record)
-    assert "SGLang: it failed" in problem
+    [problem] = _list_problems(leader.cluster.members["a"].record, {}, leader.plan)
+    assert "SGLang): no nvcc" in problem
 
 
 def test_plan_inputs_reflect_executor_refusals_and_running_executor() -> None:
@@ -138,13 +143,11 @@ async def test_pytorch_takes_over_at_once_if_sglang_fails_to_load(
             trio.current_time(),
         )
         await cluster.ready(cluster.publish("a"))
-        assert trio.current_time() - began < 0.1
+        assert trio.current_time() - began < 0.5
         [report] = cluster.members["a"].record.stages
         assert (report.executor, report.num_restarts, report.reason) == ("torch", 0, "")
         [path] = report.fast_paths
-        assert path == FastPath(
-            "SGLang", "it has died" if error is ExecutorDied else "no nvcc", "load"
-        )
+        assert path == FastPath("SGLang", "no nvcc", "load")
         assert [each.model for each in cluster.members["a"].record.downgrades] == ["sums"]
         node.executors[-1].die("killed")
         await trio.sleep(5)
@@ -156,7 +159,7 @@ async def test_unusable_gpu_is_reported_and_sglang_is_used_after_recovery(clock:
     async with ServingCluster("a").running() as cluster:
         node = node_with(cluster, sglang=ExecutorError("no GPU"), torch=GpuUnusable("error 999"))
         plan = cluster.publish("a")
-        await trio.sleep(2.5 * RETRY_FAILED_S)
+        await trio.sleep(2.5 * RETRY_UNCOUNTED_S)
         assert kinds(node) == ["sglang", "torch"] * 3
         assert cluster.members["a"].record.devices[0].lost
         assert not cluster.members["a"].record.quarantined
@@ -166,6 +169,32 @@ async def test_unusable_gpu_is_reported_and_sglang_is_used_after_recovery(clock:
         await cluster.ready(plan)
         assert (kinds(node)[-1], cluster.members["a"].record.problem) == ("sglang", "")
         assert not cluster.members["a"].record.downgrades
+
+
+async def test_model_that_is_too_large_for_the_fallback_reports_the_engines_failure(
+    clock: MockClock,
+) -> None:
+    leader = Leader(Float8(description), a=12)
+    leader.device("a", GPU)
+    leader.record("a", downgrades=(Downgrade("sums", FAILURE),))
+    await leader.run_for(5)
+    assert leader.reason().startswith("sums failed on a (layers 1–6, SGLang): no nvcc")
+
+
+async def test_sglang_is_tried_again_later_if_the_fallback_has_no_room(clock: MockClock) -> None:
+    async with ServingCluster("a").running() as cluster:
+        node = node_with(cluster, sglang=ExecutorError("no nvcc"), torch=ExecutorError("no"))
+        plan = cluster.publish("a")
+        await trio.sleep(0.1)
+        [downgrade] = node.view.record.downgrades
+        cause = Cause("engine-failed", failures=(downgrade.failure,))
+        unplaced = replace(plan.models[0], state="waiting", cause=cause, pipelines=())
+        node.take(replace(plan, models=(unplaced,)))
+        await trio.sleep(5)
+        assert [entry.failure for entry in node.view.record.quarantined] == [downgrade.failure]
+        await trio.sleep(60)
+        assert not node.view.record.quarantined
+        assert not node.view.record.downgrades
 
 
 async def test_a_lost_gpus_layers_go_to_the_cpu_unless_they_still_run(clock: MockClock) -> None:

@@ -10,10 +10,11 @@ from tests.models.fake_hub import Hub
 from tests.simulation.judge import IDLE_MOVE_S, Judge, Request, Service
 from tests.simulation.kernel import Call, World
 from tests.simulation.machine import Machine
-from tests.simulation.models import EMBEDDER, MAIN, OTHER, SMALL, Models
-from tests.simulation.scenario import CLIENTS, COMMANDS, GAPS, Event, Scenario
+from tests.simulation.models import EMBEDDER, MAIN, OTHER, SMALL, SUCCESSOR, Models
+from tests.simulation.scenario import CLIENTS, COMMANDS, FAULTS, GAPS, Event, Scenario
 
 MODEL_OF = {"small": SMALL, "pin": SMALL, "other": OTHER, "embed": EMBEDDER}
+MODEL_OF |= {"switch": SUCCESSOR, "faulty_switch": SUCCESSOR}
 NOTHING_TO_DO = (("models/stop", "unknown_model"), ("forget", "unknown_node"))
 MAX_ANSWER_S = 4000
 LONG_LULL_S = 800
@@ -222,13 +223,16 @@ class Household:
                 self._ask(machine, kind, event.length)
             return
         claims = {"blackout": set(self._family), "game": {f"game on {machine.name}"}}
+        # The owner does not stop or pin the main model in the middle of a switch.
+        claims |= {fault: {"fault", "pin", "stop"} for fault in FAULTS}
         claim = claims.get(kind, {kind if kind in COMMANDS else machine.name})
         if self._claimed.isdisjoint(claim):
             self._claimed |= claim
             if kind in GAPS and event.length > LONG_LULL_S:
                 self._morning_at = max(self._morning_at, self.world.now + event.length)
             self.judge.on_begin(event)
-            self._advance(getattr(self, f"_{kind}")(machine, event.length), event, claim)
+            play = getattr(self, f"_{kind}")
+            self._advance(play(machine, event if kind in FAULTS else event.length), event, claim)
 
     def _advance(self, pauses: Pauses, event: Event, claim: set[str]) -> None:
         self.judge.on_change()
@@ -304,6 +308,40 @@ class Household:
         for executor in machine.executors[:1]:
             machine.process.run_sync_soon(executor.died.set)
         yield 1
+
+    def _faulty_engine(self, machine: Machine, event: Event) -> Pauses:
+        """The main model's engine fails on one machine, until the owner mends it and resumes."""
+        machine.faults[MAIN] = event
+        for executor in machine.executors:
+            if executor.model == MAIN and event.defect == "crashes at load":
+                machine.process.run_sync_soon(executor.died.set)
+        yield event.length
+        del machine.faults[MAIN]
+        yield from self._insist(machine, "resume", {})
+
+    def _faulty_switch(self, machine: Machine, event: Event) -> Pauses:
+        """The owner switches to a model that fails on all machines, and does nothing more."""
+        for other in (*self._family.values(), self._visitor):
+            other.faults[SUCCESSOR] = event
+        yield from self._switch_to(SUCCESSOR, machine, event)
+
+    def _switch(self, machine: Machine, event: Event) -> Pauses:
+        yield from self._switch_to(SUCCESSOR, machine, event)
+        yield 30
+        yield from self._switch_to(MAIN, machine, event)
+
+    def _switch_to(self, name: str, machine: Machine, event: Event) -> Pauses:
+        """Give the command, and wait for the end of the switch as `pxd pin --only` does."""
+        yield from self._insist(machine, "models/use", {"model": name, "only": True})
+        seconds_left = self.judge.max_switch_s(event)
+        while not machine.is_up or machine.node.cluster.choice.outgoing:
+            # Only time in which nothing else happens counts.
+            seconds_left -= 5 if self._claimed == {"fault", "pin", "stop"} else 0
+            if seconds_left < 0:
+                self.judge.fault("switch-never-ends", name)
+                return
+            yield self._retry_after(5)
+        machine.spawn(self.judge.on_switch_ended, machine, name, event)
 
     def _visit(self, machine: Machine, seconds: float) -> Pauses:
         self._visitor.start()

@@ -9,7 +9,7 @@ import logging
 import math
 import re
 import traceback
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field
 
@@ -23,8 +23,8 @@ from pxd.wire import Step
 from tests.simulation.executor import Executor
 from tests.simulation.kernel import World
 from tests.simulation.machine import Machine
-from tests.simulation.models import MAIN, Models, expected_answer
-from tests.simulation.scenario import COMMANDS, CRASHES, GAPS, Event, Scenario
+from tests.simulation.models import MAIN, SUCCESSOR, Models, expected_answer
+from tests.simulation.scenario import COMMANDS, CRASHES, FAULTS, GAPS, Event, Scenario
 
 TAKEOVER_S = 90
 ERROR_S = 120
@@ -47,6 +47,12 @@ MAX_REREAD_TOKENS = 4096
 MAX_UNSAVED_TOKENS = 8192
 SAVE_S = 10
 """How long it may take to write a turn to disk."""
+MAX_FAILED_LOADS = 5
+RETRY_PAUSES_S = (60, 300, 900, 3600)
+"""The pauses after the last failed load of a series, and after each later one."""
+MAX_FAILED_ATTEMPTS = 3
+NAMES_FAILURE = r"acme/\w+ (crashed|produces NaN|lost its engine) on \w+ \(layers? "
+BLAMES_MEMORY = r"memory|does not fit|no room"
 
 
 @dataclass(eq=False)
@@ -124,6 +130,10 @@ class Judge(logging.Handler):
         self._moved_at = self._answered_at = -math.inf
         self._num_read = self._num_reread = self._num_reread_before = 0
         self._headlines: dict[str, str] = {}
+        self._failed_loads: dict[object, list[float]] = defaultdict(list)
+        """When loads have failed, by daemon and model."""
+        self._failed_executors: set[Executor] = set()
+        self._num_client_crashes = 0
         self._had_all_layers: set[Machine] = set()
         self._watch()
         logging.getLogger().addHandler(self)
@@ -230,6 +240,8 @@ class Judge(logging.Handler):
         text = f"{executor.place} {verb} {executor.model}"
         self.say(f"   {text}")
         self._loaded_at = self._world.now
+        if verb == "loads":
+            self._judge_retry(executor, text)
         if executor.model != MAIN or not self._before:
             return
         self.counts["loads"] += 1
@@ -242,6 +254,8 @@ class Judge(logging.Handler):
         is_awaited = not scenario.pinned and self._was_asked(0, for_main=True)
         if is_awaited and (executor.place in self._before.places or self._disturbances):
             return
+        if self._has_seen(FAULTS, IDLE_MOVE_S):
+            return  # `_judge_retry` limits these.
         device = f"{executor.machine.name} {executor.device.kind}"
         self._num_loads[device] += 1
         # The agent's work puts off a move for a small gain.
@@ -318,6 +332,7 @@ class Judge(logging.Handler):
             self._moved_at > self._answered_at
             or not self._before
             or self._has_seen(("update",), since_s + NAP_S)
+            or self._has_seen(FAULTS, since_s)
         )
         may_lose_unsaved = (
             was_cut_off
@@ -335,6 +350,59 @@ class Judge(logging.Handler):
         self._num_reread_before = self._num_reread
         self._num_reread = 0
         self._answered_at = self._world.now
+
+    # Engines that fail.
+
+    def on_failure(self, executor: Executor, step: Step | None) -> None:
+        """Note that a faulty engine has failed at load, or in a `step`."""
+        self.say(f"   {executor.place} fails with {executor.model}")
+        if step is None or step.is_self_test:
+            if executor not in self._failed_executors:
+                self._failed_executors.add(executor)
+                self._failed_loads[executor.machine.process, executor.model].append(self._world.now)
+        elif executor.machine.faults[executor.model].defect == "crashes in steps":
+            self._num_client_crashes += 1
+            asked = (request.ended_at > self._began_at for request in self._all_requests)
+            if self._num_client_crashes > MAX_FAILED_ATTEMPTS * sum(asked):
+                self.fault("requests-crash-too-often", executor.place)
+
+    def _judge_retry(self, executor: Executor, text: str) -> None:
+        """After a series of failed loads, each further one must wait for a longer pause."""
+        failed_at = self._failed_loads[executor.machine.process, executor.model]
+        # Other files or options, and `pxd resume`, begin a new series.
+        is_new_series = self._has_seen(("update", "set", "drain"))
+        if executor.model not in executor.machine.faults or is_new_series:
+            return
+        num_retries = len(failed_at) - MAX_FAILED_LOADS
+        if num_retries >= 0:
+            pause_s = RETRY_PAUSES_S[min(num_retries, len(RETRY_PAUSES_S) - 1)]
+            # Two devices of a machine may fail together, and the later one does not count.
+            if self._world.now < failed_at[-1] + pause_s / len(executor.machine.devices) - 1:
+                self.fault("crash-loop", f"{text} after {len(failed_at)} failed loads")
+
+    def _has_only_faults(self) -> bool:
+        """Whether nothing but engines can be to blame if the main model does not serve."""
+        recent = self._list_recent(IDLE_MOVE_S)
+        is_alone = self._scenario.pinned or not self._was_asked(math.inf, for_main=False)
+        return is_alone and bool(recent) and all(known.event.kind in FAULTS for known in recent)
+
+    def max_switch_s(self, event: Event) -> float:
+        """Return the time for a fetch, and for a series of loads on each machine in turn."""
+        return SETTLE_S + len(self._lan) * MAX_FAILED_LOADS * (event.load_s + 60)
+
+    async def on_switch_ended(self, machine: Machine, name: str, event: Event) -> None:
+        status = machine.node.status()
+        self.say(f"{machine.name}: the switch has ended with {status.pinned}")
+        if status.pinned != ((MAIN,) if event.defect else (name,)):
+            self.fault("wrong-end-of-switch", f"{status.pinned}; {status.failed_switch}")
+        events = machine.node.events.history.events
+        reasons = [event.reason for event in events if event.model == SUCCESSOR]
+        reason = status.failed_switch.reason if status.failed_switch else ""
+        if event.defect and self._has_only_faults():
+            if not re.match(NAMES_FAILURE, reason) or re.search(BLAMES_MEMORY, reason):
+                self.fault("switch-not-explained", reason)
+            if sum(1 for reason in reasons if re.match(NAMES_FAILURE, reason)) != 1:
+                self.fault("switch-has-no-event", str(reasons))
 
     # Answers.
 
@@ -449,7 +517,14 @@ class Judge(logging.Handler):
         has_enough = request.model != MAIN and re.search(r"would have only \d+,\d+ tokens", error)
         if has_enough or "the pinned models ." in error:
             return "error-makes-no-sense"
+        if request.model == MAIN and self._has_only_faults():
+            message = error.partition(": ")[2]
+            is_named = re.match(NAMES_FAILURE, message) and not re.search(BLAMES_MEMORY, message)
+            # While a switch goes on, the old model is one like any other.
+            return "" if is_named or SUCCESSOR in message else "error-hides-failure"
         caused_by = {
+            NAMES_FAILURE: FAULTS,
+            SUCCESSOR: FAULTS,
             "leaving": ("quit", "restart"),
             "is stopping|was stopped": ("stop", "pin"),
             "different weights": ("update",),
@@ -523,6 +598,10 @@ class Judge(logging.Handler):
             and 0 < main.context < min(AGENT_CONTEXT, self._before.context)
         ):
             self.fault("listed-context-shrinks", text)
+        # While a switch goes on, there may really be no room for the old model.
+        has_only_faults = main and self._has_only_faults() and SUCCESSOR not in main.reason
+        if has_only_faults and re.search(BLAMES_MEMORY, headline + main.reason):
+            self.fault("status-blames-memory", text)
         if self._world.now - self._changed_at < 60:
             return
         online = {other.id: other for other in machine.list_online()}
@@ -542,7 +621,7 @@ class Judge(logging.Handler):
         is_quiet = not (self._was_asked(60, for_main=True) or self._was_asked(60, for_main=False))
         if is_quiet and not self._list_recent(SETTLE_S) and not (main and main.degraded):
             if not re.search(
-                "^Healthy|loading|unloaded|lost recently|(small|other) is deg", headline
+                "^Healthy|loading|unloaded|lost recently|(small|other) is deg|switch to", headline
             ):
                 self.fault("not-healthy-in-calm", text)
             others = {executor.model for executor in machine.executors} - {MAIN}
@@ -653,7 +732,8 @@ class Judge(logging.Handler):
             "speed-not-back": after.workload_s > MAX_SLOWDOWN * before.workload_s,
             "still-called-worse": after.is_called_worse,
             "models-differ": (after.pinned, after.stored) != (before.pinned, before.stored),
-            "old-revision": not after.is_latest,
+            # An update that meets a faulty engine is rolled back.
+            "old-revision": not after.is_latest and not self._has_seen(("faulty_engine",)),
             "requests-leak": any(stage in holders for stage in self._list_stages()),
             "tasks-leak": after.num_tasks > before.num_tasks + 25 * len(self._lan),
             "busy-loop": self._world.num_spins > 0,

@@ -27,6 +27,7 @@ from tests.simulation.executor import Executor
 from tests.simulation.kernel import Call, Process
 from tests.simulation.models import Tokenizer
 from tests.simulation.network import Network
+from tests.simulation.scenario import Event
 
 if TYPE_CHECKING:
     from tests.simulation.household import Household
@@ -61,6 +62,8 @@ class Machine:
         self.settings = Settings(data_dir=root / name, name=name)
         self.is_awake = self.is_away = self.is_deaf = False
         self.game_bytes = 0
+        self.faults: dict[str, Event] = {}
+        """What is wrong with the engines of each model here."""
         self.version = 1
         self.works_until = self.worked_s = 0.0
         self.kv_on_disk: dict[tuple, dict[int, tuple]] = defaultdict(dict)

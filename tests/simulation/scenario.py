@@ -32,6 +32,10 @@ GAPS = {"nap": 8, "away": 4, "deaf": 1}
 CRASHES = {"kill": 2, "power": 2, "blackout": 2, "engine": 1}
 COMMANDS = {"pin": 2, "stop": 1, "set": 1, "drain": 2, "update": 2, "pull": 1, "visit": 2}
 DISTURBANCES = GAPS | CRASHES | COMMANDS | {"quit": 2, "restart": 4, "game": 3}
+FAULTS = {"faulty_engine": 3, "faulty_switch": 2, "switch": 0.5}
+"""These are drawn apart from the other disturbances, for every seventh seed."""
+DEFECTS = ("crashes at load", "crashes in steps", "computes NaN")
+FAULT_DURATIONS = {100: 1, 500: 2, 1100: 1}
 CLIENTS = {"agent": 6, "chat": 3, "embed": 1.5, "small": 1.5, "other": 0.5}
 DURATIONS = {3: 2, 7: 2, 12: 3, 30: 4, 70: 4, 130: 4, 300: 2, 750: 0.7, 4000: 0.1}
 PAUSES = {25: 2, 100: 1, 240: 1}
@@ -39,12 +43,16 @@ LUNCH_S = 1800
 NIGHT_S = 36_000
 
 
-class Event(msgspec.Struct, frozen=True):
+class Event(msgspec.Struct, frozen=True, omit_defaults=True):
     at: float
     kind: str = msgspec.field(name="do")
     machine: str = msgspec.field(name="on")
     length: int = msgspec.field(name="for")
     """The seconds of a disturbance, or the tokens of an answer."""
+    defect: str = ""
+    """For a faulty engine or switch, one of `DEFECTS`."""
+    load_s: int = 0
+    """How much longer each load of such an engine takes."""
 
 
 class Scenario(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_fields=True):
@@ -70,7 +78,7 @@ class Scenario(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
 
 def make_scenario(seed: int) -> Scenario:
     """Even seeds run on llama.cpp. In every third, the disturbances overlap. Every fifth ends
-    with a lunch or a night."""
+    with a lunch or a night. Every seventh has an engine that fails, or a switch of models."""
     rng = random.Random(seed)
 
     def draw(weights: dict) -> object:
@@ -116,4 +124,16 @@ def make_scenario(seed: int) -> Scenario:
         )
         if rng.random() < 0.5:
             scenario.events.append(Event(at + seconds // 2, draw(CLIENTS), rng.choice(names), 4))
-    return msgspec.structs.replace(scenario, pause=draw(PAUSES))
+    scenario = msgspec.structs.replace(scenario, pause=draw(PAUSES))
+    if seed % 7 == 3:
+        kind = draw(FAULTS) if scenario.pinned else "faulty_engine"
+        at = rng.choice([0, 0, 100, 300])
+        seconds = draw(FAULT_DURATIONS)
+        defect = "" if kind == "switch" else rng.choice(DEFECTS)
+        load_s = rng.choice([0, 80, 150])
+        faults = [Event(at, kind, rng.choice(names), seconds, defect, load_s)]
+        for _ in range(3):
+            client = rng.choice(["agent", "chat"])
+            faults.append(Event(at + rng.randrange(seconds), client, rng.choice(names), 4))
+        scenario.events[:] = sorted([*scenario.events, *faults], key=lambda event: event.at)
+    return scenario

@@ -98,7 +98,7 @@ class RemoveBody(ModelBody):
 
 class UseBody(ModelBody):
     only: bool = False
-    """Whether to stop serving the other models once this one is served."""
+    """Whether this model replaces the other pins. They return if it fails."""
     trust_remote_code: bool | None = None
     """Whether the tokenizer's own code may run on this node; None leaves that as it is."""
 
@@ -144,6 +144,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
     handlers = _Handlers(daemon, sign_in)
     return [
         _get("doctor", lambda: daemon.doctor()),
+        _get("engine-failures", lambda: daemon.engine_failures()),
         _get("ticket", handlers.get_ticket),
         _get("started", lambda: daemon.started()),
         _get("recommendations", lambda: daemon.recommendations()),

@@ -35,6 +35,7 @@ from pxd.api.http.request_body import read_json_body
 from pxd.api.parsing.attachments import load_images, omit_refused
 from pxd.api.parsing.image_urls import ImageFetcher
 from pxd.api.routes.choice_runner import REQUEST_ID_HEADER, ChoiceRunner
+from pxd.api.routes.failed_streams import FailedStreams
 from pxd.api.routes.streaming import EventStreamResponse
 from pxd.api.routes.vision_advice import vision_advice
 from pxd.serving.requests.generation import (
@@ -90,6 +91,7 @@ class InferenceEndpoint:
         self._dialect = dialect
         self._path = path
         self._salt = salt
+        self._failed_streams = FailedStreams()
 
     async def __call__(self, request: Request) -> Response:
         caller = get_caller(request)
@@ -154,6 +156,8 @@ class InferenceEndpoint:
             session=session,
             keep_alive=self._limit_keep_alive(caller, parsed.keep_alive),
         )
+        tenant = caller.tenant(parsed.generation.cache_salt)
+        self._failed_streams.refuse_retry(tenant, parsed)
         runner = ChoiceRunner(
             self._daemon,
             caller,
@@ -162,7 +166,8 @@ class InferenceEndpoint:
             self._hash_client_identity(request, parsed),
         )
         if parsed.stream:
-            return EventStreamResponse(runner, is_guest=request.state.is_guest)
+            record_failure = partial(self._failed_streams.record, tenant, parsed)
+            return EventStreamResponse(runner, record_failure, is_guest=request.state.is_guest)
         return BufferedResponse(runner)
 
     def _limit_keep_alive(self, caller: Caller, seconds: float | None) -> float | None:

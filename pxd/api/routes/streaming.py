@@ -27,6 +27,7 @@ from pxd.api.http.client_disconnect import run_while_connected
 from pxd.api.routes.choice_runner import REQUEST_ID_HEADER, ChoiceRunner
 from pxd.serving.requests.generation import (
     Delta,
+    EngineFailed,
     RequestError,
 )
 from pxd.views.messages import as_one_line, for_guest
@@ -37,10 +38,20 @@ NOTICES_HEADER = b"x-pxd-notices"
 
 
 class EventStreamResponse(Response):
-    """Sends each delta as it arrives."""
+    """Sends each delta as it arrives.
 
-    def __init__(self, runner: ChoiceRunner, *, is_guest: bool) -> None:
+    `on_engine_failed` is called if that error comes too late for the response's headers.
+    """
+
+    def __init__(
+        self,
+        runner: ChoiceRunner,
+        on_engine_failed: Callable[[EngineFailed], None],
+        *,
+        is_guest: bool,
+    ) -> None:
         super().__init__()
+        self._on_engine_failed = on_engine_failed
         self._runner = runner
         self._formatter = runner.formatter
         self._is_guest = is_guest
@@ -55,6 +66,8 @@ class EventStreamResponse(Response):
         except RequestError as error:
             if not writer.has_started:
                 raise
+            if isinstance(error, EngineFailed):
+                self._on_engine_failed(error)
             failure = from_request_error(error, is_guest=self._is_guest)
             await writer.write(self._formatter.format_stream_error(self._runner.choices, failure))
         await writer.end()

@@ -9,13 +9,23 @@ from typing import Annotated
 
 import typer
 
+from pxd.api_types.operations import EngineFailureReport
 from pxd.cli import progress
 from pxd.cli.commands import doctor_view
 from pxd.cli.commands.models.options import resolve_model_source
 from pxd.cli.commands.node.config_file import read_config
 from pxd.cli.find_daemon import NotRunning, configured_data_dir, find_daemon_with_token
 from pxd.cli.http_client import Client, DaemonUnreachable
-from pxd.cli.options import CommandError, DataDir, Json, Node, UsageError, build_help, print_json
+from pxd.cli.options import (
+    CommandError,
+    DataDir,
+    Json,
+    Node,
+    UsageError,
+    build_help,
+    print_json,
+    warn,
+)
 from pxd.doctor.findings import DoctorReport, Finding, problem
 from pxd.settings import (
     DEMO_MODEL,
@@ -94,7 +104,18 @@ def _examine_fully(model: str | None, executor: str, data_dir: Path | None) -> D
         if signal.getsignal(signum) != signal.SIG_IGN:
             signal.signal(signum, signal.default_int_handler)
     with progress.open_spinner() as show_progress:
-        return examine_fully(local_model, executor, show_progress)
+        return examine_fully(local_model, executor, show_progress, _get_engine_failures(data_dir))
+
+
+def _get_engine_failures(data_dir: Path | None) -> list[EngineFailureReport]:
+    """Ask the running pxd, if there is one. The other checks must not depend on that."""
+    try:
+        return Client(None, data_dir).control("engine-failures", list[EngineFailureReport])
+    except NotRunning:
+        return []
+    except CommandError as error:
+        warn(f"the report lacks the failures of the running pxd: {error}")
+        return []
 
 
 def doctor(
@@ -108,8 +129,8 @@ def doctor(
             "--full",
             help="Run tiny models on each engine, whole and split in two, and compare their "
             "output and speed with the engine on its own. Takes a few minutes, downloads "
-            "nothing, and does not affect a running pxd. The report contains no names, "
-            "addresses or paths.",
+            "nothing, and does not affect a running pxd, whose recent engine failures it adds to "
+            "the report. The report contains no names, addresses, paths or prompts.",
         ),
     ] = False,
     executor: Annotated[

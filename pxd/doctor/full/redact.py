@@ -3,10 +3,16 @@
 import re
 from collections.abc import Iterable
 
+_SOURCE_SUFFIX = "(?:c|cc|cpp|cu|cuh|h|hpp|m|mm|metal|py)"
 # Each pattern with its replacement, applied in this order.
 _PATTERNS = (
     # URLs and e-mail addresses.
     (r"\b[a-z][a-z0-9+]*://\S+|\S+@\S+", "ADDRESS"),
+    # An error may quote the token ids of a prompt. A tensor's shape has fewer numbers.
+    (r"\d+(?:,? +(?:\d+|\.\.\.)){5,}|\d+(?:,\d+){5,}", "NUMBERS"),
+    # The name of a source file tells a maintainer where an engine has failed.
+    (r'(?<=")[^"]*/([\w.-]+\.py)(?=", line)', r"\1"),
+    (rf"""[^\s'"(=]*/[^'",;:)]*?([\w.-]+\.{_SOURCE_SUFFIX}):(\d+)""", r"\1, line \2"),
     # A path may have spaces, so it lasts until punctuation that usually ends one.
     (r"""[^\s'"(=]*[/\\](?:[^'",;:)]|[',;:)](?=\w))*""", "PATH"),
     # IPv4, IPv6, HOST:PORT, and host names.

@@ -8,15 +8,17 @@ import re
 import socket
 import tempfile
 import time
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from pathlib import Path
 
 from msgspec.structs import replace
 
 import pxd
+from pxd.api_types.operations import EngineFailureReport
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.doctor.findings import DoctorReport, Finding, note, problem
 from pxd.doctor.full import model_check
+from pxd.doctor.full.daemon_failures import describe_daemon_failures
 from pxd.doctor.full.model_check import ModelCheck
 from pxd.doctor.full.models import DEPTHS, CheckedModel, write_tiny_model
 from pxd.doctor.full.redact import redact, redact_model_name
@@ -26,16 +28,19 @@ from pxd.views.formats import GIB, format_size, pluralize, shorten_device_name
 
 
 def examine_fully(
-    model: CheckedModel | None, executor: str, show: Callable[[str], None]
+    model: CheckedModel | None,
+    executor: str,
+    show: Callable[[str], None],
+    daemon_failures: Sequence[EngineFailureReport] = (),
 ) -> DoctorReport:
     """Check `model`, or else the tiny models. Errors and Ctrl-C become findings.
 
     If `executor` is "auto", a given model runs on the executor that a node would choose for it, and
-    the tiny models run on every installed one.
+    the tiny models run on every installed one. `daemon_failures` are those of the running pxd.
     """
     began = time.monotonic()
-    names = _private_names()
-    findings = _describe_setup()
+    names = [*_private_names(), *{report.failure.machine for report in daemon_failures}]
+    findings = _describe_setup() + describe_daemon_failures(daemon_failures, names, time.time())
     installed = [kind for kind in EXECUTOR_KINDS if is_installed(kind)]
     kinds = installed if executor == "auto" and not model else [executor]
     if model:

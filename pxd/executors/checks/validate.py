@@ -156,7 +156,7 @@ class Validator:
                 parts = np.split(values, batch.query_start_loc[1:-1])
                 for span, part in zip(spans, parts, strict=True):
                     cache.commit(span.prompt, span.start, span.end)
-                    outputs[span.prompt].append(part)
+                    outputs[span.prompt].append(part.copy())  # A runner may reuse its buffer.
         finally:
             cache.discard(outputs)
             cache.clear()

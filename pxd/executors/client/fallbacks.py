@@ -7,19 +7,24 @@ Each fallback is the first of these that is left:
    `Downgrade`, so that the next plan counts on that one's sizes, which may be larger.
 3. Undo these fallbacks, as they have not helped. The cause is the device or the files.
 
-Only a failed load leads to a fallback, and not if the disk was full. What fails while a stage
-serves may be the fault of one request, which must not change how the model runs for others.
+A node allows only a few loads, so the last one uses all remaining fallbacks at once (`use_all`).
+
+Only a failed load leads to a fallback. What fails while a stage serves may be the fault of one
+request, which must not change how the model runs for others.
+
+A stage whose decoding differs from its prefill also tries to do without its fast paths
+(`record_mismatch`). If that does not help, it serves with them and with a warning, since nobody has
+measured how much a healthy GPU differs.
 
 A fast path is an optional kernel or mode. A `FastPath` record names something that is not used, and
 says why; here it also describes an executor that was passed over.
 """
 
-import errno
-import os
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
-from typing import Literal, NamedTuple
+from typing import NamedTuple
 
+from pxd.cluster.engine_failure import EngineFailure
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import (
@@ -30,13 +35,7 @@ from pxd.cluster.records import (
     FailureCause,
     FastPath,
 )
-from pxd.planning.model import MAX_REFUSAL
-
-_DISK_FULL = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
-"""Python, compilers and native libraries all quote these system messages."""
-
-Outcome = Literal["retry", "fall-back", "exhausted"]
-"""After a failure: load the same way again, load with a new fallback, or no fallback is left."""
+from pxd.settings import FAST_PATHS
 
 
 class Selection(NamedTuple):
@@ -52,12 +51,22 @@ class Selection(NamedTuple):
         """The executor and the fast paths left out, which identify the code that runs."""
         return self.executor, *sorted(path.name for path in self.left_out)
 
+    @property
+    def uses_fallback(self) -> bool:
+        """Whether an earlier failure has changed this load."""
+        return any(path.cause for path in (*self.passed_over, *self.left_out))
 
-class ExecutorFailure(NamedTuple):
+    @property
+    def is_against_mismatch(self) -> bool:
+        """Whether it leaves out fast paths with which decoding differed from prefill."""
+        return any(path.cause == "decoding" for path in self.left_out)
+
+
+class FailedLoad(NamedTuple):
     """A failed load that the executor itself may have caused, with the fast paths to suspect."""
 
     cause: FailureCause
-    detail: str
+    failure: EngineFailure
     suspects: tuple[str, ...] = ()
 
 
@@ -68,7 +77,30 @@ class _History:
     variant: str  # identifies the weights and options
     disabled_paths: dict[str, FastPath] = field(default_factory=dict)  # the fast paths to leave out
     executor_failure: FastPath | None = None  # set while the preferred executor is avoided
-    downgrade_reason: str = ""  # the reason to publish
+    downgrade: EngineFailure | None = None  # the failure to publish
+    is_trying_against_mismatch: bool = False  # until the load without the fast paths has ended
+    accepts_mismatch: bool = False
+
+    def disable(self, names: Iterable[str], cause: FailureCause, detail: str) -> None:
+        reason = detail[:MAX_FAST_PATH_REASON]
+        self.disabled_paths = {
+            name: FastPath(name, reason, cause) for name in names
+        } | self.disabled_paths
+
+    def avoid_executor(self, kind: str, cause: FailureCause, failure: EngineFailure) -> None:
+        reason = failure.detail[:MAX_FAST_PATH_REASON]
+        self.executor_failure = FastPath(EXECUTOR_KINDS[kind].title, reason, cause)
+        self.downgrade = failure
+
+    def enable_paths(self, cause: FailureCause) -> None:
+        """Use the fast paths again that were left out for this `cause`."""
+        paths = self.disabled_paths
+        self.disabled_paths = {name: path for name, path in paths.items() if path.cause != cause}
+
+    def accept_mismatch(self) -> None:
+        self.is_trying_against_mismatch = False
+        self.accepts_mismatch = True
+        self.enable_paths("decoding")
 
 
 class Fallbacks:
@@ -89,18 +121,18 @@ class Fallbacks:
 
         They outlast their stages, or the next plan would bring back the stage that failed.
         """
-        downgrades = (
-            Downgrade(name, history.downgrade_reason)
-            for name, history in self._histories.items()
-            if history.downgrade_reason and name in self._planned_models
-        )
-        return tuple(sorted(downgrades)[:MAX_DOWNGRADES])
+        downgrades = [
+            Downgrade(name, history.downgrade)
+            for name, history in sorted(self._histories.items())
+            if history.downgrade and name in self._planned_models
+        ]
+        return tuple(downgrades[:MAX_DOWNGRADES])
 
     def _get_history(self, model: ModelPlan) -> _History:
-        """Return the model's history, or a new one, not yet stored, if its variant has none."""
+        """Return the history of the model's variant, which begins empty."""
         history = self._histories.get(model.name)
         if history is None or history.variant != model.variant_id:
-            return _History(model.variant_id)
+            history = self._histories[model.name] = _History(model.variant_id)
         return history
 
     def select(self, model: ModelPlan, device: Device) -> Selection:
@@ -124,40 +156,75 @@ class Fallbacks:
             return Selection(preferred, has_fallback=fallback not in refused, left_out=left_out)
         return Selection(fallback, passed_over=(history.executor_failure,), left_out=left_out)
 
-    def record_failure(
-        self, model: ModelPlan, selection: Selection, failure: ExecutorFailure
-    ) -> Outcome:
-        """Record the failure of a load with `selection`, and decide what to do next."""
-        if any(message in failure.detail for message in _DISK_FULL):
-            return "retry"
+    def record_failure(self, model: ModelPlan, selection: Selection, load: FailedLoad) -> bool:
+        """Record the failure of a load with `selection`. Return whether a fallback was left."""
         history = self._get_history(model)
-        self._histories[model.name] = history
-        cause = failure.cause
-        detail = failure.detail[:MAX_FAST_PATH_REASON]
         # 1. Leave out the suspects that this load had not left out already.
-        if suspects := [name for name in failure.suspects if name not in selection.code_path_key]:
-            history.disabled_paths |= {name: FastPath(name, detail, cause) for name in suspects}
-            return "fall-back"
+        if suspects := [name for name in load.suspects if name not in selection.code_path_key]:
+            history.disable(suspects, load.cause, load.failure.detail)
+            return True
         # 2. Use the next executor.
         if selection.has_fallback:
-            title = EXECUTOR_KINDS[selection.executor].title
-            history.executor_failure = FastPath(title, detail, cause)
-            history.downgrade_reason = f"{title}: {failure.detail}"[:MAX_REFUSAL]
-            return "fall-back"
-        # 3. Undo the fallbacks, except for paths that broke their own validation.
-        history.disabled_paths = {
-            name: path for name, path in history.disabled_paths.items() if path.cause == "trial"
-        }
+            history.avoid_executor(selection.executor, load.cause, load.failure)
+            return True
+        # 3. None of that has helped.
+        self.undo(model)
+        return False
+
+    def use_all(self, model: ModelPlan, device: Device, failure: EngineFailure) -> None:
+        """Have the next load use the device's last executor, and no fast path."""
+        history = self._get_history(model)
+        # llama.cpp has an 8-bit KV cache only with flash attention.
+        required = ("flash-attention",) if model.variant.kv_bits == 8 else ()
+        history.disable(set(FAST_PATHS).difference(required), "load", failure.detail)
+        if (selection := self.select(model, device)).has_fallback:
+            history.avoid_executor(selection.executor, "load", failure)
+
+    def undo(self, model: ModelPlan) -> None:
+        """Drop a model's fallbacks, except for the fast paths that broke their own validation."""
+        history = self._get_history(model)
+        history.enable_paths("load")
         history.executor_failure = None
-        return "exhausted"
+
+    def end_downgrade(self, name: str) -> None:
+        """Have the next plan and the next load of a model use the preferred executor again."""
+        if history := self._histories.get(name):
+            history.executor_failure = None
+            history.downgrade = None
+
+    def record_mismatch(
+        self, model: ModelPlan, selection: Selection, in_use: Collection[str], detail: str
+    ) -> bool:
+        """Record that decoding differs from prefill in a load with the fast paths `in_use`.
+
+        Returns whether to load again: first without those paths, and then with them after all.
+        """
+        history = self._get_history(model)
+        # The load's own selection counts, as the stages of several devices load at the same time.
+        if selection.is_against_mismatch:
+            history.accept_mismatch()
+            return True
+        if history.accepts_mismatch or not in_use:
+            return False
+        history.is_trying_against_mismatch = True
+        history.disable(in_use, "decoding", detail)
+        return True
+
+    def accept_mismatch(self, model: ModelPlan) -> bool:
+        """Give up any fallback that is being tried against a mismatch. Return whether one was."""
+        history = self._get_history(model)
+        if not history.is_trying_against_mismatch:
+            return False
+        history.accept_mismatch()
+        return True
 
     def record_loaded(self, model: ModelPlan, selection: Selection) -> None:
         """Note that a stage is ready. If the preferred executor runs it, end the downgrade."""
-        if not selection.has_fallback:
-            return
         history = self._get_history(model)
-        if history.executor_failure is None:
-            history.downgrade_reason = ""
+        if selection.is_against_mismatch:
+            history.is_trying_against_mismatch = False  # The fallback has helped.
+        if selection.has_fallback and history.executor_failure is None:
+            history.downgrade = None
 
     def apply_plan(self, plan: Plan) -> None:
         """Forget the models that are now planned with other weights or options."""

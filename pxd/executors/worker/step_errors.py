@@ -1,5 +1,9 @@
 """Defines the errors of a step, as a `Nack` reports them."""
 
+import errno
+import os
+import re
+
 from pxd.wire import NackCode
 
 _OUT_OF_MEMORY_PHRASES = (
@@ -12,6 +16,10 @@ _OUT_OF_MEMORY_PHRASES = (
     "llama_decode returned 1:",  # The KV cache has no room for the batch.
 )
 """The engines raise a plain `RuntimeError` with the message of whichever allocator failed."""
+_HEAP_CORRUPTION = re.compile(r"malloc(\(\))?: (?!.*allocate)")
+"""glibc and macOS begin so when they abort a process whose heap is damaged."""
+_DISK_FULL_PHRASES = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
+"""Python, compilers and native libraries all quote these system messages."""
 
 
 class NotFinite(Exception):
@@ -34,4 +42,9 @@ def is_out_of_memory(error: Exception) -> bool:
 
 
 def mentions_out_of_memory(message: str) -> bool:
-    return any(phrase in message.lower() for phrase in _OUT_OF_MEMORY_PHRASES)
+    text = _HEAP_CORRUPTION.sub("", message.lower())
+    return any(phrase in text for phrase in _OUT_OF_MEMORY_PHRASES)
+
+
+def mentions_full_disk(message: str) -> bool:
+    return any(phrase in message for phrase in _DISK_FULL_PHRASES)

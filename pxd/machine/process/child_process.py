@@ -31,6 +31,9 @@ REAP_TIMEOUT_S = 10.0
 READ_AHEAD_BYTES = 64 << 10
 STDERR_LINES = 20
 STDERR_LINE_CHARACTERS = 1000
+STACK_DUMP_LINES = 6
+LAST_OUTPUT = "; its last output: "
+"""Separates how a process ended from what it printed."""
 
 _SECRET_NAME = re.compile(
     r"SECRET|PASSW|PASSPHRASE|CREDENTIAL|WEBHOOK|CONNECTION_?STRING|AUTHORIZATION|_PWD|^PXD_JOIN$"
@@ -179,7 +182,12 @@ class ChildProcess:
         """Say why a reaped process ended: `reason` or its exit code, and its last output."""
         reason = reason or self.exit_reason
         lines = self._output.finish()
-        return f"{reason}; its last output: {' | '.join(lines)}" if lines else reason
+        return f"{reason}{LAST_OUTPUT}{' | '.join(lines)}" if lines else reason
+
+    @property
+    def last_output(self) -> list[str]:
+        """The errors since the process last logged normally, and the top of any stack dump."""
+        return [*self._output.lines, *self._output.stack_dump]
 
 
 class _OutputLogger:
@@ -189,10 +197,10 @@ class _OutputLogger:
         self._prefix = prefix
         self._partial_line = b""
         self._level = logging.INFO
-        self._lines: deque[str] = deque(maxlen=STDERR_LINES)
+        self.lines: deque[str] = deque(maxlen=STDERR_LINES)
         self._last_routine_line = ""
-        self._is_dumping = False
-        """Whether a stack dump has begun. No later line is kept."""
+        self.stack_dump: list[str] = []
+        """The innermost frames of the thread that crashed. No later line is kept."""
 
     def add(self, data: bytes | bytearray) -> None:
         *lines, self._partial_line = (self._partial_line + data).split(b"\n")
@@ -208,16 +216,18 @@ class _OutputLogger:
     def _keep_for_crash_report(self, text: str) -> None:
         """Keep a line if it may explain a crash.
 
-        A crash report has limited space, so routine log lines and stack dumps are left out.
+        A crash report has limited space, so routine log lines are left out.
         """
-        if self._is_dumping or _STACK_DUMP.match(text):
-            self._is_dumping = True
+        if self.stack_dump and text.startswith("Current thread "):
+            self.stack_dump[1:] = [text]  # The threads that came before it have not crashed.
+        elif self.stack_dump or _STACK_DUMP.match(text):
+            self.stack_dump = [*self.stack_dump, text][:STACK_DUMP_LINES]
         elif text.startswith(("INFO ", "WARNING ")):
             # The process was still working, so earlier output does not explain its end.
             self._last_routine_line = text
-            self._lines.clear()
+            self.lines.clear()
         else:
-            self._lines.append(text)
+            self.lines.append(text)
 
     def _log(self, text: str) -> None:
         """Log a line at the level that it begins with.
@@ -234,9 +244,9 @@ class _OutputLogger:
         """Return the lines that may explain the exit, or else the last routine line."""
         # Complete a last line that has no newline.
         self.add(b"\n")
-        if self._last_routine_line and not self._lines:
+        if self._last_routine_line and not self.lines:
             return [self._last_routine_line]
-        return list(self._lines)
+        return list(self.lines)
 
 
 def _describe_exit_code(code: int | None) -> str:

@@ -14,6 +14,7 @@ import psutil
 import trio
 from msgspec.structs import replace
 
+from pxd.cluster.engine_failure import MEMORY_FAILURES
 from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_pipelines, is_overcommitted
 from pxd.cluster.plans import spares_as_pipelines
 from pxd.cluster.records import Device, StageReport, device_labels
@@ -104,8 +105,8 @@ class MemoryOffers:
 
     def _record_free_memory(self, measured: Sequence[Device], holders: list[object]) -> None:
         """While a GPU's stages stay the same, a change is other programs'. Otherwise it is ours."""
-        # After a failure, count on no more than the stages surely have.
-        max_held = self._count_reserved_bytes(whole_cache=not self._has_stage_in("failed"))
+        # After a stage has run out of memory, count on no more than the stages surely have.
+        max_held = self._count_reserved_bytes(whole_cache=not self._has_run_out())
         for index, gpu in enumerate(measured):
             if gpu.free is None:
                 continue
@@ -139,7 +140,7 @@ class MemoryOffers:
         self._cluster.update(devices=tuple(devices))
 
     def _min_change(self, device: Device, ram: Ram, *, grows: bool) -> float:
-        is_urgent = self._is_short() if grows else self._has_stage_in("failed")
+        is_urgent = self._is_short() if grows else self._has_run_out()
         if is_urgent:
             return MIN_CHANGE_IN_SHORTAGE
         return GPU_MARGIN if device.has_own_memory else MIN_RAM_CHANGE * ram.total
@@ -149,7 +150,13 @@ class MemoryOffers:
         plan = self._cluster.plan
         if plan and any(map(plan.lacks_of, plan.preferred)):
             return True
+        quarantines = self._cluster.record.quarantined
+        if any(quarantine.failure.kind in MEMORY_FAILURES for quarantine in quarantines):
+            return True
         return any(status.state == "no_memory" for status in self._cluster.statuses().values())
+
+    def _has_run_out(self) -> bool:
+        return any(stage.lacks_memory for stage in self._cluster.record.stages)
 
     def _is_allocating(self) -> bool:
         return any(stage.load_step == "load" for stage in self._cluster.record.stages)

@@ -16,6 +16,8 @@ import trio
 
 from pxd.api_types.status import PulledModelView
 from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
+from pxd.cluster.causes import EXCLUSION_CODES
+from pxd.cluster.engine_failure import EngineFailure
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import ModelEntry, Phase
 from pxd.cluster.model_names import shortest_unique_name
@@ -50,14 +52,13 @@ from pxd.store.store import Store
 from pxd.store.stored import stored_models
 from pxd.store.threads import in_thread
 from pxd.views.causes import explain_cause
+from pxd.views.engine_failures import describe_failure
 from pxd.views.messages import first_line, with_lines
 from pxd.views.slow_engine import explain_slow_engine
 from pxd.wire import ModelOptions, ModelVariant
 
 log = logging.getLogger(__name__)
 
-MAX_UPDATE_CRASHES = 2
-"""Fewer than would quarantine the model, and with it the old files."""
 UNPLANNED_UPDATE_S = 30.0
 """The update of a pinned model has failed if it cannot be planned for so long."""
 REPLACED_WITHIN_S = 30.0
@@ -153,16 +154,37 @@ class ModelManager:
             }
             for entry, deadline in deadlines.items():
                 if deadline <= now:
-                    cause = cluster.status(entry.name).cause
-                    reason = explain_cause(cause, entry.name, cluster.members) or "it does not load"
-                    await self.store.end_test(entry.name, entry.next, first_line(reason))
+                    reason = first_line(self._explain_failed_update(entry))
+                    await self.store.end_test(entry.name, entry.next, reason)
             with trio.move_on_at(min(deadlines.values(), default=math.inf)):
                 await changed.wait()
+
+    def _find_engine_failure(self, entry: ModelEntry) -> EngineFailure | None:
+        """Return why a machine has given up on an update's files, unless it only lacks memory."""
+        for record in self._cluster.live_records():
+            for quarantine in record.quarantined:
+                is_update = (quarantine.model, quarantine.order.revision) == (
+                    entry.name,
+                    entry.next,
+                )
+                if is_update and quarantine.failure.kind != "out-of-memory":
+                    return quarantine.failure
+        return None
+
+    def _explain_failed_update(self, entry: ModelEntry) -> str:
+        if failure := self._find_engine_failure(entry):
+            return describe_failure(entry.name, failure)
+        cause = self._cluster.status(entry.name).cause
+        return explain_cause(cause, entry.name, self._cluster.members) or "it does not load"
 
     def _patience_with(self, entry: ModelEntry) -> float | None:
         """Return the seconds that an update may stay in its present trouble; None without any."""
         cluster = self._cluster
-        if entry.phase != Phase.TESTING or not (model := cluster.get_model_plan(entry.name)):
+        if entry.phase != Phase.TESTING:
+            return None
+        if self._find_engine_failure(entry):
+            return 0.0
+        if not (model := cluster.get_model_plan(entry.name)):
             return None
         # While a machine is away, the old files would do no better.
         if find_missing_machines(cluster, entry.name):
@@ -170,25 +192,21 @@ class ModelManager:
         if find_fallback(entry, cluster.live_records()):
             return None
         status = cluster.status(entry.name)
-        stages = (stage for record in cluster.live_records() for stage in record.stages)
-        num_crashes = sum(
-            stage.num_restarts for stage in stages if stage.pipeline in status.pipelines
-        )
-        if status.state not in ("failed", "no_memory") and num_crashes <= MAX_UPDATE_CRASHES:
-            return None
-        if self._is_short_of_memory(entry, status):
+        if status.state not in ("failed", "no_memory") or self._is_short_of_memory(entry, status):
             return None
         return 0.0 if model.pipelines and self.store.replaced_by(model) else UNPLANNED_UPDATE_S
 
     def _is_short_of_memory(self, entry: ModelEntry, status: ModelStatus) -> bool:
         """Whether the old files would lack memory too. If only the new do, they can never serve."""
-        records = self._cluster.live_records()
+        cause = status.cause
+        if cause and cause.code == "engine-failed":
+            return all(failure.kind == "out-of-memory" for failure in cause.failures)
         if status.state != "no_memory":
-            stages = (stage for record in records for stage in record.stages)
-            return any(stage.lacks_memory for stage in stages if stage.pipeline in status.pipelines)
+            return cause is not None and cause.code in EXCLUSION_CODES
+        records = self._cluster.live_records()
         sizes = {copy.revision: copy.weight_bytes for record in records for copy in record.models}
         growth = sizes.get(entry.next, 0) - sizes.get(entry.current, 0)
-        shortage = status.cause and status.cause.shortage
+        shortage = cause and cause.shortage
         return growth <= 0 or not shortage or shortage.missing_bytes > growth
 
     async def judge_update(self, model: ModelPlan, warning: str, *, has_answered: bool) -> bool:

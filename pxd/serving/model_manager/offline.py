@@ -44,7 +44,8 @@ def find_missing_machines(cluster: Cluster, name: str) -> MissingMachines | None
     """Return the offline machines whose files or memory a model lacks, if that is its problem."""
     status = cluster.status(name)
     may_be_downloading = status.is_starting and cluster.is_pinned(name)
-    if status.ready_pipeline_ids or may_be_downloading:
+    has_failed_engine = status.cause is not None and status.cause.code == "engine-failed"
+    if status.ready_pipeline_ids or may_be_downloading or has_failed_engine:
         return None
     copies = {
         member: model
@@ -103,7 +104,7 @@ def _lacks_memory_of(machines: list[FormerMember], cluster: Cluster, name: str) 
     if cause is None or cause.code not in ("no-memory", "no-executor"):
         return False
     for record in cluster.live_records():
-        if record.is_drained or any(entry.model == name for entry in record.quarantined):
+        if record.is_drained or record.has_quarantined(name):
             return False
     missing_bytes = cause.shortage.missing_bytes if cause.shortage else 0
     return sum(machine.offered_bytes for machine in machines) > missing_bytes

@@ -136,7 +136,8 @@ class SettingsFit(NamedTuple):
         """Return why the leader would refuse the model; None if it would load it, or only wait."""
         idle = replace(self.idle, members=members)
         cause = predict(idle, self.name, sized.spec, sized.options).cause
-        return cause if cause and cause.code in (*NO_MEMORY_CODES, "unsupported") else None
+        refusals = (*NO_MEMORY_CODES, "drained", "gpu-lost", "unsupported")
+        return cause if cause and cause.code in refusals else None
 
     def _find_awaited(self, sized: SizedOptions) -> str:
         """Return a clause on what must come back for the model to fit; empty if nothing helps."""

@@ -1,119 +1,168 @@
-"""Quarantines a model on a node for a while when it keeps failing there. Times are in seconds.
+"""Decides when a node loads a model again after its engine has failed. Times are in seconds.
 
-The node publishes its quarantines, and the leader then plans those models on other nodes.
+A large model takes minutes to load, so a limit on the failures within some time would never be
+reached. This module counts *consecutive* failures instead, and pauses longer after each one, as
+Kubernetes' CrashLoopBackOff does. It has no I/O and no clock.
+
+    failure      1     2    3    4  │   5     6     7    8 and later
+    pause      0.2 s  2 s  5 s 10 s │ 1 min 5 min 15 min   1 h
+                 the stage restarts │ the model is quarantined on this node
+
+The node publishes its quarantines, and the leader then plans those models without it. When a
+quarantine ends, the count stays, so one more failed load begins the next one.
+
+Invariants (`tests/serving/pipeline/test_crash_loop.py`):
+
+- However long the loads take, the `MAX_FAILURES`th consecutive failure begins a quarantine.
+- Only a stage that has proven to work, or a person, resets the count.
 """
 
 import math
-from collections import deque
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
 
-from pxd.cluster.plans import ModelPlan
-from pxd.cluster.records import MAX_QUARANTINE_REASON, MAX_QUARANTINED, Quarantine
+from pxd.cluster.engine_failure import MEMORY_FAILURES, EngineFailure, LoadOrder
+from pxd.cluster.records import MAX_QUARANTINED, Quarantine
 
-MAX_CRASHES = 5
-MAX_FAILED_LOADS = 3
-"""How many executor deaths, or failed loads, within `FAILURE_WINDOW_S` lead to a quarantine."""
-FAILURE_WINDOW_S = 600.0
-QUARANTINE_DURATIONS_S = (60.0, 300.0, 900.0, 3600.0)
-"""The lengths of successive quarantines. The last one repeats."""
-RESET_AFTER_S = 3600.0
-"""After this time without a failure, the next pause is the shortest one again."""
+MAX_FAILURES = 5
+"""The consecutive failures that quarantine a model. More would leave room for further fallbacks,
+but every load may keep a household without a model for minutes."""
+PAUSES_S = (0.2, 2.0, 5.0, 10.0, 60.0, 300.0, 900.0, 3600.0)
+"""The pause after each consecutive failure. The last one repeats."""
+STABLE_AFTER_S = 600.0
+"""Serving for this long resets the count."""
+MIN_FREED_SHARE = 1 / 32
+"""The share of a device's memory that must become free to end a quarantine for lack of memory.
+Other programs' use varies by less than that all the time."""
 
 
-class _History:
-    """The failures of one model's stages on this node."""
+@dataclass
+class _Series:
+    """The consecutive failures of one model's stages on this node."""
 
-    def __init__(self) -> None:
-        self.failure_times: deque[float] = deque(maxlen=MAX_CRASHES)
-        """The times of the latest failures, oldest first."""
-        self.check_failed_at = -math.inf
-        self.num_quarantines = 0
-        self.quarantined_until = -math.inf
-        """When the quarantine ends."""
-        self.reason = ""
-        self.advice = ""
-        self.rejected_revision: str | None = None
-        """The digest of the files that the executor has refused."""
-        self.lacks_files = False
-        """Whether the latest failure was to get the model's files."""
+    order: LoadOrder
+    failure: EngineFailure
+    """The one to report."""
+    device: int
+    count: int = 0
+    retry_at: float = -math.inf
+    serving_since: float | None = None
+    """None unless all stages of the model on this node are ready."""
+    min_free_share: float = math.inf
+    """The least share of `device`'s memory that has been free since the last failure."""
+
+    def is_quarantined(self, now: float) -> bool:
+        return self.count >= MAX_FAILURES and now < self.retry_at
+
+    def begin_pause(self, count: int, now: float) -> None:
+        self.count = count
+        self.retry_at = now + PAUSES_S[min(count, len(PAUSES_S)) - 1]
+        self.serving_since = None
+        self.min_free_share = math.inf
 
 
 class CrashLoopBackoff:
-    """Counts executor deaths and failed loads. Each further quarantine lasts longer."""
+    """Counts the consecutive failures of each model's engines on one node."""
 
     def __init__(self) -> None:
-        self._histories: dict[str, _History] = {}
+        self._series: dict[str, _Series] = {}
 
     def record_failure(
         self,
         model: str,
+        order: LoadOrder,
+        failure: EngineFailure,
+        device: int,
         now: float,
-        reason: str,
-        threshold: int = MAX_CRASHES,
         *,
-        lacks_files: bool = False,
+        is_final: bool = False,
+        used_fallback: bool = False,
+        num_earlier_failures: int | None = None,
     ) -> None:
-        """Record a failure, and quarantine the model after `threshold` recent ones."""
-        history = self._histories.setdefault(model, _History())
-        if now < history.quarantined_until:
-            # The stage keeps running until another node replaces it.
+        """Count a failure of the stage on `device`.
+
+        Args:
+            is_final: Whether another load would only fail in the same way. The model is then
+                quarantined at once.
+            used_fallback: Whether the load used a fallback. Its failure is then not the one to
+                report: it may be the fallback's own, and would hide why that was needed.
+            num_earlier_failures: The count when the load began. The stages of several devices load
+                together, and their failures count as one.
+        """
+        series = self._series.setdefault(model, _Series(order, failure, device))
+        if series.is_quarantined(now):
+            return  # Another stage of the model was still loading.
+        if not used_fallback:
+            series.failure = failure
+            series.device = device
+        series.order = order
+        is_counted = num_earlier_failures is not None and series.count > num_earlier_failures
+        count = series.count if is_counted else series.count + 1
+        series.begin_pause(max(count, MAX_FAILURES) if is_final else count, now)
+
+    def quarantine(self, model: str, now: float) -> None:
+        """End a model's series early, because the loads that are left cannot take place."""
+        series = self._series.get(model)
+        if series and not series.is_quarantined(now):
+            series.begin_pause(max(series.count, MAX_FAILURES), now)
+
+    def count_failures(self, model: str) -> int:
+        return self._series[model].count if model in self._series else 0
+
+    def get_retry_time(self, model: str) -> float:
+        """Return the time before which no stage of the model may load."""
+        return self._series[model].retry_at if model in self._series else -math.inf
+
+    def observe_stages(self, ready: Collection[str], unready: Collection[str], now: float) -> None:
+        """Reset the count of the models that work. Call this about once a second.
+
+        `ready` and `unready` name the models that have such a stage on this node. A model works if
+        it has served for `STABLE_AFTER_S`, or until it was unloaded, as a model on demand may never
+        stay that long.
+        """
+        for model, series in list(self._series.items()):
+            if model in unready or series.is_quarantined(now):
+                series.serving_since = None
+            elif series.serving_since is None:
+                series.serving_since = now if model in ready else None
+            elif model not in ready or now >= series.serving_since + STABLE_AFTER_S:
+                del self._series[model]
+
+    def observe_memory(self, model: str, free_shares: Sequence[float], now: float) -> None:
+        """End a quarantine for lack of memory once memory is freed, which allows one more load.
+
+        `free_shares` has the share of each device's memory that neither other programs nor other
+        models take.
+        """
+        series = self._series[model]
+        if series.failure.kind not in MEMORY_FAILURES or series.device >= len(free_shares):
             return
-        history.failure_times.append(now)
-        history.lacks_files = lacks_files
-        num_recent = sum(
-            1 for failed_at in history.failure_times if now - failed_at <= FAILURE_WINDOW_S
-        )
-        if num_recent < threshold:
-            return
-        if now - history.quarantined_until > RESET_AFTER_S:
-            history.num_quarantines = 0
-        duration_s = QUARANTINE_DURATIONS_S[
-            min(history.num_quarantines, len(QUARANTINE_DURATIONS_S) - 1)
-        ]
-        history.num_quarantines += 1
-        history.quarantined_until = now + duration_s
-        history.reason = f"it keeps failing: {reason[:200]}; paused for {duration_s / 60:g} min"
-        history.failure_times.clear()
+        free_share = free_shares[series.device]
+        series.min_free_share = min(series.min_free_share, free_share)
+        if free_share > series.min_free_share + MIN_FREED_SHARE:
+            series.retry_at = min(series.retry_at, now)
 
-    def record_rejection(self, model: ModelPlan, now: float, reason: str) -> None:
-        """Note that the executor refuses a model's files, which gets the longest pause at once."""
-        history = self._histories[model.name] = _History()
-        history.quarantined_until = now + QUARANTINE_DURATIONS_S[-1]
-        history.rejected_revision = model.spec.revision
-        history.reason = f"its engine rejects it: {reason[:200]}"
+    def forget(self, model: str) -> None:
+        """Forget a model's failures, because something else has turned out to be their cause."""
+        self._series.pop(model, None)
 
-    def set_advice(self, model: str, advice: str) -> None:
-        """Set the advice that follows the reason for a quarantine. Call this after a failure."""
-        self._histories[model].advice = f"; {advice}" if advice else ""
-
-    def on_model_planned(self, model: ModelPlan) -> None:
-        """Forget that a model's files were refused, if the plan now has other files for it."""
-        history = self._histories.get(model.name)
-        if history and history.rejected_revision not in (None, model.spec.revision):
-            del self._histories[model.name]
-
-    def on_member_joined(self) -> None:
-        """Forget failures to get a model's files, as the new member may have them."""
-        self._histories = {
-            name: history for name, history in self._histories.items() if not history.lacks_files
-        }
-
-    def record_failed_health_check(self, model: str, now: float, reason: str) -> None:
-        """Note a failed health check. A second one within `RESET_AFTER_S` shows that a restart does
-        not help."""
-        history = self._histories.setdefault(model, _History())
-        is_repeated = now - history.check_failed_at <= RESET_AFTER_S
-        history.check_failed_at = now
-        self.record_failure(model, now, reason, threshold=1 if is_repeated else MAX_CRASHES)
+    def forget_superseded(self, is_superseded: Callable[[str, LoadOrder], bool]) -> list[str]:
+        """Forget and return the models that the owner has changed, or pinned again."""
+        series = self._series
+        superseded = [model for model in series if is_superseded(model, series[model].order)]
+        for model in superseded:
+            self.forget(model)
+        return superseded
 
     def reset(self) -> None:
         """Forget all failures, because a person asked for another try."""
-        self._histories.clear()
+        self._series.clear()
 
     def get_quarantines(self, now: float) -> tuple[Quarantine, ...]:
-        """The models that this node must not run now."""
+        """Return the models that this node must not run now."""
         quarantines = [
-            Quarantine(name, (history.reason + history.advice)[:MAX_QUARANTINE_REASON])
-            for name, history in self._histories.items()
-            if now < history.quarantined_until
+            Quarantine(model, series.failure, series.order)
+            for model, series in sorted(self._series.items())
+            if series.is_quarantined(now)
         ]
-        return tuple(sorted(quarantines)[:MAX_QUARANTINED])
+        return tuple(quarantines[:MAX_QUARANTINED])

@@ -27,8 +27,9 @@ from pxd.wire import (
 
 SELF_TEST_CLIENT = "self-test"
 """The `Submission.client` of pxd's own requests, which the status does not count."""
-ONE_AT_A_TIME = "one-at-a-time"
-"""The error code with which a head refuses a second `Submission.suspect`."""
+MIN_TOKENS_PER_ATTEMPT = 16
+"""An attempt that yields so many tokens refills the request's `RetryBudget`, and clears a suspect.
+An engine that fails within fewer has read the whole conversation for next to nothing."""
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
@@ -56,7 +57,8 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     """Clients take turns within a share."""
     cache_salt: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     suspect: bool = False
-    """Whether an executor died during this request before its first token: it may be the cause."""
+    """Whether engines keep failing during this request. The head then runs it alone, so that one
+    more failure shows that the request is the cause, and costs no other request an attempt."""
     images: ImageSpans = ()
     """The head fetches the files that it needs from the ingress; see `image_files`."""
 

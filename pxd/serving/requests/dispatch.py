@@ -52,9 +52,8 @@ class Dispatch:
         self.metrics = metrics
         self._network = network
         self._nursery = nursery
-        # These two are keyed by model name.
         self._routers: dict[str, Router] = {}
-        self._crash_suspect_locks: dict[str, trio.Semaphore] = {}
+        """By model name."""
         self.attempts: dict[str, RequestAttempt] = {}
         """The open attempts, by the name that their head knows them by."""
         self.buffer_quota = Quota(MAX_BUFFERED_BYTES)
@@ -67,19 +66,9 @@ class Dispatch:
         """Forget all state about models that the plan no longer has."""
         names = {model.name for model in plan.models}
         self._routers = {name: router for name, router in self._routers.items() if name in names}
-        self._crash_suspect_locks = {
-            name: lock for name, lock in self._crash_suspect_locks.items() if name in names
-        }
 
     def router(self, model: str) -> Router:
         return self._routers.setdefault(model, Router())
-
-    def get_crash_suspect_lock(self, model: str) -> trio.Semaphore:
-        """Return the lock for submitting a model's requests that may have crashed an executor.
-
-        A head accepts only one such request at a time.
-        """
-        return self._crash_suspect_locks.setdefault(model, trio.Semaphore(1))
 
     def route_and_open_attempt(
         self, attempt_id: str, model: ModelPlan, hints: RoutingHints, num_tokens: int, tenant: str

@@ -148,7 +148,7 @@ def default_model(
 
 
 def _list_pinned_models(cluster: Cluster, planned: Collection[ModelPlan]) -> list[str]:
-    """List the pinned models, and those that serve until their pinned replacement is loaded.
+    """List the pinned models, and those that serve until their pinned replacement is on disk.
 
     Models that have a pipeline come first.
     """

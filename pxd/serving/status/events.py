@@ -90,6 +90,8 @@ class EventHistory(msgspec.Struct, frozen=True):
     events: tuple[Event, ...] = ()
     machines: dict[str, SeenMachine] = {}
     models: dict[str, SeenModel] = {}
+    failed_switch_stamp: int = 0
+    """The `pin_stamp` of the last switch that was seen to fail."""
     running: bool = False
     """Still set at the next start if the node was not stopped."""
 
@@ -238,6 +240,11 @@ def _watch(
         excused = machines.keys() - {status.self_id}
     # Keep waiting for a first contact, or all members would be reported as having just joined.
     still_seeks = state.seeks_cluster and len(machines) == 1
+    switch = status.failed_switch
+    if switch and switch.pin_stamp != last.failed_switch_stamp:
+        last = replace(last, failed_switch_stamp=switch.pin_stamp)
+        reason = f"{_shorten(switch.reason)}; pxd went back to {format_list(switch.restored)}"
+        events.append(Event(at=now, kind="engine_failed", model=switch.model, reason=reason))
     models = last.models
     has_plan = status.epoch is not None
     if has_plan:
@@ -449,6 +456,10 @@ def _observe_models(
         kind = _classify_model_change(old, new)
         if old and kind == "interrupted" and _is_planned_move(old, model, status):
             kind = "moving"
+        if kind == "failed" and model.failures:
+            # The rollback of a switch has an event of its own.
+            is_switch = status.failed_switch and model.name == status.failed_switch.model
+            kind = None if is_switch else "engine_failed"
         # A model that is found loaded may have been so for long. Only layers on this node are sure
         # to have been loaded since it started.
         found_loaded = kind == "loaded" and not watched

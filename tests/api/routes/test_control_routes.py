@@ -45,7 +45,8 @@ def test_models_use_and_stop_change_the_served_models(server: LiveServer) -> Non
     }
     only = post(server, "models/use", {"model": "third", "only": True}).json()
     assert (only["names"], only["outgoing"]) == (["third"], ["demo", "other"])
-    assert post(server, "models/stop", {"model": "third"}).json()["names"] == []
+    # To stop the new model before it serves is to cancel the switch.
+    assert post(server, "models/stop", {"model": "third"}).json()["names"] == ["demo", "other"]
 
 
 def test_models_add_starts_a_download_and_remove_reports_freed_space(server: LiveServer) -> None:

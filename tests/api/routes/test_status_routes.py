@@ -90,7 +90,7 @@ def test_readyz_gets_503_while_the_node_is_leaving(server: LiveServer) -> None:
 
 def test_status_route_returns_cluster_status_as_json(server: LiveServer) -> None:
     content = httpx.get(f"{server.url}/cluster/status").content
-    assert msgspec.json.decode(content, type=ClusterStatus) == server.daemon.cluster
+    assert msgspec.json.decode(content, type=ClusterStatus) == server.daemon.status()
     assert {"self", "leader", "term", "epoch", "nodes", "models"} <= msgspec.json.decode(
         content
     ).keys()
@@ -148,6 +148,7 @@ def test_stop_route_with_now_skips_the_grace_period(server: LiveServer) -> None:
 CONTROL_ROUTES = [
     ("GET", "/cluster/ticket"),
     ("GET", "/cluster/doctor"),
+    ("GET", "/cluster/engine-failures"),
     ("POST", "/cluster/stop"),
     ("POST", "/cluster/restart"),
     ("POST", "/cluster/logs"),

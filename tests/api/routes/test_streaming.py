@@ -22,7 +22,7 @@ from pxd.api.app import create_app
 from pxd.api.routes.streaming import KEEP_ALIVE_S, NOTICES_HEADER
 from pxd.api_types.status import Progress
 from pxd.chat.output_parser import CallDelta
-from pxd.serving.requests.generation import Delta, GenerationFailed, NotReady
+from pxd.serving.requests.generation import Delta, EngineFailed, GenerationFailed, NotReady
 from tests.api.fakes import DEADLINE_S, FakeAnswer, FakeDaemon, LiveServer, Step
 
 CHAT = "/v1/chat/completions"
@@ -68,6 +68,20 @@ def test_a_failed_stream_ends_without_done(server: LiveServer) -> None:
         }
     }
     assert "[DONE]" not in response.text
+
+
+def test_retry_of_a_stream_that_crashed_an_engine_is_refused_once(server: LiveServer) -> None:
+    url = f"{server.url}{CHAT}"
+    server.daemon.ingress.scripts.append([Delta("a", 1), EngineFailed("demo crashed")])
+    assert "demo crashed" in events(httpx.post(url, json=BODY).text)[-1]
+    other_prompt = BODY | {"messages": [{"role": "user", "content": "hello"}]}
+    assert httpx.post(url, json=other_prompt).status_code == 200
+
+    retry = httpx.post(url, json=BODY | {"stream": False})  # As Claude Code retries a stream.
+    assert (retry.status_code, retry.headers["x-should-retry"]) == (502, "false")
+    assert retry.json()["error"]["message"] == "demo crashed"
+    assert len(server.daemon.ingress.calls) == 2
+    assert httpx.post(url, json=BODY).status_code == 200
 
 
 def test_a_recovery_is_reported_in_a_comment(server: LiveServer) -> None:

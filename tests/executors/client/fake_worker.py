@@ -99,6 +99,7 @@ class FakeEngine:
             os._exit(int(argument))
         elif action == "abort":
             print("INFO all is well\nErrorDeviceLost", file=sys.stderr, flush=True)
+            threading.Thread(target=threading.Event().wait, daemon=True).start()
             faulthandler.enable()
             os.abort()
         elif action == "reject":

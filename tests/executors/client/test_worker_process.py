@@ -267,6 +267,18 @@ async def test_an_exit_is_explained_by_code_and_last_output(action: str, reason:
                 await run_step(executor, make_step(action), BODY)
 
 
+async def test_last_output_has_the_stack_of_the_thread_that_crashed() -> None:
+    with trio.fail_after(DEADLINE_S):
+        async with fake_executor() as executor:
+            await executor.load(SPEC, lambda _: None)
+            with pytest.raises(ExecutorDied):
+                await run_step(executor, make_step("abort"), BODY)
+            error, signal_name, thread, frame, *_ = executor.last_output
+    assert (error, signal_name) == ("ErrorDeviceLost", "Fatal Python error: Aborted")
+    assert thread.startswith("Current thread")
+    assert "fake_worker.py" in frame
+
+
 async def test_a_worker_that_hangs_is_killed() -> None:
     with trio.fail_after(DEADLINE_S):
         async with fake_executor(reply_timeout=1.0) as executor:

@@ -32,6 +32,7 @@ def load_for_restores(
     spec["offload_directory"] = mkdtemp(dir=path.parent)
     pipeline = ScheduledPipeline.load(path, bounds, ["llama.cpp"], **spec)
     for engine in pipeline.engines:
+        assert not engine.runner.config.decode_mismatch
         engine.runner._threads = ThreadCount(1)
     return pipeline
 

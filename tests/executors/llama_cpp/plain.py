@@ -73,6 +73,7 @@ def record_logits(pipeline: Pipeline) -> list[np.ndarray]:
     logits: list[np.ndarray] = []
     for engine in pipeline.engines:
         runner: Any = engine.runner
+        assert not runner.config.decode_mismatch, "the load's validation warns of a healthy model"
         runner._threads = ThreadCount(1)  # Attention rounds differently with more.
     forward = runner.forward
 

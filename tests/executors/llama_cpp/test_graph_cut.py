@@ -1,6 +1,7 @@
 """The guards around a cut graph, and the traps in llama.cpp that the cutter avoids."""
 
 import ctypes
+import re
 import subprocess
 import sys
 from pathlib import Path
@@ -22,7 +23,7 @@ from pxd.executors.llama_cpp.loader import load_runner
 from pxd.executors.llama_cpp.runner import LlamaRunner
 from pxd.executors.llama_cpp.struct_check import check_structs
 from pxd.executors.llama_cpp.structs import INPUT_FLAG, tensor_at
-from pxd.executors.protocol import LoadSpec, StageRejected, StepRejected
+from pxd.executors.protocol import LoadSpec, ModelRefused, StepRejected
 from pxd.settings import DEMO_MODEL
 from pxd.wire import Embed
 from scripts.packaging.probe_llama_cpp import compute_split_logits
@@ -65,7 +66,7 @@ def test_swap_of_two_crossing_tensors_fails_the_load(
         return cut and cut._replace(crossing=cut.crossing[::-1])
 
     monkeypatch.setattr(Dataflow, "find_cut", swap)
-    with pytest.raises(StageRejected, match="cross the cut instead of"):
+    with pytest.raises(ModelRefused, match="cross the cut instead of"):
         load("kimi-k3", tmp_path, *layers)
 
 
@@ -192,3 +193,27 @@ def test_struct_that_has_lost_any_field_is_refused_by_name(
         monkeypatch.setattr(structs, name, type(name, (ctypes.Structure,), {"_fields_": shifted}))
         with pytest.raises(ImportError, match=f"in {c_name};"):
             check_structs(ggml)
+
+
+@pytest.mark.parametrize(
+    ("fault", "expected"),
+    [
+        ("none", ""),
+        ("stale-input", r"decoding differs from prefill by \d+\.\d%"),
+        ("nan", "decoding differs from prefill by values that are not finite"),
+    ],
+)
+def test_load_finds_a_graph_that_is_wrong_only_for_single_tokens(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str, expected: str
+) -> None:
+    write = GraphCutter.write
+
+    def write_wrongly(cutter: GraphCutter, rows: np.ndarray) -> None:
+        if len(rows) > 1 or fault == "none":
+            write(cutter, rows)
+        elif fault == "nan":
+            write(cutter, rows * np.nan)
+
+    monkeypatch.setattr(GraphCutter, "write", write_wrongly)
+    runner = load("llama", tmp_path, 4, 8)
+    assert re.fullmatch(expected, runner.config.decode_mismatch)

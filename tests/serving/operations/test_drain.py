@@ -12,6 +12,7 @@ from pxd.executors.client.fallbacks import Fallbacks
 from pxd.p2p.network import CallFailed
 from pxd.serving.operations.drain import CHANGES_AT_ONCE, DRAIN, Drain, Drains
 from pxd.serving.operations.find_node import NodeCallError
+from tests.control.leader import CRASH
 from tests.serving.views import NOW, Described, Member, Remembered, view
 from tests.support.memory_network import MemoryHub
 
@@ -103,7 +104,7 @@ async def test_undrain_resets_failures_of_quarantined_node(
     clock: MockClock,
 ) -> None:
     async with two_nodes() as (a, b):
-        b.records.update(quarantined=(Quarantine("m", "it keeps dying"),))
+        b.records.update(quarantined=(Quarantine("m", CRASH),))
         done = await a.drains.set("b", Drain(True))
         assert (done.changed, b.resets) == (True, 0)
         assert (await a.drains.set("b", Drain(False))).changed

@@ -292,16 +292,6 @@ def test_merging_stale_legacy_pin_does_not_undo_an_unpin() -> None:
     assert home.merge(laptop).choice.names == ("y", "z")
 
 
-@pytest.mark.parametrize(("state", "pinned"), [("outgoing", ("old",)), ("stopped", ())])
-async def test_stop_of_a_replacement_keeps_the_old_model_if_that_still_serves(
-    state: str, pinned: tuple[str, ...]
-) -> None:
-    node = Node(ModelChoice(("new",), ("old",)))
-    node.view.plan = Plan(Epoch(1, "a", 1), (ModelPlan(name="old", state=state),))
-    await node.served_models.stop("new")
-    assert node.view.choice == ModelChoice(pinned)
-
-
 async def test_later_pin_replaces_nothing_and_leaves_the_switch_undoable() -> None:
     node = Node(ModelChoice(("new",), ("old",)))
     node.view.plan = Plan(Epoch(1, "a", 1), (ModelPlan(name="old"),))
@@ -322,3 +312,14 @@ async def test_pin_cancels_earlier_pins_only_if_it_replaces_them() -> None:
     await node.served_models.pin("one")
     await node.served_models.pin("two", only=True)
     node.models.cancel_lookups.assert_called_once_with("pin")
+
+
+async def test_stop_of_the_new_model_calls_a_switch_off() -> None:
+    node = Node(ModelChoice(("new",), ("old",)))
+    await node.served_models.stop("new")
+    assert node.view.choice == ModelChoice(("old",))
+
+
+def test_outgoing_pins_that_an_older_pxd_has_saved_do_not_return() -> None:
+    saved = (PinEntry(1 << 40, "new", "pinned"), PinEntry(1 << 40, "old", "outgoing"))
+    assert SettingsTable(pins=saved).choice == ModelChoice(("new",))

@@ -35,4 +35,4 @@ class Frail(ArithmeticExecutor):
         self.failed += 1
         for row in step.rows:
             self.caches.pop(row.request_id, None)
-        return nack(step, code, "layers 3–4: why")
+        return nack(step, code, "why")

@@ -1,6 +1,8 @@
 """A request that is not done in time ends with the reason, wherever it is."""
 
+import errno
 import json
+import os
 
 import pytest
 import trio
@@ -190,13 +192,13 @@ async def test_failed_pipeline_raises_deadline_exceeded_then_later_not_ready(
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["a"]
-        node.refuse_load = "the disk is gone"
+        node.refuse_load = os.strerror(errno.ENOSPC)
         node.executors[-1].die("killed by signal 9")
         await cluster.until(lambda: cluster.members["a"].record.stages[0].state != "ready")
         with pytest.raises(DeadlineExceeded, match=r"(not finish within|timed out).*"):
             await ask(node, "x", timeout=10)
         await trio.sleep(300)
-        with pytest.raises(NotReady, match="the disk is gone"):
+        with pytest.raises(NotReady, match=node.refuse_load):
             await ask(node, "x", timeout=10)
 
 

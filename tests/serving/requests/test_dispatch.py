@@ -311,10 +311,10 @@ class Fragile(ArithmeticExecutor):
         return await super().step(step, body)
 
 
-async def test_request_that_crashes_executor_twice_fails_while_others_finish(
+async def test_request_that_keeps_crashing_the_executor_fails_while_others_finish(
     clock: MockClock,
 ) -> None:
-    """It is stopped after two executors, and whoever was beside it goes on, from wherever."""
+    """It is stopped after three executors, and whoever was beside it goes on, from wherever."""
     async with ServingCluster("a", "b", "c").running() as cluster:
         for node in cluster.nodes.values():
             node.executor_type = Fragile
@@ -325,7 +325,7 @@ async def test_request_that_crashes_executor_twice_fails_while_others_finish(
             texts[text] = (await ask(cluster.nodes[name], text, 60))[0]
 
         async def poisonous() -> None:
-            with pytest.raises(GenerationFailed, match=r"2 engine crashes.*segmentation"):
+            with pytest.raises(GenerationFailed, match=r"^sums crashed on a .*segmentation"):
                 await ask(cluster.nodes["b"], POISON, 60)
 
         victim = cluster.nodes["a"]
@@ -342,8 +342,8 @@ async def test_request_that_crashes_executor_twice_fails_while_others_finish(
             victim.gate.set()
         assert texts == {text: expected(text, 60, 1) for text in texts}
         assert len(texts) == 12
-        assert len(victim.executors) == 3
         assert (await ask(cluster.nodes["c"], "after"))[0] == expected("after", 20, 1)
+        assert len(victim.executors) == 4
         assert not any(len(node.ingress.dispatch.attempts) for node in cluster.nodes.values())
 
 

@@ -15,8 +15,9 @@ from pxd.executors.protocol import ExecutorError
 from pxd.executors.worker.step_checks import sample_positions
 from pxd.scheduler.sampling import ConstraintError, GrammarFailed
 from pxd.serving.pipeline import outbox
-from pxd.serving.pipeline.submission import SUBMIT, Submission
+from pxd.serving.pipeline.submission import MIN_TOKENS_PER_ATTEMPT, SUBMIT, Submission
 from pxd.serving.requests.generation import (
+    EngineFailed,
     Generation,
     GenerationFailed,
     InvalidRequest,
@@ -26,7 +27,7 @@ from pxd.serving.requests.generation import (
 )
 from pxd.serving.requests.lost_answers import SHOWN_S
 from pxd.serving.requests.obstacles import OUTAGE_S
-from pxd.serving.requests.retry_budget import MAX_EARLY_FAILURES, MIN_TOKENS_PER_ATTEMPT
+from pxd.serving.requests.retry_budget import MAX_ENGINE_FAILURES
 from pxd.wire import Buffer, Cancel, Nack, Output, Sampled, SamplingParams, Step
 from tests.serving import harness
 from tests.serving.harness import VOCABULARY, ServingCluster, next_token
@@ -52,7 +53,7 @@ async def test_a_step_that_always_fails_ends_its_request(clock: MockClock) -> No
         cluster.nodes["b"].executors[0].step = fail
         with pytest.raises(GenerationFailed, match="no memory"):
             await ask(cluster.nodes["a"], "hello")
-        assert 2 <= tries <= 100
+        assert tries >= MAX_ENGINE_FAILURES
         cluster.nodes["b"].executors[-1].die("so that a good one takes its place")
         await cluster.until(lambda: len(cluster.nodes["b"].executors) == 2)
         assert (await ask(cluster.nodes["a"], "hello"))[0] == expected("hello", 20, 3)
@@ -82,9 +83,9 @@ async def test_a_stage_that_fails_after_a_few_tokens_each_time_ends_the_request(
         if interval > MIN_TOKENS_PER_ATTEMPT:
             assert (await ask(cluster.nodes["a"], "hello", 120, ignore_eos=True))[1] == "length"
         else:
-            with pytest.raises(GenerationFailed, match=r"after a few tokens: .*bug"):
+            with pytest.raises(EngineFailed, match=r"^sums failed on b \(layers 3–4\): bug"):
                 await ask(cluster.nodes["a"], "hello", 120, ignore_eos=True)
-            assert num_steps == MAX_EARLY_FAILURES * interval
+            assert num_steps == MAX_ENGINE_FAILURES * interval
 
 
 async def test_executor_error_in_step_raises_generation_failed_with_reason(

@@ -1,0 +1,122 @@
+"""A switch of models commits or rolls back. `tests/simulation/` has that on whole nodes."""
+
+import pytest
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.cluster.model_choice import ModelChoice, call_off_switch, pin_model
+from pxd.cluster.model_settings import SettingsTable
+from pxd.control.switch import FAILED_SWITCH_SHOWN_S, end_switch
+from pxd.views.causes import explain_failed_switch
+from tests.control.leader import CRASH, Leader, Models, description, nodes
+
+COMMITTED = ModelChoice(("new",))
+ROLLED_BACK = ModelChoice(("sums",))
+
+
+async def begin_switch() -> Leader:
+    """Return a cluster in which "new" has begun to load on a, which holds only one model."""
+    leader = Leader(Models(description), a=10)
+    await leader.run_for(5)
+    leader.obey()
+    await leader.run_for(5)
+    leader.store("a", "new")
+    leader.choose("new", outgoing=("sums",))
+    await leader.run_for(20)
+    assert leader.states() == {"new": "planned"}
+    assert nodes(leader.model("new").pipelines) == [["a"]]
+    leader.obey("loading")
+    await leader.run_for(5)
+    return leader
+
+
+def outcome(leader: Leader) -> ModelChoice | None:
+    members = leader.cluster.members
+    return end_switch(leader.choice, leader.view.model_settings, leader.plan, members)
+
+
+def explain(leader: Leader) -> str:
+    return explain_failed_switch(leader.plan.failed_switch, leader.cluster.members)
+
+
+async def test_switch_commits_only_after_the_self_test(clock: MockClock) -> None:
+    leader = await begin_switch()
+    leader.obey()
+    leader.head("a", self_test="pending")
+    await leader.run_for(300)
+    assert outcome(leader) is None
+    leader.head("a", self_test="passed")
+    assert outcome(leader) == COMMITTED
+
+
+async def test_quarantine_rolls_back_and_plans_say_why_for_an_hour(clock: MockClock) -> None:
+    leader = await begin_switch()
+    leader.quarantine("a", "new")
+    await leader.run_for(5)
+    assert outcome(leader) == ROLLED_BACK
+    assert leader.model("sums").pipelines, "the old model loads without waiting for the rollback"
+    leader.choose("sums")
+    await leader.run_for(FAILED_SWITCH_SHOWN_S - 60)
+    assert explain(leader).startswith("new crashed on a")
+    assert "sums is pinned again" in explain(leader)
+    await leader.run_for(120)
+    assert leader.plan.failed_switch is None
+
+
+async def test_repeated_command_gets_another_try(clock: MockClock) -> None:
+    leader = await begin_switch()
+    leader.quarantine("a", "new")
+    await leader.run_for(5)
+    leader.choose("new", outgoing=("sums",))
+    assert outcome(leader) is None
+    await leader.run_for(20)
+    assert leader.model("new").pipelines
+    assert leader.plan.failed_switch is None
+
+
+async def test_old_model_serves_while_another_machine_fetches_the_layers(clock: MockClock) -> None:
+    leader = await begin_switch()
+    leader.add("b", 10)
+    leader.quarantine("a", "new")
+    await leader.run_for(5)
+    assert outcome(leader) is None
+    assert [part.node for part in leader.model("new").standby] == ["b"]
+    assert leader.model("sums").pipelines
+
+
+async def test_stage_that_fails_without_a_quarantine_rolls_back(clock: MockClock) -> None:
+    """A full disk is such a failure."""
+    leader = await begin_switch()
+    leader.obey("failed")
+    await leader.run_for(5)
+    assert outcome(leader) == ROLLED_BACK
+
+
+def test_ends_of_one_switch_merge_to_the_rollback_and_lose_to_later_commands() -> None:
+    def pin(table: SettingsTable, now: float, name: str, *, only: bool) -> SettingsTable:
+        return table.with_choice(now, pin_model(table.choice, name, only=only), name)
+
+    before = pin(pin(SettingsTable(), 2e9, "qwen", only=False), 2e9 + 1, "gemma", only=False)
+    switching = pin(before, 2e9 + 2, "new", only=True)
+    committed = switching.with_switch_ended(COMMITTED)
+    rolled_back = switching.with_switch_ended(call_off_switch(switching.choice))
+    assert committed.choice == COMMITTED
+    assert committed.merge(rolled_back).choice == ModelChoice(("qwen", "gemma"))
+    by_owner = pin(switching, 2e9 + 3, "gemma", only=True)
+    assert by_owner.merge(committed).choice.names == ("gemma",)
+
+
+@pytest.mark.parametrize("self_test", ["passed", "failed"])
+async def test_decode_mismatch_rolls_back_and_says_how_to_pin_anyway(
+    clock: MockClock, self_test: str
+) -> None:
+    leader = await begin_switch()
+    leader.obey()
+    [report] = leader.cluster.members["a"].record.stages
+    mismatch = replace(CRASH, kind="decode-mismatch", machine="a")
+    leader.record("a", stages=(replace(report, decode_mismatch=mismatch),))
+    leader.head("a", self_test=self_test)
+    assert outcome(leader) != COMMITTED
+    await leader.run_for(5)
+    assert outcome(leader) == ROLLED_BACK
+    assert "`pxd stop sums && pxd pin new`" in explain(leader)
