@@ -18,6 +18,8 @@ from pxd.wire import MAX_COUNT, Count, Identifier
 
 MAX_API_KEYS = 512
 MAX_KEY_MODELS = 8
+SECRET_PREFIX = "pxd-"
+"""Begins the secret of every key."""
 LAUNCH_PREFIX = "launch@"
 """Begins the name of the key that a machine keeps for `pxd launch`."""
 
@@ -42,9 +44,17 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
     parallel: Count = 0
     """The maximum number of sequences at once on each node; 0 for no limit of its own."""
     shares_cache: bool = False
-    """Whether it shares cached prompts with the owner, and with all keys that do."""
+    """Whether it was made with `--share-cache`. Read `uses_common_cache` instead."""
     no_load: bool = False
     """Whether it may use only models that are loaded."""
+
+    @property
+    def uses_common_cache(self) -> bool:
+        """Whether it shares cached prompts with clients that have no key, and with keys like it.
+
+        Earlier versions set `shares_cache` on launch keys unasked, and a key can never be changed.
+        """
+        return self.shares_cache and not self.name.startswith(LAUNCH_PREFIX)
 
     # The rest implements `replicated.Entry`, which merging needs.
 

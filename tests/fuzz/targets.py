@@ -23,8 +23,8 @@ from pxd.api.dialects import (
     rerank,
     responses,
 )
+from pxd.api.parsing.common_fields import CommonFields
 from pxd.api.parsing.fields import decode_body
-from pxd.api.parsing.keep_alive import KeepAliveFields
 from pxd.executors.worker.messages import Command, WorkerReply, command_decoder, reply_decoder
 from pxd.identity import IdentityError, Ticket
 from pxd.models.errors import ModelError
@@ -371,7 +371,7 @@ def all_targets() -> list[Target]:
 
 
 def _keep_alive(body: bytes) -> None:
-    seconds = decode_body(body, KeepAliveFields).keep_alive_s()
+    seconds = decode_body(body, CommonFields).keep_alive_s()
     assert seconds is None or seconds >= 0
 
 

@@ -19,10 +19,11 @@ import trio
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from pxd.api.access.sign_in import SignIn
+from pxd.api.access.control_token import CONTROL_HEADER
+from pxd.api.access.sign_in import PAGE_HEADER, SignIn
 from pxd.api.daemon import Daemon
 from pxd.api.http.http_connection import MAX_CONNECTIONS, ConnectionUsage
-from pxd.cluster.api_keys import ApiKey
+from pxd.cluster.api_keys import SECRET_PREFIX, ApiKey
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.machine.process.open_files import scale_connection_limit
 from pxd.serving.pipeline.quota import Quota
@@ -54,6 +55,11 @@ CPU_BURST_S = 0.5
 """The event loop time that one caller may use in a burst, before it has to wait."""
 MAX_CHARGE_S = 0.25
 """The process's time includes the work of others, so one request is charged this much at most."""
+
+COMMON_SALT = b"common"
+"""The salt of the prefix cache that clients without credentials share. It is not the empty salt,
+because under that one earlier versions have saved the owner's conversations on disk.
+"""
 
 
 class CallerQuotas:
@@ -99,6 +105,7 @@ class Caller:
         key: ApiKey | None,
         quotas: CallerQuotas,
         *,
+        salt: bytes,
         is_owner: bool,
         needs_key: bool,
     ) -> None:
@@ -109,6 +116,7 @@ class Caller:
         self.is_client = is_owner or key is not None or not needs_key
         # This takes one of the caller's connections, which `close` gives back.
         self.is_admitted = is_owner or (self.is_client and quotas.connections.acquire(name, 1))
+        self._salt = salt
         self._quotas = quotas
         self._charged_bytes = 0
 
@@ -137,10 +145,10 @@ class Caller:
     def tenant(self, cache_salt: str = "") -> Tenant:
         """Return the caller's tenant: its key's id, and the salt of its prefix cache.
 
-        Requests share cached prefixes only if their salts are equal. The empty salt is the common
-        cache. A request's own `cache_salt` splits the cache further.
+        Requests share cached prefixes only if their salts are equal. A request's own `cache_salt`
+        splits the caller's cache further.
         """
-        salt = b"" if self.key is None or self.key.shares_cache else self.key.hash
+        salt = self._salt
         if cache_salt:
             salt = hashlib.sha256(salt.ljust(32) + cache_salt.encode(errors="replace")).digest()
         return Tenant(self.name if self.key else "", salt)
@@ -259,7 +267,8 @@ class IdentifyCaller:
             await self._app(scope, throttled_receive, send)
 
     def _identify(self, request: Request) -> Caller:
-        key = self._find_key(request)
+        keys = map(self._daemon.api_keys.find, _list_api_secrets(request))
+        key = next(filter(None, keys), None)
         is_owner = self._sign_in.is_owner(request)
         if key:
             name = key.hash[:16].hex()
@@ -270,21 +279,43 @@ class IdentifyCaller:
             name,
             key,
             self._quotas,
+            salt=self._choose_salt(request, key, is_owner=is_owner),
             is_owner=is_owner,
             needs_key=self._daemon.sharing.needs_key(request),
         )
 
-    def _find_key(self, request: Request) -> ApiKey | None:
-        scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
-        credentials = credentials.strip()
-        if scheme.lower() == "basic":
-            # For clients that know only a name and a password. The password is the key.
-            with suppress(ValueError):
-                credentials = base64.b64decode(credentials).decode().partition(":")[2]
-        elif scheme.lower() != "bearer":
-            credentials = ""
-        for secret in (credentials, request.headers.get("x-api-key", "")):
-            key = self._daemon.api_keys.find(secret) if secret else None
-            if key:
-                return key
-        return None
+    def _choose_salt(self, request: Request, key: ApiKey | None, *, is_owner: bool) -> bytes:
+        """Return the salt of a caller's prefix cache, which is the same after a restart.
+
+        Whoever shares a salt can guess the others' prompts from `cached_tokens`. So a caller with
+        credentials gets the common one only through a key with `--share-cache`.
+        """
+        if key:
+            return COMMON_SALT if key.uses_common_cache else key.hash
+        if is_owner:
+            return _make_salt("owner", self._daemon.settings.name)
+        # A node that needs no key also serves a client whose key or sign-in is no longer valid.
+        # That client still expects privacy, but must not get back into the cache that it had.
+        # Placeholders such as the key "none" are no credentials.
+        rejected = [text for text in _list_api_secrets(request) if text.startswith(SECRET_PREFIX)]
+        rejected += filter(None, map(request.headers.get, (CONTROL_HEADER, PAGE_HEADER)))
+        return _make_salt("rejected", rejected[0]) if rejected else COMMON_SALT
+
+
+def _make_salt(kind: str, text: str) -> bytes:
+    return hashlib.blake2b(
+        text.encode(errors="replace"), digest_size=32, person=kind.encode()
+    ).digest()
+
+
+def _list_api_secrets(request: Request) -> list[str]:
+    """Return what a request offers as its API key, in any of the headers that may carry one."""
+    scheme, _, credentials = request.headers.get("authorization", "").partition(" ")
+    credentials = credentials.strip()
+    if scheme.lower() == "basic":
+        # For clients that know only a name and a password. The password is the key.
+        with suppress(ValueError):
+            credentials = base64.b64decode(credentials).decode().partition(":")[2]
+    elif scheme.lower() != "bearer":
+        credentials = ""
+    return [secret for secret in (credentials, request.headers.get("x-api-key", "")) if secret]

@@ -11,8 +11,8 @@ from msgspec import Meta
 
 from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, ResponseFormatter
 from pxd.api.dialects.completions import TextList, Texts, split_prompts
+from pxd.api.parsing.common_fields import CommonFields
 from pxd.api.parsing.fields import Label, decode_body
-from pxd.api.parsing.keep_alive import KeepAliveFields
 from pxd.models.pooling import normalized
 from pxd.serving.requests.generation import Generation
 from pxd.wire import MAX_CONTEXT, Name
@@ -20,7 +20,7 @@ from pxd.wire import MAX_CONTEXT, Name
 Dimensions = Annotated[int, Meta(ge=1, lt=1 << 31)]
 
 
-class TruncationFields(KeepAliveFields, kw_only=True):
+class TruncationFields(CommonFields, kw_only=True):
     """The names under which clients allow texts that are too long to be truncated."""
 
     truncate: bool | Literal["END", "NONE"] | None = None
@@ -61,7 +61,7 @@ class OllamaEmbedRequest(TruncationFields, kw_only=True):
     dimensions: Dimensions | None = None
 
 
-class LegacyOllamaRequest(KeepAliveFields, kw_only=True):
+class LegacyOllamaRequest(CommonFields, kw_only=True):
     """What older clients of Ollama send, for one text."""
 
     prompt: str
@@ -117,7 +117,9 @@ def _build_request(
     return ApiRequest(
         model=request.model or None,
         prompts=split_prompts(texts, "input"),
-        generation=Generation(embeds=True, max_tokens=1, **generation_fields),
+        generation=Generation(
+            embeds=True, max_tokens=1, cache_salt=request.cache_salt or "", **generation_fields
+        ),
         user=user,
         keep_alive=request.keep_alive_s(),
         supports_unload=not isinstance(request, EmbeddingRequest),

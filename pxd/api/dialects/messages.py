@@ -209,6 +209,7 @@ def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
         constraint=build_json_constraint(output_format.schema) if output_format else None,
         template_options=_template_options(request),
         reasoning_budget=request.reasoning_budget(),
+        cache_salt=request.cache_salt or "",
     )
     parsed = ApiRequest(
         model=request.model or None,

@@ -129,6 +129,7 @@ class OllamaRequest(ThinkingFields, kw_only=True):
             constraint=constraint,
             template_options=self.template_options(options.think),
             reasoning_budget=self.reasoning_budget(),
+            cache_salt=self.cache_salt or "",
             **generation_fields,
         )
         return ApiRequest(

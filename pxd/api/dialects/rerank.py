@@ -81,6 +81,7 @@ def parse_request(
             max_tokens=1,
             truncate=request.get_truncation_length(default=truncates_by_default),
             raw_score=bool(request.raw_scores),
+            cache_salt=request.cache_salt or "",
         ),
         user=request.user or "",
         keep_alive=request.keep_alive_s(),

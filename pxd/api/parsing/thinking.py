@@ -5,8 +5,8 @@ from typing import Annotated, Any
 import msgspec
 from msgspec import Meta
 
+from pxd.api.parsing.common_fields import CommonFields
 from pxd.api.parsing.fields import Label
-from pxd.api.parsing.keep_alive import KeepAliveFields
 from pxd.serving.requests.generation import InvalidRequest
 from pxd.serving.requests.inputs.reasoning_effort import thinking_options
 from pxd.wire import Name
@@ -34,7 +34,7 @@ class ThinkingOptions(msgspec.Struct):
     budget_tokens: Budget | None = None
 
 
-class ThinkingFields(KeepAliveFields, kw_only=True):
+class ThinkingFields(CommonFields, kw_only=True):
     reasoning_effort: str | None = None
     reasoning: ReasoningOptions | None = None
     thinking: ThinkingOptions | None = None

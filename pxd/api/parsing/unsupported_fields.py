@@ -13,7 +13,7 @@ UNSUPPORTED_IF_SET = frozenset(
         *("mcp_servers", "response_format", "tools"),
         # vLLM's
         *("add_special_tokens", "allowed_token_ids", "bad_words", "chat_template", "documents"),
-        *("include_stop_str_in_output", "logits_processors"),
+        *("cache_salt", "include_stop_str_in_output", "logits_processors"),
         *("prompt_embeds", "repetition_detection", "structural_tag", "use_beam_search"),
         *("vllm_xargs", "watermarking"),
         # SGLang's and Parallax's
@@ -26,7 +26,7 @@ UNSUPPORTED_IF_SET = frozenset(
         *("t_max_predict_ms", "template", "xtc_probability"),
     )
 )
-"""Fields that would change the output, unless they are false, 0 or empty."""
+"""Fields that would change the output or its privacy, unless they are false, 0 or empty."""
 
 HARMLESS_VALUES: dict[str, tuple[Any, ...]] = {
     "best_of": (1,),

@@ -14,7 +14,6 @@ from typing import Annotated, NoReturn
 import msgspec
 import typer
 
-from pxd.api_types.operations import SharingStatus
 from pxd.api_types.status import ModelView
 from pxd.cli import progress
 from pxd.cli.find_daemon import DaemonAddress, NoDaemon, configured_data_dir, find_daemon
@@ -100,9 +99,7 @@ def launch(
     program = _find_program(name)
     if will_start and program is None:
         raise CommandError(f"{agent.title} is not installed; install it with `{agent.install}`")
-    key = os.environ.get("PXD_API_KEY") or _request_api_key(
-        Client(node, data_dir), will_start=will_start
-    )
+    key = os.environ.get("PXD_API_KEY") or _request_api_key(Client(node, data_dir))
     client = Client(node, data_dir, key)
     daemon = find_daemon(node, data_dir)
     model_id = _choose_model(client, model)
@@ -222,18 +219,16 @@ def _find_program(name: str) -> str | None:
     )
 
 
-def _request_api_key(client: Client, *, will_start: bool) -> str:
+def _request_api_key(client: Client) -> str:
     """Return an API key for the agent, or the placeholder `NO_KEY`.
 
-    An agent that will start now gets a key even if none is needed yet, so that it keeps working
-    after a later `pxd share`.
+    The agent gets a key even if the node asks for none. That keeps its prompt cache private, and
+    the agent keeps working after a later `pxd share`.
     """
     try:
-        if will_start or client.control("sharing", SharingStatus).needs_key:
-            return client.control("api-keys/launch", dict[str, str], {})["key"]
+        return client.control("api-keys/launch", dict[str, str], {})["key"]
     except NoDaemon:
-        pass  # It is not this user's node. The next request says what is missing.
-    return NO_KEY
+        return NO_KEY  # It is not this user's node. The next request says what is missing.
 
 
 def _choose_model(client: Client, requested: str | None) -> str:

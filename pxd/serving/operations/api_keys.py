@@ -15,7 +15,7 @@ import msgspec
 import trio
 
 from pxd.api_types.operations import ApiKeyView, NewApiKey, RevokedApiKey
-from pxd.cluster.api_keys import LAUNCH_PREFIX, MAX_API_KEYS, ApiKey, hash_secret
+from pxd.cluster.api_keys import LAUNCH_PREFIX, MAX_API_KEYS, SECRET_PREFIX, ApiKey, hash_secret
 from pxd.cluster.replicated import next_stamp
 from pxd.identity import write_private
 from pxd.p2p.network import Method, Network, NetworkError
@@ -105,8 +105,12 @@ class ApiKeys:
         and 0, the key sets no limits of its own.
 
         Raises:
-            AccessError: The name is taken, the table is full, or the key cannot be stored.
+            AccessError: The name is taken or reserved, the table is full, or the key cannot be
+                stored.
         """
+        if shares_cache and name.startswith(LAUNCH_PREFIX):
+            message = f"a key whose name begins with {LAUNCH_PREFIX!r} cannot share its cache"
+            raise AccessError("reserved", f"{message}; choose another name")
         now = self._cluster.now()
         table = self._replicated_state.api_keys
         if any(key.name == name for key in table.valid_keys(now)):
@@ -117,7 +121,7 @@ class ApiKeys:
         if would_be_evicted := table.key_evicted_next(now):
             message = f"the cluster is at its limit of {MAX_API_KEYS} keys"
             raise AccessError("full", f"{message}: revoke {would_be_evicted.name!r} first")
-        secret = f"pxd-{secrets.token_urlsafe(32)}"
+        secret = f"{SECRET_PREFIX}{secrets.token_urlsafe(32)}"
         key = ApiKey(
             revoked=False,
             created=next_stamp(now, table.entries),
@@ -146,9 +150,7 @@ class ApiKeys:
                 valid = self._replicated_state.api_keys.valid_keys(self._cluster.now())
                 if any(key.name == name for key in valid):
                     name += f"-{secrets.token_hex(2)}"
-                created = await self.create(
-                    name, expires_in=None, models=(), parallel=0, shares_cache=True
-                )
+                created = await self.create(name, expires_in=None, models=(), parallel=0)
                 await trio.to_thread.run_sync(write_private, path, created.key.encode())
             except OSError as error:
                 message = f"cannot save a key in {path}: {error.strerror or error}"
@@ -195,7 +197,7 @@ class ApiKeys:
                 expires=key.expires or None,
                 models=key.models,
                 parallel=key.parallel or None,
-                shares_cache=key.shares_cache,
+                shares_cache=key.uses_common_cache,
                 no_load=key.no_load,
                 requests=requests[key.hash],
                 tokens=tokens[key.hash],

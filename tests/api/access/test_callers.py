@@ -258,21 +258,6 @@ def test_logprobs_count_toward_the_memory_share_unless_streamed(
         assert (response.status_code, "error" in response.text) == (status, not stream)
 
 
-def test_keys_get_separate_cache_salts_unless_shares_cache_is_set(server: LiveServer) -> None:
-    def key(name: str, *, shares: bool) -> str:
-        body = {"name": name, "shares_cache": shares}
-        url = f"{server.url}/cluster/api-keys/create"
-        return httpx.post(url, headers=OWNER, json=body).json()["key"]
-
-    apart = [key("guest", shares=False), key("laura", shares=False)]
-    for each in (*apart, key("anna", shares=True), key("ben", shares=True), "none"):
-        chat(server, each)
-    chat(server, apart[0], cache_salt="x")
-    chat(server, apart[1], cache_salt="x")
-    salts = [tenant.cache_salt for tenant in server.daemon.ingress.tenants]
-    assert [salts.index(salt) for salt in salts] == [0, 1, 2, 2, 2, 5, 6]
-
-
 def test_stored_responses_are_private_and_size_limited_per_key(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:

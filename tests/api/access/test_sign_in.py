@@ -10,23 +10,8 @@ from starlette.requests import Request
 
 from pxd.api.access.sign_in import LINK_S, SESSION_S, SignIn
 from pxd.api.errors import ApiError
+from tests.api.access.browser import enter, link
 from tests.api.fakes import TICKET, TOKEN, FakeDaemon, LiveServer, live_server
-
-PAGE = {"accept": "text/html"}
-
-
-def link(server: LiveServer) -> str:
-    headers = {"X-Pxd-Control": TOKEN}
-    answer = httpx.post(f"{server.url}/cluster/sign-in", json={}, headers=headers)
-    return server.url + answer.json()["path"]
-
-
-def enter(url: str) -> tuple[httpx.Client, httpx.Response]:
-    """A browser that opened the link, which sends the page's key from then on."""
-    browser = httpx.Client(headers=PAGE)
-    answer = browser.get(url)
-    browser.headers["X-Pxd-Page"] = answer.headers.get("location", "").partition("=")[2]
-    return browser, answer
 
 
 def test_sign_in_link_works_once_and_reuse_revokes_the_session(server: LiveServer) -> None:

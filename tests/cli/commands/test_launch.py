@@ -45,7 +45,7 @@ def test_launch_passes_arguments_and_a_key_that_works_after_pxd_share(
         settings = json.loads(pxd("launch", "codex", "--json", *options).stdout)
         return str(settings["env"]["PXD_API_KEY"])
 
-    assert printed() == "none"
+    assert printed() == key
     assert "Every client needs a key" in pxd("share", "--url", "https://anna.example").stdout
     assert printed() == printed("--node", node.url) == key
     assert httpx.get(f"{node.url}/v1/models", headers={"x-api-key": key}).status_code == 200

@@ -1,4 +1,4 @@
-"""Reads for how long a request wants its model to stay loaded. All dialects do it alike."""
+"""Reads the fields that every inference route takes, whatever its dialect."""
 
 import math
 from typing import Annotated
@@ -8,13 +8,16 @@ import msgspec
 from pxd.serving.requests.generation import InvalidRequest
 from pxd.settings import MAX_KEEP_ALIVE_S
 from pxd.units import parse_signed_duration
+from pxd.wire import Name
 
 
-class KeepAliveFields(msgspec.Struct, kw_only=True):
+class CommonFields(msgspec.Struct, kw_only=True):
     keep_alive: float | Annotated[str, msgspec.Meta(max_length=64)] | None = None
     """Ollama's field: seconds, or a duration such as "10m". A negative value means no limit."""
     ttl: float | None = None
     """LM Studio's field, in seconds."""
+    cache_salt: Name | None = None
+    """vLLM's field. Only requests with the same salt share cached prompts."""
 
     def keep_alive_s(self) -> float | None:
         """Return how many seconds to keep the model loaded, or None if the request does not say.
