@@ -24,6 +24,7 @@ from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.settings_fit import format_undo
 from pxd.serving.model_manager.unsplittable import explain_unsplittable
 from pxd.serving.operations.replicated_state import ReplicatedState
+from pxd.serving.requests.find_model import is_preparing_model
 from pxd.serving.status.layouts import describe_loaded_layouts
 from pxd.store.core.names import active_aliases, resolve_alias
 from pxd.wire import ModelOptions
@@ -183,6 +184,12 @@ class SettingsManager:
         known = self.table.sources
         with_settings = {name: name for name in (*table.models, *table.alias_targets.values())}
         name = match_model_name(self.resolve(requested_name), with_settings | known)
+        if name is None and is_preparing_model(self._cluster):
+            raise ChoiceError(
+                "not_settled",
+                f"{requested_name!r} is not among the models yet, but one is still being prepared; "
+                "`pxd status` shows its progress. Try again when it is done",
+            )
         if name is None:
             advice = unknown_model_advice(requested_name, known, self._cluster.usual().nodes)
             raise ChoiceError("unknown_model", f"there is no model {requested_name!r}.{advice}")

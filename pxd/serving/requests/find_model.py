@@ -49,7 +49,7 @@ def find_model(
     if requested_name is None:
         if default := default_model(cluster, capability, may_load=may_load):
             return default
-        raise _preparing_error() if _is_preparing(cluster) else _no_default_error(capability)
+        raise _preparing_error() if is_preparing_model(cluster) else _no_default_error(capability)
 
     return _resolve_name(cluster, cluster.plan, requested_name)
 
@@ -76,7 +76,7 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
         return name
 
     # The model cannot be used now. Find out why.
-    if not pinned_or_planned and _is_preparing(cluster):
+    if not pinned_or_planned and is_preparing_model(cluster):
         raise _preparing_error()
     if name is not None and any(model.name == name and model.is_outdated for model in stored):
         raise CannotLoad(
@@ -130,7 +130,7 @@ def default_model(
 
     names_by_preference = [cluster.model_settings.alias_targets.get(DEFAULT_ALIAS, ""), *pinned]
     # While the owner's model is being prepared, requests wait for it instead of taking another.
-    if not _is_preparing(cluster):
+    if not is_preparing_model(cluster):
         others = _sort_by_recent_use(usable | fully_stored, uses)
         if capability == "completion" and may_load:
             others = sorted([cluster.last_used.name, *others], key=lambda name: name == DEMO_MODEL)
@@ -171,7 +171,7 @@ def make_unknown_model_error(
     return UnknownModel(f"there is no model {name!r} here.{advice}")
 
 
-def _is_preparing(cluster: Cluster) -> bool:
+def is_preparing_model(cluster: Cluster) -> bool:
     """Whether a node is getting the files of a model that it is about to pin."""
     return any(record.prepares_model for record in cluster.live_records())
 

@@ -67,6 +67,13 @@ def test_set_with_invalid_input_fails_and_changes_no_setting(
     assert table.entries == table.aliases == ()
 
 
+def test_set_during_an_import_says_that_a_model_is_being_prepared(server: LiveServer) -> None:
+    server.daemon.replicated_state.view.update(prepares_model=True)
+    done = pxd("set", "new", "--top-k", "1")
+    assert (done.exit_code > 0, "still being prepared" in done.stderr) == (True, True), done.stderr
+    assert pxd("set", "demo", "--top-k", "1").exit_code == 0
+
+
 def test_alias_neither_extends_api_key_access_nor_shadows_a_model(server: LiveServer) -> None:
     pxd("set", "demo", "--alias", "coder")
     key = json.loads(pxd("key", "create", "guest", "--models", "coder", "--json").stdout)["key"]
