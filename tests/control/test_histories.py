@@ -1,13 +1,28 @@
 """The rules of `reconcile` hold in random histories, and it comes to rest.
 
 `python -m tests.control.histories 3000` runs more seeds, at about a second each.
-Of the next 3,000, these fail: 3118, 3523, 3967, 4043, 4567, 4813, 5088, 5478, 5494 and 5679.
 """
 
 import pytest
 
 from tests.control import histories
 from tests.support.markers import extended_except
+
+KNOWN_FAILURES = {
+    3118: "a partition heals, and an absent pin takes its memory from a running request",
+    3523: "a model on demand moves to a faster machine during a request, and displaces another",
+    3967: "a switch to a model that fails never ends, so the old pins lend no context",
+    4043: "a duplicate from a partition resumes as a replica that no queue asks for",
+    4567: "a pin moves, and evicts a model that would fit beside it",
+    4813: "a partition heals, and the returning side's outdated placement moves a request",
+    5088: "one of two pins gives up its lost context only after two hours",
+    5478: "a pin moves to a faster machine, and evicts a model that would fit beside it",
+    5494: "a partition heals, and the returning side's outdated placement stops a request",
+    5679: "a model that is being evicted is said to lack the context that it has lent",
+}
+"""The seeds below 6,000 that fail, each with its reason. All have several models. Such a seed is
+worth a further rule only if a request hangs, a plan is invalid, or a cluster with one model is
+affected."""
 
 
 @pytest.mark.slow
@@ -28,4 +43,16 @@ def test_reconcile_invariants_hold_in_random_histories(first: int) -> None:
     ],
 )
 def test_reconcile_invariants_hold_in_histories_that_once_failed(seed: int) -> None:
+    histories.run(seed)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(seed, marks=pytest.mark.xfail(reason=why, raises=AssertionError, strict=True))
+        for seed, why in KNOWN_FAILURES.items()
+    ],
+)
+def test_reconcile_invariants_in_histories_that_are_known_to_fail(seed: int) -> None:
     histories.run(seed)
