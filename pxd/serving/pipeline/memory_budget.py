@@ -8,8 +8,11 @@ from pxd.cluster.plans import ModelPlan, StagePlan
 from pxd.executors.protocol import (
     CacheTarget,
 )
+from pxd.planning.cost.llama_cpp_cache import bare_layer_sizes
+from pxd.planning.cost.llama_cpp_pool import max_num_checkpoints
 from pxd.planning.model import make_device_id
 from pxd.planning.working_memory import working_bytes_on
+from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 
 
@@ -49,6 +52,28 @@ def get_kv_cache_target(host: StageContext, model: ModelPlan, stage: StagePlan) 
         host_bytes=_get_unreserved_ram_bytes(host) // num_stages,
         layout=stage.layout,
     )
+
+
+def get_bytes_to_double_checkpoints(
+    host: StageContext, assignment: Assignment, built: Capabilities
+) -> int | None:
+    """Return how much more `CacheTarget.host_bytes` gives a fixed cache twice its checkpoints.
+
+    Returns None if no amount does: the cache has enough, or its device has no memory of its own.
+    """
+    stage = assignment.stage
+    devices = host.cluster.record.devices
+    has_vram = stage.device < len(devices) and devices[stage.device].has_own_memory
+    if not has_vram or not built.host_checkpoints:
+        return None
+    sizes = bare_layer_sizes(assignment.model.spec.cost)
+    layers = slice(stage.start, stage.end)
+    checkpoint_bytes = sum(sizes.state_bytes[layers])
+    if not sizes.is_paged:
+        checkpoint_bytes += built.kv_tokens * sum(sizes.kv_bytes_per_token[layers])
+    if not checkpoint_bytes or 2 * built.host_checkpoints > max_num_checkpoints(checkpoint_bytes):
+        return None
+    return built.host_checkpoints * checkpoint_bytes
 
 
 def _get_unreserved_ram_bytes(host: StageContext) -> int:
