@@ -35,6 +35,14 @@ class Timers:
         """Note that a condition holds; return whether it has for so long."""
         return self.is_past(self.keep_running(condition) + seconds)
 
+    def is_counting_down(self, condition: Hashable, seconds: float) -> bool:
+        """Whether an earlier call started a timer less than `seconds` ago. If so, it runs on."""
+        started_at = self._previous_start_times.get(condition)
+        if started_at is None or self.is_past(started_at + seconds):
+            return False
+        self.keep_running(condition)
+        return True
+
     def is_past(self, time: float) -> bool:
         """Return whether `time` has come. If not, ask to be woken up by then."""
         if self.now < time:

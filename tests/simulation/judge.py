@@ -12,6 +12,7 @@ import traceback
 from collections import Counter, defaultdict
 from collections.abc import Collection
 from dataclasses import dataclass, field
+from itertools import combinations
 
 from pxd.api_types.status import ClusterStatus, ModelView
 from pxd.control.inputs import inputs_from_records
@@ -53,6 +54,8 @@ RETRY_PAUSES_S = (60, 300, 900, 3600)
 MAX_FAILED_ATTEMPTS = 3
 NAMES_FAILURE = r"acme/\w+ (crashed|produces NaN|lost its engine) on \w+ \(layers? "
 BLAMES_MEMORY = r"memory|does not fit|no room"
+BUSY_S = 5
+"""How long a model counts as busy after its last answer."""
 
 
 @dataclass(eq=False)
@@ -90,6 +93,7 @@ class Service:
     kv_tokens: int
     batch: int
     max_requests: int
+    checkpoints: int
     is_called_worse: bool
     is_latest: bool
     pinned: list[str]
@@ -316,6 +320,23 @@ class Judge(logging.Handler):
     def _list_places(self) -> list[str]:
         return [stage.place for stage in self._list_stages()]
 
+    def _had_reason_to_move(self) -> bool:
+        """An idle model is no reason to cut the main one anew, unless the two are used in turn."""
+        mains = [request for request in self._all_requests if request.model == MAIN]
+        others = [request for request in self._all_requests if request.model != MAIN]
+        was_busy = any(
+            other.began_at <= main.ended_at and main.began_at <= other.ended_at + BUSY_S
+            for other in others
+            for main in mains
+        )
+        were_used_in_turn = any(
+            first.began_at < main.began_at < second.began_at < main.ended_at + KEEP_ALIVE_S
+            for first, second in combinations(others, 2)
+            if first.model == second.model
+            for main in mains
+        )
+        return bool(self._disturbances) or was_busy or were_used_in_turn
+
     def _judge_rereads(self, text: str) -> None:
         """KV is lost only by a move or new files, or as far as it is ahead of its copy on disk."""
         self.counts["tokens read again"] += self._num_reread
@@ -329,7 +350,7 @@ class Judge(logging.Handler):
             and self._count_absence_s(since_s + NOTICE_S) > KEEP_ALIVE_S - NOTICE_S
         )
         is_explained = (
-            self._moved_at > self._answered_at
+            (self._moved_at > self._answered_at and self._had_reason_to_move())
             or not self._before
             or self._has_seen(("update",), since_s + NAP_S)
             or self._has_seen(FAULTS, since_s)
@@ -688,6 +709,7 @@ class Judge(logging.Handler):
             kv_tokens=min(stage.built.kv_tokens for stage in stages),
             batch=min(stage.built.batch for stage in stages),
             max_requests=min(stage.built.max_requests for stage in stages),
+            checkpoints=min(stage.built.host_checkpoints for stage in stages),
             is_called_worse=bool(main.degraded),
             is_latest=_is_answer_of(self._models.weights[MAIN][-1], request),
             pinned=[model.name for model in status.models if not model.on_demand],
@@ -729,6 +751,9 @@ class Judge(logging.Handler):
             and is_layout_smaller
             and self._scenario.gguf
             and not may_lend,
+            "checkpoints-not-back": after.places == before.places
+            and 2 * after.checkpoints < before.checkpoints
+            and self._world.now > self._loaded_at + IDLE_MOVE_S,
             "speed-not-back": after.workload_s > MAX_SLOWDOWN * before.workload_s,
             "still-called-worse": after.is_called_worse,
             "models-differ": (after.pinned, after.stored) != (before.pinned, before.stored),
