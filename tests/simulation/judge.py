@@ -724,6 +724,8 @@ class Judge(logging.Handler):
         before = self._before
         is_accepted = not self._is_context_promised() and service.places != before.places
         has_context = service.kv_tokens >= min(before.kv_tokens, before.context, AGENT_CONTEXT)
+        # A model on demand gets back what it has lent only once a request needs it.
+        has_context |= not self._scenario.pinned and self._was_asked(math.inf, for_main=False)
         is_known = (service.is_called_worse and has_context) or is_accepted
         return is_known and service.workload_s < 2 * MAX_SLOWDOWN * before.workload_s
 
