@@ -1,8 +1,9 @@
 """Lets a model on demand return to the placement that holds its conversation (rule 5 of README.md).
 
 Each stage saves the KV of its own layers. If a model is cut differently to fit beside another one,
-none of that KV fits, and an agent waits minutes while its conversation is read again. An idle model
-that is in the way reloads in seconds, so it is cheaper to evict that one.
+none of that KV fits, and an agent waits minutes while its conversation is read again. A smaller
+model that is idle reloads in seconds, so it is cheaper to evict that one. A larger one stays: it
+may be an agent's, which is idle only while a tool runs.
 
 This module only holds the model to its placement. `residency.py` then finds that the idle model
 does not fit beside it, and evicts it by the usual rules.
@@ -51,7 +52,7 @@ def hold_to_conversation(
 
     Returns:
         None if the model is to be planned as usual: it waits for no memory, has no such placement,
-        or could not serve there even without the idle models.
+        or could not serve there even without the smaller idle models.
     """
     name = variants[0].model.name
     use = snapshot.usage_of(name)
@@ -72,7 +73,9 @@ def hold_to_conversation(
     contexts = {name: max(use.context_needed, preferred.context)}
     for other in others:
         other_use = snapshot.usage_of(other)
-        if other not in stopped and (other_use.is_busy or other in recently_evicted):
+        is_smaller = sum(all_requests[other].model.spec.cost.layer_bytes) < preferred.weight_bytes
+        may_evict = is_smaller and not other_use.is_busy and other not in recently_evicted
+        if not may_evict and other not in stopped:
             contexts[other] = other_use.context_needed
     if not FitPlanner({**all_requests, name: held}, snapshot, timers).fits(contexts):
         return None

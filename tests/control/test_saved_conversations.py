@@ -19,10 +19,7 @@ class TightHousehold(Household):
 
     def record(self, name: str, **changes: object) -> None:
         if heads := changes.get("heads"):
-            changes["heads"] = tuple(
-                replace(head, held_tokens=self.held_tokens if head.model == "red" else 0)
-                for head in heads
-            )
+            changes["heads"] = tuple(replace(head, held_tokens=self.held_tokens) for head in heads)
         super().record(name, **changes)
 
     async def ask_red(self) -> object:
@@ -74,3 +71,12 @@ async def test_models_that_alternate_stop_evicting_each_other(clock: MockClock) 
             await house.request("one")
             await trio.sleep(30)
         assert house.loads == {"red": 3, "one": 2}
+
+
+async def test_small_models_conversation_does_not_evict_a_larger_model(clock: MockClock) -> None:
+    async with TightHousehold(2000).running() as house:
+        await house.request("two")  # Unlike `one`, it can be split to fit beside `red`.
+        await trio.sleep(IDLE_S + 10)
+        await house.ask_red()
+        await house.request("two")
+        assert house.loaded() == {"red", "two"}
