@@ -30,6 +30,8 @@ from pxd.settings import Settings
 
 class Daemon(Protocol):
     settings: Settings
+    node_id: str
+    """The id of this node. Unlike its name, it is unique and does not change."""
     api_keys: ApiKeys
     """The keys of clients."""
     sharing: Sharing

@@ -488,6 +488,7 @@ class FakeDaemon:
         self.settings = Settings(
             **{"data_dir": Path("/nonexistent/fake"), "name": "anna"} | settings
         )
+        self.node_id = PEERS["anna"]
         self.sharing = Sharing(self.settings)
         self.replicated_state = FakeReplicatedState()
         self.api_keys = ApiKeys(MemoryHub().network("anna"), view("anna"), self.replicated_state)

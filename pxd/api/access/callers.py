@@ -293,7 +293,7 @@ class IdentifyCaller:
         if key:
             return COMMON_SALT if key.uses_common_cache else key.hash
         if is_owner:
-            return _make_salt("owner", self._daemon.settings.name)
+            return _make_salt("owner", self._daemon.node_id)
         # A node that needs no key also serves a client whose key or sign-in is no longer valid.
         # That client still expects privacy, but must not get back into the cache that it had.
         # Placeholders such as the key "none" are no credentials.

@@ -12,7 +12,7 @@ from pxd.api.app import DIALECTS
 from pxd.cluster.api_keys import ApiKeyTable
 from tests.api.access.browser import enter, link
 from tests.api.access.key_requests import CHAT, make
-from tests.api.fakes import TOKEN, LiveServer, live_server
+from tests.api.fakes import TOKEN, FakeDaemon, LiveServer, live_server
 
 OWNER = {"X-Pxd-Control": TOKEN}
 ROUTES = [
@@ -87,9 +87,13 @@ def test_revoked_key_reaches_neither_its_old_cache_nor_the_common_one(server: Li
     assert salt_of(server, headers) not in (before, salt_of(server, {}))
 
 
-def test_owner_keeps_the_salt_across_a_restart(server: LiveServer) -> None:
-    with live_server() as restarted:
+def test_owners_salt_depends_on_the_machine_but_not_on_its_name(server: LiveServer) -> None:
+    with live_server(FakeDaemon(name="renamed")) as restarted:
         assert salt_of(restarted, OWNER) == salt_of(server, OWNER)
+    namesake = FakeDaemon()
+    namesake.node_id = "another"
+    with live_server(namesake) as other:
+        assert salt_of(other, OWNER) != salt_of(server, OWNER)
 
 
 def test_launch_key_of_an_earlier_version_is_private(server: LiveServer) -> None:
