@@ -58,6 +58,10 @@ HELP = build_help(
 
 _INSTALL_DIRS = ("~/.local/bin", "~/.claude/local", "~/.opencode/bin")
 """Where the agents' installers put them, often without a change of PATH."""
+_NO_KEY_WARNING = (
+    "This pxd is not yours, so the agent gets no API key, and other clients without one can work "
+    "out its prompts. Ask the owner to run `pxd key create`, and set PXD_API_KEY to that key."
+)
 _TLS_WARNING = (
     "The agent must trust the machine's certificate for {url}. If it was issued for a different "
     "host name, pass that name to --node and set PXD_API_KEY."
@@ -121,6 +125,8 @@ def launch(
     recipe = msgspec.structs.replace(recipe, command=[*recipe.command, *target.arguments])
 
     warnings = _collect_warnings(name, model_id, loaded, daemon)
+    if key == NO_KEY:
+        warnings.append(_NO_KEY_WARNING)
     if name == "qwen":
         recipe = _keep_qwen_system_files(recipe, warnings)
     if recipe.option_since_2 and (will_start or as_json):

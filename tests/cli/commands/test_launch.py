@@ -54,6 +54,14 @@ def test_launch_passes_arguments_and_a_key_that_works_after_pxd_share(
     assert "not shared" in pxd("share", "--off").stdout
 
 
+def test_launch_warns_if_it_cannot_get_a_key_that_keeps_the_cache_private(node: LiveServer) -> None:
+    assert "PXD_API_KEY to that key" not in pxd("launch", "codex", "--json").stdout
+    with live_server() as foreign:
+        settings = json.loads(pxd("launch", "codex", "--json", "--node", foreign.url).stdout)
+    assert settings["env"]["PXD_API_KEY"] == "none"
+    assert "PXD_API_KEY to that key" in settings["warnings"][-1]
+
+
 @pytest.mark.parametrize(
     ("version", "arguments"),
     [("1.19.5", "run\n"), ("opencode v2.1.5", "--standalone run policies\n")],
