@@ -27,6 +27,7 @@ jobs:
       # scripts/check sglang needs 25 GB of disk.
       - run: sudo rm -rf /usr/local/lib/android /usr/share/dotnet /opt/ghc
       - run: scripts/check sglang
+      - run: scripts/check architectures sglang
       - name: every extra resolves on every platform
         run: |
           for extra in torch vlm test dev; do scripts/install --dry-run=macos $extra; done

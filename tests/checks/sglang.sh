@@ -1,7 +1,7 @@
 # shellcheck shell=bash
-# Test the SGLang executor without a GPU: set up .venv-sglang with SGLang, then run the contract tests
-# of executors and SGLang's own, on a CPU with stand-ins for its CUDA kernels.
-# Downloads 4.3 GB and takes 10 GB of disk, so it is no part of scripts/test. One test also fetches SmolLM2-135M.
+# Prepare this shell to run the SGLang executor without a GPU: set up and activate .venv-sglang, and
+# make SGLang compute on a CPU, with stand-ins for its CUDA kernels. scripts/check sources this file.
+# Downloads 4.3 GB and takes 10 GB of disk, so it is no part of scripts/test. `scripts/check sglang` also fetches SmolLM2-135M.
 
 needed_gb=25
 free_gb=$(df --output=avail -BG . | tail -1 | tr -dc 0-9)
@@ -23,6 +23,3 @@ export TRITON_INTERPRET=1 TORCH_COMPILE_DISABLE=1 OMP_NUM_THREADS=1
 export START_COLD=1
 # The stand-in kernels shadow the real ones.
 export PYTHONPATH="$PWD/tests/sglang/cpu_kernels${PYTHONPATH:+:$PYTHONPATH}"
-
-# The contract's tests of other executors belong to scripts/test.
-exec python -m pytest tests/sglang tests/executors/contract -m "" -k sglang "$@"

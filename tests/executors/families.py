@@ -6,7 +6,7 @@ kinds of layers are those of the real models.
 
 import copy
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
@@ -121,9 +121,18 @@ def _split_experts(file: Path) -> None:
 
 
 class Reference:
-    """Saves a random model in `path` as its makers would, and keeps transformers' model of it."""
+    """Saves a random model in `path` as its makers would, and keeps transformers' model of it.
 
-    def __init__(self, family: Family, path: Path, executor: str = "mlx") -> None:
+    `adjust` may first change each parameter in place.
+    """
+
+    def __init__(
+        self,
+        family: Family,
+        path: Path,
+        executor: str = "mlx",
+        adjust: Callable[[str, torch.Tensor], None] = lambda *_: None,
+    ) -> None:
         config = copy.deepcopy((CONFIGS | MLX_VLM_ONLY)[family.architecture])
         common = {"max_position_embeddings": 131072, "pad_token_id": 0}
         config.get("text_config", config).update(common | family.changes)
@@ -133,9 +142,10 @@ class Reference:
         model = auto_class(made).from_config(made, dtype=torch.float32).eval().requires_grad_(False)
         for name, parameter in model.named_parameters():
             parameter.add_(0.1 * torch.randn_like(parameter))
-            if family.architecture == "gemma4" and "k_norm" in name:
+            if family.architecture.startswith("gemma4") and "k_norm" in name:
                 # Nothing else scales its attention, and rounding would then choose other experts.
                 parameter.mul_(0.25)
+            adjust(name, parameter)
         for name, table in model.named_buffers():
             if name.endswith("tid2eid"):  # the experts of each token
                 scores = torch.rand(len(table), made.n_routed_experts)
@@ -148,6 +158,7 @@ class Reference:
         if family.architecture == "gpt_oss" and executor == "mlx":
             _split_experts(path / "model.safetensors")
         self.path, self._model = path, model
+        self.saved_config = saved  # as transformers 5 writes it, without the makers' older names
         self._known: dict[tuple[int, ...], NDArray[np.float32]] = {}
 
     def logprobs(self, prompt: Sequence[int], output: Sequence[int]) -> NDArray[np.float32]:

@@ -64,6 +64,8 @@ def check(path: Path, kinds: str) -> None:
         ("qwen3_5_moe", "sglang"),
         ("qwen3_5_moe", "sglang,torch,sglang"),
         ("mistral3", "sglang,sglang,sglang"),
+        ("gemma4", "sglang,sglang,sglang"),
+        ("gemma4_moe", "sglang,torch,sglang"),
     ],
 )
 def test_image_requests_match_transformers_in_all_scheduling_cases(

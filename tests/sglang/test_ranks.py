@@ -19,8 +19,9 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests.e2e.daemons import DEADLINE_S, Daemon, serving_on
 from tests.executors.families import FAMILIES, LAYERS, Family
 from tests.executors.family_matrix import TOLERANCE, cases, difference, text
-from tests.sglang.family_cases import KV_BYTES, OTHERS, loaded, make_reference
+from tests.sglang.family_cases import KV_BYTES, loaded, make_reference
 from tests.sglang.remote import opened
+from tests.sglang.tiny_architectures import TINY_MODELS, get_tiny_models
 from tests.support.processes import wait_ended, with_argument
 
 PROMPTS = [text(0, 70), text(1, 5)]
@@ -31,6 +32,9 @@ PROMPTS = [text(0, 70), text(1, 5)]
     [
         pytest.param(FAMILIES["Qwen3"], (), ["sglang"], id="alone"),
         pytest.param(FAMILIES["Qwen3.5, 3.6 MoE"], (3,), ["mlx", "sglang"], id="hybrid after MLX"),
+        pytest.param(Family("qwen3_next"), (3,), ["sglang"], id="Qwen3-Next in two stages"),
+        pytest.param(TINY_MODELS["deepseek_v2"][0], (3,), ["sglang"], id="DeepSeek V2 in two"),
+        pytest.param(get_tiny_models("gemma4_text")[1], (3,), ["sglang"], id="Gemma 4 MoE in two"),
     ],
 )
 def test_two_tp_ranks_generate_same_tokens_as_one_rank(
@@ -52,7 +56,7 @@ def test_two_tp_ranks_generate_same_tokens_as_one_rank(
     [
         pytest.param(Family("qwen3", {"num_key_value_heads": 1}), id="one KV head"),
         pytest.param(FAMILIES["gpt-oss"], id="gpt-oss"),
-        pytest.param(OTHERS["deepseek_v3"], id="DeepSeek"),
+        pytest.param(FAMILIES["DeepSeek V3, Kimi K2"], id="DeepSeek"),
     ],
 )
 def test_two_ranks_match_transformers_and_the_planned_kv(family: Family, tmp_path: Path) -> None:

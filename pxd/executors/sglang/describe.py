@@ -1,7 +1,7 @@
 """Describes a model for planning, with the sizes that it has on SGLang, which is not imported.
 
-Sizes follow from transformers' configuration. A layer has either KV for each token, or, with linear
-attention, state of a fixed size.
+Sizes follow from transformers' configuration. A layer has either KV for each token, or state of a
+fixed size: that of linear attention, or the ring of a sliding window.
 """
 
 import math
@@ -13,13 +13,14 @@ import msgspec
 import torch
 
 from pxd.executors.loading.model_files import build_description, find_context_length, open_files
-from pxd.executors.protocol import ModelDescription
+from pxd.executors.protocol import ModelDescription, ModelRefused
 from pxd.executors.sglang.architectures import read_config
 from pxd.executors.sglang.images import get_supported_vision
 from pxd.executors.sglang.required_release import check_version
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.repack import pop_quantization
 from pxd.models.describe import ModelFiles
+from pxd.models.families.table import family_of
 from pxd.models.formats.quant_config import QuantConfig
 from pxd.planning.model import Sharding
 from pxd.units import cdiv
@@ -58,21 +59,13 @@ def describe_supported_model(path: Path, model_files: ModelFiles) -> ModelDescri
     quantization = pop_quantization(config)
     text_config = config.get_text_config()
     itemsize = getattr(torch, model_files.dtype).itemsize
-    # Without `layer_types`, no layer has linear attention.
-    layer_types = getattr(text_config, "layer_types", None) or [""] * model_files.layers
-    linear_layers = [kind == "linear_attention" for kind in layer_types]
+    caches = [_size_cache(text_config, layer, itemsize) for layer in range(model_files.layers)]
     description = build_description(
         model_files,
         hidden_size=text_config.hidden_size,
         context=model_files.context or find_context_length(text_config),
-        kv_bytes_per_token=tuple(
-            0 if is_linear else _count_kv_elements(text_config) * itemsize
-            for is_linear in linear_layers
-        ),
-        state_bytes=tuple(
-            _count_state_bytes(text_config, itemsize) if is_linear else 0
-            for is_linear in linear_layers
-        ),
+        kv_bytes_per_token=tuple(token_bytes for token_bytes, _ in caches),
+        state_bytes=tuple(state_bytes for _, state_bytes in caches),
         splits=tuple(range(1, model_files.layers)),
     )
     padding_factor = 1.0
@@ -101,11 +94,15 @@ def _describe_sharding(
         # The longer side of an FP8 block, or the group of GPTQ and AWQ; 1 if neither is known.
         columns_per_scale = max(quantization.block or (quantization.group_size, 1))
     # Latent KV (MLA) has no heads to divide. A count of 0 does not constrain the gcd below.
-    kv_heads = 0 if is_latent else text_config.num_key_value_heads
+    # Gemma 4's layers with windows have more KV heads than the others, and theirs are not copied.
+    kv_heads, *larger_kv_heads = sorted(
+        {0 if is_latent else layer.num_key_value_heads for layer in text_config.per_layer_config}
+    )
     # With more ranks than KV heads, SGLang copies these. One number must divide the other.
     # So 2 KV heads do not limit a stage to 2 ranks: they count as `MAX_GPUS` heads.
     can_copy_kv_heads = kv_heads > 0 and MAX_GPUS % kv_heads == 0
     head_counts = [text_config.num_attention_heads, MAX_GPUS if can_copy_kv_heads else kv_heads]
+    head_counts += larger_kv_heads
     head_counts += [
         getattr(text_config, f"linear_num_{kind}_heads", 0) for kind in ("key", "value")
     ]
@@ -139,6 +136,19 @@ def _count_replicated_bytes(
     return replicated_bytes
 
 
+def _size_cache(text_config: Any, layer: int, itemsize: int) -> tuple[int, int]:
+    """Return the bytes that a layer takes for each token, and those for each request."""
+    layer_types = getattr(text_config, "layer_types", None)
+    kind = layer_types[layer] if layer_types else "full_attention"
+    if kind == "linear_attention":
+        return 0, _count_state_bytes(text_config, itemsize)
+    token_bytes = _count_kv_elements(text_config.per_layer_config[layer]) * itemsize
+    architecture = family_of(text_config.model_type).sglang
+    if kind == "sliding_attention" and architecture and architecture.has_rings:
+        return 0, text_config.sliding_window * token_bytes
+    return token_bytes, 0
+
+
 def _count_kv_elements(text_config: Any) -> int:
     """Return how many values the KV of one token has in a layer with attention, also a sliding
     one."""
@@ -153,6 +163,8 @@ def _count_kv_elements(text_config: Any) -> int:
 
 def _count_state_bytes(text_config: Any, itemsize: int) -> int:
     """Count a Gated DeltaNet's state: its convolution's last inputs, and float32 matrices."""
+    if not hasattr(text_config, "linear_num_key_heads"):
+        raise ModelRefused("on SGLang, pxd knows no recurrent layers but Gated DeltaNet")
     keys = text_config.linear_num_key_heads * text_config.linear_key_head_dim
     values = text_config.linear_num_value_heads * text_config.linear_value_head_dim
     # The convolution covers queries, keys and values; queries are as wide as keys.

@@ -10,12 +10,15 @@ from pathlib import Path
 
 from pxd.executors.loading.model_files import find_usable_vision
 from pxd.executors.protocol import ModelRefused
+from pxd.executors.sglang.architectures import USE_GGUF
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.vision_encoder import find_vision_refusal
 from pxd.models.config import Config
 from pxd.models.describe import ModelFiles
 from pxd.models.vision import Vision
 from pxd.wire import ModelVariant
+
+_WITHOUT_IMAGES = f"add --no-vision, or {USE_GGUF}"
 
 
 def get_supported_vision(
@@ -29,9 +32,11 @@ def get_supported_vision(
     if (vision := find_usable_vision(source, variant)) is None:
         return None
     if not vision.traits.on_sglang:
-        raise ModelRefused(f"{vision.architecture} does not accept images on SGLang")
+        raise ModelRefused(
+            f"{vision.architecture} does not accept images on SGLang; {_WITHOUT_IMAGES}"
+        )
     if refusal := find_vision_refusal(source, model_files):
-        raise ModelRefused(refusal)
+        raise ModelRefused(f"{refusal}; {_WITHOUT_IMAGES}")
     return vision
 
 

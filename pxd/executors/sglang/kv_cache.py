@@ -1,7 +1,8 @@
 """The KV cache on SGLang: its own memory pools, addressed by pxd's block numbers.
 
 The scheduler on the pipeline's first stage allocates the blocks. SGLang calls a block a *page*.
-Recurrent layers have fixed-size *state* for each request instead, in a second pool.
+Recurrent layers, and Gemma 4's sliding windows, have fixed-size *state* for each request instead,
+in a second pool.
 
 Each rank has `CachePools`. Only rank 0 has the cache, which knows what they hold. The bytes of a
 block or a state are those of all ranks, in order.
@@ -118,7 +119,8 @@ class SglangKVCache(PagedKVCache):
 
 class StatefulSglangKVCache(SglangKVCache):
     """Implements `pxd.executors.runner.StatefulKVCache`. Each request has a slot of SGLang's
-    `MambaPool`, whose first slot is for padding. One more is for health checks."""
+    `MambaPool`, or a ring (`window_rings.py`). The first slot is for padding, and one more is for
+    health checks."""
 
     def __init__(self, pools: CachePools, ranks: Ranks, num_blocks: int, max_requests: int) -> None:
         super().__init__(pools, ranks, num_blocks)
@@ -207,11 +209,12 @@ def _copy_from_host(parts: Sequence[torch.Tensor], data: Buffer, rank: int) -> N
 
 
 def get_kv_buffers(pool: Any) -> list[torch.Tensor]:
-    """Return every layer's KV buffers ``(slots, ...)``. Raises `ModelRefused` for a pool that holds
-    anything besides keys and values by slot."""
+    """Return the KV buffers ``(slots, ...)`` of all layers without state. Raises `ModelRefused`
+    for a pool that holds anything besides keys and values by slot."""
     from sglang.srt.mem_cache import memory_pool
+    from sglang.srt.mem_cache.swa_memory_pool import SWAKVPool
 
-    if type(pool) is memory_pool.HybridLinearKVPool:
+    if type(pool) in (memory_pool.HybridLinearKVPool, SWAKVPool):
         return get_kv_buffers(pool.full_kv_pool)
     # "nhd" is the axis order (slots, heads, head_dim).
     if type(pool) is memory_pool.MHATokenToKVPool and pool.kv_cache_layout == "nhd":

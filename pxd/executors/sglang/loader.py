@@ -20,7 +20,7 @@ from pxd.executors.loading.stage_memory import (
 from pxd.executors.protocol import LoadSpec, ModelDescription, ModelRefused, Progress
 from pxd.executors.runner import ModelRunner
 from pxd.executors.sglang import runtime
-from pxd.executors.sglang.architectures import read_config
+from pxd.executors.sglang.architectures import ARCHITECTURES, read_config
 from pxd.executors.sglang.describe import describe_supported_model
 from pxd.executors.sglang.images import add_mrope_settings, get_supported_vision
 from pxd.executors.sglang.rank_runner import RankRunner
@@ -29,6 +29,8 @@ from pxd.executors.sglang.runner import SglangRunner
 from pxd.executors.sglang.stage_directory import populate_stage_directory
 from pxd.executors.sglang.validation import REFERENCE_CHECK, compute_reference, validate_stage
 from pxd.executors.sglang.weights import check_headers
+from pxd.executors.sglang.window_rings import add_window_settings
+from pxd.executors.torch import skeleton
 from pxd.executors.torch.device import free_memory, is_integrated
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
 from pxd.machine.process.scratch import ensure_directory
@@ -50,6 +52,11 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     vision = get_supported_vision(source, model_files, spec.variant)
     if vision is not None and vision.mrope:
         config = add_mrope_settings(config, source, vision)
+    ring_tokens = 0
+    if ARCHITECTURES[config["model_type"]].has_rings:
+        text_config = skeleton.read_config(source).get_text_config()
+        config = add_window_settings(config, text_config)
+        ring_tokens = text_config.sliding_window
     layers = slice(spec.start, spec.end)
     sizes = CacheSizes(
         sum(description.kv_bytes_per_token[layers])
@@ -97,6 +104,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
             min_working_bytes=spec.min_working_bytes + encoding_bytes,
             reference=reference,
             vision=vision,
+            ring_tokens=ring_tokens,
             num_ranks=spec.num_gpus,
         )
         # SGLang compiles kernels in parallel jobs. They must leave room for any weights in host
@@ -117,9 +125,9 @@ def _check_stage_is_supported(
     spec: LoadSpec, description: ModelDescription, sizes: CacheSizes
 ) -> None:
     """Raise `ModelRefused` if SGLang runs the model, but not this part of it in this way."""
-    # This concerns only hybrid models, whose recurrent layers have state instead of KV.
+    # This concerns only models whose recurrent or sliding-window layers have state instead of KV.
     if description.state_bytes and not (sizes.state_bytes and sizes.token_bytes):
-        raise ModelRefused("SGLang needs a layer with attention and a recurrent one in each stage")
+        raise ModelRefused("SGLang needs a layer with full attention and one without in each stage")
     if not description.sharding.divides_among(spec.num_gpus):
         raise ModelRefused(f"SGLang cannot divide it among {spec.num_gpus} GPUs; unset `tp`")
     if spec.host_layers:

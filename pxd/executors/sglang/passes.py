@@ -3,7 +3,7 @@
 SGLang either extends sequences by several tokens, or decodes one token of each. Only decoding has
 CUDA graphs, so draft tokens are decoded too, each as a sequence of its own: every layer writes keys
 and values before any token attends, and each token attends only up to itself. Recurrent layers
-cannot do that.
+and rings of sliding windows cannot do that.
 
 SGLang calls a KV block a page. A slot is one token's index in the KV pool.
 """

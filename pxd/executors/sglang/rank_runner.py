@@ -9,7 +9,7 @@ import gc
 import logging
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -21,7 +21,7 @@ from numpy.typing import NDArray
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.runner import ForwardBatch, ForwardOutput, Indices
-from pxd.executors.sglang import runtime
+from pxd.executors.sglang import patches, runtime
 from pxd.executors.sglang.architectures import import_sglang
 from pxd.executors.sglang.forward_batch import PassTensors, build_forward_batch
 from pxd.executors.sglang.kv_cache import (
@@ -34,6 +34,7 @@ from pxd.executors.sglang.ranks import serve_calls
 from pxd.executors.sglang.runtime import SglangStageSpec
 from pxd.executors.sglang.tensor_parallel import SglangAllReduce
 from pxd.executors.sglang.weights import check_all_loaded, check_all_tensors_used
+from pxd.executors.sglang.window_rings import WindowRings
 from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.tensors import from_wire
 from pxd.machine.process.compilers import limit_compile_jobs
@@ -49,6 +50,7 @@ class RankRunner:
         self.pools = CachePools(rank)
         self._rank = rank
         self._all_reduce = SglangAllReduce()
+        self._rings: WindowRings | None = None
 
     def load(self, spec: SglangStageSpec, host_weight_bytes: int) -> None:
         """Start SGLang, and load the weights. Raises `ExecutorError`, and whatever SGLang
@@ -59,6 +61,8 @@ class RankRunner:
         with check_all_tensors_used(Path(spec.source), spec.start, spec.end):
             self.sglang = runtime.open_runner(self._spec, self._all_reduce)
             check_all_loaded(self.sglang.model)
+        if spec.model_type == "gemma4_text":
+            patches.ignore_ids_beside_embeddings(self.sglang.model.model)
         self._device = torch.device(self.sglang.device)
         self._is_first = spec.start == 0
         self._is_last = self._spec.is_last
@@ -69,9 +73,13 @@ class RankRunner:
         return free_memory(self._device)
 
     def allocate(self, num_blocks: int, max_requests: int) -> None:
-        runtime.allocate_pools(self.sglang, num_blocks, max_requests)
-        buffers = get_kv_buffers(self.sglang.token_to_kv_pool)
-        self.pools.attach(buffers, get_state_buffers(self.sglang.req_to_token_pool))
+        ring_tokens = self._spec.ring_tokens
+        runtime.allocate_pools(self.sglang, num_blocks, max_requests, ring_tokens)
+        states = get_state_buffers(self.sglang.req_to_token_pool)
+        if ring_tokens:
+            self._rings = WindowRings(self.sglang, ring_tokens)
+            states = self._rings.get_states()
+        self.pools.attach(get_kv_buffers(self.sglang.token_to_kv_pool), states)
         limit_compile_jobs()  # The pools may have taken the host's memory.
 
     def connect(self, store_path: str) -> None:
@@ -175,7 +183,11 @@ class RankRunner:
             # `hidden_states` already include the residual.
             proxy = PPProxyTensors({"hidden_states": inputs, "residual": torch.zeros_like(inputs)})
         batch = build_forward_batch(self.sglang, model_pass, tensors, input_ids, images)
-        return self.sglang.forward(batch, pp_proxy_tensors=proxy).logits_output
+        with ExitStack() as stack:
+            if self._rings is not None:
+                rings = self._rings.use_for_pass(model_pass, batch, tensors.state_slots, images)
+                stack.enter_context(rings)
+            return self.sglang.forward(batch, pp_proxy_tensors=proxy).logits_output
 
     @contextmanager
     def _select_logits(self, sample_indices: torch.Tensor) -> Iterator[list[torch.Tensor]]:

@@ -29,7 +29,7 @@ from pxd.executors.sglang.architectures import CPU_ENGINE_ENV, register_architec
 from pxd.executors.sglang.passes import MAX_SEQS
 from pxd.executors.sglang.tensor_parallel import SglangAllReduce, override_tp_rank
 from pxd.models.vision import Vision
-from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.scheduler.cache_sizes import CacheSizes
 
 ATTENTION_BACKENDS = {"cuda": None, "cpu": "torch_native"}
@@ -71,6 +71,7 @@ class SglangStageSpec(msgspec.Struct, frozen=True, kw_only=True):
     min_working_bytes: int
     reference: ReferenceOutput | None  # None if this load makes no comparison with transformers
     vision: Vision | None  # None if it takes no images
+    ring_tokens: int  # the sliding window, if its KV is kept in rings (`window_rings.py`), or 0
     num_ranks: int  # one for each GPU
     rank: int = 0
 
@@ -141,7 +142,7 @@ def open_runner(spec: SglangStageSpec, all_reduce: SglangAllReduce) -> Any:
     device = choose_device()
     pp_rank, layer_partition = partition_layers(spec.start, spec.end, spec.num_layers)
     _set_environment(spec, layer_partition)
-    register_architecture(spec.model_type)
+    register_architecture(spec.model_type, range(spec.start, spec.end))
 
     from sglang.srt.configs.model_config import ModelConfig
     from sglang.srt.distributed import bootstrap, parallel_state
@@ -220,14 +221,14 @@ def _make_server_args(spec: SglangStageSpec, device: str, pp_size: int) -> Any:
         max_running_requests=MAX_SEQS,
         mem_fraction_static=MEM_FRACTION_STATIC,
         mamba_ssm_dtype="float32",
-        attention_backend=ATTENTION_BACKENDS[device],
+        attention_backend="triton" if spec.ring_tokens else ATTENTION_BACKENDS[device],
         sampling_backend="pytorch",
         # pxd does its own batching, prefix caching and tokenizing.
         disable_radix_cache=True,
         disable_overlap_schedule=True,
         skip_tokenizer_init=True,
-        # One pool for all kinds of layers, because a block is one page of it.
-        disable_hybrid_swa_memory=True,
+        # Without rings, all kinds of layers have one pool, because a block is one page of it.
+        disable_hybrid_swa_memory=not spec.ring_tokens,
         cuda_graph_bs_decode=GRAPH_BATCH_SIZES,
         # A prompt's kernels take long enough to hide their launches.
         cuda_graph_backend_prefill="disabled",
@@ -251,7 +252,7 @@ def choose_capacity(spec: SglangStageSpec, min_free_bytes: int) -> tuple[int, in
     return num_blocks, max_requests
 
 
-def allocate_pools(runner: Any, num_blocks: int, max_requests: int) -> None:
+def allocate_pools(runner: Any, num_blocks: int, max_requests: int, ring_tokens: int) -> None:
     """Have SGLang allocate KV and state, and set up attention without graphs."""
     from sglang.srt.model_executor.pool_configurator import MemoryPoolConfig
     from sglang.srt.runtime_context import attention_backends, get_schedule
@@ -260,11 +261,13 @@ def allocate_pools(runner: Any, num_blocks: int, max_requests: int) -> None:
         raise ModelRefused(f"on this GPU, SGLang needs pages of {runner.page_size} tokens for it")
     # One extra block and one extra state are for health checks.
     num_states = max(max_requests + 1, MIN_STATE_SLOTS)
-    pools = MemoryPoolConfig(
-        # Validation needs `NUM_BLOCKS`, however small the budget is.
-        max_total_num_tokens=max(num_blocks + 1, NUM_BLOCKS) * BLOCK_TOKENS,
-        max_running_requests=MAX_SEQS,
-    )
+    # Validation needs `NUM_BLOCKS`, however small the budget is.
+    num_tokens = max(num_blocks + 1, NUM_BLOCKS) * BLOCK_TOKENS
+    pools = MemoryPoolConfig(max_total_num_tokens=num_tokens, max_running_requests=MAX_SEQS)
+    if ring_tokens:
+        pools.full_max_total_num_tokens = num_tokens
+        # SGLang adds a slot for padding to its pool of states, but not a ring to this one.
+        pools.swa_max_total_num_tokens = blocks_for((num_states + 1) * ring_tokens) * BLOCK_TOKENS
     with (
         get_schedule().override(max_mamba_cache_size=num_states),
         patches.override_pool_sizes(pools),

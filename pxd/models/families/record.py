@@ -18,11 +18,12 @@ class YarnLimits(NamedTuple):
 
 
 class SglangModel(NamedTuple):
-    """SGLang's code for a family. tests/sglang compares each with transformers."""
+    """SGLang's code for a family. `scripts/check architectures sglang` checks each entry."""
 
     module: str  # in `sglang.srt.models`
     name: str  # of the class
     has_windows: bool = False  # whether it honors `sliding_window`
+    has_rings: bool = False  # whether windows take memory only for their size; see window_rings.py
 
 
 class VisionTraits(msgspec.Struct, frozen=True, kw_only=True):
@@ -44,8 +45,8 @@ class VisionTraits(msgspec.Struct, frozen=True, kw_only=True):
     imports_torchvision: bool = False
     """Whether its processor imports torchvision even with the image processor for Pillow."""
     on_sglang: bool = False
-    """Whether pxd supports its images on SGLang. That excludes DeepStack and bidirectional
-    attention."""
+    """Whether pxd supports its images on SGLang. That excludes DeepStack, and bidirectional
+    attention outside the windows of a model with `has_rings`."""
 
 
 class Family(msgspec.Struct, frozen=True, kw_only=True):
@@ -60,8 +61,8 @@ class Family(msgspec.Struct, frozen=True, kw_only=True):
     yarn: Mapping[int, YarnLimits] = {}
     """The documented YaRN limits, by the context length that config.json states."""
     sglang: SglangModel | None = None
-    not_on_sglang: str = "pxd has not been tested with SGLang's code for it"
-    """Why it has no `sglang`."""
+    not_on_sglang: str = ""
+    """Why it has no `sglang`; empty if `scripts/check architectures sglang` finds the reason."""
     not_on_torch: str = ""
     """Why PyTorch refuses it, and what to do; empty if a dry run decides."""
     torch_runs: Literal["as listed", "language model", "whole"] = "as listed"

@@ -190,6 +190,8 @@ def published(name: str, directory: Path, **changes: Any) -> Path:
         ("qwen3:8b", 144, 0, 1),
         ("qwen3.6:27b", 64, 48 * (3 + 60 / 1024), 1),
         ("gpt-oss:20b", 48, 0, (3072 / 2880) ** 2),
+        ("gemma4:31b", 80, 50 * 16, 1),
+        ("gemma4:26b", 20, 25 * 8, 1),
         ("glm-4.7-flash", 47 * 1.125, 0, 1),
     ],
 )
@@ -213,7 +215,8 @@ def test_fp8_experts_are_refused_on_ampere(tmp_path: Path, monkeypatch: pytest.M
 @pytest.mark.parametrize(
     ("name", "changes", "words"),
     [
-        ("gemma4:31b", {}, "gemma4_text does not run on SGLang: its sliding windows"),
+        ("gemma3:4b", {}, "gemma3_text does not run on SGLang: SGLang cannot split it"),
+        ("qwen3:8b", {"rope_scaling": {"rope_type": "dynamic", "factor": 2.0}}, r"\(dynamic\)"),
         ("nemotron-3-nano:30b", {}, "nemotron_h does not run on SGLang"),
         ("qwen3:8b", {"quantization": {"bits": 4, "group_size": 32}}, "MLX's format"),
         ("qwen3:8b", {"quantization_config": {"quant_method": "bitsandbytes"}}, "bitsandbytes"),
@@ -225,7 +228,7 @@ def test_fp8_experts_are_refused_on_ampere(tmp_path: Path, monkeypatch: pytest.M
 def test_describe_refuses_unsupported_architectures_and_weight_formats(
     name: str, changes: dict[str, Any], words: str, tmp_path: Path
 ) -> None:
-    with pytest.raises(ModelRefused, match=words):
+    with pytest.raises(ModelRefused, match=f"{words}.*; use the model's GGUF files"):
         describe_module.describe(published(name, tmp_path, **changes))
 
 
