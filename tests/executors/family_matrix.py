@@ -21,7 +21,7 @@ import numpy as np
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for, round_down_to_blocks
-from pxd.scheduler.state_checkpoints import TAIL_TOKENS
+from pxd.scheduler.state_checkpoints import LONG_TURN, TAIL_TOKENS
 from tests.e2e.daemons import DEADLINE_S, cluster
 from tests.executors.families import FAMILIES, FURTHER, LAYERS, Reference
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
@@ -66,6 +66,8 @@ def cases(
     """Each case's name and difference. Raises `AssertionError` if the case did not come about."""
     prompt, count = text(0, length), OUTPUT_TOKENS
     checkpoint = length - TAIL_TOKENS
+    if pipeline.state_blocks and checkpoint >= LONG_TURN:
+        checkpoint = round_down_to_blocks(checkpoint)  # as in `CheckpointManager.plan_saves`
 
     def run(*prompts: list[int], drafts: int = 0) -> tuple[list[Output], float]:
         outputs = pipeline.run(prompts, count, drafts=drafts)
