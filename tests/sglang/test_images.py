@@ -74,6 +74,11 @@ def test_image_requests_match_transformers_in_all_scheduling_cases(
     check(make_vision_model(family, tmp_path), kinds)
 
 
+def test_stage_without_attention_takes_images(tmp_path: Path) -> None:
+    layer_types = ["linear_attention", "linear_attention", "full_attention"] * 2
+    check(make_vision_model("qwen3_5", tmp_path, layer_types=layer_types), "sglang,torch,torch")
+
+
 def test_image_requests_match_transformers_with_tensor_parallelism(tmp_path: Path) -> None:
     check(make_vision_model("mistral3", tmp_path), "tp,torch")
 

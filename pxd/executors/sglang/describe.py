@@ -17,6 +17,7 @@ from pxd.executors.protocol import ModelDescription, ModelRefused
 from pxd.executors.sglang.architectures import read_config
 from pxd.executors.sglang.images import get_supported_vision
 from pxd.executors.sglang.required_release import check_version
+from pxd.executors.sglang.runtime import SPARE_STATES
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.repack import pop_quantization
 from pxd.models.describe import ModelFiles
@@ -72,7 +73,11 @@ def describe_supported_model(path: Path, model_files: ModelFiles) -> ModelDescri
     if quantization is not None and quantization.method == "mxfp4":
         for size in (text_config.hidden_size, text_config.intermediate_size):
             padding_factor *= cdiv(size, MXFP4_TILE) * MXFP4_TILE / size
-    layer_bytes = tuple(int(size * padding_factor) for size in description.layer_bytes)
+    # Spare states do not depend on the cache's size, so plans count them with the weights.
+    layer_bytes = tuple(
+        int(weight_bytes * padding_factor) + SPARE_STATES * state_bytes
+        for weight_bytes, (_, state_bytes) in zip(description.layer_bytes, caches, strict=True)
+    )
     return msgspec.structs.replace(
         description,
         layer_bytes=layer_bytes,

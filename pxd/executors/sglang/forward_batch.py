@@ -114,6 +114,6 @@ def _write_request_table(pool: Any, tensors: PassTensors) -> torch.Tensor:
     # The context may end within a page.
     width = min(slots.shape[1], table.shape[1])
     table[1 : num_seqs + 1, :width] = slots[:, :width]
-    if hasattr(pool, "mamba_pool"):
+    if len(tensors.state_slots) and hasattr(pool, "mamba_pool"):
         pool.req_index_to_mamba_index_mapping[1 : num_seqs + 1] = tensors.state_slots
     return torch.arange(1, num_seqs + 1, device=table.device)

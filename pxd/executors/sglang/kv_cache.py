@@ -225,8 +225,6 @@ def get_kv_buffers(pool: Any) -> list[torch.Tensor]:
 
 
 def get_state_buffers(requests: Any) -> list[torch.Tensor]:
-    """Return the recurrent state ``(layers, slots, ...)`` in SGLang's request pool, if any."""
-    if not hasattr(requests, "mamba_pool"):
-        return []
+    """Return the recurrent state ``(layers, slots, ...)`` in SGLang's request pool."""
     state = requests.mamba_pool.mamba_cache
     return [*state.conv, state.temporal]

@@ -65,7 +65,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
         description.hidden_size,
         spec.layout.min_requests,
     )
-    _check_stage_is_supported(spec, description, sizes)
+    _check_stage_is_supported(spec, description)
     runtime.check_not_started()
     device = torch.device(runtime.choose_device())
     weight_bytes = stage_weight_bytes(model_files, spec.start, spec.end)
@@ -97,6 +97,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
             start=spec.start,
             end=spec.end,
             num_layers=model_files.layers,
+            tied=model_files.tied,
             dtype=model_files.dtype,
             context=description.context,
             sizes=sizes,
@@ -121,13 +122,8 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     return runner
 
 
-def _check_stage_is_supported(
-    spec: LoadSpec, description: ModelDescription, sizes: CacheSizes
-) -> None:
+def _check_stage_is_supported(spec: LoadSpec, description: ModelDescription) -> None:
     """Raise `ModelRefused` if SGLang runs the model, but not this part of it in this way."""
-    # This concerns only models whose recurrent or sliding-window layers have state instead of KV.
-    if description.state_bytes and not (sizes.state_bytes and sizes.token_bytes):
-        raise ModelRefused("SGLang needs a layer with full attention and one without in each stage")
     if not description.sharding.divides_among(spec.num_gpus):
         raise ModelRefused(f"SGLang cannot divide it among {spec.num_gpus} GPUs; unset `tp`")
     if spec.host_layers:

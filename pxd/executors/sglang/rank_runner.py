@@ -38,6 +38,7 @@ from pxd.executors.sglang.window_rings import WindowRings
 from pxd.executors.torch.device import free_memory
 from pxd.executors.torch.tensors import from_wire
 from pxd.machine.process.compilers import limit_compile_jobs
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import Buffer, Row, Tensor
 
 PROXY_TENSORS = frozenset({"hidden_states", "residual"})
@@ -75,12 +76,23 @@ class RankRunner:
     def allocate(self, num_blocks: int, max_requests: int) -> None:
         ring_tokens = self._spec.ring_tokens
         runtime.allocate_pools(self.sglang, num_blocks, max_requests, ring_tokens)
-        states = get_state_buffers(self.sglang.req_to_token_pool)
-        if ring_tokens:
+        # A short stage of a hybrid model may have only layers with state, or only those with KV.
+        states = []
+        if self._spec.sizes.state_bytes and ring_tokens:
             self._rings = WindowRings(self.sglang, ring_tokens)
             states = self._rings.get_states()
-        self.pools.attach(get_kv_buffers(self.sglang.token_to_kv_pool), states)
+        elif self._spec.sizes.state_bytes:
+            states = get_state_buffers(self.sglang.req_to_token_pool)
+        buffers = get_kv_buffers(self.sglang.token_to_kv_pool) or [self._make_unused_kv_buffer()]
+        self.pools.attach(buffers, states)
         limit_compile_jobs()  # The pools may have taken the host's memory.
+
+    def _make_unused_kv_buffer(self) -> torch.Tensor:
+        """Return uint8 ``(slots, bytes)`` for a stage without KV, whose checkpoints of state still
+        need blocks of some size; see `CacheSizes.block_bytes`."""
+        num_slots = self.sglang.token_to_kv_pool.size + BLOCK_TOKENS  # with the page for padding
+        slot_bytes = self._spec.sizes.block_bytes // BLOCK_TOKENS // self._spec.num_ranks
+        return torch.zeros((num_slots, slot_bytes), dtype=torch.uint8, device=self._device)
 
     def connect(self, store_path: str) -> None:
         self._all_reduce.connect(store_path, self._rank, self._spec.num_ranks, self._device)

@@ -41,6 +41,9 @@ GRAPH_BATCH_SIZES = [1, 2, 4, 8, 16, 32]
 """A decode batch is padded to the next of these sizes. A larger one runs without a graph."""
 MIN_STATE_SLOTS = 3
 """Validation runs this many requests together."""
+SPARE_STATES = 3
+"""A stage takes the memory of this many states beyond its cache's budget: one for padding, one for
+health checks, and one as a buffer for copies to and from the host."""
 
 _permanent_patches = ExitStack()
 """Patches that last for the life of the process."""
@@ -64,6 +67,7 @@ class SglangStageSpec(msgspec.Struct, frozen=True, kw_only=True):
     start: int
     end: int
     num_layers: int
+    tied: bool  # whether the files have no `lm_head` beside the embedding
     dtype: str  # torch's name of the model's dtype
     context: int
     sizes: CacheSizes  # of all ranks together
@@ -182,6 +186,9 @@ def open_runner(spec: SglangStageSpec, all_reduce: SglangAllReduce) -> Any:
             nccl_port=0,
             server_args=server_args,
         )
+    if spec.tied and config.hf_text_config.tie_word_embeddings:
+        # Only an unsplit model has this setting, which some ignore, such as SGLang's Qwen2 MoE.
+        runner.model.lm_head.weight = runner.model.model.embed_tokens.weight
     if not spec.is_last:
         # Some models build an `lm_head` on every stage.
         runner.model.lm_head = PPMissingLayer()
@@ -245,7 +252,7 @@ def choose_capacity(spec: SglangStageSpec, min_free_bytes: int) -> tuple[int, in
     rank_bytes = min_free_bytes - spec.min_working_bytes
     if choose_device() == "cuda":
         rank_bytes -= EXECUTOR_KINDS["sglang"].gpu_overhead
-    free_bytes = spec.num_ranks * rank_bytes - MIN_STATE_SLOTS * spec.sizes.state_bytes
+    free_bytes = spec.num_ranks * rank_bytes - SPARE_STATES * spec.sizes.state_bytes
     num_blocks, max_requests = cache_capacity(spec.sizes, spec.kv_bytes, free_bytes, spec.context)
     if num_blocks < 1:
         raise ExecutorError(f"there is no memory for one KV block; {LOW_MEMORY_ADVICE}")
@@ -273,6 +280,7 @@ def allocate_pools(runner: Any, num_blocks: int, max_requests: int, ring_tokens:
         patches.override_pool_sizes(pools),
     ):
         runner.alloc_memory_pool()
+    patches.allow_pool_without_attention(runner.token_to_kv_pool)
     # `attention_backends` returns those for (prefill, decode).
     if runner.sliding_window_size and attention_backends()[1] == "triton":
         # Triton would decode with a window that is one token short. Prompts use their own mask.

@@ -123,7 +123,7 @@ def _run_on_cpu(spec: LoadSpec) -> bytes:
 def validate_stage(runner: SglangRunner, spec: SglangStageSpec, progress: Progress) -> None:
     """Run all checks, and leave the CUDA graphs on if they pass. Raises `Mismatch`."""
     tolerances = _get_tolerances(runner, spec)
-    if spec.vision is not None and spec.vision.mrope:
+    if spec.vision is not None and spec.vision.mrope and spec.sizes.token_bytes:
         _check_mrope(runner, spec)
     if spec.reference is None and not has_passed(REFERENCE_CHECK):
         # The comparison was due but is skipped. Say so in the stage's report.

@@ -3,6 +3,7 @@
 import json
 from importlib import metadata
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import numpy as np
@@ -14,10 +15,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.executors.batch_images import BatchImages
+from pxd.executors.loading.stage_memory import MEMORY_RESERVE_BYTES
 from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.runner import ForwardBatch
 from pxd.executors.sglang import describe as describe_module
-from pxd.executors.sglang import required_release
+from pxd.executors.sglang import required_release, runtime
 from pxd.executors.sglang.architectures import CPU_ENGINE_ENV, import_sglang
 from pxd.executors.sglang.passes import split_batch
 from pxd.executors.sglang.stage_directory import TIED_LM_HEAD_FILE, populate_stage_directory
@@ -27,6 +29,7 @@ from pxd.models.describe import ModelFiles, describe_files
 from pxd.models.formats.safetensors import read_header
 from pxd.models.shards import INDEX_NAME
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
+from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.wire import ImageSpan, Row
 from tests.models.files import model_shapes, write_model, write_sharded
 
@@ -201,7 +204,26 @@ def test_describe_reports_kv_state_and_layer_bytes_of_catalog_models(
     found = describe_module.describe(published(name, tmp_path))
     assert sum(found.kv_bytes_per_token) == token_kib * 1024
     assert sum(found.state_bytes) == state_mib * 2**20
-    assert found.layer_bytes[0] == pytest.approx(describe_index(tmp_path).layer_bytes[0] * growth)
+    # The last layer of each of these has no state.
+    assert found.layer_bytes[-1] == pytest.approx(describe_index(tmp_path).layer_bytes[-1] * growth)
+
+
+@pytest.mark.usefixtures("installed")
+def test_gemma_4_gets_its_planned_context_on_a_gpu_that_the_plan_fills(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its three spare states take as much as the KV of 30,000 tokens."""
+    monkeypatch.setattr(runtime, "choose_device", lambda: "cpu")  # without a GPU's overhead
+    found, context = describe_module.describe(published("gemma4:31b", tmp_path)), 32_768
+    sizes = CacheSizes(sum(found.kv_bytes_per_token), sum(found.state_bytes), found.hidden_size)
+    kv_bytes = sizes.bytes_for(context)
+    memory = sum(found.layer_bytes) + kv_bytes + MEMORY_RESERVE_BYTES
+    spec: Any = SimpleNamespace(
+        sizes=sizes, kv_bytes=kv_bytes, context=context, min_working_bytes=0, num_ranks=1
+    )
+    free_bytes = memory - sum(describe_index(tmp_path).layer_bytes)
+    num_blocks, _ = runtime.choose_capacity(spec, free_bytes)
+    assert num_blocks * BLOCK_TOKENS == context
 
 
 @pytest.mark.usefixtures("installed")
