@@ -127,6 +127,7 @@ _CARDS: tuple[tuple[str, float, float, float, str], ...] = (
 _APPLE = "Apple newsroom; GPU TFLOP/s as published"
 _APPLE_CORES = "Apple specifications; {} GPU cores x 256 FLOP x {} GHz"
 _APPLE_M5 = "Apple specifications; four times the compute of the M4 generation, as announced"
+_APPLE_M5_ULTRA = "Apple specifications; {} GPU cores, each with the compute of an M5 Max's"
 _HALO = "AMD Ryzen AI Max specifications; 40 CU x 512 FLOP x 2.9 GHz"
 
 # Chips with unified memory: (name, TFLOP/s, GB/s, the memory sizes in GiB, source).
@@ -152,6 +153,8 @@ _UNIFIED: tuple[tuple[str, float, float, tuple[int, ...], str], ...] = (
     ("m5", 15.2, 153, (16, 24, 32), _APPLE_M5),
     ("m5-pro", 32.4, 307, (24, 48, 64), _APPLE_M5),
     ("m5-max", 64.8, 614, (48, 64, 128), _APPLE_M5),
+    ("m5-ultra", 103.7, 1228, (96,), _APPLE_M5_ULTRA.format(64)),
+    ("m5-ultra", 129.6, 1228, (256,), _APPLE_M5_ULTRA.format(80)),
     ("ryzen-ai-max-395", 59.4, 256, (64, 96, 128), _HALO),
 )
 

@@ -44,6 +44,7 @@ SETUPS = (
     Setup("Mac M4, 16 GB", (node("m4-16"),)),
     Setup("Mac M4 Pro, 24 GB", (node("m4-pro-24"),)),
     Setup("Mac M4 Pro, 48 GB", (node("m4-pro-48"),)),
+    Setup("Mac M5 Pro, 48 GB", (node("m5-pro-48"),)),
     Setup("Mac M4 Max, 128 GB", (node("m4-max-128"),)),
     Setup("Mac M3 Ultra, 512 GB", (node("m3-ultra-512"),)),
     Setup("RTX 4060, 8 GB", (node("rtx-4060"),)),
