@@ -19,7 +19,7 @@ from transformers.utils.logging import disable_progress_bar
 
 from tests.support.tiny_configs import CONFIGS, THREE_KINDS, YARN, Config
 from tests.support.tiny_models import save_tokenizer
-from tests.support.torch_models import MLX_VLM_ONLY, auto_class
+from tests.support.torch_models import MLX_VLM_ONLY, QWEN4_MOE, auto_class
 
 LAYERS = 6
 
@@ -133,7 +133,8 @@ class Reference:
         executor: str = "mlx",
         adjust: Callable[[str, torch.Tensor], None] = lambda *_: None,
     ) -> None:
-        config = copy.deepcopy((CONFIGS | MLX_VLM_ONLY)[family.architecture])
+        configs = CONFIGS | MLX_VLM_ONLY | {"qwen4_moe_text": QWEN4_MOE}
+        config = copy.deepcopy(configs[family.architecture])
         common = {"max_position_embeddings": 131072, "pad_token_id": 0}
         config.get("text_config", config).update(common | family.changes)
         made = AutoConfig.for_model(**copy.deepcopy(config))

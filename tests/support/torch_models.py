@@ -84,6 +84,7 @@ MLX_VLM_ONLY: dict[str, Config] = {
 }
 """Architectures that only MLX runs, with mlx-vlm's code. With few indexer heads, many positions
 would score 0, and any of them could be chosen."""
+QWEN4_MOE: Config = MLX_VLM_ONLY["qwen4_exp_text"] | {"model_type": "qwen4_moe_text"}
 
 
 def auto_class(config: Any) -> Any:

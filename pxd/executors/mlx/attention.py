@@ -74,6 +74,8 @@ def estimate_pair_bytes(stage: MlxStage, dtype: mx.Dtype) -> int:
     Latent attention and the indexers of sparse attention compute scores in the model's own code.
     Such a model has more caches than plain causal calls of MLX's attention.
     """
+    if known_bytes := getattr(stage.model, "pair_bytes", 0):
+        return known_bytes
     num_plain_calls = 0
 
     def count(attend: Call, *inputs: mx.array, mask: Any = None, **options: Any) -> mx.array:

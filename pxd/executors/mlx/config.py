@@ -83,7 +83,7 @@ def _fix_model_quirks(config: Config, path: Path) -> None:
             name: value for name, value in config.items() if name not in _VERBATIM_SETTINGS
         }
         config["text_config"] = text_settings | {"model_type": "muse_glimmer_text"}
-    if config.get("model_type") == "qwen4_exp_text":
+    if config.get("ple_layer_ids"):  # Qwen's MoE, saved without its vision encoder
         # Its n-grams end at this token, which mlx-lm has replaced with generation_config.json's.
         config["eos_token_id"] = json.loads((path / "config.json").read_text(encoding="utf-8")).get(
             "eos_token_id"

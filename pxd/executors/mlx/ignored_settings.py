@@ -10,6 +10,7 @@ import mlx.nn as nn
 from transformers import CONFIG_MAPPING
 
 from pxd.executors.mlx.config import get_text_config
+from pxd.executors.mlx.extra_models.vlm import get_library_name, needs_vlm
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 
@@ -59,6 +60,10 @@ def check_ignored_settings(model: nn.Module, config: Config) -> None:
             f"mlx-lm's {text_config['model_type']} does not weight experts as the reference "
             "implementation does"
         )
+    if needs_vlm(config) and _ignores_rope_scaling(model, text_config):
+        raise ExecutorError(
+            f"config.json has rope_scaling, but mlx-vlm's {config.get('model_type')} ignores it"
+        )
     if text_config.get("model_type") not in CONFIG_MAPPING:
         return
     defaults = CONFIG_MAPPING[text_config["model_type"]]().to_dict()
@@ -73,9 +78,20 @@ def check_ignored_settings(model: nn.Module, config: Config) -> None:
             and (name, value) not in _IMAGE_ONLY_VALUES.items()
         ):
             raise ExecutorError(
-                f"config.json has {name} = {value!r}, but mlx-lm's {config.get('model_type')} "
-                "ignores it"
+                f"config.json has {name} = {value!r}, but {get_library_name(config)}'s "
+                f"{config.get('model_type')} ignores it"
             )
+
+
+def _ignores_rope_scaling(model: nn.Module, text_config: Config) -> bool:
+    """Whether neither the model's code nor `correct_rope_modules` would scale the rope."""
+    scaling = text_config.get("rope_scaling") or {}
+    if (scaling.get("rope_type") or scaling.get("type")) in (None, "default", "mrope"):
+        return False
+    has_plain_rope = any(isinstance(module, nn.RoPE) for module in model.modules())
+    if has_plain_rope and "rope_parameters" in text_config:
+        return False
+    return not re.search("rope_scaling|rope_parameters", "".join(_read_source_code(model)))
 
 
 def _normalize(value: Any) -> Any:

@@ -23,6 +23,7 @@ from pxd.executors.loading.model_files import (
     format_names,
 )
 from pxd.executors.mlx.config import read_config
+from pxd.executors.mlx.extra_models.vlm import get_library_name
 from pxd.executors.mlx.partial_stage import PartialMlxStage
 from pxd.executors.mlx.repack import get_repack_format, repack_weights
 from pxd.executors.mlx.split.layers import CannotSplit
@@ -196,7 +197,7 @@ class _LazyLoader:
                 f"tensors of a type that config.json does not mention: {format_names(mistyped)}"
             )
         check_tensors(
-            "mlx-lm",
+            get_library_name(self.config),
             self.model_files,
             misshapen=[name for name in present if weights[name].shape != expected[name].shape],
             lacking=self._select_required(expected.keys() - weights.keys()),

@@ -46,7 +46,7 @@ from pxd.executors.mlx.stage import Caches, MlxStage
 class _PassState:
     """The arrays that `forward` exchanges with the replaced layers during one forward pass."""
 
-    input_hidden: mx.array | None = None
+    input_hidden: mx.array | None = None  # None once the model has got it
     output_hidden: mx.array | None = None
     carried: dict[CarriedValue, mx.array] = field(default_factory=dict)
 
@@ -86,6 +86,8 @@ class PartialMlxStage(MlxStage):
         logits = self.model(token_ids, cache=self._cache_mapping.to_model_caches(caches))
         self._cache_mapping.advance_mask_caches(caches, batch_size, num_tokens)
 
+        if self._pass.input_hidden is not None:
+            raise RuntimeError("the model did not call the layer before this stage")
         output_hidden = self._pass.output_hidden
         outgoing_arrays = [self._pass.carried[value] for value in self._outgoing]
         self._pass = _PassState()  # Keep no array alive between passes.
@@ -179,6 +181,7 @@ class PartialMlxStage(MlxStage):
         hidden = arguments[self._plan.hidden_argument]
         if layer_index == self._active_range.start - 1:
             hidden = self._pass.input_hidden
+            self._pass.input_hidden = None
             if self._plan.stream_shape:
                 # Several residual streams: (batch, n, streams * dim) -> (batch, n, streams, dim)
                 assert hidden is not None

@@ -54,6 +54,9 @@ _PIXTRAL_MASK = Patch(f"{_VLM}.pixtral.vision:generate_block_attention_mask")
 _CHUNKED_DELTA = Patch(f"{_VLM}.qwen3_5.gated_delta:gated_delta_chunked")
 _GLM_ATTEND = Patch(f"{_VLM}.glm5_next.language:Glm5NextAttention._attend")
 _QWEN_MASK = Patch(f"{_VLM}.qwen4_exp.language:Qwen4ExpQSAIndexer.build_mask")
+_QWEN_BATCH_MASK = Patch(f"{_VLM}.qwen4_exp.language:_create_qwen4_exp_attention_mask")
+_HY_PARTITION = Patch(f"{_VLM}.hy_v4.indexer:_partition_scores")
+_LOAD_PROCESSOR = Patch("transformers:AutoProcessor.from_pretrained")
 
 
 def import_mlx_lm() -> None:
@@ -98,6 +101,17 @@ def postpone_vlm() -> None:
     """
     defer_package_init("mlx_vlm")
     defer_package_init("mlx_vlm.speculative")
+
+
+def import_vlm_model(module: str) -> Any:
+    """Import a module of `mlx_vlm.models`, and undo its package's patch of transformers.
+
+    That patch would load processors with `trust_remote_code=True`.
+
+    Remove this when importing a package no longer registers its processor.
+    """
+    with _LOAD_PROCESSOR.applied(_LOAD_PROCESSOR.current()):
+        return import_module(f"{_VLM}.{module}")
 
 
 def import_drafters() -> Any:
@@ -200,13 +214,18 @@ def keep_delta_rule_lazy() -> None:
 
 
 @cache
-def bound_qwen_mask() -> None:
-    """Keep Qwen3.8-Flash-Next's indexer from writing outside of its mask in short contexts.
+def correct_qwen_masks() -> None:
+    """Correct two masks of the sparse attention in Qwen4 and Qwen3.8-Flash-Next.
 
-    It would do so for block -1, which only queries that attend to all positions have.
+    In short contexts, the indexer would write outside of its mask. It would do so for block -1,
+    which only queries that attend to all positions have.
 
-    Remove this when mlx-vlm's `build_mask` handles that block.
+    For a padded batch, the model makes a marker instead of a mask, and attention then ignores the
+    indexer's choice. That is wrong in contexts beyond the indexer's budget.
+
+    Remove this when `build_mask` handles that block, and attention that marker.
     """
+    _QWEN_BATCH_MASK.apply(import_module(f"{_VLM}.base").create_attention_mask)
     original = _QWEN_MASK.current()
 
     def build_mask(indexer: Any, selection: Any) -> mx.array:
@@ -214,6 +233,25 @@ def bound_qwen_mask() -> None:
         return original(indexer, SimpleNamespace(**vars(selection) | blocks))
 
     _QWEN_MASK.apply(build_mask)
+
+
+def correct_hy_indexer() -> None:
+    """Replace the compiled function with which Hy4's indexer ranks positions.
+
+    It keeps the index at which it has partitioned the first context's scores. In every longer
+    context it then chooses wrong positions, wherever MLX does not sort them all.
+
+    Remove this when that function is no longer compiled with `shapeless=True`.
+    """
+
+    def rank(top_k: int, queries: mx.array, keys: mx.array, weights: mx.array, mask: Any) -> Any:
+        head_scores = mx.maximum(queries @ keys.swapaxes(-1, -2), 0)  # (batch, heads, n, positions)
+        scores = (head_scores * weights.swapaxes(-1, -2)[..., None]).sum(axis=1, keepdims=True)
+        visible = scores if mask is None else mx.where(mask, scores, -mx.inf)
+        return mx.argpartition(visible, -top_k)
+
+    import_vlm_model("hy_v4")
+    _HY_PARTITION.apply(lambda top_k, _is_masked: partial(rank, top_k))
 
 
 @cache

@@ -292,17 +292,20 @@ class MlxRunner:
         return passes
 
     def _group_decodes(self, decodes: list[RowChunk]) -> list[list[RowChunk]]:
-        """Divide decodes into passes of similar lengths, whose dequantized KV fits into scratch.
+        """Divide decodes into passes of similar lengths, whose temporary arrays fit into scratch.
 
         The KV cache makes room for their padding, and dissolves the batches that this splits.
         """
         by_request = {chunk.request_id: chunk for chunk in decodes}
         lengths = {chunk.request_id: chunk.position for chunk in decodes}
         groups = self.kv_cache.plan_decode_batches(lengths, self._weight_bytes)
+        # Usually 0: only quantized KV and some indexers make copies that grow with the context.
+        token_bytes = self.stage.dequant_bytes_per_token
+        token_bytes += getattr(self.stage.model, "decode_bytes_per_token", 0)
         passes = []
         for group in groups:
             padded_length = max(lengths[request_id] for request_id in group)
-            row_bytes = self.stage.dequant_bytes_per_token * padded_length  # 0 for unquantized KV
+            row_bytes = token_bytes * padded_length
             max_rows = max(1, self._scratch_bytes // row_bytes) if row_bytes else len(group)
             chunks = [by_request[request_id] for request_id in group]
             passes += [

@@ -33,7 +33,7 @@ log = logging.getLogger(__name__)
 def supports_batches(stage: MlxStage, dtype: mx.Dtype) -> bool:
     """Whether requests of different lengths get the same results in a batch as alone."""
     if _has_block_sparse_attention(stage) or not getattr(stage.model, "can_batch", True):
-        log.info("requests will decode one by one: padding would move the blocks they attend to")
+        log.info("requests will decode one by one: padding would change what they attend to")
         return False
     return _validate_fast_path(Validator.check_batched_decoding, stage, dtype, "batched-decode")
 

@@ -54,6 +54,17 @@ def test_pack_unpack_round_trip_is_bit_exact(dtype: mx.Dtype) -> None:
         assert mx.array_equal(got, wanted).item()
 
 
+@pytest.mark.parametrize("dtype", [mx.float32, mx.bfloat16, mx.float16])
+def test_token_ids_cross_exactly_and_never_leave_the_vocabulary(dtype: mx.Dtype) -> None:
+    carried = [CarriedValue(USES, (0, 1), (), mx.int32, vocab_size=262_144)]
+    token_ids = mx.arange(262_144)[None]
+    packed = pack(mx.zeros((1, 262_144, 1), dtype), carried, [token_ids])
+    assert mx.array_equal(unpack(packed, carried, 1)[1][0], token_ids).item()
+    hostile = mx.array([-1.0, 60_000.0, mx.inf, mx.nan], dtype).reshape(1, 4, 1)
+    _, [found] = unpack(mx.repeat(hostile, packed.shape[2], axis=2), carried, 1)
+    assert 0 <= found.min().item() <= found.max().item() < 262_144
+
+
 def test_unpack_works_on_a_slice_of_batch_rows_and_positions() -> None:
     """As rows of a batch are that go different ways."""
     values = made(mx.float32)

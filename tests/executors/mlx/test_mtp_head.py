@@ -39,6 +39,7 @@ WITH_HEADS = {
     "qwen3_5": FAMILIES["Qwen3.5, 3.6"],
     "moe": FAMILIES["Qwen3.5, 3.6 MoE"],
     "flash": Family("qwen4_exp_text", {"output_gate_type": "sigmoid", "indexer_budget": 64}),
+    "qwen4": Family("qwen4_moe_text", {"output_gate_type": "sigmoid", "indexer_budget": 64}),
     "glm-5": FAMILIES["GLM-5"],
     "glm-5.2": FAMILIES["GLM-5.2"],
 }

@@ -2,12 +2,14 @@
 
 from collections.abc import Callable
 from typing import Any
+from unittest.mock import Mock
 
 import mlx.core as mx
 import mlx.nn as nn
 import pytest
 from mlx_lm.models.cache import KVCache, RotatingKVCache
 
+from pxd.executors.checks.cached_results import cache_trial_results
 from pxd.executors.mlx.partial_stage import PartialMlxStage
 from pxd.executors.mlx.split.layers import CannotSplit
 from pxd.executors.mlx.split.split import (
@@ -126,9 +128,40 @@ def twice(model: Toy, tokens: mx.array, hidden: mx.array, caches: list[Any]) -> 
     return plain(model, tokens, plain(model, tokens, hidden, caches), caches)
 
 
+def shares_when_long(model: Toy, _: mx.array, hidden: mx.array, caches: list[Any]) -> mx.array:
+    """Beyond 2,048 positions, layer 2 reuses what layer 1 has made, like an indexer's choice."""
+    first = model.layers[1](model.layers[0](hidden, caches[0]), caches[1])
+    choice = caches[1].keys.max() if caches[1].offset > 2048 else None
+    return model.layers[3](model.layers[2](first, caches[2], extra=choice), caches[3])
+
+
+def fuses_decodes(model: Toy, tokens: mx.array, hidden: mx.array, caches: list[Any]) -> mx.array:
+    """A single token gets the layers' weights without a call of the layers."""
+    if tokens.shape[1] > 1:
+        return plain(model, tokens, hidden, caches)
+    for layer in model.layers:
+        hidden = layer.map(hidden)
+    return hidden
+
+
+class LookupLayer(ToyLayer):
+    """Looks up the token ids on the host, which leaves no trace of them in the graph."""
+
+    def __call__(self, x: mx.array, cache: Any, extra: Any = None) -> Any:
+        return super().__call__(x, cache, mx.array(extra.tolist())[..., None] % 7)
+
+
+def with_token_ids(model: Toy, tokens: mx.array, hidden: mx.array, caches: list[Any]) -> mx.array:
+    for layer, cache in zip(model.layers, caches, strict=True):
+        hidden = layer(hidden, cache, extra=tokens)
+    return hidden
+
+
 def make(loop: Loop, kinds: list[Callable[[], Any]] | None = None) -> Toy:
     mx.random.seed(3)
     model = Toy(loop)
+    if loop is with_token_ids:
+        model.layers = [LookupLayer() for _ in range(LAYERS)]
     if kinds:
         object.__setattr__(model, "kinds", kinds)
     return model
@@ -155,7 +188,13 @@ def test_plan_split_allows_every_cut_of_a_sequential_model(loop: Loop) -> None:
 
 @pytest.mark.parametrize(
     ("loop", "splits"),
-    [(looks_back, (1, 3)), (shared_cache, (1, 3)), (mixed_in, ()), (grown, (3,))],
+    [
+        (looks_back, (1, 3)),
+        (shares_when_long, (1, 3)),
+        (shared_cache, (1, 3)),
+        (mixed_in, ()),
+        (grown, (3,)),
+    ],
 )
 def test_plan_split_forbids_cuts_across_skip_connections_or_shared_caches(
     loop: Loop, splits: tuple[int, ...]
@@ -176,9 +215,22 @@ def test_extra_layer_inputs_are_carried_across_cuts_as_added_columns(
         assert stage.output_width(dtype) == HIDDEN * (1 + carried[1])
 
 
-def test_layers_that_are_called_twice_cannot_be_split() -> None:
+@pytest.mark.parametrize("loop", [twice, fuses_decodes])
+def test_layers_that_are_called_twice_or_bypassed_cannot_be_split(loop: Loop) -> None:
     with pytest.raises(CannotSplit, match="once each"):
-        plan_of(twice)
+        plan_of(loop)
+
+
+@pytest.mark.parametrize("loop", [shares_when_long, from_embedding, with_token_ids])
+def test_a_repeated_load_finds_the_same_cuts_with_one_dry_run(loop: Loop) -> None:
+    with cache_trial_results({}) as outcomes:
+        first = plan_of(loop)
+    model = make(loop)
+    counted_loop = Mock(side_effect=loop)
+    object.__setattr__(model, "loop", counted_loop)
+    with cache_trial_results(outcomes):
+        assert plan_split(model, LAYERS).carried == first.carried
+    assert counted_loop.call_count == 1
 
 
 def test_a_model_without_one_list_of_layers_cannot_be_split() -> None:
@@ -231,7 +283,9 @@ WINDOWED: list[Any] = [lambda: RotatingKVCache(max_size=6), KVCache, KVCache, KV
 
 
 @pytest.mark.parametrize("kinds", [None, WINDOWED])
-@pytest.mark.parametrize("loop", [plain, by_keyword, scaled_between, counting, from_embedding])
+@pytest.mark.parametrize(
+    "loop", [plain, by_keyword, scaled_between, counting, from_embedding, with_token_ids]
+)
 def test_stages_compute_what_the_whole_model_does(loop: Loop, kinds: list[Any] | None) -> None:
     whole = make(loop, kinds)
     stages = [part(loop, start, end, kinds) for start, end in ((0, 1), (1, 2), (2, 3), (3, 4))]

@@ -87,7 +87,14 @@ class DraftStates:
 def can_keep_draft_states(stage: MlxStage, dtype: mx.Dtype) -> bool:
     """Whether `DraftStates` covers all state of a stage that has a `CacheLayout`, by a dry run."""
     caches = stage.make_caches()
+    inputs = make_dummy_inputs(stage, 2, dtype)
     states = DraftStates(caches)
     with states.record():
-        stage.forward(make_dummy_inputs(stage, 2, dtype), caches)
-    return states.is_complete
+        stage.forward(inputs, caches)
+    windows = [cache for cache in get_state_caches(caches) if type(cache) is RotatingKVCache]
+    if not (states.is_complete and windows):
+        return states.is_complete
+    # Some models feed a short pass to their windows token by token, which overwrites the oldest
+    # positions. A window that is written in place has room for more than its four tokens.
+    stage.forward(inputs, caches)
+    return all(window.keys.shape[2] <= 4 for window in windows)

@@ -15,6 +15,7 @@ from mlx_lm.models.base import create_attention_mask
 from mlx_lm.models.cache import CacheList, KVCache, RotatingKVCache, make_prompt_cache
 
 from pxd.executors.mlx.config import get_text_config
+from pxd.executors.mlx.extra_models.vlm import get_library_name
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 from pxd.scheduler.blocks import MAX_STATE_WINDOW
@@ -35,8 +36,8 @@ def add_missing_sliding_windows(model: nn.Module, config: Config) -> None:
     for layer, window in zip(model.layers, windows, strict=True):
         if not {"mask", "cache"} <= inspect.signature(type(layer).__call__).parameters.keys():
             raise ExecutorError(
-                f"config.json has sliding_window, which mlx-lm's {config.get('model_type')} does "
-                "not support"
+                f"config.json has sliding_window, which {get_library_name(config)}'s "
+                f"{config.get('model_type')} does not support"
             )
         _use_layer_mask(layer, window)
 
@@ -55,8 +56,8 @@ def _check_windows_match(caches: list[Any], windows: list[int | None], config: C
     is_rotating = [isinstance(cache, RotatingKVCache) for cache in caches]
     if any(is_rotating) and is_rotating != [bool(window) for window in windows]:
         raise ExecutorError(
-            f"config.json gives some layers a sliding window in layer_types, but mlx-lm's "
-            f"{config.get('model_type')} gives it to other layers"
+            "config.json gives some layers a sliding window in layer_types, but "
+            f"{get_library_name(config)}'s {config.get('model_type')} gives it to other layers"
         )
 
 
@@ -83,7 +84,8 @@ def _configured_windows(text_config: Config, num_layers: int) -> list[int | None
     types = text_config.get("layer_types")
     unlimited = 1 << 40
     max_positions = text_config.get("max_position_embeddings") or unlimited
-    if not isinstance(window, int) or window >= max_positions:
+    is_switched_off = text_config.get("use_sliding_window") is False
+    if not isinstance(window, int) or window >= max_positions or is_switched_off:
         return [None] * num_layers
     if not types:
         return [window] * num_layers

@@ -5,7 +5,6 @@ also corrects where mlx-lm differs from transformers, for skeletons and loaded m
 """
 
 import dataclasses
-from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
@@ -17,7 +16,7 @@ from pxd.executors.mlx.cache.sliding_windows import (
     use_full_cache_for_large_windows,
 )
 from pxd.executors.mlx.config import read_config
-from pxd.executors.mlx.extra_models.vlm import get_vlm_classes, needs_vlm
+from pxd.executors.mlx.extra_models.vlm import get_library_name, get_vlm_classes, needs_vlm
 from pxd.executors.mlx.ignored_settings import check_ignored_settings
 from pxd.executors.mlx.rotary import correct_rope_modules
 from pxd.executors.mlx.vision.multimodal_models import get_mlx_lm_classes
@@ -28,7 +27,7 @@ from pxd.models.rope_scaling import Yarn
 # What a model's constructor may raise for a configuration that it cannot handle.
 _CONSTRUCTOR_ERRORS = (
     ValueError, TypeError, KeyError, IndexError, AttributeError, ArithmeticError,
-    NotImplementedError,
+    NotImplementedError, AssertionError,
 )  # fmt: skip
 
 
@@ -42,11 +41,6 @@ def get_model_classes(config: dict[str, Any]) -> tuple[Any, Any]:
     model_type = config.get("model_type")
     try:
         model_class, args_class = get_mlx_lm_classes(config)
-    except (ValueError, KeyError, AttributeError) as error:
-        raise ExecutorError(
-            f"this pxd cannot run {model_type} models: mlx-lm {version('mlx-lm')} has no code for "
-            "them; try a newer release or another model"
-        ) from error
     except SystemExit as error:
         # One module exits the process if a package that it needs is not installed.
         raise ExecutorError(
@@ -92,8 +86,13 @@ def make_skeleton(path: Path, *, tied: bool = True, yarn: Yarn | None = None) ->
     model_class, args_class = get_model_classes(config)
     try:
         return build_model(model_class, args_class.from_dict(config), config)
+    except ModuleNotFoundError as error:
+        raise ExecutorError(
+            f"this pxd cannot run {config.get('model_type')} models on MLX: their code needs the "
+            f"package {error.name}, which pxd does not install"
+        ) from error
     except _CONSTRUCTOR_ERRORS as error:
-        library = "mlx-vlm" if needs_vlm(config) else "mlx-lm"
+        library = get_library_name(config)
         raise ExecutorError(
             f"{library} cannot build the {config.get('model_type')} model in {path}: {error}"
         ) from error

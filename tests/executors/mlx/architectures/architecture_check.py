@@ -12,6 +12,7 @@ Exits 0 if all is well.
 import argparse
 import gc
 import itertools
+import json
 import random
 from collections.abc import Sequence
 from pathlib import Path
@@ -26,23 +27,28 @@ from mlx_lm.models.cache import make_prompt_cache
 from pxd.executors.backends import Backend
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.loader import load_stage
-from pxd.executors.mlx.split.skeleton import get_model_classes
+from pxd.executors.mlx.split.skeleton import get_model_classes, make_skeleton
 from pxd.executors.mlx.validation import supports_batches
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription
 from pxd.models.describe import describe_files
 from tests.executors.mlx.architectures.architecture_table import REASON_CHARACTERS, Row
+from tests.executors.mlx.architectures.vlm_check import Chain, check_dry_run_makes_no_weights
 from tests.executors.pipeline import Pipeline
 from tests.executors.restores import check_restores
 from tests.executors.scheduled import ScheduledPipeline
 from tests.models.files import keep_part
 from tests.support.tiny_configs import CONFIGS
 from tests.support.tiny_models import QUANTIZATIONS, VOCABULARY, make_in_process
+from tests.support.tiny_vlm_models import CHANGES as VLM_CHANGES
+from tests.support.tiny_vlm_models import make_vlm_model
 
 # Longer than the sliding windows of the tiny models, and the shortest there is.
 PROMPTS = [list(range(5, 40)), [77]]
 COUNT = 10
 CHUNK = 16
 """Of the prompts of batches. There is a model whose answers depend on it."""
+VLM_RESTORE_TOLERANCE = 1e-4
+"""A restored window is in order, while a computed one may be rotated, and so sums differently."""
 
 
 def choose_cuts(description: ModelDescription) -> list[list[int]]:
@@ -217,14 +223,15 @@ def check_random_batches(subject: Subject) -> None:
     crowd.pipeline.release(running)
 
 
-def check_prefixes(subject: Subject) -> None:
+def check_prefixes(subject: Subject, tolerance: float = 0.0) -> None:
     """Cache hits and restores from disk change no answer, whole and in the most stages."""
     description = subject.description
     for cuts in choose_cuts(description)[::2]:
         bounds = sorted({0, *cuts, description.layers})
         with TemporaryDirectory() as root:
             spec = {"offload_bytes": 1 << 28, "offload_directory": root}
-            check_restores(ScheduledPipeline.load(subject.path, bounds, **spec))
+            pipeline = ScheduledPipeline.load(subject.path, bounds, **spec)
+            check_restores(pipeline, tolerance=tolerance)
 
 
 def check_draft_tokens(subject: Subject, *, can_rollback: bool) -> None:
@@ -246,29 +253,63 @@ def check_draft_tokens(subject: Subject, *, can_rollback: bool) -> None:
             pipeline.release([number])
 
 
+def _make_vlm_model(architecture: str, path: Path) -> Any:
+    """Save a model, and return mlx-vlm's. Raises pxd's `ExecutorError` if a package is missing."""
+    try:
+        return make_vlm_model(architecture, path)
+    except ModuleNotFoundError:
+        (path / "config.json").write_text(json.dumps({"model_type": architecture}))
+        make_skeleton(path)
+        raise
+
+
+def _check_against_vlm(
+    path: Path, description: ModelDescription, reference: Any, *, batches: bool
+) -> None:
+    """Compare the whole model, and the smallest stages that it has, with mlx-vlm alone."""
+    for cuts in {(), description.splits}:
+        chain = Chain(path, (0, *cuts, description.layers), reference)
+        chain.check_chunks()
+        if batches:
+            chain.check_batch()
+    if description.splits:
+        check_dry_run_makes_no_weights(path, description.layers)
+
+
 def try_out(architecture: str, directory: Path) -> Row:
     """What the table says about it. Raises `AssertionError` where stages compute otherwise."""
+    path = directory
+    reference = None
     try:
-        get_model_classes(CONFIGS[architecture])
-        path = make_in_process(architecture, directory)
+        if architecture in VLM_CHANGES:
+            reference = _make_vlm_model(architecture, path)
+        else:
+            get_model_classes(CONFIGS[architecture])
+            make_in_process(architecture, path)
         description = describe(path)
     except ExecutorError as error:
-        return Row(name=architecture, reason=str(error)[:REASON_CHARACTERS])
+        reason = str(error).replace(f" in {path}", "")
+        return Row(name=architecture, reason=reason[:REASON_CHARACTERS])
+    whole = load_stage(path, describe_files(path), 0, description.layers, lambda _: None)
+    batches = supports_batches(whole.stage, whole.dtype)
+    if reference is not None:
+        _check_against_vlm(path, description, reference, batches=batches)
     subject = Subject(path, description)
     check_alone(subject)
+    if reference is not None:
+        check_fetched(subject)
     check_numbers(subject)
     check_batches(subject)
     check_random_batches(subject)
-    whole = load_stage(path, describe_files(path), 0, description.layers, lambda _: None)
     (info,) = subject.pipelines[0][1].infos
     check_draft_tokens(subject, can_rollback=info.capabilities.can_rollback)
     if info.capabilities.prefix_cache:
-        check_prefixes(subject)
+        check_prefixes(subject, 0.0 if reference is None else VLM_RESTORE_TOLERANCE)
     return Row(
         name=architecture,
         layers=description.layers,
         cuts=description.splits,
-        batches=supports_batches(whole.stage, whole.dtype),
+        batches=batches,
         prefixes=info.capabilities.prefix_cache,
         draft_tokens=info.capabilities.can_rollback,
         reason=description.unsupported,

@@ -19,9 +19,13 @@ from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageText
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
 from pxd.executors.mlx.loader import load_stage
+from pxd.executors.mlx.split.skeleton import make_skeleton
 from pxd.executors.protocol import ExecutorError
 from pxd.models.describe import describe_files
 from tests.support.tiny_configs import CONFIGS, VOCABULARY, Config
+from tests.support.tiny_vlm_models import CHANGES as VLM_CHANGES
+from tests.support.tiny_vlm_models import MAX_PARAMETERS
+from tests.support.tiny_vlm_models import make_config as make_vlm_config
 
 SAME, REFUSED, UNKNOWN, OTHER = "same", "refused", "-", "differs"
 
@@ -49,6 +53,8 @@ _OWN: dict[str, Config] = {
         "out_hidden_size": 256,
         "projector_hidden_size": 64,
     },
+    # transformers saves no such list, and pxd must infer it.
+    "flint": {"no_rope_layer_indices": None},
     "exaone4": {"sliding_window_pattern": 3},
     # Its projection always is the embedding.
     "cohere": {"tie_word_embeddings": True},
@@ -58,7 +64,8 @@ _OWN: dict[str, Config] = {
 
 def config_of(name: str, changes: Config) -> Config:
     """In the form of before transformers 5."""
-    config = copy.deepcopy(CONFIGS[name] | _OWN.get(name, {})) | changes
+    tiny = make_vlm_config(name) if name in VLM_CHANGES else CONFIGS[name]
+    config = copy.deepcopy(tiny | _OWN.get(name, {})) | changes
     for part in (config, config.get("text_config", {})):
         part |= {key: value for key, value in _SIZES.items() if key in part}
         if "hidden_size" in part:
@@ -73,13 +80,19 @@ def config_of(name: str, changes: Config) -> Config:
 def make_reference(config: Config, directory: Path) -> np.ndarray:
     """Save a random model in `directory`, and return its logits for `prompt`."""
     causal = config["model_type"] in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
+    if config["model_type"] in VLM_CHANGES and "vision_config" in config:
+        causal = False  # That class would save the language model alone, under another type.
     maker: Any = AutoModelForCausalLM if causal else AutoModelForImageTextToText
     torch.manual_seed(0)
     made = AutoConfig.for_model(**copy.deepcopy(config))
+    with torch.device("meta"):
+        num_parameters = maker.from_config(copy.deepcopy(made)).num_parameters()
+    if config["model_type"] in VLM_CHANGES and num_parameters > MAX_PARAMETERS:
+        raise ValueError("transformers has kept a size of the real model")
     model = maker.from_config(made, dtype=torch.float32, attn_implementation="eager").eval()
     with torch.no_grad():
         for parameter in model.parameters():
-            if parameter.ndim > 1:
+            if parameter.ndim > 1 or config["model_type"] in VLM_CHANGES:
                 # Larger than the usual start values: answers must depend on every layer.
                 parameter.add_(0.1 * torch.randn_like(parameter))
         logits = model(input_ids=torch.from_numpy(prompt())[None], use_cache=False).logits[0]
@@ -107,8 +120,8 @@ def difference(directory: Path, wanted: np.ndarray) -> float:
 
 def compare(name: str, directory: Path, **changes: Any) -> tuple[str, str]:
     """SAME, REFUSED, UNKNOWN or OTHER, and why."""
-    config = config_of(name, changes)
     try:
+        config = config_of(name, changes)
         wanted = make_reference(config, directory)
     except (ValueError, KeyError, TypeError, AttributeError, ImportError, RuntimeError) as error:
         return UNKNOWN, str(error)
@@ -120,6 +133,7 @@ def compare(name: str, directory: Path, **changes: Any) -> tuple[str, str]:
     for form, said in (("new", written), ("older", older)):
         file.write_text(json.dumps(said))
         try:
+            make_skeleton(directory)  # It gives the reason if the library rejects the settings.
             found = difference(directory, wanted)
         except ExecutorError as error:
             return REFUSED, str(error)

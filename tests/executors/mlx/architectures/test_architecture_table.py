@@ -1,4 +1,4 @@
-"""The table of architectures against mlx-lm as it is installed, and against dry runs of them all.
+"""The table of architectures against the installed libraries, and against dry runs of mlx-lm's.
 
 That stages compute what the whole model does is `scripts/check architectures`' work, and for some
 of the architectures `test_architectures.py`'s.
@@ -6,21 +6,23 @@ of the architectures `test_architectures.py`'s.
 
 import subprocess
 import sys
-from importlib.metadata import version
 
 import msgspec
 import pytest
 
+from pxd.executors.mlx.extra_models.vlm_refusals import UNSUPPORTED_CHAT
 from tests.executors.mlx.architectures.architecture_table import (
+    REVIEWED_FILE_ACCESS,
     ROOT,
     TABLE,
     Row,
     architectures,
     cells,
+    find_unclassified,
     lines_of,
     render,
 )
-from tests.support.tiny_configs import CONFIGS
+from tests.support.tiny_vlm_models import CHANGES as VLM_CHANGES
 
 TIMEOUT_S = 300
 
@@ -28,11 +30,22 @@ TIMEOUT_S = 300
 def test_every_architecture_has_a_row() -> None:
     names = architectures()
     assert len(names) > 100
-    assert set(names) <= set(CONFIGS), "tests/support/tiny_configs.py lacks some"
+    assert find_unclassified() == []
     table = TABLE.read_text()
-    assert set(cells(table)) == set(names), "run scripts/check architectures mlx"
+    wanted = {*names, *VLM_CHANGES, *UNSUPPORTED_CHAT}
+    assert set(cells(table)) == wanted, "run scripts/check architectures mlx"
     assert "| differs |" not in table, "correct such a model, or refuse it"
-    assert f"mlx-lm {version('mlx-lm')} " in table, "run scripts/check architectures mlx"
+    assert table == render(lines_of(table)), "run scripts/check architectures mlx"
+
+
+def test_a_new_package_of_mlx_vlm_or_its_file_access_fails_the_check(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.delitem(VLM_CHANGES, "flint")
+    monkeypatch.delitem(REVIEWED_FILE_ACCESS, "qwen4_exp/ple_storage.py")
+    new_package, file_access = find_unclassified()
+    assert "flint needs a tiny model" in new_package
+    assert "ple_storage.py opens" in file_access
 
 
 def test_rendered_table_parses_back_to_its_rows_and_cells() -> None:
@@ -66,5 +79,6 @@ def test_dry_runs_find_the_cuts_that_the_table_lists() -> None:
     )
     assert done.returncode == 0, done.stderr[-3000:]
     found = msgspec.json.decode(done.stdout.splitlines()[-1], type=dict[str, str])
-    told = {name: columns[0] for name, columns in cells(TABLE.read_text()).items()}
+    table = cells(TABLE.read_text())
+    told = {name: table[name][0] for name in architectures()}
     assert found == told, "run scripts/check architectures mlx"
