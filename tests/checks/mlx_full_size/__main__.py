@@ -2,7 +2,8 @@
 
 MLX's graphs and allocator are real, but its kernels are priced instead of run. So the seconds are
 estimates of a GPU's time, without the host's: use them as ratios. It needs x86-64 Linux, g++ and
-nm, and depends on MLX's private symbols. Run it when the pin of MLX or mlx-lm moves.
+nm, and depends on MLX's private symbols. Run it when the pin of MLX, mlx-lm or mlx-vlm
+moves. Of the models that mlx-vlm runs, it judges only the memory, and that subagents are batched.
 """
 
 import argparse
@@ -23,6 +24,9 @@ HOMES = (
     "m5-pro-48=qwen3.6:35b",
     "m4-16,m4-24=qwen3.6:35b",
     "m4-16,m4-16,m4-16=qwen3.6:35b",
+    "m4-16=qwen4",
+    "m4-pro-24,m4-pro-48=qwen4_moe",
+    "m4-max-128=qwen3.8-flash-next",
 )
 
 

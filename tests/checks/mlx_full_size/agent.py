@@ -1,11 +1,13 @@
 """Runs an agent's session with the real planner, scheduler and engines, all in one process."""
 
+import math
 import random
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from unittest.mock import patch
 
 import mlx.core as mx
 from mlx_lm.generate import generate_step
@@ -24,11 +26,12 @@ from pxd.planning.capacity import StageSizes
 from pxd.planning.forecast import forecast
 from pxd.planning.machines import find_machine
 from pxd.planning.working_memory import working_bytes_on
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.model_manager.specs import combine_costs
 from pxd.units import GIB, cdiv
 from pxd.wire import MAX_MTP_TOKENS, Buffer, SamplingParams, Step
 from tests.checks.mlx_full_size.priced_mlx import AMPLE_BYTES, PricedGpu
-from tests.checks.mlx_full_size.sparse_models import write_model
+from tests.checks.mlx_full_size.sparse_models import VLM_MODELS, write_model, write_vlm_model
 from tests.executors.scheduled import ScheduledPipeline
 
 PROMPT_TOKENS = 30_000
@@ -37,6 +40,10 @@ FILE_TOKENS = 12_000
 """Until twice this many are left of the context, each turn reads a file, which saves time."""
 OUTPUT_TOKENS = 4
 DECODED_TOKENS = 8
+NUM_SUBAGENTS = 4
+"""A pipeline of two stages divides its requests between two steps."""
+SUBAGENT_TOKENS = 64
+"""The first subagent must still be writing when the last has read its prompt."""
 MESSAGE_END = 999
 MAX_RATIO = 1.1
 MAX_TIGHT_RATIO = 1.35
@@ -62,7 +69,12 @@ class Mac(Engine):
             self.info = self.measure_steps(info, spec.working_bytes - spec.scratch_bytes)
         # Copying zeros would take most of this check's time.
         cache: Any = self._require_runner().kv_cache
-        cache.read_state = lambda _: bytes(cache.spec.state_bytes)
+
+        def read_state(request_id: int) -> bytes:
+            num_partial = cache._requests[request_id].seq_len % BLOCK_TOKENS
+            return bytes(cache.spec.state_bytes + num_partial * cache._get_layout().token_bytes)
+
+        cache.read_state = read_state
 
     def step(self, step: Step, body: Buffer) -> StepOutput:
         if step.pipeline != "p":  # a trial step, within the load
@@ -95,7 +107,9 @@ def _copy_hidden_states(output: Any) -> StepOutput:
 
 def load_macs(gpu: PricedGpu, machines: Sequence[str], path: Path) -> tuple[list[Mac], int]:
     """Load the planned stages, each with the least cache for the context. Also return that."""
-    cost: Any = read_cost_with_vision(path, combine_costs(describe(path), read_cost(path)))
+    text_cost = combine_costs(describe(path), read_cost(path))
+    with_vision = read_cost_with_vision(path, text_cost)
+    cost = text_cost if isinstance(with_vision, str) else with_vision
     nodes = [
         make_hypothetical_node(f"{name} {n}", find_machine(name)) for n, name in enumerate(machines)
     ]
@@ -167,14 +181,27 @@ class Agent:
         self.num_computed += len(self.tokens) - output.cached
         return times
 
+    def run_subagents(self, context: int) -> bool:
+        """Let requests of unequal lengths fill most of the cache. Return whether they batched."""
+        lengths = [context // (NUM_SUBAGENTS + 1) - 101 * n for n in range(NUM_SUBAGENTS)]
+        prompts = [self._dice.choices(range(1000, 21000), k=length) for length in lengths]
+        runner: Any = self._macs[0]._require_runner()
+        with patch.object(runner, "_forward_decodes", wraps=runner._forward_decodes) as batches:
+            self.pipeline.run(prompts, SUBAGENT_TOKENS, sampling=SamplingParams(temperature=0))
+        return batches.called
+
 
 def check_home(gpu: PricedGpu, machines: Sequence[str], model: str) -> Iterator[str]:
     """Print a row of the table, and yield the faults."""
-    entry: Any = find_catalog_entry(model)
+    is_vlm = model in VLM_MODELS
     gpu.become(machines[0])
     with TemporaryDirectory() as directory:
         path = Path(directory)
-        write_model(entry, path)
+        if is_vlm:
+            write_vlm_model(model, path)
+        else:
+            entry: Any = find_catalog_entry(model)
+            write_model(entry, path)
         macs, context = load_macs(gpu, machines, path)
         agent = Agent(macs, context)
         read_s = agent.take_turn(18_000, PROMPT_TOKENS - 18_000, count=1)[-1]
@@ -184,16 +211,21 @@ def check_home(gpu: PricedGpu, machines: Sequence[str], model: str) -> Iterator[
         while (left := context - len(agent.tokens) - OUTPUT_TOKENS) > 0:
             length = FILE_TOKENS if left > 2 * FILE_TOKENS else min(left, TURN_TOKENS)
             agent.take_turn(length, count=OUTPUT_TOKENS)
-        their_read_s, their_decode_s = time_mlx_lm(gpu, path)
+        computed = agent.num_computed / len(agent.tokens)
+        rows = [row for step in agent.pipeline.steps for row in step.rows]
+        if is_vlm and not agent.run_subagents(context):
+            yield "subagents take turns"
+        # mlx-vlm's own kernels are not priced, so only the memory of its models is judged.
+        their_read_s, their_decode_s = (math.inf, math.inf) if is_vlm else time_mlx_lm(gpu, path)
 
-    rows = [row for step in agent.pipeline.steps for row in step.rows]
     pass_tokens = max(row.num_tokens for row in rows)
-    computed = agent.num_computed / len(agent.tokens)
     peaks = (f"{mac.peak_bytes / GIB:.1f} of {mac.planned_bytes / GIB:.1f}" for mac in macs)
+    speeds = (
+        f"{read_s:.1f} · {their_read_s:.1f} | {1e3 * decode_s:.1f} · {1e3 * their_decode_s:.1f}"
+    )
     print(
         f"| `{model}` | {' + '.join(machines)} | {context:,} | {pass_tokens:,} "
-        f"| {read_s:.1f} · {their_read_s:.1f} | {1e3 * decode_s:.1f} · {1e3 * their_decode_s:.1f} "
-        f"| {computed:.2f} | {', '.join(peaks)} |",
+        f"| {'– | –' if is_vlm else speeds} | {computed:.2f} | {', '.join(peaks)} |",
         flush=True,
     )
     if read_s > (MAX_RATIO if pass_tokens >= 1024 else MAX_TIGHT_RATIO) * their_read_s:
@@ -205,5 +237,5 @@ def check_home(gpu: PricedGpu, machines: Sequence[str], model: str) -> Iterator[
     if any(mac.peak_bytes > mac.planned_bytes for mac in macs):
         yield "a peak exceeds the plan"
     has_drafted = any(row.num_samples > 1 for row in rows)
-    if model.startswith("qwen") and not (has_drafted and macs[-1]._mtp):
+    if model.startswith("qwen") and not is_vlm and not (has_drafted and macs[-1]._mtp):
         yield "the MTP head made no draft, or has failed"

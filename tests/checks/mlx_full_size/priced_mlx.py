@@ -86,13 +86,21 @@ def _list_functions(library: Path) -> list[tuple[str, int]]:
 
 def _pose_as_metal(core: Any, host: Any) -> None:
     def metal_kernel(name: str, **_: Any) -> Any:
-        def run(inputs: list[mx.array], output_shapes: list[Any], **_: Any) -> Any:
+        def run(
+            inputs: list[mx.array],
+            output_shapes: list[Any],
+            output_dtypes: list[mx.Dtype],
+            **_: Any,
+        ) -> Any:
             if name.startswith("mrope_apply"):  # The MTP head rotates its queries and keys.
                 return [-array for array in inputs[: len(output_shapes)]]
             if name.startswith("short_block"):  # Its experts, for tokens that need only their KV.
                 return [mx.zeros(shape, inputs[0].dtype) for shape in output_shapes]
-            assert name.startswith("gated_delta"), f"no stand-in for the kernel {name}"
-            return core.fast.gated_delta_update(*inputs[:6])
+            if name.startswith("gated_delta"):
+                return core.fast.gated_delta_update(*inputs[:6])
+            assert name.startswith("qwen4_exp_qsa"), f"no stand-in for the kernel {name}"
+            # Sparse attention takes the memory of its inputs and outputs, and has no price.
+            return mx.depends([*map(mx.zeros, output_shapes, output_dtypes)], inputs)
 
         return run
 

@@ -1,4 +1,4 @@
-"""Writes a model of the catalog as mlx-community publishes it, in sparse files without values."""
+"""Writes models as mlx-community publishes them, in sparse files without values."""
 
 import json
 import os
@@ -12,13 +12,16 @@ import mlx.core as mx
 import mlx.nn as nn
 from mlx.utils import tree_flatten
 from mlx_lm.utils import _get_classes
+from transformers import CONFIG_MAPPING
 
 from pxd.executors.mlx import patches
 from pxd.executors.mlx.config import read_config
 from pxd.executors.mlx.extra_models.vlm import import_vlm
-from pxd.models.catalog import CatalogEntry
+from pxd.executors.mlx.split.skeleton import make_skeleton
+from pxd.models.catalog import CatalogEntry, find_catalog_entry
 from pxd.models.config import Config
 from pxd.models.gguf.directory import MTP_HEAD
+from tests.support.tiny_models import save_tokenizer
 from tests.support.vision_models import FAMILIES, make_processor_files
 
 PUBLISHED_BYTES = {"qwen3.5:9b": 5950062560, "qwen3.6:35b": 20401929952, "gemma4:26b": 15608614044}
@@ -27,6 +30,36 @@ EIGHT_BITS = {
     "qwen3.6:35b": r"mlp\.gate$|shared_expert_gate$",
     "gemma4:26b": r"router\.proj$|\.mlp\.\w+_proj$",
 }
+VLM_MODELS = ("qwen4", "qwen4_moe", "qwen3.8-flash-next")
+"""These run with mlx-vlm's code. The last has the catalog's settings. For Qwen4, no checkpoint's
+are known, so it has the defaults that its makers gave transformers."""
+_FLASH_NEXT = {
+    "indexer_n_heads": 4,
+    "indexer_kv_heads": 1,
+    "indexer_head_dim": 128,
+    "indexer_budget": 2048,
+    "indexer_compress_ratio": 4,
+    "output_gate_type": "sigmoid",
+    "partial_rotary_factor": 0.25,
+}
+"""What the catalog leaves out of its config.json. Its n-gram table stays out here too: a lookup
+needs real token ids, and priced kernels compute none."""
+
+
+def write_vlm_model(name: str, directory: Path) -> None:
+    """Write the language model of one of `VLM_MODELS`, in 4 bits."""
+    if name in CONFIG_MAPPING:
+        config = CONFIG_MAPPING[name]().to_dict()
+    else:
+        entry: Any = find_catalog_entry(name)
+        config = entry.config | {"text_config": entry.config["text_config"] | _FLASH_NEXT}
+    rules = {"group_size": 32, "bits": 4, "mode": "affine"}
+    config = config | {"dtype": "bfloat16", "quantization": rules}
+    (directory / "config.json").write_text(json.dumps(config))
+    save_tokenizer(directory)
+    model = make_skeleton(directory, tied=False)
+    nn.quantize(model, **rules)
+    _write_tensors(name, directory / "model.safetensors", model)
 
 
 def write_model(entry: CatalogEntry, directory: Path) -> None:
@@ -48,10 +81,10 @@ def write_model(entry: CatalogEntry, directory: Path) -> None:
 
     for model in (encoder, language_model):
         nn.quantize(model, 64, 4, class_predicate=choose_bits)
-    nbytes = _write_tensors(entry, directory / "model.safetensors", encoder, language_model)
+    nbytes = _write_tensors(entry.name, directory / "model.safetensors", encoder, language_model)
     assert nbytes == PUBLISHED_BYTES[entry.name], nbytes
     if entry.name.startswith("qwen"):
-        _write_tensors(entry, directory / MTP_HEAD, _build_mtp_head(full_config))
+        _write_tensors(entry.name, directory / MTP_HEAD, _build_mtp_head(full_config))
     (directory / "config.json").write_text(json.dumps(config | {"quantization": rules}))
 
 
@@ -90,17 +123,17 @@ def _build_mtp_head(config: Config) -> nn.Module:
     return head
 
 
-def _write_tensors(entry: CatalogEntry, path: Path, *models: nn.Module) -> int:
+def _write_tensors(model_name: str, path: Path, *models: nn.Module) -> int:
     """Write a safetensors file of zeros. Return the bytes of its tensors."""
     tensors: Config = {"__metadata__": {"format": "mlx"}}
     end = 0
     for model in models:
         for name, array in tree_flatten(model.parameters()):
-            dtype = "U32" if array.dtype == mx.uint32 else "BF16"
-            if name.endswith("A_log") and entry.name.startswith("qwen3.5"):
+            dtype = {mx.uint32: "U32", mx.int64: "I64"}.get(array.dtype, "BF16")
+            if name.endswith("A_log") and model_name.startswith("qwen3.5"):
                 dtype = "F32"
             start = end
-            end += array.size * (2 if dtype == "BF16" else 4)
+            end += array.size * {"BF16": 2, "I64": 8}.get(dtype, 4)
             tensors[name] = {"dtype": dtype, "shape": array.shape, "data_offsets": [start, end]}
     header = json.dumps(tensors).encode()
     path.write_bytes(len(header).to_bytes(8, "little") + header)
