@@ -13,6 +13,7 @@ from typing import Any
 import mlx.nn as nn
 from mlx_lm.models.base import create_attention_mask
 from mlx_lm.models.cache import CacheList, KVCache, RotatingKVCache, make_prompt_cache
+from transformers import CONFIG_MAPPING
 
 from pxd.executors.mlx.config import get_text_config
 from pxd.executors.mlx.extra_models.vlm import get_library_name
@@ -23,7 +24,12 @@ from pxd.scheduler.blocks import MAX_STATE_WINDOW
 
 def add_missing_sliding_windows(model: nn.Module, config: Config) -> None:
     """Add missing sliding windows. Raises `ExecutorError` if the model cannot have them."""
-    windows = _configured_windows(get_text_config(config), len(model.layers))
+    text_config = get_text_config(config)
+    # For the models that it knows, transformers has applied this switch where it counts.
+    is_known = config.get("model_type") in CONFIG_MAPPING
+    if not is_known and text_config.get("use_sliding_window") is False:
+        return
+    windows = _configured_windows(text_config, len(model.layers))
     if not any(windows):
         return
     caches = make_prompt_cache(model)
@@ -84,8 +90,7 @@ def _configured_windows(text_config: Config, num_layers: int) -> list[int | None
     types = text_config.get("layer_types")
     unlimited = 1 << 40
     max_positions = text_config.get("max_position_embeddings") or unlimited
-    is_switched_off = text_config.get("use_sliding_window") is False
-    if not isinstance(window, int) or window >= max_positions or is_switched_off:
+    if not isinstance(window, int) or window >= max_positions:
         return [None] * num_layers
     if not types:
         return [window] * num_layers

@@ -35,6 +35,8 @@ pytestmark = pytest.mark.slow
             ("llama", {"tie_word_embeddings": True}),
             # Windows that mlx-lm's code does not know of.
             ("gemma2", {"sliding_window": 32}),
+            # transformers' Mixtral has no such switch, so its window stays.
+            ("mixtral", {"sliding_window": 32, "use_sliding_window": False}),
             # Other settings for each type of layer.
             ("olmo3", {}),
             # Some columns turn, under names of its own.
