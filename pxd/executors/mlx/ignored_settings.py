@@ -9,7 +9,7 @@ from typing import Any
 import mlx.nn as nn
 from transformers import CONFIG_MAPPING
 
-from pxd.executors.mlx.config import get_text_config
+from pxd.executors.mlx.config import get_rope_parameters, get_text_config
 from pxd.executors.mlx.extra_models.vlm import get_library_name, needs_vlm
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
@@ -47,6 +47,10 @@ _WRONG_EXPERT_ROUTING = frozenset({"ernie4_5_moe", "jamba"})
 weights. For ernie4_5_moe, it omits the bias that is added to the scores before choosing.
 """
 
+_UNSCALED_MROPE = frozenset({"cohere_compass", "glm4v", "glm4v_moe", "minicpmo"})
+"""Models for which mlx-vlm reads only the base and the M-RoPE sections from the rope's settings."""
+_ATTENTION_TYPES = ("full_attention", "sliding_attention")
+
 
 def check_ignored_settings(model: nn.Module, config: Config) -> None:
     """Raise `ExecutorError` if the model's code would ignore a setting that matters.
@@ -60,7 +64,7 @@ def check_ignored_settings(model: nn.Module, config: Config) -> None:
             f"mlx-lm's {text_config['model_type']} does not weight experts as the reference "
             "implementation does"
         )
-    if needs_vlm(config) and _ignores_rope_scaling(model, text_config):
+    if needs_vlm(config) and _ignores_rope_scaling(model, config):
         raise ExecutorError(
             f"config.json has rope_scaling, but mlx-vlm's {config.get('model_type')} ignores it"
         )
@@ -83,15 +87,25 @@ def check_ignored_settings(model: nn.Module, config: Config) -> None:
             )
 
 
-def _ignores_rope_scaling(model: nn.Module, text_config: Config) -> bool:
-    """Whether neither the model's code nor `correct_rope_modules` would scale the rope."""
-    scaling = text_config.get("rope_scaling") or {}
-    if (scaling.get("rope_type") or scaling.get("type")) in (None, "default", "mrope"):
+def _ignores_rope_scaling(model: nn.Module, config: Config) -> bool:
+    """Whether the rope is scaled, but by neither the model's code nor `correct_rope_modules`."""
+    text_config = get_text_config(config)
+    ropes = [get_rope_parameters(text_config, kind) for kind in _ATTENTION_TYPES]
+    ropes.append(text_config.get("rope_scaling"))
+    rope_types = {rope.get("rope_type") or rope.get("type") for rope in ropes if rope}
+    if rope_types <= {None, "default", "mrope"}:
         return False
-    has_plain_rope = any(isinstance(module, nn.RoPE) for module in model.modules())
-    if has_plain_rope and "rope_parameters" in text_config:
-        return False
-    return not re.search("rope_scaling|rope_parameters", "".join(_read_source_code(model)))
+    if config.get("model_type") in _UNSCALED_MROPE:
+        return True
+    modules = model.modules()
+    plain_ropes = [module for module in modules if isinstance(module, nn.RoPE)]
+    if not plain_ropes:
+        return not re.search("rope_scaling|rope_parameters", "".join(_read_source_code(model)))
+    if text_config.get("rope_parameters"):
+        return False  # `correct_rope_modules` replaces them.
+    # Much code reads `rope_scaling`, but follows only some of its types. So look at what it built.
+    has_scaled_rope = any("_freqs" in module for module in modules)
+    return not has_scaled_rope and all(rope.scale == 1 for rope in plain_ropes)
 
 
 def _normalize(value: Any) -> Any:

@@ -89,3 +89,38 @@ def test_importing_a_family_does_not_make_transformers_trust_remote_code(tmp_pat
     (tmp_path / "config.json").write_text(json.dumps(make_config("molmo2")))
     make_skeleton(tmp_path)
     assert AutoProcessor.from_pretrained == before
+
+
+def test_a_model_path_in_the_config_does_not_replace_weights_with_another_files(
+    tmp_path: Path,
+) -> None:
+    """mlx-vlm would read Qwen4's n-gram embeddings from the directory that this setting names."""
+    own, other = tmp_path / "own", tmp_path / "other"
+    reference = make_vlm_model("qwen4_moe", own)
+    other.mkdir()
+    weights = mx.load(str(own / "model.safetensors"))
+    assert isinstance(weights, dict)
+    negated = {name: -array for name, array in weights.items()}
+    mx.save_safetensors(str(other / "model.safetensors"), negated)
+    config = json.loads((own / "config.json").read_text())
+    (own / "config.json").write_text(json.dumps(config | {"model_path": str(other)}))
+    Chain(own, (0, 6), reference).check_chunks()
+
+
+@pytest.mark.parametrize(
+    "name", ["cohere_compass", "glm4v", "llmjpvl", "minicpmo", "omoikane", "phi4_siglip"]
+)
+def test_yarn_is_refused_where_the_code_mentions_rope_scaling_but_ignores_it(
+    tmp_path: Path, name: str
+) -> None:
+    config = make_config(name)
+    text = config.get("text_config", config)
+    yarn = {"type": "yarn", "factor": 4.0, "original_max_position_embeddings": 1024}
+    if rope := text.get("rope_parameters"):
+        rope.get("sliding_attention", rope).update(yarn, rope_type="yarn")
+        text.pop("rope_scaling", None)
+    else:
+        text["rope_scaling"] = yarn
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    with pytest.raises(ExecutorError, match="has rope_scaling, but"):
+        make_skeleton(tmp_path)

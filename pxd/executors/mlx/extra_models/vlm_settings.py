@@ -23,15 +23,12 @@ def check_names_no_files(config: Config) -> None:
 
 
 def translate_settings(config: Config) -> Config:
-    """Return a copy of `config` as mlx-vlm's `load_model` would pass it to a model.
-
-    Raises `ValueError` for settings that the model would ignore.
-    """
+    """Return a copy of `config` as mlx-vlm's `load_model` would pass it to a model."""
     config = deepcopy(config)
+    # `load_model` overwrites this. Qwen4 would read weights from the directory that it names.
+    config.pop("model_path", None)
     text = get_text_config(config)
     rope = text.get("rope_parameters") or {}
-    if str(text.get("model_type")).startswith("glm4v") and rope.get("rope_type") != "default":
-        raise ValueError("its rope is scaled")
     if "mrope_section" in rope and not text.get("rope_scaling"):
         text["rope_scaling"] = rope  # Older models look for the sections there.
     if mlp_types := text.get("mlp_layer_types"):

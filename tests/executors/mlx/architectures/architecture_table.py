@@ -83,7 +83,7 @@ _PROCESSORS = re.compile(r"process|tokeniz|convert|feature_extractor")
 REVIEWED_FILE_ACCESS = {
     "lfm3_audio/codec.py": "runs only to generate speech",
     "minicpmo/vocoder.py": "runs only to generate speech",
-    "qwen4_exp/ple_storage.py": "needs the setting ple_storage, which is in FILE_SETTINGS",
+    "qwen4_exp/ple_storage.py": "needs ple_storage (refused) or model_path (dropped)",
 }
 """The modules of chat models that open, fetch or run something, and why config.json cannot."""
 
