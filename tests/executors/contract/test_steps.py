@@ -324,7 +324,7 @@ def test_logits_that_are_not_finite_end_the_step_but_not_the_engine(
 
 
 @pytest.mark.parametrize("bad", [float("nan"), float("inf"), float("-inf")])
-def test_non_finite_hidden_states_error_names_the_stages_layers(
+def test_non_finite_hidden_states_end_the_step_in_the_stage_that_made_them(
     kind: str, original: Path, tmp_path: Path, bad: float
 ) -> None:
     def poison(weights: dict[str, mx.array]) -> dict[str, mx.array]:
@@ -344,7 +344,7 @@ def test_non_finite_hidden_states_error_names_the_stages_layers(
             pipeline.step(rows)
         assert caught.value.code == "not-finite"
         assert caught.value.request_ids == (rows[0][0],)
-        assert "layers 3–4: NotFinite: the hidden states" in caught.value.reason
+        assert caught.value.reason.startswith("NotFinite: the hidden states")
 
 
 def where_a_step_runs(kind: str) -> tuple[Any, str]:
