@@ -230,8 +230,8 @@ def _show_machines(status: ClusterStatus) -> None:
 
 def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     status = Client(node, data_dir).status()
-    # These are the models of `status.models` in the same order, so a column can use either list.
     models = [model for model in collect_models(status) if model.planned]
+    planned = [model.planned for model in models if model.planned]
     names = machine_names(status)
     if as_json:
         print_json({"models": status.models})
@@ -249,10 +249,10 @@ def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> No
         ),
         Column(
             "context",
-            [f"{model.context:,}" if model.context else "-" for model in status.models],
+            [f"{model.context:,}" if model.context else "-" for model in planned],
             align_right=True,
         ),
-        Column("on", [_format_machines(model, names) for model in status.models]),
+        Column("on", [_format_machines(model, names) for model in planned]),
         Column("until", [model.until or "-" for model in models]),
     ]
     show(_build_model_table([model.name for model in models], columns, screen_width()))
