@@ -66,7 +66,7 @@ class Daemon(Protocol):
     async def forecast_contexts(self, models: Sequence[StoredModel]) -> dict[str, int]:
         """Return the tokens of context that these models would get if they were loaded, by name."""
 
-    def metrics(self) -> bytes:
+    async def metrics(self) -> bytes:
         """Return this node's metrics in the Prometheus text format."""
 
     async def engine_failures(self) -> list[EngineFailureReport]:

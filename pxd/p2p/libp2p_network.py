@@ -116,6 +116,8 @@ class Libp2pNetwork:
         self._rpc_server = RpcServer()
         self._inbox = FrameInbox(self.peer_id)
         self._casts_in_flight: Counter[str] = Counter()
+        self.sent_bytes: Counter[str] = Counter()
+        """The size of all frames that were sent to each peer, without encryption's overhead."""
 
         # Public methods that one of the parts implements.
         self.peers = sessions.peers
@@ -367,6 +369,7 @@ class Libp2pNetwork:
             await self._inbox.send_to_self(frame, body)
         else:
             await self._channels.send(await self._dialer.ensure_session(peer), header, body)
+            self.sent_bytes[peer] += len(header) + len(body)
 
     async def _serve_peer(self, connection: Connection) -> None:
         """Serve a peer that has proved the key, until the connection ends."""

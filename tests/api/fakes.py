@@ -523,7 +523,11 @@ class FakeDaemon:
         await trio.lowlevel.checkpoint()
         return self.status()
 
-    def metrics(self) -> bytes:
+    async def metrics(self) -> bytes:
+        await trio.lowlevel.checkpoint()
+        return self.render_metrics()
+
+    def render_metrics(self) -> bytes:
         return b""
 
     async def doctor(self) -> DoctorReport:

@@ -45,7 +45,7 @@ class StatusRoutes:
         return _not_ready("; ".join(reasons) or default_reason)
 
     async def metrics(self, _: Request) -> Response:
-        return Response(self._daemon.metrics(), headers={"content-type": CONTENT_TYPE_LATEST})
+        return Response(await self._daemon.metrics(), headers={"content-type": CONTENT_TYPE_LATEST})
 
     async def status(self, _: Request) -> Response:
         status = await self._daemon.status_with_speeds()

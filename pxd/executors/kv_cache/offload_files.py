@@ -66,6 +66,22 @@ def delete_all(root: Path) -> None:
     own_files.remove_if_empty(root)
 
 
+def count_bytes(root: Path) -> int:
+    """Return the disk space that the blocks of all stages take, loaded or not."""
+    total = 0
+    for directory in _list_stages(root):
+        # A stage's blocks have one size, so one `stat` does for tens of thousands of files.
+        with suppress(OSError):  # The directory was deleted meanwhile.
+            num_files = sum(1 for name in os.listdir(directory) if _FILE_NAME.fullmatch(name))
+            sizes = (
+                file.disk_bytes
+                for file in _list_files(directory)
+                if _FILE_NAME.fullmatch(os.path.basename(file.path))
+            )
+            total += num_files * next(sizes, 0)
+    return total
+
+
 def _list_stages(root: Path, model_hash: str = _SHORT_HASH) -> list[Path]:
     return own_files.find(root, f"{model_hash}-{_SHORT_HASH}")
 

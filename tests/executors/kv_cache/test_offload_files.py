@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from pxd.executors.kv_cache.offload_files import DISK_RESERVE, SlotFiles, delete_model
+from pxd.executors.kv_cache.offload_files import DISK_RESERVE, SlotFiles, count_bytes, delete_model
 
 SLOT, FILE = 4000, 4096
 LIMIT = 32 * FILE
@@ -34,6 +34,17 @@ def test_models_share_the_disk_limit_with_lru_eviction(tmp_path: Path) -> None:
     assert [*open_files(tmp_path, "first", 2 * LIMIT).contents()][-2:] == [first.slots - 1, 0]
     delete_model(tmp_path, "second")
     assert (second.contents(), first.read(0)) == ({}, bytes(SLOT))
+
+
+def test_count_bytes_adds_the_finished_blocks_of_all_stages(tmp_path: Path) -> None:
+    assert count_bytes(tmp_path / "absent") == 0
+    fill(open_files(tmp_path, "small"), 3)
+    [directory] = tmp_path.iterdir()
+    (directory / f"7-{'0' * 64}.123").write_bytes(bytes(5 * FILE))  # an unfinished write
+    large = SlotFiles(tmp_path, "large", "key", SLOT + FILE, LIMIT)
+    for slot in range(2):
+        large.write(slot, bytes(32), bytes(SLOT + FILE))
+    assert count_bytes(tmp_path) == 3 * FILE + 2 * 2 * FILE
 
 
 def test_slot_files_respect_the_disk_reserve_and_recover_when_space_returns(

@@ -218,7 +218,7 @@ async def serving(
     daemon = FakeDaemon()
     async with cluster.running(), trio.open_nursery() as nursery:
         node.ingress.tokenizers = DemoModels()  # type: ignore[assignment]
-        daemon.ingress, daemon.metrics = node.ingress, node.plane.metrics  # type: ignore[assignment]
+        daemon.ingress, daemon.render_metrics = node.ingress, node.plane.metrics  # type: ignore[assignment]
         await cluster.ready(cluster.publish("a"))
         url = await nursery.start(
             partial(serve, create_app(daemon), "127.0.0.1", 0, shutdown=daemon.shutdown, grace=0.0)
