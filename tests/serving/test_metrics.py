@@ -153,7 +153,7 @@ async def test_draft_counts_equal_those_of_the_scheduler(monkeypatch: pytest.Mon
     monkeypatch.setattr(SpeculationPolicy, "choose_draft_length", lambda *_: 4)
     # The answer copies the prompt with changes, and ends in the middle of a copy.
     sentence = "the quick brown fox jumps over the lazy dog. "
-    async with serving(sentence + sentence.replace("fox", "cat") + sentence[:22]) as client:
+    async with serving(sentence + sentence.replace("fox", "cat") + sentence[:24]) as client:
         response = await client.complete(prompt=sentence * 2, max_tokens=200, echo=True, logprobs=0)
         response.raise_for_status()
         samples = await scrape(client.node)
