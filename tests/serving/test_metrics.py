@@ -179,6 +179,34 @@ async def test_a_model_that_the_cluster_no_longer_has_loses_its_series(clock: Mo
         assert b"sums" not in a.plane.metrics()
 
 
+async def test_failures_are_exported_while_a_stored_model_is_not_loaded(clock: MockClock) -> None:
+    """A model that is loaded on demand can fail and leave the plan between two scrapes."""
+    async with ServingCluster("a").running() as cluster:
+        a = cluster.nodes["a"]
+        cluster.update("a", models=(ModelOnDisk("sums"),))
+        assert b'pxd_engine_failures_total{kind="crashed",model_name="sums"} 0' in a.plane.metrics()
+        await cluster.ready(plan := cluster.publish("a"))
+        a.executors[0].die("of old age")
+        await cluster.until(lambda: a.plane.stages.recent_failures)
+        a.take(replace(plan, models=()))
+        await cluster.until(lambda: not a.view.record.stages)
+        assert (await scrape(a))["pxd_engine_failures_total", "crashed"] == 1
+
+
+async def test_busy_seconds_do_not_fall_when_a_stage_is_replaced(clock: MockClock) -> None:
+    async with ServingCluster("a").running() as cluster:
+        a = cluster.nodes["a"]
+        await cluster.ready(plan := cluster.publish("a"))
+        a.pace = PACE
+        async with http_client(a) as http:
+            await ask(http, "hello", 5)
+        a.take(replace(plan, models=()))
+        await cluster.until(lambda: not a.view.record.stages)
+        await cluster.ready(cluster.publish("a"))
+        busy_s = (await scrape(a)).get(("pxd_stage_busy_seconds_total", "1-6"))
+        assert busy_s == pytest.approx(9 * PACE)
+
+
 async def test_aborts_and_recoveries_appear_in_metrics_and_request_log(
     clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:
