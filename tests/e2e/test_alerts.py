@@ -154,6 +154,7 @@ def test_rules_ignore_brief_trouble_and_fire_for_lasting_trouble(tmp_path: Path)
         series("pxd_member_state", "0x10 1x2 0x47", node="rebooted", state="dead"),
         series("pxd_member_state", "1x60", node="stopped", state="left"),
         series("pxd_member_state", "0x10 1x50", node="gone", state="dead"),
+        series("pxd_model_state", "0x10 1x50", model_name="paused", state="paused"),
         series("pxd_engine_failures_total", "0x10 1x50", model_name="once", kind="crashed"),
         series("pxd_engine_failures_total", "0x10 2x50", model_name="often", kind="crashed"),
         series("pxd_engine_failures_total", "0x20 1x40", model_name="often", kind="hung"),
@@ -161,6 +162,7 @@ def test_rules_ignore_brief_trouble_and_fire_for_lasting_trouble(tmp_path: Path)
     for model, pinned, serving in (
         ("moved", "1x60", "1x10 0x4 1x45"),
         ("on-demand", "0x60", "0x60"),
+        ("paused", "1x60", "1x10 0x50"),
         ("down", "1x60", "1x10 0x50"),
     ):
         inputs.append(series("pxd_model_pinned", pinned, model_name=model))

@@ -66,14 +66,16 @@ def _collect_members(status: ClusterStatus) -> Iterator[Metric]:
 
 def _collect_models(status: ClusterStatus) -> Iterator[Metric]:
     models = [*status.models, *status.pending]
+    # A paused model is not down: the next request moves it off the machine that sleeps.
+    states = {model.name: "paused" if model.is_paused else model.state for model in models}
     yield make_gauge(
         "pxd_model_state",
         "1 for the state of a model that is loaded or wanted, and 0 for the other states.",
         ["model_name", "state"],
         {
-            (model.name, state): model.state == state
-            for model in models
-            for state in get_args(ModelState)
+            (name, state): state == current
+            for name, current in states.items()
+            for state in (*get_args(ModelState), "paused")
         },
     )
     yield make_gauge(

@@ -55,3 +55,10 @@ def test_machines_with_the_same_name_have_their_own_series() -> None:
     status = replace(serving_status(), nodes=[replace(each, name='my "pc"') for each in twins])
     states = [series for series in scrape(status, {}) if series.startswith("pxd_member_state")]
     assert len({series.rpartition(" ")[0] for series in states}) == 2
+
+
+def test_a_model_that_waits_for_a_sleeping_machine_is_paused_and_not_interrupted() -> None:
+    [demo] = serving_status().models
+    status = replace(serving_status(), models=[replace(demo, state="interrupted", is_paused=True)])
+    states = [series for series in scrape(status, {}) if series.startswith("pxd_model_state")]
+    assert states == ["pxd_model_state demo paused"]
