@@ -23,5 +23,6 @@ def test_links_anchors_and_paths_in_markdown_pages_exist(page: Path) -> None:
             sections = docs.split_sections("", target.read_text())
             assert anchor in {each.anchor for each in sections}, f"{path}#{anchor}"
         if page.parent == ROOT / "pxd/docs":
-            assert target.stem in docs.titles(), "only the guides ship with pxd"
+            is_shipped = target.stem in docs.titles() or target.name in docs.PICTURES
+            assert is_shipped, "only the guides ship with pxd"
             assert target.parent == page.parent

@@ -12,6 +12,7 @@ from typing import NamedTuple
 
 DIRECTORY = Path(__file__).parent
 INDEX = "README"
+PICTURES = ("trace.png",)
 MAX_TERMS = 12
 MAX_RESULTS = 10
 EXCERPT_CHARS = 200

@@ -39,6 +39,9 @@ class Guides:
         """Serve a guide, the index (the empty topic), or a search. Unknown topics are searched
         for."""
         topic = request.path_params.get("topic", "")
+        if topic in docs.PICTURES:
+            picture = await trio.Path(docs.DIRECTORY, topic).read_bytes()
+            return Response(picture, 200, self._headers, "image/png")
         if topic and topic not in docs.titles():
             return self._respond(404, query=topic[:MAX_QUERY])
         # URLs are relative, so the index needs a trailing slash, and a guide must not have one.

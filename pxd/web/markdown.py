@@ -164,6 +164,10 @@ class _GuideRenderer(_Renderer):
             return super().link_open(tokens, index)
         return f'<a href="{html.escape(target.replace(".md", ""))}">'
 
+    def image(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
+        source = html.escape(str(tokens[index].attrs["src"]))
+        return f'<img src="{source}" alt="{html.escape(tokens[index].content)}">'
+
 
 def _open_table_cell(token: Token) -> str:
     """Open a table cell, aligned by a class, because the page's CSP forbids inline styles."""

@@ -22,6 +22,7 @@ from pxd.bench.metrics import LatencyStats, LoadResult
 from pxd.cli.commands import launch
 from pxd.cli.commands.bench import agent
 from pxd.cli.commands.bench.run import _render_result
+from pxd.cli.commands.bench.trace import Tracer
 from pxd.cli.commands.models.listing import _list_own_disk
 from pxd.cli.http_client import Client
 from pxd.cli.output import show
@@ -210,7 +211,8 @@ def test_bench_agent_table(capsys: pytest.CaptureFixture[str]) -> None:
         turn("read", 4, 1300, 30),
     ]
     options = SimpleNamespace(as_json=False)
-    agent._print_results("http://desk", "demo", 2048, turns, options, [])  # type: ignore[arg-type]
+    tracer = Tracer(Client(None), None)
+    agent._print_results("http://desk", "demo", 2048, turns, options, tracer, [])  # type: ignore[arg-type]
     assert split_rows(capsys.readouterr().out)[2:6] == [
         ["first prompt", "20 s", "1,000 tokens"],
         ["reading", "3.00 s", "median of 2, writing 30 tokens"],

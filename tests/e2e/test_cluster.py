@@ -3,6 +3,7 @@
 import itertools
 import json
 import re
+from collections import Counter
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
@@ -96,6 +97,24 @@ def test_the_same_answer_at_every_node(three: list[Daemon]) -> None:
         assert [daemon.answer(question) for daemon in three] == [fact] * 3
     for daemon in three:
         check_plan(daemon)
+
+
+@pytest.mark.slow
+def test_bench_traces_all_stages_from_any_node(three: list[Daemon], tmp_path: Path) -> None:
+    file = tmp_path / "trace.json"
+    load = "--streams", "2", "--requests", "2", "--prompt-tokens", "60", "--output-tokens", "5"
+    done = three[2].pxd("bench", *load, "--trace", str(file), "--json")
+    assert done.returncode == 0, done.stderr
+    result = json.loads(done.stdout)
+    [pipeline] = result["trace"]["pipelines"]
+    assert [part["kind"] for part in pipeline["parts"]] == ["stage"] * 3 + ["link"] * 3
+    assert not result["trace"]["notes"]
+    prefill_by_track = Counter[int]()
+    for event in json.loads(file.read_text())["traceEvents"]:
+        prefill_by_track[event.get("tid")] += event["args"].get("prefill_tokens", 0)
+    # The last token of each prompt may run alone, which is a decode to the engine.
+    expected = pytest.approx(result["loads"][0]["prompt_tokens"], abs=2)
+    assert [*(+prefill_by_track).values()] == [expected] * 3
 
 
 def test_eight_concurrent_streams_across_nodes_complete_correctly(three: list[Daemon]) -> None:

@@ -20,6 +20,7 @@ from pxd.api.errors import NO_STORE_HEADERS, ApiError, json_response
 from pxd.api.http.request_body import read_json_body
 from pxd.api_types.operations import DrainSeconds, ModelChoiceResult
 from pxd.api_types.status import MAX_SEARCH_RESULTS, StopResult
+from pxd.api_types.trace import LogPosition
 from pxd.cluster.api_keys import KeyModels, KeyName
 from pxd.cluster.model_settings import MAX_ALIASES
 from pxd.identity import IdentityError, Ticket
@@ -139,6 +140,11 @@ class LogsBody(NodeBody):
     query: LogQuery
 
 
+class StepsBody(msgspec.Struct, forbid_unknown_fields=True):
+    positions: dict[Identifier, LogPosition] = {}
+    """Where the last reading of each node's log of steps has ended, by peer id."""
+
+
 def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
     """Build the routes. Their paths are relative to /cluster/."""
     handlers = _Handlers(daemon, sign_in)
@@ -157,6 +163,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         _post("stop", StopBody, handlers.stop_node, status=202),
         _post("restart", RestartBody, handlers.restart_node, status=202),
         _post("logs", LogsBody, lambda body: daemon.operations.logs.read(body.node, body.query)),
+        _post("steps", StepsBody, lambda body: daemon.operations.step_logs.read(body.positions)),
         _post("key/rotate", RotateBody, lambda body: daemon.replicated_state.rotate(body.grace)),
         _get("api-keys", lambda: daemon.api_keys.views()),
         _post("api-keys/create", CreateKeyBody, handlers.create_key),

@@ -10,6 +10,7 @@ from pxd.serving.operations.logs import NodeLogs
 from pxd.serving.operations.remove_model import ModelRemover
 from pxd.serving.operations.restart import Restarter
 from pxd.serving.operations.served_models import ServedModels
+from pxd.serving.operations.step_logs import StepLogs
 
 
 class Operations(NamedTuple):
@@ -21,6 +22,7 @@ class Operations(NamedTuple):
     former_members: FormerMembers
     """The machines that are offline or stopped."""
     logs: NodeLogs
+    step_logs: StepLogs
     restarter: Restarter
 
     async def run(self) -> None:

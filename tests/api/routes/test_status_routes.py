@@ -152,6 +152,7 @@ CONTROL_ROUTES = [
     ("POST", "/cluster/stop"),
     ("POST", "/cluster/restart"),
     ("POST", "/cluster/logs"),
+    ("POST", "/cluster/steps"),
     ("POST", "/cluster/models/set"),
     ("POST", "/cluster/models/show"),
     ("POST", "/cluster/key/rotate"),

@@ -6,7 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from pxd.api_types.trace import ClusterReading, NodeReading
 from pxd.bench import standard_loads
+from pxd.cli.commands.bench.trace import Tracer
 from tests.bench import fake_server as fake
 from tests.bench.fake_server import Body, Response, fake_server
 from tests.cli.tools import pxd, write_daemon_file
@@ -78,6 +80,35 @@ def test_each_server_gets_only_its_own_credentials(
     credentials = ("node-key", "node-token", "other-key")
     assert [each in "".join(node.headers) for each in credentials] == [True, True, False]
     assert [each in "".join(other.headers) for each in credentials] == [False, False, True]
+
+
+def test_trace_of_another_server_is_refused_before_any_request(
+    default_instance: Path, tmp_path: Path
+) -> None:
+    file = tmp_path / "trace.json"
+    with fake_server() as server:
+        by_url = pxd("bench", "--url", server.url, "--trace", str(file), *SMALL)
+        write_daemon_file(default_instance, server.url, token="node-token")
+        as_node = pxd("bench", "--trace", str(file), *SMALL)
+    assert "--trace works only with pxd" in by_url.stderr
+    assert "--trace needs a pxd that you own" in as_node.stderr
+    assert not any("messages" in body for body in server.bodies)
+    assert not file.exists()
+
+
+def test_failed_agent_session_reports_its_partial_trace(
+    default_instance: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def respond(body: Body) -> Response:
+        return fake.plain(body | {"messages": body["messages"][:2]})
+
+    reading = ClusterReading("boot", (NodeReading("id", "ben", 0.0, 2.0, None),))
+    monkeypatch.setattr(Tracer, "_read", lambda *_: reading)
+    with fake_server(respond) as server:
+        write_daemon_file(default_instance, server.url, token="node-token")
+        done = pxd("bench", "--agent", "--context", "2048", "--trace", str(tmp_path / "trace.json"))
+    assert done.exit_code == 1
+    assert "ben never answered" in done.stdout
 
 
 def test_failed_requests_are_shown_and_fail_the_command() -> None:

@@ -17,6 +17,7 @@ from pxd.bench.warm_up import WarmServer
 from pxd.cli import output, progress
 from pxd.cli.commands.bench.options import MAX_SESSION_CONTEXT, MIN_SESSION_CONTEXT, BenchOptions
 from pxd.cli.commands.bench.server import wait_until_warm
+from pxd.cli.commands.bench.trace import Tracer
 from pxd.cli.options import CommandError, print_json
 from pxd.views.formats import format_latency, pluralize
 from pxd.views.tables import AMBER, Column, build_table
@@ -27,7 +28,7 @@ MIN_COPIED_FRACTION = 0.3
 """An editing turn rewrites a function, so at least this share of it must come from the prompt."""
 
 
-def run_agent_benchmark(server: ChatServer, options: BenchOptions) -> int:
+def run_agent_benchmark(server: ChatServer, options: BenchOptions, tracer: Tracer) -> int:
     """Replay a session, print its times, and return the exit code. Raises `CommandError`."""
     results: list[TurnResult] = []
 
@@ -55,8 +56,11 @@ def run_agent_benchmark(server: ChatServer, options: BenchOptions) -> int:
                 f"the server's context ({context:,} tokens) is too small for --agent"
             )
         try:
-            trio.run(replay, warm, context, show_progress)
+            with tracer.recording():
+                trio.run(replay, warm, context, show_progress)
         except RequestFailed as error:
+            if not options.as_json:
+                tracer.show()  # Its notes may name the machine that has gone offline.
             remedy = f"--context makes the session smaller than {context:,} tokens"
             raise CommandError(
                 f"{server.url}, turn {len(results) + 1}: {error}; {remedy}"
@@ -64,10 +68,16 @@ def run_agent_benchmark(server: ChatServer, options: BenchOptions) -> int:
         except KeyboardInterrupt:
             if results:
                 _print_results(
-                    server.url, warm.model, context, results, options, ["it was interrupted"]
+                    server.url,
+                    warm.model,
+                    context,
+                    results,
+                    options,
+                    tracer,
+                    ["it was interrupted"],
                 )
             raise
-    _print_results(server.url, warm.model, context, results, options, [])
+    _print_results(server.url, warm.model, context, results, options, tracer, [])
     return 0
 
 
@@ -77,6 +87,7 @@ def _print_results(
     context: int,
     results: Sequence[TurnResult],
     options: BenchOptions,
+    tracer: Tracer,
     notes: list[str],
 ) -> None:
     medians = median_seconds(results)
@@ -84,7 +95,8 @@ def _print_results(
     notes += session_notes(results)
     if options.as_json:
         metadata = {"url": url, "model": model, "context": context, "notes": notes}
-        print_json(metadata | {"median_s": medians, "total_s": total_s, "turns": results})
+        times = {"median_s": medians, "total_s": total_s, "turns": results}
+        print_json(metadata | times | tracer.to_json())
         return
     output.show(
         Text(f"{model or 'The model'} at {url}: an agent's session in a context of {context:,}"),
@@ -100,6 +112,7 @@ def _print_results(
         ),
         *(Text(note, AMBER) for note in notes),
     )
+    tracer.show()
 
 
 def _describe_sizes(results: Sequence[TurnResult], kinds: Sequence[str]) -> list[str]:

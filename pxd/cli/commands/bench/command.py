@@ -26,6 +26,7 @@ HELP = build_help(
     ("pxd bench --rate 0.5 --duration 120", "a request every 2 s on average"),
     ("pxd bench --agent", "a coding agent's session; on a CPU, add --context 8192"),
     ("pxd bench --conversations chats.jsonl --streams 4", "your own prompts"),
+    ("pxd bench --streams 8 --trace trace.json", "find the slow stage or link"),
     ("pxd bench --url http://127.0.0.1:8080/v1", "another server, such as llama.cpp's"),
 )
 
@@ -92,6 +93,14 @@ def bench(
             min=MIN_SESSION_CONTEXT,
             max=MAX_CONTEXT,
             help="Context length for --agent. Default: the server's.",
+        ),
+    ] = None,
+    trace: Annotated[
+        Path | None,
+        typer.Option(
+            metavar="FILE",
+            help="Write a timeline of each stage's steps, which https://ui.perfetto.dev opens, and "
+            "name the bottleneck. The file has no text.",
         ),
     ] = None,
     timeout: Annotated[float, _float_option("S", "Request timeout in seconds.")] = 600.0,

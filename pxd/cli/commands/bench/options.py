@@ -27,6 +27,7 @@ class BenchOptions:
     conversations: Path | None
     agent: bool
     context: int | None
+    trace: Path | None
     timeout: float
     model: str
     url: str | None
@@ -46,6 +47,11 @@ class BenchOptions:
             raise UsageError("--context needs --agent")
         if self.url is not None and (self.node or self.data_dir):
             raise UsageError("--url cannot be used with --node or --data-dir")
+        if self.url is not None and self.trace:
+            raise UsageError(
+                "--trace works only with pxd, and needs its owner's rights; leave out --url, and "
+                "run this on one of the cluster's machines"
+            )
         if self.conversations and (self.prompt_tokens or self.prefix_tokens):
             raise UsageError(
                 "--conversations cannot be used with --prompt-tokens or --prefix-tokens"

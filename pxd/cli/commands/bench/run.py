@@ -17,6 +17,8 @@ from pxd.cli.commands.bench.agent import run_agent_benchmark
 from pxd.cli.commands.bench.loads import EXIT_INTERRUPTED, measure_loads
 from pxd.cli.commands.bench.options import CONVERSATION_OUTPUT_TOKENS, BenchOptions
 from pxd.cli.commands.bench.server import find_server, wait_until_warm
+from pxd.cli.commands.bench.trace import Tracer
+from pxd.cli.http_client import Client
 from pxd.cli.options import UsageError, print_json
 from pxd.machine.process import open_files
 from pxd.views.tables import AMBER, GREY, RED, Column, build_table
@@ -28,16 +30,17 @@ def run_bench(options: BenchOptions) -> int:
     try:
         conversations = _load_conversations(options)
         server = find_server(options)
+        tracer = Tracer(Client(options.node, options.data_dir), options.trace)
         if options.agent:
-            return run_agent_benchmark(server, options)
-        return _run_and_print_loads(server, options, conversations)
+            return run_agent_benchmark(server, options, tracer)
+        return _run_and_print_loads(server, options, conversations, tracer)
     except* KeyboardInterrupt:
         print("pxd: interrupted", file=sys.stderr)
     return EXIT_INTERRUPTED
 
 
 def _run_and_print_loads(
-    server: ChatServer, options: BenchOptions, conversations: list[BenchRequest]
+    server: ChatServer, options: BenchOptions, conversations: list[BenchRequest], tracer: Tracer
 ) -> int:
     with progress.open_spinner() as show_progress:
         warm = wait_until_warm(server, options, show_progress)
@@ -45,15 +48,20 @@ def _run_and_print_loads(
         output.show(Text(f"{warm.model or 'The model'} at {server.url}"))
     results = []
     try:
-        for result in measure_loads(warm, options, conversations):
-            results.append(result)
-            if not options.as_json:
-                output.show("", *_render_result(result))
+        with tracer.recording():
+            for result in measure_loads(warm, options, conversations):
+                results.append(result)
+                if not options.as_json:
+                    output.show("", *_render_result(result))
     finally:
         if options.as_json:
-            print_json({"url": server.url, "model": warm.model, "loads": results})
-        elif any(map(wording.format_latency_rows, results)):
-            output.show("", Text(wording.LEGEND, GREY))
+            print_json(
+                {"url": server.url, "model": warm.model, "loads": results} | tracer.to_json()
+            )
+        else:
+            if any(map(wording.format_latency_rows, results)):
+                output.show("", Text(wording.LEGEND, GREY))
+            tracer.show()
     if any(result.interrupted for result in results):
         return EXIT_INTERRUPTED
     return 1 if any(result.failed for result in results) else 0
