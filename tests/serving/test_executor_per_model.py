@@ -10,6 +10,8 @@ from trio.testing import MockClock
 
 from pxd.cluster.causes import Cause
 from pxd.cluster.engine_failure import EngineFailure
+from pxd.cluster.model_choice import MIN_TIME_STAMP
+from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.model_status import model_status
 from pxd.cluster.plans import Plan
@@ -153,6 +155,19 @@ async def test_pytorch_takes_over_at_once_if_sglang_fails_to_load(
         await trio.sleep(5)
         assert kinds(node) == ["sglang", "torch", "torch"]
         assert not cluster.members["a"].record.quarantined
+
+
+async def test_pinning_a_model_that_runs_on_the_fallback_keeps_its_downgrade(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with ServingCluster("a").running() as cluster:
+        node = node_with(cluster, sglang=ExecutorError("no nvcc"))
+        await cluster.ready(cluster.publish("a"))
+        monkeypatch.setattr(SettingsTable, "pin_stamp_of", lambda *_: MIN_TIME_STAMP)
+        node.stages.publish_metrics()
+        assert node.stages.backoff.count_failures("sums") == 0
+        assert [each.model for each in node.view.record.downgrades] == ["sums"]
+        assert node.stages.fallbacks.has_active_fallbacks
 
 
 async def test_unusable_gpu_is_reported_and_sglang_is_used_after_recovery(clock: MockClock) -> None:
