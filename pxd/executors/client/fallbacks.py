@@ -210,11 +210,15 @@ class Fallbacks:
         history.disable(in_use, "decoding", detail)
         return True
 
-    def accept_mismatch(self, model: ModelPlan) -> bool:
-        """Give up any fallback that is being tried against a mismatch. Return whether one was."""
+    def accept_mismatch(self, model: ModelPlan, selection: Selection) -> bool:
+        """Give up any fallback against a mismatch, as a load with `selection` has failed.
+
+        Returns whether that load was a trial of such a fallback.
+        """
         history = self._get_history(model)
         if not history.is_trying_against_mismatch:
-            return False
+            # The stage of another device may have failed in the same trial a moment earlier.
+            return selection.is_against_mismatch and history.accepts_mismatch
         history.accept_mismatch()
         return True
 
