@@ -117,9 +117,11 @@ class FitPlanner:
         pinned = [request for request in requests if request.model.name in self._pinned]
         on_demand = [request for request in requests if request.model.name not in self._pinned]
         others = [old for old in self._snapshot.models if keep_others and old.name not in contexts]
-        alone = plan_models(
-            pinned, bytes_reserved_by_models(old for old in others if not old.on_demand)
-        )
+        # The new model of a switch has fetched the layers that it holds without the old pins. Any
+        # placement beside them would have to fetch others, while nothing serves.
+        replaced = self._snapshot.choice.outgoing
+        unpinned = (old for old in others if not old.on_demand and old.name not in replaced)
+        alone = plan_models(pinned, bytes_reserved_by_models(unpinned))
         result = {plan.name: plan for plan in alone}
         if not on_demand and not others:
             return result
