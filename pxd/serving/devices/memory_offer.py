@@ -153,7 +153,11 @@ class MemoryOffers:
         quarantines = self._cluster.record.quarantined
         if any(quarantine.failure.kind in MEMORY_FAILURES for quarantine in quarantines):
             return True
-        return any(status.state == "no_memory" for status in self._cluster.statuses().values())
+        # Behind a drain or a lost GPU, too, there is a shortage on the remaining devices.
+        return any(
+            status.state == "no_memory" or (status.cause and status.cause.shortage)
+            for status in self._cluster.statuses().values()
+        )
 
     def _has_run_out(self) -> bool:
         return any(stage.lacks_memory for stage in self._cluster.record.stages)
