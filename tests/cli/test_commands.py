@@ -43,7 +43,7 @@ def test_status_json_prints_the_full_cluster_status(
     result = pxd("status", "--json")
     assert result.exit_code == 0
     content = json.loads(result.stdout)
-    assert content == json.loads(msgspec.json.encode(serving_status()))
+    assert content == json.loads(msgspec.json.encode(server.daemon.status()))
     assert {"self", "leader", "term", "epoch", "nodes", "models"} <= content.keys()
 
 

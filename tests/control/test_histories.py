@@ -11,16 +11,12 @@ from tests.support.markers import extended_except
 KNOWN_FAILURES = {
     3118: "a partition heals, and an absent pin takes its memory from a running request",
     3523: "a model on demand moves to a faster machine during a request, and displaces another",
-    3967: "a switch to a model that fails never ends, so the old pins lend no context",
+    3967: "a model on demand is said to lack the context that it has lent",
     4043: "a duplicate from a partition resumes as a replica that no queue asks for",
-    4567: "a pin moves, and evicts a model that would fit beside it",
-    4813: "a partition heals, and the returning side's outdated placement moves a request",
     5088: "one of two pins gives up its lost context only after two hours",
     5478: "a pin moves to a faster machine, and evicts a model that would fit beside it",
-    5494: "a partition heals, and the returning side's outdated placement stops a request",
-    5679: "a model that is being evicted is said to lack the context that it has lent",
 }
-"""The seeds below 6,000 that fail, each with its reason. All have several models. Such a seed is
+"""The seeds that are known to fail, each with its reason. All have several models. Such a seed is
 worth a further rule only if a request hangs, a plan is invalid, or a cluster with one model is
 affected."""
 

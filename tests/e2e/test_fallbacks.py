@@ -29,7 +29,7 @@ def test_only_a_failed_load_turns_off_a_fast_path(
             assert response.status_code == 200, response.text
             remark = "runs without batched-decode: loading failed with it enabled"
         else:
-            assert "gave up after 2 engine crashes" in response.text
+            assert "This request failed 3 times" in response.text
             assert anna.chat("1 2", max_tokens=4).status_code == 200
             remark = "`pxd config disable flash-attention"
         anna.wait_status(lambda _: remark in " ".join(anna.pxd("status").stdout.split()), remark)

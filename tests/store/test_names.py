@@ -8,10 +8,11 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from pxd.cluster.engine_failure import EngineFailure, LoadOrder
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import Phase
 from pxd.cluster.model_settings import SettingsTable
-from pxd.cluster.records import StageReport
+from pxd.cluster.records import Quarantine, StageReport
 from pxd.executors.protocol import ExecutorError
 from pxd.models.errors import ModelError
 from pxd.models.gguf import modelfile
@@ -86,15 +87,16 @@ async def test_the_old_files_serve_again_after_a_failed_update(
     home.hub.fails_after = 0
     if fault == "noise":
         await judge(home, "it is broken")
-    else:
-        state = (
-            {"state": "failed"} if fault == "load" else {"state": "restarting", "num_restarts": 3}
-        )
+    elif fault == "load":
         report = StageReport(
-            model=MODEL, pipeline=MODEL, start=2, end=4, reason="it is broken", **state
+            model=MODEL, pipeline=MODEL, start=2, end=4, reason="it is broken", state="failed"
         )
         home.ben.cluster.update(stages=(report,))
-        await trio.sleep(1)
+    else:
+        crash = EngineFailure("crashed", "ben", "mlx", 2, 4, "it is broken")
+        order = LoadOrder(home.table.entry_of(MODEL).next)
+        home.ben.cluster.update(quarantined=(Quarantine(MODEL, crash, order),))
+    await trio.sleep(1)
     assert intact_layers(await home.ben.load(), old) == {2, 3}
     assert "it is broken" in home.ben.manager.view_pull(MODEL).reason
     await home.anna.manager.pulls.cancel(MODEL)
