@@ -106,6 +106,8 @@ def test_shares_are_right_although_the_clocks_differ_and_drift() -> None:
         (Home(delay_s=(0.001, 0.02, 0.001)), "the link between ben and carl"),
         (Home(delay_s=(0.001, 0.001, 0.2), num_users=8), "the link between anna and carl"),
         (Home(compute_s=(0.01, 0.01, 0.03), carl_dies_at=5), "carl, layers 9–12"),
+        # The stages are busier than this link, but would be much busier without it.
+        (Home(delay_s=(0.001, 0.009, 0.001)), "the link between ben and carl"),
         # This link always carries a step, but there are enough of them to hide its latency.
         (Home(delay_s=(0.03, 0.001, 0.001), num_users=8), "ben, layers 5–8"),
     ],

@@ -3,7 +3,7 @@
 A step goes around its pipeline: through each stage, over the link to the next one, and from the
 last stage back to the head. Each stage and each such hop gets a track.
 
-The bottleneck is the resource with the highest utilization, as in operational analysis (Denning and
+The bottleneck follows from each resource's utilization, as in operational analysis (Denning and
 Buzen, 1978). A stage is in use while it computes. A link can carry several steps at once, and its
 latency costs nothing while the receiver has other work. So a link counts as in use only while a
 step is on it *and* the receiving stage is idle. Both directions count together, because no clock
@@ -24,6 +24,12 @@ from pxd.api_types.trace import StepSpan
 from pxd.bench.trace.recording import Steps
 from pxd.units import format_layer_range
 from pxd.views.formats import sanitize
+
+SATURATED_SHARE = 0.85
+"""A stage that is this busy would gain little from any link."""
+LINK_WEIGHT = 2.0
+"""A good network removes nearly all of a link's time. A machine twice as fast removes only half of
+a stage's."""
 
 Interval = tuple[float, float]
 StepKey = tuple[int, int]
@@ -153,8 +159,15 @@ def summarize_pipeline(pipeline: PipelineTracks) -> PipelineSummary:
         *(measure("stage", stage.name, stage.busy_intervals) for stage in stages),
         *(measure("link", name, times) for name, times in waits.items()),
     ]
-    bottleneck = max(parts, key=lambda part: part.busy_s)
-    return PipelineSummary(pipeline.model, duration_s, parts, bottleneck)
+    return PipelineSummary(pipeline.model, duration_s, parts, _find_bottleneck(parts))
+
+
+def _find_bottleneck(parts: Sequence[Utilization]) -> Utilization:
+    """Return a saturated stage, or else the part whose improvement would gain the most time."""
+    stage = max((part for part in parts if part.kind == "stage"), key=lambda part: part.share)
+    if stage.share >= SATURATED_SHARE:
+        return stage
+    return max(parts, key=lambda part: part.share * (LINK_WEIGHT if part.kind == "link" else 1))
 
 
 def _merge(intervals: Iterable[Interval]) -> list[Interval]:
