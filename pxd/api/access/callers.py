@@ -287,7 +287,7 @@ class IdentifyCaller:
     def _choose_salt(self, request: Request, key: ApiKey | None, *, is_owner: bool) -> bytes:
         """Return the salt of a caller's prefix cache, which is the same after a restart.
 
-        Whoever shares a salt can guess the others' prompts from `cached_tokens`. So a caller with
+        Whoever shares a salt can probe the others' prompts from `cached_tokens`. So a caller with
         credentials gets the common one only through a key with `--share-cache`.
         """
         if key:

@@ -50,7 +50,7 @@ class _Source:
     spans: list[StepSpan] = field(default_factory=list)
     returns: list[StepReturn] = field(default_factory=list)
     clock_samples: dict[int, ClockSample] = field(default_factory=dict)
-    """By the number of their period."""
+    """The fastest sample of each period of `CLOCK_WINDOW_S`, by the number of the period."""
     answered_at: float = 0.0
     has_gaps: bool = False
 
@@ -62,18 +62,21 @@ class _Source:
         period = int(middle // CLOCK_WINDOW_S)
         self.clock_samples[period] = min(sample, self.clock_samples.get(period, sample))
 
-    def fit_clock(self) -> Callable[[float], float]:
-        """Return the function that converts this source's times."""
-        best = min(self.clock_samples.values())
+    def fit_clock(self, origin: float) -> Callable[[float], float]:
+        """Return the function that converts this source's times to seconds since `origin`.
+
+        `origin` is on the clock of the node that asks.
+        """
         samples = self.clock_samples.values()
+        best = min(samples)
         fast = [sample for sample in samples if sample.round_trip_s <= 2 * best.round_trip_s]
         times = [sample.remote_time - best.remote_time for sample in fast]
-        drift, offset_s = 0.0, best.offset_s
         # Samples that are close together differ mostly by noise, which a line through them would
         # multiply over the rest of the recording.
-        if max(times) - min(times) >= CLOCK_WINDOW_S * max(len(samples) / 2, 1):
-            drift, offset_s = linear_regression(times, [sample.offset_s for sample in fast])
-        return lambda time: time + offset_s + drift * (time - best.remote_time)
+        if max(times) - min(times) < CLOCK_WINDOW_S * max(len(samples) / 2, 1):
+            return lambda time: time + best.offset_s - origin
+        drift, offset_s = linear_regression(times, [sample.offset_s for sample in fast])
+        return lambda time: time + offset_s + drift * (time - best.remote_time) - origin
 
 
 class Recording:
@@ -125,11 +128,7 @@ class Recording:
         return [self._convert(source) for source in self._sources.values()]
 
     def _convert(self, source: _Source) -> Steps:
-        clock = source.fit_clock()
-
-        def convert(time: float) -> float:
-            return clock(time) - self._began_at
-
+        convert = source.fit_clock(self._began_at)
         spans = [
             replace(
                 span,
@@ -139,7 +138,10 @@ class Recording:
             )
             for span in source.spans
         ]
-        returns = [replace(each, arrived_at=convert(each.arrived_at)) for each in source.returns]
+        returns = [
+            replace(step_return, arrived_at=convert(step_return.arrived_at))
+            for step_return in source.returns
+        ]
         return Steps(source.name, spans, returns, self._find_silence(source))
 
     def _find_silence(self, source: _Source) -> float:

@@ -74,7 +74,7 @@ class Utilization(msgspec.Struct, frozen=True):
     name: str
     busy_s: float
     share: float
-    """Of the time from the pipeline's first step to its last."""
+    """`busy_s` as a fraction of the time from the pipeline's first step to its last."""
 
 
 class PipelineSummary(msgspec.Struct, frozen=True):
@@ -102,9 +102,10 @@ def build_tracks(machines: Sequence[Steps]) -> list[PipelineTracks]:
 
     returns: dict[str, dict[StepKey, float]] = defaultdict(dict)
     for steps in machines:
-        for each in steps.returns:
+        for step_return in steps.returns:
+            key = step_return.session, step_return.step
             # A result may be sent again, and the head uses the first.
-            returns[each.pipeline].setdefault((each.session, each.step), each.arrived_at)
+            returns[step_return.pipeline].setdefault(key, step_return.arrived_at)
     return [
         PipelineTracks(
             sanitize(span.stage.model),
@@ -125,12 +126,15 @@ def _add_links(
         receiver = stages.get(0 if is_last else index + 1)
         if receiver is None or receiver is sender:
             continue
-        arrivals = {key: span.arrived_at for key, span in receiver.spans.items()}
+        if is_last:
+            arrivals = returns
+        else:
+            arrivals = {key: span.arrived_at for key, span in receiver.spans.items()}
         transits = [
             # The error of the clocks can exceed a fast link's latency.
-            Transit(span.ended_at, max(arrived_at, span.ended_at), span.step)
+            Transit(span.ended_at, max(arrivals[key], span.ended_at), span.step)
             for key, span in sender.spans.items()
-            if (arrived_at := (returns if is_last else arrivals).get(key)) is not None
+            if key in arrivals
         ]
         tracks.append(LinkTrack(sender, receiver, transits))
     return tracks

@@ -26,7 +26,7 @@ class RetryBudget:
 
     def __init__(self) -> None:
         self.num_failures = 0
-        """Of any kind, since the last token."""
+        """How many attempts have failed, for any reason, since the request last made progress."""
         self._num_engine_failures = 0
         self._max_prefilled = 0
         self._num_failovers = 0

@@ -1,4 +1,4 @@
-"""Whoever shares a prefix cache can guess the others' prompts, so salts must keep callers apart."""
+"""Whoever shares a prefix cache can probe the others' prompts, so salts must keep callers apart."""
 
 import base64
 from contextlib import closing
