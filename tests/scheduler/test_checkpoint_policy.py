@@ -1,5 +1,6 @@
 """Which checkpoint gives way, mostly in the example of the policy's docstring."""
 
+from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.checkpoint_policy import CheckpointPolicy, Conversation, Landmark, Tiers
 from pxd.scheduler.state_checkpoints import Checkpoint
@@ -91,3 +92,17 @@ def test_request_that_is_allocated_again_counts_once() -> None:
         twins[index] = add_conversation(policy, prompt, is_running=True)
     assert set(policy.conversations) == {agent, *twins}
     assert agent.age == age
+
+
+def test_questions_about_one_document_replace_each_other() -> None:
+    """Each choice of a victim walks through all conversations, and blocks the event loop."""
+    policy = CheckpointPolicy(Capabilities(state_blocks=SIZE))
+    document = [b"block %d" % index for index in range(300)]
+    for index in range(50):
+        question = b"question %d" % index
+        hashes = [*document, question]
+        landmarks = {Landmark.SYSTEM_PROMPT: 0, Landmark.PROMPT: len(hashes) * BLOCK_TOKENS}
+        conversation = Conversation(hashes, question, landmarks, set())
+        policy.add(conversation, lambda _, question=question: question)
+        conversation.is_running = False
+    assert policy.conversations == [conversation]
