@@ -196,7 +196,10 @@ class SchedulerMachine(RuleBasedStateMachine):
             self.check_limits(step)
             self.members[step.number] = {row.request_id for row in step.rows}
             self.flying.append((step.number, self.pipeline.run(self.vision.merge(step))))
-            assert len(self.flying) <= self.scheduler.config.max_in_flight
+            # Only prefill chunks may exceed this number; see `pipeline_depth.py`.
+            in_flight = self.scheduler._in_flight.values()
+            num_without_prompts = sum(1 for sent in in_flight if not sent.prompt_work)
+            assert num_without_prompts <= self.scheduler.config.max_in_flight
         self.vision.begin()
 
     def spans(self, step: PlannedStep) -> list[tuple[ImageSpan, ...]]:

@@ -2,12 +2,16 @@
 
 import random
 from collections import Counter, deque
+from itertools import permutations
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from pxd.scheduler import fair_share
 from pxd.scheduler.batch import PlannedStep
-from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes
+from pxd.scheduler.requests import Sequence
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
 from tests.scheduler.driver import drain, make
@@ -81,7 +85,8 @@ def test_prefix_cache_hit_requires_same_cache_salt() -> None:
     for number, salt in enumerate((b"laura", b"guest", b"", b"laura")):
         scheduler.add(request(number, [1] * (BLOCK_TOKENS + 1), 1, cache_salt=salt))
         while (step := scheduler.schedule()) is not None:
-            cached += [each.cached for each in scheduler.step_done(step.number, pipeline.run(step))]
+            results = scheduler.step_done(step.number, pipeline.run(step))
+            cached += [result.num_cached_tokens for result in results]
     assert cached == [0, 0, 0, BLOCK_TOKENS]
 
 
@@ -100,6 +105,40 @@ def test_prefilling_and_decoding_tenants_each_get_about_half_the_time(length: in
         for row in step.rows:
             positions[row.request_id == 0] += row.num_tokens
     assert 4 < positions[False] / positions[True] < 12
+
+
+TENANTS = ("anna", "ben", "carl")
+
+
+@given(st.randoms(use_true_random=True), st.integers(2, 20))
+def test_no_tenants_prompts_get_ahead_of_another_active_tenant(
+    dice: random.Random, num_running: int
+) -> None:
+    """Steps take up to a second. An adversary chooses among the prompts whose turn it is."""
+    credit = fair_share.PromptCredit()
+    hashes = BlockHashes(b"", BLOCK_TOKENS, b"", ())
+    prompts = {name: Sequence(request(0, QUESTION, 1, tenant=name), hashes) for name in TENANTS}
+    max_turn_s = min(fair_share.TURN_PER_REQUEST * (num_running - 2), fair_share.MAX_TURN)
+    max_debt_s = max_turn_s + 1
+    # By how many seconds one tenant is ahead of another, in the period in which that is most.
+    leads = dict.fromkeys(permutations(TENANTS, 2), 0.0)
+    for _ in range(5):
+        prefilling = dice.sample(TENANTS, dice.randint(1, 3))
+        decoding = set(dice.sample(TENANTS, dice.randint(0, 3)))
+        for _ in range(dice.randint(1, 60)):
+            selected = credit.select([prompts[name] for name in prefilling], decoding)
+            if decoding <= set(prefilling):
+                assert selected, "all active tenants have prompts, and each waits for another"
+            served = selected[0].request.tenant if selected else None
+            seconds = dice.random()
+            credit.charge({served: 1.0} if served else {}, seconds)
+            if served:
+                credit.start_turn(seconds, num_running)
+            for tenant, other in leads:
+                gain = {tenant: seconds, other: -seconds, None: -seconds}.get(served, 0)
+                is_active = other in prefilling or other in decoding
+                leads[tenant, other] = max(0, leads[tenant, other] + gain) if is_active else 0
+            assert max(leads.values()) <= 2 * max_debt_s
 
 
 def test_time_charged_to_a_tenant_resets_when_pipeline_goes_idle() -> None:

@@ -49,7 +49,7 @@ class System:
             sampled = self.stages.run(self.vision.merge(step))
             for result in self.scheduler.step_done(step.number, sampled):
                 self.answers[result.request_id] += result.tokens
-                self.cached.setdefault(result.request_id, result.cached)
+                self.cached.setdefault(result.request_id, result.num_cached_tokens)
         self.vision.begin()
         return step is not None
 

@@ -69,7 +69,9 @@ class Pipeline:
             tokens = [
                 SampledToken(row.request_id, row.position + row.num_tokens, 1) for row in rows
             ]
-            cached += sum(result.cached for result in self.scheduler.step_done(step.number, tokens))
+            cached += sum(
+                result.num_cached_tokens for result in self.scheduler.step_done(step.number, tokens)
+            )
             if step.store:
                 self.disk.update(zip(step.store.slots, step.store.hashes, strict=True))
             for copy in filter(None, (step.store, step.load)):

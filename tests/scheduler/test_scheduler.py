@@ -381,7 +381,7 @@ def test_a_common_prefix_is_computed_once() -> None:
     assert (new_request.num_cached_tokens, len(new_request.hits)) == (2 * BLOCK_TOKENS, 2)
     assert [(row.position, row.num_samples) for row in first.rows] == [(2 * BLOCK_TOKENS, 1)]
     [result] = scheduler.step_done(first.number, pipeline.run(first))
-    assert result.cached == 2 * BLOCK_TOKENS
+    assert result.num_cached_tokens == 2 * BLOCK_TOKENS
     # The second one has taken the blocks over; a third one meanwhile gets copies.
     scheduler.add(request(2, [*common, 3], 3))
     answers = drain(scheduler, pipeline)

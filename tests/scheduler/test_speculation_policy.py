@@ -111,7 +111,7 @@ class Simulation:
             end = row.position + row.num_tokens
             for place in range(end - row.num_samples + 1, end + 1):
                 ahead = self._drafted[row.request_id][
-                    place + 1 : place + 1 + (step.mtp_tokens or 0)
+                    place + 1 : place + 1 + (step.num_mtp_tokens or 0)
                 ]
                 token = self._texts[row.request_id][place]
                 yield SampledToken(
@@ -129,7 +129,7 @@ class Simulation:
         self.batch_sizes.append(len(counts))
         ms = self.machine.verify_ms(count, len(counts))
         ms += self.machine.rollback if rolls_back else 0
-        mtp_ms = (step.mtp_tokens or 0) * self.machine.mtp
+        mtp_ms = (step.num_mtp_tokens or 0) * self.machine.mtp
         return slowdown * ms * self.dice.uniform(0.95, 1.05), slowdown * mtp_ms
 
     def speedup(self, rate: float | Rate, prompt: int = 100, output: int = 200) -> float:

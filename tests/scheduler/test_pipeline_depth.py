@@ -1,0 +1,72 @@
+"""A pipeline has enough steps in flight for its stages and its links, and no more."""
+
+import itertools
+import math
+
+import pytest
+
+from pxd.scheduler.batch import PlannedStep
+from pxd.scheduler.chunk_size import PassCost
+from pxd.scheduler.pipeline_depth import has_room_for_step
+from pxd.scheduler.scheduler import Scheduler
+from pxd.scheduler.scheduler_config import StepLimits
+from pxd.wire import Row
+from tests.scheduler.driver import make
+from tests.scheduler.pipeline import Pipeline, request
+
+STAGES = 4
+CHUNK = 512
+
+
+def make_scheduler(link: float) -> Scheduler:
+    """A chunk takes `link` times as long on a link as in a stage."""
+    cost = PassCost(overhead=0, doubling_context=math.inf, link=link)
+    return make(1 << 17, STAGES, stages=STAGES, pass_cost=cost, prefill_chunk=CHUNK)
+
+
+def fill(scheduler: Scheduler) -> list[int]:
+    """Send steps until the pipeline is full, and return the tokens of each."""
+    limits = StepLimits(measured_overhead=CHUNK)
+    return [len(step.tokens) for step in iter(lambda: scheduler.schedule(limits), None)]
+
+
+def time_chunks(link: float, window: int) -> float:
+    """Return the time of 200 chunks, of which `window` are in flight. A stage needs 1 for each."""
+    durations = [1, link] * (STAGES - 1) + [1]
+    free_at = [0.0] * len(durations)
+    returned_at = [0.0] * window
+    for index in range(200):
+        now = returned_at[index]
+        for place, duration in enumerate(durations):
+            now = free_at[place] = max(now, free_at[place]) + duration
+        returned_at.append(now)
+    return returned_at[-1]
+
+
+@pytest.mark.parametrize("link", [0, 0.1, 0.5, 1, 2, 10])
+def test_long_prompt_has_the_fewest_chunks_in_flight_that_reach_full_speed(link: float) -> None:
+    scheduler = make_scheduler(link)
+    scheduler.add(request(0, range(100_000), 1))
+    best_time = time_chunks(link, window=200)
+    windows = (size for size in itertools.count(1) if time_chunks(link, size) < best_time + 1e-6)
+    assert fill(scheduler) == [CHUNK] * next(windows)
+
+
+def test_step_that_is_hardly_needed_is_not_sent_ahead_of_a_decode() -> None:
+    scheduler = make_scheduler(link=0.1)
+    scheduler.add(request(1, [1], 100))
+    step = scheduler.schedule()
+    assert step is not None
+    scheduler.step_done(step.number, Pipeline().run(step))
+    scheduler.add(request(0, range(100_000), 1))
+    assert len(fill(scheduler)) == STAGES
+
+
+def test_shorter_chunk_counts_as_a_part_of_a_step_and_a_decode_as_a_whole_one() -> None:
+    def make_step(num_tokens: int, **prompt_work: float) -> PlannedStep:
+        return PlannedStep(0, [Row(0, 0, num_tokens, 0)], [1] * num_tokens, prompt_work=prompt_work)
+
+    config = make_scheduler(link=0).config
+    steps = [make_step(512, owner=512), make_step(1), *[make_step(128, guest=128)] * 8]
+    assert has_room_for_step(steps[:-1], config, is_decoding=False)
+    assert not has_room_for_step(steps, config, is_decoding=False)
