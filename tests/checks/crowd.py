@@ -1,5 +1,8 @@
 """Serve a crowd on whole nodes with simulated GPUs, in virtual time. Exits 1 after any fault.
 
+The throughput is compared with the limit that a perfect scheduler would reach with the same layers
+and request slots; tests/simulation/throughput_limit.py explains it.
+
 scripts/check crowd glm                a row of the table in docs/benchmarks.md; takes minutes
 scripts/check crowd glm --parallel 0   the same without `pxd set --parallel`
 scripts/check crowd llama --machines '8*rtx-3090:64' --users 20
@@ -52,6 +55,9 @@ def main() -> None:
         figures = _play(crowd, Path(directory))
     print(f"Simulated: {crowd.model} on {crowd.machines}, {crowd.users} users")
     print(f"{figures.tokens_per_s:.1f} tokens/s, first token after {figures.first_token_s:.1f} s")
+    if limit := figures.limit_tokens_per_s:
+        share = figures.tokens_per_s / limit
+        print(f"That is {share:.2f} of the limit of these layers and slots, {limit:.1f} tokens/s")
     for num_stages, num_requests in figures.pipelines:
         print(f"A pipeline of {num_stages} stages runs {num_requests} requests at once")
     for fault in figures.faults:

@@ -10,13 +10,16 @@ import msgspec
 
 from pxd import wire
 from pxd.cluster.pipeline_status import pipeline_status
+from pxd.cluster.plans import StagePlan
 from pxd.planning.links import DEFAULT_BANDWIDTH, DEFAULT_RTT_S, HOP_S
 from tests.models.fake_hub import Hub
 from tests.simulation import kernel, network
+from tests.simulation.executor import Executor
 from tests.simulation.household import _parse_response
 from tests.simulation.judge import Request
 from tests.simulation.machine import Machine
 from tests.simulation.models import MAIN, Models, expected_answer
+from tests.simulation.throughput_limit import find_throughput_limit
 
 NUM_KEYS = 4
 MAX_LOAD_S = 600
@@ -41,6 +44,8 @@ class Crowd(msgspec.Struct, frozen=True):
 
 class Figures(msgspec.Struct):
     tokens_per_s: float
+    limit_tokens_per_s: float
+    """What a perfect scheduler would get; see `throughput_limit.py`."""
     first_token_s: float
     """The median. A request that still waits counts with its time so far."""
     pipelines: list[tuple[int, int]]
@@ -111,15 +116,22 @@ class Lab(logging.Handler):
                 return
         raise TimeoutError("the model does not load")
 
-    def list_pipelines(self) -> list[tuple[int, int]]:
+    def list_pipelines(self) -> list[tuple[list[Executor], int]]:
+        """Return the stages of each ready pipeline, and the requests that it runs at once."""
         cluster = self.machines[0].node.cluster
         model = cluster.get_model_plan(MAIN)
         ready = []
         for pipeline in model.pipelines if model else ():
             status = pipeline_status(pipeline, cluster.members)
             if status.is_ready:
-                ready.append((len(pipeline.stages), status.capabilities.max_requests))
+                stages = [self._find_executor(stage) for stage in pipeline.stages]
+                ready.append((stages, status.capabilities.max_requests))
         return ready
+
+    def _find_executor(self, stage: StagePlan) -> Executor:
+        machine = self.lan[stage.node]
+        [executor] = (e for e in machine.executors if e.device is machine.devices[stage.device])
+        return executor
 
     def measure(self) -> Figures:
         crowd = self._crowd
@@ -142,8 +154,16 @@ class Lab(logging.Handler):
             first_at = times[0] if times else world.now
             if first_at >= start:
                 waits.append(first_at - request.began_at)
-        tokens_per_s = num_tokens / crowd.measured_s
-        return Figures(tokens_per_s, median(waits or [0]), self.list_pipelines(), self._faults)
+        pipelines = self.list_pipelines()
+        return Figures(
+            tokens_per_s=num_tokens / crowd.measured_s,
+            limit_tokens_per_s=find_throughput_limit(
+                pipelines, crowd.users, crowd.prompt, crowd.output
+            ),
+            first_token_s=median(waits or [0]),
+            pipelines=[(len(stages), slots) for stages, slots in pipelines],
+            faults=self._faults,
+        )
 
     async def _chat(self, machine: Machine, key: str, rng: Random) -> None:
         while not self._faults:
