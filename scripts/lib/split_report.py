@@ -11,7 +11,10 @@ from typing import NamedTuple
 import msgspec
 
 Times = dict[str, list[float]]
-"""The seconds, or a guest's tokens, of each of a session's requests, by the keys of `ROWS`."""
+"""The figures of one server, by the keys of `ROWS`. A row may have one for each of its requests."""
+COPIES = "two whole copies"
+"""The server that shows what two cores can do without a split. It is no rival of pxd."""
+CROWD_USERS = (4, 16)
 
 
 def number(value: float) -> str:
@@ -26,16 +29,21 @@ class Row(NamedTuple):
     unit: str = "s"
 
     @property
-    def is_time(self) -> bool:
+    def has_winner(self) -> bool:
+        """A guest's tokens have none, as each of them keeps the owner waiting."""
         return self.unit != "tokens"
 
     def format(self, *values: float) -> str:
         scale = 1000 if self.unit == "ms" else 1
-        texts = (number(scale * value) if self.is_time else f"{value:.0f}" for value in values)
+        texts = (number(scale * value) if self.has_winner else f"{value:.0f}" for value in values)
         return f"{', '.join(texts)} {self.unit}"
 
+    def speed(self, ours: float, theirs: float) -> float:
+        """Return how many times as fast `ours` is."""
+        return ours / theirs if self.unit == "tokens/s" else theirs / ours
 
-ROWS = {
+
+SESSION_ROWS = {
     "long_prompt": Row("First token after pasting 4,000 tokens"),
     "passage": Row("First token after pasting 600 tokens"),
     "question": Row("First token after a short question"),
@@ -52,11 +60,24 @@ ROWS = {
     "restart": Row("Loading after a restart"),
     "load": Row("The first load"),
 }
+CROWD_ROWS = {
+    f"{key}_{users}": Row(f"{users} users: {title}", unit)
+    for users in CROWD_USERS
+    for key, title, unit in (
+        ("throughput", "throughput", "tokens/s"),
+        ("ttft", "time to first token, median", "s"),
+        ("ttft95", "time to first token, 95th percentile", "s"),
+        ("tpot", "time per output token, median", "ms"),
+    )
+}
+ROWS = SESSION_ROWS | CROWD_ROWS
 CHART_TITLES = {
     "passage": ROWS["passage"].title,
     "question": ROWS["question"].title,
     "prose": ROWS["prose"].title,
     "pause_600": "A guest's longest pause during such a paste",
+    "throughput_16": "Throughput with 16 users",
+    "ttft_16": "First token with 16 users",
     "load": ROWS["load"].title,
 }
 """The rows that the README's chart shows."""
@@ -106,57 +127,79 @@ def _group_by_series(runs: Sequence[Run]) -> list[list[Run]]:
 
 
 def _list_means(series: Sequence[Run], key: str) -> dict[str, list[float]]:
-    """Return each run's mean in a row, by server."""
-    runs = [run for run in series if key in run.times["pxd"]]
-    return {name: [fmean(run.times[name][key]) for run in runs] for name in series[0].times}
+    """Return each run's mean in a row, for each server that has the row."""
+    means: dict[str, list[float]] = {}
+    for run in series:
+        for name, times in run.times.items():
+            if key in times:
+                means.setdefault(name, []).append(fmean(times[key]))
+    return means
 
 
-def _list_rows(runs: Sequence[Run]) -> dict[str, Row]:
+def _list_rows(runs: Sequence[Run], rows: dict[str, Row] = ROWS) -> dict[str, Row]:
     """Return the rows that were measured. A slow model may leave out the long prompt."""
-    return {key: row for key, row in ROWS.items() if any(key in run.times["pxd"] for run in runs)}
+    return {key: row for key, row in rows.items() if any(key in run.times["pxd"] for run in runs)}
 
 
-def _compare(series: Sequence[Run], key: str) -> tuple[float, float]:
-    """Return the median seconds of pxd, and of the RPC setup that is fastest in that row."""
+class _Comparison(NamedTuple):
+    """The medians of pxd, and of the RPC setup that is fastest in a row."""
+
+    ours: float
+    theirs: float
+    speed: float
+    """Below 1, pxd loses."""
+
+
+def _compare(series: Sequence[Run], key: str) -> _Comparison:
     medians = {name: median(means) for name, means in _list_means(series, key).items()}
     ours = medians.pop("pxd")
-    return ours, min(medians.values())
+    medians.pop(COPIES, None)
+    rivals = (_Comparison(ours, value, ROWS[key].speed(ours, value)) for value in medians.values())
+    return min(rivals, key=lambda rival: rival.speed)
 
 
 def count_losses(runs: Sequence[Run]) -> tuple[int, int]:
-    """Return in how many of the tables' timed rows pxd is slower, and how many there are."""
-    medians = [
-        _compare(series, key)
+    """Return how many of the tables' comparisons pxd loses, and how many there are."""
+    speeds = [
+        _compare(series, key).speed
         for series in _group_by_series(runs)
         for key, row in _list_rows(series).items()
-        if row.is_time
+        if row.has_winner
     ]
-    return sum(1 for ours, theirs in medians if ours > theirs), len(medians)
+    return sum(1 for speed in speeds if speed < 1), len(speeds)
 
 
 def format_tables(runs: Sequence[Run]) -> str:
-    """Return a table in Markdown for each series, with every run."""
-    return "\n\n".join("\n".join(_format_table(series)) for series in _group_by_series(runs))
+    """Return tables in Markdown for each series, with every run."""
+    return "\n\n".join("\n".join(_format_series(series)) for series in _group_by_series(runs))
 
 
-def _format_table(series: Sequence[Run]) -> Iterator[str]:
+def _format_series(series: Sequence[Run]) -> Iterator[str]:
     first = series[0]
     busy_percent = max(run.busy_percent for run in series)
     yield f"**{first.model}**, `--link {first.link} --text {first.text}`, at `{first.commit}`."
     if pools := sorted({run.kv_tokens for run in series if run.kv_tokens}):
-        yield f"Each server has a KV pool of {' or '.join(map(number, pools))} tokens."
-    yield f"{first.host}; at most {busy_percent:.0f} % busy before a start.\n"
-    yield f"| each start | {' | '.join(first.times)} | pxd's speed |"
-    yield "| --- " * (len(first.times) + 2) + "|"
-    for key, row in _list_rows(series).items():
+        sizes = " or ".join(map(number, pools))
+        yield f"In the session, each server has a KV pool of {sizes} tokens."
+    yield f"{first.host}; at most {busy_percent:.0f} % busy before a start."
+    for rows in (SESSION_ROWS, CROWD_ROWS):
+        if measured := _list_rows(series, rows):
+            yield ""
+            yield from _format_table(series, measured)
+
+
+def _format_table(series: Sequence[Run], rows: dict[str, Row]) -> Iterator[str]:
+    servers = _list_means(series, next(iter(rows)))
+    yield f"| each start | {' | '.join(servers)} | pxd's speed |"
+    yield "| --- " * (len(servers) + 2) + "|"
+    for key, row in rows.items():
         cells = (row.format(*means) for means in _list_means(series, key).values())
-        speed = _format_speed(*_compare(series, key)) if row.is_time else "–"
+        speed = _format_speed(_compare(series, key).speed) if row.has_winner else "–"
         yield f"| {row.title} | {' | '.join(cells)} | {speed} |"
 
 
-def _format_speed(ours: float, theirs: float) -> str:
-    bold = "**" if ours > theirs else ""
-    return f"{bold}{number(theirs / ours)}{bold}"
+def _format_speed(speed: float) -> str:
+    return f"**{number(speed)}**" if speed < 1 else number(speed)
 
 
 def draw_chart(runs: Sequence[Run]) -> str:
@@ -168,8 +211,8 @@ def draw_chart(runs: Sequence[Run]) -> str:
         for key in CHART_TITLES
         if key in _list_rows(runs)
     }
-    medians = (_compare(series, key) for key in bars for series, _ in bars[key])
-    scale = MAX_BAR / max(1, *(abs(math.log2(theirs / ours)) for ours, theirs in medians))
+    speeds = (_compare(series, key).speed for key in bars for series, _ in bars[key])
+    scale = MAX_BAR / max(1, *(abs(math.log2(speed)) for speed in speeds))
     parts = []
     y = LINE + 6
 
@@ -198,11 +241,11 @@ def draw_chart(runs: Sequence[Run]) -> str:
             y += LINE
             if index == 0:
                 write(12, CHART_TITLES[key])
-            ours, theirs = _compare(series, key)
-            bar = scale * math.log2(theirs / ours)
+            ours, theirs, speed = _compare(series, key)
+            bar = scale * math.log2(speed)
             fill(TIE_X + min(0, bar), y - 11, abs(bar), 13, color)
             label_x = TIE_X + bar + math.copysign(5, bar)
-            write(label_x, number(theirs / ours), "end" if bar < 0 else "start")
+            write(label_x, number(speed), "end" if bar < 0 else "start")
             times = f"pxd {row.format(ours)}, RPC {row.format(theirs)}"
             write(TIE_X - math.copysign(8, bar), times, "start" if bar < 0 else "end", "#59636e")
     head = (

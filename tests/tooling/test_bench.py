@@ -7,7 +7,8 @@ from xml.etree import ElementTree
 import pytest
 
 from scripts.lib.split_report import (
-    ROWS,
+    COPIES,
+    SESSION_ROWS,
     Run,
     count_losses,
     draw_chart,
@@ -54,7 +55,7 @@ def test_tables_and_chart_compare_pxd_with_best_median_baseline(tmp_path: Path) 
     starts = [("wifi", 2, 1, 4), ("gigabit", 2, 1, 9), ("wifi", 9, 8, 3), ("wifi", 1, 8, 5)]
     for link, *seconds in starts:
         by_server = zip(("pxd", "one", "two"), seconds, strict=True)
-        times = {name: {row: [float(value)] for row in ROWS} for name, value in by_server}
+        times = {name: {row: [float(value)] for row in SESSION_ROWS} for name, value in by_server}
         save_run(path, Run("a<b", link, "text", "commit", "host", 0, times))
     tables = format_tables(read_runs(path))
     assert "| 2.00, 9.00, 1.00 s | 1.00, 8.00, 8.00 s | 4.00, 3.00, 5.00 s | 2.00 |" in tables
@@ -73,6 +74,18 @@ def test_report_labels_bars_with_both_times_and_skips_unmeasured_rows() -> None:
     texts = ElementTree.fromstring(draw_chart(runs)).itertext()
     labels = [text for text in texts if ", RPC" in text]
     assert labels == ["pxd 15.0 s, RPC 30.0 s", "pxd 4.00 ms, RPC 2.00 ms"]
+
+
+def test_more_throughput_wins_and_whole_copies_are_shown_but_are_no_rival() -> None:
+    figures = {"pxd": (60.0, 2.0), "one": (40.0, 1.0), "two": (50.0, 4.0), COPIES: (90.0, 0.5)}
+    times = {
+        name: {"throughput_16": [rate], "ttft_16": [wait]} for name, (rate, wait) in figures.items()
+    }
+    runs = [Run("a", "", "", "", "", 0, times)]
+    assert "| 50.0 tokens/s | 90.0 tokens/s | 1.20 |" in format_tables(runs)
+    assert "| 4.00 s | 0.50 s | **0.50** |" in format_tables(runs)
+    assert count_losses(runs) == (1, 2)
+    assert "pxd 60.0 tokens/s, RPC 50.0 tokens/s" in draw_chart(runs)
 
 
 def test_alternate_interleaves_benchmark_runs_in_each_round() -> None:

@@ -14,7 +14,7 @@ Examples
 
   scripts/bench llama FILE         pxd beside llama.cpp's server, with a GGUF file
 
-  scripts/bench llama --split MODEL   a session across a link, beside RPC
+  scripts/bench llama --split MODEL   a session and a crowd across a link, beside RPC
 
   scripts/bench card               agents and a guest on a priced card, beside llama-server
 

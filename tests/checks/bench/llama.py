@@ -33,6 +33,7 @@ from tests.checks.bench.client import Client, Result
 from tests.checks.bench.convert import find_or_convert
 from tests.checks.bench.delay import parse_link
 from tests.checks.bench.nodes import cluster
+from tests.checks.bench.split_crowd import FULL_CROWD, TINY_CROWD, time_crowds
 from tests.checks.bench.split_servers import open_servers
 from tests.checks.bench.split_session import FULL, TINY, Lengths, Text, time_sessions
 from tests.support.errors import BenchError
@@ -53,8 +54,9 @@ def llama(
         str | None,
         typer.Option(
             metavar="MODEL",
-            help="A session on two machines with a core each, beside RPC. Needs root. A GGUF file, "
-            "or a repository of safetensors on Hugging Face, which is converted to Q4_K_M.",
+            help="A session, and then 4 and 16 users, on two machines with a core each, beside "
+            "RPC. Needs root. A GGUF file, or a repository of safetensors on Hugging Face, which "
+            "is converted to Q4_K_M.",
         ),
     ] = None,
     link: Annotated[str, typer.Option(help="For --split: gigabit, wifi or RTT_MS:MBIT.")] = "wifi",
@@ -143,6 +145,11 @@ def _compare_split(
         with open_servers(file, link, server, rpc_server) as servers:
             run.times = time_sessions(servers, pasted, lengths, seed=number)
             run.kv_tokens = servers["pxd"].kv_tokens
+        # llama-server needs other options for many users, so all servers start again.
+        with open_servers(file, link, server, rpc_server, with_copies=True) as servers:
+            size = TINY_CROWD if lengths == TINY else FULL_CROWD
+            for name, times in time_crowds(servers, pasted, size, seed=number).items():
+                run.times.setdefault(name, {}).update(times)
         runs.append(run)
         if save:
             save_run(save, run)

@@ -16,13 +16,14 @@ from typing import Any, NamedTuple
 import httpx
 
 from pxd.models.formats.gguf import read_header
+from scripts.lib.split_report import COPIES
 from tests.checks import netns
 from tests.checks.bench.card_servers import RPC_PORT
 from tests.checks.bench.delay import Link, Switch
 from tests.checks.fault_injection.testbed import HTTP_PORT
 from tests.support.daemon_process import PXD, DaemonProcess
 from tests.support.errors import BenchError
-from tests.support.processes import Program, is_listening
+from tests.support.processes import Program, is_healthy, is_listening
 
 API_URL = f"http://127.0.0.1:{HTTP_PORT}/v1"
 LOAD_TIMEOUT_S = 3600.0
@@ -35,6 +36,7 @@ class Machine(NamedTuple):
     home: Path
     prefix: list[str]
     """Runs the command that follows it on this machine."""
+    core: int
 
 
 class SplitServer(ABC):
@@ -43,9 +45,11 @@ class SplitServer(ABC):
     def __init__(self, file: Path, machines: Sequence[Machine]) -> None:
         self.machines = machines
         self.programs: list[Program] = []
+        self.urls = [API_URL]
+        """Users are divided evenly among these."""
         self.guest_key = "none"
         self.kv_tokens = 0
-        """The size of the KV pool. pxd chooses it, and the others get the same."""
+        """The size of the KV pool. In a session, pxd chooses it, and the others get the same."""
         self._file = file
         self._num_layers: int = read_header(file).setting("block_count")
 
@@ -89,7 +93,7 @@ class PxdServer(SplitServer):
         self._start_daemon(1)
 
     def _start_daemon(self, index: int, ticket: str = "") -> DaemonProcess:
-        host, home, prefix = self.machines[index]
+        host, home, prefix, _ = self.machines[index]
         half = self._num_layers // 2
         layers = f"{half + 1}-" if index else f"1-{half}"
         options = ["--layers", layers, "--devices", "cpu"]
@@ -100,7 +104,7 @@ class PxdServer(SplitServer):
         return daemon
 
     def _run(self, *arguments: str) -> str:
-        _, home, prefix = self.machines[0]
+        _, home, prefix, _ = self.machines[0]
         command = [*prefix, *PXD, *arguments, "--data-dir", str(home / "pxd")]
         done = subprocess.run(command, capture_output=True, text=True, timeout=LOAD_TIMEOUT_S)
         if done.returncode:
@@ -108,15 +112,49 @@ class PxdServer(SplitServer):
         return done.stdout
 
 
-class RpcServer(SplitServer):
+class LlamaServer(SplitServer):
+    """Runs llama.cpp's programs, with one thread each."""
+
+    def __init__(self, file: Path, machines: Sequence[Machine], server: str) -> None:
+        super().__init__(file, machines)
+        self.options = "--spec-default"
+        """Those of llama-server that depend on the workload."""
+        self._server = server
+
+    def _start_server(self, machine: Machine, options: str) -> Program:
+        arguments = f"-c {self.kv_tokens} {self.options} {options}".split()
+        return self._start_program(machine, self._server, "-m", str(self._file), *arguments)
+
+    def _start_program(self, machine: Machine, path: str, *options: str) -> Program:
+        name = Path(path).name
+        command = [*machine.prefix, path, *options, "--threads", "1"]
+        self.programs.append(Program(name, command, machine.home / f"{name}.log"))
+        return self.programs[-1]
+
+
+class WholeCopies(LlamaServer):
+    """A llama-server with the whole model on each core. Both run on the first machine, which has
+    the file, so nothing crosses the link."""
+
+    def start(self) -> None:
+        first = self.machines[0]
+        self.urls = []
+        for port, machine in enumerate(self.machines, HTTP_PORT):
+            on_its_core = [*first.prefix, "taskset", "-c", str(machine.core)]
+            place = machine._replace(prefix=on_its_core)
+            program = self._start_server(place, f"--port {port} --device none")
+            program.wait_for(partial(is_healthy, f"http://127.0.0.1:{port}"), "starting")
+            self.urls.append(f"http://127.0.0.1:{port}/v1")
+
+
+class RpcServer(LlamaServer):
     """With one RPC server, llama-server computes the other half itself. Only with two does it
     overlap the halves' work on a prompt. Either way, no logits cross the link."""
 
     def __init__(
         self, file: Path, machines: Sequence[Machine], server: str, rpc_server: str, count: int
     ) -> None:
-        super().__init__(file, machines)
-        self._server = server
+        super().__init__(file, machines, server)
         self._rpc_server = rpc_server
         self._workers = machines[::-1][:count]
 
@@ -127,15 +165,14 @@ class RpcServer(SplitServer):
             with machine.host.entered():
                 program.wait_for(partial(is_listening, machine.host.ip, RPC_PORT), "starting")
         addresses = ",".join(f"{machine.host.ip}:{RPC_PORT}" for machine in self._workers)
-        options = f"--port {HTTP_PORT} -c {self.kv_tokens} --spec-default --rpc {addresses}"
-        options += f" --slot-save-path {self.machines[0].home}"
+        options = f"--port {HTTP_PORT} --rpc {addresses} --slot-save-path {self.machines[0].home}"
         first_half = self._num_layers // 2
         last_half = self._num_layers - first_half + 1  # `lm_head` counts as a layer.
         if len(self._workers) == 1:
             options += f" --device RPC0 -ngl {last_half} -ot ^(token_embd|output)=CPU"
         else:
             options += f" --device RPC0,RPC1 -ngl all -ts {first_half},{last_half} -ub 128"
-        self._start_program(self.machines[0], self._server, "-m", str(self._file), *options.split())
+        self._start_server(self.machines[0], options)
 
     def save_chat(self) -> Callable[[], object]:
         """Save all slots. Only the longest is restored, which is the owner's."""
@@ -146,12 +183,6 @@ class RpcServer(SplitServer):
         saved = [act("save", slot["id"]) for slot in _call("GET", "/slots")]
         longest = max(saved, key=lambda result: result["n_saved"])
         return partial(act, "restore", longest["id_slot"])
-
-    def _start_program(self, machine: Machine, path: str, *options: str) -> Program:
-        name = Path(path).name
-        command = [*machine.prefix, path, *options, "--threads", "1"]
-        self.programs.append(Program(name, command, machine.home / f"{name}.log"))
-        return self.programs[-1]
 
 
 def _call(method: str, path: str, body: object = None) -> Any:
@@ -187,13 +218,13 @@ def open_machines(file: Path, link: Link) -> Iterator[list[Machine]]:
             prefix = ["taskset", "-c", str(core), "env", *variables, *host.command()]
             if host is not hosts[0]:
                 prefix += ["sh", "-c", _HIDE_FILE, str(file)]
-            machines.append(Machine(host, home, prefix))
+            machines.append(Machine(host, home, prefix, core))
         yield machines
 
 
 @contextmanager
 def open_servers(
-    file: Path, link: Link, server: str, rpc_server: str
+    file: Path, link: Link, server: str, rpc_server: str, *, with_copies: bool = False
 ) -> Iterator[dict[str, SplitServer]]:
     """Yield all servers by name, pxd first. Each has new machines, and has never seen the model."""
     with ExitStack() as stack:
@@ -205,4 +236,8 @@ def open_servers(
             machines = stack.enter_context(open_machines(file, link))
             servers[name] = RpcServer(file, machines, server, rpc_server, count)
             stack.callback(servers[name].stop)
+        if with_copies:
+            machines = stack.enter_context(open_machines(file, link))
+            servers[COPIES] = WholeCopies(file, machines, server)
+            stack.callback(servers[COPIES].stop)
         yield servers

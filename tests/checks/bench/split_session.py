@@ -74,12 +74,18 @@ class Text:
 
         with redirect_stderr(StringIO()):  # It warns of a context that is never used.
             self._tokenizer = Llama(str(model), vocab_only=True, verbose=False)
-        self._tokens = self.tokenize(re.sub(r" +", " ", path.read_text(errors="ignore")))
-        if not self._tokens:
+        text = path.read_text(errors="ignore")
+        self.words = sorted(set(text.lower().split()))
+        self._tokens = self.tokenize(re.sub(r" +", " ", text))
+        if not self.words:
             raise BenchError(f"{path} is empty")
 
     def tokenize(self, text: str) -> list[int]:
         return self._tokenizer.tokenize(text.encode(), add_bos=False)
+
+    def count_tokens(self, chunk: ChatChunk) -> int:
+        """Return the tokens in a chunk of a response, which may have several."""
+        return len(self.tokenize(_get_text(chunk)))
 
     def cut(self, start: int, num_tokens: int) -> str:
         tokens = list(islice(cycle(self._tokens), start, start + num_tokens))
@@ -89,8 +95,16 @@ class Text:
 def time_sessions(
     servers: Mapping[str, SplitServer], text: Text, lengths: Lengths, seed: int
 ) -> dict[str, Times]:
-    """Run a session on each server. They take turns at each step, as the host's speed drifts."""
+    """Run a session on each server, and return its figures."""
     sessions = {name: Session(servers[name], text, lengths, seed).run() for name in servers}
+    return take_turns(servers, sessions, seed)
+
+
+def take_turns(
+    servers: Mapping[str, SplitServer], steps: Mapping[str, Iterator[dict[str, float]]], seed: int
+) -> dict[str, Times]:
+    """Run each server's steps in its network namespace, and collect the figures that they yield.
+    The servers take turns at each step, as the host's speed drifts."""
     times: dict[str, Times] = {name: {} for name in servers}
     order = deque(servers)
     order.rotate(seed)
@@ -98,9 +112,9 @@ def time_sessions(
     while True:
         for name in names:
             _wait_for_idle_cores()
-            servers[name].kv_tokens = servers["pxd"].kv_tokens
+            servers[name].kv_tokens = servers[name].kv_tokens or servers["pxd"].kv_tokens
             with servers[name].machines[0].host.entered():
-                step = next(sessions[name], None)
+                step = next(steps[name], None)
             if step is None:
                 return times
             for row, value in step.items():
