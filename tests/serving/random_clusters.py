@@ -30,7 +30,7 @@ from pxd.executors.protocol import (
     ModelDescription,
     StageInfo,
 )
-from pxd.executors.worker.__main__ import run_step
+from pxd.executors.worker.replies import run_step
 from pxd.planning.capacity import StageSizes
 from pxd.planning.working_memory import working_bytes
 from pxd.serving.leader.describer import Describer
