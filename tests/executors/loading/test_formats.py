@@ -29,7 +29,7 @@ MXFP4 = "MXFP4 of gpt-oss"
 
 def table() -> dict[str, str]:
     """What each row says of MLX."""
-    section = README.read_text().partition("\n## Quantised weights")[2]
+    section = README.read_text().partition("\n## Quantized weights")[2]
     return dict(re.findall(r"^\| (.*) \| (yes|as 8 bits) \|$", section, re.M))
 
 
