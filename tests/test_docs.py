@@ -153,6 +153,16 @@ def test_help_command_shows_index_guide_usage_or_search_results(
     assert expected in result.output
 
 
+@pytest.mark.parametrize(
+    "term",
+    ["prefill", "prompt processing", "decode", "time to first token", "KV cache", "quantization"],
+)
+def test_a_search_for_a_standard_term_finds_its_own_section_first(term: str) -> None:
+    best = docs.search(term)[0]
+    assert term.lower() in best.heading.lower()
+    assert term.lower() in best.text.lower()
+
+
 def test_render_guide_does_not_truncate_in_narrow_terminal(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "60")
     text = docs.read("api")
