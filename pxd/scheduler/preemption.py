@@ -1,7 +1,8 @@
 """Chooses which requests to preempt when KV blocks or slots run out.
 
-Tenants get max-min fair shares: one that holds more gives way to one that holds less. It
-always keeps its first sequence, since computing a long prompt again costs more than the wait.
+Tenants get max-min fair shares: one that holds more gives way to one that holds less. Its
+first sequence never gives way to a new request, since computing a long prompt again costs more than
+the wait. That sequence can be preempted only if the running ones outgrow the cache together.
 
 A preempted sequence loses its blocks, and is computed again later. Only an idle one, with no rows
 in flight, can be preempted. A slot is a place among the running sequences.
@@ -57,7 +58,7 @@ def choose_victims_for_admission(
     same_tenant = tenants.pop(tenant, [])
     chosen: list[Sequence] = []
     while missing_blocks > 0 or missing_slots > 0:
-        # Shares are measured in whichever retenant is missing.
+        # Shares are measured in whichever resource is missing.
         share_of: Callable[[Items[Sequence]], int]
         if missing_slots > 0:
             share_of = len
