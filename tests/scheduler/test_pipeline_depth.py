@@ -10,7 +10,7 @@ from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.pipeline_depth import has_room_for_step
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
-from pxd.wire import Row
+from pxd.wire import MAX_SCORED, Row, SampledToken, Score
 from tests.scheduler.driver import make
 from tests.scheduler.pipeline import Pipeline, request
 
@@ -70,3 +70,17 @@ def test_shorter_chunk_counts_as_a_part_of_a_step_and_a_decode_as_a_whole_one() 
     steps = [make_step(512, owner=512), make_step(1), *[make_step(128, guest=128)] * 8]
     assert has_room_for_step(steps[:-1], config, is_decoding=False)
     assert not has_room_for_step(steps, config, is_decoding=False)
+
+
+@pytest.mark.parametrize("step_samples", [32, MAX_SCORED])
+def test_prompt_with_logprobs_is_not_divided_for_the_stages_to_overlap(step_samples: int) -> None:
+    """Each of its chunks waits for the one before, so smaller ones only add round trips."""
+    scheduler = make(in_flight=STAGES, stages=STAGES, step_samples=step_samples)
+    scheduler.add(request(0, [1], 1000, task=Score((2,) * 999)))
+    for _ in range(3):
+        step = scheduler.schedule()
+        assert step is not None and scheduler.schedule() is None
+        [row] = step.rows
+        assert row.num_tokens == step_samples
+        positions = range(row.position + 1, row.position + 1 + row.num_tokens)
+        scheduler.step_done(step.number, [SampledToken(0, at, 2) for at in positions])
