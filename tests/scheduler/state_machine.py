@@ -65,7 +65,14 @@ class SchedulerMachine(RuleBasedStateMachine):
         self.begin_with(config, SharingPipeline(blocks) if shares else Pipeline(capacity=blocks))
 
     def begin_with(self, config: SchedulerConfig, pipeline) -> None:
-        limited = replace(config, max_waiting=MAX_WAITING, image_cache_bytes=60)
+        # With these stages and links, more prefill chunks than `max_in_flight` are in flight.
+        limited = replace(
+            config,
+            stages=max(config.stages, config.max_in_flight),
+            pass_cost=config.pass_cost._replace(link=1),
+            max_waiting=MAX_WAITING,
+            image_cache_bytes=60,
+        )
         self.scheduler = LimitedScheduler(limited, Oracle)
         self.vision = VisionStage(self.scheduler)
         self.pipeline = pipeline

@@ -79,7 +79,8 @@ def test_prompt_with_logprobs_is_not_divided_for_the_stages_to_overlap(step_samp
     scheduler.add(request(0, [1], 1000, task=Score((2,) * 999)))
     for _ in range(3):
         step = scheduler.schedule()
-        assert step is not None and scheduler.schedule() is None
+        assert step is not None
+        assert scheduler.schedule() is None
         [row] = step.rows
         assert row.num_tokens == step_samples
         positions = range(row.position + 1, row.position + 1 + row.num_tokens)
