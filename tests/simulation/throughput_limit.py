@@ -2,8 +2,12 @@
 
 How busy the engines are says little, since small or unequal batches keep them busy too. So a crowd
 is compared with this limit instead. Prompts run in the cheapest large passes, all requests decode
-in the best number of equal batches, and changing between the two costs nothing. No scheduler
-reaches that: each change leaves the stages idle for the round trip of a chunk.
+in the best number of equal batches, and changing between the two costs nothing. In
+fact, each change leaves the stages idle for the round trip of a chunk.
+
+It is a limit for schedulers that alternate between prompts and decodes, and no strict upper bound.
+It ignores that decodes can share a prompt's pass, or use a stage that a prompt leaves idle. On the
+other hand, it prices all chunks like a prompt's first, which is too little for long prompts.
 """
 
 from collections.abc import Sequence
@@ -48,8 +52,9 @@ def _time_request(stages: Sequence[Executor], running: int, prompt: int, output:
         _time_decode_round(stages, running, num_steps, prompt + output // 2)
         for num_steps in range(1, running + 1)
     )
-    compute_s = prefill_s * prompt / chunk + round_s * output / running
-    link_s = (prompt + output) * stages[0].machine.hidden_state_s if len(stages) > 1 else 0
+    num_decodes = output - 1  # The prompt's pass can sample the first token.
+    compute_s = prefill_s * prompt / chunk + round_s * num_decodes / running
+    link_s = (prompt + num_decodes) * stages[0].machine.hidden_state_s if len(stages) > 1 else 0
     return max(compute_s, link_s)
 
 
