@@ -27,8 +27,6 @@ from tests.support.errors import BenchError
 SAMPLING = {"temperature": 1.0, "top_k": 40, "top_p": 1.0, "min_p": 0, "ignore_eos": True}
 MAX_USERS_OF_ONE_KEY = 4
 """A few users are the subagents of one agent. More are divided between two API keys."""
-SLOT_TOKENS = 512
-"""The KV cache of each of llama-server's slots. The longest request fits."""
 TEMPLATE_TOKENS = 24
 """About so many tokens of a prompt are the chat template and the system prompt."""
 PROMPT_TOKEN_COST = 0.35
@@ -70,13 +68,15 @@ def time_crowds(
     """
 
     def run(server: SplitServer) -> Iterator[dict[str, float]]:
-        if isinstance(server, LlamaServer):
-            # Drafts and prompts that are saved to RAM would cost time, and find nothing.
-            server.options = f"--parallel {max(CROWD_USERS)} --cache-ram 0"
-            server.kv_tokens = max(CROWD_USERS) * SLOT_TOKENS
-        Session(server, text, TINY, seed).time_load(server.load)
-        yield {}
+        session = Session(server, text, TINY, seed)
         for users in CROWD_USERS:
+            if isinstance(server, LlamaServer):
+                server.stop()
+                server.fit_slots(users)
+                session.time_load(server.start)
+            elif users == CROWD_USERS[0]:
+                session.time_load(server.load)
+            yield {}
             figures = trio.run(_Crowd(text, size, users, seed).measure, server)
             yield {f"{key}_{users}": value for key, value in figures.items()}
 

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 import httpx
 
 from pxd.models.formats.gguf import read_header
+from pxd.units import cdiv
 from scripts.lib.split_report import COPIES
 from tests.checks import netns
 from tests.checks.bench.card_servers import RPC_PORT
@@ -27,6 +28,8 @@ from tests.support.processes import Program, is_healthy, is_listening
 
 API_URL = f"http://127.0.0.1:{HTTP_PORT}/v1"
 LOAD_TIMEOUT_S = 3600.0
+SLOT_TOKENS = 512
+"""The KV cache of each of llama-server's slots in a crowd. The longest request fits."""
 # `ip netns exec` has made a mount namespace.
 _HIDE_FILE = 'mount --bind /dev/null "$0" && exec "$@"'
 
@@ -121,6 +124,13 @@ class LlamaServer(SplitServer):
         """Those of llama-server that depend on the workload."""
         self._server = server
 
+    def fit_slots(self, users: int) -> None:
+        """Give each user one slot from the next start on. Spare slots would slow the server down,
+        since only requests in adjacent slots share a pass."""
+        # Drafts and prompts that are saved to RAM would cost time, and find nothing.
+        self.options = f"--parallel {users} --cache-ram 0"
+        self.kv_tokens = users * SLOT_TOKENS
+
     def _start_server(self, machine: Machine, options: str) -> Program:
         arguments = f"-c {self.kv_tokens} {self.options} {options}".split()
         return self._start_program(machine, self._server, "-m", str(self._file), *arguments)
@@ -135,6 +145,9 @@ class LlamaServer(SplitServer):
 class WholeCopies(LlamaServer):
     """A llama-server with the whole model on each core. Both run on the first machine, which has
     the file, so nothing crosses the link."""
+
+    def fit_slots(self, users: int) -> None:
+        super().fit_slots(cdiv(users, len(self.machines)))
 
     def start(self) -> None:
         first = self.machines[0]
