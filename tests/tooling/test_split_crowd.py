@@ -1,5 +1,6 @@
-"""The crowd of `scripts/bench llama --split` must not handicap llama.cpp."""
+"""The crowd of `scripts/bench llama --split` is fair to llama.cpp, and counts tokens rightly."""
 
+import re
 from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock, Mock
 
@@ -25,3 +26,10 @@ def test_llama_server_starts_with_as_many_slots_as_it_has_users(
         monkeypatch.setattr(server, "start", lambda s=server: slots.append(s.options.split()[1]))
         split_crowd.time_crowds({"pxd": server}, Mock(), split_crowd.TINY_CROWD, seed=0)
     assert slots == ["4", "16", "2", "8"]
+
+
+def test_space_that_sentencepiece_adds_is_no_output_token(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(split_session, "_get_text", lambda chunk: chunk)
+    text = Mock(tokenize=lambda text: re.findall(r" ?\w+|\s", f" {text}"))
+    counts = [split_session.Text.count_tokens(text, chunk) for chunk in ("", " a", " b c")]
+    assert counts == [0, 1, 2]

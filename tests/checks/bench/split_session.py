@@ -85,7 +85,10 @@ class Text:
 
     def count_tokens(self, chunk: ChatChunk) -> int:
         """Return the tokens in a chunk of a response, which may have several."""
-        return len(self.tokenize(_get_text(chunk)))
+        if not (text := _get_text(chunk)):
+            return 0
+        # SentencePiece puts a space before a text, which would count as a token of every chunk.
+        return max(1, len(self.tokenize(f"\n{text}")) - len(self.tokenize("\n")))
 
     def cut(self, start: int, num_tokens: int) -> str:
         tokens = list(islice(cycle(self._tokens), start, start + num_tokens))
