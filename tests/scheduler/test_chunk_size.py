@@ -5,13 +5,15 @@ from typing import Any
 
 import pytest
 
-from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.scheduler.chunk_size import MAX_STEP_S, PassCost
+from pxd.scheduler.chunked_prefill import choose_prefill_work
+from pxd.scheduler.requests import Sequence
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
 from pxd.serving.pipeline.step_limits import compute_step_limits
 from pxd.serving.pipeline.timings import PipelineTimings
-from pxd.wire import SampledToken
+from pxd.wire import Generate, SampledToken, Score, Task
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.pipeline import request
 
@@ -192,3 +194,22 @@ def test_short_chunk_divides_a_prompt_only_among_stages_with_cheap_passes() -> N
     assert PassCost().short_chunk(35, position=0, num_stages=2) == 20
     assert PassCost().short_chunk(35, position=0, num_stages=1) >= 35
     assert PassCost(overhead=200).short_chunk(35, position=0, num_stages=2) >= 35
+
+
+@pytest.mark.parametrize(
+    ("num_decoding", "task", "is_divided"),
+    [
+        (0, Generate(), False),
+        (1, Generate(), False),
+        (2, Generate(), True),
+        (2, Score((2,) * 1000), False),
+    ],
+)
+def test_only_a_crowd_gets_less_than_the_smallest_worthwhile_chunk(
+    num_decoding: int, task: Task, is_divided: bool
+) -> None:
+    cost = PassCost(overhead=300)
+    config = scheduler_config(kv_tokens=4096, stages=4, max_in_flight=4, pass_cost=cost)
+    prompt = Sequence(request(0, range(900), 1, task=task), BlockHashes(b"", BLOCK_TOKENS, b"", ()))
+    work = choose_prefill_work([prompt], 0, num_decoding, StepLimits(), config)
+    assert (work < cost.min_chunk(0)) == is_divided
