@@ -17,7 +17,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, get_args
 
 import httpx
 import huggingface_hub
@@ -28,12 +28,14 @@ from rich.text import Text
 
 from pxd.control.inputs import stage_overhead
 from pxd.executors.client.executor_choice import choose_executor, installed_kinds
+from pxd.executors.protocol import ExecutorError
 from pxd.machine.memory_budget import DAEMON_BYTES
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.read_cost import read_cost
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import make_plan_settings
 from pxd.planning.model import ModelCost
+from pxd.settings import ExecutorChoice
 from pxd.units import format_layer_range
 from pxd.views.tables import BLUE, GREEN, RED
 
@@ -81,10 +83,9 @@ def choose_model() -> DemoModel:
     )
 
 
-def memory_limit(model: DemoModel) -> int:
-    """Return the bytes with which one node cannot hold the model, and two can."""
-    cost = model.cost
-    device = trio.run(choose_executor, model.executor)
+def memory_limit(cost: ModelCost, executor: ExecutorChoice) -> int:
+    """Return the bytes with which one node cannot hold the model on this executor, and two can."""
+    device = trio.run(choose_executor, executor)
     settings = make_plan_settings(cost)
     kv_bytes = StageSizes(cost, cost.context).min_kv_bytes(0, cost.layers)
     fixed_bytes = DAEMON_BYTES + stage_overhead(device, cost) + settings.working_bytes
@@ -166,7 +167,7 @@ def progress_line(status: dict[str, Any]) -> str:
 def wait_for_split(nodes: list[DemoNode], urls: list[str]) -> list[dict[str, Any]]:
     """Wait until every node says that the model is served, and that the third stands by.
 
-    Returns their statuses, in order.
+    Returns their statuses, in order. Raises `DemoError` if one node holds the whole model.
     """
     deadline = time.monotonic() + START_TIMEOUT_S
     line = ""
@@ -175,14 +176,16 @@ def wait_for_split(nodes: list[DemoNode], urls: list[str]) -> list[dict[str, Any
             for node in nodes:
                 node.url()
             statuses = [httpx.get(f"{url}/cluster/status").json() for url in urls]
-            if all(is_split(status) for status in statuses):
+            if all(is_ready(status) for status in statuses):
+                if len(statuses[0]["models"][0]["pipelines"][0]) == 1:
+                    raise DemoError("one machine holds the whole model; try a lower `--memory`")
                 return statuses
             line = progress_line(statuses[0])
             time.sleep(0.2)
     raise DemoError(f"the cluster was not ready within {START_TIMEOUT_S:g} s: {line}")
 
 
-def is_split(status: dict[str, Any]) -> bool:
+def is_ready(status: dict[str, Any]) -> bool:
     is_serving = any(model["state"] == "serving" for model in status["models"])
     return (
         is_serving and len(status["nodes"]) == len(NAMES) and bool(status["models"][0]["standby"])
@@ -247,12 +250,13 @@ def ask_and_kill(url: str, question: str, victim: DemoNode) -> bool:
 def run(arguments: argparse.Namespace, stack: ExitStack) -> None:
     model = choose_model()
     is_real = model.name == REPOSITORY
+    executor = arguments.executor or model.executor
     if is_real:
-        limit = ["--memory", f"{memory_limit(model) >> 20}MiB"]
+        limit = ["--memory", f"{memory_limit(model.cost, executor) >> 20}MiB"]
     else:
         # Its 2 MiB are less than what the size of a process varies by.
         limit = ["--max-layers", str(model.cost.layers // 2)]
-    options = ["--executor", model.executor, *limit, *arguments.options]
+    options = ["--executor", executor, *limit, *arguments.options]
     root = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="pxd-demo-")))
     nodes: list[DemoNode] = []
     stack.callback(stop_all, nodes)
@@ -345,7 +349,12 @@ def parse_arguments() -> argparse.Namespace:
     parser.add_argument("question", nargs="?", help="your own question")
     parser.epilog = "Options after -- go to every `pxd start`."
     end = sys.argv.index("--") if "--" in sys.argv else len(sys.argv)
-    return parser.parse_args(sys.argv[1:end], argparse.Namespace(options=sys.argv[end + 1 :]))
+    arguments = parser.parse_args(sys.argv[1:end])
+    # The memory limit depends on the executor, so the demo reads that option of `pxd start` too.
+    start = argparse.ArgumentParser(prog="pxd start", add_help=False, allow_abbrev=False)
+    start.add_argument("--executor", choices=get_args(ExecutorChoice))
+    arguments, arguments.options = start.parse_known_args(sys.argv[end + 1 :], arguments)
+    return arguments
 
 
 def main() -> int:
@@ -359,7 +368,7 @@ def main() -> int:
         except KeyboardInterrupt:
             console.print("\n[bold]==>[/bold] stopping the machines")
             return 0 if arguments.stay else 130
-        except (DemoError, httpx.HTTPError, subprocess.SubprocessError) as error:
+        except (DemoError, ExecutorError, httpx.HTTPError, subprocess.SubprocessError) as error:
             console.print(Text(str(error), RED))
             return 1
     return 0
