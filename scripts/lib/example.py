@@ -4,6 +4,7 @@ A cluster runs the same loop, with each engine in a process of its own; see pxd/
 """
 
 import argparse
+import os
 
 from transformers import AutoTokenizer
 
@@ -11,6 +12,7 @@ from pxd.executors.backends import Backend
 from pxd.executors.client.environments import is_in_this_environment
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.executors.worker.replies import run_step
+from pxd.machine.process.scratch import private_temporary_directory
 from pxd.models import DEMO_DIRECTORY
 from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.requests import EngineRequest
@@ -31,6 +33,8 @@ if backends == ["sglang", "sglang"]:
 for backend in backends:
     if not is_in_this_environment(backend):
         parser.error(f"{backend} is not installed; run `scripts/setup {backend}`")
+# MLX would keep its compiled kernels in /tmp/mlx, which may belong to another user.
+os.environ["TMPDIR"] = str(private_temporary_directory())
 
 # Each stage loads only its own layers, and reports what its KV cache can hold.
 stages, capabilities = [], []
