@@ -57,7 +57,7 @@ class DemoError(Exception):
 class DemoModel(NamedTuple):
     name: str
     cost: ModelCost
-    executor: str
+    executor: ExecutorChoice
     question: str
 
 
@@ -74,11 +74,11 @@ def choose_model() -> DemoModel:
         announce(f"the download from Hugging Face failed: {escape(str(error))}")
         announce("using the tiny built-in model instead, which knows only a few questions")
         return DemoModel("demo", read_cost(DEMO_DIRECTORY), "mlx", "Count from 1 to 20.")
-    executor = "torch" if sys.platform == "linux" and "torch" in installed_kinds() else "mlx"
+    prefers_torch = sys.platform == "linux" and "torch" in installed_kinds()
     return DemoModel(
         REPOSITORY,
         read_cost(Path(directory)),
-        executor,
+        "torch" if prefers_torch else "mlx",
         "What is gravity? Answer in two sentences.",
     )
 
