@@ -23,12 +23,12 @@ def has_room_for_step(
 ) -> bool:
     """Whether the stages need another step beside those `in_flight`.
 
-    No step can overtake another, so the step with the most prefill work sets the pace. A step with
-    less counts as a fraction of that one. A step without prompts always counts as a whole one.
+    No step can overtake another, so the step with the most prefill work sets the pace.
 
     Args:
-        is_decoding: Whether any request decodes. It would have to wait behind another step, so the
-            depth is then rounded to the nearest number of steps, and otherwise up.
+        is_decoding: Whether any request decodes. Its next token has to wait behind every step, so
+            the depth is then rounded to the nearest number of steps. Otherwise only throughput
+            matters: the depth is rounded up, and a smaller chunk counts as a fraction of a step.
     """
     prefills = [step for step in in_flight if step.prompt_work]
     if not prefills or config.stages == 1:
@@ -36,9 +36,10 @@ def has_room_for_step(
     cost = config.pass_cost
     works = [cost.overhead + cost.work(step.rows) for step in prefills]
     most_work = max(works)
-    num_steps = len(in_flight) - len(prefills) + sum(works) / most_work
     # These times are multiples of the time that a stage needs for the step with the most work.
     link_time = cost.link * len(prefills[works.index(most_work)].tokens) / most_work
     round_trip = config.max_in_flight + (config.stages - 1) * link_time
     depth = max(config.max_in_flight, round_trip / max(1, link_time))
-    return depth - num_steps > (0.5 if is_decoding else 0)
+    if is_decoding:
+        return depth - len(in_flight) > 0.5
+    return depth > len(in_flight) - len(prefills) + sum(works) / most_work

@@ -203,10 +203,10 @@ class SchedulerMachine(RuleBasedStateMachine):
             self.check_limits(step)
             self.members[step.number] = {row.request_id for row in step.rows}
             self.flying.append((step.number, self.pipeline.run(self.vision.merge(step))))
-            # Only prefill chunks may exceed this number; see `pipeline_depth.py`.
-            in_flight = self.scheduler._in_flight.values()
-            num_without_prompts = sum(1 for sent in in_flight if not sent.prompt_work)
-            assert num_without_prompts <= self.scheduler.config.max_in_flight
+            # Only a prefill chunk in flight makes room for more steps; see `pipeline_depth.py`.
+            *earlier, _ = self.scheduler._in_flight.values()
+            if not any(sent.prompt_work for sent in earlier):
+                assert len(earlier) < self.scheduler.config.max_in_flight
         self.vision.begin()
 
     def spans(self, step: PlannedStep) -> list[tuple[ImageSpan, ...]]:

@@ -62,14 +62,20 @@ def test_step_that_is_hardly_needed_is_not_sent_ahead_of_a_decode() -> None:
     assert len(fill(scheduler)) == STAGES
 
 
-def test_shorter_chunk_counts_as_a_part_of_a_step_and_a_decode_as_a_whole_one() -> None:
-    def make_step(num_tokens: int, **prompt_work: float) -> PlannedStep:
-        return PlannedStep(0, [Row(0, 0, num_tokens, 0)], [1] * num_tokens, prompt_work=prompt_work)
+@pytest.mark.parametrize(("is_decoding", "num_small"), [(False, 12), (True, 3)])
+def test_smaller_chunks_count_as_fractions_of_a_step_only_while_nobody_decodes(
+    is_decoding: bool, num_small: int
+) -> None:
+    """Chunks shrink when a response begins, and its next token would wait for a pile of them."""
+
+    def make_step(num_tokens: int) -> PlannedStep:
+        rows = [Row(0, 0, num_tokens, 0)]
+        return PlannedStep(0, rows, [1] * num_tokens, prompt_work={"owner": num_tokens})
 
     config = make_scheduler(link=0).config
-    steps = [make_step(512, owner=512), make_step(1), *[make_step(128, guest=128)] * 8]
-    assert has_room_for_step(steps[:-1], config, is_decoding=False)
-    assert not has_room_for_step(steps, config, is_decoding=False)
+    steps = [make_step(512), *[make_step(128)] * num_small]
+    assert has_room_for_step(steps[:-1], config, is_decoding=is_decoding)
+    assert not has_room_for_step(steps, config, is_decoding=is_decoding)
 
 
 @pytest.mark.parametrize("step_samples", [32, MAX_SCORED])
