@@ -7,11 +7,10 @@ import pytest
 from tests.support.example import ANSWERS, check_answers, run_example
 from tests.support.pages import ROOT
 
-pytestmark = pytest.mark.slow
-
 OVERVIEW = ROOT / "pxd/README.md"
 
 
+@pytest.mark.slow
 def test_default_run_gives_the_right_sums_and_the_output_that_the_overview_shows() -> None:
     result = run_example()
     assert result.returncode == 0, result.stderr
@@ -24,11 +23,13 @@ def test_overview_quotes_the_current_code() -> None:
     assert quoted in (ROOT / "scripts/lib/example.py").read_text()
 
 
+@pytest.mark.slow
 def test_mlx_beside_pytorch_gives_the_right_sums() -> None:
     pytest.importorskip("torch")
     check_answers("mlx", "torch")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [

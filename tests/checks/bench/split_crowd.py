@@ -142,9 +142,13 @@ class _Crowd:
                 receive = partial(on_chunk, exchange)
                 await send_and_record(api, exchange.request, exchange.timing, on_chunk=receive)
 
-        async with trio.open_nursery() as nursery:
-            for user in range(self._users):
-                nursery.start_soon(ask_repeatedly, user)
+        try:
+            async with trio.open_nursery() as nursery:
+                for user in range(self._users):
+                    nursery.start_soon(ask_repeatedly, user)
+        except ExceptionGroup as group:
+            # A server that fails does so for many users at once, and one error says it all.
+            raise group.exceptions[0] from group
         return self._summarize()
 
     def _summarize(self) -> dict[str, float]:
