@@ -11,10 +11,15 @@ import pytest
 from hypothesis import HealthCheck, settings
 from trio._core import _thread_cache
 
+from pxd.machine.process import open_files
 from tests.support import preloaded
 
 # Tests share the cores: PyTorch's threads would wait for each other for longer than they compute.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+
+# A server's limits on connections shrink with the limit on open files, which is low in a user's
+# shell. `pxd start` raises it, but the servers in this process do not go through that command.
+open_files.raise_limit()
 
 preloaded.install()
 

@@ -14,7 +14,6 @@ import trio
 from pxd.api.access import callers
 from pxd.api.app import create_app
 from pxd.api.http.body_size import estimate_decoded_bytes
-from pxd.machine.process import open_files
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs
 from pxd.serving.requests.model_hold import ModelLease
 from tests.api.access.key_requests import CHAT, chat, make
@@ -93,7 +92,6 @@ def test_key_over_its_connection_share_gets_429_while_others_are_served(
 def test_burst_over_a_keys_parallel_limit_queues_without_blocking_others(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    open_files.raise_limit()
     monkeypatch.setattr(callers, "CPU_BURST_S", 60)
     body = json.dumps(CHAT).encode()
     with live_server() as server, ExitStack() as stack:
