@@ -17,10 +17,6 @@ from tests.support import preloaded
 # Tests share the cores: PyTorch's threads would wait for each other for longer than they compute.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
-# A server's limits on connections shrink with the limit on open files, which is low in a user's
-# shell. `pxd start` raises it, but the servers in this process do not go through that command.
-open_files.raise_limit()
-
 preloaded.install()
 
 # With thousands of tasks, the collector would take a sixth of the time.
@@ -64,7 +60,11 @@ SLOW_DIRECTORIES = (
     "tests/fuzz/",
     "tests/tooling/",
 )
-QUICK_PATHS = ("tests/e2e/test_cluster.py", "tests/executors/contract/")
+QUICK_PATHS = (
+    "tests/e2e/test_cluster.py",
+    "tests/executors/contract/",
+    "tests/tooling/test_example.py",
+)
 FIRST_DIRECTORIES = (
     "tests/e2e/",
     "tests/executors/",
@@ -96,3 +96,11 @@ def nothing_old_is_garbage() -> None:
     """Engines collect garbage at every load: spare them all that tests and libraries hold."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def enough_open_files() -> None:
+    """A server's limits on connections shrink with the limit on open files. That limit is low in a
+    user's shell, and importing mlx-lm sets it to 2,048. `pxd start` raises it, but the servers in
+    this process do not go through that command."""
+    open_files.raise_limit()

@@ -76,7 +76,7 @@ def test_key_over_its_connection_share_gets_429_while_others_are_served(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     for module in ("access.callers", "http.server"):
-        monkeypatch.setattr(f"pxd.api.{module}.MAX_CONNECTIONS", 16)
+        monkeypatch.setattr(f"pxd.api.{module}.scale_connection_limit", lambda maximum: 16)
     with live_server(FakeDaemon(http="0.0.0.0:0")) as server, ExitStack() as stack:
         guest = make(server, "guest")
         for _ in range(7):
