@@ -57,7 +57,8 @@ async def ipfs(*arguments: str) -> None:
 def kubo(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Kubo]:
     """Run a daemon, to which `ipfs` then talks."""
     if not shutil.which("ipfs"):
-        pytest.exit("`ipfs` is not on the PATH; install kubo from conda-forge or Homebrew", 1)
+        advice = "`ipfs` is not on the PATH; install kubo from conda-forge or Homebrew"
+        pytest.fail(advice, pytrace=False)
     monkeypatch.setenv("IPFS_PATH", str(tmp_path / "kubo"))
     monkeypatch.setenv("IPFS_TELEMETRY", "off")
     subprocess.run(["ipfs", "init", "--profile", "test"], check=True, timeout=DEADLINE_S)
