@@ -19,6 +19,7 @@ from typing import Annotated, BinaryIO, Literal, TypedDict
 
 import msgspec
 
+from pxd.text import strip_saved
 from pxd.wire import DECODE_ERRORS, Count
 
 KEY_BYTES = 32
@@ -55,7 +56,7 @@ class Ticket(msgspec.Struct, frozen=True, array_like=True):
     @classmethod
     def parse(cls, text: str) -> "Ticket":
         """Decode the result of `str(ticket)`. Raises `IdentityError` for any other text."""
-        text = text.strip()
+        text = strip_saved(text)
         data = text.removeprefix(TICKET_PREFIX)
         try:
             if not text.startswith(TICKET_PREFIX):

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 import msgspec
 
 from pxd.bench.timed_request import BenchRequest, user_message
+from pxd.text import TextError, decode_utf8
 from pxd.wire import DECODE_ERRORS, MAX_CONTEXT
 
 MAX_FILE_BYTES = 1 << 30
@@ -91,12 +92,15 @@ def _read_entries(file: Path) -> list[tuple[str, bytes | msgspec.Raw]]:
     """Return each entry's location for errors and its JSON, from JSON lines or a JSON list."""
     try:
         with file.open("rb") as opened:
-            # The prefix is UTF-8's byte order mark.
-            data = opened.read(MAX_FILE_BYTES + 1).removeprefix(b"\xef\xbb\xbf")
+            data = opened.read(MAX_FILE_BYTES + 1)
     except OSError as error:
         raise BadConversations(f"cannot read {file}: {error.strerror}") from error
     if len(data) > MAX_FILE_BYTES:
         raise BadConversations(f"{file} is larger than 1 GiB; use a part of it")
+    try:
+        data = decode_utf8(data).encode()
+    except TextError as error:
+        raise BadConversations(f"{file}: {error}") from error
     try:
         whole = msgspec.json.decode(data, type=msgspec.Raw)
     except DECODE_ERRORS:

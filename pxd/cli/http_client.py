@@ -3,7 +3,6 @@
 import contextlib
 import http.client
 import json
-import os
 import ssl
 from collections.abc import Generator, Iterator
 from pathlib import Path
@@ -15,6 +14,7 @@ import msgspec
 from pxd.api_types.status import ClusterStatus, Progress
 from pxd.cli.find_daemon import DaemonAddress, find_daemon, find_daemon_with_token
 from pxd.cli.options import CommandError
+from pxd.cli.user_input import read_api_key
 from pxd.settings import is_loopback
 from pxd.wire import DECODE_ERRORS
 
@@ -73,7 +73,7 @@ def _stream_error(error: dict[str, Any], *, has_output: bool) -> CommandError:
 def build_auth_headers(daemon: DaemonAddress) -> dict[str, str]:
     """Return the headers that authenticate this user to the daemon."""
     headers = {"X-Pxd-Control": daemon.token}
-    if key := daemon.api_key or os.environ.get("PXD_API_KEY"):
+    if key := daemon.api_key or read_api_key():
         headers["Authorization"] = f"Bearer {key}"
     return headers
 

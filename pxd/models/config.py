@@ -16,6 +16,7 @@ from pxd.models.containment import check_directory
 from pxd.models.errors import ModelError
 from pxd.models.formats.safetensors import check_json_size, reject_lfs_pointer
 from pxd.planning.cost.fields import dtype_of
+from pxd.text import TextError, decode_utf8
 
 MAX_CONFIG_BYTES = 16 << 20
 MAX_LAYERS = 2000
@@ -28,8 +29,7 @@ Config = dict[str, Any]
 _Stop = Annotated[str, msgspec.Meta(max_length=MAX_STOP_LENGTH)]
 _Stops = Annotated[list[_Stop], msgspec.Meta(max_length=MAX_STOPS)]
 
-_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]|\xed[\xa0-\xbf]|\0")
-"""Matches where JSON may have a surrogate: escaped, in UTF-8, or in UTF-16."""
+_ESCAPED_SURROGATE = re.compile(rb"\\u[dD][89a-fA-F]")
 _TEXT_CONFIG_KEYS = ("text_config", "llm_config", "language_config", "language_model")
 _NUM_LAYERS_KEYS = (
     "num_hidden_layers",
@@ -62,6 +62,20 @@ _IGNORED_SETTINGS: Config = {
 }  # fmt: skip
 """Settings of transformers, llama.cpp and Ollama that change the output there but not in pxd, each
 with the value that switches it off."""
+
+_TokenId = Annotated[int, msgspec.Meta(ge=0)]
+_SETTING_TYPES: Config = {
+    "do_sample": bool,
+    "eos_token_id": _TokenId | list[int | None],
+    "min_p": Annotated[float, msgspec.Meta(ge=0, le=1)],
+    "repeat_last_n": Annotated[int, msgspec.Meta(ge=-1, lt=1 << 31)],
+    "repetition_penalty": Annotated[float, msgspec.Meta(ge=0, le=100)],
+    "temperature": Annotated[float, msgspec.Meta(ge=0, le=100)],
+    # -1 turns it off in vLLM, as 0 does here.
+    "top_k": Annotated[int, msgspec.Meta(ge=-1, le=1 << 31)],
+    "top_p": Annotated[float, msgspec.Meta(ge=0, le=1)],
+}
+"""The generation settings that may be quoted. pxd reports an invalid one, and runs without it."""
 
 
 class ModelfileMessage(msgspec.Struct, frozen=True):
@@ -104,8 +118,8 @@ class PenaltyDefaults(NamedTuple):
     """llama.cpp's `repeat_last_n`: -1 for all tokens, 0 for none. None if it is not set."""
 
 
-def read_json_bytes(path: Path, limit: int = MAX_CONFIG_BYTES) -> bytes:
-    """Read a file of at most `limit` bytes that is safe to decode as JSON. Raises `ModelError`."""
+def read_text(path: Path, limit: int = MAX_CONFIG_BYTES) -> str:
+    """Read a text file of at most `limit` bytes. Raises `ModelError`."""
     reject_lfs_pointer(path)
     try:
         with path.open("rb") as file:
@@ -116,6 +130,15 @@ def read_json_bytes(path: Path, limit: int = MAX_CONFIG_BYTES) -> bytes:
         raise ModelError(f"cannot read {path}: {error.strerror or error}") from error
     if len(data) > limit:
         raise ModelError(f"{path} is larger than {limit} bytes, which is invalid")
+    try:
+        return decode_utf8(data)
+    except TextError as error:
+        raise ModelError(f"{path}: {error}") from error
+
+
+def read_json_bytes(path: Path, limit: int = MAX_CONFIG_BYTES) -> bytes:
+    """Read a file of at most `limit` bytes that is safe to decode as JSON. Raises `ModelError`."""
+    data = read_text(path, limit).encode()
     check_json_size(data, path)
     return data
 
@@ -126,7 +149,7 @@ def read_json(path: Path, limit: int = MAX_CONFIG_BYTES) -> Config:
     try:
         # Not msgspec: real configurations contain NaN and Infinity.
         value = json.loads(data)
-        if _SURROGATE.search(data):
+        if _ESCAPED_SURROGATE.search(data):
             # `loads` accepts a lone surrogate, which cannot be encoded. Fail here, not later.
             json.dumps(value, ensure_ascii=False).encode()
     except (ValueError, RecursionError) as error:
@@ -152,7 +175,17 @@ class ModelConfig:
 
     def __init__(self, config: Config, generation: Config | None = None) -> None:
         self.raw = config
-        self._generation = generation or {}
+        self._generation = dict(generation or {})
+        self._unreadable: list[str] = []
+        for key, kind in _SETTING_TYPES.items():
+            if self._generation.get(key) is not None:
+                try:
+                    self._generation[key] = msgspec.convert(
+                        self._generation[key], kind, strict=False
+                    )
+                except msgspec.ValidationError:
+                    self._generation[key] = None
+                    self._unreadable.append(f"{key} (invalid)")
         self._text_config: Config = {}
         for key in _TEXT_CONFIG_KEYS:
             if isinstance(config.get(key), dict):
@@ -167,12 +200,16 @@ class ModelConfig:
         config = read_json(directory / "config.json")
         if "configuration_files" in config:
             raise file_reference_error(directory / "config.json", "configuration_files")
-        reject_lfs_pointer(directory / "generation_config.json")
+        path = directory / "generation_config.json"
+        if not path.is_file():
+            return cls(config)
+        read_text(path)  # Engines fail on another encoding, but ignore a file with bad JSON.
         try:
-            generation = read_json(directory / "generation_config.json")
+            return cls(config, read_json(path))
         except ModelError:
-            generation = {}  # optional, and mlx-lm ignores a damaged one too
-        return cls(config, generation)
+            model_config = cls(config)
+            model_config._unreadable.append(f"all of {path.name} (damaged)")
+            return model_config
 
     def _get(self, key: str) -> Any:
         value = self._text_config.get(key)
@@ -259,20 +296,17 @@ class ModelConfig:
         if not {"do_sample", "temperature", "top_p", "top_k", "min_p"} & self._generation.keys():
             return SamplingDefaults()
         return SamplingDefaults(
-            self._generation_number("temperature", limit=100.0, default=1.0),
-            self._generation_number("top_p", limit=1.0, default=1.0),
-            int(self._generation_number("top_k", limit=1 << 31, default=0.0)),
-            self._generation_number("min_p", limit=1.0, default=0.0),
+            self._generation_number("temperature", default=1.0),
+            self._generation_number("top_p", default=1.0),
+            max(self._generation.get("top_k") or 0, 0),
+            self._generation_number("min_p", default=0.0),
         )
 
     @property
     def penalties(self) -> PenaltyDefaults:
         """The repetition penalty for requests that set none."""
-        window = self._generation.get("repeat_last_n")
-        if not (isinstance(window, int) and -1 <= window < 1 << 31):
-            window = None
-        penalty = self._generation_number("repetition_penalty", limit=100.0, default=1.0) or 1.0
-        return PenaltyDefaults(max(penalty, 0.01), window)
+        penalty = self._generation_number("repetition_penalty", default=1.0) or 1.0
+        return PenaltyDefaults(max(penalty, 0.01), self._generation.get("repeat_last_n"))
 
     @property
     def modelfile(self) -> Modelfile:
@@ -328,7 +362,7 @@ class ModelConfig:
             for key, off in _IGNORED_SETTINGS.items()
             if settings.get(key) not in (None, [], off)
         )
-        return *unused, *self.modelfile.left_out
+        return *self._unreadable, *unused, *self.modelfile.left_out
 
     def _generation_value(self, key: str, kind: Any) -> Any:
         """Return a generation setting as the type `kind`; None if it is missing."""
@@ -337,12 +371,9 @@ class ModelConfig:
         except msgspec.ValidationError as error:
             raise ModelError(f"generation_config.json is damaged: {key}: {error}") from error
 
-    def _generation_number(self, key: str, limit: float, default: float) -> float:
-        """Return a generation setting if it is a number in [0, limit], else `default`."""
+    def _generation_number(self, key: str, default: float) -> float:
         value = self._generation.get(key)
-        if isinstance(value, int | float) and 0 <= value <= limit:
-            return float(value)
-        return default
+        return default if value is None else float(value)
 
     @property
     def eos(self) -> tuple[int, ...]:

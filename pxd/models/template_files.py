@@ -4,9 +4,8 @@ import json
 from pathlib import Path
 from typing import Any
 
-from pxd.models.config import MAX_CONFIG_BYTES, read_json
+from pxd.models.config import read_json, read_text
 from pxd.models.errors import ModelError
-from pxd.models.formats.safetensors import reject_lfs_pointer
 
 DEFAULT_TEMPLATE = "default"
 TOOL_USE = "tool_use"
@@ -38,7 +37,7 @@ def read_templates(directory: Path, *, for_images: bool = False) -> dict[str, st
             templates |= _parse_template_setting(path, read_json(path).get("chat_template"))
     # Jinja files override the templates in JSON files.
     for path in (*sorted(directory.glob(NAMED_TEMPLATES_GLOB)), *directory.glob(TEMPLATE_FILE)):
-        if text := _read_text(path):
+        if text := read_text(path).replace("\r\n", "\n"):
             templates[DEFAULT_TEMPLATE if path.parent == directory else path.stem] = text
     if templates and DEFAULT_TEMPLATE not in templates:
         if len(templates) > 1 and TOOL_USE not in templates:
@@ -72,13 +71,3 @@ def _parse_template_setting(path: Path, value: Any) -> dict[str, str]:
     if not all(isinstance(text, str) for text in named.values()):
         raise ModelError(f"{path} is damaged: its chat_template is not a string")
     return {name: text for name, text in named.items() if text}
-
-
-def _read_text(path: Path) -> str:
-    reject_lfs_pointer(path)
-    try:
-        if path.stat().st_size > MAX_CONFIG_BYTES:
-            raise ModelError(f"{path} is larger than {MAX_CONFIG_BYTES} bytes")
-        return path.read_text("utf-8")
-    except (OSError, ValueError) as error:
-        raise ModelError(f"cannot read {path}: {error}") from error

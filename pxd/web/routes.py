@@ -42,6 +42,7 @@ from pxd.api_types.status import SearchResult
 from pxd.chat.images.image_limits import MAX_FILE_BYTES, MAX_PIXELS
 from pxd.cluster.model_settings import FIELDS
 from pxd.settings import Settings
+from pxd.text import TextError, decode_user_text
 from pxd.views.agents import format_context_warning, list_agent_models
 from pxd.views.formats import (
     format_estimate,
@@ -106,6 +107,10 @@ class MarkdownText(msgspec.Struct):
 
 class PdfUpload(msgspec.Struct):
     pdf: bytes
+
+
+class TextUpload(msgspec.Struct):
+    file: Annotated[bytes, msgspec.Meta(max_length=MAX_TEXT_BYTES)]
 
 
 def page_routes(daemon: Daemon, sign_in: SignIn, fallback: Endpoint) -> list[RuledRoute]:
@@ -176,6 +181,7 @@ class Page:
             RuledRoute("/page/cluster", self.cluster, READ),
             RuledRoute("/page/markdown", self.markdown, RENDER, "POST"),
             RuledRoute("/page/pdf", self.pdf_text, UPLOAD, "POST"),
+            RuledRoute("/page/text", self.file_text, UPLOAD, "POST"),
             RuledRoute("/page/agents", self.agents, RENDER, "POST"),
             RuledRoute("/page/enter", self.enter, PUBLIC),
             RuledRoute("/page/doctor", self.doctor, CONTROL),
@@ -251,6 +257,15 @@ class Page:
         except PdfError as error:
             raise ApiError(400, str(error), param="pdf") from error
         return json_response(text, headers=HEADERS | NO_STORE_HEADERS)
+
+    async def file_text(self, request: Request) -> Response:
+        """Decode an attached file. The error `not_text` lets the page try it as an image."""
+        upload = decode_body(await read_json_body(request), TextUpload)
+        try:
+            decoded = await trio.to_thread.run_sync(decode_user_text, upload.file)
+        except TextError as error:
+            raise ApiError(400, f"file: {error}", param="file", code="not_text") from error
+        return json_response(decoded._asdict(), headers=HEADERS | NO_STORE_HEADERS)
 
     async def enter(self, request: Request) -> Response:
         """Sign in the browser that opens the link of `pxd open`."""

@@ -30,7 +30,7 @@ WITH_PREFIX = (sys.executable, "-c", _RUN_WITH_PREFIX)
 """Runs pxd as if a user had installed it in the next argument. It cannot find a system service."""
 
 
-def pxd(*arguments: str, stdin: str | None = None) -> Result:
+def pxd(*arguments: str, stdin: str | bytes | None = None) -> Result:
     return CliRunner().invoke(app, list(arguments), input=stdin)
 
 

@@ -198,7 +198,7 @@ def test_invalid_layer_count_model_type_or_vocab_size_is_rejected(
 def test_a_damaged_configuration_is_refused(tmp_path: Path, content: bytes) -> None:
     write_model(tmp_path)
     (tmp_path / "config.json").write_bytes(content)
-    with pytest.raises(ModelError, match=r"config\.json is damaged"):
+    with pytest.raises(ModelError, match=r"config\.json( is damaged|: line 1 is not UTF-8)"):
         describe_files(tmp_path)
 
 

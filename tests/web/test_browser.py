@@ -507,8 +507,9 @@ def test_chat_sets_thinking_shows_context_use_and_can_be_renamed_and_searched(
 def test_text_and_pdf_attachments_are_inlined_and_unreadable_ones_refused(
     page: Page, daemon: FakeDaemon, tmp_path: Path
 ) -> None:
-    (tmp_path / "notes.md").write_text("Grüße\n```\n", "utf-8")
-    (tmp_path / "program").write_bytes(b"ELF\0")
+    (tmp_path / "notes.md").write_text("Grüße\r\n```\r\n", "utf-16")
+    (tmp_path / "old.csv").write_text("Name;Straße\nJürgen Müller;Schöne Aussicht", "cp1252")
+    (tmp_path / "program").write_bytes(b"\x7fELF\0")
     (tmp_path / "long.log").write_text("€" * 200_000, "utf-8")
     Image.new("RGB", (30, 20)).save(tmp_path / "scan.pdf")
     printer = page.context.new_page()
@@ -517,6 +518,10 @@ def test_text_and_pdf_attachments_are_inlined_and_unreadable_ones_refused(
     for name, reason in (("program", "Only images, PDFs"), ("long.log", "at most 512 KiB")):
         page.locator("#files").set_input_files(tmp_path / name)
         expect(page.locator("#ask")).to_contain_text(reason)
+
+    page.locator("#files").set_input_files(tmp_path / "old.csv")
+    expect(page.locator("#ask .tray")).to_contain_text("2 lines · read as Windows-1252")
+    page.locator("#ask .tray").get_by_role("button", name="Remove").click()
 
     # A message that waits for its file is not sent without it.
     uploads = []

@@ -49,6 +49,7 @@ def test_page_responses_have_strict_csp_and_security_headers(client: httpx.Clien
         client.get("/", headers=BROWSER),
         client.get("/page/cluster"),
         client.post("/page/markdown", json={"text": "hi"}),
+        client.post("/page/text", json={"file": "aGk="}),
         *(client.get(f"/page/{file.name}") for file in STATIC.iterdir()),
     ]
     for answer in answers:

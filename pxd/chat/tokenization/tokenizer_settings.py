@@ -16,6 +16,7 @@ import msgspec
 
 from pxd.models.config import Config, file_reference_error, read_json
 from pxd.models.errors import ModelError
+from pxd.text import TextError, decode_utf8
 from pxd.wire import DECODE_ERRORS
 
 _STALE_PATH_KEYS = {
@@ -94,7 +95,9 @@ def _check_vocabulary(path: Path) -> None:
     if not path.is_file():
         return
     try:
-        model = msgspec.json.decode(path.read_bytes(), type=_Tokenizer).model
+        model = msgspec.json.decode(decode_utf8(path.read_bytes()), type=_Tokenizer).model
+    except TextError as error:
+        raise ModelError(f"{path}: {error}") from error
     except (*DECODE_ERRORS, OSError) as error:
         raise ModelError(f"{path} cannot be loaded; pull it again: {error}") from error
     for key, value in msgspec.structs.asdict(model).items():

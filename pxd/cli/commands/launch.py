@@ -29,7 +29,9 @@ from pxd.cli.options import (
     warn,
 )
 from pxd.cli.output import screen_width, show
+from pxd.cli.user_input import read_api_key
 from pxd.settings import DataFiles, NoHome
+from pxd.text import decode_utf8
 from pxd.views.agents import (
     AGENTS,
     NO_KEY,
@@ -103,7 +105,7 @@ def launch(
     program = _find_program(name)
     if will_start and program is None:
         raise CommandError(f"{agent.title} is not installed; install it with `{agent.install}`")
-    key = os.environ.get("PXD_API_KEY") or _request_api_key(Client(node, data_dir))
+    key = read_api_key() or _request_api_key(Client(node, data_dir))
     client = Client(node, data_dir, key)
     daemon = find_daemon(node, data_dir)
     model_id = _choose_model(client, model)
@@ -181,7 +183,8 @@ def _keep_qwen_system_files(recipe: Recipe, warnings: list[str]) -> Recipe:
         warnings.append(f"{defaults} is used instead of pxd's defaults. It should have: {settings}")
     if os.path.isfile(overrides):
         try:
-            merged = json.loads(overrides.read_bytes()) | json.loads(files[QWEN_OVERRIDES])
+            saved = json.loads(decode_utf8(overrides.read_bytes()))
+            merged = saved | json.loads(files[QWEN_OVERRIDES])
         except (OSError, ValueError, TypeError) as error:
             raise CommandError(f"make {overrides} readable, and plain JSON: {error}") from error
         files[QWEN_OVERRIDES] = json.dumps(merged)

@@ -48,6 +48,7 @@ from pxd.planning.model import CLASSIC_RATIOS, ModelCost
 from pxd.planning.replan import replan
 from pxd.planning.result import ClusterPlan
 from pxd.serving.status.planner_inputs import Planning
+from pxd.text import TextError, decode_utf8
 from pxd.views.causes import NO_ENCODER, explain_cause
 from pxd.views.formats import disambiguate_names, format_size
 from pxd.views.plan_report import PlanQuery
@@ -354,7 +355,7 @@ def _read_costs_from_json(path: Path, all_mlx: bool) -> _ModelCosts:
 
 
 def _read_limited(path: Path) -> bytes:
-    """Read a file of at most `MAX_BYTES`, even if it is endless. Raises `UsageError`."""
+    """Read UTF-8 of at most `MAX_BYTES`, from any file. Raises `UsageError`."""
     try:
         with path.expanduser().open("rb") as file:
             raw = file.read(MAX_BYTES + 1)
@@ -363,4 +364,7 @@ def _read_limited(path: Path) -> bytes:
         raise UsageError(f"cannot read {path}: {reason}") from error
     if len(raw) > MAX_BYTES:
         raise UsageError(f"{path} is larger than {MAX_BYTES >> 20} MiB")
-    return raw
+    try:
+        return decode_utf8(raw).encode()
+    except TextError as error:
+        raise UsageError(f"{path}: {error}") from error

@@ -19,9 +19,11 @@ import msgspec
 import pxd
 from pxd.cluster.records import ModelOnDisk
 from pxd.machine import own_files
+from pxd.models.config import read_text
 from pxd.models.containment import BOOKKEEPING_DIR
 from pxd.models.describe import INCOMPLETE_TENSORS, describe_files
 from pxd.models.errors import ModelError
+from pxd.models.file_patterns import MAX_METADATA_BYTES
 from pxd.models.formats.gguf import read_parts
 from pxd.models.gguf.directory import DRAFT_FILE, MTP_HEAD, WEIGHTS
 from pxd.models.gguf.metadata_files import GENERATED_FILES, generate_metadata_files
@@ -29,6 +31,7 @@ from pxd.models.shards import INDEX_NAME, name_shards, read_index_file, read_ten
 from pxd.store.core.chunks import Chunks, mask_of_bytes
 from pxd.store.core.manifest import OLLAMA_PREFIX, Layout, Manifest
 from pxd.store.disk import writes
+from pxd.text import BYTE_ORDER_MARK
 from pxd.units import cdiv
 from pxd.wire import DECODE_ERRORS
 
@@ -81,8 +84,25 @@ def read_index(directory: Path) -> ModelDirectory | None:
 
 
 def generate_files(title: Path, files: Mapping[str, Path]) -> dict[str, str]:
-    """Return the JSON files for a GGUF model, or the index of shards that have got other names.
-    `title` is for errors."""
+    """Return the texts that a model directory has beside or in place of links to `files`. `title`
+    is for errors."""
+    # transformers and mlx-lm read these files themselves, and do not expect a byte order mark.
+    unmarked = {
+        name: read_text(path, MAX_METADATA_BYTES)
+        for name, path in files.items()
+        if name.endswith((".json", ".jinja")) and _has_byte_order_mark(path)
+    }
+    return unmarked | _generate_json(title, files)
+
+
+def _has_byte_order_mark(path: Path) -> bool:
+    mark = BYTE_ORDER_MARK.encode()
+    with path.open("rb") as file:
+        return file.read(len(mark)) == mark
+
+
+def _generate_json(title: Path, files: Mapping[str, Path]) -> dict[str, str]:
+    """Return the JSON files for a GGUF model, or the index of shards that have got other names."""
     if INDEX_NAME in files:
         index = read_index_file(files[INDEX_NAME])
         names = name_shards(set(index.weight_map.values()))

@@ -14,7 +14,7 @@ async function decoded(blob, use) {
   try {
     // decode() fails for large images in some browsers.
     await new Promise((onload, onerror) => Object.assign(image, { onload, onerror })).catch(() => {
-      if (!blob.type.startsWith('image/')) throw new Error('Only images, PDFs and UTF-8 text files can be attached.\nExport the file as a PDF, or paste its text.')
+      if (!blob.type.startsWith('image/')) throw new Error(`Only images, PDFs and text files of at most ${LIMITS.text >> 10} KiB can be attached.\nExport the file as a PDF, or paste the text that you need.`)
       throw new Error('This browser cannot read the image.\nConvert it to PNG or JPEG.')
     })
     return await use(image)

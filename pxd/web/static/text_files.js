@@ -1,40 +1,35 @@
-// Reads the text of attached files, and puts it into a message for the model. The node extracts the text of a PDF.
+// Reads the text of attached files, and puts it into a message for the model. The node decodes text files and PDFs.
 
 import { blobOf } from './blob_store.js'
 import { count } from './dom.js'
 import { LIMITS, dataUrl } from './image_formats.js'
 import { request } from './node.js'
 
-function detectEncoding(bytes) {
-  if (bytes[0] === 0xff && bytes[1] === 0xfe) return 'utf-16le'
-  if (bytes[0] === 0xfe && bytes[1] === 0xff) return 'utf-16be'
-  return 'utf-8'
+async function toBase64(blob) {
+  return (await dataUrl(blob)).split(',')[1] ?? ''
 }
 
 async function readPdf(file) {
   if (file.size > LIMITS.pdf) throw new Error(`The PDF is larger than ${LIMITS.pdf >> 20} MiB.\nAttach only the pages that you need.`)
-  const base64 = (await dataUrl(file)).split(',')[1] ?? ''
-  const pdf = await (await request('/page/pdf', { pdf: base64 })).json()
+  const pdf = await (await request('/page/pdf', { pdf: await toBase64(file) })).json()
   const unread = pdf.num_pages_without_text ? ` (${pdf.num_pages_without_text} without text)` : ''
   return { text: pdf.text, note: `${count(pdf.num_pages, 'page')}${unread} · only the text is read` }
 }
 
-// Returns the file's `text` and a `note` to show with it, or null if it is neither text nor a PDF. Throws the reason for a refusal.
+// Returns the file's `text` and a `note` to show with it, or null if it is neither a PDF nor text within the limit. Throws the reason for a refusal.
 export async function readTextFile(file) {
   if (file.type.startsWith('image/')) return null
   if (file.type === 'application/pdf' || await file.slice(0, 5).text() === '%PDF-') return readPdf(file)
-  const isTooLong = file.size > LIMITS.text
-  const bytes = new Uint8Array(await file.slice(0, LIMITS.text).arrayBuffer())
-  let text
+  if (file.size > LIMITS.text) return null
+  let decoded
   try {
-    // With `stream`, the bytes may end in the middle of a character.
-    text = new TextDecoder(detectEncoding(bytes), { fatal: true }).decode(bytes, { stream: isTooLong })
-  } catch {
-    return null
+    decoded = await (await request('/page/text', { file: await toBase64(file) })).json()
+  } catch (error) {
+    if (error.cause === 'not_text') return null
+    throw error
   }
-  if (text.includes('\0')) return null
-  if (isTooLong) throw new Error(`A text file can have at most ${LIMITS.text >> 10} KiB.\nAttach only the part that you need.`)
-  return { text, note: count(text.trimEnd().split('\n').length, 'line') }
+  const guess = decoded.guessed_encoding ? ` · read as ${decoded.guessed_encoding}` : ''
+  return { text: decoded.text, note: count(decoded.text.trimEnd().split('\n').length, 'line') + guess }
 }
 
 async function asCodeBlock(file) {

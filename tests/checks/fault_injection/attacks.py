@@ -31,6 +31,7 @@ WRITE = (
     *("/v1/embeddings", "/api/embed", "/api/embeddings", "/api/chat", "/api/generate"),
     *("/v1/rerank", "/v1/reranking", "/v2/rerank"),
     *("/api/show", "/api/pull", "/page/markdown", "/page/pdf", "/page/agents", "/cluster/stop"),
+    "/page/text",
 )
 
 

@@ -1,7 +1,6 @@
 """Finds the server that `pxd bench` measures, and the credentials that are meant for it."""
 
 import math
-import re
 import ssl
 import sys
 import time
@@ -16,9 +15,9 @@ from pxd.cli.commands.chat.command import NOT_READY_TIMEOUT_S
 from pxd.cli.find_daemon import find_daemon, split_http_url
 from pxd.cli.http_client import build_auth_headers, tls_context
 from pxd.cli.options import CommandError, UsageError
+from pxd.cli.user_input import VISIBLE_ASCII, parse_api_key
 
 RETRY_S = 1.0
-_VISIBLE_ASCII = re.compile(r"[!-~]*")
 
 
 def find_server(options: BenchOptions) -> ChatServer:
@@ -33,21 +32,18 @@ def find_server(options: BenchOptions) -> ChatServer:
         tls = tls_context(daemon) if url.startswith("https:") else None
     else:
         url = parse_base_url(options.url)
-        headers = {"Authorization": f"Bearer {options.api_key}"} if options.api_key else {}
+        key = parse_api_key(options.api_key, "--api-key or PXD_BENCH_API_KEY")
+        headers = {"Authorization": f"Bearer {key}"} if key else {}
         tls = ssl.create_default_context() if url.startswith("https:") else None
     if not url.isascii():
         raise UsageError("the URL must contain only ASCII characters")
-    if not all(
-        _VISIBLE_ASCII.fullmatch(value.removeprefix("Bearer ")) for value in headers.values()
-    ):
-        raise UsageError("the key has a space or a special character; copy it again")
     return ChatServer(url, headers, options.model, tls=tls)
 
 
 def parse_base_url(text: str) -> str:
     """Accept HOST:PORT, a base URL, or the URL of the route. Raises `UsageError`."""
     parts = split_http_url(text)
-    if parts is None or not _VISIBLE_ASCII.fullmatch(text):
+    if parts is None or not VISIBLE_ASCII.fullmatch(text):
         raise UsageError("--url is not valid; expected something like http://127.0.0.1:8080/v1")
     if "@" in parts.netloc or parts.query:
         raise UsageError("--url cannot contain a password or a query; pass the key with --api-key")

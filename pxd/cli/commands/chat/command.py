@@ -23,6 +23,7 @@ from pxd.cli.commands.models.options import absolutize_if_path, resolve_model_so
 from pxd.cli.commands.models.pull import pull_model
 from pxd.cli.http_client import Client, DaemonError, ModelEntry
 from pxd.cli.options import DataDir, Node, UsageError, build_help, fail
+from pxd.cli.user_input import decode_argument, decode_input
 from pxd.cluster.model_settings import Reasoning
 from pxd.views.messages import sanitize_message, with_lines
 from pxd.views.tables import GREY
@@ -97,7 +98,9 @@ def run(
     source = resolve_model_source(name) if name else None
     piped = read_piped()
     attached = _attach_images(images or ())
-    message = _build_message(" ".join(prompt or ()), piped, attached)
+    typed = " ".join(decode_argument(part, "the prompt") for part in prompt or ())
+    message = _build_message(typed, piped, attached)
+    system = system and decode_argument(system, "--system")
     client = start_if_needed(node, data_dir)
     offline_model = _find_offline_model(client, name) if name else None
     if offline_model:
@@ -138,6 +141,7 @@ def _looks_like_prompt(argument: str) -> bool:
 
 
 def _parse_response_format(text: str) -> dict[str, object]:
+    text = decode_argument(text, "--format")
     if text == "json":
         return {"type": "json_object"}
     try:
@@ -191,12 +195,9 @@ def read_piped() -> str:
     """Return the text on stdin, or "" for a terminal. Raises `UsageError` for binary input."""
     if sys.stdin.isatty():
         return ""
-    try:
-        text = sys.stdin.read().strip()
-        text.encode()  # Fails if Python has replaced invalid bytes with surrogates.
-        return text
-    except UnicodeError as error:
-        raise UsageError("stdin is not text; use --image to attach an image") from error
+    text = decode_input(sys.stdin.buffer.read(), "stdin", ". To attach an image, use --image")
+    # The first line keeps its indentation, which matters in code.
+    return text.rstrip().lstrip("\n")
 
 
 def _attach_images(paths: Sequence[str]) -> list[AttachedImage]:

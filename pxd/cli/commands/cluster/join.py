@@ -21,6 +21,7 @@ from pxd.cli.find_daemon import (
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, UsageError, build_help, fail
 from pxd.settings import DEFAULT_LISTEN, DataFiles, data_dir_option, parse_endpoint
+from pxd.text import strip_saved
 from pxd.views.formats import format_list
 
 HELP = build_help(
@@ -91,7 +92,7 @@ def _parse_ticket(text: str) -> str:
     """Return `text` if it is a ticket, or "" if it may be a code."""
     from pxd.identity import TICKET_PREFIX, IdentityError, Ticket
 
-    if not text.strip().startswith(TICKET_PREFIX):
+    if not strip_saved(text).startswith(TICKET_PREFIX):
         return ""
     try:
         Ticket.parse(text)

@@ -64,6 +64,8 @@ def resolve_model_path(value: str) -> str:
     # With a colon, as in OWNER/REPO:FILE.gguf, it is a file on the hub.
     names_local_file = value.endswith(GGUF) and ":" not in normalize_model_name(value)
     if not value or value.startswith((".", "~", "/")) or names_local_file:
+        if path.is_file():
+            raise ValueError(f"{value!r} is neither a directory nor a file that ends in {GGUF}")
         raise ValueError(f"no such directory or GGUF file: {value!r}")
     return value
 

@@ -31,6 +31,7 @@ from pxd.cli.options import (
     print_wrapped,
 )
 from pxd.cli.output import screen_width, show
+from pxd.cli.user_input import decode_argument
 from pxd.cluster.model_settings import FIELDS, validate_settings
 from pxd.views.formats import format_parameter_count, sanitize, sanitize_multiline
 from pxd.views.layout import format_layout
@@ -112,7 +113,7 @@ def set_settings(
     **generated_options: Any,
 ) -> None:
     options = generated_options | {
-        "system": system,
+        "system": system and decode_argument(system, "--system"),
         "stop": stop or None,
         "truncate": "on" if truncate else None,
         "vision": _format_switch(vision),

@@ -22,7 +22,11 @@ from pxd.cli.options import CommandError, UsageError
 from pxd.cluster.model_settings import ModelSettings
 from pxd.settings import (
     DataFiles,
+    expand_home,
 )
+from pxd.text import decode_utf8
+
+_PATH_OPTIONS = ("models-dir", "tls-cert", "tls-key")
 
 
 def list_config_options() -> dict[str, ConfigOption]:
@@ -87,17 +91,24 @@ def read_config(data_dir: Path) -> dict[str, Any]:
 
 
 def read_saved_values(data_dir: Path) -> dict[str, object]:
-    """Return config.toml as it is. Raises `UsageError`."""
+    """Return the values in config.toml, without validating them. Raises `UsageError`.
+
+    A relative path is relative to that file, wherever the command runs.
+    """
     path = DataFiles(data_dir).config
     # Imported here, so that other commands start faster.
     import tomllib
 
     try:
-        return tomllib.loads(path.read_text("utf-8"))
+        values = tomllib.loads(decode_utf8(path.read_bytes()))
     except FileNotFoundError:
         return {}
     except (OSError, ValueError) as error:
         raise UsageError(f"{path}: {error}") from error
+    for name in _PATH_OPTIONS:
+        if isinstance(value := values.get(name), str) and value:
+            values[name] = str(path.parent.absolute() / expand_home(Path(value)))
+    return values
 
 
 def validate_option(data_dir: Path, name: str, text: str | None) -> object:
@@ -148,7 +159,7 @@ def write_option(data_dir: Path, name: str, value: object) -> None:
     from pxd.identity import write_private
 
     path = DataFiles(data_dir).config
-    old = path.read_text("utf-8") if path.exists() else ""
+    old = decode_utf8(path.read_bytes()) if path.exists() else ""
     expected = tomllib.loads(old)
     if expected.pop(name, None) == value:
         return

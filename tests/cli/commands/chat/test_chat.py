@@ -333,3 +333,18 @@ def test_interactive_run_exits_1_if_it_cannot_connect(server: LiveServer) -> Non
     with closing(Terminal("run", "--node", server.url)) as terminal:
         terminal.expect("cannot connect")
         assert terminal.process.wait(DEADLINE_S) == 1
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "cp1252"])
+def test_piped_text_is_decoded_and_keeps_its_indentation(server, encoding):
+    text = "    # Viele Grüße aus Köln\r\n    pass\r\n"
+    result = pxd("run", "--node", server.url, stdin=text.encode(encoding))
+    assert server.daemon.ingress.calls[-1][1][0].content == "    # Viele Grüße aus Köln\n    pass"
+    assert ("was read as Windows-1252" in result.stderr) == (encoding == "cp1252")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "cp1252"])
+def test_system_prompt_from_a_file_is_decoded(server, encoding):
+    argument = "Viele Grüße aus Köln\r".encode(encoding).decode(errors="surrogateescape")
+    pxd("run", "--node", server.url, "--system", argument, stdin="hello")
+    assert server.daemon.ingress.calls[-1][1][0] == Message("system", "Viele Grüße aus Köln")

@@ -5,6 +5,8 @@ from pathlib import Path
 
 import pytest
 
+from pxd.cli.commands.node.config_file import read_config
+from pxd.cli.options import UsageError
 from tests.cli.commands.node.fake_node import FakeNode
 from tests.cli.tools import pxd
 
@@ -97,3 +99,15 @@ def test_memory_warns_of_megabytes_without_a_unit(size: str, warns: bool) -> Non
     result = pxd("config", "memory", size)
     assert result.exit_code == 0
     assert ("means GiB" in result.stdout) == warns
+
+
+def test_relative_paths_are_relative_to_a_config_file_with_a_byte_order_mark(tmp_path):
+    (tmp_path / "config.toml").write_text('models-dir = "models"\r\n', "utf-8-sig")
+    assert pxd("config", "tls-cert", "/a.pem", "--data-dir", str(tmp_path)).exit_code == 0
+    assert read_config(tmp_path) == {"models_dir": str(tmp_path / "models"), "tls_cert": "/a.pem"}
+
+
+def test_config_file_in_another_encoding_is_refused_by_name(tmp_path):
+    (tmp_path / "config.toml").write_text("# Köln", "cp1252")
+    with pytest.raises(UsageError, match=r"config\.toml: line 1 is not UTF-8"):
+        read_config(tmp_path)

@@ -1,0 +1,39 @@
+"""Reads text and API keys from stdin, arguments and the environment."""
+
+import os
+import re
+
+from pxd.cli.options import UsageError, warn
+from pxd.text import TextError, decode_user_text, strip_saved
+
+VISIBLE_ASCII = re.compile(r"[!-~]*")
+
+
+def decode_input(data: bytes, source: str, advice: str = "") -> str:
+    """Decode the text from `source`, and report a guessed encoding. Raises `UsageError`."""
+    try:
+        text, guessed_encoding = decode_user_text(data)
+    except TextError as error:
+        raise UsageError(f"{source}: {error}{advice}") from error
+    if guessed_encoding:
+        warn(f"{source} is not UTF-8, and was read as {guessed_encoding}")
+    return text
+
+
+def decode_argument(text: str, source: str) -> str:
+    """Decode an argument, which may hold a file's bytes, as in "$(cat FILE)"."""
+    # Python keeps undecodable bytes as surrogates. The shell strips only the \n of a last \r\n.
+    return decode_input(text.encode(errors="surrogateescape"), source).removesuffix("\r")
+
+
+def parse_api_key(text: str, source: str) -> str:
+    """Return a key that fits into a header. Raises `UsageError`, which does not show the key."""
+    key = strip_saved(text)
+    if not VISIBLE_ASCII.fullmatch(key):
+        raise UsageError(f"{source} has a space or a special character; copy the key again")
+    return key
+
+
+def read_api_key() -> str:
+    """Return the key in the environment; empty if there is none. Raises `UsageError`."""
+    return parse_api_key(os.environ.get("PXD_API_KEY", ""), "PXD_API_KEY")

@@ -1,0 +1,58 @@
+"""Decodes the text that people save, pipe, paste or attach.
+
+JSON, TOML and chat templates are UTF-8 by definition, so `decode_utf8` guesses nothing. A user's
+own text may have any encoding that Windows programs write, which `decode_user_text` detects.
+"""
+
+from typing import NamedTuple
+
+BYTE_ORDER_MARK = "\ufeff"
+_ENCODINGS = (
+    *("ascii", "utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"),
+    *("cp874", "cp932", "gb18030", "cp949", "big5hkscs"),
+    *(f"cp{number}" for number in range(1250, 1259)),
+)
+"""Unicode and Windows' code pages. Each further candidate would make wrong guesses likelier."""
+
+
+class TextError(ValueError):
+    """Bytes are not the expected text. The message follows the name of their file."""
+
+
+class UserText(NamedTuple):
+    text: str
+    guessed_encoding: str = ""
+    """The code page that was assumed, which the user must be told. Empty for Unicode."""
+
+
+def decode_utf8(data: bytes) -> str:
+    """Decode a file that must be UTF-8, with or without a byte order mark. Raises `TextError`."""
+    try:
+        # No such format allows a zero byte, but UTF-16 without a mark would pass as UTF-8.
+        return data.replace(b"\0", b"\xff").decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise TextError(f"line {line} is not UTF-8; save the file as UTF-8") from error
+
+
+def decode_user_text(data: bytes) -> UserText:
+    """Decode a user's own text, and give it Unix line ends. Raises `TextError` for binary data."""
+    # Imported here, so that commands start faster.
+    import chardet
+
+    # By default it reads only the start, which may be ASCII in a file that is not.
+    detected = chardet.detect(data, max_bytes=len(data) + 1, include_encodings=_ENCODINGS)
+    encoding = detected["encoding"]
+    if encoding is None:
+        raise TextError("it is not text")
+    try:
+        text = data.decode(encoding)
+    except UnicodeDecodeError as error:
+        raise TextError(f"it is not valid {encoding}; save it as UTF-8") from error
+    is_guess = not encoding.lower().startswith(("utf", "ascii"))
+    return UserText(text.replace("\r\n", "\n"), encoding if is_guess else "")
+
+
+def strip_saved(text: str) -> str:
+    """Return a key or a ticket without what an editor adds when it is saved in a file."""
+    return text.removeprefix(BYTE_ORDER_MARK).strip()

@@ -1,0 +1,65 @@
+"""Text as people save it."""
+
+import gzip
+import random
+
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from pxd.models import DEMO_DIRECTORY
+from pxd.text import TextError, decode_user_text, decode_utf8
+
+LETTER = "Sehr geehrte Frau Müller,\nviele Grüße aus Köln. Die Miete beträgt 740 €.\n"
+
+
+@settings(deadline=None)
+@given(
+    st.text(st.characters(codec="utf-8", exclude_categories=["Cc"], exclude_characters="\ufeff"))
+)
+@example("a" * 300_000 + "é")
+@example("BMW builds cars.")
+@example("MZ-80 was a computer.")
+@example("\x1b[31mFAILED\x1b[0m")
+@example('<meta charset="windows-1251">é')
+@example("1 +AGE- ~{<:Ky2;S{#,NpJ)l6HK!#~}")
+def test_valid_utf8_comes_through_with_or_without_a_mark(text):
+    for encoding in ("utf-8", "utf-8-sig"):
+        assert decode_user_text(text.encode(encoding)) == (text, "")
+        assert decode_utf8(text.encode(encoding)) == text
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding", "guess"),
+    [
+        (LETTER, "utf-16", ""),
+        (LETTER, "utf-16-le", ""),
+        (LETTER, "utf-16-be", ""),
+        (LETTER, "cp1252", "Windows-1252"),
+        ("Добрый день! Отчёт за прошлый месяц готов.\n", "cp1251", "Windows-1251"),
+        ("こんにちは。先月の報告書ができました。\n", "cp932", "CP932"),
+    ],
+)
+def test_windows_text_is_read_and_a_guess_is_named(text, encoding, guess):
+    assert decode_user_text(text.replace("\n", "\r\n").encode(encoding)) == (text, guess)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        pytest.param(b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR", id="image"),
+        pytest.param(gzip.compress(LETTER.encode()), id="archive"),
+        pytest.param(random.Random(0).randbytes(4096), id="random"),
+        pytest.param(bytes(4096), id="zeros"),
+        pytest.param((DEMO_DIRECTORY / "model.safetensors").read_bytes()[-4096:], id="weights"),
+    ],
+)
+def test_binary_data_is_refused(data):
+    with pytest.raises(TextError):
+        decode_user_text(data)
+
+
+@pytest.mark.parametrize(("encoding", "line"), [("cp1252", 2), ("utf-16", 1), ("utf-16-le", 1)])
+def test_a_format_that_is_utf8_by_definition_refuses_other_encodings(encoding, line):
+    with pytest.raises(TextError, match=f"line {line} is not UTF-8"):
+        decode_utf8("a = 1\n# Köln".encode(encoding))
