@@ -18,6 +18,7 @@ are charged requests, or one message without a token limit would cost a chat doz
 
 from bisect import bisect_left, insort
 from collections import OrderedDict
+from collections.abc import Iterator
 from typing import NamedTuple
 
 from pxd.scheduler.requests import Sequence
@@ -120,8 +121,8 @@ class WaitingQueue:
         return list(self._entries)
 
     @property
-    def sequences(self) -> list[Sequence]:
-        return [entry.sequence for entry in self._entries.values()]
+    def sequences(self) -> Iterator[Sequence]:
+        return (entry.sequence for entry in self._entries.values())
 
     def push(self, sequence: Sequence) -> None:
         """Queue a new request. Raises `QueueFull` at the limit."""
