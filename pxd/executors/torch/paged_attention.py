@@ -20,6 +20,7 @@ import torch
 import torch.nn.functional as F
 from numpy.typing import NDArray
 
+from pxd.executors.padding import split_by_length
 from pxd.executors.protocol import DEFAULT_SCRATCH_BYTES
 from pxd.executors.runner import ForwardBatch, Indices
 from pxd.executors.torch.attention import AttentionParams, TransformersCacheShim
@@ -37,6 +38,10 @@ from pxd.models.vision import Vision
 
 INDEXER_BYTES_PER_PAIR = 512
 """The scratch memory per pair of query and key, in an indexer with 64 heads."""
+CPU_GROUP_KEYS = 512
+GPU_GROUP_KEYS = 8192
+"""The kernel calls of another group of decodes take about as long as attending to this many keys.
+The figure for GPUs is an estimate."""
 
 
 _PartialOutput: TypeAlias = tuple[torch.Tensor | slice, torch.Tensor]
@@ -106,7 +111,7 @@ class _DecodeGroup(NamedTuple):
 class PagedAttention(TransformersCacheShim):
     """The `AttentionBackend` of one batch. It takes at most about `scratch_bytes`.
 
-    Decodes, the rows of one token, attend together as far as that allows, padded to the longest
+    Decodes, the rows of one token, attend in groups of similar lengths, padded to the longest
     sequence. Other rows attend one by one, and to a long context in pieces.
 
     The constructor uploads all of the batch's arrays in one copy. That includes `body` (the inputs)
@@ -218,17 +223,22 @@ class PagedAttention(TransformersCacheShim):
             yield tokens, self._attend_single_row(layer, queries[tokens], row, row_params)
 
     def _group_decodes(self, max_keys: int) -> list[_DecodeGroup]:
-        """Divide the decodes, longest first, into groups of at most `max_keys` or of one row."""
+        """Divide the decodes into groups of similar lengths, with at most `max_keys` or one row."""
+        if not len(self._decode_rows):
+            return []
         seq_lens = self.batch.seq_lens
-        remaining = self._decode_rows[np.argsort(-seq_lens[self._decode_rows], kind="stable")]
+        ordered = self._decode_rows[np.argsort(-seq_lens[self._decode_rows], kind="stable")]
+        group_cost = CPU_GROUP_KEYS if self.kv_cache.device.type == "cpu" else GPU_GROUP_KEYS
         groups = []
-        while len(remaining):
-            padded_len = int(seq_lens[remaining[0]])
-            num_rows = max(1, max_keys // padded_len)
-            rows = np.sort(remaining[:num_rows])
-            remaining = remaining[num_rows:]
-            decodes = _DecodeAttention(self.positions, self.batch.query_start_loc[rows])
-            groups.append(_DecodeGroup(rows, decodes, self._slots.compute_slots(rows)))
+        for part in split_by_length(seq_lens[ordered].tolist(), group_cost):
+            remaining = ordered[part]
+            while len(remaining):
+                padded_len = int(seq_lens[remaining[0]])
+                num_rows = max(1, max_keys // padded_len)
+                rows = np.sort(remaining[:num_rows])
+                remaining = remaining[num_rows:]
+                decodes = _DecodeAttention(self.positions, self.batch.query_start_loc[rows])
+                groups.append(_DecodeGroup(rows, decodes, self._slots.compute_slots(rows)))
         return groups
 
     def _attend_single_row(

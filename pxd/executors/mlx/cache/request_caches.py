@@ -17,6 +17,7 @@ from mlx_lm.models.cache import BatchKVCache, KVCache
 from pxd.executors.mlx.cache.draft_states import DraftStates
 from pxd.executors.mlx.cache.state import compact_state, flatten_caches, get_kv_caches
 from pxd.executors.mlx.stage import Caches
+from pxd.executors.padding import split_by_length
 from pxd.scheduler.blocks import BLOCK_TOKENS, round_up_to_blocks
 
 
@@ -186,16 +187,10 @@ def group_by_length(
     all padding together is at most `max_padding`.
     """
     ordered = sorted(lengths, key=lambda request: -lengths[request])
+    descending = [lengths[request] for request in ordered]
     # Retry with half the cost, which splits more, until the padding fits. At 0, all run alone.
     while pass_cost:
-        groups = [[ordered[0]]]
-        for index, request in enumerate(ordered[1:], 1):
-            longest = lengths[groups[-1][0]]  # of the group that is being filled
-            # A new batch from here on would spare this request and all shorter ones the difference.
-            saved_padding = (longest - lengths[request]) * (len(ordered) - index)
-            if saved_padding > pass_cost:
-                groups.append([])
-            groups[-1].append(request)
+        groups = [ordered[part] for part in split_by_length(descending, pass_cost)]
         padding = 0
         for group in groups:
             if len(group) > 1:
