@@ -110,8 +110,11 @@ class _Crowd:
     def _make_exchange(self, prompt_tokens: int, output_tokens: int) -> _Exchange:
         dice = self._dice
         story = "Write a story with these words:"
-        while (length := len(self._text.tokenize(story)) + TEMPLATE_TOKENS) < prompt_tokens:
-            story += f" {dice.choice(self._text.words)}"
+        length = len(self._text.tokenize(story)) + TEMPLATE_TOKENS
+        while length < prompt_tokens:
+            word = f" {dice.choice(self._text.words)}"
+            story += word
+            length += self._text.count_appended(word)
         messages = [
             {
                 "role": "system",

@@ -85,9 +85,13 @@ class Text:
 
     def count_tokens(self, chunk: ChatChunk) -> int:
         """Return the tokens in a chunk of a response, which may have several."""
-        if not (text := _get_text(chunk)):
+        return self.count_appended(_get_text(chunk))
+
+    def count_appended(self, text: str) -> int:
+        """Return the tokens that `text` adds to a longer one."""
+        if not text:
             return 0
-        # SentencePiece puts a space before a text, which would count as a token of every chunk.
+        # SentencePiece puts a space before a text, which would count as a token of every piece.
         return max(1, len(self.tokenize(f"\n{text}")) - len(self.tokenize("\n")))
 
     def cut(self, start: int, num_tokens: int) -> str:
