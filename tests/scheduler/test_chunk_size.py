@@ -190,22 +190,49 @@ def test_cpu_prefill_stalls_another_users_decode_for_at_most_two_blocks() -> Non
     assert run.longest <= run.a + 2 * BLOCK_TOKENS * run.b
 
 
-def test_short_chunk_divides_a_prompt_only_among_stages_with_cheap_passes() -> None:
-    assert PassCost().short_chunk(35, position=0, num_stages=2) == 20
-    assert PassCost().short_chunk(35, position=0, num_stages=1) >= 35
-    assert PassCost(overhead=200).short_chunk(35, position=0, num_stages=2) >= 35
+def list_chunks(num_tokens: int, stages: int, cost: PassCost) -> list[int]:
+    """Return the rows of a lone prompt, with chunks of a block at most."""
+    config = scheduler_config(
+        kv_tokens=4096, stages=stages, pass_cost=cost, samples_with_prefill=True
+    )
+    scheduler, counts = Scheduler(config), []
+    scheduler.add(request(0, range(num_tokens), 1))
+    while sum(counts) < num_tokens:
+        step = scheduler.schedule(StepLimits(work_budget=0))
+        counts.append(len(step.tokens))
+        scheduler.step_done(step.number, [])
+    return counts
+
+
+def test_less_than_a_block_is_divided_only_among_stages_with_cheap_passes() -> None:
+    assert list_chunks(36, 2, PassCost()) == [20, 16]
+    assert list_chunks(36, 1, PassCost()) == [36]
+    assert list_chunks(36, 2, PassCost(overhead=200)) == [36]
+
+
+@pytest.mark.parametrize(
+    ("num_tokens", "stages", "chunks"),
+    [
+        pytest.param(190, 2, [62, 64, 64], id="remainder-leads"),
+        pytest.param(192, 2, [64, 64, 64], id="last-token-fills-the-tile"),
+        pytest.param(200, 2, [64, 64, 72], id="not-worth-a-pass"),
+        pytest.param(190, 1, [64, 126], id="no-stage-would-idle"),
+    ],
+)
+def test_a_split_keeps_its_chunks_even(num_tokens: int, stages: int, chunks: list[int]) -> None:
+    assert list_chunks(num_tokens, stages, PassCost()) == chunks
 
 
 @pytest.mark.parametrize(
     ("num_decoding", "task", "is_divided"),
     [
-        (0, Generate(), False),
+        (0, Generate(), True),
         (1, Generate(), False),
         (2, Generate(), True),
         (2, Score((2,) * 1000), False),
     ],
 )
-def test_only_a_crowd_gets_less_than_the_smallest_worthwhile_chunk(
+def test_only_chunks_that_overlap_get_less_than_the_smallest_worthwhile_size(
     num_decoding: int, task: Task, is_divided: bool
 ) -> None:
     cost = PassCost(overhead=300)
@@ -213,3 +240,21 @@ def test_only_a_crowd_gets_less_than_the_smallest_worthwhile_chunk(
     prompt = Sequence(request(0, range(900), 1, task=task), BlockHashes(b"", BLOCK_TOKENS, b"", ()))
     work = choose_prefill_work([prompt], 0, num_decoding, StepLimits(), config)
     assert (work < cost.min_chunk(0)) == is_divided
+
+
+@pytest.mark.parametrize("token_s", [(1, 1), (1, 0.1), (0.2, 1, 0.5), (1, 1, 1, 0.3)])
+def test_the_optimal_chunk_is_near_the_best_one_on_unequal_stages(token_s: tuple[float]) -> None:
+    overhead, total = 50, 8000
+
+    def time_prompt(chunk: int) -> float:
+        ends = [0.0] * len(token_s)
+        for start in range(0, total, chunk):
+            ready = 0.0
+            for stage, seconds in enumerate(token_s):
+                ready = max(ready, ends[stage]) + seconds * (overhead + min(chunk, total - start))
+                ends[stage] = ready
+        return ends[-1]
+
+    cost = PassCost(overhead, balance=(sum(token_s) - 1) / (len(token_s) - 1))
+    optimal = round(cost.fastest_chunk(total, 0, len(token_s)))
+    assert time_prompt(optimal) <= 1.02 * min(map(time_prompt, range(50, total, 50)))

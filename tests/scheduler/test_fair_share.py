@@ -2,6 +2,7 @@
 
 import random
 from collections import Counter, deque
+from collections.abc import Callable
 from itertools import permutations
 
 import pytest
@@ -11,7 +12,7 @@ from hypothesis import strategies as st
 from pxd.scheduler import fair_share
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes
-from pxd.scheduler.requests import Sequence
+from pxd.scheduler.requests import Sender, Sequence
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
 from tests.scheduler.driver import drain, make
@@ -90,46 +91,85 @@ def test_prefix_cache_hit_requires_same_cache_salt() -> None:
     assert cached == [0, 0, 0, BLOCK_TOKENS]
 
 
-@pytest.mark.parametrize("length", [BLOCK_TOKENS, 3000])
-def test_prefilling_and_decoding_tenants_each_get_about_half_the_time(length: int) -> None:
+def count_prefill_per_decode(length: int, tenant: str, name_client: Callable[[int], str]) -> float:
+    """The owner's chat decodes, while prompts of `length` tokens follow each other."""
     scheduler, pipeline = make(prefix_cache=False), Pipeline()
-    scheduler.add(request(0, QUESTION, ENDLESS, tenant="owner"))
+    scheduler.add(request(0, QUESTION, ENDLESS, tenant="owner", client="chat"))
     positions = Counter[bool]()
     for number in range(1, 300):
         if len(scheduler.request_ids) == 1:
-            scheduler.add(request(number, [1] * length, 1, tenant="guest"))
+            client = name_client(number)
+            scheduler.add(request(number, [1] * length, 1, tenant=tenant, client=client))
         step = scheduler.schedule()
         assert step is not None
         # A decode takes as long as 8 tokens of a prompt.
         scheduler.step_done(step.number, pipeline.run(step), seconds=7 + len(step.tokens))
         for row in step.rows:
             positions[row.request_id == 0] += row.num_tokens
-    assert 4 < positions[False] / positions[True] < 12
+    return positions[False] / positions[True]
+
+
+@pytest.mark.parametrize("length", [BLOCK_TOKENS, 3000])
+@pytest.mark.parametrize(
+    ("tenant", "name_client"),
+    [
+        pytest.param("guest", lambda _: "chat", id="another-key"),
+        pytest.param("guest", str, id="another-key-that-invents-clients"),
+        pytest.param("owner", lambda _: "script", id="a-script-with-the-same-key"),
+    ],
+)
+def test_prefill_and_a_chat_each_get_about_half_the_time(
+    length: int, tenant: str, name_client: Callable[[int], str]
+) -> None:
+    assert 4 < count_prefill_per_decode(length, tenant, name_client) < 12
+
+
+def test_a_subagents_prompt_never_waits_for_the_agents_output() -> None:
+    assert count_prefill_per_decode(3000, "owner", lambda _: "chat") > 500
+
+
+@pytest.mark.parametrize(("length", "waits"), [(60, True), (2 * BLOCK_TOKENS, False)])
+def test_only_a_prompt_that_is_short_beside_its_bubble_waits_for_a_wave(
+    length: int, waits: bool
+) -> None:
+    scheduler, pipeline = make(stages=2, samples_with_prefill=True), Pipeline()
+    for number in range(6):
+        scheduler.add(request(number, [number] * 2, ENDLESS))
+    step = scheduler.schedule()
+    results = scheduler.step_done(step.number, pipeline.run(step), seconds=1)
+    assert len(results) == 6, "each prompt's last chunk samples its first token"
+    scheduler.add(request(6, [6] * length, 1))
+    scheduler.schedule()
+    assert scheduler.num_waiting == waits
 
 
 TENANTS = ("anna", "ben", "carl")
 
 
+@pytest.mark.parametrize("are_clients", [False, True], ids=["tenants", "clients-of-one-key"])
 @given(st.randoms(use_true_random=True), st.integers(2, 20))
-def test_no_tenants_prompts_get_ahead_of_another_active_tenant(
-    dice: random.Random, num_running: int
+def test_nobodys_prompts_get_ahead_of_another_active_sender(
+    are_clients: bool, dice: random.Random, num_running: int
 ) -> None:
     """Steps take up to a second. An adversary chooses among the prompts whose turn it is."""
     credit = fair_share.PromptCredit()
     hashes = BlockHashes(b"", BLOCK_TOKENS, b"", ())
-    prompts = {name: Sequence(request(0, QUESTION, 1, tenant=name), hashes) for name in TENANTS}
+    senders = [Sender("key", name) if are_clients else Sender(name, "") for name in TENANTS]
+    prompts = {
+        sender: Sequence(request(0, QUESTION, 1, **sender._asdict()), hashes) for sender in senders
+    }
     max_turn_s = min(fair_share.TURN_PER_REQUEST * (num_running - 2), fair_share.MAX_TURN)
     max_debt_s = max_turn_s + 1
     # By how many seconds one tenant is ahead of another, in the period in which that is most.
-    leads = dict.fromkeys(permutations(TENANTS, 2), 0.0)
+    leads = dict.fromkeys(permutations(senders, 2), 0.0)
     for _ in range(5):
-        prefilling = dice.sample(TENANTS, dice.randint(1, 3))
-        decoding = set(dice.sample(TENANTS, dice.randint(0, 3)))
+        prefilling = dice.sample(senders, dice.randint(1, 3))
+        decoding = set(dice.sample(senders, dice.randint(0, 3)))
         for _ in range(dice.randint(1, 60)):
             selected = credit.select([prompts[name] for name in prefilling], decoding)
             if decoding <= set(prefilling):
                 assert selected, "all active tenants have prompts, and each waits for another"
-            served = selected[0].request.tenant if selected else None
+            served = selected[0].sender if selected else None
             seconds = dice.random()
             credit.charge({served: 1.0} if served else {}, seconds)
             if served:
@@ -137,6 +177,8 @@ def test_no_tenants_prompts_get_ahead_of_another_active_tenant(
             for tenant, other in leads:
                 gain = {tenant: seconds, other: -seconds, None: -seconds}.get(served, 0)
                 is_active = other in prefilling or other in decoding
+                # A client's debt is forgotten once it has no request.
+                is_active &= not are_clients or tenant in prefilling or tenant in decoding
                 leads[tenant, other] = max(0, leads[tenant, other] + gain) if is_active else 0
             assert max(leads.values()) <= 2 * max_debt_s
 

@@ -2,6 +2,7 @@
 
 import random
 import shutil
+from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -20,6 +21,7 @@ from pxd.planning.model import Layout
 from pxd.scheduler import kv_offload
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
+from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.requests import EngineRequest
 from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.answers import END, Reference, message, offloading
@@ -411,3 +413,26 @@ def test_rope_factors_do_not_depend_on_the_size_of_the_context(tmp_path: Path) -
     pipeline = ScheduledPipeline.load(path, (0, LAYERS), KIND, context=128)
     pipeline.start()
     Reference(path).check(prompt, *pipeline.run([prompt], 20))
+
+
+def test_a_chunk_runs_apart_from_a_decode_with_a_long_context(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    path = model("llama", tmp_path)
+    pipeline = ScheduledPipeline.load(path, [0, LAYERS], KIND)
+    reference = Reference(path)
+    sequences_by_call = []
+    decode = LlamaContext.decode
+
+    def record(context, batch, **options):
+        sequences_by_call.append(Counter(batch.sequences.tolist()))
+        return decode(context, batch, **options)
+
+    monkeypatch.setattr(LlamaContext, "decode", record)
+    pipeline.start(prefill_chunk=BLOCK_TOKENS, pass_cost=PassCost(doubling_context=100))
+    prompts = [message(1, 130), message(2, 600)]
+    outputs = pipeline.run(prompts, 20)
+    assert all(len(set(lengths.values())) == 1 for lengths in sequences_by_call)
+    assert any(len(lengths) == 2 for lengths in sequences_by_call), "decodes still share a call"
+    for prompt, output in zip(prompts, outputs, strict=True):
+        reference.check(prompt, output)
