@@ -29,16 +29,15 @@ def test_llama_server_starts_with_as_many_slots_as_it_has_users(
     assert slots == ["4", "16", "2", "8"]
 
 
-def test_space_that_sentencepiece_adds_is_no_output_token(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(split_session, "_get_text", lambda chunk: chunk)
+def test_space_that_sentencepiece_adds_is_no_output_token() -> None:
     text = Mock(tokenize=lambda text: re.findall(r" ?\w+|\s", f" {text}"))
-    counts = [split_session.Text.count_tokens(text, chunk) for chunk in ("", " a", " b c")]
+    counts = [split_session.Text.count_appended(text, piece) for piece in ("", " a", " b c")]
     assert counts == [0, 1, 2]
 
 
 def make_crowd() -> split_crowd._Crowd:
     """Return two users who will send 20 measured requests, of 100 tokens in and 10 out."""
-    text = Mock(words=["word"], tokenize=str.split)
+    text = Mock(words=["word"], tokenize=str.split, count_appended=lambda _: 1)
     size = split_crowd.CrowdSize(prompt=100, output=10, requests_per_user=1, min_requests=20)
     return split_crowd._Crowd(text, size, users=2, seed=0)
 
