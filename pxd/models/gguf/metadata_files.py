@@ -88,7 +88,7 @@ def _build_config(header: GgufHeader) -> Config:
             "factor": read_metadata_value(header, ".rope.scaling.factor", float, 1.0),
             "original_max_position_embeddings": length or None,
         }
-    config["encoder_task"] = _detect_encoder_task(header, architecture)
+    config["encoder_task"] = detect_encoder_task(header, architecture)
     if config["encoder_task"] == "rerank":
         # As in llama.cpp, the score is the logit.
         config["sentence_transformers"] = {"activation_fn": "torch.nn.modules.linear.Identity"}
@@ -98,7 +98,7 @@ def _build_config(header: GgufHeader) -> Config:
     return config
 
 
-def _detect_encoder_task(header: GgufHeader, architecture: str) -> str:
+def detect_encoder_task(header: GgufHeader, architecture: str) -> str:
     """Return "embedding" or "rerank" for an encoder, and "" for a causal language model."""
     if architecture in _DIFFUSION_ARCHITECTURES:
         raise ModelError("it is a diffusion model, and pxd only generates token by token")

@@ -25,9 +25,11 @@ from pxd.bench.timed_request import TIMEOUT_S
 from pxd.bench.warm_up import warm_up
 from pxd.cli.commands.bench.agent import session_notes
 from pxd.models.formats.gguf import read_header
+from pxd.models.gguf.metadata_files import detect_encoder_task
 from scripts.lib.split_report import Run, format_tables, read_runs, save_run
 from tests.checks import netns
 from tests.checks.bench import report
+from tests.checks.bench.apis import SIZES, compare_apis
 from tests.checks.bench.bench import Load, alternate, prompts, say
 from tests.checks.bench.client import Client, Result
 from tests.checks.bench.convert import find_or_convert
@@ -48,7 +50,12 @@ RPC_SERVERS = ("ggml-rpc-server", "rpc-server")  # Its name has changed.
 def llama(
     files: Annotated[
         list[Path] | None,
-        typer.Argument(metavar="GGUF...", help="Files for one node.", exists=True, dir_okay=False),
+        typer.Argument(
+            metavar="GGUF...",
+            help="Files for one node.",
+            exists=True,
+            dir_okay=False,
+        ),
     ] = None,
     split: Annotated[
         str | None,
@@ -80,7 +87,9 @@ def llama(
     ] = 0,
     quick: Annotated[bool, typer.Option("--quick", help="Tiny loads, to try it out.")] = False,
 ) -> None:
-    """pxd beside llama-server, in turns. Only --split and --agent use caching and speculation.
+    """pxd beside llama-server, in turns. Only --split and --agent use speculation.
+
+    On one node, it also times each API and feature, or an encoder's embeddings or reranking.
 
     Build llama.cpp from vendor/llama.cpp in the source of pxd's llama-cpp-python, with the same
     options, and with -DGGML_RPC=ON for --split.
@@ -101,13 +110,17 @@ def llama(
         loads = [QUICK]
         rounds = 1
     for file in files or ():
+        header = read_header(file)
+        task = detect_encoder_task(header, header.metadata["general.architecture"])
         try:
-            with _servers(file.resolve(), server, defaults=agent > 0) as (ours, theirs, memory):
+            with _servers(file.resolve(), server, task, defaults=agent > 0) as servers:
+                ours, theirs, memory = servers
                 if agent:
                     rows = _compare_sessions(ours, theirs, agent, rounds)
                 else:
-                    clients = Client(ours, cached=False), Client(theirs, cached=False)
-                    rows = [row for load in loads for row in _compare(*clients, load, rounds)]
+                    rows = [] if task else _compare_loads(ours, theirs, loads, rounds)
+                    sizes = SIZES[:1] if quick else SIZES
+                    rows += compare_apis(ours, theirs, file.stem, task, sizes, rounds)
                 ours_mib, theirs_mib = memory()
         except BenchError as error:
             sys.exit(f"{file.name}: {error}")
@@ -173,10 +186,10 @@ def _version(server: str) -> str:
 
 @contextmanager
 def _servers(
-    file: Path, server: str, *, defaults: bool
+    file: Path, server: str, task: str, *, defaults: bool
 ) -> Iterator[tuple[str, str, Callable[[], tuple[float, float]]]]:
     """The URLs of pxd and llama.cpp, and a function that returns the PSS of each in MiB. With
-    `defaults`, both keep their defaults for caching and speculation."""
+    `defaults`, both keep their defaults for caching and speculation. `task` is an encoder's."""
     say("starting the servers")
     layers = read_header(file).setting("block_count")
     cores = psutil.cpu_count(logical=False) or 1
@@ -186,13 +199,16 @@ def _servers(
         if not defaults:
             options += ["--speculate", "off"]
         ours = stack.enter_context(cluster(root, file, layers, 1, options=options))
-        kv_tokens = ours.nodes[0].kv_tokens()
-        say(f"both pools hold {kv_tokens:,} tokens")
         port = free_port()
-        command = [server, "--model", file, "--port", port, "--ctx-size", kv_tokens]
-        command += ["--device", "none", "--threads", cores]
-        if not defaults:
-            command += ["--cache-ram", 0, "--parallel", 1, "--kv-unified"]
+        command = [server, "--model", file, "--port", port, "--device", "none", "--threads", cores]
+        if task:
+            command += ["--rerank" if task == "rerank" else "--embeddings"]
+        else:
+            kv_tokens = ours.nodes[0].kv_tokens()
+            say(f"both pools hold {kv_tokens:,} tokens")
+            command += ["--ctx-size", kv_tokens]
+            if not defaults:
+                command += ["--cache-ram", 0, "--parallel", 1, "--kv-unified"]
         url = f"http://127.0.0.1:{port}"
         theirs = Program("llama-server", [*map(str, command)], root / "llama-server.log")
         stack.callback(theirs.stop)
@@ -240,6 +256,11 @@ async def _replay_in_turns(urls: Sequence[str], context: int) -> list[dict[str, 
         dict[str, float](median_seconds(done).items(), total=sum(each.seconds for each in done))
         for done in results
     ]
+
+
+def _compare_loads(ours: str, theirs: str, loads: Sequence[Load], rounds: int) -> list[report.Row]:
+    clients = Client(ours, cached=False), Client(theirs, cached=False)
+    return [row for load in loads for row in _compare(*clients, load, rounds)]
 
 
 def _compare(ours: Client, theirs: Client, load: Load, rounds: int) -> list[report.Row]:
