@@ -6,6 +6,23 @@ from typing import Any, Literal
 import msgspec
 
 
+class Tool(msgspec.Struct, frozen=True):
+    """A function that the model may call; `parameters` is a JSON schema."""
+
+    name: str
+    description: str = ""
+    parameters: dict[str, Any] = {}
+    strict: bool = False
+    """Whether arguments must fit the schema, whatever the model would write by itself."""
+    is_allowed: bool = True
+    """False if the tool is removed or `tool_choice` excludes it. It stays in the prompt, which is
+    then cached."""
+    is_deferred: bool = False
+    """Whether a message's `added_tools` shows the tool, instead of the list at the prompt's top."""
+    listed_as: "Tool | None" = None
+    """The definition that stays in that list, if a message has replaced it with this one."""
+
+
 class ToolCall(msgspec.Struct, frozen=True):
     id: str
     name: str
@@ -35,6 +52,8 @@ class Message(msgspec.Struct, frozen=True, omit_defaults=True):
     """Who speaks: the tool, or one of several participants."""
     images: tuple[MessageImage, ...] = ()
     """The images in the order in which they appear in `content`."""
+    added_tools: tuple[Tool, ...] = ()
+    """The tools whose definitions follow `content`."""
 
 
 def is_continued(messages: Sequence[Message]) -> bool:
@@ -47,18 +66,6 @@ def has_unfinished_reasoning(messages: Sequence[Message]) -> bool:
     if not is_continued(messages):
         return False
     return bool(messages[-1].reasoning.strip()) and not messages[-1].content.strip()
-
-
-class Tool(msgspec.Struct, frozen=True):
-    """A function that the model may call; `parameters` is a JSON schema."""
-
-    name: str
-    description: str = ""
-    parameters: dict[str, Any] = {}
-    strict: bool = False
-    """Whether arguments must fit the schema, whatever the model would write by itself."""
-    is_allowed: bool = True
-    """False if `tool_choice` excludes the tool. It stays in the prompt, which is then cached."""
 
 
 class Constraint(msgspec.Struct, frozen=True):

@@ -27,6 +27,13 @@ class LarkRules:
         self._num_names += 1
         return f"r{self._num_names}"
 
+    def name_for(self, key: str) -> tuple[str, bool]:
+        """Return the name for a rule that refers to itself, and whether it is yet to be written."""
+        is_new = key not in self._names_by_definition
+        if is_new:
+            self._names_by_definition[key] = self.new_name()
+        return self._names_by_definition[key], is_new
+
     def rule(self, expression: str, attributes: str = "") -> str:
         """Name an expression. Equal expressions share one rule."""
         definition = f"{attributes}: {expression}"
@@ -66,7 +73,7 @@ class LarkRules:
         `""` for nothing, or a /regular expression/.
         """
         # Split the marker at its first control token. No lexeme runs past such a token.
-        plain_prefix = self._split_at_control_tokens(marker)[0]
+        plain_prefix = self.plain_prefix(marker)
         rest = self.literal(marker.removeprefix(plain_prefix))
         if not plain_prefix:
             return f"{self.terminal(text)} {rest}"
@@ -74,6 +81,15 @@ class LarkRules:
             return f"{self.terminal(f'({text}) {quote_literal(plain_prefix)}')} {rest}"
         # The marker is all plain text, so only `lazy` makes the match stop there.
         return self.rule(f"{self.terminal(text)} {quote_literal(plain_prefix)}", "[lazy]")
+
+    def plain_prefix(self, text: str) -> str:
+        """Return `text` up to its first control token."""
+        return self._split_at_control_tokens(text)[0]
+
+    def other_char(self, excluded: Iterable[str]) -> str:
+        """Match one character that is not in `excluded`."""
+        escaped = "".join(f"\\x{{{ord(char):x}}}" for char in sorted(excluded))
+        return self.terminal(f"/[^{escaped}]/" if escaped else "/(?s:.)/")
 
     def terminal(self, expression: str) -> str:
         """Make one lexeme of an expression."""

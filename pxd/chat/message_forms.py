@@ -29,6 +29,11 @@ You may call functions to help with what the user asks. These are their signatur
 </tools>
 To call a function, answer with {notation}its name and arguments, like this:
 {example}"""
+_ADDED_TOOLS_PROMPT = """\
+You can now also call these functions, in the same way as the others:
+<tools>
+{tools}
+</tools>"""
 _EXAMPLE_CALL = ToolCall("call00001", "function-name", '{"argument-name": "value"}')
 
 
@@ -67,17 +72,30 @@ def add_tools_prompt(
     chat: Chat, tools: Sequence[Tool], tool_format: ToolCallFormat
 ) -> list[Message]:
     """Add a system message that lists the tools, and says how to call them."""
-    listed = "\n".join(msgspec.json.encode(to_openai_tool(tool)).decode() for tool in tools)
-    notation = "a JSON object of " if tool_format.notation == "object" else ""
-    text = _TOOLS_PROMPT.format(
-        tools=listed, notation=notation, example=tool_format.write([_EXAMPLE_CALL])
-    )
-    tools_prompt = Message("system", text)
+    tools_prompt = Message("system", _write_tools_prompt(_TOOLS_PROMPT, tools, tool_format))
     return (
         [*chat[:1], tools_prompt, *chat[1:]]
         if chat[0].role in SYSTEM_ROLES
         else [tools_prompt, *chat]
     )
+
+
+def append_tools(
+    message: Message, tools: Sequence[Tool], tool_format: ToolCallFormat, *, explains_calls: bool
+) -> Message:
+    """End a message with the definitions of the tools that it adds."""
+    if not tools:
+        return message
+    form = _TOOLS_PROMPT if explains_calls else _ADDED_TOOLS_PROMPT
+    text = _write_tools_prompt(form, tools, tool_format)
+    content = "\n\n".join(filter(None, (message.content, text)))
+    return replace(message, content=content, added_tools=())
+
+
+def _write_tools_prompt(form: str, tools: Sequence[Tool], tool_format: ToolCallFormat) -> str:
+    listed = "\n".join(msgspec.json.encode(to_openai_tool(tool)).decode() for tool in tools)
+    notation = "a JSON object of " if tool_format.notation == "object" else ""
+    return form.format(tools=listed, notation=notation, example=tool_format.write([_EXAMPLE_CALL]))
 
 
 def split_calls(chat: Chat, only_if: Callable[[Message], bool] = lambda _: True) -> list[Message]:

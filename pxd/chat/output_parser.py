@@ -144,8 +144,10 @@ class OutputParser:
         markers: ReasoningMarkers | None = None,
         *,
         starts_in_reasoning: bool = False,
+        continues_reasoning: bool = False,
     ) -> None:
-        """Without `tools`, calls stay text. `starts_in_reasoning`: the prompt has opened it."""
+        """Without `tools`, calls stay text. `starts_in_reasoning`: the prompt has opened it.
+        `continues_reasoning`: the prompt has some of its text too, so a first space counts."""
         self._tool_format = tool_format
         self._tools = {tool.name: Signature(tool.parameters) for tool in tools if tool.is_allowed}
         self._markers = markers
@@ -162,7 +164,8 @@ class OutputParser:
         self._quotations = QuotationTracker()
         self._open_call: _OpenCall | None = None
         self._num_calls = 0
-        self._has_reasoning = False
+        self._has_reasoning = continues_reasoning
+        self._content_start = None if markers else 0
         self._awaits_reasoning_end = starts_in_reasoning
         self._content_has_reasoning_begin = False
         self._calls_in_reasoning: set[tuple[str, str]] = set()
@@ -180,6 +183,15 @@ class OutputParser:
     @property
     def is_in_content(self) -> bool:
         return self._state in ("content start", "content", "after call")
+
+    @property
+    def num_chars_before_content(self) -> int:
+        """How much of the output is known to be reasoning, or the markers and space around it."""
+        return self._offset if self._content_start is None else self._content_start
+
+    @property
+    def has_reached_content(self) -> bool:
+        return self._content_start is not None
 
     def add(self, text: str) -> ParsedOutput:
         """Take more output, and return what is now certain."""
@@ -212,6 +224,8 @@ class OutputParser:
                 has_advanced = self._advance_in_header(self._markers)
             else:
                 has_advanced = self._advance_in_text()
+            if self._content_start is None and self.is_in_content:
+                self._content_start = self._offset
         parsed = ParsedOutput("".join(self._reasoning), "".join(self._content), tuple(self._calls))
         self._reasoning.clear()
         self._content.clear()

@@ -20,6 +20,7 @@ from pxd.chat.images.image_marks import IMAGE_MARK
 from pxd.chat.message_forms import (
     SYSTEM_ROLES,
     add_tools_prompt,
+    append_tools,
     convert_results_to_user_messages,
     inline_tool_calls,
     merge_consecutive_roles,
@@ -149,9 +150,18 @@ class ChatTemplate:
                 f"this model does not support tools, because {self.tool_format.refusal}; "
                 "choose a model with the capability `tools`"
             )
-        chat = [self.escaper.escape_message(message) for message in normalize_chat(messages)]
-        tools = [self.escaper.escape_tool(tool) for tool in tools]
-        return self._write_any_variant(chat, options, tools, image_placeholder)
+        escape_tool = self.escaper.escape_tool
+        listed = [escape_tool(tool.listed_as or tool) for tool in tools if not tool.is_deferred]
+        chat = [
+            append_tools(
+                self.escaper.escape_message(message),
+                [escape_tool(tool) for tool in message.added_tools],
+                self.tool_format,
+                explains_calls=not listed,  # A template explains them only beside its list.
+            )
+            for message in normalize_chat(messages)
+        ]
+        return self._write_any_variant(chat, options, listed, image_placeholder)
 
     def _write_any_variant(
         self,

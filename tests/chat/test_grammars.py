@@ -25,7 +25,7 @@ from pxd.scheduler.sampling import ConstraintError
 from pxd.serving.requests.outputs.output_text import OutputText
 from pxd.wire import MAX_GRAMMAR, History, NewRequest, SamplingParams
 from tests.chat.grammar_matching import PIECES, fits, masks, vocabulary
-from tests.chat.made_up_templates import TEMPLATES, chat_tokenizer
+from tests.chat.made_up_templates import TEMPLATES, chat_tokenizer, format_of
 from tests.support.markers import extended_except
 
 pytestmark = pytest.mark.slow
@@ -311,3 +311,45 @@ def test_grammar_mask_raises_constraint_error_if_it_cannot_continue() -> None:
     broken.set_exception(OSError("no tokenizer"))
     with pytest.raises(ConstraintError, match="no tokenizer"):
         GrammarMask(NewRequest(1, SamplingParams(grammar=grammar)), broken, 20).allowed()
+
+
+def write_forced(family, text, **content_rules):
+    """Return the arguments of the call `text`, or None if the grammar refuses it."""
+    properties = {"content": {"type": "string", **content_rules}, "path": {"type": "string"}}
+    tool = Tool("write", "", {"properties": properties, "required": [*properties]}, strict=True)
+    chat = chat_tokenizer(TEMPLATES[family])
+    known = chat.vocabulary
+    grammar = write_grammar(known, None, ToolConstraint((tool,), True), starts_in_reasoning=False)
+    matcher = LLMatcher(
+        build_token_table(known), grammar.decode(), log_level=0, limits=PARSER_LIMITS
+    )
+    tokens = chat.encode_text(text)
+    if not (matcher.consume_tokens(tokens) and matcher.is_accepting()):
+        return None
+    [parsed] = OutputText(known, (), (), [tool]).add(tokens, (), "stop").calls
+    return json.loads(parsed.arguments)
+
+
+@pytest.mark.parametrize(
+    ("family", "content", "rules"),
+    [
+        ("qwen3-xml", 'END = "</parameter>"\nprint(END)', {}),
+        ("qwen3-xml", 'END = "</parameter>"\nprint(END)', {"maxLength": 99}),
+        ("qwen3-xml", '<a>\n <parameter id="1">é</parameter>\n</a>', {}),
+        ("qwen3-xml", "It ends with\n</parameter>\nas usual.", {}),
+        ("qwen3-xml", "", {}),
+        ("minimax", 'END = "</parameter>"', {}),
+    ],
+)
+def test_forced_call_keeps_a_closing_tag_in_its_value(family, content, rules):
+    for arguments in ({"content": content, "path": "a"}, {"path": "a", "content": content}):
+        text = format_of(family).write([ToolCall("", "write", json.dumps(arguments))])
+        assert write_forced(family, text, **rules) == arguments
+
+
+def test_forced_call_may_omit_the_line_break_before_a_closing_tag_but_no_argument():
+    whole = {"content": "a", "path": "b"}
+    text = format_of("qwen3-xml").write([ToolCall("", "write", json.dumps(whole))])
+    assert write_forced("qwen3-xml", text.replace("\n</parameter>", "</parameter>")) == whole
+    early = text.replace("<parameter=path>", "</function>\n<parameter=path>")
+    assert write_forced("qwen3-xml", early) is None

@@ -42,9 +42,9 @@ from pxd.api.parsing.tool_choice import (
     Arguments,
     Function,
     FunctionTool,
-    apply_tool_choice,
     serialize_arguments,
 )
+from pxd.api.parsing.tool_history import ToolHistory
 from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
 from pxd.serving.requests.generation import (
     CallDelta,
@@ -120,6 +120,8 @@ class ChatMessage(msgspec.Struct):
     function_call: Any = None
     audio: Any = None
     images: Any = None
+    tools: Annotated[list[ChatTool], Meta(max_length=MAX_TOOLS)] | None = None
+    """The tools that a system message adds."""
 
 
 class StreamOptions(msgspec.Struct):
@@ -164,8 +166,13 @@ def dialect() -> ApiDialect:
 
 def parse_request(body: bytes) -> tuple[ApiRequest, "ChatFormatter"]:
     """Parse a chat completion request. Raises `InvalidRequest`."""
-    request = decode_body(body, ChatRequest)
-    tools, must_call = _parse_tools(request.tools or (), request.tool_choice)
+    request = decode_body(body, ChatRequest, refuses_foreign=True)
+    history = ToolHistory(_parse_tools(request.tools or (), "tools"))
+    messages = tuple(
+        _parse_message(message, f"messages[{index}]", history)
+        for index, message in enumerate(request.messages)
+    )
+    tools, must_call = _apply_choice(history, request.tool_choice)
     _check_continuation(request)
     response_format = request.response_format
     stream_options = request.stream_options
@@ -178,10 +185,6 @@ def parse_request(body: bytes) -> tuple[ApiRequest, "ChatFormatter"]:
         must_call=must_call,
         one_call=request.parallel_tool_calls is False,
     )
-    messages = tuple(
-        _parse_message(message, f"messages[{index}]")
-        for index, message in enumerate(request.messages)
-    )
     parsed = ApiRequest(
         model=request.model or None,
         prompts=(messages,),
@@ -192,7 +195,8 @@ def parse_request(body: bytes) -> tuple[ApiRequest, "ChatFormatter"]:
         keep_alive=request.keep_alive_s(),
         session=request.session_id or request.prompt_cache_key or "",
     )
-    custom_tool_names = {tool.custom.name for tool in request.tools or () if tool.custom}
+    all_tools = (tool for owner in (request, *request.messages) for tool in owner.tools or ())
+    custom_tool_names = {tool.custom.name for tool in all_tools if tool.custom}
     return parsed, ChatFormatter(
         custom_tool_names, include_usage=bool(stream_options and stream_options.include_usage)
     )
@@ -213,17 +217,19 @@ def _check_continuation(request: ChatRequest) -> None:
         )
 
 
-def _parse_tools(tools: Sequence[ChatTool], choice: Any) -> tuple[tuple[Tool, ...], bool]:
+def _parse_tools(tools: Sequence[ChatTool], param: str) -> list[Tool]:
+    return [tool.to_tool(f"{param}[{index}]") for index, tool in enumerate(tools)]
+
+
+def _apply_choice(history: ToolHistory, choice: Any) -> tuple[tuple[Tool, ...], bool]:
     """Return the request's tools, and whether the model must call one."""
-    functions = [tool.to_tool(f"tools[{index}]") for index, tool in enumerate(tools)]
     if not isinstance(choice, ToolChoice):
-        return apply_tool_choice(functions, choice)
+        return history.apply_choice(choice)
     if allowed := choice.allowed_tools:
-        return apply_tool_choice(
-            functions, allowed.mode, [tool.to_tool("tool_choice").name for tool in allowed.tools]
-        )
+        names = [tool.to_tool("tool_choice").name for tool in allowed.tools]
+        return history.apply_choice(allowed.mode, names)
     chosen = choice.function or choice.custom
-    return apply_tool_choice(functions, "required", [chosen.name] if chosen else [])
+    return history.apply_choice("required", [chosen.name] if chosen else [])
 
 
 def _num_top_logprobs(request: ChatRequest) -> int | None:
@@ -237,7 +243,9 @@ def _num_top_logprobs(request: ChatRequest) -> int | None:
     return None
 
 
-def _parse_message(message: ChatMessage, param: str) -> Message:
+def _parse_message(message: ChatMessage, param: str, history: ToolHistory) -> Message:
+    if message.tools and message.role == "assistant":
+        raise unsupported_parameter_error(f"{param}.tools", "add tools in a system message")
     if message.function_call is not None:
         raise unsupported_parameter_error(
             f"{param}.function_call", "it is deprecated; use `tool_calls`"
@@ -263,6 +271,7 @@ def _parse_message(message: ChatMessage, param: str) -> Message:
         calls=tuple(calls),
         tool_call_id=message.tool_call_id or "",
         name=message.name or "",
+        added_tools=history.add(_parse_tools(message.tools or (), f"{param}.tools")),
     )
 
 

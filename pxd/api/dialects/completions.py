@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from itertools import accumulate
 from typing import Annotated, Any
 
+import msgspec
 from msgspec import Meta
 
 from pxd.api.dialects.base import (
@@ -47,7 +48,7 @@ def dialect() -> ApiDialect:
 
 def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Parse a text completion request. Raises `InvalidRequest`."""
-    request = decode_body(body, CompletionRequest)
+    request = decode_body(body, CompletionRequest, refuses_foreign=True)
     echo = bool(request.echo)
     prompts = split_prompts(request.prompt, "prompt")
     if request.suffix and (echo or not all(isinstance(prompt, str) for prompt in prompts)):
@@ -55,10 +56,10 @@ def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
             "suffix", "it cannot be combined with `echo` or a prompt of token ids"
         )
     # There is no default limit: OpenAI's 16 tokens would truncate outputs.
-    limit = request.n_predict if request.max_tokens is None else request.max_tokens
+    is_echo_only = echo and 0 in (request.max_tokens, request.n_predict)
+    if is_echo_only:  # One token is generated, and the formatter drops it.
+        request = msgspec.structs.replace(request, max_tokens=1, n_predict=None)
     generation = request.to_generation(
-        # A limit of 0 asks only for the echo. One token is generated, and the formatter drops it.
-        max_tokens=1 if echo and limit == 0 else limit,
         logprobs=request.logprobs,
         suffix=request.suffix or "",
         score_prompt=echo and request.logprobs is not None,
@@ -75,7 +76,7 @@ def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     )
     usage_wanted = bool(options and options.include_usage)
     formatter = CompletionFormatter(
-        n=parsed.n, echo=echo, is_echo_only=limit == 0, include_usage=usage_wanted
+        n=parsed.n, echo=echo, is_echo_only=is_echo_only, include_usage=usage_wanted
     )
     formatter.returns_token_ids = bool(request.return_token_ids)
     return parsed, formatter

@@ -43,7 +43,8 @@ from pxd.api.parsing.message_content import (
 from pxd.api.parsing.response_format import build_json_constraint
 from pxd.api.parsing.sampling_params import Count, StopString, parse_stop_strings
 from pxd.api.parsing.thinking import ThinkingFields
-from pxd.api.parsing.tool_choice import MAX_TOOLS, apply_tool_choice, serialize_arguments
+from pxd.api.parsing.tool_choice import MAX_TOOLS, serialize_arguments
+from pxd.api.parsing.tool_history import ToolHistory
 from pxd.cluster.model_settings import MAX_STOPS, Probability
 from pxd.serving.requests.generation import (
     Generation,
@@ -86,6 +87,14 @@ class ImageTransformations(msgspec.Struct):
     oversized_image: str | None = None
 
 
+class ChangedTool(msgspec.Struct):
+    """The tool that a block adds or removes: its name, or its whole definition."""
+
+    type: str
+    name: str = ""
+    definition: "AnthropicTool | None" = None
+
+
 class ContentBlock(msgspec.Struct):
     type: str = "text"
     text: str = ""
@@ -95,6 +104,8 @@ class ContentBlock(msgspec.Struct):
     input: dict[str, Any] | None = None
     tool_use_id: str = ""
     tool_name: str = ""
+    tool: ChangedTool | None = None
+    tool_changes: "list[ContentBlock] | None" = None
     content: "str | list[ContentBlock] | dict[str, Any] | None" = None
     encrypted_content: str | None = None
     is_error: bool | None = None
@@ -120,6 +131,7 @@ class AnthropicTool(msgspec.Struct):
     input_schema: dict[str, Any] | None = None
     input_examples: list[Any] | None = None
     strict: bool | None = None
+    defer_loading: bool | None = None
 
     def to_tool(self) -> Tool | None:
         """Convert this tool; None if it does not run at the client. Raises `InvalidRequest`."""
@@ -192,11 +204,11 @@ def dialect() -> ApiDialect:
 
 def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Parse a Messages request. Raises `InvalidRequest`."""
-    request = decode_body(body, MessagesRequest)
+    request = decode_body(body, MessagesRequest, refuses_foreign=True)
     tool_choice = request.tool_choice
     config = request.output_config or OutputConfig()
     output_format = config.format or request.output_format
-    tools, must_call = _parse_tools(request)
+    chat, tools, must_call = _parse_conversation(request)
     generation = Generation(
         max_tokens=request.max_tokens,
         sampling=Sampling(
@@ -213,7 +225,7 @@ def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     )
     parsed = ApiRequest(
         model=request.model or None,
-        prompts=(_parse_chat(request),),
+        prompts=(chat,),
         generation=generation,
         stream=bool(request.stream),
         keep_alive=request.keep_alive_s(),
@@ -224,11 +236,9 @@ def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
 def parse_count_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Parse a request to count a prompt's tokens. Raises `InvalidRequest`."""
     request = decode_body(body, CountRequest)
-    tools, _ = _parse_tools(request)
+    chat, tools, _ = _parse_conversation(request)
     generation = Generation(tools=tools, template_options=_template_options(request))
-    parsed = ApiRequest(
-        model=request.model or None, prompts=(_parse_chat(request),), generation=generation
-    )
+    parsed = ApiRequest(model=request.model or None, prompts=(chat,), generation=generation)
     return parsed, TokenCountFormatter()
 
 
@@ -236,28 +246,38 @@ def _template_options(request: CountRequest) -> dict[str, Any]:
     return request.template_options(request.output_config.effort if request.output_config else None)
 
 
-def _parse_tools(request: CountRequest) -> tuple[tuple[Tool, ...], bool]:
-    """Return the request's tools, and whether the model must call one."""
+def _parse_conversation(
+    request: CountRequest,
+) -> tuple[tuple[Message, ...], tuple[Tool, ...], bool]:
+    """Return the request's messages, its tools, and whether the model must call one."""
+    history = _declare_tools(request.tools or [])
+    chat = _parse_chat(request, history)
+    match request.tool_choice:
+        case None:
+            return chat, *history.apply_choice(None)
+        case AnthropicToolChoice(type="tool", name=name):
+            return chat, *history.apply_choice("required", [name])
+        case AnthropicToolChoice(type="any"):
+            return chat, *history.apply_choice("required")
+        case AnthropicToolChoice(type=choice):
+            return chat, *history.apply_choice(choice)  # type: ignore[arg-type]
+
+
+def _declare_tools(definitions: list[AnthropicTool]) -> ToolHistory:
+    # pxd does not run the provider's search, so nothing would load the tools that it defers.
+    can_defer = not any((entry.type or "").startswith("tool_search") for entry in definitions)
     tools = []
     server_tool_types = []
-    for definition in request.tools or ():
+    for definition in definitions:
         if tool := definition.to_tool():
-            tools.append(tool)
+            tools.append(replace(tool, is_deferred=can_defer and bool(definition.defer_loading)))
         else:
             server_tool_types.append(definition.type or "")
     skip_server_tools(server_tool_types, are_only_tools=not tools)
-    match request.tool_choice:
-        case None:
-            return apply_tool_choice(tools, None)
-        case AnthropicToolChoice(type="tool", name=name):
-            return apply_tool_choice(tools, "required", [name])
-        case AnthropicToolChoice(type="any"):
-            return apply_tool_choice(tools, "required")
-        case AnthropicToolChoice(type=choice):
-            return apply_tool_choice(tools, choice)  # type: ignore[arg-type]
+    return ToolHistory(tools)
 
 
-def _parse_chat(request: CountRequest) -> tuple[Message, ...]:
+def _parse_chat(request: CountRequest, history: ToolHistory) -> tuple[Message, ...]:
     if request.thread and request.thread.previous_message_id:
         reason = "thread: pxd stores no threads; send the whole conversation"
         raise InvalidRequest(reason, "thread", THREAD_UNSUPPORTED)
@@ -274,12 +294,14 @@ def _parse_chat(request: CountRequest) -> tuple[Message, ...]:
         blocks = turn.content if isinstance(turn.content, list) else []
         if any(block.type == "compaction" and block.content for block in blocks):
             chat.clear()  # Clients keep sending the turns that a summary has replaced.
-        chat += _parse_turn(turn, f"messages[{index}].content")
+            history.forget_changes()
+        chat += _parse_turn(turn, f"messages[{index}].content", history)
     return (system, *chat) if system.content or system.images else tuple(chat)
 
 
-def _parse_turn(turn: Turn, param: str) -> list[Message]:
-    """Convert a turn to one message for each tool result or summary, and one for the rest."""
+def _parse_turn(turn: Turn, param: str, history: ToolHistory) -> list[Message]:
+    """Convert a turn to one message for each tool result, summary or change of tools, and one for
+    the rest."""
     role: Any = "user" if turn.role in ("ctx", "msg") else turn.role
     if isinstance(turn.content, str):
         return [Message(role, turn.content)]
@@ -304,11 +326,20 @@ def _parse_turn(turn: Turn, param: str) -> list[Message]:
                 if block.content or block.encrypted_content:  # A failed one has neither.
                     summary = _parse_blocks(block.content or MISSING_SUMMARY, f"{param}[{index}]")
                     results.append(build_message("user", summary))
+                for change in block.tool_changes or ():
+                    results += _change_tool(change, f"{param}[{index}].tool_changes", history)
+            case "tool_addition" | "tool_removal":
+                results += _change_tool(block, f"{param}[{index}].tool", history)
             case "tool_use":
                 calls.append(ToolCall(block.id, block.name, serialize_arguments(block.input)))
             case "tool_result":
                 result = _parse_blocks(block.content, f"{param}[{index}].content")
-                message = build_message("tool", result, tool_call_id=block.tool_use_id)
+                message = build_message(
+                    "tool",
+                    result,
+                    tool_call_id=block.tool_use_id,
+                    added_tools=_load_referenced_tools(block, history),
+                )
                 results.append(_mark_as_error(message) if block.is_error else message)
             case _:
                 pieces += _parse_blocks([block], param, index)
@@ -317,6 +348,37 @@ def _parse_turn(turn: Turn, param: str) -> list[Message]:
     if results and is_empty:
         return results
     return [*results, rest]
+
+
+def _load_referenced_tools(result: ContentBlock, history: ToolHistory) -> tuple[Tool, ...]:
+    """Load the tools that a search has found. One that the client has dropped since is skipped."""
+    blocks = result.content if isinstance(result.content, list) else []
+    names = (block.tool_name for block in blocks if block.type == "tool_reference")
+    found = (history.find(name) for name in names if not history.is_removed(name))
+    return history.add(tool for tool in found if tool)
+
+
+def _change_tool(block: ContentBlock, param: str, history: ToolHistory) -> list[Message]:
+    """Apply a block that adds or removes a tool, and return the note that tells the model."""
+    changed = block.tool
+    if changed and changed.definition:
+        tool = changed.definition.to_tool()
+        if tool is None:
+            skip_server_tools([changed.definition.type or ""], are_only_tools=history.is_empty)
+            return []
+    elif changed and changed.type == "tool_reference":
+        tool = history.find(changed.name)
+    else:
+        raise InvalidRequest(f"{param}: expected a `tool_reference` or a `tool_definition`", param)
+    if block.type == "tool_removal":
+        name = tool.name if tool else changed.name
+        history.remove(name)
+        return [Message("system", f"The function {name} is no longer available.")]
+    if tool is None:
+        raise InvalidRequest(f"{param}: no tool is named {changed.name[:256]!r}", param)
+    unseen = history.add([tool])
+    text = "" if unseen else f"The function {tool.name} is available."
+    return [Message("system", text, added_tools=unseen)]
 
 
 def _mark_as_error(result: Message) -> Message:

@@ -306,9 +306,13 @@ def _format_chat_output(text: str, reasoning: str, calls: Sequence[ToolCall]) ->
         message["tool_calls"] = [
             {
                 "id": call.id,
-                "function": {"name": call.name, "arguments": msgspec.Raw(call.arguments.encode())},
+                "function": {
+                    "index": index,  # Clients merge the calls that have the same one, or none.
+                    "name": call.name,
+                    "arguments": msgspec.Raw(call.arguments.encode()),
+                },
             }
-            for call in calls
+            for index, call in enumerate(calls)
         ]
     return {"message": message}
 

@@ -20,7 +20,7 @@ from pxd.api.dialects.base import (
 )
 from pxd.api.dialects.response_store import MAX_STORED_BYTES, ResponseStore, StoredResponse
 from pxd.api.dialects.responses_formatter import ResponsesFormatter
-from pxd.api.dialects.responses_items import convert_items_to_messages
+from pxd.api.dialects.responses_items import convert_items_to_messages, list_initial_tools
 from pxd.api.dialects.responses_tools import (
     ClientTools,
 )
@@ -75,7 +75,7 @@ class ResponsesParser:
 
     def parse_request(self, body: bytes, owner: str = "") -> tuple[ApiRequest, ResponseFormatter]:
         """Parse a request, which may refer to `owner`'s responses. Raises `InvalidRequest`."""
-        request = decode_body(body, ResponsesRequest)
+        request = decode_body(body, ResponsesRequest, refuses_foreign=True)
         if isinstance(request.input, str):
             new_items = [Item(role="user", content=request.input)]
         else:
@@ -92,12 +92,11 @@ class ResponsesParser:
                 # is charged, as the request's own images shrink by 1/4 when base64 is decoded.
                 new_bytes = sum(map(len, stored.items[len(history_json) :]))
                 referenced_bytes += new_bytes * 3 // 4
-        messages = convert_items_to_messages(chat, len(chat) - len(new_items))
+        client_tools = ClientTools([*(request.tools or ()), *list_initial_tools(chat)])
+        messages = convert_items_to_messages(chat, len(chat) - len(new_items), client_tools)
         if not messages:
             raise InvalidRequest("input: there is nothing to answer", param="input")
         system = (Message("system", request.instructions),) if request.instructions else ()
-        added_tools = (tool for item in chat for tool in item.tools or ())
-        client_tools = ClientTools([*(request.tools or ()), *added_tools])
         generation = _build_generation(request, client_tools)
         parsed = ApiRequest(
             model=request.model or None,

@@ -5,10 +5,13 @@ chat templates expect them in one message. `param` is a field's path for errors,
 """
 
 from collections.abc import Sequence
+from itertools import takewhile
 
 import msgspec
 
 from pxd.api.dialects.responses_tools import (
+    ClientTools,
+    ResponsesTool,
     list_function_names,
     qualify_name,
 )
@@ -28,21 +31,44 @@ from pxd.api.parsing.message_content import (
 )
 from pxd.api.parsing.tool_choice import serialize_arguments
 from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
+from pxd.chat.message_forms import SYSTEM_ROLES
 from pxd.serving.requests.generation import (
     Message,
     ToolCall,
 )
 
 
-def convert_items_to_messages(chat: Sequence[Item], num_history_items: int) -> list[Message]:
+def list_initial_tools(chat: Sequence[Item]) -> list[ResponsesTool]:
+    """Return the tools that are added before the conversation begins, as Codex may add all."""
+    return [tool for item in chat[: _count_initial_items(chat)] for tool in item.tools or ()]
+
+
+def _count_initial_items(chat: Sequence[Item]) -> int:
+    """Count the instructions and additions of tools that the conversation begins with."""
+    is_initial = (item.role in SYSTEM_ROLES or item.type == "additional_tools" for item in chat)
+    return sum(takewhile(bool, is_initial))
+
+
+def convert_items_to_messages(
+    chat: Sequence[Item], num_history_items: int, client_tools: ClientTools
+) -> list[Message]:
     """Convert items to messages, and merge the items that form one turn of the assistant.
+
+    The tools that items bring in go to `client_tools`.
 
     The first `num_history_items` were not in this request, and get negative indices in errors.
     """
     turns: list[list[Message]] = []
     turn_has_output = False
+    num_initial_items = _count_initial_items(chat)
     for index, item in enumerate(chat, -num_history_items):
         message = _parse_item(item, f"input[{index}]")
+        is_initial = index + num_history_items < num_initial_items
+        if not is_initial and (added_tools := client_tools.add(item.tools or ())):
+            if message is None or message.role == "assistant":
+                turns.append([Message("system", "", added_tools=added_tools)])
+            else:
+                message = msgspec.structs.replace(message, added_tools=added_tools)
         if message is None:
             continue
         # A turn of the assistant is reasoning, then one text, then calls. For example,

@@ -6,7 +6,7 @@ in a namespace. Its `ToolOrigin` is kept, to return a call in the form that the 
 """
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Annotated, Any, Literal
 
@@ -23,7 +23,8 @@ from pxd.api.parsing.client_tools import (
     skip_server_tools,
     wrap_custom_tool,
 )
-from pxd.api.parsing.tool_choice import MAX_TOOL_NAME, MAX_TOOLS, apply_tool_choice
+from pxd.api.parsing.tool_choice import MAX_TOOL_NAME, MAX_TOOLS
+from pxd.api.parsing.tool_history import ToolHistory
 from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
 from pxd.serving.requests.generation import InvalidRequest, Tool
 
@@ -47,6 +48,7 @@ class ResponsesTool(msgspec.Struct, omit_defaults=True):
     description: str | None = None
     parameters: dict[str, Any] | None = None
     strict: bool | None = None
+    defer_loading: bool | None = None
     format: CustomFormat | None = None
     execution: str | None = None
     environment: Environment | None = None
@@ -82,41 +84,53 @@ class ToolOrigin(msgspec.Struct, frozen=True):
 class ClientTools:
     """The tools of one request."""
 
-    def __init__(self, tools: Iterable[ResponsesTool]) -> None:
-        """Translate the tools to functions. Raises `InvalidRequest`, e.g. if two names collide."""
-        self._functions: dict[str, Tool] = {}
+    def __init__(self, tools: Sequence[ResponsesTool]) -> None:
+        """Take the tools that the conversation begins with. Raises `InvalidRequest`."""
         self._origins: dict[str, ToolOrigin] = {}
-        server_tool_types = []
+        self._by_name: defaultdict[str, list[str]] = defaultdict(list)
+        self._by_namespace: defaultdict[str | None, list[str]] = defaultdict(list)
+        self._server_tool_types: list[str] = []
+        # pxd runs no search itself, so only the client's can load a deferred tool.
+        can_defer = any(map(_is_client_search, tools))
+        self._history = ToolHistory(self._translate(tools, can_defer=can_defer))
+
+    def add(self, tools: Iterable[ResponsesTool]) -> tuple[Tool, ...]:
+        """Take the tools that an item brings in, and return those that are new to the model."""
+        return self._history.add(self._translate(tools, can_defer=False))
+
+    def _translate(self, tools: Iterable[ResponsesTool], *, can_defer: bool) -> Iterable[Tool]:
+        """Translate tools to functions. Raises `InvalidRequest`, e.g. if two names collide."""
+        functions = {}
         for namespace, tool in _flatten(tools):
             origin = ToolOrigin(tool.type, tool.name or tool.type, namespace)
             name = qualify_name(namespace, origin.name)
             function = _to_function(name, tool)
             if function is None:
-                server_tool_types.append(tool.type)
-            # The same tool may be listed again, and then its last definition wins.
-            elif self._origins.setdefault(name, origin) == origin:
-                self._functions[name] = function
-            else:
+                self._server_tool_types.append(tool.type)
+                continue
+            if name not in self._origins:
+                self._by_name[origin.name].append(name)
+                self._by_namespace[namespace].append(name)
+            if self._origins.setdefault(name, origin) != origin:
                 raise unsupported_parameter_error(
                     "tools", f"two of them would both be named {name!r}; rename one"
                 )
-            if len(self._functions) > MAX_TOOLS:
+            if len(self._origins) > MAX_TOOLS:
                 raise InvalidRequest(f"tools: send {MAX_TOOLS} at most, in all namespaces", "tools")
-        skip_server_tools(server_tool_types, are_only_tools=not self._functions)
-        self._by_name = defaultdict(list)
-        self._by_namespace = defaultdict(list)
-        for name, origin in self._origins.items():
-            self._by_name[origin.name].append(name)
-            self._by_namespace[origin.namespace].append(name)
+            # The same tool may be listed again, and then its last definition wins.
+            is_deferred = can_defer and bool(tool.defer_loading)
+            functions[name] = msgspec.structs.replace(function, is_deferred=is_deferred)
+        return functions.values()
 
     def apply_choice(self, choice: Any) -> tuple[tuple[Tool, ...], bool]:
         """Apply `tool_choice`. Return all functions, and whether the model must call one."""
+        skip_server_tools(self._server_tool_types, are_only_tools=not self._origins)
         if not isinstance(choice, ResponsesToolChoice):
-            return apply_tool_choice(self._functions.values(), choice)
+            return self._history.apply_choice(choice)
         listed = [choice] if choice.tools is None else choice.tools
         distinct = {(entry.type, entry.namespace, entry.name): entry for entry in listed}
         names = (name for entry in distinct.values() for name in self._resolve_names(entry))
-        return apply_tool_choice(self._functions.values(), choice.mode or "required", names)
+        return self._history.apply_choice(choice.mode or "required", names)
 
     def _resolve_names(self, choice: ResponsesToolChoice) -> list[str]:
         """Return the functions that a choice means. Models and clients may omit the namespace."""
@@ -192,10 +206,13 @@ def _to_function(name: str, tool: ResponsesTool) -> Tool | None:
         if environment.skills:
             skills = f" Skills: {msgspec.json.encode(environment.skills).decode()}"
         return msgspec.structs.replace(function, description=function.description + skills)
-    is_client_search = tool.type == "tool_search" and tool.execution == "client"
-    if tool.type == "function" or is_client_search:
+    if tool.type == "function" or _is_client_search(tool):
         return Tool(name, description, tool.parameters or {}, bool(tool.strict))
     return None
+
+
+def _is_client_search(tool: ResponsesTool) -> bool:
+    return tool.type == "tool_search" and tool.execution == "client"
 
 
 def list_function_names(tools: Iterable[ResponsesTool]) -> list[str]:

@@ -11,6 +11,7 @@ import msgspec
 from msgspec import Meta
 
 from pxd.api.http.body_size import check_text_size
+from pxd.api.parsing.foreign_fields import refuse_foreign
 from pxd.api.parsing.unsupported_fields import refuse_unsupported
 from pxd.serving.requests.generation import InvalidRequest
 
@@ -60,21 +61,26 @@ def decode_json(text: bytes, kind: type[BodyT]) -> BodyT:
     return decoded
 
 
-def decode_body(body: bytes, kind: type[BodyT], param_prefix: str = "") -> BodyT:
+def decode_body(
+    body: bytes, kind: type[BodyT], param_prefix: str = "", *, refuses_foreign: bool = False
+) -> BodyT:
     """Decode a request's body as `kind`, and refuse the fields that pxd does not support.
 
     Args:
         param_prefix: A prefix for field names in errors, such as "options.".
+        refuses_foreign: Whether to refuse the fields of pxd's other APIs, too.
 
     Raises:
         InvalidRequest: The body is invalid. `param` names the field, if there is one.
         ApiError: The body has too much text (413).
     """
     try:
-        refuse_unsupported(
-            msgspec.json.decode(body, type=dict[str, msgspec.Raw]), kind, param_prefix
-        )
-        return decode_json(body, kind)
+        fields = msgspec.json.decode(body, type=dict[str, msgspec.Raw])
+        refuse_unsupported(fields, kind, param_prefix)
+        decoded = decode_json(body, kind)
+        if refuses_foreign:
+            refuse_foreign(fields, kind)
+        return decoded
     except msgspec.ValidationError as error:
         raise _to_invalid_request(error, param_prefix) from error
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

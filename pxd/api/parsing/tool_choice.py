@@ -14,6 +14,15 @@ MAX_TOOL_NAME = 256
 MAX_TOOLS_BYTES = 2 << 20
 
 
+def index_tools(tools: Iterable[Tool]) -> dict[str, Tool]:
+    """Return the tools by name. Raises `InvalidRequest` if two different ones share a name."""
+    tools_by_name: dict[str, Tool] = {}
+    for tool in tools:
+        if tools_by_name.setdefault(tool.name, tool) != tool:
+            raise InvalidRequest(f"tools: two are named {tool.name[:64]!r}; rename one", "tools")
+    return tools_by_name
+
+
 def apply_tool_choice(
     tools: Iterable[Tool],
     choice: Literal["auto", "none", "required"] | None,
@@ -21,18 +30,19 @@ def apply_tool_choice(
 ) -> tuple[tuple[Tool, ...], bool]:
     """Return all tools with `is_allowed` set, and whether the model must call one.
 
-    `only` names the allowed tools; None allows all. Raises `InvalidRequest`.
+    `only` names the allowed tools; None allows all that are not removed. Raises
+    `InvalidRequest`.
     """
     if choice == "none":
         only = ()
-    tools_by_name: dict[str, Tool] = {}
-    for tool in tools:
-        if tools_by_name.setdefault(tool.name, tool) != tool:
-            raise InvalidRequest(f"tools: two are named {tool.name[:64]!r}; rename one", "tools")
-    allowed_names = dict.fromkeys(tools_by_name if only is None else only)
+    tools_by_name = index_tools(tools)
+    available = (name for name, tool in tools_by_name.items() if tool.is_allowed)
+    allowed_names = dict.fromkeys(available if only is None else only)
     for name in allowed_names:
         if name not in tools_by_name:
             raise InvalidRequest(f"tool_choice: no tool is named {name[:256]!r}", "tool_choice")
+        if not tools_by_name[name].is_allowed:
+            raise InvalidRequest(f"tool_choice: {name[:256]!r} has been removed", "tool_choice")
     if choice == "required" and not allowed_names:
         raise InvalidRequest("tool_choice: there is no tool to call", param="tool_choice")
     chosen = tuple(

@@ -84,6 +84,7 @@ class Vocabulary(msgspec.Struct, frozen=True):
             tools,
             self.markers,
             starts_in_reasoning=self.ends_in_reasoning(prompt),
+            continues_reasoning=self.continues_reasoning,
         )
 
     def ends_in_reasoning(self, prompt: Sequence[int]) -> bool:

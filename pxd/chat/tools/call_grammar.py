@@ -23,6 +23,7 @@ from llguidance import LLMatcher, regex_to_lark
 
 from pxd.chat.lark_rules import LarkRules, escape_regex, quote_literal
 from pxd.chat.tools.argument_types import Schema, flatten_alternatives
+from pxd.chat.tools.tag_value_grammar import list_value_followers, match_tag_value
 from pxd.chat.tools.tool_formats import JSON_TYPES, PLACEHOLDER, ToolCallFormat, get_json_type
 
 _MAX_TRACKED_KEYS = 64
@@ -194,10 +195,15 @@ class CallGrammar:
         for pattern in (schema.get("pattern"), _FORMATS.get(schema.get("format", ""))):
             if pattern and (terminal := _pattern_to_terminal(pattern)):
                 terms.append(terminal)
+        closer = end.strip() or end
+        followers = list_value_followers(self._rules, self._tool_format, end)
+        if not terms and followers:
+            return match_tag_value(self._rules, end, followers)
         if not terms:
             return self._rules.up_to(end.lstrip() or end)
-        # And it must not contain its end marker.
-        terms.append(f"~/(?s:.*){escape_regex(end.strip() or end)}(?s:.*)/")
+        # And it must not contain what would end it.
+        ends = [end, *(closer + follower for follower in followers)] if followers else [closer]
+        terms.append(f"~/(?s:.*)({'|'.join(map(escape_regex, ends))})(?s:.*)/")
         return self._rules.up_to(end, " & ".join(terms))
 
     def _match_child_tags(self, schema: Schema) -> str:

@@ -22,7 +22,7 @@ from functools import partial
 import msgspec
 import trio
 
-from pxd.chat.conversation import has_unfinished_reasoning
+from pxd.chat.conversation import has_unfinished_reasoning, is_continued
 from pxd.chat.grammars import ToolConstraint
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import MAX_TOKENS
@@ -420,6 +420,10 @@ def _adapt_vocabulary(
     messages = as_chat(prompt)
     if has_unfinished_reasoning(messages):
         vocabulary = msgspec.structs.replace(vocabulary, continues_reasoning=True)
+    has_begun = is_continued(messages) and (messages[-1].content + messages[-1].reasoning).strip()
+    # Under a constraint, the grammar allows a first space only because it is stripped.
+    if has_begun and generation.constraint is None:
+        vocabulary = msgspec.structs.replace(vocabulary, strips_leading_space=False)
     if not messages:
         vocabulary = vocabulary.for_text_completion()
     elif generation.constraint is None:

@@ -4,6 +4,7 @@ import json
 from collections.abc import Iterator
 
 import anthropic
+import httpx
 import ollama
 import openai
 import pytest
@@ -186,6 +187,10 @@ def test_ollama_chat_returns_thinking_text_and_tool_calls(server: LiveServer, st
     [(_, prompt, _)] = server.daemon.ingress.calls
     [call] = prompt[1].calls
     assert json.loads(call.arguments) == {"city": "Paris"}
+    server.daemon.ingress.scripts.append(list(ANSWER))
+    body = {"model": "demo", "messages": chat, "tools": tools, "stream": stream}
+    last_line = json.loads(httpx.post(f"{server.url}/api/chat", json=body).text.splitlines()[-1])
+    assert [call["function"]["index"] for call in last_line["message"]["tool_calls"]] == [0, 1]
 
 
 @pytest.mark.parametrize(

@@ -208,7 +208,8 @@ def test_null_or_missing_fields_use_generation_defaults(server: LiveServer) -> N
     [
         ({"stop": "end"}, Generation(stop=("end",))),
         ({"max_tokens": 5}, Generation(max_tokens=5)),
-        ({"max_tokens": 5, "max_completion_tokens": 6}, Generation(max_tokens=6)),
+        ({"max_tokens": 5, "max_completion_tokens": 6}, Generation(max_tokens=5)),
+        ({"max_tokens": -1, "max_completion_tokens": 6}, Generation(max_tokens=6)),
         ({"seed": -2}, Generation(seed=(1 << 63) - 2)),
         ({"temperature": 0}, Generation(sampling=Sampling(temperature=0.0))),
         ({"logprobs": True}, Generation(logprobs=0)),

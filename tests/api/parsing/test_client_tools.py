@@ -114,9 +114,14 @@ def test_chat_completions_round_trips_a_custom_tool_call(
     assert GRAMMAR["definition"] in server.daemon.ingress.calls[0][2].tools[0].description
 
 
+def parse(read, body):
+    """Parse a body that has a conversation for every dialect."""
+    other = "messages" if read == READ_RESPONSES else "input"
+    return read(json.dumps(body | {other: None}).encode())[0]
+
+
 def generation(read: Any, **body: Any) -> Any:
-    given = {"input": "Go.", "messages": [ASKED], "max_tokens": 1} | body
-    return read(json.dumps(given).encode())[0].generation
+    return parse(read, {"input": "Go.", "messages": [ASKED], "max_tokens": 1} | body).generation
 
 
 def test_anthropic_builtin_tool_schemas_match_the_sdk() -> None:
@@ -174,13 +179,13 @@ def answered(block: dict[str, Any]) -> dict[str, Any]:
 def test_history_from_another_provider_keeps_what_is_readable(
     read: Any, kind: str, fields: dict[str, Any], expected: list[Message]
 ) -> None:
-    request, _ = read(json.dumps(answered({"type": kind, **fields})).encode())
+    request = parse(read, answered({"type": kind, **fields}))
     assert list(request.prompts[0][1:-1]) == expected
 
 
 def test_readable_compaction_replaces_the_turns_before_it() -> None:
     body = answered({"type": "compaction", "content": "Summary."}) | {"system": "Be brief."}
-    request, _ = messages.parse_request(json.dumps(body).encode())
+    request = parse(messages.parse_request, body)
     expected = (Message("system", "Be brief."), Message("user", "Summary."), ANSWER)
     assert request.prompts[0][:-1] == expected
 

@@ -131,7 +131,7 @@ def test_unimplemented_field_is_refused_as_unsupported_parameter(field: str, val
 @pytest.mark.parametrize(
     "fields",
     [
-        {"return_token_ids": True, "prompt_logprobs": 0, "seed": -1, "n": 1.0},
+        {"return_token_ids": False, "prompt_logprobs": None, "seed": -1, "n": 1.0},
         {"n": 1, "tools": [], "tool_choice": "none", "logprobs": False, "top_logprobs": 0},
         {"response_format": {"type": "text"}, "logit_bias": {}, "presence_penalty": 0},
         {"modalities": ["text"], "verbosity": "low", "store": True, "stop": "", "best_of": 1},

@@ -116,8 +116,11 @@ class Asgi:
         self.received: list[tuple[float, dict[str, Any]]] = []
 
     async def run(self) -> None:
-        prompt = {"prompt": "hi"} if self._path in ("/v1/completions", "/api/generate") else {}
-        more = {"model": "demo", "input": "hi", "max_tokens": 9, **prompt}
+        more = {"model": "demo", "max_tokens": 9}
+        if self._path in ("/v1/completions", "/api/generate"):
+            more |= {"prompt": "hi", "messages": None}
+        elif self._path == "/v1/responses":
+            more |= {"input": "hi", "messages": None}
         body = json.dumps(BODY | more).encode()
         scope = {
             "type": "http",

@@ -1,7 +1,7 @@
 """Turns output tokens into the text that the client sees, up to a stop string.
 
-Text passes through the detokenizer, the stop matcher and the output parser, in this order. Each may
-hold back text that is still ambiguous, and is flushed when the output finishes.
+Text passes through the detokenizer, the stop matchers and the output parser, in this order. Each
+may hold back text that is still ambiguous, and is flushed when the output finishes.
 
 Returned text is final, and the whole text must not depend on how the tokens were divided among
 calls (`tests/serving/requests/outputs/test_output_text.py`).
@@ -12,14 +12,14 @@ from collections.abc import Sequence
 
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs, Tool
-from pxd.serving.requests.outputs.stop_strings import StopMatcher
+from pxd.serving.requests.outputs.stop_strings import AnswerStopMatcher, StopMatcher
 from pxd.wire import Finish, Logprobs
 
 
 class OutputText:
     """Turns tokens into deltas, without partial characters or parts of a stop string.
 
-    Stop strings also end reasoning.
+    The model's own stop strings end its turn anywhere. Others apply only to the answer.
 
     A token's log probabilities come with the text in which the token begins. Tokens that begin in a
     stop string are left out. A token's id waits for its log probabilities, because clients pair
@@ -38,10 +38,14 @@ class OutputText:
         """With `one_call`, the output ends after its first call."""
         self._vocabulary = vocabulary
         self._detokenizer = vocabulary.detokenizer()
-        self._stop_matcher = StopMatcher(stops)
+        model_stops = {*vocabulary.stops, *(set(stops) & set(vocabulary.defaults.stop))}
+        self._turn_matcher = StopMatcher(list(model_stops))
+        self._answer_matcher = AnswerStopMatcher(
+            list(set(stops) - model_stops), vocabulary.output_parser(prompt, tools)
+        )
         self._parser = vocabulary.output_parser(prompt, tools)
         self._one_call = one_call
-        # How many characters have entered the stop matcher, and how many it has passed on.
+        # How many characters have entered the stop matchers, and how many they have passed on.
         self._decoded_chars = 0
         self._emitted_chars = 0
         self._pending_logprobs: deque[tuple[int, TokenLogprobs]] = deque()
@@ -68,9 +72,8 @@ class OutputText:
                 tokens = tokens[: index + 1]
                 break
         if finish is not None and not stopped:
-            safe_text, _ = self._match_stops(self._detokenizer.finish())
-            text += safe_text + self._stop_matcher.finish()
-            stopped = bool(self._stop_matcher.matched_stop)
+            safe_text, stopped = self._match_stops(self._detokenizer.finish(), is_last=True)
+            text += safe_text
         self._emitted_chars += len(text)
         is_all_emitted = finish is not None and self._emitted_chars == self._decoded_chars
         finish_reason: Finish | None = "stop" if stopped else finish
@@ -91,14 +94,23 @@ class OutputText:
             logprobs=ready_logprobs,
             reasoning=reasoning,
             calls=calls,
-            stopped_by=self._stop_matcher.matched_stop,
+            stopped_by=self._matched_stop,
             token_ids=ready_ids,
         )
 
-    def _match_stops(self, piece: str) -> tuple[str, bool]:
+    @property
+    def _matched_stop(self) -> str:
+        return self._answer_matcher.matched_stop or self._turn_matcher.matched_stop
+
+    def _match_stops(self, piece: str, *, is_last: bool = False) -> tuple[str, bool]:
         """Return the text that is safe to emit, and whether a stop string was found."""
         self._decoded_chars += len(piece)
-        return self._stop_matcher.add(piece)
+        for matcher in (self._turn_matcher, self._answer_matcher):
+            piece, stopped = matcher.add(piece)
+            if is_last and not stopped:
+                piece += matcher.finish()
+            is_last |= stopped
+        return piece, bool(self._matched_stop)
 
     def _pop_logprobs(self, flush: bool) -> tuple[TokenLogprobs, ...]:
         """Take the log probabilities of the tokens that begin in the emitted text, or all."""

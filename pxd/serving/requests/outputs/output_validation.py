@@ -30,7 +30,7 @@ class OutputValidator:
             self._schema = ""  # The response format does not apply to an output that calls tools.
             if call.name in self._excluded_tools:
                 raise GenerationFailed(
-                    f"the model called {call.name}, which tool_choice excludes; try again"
+                    f"the model called {call.name}, which the request excludes; try again"
                 )
             if call.name in self._strict_schemas:
                 schema = json.dumps(self._strict_schemas[call.name])

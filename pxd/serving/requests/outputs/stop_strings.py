@@ -3,6 +3,8 @@
 from bisect import bisect_right
 from collections.abc import Sequence
 
+from pxd.chat.output_parser import OutputParser
+
 
 class StopMatcher:
     """Passes text on up to the first occurrence of a stop string.
@@ -64,3 +66,44 @@ class StopMatcher:
             if following < len(self._stops) and self._stops[following].startswith(rest):
                 return index
         return len(self._pending_text)
+
+
+class AnswerStopMatcher(StopMatcher):
+    """A `StopMatcher` that lets the reasoning, and the white space after it, pass unsearched."""
+
+    def __init__(self, stops: Sequence[str], parser: OutputParser) -> None:
+        """`parser` only finds the answer. It reads ahead of the one that gets the text."""
+        super().__init__(stops)
+        self._parser = parser
+        self._is_in_answer = parser.has_reached_content or not any(stops)
+        self._undecided: list[str] = []
+        self._num_passed_chars = 0
+
+    def add(self, text: str) -> tuple[str, bool]:
+        if self._is_in_answer:
+            return super().add(text)
+        self._undecided.append(text)
+        self._parser.add(text)
+        return self._pass_decided()
+
+    def finish(self) -> str:
+        text = ""
+        if not self._is_in_answer:
+            self._parser.finish(cut=True)
+            text, _ = self._pass_decided()
+        return text + "".join(self._undecided) + super().finish()
+
+    def _pass_decided(self) -> tuple[str, bool]:
+        """Pass on what precedes the answer, and begin to search once that is reached."""
+        length = self._parser.num_chars_before_content - self._num_passed_chars
+        self._is_in_answer = self._parser.has_reached_content
+        if not (length or self._is_in_answer):
+            return "", False
+        text = "".join(self._undecided)
+        self._num_passed_chars += length
+        if not self._is_in_answer:
+            self._undecided = [text[length:]]
+            return text[:length], False
+        self._undecided = []
+        safe_text, stopped = super().add(text[length:])
+        return text[:length] + safe_text, stopped

@@ -2,10 +2,15 @@
 
 from itertools import pairwise
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
-from pxd.serving.requests.generation import Tool
+from pxd.chat.reasoning import THINK
+from pxd.models.config import RequestDefaults
+from pxd.serving.requests.generation import Generation, Message, Tool
+from pxd.serving.requests.ingress import _adapt_vocabulary
 from pxd.serving.requests.outputs.output_text import OutputText
 from pxd.serving.requests.outputs.stop_strings import StopMatcher
 from pxd.wire import Logprobs
@@ -128,3 +133,59 @@ def test_a_stop_string_inside_a_partial_match_counts_when_the_text_ends() -> Non
     assert matcher.add("abc") == ("", False)
     assert matcher.finish() == "a"
     assert matcher.matched_stop == "bc"
+
+
+THINKER = replace(
+    VOCABULARY, markers=THINK, defaults=RequestDefaults(stop=("<turn>",)), stops=("User:",)
+)
+
+
+def tokenize(text):
+    return [NAMES[bytes([byte])] for byte in text.encode()]
+
+
+@pytest.mark.parametrize("size", [1, 3, 100])
+@pytest.mark.parametrize(
+    ("prompt", "output", "stop", "expected"),
+    [
+        ("<think>\n", "a\nb\n</think>\n\nc\nd", "\n", ("a\nb", "c", "\n")),
+        ("", "\n<think>a END b</think>c END d", "END", ("a END b", "c ", "END")),
+        ("", "<think>a</think>b", "<", ("a", "b", "")),
+        ("", "<b>", "<", ("", "", "<")),
+        ("", "<thi", "th", ("", "<", "th")),
+        ("", "a\nb", "\n", ("", "a", "\n")),
+        ("<think>", "a END <", "END", ("a END <", "", "")),
+        ("<think>", "a<turn>b", "<turn>", ("a", "", "<turn>")),
+        ("<think>", "aUser:b", "END", ("a", "", "User:")),
+    ],
+)
+def test_only_the_models_own_stop_strings_end_reasoning(prompt, output, stop, expected, size):
+    answer = OutputText(THINKER, [stop], tokenize(prompt))
+    tokens = tokenize(output)
+    deltas = []
+    for start in range(0, len(tokens), size):
+        finish = "length" if start + size >= len(tokens) else None
+        deltas.append(answer.add(tokens[start : start + size], (), finish))
+        if deltas[-1].finish:
+            break
+    reasoning = "".join(delta.reasoning for delta in deltas)
+    assert (reasoning, "".join(delta.text for delta in deltas), deltas[-1].stopped_by) == expected
+    assert deltas[-1].finish == ("stop" if expected[2] else "length")
+
+
+@pytest.mark.parametrize(
+    ("last", "expected"),
+    [
+        (Message("assistant", "Its"), ("", " capital")),
+        (Message("assistant", "", reasoning="Its"), (" capital", "")),
+        (Message("assistant", ""), ("", "capital")),
+        (Message("user", "Its"), ("", "capital")),
+    ],
+)
+def test_only_a_continued_message_keeps_its_first_space(last, expected):
+    chat = (Message("user", "France?"), last)
+    vocabulary = _adapt_vocabulary(
+        "m", replace(THINKER, strips_leading_space=True), Generation(), chat
+    )
+    delta = OutputText(vocabulary, (), ()).add(tokenize(" capital"), (), "stop")
+    assert (delta.reasoning, delta.text) == expected

@@ -27,7 +27,7 @@ def text_of(tokens: list[int]) -> str:
     [
         ("/v1/chat/completions", {"thinking_token_budget": 5, "logprobs": True}),
         ("/v1/chat/completions", {"reasoning": {"max_tokens": 5}}),
-        ("/v1/responses", {"input": "go", "reasoning": {"max_tokens": 5}}),
+        ("/v1/responses", {"input": CHAT, "reasoning": {"max_tokens": 5}}),
         ("/v1/messages", {"max_tokens": 99, "thinking": {"type": "enabled", "budget_tokens": 5}}),
     ],
 )
