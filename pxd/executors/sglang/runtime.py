@@ -186,6 +186,8 @@ def open_runner(spec: SglangStageSpec, all_reduce: SglangAllReduce) -> Any:
             nccl_port=0,
             server_args=server_args,
         )
+    if runner.kv_cache_dtype != getattr(torch, spec.dtype):
+        raise ExecutorError(f"SGLang has chosen KV in {runner.kv_cache_dtype}, not {spec.dtype}")
     if spec.tied and config.hf_text_config.tie_word_embeddings:
         # Only an unsplit model has this setting, which some ignore, such as SGLang's Qwen2 MoE.
         runner.model.lm_head.weight = runner.model.model.embed_tokens.weight

@@ -9,6 +9,7 @@ There are three checks:
 - Afterward, `check_all_loaded` finds parameters that are still NaN, as they were allocated.
 """
 
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -30,6 +31,8 @@ from pxd.planning.cost.tensors import EMBEDDING
 
 MAX_MISSING_ROW_FRACTION = 0.01
 """The share of a parameter's rows that may be missing. Some are composed of several tensors."""
+_KV_SCALE = re.compile(r"\.(k|v|kv)_(scale|zero_point)$")
+"""These are for KV in FP8. SGLang would apply them to KV of 16 bits too, but pxd's rings do not."""
 
 
 def check_headers(source: Path, model_files: ModelFiles, start: int, end: int) -> None:
@@ -142,7 +145,7 @@ def _track_unused_tensors(model_files: ModelFiles, layers: range) -> Iterator[se
             # Skip what text generation does not need, such as a vision encoder. But
             # keep a layer's activation scales, for kernels that quantize their inputs.
             is_layer_scale = layer is not None and "scale" in name
-            if is_ignorable and not is_layer_scale:
+            if (is_ignorable and not is_layer_scale) or _KV_SCALE.search(name):
                 continue
             # A bias of zeros may stay unused: GPTQ writes those for layers that have none.
             if not is_ignorable and (not name.endswith(".bias") or tensor.any()):

@@ -20,7 +20,7 @@ from pxd.executors.protocol import ExecutorError, ModelRefused
 from pxd.executors.runner import ForwardBatch
 from pxd.executors.sglang import describe as describe_module
 from pxd.executors.sglang import required_release, runtime
-from pxd.executors.sglang.architectures import CPU_ENGINE_ENV, import_sglang
+from pxd.executors.sglang.architectures import CPU_ENGINE_ENV, import_sglang, read_config
 from pxd.executors.sglang.passes import split_batch
 from pxd.executors.sglang.stage_directory import TIED_LM_HEAD_FILE, populate_stage_directory
 from pxd.models.catalog import catalog
@@ -30,7 +30,7 @@ from pxd.models.formats.safetensors import read_header
 from pxd.models.shards import INDEX_NAME
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.scheduler.cache_sizes import CacheSizes
-from pxd.wire import ImageSpan, Row
+from pxd.wire import DEFAULT_VARIANT, ImageSpan, Row
 from tests.models.files import model_shapes, write_model, write_sharded
 
 
@@ -233,6 +233,25 @@ def test_fp8_experts_are_refused_on_ampere(tmp_path: Path, monkeypatch: pytest.M
         describe_module.describe(published("minimax-m2.7", tmp_path))
 
 
+PACKED = {"quant_method": "compressed-tensors", "format": "pack-quantized"}
+NVFP4 = {"quant_method": "modelopt", "quant_algo": "NVFP4"}
+
+
+@pytest.mark.usefixtures("installed")
+@pytest.mark.parametrize(
+    ("name", "quantization", "capability"),
+    [("gemma4:26b", NVFP4, 12.0), ("gemma4:31b", NVFP4, 8.9), ("glm-4.7-flash", PACKED, 8.6)],
+)
+def test_sglang_gets_a_quantization_without_its_kv_type(
+    name, quantization, capability, tmp_path, monkeypatch
+):
+    monkeypatch.setattr("pxd.machine.hardware.nvidia_capabilities", lambda: [capability])
+    fp8_kv = {"kv_cache_scheme": {"num_bits": 8, "type": "float"}, "kv_cache_quant_algo": "FP8"}
+    path = published(name, tmp_path, quantization_config=quantization | fp8_kv)
+    config = read_config(path, describe_index(path), DEFAULT_VARIANT)
+    assert config["quantization_config"] == quantization | dict.fromkeys(fp8_kv)
+
+
 @pytest.mark.usefixtures("installed")
 @pytest.mark.parametrize(
     ("name", "changes", "words"),
@@ -243,6 +262,10 @@ def test_fp8_experts_are_refused_on_ampere(tmp_path: Path, monkeypatch: pytest.M
         ("qwen3:8b", {"quantization": {"bits": 4, "group_size": 32}}, "MLX's format"),
         ("qwen3:8b", {"quantization_config": {"quant_method": "bitsandbytes"}}, "bitsandbytes"),
         ("qwen3:8b", {"quantization_config": {"quant_method": "gptq", "bits": 3}}, "GPTQ only"),
+        ("gemma4:26b", {"quantization_config": {"quant_method": "awq"}}, "cannot compute gelu"),
+        ("gemma4:26b", {"quantization_config": PACKED}, "cannot compute gelu"),
+        ("gemma4:26b", {"quantization_config": NVFP4}, "cannot compute gelu"),
+        ("glm-4.7-flash", {"quantization_config": PACKED | {"format": "int-quantized"}}, "8-bit"),
         ("qwen3:8b", {"dtype": "float32", "torch_dtype": "float32"}, "float32"),
         ("mistral-small:24b", {"sliding_window": 4096}, "ignores its sliding window"),
     ],
