@@ -23,6 +23,7 @@ from pxd.models.describe import ModelFiles
 from pxd.models.errors import ModelError
 from pxd.models.lora.merge_protocol import (
     MAX_ERROR_LENGTH,
+    MergeDone,
     MergeFailed,
     MergeJob,
     MergeProgress,
@@ -51,6 +52,7 @@ def main(connection: socket.socket) -> int:
     except Exception as error:  # noqa: BLE001 - a damaged file may lead to any error
         daemon.send(MergeFailed(_format_error(error)))
         return 1
+    daemon.send(MergeDone())
     return 0
 
 

@@ -36,6 +36,7 @@ from pxd.models.lora.adapter_files import (
     list_adapter_files,
 )
 from pxd.models.lora.read_adapter import (
+    MERGE_WITH_PEFT,
     Deltas,
     StoredArray,
     WeightDelta,
@@ -167,6 +168,7 @@ def _match_to_model(
         by_canonical_name[_canonical_name(name)].append(name)
     model_deltas: Deltas = {}
     mismatches = []
+    obstacles = []  # Why an adapter that was made for this very model cannot be merged.
     for name, delta in adapter_deltas.items():
         for canonical, part in _split_by_expert(_canonical_name(name), delta, by_canonical_name):
             match by_canonical_name.get(canonical, []):
@@ -174,10 +176,21 @@ def _match_to_model(
                     model_deltas[key] = _combine_deltas(
                         key, model_deltas.get(key, WeightDelta()), part
                     )
+                case [key] if num_tokens := _count_other_vocabulary(key, part, stored[key]):
+                    obstacles.append(
+                        f"it changes the vocabulary from {stored[key].shape[0]} to {num_tokens} "
+                        "tokens"
+                    )
+                case [] if model_files.tied and canonical == "lm_head.weight":
+                    obstacles.append("it trains lm_head, which the model has tied to its embedding")
+                case [] if canonical.startswith(("score.", "classifier.")):
+                    obstacles.append("it adds a head for classification")
                 case [key]:
                     mismatches.append(f"{key}, which has the shape {stored[key].shape}")
                 case _:
                     mismatches.append(name)
+    if obstacles and not mismatches:
+        raise ModelError(f"{obstacles[0]}; {MERGE_WITH_PEFT}")
     if mismatches or not model_deltas:
         made_for = config.get("base_model_name_or_path") or config.get("model")
         hint = f"; it was trained for {made_for}" if isinstance(made_for, str) else ""
@@ -185,6 +198,16 @@ def _match_to_model(
             f"it does not match the model: {format_names(mismatches) or 'it is empty'}{hint}"
         )
     return model_deltas
+
+
+def _count_other_vocabulary(name: str, delta: WeightDelta, stored: TensorInfo) -> int:
+    """Return for how many tokens `delta` was made, if it differs from the embedding or `lm_head`
+    in that alone; else 0."""
+    rows = delta.left if delta.replacement is None else delta.replacement
+    if rows is None or not rows.ndim or not (EMBEDDING.search(name) or "lm_head." in name):
+        return 0
+    is_resized = rows.shape[:1] != stored.shape[:1] and delta.fits((len(rows), *stored.shape[1:]))
+    return len(rows) if is_resized else 0
 
 
 def _combine_deltas(name: str, first: WeightDelta, second: WeightDelta) -> WeightDelta:
@@ -222,7 +245,8 @@ def _check_tied(model_deltas: Deltas, model_files: ModelFiles) -> None:
     embeddings = [name for name in model_deltas if EMBEDDING.search(name)]
     if model_files.tied and embeddings:
         raise ModelError(
-            f"the model also projects with {format_names(embeddings)}, which it changes"
+            f"it trains {format_names(embeddings)}, to which the model has tied its lm_head; "
+            f"{MERGE_WITH_PEFT}"
         )
 
 

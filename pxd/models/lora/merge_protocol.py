@@ -3,7 +3,8 @@
     daemon -> worker   MergeJob
     worker -> daemon   ResourceRequest, once it has read the adapter
     daemon -> worker   ResourceGrant, once disk and memory are reserved
-    worker -> daemon   MergeProgress, repeatedly, until it exits with code 0
+    worker -> daemon   MergeProgress, repeatedly
+    worker -> daemon   MergeDone, once all files are written
 
 The worker may send `MergeFailed` instead of any of its messages.
 """
@@ -43,9 +44,15 @@ class MergeProgress(msgspec.Struct, frozen=True, tag=True):
     fraction: Annotated[float, msgspec.Meta(ge=0, le=1)]
 
 
+class MergeDone(msgspec.Struct, frozen=True, tag=True):
+    pass
+
+
 class MergeFailed(msgspec.Struct, frozen=True, tag=True):
     reason: Annotated[str, msgspec.Meta(max_length=MAX_ERROR_LENGTH)]
 
 
 daemon_message_decoder = msgspec.msgpack.Decoder(MergeJob | ResourceGrant)
-worker_message_decoder = msgspec.msgpack.Decoder(ResourceRequest | MergeProgress | MergeFailed)
+worker_message_decoder = msgspec.msgpack.Decoder(
+    ResourceRequest | MergeProgress | MergeDone | MergeFailed
+)

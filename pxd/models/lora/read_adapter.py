@@ -26,6 +26,8 @@ from pxd.planning.cost.tensors import EMBEDDING
 MAX_LISTED_NAMES = 4
 """How many names an error message lists."""
 
+MERGE_WITH_PEFT = "merge it with PEFT's `merge_and_unload`, and pull the result"
+
 _PEFT_PART = re.compile(r"(.+)\.(lora_(?:embedding_)?[AB]|lora_magnitude_vector)(?:\.weight)?")
 _TRAINING_SETTINGS = {
     "auto_mapping", "base_model_name_or_path", "bias", "eva_config", "exclude_modules",
@@ -107,7 +109,8 @@ def read_peft_adapter(raw: Config, adapter: Path) -> Deltas:
     known = {*_TRAINING_SETTINGS, *_PeftConfig.__struct_fields__}
     if unknown := [key for key, value in raw.items() if value and key not in known]:
         raise ModelError(
-            f"its {ADAPTER_CONFIG} asks for what pxd cannot merge: {format_names(unknown)}"
+            f"its {ADAPTER_CONFIG} asks for what pxd cannot merge: {format_names(unknown)}; "
+            f"{MERGE_WITH_PEFT}"
         )
     if config.init_lora_weights not in _PLAIN_INITS:
         raise ModelError(

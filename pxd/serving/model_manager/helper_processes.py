@@ -22,6 +22,7 @@ from pxd.machine.process.child_process import REAP_TIMEOUT_S, ChildProcess, work
 from pxd.models.errors import MergeError
 from pxd.models.lora.merge_protocol import (
     WORKER_COMMAND,
+    MergeDone,
     MergeFailed,
     MergeJob,
     MergeProgress,
@@ -114,28 +115,32 @@ class HelperProcesses:
         # The child has its own thread pool.
         environment = worker_environment() | {"OPENBLAS_NUM_THREADS": "1"}
         child = await ChildProcess.start(WORKER_COMMAND, "copy", environment)
+        is_done = False
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(child.read_output)
                 if self._has_memory_limit:
                     nursery.start_soon(self._enforce_memory_limit, child)
-                # The stream ends when the child does. Its exit code says whether it succeeded.
                 with suppress(EOFError, ConnectionError, trio.BrokenResourceError, WireError):
                     await self._drive_job(child, job, progress)
-                with trio.move_on_after(REAP_TIMEOUT_S):
-                    await child.wait()
+                    is_done = True  # Its exit may take long on a busy machine, and tells nothing.
+                if not is_done:
+                    with trio.move_on_after(REAP_TIMEOUT_S):
+                        await child.wait()
                 nursery.cancel_scope.cancel()
+            has_exited = child.has_exited
         finally:
             with trio.CancelScope(shield=True):
                 await child.reap()
-        if child.exit_code != 0:
-            raise MergeError(child.describe_exit())
+        if not is_done:
+            # The signal with which `reap` kills it would be taken for a lack of memory.
+            raise MergeError(child.describe_exit() if has_exited else "it stopped responding")
 
     async def _drive_job(
         self, child: ChildProcess, job: MergeJob, progress: Callable[[float], None]
     ) -> None:
-        """Give a process its job and its threads, and pass its progress on. Raises `EOFError` when
-        it ends."""
+        """Give a process its job and its threads, and pass its progress on. Raises `EOFError` if
+        it ends before it is done."""
         await child.stream.send_all(encode(job, 0))
         is_granted = False
         with trio.move_on_after(STALL_TIMEOUT_S) as scope:
@@ -151,6 +156,8 @@ class HelperProcesses:
                     case MergeProgress(done) if is_granted:
                         scope.deadline = trio.current_time() + STALL_TIMEOUT_S
                         progress(done)
+                    case MergeDone() if is_granted:
+                        return
                     case MergeFailed(reason):
                         raise MergeError(reason)
         raise MergeError(f"no progress for {STALL_TIMEOUT_S:g} s")

@@ -171,7 +171,16 @@ def test_changes_below_the_precision_of_the_weights_are_kept_on_average(tmp_path
         (PAIR | {"a.lora_A.weight": (4, 8), "a.lora_B.weight": (8, 4)}, {}, "model: a.weight"),
         (PAIR | {"model.norm.weight": (64,)}, {}, r"model.norm.weight, which has the shape \(128,"),
         (PAIR | {"norm.weight": (128,), "model.norm.weight": (128,)}, {}, "norm.weight twice"),
-        (PAIR | {"model.embed_tokens.weight": (752, 128)}, {}, "also projects with model.embed"),
+        (
+            PAIR | {"model.embed_tokens.weight": (752, 128)},
+            {},
+            "embed_tokens.weight, to which.*tied",
+        ),
+        (PAIR | {"lm_head.weight": (752, 128)}, {}, "^it trains lm_head.*tied.*merge_and_unload"),
+        (PAIR | {"model.embed_tokens.weight": (760, 128)}, {}, "from 752 to 760 tokens; merge it"),
+        (PAIR | {"score.weight": (2, 128)}, {}, "a head for classification"),
+        (PAIR, {"trainable_token_indices": [5]}, "trainable_token_indices; merge it"),
+        (PAIR | {"model.embed_tokens.weight": (760, 64)}, {}, "trained for acme/other"),
         ({}, {}, "it is empty"),
     ],
 )

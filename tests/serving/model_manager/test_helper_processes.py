@@ -31,6 +31,8 @@ frames.send(MergeProgress(frames.receive()[0].num_threads / 1000))
 taken = b"x" * {takes}
 while taken:
     time.sleep(1)
+{ending}
+time.sleep(600)  # A slow exit.
 """
 
 
@@ -45,8 +47,13 @@ def threads(tmp_path: Path, monkeypatch: pytest.MonkeyPatch):
     """Runs a process that reports its number of threads as its progress."""
     monkeypatch.setattr(helper_processes, "_count_cores", lambda: 8)
 
-    async def run(own: HelperProcesses, memory: int = 0, takes: int = 0) -> int:
-        code = WORKER.format(memory=memory, takes=takes)
+    async def run(
+        own: HelperProcesses,
+        memory: int = 0,
+        takes: int = 0,
+        ending: str = "frames.send(MergeDone())",
+    ) -> int:
+        code = WORKER.format(memory=memory, takes=takes, ending=ending)
         monkeypatch.setattr(helper_processes, "WORKER_COMMAND", (sys.executable, "-c", code))
         seen: list[float] = []
         await own.merge(MergeJob("", str(tmp_path / "copy"), ""), "copying", seen.append)
@@ -107,3 +114,10 @@ async def test_merge_raises_disk_full_before_writing_weights(
     with pytest.raises(DiskFull, match="no space left for the copy: it needs"):
         await HelperProcesses(view("a")).merge(job, "merging", print)
     assert not (tmp_path / "copy/model.safetensors").exists()
+
+
+async def test_slow_exit_is_not_taken_for_a_lack_of_memory(threads, monkeypatch):
+    monkeypatch.setattr(helper_processes, "REAP_TIMEOUT_S", 0.01)
+    assert await threads(HelperProcesses(view("a"))) > 0
+    with pytest.raises(MergeError, match="failed: it stopped responding"):
+        await threads(HelperProcesses(view("a")), ending="import os; os.close(int(sys.argv[1]))")
