@@ -13,19 +13,23 @@ MAX_WAIT_RATIO = 0.25
 """How long threads may wait for a core, per second of processor time, on a quiet machine."""
 WINDOW_S = 0.1
 """The processor time per thread between two adjustments."""
+MIN_CONTENDED_WINDOWS = 2
+"""Contention counts once it lasts for this many windows in a row. A single one is often pxd's own
+daemon, which still tokenizes the request's other texts."""
 MAX_BACKOFF = 256
 """The max number of windows without contention before more threads are tried again."""
 
 
 class ThreadCount:
     """Starts with one thread, doubles the count while there is no contention, and halves it when
-    there is."""
+    contention lasts."""
 
     def __init__(self, max_threads: int) -> None:
         self.num_threads = 1
         self._max_threads = max_threads
         self._backoff = 1  # how many quiet windows it takes to double the count
         self._num_quiet_windows = 0  # quiet windows in a row
+        self._num_contended_windows = 0  # likewise
         # The totals of processor time and of waiting for a core, at the last `adjust`.
         self.last_cpu_s = 0.0
         self._last_wait_s = 0.0
@@ -59,7 +63,8 @@ class ThreadCount:
         self._last_wait_s = waited
         self.last_cpu_s = seconds
         self._num_quiet_windows = 0 if is_contended else self._num_quiet_windows + 1
-        if is_contended and self.num_threads > 1:
+        self._num_contended_windows = self._num_contended_windows + 1 if is_contended else 0
+        if self._num_contended_windows >= MIN_CONTENDED_WINDOWS and self.num_threads > 1:
             # Each failed attempt with more threads delays the next one.
             self._backoff = min(2 * self._backoff, MAX_BACKOFF)
             self.num_threads //= 2

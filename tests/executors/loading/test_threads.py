@@ -26,9 +26,13 @@ def counts(max_threads: int, *windows: float) -> list[int]:
     ("windows", "wanted"),
     [
         ([CALM] * 4, [2, 4, 8, 8]),
-        ([BUSY, CALM, CALM, BUSY, BUSY, BUSY], [1, 2, 4, 2, 1, 1]),
+        ([BUSY, CALM, CALM, BUSY, BUSY, BUSY], [1, 2, 4, 4, 2, 1]),
+        ([*[CALM] * 3, BUSY, CALM, BUSY, CALM], [2, 4, 8, 8, 8, 8, 8]),
         # Each time that more were too many, it waits twice as long.
-        ([CALM, BUSY, CALM, CALM, BUSY, CALM, CALM, CALM, CALM], [2, 1, 1, 2, 1, 1, 1, 1, 2]),
+        (
+            [CALM, BUSY, BUSY, CALM, CALM, BUSY, BUSY, *[CALM] * 4],
+            [2, 2, 1, 1, 2, 2, 1, 1, 1, 1, 2],
+        ),
     ],
 )
 def test_thread_count_halves_under_contention_and_regrows_with_backoff(
@@ -42,9 +46,9 @@ def test_adaptive_threads_adjusts_once_per_window_not_per_step(
 ) -> None:
     count = ThreadCount(2)
     count.adjust(0, 0)
-    monkeypatch.setattr(threads, "read_run_queue_wait_s", lambda: BUSY)
-    for step, wanted in enumerate([2, 2, 2, 1], 1):
-        monkeypatch.setattr(time, "process_time", lambda step=step: step * threads.WINDOW_S / 2)
+    monkeypatch.setattr(threads, "read_run_queue_wait_s", lambda: BUSY * time.process_time())
+    for step, wanted in enumerate([2] * 7 + [1], 1):
+        monkeypatch.setattr(time, "process_time", lambda step=step: step * threads.WINDOW_S / 1.99)
         with threads.adaptive_threads(count, lambda _: None):
             pass
         assert count.num_threads == wanted
@@ -55,15 +59,16 @@ def test_a_health_check_on_a_busy_machine_does_not_slow_the_next_step(
 ) -> None:
     count, used = ThreadCount(8), list[int]()
     count.num_threads = 8
-    monkeypatch.setattr(threads, "read_run_queue_wait_s", lambda: 10 * BUSY)
-    monkeypatch.setattr(time, "process_time", lambda: 10.0)
+    clock = itertools.count(10)
+    monkeypatch.setattr(threads, "read_run_queue_wait_s", lambda: 10 * BUSY * next(clock))
+    monkeypatch.setattr(time, "process_time", lambda: next(clock))
     with count.fixed():
-        for _ in range(2):
+        for _ in range(3):
             with threads.adaptive_threads(count, used.append):
                 pass
     with threads.adaptive_threads(count, used.append):
         pass
-    assert used == [4, 4, 8]
+    assert used == [4, 4, 4, 8]
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells")
