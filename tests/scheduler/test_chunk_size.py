@@ -191,7 +191,7 @@ def test_cpu_prefill_stalls_another_users_decode_for_at_most_two_blocks() -> Non
 
 
 def list_chunks(num_tokens: int, stages: int, cost: PassCost) -> list[int]:
-    """Return the rows of a lone prompt, with chunks of a block at most."""
+    """Return the rows of a lone prompt, with no longer pause than the smallest worthwhile chunk."""
     config = scheduler_config(
         kv_tokens=4096, stages=stages, pass_cost=cost, samples_with_prefill=True
     )
@@ -208,6 +208,10 @@ def test_less_than_a_block_is_divided_only_among_stages_with_cheap_passes() -> N
     assert list_chunks(36, 2, PassCost()) == [20, 16]
     assert list_chunks(36, 1, PassCost()) == [36]
     assert list_chunks(36, 2, PassCost(overhead=200)) == [36]
+
+
+def test_a_prompt_of_little_more_than_the_optimal_chunk_stays_whole() -> None:
+    assert list_chunks(1100, 2, PassCost(overhead=700)) == [1100]
 
 
 @pytest.mark.parametrize(
