@@ -23,6 +23,7 @@ from pxd.text import strip_saved
 from pxd.wire import DECODE_ERRORS, Count
 
 KEY_BYTES = 32
+_NEW_KEY = "pxd then makes a new key"
 TICKET_PREFIX = "pxd1"
 CLUSTER_BYTES = 8
 
@@ -227,13 +228,15 @@ def _read_key(path: Path) -> bytes | None:
     except FileNotFoundError:
         return None
     if len(data) != KEY_BYTES:
-        raise _damaged_file_error(path, f"{len(data)} bytes instead of {KEY_BYTES}")
+        problem = f"{len(data)} bytes instead of {KEY_BYTES}"
+        raise IdentityError(explain_unreadable(path, data, problem, _NEW_KEY))
     if path.stat().st_mode & 0o077:
         path.chmod(0o600)
     return data
 
 
-def _read_or_make_key(path: Path) -> bytes:
+def read_or_make_key(path: Path) -> bytes:
+    """Return the random key at `path`, made at first use."""
     key = _read_key(path)
     if key is None:
         key = secrets.token_bytes(KEY_BYTES)
@@ -305,7 +308,7 @@ def _open_lock(path: Path) -> BinaryIO:
 
 def load_or_create_node_key(path: Path) -> bytes:
     """Return the 32-byte seed of this node's Ed25519 key, made at first use."""
-    return _read_or_make_key(path)
+    return read_or_make_key(path)
 
 
 def choose_keyring(path: Path, ticket: Ticket | None, *, alone: bool = False) -> Keyring:
@@ -326,7 +329,7 @@ def choose_keyring(path: Path, ticket: Ticket | None, *, alone: bool = False) ->
     if not is_same_cluster and not alone:
         raise IdentityError(
             f"this machine already belongs to another cluster (its key is {path}); "
-            "to move it to the ticket's cluster, stop pxd, delete that file and join again, "
+            "to move it to the ticket's cluster, stop pxd, rename that file and join again, "
             "or use another --data-dir"
         )
     if is_same_cluster and ticket.generation < stored.generation:
@@ -361,12 +364,22 @@ def read_keyring(path: Path) -> Keyring | None:
     try:
         return msgspec.json.decode(data, type=Keyring)
     except DECODE_ERRORS as error:
-        raise _damaged_file_error(path, str(error)) from error
+        raise IdentityError(explain_unreadable(path, data, error, _NEW_KEY)) from error
 
 
-def _damaged_file_error(path: Path, what: str) -> IdentityError:
-    return IdentityError(
-        f"{path} is damaged ({what}); restore it from a backup, or delete it to make a new one"
+def explain_unreadable(path: Path, data: bytes, error: object, without_it: str) -> str:
+    """Say what to do about a stored file that this version cannot decode.
+
+    Damage hardly leaves valid JSON. The file may be the only copy, so the advice never deletes it.
+    `without_it` says what happens once the file is out of the way.
+    """
+    try:
+        msgspec.json.decode(data)
+    except DECODE_ERRORS:
+        return f"{path} is damaged ({error}); restore it from a backup, or rename it: {without_it}"
+    return (
+        f"{path} seems to be from a newer pxd ({error}), and was left as it is; run `pxd update`. "
+        "If you have edited the file, undo that"
     )
 
 
@@ -376,11 +389,13 @@ def read_state(path: Path) -> NodeState:
     Raises `IdentityError` for a damaged file, because silently resetting counters would be worse.
     """
     try:
-        return msgspec.json.decode(path.read_bytes(), type=NodeState)
+        data = path.read_bytes()
+        return msgspec.json.decode(data, type=NodeState)
     except FileNotFoundError:
         return NodeState()
     except DECODE_ERRORS as error:
-        raise IdentityError(f"{path} is damaged ({error}); delete it to start over") from error
+        without_it = "this machine then forgets whether it is drained, and whose code you trust"
+        raise IdentityError(explain_unreadable(path, data, error, without_it)) from error
 
 
 def write_state(path: Path, state: NodeState) -> None:

@@ -379,6 +379,7 @@ class DataFiles:
         self.state_origin = root / "state-origin.json"
         self.dropped_state = root / "dropped-state"
         self.launch_key = root / "launch.key"
+        self.cache_key = root / "cache.key"
         self.browser_sessions = root / "browser-sessions.json"
         self.sharing = root / "sharing.json"
         self.state = root / "state.json"
@@ -399,6 +400,9 @@ class DataFiles:
         self.store = Path(models_dir or root, "pxd-models")
         self.store_location = root / "models-location"
         self.own_revisions = root / "own-revisions"
+        self.old_cache = root / "cache"
+        self.old_kv_tier = root / "kv-tier"
+        self.old_models = root / "old-models.json"
         self.checks = root / "checks"
         self.descriptions = root / "descriptions"
         self.scratch = root / "scratch"

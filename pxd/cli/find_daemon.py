@@ -206,7 +206,9 @@ def read_daemon_file(data_dir: Path) -> DaemonAddress:
             "pxd, or choose another one with --data-dir"
         ) from error
     except DECODE_ERRORS as error:
-        raise NoDaemon(f"{path} is corrupt; restart pxd with `{start}`") from error
+        raise NoDaemon(
+            f"this version of pxd cannot read {path}; restart pxd with `{start}`"
+        ) from error
     # A laptop's name may change with the network, while its daemon keeps running.
     if (foreign := explain_foreign_lock(files.lock)) and not _has_open(daemon.pid, files.lock):
         raise RunsElsewhere(foreign)

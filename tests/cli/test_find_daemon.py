@@ -68,7 +68,7 @@ def test_dead_pid_in_daemon_file_reports_an_unexpected_exit(default_instance: Pa
 @pytest.mark.parametrize("content", ["", "{}", '{"pid": "x", "http": 5, "started": 0}', "\x00"])
 def test_corrupt_daemon_file_raises_no_daemon(default_instance: Path, content: str) -> None:
     (default_instance / "daemon.json").write_text(content)
-    with pytest.raises(NoDaemon, match="json is corrupt"):
+    with pytest.raises(NoDaemon, match=r"cannot read .*json; restart"):
         find_daemon(None, None)
 
 

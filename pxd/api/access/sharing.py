@@ -22,7 +22,7 @@ from pxd.api.access.proxies import is_forwarded
 from pxd.api.errors import SERVER_ERROR, ApiError
 from pxd.api.http.server import NetworkListener
 from pxd.api_types.operations import SharingStatus, explain_rejected_change
-from pxd.identity import write_private
+from pxd.identity import explain_unreadable, write_private
 from pxd.p2p.address.own_addresses import local_addresses, reachable_hosts
 from pxd.settings import DEFAULT_HTTP, Settings, StartupError, is_loopback, parse_endpoint
 from pxd.wire import DECODE_ERRORS
@@ -59,10 +59,13 @@ class Sharing:
         self._state = _SharingState()
         try:
             with suppress(FileNotFoundError):
-                self._state = msgspec.json.decode(self._path.read_bytes(), type=_SharingState)
-        except (OSError, *DECODE_ERRORS) as error:
+                data = self._path.read_bytes()
+                self._state = msgspec.json.decode(data, type=_SharingState)
+        except OSError as error:
+            raise StartupError(f"cannot read {self._path}: {error.strerror or error}") from error
+        except DECODE_ERRORS as error:
             raise StartupError(
-                f"cannot read {self._path} ({error}); delete it, and run `pxd share` again"
+                explain_unreadable(self._path, data, error, "then run `pxd share` again")
             ) from error
 
     def needs_key(self, request: Request) -> bool:

@@ -49,11 +49,10 @@ def write_model_settings(path: Path, table: SettingsTable) -> None:
 def _read_json(path: Path, schema: Any, *, default: object, contents: str) -> Any:
     """Decode a JSON file if it exists. `contents` describes it in the error message."""
     try:
-        return msgspec.json.decode(path.read_bytes(), type=schema)
+        data = path.read_bytes()
+        return msgspec.json.decode(data, type=schema)
     except FileNotFoundError:
         return default
     except DECODE_ERRORS as error:
-        raise IdentityError(
-            f"{path} is damaged ({error}); delete it, and this machine will learn from the other "
-            f"machines {contents}"
-        ) from error
+        without_it = f"other machines, if there are any, then tell this one {contents}"
+        raise IdentityError(identity.explain_unreadable(path, data, error, without_it)) from error

@@ -82,7 +82,7 @@ def test_sharing_survives_restart_and_requires_keys_despite_open(
     with live_server(FakeDaemon(data_dir=tmp_path, open=True)) as server:
         assert http.get(f"http://127.0.0.2:{server.port}/v1/models").status_code == 401
     (tmp_path / "sharing.json").write_text("{")
-    with pytest.raises(StartupError, match="delete it"):
+    with pytest.raises(StartupError, match=r"damaged.*rename it"):
         Sharing(Settings(data_dir=tmp_path, name="anna"))
 
 

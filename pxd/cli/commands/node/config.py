@@ -9,10 +9,12 @@ import typer
 from rich.console import Console
 
 from pxd.cli.commands.node.config_file import (
+    RETIRED_OPTIONS,
     find_config_option,
     list_config_options,
     read_config,
     save_option,
+    write_option,
 )
 from pxd.cli.commands.node.start_options import HIDDEN_OPTIONS, ConfigOption
 from pxd.cli.find_daemon import local_data_dir
@@ -46,6 +48,11 @@ def config(
     saved = read_config(root)
     if name is not None:
         name = name.removeprefix("--")
+        if unset and name in RETIRED_OPTIONS:
+            write_option(root, name, None)
+            if as_json:
+                print_json({})
+            return
         find_config_option(name)  # Raises for an unknown name.
         if unset and value is not None:
             raise UsageError("use either a value or --unset")

@@ -25,8 +25,23 @@ from pxd.settings import (
     expand_home,
 )
 from pxd.text import decode_utf8
+from pxd.views.messages import with_lines
 
 _PATH_OPTIONS = ("models-dir", "tls-cert", "tls-key")
+
+RETIRED_OPTIONS = frozenset(
+    (
+        "admission",
+        "kv-tier",
+        "log-format",
+        "prefer",
+        "request-timeout",
+        "trusted-link",
+        "vision",
+        "wire-dtype",
+    )
+)
+"""Earlier versions may have saved these, so they are ignored. Add each option that is removed."""
 
 
 def list_config_options() -> dict[str, ConfigOption]:
@@ -44,6 +59,8 @@ def list_config_options() -> dict[str, ConfigOption]:
 def find_config_option(name: str) -> ConfigOption:
     """Look up an option that `pxd config` can save. Raises `UsageError` for an unknown name."""
     known = list_config_options()
+    if name in RETIRED_OPTIONS:
+        raise UsageError(f"pxd no longer has the option {name}")
     if name == "model":
         raise UsageError("the model is not a saved option; use `pxd pin MODEL`")
     if name not in known:
@@ -83,11 +100,21 @@ def read_config(data_dir: Path) -> dict[str, Any]:
     Every command that starts a node or changes its options begins here.
     """
     check_format(data_dir)
-    saved = read_saved_values(data_dir)
+    saved = _drop_retired(read_saved_values(data_dir))
     try:
         return dict(parse_config_value(name, value) for name, value in saved.items())
     except UsageError as error:
-        raise UsageError(f"{DataFiles(data_dir).config}: {error}") from error
+        remedy = "If a newer pxd has saved it, run `pxd update`"
+        raise UsageError(with_lines(f"{DataFiles(data_dir).config}: {error}", remedy)) from error
+
+
+def _drop_retired(saved: dict[str, object]) -> dict[str, object]:
+    current = {name: value for name, value in saved.items() if name not in RETIRED_OPTIONS}
+    if current.get("speculate") == "auto":  # It has become the default.
+        del current["speculate"]
+    if "kv-tier" in saved:
+        current.setdefault("kv-offload", saved["kv-tier"])
+    return current
 
 
 def read_saved_values(data_dir: Path) -> dict[str, object]:

@@ -1,8 +1,9 @@
 """Keeps an older pxd away from a data directory that it would misread.
 
-A new field with a default is no new format: older versions ignore it. Raise `DATA_FORMAT` only
-for a change that they cannot read, and make that change only after `mark_format`. Until then, a
-failed update goes back to the version before.
+A new field with a default is no new format: older versions ignore it. Nor is a new option, model
+setting or value: they refuse the file that has one, and name a newer pxd as the cause. Raise
+`DATA_FORMAT` only for a change that they would misread, and make that change only after
+`mark_format`. Until then, a failed update goes back to the version before.
 """
 
 import logging

@@ -11,6 +11,26 @@ from tests.cli.commands.node.fake_node import FakeNode
 from tests.cli.tools import pxd
 
 
+def test_options_that_only_earlier_versions_had_do_not_block_the_others(
+    default_instance: Path,
+) -> None:
+    path = default_instance / "config.toml"
+    path.write_text(
+        'name = "ben"\ntrusted-link = "en5"\nwire-dtype = "fp8"\n'
+        'speculate = "auto"\nkv-tier = 2.0\n'
+    )
+    assert read_config(default_instance) == {"name": "ben", "kv_offload": 2.0}
+    assert "no longer has" in pxd("config", "trusted-link", "en6").stderr
+    assert pxd("config", "trusted-link", "--unset").exit_code == 0
+    assert "trusted-link" not in path.read_text()
+
+
+def test_unknown_saved_option_names_a_newer_pxd_as_a_cause(default_instance: Path) -> None:
+    (default_instance / "config.toml").write_text("teleport = true\n")
+    with pytest.raises(UsageError, match=r"(?s)teleport.*newer pxd"):
+        read_config(default_instance)
+
+
 def test_the_command_line_beats_the_file_and_the_file_the_defaults(
     node: FakeNode,
     default_instance: Path,
