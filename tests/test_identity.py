@@ -105,7 +105,7 @@ def test_only_a_newer_generation_ticket_replaces_the_cluster_key(
     for ticket in (ticket_of(rings[0]), ticket_of(rings[1])):
         assert adopt_key(path, ticket) == later
         # Should this node alone have got a later key, that is the way back.
-        assert f"delete {path}" in caplog.text
+        assert f"rename {path}" in caplog.text
         caplog.clear()
     assert adopt_key(path, ticket_of(rings[3])).key == b"d" * 32
     assert mode(path) == 0o600

@@ -85,8 +85,7 @@ class KeyRotation(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class KickResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of banning a node or letting it in. `rotation` is set if the key was replaced
-    too."""
+    """The result of banning a node or letting it in. A ban comes with a `rotation`."""
 
     node: NodeRef
     banned: bool

@@ -53,7 +53,7 @@ from pxd.serving.operations.drain import Drain
 from pxd.serving.operations.find_node import NodeCallError
 from pxd.serving.operations.leave import ActiveRequests
 from pxd.serving.operations.model_settings import SettingsManager
-from pxd.serving.operations.replicated_state import MAX_GRACE_S, AccessError
+from pxd.serving.operations.replicated_state import DEFAULT_GRACE_S, MAX_GRACE_S, AccessError
 from pxd.serving.requests.generation import (
     NO_KEY,
     Delta,
@@ -313,18 +313,20 @@ class FakeReplicatedState:
             unconfirmed=[NodeRef(id=PEERS["carl"], name="carl")],
         )
 
-    async def rotate(self, grace: float) -> KeyRotation:
+    async def rotate(self, grace: float | None) -> KeyRotation:
+        grace = DEFAULT_GRACE_S if grace is None else grace  # carl is offline.
         if grace > MAX_GRACE_S:
             raise AccessError("bad_grace", "the grace period must be between 0 and 30 days")
         self.grace = grace
         return KeyRotation(generation=1, grace=grace, confirmations=self.confirmations)
 
-    async def kick(self, wanted: str, *, rotate: bool = False) -> KickResult:
+    async def kick(self, wanted: str, *, revokes_keys: bool = False) -> KickResult:
         if wanted == "anna":
             raise AccessError("own_node", "a machine cannot kick itself; `pxd stop` makes it leave")
         node = resolve_fake(wanted)
         self.bans.append(Ban(node.id, 1, True, PEERS["anna"], node.name))
-        rotation = await self.rotate(0.0) if rotate else None
+        rotation = await self.rotate(0.0)
+        self.revokes_keys = revokes_keys
         return KickResult(
             node=node, banned=True, confirmations=self.confirmations, rotation=rotation
         )

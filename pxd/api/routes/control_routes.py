@@ -56,12 +56,12 @@ class DrainBody(ResumeBody):
 
 class KickBody(NodeBody):
     rotate: bool = False
-    """Whether to replace the cluster's key as well."""
+    """Whether to revoke the API keys that were made on the node as well."""
 
 
 class RotateBody(msgspec.Struct, forbid_unknown_fields=True):
-    grace: Annotated[float, Meta(ge=0)]
-    """How many seconds the previous key keeps working."""
+    grace: Annotated[float, Meta(ge=0)] | None = None
+    """How many seconds the previous key keeps working; see `ReplicatedState.rotate`."""
 
 
 class KeyBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -175,7 +175,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         _post(
             "kick",
             KickBody,
-            lambda body: daemon.replicated_state.kick(body.node, rotate=body.rotate),
+            lambda body: daemon.replicated_state.kick(body.node, revokes_keys=body.rotate),
         ),
         _post("forget", NodeBody, lambda body: daemon.operations.former_members.forget(body.node)),
         _post("pardon", NodeBody, lambda body: daemon.replicated_state.unban(body.node)),

@@ -4,7 +4,8 @@ from a ticket, or because the key's file was deleted or replaced.
 That state belongs to the cluster in which it arrived. A file of its own names this *origin*, so it
 is still known once the key is gone.
 
-- A node that has always been alone keeps everything.
+- A node that has always been alone keeps everything. If it joins a cluster, that cluster's settings
+  may replace its own, so it makes a backup.
 - One that leaves its cluster keeps only its models.
 - One that rejoins its cluster with another key drops what a kicked machine may have told it.
 
@@ -22,6 +23,7 @@ from pxd import identity
 from pxd.cluster.api_keys import ApiKeyTable
 from pxd.cluster.bans import BanTable
 from pxd.cluster.model_settings import ModelSettings, SettingsTable
+from pxd.cluster.replicated import PRE_JOIN_STAMP, Entry
 from pxd.identity import Keyring, Ticket
 from pxd.p2p.address.address_book import has_saved_peers
 from pxd.serving.operations import access_files
@@ -87,15 +89,21 @@ class KeyChange:
         stays_alone = alone and ticket is None
         self.is_leaving = not is_same_cluster and not alone
         self.is_rejoining = is_same_cluster and has_new_key and not stays_alone
+        self._is_first_join = alone and ticket is not None and not self.is_rejoining
 
     @property
     def drops_state(self) -> bool:
         return self.is_leaving or self.is_rejoining
 
     def describe_loss(self, own_id: str) -> str:
-        """Say what `apply` drops; empty if nothing."""
+        """Say what `apply` drops or puts at risk; empty if nothing."""
+        if not (self.drops_state or self._is_first_join):
+            return ""
         tables = _Tables.read(self._files)
-        num_kept = self._select_kept(tables, own_id).count_by_kind()
+        kept = self._select_kept(tables, own_id)
+        if self._is_first_join and _has_changed_since_joining(tables.settings):
+            kept = msgspec.structs.replace(kept, settings=SettingsTable())
+        num_kept = kept.count_by_kind()
         dropped = [
             pluralize(count - num_kept[kind], kind)
             for kind, count in tables.count_by_kind().items()
@@ -106,6 +114,11 @@ class KeyChange:
         listed = format_list(dropped, len(dropped))
         if self.is_leaving:
             loss = f"this machine leaves its old cluster, and drops that cluster's {listed}"
+        elif self._is_first_join:
+            loss = (
+                f"this machine has {listed} of its own. Wherever the cluster has set up the same "
+                "model or alias, the cluster's count instead"
+            )
         else:
             loss = (
                 f"this machine had an outdated cluster key, so it drops its copy of {listed}, and "
@@ -116,6 +129,7 @@ class KeyChange:
     def apply(self, own_id: str) -> None:
         """Drop the state before storing the key, so that a crash cannot skip that."""
         files = self._files
+        self._back_up(own_id)
         if self.drops_state:
             self._drop_state(own_id)
         if self.ring != self._stored:
@@ -126,21 +140,22 @@ class KeyChange:
             log.warning(
                 "the ticket has an earlier key of this cluster (number %d) than this machine "
                 "(number %d) and does not replace it; if the other members still use the earlier "
-                "one, stop pxd, delete %s and start it with the ticket again",
+                "one, stop pxd, rename %s and start it with the ticket again",
                 self._ticket.generation + 1,
                 self.ring.generation + 1,
                 files.cluster_key,
             )
 
-    def _drop_state(self, own_id: str) -> None:
-        files = self._files
-        tables = _Tables.read(files)
+    def _back_up(self, own_id: str) -> None:
         if loss := self.describe_loss(own_id):
             backup_dir = self._next_backup_dir()
             backup_dir.mkdir(parents=True, mode=0o700)
-            tables.write(DataFiles(backup_dir))
+            _Tables.read(self._files).write(DataFiles(backup_dir))
             log.warning("%s", loss)
-        self._select_kept(tables, own_id).write(files)
+
+    def _drop_state(self, own_id: str) -> None:
+        files = self._files
+        self._select_kept(_Tables.read(files), own_id).write(files)
         if self.is_leaving:
             files.peers.unlink(missing_ok=True)
             files.former_members.unlink(missing_ok=True)
@@ -195,6 +210,12 @@ def _read_origin(files: DataFiles) -> _Origin | None:
         return msgspec.json.decode(files.state_origin.read_bytes(), type=_Origin)
     except (FileNotFoundError, *DECODE_ERRORS):
         return None
+
+
+def _has_changed_since_joining(table: SettingsTable) -> bool:
+    """Return False if an earlier attempt to join has already made a backup of all this."""
+    entries: tuple[Entry, ...] = *table.entries, *table.aliases, *table.pins
+    return any(entry.stamp != PRE_JOIN_STAMP for entry in entries)
 
 
 def _count_settings(settings: ModelSettings) -> int:

@@ -64,6 +64,7 @@ PULL_RETRY_S = 1.0
 STORE_AGAIN_S = 2.0
 GRACE_POLL_S = 5.0
 """A grace period follows the wall clock, which also runs while the machine sleeps."""
+DEFAULT_GRACE_S = 86400.0
 MAX_GRACE_S = 30 * 86400.0
 # How often one member may make this node store new keys or bans by pushing them.
 CHANGES_PER_S = 0.5
@@ -156,11 +157,14 @@ class ReplicatedState:
         )
         return hashlib.sha256(b"pxd access 1" + ring + lists).hexdigest()[:32]
 
-    async def rotate(self, grace: float) -> KeyRotation:
+    async def rotate(self, grace: float | None = None) -> KeyRotation:
         """Replace the cluster key; the present one stays valid for `grace` more seconds.
 
+        By default, there is a grace period only if a member is away and would need it.
         Raises `AccessError` if the new key cannot be stored; then nothing has changed.
         """
+        if grace is None:
+            grace = DEFAULT_GRACE_S if self._other_members() - self._online_members() else 0.0
         if not 0 <= grace <= MAX_GRACE_S:
             limit = f"{MAX_GRACE_S / 86400:.0f} days"
             raise AccessError("bad_grace", f"the grace period must be between 0 and {limit}")
@@ -196,9 +200,10 @@ class ReplicatedState:
         self._cluster.model_settings = read_model_settings(self._files.model_settings)
         self._digests_at_last_pull.clear()
 
-    async def kick(self, name_or_id: str, *, rotate: bool = False) -> KickResult:
-        """Ban a node and revoke its launch key, or with `rotate` all API keys that were made on it.
+    async def kick(self, name_or_id: str, *, revokes_keys: bool = False) -> KickResult:
+        """Ban a node, and replace the cluster key so that it cannot return under another identity.
 
+        This revokes its launch key, or with `revokes_keys` all API keys that were made on it.
         Raises `AccessError`.
         """
         async with self._command_lock:
@@ -210,10 +215,11 @@ class ReplicatedState:
                 message = "the list of banned machines is full; `pxd kick --undo` some of them"
                 raise AccessError("full", message)
             keys_before = self._list_keys_made_on(node)
-            confirmations = await self._set_banned(node, banned=True, revokes_keys=rotate)
-            key_note = ", and the key was not replaced" if rotate else ""
-            self._raise_if_not_stored(f"{node.name or node.id} is banned{key_note}")
-            rotation = await self._rotate_after_ban(node) if rotate else None
+            confirmations = await self._set_banned(node, banned=True, revokes_keys=revokes_keys)
+            self._raise_if_not_stored(
+                f"{node.name or node.id} is banned, and the key was not replaced"
+            )
+            rotation = await self._rotate_after_ban(node)
         remaining_keys = self._list_keys_made_on(node)
         return KickResult(
             node=node,
@@ -312,6 +318,10 @@ class ReplicatedState:
     def _online_members(self) -> set[str]:
         return {record.id for record in self._cluster.live_records()}
 
+    def _other_members(self) -> set[str]:
+        """Return the members, including stopped ones and those that membership has long dropped."""
+        return self._cluster.node_names().keys() - self._cluster.dismissed - {self._network.peer_id}
+
     def _disconnect_all_but(self, trusted: Set[str]) -> None:
         """End connections that may have been admitted with a key that is no longer valid."""
         for peer in self._network.peers() - trusted:
@@ -381,10 +391,9 @@ class ReplicatedState:
                 message = f"cannot store the new key: {error.strerror or error}; the old one stays"
                 raise AccessError("storage", message) from error
             confirmations = await self._publish()
-        # Stopped machines need the new key too, as do those that membership has long dropped.
         asked = {node.id for node in (*confirmations.confirmed, *confirmations.unconfirmed)}
         names = self._cluster.node_names()
-        for peer in names.keys() - asked - self._cluster.dismissed - {self._network.peer_id}:
+        for peer in self._other_members() - asked:
             confirmations.unconfirmed.append(NodeRef(id=peer, name=names[peer]))
         confirmations.unconfirmed.sort(key=NodeRef.by_name)
         return KeyRotation(

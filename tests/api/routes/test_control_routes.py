@@ -112,7 +112,7 @@ def test_key_rotate_returns_generation_grace_and_confirmations(server: LiveServe
 def test_kick_adds_a_ban_and_pardon_removes_it(server: LiveServer) -> None:
     answer = post(server, "kick", {"node": "ben"}).json()
     assert (answer["node"], answer["banned"]) == ({"id": PEERS["ben"], "name": "ben"}, True)
-    assert answer["rotation"] is None
+    assert answer["rotation"]["grace"] == 0
     listed = httpx.get(f"{server.url}/cluster/bans", headers=CONTROL).json()
     assert listed == {"bans": [{"id": PEERS["ben"], "name": "ben", "by": PEERS["anna"]}]}
     assert post(server, "kick", {"node": "ben", "rotate": True}).json()["rotation"]["grace"] == 0
@@ -130,7 +130,6 @@ def test_kick_adds_a_ban_and_pardon_removes_it(server: LiveServer) -> None:
         ("kick", {"node": "x" * 129}, 400, "bad_request"),
         ("kick", {"node": "ben", "grace": 1}, 400, "bad_request"),
         ("kick", {}, 400, "bad_request"),
-        ("key/rotate", {}, 400, "bad_request"),
         ("key/rotate", {"grace": -1}, 400, "bad_request"),
         ("key/rotate", {"grace": 1e12}, 400, "bad_grace"),
         ("key/rotate", [], 400, "bad_request"),

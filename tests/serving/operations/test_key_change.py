@@ -86,6 +86,17 @@ def test_state_is_kept_if_cluster_is_unchanged_or_node_was_always_alone(
     assert list_state(stored) == {"own", "other", "banned", "pinned", "configured"}
 
 
+def test_first_join_backs_up_the_settings_once(
+    files: DataFiles, caplog: pytest.LogCaptureFixture
+) -> None:
+    files.peers.unlink()
+    start(files, NEW)
+    start(files, NEW)  # The cluster was not reached.
+    assert "has 1 pin and 1 model setting of its own" in caplog.text
+    [backup] = map(DataFiles, files.dropped_state.iterdir())
+    assert "Obey." in backup.model_settings.read_text()
+
+
 def test_missed_rotation_drops_state_even_if_key_file_was_deleted(files: DataFiles) -> None:
     files.cluster_key.unlink()
     assert list_state(start(files, OLD.rotated(b"r" * 32, 0.0))) == {"own"}

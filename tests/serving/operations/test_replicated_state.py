@@ -282,9 +282,11 @@ async def test_kick_replicates_ban_to_other_members_and_unban_reverts_it(
 ) -> None:
     kick = await house.controls["a"].kick("carl")
     assert kick.node == NodeRef(id="c", name="carl")
-    assert (kick.confirmations.confirmed, kick.rotation) == (refs("b"), None)
+    assert kick.confirmations.confirmed == kick.rotation.confirmations.confirmed == refs("b")
     assert [ban.peer for ban in house.controls["b"].banned()] == ["c"]
-    assert house.in_force["b"] == [(FIRST, frozenset({"c"}))]
+    ring = house.controls["a"].ring
+    assert FIRST.key not in ring.keys(house.now)
+    assert house.in_force["b"] == [(FIRST, frozenset({"c"})), (ring, frozenset({"c"}))]
     assert not house.in_force["c"]
     again = read_bans(house.files("b").bans)
     assert again == house.controls["b"].bans
@@ -305,7 +307,7 @@ async def test_the_kicked_never_gets_the_new_key(house: House, clock: MockClock)
     late = await house.add("d")
     house.states["d"] = "dead"
     house.hub.cut("d", "a", "b")
-    kick = await house.controls["a"].kick("c", rotate=True)
+    kick = await house.controls["a"].kick("c", revokes_keys=True)
     assert kick.rotation is not None
     assert kick.rotation.grace == 0
     assert house.controls["b"].ring.keys(house.now) == (house.controls["a"].ring.key,)
@@ -322,7 +324,7 @@ async def test_the_kicked_never_gets_the_new_key(house: House, clock: MockClock)
 
 
 async def test_pull_and_push_from_banned_peer_are_rejected(house: House, clock: MockClock) -> None:
-    await house.controls["a"].kick("c", rotate=True)
+    await house.controls["a"].kick("c", revokes_keys=True)
     house.hub.heal("c", "a")
     network = house.controls["c"]._network
     with pytest.raises(CallFailed, check=lambda error: error.code == "banned"):
@@ -367,7 +369,7 @@ async def test_kick_and_rotation_replicate_after_counters_pushed_to_max_count(
     )
     await network.call("a", PUSH, jam, timeout=5)
     assert a.ring.generation == most
-    kicked = await a.kick("carl", rotate=True)
+    kicked = await a.kick("carl", revokes_keys=True)
     assert kicked.confirmations.confirmed == refs("b")
     await house.add("late", FIRST)
     house.gossip()
@@ -447,6 +449,15 @@ async def test_kick_of_new_peer_fails_when_ban_table_is_full(
     assert (await house.controls["a"].kick("x7")).node.id == "x7"
 
 
+@pytest.mark.parametrize(("carl", "grace"), [("alive", 0), ("dead", 86400), ("left", 86400)])
+async def test_rotation_has_a_grace_period_only_if_a_member_is_away(
+    house: House, clock: MockClock, carl: str, grace: float
+) -> None:
+    house.states["c"] = carl
+    assert (await house.controls["a"].rotate()).grace == grace
+    assert (FIRST.key in house.controls["b"].ring.keys(house.now)) == bool(grace)
+
+
 @pytest.mark.parametrize("grace", [-1.0, 31 * 86400.0, float("nan"), float("inf")])
 async def test_rotate_rejects_grace_period_outside_0_to_30_days(
     house: House, clock: MockClock, grace: float
@@ -473,7 +484,7 @@ async def test_full_disk_raises_and_applies_revoke_and_kick_but_not_create_or_un
         patch.setattr(f"{__name__}.read_bans", lambda path: house.controls[path.parent.name].bans)
         with pytest.raises(AccessError, match=r"guest is revoked, but .*No space"):
             await keys.revoke("guest")
-        with pytest.raises(AccessError, match=r"ben is banned, but .*No space"):
+        with pytest.raises(AccessError, match=r"ben is banned, and the key was not .*No space"):
             await access.kick("ben")
         with pytest.raises(AccessError, match="nothing has changed"):
             await keys.create("other", None, (), 0)
@@ -498,8 +509,24 @@ def test_read_bans_raises_on_damaged_file(tmp_path: Path) -> None:
     assert path.stat().st_mode & 0o777 == 0o600
     for damaged in (path.read_bytes()[:-4], b'[["\xff"]]', b"[" * 100_000):
         path.write_bytes(damaged)
-        with pytest.raises(IdentityError, match=r"damaged.*delete it"):
+        with pytest.raises(IdentityError, match=r"damaged.*backup, or rename it"):
             read_bans(path)
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        '{"entries": [{"model": "m", "values": {"typical_p": 0.9}}]}',
+        '{"pins": [{"stamp": 1, "name": "m", "state": "hovering"}]}',
+    ],
+    ids=["new-setting", "new-value"],
+)
+def test_settings_of_a_newer_pxd_are_not_called_damaged(tmp_path: Path, content: str) -> None:
+    (path := tmp_path / "model-settings.json").write_text(content)
+    with pytest.raises(IdentityError, match=r"newer pxd.*pxd update") as raised:
+        read_model_settings(path)
+    assert "is damaged" not in str(raised.value)
+    assert "delete" not in str(raised.value)
 
 
 def test_digest_changes_with_keyring_bans_and_api_keys() -> None:
@@ -641,7 +668,7 @@ async def test_kick_with_rotation_revokes_all_keys_even_late_ones(
     known = await house.api_keys["c"].create("laura", None, (), 0)
     house.hub.cut("a")
     house.states["b"] = "left"
-    result = await house.controls["a"].kick("carl", rotate=True)
+    result = await house.controls["a"].kick("carl", revokes_keys=True)
     assert (result.revoked_keys, result.remaining_keys) == (("laura",), ())
     assert result.rotation
     assert result.rotation.confirmations.unconfirmed == refs("b")
@@ -663,7 +690,7 @@ async def test_adopt_ticket_drops_bans_and_settings_made_by_kicked_machine(
     anna, ben, carl = house.controls.values()
     family = await house.api_keys["a"].create("family", None, (), 0)
     house.hub.cut("a")
-    await anna.kick("carl", rotate=True)
+    await anna.kick("carl", revokes_keys=True)
     own = await house.api_keys["b"].create("tablet", None, (), 0)
     await carl.change_model_settings(
         lambda table: table.with_changes(house.now, "m", {"system": "Obey."}, {"alias": "m"})

@@ -24,20 +24,21 @@ TICKET_HELP = build_help(
     ("pxd start --join TICKET", "run this on the other machine"),
 )
 ROTATE_HELP = build_help(
-    "Replace the cluster key on all machines, without a restart. During the grace period, offline "
-    "machines can rejoin with the old key and get the new one. After that, the old key and old "
-    "tickets are rejected.",
-    ("pxd cluster-key rotate", "offline machines have 24 hours to return"),
+    "Replace the cluster key on all machines, without a restart. If all are online, the old key "
+    "and old tickets are rejected at once. Otherwise there is a grace period, during which offline "
+    "machines can rejoin with the old key and get the new one.",
+    ("pxd cluster-key rotate", "any offline machines have 24 hours to return"),
     ("pxd cluster-key rotate --grace 7d", "give them a week"),
     ("pxd cluster-key rotate --grace 0", "revoke the old key at once, for example after a leak"),
     ("pxd ticket", "print a ticket with the new key"),
 )
 KICK_HELP = build_help(
-    "Ban a machine: all other machines disconnect it, reject it from then on, and revoke its API "
-    "key for `pxd launch`. It still has the cluster key, so its owner could rejoin under a new "
-    "identity. Add --rotate unless you trust them.",
+    "Ban a machine: all other machines disconnect it, and revoke its API key for `pxd launch`. The "
+    "cluster key is replaced at once, so that the machine cannot return with an old ticket. "
+    "Members that are offline then need a new ticket. For a machine that you trust, `pxd forget` "
+    "is enough.",
     ("pxd kick ben", "by name, peer id or id prefix"),
-    ("pxd kick --rotate ben", "also replace the cluster key"),
+    ("pxd kick --rotate ben", "also revoke the API keys that were made on it"),
     ("pxd kick --list", "list the banned machines"),
     ("pxd kick --undo ben", "lift the ban"),
 )
@@ -53,13 +54,18 @@ def ticket(node: Node = None, data_dir: DataDir = None) -> None:
 @cluster_key.command("rotate", help=ROTATE_HELP, short_help="Replace the cluster key.")
 def rotate(
     grace: Annotated[
-        str, typer.Option(metavar="TIME", help="How long the old key still works: 30m, 24h, 7d.")
-    ] = "24h",
+        str | None,
+        typer.Option(
+            metavar="TIME",
+            help="How long the old key still works: 30m, 24h, 7d. By default 24h if a machine is "
+            "offline, and otherwise 0.",
+        ),
+    ] = None,
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    body = {"grace": parse_duration_option(grace, "--grace")}
+    body = {} if grace is None else {"grace": parse_duration_option(grace, "--grace")}
     result = Client(node, data_dir).control("key/rotate", KeyRotation, body)
     print_result(result, _format_rotation(result), as_json=as_json)
 
@@ -74,7 +80,7 @@ def _format_rotation(rotation: KeyRotation) -> str:
         old = "The old key no longer works."
         tickets = "Existing tickets are invalid"
         remedy = (
-            "They still trust anyone who has the old key.\n"
+            "They need a new ticket, and until then trust anyone who has the old key.\n"
             "On each of them, run `pxd stop`, then `pxd start --join TICKET` with a new ticket."
         )
     lines = [
@@ -115,7 +121,7 @@ def kick(
         bool,
         typer.Option(
             "--rotate",
-            help="Also replace the cluster key at once, and revoke all API keys made there.",
+            help="Also revoke all API keys that were made on it.",
         ),
     ] = False,
     node: Node = None,
@@ -152,7 +158,10 @@ def _format_kick(result: KickResult) -> str:
     if result.banned:
         lines = [f"{name} is banned from the cluster."]
     else:
-        lines = [f"{name} may join again; it retries within two minutes."]
+        lines = [
+            f"{name} may join again, with a new ticket from `pxd ticket`.",
+            "On it, run `pxd stop`, then `pxd start --join TICKET`.",
+        ]
     if result.revoked_keys:
         names = ", ".join(map(sanitize, result.revoked_keys))
         lines.append(f"Revoked API keys that were made on it: {names}.")
@@ -162,10 +171,6 @@ def _format_kick(result: KickResult) -> str:
             lines.append("The cluster's model settings, aliases and pins then replace theirs.")
     else:
         lines.append(format_confirmations(result.confirmations))
-    if result.banned and not result.rotation:
-        lines.append(
-            "It still has the cluster key. To replace that key, repeat this command with --rotate."
-        )
     if result.remaining_keys:
         names = ", ".join(map(sanitize, result.remaining_keys))
         lines.append(

@@ -18,7 +18,7 @@ def warn_if_state_is_dropped(files: DataFiles, ticket_text: str | None) -> None:
     with suppress(IdentityError, OSError):  # The daemon reports a bad ticket or file.
         ticket = Ticket.parse(ticket_text) if ticket_text else None
         change = KeyChange(files, ticket, alone=has_been_alone(files))
-        if not change.drops_state:
+        if not (change.drops_state or ticket):
             return
         from pxd.p2p.transport.noise import peer_id_of
 

@@ -54,19 +54,19 @@ def test_kick_bans_a_machine_and_lists_it_until_undo(server: LiveServer) -> None
     kicked = pxd("kick", "ben")
     assert kicked.exit_code == 0, kicked.stderr
     assert f"ben ({PEERS['ben']}) is banned" in kicked.stdout
-    assert "repeat this command with --rotate" in kicked.stdout
-    assert server.daemon.replicated_state.grace is None
+    assert f"carl ({PEERS['carl']}). They need a new ticket" in kicked.stdout
+    assert not server.daemon.replicated_state.revokes_keys
     assert f"{PEERS['ben']}  ben  banned by {PEERS['anna']}" in pxd("kick", "--list").stdout
     listed = json.loads(pxd("kick", "--list", "--json").stdout)
     assert listed == {"bans": [{"id": PEERS["ben"], "name": "ben", "by": PEERS["anna"]}]}
     pardoned = pxd("kick", "--undo", "ben")
-    assert "may join again" in pardoned.stdout
+    assert "may join again, with a new ticket" in pardoned.stdout
     assert not server.daemon.replicated_state.bans
 
 
-def test_kick_with_rotate_rotates_the_key_without_grace(server: LiveServer) -> None:
+def test_kick_with_rotate_also_revokes_api_keys(server: LiveServer) -> None:
     result = pxd("kick", "--rotate", "ben")
-    assert server.daemon.replicated_state.grace == 0
+    assert server.daemon.replicated_state.revokes_keys
     assert "no longer works" in result.stdout
     assert "next" not in result.stdout
     assert json.loads(pxd("kick", "--rotate", "--json", "ben").stdout)["rotation"]["grace"] == 0
