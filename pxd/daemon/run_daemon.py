@@ -9,6 +9,7 @@ import logging
 import os
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 import trio
@@ -46,6 +47,7 @@ log = logging.getLogger(__name__)
 TRIM_EVERY_S = 10.0
 DRIVER_CHECK_S = 30.0
 FULL_GPU_CHECK_S = 10.0
+EXPIRE_KV_EVERY_S = 3600.0
 
 
 class _NodeResources(NamedTuple):
@@ -81,7 +83,7 @@ def _check_models_dir(settings: Settings) -> None:
 
     store = settings.files.store
     if any((unused := DataFiles(settings.data_dir).store).glob("blobs/*")):
-        log.warning("the models in %s are not used; move them to %s, or delete them", unused, store)
+        log.warning("the models in %s are not used; move them to %s", unused, store)
     mount = Mount(settings.files)
     try:
         with suppress(DiskMissing, UnsuitableFileSystem):  # The store reports these.
@@ -177,7 +179,21 @@ async def _start_up(settings: Settings, nursery: trio.Nursery) -> _NodeResources
     executors = _prepare_executors(devices, settings, nursery)
     memory.release()
     nursery.start_soon(_trim_memory_regularly)
+    nursery.start_soon(_expire_offloaded_kv, settings.files)
     return _NodeResources(node_identity, devices, executors, unused_gpu_reasons, num_gpus)
+
+
+async def _expire_offloaded_kv(files: DataFiles) -> None:
+    """Delete the blocks of other versions once, and unused ones regularly."""
+    in_thread = partial(trio.to_thread.run_sync, abandon_on_cancel=True)
+    await in_thread(offload_files.delete_other_versions, files.kv_offload)
+    await in_thread(offload_files.delete_first_layout, files.old_kv_tier)
+    while True:
+        try:
+            await in_thread(offload_files.delete_unused, files.kv_offload)
+        except OSError as error:
+            log.warning("cannot delete the unused KV cache in %s: %s", files.kv_offload, error)
+        await trio.sleep(EXPIRE_KV_EVERY_S)
 
 
 def _count_working_gpus() -> int:

@@ -7,6 +7,7 @@ import pytest
 import pxd.scheduler.kv_cache
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.scheduler_config import OffloadMode
+from pxd.scheduler.slot_pool import label_block
 from tests.scheduler.offload_stages import Offloading
 from tests.scheduler.pipeline import answer, request
 
@@ -139,12 +140,12 @@ def test_new_session_loads_only_slots_restored_by_all_stages(stages: int) -> Non
     for number, stage in enumerate(system.stages.all):
         stage.slots = old.stages.all[number].slots
         kept = 2 if number == stages - 1 else 3
-        names = dict(zip(store.slots[:kept], store.hashes, strict=False))
+        names = dict(zip(store.slots[:kept], map(label_block, store.hashes), strict=False))
         system.scheduler.kv_cache.offload.restore_slots(number, names)
     ask(system, 1, prompt(1, 3), new=2)
     system.settle()
     assert system.answers[1] == answer(prompt(1, 3), 2)
-    assert [len(load.blocks) for load in system.loads] == [2]
+    assert [load.hashes for load in system.loads] == [store.hashes[:2]]
     assert is_at_rest(system)
 
 

@@ -21,14 +21,13 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
-import pxd
 from pxd.executors.kv_cache.offload_files import SlotFiles
 from pxd.executors.kv_cache.offload_thread import OffloadReporter, OffloadThread, SlotLoad
 from pxd.executors.kv_cache.state_checkpoints import StateCheckpoints
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import CannotOffload, KVCache
 from pxd.executors.worker.request_state import RequestState
-from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHash
 from pxd.wire import BlockCopy, CopyDone, Step
 
 log = logging.getLogger(__name__)
@@ -37,6 +36,7 @@ log = logging.getLogger(__name__)
 class _BlockToLoad(NamedTuple):
     block_index: int  # in the request's block table, or in its checkpoint
     slot: int
+    block_hash: BlockHash
 
 
 def open_offloader(
@@ -56,7 +56,7 @@ def open_offloader(
         variant_id = spec.variant.make_id(spec.revision)
         # Stored bytes are reused only by a stage with the same key, so the key names all that they
         # depend on. `start` and `end` are the stage's layers.
-        key = f"{pxd.__version__} {variant_id} {spec.start} {spec.end} {device}"
+        key = f"{variant_id} {spec.start} {spec.end} {device}"
         root = Path(spec.offload_directory)
         files = SlotFiles(
             root,
@@ -64,6 +64,7 @@ def open_offloader(
             f"{key} {block_format.layout}",
             block_format.nbytes,
             spec.offload_bytes,
+            spec.pxd_version,
         )
         if not (files.slots and block_format.nbytes):
             raise CannotOffload("there is too little space for one block")
@@ -132,7 +133,8 @@ class KVOffloader:
         checkpoint_owners = self._find_checkpoint_owners()
         kv_owners = self._cache.owners(copy.blocks)
         loads_checkpoint = set()  # the ids of requests that load a checkpoint rather than KV
-        for block, kv_owner, slot in zip(copy.blocks, kv_owners, copy.slots, strict=True):
+        entries = zip(copy.blocks, kv_owners, copy.slots, copy.hashes, strict=True)
+        for block, kv_owner, slot, block_hash in entries:
             # The id is None if no open request owns the block.
             request_id, index = checkpoint_owners.get(block, kv_owner)
             if block in checkpoint_owners:
@@ -140,13 +142,13 @@ class KVOffloader:
             if request_id is None or slot >= self.files.slots:
                 failed_slots.append(slot)
             else:
-                by_request.setdefault(request_id, []).append(_BlockToLoad(index, slot))
+                by_request.setdefault(request_id, []).append(_BlockToLoad(index, slot, block_hash))
 
         loads = []
         for request_id, to_load in by_request.items():
             request = self._requests[request_id]
             indices = [entry.block_index for entry in to_load]
-            slots = tuple(entry.slot for entry in to_load)
+            slots = {entry.slot: entry.block_hash for entry in to_load}
             is_checkpoint = request_id in loads_checkpoint
             if _can_load(request, indices, is_checkpoint=is_checkpoint):
                 num_cached_blocks = request.seq_len // BLOCK_TOKENS

@@ -3,9 +3,9 @@
 All stages of a node, loaded or not, share one limit. A stage that needs space deletes the least
 recently used files, even those of other stages. A block without a file is computed again.
 
-The layout is ROOT/MODEL-KEY/SLOT-BLOCKHASH, where MODEL and KEY are hashed. A slot is a number that
-the scheduler assigns. A file holds the block's bytes and then a checksum. Its modification time is
-its last use.
+The layout is ROOT/MODEL-VERSIONKEY/SLOT-LABEL, where MODEL, VERSION and KEY are hashed. A slot is a
+number that the scheduler assigns, and a label is a one-way function of the block's hash. The file
+is encrypted (`block_cipher.py`). Its modification time is its last use.
 
 No lock spans processes, so any file may vanish at any time. `read` must return exactly what was
 written for that block, or raise. `tests/executors/kv_cache/test_offload_files.py` tests misplaced
@@ -25,8 +25,11 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+import pxd
+from pxd.executors.kv_cache import block_cipher
 from pxd.machine import own_files
 from pxd.scheduler.blocks import BlockHash
+from pxd.scheduler.slot_pool import BlockLabel, label_block
 from pxd.units import cdiv
 from pxd.wire import MAX_OFFLOADED_BLOCKS, Buffer
 
@@ -39,11 +42,11 @@ QUOTA_SHARES = 128
 MAX_CONCURRENT_WRITERS = 8
 """This many shares stay free, so that as many stages can write at once without a check."""
 FREE_DISK_TOLERANCE = 0.02
+MAX_UNUSED_S = 7 * 86400
 
-_FILE_NAME = re.compile(r"(?P<slot>[0-9]{1,9})-(?P<hash>[0-9a-f]{64})")
+_FILE_NAME = re.compile(r"(?P<slot>[0-9]{1,9})-(?P<label>[0-9a-f]{64})")
 _OWN_FILE = re.compile(rf"{_FILE_NAME.pattern}(\.[0-9]+)?")  # also while it is written
 _SHORT_HASH = "[0-9a-f]{32}"
-_DIGEST_BYTES = 32
 _PAGE = 4096
 
 
@@ -66,6 +69,27 @@ def delete_all(root: Path) -> None:
     own_files.remove_if_empty(root)
 
 
+def delete_other_versions(root: Path) -> None:
+    """Delete what other versions of pxd have offloaded: a fix may have changed the values."""
+    usable = own_files.find(root, f"{_SHORT_HASH}-{_half_hash(pxd.__version__)}.*")
+    for directory in set(_list_stages(root)) - set(usable):
+        _delete_stage(directory)
+
+
+def delete_first_layout(directory: Path) -> None:
+    """Delete the unencrypted files in which the first versions kept all blocks of a stage."""
+    _delete_matching(directory, "[0-9a-f]{64}")
+
+
+def delete_unused(root: Path) -> None:
+    """Delete the blocks that were last used more than `MAX_UNUSED_S` ago. Raises `OSError`."""
+    cutoff_ns = time.time_ns() - MAX_UNUSED_S * 10**9
+    for directory in _list_stages(root):
+        for file in _list_files(directory):
+            if file.used_at_ns < cutoff_ns:
+                _delete_file(file)
+
+
 def count_bytes(root: Path) -> int:
     """Return the disk space that the blocks of all stages take, loaded or not."""
     total = 0
@@ -86,14 +110,23 @@ def _list_stages(root: Path, model_hash: str = _SHORT_HASH) -> list[Path]:
     return own_files.find(root, f"{model_hash}-{_SHORT_HASH}")
 
 
+def _delete_file(file: _File) -> None:
+    Path(file.path).unlink(missing_ok=True)
+    own_files.remove_if_empty(Path(file.path).parent)
+
+
 def _delete_stage(directory: Path) -> int:
     freed = sum(file.disk_bytes for file in _list_files(directory))
+    _delete_matching(directory, _OWN_FILE.pattern)
+    return freed
+
+
+def _delete_matching(directory: Path, pattern: str) -> None:
     try:
-        own_files.delete_files(directory, _OWN_FILE.pattern)
+        own_files.delete_files(directory, pattern)
     except OSError as error:
         log.warning("cannot delete the KV cache in %s: %s", directory, error)
     own_files.remove_if_empty(directory)
-    return freed
 
 
 class SlotFiles:
@@ -101,24 +134,27 @@ class SlotFiles:
     different slots at once. `num_damaged` counts the blocks that were not as they had been
     written."""
 
-    def __init__(self, root: Path, model: str, key: str, slot_bytes: int, limit: int) -> None:
+    def __init__(
+        self, root: Path, model: str, key: str, slot_bytes: int, limit: int, version: str = ""
+    ) -> None:
         """Open the stage's directory in `root`. Raises `OSError`.
 
-        `key` must cover everything that the meaning of the stored bytes depends on. `limit` is in
-        bytes, for all stages' files together.
+        `key` and pxd's `version` must cover everything that the meaning of the stored bytes depends
+        on. `limit` is in bytes, for all stages' files together.
         """
         root.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._root = root
         self._limit = limit
-        self._directory = root / f"{_short_hash(model)}-{_short_hash(f'{key} {slot_bytes}')}"
+        stage = _half_hash(version) + _half_hash(f"{key} {slot_bytes}")
+        self._directory = root / f"{_short_hash(model)}-{stage}"
         self.slot_bytes = slot_bytes
-        self._file_bytes = _size_on_disk(slot_bytes + _DIGEST_BYTES)
+        self._file_bytes = _size_on_disk(slot_bytes + block_cipher.OVERHEAD_BYTES)
         self.slots = self._count_slots(limit)
         self.room: int | None = None
         """How many slots fit into the free disk, as of `measure_room`; None if all do."""
         self._measured_free = -math.inf
         self.num_damaged = 0
-        self._hashes: dict[int, BlockHash] = {}
+        self._labels: dict[int, BlockLabel] = {}
         self._bytes_until_quota_check = 0  # what may be written before the next check, in bytes
         self._is_deleted = False
         # Guards `_bytes_until_quota_check` and `_is_deleted`, and keeps this stage's threads from
@@ -140,27 +176,28 @@ class SlotFiles:
             self.room = room if room < self.slots else None
             self._measured_free = free
 
-    def contents(self) -> dict[int, BlockHash]:
+    def contents(self) -> dict[int, BlockLabel]:
         """Rebuild the index of slots from disk, and return it, least recently used first."""
-        hashes = {}
+        labels = {}
         for file in sorted(_list_files(self._directory)):
             match = _FILE_NAME.fullmatch(os.path.basename(file.path))
             if match is None:
                 continue  # for example, an unfinished write
             slot = int(match["slot"])
             if slot < self.slots:
-                hashes[slot] = bytes.fromhex(match["hash"])
-        self._hashes = hashes
-        return dict(self._hashes)
+                labels[slot] = bytes.fromhex(match["label"])
+        self._labels = labels
+        return dict(self._labels)
 
     def touch(self, slot: int, block_hash: BlockHash) -> bool:
         """Mark a block as just used; returns False unless the slot has it."""
-        if self._hashes.get(slot) != block_hash:
+        label = label_block(block_hash)
+        if self._labels.get(slot) != label:
             return False
         try:
             # Pass the time explicitly: the file system's clock is too coarse to order blocks.
             now_ns = time.time_ns()
-            os.utime(self._path(slot, block_hash), ns=(now_ns, now_ns))
+            os.utime(self._path(slot, label), ns=(now_ns, now_ns))
         except OSError:
             return False
         return True
@@ -168,7 +205,8 @@ class SlotFiles:
     def write(self, slot: int, block_hash: BlockHash, data: Buffer) -> None:
         """Write a slot. Raises `OSError`, after which the slot is empty."""
         view = memoryview(data).cast("B")
-        path = self._path(slot, block_hash)
+        label = label_block(block_hash)
+        path = self._path(slot, label)
         self._delete_slot(slot)
         if len(view) != self.slot_bytes:
             raise OSError(f"{len(view)} bytes for a slot of {self.slot_bytes}")
@@ -182,22 +220,17 @@ class SlotFiles:
             descriptor = os.open(temporary_path, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
             with open(descriptor, "wb") as file:
-                file.write(view)
-                file.write(self._compute_checksum(block_hash, view))
+                block_cipher.write_encrypted(file, self._derive_key(block_hash), view)
             temporary_path.replace(path)
         finally:
             temporary_path.unlink(missing_ok=True)
-        self._hashes[slot] = block_hash
+        self._labels[slot] = label
 
-    def read(self, slot: int) -> bytearray:
-        """Read a slot. Raises `OSError`, also if it is empty. A damaged file is deleted, too."""
-        if (block_hash := self._hashes.get(slot)) is None:
-            raise FileNotFoundError(f"nothing has been written to slot {slot}")
-        data = bytearray(self.slot_bytes)
-        with self._path(slot, block_hash).open("rb") as file:
-            file.readinto(data)
-            digest = file.read(_DIGEST_BYTES)
-        if digest != self._compute_checksum(block_hash, data):
+    def read(self, slot: int, block_hash: BlockHash) -> bytearray:
+        """Read a block. Raises `OSError`, also if the slot lacks it. A damaged file is deleted."""
+        with self._path(slot, label_block(block_hash)).open("rb") as file:
+            data = block_cipher.read_decrypted(file, self._derive_key(block_hash), self.slot_bytes)
+        if data is None:
             self.num_damaged += 1
             self._delete_slot(slot)
             raise OSError(f"slot {slot} does not hold what was written")
@@ -209,18 +242,15 @@ class SlotFiles:
             self._is_deleted = True
             _delete_stage(self._directory)
 
-    def _path(self, slot: int, block_hash: BlockHash) -> Path:
-        return self._directory / f"{slot}-{block_hash.hex()}"
+    def _path(self, slot: int, label: BlockLabel) -> Path:
+        return self._directory / f"{slot}-{label.hex()}"
 
-    def _compute_checksum(self, block_hash: BlockHash, data: Buffer) -> bytes:
-        """Return a file's checksum. It covers the directory and hash, to detect misplaced files."""
-        digest = hashlib.sha256(self._directory.name.encode() + block_hash)
-        digest.update(data)
-        return digest.digest()
+    def _derive_key(self, block_hash: BlockHash) -> bytes:
+        return block_cipher.derive_key(block_hash, self._directory.name)
 
     def _delete_slot(self, slot: int) -> None:
-        if (block_hash := self._hashes.pop(slot, None)) is not None:
-            self._path(slot, block_hash).unlink(missing_ok=True)
+        if (label := self._labels.pop(slot, None)) is not None:
+            self._path(slot, label).unlink(missing_ok=True)
 
     def _compute_quota(self, used: int) -> int:
         """The bytes that all files may take, if they take `used` now."""
@@ -240,9 +270,7 @@ class SlotFiles:
             while files and used > capacity - headroom:
                 oldest = files.pop()
                 used -= oldest.disk_bytes
-                Path(oldest.path).unlink(missing_ok=True)
-                with suppress(OSError):  # The directory is not empty yet.
-                    os.rmdir(os.path.dirname(oldest.path))
+                _delete_file(oldest)
             if capacity < self._file_bytes:
                 raise OSError("the disk is almost full")
             self._bytes_until_quota_check = max(capacity // QUOTA_SHARES, self._file_bytes)
@@ -266,3 +294,7 @@ def _size_on_disk(size: int) -> int:
 
 def _short_hash(text: str) -> str:
     return hashlib.sha256(text.encode()).hexdigest()[:32]
+
+
+def _half_hash(text: str) -> str:
+    return _short_hash(text)[:16]

@@ -11,7 +11,7 @@ import logging
 import os
 import queue
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Any
 
@@ -26,7 +26,7 @@ log = logging.getLogger(__name__)
 OffloadReporter = Callable[[CopyDone | OffloadedBlocks], None]
 
 THREADS = 4
-"""One thread computes digests more slowly than an SSD delivers the blocks."""
+"""One thread decrypts more slowly than an SSD delivers the blocks."""
 
 
 class SlotLoad(msgspec.Struct, frozen=True):
@@ -35,7 +35,7 @@ class SlotLoad(msgspec.Struct, frozen=True):
     request_id: int
     request_state: object  # identifies the request even if its id is used again
     num_preceding_blocks: int  # the request's blocks before the loaded KV or checkpoint
-    slots: tuple[int, ...]
+    slots: Mapping[int, BlockHash]  # in the order of the blocks
     is_checkpoint: bool = False
     is_intact: Callable[[Sequence[Buffer]], bool] = lambda _: True  # checks a checkpoint's blocks
 
@@ -103,7 +103,10 @@ class OffloadThread:
     def _load(self, done: CopyDone, loads: Sequence[SlotLoad]) -> None:
         failed = list(done.failed)
         for load in loads:
-            reads = [(slot, self._pool.submit(self._files.read, slot)) for slot in load.slots]
+            reads = [
+                (slot, self._pool.submit(self._files.read, slot, block_hash))
+                for slot, block_hash in load.slots.items()
+            ]
             if unreadable := self._wait_for_failures(reads):
                 failed += unreadable
                 continue

@@ -283,14 +283,17 @@ def test_block_copies_with_invalid_blocks_or_slots_are_reported_as_failed(
     [engine] = engines.stages
     slots = engines.info.capabilities.offload_slots
     engine.step(
-        empty_step(store=BlockCopy(5, (99,), (0,), NAMES[:1]), load=BlockCopy(6, (98,), (0,))), b""
+        empty_step(
+            store=BlockCopy(5, (99,), (0,), NAMES[:1]), load=BlockCopy(6, (98,), (0,), NAMES[:1])
+        ),
+        b"",
     )
     with pytest.raises(StepRejected, match="2 blocks for 1 slots"):
         engine.step(empty_step(store=BlockCopy(4, (1, 2), (0,), NAMES[:1])), b"")
     new_request = {"new_requests": (NewRequest(1, GREEDY),), "new_blocks": (NewBlocks(1, (0, 1)),)}
     # The wrong order, a slot that nothing is in, and one that does not exist.
-    engine.step(empty_step(1, load=BlockCopy(7, (1, 0), (0, 1)), **new_request), b"")
-    engine.step(empty_step(2, load=BlockCopy(8, (0,), (3,))), b"")
+    engine.step(empty_step(1, load=BlockCopy(7, (1, 0), (0, 1), NAMES), **new_request), b"")
+    engine.step(empty_step(2, load=BlockCopy(8, (0,), (3,), NAMES[:1])), b"")
     tokens = np.arange(BLOCK_TOKENS, dtype="<i4")
     filled = Step(
         pipeline="p",

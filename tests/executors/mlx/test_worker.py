@@ -19,6 +19,7 @@ from pxd.executors.protocol import ExecutorDied, ExecutorError, LoadSpec, ModelR
 from pxd.executors.worker.messages import Checked
 from pxd.models import DEMO_DIRECTORY
 from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.slot_pool import label_block
 from pxd.serving.requests.generation import Message
 from pxd.wire import (
     BlockCopy,
@@ -184,9 +185,11 @@ async def test_offloaded_block_survives_restart_but_not_a_failed_health_check(
         # The next process finds it.
         async with open_executor("mlx") as executor:
             await executor.load(spec, lambda _: None)
-            await run(executor, 0, [], load=BlockCopy(1, (5,), (3,)), **opened(5))
+            await run(executor, 0, [], load=BlockCopy(1, (5,), (3,), (NAME,)), **opened(5))
             found = await executor.offload.receive()
-            assert found == OffloadedBlocks(pipeline="demo", session=1, blocks={3: NAME})
+            assert found == OffloadedBlocks(
+                pipeline="demo", session=1, blocks={3: label_block(NAME)}
+            )
             assert (await executor.offload.receive()).event == 1
             got = await run(executor, 1, [Row(5, BLOCK_TOKENS, 1, 1)])
             assert not await check(executor)

@@ -315,7 +315,7 @@ def test_a_block_goes_to_disk_and_comes_back(tmp_path: Path) -> None:
     driven.step([], store=BlockCopy(7, (4, 0), (2, 3), (bytes(32),) * 2))
     assert driven.reported() == (7, (3,))
     driven.runner.slots[:] = np.nan
-    driven.step([], releases=(1,), load=BlockCopy(8, (5,), (2,)), **opened(2, 5, 3))
+    driven.step([], releases=(1,), load=BlockCopy(8, (5,), (2,), (bytes(32),)), **opened(2, 5, 3))
     assert driven.reported() == (8, ())
     assert driven.step([(2, 64, [3], 1)]) == (67 % VOCABULARY,)
     # Others may begin with it, too.
@@ -335,8 +335,8 @@ def test_duplicate_offload_load_writes_its_block_once(tmp_path: Path) -> None:
     driven.step([(1, 0, [1] * 64, 0)], **opened(1, 4))
     driven.may_go_on.clear()
     driven.step([], store=BlockCopy(0, (4,), (0,), (bytes(32),)))
-    driven.step([], load=BlockCopy(1, (5,), (0,)), **opened(2, 5, 3))
-    driven.step([], load=BlockCopy(2, (5,), (0,)))
+    driven.step([], load=BlockCopy(1, (5,), (0,), (bytes(32),)), **opened(2, 5, 3))
+    driven.step([], load=BlockCopy(2, (5,), (0,), (bytes(32),)))
     driven.may_go_on.set()
     assert [driven.reported() for _ in range(3)] == [(0, ()), (1, ()), (2, ())]
     assert driven.step([(2, 64, [3], 1)]) == (67 % VOCABULARY,)
