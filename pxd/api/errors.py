@@ -28,6 +28,7 @@ from pxd.serving.requests.generation import (
     UnknownModel,
 )
 from pxd.views.messages import NEXT_LINE, for_guest, with_lines
+from pxd.views.paths import hide_paths
 
 log = logging.getLogger(__name__)
 
@@ -81,6 +82,8 @@ class ApiError(Exception):
 
     def response(self, request: Request) -> Response:
         """Return this error as a response, in the format of the request's dialect."""
+        if not request.state.may_see_paths:
+            self.message = hide_paths(self.message)
         for path_prefix, format_error in request.app.state.error_bodies.items():
             if request.url.path.startswith(path_prefix):
                 return json_response(format_error(self), self.status, self.headers)
@@ -96,8 +99,8 @@ def json_response(
 
 
 def from_request_error(error: RequestError, *, is_guest: bool) -> ApiError:
-    """Convert a failure in `pxd.serving` to an HTTP error. A guest's has no commands."""
-    message = str(error)
+    """Convert a failure in `pxd.serving` to an HTTP error. A guest's has no commands or paths."""
+    message = hide_paths(str(error)) if is_guest else str(error)
     if is_guest and (shortened := for_guest(message)) != message:
         may_pass = isinstance(error, NotReady | CannotLoad | DeadlineExceeded)
         message = with_lines(shortened, RETRY_OR_ASK_OWNER if may_pass else "")

@@ -50,7 +50,7 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     @property
     def uses_common_cache(self) -> bool:
-        """Whether it shares cached prompts with clients that have no key, and with keys like it.
+        """Whether it shares cached prompts with the other keys that have `--share-cache`.
 
         Earlier versions set `shares_cache` on launch keys unasked, and a key can never be changed.
         """

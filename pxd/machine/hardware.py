@@ -89,7 +89,7 @@ def estimate_carve_out(gpu_total: int) -> int:
 
 def device_name() -> str:
     """Return the processor's trade name, such as "Apple M3 Max"; never empty."""
-    name = _sysctl(_CPU_BRAND).rstrip(b"\0").decode() or _cpuinfo_name(Path("/proc/cpuinfo"))
+    name = read_sysctl(_CPU_BRAND).rstrip(b"\0").decode() or _cpuinfo_name(Path("/proc/cpuinfo"))
     return name or platform.processor() or platform.machine() or "unknown processor"
 
 
@@ -315,16 +315,18 @@ def _describe_wired_limit() -> str:
 
 
 def _sysctl_number(name: str) -> int:
-    return int.from_bytes(_sysctl(name), sys.byteorder)
+    return int.from_bytes(read_sysctl(name), sys.byteorder)
 
 
-def _sysctl(name: str) -> bytes:
+def read_sysctl(name: str) -> bytes:
     """Read a macOS kernel value. Returns b"" for an unknown name, and on other systems."""
     if not _sysctlbyname:
         return b""
-    value = ctypes.create_string_buffer(256)
-    size = ctypes.c_size_t(len(value))
-    error = _sysctlbyname(name.encode(), value, ctypes.byref(size), None, ctypes.c_size_t(0))
-    if error:
+    size = ctypes.c_size_t(0)
+    if _sysctlbyname(name.encode(), None, ctypes.byref(size), None, ctypes.c_size_t(0)):
+        return b""
+    size.value *= 2  # A table may grow between the two calls.
+    value = ctypes.create_string_buffer(size.value)
+    if _sysctlbyname(name.encode(), value, ctypes.byref(size), None, ctypes.c_size_t(0)):
         return b""
     return value.raw[: size.value]

@@ -12,6 +12,7 @@ import re
 import textwrap
 
 from pxd.views.formats import sanitize
+from pxd.views.paths import hide_paths
 
 NEXT_LINE = "\n  "
 _COMMAND = re.compile(r"`(pxd |scripts/|sudo )")
@@ -58,8 +59,9 @@ def sanitize_message(message: str) -> str:
 
 
 def for_guest(message: str) -> str:
-    """Remove the lines and clauses with terminal commands, which only the owner can run."""
-    problem, *lines = message.split(NEXT_LINE)
+    """Remove the lines and clauses with terminal commands, which only the owner can run, and hide
+    the owner's paths."""
+    problem, *lines = hide_paths(message).split(NEXT_LINE)
     clauses = [clause for clause in _CLAUSE_START.split(problem) if not _COMMAND.search(clause)]
     lines = [line for line in lines if not _COMMAND.search(line) and "`--" not in line]
     return with_lines("".join(clauses).lstrip(";:. "), *lines)

@@ -8,7 +8,8 @@ from jinja2 import Environment
 
 from pxd.api.daemon import Daemon
 from pxd.api_types.status import ClusterStatus
-from pxd.web.dashboard import Dashboard, build_dashboard
+from pxd.views.paths import hide_paths_in
+from pxd.web.dashboard import build_dashboard
 
 POLL_INTERVAL_S = 1.0
 """The status is checked for changes at most this often."""
@@ -21,19 +22,21 @@ class DashboardCache:
         self._daemon = daemon
         self._templates = templates
         self._lock = trio.Lock()
-        self._dashboard: Dashboard | None = None
-        self._html: dict[tuple[str, bool], str] = {}
-        """By template, and by whether it is for guests."""
+        self._status: ClusterStatus | None = None
+        self._html: dict[tuple[str, bool, bool], str] = {}
+        """By the arguments of `render`."""
         self._cache_key: object = None
         self._polled_at = -math.inf
 
-    async def render(self, template: str, *, is_guest: bool) -> str:
+    async def render(self, template: str, *, is_guest: bool, may_see_paths: bool) -> str:
         """Render a template with the current dashboard, or return the cached HTML."""
         async with self._lock:
             await self._rebuild_if_stale()
-            key = (template, is_guest)
+            key = (template, is_guest, may_see_paths)
             if key not in self._html:
-                values = {"dashboard": self._dashboard, "is_guest": is_guest}
+                assert self._status is not None
+                status = self._status if may_see_paths else hide_paths_in(self._status)
+                values = {"dashboard": build_dashboard(status), "is_guest": is_guest}
                 self._html[key] = self._templates.get_template(template).render(values)
             return self._html[key]
 
@@ -44,7 +47,7 @@ class DashboardCache:
         period = now // REBUILD_INTERVAL_S
         cache_key = (period, _strip_volatile_fields(self._daemon.status()))
         if cache_key != self._cache_key:
-            self._dashboard = build_dashboard(await self._daemon.status_with_speeds())
+            self._status = await self._daemon.status_with_speeds()
             self._cache_key = cache_key
             self._html.clear()
         self._polled_at = now

@@ -203,7 +203,9 @@ class Page:
         return await self._serve_dashboard(request, "cluster.html")
 
     async def _serve_dashboard(self, request: Request, template: str) -> Response:
-        html = await self._dashboard.render(template, is_guest=request.state.is_guest)
+        html = await self._dashboard.render(
+            template, is_guest=request.state.is_guest, may_see_paths=request.state.may_see_paths
+        )
         return _respond_with_etag(request, html, "text/html")
 
     async def search(self, request: Request) -> Response:

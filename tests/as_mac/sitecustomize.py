@@ -105,10 +105,11 @@ def _ioctl(file: Any, request: int, *args: Any, real: Any = fcntl.ioctl) -> Any:
 
 
 def _sysctlbyname(name: bytes, value: int, size: Any, _new: int, _new_size: int) -> int:
-    if name not in SYSCTLS or size[0] < len(SYSCTLS[name]):
+    if name not in SYSCTLS or (value and size[0] < len(SYSCTLS[name])):
         return -1
     size[0] = len(SYSCTLS[name])
-    ctypes.memmove(value, SYSCTLS[name], size[0])
+    if value:  # Without a buffer, the caller asks for the size.
+        ctypes.memmove(value, SYSCTLS[name], size[0])
     return 0
 
 

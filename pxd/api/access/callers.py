@@ -19,11 +19,13 @@ import trio
 from starlette.requests import Request
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from pxd.api.access.control_token import CONTROL_HEADER
-from pxd.api.access.sign_in import PAGE_HEADER, SignIn
+from pxd.api.access.accounts import is_daemons_account
+from pxd.api.access.cache_salts import choose_salt
+from pxd.api.access.proxies import is_forwarded
+from pxd.api.access.sign_in import SignIn
 from pxd.api.daemon import Daemon
 from pxd.api.http.http_connection import MAX_CONNECTIONS, ConnectionUsage
-from pxd.cluster.api_keys import SECRET_PREFIX, ApiKey
+from pxd.cluster.api_keys import ApiKey
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.machine.process.open_files import scale_connection_limit
 from pxd.serving.pipeline.quota import Quota
@@ -55,11 +57,6 @@ CPU_BURST_S = 0.5
 """The event loop time that one caller may use in a burst, before it has to wait."""
 MAX_CHARGE_S = 0.25
 """The process's time includes the work of others, so one request is charged this much at most."""
-
-COMMON_SALT = b"common"
-"""The salt of the prefix cache that clients without credentials share. It is not the empty salt,
-because under that one earlier versions have saved the owner's conversations on disk.
-"""
 
 
 class CallerQuotas:
@@ -250,8 +247,12 @@ class IdentifyCaller:
         request = Request(scope)
         caller = request.state.caller = self._identify(request)
         is_remote = request.client is not None and not is_loopback(request.client.host)
+        is_remote = is_remote or is_forwarded(request)
         # A guest is somebody who presumably cannot run pxd's commands.
         request.state.is_guest = not caller.is_owner and (caller.key is not None or is_remote)
+        request.state.may_see_paths = caller.is_owner or (
+            caller.key is None and is_daemons_account(request)
+        )
         usage: ConnectionUsage = scope["state"].get("usage") or ConnectionUsage()
         usage.key = caller.name if caller.key else ""
         usage.is_admitted = caller.is_admitted
@@ -267,7 +268,8 @@ class IdentifyCaller:
             await self._app(scope, throttled_receive, send)
 
     def _identify(self, request: Request) -> Caller:
-        keys = map(self._daemon.api_keys.find, _list_api_secrets(request))
+        secrets = _list_api_secrets(request)
+        keys = map(self._daemon.api_keys.find, secrets)
         key = next(filter(None, keys), None)
         is_owner = self._sign_in.is_owner(request)
         if key:
@@ -279,33 +281,10 @@ class IdentifyCaller:
             name,
             key,
             self._quotas,
-            salt=self._choose_salt(request, key, is_owner=is_owner),
+            salt=choose_salt(request, key, secrets, self._daemon.node_id, is_owner=is_owner),
             is_owner=is_owner,
             needs_key=self._daemon.sharing.needs_key(request),
         )
-
-    def _choose_salt(self, request: Request, key: ApiKey | None, *, is_owner: bool) -> bytes:
-        """Return the salt of a caller's prefix cache, which is the same after a restart.
-
-        Whoever shares a salt can probe the others' prompts from `cached_tokens`. So a caller with
-        credentials gets the common one only through a key with `--share-cache`.
-        """
-        if key:
-            return COMMON_SALT if key.uses_common_cache else key.hash
-        if is_owner:
-            return _make_salt("owner", self._daemon.node_id)
-        # A node that needs no key also serves a client whose key or sign-in is no longer valid.
-        # That client still expects privacy, but must not get back into the cache that it had.
-        # Placeholders such as the key "none" are no credentials.
-        rejected = [text for text in _list_api_secrets(request) if text.startswith(SECRET_PREFIX)]
-        rejected += filter(None, map(request.headers.get, (CONTROL_HEADER, PAGE_HEADER)))
-        return _make_salt("rejected", rejected[0]) if rejected else COMMON_SALT
-
-
-def _make_salt(kind: str, text: str) -> bytes:
-    return hashlib.blake2b(
-        text.encode(errors="replace"), digest_size=32, person=kind.encode()
-    ).digest()
 
 
 def _list_api_secrets(request: Request) -> list[str]:

@@ -32,6 +32,8 @@ class ConnectionUsage:
     """Identifies the request's API key; empty if it had none."""
     is_admitted: bool = False
     """Whether the request is within its caller's share of connections."""
+    account: int | None = None
+    """The user id at the connection's other end, once a request has looked it up."""
 
 
 class _Http11(H11Protocol):

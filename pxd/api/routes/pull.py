@@ -1,7 +1,7 @@
 """Handles POST /api/pull and DELETE /api/delete, with which Ollama clients add and remove models.
 
-Only programs on this machine may use them, as with the `pxd` command. Without the control token,
-they cannot choose files on this machine.
+Only the owner and programs of the daemon's account may use them, since they change the models of
+the whole cluster. Only the owner can choose files on this machine.
 """
 
 import hashlib
@@ -15,6 +15,7 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Send
 
+from pxd.api.access.accounts import is_daemons_account
 from pxd.api.access.callers import get_caller
 from pxd.api.access.control_token import require_local_client
 from pxd.api.access.model_permissions import resolve_permitted_model
@@ -29,6 +30,8 @@ from pxd.models.catalog import candidate_repositories, match_model_name
 from pxd.models.name_advice import unknown_model_advice
 from pxd.settings import DEMO_MODEL
 from pxd.store.core.manifest import is_hub_id
+from pxd.views.messages import with_lines
+from pxd.views.paths import hide_paths
 from pxd.views.stored import collect_models, describe_removal
 from pxd.wire import Name
 
@@ -59,7 +62,7 @@ class PullAndDelete:
         if body.stream is False:
             await pull.run()
             return json_response({"status": "success"})
-        return _JsonLinesResponse(partial(_run_with_progress, pull))
+        return _JsonLinesResponse(partial(_run_with_progress, pull, request.state.may_see_paths))
 
     async def delete(self, request: Request) -> Response:
         body = await self._authorize_and_parse(request)
@@ -74,17 +77,29 @@ class PullAndDelete:
     async def _authorize_and_parse(self, request: Request) -> PullRequest:
         """Read the body. Raises `ApiError` (403) if the caller may not add or remove models."""
         caller = get_caller(request)
+        if not caller.is_owner:
+            self._require_daemons_account(request)
+        if not caller.may_load:
+            raise forbidden("this API key may not load models, so it may not pull or remove any")
+        return decode_body(await read_json_body(request), PullRequest)
+
+    def _require_daemons_account(self, request: Request) -> None:
         require_local_client(request)
         if "origin" in request.headers:
             raise forbidden("a web page may not pull or remove models")
-        if self._daemon.sharing.has_proxy and not caller.is_owner:
+        if self._daemon.sharing.has_proxy:
             raise forbidden(
                 "clients of pxd's proxy look like local programs, so no key may pull or "
                 "remove models; use `pxd pull` or `pxd rm`"
             )
-        if not caller.may_load:
-            raise forbidden("this API key may not load models, so it may not pull or remove any")
-        return decode_body(await read_json_body(request), PullRequest)
+        if not is_daemons_account(request):
+            raise forbidden(
+                with_lines(
+                    "only the account that runs pxd may pull or remove models",
+                    "As that user, run `pxd pull MODEL` or `pxd rm MODEL`",
+                    "If pxd is a system service, run `sudo pxd pull MODEL` or `sudo pxd rm MODEL`",
+                )
+            )
 
     def _resolve_public_name(self, name: str) -> str:
         """Resolve a name to a hub model or a listed one, never to a path. Raises `ApiError`."""
@@ -167,7 +182,9 @@ class _Pull:
             await send(self.poll_progress(self._daemon.status()))
 
 
-async def _run_with_progress(pull: _Pull, send: Callable[[Line], Awaitable[None]]) -> None:
+async def _run_with_progress(
+    pull: _Pull, may_see_paths: bool, send: Callable[[Line], Awaitable[None]]
+) -> None:
     await send({"status": "pulling manifest"})
     final_line: Line = {"status": "success"}
     async with trio.open_nursery() as nursery:
@@ -175,7 +192,7 @@ async def _run_with_progress(pull: _Pull, send: Callable[[Line], Awaitable[None]
         try:
             await pull.run()
         except ChoiceError as error:
-            final_line = {"error": str(error)}
+            final_line = {"error": str(error) if may_see_paths else hide_paths(str(error))}
         nursery.cancel_scope.cancel()
     if pull.total_bytes and "error" not in final_line:
         # Fill the client's bar, which the last poll has left short of 100%.

@@ -7,6 +7,7 @@ from starlette.responses import Response
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NO_STORE_HEADERS, SERVER_ERROR, ApiError, json_response
 from pxd.views.messages import first_line
+from pxd.views.paths import ValueT, hide_paths_in
 from pxd.views.status_text import explain_model_state
 
 RETRY_AFTER_S = 5
@@ -19,7 +20,7 @@ class StatusRoutes:
     async def healthz(self, _: Request) -> Response:
         return json_response({"status": "ok"})
 
-    async def readyz(self, _: Request) -> Response:
+    async def readyz(self, request: Request) -> Response:
         """Respond with 200 if this node is ready, or else with 503 and the reason.
 
         A node is ready if it is not leaving, and a model is served or a request would load one.
@@ -42,17 +43,18 @@ class StatusRoutes:
         reasons += [node.problem for node in status.nodes if node.problem]
         has_plan = status.epoch is not None
         default_reason = "no model is pinned" if has_plan else "the cluster has no plan yet"
-        return _not_ready("; ".join(reasons) or default_reason)
+        return _not_ready(_for_caller(request, "; ".join(reasons)) or default_reason)
 
     async def metrics(self, _: Request) -> Response:
         return Response(await self._daemon.metrics(), headers={"content-type": CONTENT_TYPE_LATEST})
 
-    async def status(self, _: Request) -> Response:
+    async def status(self, request: Request) -> Response:
         status = await self._daemon.status_with_speeds()
-        return json_response(status, headers=NO_STORE_HEADERS)
+        return json_response(_for_caller(request, status), headers=NO_STORE_HEADERS)
 
-    async def events(self, _: Request) -> Response:
-        return json_response({"events": self._daemon.events.current()}, headers=NO_STORE_HEADERS)
+    async def events(self, request: Request) -> Response:
+        events = _for_caller(request, self._daemon.events.current())
+        return json_response({"events": events}, headers=NO_STORE_HEADERS)
 
     async def planning(self, request: Request) -> Response:
         """Respond with the planner's current inputs, for `pxd plan`."""
@@ -65,7 +67,11 @@ class StatusRoutes:
                 code="no_plan",
                 headers={"retry-after": str(RETRY_AFTER_S)},
             )
-        return json_response(planning, headers=NO_STORE_HEADERS)
+        return json_response(_for_caller(request, planning), headers=NO_STORE_HEADERS)
+
+
+def _for_caller(request: Request, content: ValueT) -> ValueT:
+    return content if request.state.may_see_paths else hide_paths_in(content)
 
 
 def _not_ready(reason: str) -> Response:

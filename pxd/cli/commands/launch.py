@@ -16,6 +16,7 @@ import typer
 
 from pxd.api_types.status import ModelView
 from pxd.cli import progress
+from pxd.cli.cache_secret import derive_cache_secret, read_users_api_key
 from pxd.cli.find_daemon import DaemonAddress, NoDaemon, configured_data_dir, find_daemon
 from pxd.cli.http_client import Client, ModelEntry
 from pxd.cli.options import (
@@ -29,12 +30,10 @@ from pxd.cli.options import (
     warn,
 )
 from pxd.cli.output import screen_width, show
-from pxd.cli.user_input import read_api_key
 from pxd.settings import DataFiles, NoHome
 from pxd.text import decode_utf8
 from pxd.views.agents import (
     AGENTS,
-    NO_KEY,
     QWEN_DEFAULTS,
     QWEN_OVERRIDES,
     VERSION_1,
@@ -60,10 +59,6 @@ HELP = build_help(
 
 _INSTALL_DIRS = ("~/.local/bin", "~/.claude/local", "~/.opencode/bin")
 """Where the agents' installers put them, often without a change of PATH."""
-_NO_KEY_WARNING = (
-    "This pxd is not yours, so the agent gets no API key, and other clients without one can work "
-    "out its prompts. Ask the owner to run `pxd key create`, and set PXD_API_KEY to that key."
-)
 _TLS_WARNING = (
     "The agent must trust the machine's certificate for {url}. If it was issued for a different "
     "host name, pass that name to --node and set PXD_API_KEY."
@@ -105,7 +100,7 @@ def launch(
     program = _find_program(name)
     if will_start and program is None:
         raise CommandError(f"{agent.title} is not installed; install it with `{agent.install}`")
-    key = read_api_key() or _request_api_key(Client(node, data_dir))
+    key = read_users_api_key() or _request_api_key(node, data_dir)
     client = Client(node, data_dir, key)
     daemon = find_daemon(node, data_dir)
     model_id = _choose_model(client, model)
@@ -127,8 +122,6 @@ def launch(
     recipe = msgspec.structs.replace(recipe, command=[*recipe.command, *target.arguments])
 
     warnings = _collect_warnings(name, model_id, loaded, daemon)
-    if key == NO_KEY:
-        warnings.append(_NO_KEY_WARNING)
     if name == "qwen":
         recipe = _keep_qwen_system_files(recipe, warnings)
     if recipe.option_since_2 and (will_start or as_json):
@@ -228,16 +221,16 @@ def _find_program(name: str) -> str | None:
     )
 
 
-def _request_api_key(client: Client) -> str:
-    """Return an API key for the agent, or the placeholder `NO_KEY`.
+def _request_api_key(node: str | None, data_dir: Path | None) -> str:
+    """Return an API key for the agent or, if the node is not this user's, a secret in its place.
 
     The agent gets a key even if the node asks for none. That keeps its prompt cache private, and
     the agent keeps working after a later `pxd share`.
     """
     try:
-        return client.control("api-keys/launch", dict[str, str], {})["key"]
+        return Client(node, data_dir).control("api-keys/launch", dict[str, str], {})["key"]
     except NoDaemon:
-        return NO_KEY  # It is not this user's node. The next request says what is missing.
+        return derive_cache_secret(find_daemon(node, data_dir).url, data_dir)
 
 
 def _choose_model(client: Client, requested: str | None) -> str:

@@ -8,6 +8,7 @@ import httpx
 import pytest
 from msgspec.structs import replace
 
+from pxd.api.access import accounts
 from pxd.api.app import DIALECTS
 from pxd.cluster.api_keys import ApiKeyTable
 from tests.api.access.browser import enter, link
@@ -51,12 +52,28 @@ def create_key(server: LiveServer, name: str, *, shares_cache: bool) -> httpx.Re
     return httpx.post(f"{server.url}/cluster/api-keys/create", headers=OWNER, json=body)
 
 
-def test_only_keys_with_share_cache_join_clients_without_credentials(server: LiveServer) -> None:
-    sharing = create_key(server, "anna", shares_cache=True).json()["key"]
-    common = salt_of(server, {})
-    for secret in ("none", sharing):
-        assert salt_of(server, {"authorization": f"Bearer {secret}"}) == common
+def test_keyless_clients_share_a_cache_only_within_an_account_or_address(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with live_server(FakeDaemon(open=True)) as server:
+        own = salt_of(server, {})
+        assert salt_of(server, {"authorization": "Bearer none"}) == own
+        taken = [own, salt_of(server, OWNER)]
+        # A proxy runs under one account for all its clients, which can add to its header.
+        for chain in ("203.0.113.5", "203.0.113.6", "203.0.113.5, 203.0.113.6"):
+            taken.append(salt_of(server, {"x-forwarded-for": chain}))
+        for account in (54321, 54322, None):
+            monkeypatch.setattr(accounts, "find_socket_owner", lambda *_, uid=account: uid)
+            [salt] = {salt_of(server, {}), salt_of(server, {})}
+            taken.append(salt)
+        with httpx.Client(transport=httpx.HTTPTransport(local_address="127.0.0.9")) as client:
+            client.post(f"{server.url}/v1/chat/completions", json=CHAT).raise_for_status()
+        taken.append(server.daemon.ingress.tenants.pop().cache_salt)
+    assert len(set(taken)) == len(taken)
 
+
+def test_only_keys_with_share_cache_share_with_other_credentials(server: LiveServer) -> None:
+    sharing = [create_key(server, name, shares_cache=True).json()["key"] for name in ("a", "b")]
     key = make(server, "laura")
     basic = base64.b64encode(f"laura:{key}".encode()).decode()
     browser, _ = enter(link(server))
@@ -67,20 +84,21 @@ def test_only_keys_with_share_cache_join_clients_without_credentials(server: Liv
     callers = [
         [{"authorization": f"Bearer {key}"}, {"authorization": f"Basic {basic}"}],
         [{"x-api-key": make(server, "guest")}],
+        [{"x-api-key": secret} for secret in sharing],
+        [{}],
         [OWNER, page],
         [{"x-api-key": "pxd-unknown"}],
         [{"X-Pxd-Control": "of-an-earlier-start"}],
         [{"X-Pxd-Page": "signed-out"}],
     ]
-    # Earlier versions have saved the owner's conversations under the empty salt.
-    taken = [b"", common, salt_of(server, {}, cache_salt="x")]
+    taken = []
     for ways in callers:
         [salt] = {salt_of(server, headers) for headers in ways}
         taken += [salt, salt_of(server, ways[0], cache_salt="x")]
     assert len(set(taken)) == len(taken)
 
 
-def test_revoked_key_reaches_neither_its_old_cache_nor_the_common_one(server: LiveServer) -> None:
+def test_revoked_key_reaches_neither_its_old_cache_nor_its_accounts(server: LiveServer) -> None:
     headers = {"x-api-key": make(server, "laura")}
     before = salt_of(server, headers)
     httpx.post(f"{server.url}/cluster/api-keys/revoke", headers=OWNER, json={"name": "laura"})
@@ -101,7 +119,7 @@ def test_launch_key_of_an_earlier_version_is_private(server: LiveServer) -> None
     state = server.daemon.replicated_state
     [key] = state.api_keys.entries
     state.api_keys = ApiKeyTable((replace(key, shares_cache=True),))
-    assert salt_of(server, headers) != salt_of(server, {})
+    assert salt_of(server, headers) == key.hash
     assert "cannot share its cache" in create_key(server, "launch@x", shares_cache=True).text
 
 

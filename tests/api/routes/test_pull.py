@@ -1,6 +1,7 @@
 """POST /api/pull and DELETE /api/delete as Ollama's client sees them."""
 
 import threading
+from contextlib import closing
 from functools import partial
 from pathlib import Path
 
@@ -10,9 +11,11 @@ import ollama
 import pytest
 import trio
 
+from pxd.api.access import accounts
 from pxd.api.access.control_token import CONTROL_HEADER
 from pxd.api.routes import pull
 from pxd.api_types.status import DownloadView
+from tests.api.access.browser import enter, link
 from tests.api.fakes import FakeDaemon, live_server
 
 
@@ -73,6 +76,26 @@ def test_pull_and_delete_refuse_proxied_browser_and_restricted_callers(tmp_path:
         with pytest.raises(ollama.ResponseError, match="proxy"):
             ollama.Client(server.url, headers=key("laura")).delete("demo")
     assert daemon.remover.names == ["other"]
+
+
+@pytest.mark.parametrize("account", [54321, None], ids=["other", "unknown"])
+def test_other_accounts_chat_but_pull_and_delete_only_as_the_owner(
+    monkeypatch: pytest.MonkeyPatch, account: int | None
+) -> None:
+    monkeypatch.setattr(accounts, "find_socket_owner", lambda *_: account)
+    daemon = FakeDaemon()
+    with live_server(daemon) as server:
+        client = ollama.Client(server.url)
+        for command in (client.pull, client.delete):
+            with pytest.raises(ollama.ResponseError, match="sudo pxd rm"):
+                command("demo")
+        assert client.chat("demo", [{"role": "user", "content": "Hi"}]).done
+        ollama.Client(server.url, headers={CONTROL_HEADER: daemon.control_token}).delete("one")
+        browser, _ = enter(link(server))
+        with closing(browser):
+            url, origin = f"{server.url}/api/delete", {"origin": server.url}
+            browser.request("DELETE", url, json={"model": "two"}, headers=origin)
+    assert (daemon.models.names, daemon.remover.names) == ([], ["one", "two"])
 
 
 def test_pull_fails_for_unknown_models_and_proxied_callers() -> None:

@@ -54,12 +54,25 @@ def test_launch_passes_arguments_and_a_key_that_works_after_pxd_share(
     assert "not shared" in pxd("share", "--off").stdout
 
 
-def test_launch_warns_if_it_cannot_get_a_key_that_keeps_the_cache_private(node: LiveServer) -> None:
-    assert "PXD_API_KEY to that key" not in pxd("launch", "codex", "--json").stdout
-    with live_server() as foreign:
-        settings = json.loads(pxd("launch", "codex", "--json", "--node", foreign.url).stdout)
-    assert settings["env"]["PXD_API_KEY"] == "none"
-    assert "PXD_API_KEY to that key" in settings["warnings"][-1]
+@pytest.mark.parametrize("variable", ["", "none"])
+def test_launch_and_run_keep_a_private_cache_on_each_foreign_node(
+    node: LiveServer, monkeypatch: pytest.MonkeyPatch, variable: str
+) -> None:
+    monkeypatch.setenv("PXD_API_KEY", variable)
+
+    def secret_for(server: LiveServer) -> str:
+        settings = json.loads(pxd("launch", "codex", "--json", "--node", server.url).stdout)
+        return str(settings["env"]["PXD_API_KEY"])
+
+    with live_server() as foreign, live_server() as other:
+        secret = secret_for(foreign)
+        assert secret == secret_for(foreign) != secret_for(other)
+        assert pxd("run", "--node", foreign.url, "What is 1 + 2?").exit_code == 0
+        for headers in ({"x-api-key": secret}, {}):
+            chat = {"messages": [{"role": "user", "content": "Hi"}]}
+            httpx.post(f"{foreign.url}/v1/chat/completions", json=chat, headers=headers)
+    of_run, of_agent, keyless = (tenant.cache_salt for tenant in foreign.daemon.ingress.tenants)
+    assert of_run == of_agent != keyless
 
 
 @pytest.mark.parametrize(

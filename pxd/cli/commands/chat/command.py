@@ -11,6 +11,7 @@ import typer
 from rich.console import Console
 
 from pxd.cli.autostart import start_if_needed
+from pxd.cli.cache_secret import make_private_client
 from pxd.cli.commands.chat.conversation import Conversation
 from pxd.cli.commands.chat.plain_output import stream_to_stdout
 from pxd.cli.commands.chat.user_message import (
@@ -101,7 +102,8 @@ def run(
     typed = " ".join(decode_argument(part, "the prompt") for part in prompt or ())
     message = _build_message(typed, piped, attached)
     system = system and decode_argument(system, "--system")
-    client = start_if_needed(node, data_dir)
+    start_if_needed(node, data_dir)
+    client = make_private_client(node, data_dir)
     offline_model = _find_offline_model(client, name) if name else None
     if offline_model:
         # Do not download it again. The node waits for the machine that has it, or names it.

@@ -70,9 +70,8 @@ def create(
         bool,
         typer.Option(
             "--share-cache",
-            help="Share the prefix cache with clients that have no key, and with other keys that "
-            "have this option. This is faster, but lets those users work out each other's "
-            "prompts, token by token.",
+            help="Share the prefix cache with the other keys that have this option. This is "
+            "faster, but lets their users work out each other's prompts, token by token.",
         ),
     ] = False,
     node: Node = None,
