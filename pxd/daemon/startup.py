@@ -19,6 +19,7 @@ from pxd.serving.operations.access_files import (
 )
 from pxd.serving.operations.key_change import KeyChange, has_been_alone
 from pxd.settings import Settings, StartupError
+from pxd.store.importers.old_layout import note_old_models
 
 log = logging.getLogger(__name__)
 
@@ -97,6 +98,7 @@ def _load_identity(settings: Settings) -> StoredIdentity:
     try:
         if model_settings.all_entries:
             write_model_settings(files.model_settings, model_settings)
+        note_old_models(files)
         state = msgspec.structs.replace(state, models=None)  # The settings have these pins now.
         identity.write_state(files.state, state)
     except OSError as error:

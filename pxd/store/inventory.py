@@ -30,6 +30,7 @@ from pxd.store.disk.blob import Blob
 from pxd.store.disk.disk import Disk, summarize
 from pxd.store.disk.hashing import FileHasher
 from pxd.store.importers.local import import_path
+from pxd.store.lost_models import explain_lost_model, list_lost_models
 from pxd.store.threads import in_thread
 
 log = logging.getLogger(__name__)
@@ -96,6 +97,8 @@ class Inventory:
                 f"it has more models than it can list, so {len(omitted)} cannot be loaded, such "
                 f"as {omitted[0]}; `pxd rm` the ones you do not need"
             )
+        lost = list_lost_models(self._cluster, self._disk.copies) if has_disk else []
+        problem = "; ".join(filter(None, (problem, *map(explain_lost_model, lost))))
         if problem != self._cluster.problem_of("inventory"):
             self._cluster.report_problem("inventory", problem)
 

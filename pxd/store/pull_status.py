@@ -11,6 +11,7 @@ from pxd.store.cluster_view import ClusterView
 from pxd.store.core.updates import fetched_fraction
 from pxd.store.core.wants import Priority, Want
 from pxd.store.inventory import proof_state
+from pxd.store.lost_models import explain_lost_model, list_lost_models
 from pxd.store.store import Store
 from pxd.store.sync import Attempt
 from pxd.views.progress import CHECKING_WEIGHTS
@@ -19,9 +20,13 @@ from pxd.views.progress import CHECKING_WEIGHTS
 def pull_views(cluster: ClusterView, store: Store) -> list[PulledModelView]:
     """List the models that were pulled on this node, and those that are being updated."""
     views = []
+    lost = [] if store.sync.disk_problem else list_lost_models(cluster, store.disk.copies)
     for entry in sorted(cluster.model_settings.names, key=lambda entry: entry.name):
         copy = store.disk.copies.get(entry.pulled)
-        if entry.phase != Phase.DONE or (copy and copy.is_whole):
+        if entry in lost:
+            reason = explain_lost_model(entry)
+            views.append(PulledModelView(name=entry.name, state="failed", reason=reason))
+        elif entry.phase != Phase.DONE or (copy and copy.is_whole):
             views.append(pull_view(cluster, store, entry))
     return views
 

@@ -147,6 +147,21 @@ class Pulls:
                 return await self._keep(name, request)
             return await self._register(name, source, imported, request)
 
+    async def adopt(self, name: str, source: str, imported: Imported) -> None:
+        """Keep files that were pulled as `name` before. They replace no model of that name."""
+        revision = imported.manifest.revision
+        entry = self._cluster.model_settings.entry_of(name)
+        if entry and entry.current and (entry.current != revision or entry.next):
+            name = f"{name}-{revision[:6]}"
+        await self._register(name, source, imported, Request("pull", self._check))
+        log.info("imported %s", name)
+
+    async def import_scratch(self, path: Path, merged_from: str = "") -> Imported:
+        """Import a model in the store's scratch directory. Its files will move, so have no path."""
+        imported = await in_thread(import_path, path, self._disk.hasher)
+        listed = tuple(replace(file, path="") for file in imported.manifest.files)
+        return imported._replace(manifest=Manifest(listed, merged_from=merged_from))
+
     async def _find_manifest(self, name: str) -> Manifest | None:
         entry = self._cluster.model_settings.entry_of(name)
         if entry is None or not entry.current:
@@ -445,9 +460,7 @@ class Pulls:
                     job, activity, lambda done: show(f"{activity}: {math.floor(100 * done)}% done")
                 )
             show("storing it")
-            imported = await in_thread(import_path, output, self._disk.hasher)
-            listed = tuple(replace(file, path="") for file in imported.manifest.files)
-            imported = imported._replace(manifest=Manifest(listed, merged_from=inputs))
+            imported = await self.import_scratch(output, merged_from=inputs)
             return await self._register(name, source, imported, request)
 
     def _name_merged(self, source: str, custom_name: str) -> str:

@@ -2,18 +2,24 @@
 
 `data_dirs/1ac9f129.tar.gz` is that of anna, without her log and the measurements of her machine.
 ben had joined and was stopped, carl was kicked, and then she ran the commands whose results the
-test reads. Never write it anew: add another when the format changes.
+test reads. `make_data_dir.py` wrote the other archives. Never write one anew: add another.
 """
 
 import json
 import re
+import shutil
 import tarfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import httpx
 import pytest
 
-from .daemons import DEADLINE_S, Daemon, serving_on
+from pxd.identity import Ticket
+
+from .daemons import DEADLINE_S, Daemon, Status, serving_on, wait_for
+from .make_data_dir import DATA_DIRS, GGUF, UNFINISHED_GGUF
 
 pytestmark = pytest.mark.slow
 
@@ -22,13 +28,47 @@ LAURAS_KEY = "pxd-WGFsqwwjqJhvdvqbGvwZ0sHXbYh8E1BCjViP0ROra4w"
 
 
 def unpack(root: Path) -> Path:
-    with tarfile.open(Path(__file__).with_name("data_dirs") / "1ac9f129.tar.gz") as archive:
+    with tarfile.open(DATA_DIRS / "1ac9f129.tar.gz") as archive:
         archive.extractall(root)
     return root / "anna"
 
 
-def complete(node: Daemon, key: str) -> httpx.Response:
-    body = {"model": "gpt-4o", "prompt": "hello", "max_tokens": 5, "temperature": 0}
+def unpack_home(commit: str, root: Path) -> dict[str, str]:
+    """Unpack an archive of `make_data_dir` as if it had been made in `root`. Return its secrets."""
+    with tarfile.open(DATA_DIRS / f"{commit}.tar.gz") as archive:
+        archive.extractall(root)
+    secrets = json.loads((root / "secrets.json").read_text())
+    for path in (root / "anna").rglob("*"):
+        if path.is_file() and not path.is_symlink() and path.suffix in (".json", ".borrowed"):
+            path.write_bytes(path.read_bytes().replace(secrets["home"].encode(), bytes(root)))
+    return secrets
+
+
+@contextmanager
+def start_offline(root: Path, *options: str) -> Iterator[Daemon]:
+    environment = {"HF_HUB_OFFLINE": "1", "HF_HUB_CACHE": str(root / "hub")}
+    anna = Daemon(root, "anna", *options, environment=environment, pins_demo=False)
+    try:
+        yield anna
+    finally:
+        anna.end()
+
+
+def read_status(node: Daemon) -> Status:
+    assert node.url
+    return json.loads(node.pxd("status", "--json").stdout)
+
+
+def list_complete(status: Status) -> set[str]:
+    return {model["name"] for model in status["stored"] if model["complete"]} - {"demo"}
+
+
+def own_problem(status: Status) -> str:
+    return next(node["problem"] for node in status["nodes"] if node["id"] == status["self"])
+
+
+def complete(node: Daemon, key: str, model: str = "gpt-4o") -> httpx.Response:
+    body = {"model": model, "prompt": "hello", "max_tokens": 5, "temperature": 0}
     headers = {"Authorization": f"Bearer {key}"}
     return httpx.post(f"{node.url}/v1/completions", json=body, headers=headers, timeout=DEADLINE_S)
 
@@ -59,3 +99,71 @@ def test_old_data_dir_keeps_identity_peers_models_keys_and_settings(tmp_path: Pa
     assert not (data_dir / "format").exists()
     [manifest] = data_dir.glob("pxd-models/manifests/*")
     assert json.loads(manifest.read_text())["is_whole"]
+
+
+def check_access_and_settings(anna: Daemon, secrets: dict[str, str]) -> None:
+    status = read_status(anna)
+    assert status["self"] == secrets["id"]
+    assert {node["name"] for node in status["nodes"]} == {"anna", "ben"}
+    ticket = Ticket.parse(anna.ticket())
+    assert (ticket.key, ticket.generation) == (Ticket.parse(secrets["ticket"]).key, 1)
+    keys = secrets["laura"], secrets["guest"], "none"
+    assert [complete(anna, key).status_code for key in keys] == [200, 401, 401]
+    assert "Be brief." in anna.pxd("show", "acme/tiny").stdout
+    assert "1800" in anna.pxd("config", "keep-alive").stdout
+    assert "Traceback" not in anna.log
+
+
+# The first of these did not record whether a switch had ended, so its old pin counts as unpinned.
+@pytest.mark.parametrize(
+    ("commit", "outgoing"),
+    [("23af90bf", []), ("6ccc7e46", ["acme/tiny"])],
+    ids=["23af90bf", "6ccc7e46"],
+)
+def test_old_data_dir_keeps_rotated_key_sharing_and_switch(
+    tmp_path: Path, commit: str, outgoing: list[str]
+) -> None:
+    secrets = unpack_home(commit, tmp_path)
+    with start_offline(tmp_path) as anna:
+        status = read_status(anna)
+        assert (status["pinned"], status["outgoing"]) == (["acme/next"], outgoing)
+        wait_for(lambda: list_complete(read_status(anna)) == {"acme/tiny", "own"}, "own is found")
+        assert complete(anna, secrets["launch"]).status_code == 200
+        assert secrets["launch"] in anna.pxd("launch", "codex", "--json", "-m", "gpt-4o").stdout
+        check_access_and_settings(anna, secrets)
+
+
+def test_models_of_the_first_store_are_imported_once_or_named(tmp_path: Path) -> None:
+    secrets = unpack_home("2728cdaf", tmp_path)
+    models = {"acme/tiny", "own", GGUF}
+    with start_offline(tmp_path, "--executor=auto") as anna:
+        wait_for(lambda: UNFINISHED_GGUF in own_problem(read_status(anna)), "the import has ended")
+        assert list_complete(read_status(anna)) == models
+        check_access_and_settings(anna, secrets)
+        assert complete(anna, secrets["laura"], GGUF).status_code == 200
+        [left] = tmp_path.glob("anna/cache/models/*")
+        assert left.name.startswith("unfinished")
+        anna.pxd("stop")
+        anna.process.wait(DEADLINE_S)
+        anna.start()
+        wait_for(lambda: anna.log.count(f"{UNFINISHED_GGUF} was not imported") == 2, "a retry")
+        status = read_status(anna)
+        assert (list_complete(status), own_problem(status)) == (models, "")
+        assert anna.log.count("imported own") == 1
+
+
+def test_backup_without_the_store_names_its_models_until_they_return(tmp_path: Path) -> None:
+    secrets = unpack_home("6ccc7e46", tmp_path)
+    shutil.rmtree(tmp_path / "anna/pxd-models")
+    with start_offline(tmp_path) as anna:
+        wait_for(lambda: "files of own are gone" in own_problem(read_status(anna)), "own is named")
+        assert "Healthy" not in anna.pxd("status").stdout
+        assert "files of own are gone" in " ".join(anna.pxd("list").stdout.split())
+        assert "no files of own" in complete(anna, secrets["laura"], "own").text
+        assert anna.pxd("pull", str(tmp_path / "own")).returncode == 0
+        assert complete(anna, secrets["laura"], "own").status_code == 200
+        assert anna.pxd("stop", "acme/tiny").returncode == 0
+        assert anna.pxd("stop", "acme/next").returncode == 0
+        for name in ("acme/tiny", "acme/next"):
+            assert anna.pxd("rm", name).returncode == 0
+        wait_for(lambda: not own_problem(read_status(anna)), "no model is missing")

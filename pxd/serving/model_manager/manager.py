@@ -46,6 +46,7 @@ from pxd.serving.model_manager.unloaded_context import UnloadedContexts
 from pxd.serving.model_manager.unsplittable import check_fits_unsplit
 from pxd.settings import DEMO_MODEL, DataFiles
 from pxd.store.cluster_view import SetEntry
+from pxd.store.old_models import OldModelImporter
 from pxd.store.pull_status import pull_view
 from pxd.store.pulls import Pulls, Request
 from pxd.store.store import Store
@@ -93,6 +94,7 @@ class ModelManager:
         self.store = Store(network, cluster, files, set_entry)
         self.open_stage = self.store.open_stage
         self.pulls = Pulls(cluster, self.store, helper_processes.merge, self._check)
+        self._old_models = OldModelImporter(cluster, self.store, self.pulls, files)
         self.check_results = CheckResults(files.checks)
         self.specs = ModelSpecs(cluster, self.store, describe, read_cost, files.descriptions)
         self.unloaded_contexts = UnloadedContexts(network, cluster, self.specs)
@@ -138,6 +140,7 @@ class ModelManager:
             await nursery.start(self.store.run, on_damage)
             task_status.started()
             nursery.start_soon(self.tokenizers.run)
+            nursery.start_soon(self._old_models.run)
             nursery.start_soon(self._give_up_unloadable_updates)
 
     async def _give_up_unloadable_updates(self) -> None:

@@ -97,6 +97,8 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
                 f"Download the rest: `pxd pull {at_least_partial[name]}`",
             )
         )
+    if name is not None:
+        raise UnknownModel(explain_no_files(name))
     if requested_name in cluster.model_settings.alias_targets.values():
         raise UnknownModel(explain_no_files(requested_name))
     usable = [*(pinned_or_planned | fully_stored)]
