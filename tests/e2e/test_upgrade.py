@@ -104,6 +104,7 @@ def test_old_data_dir_keeps_identity_peers_models_keys_and_settings(tmp_path: Pa
 def check_access_and_settings(anna: Daemon, secrets: dict[str, str]) -> None:
     status = read_status(anna)
     assert status["self"] == secrets["id"]
+    assert {node["name"] for node in status["nodes"]} == {"anna", "ben"}
     ticket = Ticket.parse(anna.ticket())
     assert (ticket.key, ticket.generation) == (Ticket.parse(secrets["ticket"]).key, 1)
     keys = secrets["laura"], secrets["guest"], "none"
@@ -126,7 +127,6 @@ def test_old_data_dir_keeps_rotated_key_sharing_and_switch(
     with start_offline(tmp_path) as anna:
         status = read_status(anna)
         assert (status["pinned"], status["outgoing"]) == (["acme/next"], outgoing)
-        assert {node["name"] for node in status["nodes"]} == {"anna", "ben"}
         wait_for(lambda: list_complete(read_status(anna)) == {"acme/tiny", "own"}, "own is found")
         assert complete(anna, secrets["launch"]).status_code == 200
         assert secrets["launch"] in anna.pxd("launch", "codex", "--json", "-m", "gpt-4o").stdout
