@@ -46,6 +46,11 @@ def read_config(path: Path, *, tied: bool = True, yarn: Yarn | None = None) -> C
         yarn: The rope scaling for a longer context than the model's own, if one was asked for.
     """
     config = load_config(path)
+    # mlx-lm has taken generation_config.json's, but some models' n-grams end at config.json's.
+    config.pop("eos_token_id", None)
+    saved = json.loads((path / "config.json").read_bytes())
+    if "eos_token_id" in saved:
+        config["eos_token_id"] = saved["eos_token_id"]
     if config.get("model_file") is not None:
         raise ExecutorError(f"{path} needs its own code, which pxd never runs")
     quantization = config.get("quantization_config") or get_text_config(config).get(
@@ -53,7 +58,7 @@ def read_config(path: Path, *, tied: bool = True, yarn: Yarn | None = None) -> C
     )
     if quantization is None and (path / _QUANT_CONFIG_FILE).is_file():
         quantization = json.loads((path / _QUANT_CONFIG_FILE).read_text(encoding="utf-8"))
-    _fix_model_quirks(config, path)
+    _fix_model_quirks(config)
     resolved = _resolve_with_transformers(config)
     config = _merge_resolved(config, resolved) if resolved else config
     if yarn is not None:
@@ -75,7 +80,7 @@ def read_config(path: Path, *, tied: bool = True, yarn: Yarn | None = None) -> C
     return config
 
 
-def _fix_model_quirks(config: Config, path: Path) -> None:
+def _fix_model_quirks(config: Config) -> None:
     """Correct, in place, the configs that transformers would otherwise misread."""
     if config.get("model_type") == "muse_glimmer" and "text_config" not in config:
         # MLX conversions have these settings at the top, where transformers would not look.
@@ -83,11 +88,6 @@ def _fix_model_quirks(config: Config, path: Path) -> None:
             name: value for name, value in config.items() if name not in _VERBATIM_SETTINGS
         }
         config["text_config"] = text_settings | {"model_type": "muse_glimmer_text"}
-    if config.get("ple_layer_ids"):  # Qwen's MoE, saved without its vision encoder
-        # Its n-grams end at this token, which mlx-lm has replaced with generation_config.json's.
-        config["eos_token_id"] = json.loads((path / "config.json").read_text(encoding="utf-8")).get(
-            "eos_token_id"
-        )
 
 
 def _check_quantization(config: Config) -> None:
@@ -122,9 +122,12 @@ def _resolve_with_transformers(config: Config) -> Config | None:
     model_type = config.get("model_type")
     if model_type not in CONFIG_MAPPING:
         return None
+    # As in `AutoConfig`, a Mistral whose layers differ is a Ministral.
+    is_ministral = model_type == "mistral" and "layer_types" in config
     try:
-        hf_config = CONFIG_MAPPING[model_type].from_dict(config)
-        return _to_dict_with_aliases(hf_config)
+        hf_config = CONFIG_MAPPING["ministral" if is_ministral else model_type].from_dict(config)
+        resolved = _to_dict_with_aliases(hf_config)
+        return resolved | {"model_type": model_type} if is_ministral else resolved
     except CONFIG_PARSE_ERRORS as error:
         lines = str(error).strip().splitlines()
         reason = lines[-1].strip() if lines else type(error).__name__
@@ -173,7 +176,12 @@ def _add_mlx_lm_names(config: Config) -> Config:
     if {"linear_attention", "full_attention"} == set(layer_types):
         config["full_attention_interval"] = layer_types.index("full_attention") + 1
     if {"sliding_attention", "full_attention"} == set(layer_types):
-        config["sliding_window_pattern"] = layer_types.index("full_attention") + 1
+        # If the list begins with full attention, a period of 1 would hide that the code cannot
+        # follow it. With any other, `add_missing_sliding_windows` sees its windows, and refuses.
+        first_full = layer_types.index("full_attention")
+        config["sliding_window_pattern"] = first_full + 1 if first_full else len(layer_types)
+    if {"full_attention"} == set(layer_types):
+        config["sliding_window_pattern"] = 1
     if config.get("model_type") == "exaone4" and layer_types:
         letters = {"sliding_attention": "L", "full_attention": "G"}  # local, global
         config["sliding_window_pattern"] = "".join(letters[kind] for kind in layer_types)

@@ -11,6 +11,7 @@ from transformers import CONFIG_MAPPING
 
 from pxd.executors.mlx.config import get_rope_parameters, get_text_config
 from pxd.executors.mlx.extra_models.vlm import get_library_name, needs_vlm
+from pxd.executors.mlx.rotary import has_scaled_rope
 from pxd.executors.protocol import ExecutorError
 from pxd.models.config import Config
 
@@ -47,15 +48,17 @@ _WRONG_EXPERT_ROUTING = frozenset({"ernie4_5_moe", "jamba"})
 weights. For ernie4_5_moe, it omits the bias that is added to the scores before choosing.
 """
 
-_UNSCALED_MROPE = frozenset({"cohere_compass", "glm4v", "glm4v_moe", "minicpmo"})
-"""Models for which mlx-vlm reads only the base and the M-RoPE sections from the rope's settings."""
+_UNSCALED_TYPES = (None, "default", "mrope", "proportional", "dynamic")
+"""A proportional rope only leaves columns unturned, and dynamic scaling begins beyond the model's
+own context."""
 _ATTENTION_TYPES = ("full_attention", "sliding_attention")
 
 
 def check_ignored_settings(model: nn.Module, config: Config) -> None:
-    """Raise `ExecutorError` if the model's code would ignore a setting that matters.
+    """Raise `ExecutorError` if the model, with its corrected rope, ignores a setting that matters.
 
-    That is a setting which differs from transformers' default, and which the code never mentions.
+    Rope scaling is checked on the modules that were built. The other settings leave no trace
+    there, so one counts as ignored if it differs from transformers' default and the code lacks it.
     """
     text_config = get_text_config(config)
     num_experts = text_config.get("num_experts") or text_config.get("moe_num_experts") or 0
@@ -64,10 +67,15 @@ def check_ignored_settings(model: nn.Module, config: Config) -> None:
             f"mlx-lm's {text_config['model_type']} does not weight experts as the reference "
             "implementation does"
         )
+    # `correct_rope_modules` can replace all of mlx-lm's rotary modules, but not mlx-vlm's M-RoPE.
     if needs_vlm(config) and _ignores_rope_scaling(model, config):
         raise ExecutorError(
             f"config.json has rope_scaling, but mlx-vlm's {config.get('model_type')} ignores it"
         )
+    is_all_full = set(text_config.get("layer_types") or ()) == {"full_attention"}
+    if config.get("model_type") == "exaone_moe" and is_all_full and config.get("sliding_window"):
+        # transformers then gives no layer a rope, and mlx-lm every layer.
+        raise ExecutorError("config.json has sliding_window, but no such layer in layer_types")
     if text_config.get("model_type") not in CONFIG_MAPPING:
         return
     defaults = CONFIG_MAPPING[text_config["model_type"]]().to_dict()
@@ -88,24 +96,16 @@ def check_ignored_settings(model: nn.Module, config: Config) -> None:
 
 
 def _ignores_rope_scaling(model: nn.Module, config: Config) -> bool:
-    """Whether the rope is scaled, but by neither the model's code nor `correct_rope_modules`."""
+    """Whether the configuration scales the rope, but no module of the model does."""
     text_config = get_text_config(config)
-    ropes = [get_rope_parameters(text_config, kind) for kind in _ATTENTION_TYPES]
-    ropes.append(text_config.get("rope_scaling"))
-    rope_types = {rope.get("rope_type") or rope.get("type") for rope in ropes if rope}
-    if rope_types <= {None, "default", "mrope"}:
-        return False
-    if config.get("model_type") in _UNSCALED_MROPE:
-        return True
-    modules = model.modules()
-    plain_ropes = [module for module in modules if isinstance(module, nn.RoPE)]
-    if not plain_ropes:
-        return not re.search("rope_scaling|rope_parameters", "".join(_read_source_code(model)))
-    if text_config.get("rope_parameters"):
-        return False  # `correct_rope_modules` replaces them.
-    # Much code reads `rope_scaling`, but follows only some of its types. So look at what it built.
-    has_scaled_rope = any("_freqs" in module for module in modules)
-    return not has_scaled_rope and all(rope.scale == 1 for rope in plain_ropes)
+    kinds = set(text_config.get("layer_types") or _ATTENTION_TYPES) & set(_ATTENTION_TYPES)
+    ropes = [get_rope_parameters(text_config, kind) for kind in kinds]
+    scaled = (
+        rope
+        for rope in filter(None, ropes if any(ropes) else [text_config.get("rope_scaling")])
+        if (rope.get("rope_type") or rope.get("type")) not in _UNSCALED_TYPES
+    )
+    return not all(has_scaled_rope(model, rope, text_config) for rope in scaled)
 
 
 def _normalize(value: Any) -> Any:

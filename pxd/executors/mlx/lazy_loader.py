@@ -92,6 +92,9 @@ class _LazyLoader:
         )
 
     def _get_model_classes(self, config: dict[str, Any]) -> tuple[Callable[..., nn.Module], Any]:
+        # `load_model` has read config.json again, and so has the settings that `read_config` drops.
+        for name in config.keys() - self.config.keys() - {"quantization", "quantization_config"}:
+            del config[name]
         model_class, args_class = get_model_classes(config)
         return partial(self._build_model, model_class, config), args_class
 

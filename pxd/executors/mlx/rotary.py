@@ -12,6 +12,7 @@ from typing import Any
 import mlx.core as mx
 import mlx.nn as nn
 import numpy as np
+from transformers import CONFIG_MAPPING
 
 from pxd.executors.mlx.config import get_rope_parameters, get_text_config
 from pxd.models.config import Config
@@ -57,15 +58,68 @@ def correct_rope_modules(model: nn.Module, config: Config) -> None:
     """Replace each RoPE module of the model's layers that does not follow `config`."""
     text_config = get_text_config(config)
     layer_types = text_config.get("layer_types") or ()
+    is_interleaved = _read_interleaving(text_config)
     for index, layer in enumerate(model.layers):
         layer_type = layer_types[index] if index < len(layer_types) else _DEFAULT_LAYER_TYPE
         rope_params = get_rope_parameters(text_config, layer_type)
-        if rope_params is None or not isinstance(layer, nn.Module):
+        if not isinstance(layer, nn.Module):
             continue
         for path, module in layer.named_modules():
             # mlx-lm's scaled variants are recognized by their `_freqs`.
-            if isinstance(module, nn.RoPE) or "_freqs" in module:
+            if not (isinstance(module, nn.RoPE) or "_freqs" in module):
+                continue
+            if is_interleaved is not None and "indexer" not in path:
+                module.traditional = is_interleaved
+            if rope_params is not None:
                 _replace_if_different(layer, path, module, rope_params, text_config)
+
+
+def _read_interleaving(text_config: Config) -> bool | None:
+    """Return whether neighboring columns form a pair; None if transformers has no such setting."""
+    model_type = text_config.get("model_type")
+    if "rope_interleave" not in text_config or model_type not in CONFIG_MAPPING:
+        return None
+    is_known = hasattr(CONFIG_MAPPING[model_type], "rope_interleave")
+    return bool(text_config["rope_interleave"]) if is_known else None
+
+
+def has_scaled_rope(model: nn.Module, rope_params: Config, text_config: Config) -> bool:
+    """Whether any module of `model` turns its columns as the scaling in `rope_params` asks.
+
+    If pxd does not know the formula, or transformers the model, any scaling counts.
+    """
+    rope_type = rope_params.get("rope_type") or rope_params.get("type")
+    # A few rotary embeddings are plain objects, which a module keeps apart from its children.
+    parts = (part for module in model.modules() for part in (module, *vars(module).values()))
+    for freqs in map(_read_freqs, parts):
+        if freqs is None or len(freqs) < 2:
+            continue
+        if rope_type in _KNOWN_ROPE_TYPES and "rope_parameters" in text_config:
+            dims = 2 * len(freqs)
+            expected, _ = _compute_expected_params(rope_type, rope_params, dims, text_config)
+            if np.allclose(freqs, expected, rtol=1e-3):
+                return True
+        elif not _is_unscaled(np.sort(freqs)):  # ERNIE keeps them in another order.
+            return True
+    return False
+
+
+def _is_unscaled(freqs: np.ndarray) -> bool:
+    """Whatever their base is, unscaled `freqs` are the powers of one number."""
+    return bool(np.allclose(freqs, freqs[1] ** np.arange(len(freqs)), rtol=1e-3))
+
+
+def _read_freqs(module: Any) -> Any:
+    """Return the `freqs` of any library's rotary module, float ``(dims / 2,)``; else None."""
+    if isinstance(freqs := getattr(module, "_freqs", None), mx.array):
+        return np.array(freqs)
+    if isinstance(module, nn.RoPE):
+        return _read_current_params(module)[0]
+    for name in ("inv_freq", "_inv_freq"):
+        inverse = getattr(module, name, None)
+        if isinstance(inverse, mx.array) and inverse.ndim == 1:
+            return np.array(1 / inverse.astype(mx.float32))
+    return None
 
 
 def _replace_if_different(

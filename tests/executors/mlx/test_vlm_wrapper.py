@@ -108,7 +108,16 @@ def test_a_model_path_in_the_config_does_not_replace_weights_with_another_files(
 
 
 @pytest.mark.parametrize(
-    "name", ["cohere_compass", "glm4v", "llmjpvl", "minicpmo", "omoikane", "phi4_siglip"]
+    "name",
+    [
+        "cohere_compass",
+        "ernie4_5_moe_vl",
+        "glm4v",
+        "llmjpvl",
+        "minicpmo",
+        "omoikane",
+        "phi4_siglip",
+    ],
 )
 def test_yarn_is_refused_where_the_code_mentions_rope_scaling_but_ignores_it(
     tmp_path: Path, name: str

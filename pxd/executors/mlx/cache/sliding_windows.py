@@ -30,14 +30,14 @@ def add_missing_sliding_windows(model: nn.Module, config: Config) -> None:
     if not is_known and text_config.get("use_sliding_window") is False:
         return
     windows = _configured_windows(text_config, len(model.layers))
-    if not any(windows):
+    if not (any(windows) or text_config.get("layer_types")):
         return
     caches = make_prompt_cache(model)
     if len(caches) != len(windows):
         return  # The caches cannot be matched to layers.
-    if any(not isinstance(cache, KVCache) for cache in caches):
-        # The model chooses its own kinds of cache, so its code handles windows.
-        _check_windows_match(caches, windows, config)
+    _check_windows_match(caches, config)
+    # If the model chooses its own kinds of cache, its code handles windows.
+    if not any(windows) or any(not isinstance(cache, KVCache) for cache in caches):
         return
     for layer, window in zip(model.layers, windows, strict=True):
         if not {"mask", "cache"} <= inspect.signature(type(layer).__call__).parameters.keys():
@@ -54,17 +54,19 @@ def add_missing_sliding_windows(model: nn.Module, config: Config) -> None:
     object.__setattr__(model, "make_cache", make_cache)
 
 
-def _check_windows_match(caches: list[Any], windows: list[int | None], config: Config) -> None:
+def _check_windows_match(caches: list[Any], config: Config) -> None:
     """Raise `ExecutorError` if the model has windows in other layers than config.json says."""
-    layer_types = set(get_text_config(config).get("layer_types") or ())
-    if layer_types != {"sliding_attention", "full_attention"}:
+    has_windows = [isinstance(cache, RotatingKVCache) for cache in caches]
+    if not any(has_windows):
         return
-    is_rotating = [isinstance(cache, RotatingKVCache) for cache in caches]
-    if any(is_rotating) and is_rotating != [bool(window) for window in windows]:
-        raise ExecutorError(
-            "config.json gives some layers a sliding window in layer_types, but "
-            f"{get_library_name(config)}'s {config.get('model_type')} gives it to other layers"
-        )
+    layer_types = get_text_config(config).get("layer_types") or ()
+    for layer, (layer_type, has_window) in enumerate(zip(layer_types, has_windows, strict=False)):
+        if layer_type == ("full_attention" if has_window else "sliding_attention"):
+            raise ExecutorError(
+                f"config.json has {layer_type} for layer {layer} in layer_types, but "
+                f"{get_library_name(config)}'s {config.get('model_type')} has its own pattern of "
+                "sliding windows"
+            )
 
 
 def use_full_cache_for_large_windows(model: nn.Module) -> None:

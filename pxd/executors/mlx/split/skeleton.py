@@ -27,7 +27,7 @@ from pxd.models.rope_scaling import Yarn
 # What a model's constructor may raise for a configuration that it cannot handle.
 _CONSTRUCTOR_ERRORS = (
     ValueError, TypeError, KeyError, IndexError, AttributeError, ArithmeticError,
-    NotImplementedError, AssertionError,
+    NotImplementedError, AssertionError, StopIteration,
 )  # fmt: skip
 
 
@@ -68,8 +68,8 @@ def _required_settings(args_class: Any) -> list[str]:
 def build_model(model_class: Any, arguments: Any, config: Config) -> nn.Module:
     """Build a model. Raises `ExecutorError` if it would not compute what `config` specifies."""
     model: nn.Module = model_class(arguments)
-    check_ignored_settings(model, config)
     correct_rope_modules(model, config)
+    check_ignored_settings(model, config)
     add_missing_sliding_windows(model, config)
     use_full_cache_for_large_windows(model)
     for module in model.modules():

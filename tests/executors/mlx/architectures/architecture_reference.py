@@ -15,6 +15,7 @@ from typing import Any
 import mlx.core as mx
 import numpy as np
 import torch
+from huggingface_hub.errors import StrictDataclassError
 from transformers import AutoConfig, AutoModelForCausalLM, AutoModelForImageTextToText
 from transformers.models.auto.modeling_auto import MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
 
@@ -35,6 +36,13 @@ THETA = 123_456.0
 
 TOLERANCE = 0.001
 """Of an output's norm. Some of mlx-lm's models have a cheaper GELU, which is within it."""
+
+VARIED_LENGTH, VARIED_WINDOW = 48, 12
+FULL, SLIDING = "full_attention", "sliding_attention"
+_REFERENCE_ERRORS = (
+    ValueError, LookupError, TypeError, AttributeError, ImportError, RuntimeError,
+    StrictDataclassError,
+)  # fmt: skip
 
 _SIZES: Config = {"max_position_embeddings": 4096, "n_positions": 4096, "n_ctx": 4096}
 _OWN: dict[str, Config] = {
@@ -77,7 +85,7 @@ def config_of(name: str, changes: Config) -> Config:
     return config
 
 
-def make_reference(config: Config, directory: Path) -> np.ndarray:
+def make_reference(config: Config, directory: Path, length: int = 0) -> np.ndarray:
     """Save a random model in `directory`, and return its logits for `prompt`."""
     causal = config["model_type"] in MODEL_FOR_CAUSAL_LM_MAPPING_NAMES
     if config["model_type"] in VLM_CHANGES and "vision_config" in config:
@@ -95,7 +103,8 @@ def make_reference(config: Config, directory: Path) -> np.ndarray:
             if parameter.ndim > 1 or config["model_type"] in VLM_CHANGES:
                 # Larger than the usual start values: answers must depend on every layer.
                 parameter.add_(0.1 * torch.randn_like(parameter))
-        logits = model(input_ids=torch.from_numpy(prompt())[None], use_cache=False).logits[0]
+        tokens = torch.from_numpy(prompt()[: length or None])[None]
+        logits = model(input_ids=tokens, use_cache=False).logits[0]
     model.save_pretrained(directory)
     return np.asarray(logits.float().numpy())
 
@@ -111,8 +120,9 @@ def difference(directory: Path, wanted: np.ndarray) -> float:
     """
     checkpoint = describe_files(directory)
     stage = load_stage(directory, checkpoint, 0, checkpoint.layers, lambda _: None).stage
-    caches, tokens = stage.make_caches(), mx.array(prompt())[None]
-    parts = [tokens[:, :CHUNK], tokens[:, CHUNK:-1], tokens[:, -1:]]
+    caches, tokens = stage.make_caches(), mx.array(prompt()[: len(wanted)])[None]
+    chunk = len(wanted) * CHUNK // LENGTH
+    parts = [tokens[:, :chunk], tokens[:, chunk:-1], tokens[:, -1:]]
     got = np.concatenate([np.array(stage.forward(part, caches)[0]) for part in parts])
     errors = np.linalg.norm(got - wanted, axis=-1) / np.linalg.norm(wanted, axis=-1)
     return float(np.median(errors))
@@ -123,7 +133,7 @@ def compare(name: str, directory: Path, **changes: Any) -> tuple[str, str]:
     try:
         config = config_of(name, changes)
         wanted = make_reference(config, directory)
-    except (ValueError, KeyError, TypeError, AttributeError, ImportError, RuntimeError) as error:
+    except _REFERENCE_ERRORS as error:
         return UNKNOWN, str(error)
     file = directory / "config.json"
     written = json.loads(file.read_text())
@@ -142,8 +152,60 @@ def compare(name: str, directory: Path, **changes: Any) -> tuple[str, str]:
     return SAME, ""
 
 
+def list_variations(text: Config) -> dict[str, Config]:
+    """Return changes to a language model's settings, as transformers saves those, by name."""
+    variations: dict[str, Config] = {}
+    layer_types = text.get("layer_types") or ()
+    if SLIDING in layer_types and set(layer_types) <= {FULL, SLIDING}:
+        for name, period in {
+            "full": [FULL],
+            "sliding": [SLIDING],
+            "full first": [FULL, SLIDING],
+        }.items():
+            types = (period * len(layer_types))[: len(layer_types)]
+            variations[name] = {"layer_types": types, "sliding_window": VARIED_WINDOW}
+    else:
+        variations["window"] = {"sliding_window": VARIED_WINDOW}
+    rope = text.get("rope_parameters") or {}
+    if rope.get("rope_type") == "default":
+        linear = {"rope_type": "linear", "factor": 4.0}
+        yarn = linear | {"rope_type": "yarn", "original_max_position_embeddings": 1024}
+        variations["linear"] = {"rope_parameters": rope | linear}
+        variations["yarn"] = {"rope_parameters": rope | yarn}
+    if "rope_interleave" in text:
+        variations["interleave"] = {"rope_interleave": not text["rope_interleave"]}
+    return variations
+
+
+def compare_variations(name: str, directory: Path) -> dict[str, tuple[str, str]]:
+    """Return what `compare` would, on a short prompt, for each of `list_variations`."""
+    saved = AutoConfig.for_model(**config_of(name, {})).to_dict()
+    results = {}
+    for variation, changes in list_variations(saved.get("text_config") or saved).items():
+        config = config_of(name, {})
+        config.get("text_config", config).update(changes)
+        path = directory / variation
+        try:
+            wanted = make_reference(config, path, VARIED_LENGTH)
+        except _REFERENCE_ERRORS as error:
+            results[variation] = UNKNOWN, str(error)
+            continue
+        try:
+            make_skeleton(path)
+            found = difference(path, wanted)
+        except ExecutorError as error:
+            results[variation] = REFUSED, str(error)
+            continue
+        results[variation] = (SAME, "") if found < TOLERANCE else (OTHER, f"by {found:.3g}")
+    return results
+
+
 if __name__ == "__main__":
     gc.freeze()
     found, reason = compare(sys.argv[1], Path(sys.argv[2]))
+    if found == SAME:
+        for variation, (result, why) in compare_variations(sys.argv[1], Path(sys.argv[2])).items():
+            if result == OTHER:
+                found, reason = OTHER, f"with the variation {variation!r} {why}"
     print(reason, file=sys.stderr)
     print(found)

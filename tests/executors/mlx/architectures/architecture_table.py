@@ -46,6 +46,8 @@ and so must the tokens. pxd takes a family from [mlx-lm](#mlx-lm) if that has it
 - **Drafts**: speculative decoding works: draft tokens are verified in one step.
 - **As transformers**: logits are those of transformers' own model, from files that it wrote, with
   its configuration in the new form and in that of before version 5, at positions beyond 1,000 too.
+  With another `sliding_window`, `layer_types`, rope scaling or `rope_interleave`, the model must
+  still give those logits, or be refused.
   `refused` is a model whose files or settings the library's code would not follow, `-` one that was
   not compared, since transformers does not run it with the tiny model's settings.
 

@@ -19,8 +19,12 @@ from transformers import AutoConfig, AutoModel
 from tests.executors.mlx.architectures.architecture_reference import (
     REFUSED,
     SAME,
+    TOLERANCE,
     compare,
+    compare_variations,
     config_of,
+    difference,
+    make_reference,
 )
 from tests.executors.pipeline import Pipeline
 from tests.support.torch_models import make_torch_model
@@ -101,3 +105,26 @@ def test_hidden_act_that_mlx_lm_ignores_is_refused(tmp_path: Path) -> None:
     found, reason = compare("llama", tmp_path, hidden_act="relu")
     assert found == REFUSED
     assert "hidden_act = 'relu'" in reason
+
+
+@pytest.mark.parametrize(
+    ("name", "wanted"),
+    [
+        ("llama", {"window": SAME, "linear": SAME, "yarn": SAME}),
+        ("cohere2", {"full": SAME, "sliding": REFUSED, "full first": REFUSED}),
+        ("deepseek_v3", {"interleave": SAME}),
+        ("qwen4", {"linear": REFUSED, "yarn": SAME}),
+    ],
+)
+def test_varied_settings_are_followed_or_refused(name, wanted, tmp_path):
+    results = compare_variations(name, tmp_path)
+    assert {variation: results[variation][0] for variation in wanted} == wanted, results
+
+
+def test_mistral_with_layer_types_has_windows_only_there(tmp_path):
+    layer_types = ["full_attention", "sliding_attention"] * 3
+    settings = config_of("llama", {"sliding_window": 32, "layer_types": layer_types})
+    wanted = make_reference(settings | {"model_type": "ministral"}, tmp_path, 90)
+    file = tmp_path / "config.json"
+    file.write_text(file.read_text().replace('"ministral"', '"mistral"'))
+    assert difference(tmp_path, wanted) < TOLERANCE
