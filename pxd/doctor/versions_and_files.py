@@ -1,5 +1,6 @@
 """Checks that all nodes run the same pxd, and have the same files of each model."""
 
+import shlex
 from collections import defaultdict
 from collections.abc import Mapping
 
@@ -65,7 +66,7 @@ def check_models(facts: Facts) -> list[Finding]:
             results.append(findings.ok("model-files", text))
             continue
         text = f"the files of {model_name} differ between machines, which cannot serve it together"
-        remedy = f"start all machines, then `pxd pull {model_name}`"
+        remedy = f"start all machines, then `pxd pull {shlex.quote(model_name)}`"
         details = tuple(
             f"{revision[:12]}: {formats.format_list(names)}"
             for revision, names in revisions.items()
@@ -88,6 +89,6 @@ def check_files(facts: Facts, sources: Mapping[str, str]) -> list[Finding]:
             results.append(findings.note("model-files", text))
         else:
             text = f"no online machine has the files of {name}"
-            remedy = f"start the machine that has them, or `pxd pull {source}`"
+            remedy = f"start the machine that has them, or `pxd pull {shlex.quote(source)}`"
             results.append(findings.problem("model-files", text, remedy))
     return results

@@ -1,6 +1,7 @@
 """Says what to do about a name that means no model of the cluster."""
 
 import re
+import shlex
 from collections.abc import Collection
 
 from pxd.cluster.model_names import MAX_SUGGESTIONS, find_similar_names, suggest_names
@@ -28,13 +29,16 @@ def _list_advice(
                 "That model does not fit these machines.",
                 "Find a model that fits: `pxd search`",
             ]
-        return [f"Download it: `pxd pull {known.name}`", suggest_names(requested, names)]
+        return [
+            f"Download it: `pxd pull {shlex.quote(known.name)}`",
+            suggest_names(requested, names),
+        ]
     advice = [suggest_names(requested, names)] if names else []
     known_models = {name: name for name in names}
     respelled = find_catalog_entry(":".join(requested.rsplit("-", 1)))
     similar = [respelled.name] if respelled else _find_similar_that_fit(requested, nodes)
     if absent := [name for name in similar if not match_model_name(name, known_models)]:
-        advice.append(f"Download {' or '.join(absent)}: `pxd pull {absent[0]}`")
+        advice.append(f"Download {' or '.join(absent)}: `pxd pull {shlex.quote(absent[0])}`")
     # Hugging Face writes gemma3:12b as gemma-3-12b.
     unquantized = re.sub(r"[-:](i?q\d\w*|fp16)$", "", _basename(requested))
     words = re.findall(r"[a-z]{3,}|[a-z0-9]+(?:\.[0-9]+[bm]?)?", unquantized)

@@ -1,5 +1,6 @@
 """Says how far pulls and downloads are."""
 
+import shlex
 from collections.abc import Iterable
 from functools import partial
 
@@ -36,7 +37,8 @@ def pull_view(cluster: ClusterView, store: Store, entry: ModelEntry) -> PulledMo
     if entry.phase == Phase.FAILED:
         reason = (
             f"its update has failed, so the old files stay: {entry.failure}. `pxd pull "
-            f"{entry.name} --cancel` deletes the new ones, and `--replace` uses them anyway"
+            f"{shlex.quote(entry.name)} --cancel` deletes the new ones, and `--replace` uses "
+            "them anyway"
         )
         return view(state="failed", reason=reason)
     if problem := store.proof_problem(entry.pulled):
@@ -58,7 +60,7 @@ def pull_view(cluster: ClusterView, store: Store, entry: ModelEntry) -> PulledMo
     if store.disk.holdings().given_up(Want(Priority.PULL, entry.name, entry.pulled, "all")):
         note = (
             f"{entry.name} lacks its draft file, and may answer more slowly. "
-            f"`pxd pull {entry.name}` tries again."
+            f"`pxd pull {shlex.quote(entry.name)}` tries again."
         )
         view = partial(view, notes=(note,))
     if entry.phase == Phase.DONE:

@@ -4,6 +4,7 @@ import hashlib
 import logging
 import math
 import os
+import shlex
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager
@@ -420,8 +421,9 @@ class Pulls:
             raise ChoiceError(
                 "no_room_for_both",
                 f"there is no room for the update of {old.name} beside its old files: "
-                f"{', '.join(shortages)}. `pxd pull {old.name} --replace` deletes those first: the "
-                "model is then unavailable until the update has arrived, and there is no way back",
+                f"{', '.join(shortages)}. `pxd pull {shlex.quote(old.name)} --replace` deletes "
+                "those first: the model is then unavailable until the update has arrived, and "
+                "there is no way back",
             )
 
     async def _pull_merged(
@@ -532,7 +534,8 @@ class Pulls:
             raise ChoiceError(
                 "in_use",
                 "it runs these layers, stands by with them, or has the only copy online. `pxd pull "
-                f"{name}` on another machine copies them, and `pxd rm {name}` removes the model",
+                f"{shlex.quote(name)}` on another machine copies them, and "
+                f"`pxd rm {shlex.quote(name)}` removes the model",
             )
         await self._sync.scan()
         return max(0, before - await in_thread(space.used_bytes, paths))

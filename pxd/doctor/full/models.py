@@ -6,6 +6,7 @@ their first `depth` layers to locate a fault. The hybrid alternates recurrent an
 
 import json
 import math
+import shlex
 import shutil
 import struct
 import sys
@@ -197,4 +198,6 @@ def find_on_disk(asked: str, files: DataFiles) -> CheckedModel:
         path = Path(local.path if local else source)
         if path.is_absolute() and path.exists():
             return CheckedModel(name, path)
-    raise ModelError(f"{asked} is not on this machine; `pxd pull {asked}` downloads it")
+    raise ModelError(
+        f"{asked} is not on this machine; `pxd pull {shlex.quote(asked)}` downloads it"
+    )

@@ -313,7 +313,11 @@ class ModelManager:
                     raise ChoiceError("bad_model", with_lines(no_fit, anyway))
                 if no_fit:
                     current = self._cluster.model_settings.revision_of(name)
-                    undo = f"pxd pull {name} --cancel" if current else f"pxd rm {name}"
+                    undo = (
+                        f"pxd pull {shlex.quote(name)} --cancel"
+                        if current
+                        else f"pxd rm {shlex.quote(name)}"
+                    )
                     advice = "" if current == model.revision else f"Cancel the pull: `{undo}`"
                     request.notes.append(with_lines(f"Warning: {no_fit}", advice))
                 request.notes += self._speed_notes(name, model.cost)

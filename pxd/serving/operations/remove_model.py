@@ -5,6 +5,7 @@ all it takes: each node's store deletes its files when it learns of it, also aft
 `REPORT` only collects what that has freed.
 """
 
+import shlex
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -142,7 +143,8 @@ class ModelRemover:
             # Do not follow an alias: users of Ollama expect `rm` to remove only that name.
             model = resolve_alias(table, requested_name)
             if model != requested_name:
-                remedy = f"`pxd set {model} --unalias {requested_name}` removes the alias"
+                command = f"pxd set {shlex.quote(model)} --unalias {shlex.quote(requested_name)}"
+                remedy = f"`{command}` removes the alias"
                 raise ChoiceError("bad_alias", f"{requested_name} is an alias of {model}; {remedy}")
             suggestions = suggest_names(requested_name, known)
             message = f"no machine has a model named {requested_name!r}; {suggestions}"
@@ -172,7 +174,7 @@ class ModelRemover:
 
     def _refuse_if_pinned(self, name: str) -> None:
         if self._cluster.is_pinned(name):
-            raise ChoiceError("in_use", f"{name} is pinned; `pxd stop {name}` first")
+            raise ChoiceError("in_use", f"{name} is pinned; `pxd stop {shlex.quote(name)}` first")
 
     async def _unload(self, name: str) -> None:
         """Have the model unloaded, and wait until no node runs it. Raises `ChoiceError`."""

@@ -11,6 +11,7 @@ A model can be known in several ways at once:
 - *offline*: not complete, but a machine that is away has files of it.
 """
 
+import shlex
 from collections.abc import Collection, Mapping
 
 from pxd.cluster.demand import ModelUse
@@ -83,7 +84,7 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
             with_lines(
                 f"no online machine has the version of {name} that was last pulled or pinned",
                 "Start the machine that has that version",
-                f"Or download the model again: `pxd pull {at_least_partial[name]}`",
+                f"Or download the model again: `pxd pull {shlex.quote(at_least_partial[name])}`",
             )
         )
     if offline := match_model_name(requested_name, offline_models(cluster)):
@@ -94,7 +95,7 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
         raise UnknownModel(
             with_lines(
                 f"the online machines have only part of {name}",
-                f"Download the rest: `pxd pull {at_least_partial[name]}`",
+                f"Download the rest: `pxd pull {shlex.quote(at_least_partial[name])}`",
             )
         )
     if name is not None:

@@ -15,6 +15,7 @@ trio's clock.
 """
 
 import math
+import shlex
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
@@ -329,7 +330,7 @@ class ModelLoader:
         name = await self.find(requested_name)
         if self._cluster.is_pinned(name):
             raise InvalidRequest(
-                f"{name} is pinned, so it stays loaded; `pxd stop {name}` unloads it",
+                f"{name} is pinned, so it stays loaded; `pxd stop {shlex.quote(name)}` unloads it",
                 param="keep_alive",
                 code="model_pinned",
             )

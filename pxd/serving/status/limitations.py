@@ -1,5 +1,7 @@
 """Lists the features and optimizations that a served model lacks, for `pxd status`."""
 
+import shlex
+
 from pxd.cluster.context_limits import context_limits
 from pxd.cluster.executor_kinds import usable_executors
 from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
@@ -90,7 +92,7 @@ def _describe_8_bit_kv_on_cpus(model: ModelPlan, members: Members) -> list[str]:
     names = format_list(sorted(members[node].record.name for node in nodes))
     return [
         f"its 8-bit KV cache can double the time to read a prompt on the CPU of {names}; "
-        f"`pxd set {model.name} --kv-bits 16` is faster, but may halve the context"
+        f"`pxd set {shlex.quote(model.name)} --kv-bits 16` is faster, but may halve the context"
     ]
 
 

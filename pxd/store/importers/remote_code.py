@@ -2,6 +2,7 @@
 
 import hashlib
 import os
+import shlex
 from pathlib import Path
 
 from pxd.models.errors import ModelError
@@ -21,7 +22,9 @@ def find_remote_code(disk: Disk, source: str, revision: str) -> Path:
         pulled = {blob.file.sha256 for blob in disk.blobs_of(revision)}
         files = import_path(Path(source), disk.hasher).manifest.files
         if not {file.sha256 for file in files} <= pulled:
-            raise ModelError(f"{source} has changed; `pxd pull {source}` switches to the new files")
+            raise ModelError(
+                f"{source} has changed; `pxd pull {shlex.quote(source)}` switches to the new files"
+            )
         return Path(source)
     key = hashlib.sha256(source.encode()).hexdigest()[:16]
     directory = disk.directory_path(revision).with_suffix(f".code-{key}")

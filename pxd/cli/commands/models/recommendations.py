@@ -1,5 +1,7 @@
 """`pxd search` without words: recommend models for the machines of the cluster."""
 
+import shlex
+
 from rich.console import RenderableType
 
 from pxd.api_types.status import TOY, Recommendation
@@ -62,10 +64,10 @@ def _print_first_step(models: list[Recommendation]) -> None:
             if is_small and is_faster and model.good_at != TOY:
                 print_wrapped(
                     f"For a quicker start, try a small one ({format_size(model.size)}): "
-                    f"`pxd run {model.name}`"
+                    f"`pxd run {shlex.quote(model.name)}`"
                 )
                 return
-    print(f"To try the first one: `pxd run {first.name}`")
+    print(f"To try the first one: `pxd run {shlex.quote(first.name)}`")
 
 
 def _chat_table(models: list[Recommendation]) -> RenderableType:

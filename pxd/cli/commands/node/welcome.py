@@ -1,5 +1,6 @@
 """Prints what a user needs to know when a node starts or joins."""
 
+import shlex
 import sys
 import textwrap
 from contextlib import suppress
@@ -40,7 +41,7 @@ def print_welcome(settings: Settings, started: StartupInfo, stop_hint: str) -> N
     elif started.serves == (DEMO_MODEL,):
         lines.append(f"  model   {DEMO_MODEL}, a tiny test model that can only do sums")
         if started.better:
-            command = f"pxd run {started.better}{dir_option}"
+            command = f"pxd run {shlex.quote(started.better)}{dir_option}"
             lines.append(f"  try     {command}  (`pxd search` recommends more)")
     elif started.serves:
         lines.append(f"  models  {', '.join(map(sanitize, started.serves))}")
