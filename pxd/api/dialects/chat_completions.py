@@ -195,7 +195,8 @@ def parse_request(body: bytes) -> tuple[ApiRequest, "ChatFormatter"]:
         keep_alive=request.keep_alive_s(),
         session=request.session_id or request.prompt_cache_key or "",
     )
-    all_tools = (tool for owner in (request, *request.messages) for tool in owner.tools or ())
+    added_tools = (tool for message in request.messages for tool in message.tools or ())
+    all_tools = (*(request.tools or ()), *added_tools)
     custom_tool_names = {tool.custom.name for tool in all_tools if tool.custom}
     return parsed, ChatFormatter(
         custom_tool_names, include_usage=bool(stream_options and stream_options.include_usage)
