@@ -20,6 +20,7 @@ from pxd.cluster.model_choice import (
     MIN_TIME_STAMP,
     ModelChoice,
     PinEntry,
+    apply_switches,
     derive_choice,
     list_changed_pins,
 )
@@ -252,27 +253,46 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     aliases: Annotated[tuple[AliasEntry, ...], Meta(max_length=MAX_ALIASES)] = ()
     names: Annotated[tuple[ModelEntry, ...], Meta(max_length=MAX_CONFIGURED)] = ()
     pins: Annotated[tuple[PinEntry, ...], Meta(max_length=MAX_CONFIGURED)] = ()
+    switched_at: Count = 0
+    """The stamp of the latest `pxd pin --only` that has committed. No earlier pin counts."""
+
+    @cached_property
+    def _current_pins(self) -> tuple[PinEntry, ...]:
+        return apply_switches(self.pins, self.switched_at)
 
     @cached_property
     def choice(self) -> ModelChoice:
-        return derive_choice(self.pins)
+        return derive_choice(self._current_pins)
 
-    def with_choice(self, now: float, choice: ModelChoice, named: str = "") -> "SettingsTable":
-        """Return the table after a command about the `named` model. `now` is Unix time."""
+    def with_choice(
+        self, now: float, choice: ModelChoice, named: str = "", *, only: bool = False
+    ) -> "SettingsTable":
+        """Return the table after a command about the `named` model. `now` is Unix time.
+
+        `only` says that the command is a switch, which commits at once if it replaces nothing here.
+        """
         stamp = max(MIN_TIME_STAMP, next_stamp(now, self.all_entries))
-        return self.merge(SettingsTable(pins=list_changed_pins(self.pins, choice, stamp, named)))
+        pins = list_changed_pins(self._current_pins, choice, stamp, named)
+        switched_at = stamp if only and not choice.outgoing else 0
+        return self.merge(SettingsTable(pins=pins, switched_at=switched_at))
 
     def with_switch_ended(self, choice: ModelChoice) -> "SettingsTable":
         """Return the table after a switch has committed or rolled back to `choice`.
 
         Both sides of a partition may end the same switch, at any time. So the stamp follows from
-        the switch itself: a rollback beats a commit, and every later command beats both.
+        the switch itself. A commit beats a rollback, since it shows that the model works somewhere,
+        and every later command beats both.
         """
-        before = self.choice
-        names = before.successor, *before.outgoing
-        began = max(MIN_TIME_STAMP, *(entry.stamp for entry in self.pins if entry.key in names))
-        stamp = min(began + (1 if before.successor in choice.names else 2), MAX_COUNT)
-        return self.merge(SettingsTable(pins=list_changed_pins(self.pins, choice, stamp)))
+        successor = self.choice.successor
+        names = successor, *self.choice.outgoing
+        current = self._current_pins
+        began = max(MIN_TIME_STAMP, *(entry.stamp for entry in current if entry.key in names))
+        if successor not in choice.names:
+            pins = list_changed_pins(current, choice, min(began + 1, MAX_COUNT))
+            return self.merge(SettingsTable(pins=pins))
+        pins = list_changed_pins(current, choice, min(began + 2, MAX_COUNT), successor)
+        kept = (entry.pinned_at or entry.stamp for entry in current if entry.key in choice.names)
+        return self.merge(SettingsTable(pins=pins, switched_at=min(kept)))
 
     @cached_property
     def digest(self) -> bytes:
@@ -315,8 +335,8 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
 
     def pin_stamp_of(self, model: str) -> int:
         """Return the stamp of the latest command that pinned a model; 0 unless it is pinned."""
-        entries = (entry for entry in self.pins if entry.key == model and entry.state == "pinned")
-        return next((entry.stamp for entry in entries), 0)
+        pinned = (entry for entry in self._current_pins if entry.state == "pinned")
+        return next((entry.stamp for entry in pinned if entry.key == model), 0)
 
     def supersedes(self, model: str, order: LoadOrder) -> bool:
         """Whether a model has got other files or options since `order`, or was pinned again."""
@@ -418,6 +438,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
             replicated.merge(self.aliases, other.aliases, MAX_ALIASES, max_stamp),
             replicated.merge(self.names, other.names, MAX_CONFIGURED, max_stamp),
             replicated.merge(self.pins, other.pins, MAX_CONFIGURED, max_stamp),
+            max(self.switched_at, other.switched_at if other.switched_at <= max_stamp else 0),
         )
 
 

@@ -1,6 +1,7 @@
 """A switch of models commits or rolls back. `tests/simulation/` has that on whole nodes."""
 
 import pytest
+import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
@@ -92,18 +93,68 @@ async def test_stage_that_fails_without_a_quarantine_rolls_back(clock: MockClock
     assert outcome(leader) == ROLLED_BACK
 
 
-def test_ends_of_one_switch_merge_to_the_rollback_and_lose_to_later_commands() -> None:
-    def pin(table: SettingsTable, now: float, name: str, *, only: bool) -> SettingsTable:
-        return table.with_choice(now, pin_model(table.choice, name, only=only), name)
+def pin(table: SettingsTable, now: float, name: str, *, only: bool = True) -> SettingsTable:
+    return table.with_choice(2e9 + now, pin_model(table.choice, name, only=only), name, only=only)
 
-    before = pin(pin(SettingsTable(), 2e9, "qwen", only=False), 2e9 + 1, "gemma", only=False)
-    switching = pin(before, 2e9 + 2, "new", only=True)
-    committed = switching.with_switch_ended(COMMITTED)
-    rolled_back = switching.with_switch_ended(call_off_switch(switching.choice))
-    assert committed.choice == COMMITTED
-    assert committed.merge(rolled_back).choice == ModelChoice(("qwen", "gemma"))
-    by_owner = pin(switching, 2e9 + 3, "gemma", only=True)
-    assert by_owner.merge(committed).choice.names == ("gemma",)
+
+def commit(table: SettingsTable) -> SettingsTable:
+    return table.with_switch_ended(ModelChoice(table.choice.names))
+
+
+def roll_back(table: SettingsTable) -> SettingsTable:
+    return table.with_switch_ended(call_off_switch(table.choice))
+
+
+def merged(one: SettingsTable, other: SettingsTable) -> SettingsTable:
+    assert one.merge(other) == other.merge(one)
+    return one.merge(other)
+
+
+def test_ends_of_one_switch_merge_to_the_commit_and_lose_to_later_commands() -> None:
+    before = pin(pin(SettingsTable(), 0, "qwen", only=False), 1, "gemma", only=False)
+    switching = pin(before, 2, "new")
+    assert roll_back(switching).choice == ModelChoice(("qwen", "gemma"))
+    assert merged(commit(switching), roll_back(switching)).choice == COMMITTED
+    by_owner = pin(switching, 3, "gemma")
+    assert merged(by_owner, commit(switching)).choice.names == ("gemma",)
+    assert pin(commit(switching), 3, "qwen", only=False).choice.names == ("new", "qwen")
+
+
+def test_later_of_two_switches_wins_unless_it_fails() -> None:
+    before = pin(SettingsTable(), 0, "old")
+    home = commit(pin(before, 1, "earlier"))
+    laptop = pin(before, 2, "later")
+    assert merged(home, commit(laptop)).choice == ModelChoice(("later",))
+    assert merged(home, roll_back(laptop)).choice == ModelChoice(("earlier",))
+    assert merged(home, pin(before, 2, "old")).choice == ModelChoice(("old",))
+
+    under_way = merged(home, laptop)
+    assert under_way.choice == ModelChoice(("later",), ("earlier",))
+    assert commit(under_way).choice == ModelChoice(("later",))
+    assert roll_back(under_way).choice == ModelChoice(("earlier",))
+
+
+def test_commit_keeps_the_models_that_were_pinned_during_the_switch() -> None:
+    switching = pin(pin(SettingsTable(), 0, "old"), 1, "new")
+    switching = pin(pin(switching, 2, "embedder", only=False), 3, "new", only=False)
+    assert commit(switching).choice == ModelChoice(("new", "embedder"))
+
+
+async def test_leader_that_is_cancelled_during_a_decision_ends_cleanly(
+    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def cancel_meanwhile(function, *arguments):
+        await trio.sleep(0.1)
+        scope.cancel()
+        with trio.CancelScope(shield=True):  # as a thread does
+            await trio.sleep(1)
+        return function(*arguments)
+
+    leader = Leader(Models(description), a=10)
+    monkeypatch.setattr(trio.to_thread, "run_sync", cancel_meanwhile)
+    with trio.CancelScope() as scope:
+        await leader.run_for(5)
+    assert scope.cancelled_caught
 
 
 @pytest.mark.parametrize("self_test", ["passed", "failed"])
