@@ -73,6 +73,7 @@ def test_systemd_accepts_the_unit(
     )
     assert (result.returncode, result.stderr) == (0, "")
     assert r'"--name=a \"b\" 5%%n$$HOME"' in unit.read_text()
+    assert "\nOOMPolicy=continue\n" in unit.read_text()
 
 
 def test_checked_in_service_files_match_the_generated_ones() -> None:
