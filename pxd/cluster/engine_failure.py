@@ -22,7 +22,7 @@ FailureKind = Literal[
     "health-check",  # A test computation no longer gives the result that it gave at load.
     "refused",  # The engine would compute this model wrongly, and says so.
     "error",  # Any other error of a load or a step.
-    "decode-mismatch",  # Decoding differs from prefill. This alone does not stop a stage.
+    "decode-mismatch",  # Decoding differs from prefill.
 ]
 MEMORY_FAILURES: tuple[FailureKind, ...] = ("out-of-memory", "killed")
 """More free memory may end these, as the system mostly kills a process for lack of it."""
@@ -52,3 +52,4 @@ class LoadOrder(msgspec.Struct, frozen=True, array_like=True):
     options: ModelOptions = ModelOptions()
     pin_stamp: Count = 0
     """The stamp of the command that pinned the model; 0 if it was loaded on demand."""
+    checks_decoding: bool = True

@@ -117,6 +117,15 @@ class ModelSettings(
         _Replicas | Literal["all"] | None, Setting("Replicas", "as the load needs", "or all")
     ] = None
     parallel: Annotated[_Parallel | None, Setting("Concurrent requests", "as many as fit")] = None
+    decode_check: Annotated[
+        Literal["on", "off"] | None,
+        Setting("Decode check", "on", "off serves a model that fails it, and may give nonsense"),
+    ] = None
+
+    @property
+    def checks_decoding(self) -> bool:
+        """Whether a stage whose decoding differs from its prefill must not serve."""
+        return self.decode_check != "off"
 
     @property
     def options(self) -> ModelOptions:
@@ -343,6 +352,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         return (
             not self.is_current(model, order.revision)
             or self.for_model(model).options != order.options
+            or self.for_model(model).checks_decoding != order.checks_decoding
             or self.pin_stamp_of(model) > order.pin_stamp
         )
 

@@ -22,7 +22,7 @@ from pxd.cluster.model_choice import ModelChoice, call_off_switch
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_status import model_status
 from pxd.cluster.partial_copies import copies_of, is_on_disk
-from pxd.cluster.pipeline_status import Members, list_decode_mismatches
+from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import FailedSwitch, ModelPlan, Plan, Standby
 from pxd.control.exclusions import list_failures
 from pxd.control.lapses import find_absent_machines
@@ -72,9 +72,6 @@ def _find_failure(model: ModelPlan, members: Members) -> Cause | None:
         failures = list_failures(model.name, members) if lacks_placement else ()
         return Cause("engine-failed", failures=failures) if failures else None
     status = model_status(model, members)
-    mismatches = list_decode_mismatches(model.all_pipelines, members)
-    if mismatches and status.state in ("failed", "serving"):
-        return Cause("engine-failed", failures=mismatches)
     # This includes what no machine is quarantined for, such as a full disk. The old pins are not
     # loaded, so the household would have no model until somebody mends that.
     return status.cause if status.state == "failed" else None
@@ -91,11 +88,8 @@ def end_switch(
     if failed and (failed.model, failed.pin_stamp) == (name, settings.pin_stamp_of(name)):
         return call_off_switch(choice)
     model = plan.model(name)
-    if model is None or model_status(model, members).state != "serving":
-        return None
-    return (
-        None if list_decode_mismatches(model.all_pipelines, members) else ModelChoice(choice.names)
-    )
+    is_serving = model is not None and model_status(model, members).state == "serving"
+    return ModelChoice(choice.names) if is_serving else None
 
 
 def without_models(snapshot: Snapshot, names: Collection[str], pins: tuple[str, ...]) -> Snapshot:

@@ -105,7 +105,7 @@ class ImageCache:
         self._capacity = capacity
         self.sizes: OrderedDict[bytes, int] = OrderedDict()
         """The bytes of each encoding by its key, in the order of eviction."""
-        self._job: ImageJob | None = None
+        self.job: ImageJob | None = None
         self._round_robin = _RoundRobin()
 
     def next_job(self, sequences: Items[Sequence]) -> ImageJob | None:
@@ -127,17 +127,17 @@ class ImageCache:
         self._round_robin.set_waiting(next_spans)
 
         pinned_bytes = sum(self.sizes[key] for key in pinned)
-        if self._job or not next_spans or not self._fits(pinned_bytes, len(pinned)):
+        if self.job or not next_spans or not self._fits(pinned_bytes, len(pinned)):
             return None
         first = min(next_spans, key=self._round_robin.sort_key)
         needed_later = {span.digest for sequence in sequences for span in sequence.images_left}
         # Evict those that nobody needs first, then those needed later; each kind oldest first.
         self._evict(sorted(self.sizes, key=lambda key: (key in pinned, key in needed_later)))
         span = next_spans[first]
-        self._job = ImageJob(
+        self.job = ImageJob(
             first.request, index=first.images.index(span), key=span.digest, keep=tuple(self.sizes)
         )
-        return self._job
+        return self.job
 
     def finish_job(self, size: int) -> None:
         """Record that the first stage holds the job's encoding, of `size` bytes."""
@@ -148,8 +148,8 @@ class ImageCache:
         self._end_job()
 
     def _end_job(self) -> ImageJob:
-        job = self._job
-        self._job = None
+        job = self.job
+        self.job = None
         if job is None:
             raise ValueError("no image is being encoded")
         self._round_robin.mark_served(job.request)

@@ -102,6 +102,8 @@ def _list_remedies(model: str, failure: EngineFailure, members: Members) -> list
             ]
         case "not-finite":
             return ["Its weights may be damaged, or the engine may overflow on this device"]
+        case "decode-mismatch":
+            return [f"To serve it anyway: `pxd set {shlex.quote(model)} --decode-check off`"]
         case "refused":
             records = (member.record for member in members.values())
             is_gguf = failure.engine == LLAMA_CPP

@@ -8,7 +8,6 @@ from pxd.views.messages import with_lines
 _CAUSES: dict[FailureCause, str] = {
     "trial": "loading failed with it enabled",
     "load": "loading failed",
-    "decoding": "the validation at load failed",
 }
 
 

@@ -157,17 +157,18 @@ async def test_leader_that_is_cancelled_during_a_decision_ends_cleanly(
     assert scope.cancelled_caught
 
 
-@pytest.mark.parametrize("self_test", ["passed", "failed"])
-async def test_decode_mismatch_rolls_back_and_says_how_to_pin_anyway(
-    clock: MockClock, self_test: str
-) -> None:
+async def test_model_that_already_serves_commits_even_with_a_warning(clock: MockClock) -> None:
     leader = await begin_switch()
     leader.obey()
     [report] = leader.cluster.members["a"].record.stages
     mismatch = replace(CRASH, kind="decode-mismatch", machine="a")
     leader.record("a", stages=(replace(report, decode_mismatch=mismatch),))
-    leader.head("a", self_test=self_test)
-    assert outcome(leader) != COMMITTED
+    assert outcome(leader) == COMMITTED
+
+
+async def test_decode_mismatch_rolls_back_and_says_how_to_serve_anyway(clock: MockClock) -> None:
+    leader = await begin_switch()
+    leader.quarantine("a", "new", kind="decode-mismatch")
     await leader.run_for(5)
     assert outcome(leader) == ROLLED_BACK
-    assert "`pxd stop sums && pxd pin new`" in explain(leader)
+    assert "`pxd set new --decode-check off`" in explain(leader)

@@ -165,9 +165,9 @@ async def test_pinning_a_model_that_runs_on_the_fallback_keeps_its_downgrade(
         await cluster.ready(cluster.publish("a"))
         monkeypatch.setattr(SettingsTable, "pin_stamp_of", lambda *_: MIN_TIME_STAMP)
         node.stages.publish_metrics()
-        assert node.stages.backoff.count_failures("sums") == 0
+        assert node.stages.failures.history_of(node.view.plan.models[0]).num_failures == 0
         assert [each.model for each in node.view.record.downgrades] == ["sums"]
-        assert node.stages.fallbacks.has_active_fallbacks
+        assert node.stages.failures.has_active_fallbacks
 
 
 async def test_unusable_gpu_is_reported_and_sglang_is_used_after_recovery(clock: MockClock) -> None:

@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
+NO_BASELINE = "no-baseline"
+"""This key is among a load's `outcomes` if the probe gave no baseline, but not because of NaN."""
 MAX_FAULT_CHARACTERS = 1000
 # The same shapes give the same bits on a CPU. GPU kernels may add in another order each time.
 HIDDEN_TOLERANCE = 0.02
@@ -53,6 +55,8 @@ class HealthCheck:
         self.fault = ""
         """What a check has found; empty while none has failed."""
         self._first_layer = first_layer
+        self.is_excused = False
+        """Whether a baseline is missing for another reason than NaN."""
         self.baseline = self._measure_baseline(earlier)
         self._baselines = {first_layer: self.baseline}
 
@@ -73,9 +77,11 @@ class HealthCheck:
             if error.code not in ("not-finite", "out-of-memory"):
                 raise ExecutorError(f"it cannot compute: {error.reason}") from error
             log.warning("health checks do not compare results: %s", error.reason)
+            self.is_excused = error.code == "out-of-memory"
             return None
         if not _is_close(first, second):
             log.warning("health checks do not compare results: this device is not deterministic")
+            self.is_excused = True
             return None
         return second
 

@@ -129,12 +129,14 @@ class EncoderEngine:
         request_ids = unique_request_ids(step.rows)
         try:
             vectors = self._encode(texts)
-            if not np.isfinite(vectors).all():
-                raise NotFinite("the results", request_ids)
+            results = zip(request_ids, vectors, strict=True)
+            if broken := tuple(n for n, vector in results if not np.isfinite(vector).all()):
+                raise NotFinite("the results", broken)
         except Exception as error:
             log.exception("step %d failed", step.step)
             reason = f"{type(error).__name__}: {error}"
-            raise StepRejected(classify_step_error(error), reason, request_ids) from error
+            failed = error.request_ids if isinstance(error, NotFinite) else request_ids
+            raise StepRejected(classify_step_error(error), reason, failed) from error
         return tuple(vector.tobytes() for vector in vectors)
 
     def _split_into_texts(self, step: Step, body: Buffer) -> list[_Text]:

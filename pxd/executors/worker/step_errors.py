@@ -1,9 +1,9 @@
-"""Defines the errors of a step, as a `Nack` reports them."""
+"""Defines the errors of an engine's work, and tells their kinds apart."""
 
 import errno
-import os
 import re
 
+from pxd.executors.protocol import ExecutorError
 from pxd.wire import NackCode
 
 _OUT_OF_MEMORY_PHRASES = (
@@ -18,8 +18,10 @@ _OUT_OF_MEMORY_PHRASES = (
 """The engines raise a plain `RuntimeError` with the message of whichever allocator failed."""
 _HEAP_CORRUPTION = re.compile(r"malloc(\(\))?: (?!.*allocate)")
 """glibc and macOS begin so when they abort a process whose heap is damaged."""
-_DISK_FULL_PHRASES = (os.strerror(errno.ENOSPC), os.strerror(errno.EDQUOT))
-"""Python, compilers and native libraries all quote these system messages."""
+
+
+class DiskFull(ExecutorError):
+    """A load has failed for lack of disk space."""
 
 
 class NotFinite(Exception):
@@ -27,6 +29,7 @@ class NotFinite(Exception):
 
     def __init__(self, what: str, request_ids: tuple[int, ...]) -> None:
         super().__init__(f"{what} of requests {request_ids} are not finite")
+        self.request_ids = request_ids
 
 
 def classify_step_error(error: Exception) -> NackCode:
@@ -46,5 +49,10 @@ def mentions_out_of_memory(message: str) -> bool:
     return any(phrase in text for phrase in _OUT_OF_MEMORY_PHRASES)
 
 
-def mentions_full_disk(message: str) -> bool:
-    return any(phrase in message for phrase in _DISK_FULL_PHRASES)
+def is_disk_full(error: BaseException | None) -> bool:
+    """Whether an error, or one that has caused it, is a full disk's."""
+    while error is not None:
+        if isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT):
+            return True
+        error = error.__cause__
+    return False

@@ -134,7 +134,7 @@ class Drains:
             record = self._cluster.record
             old_state = _DrainState(record.drain, record.drained_until)
             # Resuming also applies to a node that gave up a model or a fast path by itself.
-            gave_up = record.quarantined != () or self._stages.fallbacks.has_active_fallbacks
+            gave_up = record.quarantined != () or self._stages.failures.has_active_fallbacks
             changed = old_state != new_state or (not drained and gave_up)
             if changed:
                 if not self._rate_limit.take(trio.current_time()):

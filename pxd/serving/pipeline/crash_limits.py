@@ -5,9 +5,9 @@ when several requests share a step. The head cannot tell those from a bad prompt
 remedies in turn:
 
 1. After a death, the next session begins with a smaller token budget.
-2. After a second death, it also runs half as many requests at once as it did then.
-3. If an engine dies even under a request that ran alone, that request is at fault. The limits have
-   not helped, so they are lifted, and other requests do not pay for them.
+2. After a second death in a shared step, only half as many requests may share one.
+3. A death in a suspect's own step shows that sharing is not the cause, and lifts that limit. If it
+   is the suspect's last attempt, smaller steps have not helped either, and are given up too.
 
 This module has no I/O and no clock.
 """
@@ -20,7 +20,7 @@ CRASH_WINDOW_S = 600.0
 """For this long after a death, new sessions begin with smaller steps, and another death counts as a
 repetition."""
 CONCURRENCY_LIMIT_S = 3600.0
-"""How long fewer requests run at once. Finding out that the fault is still there costs two loads,
+"""How long fewer requests share a step. Finding out that the fault is still there costs two loads,
 and a cause that has passed costs throughput for this long."""
 
 
@@ -29,22 +29,24 @@ class CrashLimits:
 
     def __init__(self) -> None:
         self._died_at = -math.inf
-        self._max_running = 0
+        self._shared_death_at = -math.inf
+        self._max_rows = 0
 
-    def record_death(self, now: float, num_running: int, *, was_isolated: bool) -> None:
-        """Note a death during a step. `was_isolated` says that a suspect had the pipeline alone."""
-        if was_isolated:
-            self._died_at = -math.inf
-            self._max_running = 0
-            return
-        limit = self.get_max_running(now)
-        is_repeated = limit > 0 or now < self._died_at + CRASH_WINDOW_S
-        self._max_running = num_running // 2 if is_repeated and num_running > 1 else limit
-        self._died_at = now
+    def record_death(
+        self, now: float, num_requests: int, *, is_suspect: bool, is_last_attempt: bool
+    ) -> None:
+        """Note a death in a step with so many requests. The flags describe a lone one."""
+        self._died_at = -math.inf if is_last_attempt and num_requests == 1 else now
+        if num_requests > 1:
+            is_repeated = self.get_max_rows(now) or now < self._shared_death_at + CRASH_WINDOW_S
+            self._max_rows = num_requests // 2 if is_repeated else 0
+            self._shared_death_at = now
+        elif is_suspect:
+            self._shared_death_at = -math.inf
 
-    def get_max_running(self, now: float) -> int:
-        """Return how many requests may run at once; 0 for no limit."""
-        return self._max_running if now < self._died_at + CONCURRENCY_LIMIT_S else 0
+    def get_max_rows(self, now: float) -> int:
+        """Return how many requests may share a step; 0 for no limit."""
+        return self._max_rows if now < self._shared_death_at + CONCURRENCY_LIMIT_S else 0
 
     def shrink_steps(self, pressure: MemoryPressure, now: float) -> None:
         """Lower a new session's token budget to a sixteenth, if an engine has died recently.

@@ -11,6 +11,7 @@ import msgspec
 from pxd.p2p.network import Method
 from pxd.wire import (
     MAX_CONTEXT,
+    MAX_COUNT,
     MAX_EOS_TOKENS,
     MAX_TIMEOUT_S,
     Count,
@@ -23,13 +24,13 @@ from pxd.wire import (
     Timeout,
     TokenId,
     are_spans_ordered,
+    scored_tokens,
 )
 
 SELF_TEST_CLIENT = "self-test"
 """The `Submission.client` of pxd's own requests, which the status does not count."""
-MIN_TOKENS_PER_ATTEMPT = 16
-"""An attempt that yields so many tokens refills the request's `RetryBudget`, and clears a suspect.
-An engine that fails within fewer has read the whole conversation for next to nothing."""
+MAX_ENGINE_FAILURES = 3
+"""A request ends after so many. The last is never in a step that it shares with others."""
 
 
 class Submission(msgspec.Struct, frozen=True, kw_only=True):
@@ -57,8 +58,8 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     """Clients take turns within a share."""
     cache_salt: Annotated[bytes, msgspec.Meta(max_length=32)] = b""
     suspect: bool = False
-    """Whether engines keep failing during this request. The head then runs it alone, so that one
-    more failure shows that the request is the cause, and costs no other request an attempt."""
+    """Whether one more failure of an engine ends the request. Even a head that has not seen the
+    earlier ones then isolates it; see `pxd.scheduler.isolation`."""
     images: ImageSpans = ()
     """The head fetches the files that it needs from the ingress; see `image_files`."""
 
@@ -67,6 +68,17 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
             are_spans_ordered(self.images) and self.images[-1].end < len(self.tokens)
         ):
             raise ValueError("images must be in order, and end before the last token")
+
+    @property
+    def prompt_id(self) -> int:
+        """A hash of the prompt that is the same on all nodes; 0 for pxd's own prompts."""
+        if self.client == SELF_TEST_CLIENT:
+            return 0
+        tokens = (*self.tokens, *scored_tokens(self.task)[self.generated :])
+        num_output = max(self.generated - len(scored_tokens(self.task)), 0)
+        # Unlike bytes, integers have the same hash in every process.
+        images = tuple(int.from_bytes(span.digest) for span in self.images)
+        return 1 + hash((tokens[: len(tokens) - num_output], images)) % (MAX_COUNT - 1)
 
 
 SUBMIT: Method[Submission, None] = Method("head.submit", Submission, type(None))

@@ -13,7 +13,6 @@ from collections.abc import Callable, Mapping
 
 import trio
 
-from pxd.cluster.pipeline_status import Members, stage_report
 from pxd.cluster.plans import PipelinePlan
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests.attempt_progress import AttemptProgress
@@ -26,9 +25,6 @@ OUTPUT_BYTES = 240
 TOKEN_BYTES = 40
 LOGPROB_BYTES = 120
 
-Incarnations = tuple[tuple[float, int], ...]
-"""For each stage, when its node started and how often its executor has restarted."""
-
 
 class RequestAttempt:
     """One submission of a request to one head."""
@@ -39,7 +35,6 @@ class RequestAttempt:
         model: str,
         pipeline: PipelinePlan,
         num_tokens: int,
-        members: Members,
         buffer_quota: Quota,
         tenant: str = "",
     ) -> None:
@@ -59,9 +54,6 @@ class RequestAttempt:
         self.head = pipeline.head
         self.nodes = pipeline.nodes
         self.num_tokens = num_tokens
-        self.incarnations = _get_incarnations(pipeline, members)
-        """The executors' incarnations at the start. Two attempts that failed with the same ones saw
-        the same death."""
         self.started_at = trio.current_time()
         self.last_message_at = self.started_at
         """When the head last sent anything."""
@@ -150,13 +142,3 @@ def estimate_output_bytes(output: Output) -> int:
     num_scores = sum(1 + len(logprobs.top) for logprobs in output.logprobs)
     token_bytes = TOKEN_BYTES * len(output.tokens)
     return OUTPUT_BYTES + token_bytes + LOGPROB_BYTES * num_scores + len(output.vector)
-
-
-def _get_incarnations(pipeline: PipelinePlan, members: Members) -> Incarnations:
-    incarnations = []
-    for stage in pipeline.stages:
-        if member := members.get(stage.node):
-            report = stage_report(member.record, pipeline.id, stage.device)
-            num_restarts = report.num_restarts if report else 0
-            incarnations.append((member.record.started_at, num_restarts))
-    return tuple(incarnations)

@@ -88,10 +88,7 @@ class Dispatch:
         self, attempt_id: str, model: str, pipeline: PipelinePlan, num_tokens: int, tenant: str = ""
     ) -> RequestAttempt:
         """Receive the output of a request from `pipeline`, until `close_attempt`."""
-        members = self.cluster.members
-        attempt = RequestAttempt(
-            attempt_id, model, pipeline, num_tokens, members, self.buffer_quota, tenant
-        )
+        attempt = RequestAttempt(attempt_id, model, pipeline, num_tokens, self.buffer_quota, tenant)
         self.attempts[attempt_id] = attempt
         return attempt
 

@@ -5,16 +5,14 @@ costs everybody a load and the prefix cache. So all failures of engines share on
 Failures of the network cost little, and have a larger one.
 """
 
-from pxd.serving.pipeline.submission import MIN_TOKENS_PER_ATTEMPT
-from pxd.serving.requests.attempt import Incarnations, RequestAttempt
+from pxd.scheduler.isolation import MIN_TOKENS_PER_ATTEMPT
+from pxd.serving.pipeline.submission import MAX_ENGINE_FAILURES
+from pxd.serving.requests.attempt import RequestAttempt
 from pxd.serving.requests.generation import EngineFailed, GenerationFailed
 from pxd.views.engine_failures import suggest_details
 from pxd.views.messages import with_lines
 from pxd.wire import Failure
 
-MAX_ENGINE_FAILURES = 3
-"""A request ends after so many. It runs alone in its last attempt, so that it never ends because of
-another request that shared its steps."""
 MAX_ATTEMPTS_WITHOUT_PROGRESS = 15
 MAX_FAILOVERS = 3
 """How often a request may move away from silent nodes between two tokens. After that it stays."""
@@ -30,9 +28,6 @@ class RetryBudget:
         self._num_engine_failures = 0
         self._max_prefilled = 0
         self._num_failovers = 0
-        self._last_death: tuple[str, Incarnations] | None = None
-        """The pipeline's id and its executors' restart counts. A quick retry may meet the same
-        death again, which must count once."""
 
     @property
     def can_fail_over(self) -> bool:
@@ -57,8 +52,12 @@ class RetryBudget:
 
     def record_failure(self, attempt: RequestAttempt, failure: Failure) -> None:
         """Count a failed attempt. Raises `GenerationFailed` if a budget is used up."""
+        if failure.code == "interrupted":
+            # The request or machine at fault runs out of tries, and this one must outlast it.
+            self.num_failures = max(self.num_failures, 1)
+            return
         if failure.code in _ENGINE_FAILURES:
-            self._record_engine_failure(attempt, failure)
+            self._record_engine_failure(failure)
         if attempt.num_prefilled > self._max_prefilled:
             # A long prompt may meet any number of lapses, as long as it gets further each time.
             self._max_prefilled = attempt.num_prefilled
@@ -70,12 +69,7 @@ class RetryBudget:
                 f"{failure.message}"
             )
 
-    def _record_engine_failure(self, attempt: RequestAttempt, failure: Failure) -> None:
-        if failure.code == "executor-died":
-            death = attempt.pipeline_id, attempt.incarnations
-            if death == self._last_death and not attempt.has_token:
-                return
-            self._last_death = death
+    def _record_engine_failure(self, failure: Failure) -> None:
         self._num_engine_failures += 1
         if self._num_engine_failures >= MAX_ENGINE_FAILURES:
             raise EngineFailed(

@@ -2,13 +2,13 @@
 
 import contextlib
 from collections.abc import AsyncIterator
+from types import SimpleNamespace
 
 import pytest
 import trio
 from trio.testing import MockClock
 
 from pxd.cluster.records import NodeRecord, Quarantine
-from pxd.executors.client.fallbacks import Fallbacks
 from pxd.p2p.network import CallFailed
 from pxd.serving.operations.drain import CHANGES_AT_ONCE, DRAIN, Drain, Drains
 from pxd.serving.operations.find_node import NodeCallError
@@ -26,7 +26,7 @@ class Node:
         members[name] = Member(NodeRecord(id=name, name=f"{name}-name"))
         self.records = Described(name, members, lambda: seen.changed.notify())
         self.disk = Remembered()
-        self.resets, self.fallbacks = 0, Fallbacks()
+        self.resets, self.failures = 0, SimpleNamespace(has_active_fallbacks=False)
         self.now, self.keeps_ready = NOW, True
         seen = view(name, gossip=self.records, saved=self.disk, clock=lambda: self.now)
         self.drains = Drains(self.network, seen, self, self.keep_ready)  # type: ignore[arg-type]

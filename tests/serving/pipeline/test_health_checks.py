@@ -103,3 +103,20 @@ async def test_restart_reuses_validation_outcomes_unless_probe_result_changes(
             await trio.sleep(100)
         reused = [bool(executor.earlier.outcomes) for executor in node.executors]
         assert reused == [False, True, True, False, True]
+
+
+@pytest.mark.parametrize("has_daemon_restarted", [False, True])
+async def test_probe_that_has_worked_and_gives_nan_at_a_reload_fails_the_load(
+    clock: MockClock, has_daemon_restarted: bool
+) -> None:
+    async with ServingCluster("a").running() as cluster:
+        node = cluster.nodes["a"]
+        node.baseline = ProbeResult(struct.pack("<2f", 1, 1))
+        await cluster.ready(cluster.publish("a"))
+        if has_daemon_restarted:  # Only the stored results are left.
+            node.stages.reset_failures()
+        node.baseline = None
+        node.executors[-1].die("killed by signal 9")
+        await trio.sleep(30)
+        [quarantine] = node.view.record.quarantined
+        assert quarantine.failure.kind == "not-finite"

@@ -291,7 +291,7 @@ async def test_executor_death_reported_twice_does_not_fail_the_request(clock: Mo
             for *_, frame in cluster.frames
             if isinstance(frame, Output) and frame.failure
         ]
-        assert sum(failure.code == "executor-died" for failure in failures) == 2
+        assert [failure.code for failure in failures] == ["executor-died", "interrupted"]
         assert len(victim.executors) == 2
         nursery.cancel_scope.cancel()
 

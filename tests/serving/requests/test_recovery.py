@@ -13,9 +13,10 @@ from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import LostAnswers
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.worker.step_checks import sample_positions
+from pxd.scheduler.isolation import MIN_TOKENS_PER_ATTEMPT
 from pxd.scheduler.sampling import ConstraintError, GrammarFailed
 from pxd.serving.pipeline import outbox
-from pxd.serving.pipeline.submission import MIN_TOKENS_PER_ATTEMPT, SUBMIT, Submission
+from pxd.serving.pipeline.submission import MAX_ENGINE_FAILURES, SUBMIT, Submission
 from pxd.serving.requests.generation import (
     EngineFailed,
     Generation,
@@ -27,7 +28,6 @@ from pxd.serving.requests.generation import (
 )
 from pxd.serving.requests.lost_answers import SHOWN_S
 from pxd.serving.requests.obstacles import OUTAGE_S
-from pxd.serving.requests.retry_budget import MAX_ENGINE_FAILURES
 from pxd.wire import Buffer, Cancel, Nack, Output, Sampled, SamplingParams, Step
 from tests.serving import harness
 from tests.serving.harness import VOCABULARY, ServingCluster, next_token
