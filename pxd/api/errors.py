@@ -99,8 +99,8 @@ def json_response(
 
 
 def from_request_error(error: RequestError, *, is_guest: bool) -> ApiError:
-    """Convert a failure in `pxd.serving` to an HTTP error. A guest's has no commands or paths."""
-    message = hide_paths(str(error)) if is_guest else str(error)
+    """Convert a failure in `pxd.serving` to an HTTP error. A guest's has no commands."""
+    message = str(error)
     if is_guest and (shortened := for_guest(message)) != message:
         may_pass = isinstance(error, NotReady | CannotLoad | DeadlineExceeded)
         message = with_lines(shortened, RETRY_OR_ASK_OWNER if may_pass else "")

@@ -14,13 +14,12 @@ from pxd.cli.user_input import read_api_key
 from pxd.cluster.api_keys import SECRET_PREFIX
 from pxd.identity import IdentityError, read_or_make_key
 from pxd.settings import DataFiles, NoHome
-from pxd.views.agents import NO_KEY
 
 
 def read_users_api_key() -> str:
-    """Return PXD_API_KEY; empty if it is unset or only the placeholder."""
+    """Return PXD_API_KEY; empty if it is unset or a placeholder, which a node would ignore."""
     key = read_api_key()
-    return "" if key == NO_KEY else key
+    return key if key.startswith(SECRET_PREFIX) else ""
 
 
 def make_private_client(node: str | None, data_dir: Path | None) -> Client:

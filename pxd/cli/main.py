@@ -176,8 +176,15 @@ def main() -> None:
             stream.reconfigure(errors="replace")
     # The daemon needs only tokenizers; models run in processes of their own.
     hide_torch()
+    arguments = sys.argv[1:]
+    if arguments[:1] == ["start"]:
+        from pxd.cli.commands.node.config_file import drop_retired_arguments
+        from pxd.cli.commands.node.unusable_options import is_command_line_saved
+
+        if is_command_line_saved():
+            arguments = drop_retired_arguments(arguments)
     try:
-        app(prog_name="pxd")
+        app(arguments, prog_name="pxd")
     finally:
         try:
             print(end="", flush=True)

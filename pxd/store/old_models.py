@@ -16,6 +16,7 @@ from pxd.cluster.model_choice import ChoiceError
 from pxd.models.errors import ModelError
 from pxd.settings import DataFiles
 from pxd.store.cluster_view import ClusterView
+from pxd.store.disk.disk import Imported
 from pxd.store.importers import old_layout
 from pxd.store.importers.old_layout import OldModel
 from pxd.store.pulls import Pulls
@@ -82,14 +83,22 @@ class OldModelImporter:
         if entry and not entry.current:
             return  # The user has removed it since.
         pulls = self._pulls
-        if os.path.isabs(source) and await in_thread(os.path.exists, source):
-            _, imported = await pulls.resolver.read(source)
-        elif cached := await pulls.resolver.read_cached(source):
-            _, imported = cached
+        found: tuple[str, Imported] | None
+        try:
+            if os.path.isabs(source) and await in_thread(os.path.exists, source):
+                found = await pulls.resolver.read(source)
+            else:
+                found = await pulls.resolver.read_cached(source)
+        except ModelError as error:
+            # It may be another machine's path, which is an empty mount point here.
+            if not await in_thread(old_layout.find_copies, self._files, name):
+                raise
+            log.info("importing the copy of %s, as its source is unusable: %s", name, error)
+            found = None
+        if found:
+            await pulls.adopt(name, source, found[1])
         else:
             await self._import_copy(name, source)
-            return
-        await pulls.adopt(name, source, imported)
 
     async def _import_copy(self, name: str, source: str) -> None:
         copies = await in_thread(old_layout.find_copies, self._files, name)

@@ -11,9 +11,10 @@ import msgspec
 
 ValueT = TypeVar("ValueT")
 
-_NOT_A_FILE = r"(?!(?:v[12]|api|cluster|page|docs|ip[46]|dns[46]?|p2p)/)"  # routes and multiaddrs
 # A directory's name may have spaces. It does not end with one, or go on into another clause.
 _DIRECTORY = r"(?:(?![:;] )[^/\n`])++(?<!\s)/+"
+# Routes and multiaddrs. /cluster/status is a route, but /cluster/home/anna is a directory.
+_NOT_A_FILE = rf"(?!(?:v[12]|ip[46]|dns[46]?|p2p)/|(?:api|cluster|page|docs)/(?!{_DIRECTORY}))"
 _DIRECTORIES = re.compile(rf"(?<![^\s'\"`(\[=])~?/{_NOT_A_FILE}(?!\s)(?:{_DIRECTORY})+")
 
 

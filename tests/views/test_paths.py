@@ -13,6 +13,7 @@ from pxd.views.paths import hide_paths
         ("base with adapter /home/anna/lora", "base with adapter .../lora"),
         ("No such file: '/srv/a/b.json'; see ~/x/y", "No such file: '.../b.json'; see .../y"),
         ("/a/b has changed: `pxd pull '/a b/c'`", ".../b has changed: `pxd pull '.../c'`"),
+        ("/cluster/home/anna/m.gguf", ".../m.gguf"),
         ("move /a/b to /c/d", "move .../b to .../d"),
     ],
 )
@@ -26,6 +27,7 @@ def test_paths_keep_only_their_last_part(text: str, hidden: str) -> None:
         "Qwen/Qwen3-8B at 5 tokens/s and 3 MB/s",
         "http://anna:8470/v1/models",
         "use /v1/chat/completions or `/api/embed`",
+        "use /api/embed or /cluster/status.",
         "/ip4/10.0.0.2/tcp/7470",
         "3 / 4 / 5",
     ],

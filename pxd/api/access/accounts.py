@@ -13,8 +13,13 @@ from pxd.machine.socket_owner import SocketAddress, find_socket_owner
 
 def find_account(request: Request) -> int | None:
     """Return the client's user id. None if it is unknown, on another machine, or behind a proxy."""
+    return None if is_forwarded(request) else find_connecting_account(request)
+
+
+def find_connecting_account(request: Request) -> int | None:
+    """Return the user id of the program at the other end, which may be a proxy."""
     usage: ConnectionUsage | None = getattr(request.state, "usage", None)
-    if usage is None or is_forwarded(request) or not is_local_connection(request):
+    if usage is None or not is_local_connection(request):
         return None
     if usage.account is None:
         client_host, client_port = request.scope["client"]

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 import msgspec
 from starlette.requests import Request
 
-from pxd.api.access.accounts import find_account
+from pxd.api.access.accounts import find_account, find_connecting_account
 from pxd.api.access.control_token import CONTROL_HEADER
 from pxd.api.access.proxies import forwarded_clients
 from pxd.api.access.sign_in import PAGE_HEADER
@@ -38,10 +38,12 @@ def choose_salt(
     # The same user id or private address means somebody else at another node.
     if (account := find_account(request)) is not None:
         return _make_salt("account", node_id, str(account))
-    # A client can add to the addresses that a proxy reports, but cannot leave out its own.
+    # A client can add to the addresses that a proxy reports, but cannot leave out its own. Another
+    # account on this machine can pose as a proxy, but not as the account that runs the real one.
+    proxy_account = str(find_connecting_account(request))
     address = request.client.host if request.client else ""
     reported = *forwarded_clients(request), *request.headers.getlist("forwarded")
-    return _make_salt("address", node_id, address, *reported)
+    return _make_salt("address", node_id, address, proxy_account, *reported)
 
 
 def _make_salt(*parts: str) -> bytes:

@@ -167,7 +167,12 @@ class InferenceEndpoint:
         )
         if parsed.stream:
             record_failure = partial(self._failed_streams.record, tenant, parsed)
-            return EventStreamResponse(runner, record_failure, is_guest=request.state.is_guest)
+            return EventStreamResponse(
+                runner,
+                record_failure,
+                is_guest=request.state.is_guest,
+                may_see_paths=request.state.may_see_paths,
+            )
         return BufferedResponse(runner)
 
     def _limit_keep_alive(self, caller: Caller, seconds: float | None) -> float | None:

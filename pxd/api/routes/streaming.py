@@ -31,6 +31,7 @@ from pxd.serving.requests.generation import (
     RequestError,
 )
 from pxd.views.messages import as_one_line, for_guest
+from pxd.views.paths import hide_paths
 
 KEEP_ALIVE_S = 9.0
 """The longest silence, also before the headers: some clients wait only 10 s for those."""
@@ -49,12 +50,14 @@ class EventStreamResponse(Response):
         on_engine_failed: Callable[[EngineFailed], None],
         *,
         is_guest: bool,
+        may_see_paths: bool,
     ) -> None:
         super().__init__()
         self._on_engine_failed = on_engine_failed
         self._runner = runner
         self._formatter = runner.formatter
         self._is_guest = is_guest
+        self._may_see_paths = may_see_paths
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         writer = _BodyWriter(send, self._formatter.media_type)
@@ -69,6 +72,8 @@ class EventStreamResponse(Response):
             if isinstance(error, EngineFailed):
                 self._on_engine_failed(error)
             failure = from_request_error(error, is_guest=self._is_guest)
+            if not self._may_see_paths:
+                failure.message = hide_paths(failure.message)
             await writer.write(self._formatter.format_stream_error(self._runner.choices, failure))
         await writer.end()
 
@@ -124,6 +129,8 @@ class EventStreamResponse(Response):
             # Take the event first, so that a change during the write is not missed.
             changed = notice.changed.event
             text = for_guest(notice.text) if self._is_guest else notice.text
+            if not self._may_see_paths:
+                text = hide_paths(text)
             # A line break would end the comment.
             line = f": waiting: {as_one_line(text)}".rstrip()
             if wants_notices and notice.progress:

@@ -26,7 +26,7 @@ REMEDIES = {
     "protocol": _INVITE_AGAIN,
     "older": "run `pxd update` there",
     "newer": "run `pxd update` on this machine",
-    "banned": "any member can let it back in with `pxd kick --undo`",
+    "banned": "any member can let it back in with `pxd kick --undo` and a new invitation",
 }
 """The remedy for each reason of a refusal."""
 

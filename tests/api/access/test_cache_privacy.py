@@ -65,7 +65,7 @@ def test_keyless_clients_share_a_cache_only_within_an_account_or_address(
         for account in (54321, 54322, None):
             monkeypatch.setattr(accounts, "find_socket_owner", lambda *_, uid=account: uid)
             [salt] = {salt_of(server, {}), salt_of(server, {})}
-            taken.append(salt)
+            taken += [salt, salt_of(server, {"x-forwarded-for": "203.0.113.5"})]
         with httpx.Client(transport=httpx.HTTPTransport(local_address="127.0.0.9")) as client:
             client.post(f"{server.url}/v1/chat/completions", json=CHAT).raise_for_status()
         taken.append(server.daemon.ingress.tenants.pop().cache_salt)

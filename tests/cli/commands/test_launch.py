@@ -54,7 +54,7 @@ def test_launch_passes_arguments_and_a_key_that_works_after_pxd_share(
     assert "not shared" in pxd("share", "--off").stdout
 
 
-@pytest.mark.parametrize("variable", ["", "none"])
+@pytest.mark.parametrize("variable", ["", "none", "ollama"])
 def test_launch_and_run_keep_a_private_cache_on_each_foreign_node(
     node: LiveServer, monkeypatch: pytest.MonkeyPatch, variable: str
 ) -> None:

@@ -4,6 +4,7 @@ import difflib
 import json
 import os
 import re
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
@@ -117,6 +118,18 @@ def _drop_retired(saved: dict[str, object]) -> dict[str, object]:
     return current
 
 
+def drop_retired_arguments(arguments: Sequence[str]) -> list[str]:
+    """Do the same for the options that `pxd service install` has saved, each as --name=value."""
+    kept = []
+    for argument in arguments:
+        name, _, value = argument.removeprefix("--").partition("=")
+        if name == "kv-tier":
+            kept.append(f"--kv-offload={value}")
+        elif not argument.startswith("--") or _drop_retired({name.removeprefix("no-"): value}):
+            kept.append(argument)
+    return kept
+
+
 def read_saved_values(data_dir: Path) -> dict[str, object]:
     """Return the values in config.toml, without validating them. Raises `UsageError`.
 
@@ -177,6 +190,8 @@ def save_option(data_dir: Path, name: str, text: str | None) -> None:
         options = read_config(data_dir) | {"tensor_parallel": value}
         check_tp(build_settings(**options, data_dir=data_dir))
     write_option(data_dir, name, value)
+    if name == "kv-offload":
+        write_option(data_dir, "kv-tier", None)  # Its earlier name would apply once it is unset.
 
 
 def write_option(data_dir: Path, name: str, value: object) -> None:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.cli.commands.node.config_file import read_config
+from pxd.cli.commands.node.config_file import drop_retired_arguments, read_config
 from pxd.cli.options import UsageError
 from tests.cli.commands.node.fake_node import FakeNode
 from tests.cli.tools import pxd
@@ -23,6 +23,19 @@ def test_options_that_only_earlier_versions_had_do_not_block_the_others(
     assert "no longer has" in pxd("config", "trusted-link", "en6").stderr
     assert pxd("config", "trusted-link", "--unset").exit_code == 0
     assert "trusted-link" not in path.read_text()
+    assert pxd("config", "kv-offload", "--unset").exit_code == 0
+    assert read_config(default_instance) == {"name": "ben"}
+
+
+def test_retired_options_in_a_service_do_not_block_the_others() -> None:
+    saved = [
+        "--name=vision",
+        "--trusted-link=en5",
+        "--no-vision",
+        "--kv-tier=2",
+        "--speculate=auto",
+    ]
+    assert drop_retired_arguments(saved) == ["--name=vision", "--kv-offload=2"]
 
 
 def test_unknown_saved_option_names_a_newer_pxd_as_a_cause(default_instance: Path) -> None:
