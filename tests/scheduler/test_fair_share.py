@@ -128,11 +128,15 @@ def test_a_subagents_prompt_never_waits_for_the_agents_output() -> None:
     assert count_prefill_per_decode(3000, "owner", lambda _: "chat") > 500
 
 
-@pytest.mark.parametrize(("length", "waits"), [(60, True), (2 * BLOCK_TOKENS, False)])
+@pytest.mark.parametrize(
+    ("num_cached", "length", "waits"), [(0, 60, True), (0, 128, False), (640, 700, True)]
+)
 def test_only_a_prompt_that_is_short_beside_its_bubble_waits_for_a_wave(
-    length: int, waits: bool
+    num_cached: int, length: int, waits: bool
 ) -> None:
     scheduler, pipeline = make(stages=2, samples_with_prefill=True), Pipeline()
+    scheduler.add(request(7, [6] * (num_cached + 1), 1))
+    drain(scheduler, pipeline)
     for number in range(6):
         scheduler.add(request(number, [number] * 2, ENDLESS))
     step = scheduler.schedule()
