@@ -13,6 +13,8 @@ _ENCODINGS = (
     *(f"cp{number}" for number in range(1250, 1259)),
 )
 """Unicode and Windows' code pages. Each further candidate would make wrong guesses likelier."""
+_SEPARATORS_TO_TABS = bytes.maketrans(b"\x01\x1c\x1d\x1e\x1f", b"\t" * 5)
+"""Logs and exports have these between their fields, and chardet would take them for binary."""
 
 
 class TextError(ValueError):
@@ -41,7 +43,8 @@ def decode_user_text(data: bytes) -> UserText:
     import chardet
 
     # By default it reads only the start, which may be ASCII in a file that is not.
-    detected = chardet.detect(data, max_bytes=len(data) + 1, include_encodings=_ENCODINGS)
+    sample = data.translate(_SEPARATORS_TO_TABS)
+    detected = chardet.detect(sample, max_bytes=len(data) + 1, include_encodings=_ENCODINGS)
     encoding = detected["encoding"]
     if encoding is None:
         raise TextError("it is not text")
@@ -49,7 +52,8 @@ def decode_user_text(data: bytes) -> UserText:
         text = data.decode(encoding)
     except UnicodeDecodeError as error:
         raise TextError(f"it is not valid {encoding}; save it as UTF-8") from error
-    is_guess = not encoding.lower().startswith(("utf", "ascii"))
+    # ASCII may declare a code page, as HTML does, and is the same text in it.
+    is_guess = not (encoding.lower().startswith("utf") or data.isascii())
     return UserText(text.replace("\r\n", "\n"), encoding if is_guess else "")
 
 

@@ -18,6 +18,8 @@ LETTER = "Sehr geehrte Frau Müller,\nviele Grüße aus Köln. Die Miete beträg
     st.text(st.characters(codec="utf-8", exclude_categories=["Cc"], exclude_characters="\ufeff"))
 )
 @example("a" * 300_000 + "é")
+@example("1a2b\x1fFix the build\x1e\n3c4d\x1fAdd a test\x1e\n")
+@example('<meta charset="windows-1252">plain')
 @example("BMW builds cars.")
 @example("MZ-80 was a computer.")
 @example("\x1b[31mFAILED\x1b[0m")

@@ -4,9 +4,10 @@ import os
 import re
 
 from pxd.cli.options import UsageError, warn
-from pxd.text import TextError, decode_user_text, strip_saved
+from pxd.text import BYTE_ORDER_MARK, TextError, decode_user_text, strip_saved
 
 VISIBLE_ASCII = re.compile(r"[!-~]*")
+_SURROGATE = re.compile(r"[\udc80-\udcff]")
 
 
 def decode_input(data: bytes, source: str, advice: str = "") -> str:
@@ -22,8 +23,11 @@ def decode_input(data: bytes, source: str, advice: str = "") -> str:
 
 def decode_argument(text: str, source: str) -> str:
     """Decode an argument, which may hold a file's bytes, as in "$(cat FILE)"."""
-    # Python keeps undecodable bytes as surrogates. The shell strips only the \n of a last \r\n.
-    return decode_input(text.encode(errors="surrogateescape"), source).removesuffix("\r")
+    # Python has decoded it already, and has kept undecodable bytes as surrogates.
+    if _SURROGATE.search(text):
+        text = decode_input(text.encode(errors="surrogateescape"), source)
+    # The shell strips only the \n of a last \r\n.
+    return text.removeprefix(BYTE_ORDER_MARK).replace("\r\n", "\n").removesuffix("\r")
 
 
 def parse_api_key(text: str, source: str) -> str:

@@ -49,10 +49,20 @@ FOREIGN_FIELDS: dict[str, tuple[Any, ...]] = {
 }
 """Each field with the values that change nothing."""
 
+_OVERRIDING = (
+    *("repetition_penalty", "repeat_penalty", "min_p", "presence_penalty", "frequency_penalty"),
+    "tool_choice",
+)
+"""Where the route has such a field, even its neutral value replaces a default, such as the
+model's own penalty."""
+
 CONTAINERS = ("extra_body", "options", "output_config", "text", "thread")
 """Objects that hold further fields. SDKs merge `extra_body` into the body, but other clients send
 it as it is."""
-_LABELS = {"metadata", "prompt_cache_key", "safety_identifier", "session_id", "user"}
+_LABELS = {
+    *("metadata", "prompt_cache_key", "safety_identifier", "session_id", "user"),
+    *("stream_options", "priority", "timeout", "keep_alive"),
+}
 """Fields that a container may hold unread, because they change no output."""
 
 
@@ -61,7 +71,8 @@ def refuse_foreign(fields: Fields, request_type: type[Any]) -> None:
     own_names = set(request_type.__struct_fields__)
     for name in sorted(fields.keys() & (FOREIGN_FIELDS.keys() - own_names)):
         _check_field(name, fields[name], name, fields, own_names)
-    known = {*FOREIGN_FIELDS, *HARMLESS_VALUES, *UNSUPPORTED_IF_SET, *own_names} - _LABELS
+    known = {*FOREIGN_FIELDS, *HARMLESS_VALUES, *UNSUPPORTED_IF_SET, *CONTAINERS, *own_names}
+    known -= _LABELS
     for container in sorted(fields.keys() & (set(CONTAINERS) - own_names)):
         nested: Fields = {}
         with suppress(msgspec.ValidationError):  # Anything but an object is an unknown field.
@@ -75,11 +86,13 @@ def _check_field(
 ) -> None:
     """Check a field that the route does not read. `param` is its path."""
     value = msgspec.json.decode(raw)
-    is_off = value in (None, *FOREIGN_FIELDS.get(name, ()), *HARMLESS_VALUES.get(name, ()))
-    if is_off or (name in UNSUPPORTED_IF_SET and not value):
-        return
     synonyms = next((group for group in _SYNONYMS if name in group), (name,))
     own_synonyms = [synonym for synonym in synonyms if synonym in own_names]
+    is_off = value in (None, *FOREIGN_FIELDS.get(name, ()), *HARMLESS_VALUES.get(name, ()))
+    if own_synonyms and name in _OVERRIDING:
+        is_off = value is None
+    if is_off or (name in UNSUPPORTED_IF_SET and not value):
+        return
     read_values = [msgspec.json.decode(fields[own]) for own in own_synonyms if own in fields]
     if name in _SYSTEM_PROMPTS:
         read_values += _find_system_messages(fields)
