@@ -80,6 +80,14 @@ def explain_failures(
     )
 
 
+def explain_ignored_mismatches(model: str, mismatches: Sequence[EngineFailure]) -> str:
+    """Warn of a model that serves only because its owner has turned off the check of decoding."""
+    return with_lines(
+        *(describe_failure(model, mismatch) for mismatch in mismatches),
+        f"To stop serving it there: `pxd set {shlex.quote(model)} --unset decode-check`",
+    )
+
+
 def _suggest_retry(failure: EngineFailure) -> str:
     if failure.kind == "out-of-memory":
         return "pxd tries again once memory is freed"
