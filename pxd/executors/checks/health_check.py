@@ -31,8 +31,6 @@ if TYPE_CHECKING:
 
 log = logging.getLogger(__name__)
 
-NO_BASELINE = "no-baseline"
-"""This key is among a load's `outcomes` if the probe gave no baseline, but not because of NaN."""
 MAX_FAULT_CHARACTERS = 1000
 # The same shapes give the same bits on a CPU. GPU kernels may add in another order each time.
 HIDDEN_TOLERANCE = 0.02
