@@ -58,16 +58,24 @@ class Isolation:
     def remove(self, request_id: int) -> None:
         self._cleared_at.pop(request_id, None)
 
-    def iter_groups(self, running: Collection[Sequence]) -> Iterator[list[Sequence]]:
+    def is_suspect(self, request_id: int) -> bool:
+        return request_id in self._cleared_at
+
+    def iter_groups(
+        self, running: Collection[Sequence], *, is_encoding: bool
+    ) -> Iterator[list[Sequence]]:
         """Yield the groups that may share a step, in the order of their turn. Stop at the first
-        that has work. `running` begins with those that were served longest ago."""
+        that has work. `running` begins with those that were served longest ago.
+
+        No suspect runs while the first stage `is_encoding` an image, as a crash would blame both.
+        """
         for sequence in running:
             if sequence.num_known_tokens >= self._cleared_at.get(sequence.request_id, math.inf):
                 self.remove(sequence.request_id)
         others = [seq for seq in running if seq.request_id not in self._cleared_at]
         size = self.max_rows or max(1, len(others))
         shared = [others[start : start + size] for start in range(0, len(others), size)]
-        alone = [[suspect] for suspect in self._list_due_suspects(running)]
+        alone = [] if is_encoding else [[seq] for seq in self._list_due_suspects(running)]
         for group in alone + shared if self._is_suspects_turn else shared + alone:
             self._is_suspects_turn = group[0].request_id not in self._cleared_at
             yield group

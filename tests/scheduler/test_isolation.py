@@ -4,6 +4,7 @@ from msgspec.structs import replace
 
 from pxd.scheduler.isolation import HEAD_START_S, MIN_TOKENS_PER_ATTEMPT, REJOIN_S
 from pxd.scheduler.scheduler import Scheduler
+from pxd.wire import ImageSpan
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.pipeline import Pipeline, request
 
@@ -46,3 +47,21 @@ def test_requests_take_turns_within_the_limit_on_rows() -> None:
     scheduler = start(0, 0, 0, 0)
     scheduler.isolation.max_rows = 2
     assert run(scheduler, Pipeline(), 6) == [{0, 1}, {2, 3}] * 3
+
+
+def test_a_suspect_never_runs_beside_the_vision_encoder() -> None:
+    scheduler, pipeline = start(1), Pipeline()
+    scheduler.add(request(1, [1] * 20, 1, images=(ImageSpan(0, 8, bytes(32)),)))
+    step = scheduler.schedule()
+    assert scheduler.next_image() is None
+    scheduler.step_done(step.number, pipeline.run(step))
+    assert scheduler.next_image().request.request_id == 1
+    assert run(scheduler, pipeline, 1) == []
+
+
+def test_a_death_beside_the_vision_encoder_blames_the_step_too() -> None:
+    scheduler = start(0)
+    scheduler.add(request(1, [1] * 20, 1, images=(ImageSpan(0, 8, bytes(32)),)))
+    step = scheduler.schedule()
+    assert scheduler.next_image()
+    assert scheduler.blame_death(step.number) == [0, 1]

@@ -20,6 +20,7 @@ class Load(NamedTuple):
     num_earlier_failures: int
     """The stages of several devices load together, and their failures count as one."""
     is_last_resort: bool
+    host_layers: int
 
 
 class Loaded(NamedTuple):

@@ -24,6 +24,8 @@ import math
 from collections import defaultdict
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from pxd.cluster.engine_failure import MEMORY_FAILURES, EngineFailure, FailureKind, LoadOrder
 from pxd.cluster.plans import ModelPlan, StagePlan
 from pxd.cluster.records import Device, FastPath
@@ -62,12 +64,18 @@ class Blame(NamedTuple):
     device: int
 
 
+def identify_variant(model: ModelPlan) -> str:
+    """Return the id of a model's variant, without its vision encoder. The planner adds that where
+    there is memory, so a quarantine that moves the model could otherwise end itself."""
+    return replace(model.variant, vision=False).make_id(model.spec.revision)
+
+
 class FailureHistory:
     """All that one node remembers of the failures of one variant of a model."""
 
     def __init__(self, model: ModelPlan, disabled: tuple[FastPath, ...] = ()) -> None:
         """The `disabled` fast paths are always left out."""
-        self.variant_id = model.variant_id
+        self.variant_id = identify_variant(model)
         self._kv_bits = model.variant.kv_bits
         self._disabled = disabled
         self.fallbacks = Fallbacks()
@@ -103,6 +111,7 @@ class FailureHistory:
             layers=(stage.start, stage.end),
             num_earlier_failures=self.num_failures,
             is_last_resort=self._is_at_last_resort,
+            host_layers=stage.host_layers,
         )
 
     def has_had_baseline(self, load: Load) -> bool:
@@ -116,7 +125,9 @@ class FailureHistory:
         if earlier is None or not self._has_failed_check:
             return None
         is_same_code = earlier.load.selection.code_path_key == load.selection.code_path_key
-        return earlier.baseline if is_same_code else None
+        # Experts in RAM run on the CPU, which rounds differently.
+        is_same_placement = earlier.load.host_layers == load.host_layers
+        return earlier.baseline if is_same_code and is_same_placement else None
 
     def handle(self, event: events.Event, now: float) -> Decision:
         """Take an event, and return what follows."""
@@ -278,6 +289,7 @@ class FailureHistory:
     def _on_superseded(self, event: events.Superseded) -> None:
         self._end_series()
         self._failed_prompts.clear()
+        self._has_failed_check = False
         self.blame = None
         self._load_at = -math.inf
         if not event.has_stages:

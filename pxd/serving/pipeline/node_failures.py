@@ -18,7 +18,7 @@ from pxd.executors.client.fallbacks import Fallbacks
 from pxd.planning.model import make_device_id
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.pipeline import failure_events as events
-from pxd.serving.pipeline.failure_history import Decision, FailureHistory
+from pxd.serving.pipeline.failure_history import Decision, FailureHistory, identify_variant
 
 
 class NodeFailures:
@@ -46,7 +46,7 @@ class NodeFailures:
         now = trio.current_time()
         before = history.decide(now), history.downgrade
         # A stage of an earlier plan says nothing about other weights.
-        if model.variant_id == history.variant_id:
+        if identify_variant(model) == history.variant_id:
             history.handle(event, now)
         if (history.decide(now), history.downgrade) != before:
             self._publish()
@@ -57,7 +57,7 @@ class NodeFailures:
         self._plan = plan
         for model in plan.models:
             # A model without a pipeline may lack the variant that it has failed with.
-            if model.pipelines and self.history_of(model).variant_id != model.variant_id:
+            if model.pipelines and self.history_of(model).variant_id != identify_variant(model):
                 self._histories[model.name] = FailureHistory(model, self._disabled)
         self.poll(reports)
 

@@ -4,6 +4,9 @@ from typing import NamedTuple
 
 from pxd.wire import Nack, Step
 
+MAX_OPEN_PROMPTS = 4096
+"""No engine runs so many requests, but a faulty head might never release any."""
+
 
 class FailedStep(NamedTuple):
     """What a failed step is evidence of."""
@@ -31,6 +34,8 @@ class OpenPrompts:
             self._prompt_ids.pop(request_id, None)
         for request in step.new_requests:
             self._prompt_ids[request.request_id] = request.prompt_id
+        while len(self._prompt_ids) > MAX_OPEN_PROMPTS:
+            del self._prompt_ids[next(iter(self._prompt_ids))]
 
     def blame(self, step: Step, nack: Nack | None = None) -> FailedStep:
         """Describe a step that the engine has refused with `nack`, or in which it has died."""

@@ -8,7 +8,12 @@ from msgspec.structs import replace
 from pxd.cluster.engine_failure import EngineFailure, LoadOrder
 from pxd.cluster.records import Device
 from pxd.serving.pipeline import failure_events as events
-from pxd.serving.pipeline.failure_history import MAX_FAILURES, STABLE_AFTER_S, FailureHistory
+from pxd.serving.pipeline.failure_history import (
+    MAX_FAILURES,
+    STABLE_AFTER_S,
+    FailureHistory,
+    identify_variant,
+)
 from pxd.settings import FAST_PATHS
 from tests.serving.harness import ServingCluster
 
@@ -193,3 +198,9 @@ def test_one_hang_at_load_ends_only_a_switch(is_switch: bool) -> None:
     assert node.is_quarantined == is_switch
     node.send(events.Superseded(has_stages=False))
     assert (node.is_quarantined, node.history.num_failures) == (False, 0)
+
+
+def test_a_plan_without_the_vision_encoder_keeps_the_history() -> None:
+    with_vision = replace(MODEL, variant=replace(MODEL.variant, vision=True))
+    with_8_bits = replace(MODEL, variant=replace(MODEL.variant, kv_bits=8))
+    assert identify_variant(with_vision) == identify_variant(MODEL) != identify_variant(with_8_bits)
