@@ -5,16 +5,12 @@ could leak the conversation to its server.
 """
 
 import html
-import logging
 import re
 from collections.abc import Sequence
 from typing import Any
-from xml.etree.ElementTree import Element, tostring
 
-from latex2mathml.converter import convert_to_element
 from markdown_it import MarkdownIt
 from markdown_it.renderer import RendererHTML
-from markdown_it.rules_inline import StateInline
 from markdown_it.token import Token
 from pygments import highlight
 from pygments.formatters import HtmlFormatter
@@ -22,51 +18,39 @@ from pygments.lexers import get_lexer_by_name
 from pygments.util import ClassNotFound
 
 from pxd.docs import anchor_of
-from pxd.web.markdown_process import Rendered
-
-log = logging.getLogger(__name__)
+from pxd.web.markdown_parser import ALLOWED_URL_SCHEME, MAX_NESTING, build_parser
+from pxd.web.markdown_process import Rendered, render_verbatim
+from pxd.web.mathml import typeset
 
 MAX_HIGHLIGHTED_CHARS = 16 << 10
 """Code blocks with more characters are not highlighted, since that takes time."""
-MAX_FORMULA_CHARS = 2000
 
 _NEW_TAB = 'target="_blank" rel="noopener noreferrer"'
 _LINE_END = re.compile(r"\r\n?|\n")
-_ALLOWED_URL_SCHEME = re.compile(r"(https?|mailto):", re.IGNORECASE)
-# Matches $$...$$, \[...\], \(...\) and $...$. To leave prices alone, the last form must have no
-# space just inside its dollars, and no digit after them.
-_FORMULA = re.compile(
-    r"\$\$(?P<block>.+?)\$\$|\\\[(?P<bracket>(?:[^\\]|\\[^\[\]])+?)\\\]"
-    r"|\\\((?P<paren>(?:[^\\]|\\[^()])+?)\\\)"
-    r"|\$(?P<inline>[^\s$](?:[^$\n]*[^\s$\\])?)\$(?!\d)",
-    re.DOTALL,
-)
-_MACRO_DEFINITION = re.compile(r"\\(new|renew|provide|def|let|Declare)")
-"""A formula that defines commands could grow without end."""
-_SAFE_ATTRIBUTES = {
-    *("display", "mathvariant", "stretchy", "fence", "form", "separator", "accent", "columnalign"),
-    *("linethickness", "scriptlevel", "displaystyle", "minsize", "maxsize", "width", "lspace"),
-    *("rspace", "movablelimits", "columnspacing", "rowspacing", "columnlines", "rowlines"),
-}
-"""Attributes of MathML that a formula may have. `href` would be a link."""
+_ESCAPED_BREAK_TAG = re.compile(r"&lt;br ?/?&gt;", re.IGNORECASE)
 
 
 def render(text: str, *, colors: bool = True) -> Rendered:
     """Render a completion that may still grow. May take any time and memory, so the daemon
     runs it in `pxd.web.markdown_worker`."""
     tokens = _MARKDOWN.parse(text)
-    # Only the last block can still change.
-    last_block = max(
-        (index for index, token in enumerate(tokens) if _begins_block(token)), default=0
-    )
-    done = _MARKDOWN.renderer.render(tokens[:last_block], _MARKDOWN.options, {"colors": colors})
-    rest = _MARKDOWN.renderer.render(tokens[last_block:], _MARKDOWN.options, {"colors": colors})
+    if any(token.level >= MAX_NESTING - 1 for token in tokens):
+        return Rendered("", render_verbatim(text), 0)
+    # More text can still change all that follows the last blank line between two blocks.
+    lines = _LINE_END.split(text)
+    first_open_token = 0
+    first_open_line = 0
+    for index, token in enumerate(tokens):
+        if token.level == 0 and token.map and not lines[token.map[0] - 1].strip():
+            first_open_token = index
+            first_open_line = token.map[0]
+    env = {"colors": colors}
+    done = _MARKDOWN.renderer.render(tokens[:first_open_token], _MARKDOWN.options, env)
+    rest = _MARKDOWN.renderer.render(tokens[first_open_token:], _MARKDOWN.options, env)
 
     line_offsets = [0, *(match.end() for match in _LINE_END.finditer(text))]
-    line_range = tokens[last_block].map if tokens else None
-    rest_offset = line_offsets[line_range[0]] if line_range else 0
-    utf16_length = len(text[:rest_offset].encode("utf-16-le")) // 2
     # The browser cuts its text at this length, and JavaScript counts in UTF-16.
+    utf16_length = len(text[: line_offsets[first_open_line]].encode("utf-16-le")) // 2
     return Rendered(done, rest, utf16_length)
 
 
@@ -76,70 +60,21 @@ def render_guide(text: str) -> str:
     return str(markdown.enable("table").render(text, {"colors": True}))
 
 
-def _begins_block(token: Token) -> bool:
-    return token.level == 0 and token.nesting >= 0 and token.map is not None
-
-
-def render_formula(latex: str, display: str) -> str:
-    """Convert LaTeX to MathML, or show its source if that fails."""
-    if len(latex) <= MAX_FORMULA_CHARS and not _MACRO_DEFINITION.search(latex):
-        try:
-            return tostring(_sanitize(convert_to_element(latex, display=display)), "unicode")
-        except Exception as error:  # noqa: BLE001  (it raises whatever its parser stumbles over)
-            log.debug("a formula is shown as it was written: %s", type(error).__name__)
-    return f'<code class="formula">{html.escape(latex)}</code>'
-
-
-def _sanitize(element: Element) -> Element:
-    """Drop unsafe attributes from MathML, and unescape its texts.
-
-    The converter escapes only some characters: it writes `&#x0002B;`, but leaves `<` as it is.
-    """
-    for part in element.iter():
-        part.text = html.unescape(part.text or "")
-        part.attrib = {name: part.attrib[name] for name in part.attrib if name in _SAFE_ATTRIBUTES}
-    return element
-
-
-def _parse_formula(state: StateInline, silent: bool) -> bool:
-    """Consume a formula at the parser's position, and return whether there was one.
-
-    This is an inline rule of markdown-it, which passes `silent` to skip without making a token.
-    """
-    if state.src[state.pos] not in "$\\":
-        return False
-    match = _FORMULA.match(state.src, state.pos)
-    if match is None:
-        return False
-    if not silent:
-        token = state.push("formula", "math", 0)
-        token.content = match[match.lastgroup or 0].strip()
-        token.meta = {"display": "block" if match.lastgroup in ("block", "bracket") else "inline"}
-    state.pos = match.end()
-    return True
-
-
 class _Renderer(RendererHTML):
     """markdown-it calls the method that is named after each token's type."""
 
-    def formula(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
-        return render_formula(tokens[index].content, tokens[index].meta["display"])
-
     def image(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
-        source = html.escape(str(tokens[index].attrs["src"]))
         label = html.escape(tokens[index].content or "image")
-        return f'<a href="{source}" {_NEW_TAB}>{label}</a>'
+        return f"{_open_link(tokens[index], 'src')}{label}</a>"
 
     def link_open(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
-        return f'<a href="{html.escape(str(tokens[index].attrs["href"]))}" {_NEW_TAB}>'
+        return _open_link(tokens[index], "href")
 
     def code_block(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
         return _render_code(tokens[index].content, "")
 
     def fence(self, tokens: Sequence[Token], index: int, _: Any, env: Any) -> str:
-        info = tokens[index].info.split()
-        language = info[0][:40] if info else ""
-        return _render_code(tokens[index].content, language, colors=env["colors"])
+        return _render_code(tokens[index].content, tokens[index].info.strip(), colors=env["colors"])
 
     def table_open(self, *_: Any) -> str:
         return '<div class="table" tabindex="0" role="region" aria-label="Table"><table>'
@@ -154,19 +89,67 @@ class _Renderer(RendererHTML):
         return _open_table_cell(tokens[index])
 
 
+class _CompletionRenderer(_Renderer):
+    def formula(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
+        token = tokens[index]
+        source = f'<code class="formula {token.info}">{html.escape(token.markup)}</code>'
+        return typeset(token.content, token.info) or source
+
+    def verbatim(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
+        return render_verbatim(tokens[index].content)
+
+    def softbreak(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
+        # A displayed formula has a line of its own anyway.
+        neighbors = tokens[max(0, index - 1) : index + 2]
+        return "\n" if any(token.info == "block" for token in neighbors) else "<br>\n"
+
+    def list_item_open(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
+        """Keep an item's own number, and a plus sign, which may be that of a sum."""
+        token = tokens[index]
+        if token.info:
+            return f'<li value="{int(token.info)}">'
+        return '<li class="plus">' if token.markup == "+" else "<li>"
+
+    def table_open(self, *arguments: Any) -> str:
+        *_, env = arguments
+        env["is_in_table"] = True
+        return super().table_open()
+
+    def table_close(self, *arguments: Any) -> str:
+        *_, env = arguments
+        env["is_in_table"] = False
+        return super().table_close()
+
+    def text(self, tokens: Sequence[Token], index: int, _: Any, env: Any) -> str:
+        """`<br>` is the only way to break a cell's line. Elsewhere, the text is about that tag."""
+        escaped = html.escape(tokens[index].content)
+        is_whole_cell = len(tokens) == 1 and _ESCAPED_BREAK_TAG.fullmatch(escaped)
+        if env.get("is_in_table") and not is_whole_cell:
+            return _ESCAPED_BREAK_TAG.sub("<br>", escaped)
+        return escaped
+
+
 class _GuideRenderer(_Renderer):
     def heading_open(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
         return f'<{tokens[index].tag} id="{anchor_of(tokens[index + 1].content)}">'
 
     def link_open(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
         target = str(tokens[index].attrs["href"])
-        if _ALLOWED_URL_SCHEME.match(target):
+        if ALLOWED_URL_SCHEME.match(target):
             return super().link_open(tokens, index)
         return f'<a href="{html.escape(target.replace(".md", ""))}">'
 
     def image(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
         source = html.escape(str(tokens[index].attrs["src"]))
         return f'<img src="{source}" alt="{html.escape(tokens[index].content)}">'
+
+
+def _open_link(token: Token, url_attribute: str) -> str:
+    url = html.escape(str(token.attrs[url_attribute]))
+    title = html.escape(str(token.attrs.get("title", "")))
+    return (
+        f'<a href="{url}" title="{title}" {_NEW_TAB}>' if title else f'<a href="{url}" {_NEW_TAB}>'
+    )
 
 
 def _open_table_cell(token: Token) -> str:
@@ -177,15 +160,16 @@ def _open_table_cell(token: Token) -> str:
     return f"<{token.tag}>"
 
 
-def _render_code(source: str, language: str, *, colors: bool = False) -> str:
+def _render_code(source: str, caption: str, *, colors: bool = False) -> str:
+    """Render a code block. The first word of its `caption` is the language."""
     code_html = html.escape(source)
-    if colors and language and len(source) <= MAX_HIGHLIGHTED_CHARS:
+    if colors and caption and len(source) <= MAX_HIGHLIGHTED_CHARS:
         try:
-            lexer = get_lexer_by_name(language, stripnl=False, ensurenl=False)
+            lexer = get_lexer_by_name(caption.split()[0], stripnl=False, ensurenl=False)
             code_html = highlight(source, lexer, HtmlFormatter(nowrap=True))
         except ClassNotFound:
             pass
-    label = html.escape(language) or "text"
+    label = html.escape(caption) or "text"
     return (
         f'<figure class="code"><figcaption><span>{label}</span>'
         f'<button type="button" data-copy>Copy</button></figcaption>'
@@ -193,13 +177,4 @@ def _render_code(source: str, language: str, *, colors: bool = False) -> str:
     )
 
 
-def _build_parser() -> MarkdownIt:
-    options = {"html": False, "linkify": False, "maxNesting": 40}
-    markdown = MarkdownIt("commonmark", options, renderer_cls=_Renderer)
-    markdown.enable(["table", "strikethrough"])
-    markdown.inline.ruler.before("escape", "formula", _parse_formula)
-    markdown.validateLink = lambda url: bool(_ALLOWED_URL_SCHEME.match(url))  # type: ignore[method-assign]
-    return markdown
-
-
-_MARKDOWN = _build_parser()
+_MARKDOWN = build_parser(_CompletionRenderer)

@@ -29,14 +29,18 @@ class Rendered(msgspec.Struct, frozen=True):
     """The HTML of a text that may still grow.
 
     Attributes:
-        done: The HTML of all blocks but the last, which more text would not change.
-        rest: The HTML of the last block.
+        done: The HTML of the blocks that more text would not change.
+        rest: The HTML of the others.
         length: How much of the text `done` covers, in UTF-16 code units, as browsers count.
     """
 
     done: str
     rest: str
     length: int
+
+
+def render_verbatim(text: str) -> str:
+    return f'<p class="plain">{html.escape(text)}</p>'
 
 
 class MarkdownRenderer:
@@ -60,7 +64,7 @@ class MarkdownRenderer:
                 return self._render_in_worker(text, style)
             except (EOFError, OSError) as error:
                 log.debug("a text was not rendered: %s", type(error).__name__)
-        return Rendered("", f'<p class="plain">{html.escape(text)}</p>', 0)
+        return Rendered("", render_verbatim(text), 0)
 
     def render_guide(self, text: str) -> str:
         """Render a guide in a worker, and block until then. Raises `EOFError` and `OSError`."""
