@@ -6,7 +6,7 @@ import psutil
 import pytest
 import trio
 from pypdf import PdfWriter
-from pypdf.generic import ContentStream, DictionaryObject, NameObject
+from pypdf.generic import ArrayObject, ContentStream, DictionaryObject, NameObject
 
 from pxd.web import pdf_process
 from pxd.web.pdf_process import MAX_WORKERS, PdfError, PdfExtractor, PdfText
@@ -16,13 +16,16 @@ HELLO = b"BT /F 12 Tf (Hello) Tj ET"
 RESOURCES = b"<</Font <</F <</Type /Font /Subtype /Type1 /BaseFont /Helvetica>> >> >>"
 
 
-def make_pdf(*contents: bytes, password: str | None = None) -> bytes:
+def make_pdf(*contents: bytes, password: str | None = None, annotations: bytes = b"") -> bytes:
     """Return a PDF with a page for each content stream."""
     writer = PdfWriter()
     for content in contents:
         page = writer.add_blank_page(100, 100)
         resources = DictionaryObject.read_from_stream(io.BytesIO(RESOURCES), None)
         page[NameObject("/Resources")] = resources
+        page[NameObject("/Annots")] = ArrayObject.read_from_stream(
+            io.BytesIO(b"[%b]" % annotations), None
+        )
         stream = ContentStream(None, None)
         stream.set_data(content)
         page.replace_contents(stream.flate_encode())
@@ -57,6 +60,77 @@ def test_pages_without_text_are_reported(password: str | None) -> None:
 def test_unreadable_pdf_is_refused(pdf: bytes, reason: str) -> None:
     with pytest.raises(PdfError, match=reason):
         extract_text(pdf)
+
+
+def draw(*texts: tuple[float, float, str], size: int = 12) -> bytes:
+    """Return a content stream that prints each (x, y, text)."""
+    return "".join(f"BT /F {size} Tf {x} {y} Td ({text}) Tj ET\n" for x, y, text in texts).encode()
+
+
+def read_lines(content: bytes, annotations: bytes = b"") -> list[str]:
+    return extract_text(make_pdf(content, annotations=annotations)).text.splitlines()[1:-1]
+
+
+WIDGET = b"/Subtype /Widget "
+RADIO = WIDGET + b"/Parent <</T (pay) /FT /Btn /Ff 32768 /V /1 /Opt [(cash) (card)]>> "
+
+
+@pytest.mark.parametrize(
+    ("entries", "expected"),
+    [
+        (WIDGET + b"/FT /Tx /T (f1) /TU (Name) /V (J\xfcrgen)", "[Field Name: Jürgen]"),
+        (WIDGET + b"/Parent <</FT /Tx /T (sum) /V (12.50)>>", "[Field sum: 12.50]"),
+        (
+            WIDGET + b"/FT /Tx /T (f1) /V (7) /Rect [150 695 300 715]",
+            '[Field f1, beside "Age:": 7]',
+        ),
+        (WIDGET + b"/FT /Btn /T (paid) /V /Yes /AS /Yes", "[Field paid: checked]"),
+        (WIDGET + b"/FT /Btn /T (paid)", "[Field paid: not checked]"),
+        (RADIO + b"/AS /1", "[Field pay: checked (card)]"),
+        (RADIO + b"/AS /Off", None),
+        (
+            WIDGET + b"/FT /Ch /T (in) /V [(d) (UK)] /Opt [[(d) (Peru)] (UK)]",
+            "[Field in: Peru, UK]",
+        ),
+        (WIDGET + b"/FT /Tx /T (blank) /V null", None),
+        (WIDGET + b"/FT /Tx /T (hidden) /V (x) /F 2", None),
+        (WIDGET + b"/FT /Tx /T (password) /V (x) /Ff 8192", None),
+        (b"/Subtype /FreeText /Contents (Paid in May)", "[Typed text: Paid in May]"),
+        (b"/Subtype /Text /Contents (Too high)", "[Comment: Too high]"),
+    ],
+)
+def test_text_has_what_a_viewer_shows_of_annotations(entries: bytes, expected: str | None) -> None:
+    lines = read_lines(draw((70, 700, "Age:")), b"null <<%b>>" % entries)
+    assert lines == (["Age:", expected] if expected else ["Age:"])
+
+
+@pytest.mark.parametrize(
+    "stamp", [b"", b"BT /F 12 Tf 0 1 -1 0 20 20 Tm (COPY) Tj ET"], ids=["plain", "rotated-stamp"]
+)
+def test_amounts_stand_below_their_headings(stamp: bytes) -> None:
+    table = draw(
+        *((70, 750, "Text"), (300, 750, "Debit"), (420, 750, "Credit")),
+        *((70, 730, "Rent"), (300, 730, "800.00")),
+        *((70, 710, "Wages"), (420, 710, "120.00")),
+    )
+    header, rent, wages, *rest = read_lines(table + stamp)
+    assert rent.index("800.00") == header.index("Debit")
+    assert wages.index("120.00") == header.index("Credit")
+    assert rest == (["COPY"] if stamp else [])
+
+
+@pytest.mark.parametrize("shift", [0, 7], ids=["same-baselines", "shifted-baselines"])
+def test_article_is_read_column_by_column(shift: int) -> None:
+    lines = [f"this is line {number} of the article" for number in range(20)]
+    article = [
+        (70 + 250 * (number // 10), 700 - 14 * (number % 10) - shift * (number // 10), line)
+        for number, line in enumerate(lines)
+    ]
+    assert read_lines(draw(*article)) == lines
+
+
+def test_exponent_does_not_join_its_base() -> None:
+    assert read_lines(draw((70, 700, "10")) + draw((83.4, 704, "6"), size=8)) == ["10⁶"]
 
 
 def test_corrupt_page_is_refused_instead_of_salvaged() -> None:
