@@ -27,6 +27,7 @@ _REWRITES = (
     (re.compile(rf"\\(begin|end)\s*\{{(?:{ALIGNED_ENVIRONMENTS})\*?\}}"), r"\\\1{align*}"),
     (re.compile(r"\\(begin|end)\s*\{equation\*?\}"), ""),
     (re.compile(r"\\\\\[[\d.]+(pt|mm|em|ex)\]"), r"\\\\"),
+    (re.compile(r"\\arg\b"), r"\\operatorname{arg}"),
     # Models mean a percentage, but LaTeX would drop the rest of the line as a comment.
     (re.compile(r"(?<!\\)%"), r"\\%"),
 )

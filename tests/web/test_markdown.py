@@ -134,7 +134,7 @@ def test_prose_is_shown_as_it_was_written(text: str) -> None:
         ("这是**重点**内容", "这是<strong>重点</strong>内容"),
         ("Title\n=====", "<h1>Title</h1>"),
         ("- Price: $$\n- Food: good\n- Drinks: $$", "<li>Food: good</li>"),
-        ("```sh\necho $$\n- a | b\n```", "- a "),
+        ("```\necho $$\n- a | b\n```", "echo $$\n- a | b"),
     ],
 )
 def test_markdown_that_is_meant_still_works(text: str, expected: str) -> None:
