@@ -22,6 +22,7 @@ import msgspec
 
 from pxd.cluster.causes import MAX_CAUSE_ITEMS, Cause
 from pxd.cluster.model_status import ModelStatus, model_status
+from pxd.cluster.plans import ModelPlan
 from pxd.control.fit_planner import SHORTEST_CONTEXT, ContextByModel, FitPlanner
 from pxd.control.rollout import SPARE_TTL_S
 from pxd.control.snapshot import Snapshot
@@ -35,6 +36,8 @@ FAILED_S = 5.0
 """How long a load must have failed before that counts: the cause may be a node that has died."""
 RETRY_S = 30.0
 """For how long requests get the cause of a failed load, before the next one tries again."""
+UNPINNED_S = 2.0
+"""How long an unpinned model waits for its keep-alive, as gossip is slower than the unpinning."""
 NO_FIT_S = 120.0
 """How long a model keeps its stages for memory without which it no longer fits."""
 CONTESTED_NO_FIT_S = 30.0
@@ -63,6 +66,17 @@ def choose_residents(
     return _Residency(snapshot, planner, undescribed, timers).decide()
 
 
+def may_stay_on_demand(model: ModelPlan, snapshot: Snapshot) -> bool:
+    """Whether a model is loaded on demand, or serves and has just been unpinned. The old pins of a
+    switch do not stay: they make room for their successor."""
+    if model.on_demand:
+        return True
+    choice = snapshot.choice
+    if model.state == "stopped" or model.name in (*choice.names, *choice.outgoing):
+        return False
+    return bool(model_status(model, snapshot.members).ready_pipeline_ids)
+
+
 class _LoadTimes(NamedTuple):
     started_at: float
     ready_at: float
@@ -86,7 +100,7 @@ class _Residency:
         self._statuses = {
             model.name: model_status(model, snapshot.members)
             for model in snapshot.models
-            if model.on_demand and model.name not in snapshot.choice.names
+            if may_stay_on_demand(model, snapshot) and model.name not in snapshot.choice.names
         }
         """The status of each on-demand model. A stopping model may still stay, if no other needs
         its memory any more."""
@@ -159,12 +173,19 @@ class _Residency:
         if use.is_busy:
             return True
         if use.keep_alive == 0:
-            return False
+            return not use.stops and self._may_yet_get_keep_alive(name)
         # A client that has given up on a long load usually asks again.
         if load is None:
             return True
         idle_since = max(use.used_at, load.ready_at)
         return not self._timers.is_past(idle_since + use.keep_alive)
+
+    def _may_yet_get_keep_alive(self, name: str) -> bool:
+        """Whether a model was unpinned so lately that its keep-alive may still be on its way."""
+        model = self._snapshot.model(name)
+        if model and not model.on_demand:
+            return not self._timers.has_lasted(("unpinned", name), UNPINNED_S)
+        return self._timers.is_counting_down(("unpinned", name), UNPINNED_S)
 
     def _keep_what_fits(self, residents: list[str]) -> list[str]:
         """Grant memory to the pinned models first, and then to the `residents` that fit (rule 3).
