@@ -116,7 +116,9 @@ class ModelSettings(
     replicas: Annotated[
         _Replicas | Literal["all"] | None, Setting("Replicas", "as the load needs", "or all")
     ] = None
-    parallel: Annotated[_Parallel | None, Setting("Concurrent requests", "as many as fit")] = None
+    parallel: Annotated[
+        _Parallel | None, Setting("Requests to reserve memory for", "as many as fit")
+    ] = None
     decode_check: Annotated[
         Literal["on", "off"] | None,
         Setting("Decode check", "on", "off serves a model that fails it, and may give nonsense"),
@@ -395,8 +397,12 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         old = next((entry for entry in self.entries if entry.model == model), SettingsEntry(model))
         stamps = old.stamps | dict.fromkeys(values, stamp)
         entry = SettingsEntry(model, msgspec.structs.replace(old.values, **values), stamps)
-        alias_entries = tuple(AliasEntry(stamp, alias, target) for alias, target in aliases.items())
-        table = self.merge(SettingsTable((entry,), alias_entries))
+        # Two spellings of one alias would get the same stamp, so only the last counts.
+        alias_entries = {
+            _normalize_alias(alias): AliasEntry(stamp, alias, target)
+            for alias, target in aliases.items()
+        }
+        table = self.merge(SettingsTable((entry,), tuple(alias_entries.values())))
         self._check_no_settings_evicted(table, model, values)
         self._check_alias_limit(aliases)
         return table

@@ -9,7 +9,7 @@ from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_status import ModelStatus
 from pxd.cluster.plans import ModelPlan, Plan
-from pxd.cluster.records import NodeRecord, RecordChanges
+from pxd.cluster.records import FaultKind, NodeRecord, RecordChanges
 from pxd.control.usual_cluster import UsualCluster
 
 SetEntry = Callable[[ModelEntry], Awaitable[None]]
@@ -22,12 +22,18 @@ class _Signal(Protocol):
     def notify(self) -> None: ...
 
 
+class _Faults(Protocol):
+    def forget(self, model: str, kind: FaultKind) -> None: ...
+
+
 class ClusterView(Protocol):
     plan: Plan | None
     model_settings: SettingsTable
 
     @property
     def changed(self) -> _Signal: ...
+    @property
+    def faults(self) -> _Faults: ...
     @property
     def me(self) -> str: ...
     @property

@@ -3,6 +3,7 @@
 import logging
 import math
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from functools import cache
 from itertools import accumulate
@@ -120,6 +121,10 @@ class Inventory:
 
         updates = {entry.next for entry in situation.entries if entry.phase == Phase.FETCHING}
         models = []
+        names_of: defaultdict[Blob, set[str]] = defaultdict(set)
+        for name, revision in listed:
+            for blob in self._disk.blobs_of(revision):
+                names_of[blob].add(name)
         counted: set[tuple[str, Blob]] = set()
         for name, revision in sorted(listed, key=lambda item: item[0] not in planned):
             blobs = self._disk.blobs_of(revision)
@@ -128,6 +133,8 @@ class Inventory:
             # The revisions of one model may share files, which count for the first.
             unshared = [blob for blob in blobs if (name, blob) not in counted]
             counted.update((name, blob) for blob in blobs)
+            shared = [blob for blob in unshared if len(names_of[blob]) > 1]
+            repeated = [blob for blob in shared if name != min(names_of[blob])]
             chunks = Chunks({blob.file.sha256: blob.present for blob in blobs})
             wants = (want for want in decision.wants if want.revision == revision)
             needs = (want for want in wants if want.priority < Priority.STANDBY)
@@ -139,8 +146,10 @@ class Inventory:
                 is_fallback=(name, revision) in fallbacks,
                 proof=proof_state(self._disk.required_blobs(revision)),
                 problem=problems.get(revision, "")[:MAX_COPY_PROBLEM],
-                managed_bytes=space.used_bytes(blob.own_path for blob in unshared),
-                external_bytes=sum(blob.file.size for blob in unshared if blob.is_borrowed),
+                managed_bytes=_count_managed_bytes(unshared),
+                external_bytes=_count_external_bytes(unshared),
+                shared_bytes=_count_managed_bytes(shared),
+                repeated_bytes=_count_managed_bytes(repeated) + _count_external_bytes(repeated),
                 spare_bytes=(spare & chunks).num_bytes,
                 missing_bytes=missing.num_bytes,
             )
@@ -166,6 +175,14 @@ class Inventory:
             return model
         capabilities = tuple(ability for ability in model.capabilities if ability != "tools")
         return replace(model, capabilities=capabilities)
+
+
+def _count_managed_bytes(blobs: Iterable[Blob]) -> int:
+    return space.used_bytes(blob.own_path for blob in blobs)
+
+
+def _count_external_bytes(blobs: Iterable[Blob]) -> int:
+    return sum(blob.file.size for blob in blobs if blob.is_borrowed)
 
 
 def _sort_served_first(record: NodeRecord, situation: Situation) -> tuple[ModelOnDisk, ...]:

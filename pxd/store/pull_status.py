@@ -111,6 +111,7 @@ def download_views(records: Iterable[NodeRecord]) -> list[DownloadView]:
             done=min(download.done_bytes, download.total_bytes),
             total=download.total_bytes,
             bytes_per_s=download.bytes_per_s,
+            error=download.error,
         )
         for record in sorted(records, key=lambda record: record.name)
         for download in record.downloads

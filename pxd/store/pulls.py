@@ -217,13 +217,23 @@ class Pulls:
             # A node may restart with an old copy, which must not replace another's original.
             is_stale = request.command == "start" and self._is_original_elsewhere(name)
             return requested if not is_stale and await in_thread(os.path.exists, requested) else ""
-        if request.command != "pull":
+        if request.command == "start" or (
+            request.command == "pin" and not await self._is_lost(name)
+        ):
             return ""
         source = self._cluster.model_settings.sources.get(name, "")
         if is_hub_id(source.partition(":")[0]) and not any(split_adapter(source)):
             return source
         path = self.local_source(name)
         return path if await in_thread(os.path.exists, path) else ""
+
+    async def _is_lost(self, name: str) -> bool:
+        """Whether not even the list of a model's files is left, as after a new `--models-dir`."""
+        return not self._is_on_absent_machine(name) and await self._find_manifest(name) is None
+
+    def _is_on_absent_machine(self, name: str) -> bool:
+        absent = self._cluster.record.former_members
+        return any(model.name == name for machine in absent for model in machine.models)
 
     def _is_original_elsewhere(self, name: str) -> bool:
         cluster = self._cluster
@@ -348,9 +358,7 @@ class Pulls:
             await self._claim(old)
             return
         # A machine that is away may have the rest of the old files.
-        is_away = any(
-            model.name == name for gone in cluster.record.former_members for model in gone.models
-        )
+        is_away = self._is_on_absent_machine(name)
         current = old.current
         has_old_files = is_away or is_complete(current, records)
         if not has_old_files and is_complete(old.served, records):

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.model_entry import ModelEntry, Phase
 from pxd.cluster.plans import ModelPlan, StagePlan
-from pxd.cluster.records import MAX_DOWNLOADS, HubDownload, LoadStep
+from pxd.cluster.records import MAX_COPY_PROBLEM, MAX_DOWNLOADS, HubDownload, LoadStep
 from pxd.cluster.replicated import PRE_JOIN_STAMP
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.config import ModelConfig
@@ -75,6 +75,8 @@ class Store:
         self._activities: dict[object, str] = {}
         self._num_faults: dict[Blob, int] = {}
         self._layers_before: list[Want] = []
+        self._bad_downloads: set[str] = set()
+        """The models whose download was found damaged, and is not repaired yet."""
 
     @property
     def is_transferring(self) -> bool:
@@ -321,10 +323,18 @@ class Store:
             for layers in copy.layer_ranges
         ]
         for entry in self._cluster.effective_settings.names:
-            for blob in damaged.intersection(self.disk.required_blobs(entry.served)):
+            blobs = self.disk.required_blobs(entry.served)
+            for blob in damaged.intersection(blobs):
+                if blob.proof == "refuted":
+                    self._bad_downloads.add(entry.name)
                 await on_damage(
                     entry.name, f"{describe_origin(blob.file)} did not match its digest"
                 )
+            # Bytes that changed on the disk stay reported after their repair: it may be failing.
+            is_repaired = entry.name in self._bad_downloads and proof_state(blobs) == "proven"
+            if is_repaired or not entry.current:
+                self._bad_downloads.discard(entry.name)
+                self._cluster.faults.forget(entry.name, "model-file")
 
     async def advance_names(self) -> None:
         """Take the steps that need no command. Nodes that take one at once agree on it."""
@@ -384,7 +394,8 @@ class Store:
                 then, done_then = samples[0]
                 speed = math.ceil(max(0, done - done_then) / (now - then)) if now > then else None
                 repository = attempts[want].repository
-                downloads.append(HubDownload(want.model, repository, done, total, speed))
+                error = str(attempts[want].error or "")[:MAX_COPY_PROBLEM]
+                downloads.append(HubDownload(want.model, repository, done, total, speed, error))
             if tuple(downloads) != self._cluster.record.downloads:
                 self._cluster.update(downloads=tuple(downloads))
             if not attempts:

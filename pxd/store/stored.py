@@ -73,4 +73,6 @@ def _summarize_node(node: str, copies: list[ModelOnDisk], table: SettingsTable) 
         external=sum(held.external_bytes for held in copies),
         layers=[layers for held in current for layers in held.layer_ranges],
         other_revisions=sum(held.managed_bytes for held in copies if held not in current),
+        shared=sum(held.shared_bytes for held in copies),
+        repeated=sum(held.repeated_bytes for held in copies),
     )

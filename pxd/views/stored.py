@@ -49,7 +49,7 @@ class ListedModel(msgspec.Struct, frozen=True):
 
     @property
     def state(self) -> ListedState:
-        if self.planned and (self.planned.state == "serving" or not self.downloads):
+        if self.planned and (self.planned.state in ("serving", "failed") or not self.downloads):
             return self.planned.state
         if self.downloads:
             return "downloading"
@@ -84,8 +84,9 @@ class ListedModel(msgspec.Struct, frozen=True):
     @property
     def note(self) -> str:
         """Why it cannot be loaded, or what is being done to fetch it; else empty."""
-        if self.downloads:
-            return ""
+        if self.downloads and self.state != "failed":
+            errors = (download.error for download in self.downloads if download.error)
+            return next((f"retrying: {error}" for error in errors), "")
         if self.planned and self.planned.state in ("failed", "waiting", "no_memory", "interrupted"):
             return self.planned.reason
         added = self.added
@@ -112,6 +113,8 @@ def collect_models(status: ClusterStatus) -> list[ListedModel]:
     """Return all models that the status mentions, the planned ones first and `demo` last."""
     planned = {model.name: model for model in status.models}
     stored = {model.name: model for model in status.stored}
+    for name, source in status.lost_models.items():
+        stored[name] = StoredModel(name=name, source=source)
     added = {model.name: model for model in status.added}
     downloading = [download.model for download in status.downloads]
     names = dict.fromkeys([*planned, *stored, *added, *downloading])
@@ -185,7 +188,7 @@ def format_copy(names: Mapping[str, str], copy: StoredCopy) -> str:
 def stored_bytes_on(status: ClusterStatus, node: NodeView) -> int:
     """Return the bytes that all models take on a machine's disks."""
     copies = (copy for model in status.stored for copy in model.copies)
-    return sum(copy.size for copy in copies if copy.node == node.id)
+    return sum(copy.size - copy.repeated for copy in copies if copy.node == node.id)
 
 
 def disk_notes(status: ClusterStatus) -> list[str]:
@@ -228,10 +231,11 @@ def describe_downloads(status: ClusterStatus) -> list[str]:
 
 def format_removal_question(status: ClusterStatus, model: StoredModel) -> str:
     names = machine_names(status)
+    sizes = {copy.node: copy.size - copy.external - copy.shared for copy in model.copies}
     deletable = [
-        f"{format_disk_size(copy.size - copy.external)} on {names.get(copy.node, 'a machine')}"
-        for copy in model.copies
-        if copy.size > copy.external
+        f"{format_disk_size(size)} on {names.get(node, 'a machine')}"
+        for node, size in sizes.items()
+        if size > 0
     ]
     if any(download.model == model.name for download in status.downloads):
         frees = "This cancels its download and deletes the partial files."
@@ -240,6 +244,8 @@ def format_removal_question(status: ClusterStatus, model: StoredModel) -> str:
     else:
         frees = "No files will be deleted."
     stays = " Files used in place are kept." if any(copy.external for copy in model.copies) else ""
+    if any(copy.shared for copy in model.copies):
+        stays += " Files that another model uses are kept."
     return f"Remove {sanitize(model.name)} from all machines? {frees}{stays}"
 
 

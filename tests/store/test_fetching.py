@@ -55,6 +55,7 @@ async def test_download_resumes_after_hub_outage_restart_and_squashed_commits(
     assert home.anna.manager.view_pull(MODEL).state == "fetching"
     [download] = home.anna.cluster.record.downloads
     assert (download.bytes_per_s, download.done_bytes > CHUNK_BYTES) == (0, True)
+    assert "HTTP status 503" in download.error
     home.hub.sent = 0
     await home.anna.stop()
     home.upload()
@@ -104,8 +105,11 @@ async def test_a_damaged_download_of_a_split_file_is_refused_until_repaired(
     with trio.move_on_after(30) as refused:
         await home.ben.load()
     assert refused.cancelled_caught
+    assert home.ben.cluster.faults.collect_recent(trio.current_time())
     home.hub.fails_after = None
     assert intact_layers(await home.ben.load(), original) == {2, 3}
+    await trio.sleep(30)
+    assert not home.ben.cluster.faults.collect_recent(trio.current_time())
     assert home.anna.copy().layer_ranges == ((0, 2),)
 
 
@@ -165,6 +169,10 @@ async def test_bit_rot_is_found_and_repaired(
     await trio.sleep(SCRUB_POLL_S + 600)
     assert home.ben.reloaded == [MODEL]
     assert intact_layers(file.parent, original) == {2, 3}
+    assert home.ben.cluster.faults.collect_recent(trio.current_time()), "the disk may be failing"
+    await home.anna.remover.remove(MODEL)
+    await trio.sleep(5)
+    assert not home.ben.cluster.faults.collect_recent(trio.current_time())
 
 
 async def test_two_small_disks_swap_their_layers_without_the_hub(

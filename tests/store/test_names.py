@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 import trio
+from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.engine_failure import EngineFailure, LoadOrder
@@ -16,8 +17,12 @@ from pxd.cluster.records import Quarantine, StageReport
 from pxd.executors.protocol import ExecutorError
 from pxd.models.errors import ModelError
 from pxd.models.gguf import modelfile
+from pxd.serving.model_manager.offline import lost_models
 from pxd.settings import DataFiles
 from pxd.store.core.chunks import CHUNK_BYTES
+from pxd.store.stored import stored_models
+from pxd.views.stored import format_disk_size, format_removal_question, stored_bytes_on
+from tests.api.fakes import serving_status
 from tests.models.files import write_random
 from tests.models.gguf_files import write_gguf
 from tests.store.home import HALVES, LAYER_BYTES, MODEL, Home, intact_layers
@@ -28,6 +33,43 @@ pytestmark = pytest.mark.slow
 async def update(home: Home, **options: bool) -> None:
     await home.anna.manager.pull(MODEL, **options)
     await trio.sleep(5)
+
+
+@pytest.mark.parametrize("seed", [0, 1], ids=["same-commit", "newer-commit"])
+async def test_model_whose_store_is_gone_is_listed_and_can_be_pinned_again(
+    clock: MockClock, home: Home, seed: int
+) -> None:
+    home.upload()
+    await home.anna.pull()
+    machines = home.online
+    for machine in machines:
+        await machine.stop()
+        shutil.rmtree(machine.files.store)
+    for machine in machines:
+        await machine.start()
+    assert lost_models(home.anna.cluster) == {MODEL: MODEL}
+    original = home.upload(seed=seed)
+    await home.pin({"anna": (0, 4)})
+    assert intact_layers(await home.anna.load(), original) == {0, 1, 2, 3}
+    assert lost_models(home.anna.cluster) == {}
+
+
+async def test_files_of_two_names_count_once_and_are_not_promised_as_freed(
+    clock: MockClock, home: Home
+) -> None:
+    home.upload(note="one")
+    await home.anna.pull()
+    home.upload(note="two", name="acme/twin")
+    await home.anna.pull("acme/twin")
+    await trio.sleep(30)
+    stored = [model for model in stored_models([home.anna.cluster.record]) if model.name != "demo"]
+    status = replace(serving_status(), stored=stored)
+    anna = replace(status.nodes[0], id="anna")
+    assert stored_bytes_on(status, anna) == home.anna.used_bytes
+    question = format_removal_question(status, stored[0])
+    removed = await home.anna.remover.remove(stored[0].name)
+    [freed] = (copy.freed for copy in removed.copies if copy.node == "anna")
+    assert f"This frees {format_disk_size(freed)} " in question
 
 
 async def judge(home: Home, warning: str) -> None:

@@ -35,6 +35,14 @@ def test_headline_names_node_problem_instead_of_healthy(ben: dict, clause: str) 
     assert headline == Headline("busy", f"{clause}; demo is loaded")
 
 
+def test_headline_is_an_error_once_every_machine_is_drained() -> None:
+    status = replace(serving_status(), nodes=[node("anna", drained=True)], models=[])
+    expected = Headline("error", "anna is drained, so no model can be loaded")
+    assert StatusText(status).headline() == expected
+    status.nodes.append(node("ben"))
+    assert StatusText(status).headline().health == "ok"
+
+
 @pytest.mark.parametrize(
     ("state", "headline"),
     [

@@ -26,6 +26,7 @@ from pxd.cluster.model_settings import MAX_ALIASES
 from pxd.identity import IdentityError, Ticket
 from pxd.machine.process.log_file import LogQuery
 from pxd.serving.operations.drain import Drain
+from pxd.views.messages import with_lines
 from pxd.views.sharing import add_connection_details
 from pxd.views.stored import describe_removal
 from pxd.wire import DECODE_ERRORS, Identifier
@@ -245,6 +246,7 @@ class _Handlers:
     async def create_key(self, body: CreateKeyBody) -> object:
         # A key keeps its models when an alias moves to another one.
         models = tuple(map(self._resolve_alias, body.models))
+        absent = self._daemon.model_settings.list_absent_models(models)
         created = await self._daemon.api_keys.create(
             body.name,
             body.expires_in,
@@ -253,7 +255,9 @@ class _Handlers:
             shares_cache=body.shares_cache,
             no_load=body.no_load,
         )
-        return add_connection_details(created, self._daemon.sharing.status())
+        created = add_connection_details(created, self._daemon.sharing.status())
+        warnings = (f"The key can use {name} only after `pxd pull {name}`." for name in absent)
+        return msgspec.structs.replace(created, warning=with_lines(created.warning, *warnings))
 
     async def get_launch_key(self, _: EmptyBody) -> object:
         return {

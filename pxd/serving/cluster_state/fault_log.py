@@ -26,10 +26,15 @@ class FaultLog:
         """Faults that `collect_recent` has yet to count. Other threads touch only this deque."""
         self._entries: dict[tuple[str, FaultKind], _Entry] = {}
         """The latest fault of each model and kind. The oldest is first."""
+        self._forgotten: set[tuple[str, FaultKind]] = set()
 
     def add(self, model: str, kind: FaultKind, reason: str) -> None:
         """Record a fault. Safe to call from any thread."""
         self._uncounted.append(Fault(model, kind, 1, reason[:MAX_FAULT_REASON]))
+
+    def forget(self, model: str, kind: FaultKind) -> None:
+        """Drop a fault that no longer applies, even if it has yet to be counted."""
+        self._forgotten.add((model, kind))
 
     def clear(self) -> None:
         self._entries.clear()
@@ -41,8 +46,9 @@ class FaultLog:
         self._entries = {
             key: entry
             for key, entry in self._entries.items()
-            if now < entry.last_seen_at + RETENTION_S
+            if now < entry.last_seen_at + RETENTION_S and key not in self._forgotten
         }
+        self._forgotten.clear()
         return tuple(entry.fault for entry in self._entries.values())[-MAX_FAULTS:]
 
     def _count_fault(self, fault: Fault, now: float) -> None:

@@ -12,6 +12,7 @@ from pxd.settings import DEMO_MODEL
 from pxd.store.stored import stored_models
 from pxd.views.causes import explain_absent, suggest_shorter_context
 from pxd.views.messages import with_lines
+from pxd.views.stored import explain_missing_disks
 
 
 class MissingMachines(NamedTuple):
@@ -38,6 +39,17 @@ def offline_models(cluster: Cluster) -> dict[str, str]:
     stored = stored_models(cluster.live_records(), cluster.model_settings)
     available = {model.name for model in stored if model.complete}
     return {name: source for name, source in sources.items() if name not in available}
+
+
+def lost_models(cluster: Cluster) -> dict[str, str]:
+    """Return the sources, by name, of the models of which no machine has any file."""
+    records = cluster.live_records()
+    if explain_missing_disks(records):  # They may be on that disk.
+        return {}
+    held = {copy.name for record in records for copy in record.models}
+    held |= {DEMO_MODEL, *offline_models(cluster)}
+    sources = cluster.model_settings.sources
+    return {name: source for name, source in sources.items() if name not in held}
 
 
 def find_missing_machines(cluster: Cluster, name: str) -> MissingMachines | None:

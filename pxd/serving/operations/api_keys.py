@@ -105,9 +105,11 @@ class ApiKeys:
         and 0, the key sets no limits of its own.
 
         Raises:
-            AccessError: The name is taken or reserved, the table is full, or the key cannot be
-                stored.
+            AccessError: The name is blank, taken or reserved, the table is full, or the key cannot
+                be stored.
         """
+        if not name.strip():
+            raise AccessError("bad_name", "a key's name must not be blank; say who will use it")
         if shares_cache and name.startswith(LAUNCH_PREFIX):
             message = f"a key whose name begins with {LAUNCH_PREFIX!r} cannot share its cache"
             raise AccessError("reserved", f"{message}; choose another name")

@@ -5,7 +5,7 @@ may be an alias or a short form, and `name` is the model's exact name.
 """
 
 import re
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from functools import partial
 from typing import Any
 
@@ -14,9 +14,10 @@ import trio
 
 from pxd.api_types.operations import Confirmations, SettingsChange, SettingsView
 from pxd.cluster.model_choice import ChoiceError
+from pxd.cluster.model_names import suggest_names
 from pxd.cluster.model_settings import ALIAS_PATTERN, SettingsTable, validate_settings
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.models.catalog import catalog, match_model_name
+from pxd.models.catalog import catalog, find_catalog_entry, match_model_name
 from pxd.models.errors import ModelError
 from pxd.models.name_advice import unknown_model_advice
 from pxd.serving.cluster_state.view import Cluster
@@ -26,6 +27,7 @@ from pxd.serving.model_manager.unsplittable import explain_unsplittable
 from pxd.serving.operations.replicated_state import ReplicatedState
 from pxd.serving.requests.find_model import is_preparing_model
 from pxd.serving.status.layouts import describe_loaded_layouts
+from pxd.store.core.manifest import is_hub_id
 from pxd.store.core.names import active_aliases, resolve_alias
 from pxd.wire import ModelOptions
 
@@ -59,6 +61,17 @@ class SettingsManager:
 
     def aliases_of(self, model: str) -> list[str]:
         return [alias for alias, target in self.aliases().items() if target == model]
+
+    def list_absent_models(self, names: Iterable[str]) -> list[str]:
+        """Return those of `names` that the cluster has yet to pull. Refuse a name that no pull
+        could download, since it is probably mistyped."""
+        known = self.table.sources
+        absent = [name for name in names if not match_model_name(name, known)]
+        for name in absent:
+            if not (find_catalog_entry(name) or is_hub_id(name.partition(":")[0])):
+                message = f"there is no model {name!r}; {suggest_names(name, known)}"
+                raise ChoiceError("bad_model", message)
+        return absent
 
     async def show(self, requested_name: str) -> SettingsView:
         """Return a model's settings, and the defaults in its files. This never asks the hub."""

@@ -5,9 +5,11 @@ from pathlib import Path
 
 import pytest
 from huggingface_hub import HfApi
+from msgspec.structs import replace
 
 from pxd.cluster.records import Device, NodeRecord
 from pxd.serving.status import search
+from pxd.store.importers.hub_search import HubModel
 from tests.models.fake_hub import local_hub
 from tests.serving.views import Member
 
@@ -55,6 +57,26 @@ def test_each_result_says_whether_it_runs_and_fits(
         "acme/pickle": ("no", None, 0),
         "acme/gguf:Q4_K_M": ("yes", 0, 0),
     }
+
+
+@pytest.mark.parametrize(
+    ("config", "limits", "obstacle"),
+    [
+        pytest.param({}, {"free_disk_bytes": GIB // 2}, "512 MiB more free disk", id="disk"),
+        pytest.param(LLAMA, {"max_layers": 3}, "limited to 3 by `--max-layers`", id="max-layers"),
+        pytest.param({}, {"max_layers": 3}, "", id="unknown-layers"),
+    ],
+)
+def test_result_is_not_said_to_fit_beyond_a_limit(
+    config: dict, limits: dict, obstacle: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    model = HubModel(name="acme/model", downloads=1, size=GIB, config=config)
+    monkeypatch.setattr(search, "recommend", lambda *_: [])
+    monkeypatch.setattr(search, "search_hub", lambda *_: [model])
+    members = {"a": Member(replace(MEMBERS["a"].record, **limits))}
+    [found] = search.search_models("model", 1, members).models
+    assert found.missing is None
+    assert obstacle in found.obstacle
 
 
 def test_search_falls_back_to_catalog_when_hub_is_unreachable(

@@ -70,7 +70,9 @@ def _format_details(model: FoundModel) -> Text:
         return Text(f"  not supported: {sanitize(model.reason)}", RED)
     parts = [(format_size(model.size) if model.size else "size unknown", GREY)]
     missing_bytes = model.missing  # None if unknown
-    if missing_bytes:
+    if model.obstacle:
+        parts.append((sanitize(model.obstacle), AMBER))
+    elif missing_bytes:
         parts.append((f"needs {format_size(missing_bytes)} more memory", AMBER))
     elif missing_bytes == 0:
         context = f"{model.context // 1024}k" if model.context >= 1024 else model.context
