@@ -28,7 +28,11 @@ _MARKUP = re.compile(
     r"|\| ---"  # the rule below a table's header
     r"|[`*|]"  # inline code, emphasis, and table cells
 )
-_STOP_WORDS = re.compile("an?|and|are|can|do|does|for|how|i|in|is|it|my|of|on|the|to|use|what")
+_STOP_WORDS = re.compile(
+    "an?|and|another|are|can|do|does|for|how|i|in|is|it|my|of|on|the|to|use|what"
+)
+_SYNONYMS = dict.fromkeys(("computer", "computers", "pc"), "machine")
+"""The guides' word for what people type."""
 
 
 class Section(NamedTuple):
@@ -73,7 +77,9 @@ def search(query: str) -> list[Section]:
 
     Rare terms count more than frequent ones, and a match in a heading counts three times.
     """
-    query_terms = dict.fromkeys(re.findall(r"\w+", query.lower()))
+    query_terms = dict.fromkeys(
+        _SYNONYMS.get(word, word) for word in re.findall(r"\w+", query.lower())
+    )
     terms = [_stem(term) for term in query_terms if not _STOP_WORDS.fullmatch(term)][:MAX_TERMS]
     scores: dict[Section, float] = {}
     for term in terms:

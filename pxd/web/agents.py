@@ -1,13 +1,15 @@
 """Fills the page's view of coding agents with the recipes of `pxd launch`."""
 
 import shlex
+from collections.abc import Collection
 from typing import Annotated
 from urllib.parse import urlsplit
 
 import msgspec
 
-from pxd.api_types.status import ModelView
-from pxd.views.agents import AGENTS, NO_KEY, AgentTarget
+from pxd.api.daemon import Daemon
+from pxd.api_types.status import ClusterStatus, ModelView
+from pxd.views.agents import AGENTS, NO_KEY, AgentTarget, list_agent_models
 from pxd.wire import Name
 
 KEY_PLACEHOLDER = "YOUR_KEY"
@@ -27,6 +29,35 @@ class AgentCard(msgspec.Struct, frozen=True):
     launch: str
     settings: str
     install: str
+
+
+async def list_offered_models(
+    daemon: Daemon, status: ClusterStatus, usable: Collection[str]
+) -> list[ModelView]:
+    """Return the `usable` chat models: the loaded ones, and then those on disk, as "waiting" and
+    with the context that they would get."""
+    loaded = list_agent_models(status, usable)
+    unloaded = set(usable) - {model.name for model in loaded}
+    on_disk = [
+        model
+        for model in status.stored
+        if model.name in unloaded and "completion" in model.capabilities
+    ]
+    on_disk.sort(key=lambda model: model.name != status.default_model)
+    contexts = await daemon.forecast_contexts(on_disk)
+    return loaded + [
+        ModelView(
+            name=model.name,
+            state="waiting",
+            reason="",
+            layers=0,
+            pipelines=[],
+            context=contexts[model.name],
+            native_context=model.max_context,
+            capabilities=model.capabilities,
+        )
+        for model in on_disk
+    ]
 
 
 def build_agent_cards(

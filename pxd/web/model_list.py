@@ -27,6 +27,10 @@ class ModelListItem(msgspec.Struct, frozen=True):
     can_pin: bool
     can_unpin: bool
     can_stop: bool
+    retry_route: str
+    """The route below /cluster/ that tries a stuck download or a failed load again, if any."""
+    cancel_route: str
+    """The route that gives it up, or a download that is running; empty if there is neither."""
     removal_question: str
     """The question that confirms the model's removal; empty if it cannot be removed."""
 
@@ -67,7 +71,6 @@ def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> Model
     # The model's entry in the cluster's plan; None if it has none, such as when only on disk.
     planned = model.planned
     names = stored.machine_names(status)
-    note = "" if model.name in status.progress else sanitize_message(_explain_state(status, model))
     can_stop = planned is not None and planned.state != "stopping"
     is_pinned = can_stop and planned is not None and not planned.on_demand
     css_classes = {
@@ -77,17 +80,30 @@ def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> Model
         "on_disk": "idle",
     }
     can_remove = not is_pinned and model.name != DEMO_MODEL
+    has_failed = model.state == "failed"
+    is_stuck = has_failed or any(download.error for download in model.downloads)
+    is_fetching = model.state in ("downloading", "fetching")
+    retry_route = cancel_route = ""
+    if is_pinned:
+        retry_route = "models/use"
+        cancel_route = "models/stop"
+    elif model.added and model.added.state != "here":
+        retry_route = "models/add"
+        cancel_route = "models/cancel"
+    progress = Progress() if has_failed else status.progress.get(model.name, Progress())
     return ModelListItem(
         name=model.name,
         state=", ".join(filter(None, (model.label, model.until))),
         css_class=css_classes.get(model.state, ""),
         facts=" · ".join(_list_facts(status, model)),
         copies=" · ".join(stored.format_copy(names, copy) for copy in model.stored.copies),
-        note=note,
-        progress=status.progress.get(model.name, Progress()),
-        can_pin=not is_pinned and model.state not in ("downloading", "fetching"),
+        note=sanitize_message(_explain_state(status, model)),
+        progress=progress,
+        can_pin=not is_pinned and not is_fetching,
         can_unpin=is_pinned,
         can_stop=can_stop,
+        retry_route=retry_route if is_stuck else "",
+        cancel_route=cancel_route if is_stuck or is_fetching else "",
         removal_question=stored.format_removal_question(status, model.stored) if can_remove else "",
     )
 
@@ -108,4 +124,11 @@ def _list_facts(status: ClusterStatus, model: stored.ListedModel) -> list[str]:
 
 
 def _explain_state(status: ClusterStatus, model: stored.ListedModel) -> str:
-    return reason_without_progress(status, model.planned) if model.planned else model.note
+    """Say what holds a model up. Its bar says how far it is."""
+    if model.state == "downloading":
+        return model.note
+    if model.planned:
+        return reason_without_progress(status, model.planned)
+    if model.added and model.state == "fetching" and model.name in status.progress:
+        return model.added.reason
+    return model.note

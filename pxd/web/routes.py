@@ -43,7 +43,7 @@ from pxd.chat.images.image_limits import MAX_FILE_BYTES, MAX_PIXELS
 from pxd.cluster.model_settings import FIELDS
 from pxd.settings import Settings
 from pxd.text import TextError, decode_user_text
-from pxd.views.agents import format_context_warning, list_agent_models
+from pxd.views.agents import format_context_warning
 from pxd.views.formats import (
     format_estimate,
     format_invite_code,
@@ -59,7 +59,7 @@ from pxd.views.model_settings import (
     explain_unreadable_defaults,
 )
 from pxd.views.sharing import describe_sharing
-from pxd.web.agents import AgentsQuery, build_agent_cards
+from pxd.web.agents import AgentsQuery, build_agent_cards, list_offered_models
 from pxd.web.dashboard_cache import DashboardCache
 from pxd.web.guides import Guides
 from pxd.web.markdown_process import MarkdownRenderer
@@ -184,6 +184,7 @@ class Page:
             RuledRoute("/page/text", self.file_text, UPLOAD, "POST"),
             RuledRoute("/page/agents", self.agents, RENDER, "POST"),
             RuledRoute("/page/enter", self.enter, PUBLIC),
+            RuledRoute("/page/leave", self.leave, CONTROL, "POST"),
             RuledRoute("/page/doctor", self.doctor, CONTROL),
             RuledRoute("/page/invite", self.invite, CONTROL),
             RuledRoute("/page/search", self.search, CONTROL),
@@ -289,11 +290,19 @@ class Page:
         )
         return response
 
+    async def leave(self, request: Request) -> Response:
+        """Sign the browser out."""
+        await read_json_body(request)  # It is empty, but this enforces the route's rule.
+        await self._sign_in.sign_out(request)
+        response = json_response({}, headers=HEADERS | NO_STORE_HEADERS)
+        response.delete_cookie(cookie_name(request))
+        return response
+
     async def agents(self, request: Request) -> Response:
         query = decode_body(await read_json_body(request), AgentsQuery)
         status = await self._daemon.status_with_speeds()
         needs_key = get_caller(request).needs_key
-        models = list_agent_models(status, usable_models(request, status))
+        models = await list_offered_models(self._daemon, status, usable_models(request, status))
         default = models[0] if models else None
         model = next((view for view in models if view.name == query.model), default)
         # Whether the browser uses the node's local URL, and so presumably runs on its machine.
@@ -337,6 +346,7 @@ class Page:
         invitation = self._daemon.invite()
         return self._html(
             "invite.html",
+            raw_code=invitation.code,
             code=format_invite_code(invitation.code),
             addresses=[shlex.quote(address) for address in invitation.at],
             line=line,

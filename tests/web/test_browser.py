@@ -20,53 +20,21 @@ import trio
 
 pytest.importorskip("playwright")
 
-from axe_playwright_python.sync_playwright import Axe
 from PIL import Image
-from playwright.sync_api import Browser, Page, expect, sync_playwright
+from playwright.sync_api import Page, expect
 
 from pxd.api_types.status import Event, LocalModelView
 from pxd.models import DEMO_DIRECTORY
 from pxd.serving.requests.generation import ContextExceeded, Delta
 from tests.api.access.key_requests import make
-from tests.api.fakes import TOKEN, FakeDaemon, FakeIngress, live_server
+from tests.api.fakes import TOKEN, FakeDaemon, live_server
 from tests.cli.tools import pxd, write_daemon_file
 from tests.e2e.daemons import DEADLINE_S, Daemon, cluster, own_stages, wait_for
-from tests.web.chromium import CHROMIUM, QUIET
+from tests.web.user import chat, check_for_all, last_prompt, open_tab, send, sign_in
 
 EVIL = '<img src=x onerror="document.title=1"><script>document.title=1</script>'
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.skipif(CHROMIUM is None, reason="no browser on the PATH: install chromium"),
-]
-
-
-@pytest.fixture(scope="module")
-def browser() -> Iterator[Browser]:
-    with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(executable_path=CHROMIUM, args=QUIET)
-        yield browser
-        browser.close()
-
-
-@pytest.fixture
-def page(browser: Browser) -> Iterator[Page]:
-    """A tab in which no script fails, nothing is forbidden, and nothing comes from elsewhere.
-
-    Close it before the server ends, since it goes on asking.
-    """
-    faults: list[str] = []
-    hosts: set[str] = set()
-    with browser.new_context() as tabs:
-        tabs.set_default_timeout(DEADLINE_S * 1000)
-        expect.set_options(timeout=DEADLINE_S * 1000)
-        tabs.on("weberror", lambda fault: faults.append(str(fault.error)))
-        tabs.on("console", lambda said: said.type == "error" and faults.append(said.text))
-        tabs.on("request", lambda request: hosts.add(request.url.split("/")[2].split(":")[0]))
-        yield tabs.new_page()
-    # The browser also notes what the node refused.
-    assert [fault for fault in faults if not re.search("status of 40[013]", fault)] == []
-    assert hosts <= {"127.0.0.1", ""}  # The file of `pxd open` has no host.
+pytestmark = pytest.mark.slow
 
 
 def test_real_cluster_page_survives_node_kill_and_adds_model_node_and_key(
@@ -216,28 +184,6 @@ def test_signed_in_user_manages_models_settings_and_keys_by_keyboard(page: Page)
         page.close()
 
 
-def sign_in(page: Page, url: str, token: str) -> None:
-    headers = {"X-Pxd-Control": token}
-    path = httpx.post(f"{url}/cluster/sign-in", json={}, headers=headers).json()["path"]
-    page.goto(f"{url}{path}")
-    expect(page.locator("body")).to_have_class(re.compile("signed"))
-
-
-def check_for_all(page: Page) -> None:
-    # It covers what lies below it.
-    page.locator("#toast").evaluate("toast => toast.replaceChildren()")
-    for scheme in ("light", "dark"):
-        page.emulate_media(color_scheme=scheme)
-        faults = Axe().run(page).response["violations"]
-        serious = [
-            (each["id"], node["html"], node["failureSummary"])
-            for each in faults
-            if each["impact"] in ("serious", "critical")
-            for node in each["nodes"]
-        ]
-        assert serious == []
-
-
 def test_guest_can_regenerate_edit_reload_export_and_delete_a_chat(page: Page) -> None:
     """As a guest, who came by a key's link."""
     with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
@@ -367,29 +313,6 @@ def daemon(page: Page, request: pytest.FixtureRequest) -> Iterator[FakeDaemon]:
         expect(page.locator("#model")).to_have_value("demo")
         yield server.daemon
         page.context.close()
-
-
-def send(page: Page, text: str) -> None:
-    page.locator("#prompt").fill(text)
-    page.locator("#prompt").press("Enter")
-
-
-def chat(page: Page, text: str) -> None:
-    """Send a message, and wait for its echo."""
-    send(page, text)
-    expect(page.locator(".assistant[aria-busy=false] .text").last).to_contain_text(text)
-
-
-def last_prompt(ingress: FakeIngress) -> list[str]:
-    return [message.content for message in ingress.calls[-1][1]]
-
-
-def open_tab(page: Page, script: str = "") -> Page:
-    tab = page.context.new_page()
-    tab.add_init_script(script)
-    tab.goto(page.url)
-    expect(tab.locator("#model")).to_have_value("demo")
-    return tab
 
 
 def test_conversation_syncs_across_tabs_without_losing_messages(

@@ -46,3 +46,7 @@ def test_docs_route_escapes_search_query_and_rejects_path_traversal(client: http
     assert "script-src 'self'" in response.headers["content-security-policy"]
     for topic in ("..%2FREADME", "README", "__init__"):
         assert client.get(f"/docs/{topic}").status_code == 404
+
+
+def test_search_understands_computer_as_machine() -> None:
+    assert docs.search("How do I add another computer?")[0].heading == "Add a machine"

@@ -63,7 +63,7 @@ def test_page_responses_have_strict_csp_and_security_headers(client: httpx.Clien
         assert answer.headers["x-content-type-options"] == "nosniff"
         assert answer.headers["cross-origin-resource-policy"] == "same-origin"
         assert "access-control-allow-origin" not in answer.headers
-    assert sum(len(answer.content) for answer in answers) < 130_000
+    assert sum(len(answer.content) for answer in answers) < 150_000
 
 
 def test_static_files_and_templates_have_no_absolute_url_paths() -> None:

@@ -107,6 +107,12 @@ class SignIn:
         await self._save_sessions()
         return BrowserSecrets(cookie, key)
 
+    async def sign_out(self, request: Request) -> None:
+        """End the session of the request's cookie."""
+        ended = self._find_session(request)
+        self._sessions = [session for session in self._sessions if session != ended]
+        await self._save_sessions()
+
     def is_signed_in(self, request: Request) -> bool:
         """Whether the request comes from a browser that is signed in."""
         return self._find_session(request) is not None

@@ -5,15 +5,22 @@
 // <button data-load="/page/doctor" aria-controls="found"> puts that part of the page at #found. Pressed again, it
 //   takes it away.
 
-import { find, toast } from './dom.js'
-import { isSignedIn, request } from './node.js'
+import { find, make, patchChildren, toast } from './dom.js'
+import { request } from './node.js'
 
-const KINDS = { number: Number, flag: Boolean, list: value => [value] }
+const KINDS = { number: Number, flag: Boolean, list: commaSeparated }
 
 const shown = new WeakMap()
 
-export async function load(url, target) {
-  target.innerHTML = await (await request(url)).text()
+export function commaSeparated(text) {
+  return text.split(',').map(item => item.trim()).filter(Boolean)
+}
+
+// A part that is loaded again is only patched, so that the focus stays.
+export async function load(url, target, body) {
+  const fresh = make('div', { innerHTML: await (await request(url, body)).text() })
+  if (shown.get(target) !== url) target.replaceChildren()
+  patchChildren(target, fresh)
   shown.set(target, url)
 }
 
@@ -49,13 +56,7 @@ async function send(form) {
   form.reset()
   const done = form.dataset.done || result.message
   if (done) toast(done)
-  showKeys()
   document.dispatchEvent(new Event('posted'))
-}
-
-export function showKeys() {
-  if (isSignedIn() && document.body.dataset.view === 'keys')
-    load('/page/keys', find('#key-list')).catch(error => toast(error.message))
 }
 
 export function watchActions() {

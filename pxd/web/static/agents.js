@@ -1,16 +1,20 @@
 // Shows the recipes for coding agents, with the address at which this browser reaches the node.
 
-import { find, toast } from './dom.js'
-import { BASE, request } from './node.js'
+import { load } from './actions.js'
+import { currentView, find, toast } from './dom.js'
+import { BASE } from './node.js'
 
-export async function showAgents() {
-  const picker = find('#agent-model'), focused = picker === document.activeElement
-  try {
-    find('#recipes').innerHTML = await (await request('/page/agents', { url: BASE, model: picker?.value })).text()
-  } catch (error) {
+let shownFor // The models, with their states and contexts, at the latest request.
+
+export function showAgents() {
+  shownFor = find('#badge').dataset.served
+  load('/page/agents', find('#recipes'), { url: BASE, model: find('#agent-model')?.value }).catch(error => {
+    shownFor = null
     toast(error.message)
-  }
-  if (focused) find('#agent-model')?.focus()
+  })
 }
 
 find('#recipes').addEventListener('change', showAgents)
+document.addEventListener('cluster', () => {
+  if (currentView() === 'agents' && shownFor !== find('#badge').dataset.served) showAgents()
+})

@@ -1,26 +1,12 @@
 // Keeps attachments in IndexedDB. Local storage has room for one photo at most, and is for the messages, which
 // must never be lost for an attachment. A message has `images` and text `files`, each `{ id, name }`.
 
+import { openStore } from './database.js'
 import { toast } from './dom.js'
 
 const UNUSED_MS = 7 * 24 * 3600 * 1000
 const blobs = new Map() // Promises by id: those that this tab has seen.
-let database
-
-async function transact(mode, act) {
-  database ??= new Promise((resolve, reject) => {
-    const opening = indexedDB.open('pxd.images')
-    opening.onupgradeneeded = () => opening.result.createObjectStore('images')
-    opening.onsuccess = () => resolve(opening.result)
-    opening.onerror = () => reject(opening.error)
-  })
-  const transaction = (await database).transaction('images', mode)
-  const request = act(transaction.objectStore('images'))
-  return new Promise((resolve, reject) => {
-    transaction.oncomplete = () => resolve(request.result)
-    transaction.onabort = () => reject(transaction.error)
-  })
-}
+const transact = openStore('pxd.images', 'images')
 
 export const newId = () => Date.now().toString(36) + Math.random().toString(36).slice(2, 8)
 

@@ -3,9 +3,10 @@
 import { Tray, asMessages, preview, watchFiles } from './attachments.js'
 import { deleteUnusedBlobs } from './blob_store.js'
 import { ask, writer } from './completion.js'
-import { copy, count, find, make, toast, withCode } from './dom.js'
+import { copy, count, currentView, find, make, toast, withCode } from './dom.js'
 import { openMenu } from './frame.js'
 import { ConnectionLost } from './node.js'
+import { discard, recall, remember } from './tab_state.js'
 import { usable } from './usable_models.js'
 import { add, allTurns, asMarkdown, attachmentsOf, begin, chats, children, choose, forget, keep, latest, path, restore, retract, search, update } from './store.js'
 
@@ -14,35 +15,44 @@ const settings = find('#settings'), models = find('#model'), thinking = find('#t
 const tray = new Tray(find('#ask'))
 const IDEAS = ['Explain recursion with an example in Python', 'Plan a weekend in Lisbon', 'Write a friendly reminder of an unpaid bill']
 const OTHERS = '#models' // Leads to the view of this name.
-const DRAFT = 'pxd.draft' // The content of the input box, in this tab's session storage.
+const NEW_CHAT = '#chat/new' // The address of a conversation that has no message yet.
 const LEAVING_EVENTS = ['beforeunload', 'pagehide']
 const SAVE_EVERY_MS = 1000
+const ABANDONED_AFTER_MS = 5000 // A reply that was not saved for so long has lost the tab that wrote it.
 const running = new Map() // Turns that are being generated, and how to stop each.
 const waits = new Map() // Why such a turn makes no progress now.
 const views = new WeakMap() // What shows each turn, so that nothing is drawn twice.
 
 let chat = begin()
+let deleted = [] // The conversations that Undo brings back.
 let autoScroll = true // Whether the end of the reply stays in view.
 let served = new Map() // The `ChatModel`s of ../dashboard.py, by name.
 let withVision = [], textOnly = [] // The models on offer that see images, and the others.
 
 export function openChats() {
-  open(latest()[0] ?? begin())
+  const draft = recall('draft') ?? {}
+  const first = chatAt(location.hash) ?? chatAt(recall('address') ?? '') ?? latest()[0] ?? begin()
+  open(first.turns.size ? first : Object.assign(first, draft.chat))
+  addEventListener('hashchange', () => {
+    const addressed = location.hash !== addressOf(chat) && chatAt(location.hash)
+    if (addressed) open(addressed)
+    else showAddress()
+  })
   find('#ask').addEventListener('submit', async event => {
     event.preventDefault()
     const busy = current()
     if (busy) return running.get(busy).abort()
     if (!await tray.finishReading() || current()) return
     const text = prompt.value.trim()
-    if (!(text || attachmentsOf(tray).length) || refuses(tray.images)) return
+    if (!(text || attachmentsOf(tray).length) || refuses(tray.images) || refusesWhileBusy()) return
     prompt.value = ''
     sendNew(text)
   })
   watchFiles(tray)
   find('#ask').addEventListener('attached', warnOfImages)
-  for (const name of ['input', 'attached']) find('#ask').addEventListener(name, saveDraft)
+  for (const name of ['input', 'change', 'attached']) find('#chat').addEventListener(name, saveDraft)
   prompt.value = '' // Firefox restores it, too.
-  putInInputBox(JSON.parse(sessionStorage.getItem(DRAFT)) ?? {})
+  putInInputBox(draft)
   deleteUnusedBlobs([tray, ...latest().flatMap(allTurns)].flatMap(attachmentsOf))
     .catch(error => console.warn('unused attachments cannot be deleted', error))
   prompt.addEventListener('keydown', event => {
@@ -50,10 +60,13 @@ export function openChats() {
     event.preventDefault()
     find('#ask').requestSubmit()
   })
-  addEventListener('keydown', event => event.key === 'Escape' && running.get(current())?.abort())
+  // Escape stops a reply only if it has nothing else to close. Capturing sees that before it is closed.
+  addEventListener('keydown', event => {
+    const isForOther = currentView() !== 'chat' || find('body.menu, dialog[open]') || event.target.closest('.edit, #settings, #chat-search')
+    if (event.key === 'Escape' && !event.isComposing && !isForOther) running.get(current())?.abort()
+  }, { capture: true })
   for (const button of document.querySelectorAll('[data-new]')) button.addEventListener('click', () => {
-    location.hash = '#chat'
-    open(begin(chat))
+    goTo(begin(chat.model))
     prompt.focus()
   })
   document.addEventListener('click', ({ target }) => {
@@ -61,13 +74,15 @@ export function openChats() {
     find('[data-new]').click()
     useModel(target.dataset.chatWith)
   })
-  find('#tune').addEventListener('click', event => {
-    settings.hidden = !settings.hidden
-    event.target.setAttribute('aria-expanded', !settings.hidden)
+  find('#tune').addEventListener('click', () => {
+    showSettings(settings.hidden)
     if (!settings.hidden) settings.elements[0].focus()
   })
   settings.addEventListener('submit', event => event.preventDefault())
-  settings.addEventListener('input', ({ target }) => update(chat, { settings: { ...chat.settings, [target.name]: target.value } }))
+  settings.addEventListener('input', ({ target }) => {
+    update(chat, { settings: { ...chat.settings, [target.name]: target.value } })
+    markSettings()
+  })
   thinking.addEventListener('change', () => update(chat, { thinking: thinking.value }))
   find('#chat-search').addEventListener('input', list)
   find('#rename').addEventListener('click', () => {
@@ -88,11 +103,11 @@ export function openChats() {
     setTimeout(() => URL.revokeObjectURL(file), 10000)
   })
   find('#delete').addEventListener('click', () => {
-    const gone = chat
+    deleted = [...find('#undo') ? deleted : [], chat]
     running.get(current())?.abort()
-    forget(gone)
-    open(latest()[0] ?? begin(gone))
-    toast('Conversation deleted.', make('button', { type: 'button', onclick: async () => { await restore(gone); open(gone); toast('Restored.') } }, 'Undo'))
+    forget(chat)
+    open(latest()[0] ?? begin(chat.model))
+    toast(`${count(deleted.length, 'conversation')} deleted.`, make('button', { type: 'button', id: 'undo', onclick: undoDeletions }, 'Undo'))
   })
   let top = 0
   scroll.addEventListener('scroll', () => {
@@ -106,13 +121,59 @@ export function openChats() {
   document.addEventListener('cluster', offerModels)
   document.addEventListener('stored', () => {
     const isDeleted = chat.turns.size && chats.get(chat.id) !== chat
-    if (isDeleted) return open(chats.get(chat.id) ?? begin(chat))
+    if (isDeleted) return open(chats.get(chat.id) ?? begin(chat.model))
     for (const turn of path(chat)) views.get(turn)?.grow()
     show()
   })
 }
 
 const current = () => allTurns(chat).find(turn => running.has(turn))
+
+const isWrittenElsewhere = turn => !running.has(turn) && Math.abs(Date.now() - turn.writingAt) < ABANDONED_AFTER_MS
+const addressOf = ({ id, turns }) => turns.size ? `#chat/${id}` : NEW_CHAT
+
+// The conversation that an address names, if it names one.
+function chatAt(address) {
+  if (!address.startsWith('#chat/')) return
+  const stored = chats.get(address.slice('#chat/'.length))
+  if (!stored && address !== NEW_CHAT) toast('This browser does not have that conversation.')
+  return stored ?? begin(chat.model)
+}
+
+function showAddress() {
+  // Until the first conversation, there is nothing to tell apart.
+  if (!chats.size && !recall('address')) return
+  const address = addressOf(chat)
+  remember('address', address)
+  if (currentView() === 'chat' && location.hash !== address) history.replaceState(null, '', address)
+}
+
+// Open a conversation as a step that Back undoes.
+function goTo(next) {
+  location.hash = addressOf(next)
+  open(next)
+  saveDraft()
+}
+
+async function undoDeletions() {
+  const restored = deleted
+  toast('Restoring …')
+  for (const gone of restored) await restore(gone)
+  goTo(restored[0])
+  toast('Restored.')
+}
+
+function showSettings(isShown) {
+  settings.hidden = !isShown
+  find('#tune').setAttribute('aria-expanded', isShown)
+}
+
+// The closed panel must show that it changes what the model gets.
+function markSettings() {
+  const isChanged = Object.values(chat.settings).some(value => value.trim())
+  find('#tune').classList.toggle('changed', isChanged)
+  find('#tune').title = isChanged ? 'This conversation has its own settings' : ''
+}
 
 function open(next) {
   chat = next
@@ -122,12 +183,10 @@ function open(next) {
   show()
 }
 
+// The draft includes the choices for a conversation that is not stored yet.
 function saveDraft() {
-  try {
-    sessionStorage.setItem(DRAFT, JSON.stringify({ text: prompt.value, images: tray.images, files: tray.files }))
-  } catch {
-    toast('This message is too long for the browser to save.')
-  }
+  const choices = chat.turns.size ? {} : { model: chat.model, settings: chat.settings, thinking: chat.thinking }
+  remember('draft', { text: prompt.value, images: tray.images, files: tray.files, chat: choices })
 }
 
 function putInInputBox(message) {
@@ -190,10 +249,22 @@ function warnOfImages() {
   if (fresh.textContent !== notice.textContent) notice.replaceChildren(...fresh.childNodes)
 }
 
+// Say why a request cannot be sent with these images and the conversation's settings, if so.
 function refuses(images) {
+  if (!settings.checkValidity()) {
+    showSettings(true)
+    return !settings.reportValidity()
+  }
   if (!images.length || !textOnly.includes(models.value)) return false
   toast(`Not sent: ${cannotSee()} Remove them, or choose ${withVision[0] ?? 'a vision model'}.`)
   return true
+}
+
+// The model would get only the beginning of that reply.
+function refusesWhileBusy() {
+  const isBusy = path(chat).some(isWrittenElsewhere)
+  if (isBusy) toast('Not sent: another tab is still writing the last reply.')
+  return isBusy
 }
 
 function greet() {
@@ -214,6 +285,10 @@ function show() {
     if (before !== article) before ? before.replaceWith(article) : turns.append(article)
   })
   while (turns.children.length > articles.length) turns.lastChild.remove()
+  for (const turn of path(chat)) {
+    const unsent = turn.role === 'user' && recall(editName(turn))
+    if (unsent) edit(turn, unsent)
+  }
   find('#hello').hidden = articles.length > 0
   // Hiding these buttons would move Settings from under the pointer.
   for (const id of ['#rename', '#save', '#delete']) find(id).disabled = !articles.length
@@ -222,6 +297,8 @@ function show() {
     if (field.value !== value) field.value = value
   }
   thinking.value = chat.thinking ?? ''
+  markSettings()
+  showAddress()
   list()
   showBusy()
   offerModels()
@@ -244,7 +321,7 @@ function list() {
   if (fresh === listed) return
   listed = fresh
   find('#chats').replaceChildren(...matches.map(({ id, title }) => {
-    const entry = make('button', { type: 'button', title, onclick: () => { location.hash = '#chat'; open(chats.get(id)) } }, title)
+    const entry = make('button', { type: 'button', title, onclick: () => goTo(chats.get(id)) }, title)
     if (id === chat.id) entry.setAttribute('aria-current', 'true')
     return make('li', {}, entry)
   }))
@@ -262,7 +339,7 @@ function view(turn) {
   let grow = () => {}
   const turnTo = other => () => { choose(chat, all[other]); show() }
   const tools = make('div', { className: 'tools' },
-    button('Copy', async event => { await copy(turn.text); event.target.textContent = 'Copied' }))
+    button('Copy', event => copy(turn.text, event.target)))
   const article = make('article', { className: turn.role }, make('h2', { className: 'sr-only' }, turn.role === 'user' ? 'You' : 'Assistant'))
   if (turn.role === 'user') {
     const previews = attachmentsOf(turn).map(preview)
@@ -280,8 +357,11 @@ function view(turn) {
     const again = start => () => refuses(question.images ?? []) || generate(question, { start })
     const resume = button('Continue', again(turn))
     tools.append(resume, button('Regenerate', again()))
+    let recheck
     grow = () => {
-      const busy = running.has(turn)
+      const busy = running.has(turn) || isWrittenElsewhere(turn)
+      clearTimeout(recheck)
+      if (isWrittenElsewhere(turn)) recheck = setTimeout(grow, ABANDONED_AFTER_MS)
       article.ariaBusy = busy
       reasoning.hidden = !turn.reasoning
       if (reasoningText.textContent !== turn.reasoning) reasoningText.textContent = turn.reasoning
@@ -319,7 +399,8 @@ function remarks(turn) {
   if (turn.remark) found.push(turn.remark)
   if (turn.error) found.push(make('strong', {}, ...withCode(turn.error)))
   if (isRefusal(turn)) found.push('the model has not seen this message')
-  if (!turn.end && !turn.error && !running.has(turn)) found.push('unfinished')
+  if (isWrittenElsewhere(turn)) found.push('being written in another tab')
+  else if (!turn.end && !turn.error && !running.has(turn)) found.push('unfinished')
   if (turn.end === 'disconnected') found.push(make('strong', {}, 'The connection to pxd was lost.'))
   if (turn.end === 'left') found.push('stopped because the page was reloaded or closed')
   if (turn.end === 'stopped') found.push('stopped')
@@ -332,22 +413,31 @@ function remarks(turn) {
   return found.flatMap((each, number) => number ? [' · ', each] : [each])
 }
 
+const editName = turn => `edit.${chat.id}.${turn.id}`
+
 function edit(turn, draft = turn) {
-  const target = find('.text', view(turn).article)
+  const target = find('.text', view(turn).article), name = editName(turn)
+  if (!target) return // It is being edited already.
   const field = make('textarea', { value: draft.text, rows: 3, ariaLabel: 'Edit your message' })
-  const form = make('form', { className: 'edit' }, field,
-    make('button', { type: 'submit' }, 'Send'), button('Cancel', () => form.replaceWith(target)))
+  const close = () => {
+    discard(name)
+    form.replaceWith(target)
+  }
+  const form = make('form', { className: 'edit' }, field, make('button', { type: 'submit' }, 'Send'), button('Cancel', close))
   const own = new Tray(form)
   own.put(draft)
+  const save = () => form.isConnected && remember(name, { text: field.value, images: own.images, files: own.files })
+  for (const change of ['input', 'attached']) form.addEventListener(change, save)
   form.addEventListener('submit', async event => {
     event.preventDefault()
     if (!await own.finishReading() || !form.isConnected || refuses(own.images)) return
-    form.replaceWith(target)
+    close()
     const message = { text: field.value.trim(), ...own.take() }
     if (message.text || attachmentsOf(message).length) say(message, chat.turns.get(turn.parent), () => edit(turn, message))
   })
-  field.addEventListener('keydown', event => event.key === 'Escape' && form.replaceWith(target))
+  form.addEventListener('keydown', event => event.key === 'Escape' && !event.isComposing && close())
   target.replaceWith(form)
+  save()
   field.focus()
 }
 
@@ -370,20 +460,22 @@ async function generate(question, { start, shownBefore = chat.last, giveBack }) 
   const own = chat
   running.get(current())?.abort()
   refusal.replaceChildren()
-  // A refused message stays in a conversation that was not open then. Sending it again would block all later ones.
-  const history = path(own, (start ?? question).id).filter((turn, index, all) => !isRefusal(turn) && !isRefusal(all[index + 1]))
-  const turn = add(own, question, { role: 'assistant', text: start?.text ?? '', reasoning: start?.reasoning ?? '', model: models.value })
+  const history = turnsForModel(path(own, (start ?? question).id))
+  const turn = add(own, question, { role: 'assistant', text: start?.text ?? '', reasoning: start?.reasoning ?? '', model: models.value, writingAt: Date.now() })
   const stop = new AbortController()
   running.set(turn, stop)
   autoScroll = true
   show()
   // Phones end a tab without any event, so the reply is also saved as it grows.
-  const save = () => chats.get(own.id) === own ? keep(own, turn) : stop.abort()
-  const saving = setInterval(save, SAVE_EVERY_MS)
-  addEventListener('pagehide', save)
-  await stream(turn, history, requestOptions(), stop.signal)
+  const save = writingAt => chats.get(own.id) === own ? keep(own, Object.assign(turn, { writingAt })) : stop.abort()
+  const saveIfDue = () => Date.now() - turn.writingAt >= SAVE_EVERY_MS && save(Date.now())
+  const saveAsEnded = () => save(0)
+  const saving = setInterval(() => save(Date.now()), SAVE_EVERY_MS)
+  addEventListener('pagehide', saveAsEnded)
+  // Browsers slow down the timers of a hidden tab, but not its stream.
+  await stream(turn, history, requestOptions(), stop.signal, saveIfDue)
   clearInterval(saving)
-  removeEventListener('pagehide', save)
+  removeEventListener('pagehide', saveAsEnded)
   running.delete(turn)
   waits.delete(turn)
   const added = giveBack ? [turn, question] : [turn]
@@ -394,10 +486,23 @@ async function generate(question, { start, shownBefore = chat.last, giveBack }) 
     refusal.replaceChildren(make('p', {}, make('b', {}, 'Not sent: '), ...withCode(turn.error)))
     return giveBack?.()
   }
-  save()
+  saveAsEnded()
   views.get(turn)?.grow()
   showBusy()
   showContext()
+}
+
+// Leave out what a model must not get: a reply without text, which it would imitate, and a refused message, which
+// would be refused again. Many chat templates reject two user messages in a row, so those become one.
+function turnsForModel(shown) {
+  const kept = []
+  shown.forEach((turn, index) => {
+    if (turn.role === 'assistant' ? !turn.text.trim() : isRefusal(shown[index + 1])) return
+    if (kept.at(-1)?.role !== turn.role) return kept.push(turn)
+    const both = [kept.pop(), turn], joined = field => both.flatMap(each => each[field] || [])
+    kept.push({ role: turn.role, text: joined('text').join('\n\n'), images: joined('images'), files: joined('files') })
+  })
+  return kept
 }
 
 // The open conversation's request, with no messages but the system prompt.
@@ -414,7 +519,7 @@ function requestOptions() {
 }
 
 // Write the model's reply into `turn`, with its statistics, and its `end` or `error`.
-async function stream(turn, history, body, signal) {
+async function stream(turn, history, body, signal, onEvent) {
   const began = performance.now()
   let first = 0, last = 0
   // To a script, a request that the browser ends on a reload looks like a lost connection.
@@ -442,6 +547,7 @@ async function stream(turn, history, body, signal) {
         turn.reasoning += choice.delta.reasoning_content ?? ''
       }
       if (choice?.finish_reason) turn.end = choice.finish_reason
+      onEvent()
       views.get(turn)?.grow()
     }
   } catch (error) {

@@ -1,10 +1,13 @@
 // Keeps the dashboard up to date. The server renders it: see ../templates/overview.html.
 
-import { find, patch } from './dom.js'
+import { load } from './actions.js'
+import { find, make, patch, toast } from './dom.js'
 import { request } from './node.js'
 
 const EVERY_MS = 2000
 const SLOWER = 20 // At its real speed the animation would be too fast to see.
+const LOST_AFTER_MS = 5000 // A node that hangs gives no error. The request goes on, as the node may only be slow.
+const GIVE_UP_AFTER_MS = 15000
 const LOST = 'pxd is not responding'
 const TIME = new Intl.DateTimeFormat([], { month: 'short', day: 'numeric', hour: '2-digit', minute: '2-digit', second: '2-digit' })
 const MINUTE = new Intl.DateTimeFormat([], { month: 'short', day: 'numeric', hour: '2-digit', minute: '2-digit' })
@@ -16,18 +19,40 @@ export async function watchCluster() {
     await new Promise(resolve => setTimeout(resolve, EVERY_MS))
     if (document.hidden) await new Promise(resolve =>
       document.addEventListener('visibilitychange', resolve, { once: true }))
+    const overdue = setTimeout(showLost, LOST_AFTER_MS)
     try {
-      const response = await request('/page/cluster', null, AbortSignal.timeout(15000))
+      const response = await request('/page/cluster', null, AbortSignal.timeout(GIVE_UP_AFTER_MS))
       const fresh = new DOMParser().parseFromString(await response.text(), 'text/html')
       localise(fresh)
       for (const id of ['#badge', '#cluster', '#models']) patch(find(id), find(id, fresh))
       document.body.classList.remove('lost')
       settle()
+      checkInvitation().catch(error => toast(error.message))
     } catch (error) {
-      document.body.classList.add('lost')
-      for (const headline of document.querySelectorAll('#badge strong, #cluster h1')) headline.lastChild.textContent = LOST
+      console.warn('the dashboard cannot be updated', error)
+      showLost()
     }
+    clearTimeout(overdue)
   }
+}
+
+// The style sheet hides all that the node said last, since it may no longer be true.
+function showLost() {
+  document.body.classList.add('lost')
+  for (const headline of document.querySelectorAll('#badge strong, #cluster h1')) headline.lastChild.textContent = LOST
+}
+
+// An invitation's code works once, for some minutes, and only until the node makes another or restarts.
+async function checkInvitation() {
+  const shown = find('[data-invitation]')
+  if (!shown) return
+  const latest = await request('/cluster/invited').then(response => response.json(), error => {
+    if (error.cause !== 'not_found') throw error
+  })
+  const state = latest?.code === shown.dataset.invitation ? latest.state : 'void'
+  if (state === 'open') return
+  const another = make('button', { type: 'button', onclick: () => load('/page/invite', find('#findings')).catch(error => toast(error.message)) }, 'New invitation')
+  shown.replaceWith(make('p', { className: 'actions' }, state === 'used' ? 'The invitation has been used.' : 'The invitation is no longer valid.', another))
 }
 
 // Set the styles that the Content-Security-Policy forbids inline.

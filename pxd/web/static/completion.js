@@ -35,6 +35,11 @@ export function writer(target) {
   target.replaceChildren(done, rest)
   let text = '', shown = '', begin = 0, rendering = false
 
+  function retry() {
+    shown = null
+    if (!rendering) render()
+  }
+
   async function render() {
     rendering = true
     while (shown !== text) {
@@ -46,7 +51,9 @@ export function writer(target) {
         rest.innerHTML = html.rest
         rest.className = ''
         begin += html.length
-      } catch {
+      } catch (error) {
+        // The dashboard's next update shows that the node is back.
+        if (error instanceof ConnectionLost) document.addEventListener('cluster', retry, { once: true })
         rest.textContent = now.slice(begin)
         rest.className = 'plain'
       }
@@ -61,7 +68,7 @@ export function writer(target) {
   return more => {
     text = more
     // The node's renderer may have to start first.
-    if (!shown) Object.assign(rest, { textContent: text, className: 'plain' })
+    if (shown === '') Object.assign(rest, { textContent: text, className: 'plain' })
     if (!rendering) render()
   }
 }

@@ -2,6 +2,9 @@
 
 export const find = (selector, root = document) => root.querySelector(selector)
 
+// The view that the address names.
+export const currentView = () => ['cluster', 'models', 'agents', 'keys'].find(view => location.hash === `#${view}`) ?? 'chat'
+
 // make('button', { type: 'button', onclick: stop }, 'Stop'): text is never taken for HTML.
 export function make(tag, properties = {}, ...children) {
   const made = Object.assign(document.createElement(tag), properties)
@@ -29,6 +32,10 @@ export function patch(old, fresh) {
   for (const { name, value } of fresh.attributes)
     if (old.getAttribute(name) !== value) old.setAttribute(name, value)
   if (old.hasAttribute('data-keep')) return
+  patchChildren(old, fresh)
+}
+
+export function patchChildren(old, fresh) {
   const before = [...old.childNodes]
   const after = [...fresh.childNodes]
   after.forEach((child, number) => number < before.length ? patch(before[number], child) : old.append(child))
@@ -44,7 +51,7 @@ export function toast(words, action = null) {
 }
 
 // Browsers have a clipboard for pages from this machine or with TLS; others need the old way.
-export async function copy(text) {
+async function writeToClipboard(text) {
   if (navigator.clipboard) return navigator.clipboard.writeText(text)
   const target = make('textarea', { value: text })
   const focused = document.activeElement
@@ -53,4 +60,10 @@ export async function copy(text) {
   document.execCommand('copy')
   target.remove()
   focused?.focus()
+}
+
+export async function copy(text, button) {
+  await writeToClipboard(text)
+  button.textContent = 'Copied'
+  setTimeout(() => { button.textContent = 'Copy' }, 1500)
 }

@@ -1,5 +1,6 @@
 // The dialog with a model's settings. <button data-settings="NAME"> opens it.
 
+import { commaSeparated } from './actions.js'
 import { find, make, toast } from './dom.js'
 import { request } from './node.js'
 
@@ -8,7 +9,6 @@ const ESCAPES = { n: '\n', r: '\r', '\\': '\\' }
 let before = {}
 
 const texts = form => Object.fromEntries(new FormData(form))
-const names = text => text.split(/[\s,]+/).filter(Boolean)
 
 function valueOf(name, text) {
   if (!text.trim()) return null
@@ -27,7 +27,7 @@ async function open(model) {
 async function save(form) {
   const { aliases, ...now } = texts(form)
   const edited = Object.entries(now).filter(([name, text]) => text !== before[name])
-  const [old, wanted] = [before.aliases, aliases].map(names)
+  const [old, wanted] = [before.aliases, aliases].map(commaSeparated)
   const result = await (await request('/cluster/models/set', {
     model: form.dataset.model,
     settings: Object.fromEntries(edited.map(([name, text]) => [name, valueOf(name, text)])),

@@ -7,11 +7,14 @@ export const BASE = new URL('..', import.meta.url).href.slice(0, -1)
 const OWNER = 'pxd.signed-in', GUEST = 'pxd.api-key'
 const LINKS = [['#signed-in=', OWNER], ['#key=', GUEST]]
 
+// `records.js` takes up room with this, so that a secret still fits when conversations have filled local storage.
+export const SPARE = 'pxd.spare'
+
 export const isSignedIn = () => localStorage.getItem(OWNER) !== null
 export const apiKey = () => localStorage.getItem(GUEST)
 
 function keepOnly(name, secret) {
-  for (const each of [OWNER, GUEST]) localStorage.removeItem(each)
+  for (const each of [OWNER, GUEST, SPARE]) localStorage.removeItem(each)
   localStorage.setItem(name, secret)
 }
 
@@ -51,6 +54,12 @@ function forget(name) {
   showRole()
 }
 
+export async function signOut() {
+  if (isSignedIn()) await request('/page/leave', {})
+  for (const each of [OWNER, GUEST]) forget(each)
+  location.reload()
+}
+
 export function askForKey(why) {
   const form = document.getElementById('sign-in')
   if (why) form.querySelector('[role=status]').textContent = why
@@ -59,7 +68,8 @@ export function askForKey(why) {
   form.elements.key.focus()
   form.onsubmit = event => {
     event.preventDefault()
-    keepOnly(GUEST, form.elements.key.value.trim())
+    // People also paste the key's whole link.
+    keepOnly(GUEST, form.elements.key.value.trim().split('#key=').pop())
     location.reload()
   }
 }

@@ -1,17 +1,18 @@
 // Starts the page: which view is shown.
 
-import { showKeys, watchActions } from './actions.js'
+import { watchActions } from './actions.js'
 import { showAgents } from './agents.js'
 import { openChats } from './chat.js'
 import { watchCluster } from './cluster.js'
+import { currentView, find, toast } from './dom.js'
 import { openMenu } from './frame.js'
-import { isSignedIn, linkTaken, request, showRole } from './node.js'
+import { showKeys } from './keys.js'
+import { isSignedIn, linkTaken, request, showRole, signOut } from './node.js'
 import { watchModelSettings } from './model_settings.js'
 import { showModels } from './models.js'
 
 function showView() {
-  const asked = location.hash.slice(1)
-  const view = ['cluster', 'models', 'agents', 'keys'].includes(asked) ? asked : 'chat'
+  const view = currentView()
   document.body.dataset.view = view
   for (const link of document.querySelectorAll('nav a'))
     link.toggleAttribute('aria-current', link.hash === `#${view}`)
@@ -27,6 +28,7 @@ showRole()
 showView()
 watchActions()
 watchModelSettings()
+find('#sign-out').addEventListener('click', () => signOut().catch(error => toast(error.message)))
 if (isSignedIn()) request('/cluster/bans').catch(() => {}) // Finds out whether the session has expired.
 openChats()
 watchCluster()

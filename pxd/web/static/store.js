@@ -1,14 +1,14 @@
-// Keeps conversations in this browser, and nowhere else. `blob_store.js` has their attachments.
+// Keeps conversations in this browser, and nowhere else. `records.js` stores them, and `blob_store.js` their attachments.
 //
 // A conversation is a tree, since a prompt can be edited and a reply regenerated. `turns` has all of it, by id.
 // Each turn has the id of its `parent`, or ROOT. `last` is the id of the turn at the end of what is shown.
 //
-// Tabs cannot overwrite each other's messages: each turn has a key of its own in local storage, and only the
+// Tabs cannot overwrite each other's messages: each turn has a record of its own, and only the
 // tab that made a turn changes it. The document's event `stored` says that another tab has written something.
 
 import { blobOf, forgetBlobs, keepBlobs, newId } from './blob_store.js'
-import { toast } from './dom.js'
 import { dataUrl } from './image_formats.js'
+import { eraseRecord, readRecord, recordKeys, writeRecord } from './records.js'
 import { textWithFiles } from './text_files.js'
 
 const ROOT = -1
@@ -19,7 +19,7 @@ export const chats = new Map()
 
 function load(key) {
   const [, kind, chatId, turnId] = key.match(/^pxd\.(chat|turn)\.([^.]+)\.?(.*)/) ?? []
-  const json = localStorage.getItem(key), chat = chats.get(chatId)
+  const json = readRecord(key), chat = chats.get(chatId)
   if (!kind || json === (seen.get(key) ?? null)) return
   if (json === null) {
     seen.delete(key)
@@ -41,36 +41,30 @@ function load(key) {
 }
 
 // Sorting puts each conversation before its turns.
-function refresh(keys = [...seen.keys(), ...Object.keys(localStorage)]) {
+function refresh(keys = [...seen.keys(), ...recordKeys()]) {
   new Set(keys.sort()).forEach(load)
   document.dispatchEvent(new Event('stored'))
 }
 
 refresh()
-addEventListener('storage', ({ key }) => refresh(key ? [key] : undefined))
+// A conversation's turns may have come before it, by the other storage.
+document.addEventListener('record', ({ detail: key }) => refresh(key?.startsWith('pxd.turn.') ? [key] : undefined))
 // A suspended tab misses events.
 document.addEventListener('visibilitychange', () => document.hidden || refresh())
 
-// Returns whether there was room.
 function write(key, record) {
   const json = JSON.stringify(record)
-  try {
-    localStorage.setItem(key, json)
-  } catch {
-    toast('Browser storage is full: delete some conversations, or the latest messages will be lost when you leave.')
-    return false
-  }
+  writeRecord(key, json)
   seen.set(key, json)
-  return true
 }
 
 function erase(key) {
-  localStorage.removeItem(key)
+  eraseRecord(key)
   seen.delete(key)
 }
 
-export function begin(like) {
-  return { id: newId(), title: '', changed: Date.now(), model: like?.model ?? '', settings: { ...like?.settings }, turns: new Map(), last: ROOT }
+export function begin(model = '') {
+  return { id: newId(), title: '', changed: Date.now(), model, settings: {}, turns: new Map(), last: ROOT }
 }
 
 const isInline = turn => typeof turn.id === 'number'
@@ -86,11 +80,8 @@ export function update(chat, changes) {
   write(chatKey(chat), { ...chat, turns: allTurns(chat).filter(isInline) })
 }
 
-// Store `turn`, after any earlier turns for which there was no room, so that the tree has no gap.
 export function keep(chat, turn) {
-  if (chats.get(chat.id) !== chat) return
-  const unsaved = path(chat, turn.parent).filter(earlier => !isInline(earlier) && !seen.has(turnKey(chat, earlier)))
-  for (const next of [...unsaved, turn]) if (!write(turnKey(chat, next), next)) return
+  if (chats.get(chat.id) === chat) write(turnKey(chat, turn), turn)
 }
 
 // Add a turn after the turn `parent`, or at the start, and show it.

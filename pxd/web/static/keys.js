@@ -1,0 +1,22 @@
+// Keeps the owner's list of API keys up to date while it is shown.
+
+import { load } from './actions.js'
+import { currentView, find, toast } from './dom.js'
+import { isSignedIn } from './node.js'
+
+let latest = Promise.resolve()
+
+async function refresh() {
+  if (!isSignedIn() || currentView() !== 'keys') return
+  const created = find('#new-key [data-name]')
+  await load('/page/keys', find('#key-list'))
+  // It has been revoked, or has expired.
+  if (created && !find(`#key-list [data-key="${CSS.escape(created.dataset.name)}"]`)) created.remove()
+}
+
+// One at a time, so that an older list cannot replace a newer one.
+export function showKeys() {
+  latest = latest.then(refresh).catch(error => toast(error.message))
+}
+
+for (const name of ['posted', 'cluster']) document.addEventListener(name, showKeys)

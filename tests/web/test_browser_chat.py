@@ -1,0 +1,186 @@
+"""The chat in a real browser: it shows what the model wrote, and sends and keeps what it shows."""
+
+from collections.abc import Iterator
+
+import pytest
+import trio
+
+pytest.importorskip("playwright")
+
+from playwright.sync_api import Page, expect
+
+from pxd.serving.requests.generation import Delta
+from tests.api.fakes import TOKEN, LiveServer, live_server
+from tests.web.user import chat, last_prompt, open_tab, send, sign_in
+
+pytestmark = pytest.mark.slow
+
+FILL_LOCAL_STORAGE = """() => {
+  for (let size = 1 << 22, key = 0; size; size >>= 1)
+    try { for (;;) localStorage.setItem(key++, 'x'.repeat(size)) } catch {}
+}"""
+
+
+@pytest.fixture
+def server(page: Page) -> Iterator[LiveServer]:
+    """A server whose chat is open in `page`."""
+    with live_server() as server:
+        page.goto(server.url)
+        expect(page.locator("#model")).to_have_value("demo")
+        yield server
+        page.context.close()
+
+
+def start_reply(page: Page, server: LiveServer) -> trio.Event:
+    """Have a reply begin, and return the event that lets it end."""
+    resume = trio.Event()
+    server.daemon.ingress.scripts.append([Delta("Once", 1), resume, Delta(" more", 1, "stop")])
+    send(page, "A story")
+    expect(page.locator(".assistant .text").last).to_have_text("Once")
+    return resume
+
+
+def new_chat(page: Page) -> None:
+    page.locator("[data-new]:visible").click()
+
+
+def test_phone_scrolls_only_the_table_or_formula_that_is_too_wide(
+    page: Page, server: LiveServer
+) -> None:
+    page.set_viewport_size({"width": 390, "height": 800})
+    table = "|a" * 8 + "|\n" + "|-" * 8 + "|\n" + "|1991|Python" * 4 + "|"
+    send(page, f"{table}\n\nSo ${'x+' * 60}1$ and $\\boxed{{1}} \\cancel{{5}}$")
+    expect(page.locator(".assistant .box")).to_have_css("border-top-style", "solid")
+    expect(page.locator(".updiagonalstrike")).not_to_have_css("background-image", "none")
+    count_lines = """cells => cells.map(cell => {
+      const range = new Range()
+      range.selectNodeContents(cell)
+      return range.getClientRects().length
+    })"""
+    assert page.locator(".assistant td").evaluate_all(count_lines) == [1] * 8
+    assert page.locator("#scroll").evaluate("area => area.scrollWidth <= area.clientWidth")
+
+
+def test_double_click_sends_once_and_an_empty_reply_is_not_sent_back(
+    page: Page, server: LiveServer
+) -> None:
+    ingress = server.daemon.ingress
+    resume = trio.Event()
+    ingress.scripts += [[resume, Delta("1", 1, "stop")], [trio.Event()]]
+    page.locator("#prompt").fill("one")
+    page.locator("#send").dblclick(delay=50)
+    server.set(resume)
+    expect(page.locator(".assistant[aria-busy=false] .text")).to_have_text("1")
+    with page.expect_response("**/chat/completions"):
+        send(page, "two")
+    page.get_by_role("button", name="Stop").click()
+    expect(page.locator("#send")).to_have_text("Send")
+    chat(page, "three")
+    assert last_prompt(ingress) == ["one", "1", "two\n\nthree"]
+
+
+def test_settings_are_checked_and_stay_with_their_conversation(
+    page: Page, server: LiveServer
+) -> None:
+    page.locator("#tune").click()
+    page.get_by_label("System prompt").fill("Be brief.")
+    page.get_by_label("Temperature").fill("3")
+    page.reload()
+    send(page, "one")
+    expect(page.get_by_label("Temperature")).to_be_focused()
+    page.get_by_label("Temperature").fill("0.75")
+    chat(page, "one")
+    assert last_prompt(server.daemon.ingress) == ["Be brief.", "one"]
+    expect(page.locator("#tune")).to_have_class("changed")
+    new_chat(page)
+    chat(page, "two")
+    assert last_prompt(server.daemon.ingress) == ["two"]
+
+
+def test_second_tab_waits_for_the_reply_that_the_first_writes(
+    page: Page, server: LiveServer
+) -> None:
+    resume = start_reply(page, server)
+    second = open_tab(page)
+    expect(second.locator(".foot")).to_have_text("being written in another tab")
+    send(second, "Thanks")
+    expect(second.locator("#toast")).to_contain_text("Not sent")
+    server.set(resume)
+    expect(second.locator(".assistant[aria-busy=false] .text")).to_have_text("Once more")
+    chat(second, "Thanks")
+    assert last_prompt(server.daemon.ingress) == ["A story", "Once more", "Thanks"]
+
+
+@pytest.mark.usefixtures("server")
+def test_double_click_deletes_once_and_undo_restores_all(page: Page) -> None:
+    for text in ("one", "two", "three"):
+        new_chat(page)
+        chat(page, text)
+    page.locator("#delete").dblclick()
+    expect(page.locator("#chats li")).to_have_text(["two", "one"])
+    page.locator("#delete").click()
+    page.get_by_role("button", name="Undo").click()
+    expect(page.locator("#chats li")).to_have_text(["three", "two", "one"])
+
+
+def test_reload_keeps_the_conversation_its_draft_and_an_open_edit(
+    page: Page, server: LiveServer
+) -> None:
+    chat(page, "one")
+    first_address = page.url
+    new_chat(page)
+    page.reload()
+    expect(page.locator("#hello")).to_be_visible()
+    chat(page, "two")
+    page.go_back()
+    expect(page.locator(".user .text")).to_have_text("one")
+    page.locator("#prompt").fill("unsent")
+    page.get_by_role("button", name="Edit").click()
+    page.get_by_label("Edit your message").fill("edited")
+    page.get_by_role("link", name="Cluster", exact=True).click()
+    page.reload()
+    page.get_by_role("link", name="Chat", exact=True).click()
+    expect(page).to_have_url(first_address)
+    expect(page.get_by_label("Edit your message")).to_have_value("edited")
+    expect(page.locator("#prompt")).to_have_value("unsent")
+    expect(open_tab(page).locator(".user .text")).to_have_text("one")
+    page.goto(f"{server.url}/#chat/unknown")
+    expect(page.locator("#toast")).to_contain_text("does not have that conversation")
+
+
+def test_cancelling_an_edit_or_opening_the_guides_leaves_the_reply_running(
+    page: Page, server: LiveServer
+) -> None:
+    resume = start_reply(page, server)
+    page.get_by_role("button", name="Edit").click()
+    page.keyboard.press("Escape")
+    expect(page.locator(".edit")).to_be_hidden()
+    with page.expect_popup():
+        page.get_by_role("link", name="Docs").click()
+    server.set(resume)
+    expect(page.locator(".assistant .text")).to_have_text("Once more")
+
+
+def test_full_local_storage_loses_no_message(page: Page, server: LiveServer) -> None:
+    chat(page, "one")
+    second = open_tab(page)
+    page.evaluate(FILL_LOCAL_STORAGE)
+    chat(page, "two")
+    expect(second.locator(".assistant .text")).to_have_text(["one", "two"])
+    new_chat(page)
+    chat(page, "three")
+    sign_in(page, server.url, TOKEN)
+    expect(page.locator(".assistant .text")).to_have_text("three")
+    page.locator("#delete").click()
+    expect(second.locator("#chats li")).to_have_text(["one"])
+    page.reload()
+    expect(page.locator("#chats li")).to_have_text(["one"])
+    expect(page.locator(".assistant .text")).to_have_text(["one", "two"])
+
+
+@pytest.mark.usefixtures("server")
+def test_reply_is_rendered_once_the_connection_is_back(page: Page) -> None:
+    page.route("**/page/markdown", lambda route: route.abort("connectionreset"))
+    chat(page, "**bold**")
+    page.unroute("**/page/markdown")
+    expect(page.locator(".assistant strong")).to_have_text("bold")

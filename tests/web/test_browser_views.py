@@ -1,0 +1,175 @@
+"""The management views in a real browser: they stay true, and fit a phone."""
+
+from collections.abc import Iterator
+
+import pytest
+from msgspec.structs import replace
+
+pytest.importorskip("playwright")
+
+from playwright.sync_api import Page, expect
+
+from pxd.api_types.status import (
+    DownloadView,
+    Event,
+    LocalModelView,
+    Progress,
+    PulledModelView,
+    StoredCopy,
+    StoredModel,
+)
+from tests.api.access import key_requests
+from tests.api.fakes import PEERS, TOKEN, FakeDaemon, LiveServer, live_server
+from tests.web.user import chat, sign_in
+
+pytestmark = pytest.mark.slow
+
+PHONE = {"width": 390, "height": 800}
+VIEWS = ("chat", "cluster", "models", "agents", "keys")
+LIST_WIDE_PARTS = """() => [...document.querySelectorAll('html, body, main, main > section, #scroll, #events, #side, dialog')]
+  .filter(part => part.scrollWidth > part.clientWidth).map(part => part.id || part.tagName)"""  # noqa: E501
+
+
+@pytest.fixture
+def server(page: Page) -> Iterator[LiveServer]:
+    """A server at which `page` is signed in."""
+    with live_server() as server:
+        sign_in(page, server.url, TOKEN)
+        yield server
+        page.context.close()
+
+
+def open_view(page: Page, view: str) -> None:
+    page.evaluate("view => { location.hash = view }", view)
+    expect(page.locator(f"#{view}")).to_be_visible()
+
+
+def give_long_names(daemon: FakeDaemon) -> str:
+    """Give everything a name of 60 characters that cannot wrap, and return the model's."""
+    status = daemon.cluster
+    model, pulled = "M" * 60, "P" * 60
+    nodes = [replace(node, name=node.name[0].upper() * 60) for node in status.nodes]
+    nodes[1] = replace(nodes[1], drained=True, drain_blocked_by=[model])
+    nodes[2] = replace(nodes[2], state="dead")
+    copy = StoredCopy(node=PEERS["anna"], size=1 << 30, whole=True)
+    note = f"1.2 of 40.0 GiB for {nodes[0].name}, waiting for Hugging Face"
+    download = DownloadView(
+        node=copy.node, model=pulled, repository=pulled, done=1, total=9, error=f"{pulled} failed"
+    )
+    daemon.cluster = replace(
+        status,
+        nodes=nodes,
+        models=[replace(status.models[0], name=model)],
+        stored=[StoredModel(name=model, complete=True, copies=[copy])],
+        added=[PulledModelView(name=pulled, state="fetching")],
+        downloads=[download],
+        progress={pulled: Progress(f"Downloading {pulled}", 3, note)},
+        events=[Event(at=1e9, kind="died", nodes={nodes[2].id: nodes[2].name})],
+    )
+    daemon.other_programs_models = [
+        LocalModelView(name="L" * 60, program="Ollama", format="GGUF", size=1)
+    ]
+    return model
+
+
+def test_no_view_scrolls_sideways_on_a_phone_with_long_names(
+    page: Page, server: LiveServer
+) -> None:
+    page.set_viewport_size(PHONE)
+    chat(page, "W" * 60)
+    model = give_long_names(server.daemon)
+    key_requests.make(server, "K" * 60, model)
+    expect(page.locator("#model")).to_contain_text(model)
+    open_view(page, "cluster")
+    page.get_by_role("button", name="Add a machine").click()
+    last_parts = ("#turns", "[data-invitation]", "#local-models li", "#agent-model", "#key-list td")
+    for view, last_part in zip(VIEWS, last_parts, strict=True):
+        open_view(page, view)
+        expect(page.locator(last_part).first).to_be_visible()
+        assert page.evaluate(LIST_WIDE_PARTS) == [], view
+
+
+@pytest.mark.usefixtures("server")
+def test_every_view_says_that_the_node_does_not_respond(page: Page) -> None:
+    page.set_viewport_size(PHONE)
+    page.route("**/page/cluster", lambda route: route.abort("connectionreset"))
+    for view in VIEWS:
+        open_view(page, view)
+        expect(page.locator("#lost")).to_be_in_viewport(ratio=1)
+        expect(page.locator(".state.loaded:visible")).to_have_count(0)
+        assert "machines online" not in page.locator("body").inner_text()
+    page.unroute("**/page/cluster")
+    expect(page.locator("#lost")).to_be_hidden()
+    page.route("**/page/cluster", lambda _: None)  # The node hangs.
+    expect(page.locator("#lost")).to_be_visible()
+
+
+def test_alias_can_change_its_case_and_is_not_split_at_spaces(
+    page: Page, server: LiveServer
+) -> None:
+    open_view(page, "models")
+    for aliases in ("coder", "Coder", "my fast model"):
+        page.get_by_role("button", name="Settings of demo").click()
+        expect(page.get_by_label("Requests to reserve memory for")).to_be_visible()
+        page.get_by_label("Aliases").fill(aliases)
+        page.keyboard.press("Enter")
+    expect(page.get_by_role("dialog")).to_contain_text("'my fast model' cannot be an alias")
+    assert server.daemon.model_settings.aliases() == {"Coder": "demo"}
+
+
+def test_key_is_checked_counted_and_gone_once_revoked(page: Page, server: LiveServer) -> None:
+    open_view(page, "keys")
+    page.get_by_label("Name", exact=True).fill("laura")
+    page.get_by_label("Allowed models").fill("dmeo")
+    page.keyboard.press("Enter")
+    expect(page.locator("#toast")).to_contain_text("there is no model 'dmeo'")
+    page.get_by_label("Allowed models").fill("demo, acme/other")
+    page.keyboard.press("Enter")
+    expect(page.locator("#new-key")).to_contain_text("only after pxd pull acme/other")
+    key = page.locator("#new-key .command code").first.inner_text()
+    assert key_requests.chat(server, key, model="demo").status_code == 200
+    expect(page.locator("[data-label=Requests]")).to_have_text("1")
+    page.once("dialog", lambda dialog: dialog.accept())
+    page.get_by_role("button", name="Revoke").click()
+    expect(page.locator("#new-key")).not_to_contain_text(key)
+
+
+def test_used_invitation_goes_and_a_model_on_disk_comes_to_the_agents(
+    page: Page, server: LiveServer
+) -> None:
+    daemon = server.daemon
+    open_view(page, "cluster")
+    page.get_by_role("button", name="Add a machine").click()
+    expect(page.locator("#findings")).to_contain_text("pxd join")
+    daemon.invitation = replace(daemon.invitation, state="used")
+    expect(page.locator("#findings")).to_contain_text("has been used")
+    page.get_by_role("button", name="New invitation").click()
+    expect(page.locator("#findings")).to_contain_text("pxd join")
+
+    open_view(page, "agents")
+    expect(page.locator("#agent-model option")).to_have_text(["demo"])
+    stored = StoredModel(name="big", complete=True, capabilities=["completion"], max_context=99_000)
+    daemon.cluster = replace(daemon.cluster, stored=[stored])
+    page.locator("#agent-model").select_option("big")
+    expect(page.locator("#recipes")).to_contain_text("estimated context of 99,000 tokens")
+    expect(page.locator("#recipes")).to_contain_text("--model big")
+
+
+def test_sign_out_ends_the_session_on_the_node(page: Page, server: LiveServer) -> None:
+    [cookie] = page.context.cookies()
+    secret = page.evaluate("localStorage.getItem('pxd.signed-in')")
+    with page.expect_event("load"):
+        page.get_by_role("button", name="Sign out").click()
+    expect(page.get_by_role("button", name="Sign out")).to_be_hidden()
+    page.context.add_cookies([cookie])
+    response = page.request.get(f"{server.url}/cluster/bans", headers={"X-Pxd-Page": secret})
+    assert response.status == 403
+
+
+def test_sign_in_form_takes_a_whole_link(page: Page) -> None:
+    with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
+        page.goto(server.url)
+        page.get_by_label("API key").fill(f"{server.url}/#key={key_requests.make(server, 'laura')}")
+        page.keyboard.press("Enter")
+        expect(page.locator("#prompt")).to_be_visible()
+        page.close()
