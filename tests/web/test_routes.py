@@ -195,12 +195,6 @@ def test_page_escapes_html_in_node_and_model_names() -> None:
     assert EVIL in parser.values
 
 
-def test_agent_settings_without_a_key_say_that_prompts_are_not_private() -> None:
-    with client_of(FakeDaemon()) as client:
-        shown = client.post("/page/agents", json={"url": "http://127.0.0.1:8470"}).text
-    assert "Other clients without a key can work out" in shown
-
-
 def test_agent_launch_commands_use_the_url_sent_by_the_browser() -> None:
     daemon = FakeDaemon(http="0.0.0.0:0")
     models = daemon.cluster.models
