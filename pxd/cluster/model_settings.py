@@ -302,8 +302,15 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
             pins = list_changed_pins(current, choice, min(began + 1, MAX_COUNT))
             return self.merge(SettingsTable(pins=pins))
         pins = list_changed_pins(current, choice, min(began + 2, MAX_COUNT), successor)
-        kept = (entry.pinned_at or entry.stamp for entry in current if entry.key in choice.names)
-        return self.merge(SettingsTable(pins=pins, switched_at=min(kept)))
+        since = {entry.key: entry.pinned_since for entry in current if entry.key in choice.names}
+        # The commit is no new pin, which would end the quarantines that the switch has found.
+        pins = tuple(
+            msgspec.structs.replace(pin, pinned_at=since[successor])
+            if pin.key == successor
+            else pin
+            for pin in pins
+        )
+        return self.merge(SettingsTable(pins=pins, switched_at=min(since.values())))
 
     @cached_property
     def digest(self) -> bytes:
@@ -347,7 +354,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     def pin_stamp_of(self, model: str) -> int:
         """Return the stamp of the latest command that pinned a model; 0 unless it is pinned."""
         pinned = (entry for entry in self._current_pins if entry.state == "pinned")
-        return next((entry.stamp for entry in pinned if entry.key == model), 0)
+        return next((entry.pinned_since for entry in pinned if entry.key == model), 0)
 
     def supersedes(self, model: str, order: LoadOrder) -> bool:
         """Whether a model has got other files or options since `order`, or was pinned again."""

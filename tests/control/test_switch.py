@@ -9,6 +9,7 @@ from pxd.cluster.model_choice import ModelChoice, call_off_switch, pin_model
 from pxd.cluster.model_settings import SettingsTable
 from pxd.control.switch import FAILED_SWITCH_SHOWN_S, end_switch
 from pxd.views.causes import explain_failed_switch
+from pxd.wire import MAX_COUNT
 from tests.control.leader import CRASH, Leader, Models, description, nodes
 
 COMMITTED = ModelChoice(("new",))
@@ -172,3 +173,15 @@ async def test_decode_mismatch_rolls_back_and_says_how_to_serve_anyway(clock: Mo
     await leader.run_for(5)
     assert outcome(leader) == ROLLED_BACK
     assert "`pxd set new --decode-check off`" in explain(leader)
+
+
+def test_a_commit_is_no_new_pin() -> None:
+    switching = pin(pin(SettingsTable(), 0, "old"), 1, "new")
+    assert commit(switching).pin_stamp_of("new") == switching.pin_stamp_of("new")
+
+
+def test_a_pin_that_claims_to_come_from_the_future_blocks_no_later_one() -> None:
+    switching = pin(pin(SettingsTable(), 0, "old"), 1, "new")
+    forged = tuple(replace(entry, pinned_at=MAX_COUNT) for entry in switching.pins)
+    committed = commit(replace(switching, pins=forged))
+    assert pin(committed, 2, "later", only=False).choice.names == ("new", "later")
