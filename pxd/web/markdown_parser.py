@@ -127,9 +127,10 @@ def _parse_emphasis(state: StateInline, silent: bool) -> bool:
     is_product = length == 1 and follows_operand and (_is_part_of_word(after) or after in "([")
     is_power = before.isdigit() and after.isdigit()
     is_wildcard = (before == "/" and after in "/.") or (before == "." and length == 1)
+    is_file_pattern = before == "/" and length == 1
     for delimiter in state.delimiters[-length:]:
         delimiter.open &= not (follows_operand or is_wildcard)
-        delimiter.close &= not (is_product or is_power)
+        delimiter.close &= not (is_product or is_power or is_file_pattern)
     return True
 
 

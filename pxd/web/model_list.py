@@ -84,7 +84,7 @@ def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> Model
     is_stuck = has_failed or any(download.error for download in model.downloads)
     is_fetching = model.state in ("downloading", "fetching")
     retry_route = cancel_route = ""
-    if is_pinned:
+    if is_pinned and model.state != "serving":
         retry_route = "models/use"
         cancel_route = "models/stop"
     elif model.added and model.added.state != "here":

@@ -110,7 +110,10 @@ def _get(dictionary: DictionaryObject, key: str) -> Any:
 
 
 def _get_inherited(widget: DictionaryObject, key: str) -> Any:
-    return _resolve(widget.get_inherited(key))
+    try:
+        return _resolve(widget.get_inherited(key))
+    except AttributeError:  # Its parent is missing, as on a page that was cut out of a form.
+        return None
 
 
 def _as_text(value: Any) -> str:

@@ -13,6 +13,7 @@ from itertools import pairwise
 from typing import Any, NamedTuple
 
 from pypdf import PageObject, Transformation
+from pypdf.errors import PyPdfError
 
 MIN_PROSE_WORDS = 4
 MIN_INTERLEAVED_LINES = 4
@@ -50,7 +51,7 @@ def read_printed_text(page: PageObject) -> tuple[str, list[TextRun]]:
 def _read_rows(page: PageObject) -> list[str]:
     try:
         layout = page.extract_text(extraction_mode="layout", layout_mode_space_vertically=False)
-    except (ArithmeticError, LookupError, TypeError, ValueError):
+    except (ArithmeticError, LookupError, PyPdfError, RecursionError, TypeError, ValueError):
         return []  # This mode is experimental, and the plain text is still right.
     return layout.split("\n")
 

@@ -113,6 +113,8 @@ def visible_text(markup: str) -> str:
         "a\n=\nb",
         "2*3*4 and 2**3**4 and (a+b)*(c+d)*(e) and π*r*r",
         "Call __init__ in src/*/tests/*.py, or match a.*b.*c",
+        "Use **/*.py",
+        "*.py and src/*.js",
         "PATH=$HOME/bin:$PATH and ${a}${b} and $(pwd)/$(date)",
         "$10 now and $8 later, $5-$6, or 5$ and 6$",
         "Cheap is $, fair is $$, and dear is $$ or $$$",

@@ -15,7 +15,7 @@ def test_created_key_in_pxd_api_key_grants_access_until_revoked(
     with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
         write_daemon_file(default_instance, server.url)
         assert "No API keys" in pxd("key", "list").stdout
-        made = pxd("key", "create", "laura", "--expires", "7d", "--models", "demo, x")
+        made = pxd("key", "create", "laura", "--expires", "7d", "--models", "demo, acme/x")
         assert made.exit_code == 0, made.stderr
         assert "Not confirmed yet by carl" in made.stdout
 
