@@ -83,8 +83,8 @@ def _find_label(annotation: DictionaryObject, runs: Sequence[TextRun]) -> str:
     corners = [_resolve(number) for number in _get(annotation, "/Rect") or ()]
     if len(corners) != 4:
         return ""
-    left, right = sorted(corners[0::2])
-    bottom, top = sorted(corners[1::2])
+    left, right = sorted(map(float, corners[0::2]))
+    bottom, top = sorted(map(float, corners[1::2]))
     is_button = _get_inherited(annotation, "/FT") == "/Btn"
 
     def distance(run: TextRun) -> float:
