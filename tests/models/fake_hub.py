@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from functools import cache
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from urllib.parse import quote, unquote
 
 import pytest
 
@@ -26,7 +27,11 @@ def _cached_digest(file: Path, _change_time: int) -> str:
 
 
 class Hub(ThreadingHTTPServer):
-    """Serves repositories from directories and remembers which files were asked for."""
+    """Serves repositories from directories and remembers which files were asked for.
+
+    A request for weights is redirected to a signed link. As on the real hub, the link is valid only
+    for the `Range` of that request, or for all ranges if it had none.
+    """
 
     request_queue_size = 64
 
@@ -42,6 +47,10 @@ class Hub(ThreadingHTTPServer):
         """Once `sent` reaches this, weights break off and then get status 503."""
         self.supports_ranges = True
         self.commit = COMMIT
+        self.cdn = ""
+        """What signed links begin with; by default they lead to the hub's own host."""
+        self.num_redirects = 0
+        self.num_refused_links = 0
 
     def publish(self, repository: str, directory: Path) -> None:
         """Add a repository, and hash its files now. A client would time out on a large one."""
@@ -98,10 +107,35 @@ class HubHandler(BaseHTTPRequestHandler):
                 return
             if not with_body:
                 self._send_headers(file.stat().st_size, _digest(file))
-            elif file.suffix in (".gguf", ".safetensors"):
+            elif file.suffix not in (".gguf", ".safetensors"):
+                self._send(file.read_bytes())
+            elif self.signature is None:
+                self._redirect(file)
+            elif self.accepts_link():
                 self._send_range(file)
             else:
-                self._send(file.read_bytes())
+                self.server.num_refused_links += 1
+                self._fail(403, "")
+
+    @property
+    def signature(self) -> str | None:
+        """The range for which the requested link is signed, or "any"; None if it is not signed."""
+        _, is_signed, signature = self.path.partition("?signed=")
+        return unquote(signature) if is_signed else None
+
+    def accepts_link(self) -> bool:
+        return self.signature in ("any", self.headers["Range"])
+
+    def _redirect(self, file: Path) -> None:
+        hub = self.server
+        hub.num_redirects += 1
+        signature = quote(self.headers.get("Range", "any"))
+        self.send_response(302)
+        self.send_header("Location", f"{hub.cdn}{self.path}?signed={signature}")
+        self.send_header("X-Linked-ETag", f'"{_digest(file)}"')
+        self.send_header("X-Repo-Commit", hub.commit)
+        self.send_header("Content-Length", "0")
+        self.end_headers()
 
     def _send_range(self, file: Path) -> None:
         hub = self.server
@@ -111,8 +145,6 @@ class HubHandler(BaseHTTPRequestHandler):
             self._fail(503, "")
             return
         self.send_response(206 if hub.supports_ranges else 200)
-        self.send_header("ETag", f'"{_digest(file)}"')
-        self.send_header("X-Repo-Commit", hub.commit)
         first, last = 0, size - 1
         if hub.supports_ranges:
             first, last = map(int, self.headers["Range"].removeprefix("bytes=").split("-"))

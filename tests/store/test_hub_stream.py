@@ -43,15 +43,8 @@ class Cdn(HubHandler):
 
     def do_GET(self) -> None:
         hub = self.server
-        if "/resolve/" not in self.path:
-            self._fail(404, "")
-            return
-        if "?" not in self.path:
-            hub.num_redirects += 1
-            self.send_response(302)
-            self.send_header("Location", f"http://localhost:{hub.server_port}{self.path}?signed")
-            self.send_header("Content-Length", "0")
-            self.end_headers()
+        if self.signature is None:
+            super().do_GET()
             return
         with hub.lock:
             hub.tokens.append(self.headers["Authorization"])
@@ -74,7 +67,8 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
     monkeypatch.setenv("HF_TOKEN", "secret")
     with local_hub({"acme/a": tmp_path}, monkeypatch) as server:
         server.RequestHandlerClass = Cdn
-        vars(server).update(num_redirects=0, tokens=[], refusals={})
+        server.cdn = f"http://localhost:{server.server_port}"
+        vars(server).update(tokens=[], refusals={})
         vars(server).update(lock=threading.Lock(), together=threading.Barrier(1))
         yield server
 
@@ -89,14 +83,45 @@ async def download(received: bytearray, pace: Pace, deadline: float = math.inf) 
         return await stream.read(rest, append, deadline)
 
 
-async def test_parallel_connections_reuse_signed_cdn_urls_until_they_expire(hub: Any) -> None:
+async def test_parallel_connections_share_one_link_that_is_signed_for_all_ranges(hub: Any) -> None:
     hub.together = threading.Barrier(MAX_CONNECTIONS, timeout=60)
-    hub.refusals[MAX_CONNECTIONS + 3] = (403,)
     received = bytearray()
     assert await download(received, Pace())
     assert (received == CONTENT, hub.sent) == (True, len(CONTENT))
-    assert hub.num_redirects == MAX_CONNECTIONS + 1
+    assert (hub.num_redirects, hub.num_refused_links) == (2, 0)
     assert not any(hub.tokens), "the user's token is only for the hub"
+
+
+async def test_an_expired_link_is_replaced(hub: Any) -> None:
+    hub.refusals[3] = (403,)
+    received = bytearray()
+    assert await download(received, Pace(num_connections=1))
+    assert (received == CONTENT, hub.sent) == (True, len(CONTENT))
+    assert (hub.num_redirects, hub.num_refused_links) == (4, 0)
+
+
+async def test_a_hub_whose_links_never_serve_other_ranges_refuses_only_one(
+    hub: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Cdn, "accepts_link", lambda self: self.signature == self.headers["Range"])
+    received = bytearray()
+    assert await download(received, Pace(num_connections=1))
+    assert (received == CONTENT, hub.sent, hub.num_refused_links) == (True, len(CONTENT), 1)
+
+
+async def test_a_link_on_the_hubs_own_host_gets_the_token(hub: Any) -> None:
+    hub.cdn = ""
+    assert await download(bytearray(), Pace())
+    assert (set(hub.tokens), hub.num_redirects) == ({"Bearer secret"}, 2)
+
+
+async def test_a_mirror_without_redirects_gets_only_requests_for_ranges(
+    hub: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Cdn, "signature", "any")
+    received = bytearray()
+    assert await download(received, Pace())
+    assert (received == CONTENT, hub.sent, hub.num_redirects) == (True, len(CONTENT), 0)
 
 
 async def test_a_mirror_without_ranges_is_read_once_however_long_it_takes(hub: Any) -> None:
@@ -151,7 +176,7 @@ async def test_a_rate_limit_is_waited_out(
     if wait_s:
         with pytest.raises(RateLimited):
             await download(received, pace, deadline=wait_s - 1)
-    assert (len(hub.tokens), hub.num_redirects) == (2, 1)
+    assert (len(hub.tokens), hub.num_redirects) == (2, 2)
     assert await download(received, pace)
     assert (received == CONTENT, trio.current_time()) == (True, wait_s)
 

@@ -7,12 +7,14 @@ and any other starts a new request.
 import time
 from collections.abc import Iterator
 from contextlib import ExitStack
+from typing import Any
 
 import msgspec
 
 from pxd.models.errors import HubUnavailable, ModelError
 from pxd.store.core.manifest import HubPath
 from pxd.store.transfer.hub_errors import translate_hub_errors
+from pxd.store.transfer.hub_link import Link, SharedLink
 
 API_TIMEOUT_S = 10.0
 SLOW_RESPONSE_S = 10.0
@@ -23,7 +25,9 @@ where it never times out (https://github.com/ollama/ollama/issues/1736)."""
 class HubReader:
     """Reads one file from front to back, and may skip parts. The caller closes it."""
 
-    def __init__(self, hub: HubPath, size: int, digest: str) -> None:
+    def __init__(
+        self, hub: HubPath, size: int, digest: str, link: SharedLink | None = None
+    ) -> None:
         self._hub = hub
         self._first_commit = hub.commit
         self._size = size
@@ -35,8 +39,7 @@ class HubReader:
         self._response_end = 0  # where in the file the response ends; 0 if none is open
         self._responded_at = 0.0
         self._slow_after_s = SLOW_RESPONSE_S
-        self._cdn_link = ""
-        """Where the hub has last redirected to. It allows only 3,000 redirects in five minutes."""
+        self._link = link or SharedLink()
         self.supports_ranges = True
         """Some mirrors answer every request with the whole file."""
 
@@ -102,23 +105,41 @@ class HubReader:
         path = paths.get(self._digest, self._hub.path)
         return msgspec.convert((repository, info.sha, path), HubPath)
 
-    def _request(self, start: int, end: int, *, may_search: bool = True) -> None:
-        from huggingface_hub import constants, hf_hub_url
-        from huggingface_hub.utils import build_hf_headers, get_session, hf_raise_for_status
+    def _open(self, link: Link, start: int, end: int) -> Any:
+        """Replace the open response with that to a request for a range, and return it."""
+        from huggingface_hub import constants
+        from huggingface_hub.utils import get_session
 
         self.close()
-        file = self._hub
-        url = self._cdn_link or hf_hub_url(file.repository, file.path, revision=file.commit)
-        headers = build_hf_headers(token=False if self._cdn_link else None)
-        headers |= {"Accept-Encoding": "identity", "Range": f"bytes={start}-{end - 1}"}
+        headers = link.headers | {
+            "accept-encoding": "identity",
+            "range": f"bytes={start}-{end - 1}",
+        }
         timeout = constants.HF_HUB_DOWNLOAD_TIMEOUT
-        stream = get_session().stream("GET", url, headers=headers, timeout=timeout)
-        response = self._response.enter_context(stream)
-        may_have_expired = response.is_client_error and response.status_code != 429
-        if self._cdn_link and may_have_expired:
-            self._cdn_link = ""
-            self._request(start, end, may_search=may_search)
-            return
+        stream = get_session().stream("GET", link.url, headers=headers, timeout=timeout)
+        return self._response.enter_context(stream)
+
+    def _ask_cdn(self, start: int, end: int) -> Any | None:
+        """Return the response to the shared link; None if there is no link that is accepted."""
+        if (link := self._link.get()) is None:
+            return None
+        response = self._open(link, start, end)
+        if response.status_code == 206:
+            self._link.note_served(link)
+        elif response.status_code < 500 and response.status_code != 429:
+            self._link.note_refused(link)
+            return None
+        return response
+
+    def _ask_hub(self, start: int, end: int, *, may_search: bool = True) -> Any:
+        """Return the hub's response, after redirects. Raises `ModelError` if the file is gone."""
+        from huggingface_hub import hf_hub_url
+        from huggingface_hub.utils import build_hf_headers
+
+        file = self._hub
+        url = hf_hub_url(file.repository, file.path, revision=file.commit)
+        origin = Link(url, build_hf_headers())
+        response = self._open(origin, start, end)
         # The hub describes the file, and then redirects to its CDN.
         hub_headers = (response.history or [response])[0].headers
         etag = hub_headers.get("x-linked-etag") or hub_headers.get("etag", "")
@@ -127,13 +148,20 @@ class HubReader:
         is_other_file = is_elsewhere and len(etag) >= len(self._digest) and self._digest not in etag
         if response.status_code == 404 and may_search:
             self._hub = self._find_in_latest_commit()
-            self._request(start, end, may_search=False)
-            return
-        if response.status_code == 404 or (is_other_file and not self._cdn_link):
+            return self._ask_hub(start, end, may_search=False)
+        if response.status_code == 404 or is_other_file:
             raise ModelError(
                 f"Hugging Face no longer has this revision of {file.path}; `pxd pull` the model "
                 "again to get the latest one"
             )
+        if response.history and response.status_code == 206:
+            self._link.note_redirects(origin, len(response.history))
+        return response
+
+    def _request(self, start: int, end: int) -> None:
+        from huggingface_hub.utils import hf_raise_for_status
+
+        response = self._ask_cdn(start, end) or self._ask_hub(start, end)
         hf_raise_for_status(response)
         self.supports_ranges = response.status_code == 206  # Partial Content
         if self.supports_ranges:
@@ -146,10 +174,9 @@ class HubReader:
             has_expected_range = int(response.headers.get("content-length", end)) == end
         if not has_expected_range:
             raise HubUnavailable(
-                f"Hugging Face sent something other than {file.path}; check any proxy or mirror"
+                f"Hugging Face sent something other than {self._hub.path}; check any proxy or "
+                "mirror"
             )
-        if response.history:
-            self._cdn_link = str(response.url)
         self._body = response.iter_bytes()
         self._buffer_offset = start
         self._response_end = end

@@ -17,6 +17,7 @@ from pxd.models.errors import HubUnavailable, ModelError, RateLimited
 from pxd.store.core.chunks import split_run
 from pxd.store.core.manifest import File
 from pxd.store.threads import in_thread
+from pxd.store.transfer.hub_link import SharedLink
 from pxd.store.transfer.hub_reader import HubReader
 
 MAX_CONNECTIONS = 8
@@ -59,6 +60,7 @@ class HubStream:
     def __init__(self, file: File, pace: Pace) -> None:
         self._file = file
         self._pace = pace
+        self._link = SharedLink()
         self._idle_readers: list[HubReader] = []
         self._is_closed = False
         self.supports_ranges: bool | None = None
@@ -87,8 +89,10 @@ class HubStream:
                 max_pieces = pace.num_connections if self.supports_ranges else 1
                 may_begin = not is_late and not any(piece.error for piece in pieces)
                 while run and may_begin and len(pieces) < max_pieces:
-                    idle = self._idle_readers
-                    reader = idle.pop() if idle else HubReader(file.hub, file.size, file.sha256)
+                    if self._idle_readers:
+                        reader = self._idle_readers.pop()
+                    else:
+                        reader = HubReader(file.hub, file.size, file.sha256, self._link)
                     # The others wait for the first response, so that one is short.
                     size = 1 if self.supports_ranges is None else pace.piece_chunks
                     pieces.append(_Piece(run[:size], reader))
