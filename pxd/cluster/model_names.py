@@ -33,7 +33,7 @@ _HUB_CACHE_DIR = re.compile(r"/.*/models--(.+)/snapshots/[^/]+")
 """A directory in the cache of Hugging Face. Captures `OWNER--REPOSITORY`."""
 _HUB_CACHE_GGUF = re.compile(rf"{_HUB_CACHE_DIR.pattern}/(?:.*/)?([^/]+)\{GGUF}")
 """A GGUF file in such a directory. Also captures the file's stem."""
-_OLLAMA_MANIFEST = re.compile(r"/.*/manifests/[^/]+\.[^/]+/([^/]+)/([^/]+)/([^/]+)")
+_OLLAMA_MANIFEST = re.compile(r"/.*/manifests(?:-v2)?/[^/]+\.[^/]+/([^/]+)/([^/]+)/([^/]+)")
 """A manifest in the store of Ollama. Captures the owner, the name and the tag."""
 _GGUF_SUFFIX = re.compile(rf"(-00001-of-\d{{5}})?\{GGUF}$")
 """What the name of a GGUF file has after that of the model, also if it is in several parts."""

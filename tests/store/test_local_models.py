@@ -1,5 +1,6 @@
 """Models that other programs have on this machine, in the places where they keep them."""
 
+import hashlib
 import json
 import os
 import shutil
@@ -12,13 +13,15 @@ from pxd.api_types.status import StoredModel
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.errors import ModelError
 from pxd.serving.status.local_models import list_unused_local_models
-from pxd.store.importers.file_names import resolve_gguf_path
+from pxd.store.importers.file_names import read_ollama_layers, resolve_gguf_path
 from pxd.store.importers.local_models import LocalModel, find_local_model, local_models
 from tests.cli.tools import pxd
 from tests.models.files import model_shapes, write_model, write_sharded
 
 HUB = ".cache/huggingface/hub/models--acme--"
 DIGEST = "ab" * 32
+MANIFEST = "application/vnd.docker.distribution.manifest.v2+json"
+WEIGHTS = "application/vnd.ollama.image.model"
 
 
 @pytest.fixture(autouse=True)
@@ -80,6 +83,64 @@ def test_local_models_finds_hf_ollama_lm_studio_and_llama_cpp_models(home: Path)
     assert find_local_model("acme/other") is None
     put(home / f"{HUB}both/snapshots/1/both-Q4_K_M.gguf")
     assert find_local_model("acme/both") is None, "its other weights are not here yet"
+
+
+def put_blob(home: Path, content: object, media_type: str) -> dict[str, str]:
+    """Store a blob of Ollama, and return the reference to it."""
+    data = json.dumps(content).encode()
+    digest = hashlib.sha256(data).hexdigest()
+    put(home / f".ollama/models/blobs/sha256-{digest}").write_bytes(data)
+    return {"mediaType": media_type, "digest": f"sha256:{digest}"}
+
+
+def link_manifest(home: Path, name: str, content: object) -> Path:
+    """Name a manifest as a current Ollama does."""
+    blob = put_blob(home, content, MANIFEST)["digest"].replace(":", "-")
+    path = home / ".ollama/models/manifests-v2/ollama.com/library" / name
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.symlink_to(f"../../../../blobs/{blob}")
+    return path
+
+
+def test_ollamas_newer_manifests_replace_its_older_ones(home: Path) -> None:
+    put(home / f".ollama/models/blobs/sha256-{DIGEST}")
+    older = put_manifest(home, "library/both/1b", "model")
+    put_manifest(home, "library/old/1b", "model")
+    put_manifest(home, f"library/llamacpp/{DIGEST}", "model")
+    put_manifest(home, "library/old/.manifest-123", "model")
+    layers = [put_blob(home, "new", WEIGHTS), put_blob(home, {}, MANIFEST)]
+    newer = link_manifest(home, "both/1b", {"layers": layers})
+
+    assert [model.name for model in local_models()] == ["both:1b", "old:1b"]
+    assert find_local_model("both:1b").path == str(newer)
+    layers = read_ollama_layers(newer)
+    assert {kind: file.read_text() for kind, file in layers.items()} == {"model": '"new"'}
+    unused = list_unused_local_models([StoredModel(name="both:1b", source=str(older))])
+    assert [model.name for model in unused] == ["old:1b"]
+
+
+@pytest.mark.parametrize("is_inline", [False, True], ids=["references", "inline"])
+def test_a_list_of_manifests_gives_the_best_gguf_model_that_is_downloaded(
+    home: Path, is_inline: bool
+) -> None:
+    entries = [{"mediaType": MANIFEST, "digest": f"sha256:{DIGEST}", "runner": "mlx"}]
+    for runner in ("ggml", "llamacpp"):
+        manifest = {"layers": [put_blob(home, runner, WEIGHTS)]}
+        entry = manifest if is_inline else put_blob(home, manifest, MANIFEST)
+        entries.append(entry | {"runner": runner})
+    path = link_manifest(home, "tiny/latest", {"manifests": entries})
+    for runner in ("llamacpp", "ggml"):
+        assert [model.name for model in local_models()] == ["tiny"]
+        assert json.loads(resolve_gguf_path(path).read_text()) == runner
+        resolve_gguf_path(path).unlink()
+    assert local_models() == []
+
+
+def test_a_file_that_lm_studio_has_imported_as_a_link_is_found(home: Path) -> None:
+    link = home / ".lmstudio/models/acme/linked/linked.gguf"
+    link.parent.mkdir(parents=True)
+    link.symlink_to(put(home / "Downloads/original.gguf"))
+    assert [model.path for model in local_models()] == [str(link)]
 
 
 def test_a_model_that_pxd_uses_is_not_listed_twice(home: Path) -> None:

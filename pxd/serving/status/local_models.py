@@ -5,6 +5,7 @@ from collections.abc import Sequence
 from pxd.api_types.status import LocalModelView, StoredModel
 from pxd.cluster.model_names import is_same_source
 from pxd.store.importers.local_models import HUB, local_models
+from pxd.store.importers.ollama_store import follow_manifest
 
 
 def list_unused_local_models(stored: Sequence[StoredModel]) -> list[LocalModelView]:
@@ -12,7 +13,7 @@ def list_unused_local_models(stored: Sequence[StoredModel]) -> list[LocalModelVi
 
     This scans the disk, so call it in a thread.
     """
-    used_sources = [model.source or model.name for model in stored]
+    used_sources = [follow_manifest(model.source or model.name) for model in stored]
     return [
         LocalModelView(name=model.name, program=model.program, format=model.format, size=model.size)
         for model in local_models()

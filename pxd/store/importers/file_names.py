@@ -10,19 +10,15 @@ import os
 import re
 from collections.abc import Collection
 from pathlib import Path
-from typing import Annotated
-
-import msgspec
 
 from pxd.cluster.model_names import is_quantization, parse_quantization
-from pxd.models.config import read_json
 from pxd.models.containment import check_file
 from pxd.models.errors import ModelError
 from pxd.models.formats.gguf import read_header
 from pxd.models.gguf.directory import auxiliary_kind
 from pxd.settings import GGUF
+from pxd.store.importers import ollama_store
 
-_OLLAMA_MEDIA_TYPE = "application/vnd.ollama.image."
 _FIRST_PART = re.compile(r"(.+-)00001(-of-(\d{5})\.gguf)")
 """The first file of a model in several parts."""
 _AUXILIARY_NAME = re.compile(r"(?i:mmproj)|imatrix|(mtp|dflash|dspark|eagle3)-")
@@ -36,19 +32,7 @@ def resolve_gguf_path(file: Path) -> Path:
 def read_ollama_layers(file: Path) -> dict[str, Path]:
     """Return the files that a manifest of Ollama names, by their kinds; none for a GGUF file.
     Raises `ModelError`."""
-    if file.suffix == GGUF:
-        return {}
-    layers = {
-        layer.kind.removeprefix(_OLLAMA_MEDIA_TYPE): layer for layer in _read_manifest(file).layers
-    }
-    # A manifest is ROOT/manifests/HOST/OWNER/MODEL/TAG, and its files are in ROOT/blobs.
-    if "model" not in layers or len(file.parents) < 5:
-        raise ModelError(f"{file} names no GGUF file")
-    blobs = file.parents[4] / "blobs"
-    files = {kind: blobs / layer.digest.replace(":", "-") for kind, layer in layers.items()}
-    for blob in files.values():
-        check_file(blob, blobs)
-    return files
+    return {} if file.suffix == GGUF else ollama_store.read_layers(file)
 
 
 def find_gguf_parts(file: Path) -> list[Path]:
@@ -151,21 +135,3 @@ def is_model_file(path: Path) -> bool:
 
 def is_projector_name(file: str) -> bool:
     return file.endswith(GGUF) and "mmproj" in file.rpartition("/")[2].lower()
-
-
-class _Layer(msgspec.Struct):
-    kind: str = msgspec.field(name="mediaType")
-    digest: Annotated[str, msgspec.Meta(pattern=r"\Asha256:[0-9a-f]{64}\Z")]
-
-
-class _Manifest(msgspec.Struct):
-    layers: list[_Layer]
-
-
-def _read_manifest(file: Path) -> _Manifest:
-    if not file.is_file():
-        raise ModelError(f"{file} is not a file")
-    try:
-        return msgspec.convert(read_json(file), _Manifest)
-    except msgspec.ValidationError as error:
-        raise ModelError(f"{file} is not an Ollama manifest: {error}") from error
