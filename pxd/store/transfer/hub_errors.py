@@ -13,10 +13,14 @@ _SECRET_IN_URL = re.compile(r"(?<=://)[^/\s@]+@|(?<=\w)\?[^\s'\"]+=[^\s'\"]+")
 
 @contextmanager
 def translate_hub_errors(name: str) -> Iterator[None]:
-    """Turn whatever the hub client raises into a `ModelError` that says what to do."""
+    """Set up the hub client, and turn whatever it raises into a `ModelError` that says what to
+    do."""
     from huggingface_hub import errors
     from huggingface_hub.utils import httpx
 
+    from pxd.store.transfer import hub_client
+
+    hub_client.install()
     try:
         yield
     except ModelError:
