@@ -159,6 +159,7 @@ class _Daemon:
 
 async def _start_up(settings: Settings, nursery: trio.Nursery) -> _NodeResources:
     """Load the node's identity, find its devices, and create the executor pool."""
+    await trio.to_thread.run_sync(hardware.create_uvm_device)
     # An endpoint (`--memory 0`) has no devices. Others reuse earlier measurements.
     stored = () if settings.is_endpoint else load_cached_devices(settings)
     devices = _apply_executor_choice(stored, settings)

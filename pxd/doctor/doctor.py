@@ -33,6 +33,7 @@ from pxd.doctor import (
     wsl,
 )
 from pxd.doctor.announced_addresses import check_announced
+from pxd.doctor.cuda import check_cuda
 from pxd.doctor.executor_check import (
     NO_ENGINE_NEEDED,
     check_downgrades,
@@ -218,6 +219,8 @@ class Doctor:
             results += run_check(check_llama_cpp, devices, expected_gpu)
             if wants_gpu:
                 results += run_check(check_vulkan, devices)
+            if self._settings.devices != "cpu":
+                results += run_check(check_cuda)
         results += run_check(check_images, device)
         results += run_check(check_downgrades, facts.own_record)
         results += run_check(check_several_devices, facts.own_record)
@@ -278,6 +281,7 @@ async def examine_without_daemon(
         *run_check(check_executors, device, failure, gpu_maker or ""),
         *(run_check(check_llama_cpp, gguf_devices, gpu_maker or "") if gguf_measurement else ()),
         *(run_check(check_vulkan, gguf_devices) if gguf_measurement else ()),
+        *run_check(check_cuda),
         *run_check(check_images, device),
         *run_check(check_sandbox, settings.data_dir),
     ]

@@ -33,6 +33,10 @@ MEMORY_SHARE = 0.75
 MIN_MEMORY_SHARE = 0.25
 """The minimum share that it offers, even if other programs leave less: they may free some."""
 
+CREATE_UVM_DEVICE = "nvidia-modprobe -u -c 0"
+"""Loads NVIDIA's unified memory module and creates /dev/nvidia-uvm, which CUDA needs. Most drivers
+leave that to CUDA's first use after a boot, for which the program is setuid."""
+
 _GIB = 1 << 30
 _GPU_TIMEOUT = 5.0
 _PCI_VENDORS = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel"}
@@ -134,6 +138,18 @@ def nvidia_driver() -> str:
     reboot."""
     output = _run_command("nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader")
     return output.partition("\n")[0].strip()
+
+
+def lacks_uvm_device(system: Path = Path("/")) -> bool:
+    """Return whether NVIDIA's kernel driver has a GPU, and /dev/nvidia-uvm is missing."""
+    has_gpu = bool(glob("proc/driver/nvidia/gpus/*", root_dir=system))
+    return has_gpu and not os.path.exists(system / "dev/nvidia-uvm")
+
+
+def create_uvm_device(system: Path = Path("/")) -> None:
+    """Try to create /dev/nvidia-uvm. An executor cannot, as its sandbox disables setuid."""
+    if lacks_uvm_device(system):
+        _run_command(*CREATE_UVM_DEVICE.split())
 
 
 def nvidia_capabilities() -> list[float]:

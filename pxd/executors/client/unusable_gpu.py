@@ -19,6 +19,11 @@ LOST_GPU = "lost GPU"
 FULL_GPU_HINT = "pxd takes it up once other programs have freed its memory"
 CPU_ONLY_HINT = "`pxd start --devices cpu` runs without the GPU"
 INSTALL_LLAMA_CPP_HINT = f"to get the right build for this machine, {how_to_add('llama.cpp')}"
+NO_UVM_DEVICE = "CUDA cannot start without /dev/nvidia-uvm, which is missing"
+NO_UVM_DEVICE_HINT = (
+    f"run `sudo {hardware.CREATE_UVM_DEVICE}`, then `pxd restart`. If it is missing after each "
+    "boot, run `pxd service install` again"
+)
 _MAX_REASON = 300  # characters
 
 
@@ -61,6 +66,8 @@ def explain_unused_gpu(vendor: str, failure: str = "") -> tuple[str, str]:
     release = metadata.version("torch") if is_in_this_environment("torch") else ""
     # PyTorch is a build for GPUs, and still cannot use this one.
     if release and not release.endswith("+cpu"):
+        if vendor == "NVIDIA" and hardware.lacks_uvm_device():
+            return NO_UVM_DEVICE, NO_UVM_DEVICE_HINT
         why = failure[: 2 * _MAX_REASON] or f"PyTorch {release} does not find it"
         return why, f"to get a PyTorch that matches the driver, {install}"
     why = f"PyTorch {release} is for CPUs only" if release else "PyTorch is not installed"
@@ -72,6 +79,8 @@ def explain_unused_gpu(vendor: str, failure: str = "") -> tuple[str, str]:
 def explain_no_bundled_gpu(backend: str) -> str:
     """Return why the llama.cpp of a single file or container, with `backend`, finds no GPU."""
     if backend == "cuda":
+        if hardware.lacks_uvm_device():
+            return f"{NO_UVM_DEVICE}; {NO_UVM_DEVICE_HINT}"
         if driver := hardware.nvidia_driver():
             return f"CUDA finds no usable GPU with NVIDIA driver {driver}; see `pxd help faq`"
         return "this build needs an NVIDIA GPU and its driver, and `nvidia-smi` finds none"

@@ -76,6 +76,15 @@ def test_systemd_accepts_the_unit(
     assert "\nOOMPolicy=continue\n" in unit.read_text()
 
 
+def test_both_units_allow_for_the_setuid_program_that_cuda_needs(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(os, "getuid", lambda: 0)
+    assert re.search(r"^ExecStartPre=-\+.*nvidia-modprobe -u -c 0$", Systemd().unit(["pxd"]), re.M)
+    monkeypatch.setattr(os, "getuid", lambda: 1000)
+    assert "NoNewPrivileges" not in Systemd().unit(["pxd"])
+
+
 def test_checked_in_service_files_match_the_generated_ones() -> None:
     for path, content in build_service_files().items():
         assert path.read_text() == content, "run scripts/docs"
