@@ -79,14 +79,14 @@ async def run(settings: Settings, *, started: Callable[["StartupInfo"], None]) -
 def _check_models_dir(settings: Settings) -> None:
     """Raise `StartupError` if `--models-dir` cannot be written, or another pxd uses it."""
     from pxd.models.errors import ModelError
-    from pxd.store.disk.mount import DiskMissing, Mount, UnsuitableFileSystem
+    from pxd.store.disk.mount import DiskMissing, FolderRefused, Mount, UnsuitableFileSystem
 
     store = settings.files.store
     if any((unused := DataFiles(settings.data_dir).store).glob("blobs/*")):
         log.warning("the models in %s are not used; move them to %s", unused, store)
     mount = Mount(settings.files)
     try:
-        with suppress(DiskMissing, UnsuitableFileSystem):  # The store reports these.
+        with suppress(DiskMissing, FolderRefused, UnsuitableFileSystem):  # The store reports these.
             mount.claim()
     except ModelError as error:
         raise StartupError(str(error)) from error

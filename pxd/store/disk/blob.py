@@ -31,6 +31,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from pxd.cluster.records import ProofState
+from pxd.machine.folder_privacy import find_refusal
 from pxd.models.errors import ChecksumError, ModelError
 from pxd.models.stamps import FileStamp, stamp_of
 from pxd.store.core.chunks import CHUNK_BYTES, mask_of, runs_of, split_run
@@ -85,6 +86,8 @@ class Blob:
         self._loan = _read_mark(self._loan_path)
         self._loan_stamp = next(iter(self._loan.stamps), None) if self._loan else None
         """The stamp of the borrowed file at the last `refresh`; before the first, its mark's."""
+        self.refusal = ""
+        """Why macOS barred the borrowed file at the last `refresh`. It then counts as missing."""
         self._refresh_lock = threading.Lock()
         self._refreshing_since = math.inf
         self.is_borrowed = False
@@ -153,7 +156,8 @@ class Blob:
         with self._refresh_lock:
             loan = self._loan
             self._refreshing_since = time.monotonic()
-            stamp = stamp_of(Path(loan.path)) if loan else None
+            self.refusal = find_refusal(Path(loan.path)) if loan else ""
+            stamp = stamp_of(Path(loan.path)) if loan and not self.refusal else None
             self._refreshing_since = math.inf
             with self._lock:
                 if loan and self._loan and loan.path == self._loan.path:

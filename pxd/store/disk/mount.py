@@ -16,6 +16,7 @@ from typing import BinaryIO
 import psutil
 
 from pxd import identity
+from pxd.machine.folder_privacy import find_refusal
 from pxd.models.errors import ModelError
 from pxd.settings import DataFiles
 from pxd.store.disk.space import used_bytes
@@ -28,6 +29,10 @@ PROBE_BYTES = 32 << 20
 
 class DiskMissing(ModelError):
     """The store is not where it was made."""
+
+
+class FolderRefused(ModelError):
+    """macOS does not let this process open the store."""
 
 
 class UnsuitableFileSystem(ModelError):
@@ -59,6 +64,8 @@ class Mount:
             if self.has_store() and self._claimed == _identify(self._manifests):
                 return False
             self.release()
+            if refusal := find_refusal(self._root) or find_refusal(self._root.parent):
+                raise FolderRefused(refusal)
             mount_point = self._find_mount_point()
             if self._is_missing(mount_point):
                 self._refusal_by_device.clear()

@@ -41,8 +41,9 @@ from pxd.cli.commands.node.welcome import warn_if_state_is_dropped
 from pxd.cli.find_daemon import NEEDS_SUDO, NotRunning, read_daemon_file
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, UsageError, build_help, fail, print_wrapped, warn
+from pxd.machine.folder_privacy import find_guarded_folder, how_to_allow
 from pxd.machine.install_advice import is_from_wheel
-from pxd.settings import SERVICE_ADDRESS, SERVICE_DATA_DIR, default_data_dir, expand_home
+from pxd.settings import SERVICE_ADDRESS, SERVICE_DATA_DIR, Settings, default_data_dir, expand_home
 
 INSTALL_HELP = build_help(
     "Install and start a service that runs pxd at boot. With sudo, it is a system-wide "
@@ -86,6 +87,8 @@ def install(context: typer.Context, **options: Any) -> None:
     if settings.join:
         move_ticket_to_environment(settings.join)  # May restart this command from the top.
     warn_if_state_is_dropped(settings.files, settings.join)
+    if sys.platform == "darwin":
+        _warn_of_guarded_folders(settings)
     _carry_over(unit_options, data_dir)
 
     def before_start() -> None:
@@ -107,6 +110,22 @@ def install(context: typer.Context, **options: Any) -> None:
         progress.wait_for_peers(Client(None, data_dir))
     if settings.model:
         pin(settings.model, only=True, data_dir=data_dir)
+
+
+def _warn_of_guarded_folders(settings: Settings) -> None:
+    """Warn if models are where macOS lets the terminal read them, but not a service."""
+    from pxd.store.disk.disk import Disk  # Imported here, so that other commands start faster.
+
+    disk = Disk(settings.files.store)
+    disk.load()
+    paths = [settings.data_dir, disk.root, *(blob.path for blob in disk.blobs.values())]
+    if settings.model and os.path.isabs(settings.model):
+        paths.append(Path(settings.model))
+    if folders := sorted({str(folder) for folder in map(find_guarded_folder, paths) if folder}):
+        warn(
+            f"pxd has models in {', '.join(folders)}, where macOS lets a service read only with "
+            f"your consent. If you have not given it yet, {how_to_allow()}."
+        )
 
 
 def _is_system_wide() -> bool:

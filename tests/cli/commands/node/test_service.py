@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
@@ -12,8 +13,13 @@ from pxd.cli.commands.node.config_file import read_config
 from pxd.cli.options import CommandError
 from pxd.cluster.model_choice import ModelChoice
 from pxd.identity import Ticket
+from pxd.machine import folder_privacy
+from pxd.settings import DataFiles
+from pxd.store.disk.disk import Disk
+from pxd.store.importers.local import import_path
 from tests.api.fakes import LiveServer
 from tests.cli.tools import pxd, write_daemon_file
+from tests.models.gguf_files import write_gguf
 
 TICKET = str(Ticket(bytes(range(32)), ("/ip4/192.0.2.1/tcp/8471",)))
 
@@ -120,6 +126,30 @@ def test_install_pins_the_model_but_omits_it_from_the_service_command(
     assert server.daemon.served_models.choice.names == ("demo",)
     assert "demo is loaded" in result.stdout
     assert manager.command[1:] == ["start", f"--data-dir={default_instance}"]
+
+
+def test_install_on_a_mac_warns_of_models_that_need_full_disk_access(
+    manager: FakeManager, default_instance: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (service, folder_privacy):
+        monkeypatch.setattr(module, "sys", SimpleNamespace(platform="darwin"))
+    monkeypatch.setenv("HOME", str(tmp_path))
+
+    def install(*options: str) -> str:
+        result = pxd("service", "install", *options)
+        assert result.exit_code == 0, result.output
+        return " ".join(result.stderr.split())
+
+    assert install() == ""
+    disk = Disk(DataFiles(default_instance).store)
+    (disk.root / "manifests").mkdir(parents=True)
+    imported = import_path(write_gguf(tmp_path / "Downloads/a.gguf"), disk.hasher)
+    disk.add(imported)
+    disk.fill(imported)
+    assert "/Downloads, where" in install()
+    warning = install("--models-dir", "/Volumes/SSD/models")
+    assert "/Volumes/SSD, where" in warning
+    assert "Full Disk Access" in warning
 
 
 def test_restart_starts_a_service_that_is_stopped(

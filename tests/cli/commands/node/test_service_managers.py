@@ -151,6 +151,12 @@ def test_launchd_install_bootstraps_a_system_job_and_uninstall_removes_it(
     assert manager.log_command.endswith(job["StandardErrorPath"])
     # Only in the domain "system" may it use the local network without a permission.
     assert any(re.fullmatch(r"sudo .* launchctl bootstrap system .*", c) for c in calls(tmp_path))
+
+    job["EnvironmentVariables"]["HF_ENDPOINT"] = "https://mirror.example"
+    manager.definition.write_bytes(plistlib.dumps(job))
+    manager.install(["/opt/pxd", "start"], None)
+    variables = plistlib.loads((tmp_path / "job").read_bytes())["EnvironmentVariables"]
+    assert variables == {"HOME": str(tmp_path), "HF_ENDPOINT": "https://mirror.example"}
     manager.uninstall()
     assert manager.pid() is None
     assert not manager.definition.exists()
