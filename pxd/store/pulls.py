@@ -44,6 +44,7 @@ from pxd.store.importers.file_names import first_part_name
 from pxd.store.importers.hub import download_adapter
 from pxd.store.importers.hub_gguf import find_files_by_tag, gguf_path_of
 from pxd.store.importers.local import check_untrusted_directory, import_path
+from pxd.store.importers.ollama_store import follow_manifest
 from pxd.store.importers.source_resolver import SourceResolver
 from pxd.store.store import Store
 from pxd.store.threads import in_thread
@@ -224,7 +225,7 @@ class Pulls:
         source = self._cluster.model_settings.sources.get(name, "")
         if is_hub_id(source.partition(":")[0]) and not any(split_adapter(source)):
             return source
-        path = self.local_source(name)
+        path = await in_thread(follow_manifest, self.local_source(name))
         return path if await in_thread(os.path.exists, path) else ""
 
     async def _is_lost(self, name: str) -> bool:

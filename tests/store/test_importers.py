@@ -4,6 +4,7 @@ import json
 from pathlib import Path
 
 import pytest
+import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
@@ -125,6 +126,21 @@ async def test_pull_reuses_local_ollama_model_unless_it_is_damaged(
     assert any("pxd cannot run that file" in note for note in pulled.notes) == is_damaged
     config = await home.ben.store.config("qwen3:8b")
     assert config.modelfile.system == ("" if is_damaged else "Be brief.")
+
+
+async def test_pull_updates_a_model_whose_manifest_ollama_has_moved(
+    clock: MockClock, home: Home
+) -> None:
+    root = home.root / "ollama"
+    root.mkdir()
+    file = write_gguf(home.root / "a.gguf")
+    write_ollama(root, file, system="Be brief.")
+    await home.anna.pull("tiny")
+    write_ollama(root, file, system="Be kind.")
+    (root / "manifests").rename(root / "manifests-v2")
+    assert await home.anna.pull("tiny") == "tiny"
+    await trio.sleep(60)
+    assert (await home.anna.store.config("tiny")).modelfile.system == "Be kind."
 
 
 @pytest.mark.slow
