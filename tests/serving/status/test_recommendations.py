@@ -75,9 +75,15 @@ def test_slower_gpu_plus_mac_cluster_keeps_q4_recommendation(machines: tuple[str
     assert models["qwen3.8:27b"].context >= 65_536
 
 
-def test_mlx_is_not_recommended_on_linux() -> None:
-    cpu = Device(executors=("mlx",), offer=64 * GIB)
-    assert recommend({"a": Member(NodeRecord(id="a", name="a", devices=(cpu,)))}) == []
+def test_mlx_on_linux_counts_only_without_another_engine() -> None:
+    cpu = Device(executors=("mlx",), offer=8 * GIB, tflops=0.01, bandwidth=5.0)
+    linux = Member(NodeRecord(id="a", name="a", devices=(cpu,)))
+    alone = recommend({"a": linux})
+    assert not alone[0].missing
+    assert all(model.needs_faster_engine for model in alone)
+    mac = machine("mac", 4, 100.0)
+    assert recommend({"a": linux, "mac": mac}) == recommend({"mac": mac})
+    assert not any(model.needs_faster_engine for model in recommend({"mac": mac}))
 
 
 def test_without_machines_nothing_is_recommended() -> None:

@@ -25,11 +25,6 @@ def recommend(client: Client, *, show_all: bool, as_json: bool) -> None:
         print("No machine has memory for models. See `pxd status`, or add one with `pxd invite`.")
         return
     chat_models = [model for model in models if not model.encoder]
-    if not chat_models:
-        install = how_to_add("llama.cpp")
-        print("No machine has an engine for chat models.")
-        print_wrapped(f"To get one, {install}, then `pxd restart`.")
-        return
     shown = chat_models if show_all else chat_models[:NUM_SHOWN_BY_DEFAULT]
     show(_chat_table(shown), "")
     if all(model.missing for model in shown):
@@ -43,6 +38,11 @@ def recommend(client: Client, *, show_all: bool, as_json: bool) -> None:
         print("* Keeps the context in 8 bits, so that more fits (`--kv-bits 8`).")
     if any(model.is_dequantized for model in shown):
         print("Some models need more memory than their size, as these machines dequantize them.")
+    if any(model.needs_faster_engine for model in shown):
+        print_wrapped(
+            "The only engine here is MLX, which on Linux may take seconds for each token. For a "
+            f"much faster one, {how_to_add('llama.cpp')}, then `pxd restart`."
+        )
     if shown and not shown[0].missing:
         _print_first_step(chat_models)
     if not show_all:
