@@ -64,6 +64,8 @@ def follow_manifest(source: str) -> str:
     path = Path(source)
     if not path.is_absolute() or path.parts[-5:-4] != ("manifests",):
         return source
+    if not os.path.isdir(path.parents[4]):  # It may be another machine's, and closed to us here.
+        return source
     namesakes = [
         other for other in list_manifests(path.parents[4]) if other.parts[-3:] == path.parts[-3:]
     ]
