@@ -4,6 +4,7 @@ All of them need the control token, or a browser that is signed in. A browser ca
 another sign-in nor allow a model's code: either would outlast the end of a stolen sign-in.
 """
 
+import shlex
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Any, TypeVar
 
@@ -256,7 +257,9 @@ class _Handlers:
             no_load=body.no_load,
         )
         created = add_connection_details(created, self._daemon.sharing.status())
-        warnings = (f"The key can use {name} only after `pxd pull {name}`." for name in absent)
+        warnings = (
+            f"The key can use {name} only after `pxd pull {shlex.quote(name)}`." for name in absent
+        )
         return msgspec.structs.replace(created, warning=with_lines(created.warning, *warnings))
 
     async def get_launch_key(self, _: EmptyBody) -> object:

@@ -42,8 +42,10 @@ def test_find_model_does_not_substitute_a_similarly_named_model() -> None:
     model = ModelPlan(name="mini", source="/home/ann/mini")
     known = ("mini", "/home/ann/mini"), ("tuned/mini", "/home/ben/tuned/mini")
     assert found(model, "Mini:latest", *known) == found(model, "acme/mini", known[0]) == "mini"
-    for asked in ("tuned/mini", "acme/mini", "/home/ben/tuned/mini"):
-        with pytest.raises(UnknownModel, match="Closest match: mini\n"):
+    with pytest.raises(UnknownModel, match="Closest match: mini\n"):
+        found(model, "acme/mini", *known)
+    for asked in ("tuned/mini", "/home/ben/tuned/mini"):
+        with pytest.raises(UnknownModel, match="has no files of tuned/mini"):
             found(model, asked, *known)
 
 
