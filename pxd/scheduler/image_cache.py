@@ -108,26 +108,40 @@ class ImageCache:
         self.job: ImageJob | None = None
         self._round_robin = _RoundRobin()
 
-    def next_job(self, sequences: Items[Sequence]) -> ImageJob | None:
-        """Return the image to encode now, if any. A call to `finish_job` or `abort_job` must
-        follow.
-
-        `sequences` are those that have images left, and wait for nothing else.
-        """
-        pinned: dict[bytes, None] = {}  # an ordered set of keys
-        next_spans: dict[Sequence, ImageSpan] = {}  # the next image to encode for each
+    def _survey(
+        self, sequences: Items[Sequence]
+    ) -> tuple[dict[bytes, None], dict[Sequence, ImageSpan]]:
+        """Return the keys that must stay, as an ordered set, and each sequence's next image."""
+        pinned: dict[bytes, None] = {}
+        next_spans: dict[Sequence, ImageSpan] = {}
         for sequence in sequences:
             keys = [span.digest for span in sequence.images_left]
             ready = list(takewhile(lambda key: key in self.sizes, keys))
             pinned.update(dict.fromkeys(ready))
             if len(ready) < min(len(keys), LOOKAHEAD):
                 next_spans[sequence] = sequence.images_left[len(ready)]
+        return pinned, next_spans
+
+    def _has_room(self, pinned: dict[bytes, None]) -> bool:
+        return self._fits(sum(self.sizes[key] for key in pinned), len(pinned))
+
+    def has_work(self, sequences: Items[Sequence]) -> bool:
+        """Whether an image is being encoded, or `next_job` would return one."""
+        pinned, next_spans = self._survey(sequences)
+        return self.job is not None or (bool(next_spans) and self._has_room(pinned))
+
+    def next_job(self, sequences: Items[Sequence]) -> ImageJob | None:
+        """Return the image to encode now, if any. A call to `finish_job` or `abort_job` must
+        follow.
+
+        `sequences` are those that have images left, and wait for nothing else.
+        """
+        pinned, next_spans = self._survey(sequences)
         for key in pinned:
             self.sizes.move_to_end(key)
         self._round_robin.set_waiting(next_spans)
 
-        pinned_bytes = sum(self.sizes[key] for key in pinned)
-        if self.job or not next_spans or not self._fits(pinned_bytes, len(pinned)):
+        if self.job or not next_spans or not self._has_room(pinned):
             return None
         first = min(next_spans, key=self._round_robin.sort_key)
         needed_later = {span.digest for sequence in sequences for span in sequence.images_left}

@@ -67,7 +67,8 @@ class Isolation:
         """Yield the groups that may share a step, in the order of their turn. Stop at the first
         that has work. `running` begins with those that were served longest ago.
 
-        No suspect runs while the first stage `is_encoding` an image, as a crash would blame both.
+        No suspect runs if the first stage `is_encoding` an image or is about to, as a crash would
+        blame both.
         """
         for sequence in running:
             if sequence.num_known_tokens >= self._cleared_at.get(sequence.request_id, math.inf):

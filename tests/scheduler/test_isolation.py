@@ -49,19 +49,15 @@ def test_requests_take_turns_within_the_limit_on_rows() -> None:
     assert run(scheduler, Pipeline(), 6) == [{0, 1}, {2, 3}] * 3
 
 
-def test_a_suspect_never_runs_beside_the_vision_encoder() -> None:
+def test_an_image_goes_before_a_suspect_and_never_beside_it() -> None:
     scheduler, pipeline = start(1), Pipeline()
-    scheduler.add(request(1, [1] * 20, 1, images=(ImageSpan(0, 8, bytes(32)),)))
     step = scheduler.schedule()
+    scheduler.add(request(1, [1] * 20, 1, images=(ImageSpan(0, 8, bytes(32)),)))
+    assert scheduler.schedule() is None
     assert scheduler.next_image() is None
     scheduler.step_done(step.number, pipeline.run(step))
+    assert run(scheduler, pipeline, 1) == []  # The head asks for steps first.
     assert scheduler.next_image().request.request_id == 1
     assert run(scheduler, pipeline, 1) == []
-
-
-def test_a_death_beside_the_vision_encoder_blames_the_step_too() -> None:
-    scheduler = start(0)
-    scheduler.add(request(1, [1] * 20, 1, images=(ImageSpan(0, 8, bytes(32)),)))
-    step = scheduler.schedule()
-    assert scheduler.next_image()
-    assert scheduler.blame_death(step.number) == [0, 1]
+    scheduler.image_cache.finish_job(1)
+    assert {0} in run(scheduler, pipeline, 2)

@@ -47,13 +47,18 @@ class ImageRunner:
         self.cache_bytes = vision.cache_bytes if vision else MIN_CACHE_BYTES
         """The memory that the plan has for recent encodings."""
 
+    @property
+    def machine(self) -> str:
+        """The name of the machine whose engine runs the encoder."""
+        return self._stages.settings.name
+
     async def encode(self, job: ImageJob, ingress: str, attempt_id: str, tenant: str) -> int:
         """Encode an image at the first stage, and return the size of the result in bytes.
 
         The file is fetched from `ingress`. Raises `ImageFailed`.
         """
         name = f"image {job.index + 1}"
-        node_name = self._stages.settings.name
+        node_name = self.machine
         try:
             executor = self._stages.executor(self._pipeline.id, self._pipeline.stages[0].device)
             if executor is None:
