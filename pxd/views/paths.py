@@ -14,7 +14,7 @@ ValueT = TypeVar("ValueT")
 # A directory's name may have spaces. It does not end with one, or go on into another clause.
 _DIRECTORY = r"(?:(?![:;] )[^/\n`])++(?<!\s)/+"
 # Routes and multiaddrs. /cluster/status is a route, but /cluster/home/anna is a directory.
-_NOT_A_FILE = rf"(?!(?:v[12]|ip[46]|dns[46]?|p2p)/|(?:api|cluster|page|docs)/(?!{_DIRECTORY}))"
+_NOT_A_FILE = r"(?!(?:v[12]|api|ip[46]|dns[46]?|p2p)/|(?:cluster|page|docs)/(?![^/\s`]+/))"
 _DIRECTORIES = re.compile(rf"(?<![^\s'\"`(\[=])~?/{_NOT_A_FILE}(?!\s)(?:{_DIRECTORY})+")
 
 

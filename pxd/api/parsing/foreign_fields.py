@@ -71,14 +71,21 @@ def refuse_foreign(fields: Fields, request_type: type[Any]) -> None:
     own_names = set(request_type.__struct_fields__)
     for name in sorted(fields.keys() & (FOREIGN_FIELDS.keys() - own_names)):
         _check_field(name, fields[name], name, fields, own_names)
-    known = {*FOREIGN_FIELDS, *HARMLESS_VALUES, *UNSUPPORTED_IF_SET, *CONTAINERS, *own_names}
-    known -= _LABELS
-    for container in sorted(fields.keys() & (set(CONTAINERS) - own_names)):
-        nested: Fields = {}
-        with suppress(msgspec.ValidationError):  # Anything but an object is an unknown field.
-            nested = msgspec.json.decode(fields[container], type=dict[str, msgspec.Raw])
+    known = {*FOREIGN_FIELDS, *HARMLESS_VALUES, *UNSUPPORTED_IF_SET, *own_names} - _LABELS
+    names = sorted(set(CONTAINERS) - own_names)
+    containers = {name: _open(fields[name]) for name in names if name in fields}
+    extra = containers.get("extra_body", {})
+    containers |= {f"extra_body.{name}": _open(extra[name]) for name in names if name in extra}
+    for path, nested in containers.items():
         for name in sorted(nested.keys() & known):
-            _check_field(name, nested[name], f"{container}.{name}", fields, own_names)
+            _check_field(name, nested[name], f"{path}.{name}", fields, own_names)
+
+
+def _open(container: msgspec.Raw) -> Fields:
+    """Return the fields of an object. Anything else is an unknown field, and has none."""
+    with suppress(msgspec.ValidationError):
+        return msgspec.json.decode(container, type=dict[str, msgspec.Raw])
+    return {}
 
 
 def _check_field(
@@ -90,7 +97,7 @@ def _check_field(
     own_synonyms = [synonym for synonym in synonyms if synonym in own_names]
     is_off = value in (None, *FOREIGN_FIELDS.get(name, ()), *HARMLESS_VALUES.get(name, ()))
     if own_synonyms and name in _OVERRIDING:
-        is_off = value is None
+        is_off = value is None or (value == "auto" and name not in fields)
     if is_off or (name in UNSUPPORTED_IF_SET and not value):
         return
     read_values = [msgspec.json.decode(fields[own]) for own in own_synonyms if own in fields]
