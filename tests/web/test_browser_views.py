@@ -169,7 +169,8 @@ def test_sign_out_ends_the_session_on_the_node(page: Page, server: LiveServer) -
 def test_sign_in_form_takes_a_whole_link(page: Page) -> None:
     with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
         page.goto(server.url)
-        page.get_by_label("API key").fill(f"{server.url}/#key={key_requests.make(server, 'laura')}")
+        link = f"{server.url}/#key={key_requests.make(server, 'laura')}"
+        page.get_by_role("textbox", name="API key").fill(link)
         page.keyboard.press("Enter")
         expect(page.locator("#prompt")).to_be_visible()
         page.close()

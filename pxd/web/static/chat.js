@@ -52,6 +52,7 @@ export function openChats() {
   find('#ask').addEventListener('attached', warnOfImages)
   for (const name of ['input', 'change', 'attached']) find('#chat').addEventListener(name, saveDraft)
   prompt.value = '' // Firefox restores it, too.
+  prompt.readOnly = false // What was typed while the conversations loaded would now be gone.
   putInInputBox(draft)
   deleteUnusedBlobs([tray, ...latest().flatMap(allTurns)].flatMap(attachmentsOf))
     .catch(error => console.warn('unused attachments cannot be deleted', error))
