@@ -55,7 +55,7 @@ def test_sliced_attention_keeps_tokens_and_logprobs(architecture: str, tmp_path:
 def start_with_measured_steps(pipeline: ScheduledPipeline) -> None:
     stages = zip(pipeline.engines, pipeline.infos, strict=True)
     pipeline.infos = [engine.measure_steps(info, 1 << 16) for engine, info in stages]
-    pipeline.start()
+    pipeline.start(stages=1)  # No chunks for the sake of overlap.
 
 
 def list_chunks(pipeline: ScheduledPipeline, prompt: list[int]) -> list[int]:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.causes import Cause
+from pxd.executors.worker.step_errors import DiskFull
 from pxd.serving.pipeline.head import Head
 from pxd.serving.pipeline.submission import Submission
 from pxd.serving.requests.generation import DeadlineExceeded, Generation, NotReady, Sampling
@@ -192,7 +193,7 @@ async def test_failed_pipeline_raises_deadline_exceeded_then_later_not_ready(
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["a"]
-        node.refuse_load = os.strerror(errno.ENOSPC)
+        node.refuse_load, node.load_error = os.strerror(errno.ENOSPC), DiskFull
         node.executors[-1].die("killed by signal 9")
         await cluster.until(lambda: cluster.members["a"].record.stages[0].state != "ready")
         with pytest.raises(DeadlineExceeded, match=r"(not finish within|timed out).*"):
