@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 import numpy as np
 
-from pxd.scheduler import checkpoint_manager
+from pxd.scheduler import checkpoint_manager, chunked_prefill
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.state_checkpoints import TAIL_TOKENS
 from pxd.wire import MAX_CONTEXT
@@ -19,6 +19,8 @@ ANSWER_TOKENS = 4
 
 # Otherwise a prompt that exceeds a large window would be saved at the end of a block.
 @patch.object(checkpoint_manager, "LONG_TURN", MAX_CONTEXT)
+# A short first chunk would put the partial block into a full tile, whose kernel rounds differently.
+@patch.object(chunked_prefill, "MAX_LEAD_WORK", 0)
 def check_restores(
     pipeline: ScheduledPipeline,
     num_blocks: int = 3,
