@@ -63,7 +63,8 @@ def _align_columns(lines: list[str], rows: list[str]) -> list[str]:
         return lines
     characters = Counter(_squeeze("".join(lines)))
     is_complete = characters <= Counter("".join(rows))
-    is_right_to_left = any(unicodedata.bidirectional(each) in ("R", "AL") for each in characters)
+    directions = {unicodedata.bidirectional(character) for character in characters}
+    is_right_to_left = "R" in directions or "AL" in directions  # Hebrew's class, and Arabic's
     if is_complete and not is_right_to_left and not _interleaves_prose(lines, rows):
         return rows
     return [table_rows.get(_squeeze(line), line) for line in lines]
@@ -99,8 +100,9 @@ def _raise_exponents(lines: list[str], runs: list[TextRun]) -> list[str]:
     def correct(line: str) -> str:
         if (correction := corrections.get(_squeeze(line))) is None:
             return line
-        characters = iter(correction)
-        return "".join(each if each.isspace() else next(characters) for each in line)
+        # Keep the line's white space, and take all other characters from the correction.
+        corrected = iter(correction)
+        return "".join(char if char.isspace() else next(corrected) for char in line)
 
     return [correct(line) for line in lines]
 

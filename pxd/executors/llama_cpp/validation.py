@@ -29,7 +29,7 @@ def find_decode_mismatch(runner: ModelRunner) -> str:
     Returns an empty string if they agree. Only a pass is remembered for later loads: a new driver
     may end a mismatch.
 
-    NaN is no verdict, as a healthy stage may overflow on the random input, and only the whole
+    NaN proves nothing, as a healthy stage may overflow on the random input, and only the whole
     pipeline can give it real tokens. The self-test decodes those, and NaN there fails the load.
     """
     try:
