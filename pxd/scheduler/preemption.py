@@ -4,6 +4,8 @@ Tenants get max-min fair shares: one that holds more gives way to one that holds
 first sequence never gives way to a new request, since computing a long prompt again costs more than
 the wait. That sequence can be preempted only if the running ones outgrow the cache together.
 
+Background sequences give way to all others first, and never displace one of those.
+
 A preempted sequence loses its blocks, and is computed again later. Only an idle one, with no rows
 in flight, can be preempted. A slot is a place among the running sequences.
 """
@@ -29,6 +31,10 @@ def choose_victim_for_decode(sequence: Sequence, running: Items[Sequence]) -> Se
     Returns None if it has to wait for steps in flight. One sequence is always spared, so the
     pipeline makes progress.
     """
+    if background := [seq for seq in running if seq.is_background]:
+        if not sequence.is_background:
+            return choose_least_urgent(background)
+        running = background
     tenants = _group_by_tenant(running)
     largest = max(tenants.values(), key=_count_blocks)
     if len(tenants) > 1 and len(largest) > 1:
@@ -37,6 +43,11 @@ def choose_victim_for_decode(sequence: Sequence, running: Items[Sequence]) -> Se
     else:
         # Only the sequence itself, or a less urgent one, gives way.
         candidates = [seq for seq in running if rank(seq) >= rank(sequence)]
+    return choose_least_urgent(candidates)
+
+
+def choose_least_urgent(candidates: Iterable[Sequence]) -> Sequence | None:
+    """Return the idle candidate to preempt first, if any is idle."""
     return max((seq for seq in candidates if seq.is_idle), key=rank, default=None)
 
 

@@ -35,8 +35,9 @@ from pxd.api.access.rules import (
 from pxd.api.access.sign_in import SESSION_S, SignIn, cookie_name, is_encrypted
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NO_STORE_HEADERS, ApiError, json_response
-from pxd.api.http.request_body import MAX_BODY, read_json_body
+from pxd.api.http.request_body import read_json_body
 from pxd.api.parsing.fields import decode_body
+from pxd.api_types.inference import MAX_BODY
 from pxd.api_types.operations import NewApiKey
 from pxd.api_types.status import SearchResult
 from pxd.chat.images.image_limits import MAX_FILE_BYTES, MAX_PIXELS

@@ -1,6 +1,6 @@
 """A Hypothesis state machine that checks the scheduler's invariants."""
 
-from collections import deque
+from collections import Counter, deque
 
 from hypothesis import settings
 from hypothesis import strategies as st
@@ -13,6 +13,7 @@ from pxd.scheduler.scheduler import NeverFits
 from pxd.scheduler.scheduler_config import SchedulerConfig
 from pxd.scheduler.waiting_queue import QueueFull
 from pxd.wire import (
+    BACKGROUND_PRIORITY,
     MAX_DRAFT_TOKENS,
     CacheLimits,
     Generate,
@@ -94,7 +95,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         own=st.integers(1, 90),
         new=st.integers(1, 70),
         eos=st.none() | st.integers(0, 40),
-        priority=st.integers(0, 2),
+        priority=st.sampled_from([0, 1, 2, BACKGROUND_PRIORITY]),
         tenant=st.sampled_from(["a", "b"]),
         timeout=st.none() | st.integers(1, 30),
         scored=st.booleans(),
@@ -123,7 +124,11 @@ class SchedulerMachine(RuleBasedStateMachine):
             images=images,
             deadline=float("inf") if timeout is None else self.now + timeout,
         )
-        full = self.scheduler.num_waiting >= MAX_WAITING
+        num_foreground = self.scheduler.num_foreground_waiting
+        num_background = self.scheduler.num_waiting - num_foreground
+        full = (
+            num_background if priority == BACKGROUND_PRIORITY else num_foreground
+        ) >= MAX_WAITING
         never = len(tokens) >= self.scheduler.config.capabilities.kv_tokens
         self.capacities[number] = {self.scheduler.config.capabilities.kv_tokens}
         try:
@@ -281,7 +286,8 @@ class SchedulerMachine(RuleBasedStateMachine):
         pool = self.scheduler.kv_cache.pool
         assert pool.num_free + pool.num_used == pool.capacity
         queue = self.scheduler._waiting.sequences  # Preempted requests are never turned away.
-        assert sum(not each.num_preemptions for each in queue) <= MAX_WAITING
+        num_new = Counter(seq.is_background for seq in queue if not seq.num_preemptions)
+        assert max(num_new.values(), default=0) <= MAX_WAITING
 
     def something_happens(self) -> bool:
         if self.flying:

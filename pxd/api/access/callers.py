@@ -25,9 +25,11 @@ from pxd.api.access.proxies import is_forwarded
 from pxd.api.access.sign_in import SignIn
 from pxd.api.daemon import Daemon
 from pxd.api.http.http_connection import MAX_CONNECTIONS, ConnectionUsage
+from pxd.api_types.inference import BACKGROUND_HEADER
 from pxd.cluster.api_keys import ApiKey
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.machine.process.open_files import scale_connection_limit
+from pxd.scheduler.background import name_quota_holder
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests.generation import InvalidRequest, Overloaded, Tenant
 from pxd.settings import is_loopback
@@ -92,6 +94,7 @@ class Caller:
 
     Attributes:
         name: Identifies the caller across requests.
+        is_background: Whether the request yields to all others, and so has quotas of its own.
         is_client: Whether the caller has a key, or needs none.
         is_admitted: Whether it is a client and within its share of connections.
     """
@@ -105,14 +108,19 @@ class Caller:
         salt: bytes,
         is_owner: bool,
         needs_key: bool,
+        is_background: bool,
     ) -> None:
         self.name = name
         self.key = key
         self.is_owner = is_owner
         self.needs_key = needs_key
+        self.is_background = is_background
+        self._holder = name_quota_holder(name, is_background=is_background)
         self.is_client = is_owner or key is not None or not needs_key
         # This takes one of the caller's connections, which `close` gives back.
-        self.is_admitted = is_owner or (self.is_client and quotas.connections.acquire(name, 1))
+        self.is_admitted = is_owner or (
+            self.is_client and quotas.connections.acquire(self._holder, 1)
+        )
         self._salt = salt
         self._quotas = quotas
         self._charged_bytes = 0
@@ -135,9 +143,9 @@ class Caller:
     def close(self) -> None:
         """Release all that the request holds."""
         if self.is_admitted and not self.is_owner:
-            self._quotas.connections.release(self.name, 1)
+            self._quotas.connections.release(self._holder, 1)
         if self._charged_bytes:
-            self._quotas.memory.release(self.name, self._charged_bytes)
+            self._quotas.memory.release(self._holder, self._charged_bytes)
 
     def tenant(self, cache_salt: str = "") -> Tenant:
         """Return the caller's tenant: its key's id, and the salt of its prefix cache.
@@ -154,14 +162,14 @@ class Caller:
         """Charge `seconds` of event loop time, and wait while the caller is over its quota."""
         if self.is_owner:
             return
-        ready_at = self._quotas.charge(self.name, seconds)
+        ready_at = self._quotas.charge(self._holder, seconds)
         if ready_at <= trio.current_time():
             return
         try:
             await trio.sleep_until(ready_at)
         except trio.Cancelled:
             # Refund the time, since the work will not be done.
-            self._quotas.charge(self.name, -seconds)
+            self._quotas.charge(self._holder, -seconds)
             raise
 
     @asynccontextmanager
@@ -170,14 +178,16 @@ class Caller:
         if self.is_owner:
             yield
             return
-        async with self._quotas.locks.setdefault(self.name, trio.Lock()):
+        async with self._quotas.locks.setdefault(self._holder, trio.Lock()):
             # Wait until earlier requests are paid for.
             await self.charge_cpu(0)
             started_at = time.process_time()
             try:
                 yield
             finally:
-                self._quotas.charge(self.name, min(time.process_time() - started_at, MAX_CHARGE_S))
+                self._quotas.charge(
+                    self._holder, min(time.process_time() - started_at, MAX_CHARGE_S)
+                )
 
     def charge_memory(self, size: int) -> None:
         """Charge `size` bytes to the caller's memory quota until the request ends.
@@ -194,7 +204,7 @@ class Caller:
                 f"This request needs more than {max_bytes >> 20} MiB of this machine's memory; "
                 "send fewer prompts or images, ask for fewer log probabilities, or stream them"
             )
-        if not self._quotas.memory.acquire(self.name, size):
+        if not self._quotas.memory.acquire(self._holder, size):
             raise Overloaded(
                 "your requests are using their full share of this machine's memory; send fewer at "
                 "once, or ask for fewer choices, embeddings or log probabilities"
@@ -209,17 +219,17 @@ class Caller:
         """
         by_caller = self._quotas.sequences
         if self.key:
-            return [by_caller.setdefault(self.name, trio.Semaphore(self.key_limit))]
+            return [by_caller.setdefault(self._holder, trio.Semaphore(self.key_limit))]
         per_request = trio.Semaphore(MAX_SEQUENCES)
         if self.is_owner:
             return [per_request]
-        per_address = by_caller.setdefault(self.name, trio.Semaphore(MAX_KEYLESS_SEQUENCES))
+        per_address = by_caller.setdefault(self._holder, trio.Semaphore(MAX_KEYLESS_SEQUENCES))
         return [per_request, per_address]
 
     def get_load_semaphore(self, model: str | None) -> trio.Semaphore:
         """Return the semaphore that limits the caller's requests waiting for `model` to load."""
         limit = trio.Semaphore(MAX_LOAD_WAITERS)
-        return self._quotas.load_waiters.setdefault((self.name, model), limit)
+        return self._quotas.load_waiters.setdefault((self._holder, model), limit)
 
 
 def get_caller(request: Request) -> Caller:
@@ -284,6 +294,7 @@ class IdentifyCaller:
             salt=choose_salt(request, key, secrets, self._daemon.node_id, is_owner=is_owner),
             is_owner=is_owner,
             needs_key=self._daemon.sharing.needs_key(request),
+            is_background=request.headers.get(BACKGROUND_HEADER) == "1",
         )
 
 

@@ -14,7 +14,7 @@ from starlette.types import Message, Receive, Scope, Send
 from pxd.api.access.callers import get_caller
 from pxd.api.access.cors import is_from_foreign_page
 from pxd.api.errors import SERVER_ERROR, ApiError, forbidden
-from pxd.api.http.request_body import MAX_BODY
+from pxd.api_types.inference import MAX_BODY
 from pxd.serving.requests.generation import Overloaded
 from pxd.views.messages import with_lines
 from pxd.wire import MAX_TIMEOUT_S

@@ -17,9 +17,8 @@ from pxd.api.http.json_scan import (
     max_bytes_per_character,
     strip_long_ascii_strings,
 )
+from pxd.api_types.inference import MAX_TEXT_BYTES
 
-MAX_TEXT_BYTES = 16 << 20
-"""The maximum raw size of a body, not counting images."""
 MAX_DECODED_BYTES = 24 << 20
 """The maximum size of a body as Python objects, not counting images."""
 

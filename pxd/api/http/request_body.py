@@ -7,9 +7,8 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from pxd.api.access.callers import CPU_S_PER_BYTE, get_caller
 from pxd.api.errors import ApiError
 from pxd.api.http.body_size import estimate_decoded_bytes
+from pxd.api_types.inference import MAX_BODY
 
-MAX_BODY = 64 << 20
-"""The maximum bytes of a body, including images. `body_size` has tighter limits for text."""
 BODY_TIMEOUT_S = 60.0
 # The limits for reading and discarding the rest of a body that the app did not read.
 LINGER_S = 3.0

@@ -51,6 +51,7 @@ from pxd.serving.requests.inputs.omitted_images import (
 )
 from pxd.serving.requests.notice import WaitNotice
 from pxd.views.messages import with_lines
+from pxd.wire import BACKGROUND_PRIORITY
 
 CHOICE_BYTES = 512
 """Bytes that an empty choice holds until it is sent."""
@@ -156,6 +157,10 @@ class InferenceEndpoint:
             session=session,
             keep_alive=self._limit_keep_alive(caller, parsed.keep_alive),
         )
+        if caller.is_background:
+            priority = parsed.generation.priority + BACKGROUND_PRIORITY
+            generation = msgspec.structs.replace(parsed.generation, priority=priority)
+            parsed = msgspec.structs.replace(parsed, generation=generation)
         tenant = caller.tenant(parsed.generation.cache_salt)
         self._failed_streams.refuse_retry(tenant, parsed)
         runner = ChoiceRunner(

@@ -18,8 +18,8 @@ from pxd.wire import (
     Generate,
     Identifier,
     ImageSpans,
-    Priority,
     SamplingParams,
+    SchedulingPriority,
     Task,
     Timeout,
     TokenId,
@@ -49,7 +49,7 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
     """The tokens that close the prompt's messages; state is saved near some of them."""
     is_user_turn: bool = False
     """Whether the prompt's last message is a user's; the state after it is kept longer."""
-    priority: Priority = 0
+    priority: SchedulingPriority = 0
     timeout: Timeout = MAX_TIMEOUT_S
     """In seconds from now, since the nodes' clocks differ."""
     tenant: Annotated[str, msgspec.Meta(max_length=32)] = ""

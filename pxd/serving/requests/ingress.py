@@ -35,6 +35,7 @@ from pxd.cluster.context_limits import listed_context
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.models.errors import ModelError
 from pxd.p2p.network import Network
+from pxd.scheduler.background import name_quota_holder
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.metrics import Metrics
 from pxd.serving.model_manager.tokenizers import Tokenizers
@@ -88,6 +89,7 @@ from pxd.views.causes import explain_cause
 from pxd.wire import (
     MAX_PROMPT_LOGPROBS,
     MAX_TIMEOUT_S,
+    MIN_BACKGROUND_PRIORITY,
     Task,
 )
 
@@ -170,7 +172,7 @@ class ChatIngress:
                 planned = await self._wait_for_model(hold, request.notice, request.client_deadline)
                 tokenizer = await self._get_tokenizer(planned)
                 prepared = await self._prepare_request(
-                    tokenizer, planned, prompt, generation, tenant.id
+                    tokenizer, planned, prompt, generation, _name_quota_holder(request)
                 )
                 return await self._open_stream(tokenizer, hold, prepared, request)
             # Reached only if the deadline has cancelled the block above.
@@ -351,7 +353,7 @@ class ChatIngress:
             prepared.vocabulary.ends_in_reasoning(prepared.tokens) or may_start_reasoning
         )
         if prepared.sampling.grammar:
-            stream.check = OutputValidator(tokenizer, generation, request.tenant.id).check
+            stream.check = OutputValidator(tokenizer, generation, _name_quota_holder(request)).check
         try:
             await stream.submit(is_first_submission=True)
         except BaseException as error:
@@ -405,6 +407,12 @@ class ChatIngress:
             raise NotReady(
                 f"this machine cannot take requests for {model.name}: {error}"
             ) from error
+
+
+def _name_quota_holder(request: RequestContext) -> str:
+    """Return the name of the tokenizer's queues, and of the throttle, that a request uses."""
+    is_background = request.priority >= MIN_BACKGROUND_PRIORITY
+    return name_quota_holder(request.tenant.id, is_background=is_background)
 
 
 def _keep_last_message(prompt: Prompt) -> Prompt:
