@@ -37,6 +37,7 @@ class _Entry(msgspec.Struct):
     conversations: list[_ShareGptTurn] | None = None
     prompt: str | None = None
     tools: list[dict[str, Any]] | None = None
+    response_format: dict[str, Any] | None = None
     max_tokens: _MaxTokens | None = None
     max_completion_tokens: _MaxTokens | None = None
     body: "_Entry | None" = None
@@ -75,12 +76,13 @@ def read_conversations(
         while messages and messages[-1].get("role") == "assistant":
             messages.pop()
         entry_limit = entry.max_completion_tokens or entry.max_tokens
+        fields = {"tools": entry.tools, "response_format": entry.response_format}
         if messages:
             request = BenchRequest(
                 messages=messages,
                 max_tokens=output_tokens or entry_limit or default_tokens,
                 ignore_eos=output_tokens is not None,
-                fields={"tools": entry.tools} if entry.tools else {},
+                fields={name: value for name, value in fields.items() if value},
             )
             requests.append(request)
     if not requests:

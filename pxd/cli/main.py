@@ -11,6 +11,7 @@ from typer.core import TyperGroup
 
 import pxd
 from pxd.cli.commands import doctor, help, launch, open_page, plan
+from pxd.cli.commands.batch import command as batch
 from pxd.cli.commands.bench import command as bench
 from pxd.cli.commands.chat import command as chat
 from pxd.cli.commands.cluster import (
@@ -42,6 +43,7 @@ COMMANDS: dict[str, list[tuple[str, Callable[..., None], str, str]]] = {
     "Models": [
         ("run", chat.run, "Chat with a model.", chat.HELP),
         ("launch", launch.launch, "Start a coding agent.", launch.HELP),
+        ("batch", batch.batch, "Run a file of requests.", batch.HELP),
         ("search", search.search, "Find models that fit your machines.", search.HELP),
         ("pull", pull.pull, "Download a model.", pull.HELP),
         ("list", listing.list_models, "List the models on disk.", listing.LIST_HELP),

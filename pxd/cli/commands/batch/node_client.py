@@ -1,0 +1,172 @@
+"""Sends a job's requests to a node, and tells a result from a refusal that may pass."""
+
+import socket
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+import httpx
+import msgspec
+
+from pxd.api_types.inference import BACKGROUND_HEADER
+from pxd.api_types.status import ClusterStatus
+from pxd.cli.commands.batch.requests_file import BatchRequest
+from pxd.cli.commands.batch.results_file import Result, ResultError, ResultResponse
+from pxd.cli.find_daemon import NoDaemon, find_daemon
+from pxd.cli.http_client import build_auth_headers, tls_context
+from pxd.cli.options import CommandError
+from pxd.views.messages import first_line, with_lines
+from pxd.wire import DECODE_ERRORS
+
+CONNECT_TIMEOUT_S = 20.0
+STATUS_TIMEOUT_S = 15.0
+RESPONSE_TIMEOUT_S = 25 * 3600.0
+"""A node ends every request within a day, and sends nothing before its response."""
+_KEEPALIVE_IDLE_OPTION = getattr(socket, "TCP_KEEPIDLE", 0x10)  # macOS calls it TCP_KEEPALIVE.
+_SOCKET_OPTIONS = (
+    (socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1),
+    (socket.IPPROTO_TCP, _KEEPALIVE_IDLE_OPTION, 30),
+    (socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 10),
+)
+"""Notices within minutes that the node's machine has vanished, or has dropped a connection while
+this one slept."""
+
+
+class Unavailable(Exception):
+    """The node cannot take a request now. `status` is 0 if there was no response."""
+
+    def __init__(self, message: str, status: int = 0, retry_after_s: float = 0.0) -> None:
+        super().__init__(message)
+        self.status = status
+        self.retry_after_s = retry_after_s
+
+
+class Usage(msgspec.Struct):
+    """The Responses API has the second name of each count."""
+
+    prompt_tokens: int = 0
+    input_tokens: int = 0
+    completion_tokens: int = 0
+    output_tokens: int = 0
+
+
+class _ApiError(msgspec.Struct):
+    message: str
+    type: str | None = None
+    code: str | int | None = None
+
+
+class _Body(msgspec.Struct):
+    model: str = ""
+    usage: Usage | None = None
+    error: _ApiError | None = None
+
+
+class Outcome(NamedTuple):
+    result: Result
+    model: str
+    """The model's own name, which the request may have abbreviated; empty after a failure."""
+    usage: Usage
+    may_pass: bool
+    """Whether it is a failure that another try may not have."""
+
+
+class NodeClient:
+    """Looks the node up for every request, as it may have restarted with another port or token."""
+
+    def __init__(self, http: httpx.AsyncClient, node: str | None, data_dir: Path | None) -> None:
+        self.has_responded = False
+        self._http = http
+        self._node = node
+        self._data_dir = data_dir
+
+    async def send(self, request: BatchRequest) -> Outcome:
+        """Raises `Unavailable`, or `CommandError` if every other request would fail like this."""
+        headers = {
+            "content-type": "application/json",
+            "x-request-id": request.id,
+            BACKGROUND_HEADER: "1",
+        }
+        response = await self._call(request.url, RESPONSE_TIMEOUT_S, request.body, headers)
+        return _read_outcome(request, response)
+
+    async def fetch_status(self) -> ClusterStatus | None:
+        """Return None if the node responds with something else. Raises `Unavailable`."""
+        response = await self._call("/cluster/status", STATUS_TIMEOUT_S, None, {})
+        try:
+            return msgspec.json.decode(response.content, type=ClusterStatus)
+        except DECODE_ERRORS:
+            return None
+
+    async def _call(
+        self, path: str, timeout_s: float, body: bytes | None, headers: dict[str, str]
+    ) -> httpx.Response:
+        try:
+            daemon = find_daemon(self._node, self._data_dir)
+        except NoDaemon as error:
+            raise Unavailable(first_line(str(error))) from error
+        try:
+            response = await self._http.request(
+                "GET" if body is None else "POST",
+                daemon.url + path,
+                content=body,
+                headers=headers | build_auth_headers(daemon),
+                timeout=httpx.Timeout(timeout_s, connect=CONNECT_TIMEOUT_S),
+            )
+        except httpx.InvalidURL as error:
+            raise CommandError(f"{daemon.url} is not a valid URL: {error}") from error
+        except httpx.TimeoutException as error:
+            raise Unavailable(f"{daemon.url} does not respond") from error
+        except httpx.ConnectError as error:
+            raise Unavailable(f"cannot connect to {daemon.url} ({error})") from error
+        except httpx.RequestError as error:
+            raise Unavailable(f"lost the connection to {daemon.url}") from error
+        self.has_responded = True
+        return response
+
+
+def _read_outcome(request: BatchRequest, response: httpx.Response) -> Outcome:
+    status = response.status_code
+    try:
+        # A line of the output must have no line break, and must be UTF-8.
+        content = msgspec.json.format(response.content.decode(), indent=-1)
+        body = msgspec.json.decode(content, type=_Body)
+    except DECODE_ERRORS:
+        content = ""
+        body = _Body()
+    error = body.error
+    message = error.message if error else f"{response.url} returned HTTP {status}"
+    # A server's error in another format is that of a proxy, which has lost the node.
+    if status in (408, 429, 503) or (status >= 500 and not error):
+        header = response.headers.get("retry-after", "")
+        raise Unavailable(message, status, float(header) if header.isdecimal() else 0.0)
+    if status == 401:
+        raise CommandError(with_lines(first_line(message), "Set PXD_API_KEY to a valid key"))
+    if error and error.code in ("forbidden", "unknown_url"):
+        raise CommandError(message)
+    if status == 413 and not error:
+        error = _ApiError(message, code="request_too_large")  # A proxy's limit.
+    elif not (error if status >= 400 else status == 200 and content):
+        raise CommandError(f"{message}, but no result; is that pxd's address?")
+    failure = ResultError(str(error.code or error.type or status), message) if error else None
+    request_id = response.headers.get("x-request-id", "")
+    result_response = ResultResponse(status, request_id, msgspec.Raw(content or "null"))
+    return Outcome(
+        Result(request.id, request.custom_id, result_response, failure),
+        body.model,
+        body.usage or Usage(),
+        may_pass=status >= 500 and response.headers.get("x-should-retry") != "false",
+    )
+
+
+@asynccontextmanager
+async def open_node_client(node: str | None, data_dir: Path | None) -> AsyncIterator[NodeClient]:
+    transport = httpx.AsyncHTTPTransport(
+        verify=tls_context(find_daemon(node, data_dir)),
+        # With idle connections, the time that httpx takes for a request grows with their square.
+        limits=httpx.Limits(max_connections=None, max_keepalive_connections=0),
+        socket_options=_SOCKET_OPTIONS,
+    )
+    async with httpx.AsyncClient(transport=transport, trust_env=False) as http:
+        yield NodeClient(http, node, data_dir)

@@ -1,0 +1,62 @@
+"""Decides how many requests a job has in flight, and when it tries again. It reads no clock.
+
+A pipeline is full while requests wait for it, whatever its hardware or the key's limit. So the
+window follows the model's queue, which it keeps short but not empty. Only after a 429 does it back
+off as TCP does: it halves, and grows by one for each window of results.
+"""
+
+import math
+
+MIN_WINDOW = 16
+"""The window at the start, and after an outage."""
+MAX_WINDOW = 1024
+"""Enough for the request slots of three pipelines, and within a caller's share of connections."""
+MIN_PAUSE_S = 0.25
+MAX_PAUSE_S = 8.0
+MAX_RETRY_AFTER_S = 60.0
+OUTAGE_GAP_S = 5 * MAX_RETRY_AFTER_S
+"""If nothing was refused for so long, the requests are running, and an outage has ended."""
+
+
+class SendWindow:
+    def __init__(self) -> None:
+        self.paused_until = -math.inf
+        self._wanted = MIN_WINDOW
+        self._allowed: float = MAX_WINDOW
+        self._pause_s = MIN_PAUSE_S
+        self._outage_began_at = -math.inf
+        self._last_refused_at = -math.inf
+
+    @property
+    def size(self) -> int:
+        return min(self._wanted, int(self._allowed))
+
+    def on_queue(self, num_running: int, num_waiting: int, num_in_flight: int) -> None:
+        """Follow the cluster's counts of the model's requests, which include other clients'."""
+        if num_waiting <= num_running // 4 and num_in_flight >= self._wanted:
+            self._wanted = min(2 * self._wanted, MAX_WINDOW)
+        elif num_waiting > 2 * num_running and num_in_flight <= self._wanted:
+            self._wanted = max(self._wanted * 3 // 4, MIN_WINDOW)
+
+    def on_result(self) -> None:
+        self._allowed = min(self._allowed + 1 / self._allowed, MAX_WINDOW)
+        self._pause_s = MIN_PAUSE_S
+        self._last_refused_at = -math.inf
+
+    def on_refusal(self, now: float, retry_after_s: float, *, is_overload: bool) -> None:
+        """Pause after a lost connection, a 503 or, if `is_overload`, a 429."""
+        if now < self.paused_until:
+            return  # It was sent before the refusal that has begun this pause.
+        if is_overload:
+            self._allowed = max(self.size / 2, 1)
+        else:
+            self._wanted = MIN_WINDOW
+        self.paused_until = now + max(self._pause_s, min(retry_after_s, MAX_RETRY_AFTER_S))
+        self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
+
+    def extend_outage(self, now: float) -> float:
+        """Note that the node does not take requests now. Return for how long that has been so."""
+        if now - self._last_refused_at > OUTAGE_GAP_S:
+            self._outage_began_at = now
+        self._last_refused_at = now
+        return now - self._outage_began_at

@@ -1,0 +1,190 @@
+"""What `pxd batch` sends, what it retries, and what it writes."""
+
+import signal
+import subprocess
+from collections import Counter
+from itertools import groupby
+
+import pytest
+import trio
+from openai.types import Completion, CreateEmbeddingResponse
+from openai.types.chat import ChatCompletion
+from openai.types.responses import Response
+
+from pxd.cli.commands.batch import job as job_module
+from pxd.cli.commands.batch import run, window
+from pxd.wire import BACKGROUND_PRIORITY
+from tests.api.fakes import DEADLINE_S, LiveServer
+from tests.bench.fake_server import fake_server, whole
+from tests.cli.commands.batch.jobs import JobFiles, chat
+from tests.cli.tools import command
+from tests.support.processes import free_port
+
+OK = whole(200, {"model": "m"})
+
+
+def refusal(status: int, message: str = "no", header: str = ""):
+    return whole(status, {"error": {"message": message, "code": "some_code"}}, header)
+
+
+def text_of(body: dict) -> str:
+    return body["messages"][0]["content"]
+
+
+def test_sdk_parses_the_results_of_all_four_routes(job: JobFiles, server: LiveServer) -> None:
+    job.write(
+        chat("chat", "one two"),
+        {"custom_id": "text", "url": "/v1/completions", "body": {"prompt": "x", "priority": 2}},
+        {"custom_id": "response", "url": "/responses", "body": {"input": "x"}},
+        {"custom_id": "vector", "url": "/v1/embeddings", "body": {"input": "x"}},
+    )
+    done = job.run(server.url)
+    assert (done.exit_code, "4 succeeded, 0 failed" in done.stdout) == (0, True)
+    results = job.results()
+    assert all(
+        line["error"] is None and line["response"]["request_id"] for line in results.values()
+    )
+    bodies = {name: line["response"]["body"] for name, line in results.items()}
+    assert ChatCompletion.model_validate(bodies["chat"]).choices[0].message.content == "one two"
+    assert Completion.model_validate(bodies["text"]).choices[0].text == "x"
+    assert Response.model_validate(bodies["response"]).output_text == "x"
+    assert CreateEmbeddingResponse.model_validate(bodies["vector"]).data[0].embedding
+    priorities = sorted(generation.priority for *_, generation in server.daemon.ingress.calls)
+    assert priorities == [BACKGROUND_PRIORITY] * 3 + [BACKGROUND_PRIORITY + 2]
+
+
+def test_refused_request_gets_an_error_line_that_later_runs_keep(
+    job: JobFiles, server: LiveServer
+) -> None:
+    job.write(chat("a"), chat("b", temperature=-1), chat("c", model="unheard-of"))
+    for _ in range(2):
+        done = job.run(server.url)
+        assert (done.exit_code, "line 2: temperature" in done.stdout) == (3, True)
+    results = job.results()
+    assert [results[name]["response"]["status_code"] for name in "abc"] == [200, 400, 404]
+    assert results["c"]["error"]["code"] == "model_not_found"
+    assert len(server.daemon.ingress.calls) == 1
+
+
+@pytest.mark.parametrize(
+    "response",
+    [
+        [],
+        [b"HTTP/1.1 200 OK\r\ncontent-length: 99\r\n\r\n{"],
+        refusal(429),
+        refusal(503, header="x-should-retry: false\r\n"),
+        whole(502, "a proxy's page"),
+    ],
+    ids=["closed", "cut-off", "429", "503", "proxy"],
+)
+def test_passing_refusal_is_retried_and_writes_no_line(job: JobFiles, response) -> None:
+    job.write(chat("a"), chat("b"))
+    with fake_server(lambda _: OK if len(server.bodies) > 10 else response) as server:
+        assert job.run(server.url).exit_code == 0
+    assert job.results().keys() == {"a", "b"}
+
+
+@pytest.mark.parametrize(("header", "attempts"), [("", 3), ("x-should-retry: false\r\n", 1)])
+def test_failure_on_the_node_becomes_a_result(job: JobFiles, header: str, attempts: int) -> None:
+    job.write(chat("a"))
+    with fake_server(lambda _: refusal(502, "it crashed", header)) as server:
+        assert job.run(server.url).exit_code == 3
+    assert len(server.bodies) == attempts
+    assert job.results()["a"]["error"] == {"code": "some_code", "message": "it crashed"}
+
+
+@pytest.mark.parametrize(
+    ("response", "words"),
+    [
+        (refusal(401), "PXD_API_KEY"),
+        (refusal(403, "not for this key"), "not for this key"),
+        (refusal(404, "no such model"), "no such model"),
+        (whole(200, "a page"), "is that pxd's address?"),
+        (whole(404, "a page"), "is that pxd's address?"),
+    ],
+)
+def test_error_that_all_requests_would_get_stops_the_job(
+    job: JobFiles, response, words: str
+) -> None:
+    job.write(*(chat(str(number)) for number in range(200)))
+    with fake_server(lambda _: response) as server:
+        done = job.run(server.url)
+    assert (done.exit_code, words in done.stderr, job.results()) == (1, True, {})
+    assert len(server.bodies) <= window.MIN_WINDOW
+
+
+@pytest.mark.parametrize(("status", "model"), [(429, "b"), (503, "b"), (503, "a")])
+def test_requests_that_are_always_refused_hold_up_no_other(
+    job: JobFiles, monkeypatch: pytest.MonkeyPatch, status: int, model: str
+) -> None:
+    monkeypatch.setattr(run, "MAX_UNATTENDED_OUTAGE_S", 1.0)
+    job.write(*(chat(f"bad{n}", model=model) for n in range(20)), chat("good", model="b"))
+    with fake_server(
+        lambda body: OK if text_of(body) == "good" else refusal(status, "it is full")
+    ) as server:
+        done = job.run(server.url)
+    assert (done.exit_code, job.results().keys()) == (1, {"good"})
+    assert "it is full" in done.stderr
+    assert "1 of 21 requests done" in done.stderr
+
+
+def test_address_that_never_responds_is_given_up_on(
+    job: JobFiles, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(job_module, "FIRST_CONTACT_S", 0.05)
+    job.write(chat("a"))
+    done = job.run(f"http://127.0.0.1:{free_port()}")
+    assert (done.exit_code, "cannot connect" in done.stderr) == (1, True)
+
+
+def test_requests_are_sent_by_model_and_by_prefix(
+    job: JobFiles, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(window, "MIN_WINDOW", 1)
+    texts = ("rules " * 500 + f"document{n % 3} " * 100 + f"question {n}" for n in range(18))
+    job.write(*(chat(str(n), text, model="ab"[n % 2]) for n, text in enumerate(texts)))
+    with fake_server(lambda _: OK) as server:
+        job.run(server.url)
+    groups = groupby(server.bodies, key=lambda body: (body["model"], text_of(body).split()[500]))
+    assert Counter(model for (model, _), _ in groups) == {"a": 3, "b": 3}
+
+
+@pytest.mark.parametrize("change", ["input", "output"])
+def test_file_that_changes_during_the_job_stops_it(
+    job: JobFiles, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    monkeypatch.setattr(window, "MIN_WINDOW", 1)
+    job.write(chat("a"), chat("b"))
+
+    def respond(_):
+        if change == "input":
+            job.write(chat("a"), chat("b", "c"))
+        else:
+            job.output.unlink()
+        return OK
+
+    with fake_server(respond) as server:
+        done = job.run(server.url)
+    assert (done.exit_code, len(server.bodies)) == (1, 1)
+    assert str(getattr(job, change)) in done.stderr
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGKILL, -9)])
+def test_signal_cancels_the_requests_and_the_job_continues(
+    job: JobFiles, server: LiveServer, number: int, code: int
+) -> None:
+    job.write(*map(chat, "abc"))
+    ingress = server.daemon.ingress
+    ingress.scripts.append([trio.Event()])
+    arguments = command("batch", str(job.input), "-o", str(job.output), "--node", server.url)
+    with subprocess.Popen(arguments, stderr=subprocess.PIPE, text=True) as process:
+        try:
+            while not (job.output.exists() and job.output.read_bytes().count(b"\n") == 2):
+                with pytest.raises(subprocess.TimeoutExpired):
+                    process.wait(0.05)
+        finally:
+            process.send_signal(number)
+        assert "Traceback" not in process.communicate(timeout=DEADLINE_S)[1]
+    assert (process.returncode, ingress.answers[0].cancelled) == (code, True)
+    assert job.run(server.url).exit_code == 0
+    assert (len(job.results()), len(ingress.calls)) == (3, 4)

@@ -1,0 +1,48 @@
+"""The window fills a pipeline of any size, and keeps its queue short."""
+
+import random
+from collections import deque
+
+import pytest
+
+from pxd.cli.commands.batch.window import MAX_PAUSE_S, MIN_WINDOW, OUTAGE_GAP_S, SendWindow
+
+
+@pytest.mark.parametrize("slots", [1, 3, 16, 40, 255, 765])
+@pytest.mark.parametrize("delay", [0, 2], ids=["fresh", "stale"])
+def test_window_fills_any_number_of_slots(slots: int, delay: int) -> None:
+    rng = random.Random(slots)
+    window = SendWindow()
+    in_flight = 0
+    reports = deque([(0, 0)] * delay)
+    for second in range(200):
+        in_flight = max(window.size, in_flight - rng.randint(0, slots))
+        running = min(in_flight, slots)
+        reports.append((running, in_flight - running))
+        window.on_queue(*reports.popleft(), in_flight)
+        assert running == slots or second < 7
+        assert in_flight <= max(4 * slots, MIN_WINDOW) or second < 100
+
+
+def test_burst_of_429s_halves_the_window_once_and_results_restore_it() -> None:
+    window = SendWindow()
+    for _ in range(MIN_WINDOW):
+        window.on_refusal(100.0, 5.0, is_overload=True)
+    assert (window.size, window.paused_until) == (MIN_WINDOW // 2, 105.0)
+    for _ in range(MIN_WINDOW**2):
+        window.on_result()
+    assert window.size == MIN_WINDOW
+
+
+def test_pauses_grow_during_an_outage_which_a_result_or_a_quiet_time_ends() -> None:
+    window = SendWindow()
+    now = 0.0
+    for _ in range(20):
+        assert window.extend_outage(now) == now
+        window.on_refusal(now, 0.0, is_overload=False)
+        pause_s = window.paused_until - now
+        now += pause_s
+    assert pause_s == MAX_PAUSE_S
+    window.on_result()
+    assert window.extend_outage(now) == 0
+    assert window.extend_outage(now + OUTAGE_GAP_S + 1) == 0
