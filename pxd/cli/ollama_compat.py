@@ -52,15 +52,7 @@ _OPTION_HINTS = {
         for command in ("run", "pull", "pin", "start", "launch", "set")
         for flag in ("--ctx-size", "--num-ctx", "--num_ctx", "--max-model-len")
     },
-    **dict.fromkeys(
-        ("pull --quantize", "pin --quantize"),
-        "pull a GGUF or MLX version, or make one with `mlx_lm.convert -q` and run `pxd pull DIR`",
-    ),
     "pin --adapter": "use it with `pxd pull`, then pin the copy",
-    **dict.fromkeys(
-        ("set --prefer", "plan --prefer"),
-        "plans minimize latency already; see `--replicas`, and `pxd start --tp`",
-    ),
     **dict.fromkeys(("show --modelfile", "show --parameters"), _SETTINGS),
     **dict.fromkeys(("show --verbose", "show -v"), "`pxd show MODEL --json` prints everything"),
     **dict.fromkeys(("show --license", "show --template"), _MODEL_CARD),

@@ -281,12 +281,6 @@ def test_failed_pull_prints_the_reason(server: LiveServer) -> None:
     assert pxd("pull", "./nowhere").exit_code == 2
 
 
-def test_pull_refuses_quantize_and_suggests_mlx_lm_convert() -> None:
-    refused = pxd("pull", "acme/other", "--quantize", "4")
-    assert refused.exit_code == 2
-    assert "mlx_lm.convert" in refused.stderr
-
-
 def test_a_model_is_pulled_with_an_adapter(server: LiveServer, tmp_path: Path) -> None:
     given = ("acme/other", "--adapter", str(tmp_path))
     assert pxd("pull", "--no-wait", *given).exit_code == 0

@@ -154,7 +154,7 @@ def test_plan_command_finds_lm_studio_model_by_name(home: Path) -> None:
     shutil.copytree(DEMO_DIRECTORY, home / ".lmstudio/models/acme/sums")
     machines = home / "machines.json"
     machines.write_text(json.dumps({"nodes": [{"id": "a", "machine": "rtx-4090"}]}))
-    result = pxd("plan", "--model", "sums", "--cluster", str(machines))
+    result = pxd("plan", "sums", "--cluster", str(machines))
     assert result.exit_code == 0, result.stderr
 
 

@@ -173,8 +173,6 @@ class KeyProof:
             await stream.write(own_hello.encode())
             peer_hello = await Hello.read(stream)
             if peer_hello.version != PROTOCOL_VERSION:
-                # An older listener checks the version only after it has read a MAC.
-                await stream.write(bytes(MAC_BYTES))
                 _raise_version_mismatch(peer_hello.version)
             transcript = ProofTranscript(
                 handshake_hash, self._peer_id, peer, own_hello.encode(), peer_hello.encode()

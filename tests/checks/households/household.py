@@ -102,7 +102,7 @@ class Household:
         raise Failure("`pxd search` recommends no model for an agent that has a stand-in")
 
     def _pin(self, promised_context: int) -> None:
-        forecast = self.owner.pxd_json("plan", "--model", MODEL)
+        forecast = self.owner.pxd_json("plan", MODEL)
         self.owner.pxd("pin", MODEL)
         row = self.row
         row.stages = self.stages()

@@ -52,7 +52,7 @@ def plan(tmp_path: Path) -> Plan:
         (tmp_path / "model.json").write_text(json.dumps(VECTORS["model"] | {"num_layers": layers}))
         weights, kv = ratios
         result = pxd(
-            *("plan", "--model", str(tmp_path / "model.json")),
+            *("plan", str(tmp_path / "model.json")),
             *("--cluster", str(tmp_path / "cluster.json")),
             *("--param-ratio", str(weights), "--kv-ratio", str(kv), "--json", *options),
         )
@@ -262,9 +262,7 @@ def test_water_fill_only_blames_the_order_if_total_memory_suffices(tmp_path: Pat
     for order in (["large"], ["small", "large"]):
         path = tmp_path / "cluster.json"
         path.write_text(json.dumps({"nodes": nodes, "water_fill_only": order}))
-        result = pxd(
-            *("plan", "--model", str(tmp_path / "model.json"), "--cluster", str(path), "--json")
-        )
+        result = pxd(*("plan", str(tmp_path / "model.json"), "--cluster", str(path), "--json"))
         report = json.loads(result.stdout)
         found[tuple(order)] = (result.exit_code, report["reason"], report["missing_gib"])
     assert found["large",] == (0, None, None)
@@ -286,7 +284,7 @@ def test_model_option_accepts_demo_a_directory_or_config_json(model: str, tmp_pa
     names = {"directory": str(DEMO_DIRECTORY), "config": str(DEMO_DIRECTORY / "config.json")}
     path = tmp_path / "cluster.json"
     path.write_text('{"nodes": [{"id": "a", "machine": "m1-8"}]}')
-    result = pxd("plan", "--model", names.get(model, model), "--cluster", str(path), "--json")
+    result = pxd("plan", names.get(model, model), "--cluster", str(path), "--json")
     report = json.loads(result.stdout)
     assert report["pipelines"] == [[{"node": "a", "start": 0, "end": report["model"]["layers"]}]]
 
@@ -413,7 +411,7 @@ def test_machines_option_lists_the_hardware_catalog() -> None:
 def test_ascii_pipe_gets_ascii_output_and_no_color(tmp_path: Path) -> None:
     path = tmp_path / "cluster.json"
     path.write_text('{"nodes": [{"id": "a", "machine": "m1-8"}]}')
-    result = run("plan", "--model", "demo", "--cluster", str(path), PYTHONIOENCODING="ascii")
+    result = run("plan", "demo", "--cluster", str(path), PYTHONIOENCODING="ascii")
     assert result.returncode == 0
     assert result.stderr == ""
     assert "\x1b" not in result.stdout
@@ -443,7 +441,7 @@ def test_context_option_is_shown_with_a_note_if_above_the_models_maximum(
     }
     (tmp_path / "cluster.json").write_text(json.dumps({"nodes": [node]}))
     shown = pxd(
-        *("plan", "--model", str(tmp_path / "config.json")),
+        *("plan", str(tmp_path / "config.json")),
         *("--cluster", str(tmp_path / "cluster.json"), "--context", context),
     ).stdout
     assert f"context of {tokens:,} tokens" in shown
@@ -459,7 +457,7 @@ def test_mixed_cluster_plan_picks_gguf_files_and_rates_what_if_machines(tmp_path
     ]
     file = tmp_path / "home.json"
     file.write_text(json.dumps({"nodes": nodes}))
-    command = "plan", "--model", "qwen3.6:35b", "--cluster", str(file)
+    command = "plan", "qwen3.6:35b", "--cluster", str(file)
     report = json.loads(pxd(*command, "--json").stdout)
     assert report["model"]["files"] == "unsloth/Qwen3.6-35B-A3B-MTP-GGUF:UD-Q4_K_XL"
     assert [round(node["memory_gib"]) for node in report["nodes"]] == [11, 48, 12, 24]
@@ -473,5 +471,5 @@ def test_mixed_cluster_plan_picks_gguf_files_and_rates_what_if_machines(tmp_path
 def test_unequal_cards_of_one_machine_are_planned_separately(tmp_path: Path) -> None:
     file = tmp_path / "home.json"
     file.write_text('{"nodes": [{"id": "pc", "machine": ["rtx-3060", "rtx-4060"], "ram_gib": 32}]}')
-    report = json.loads(pxd("plan", "--model", "qwen3:8b", "--cluster", str(file), "--json").stdout)
+    report = json.loads(pxd("plan", "qwen3:8b", "--cluster", str(file), "--json").stdout)
     assert [round(node["memory_gib"]) for node in report["nodes"]] == [11, 7, 24]

@@ -58,8 +58,7 @@ def stop_and_wait(
     """Stop pxd. With `for_good`, the other machines forget this one. Raises `CommandError`."""
     daemon = find_daemon_with_token(node, data_dir)
     client = Client(node, data_dir)
-    # An older pxd, which refuses unknown fields, must still stop.
-    body = {"now": now, "for_good": True} if for_good else {"now": now}
+    body = {"now": now, "for_good": for_good}
     timeout_s = client.control("stop", StopResult, body).within + EXIT_GRACE_S
     deadline = time.monotonic() + timeout_s
     with progress.open_spinner() as show_progress:
