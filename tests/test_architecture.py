@@ -14,7 +14,7 @@ MODULES = sorted((ROOT / "pxd").rglob("*.py"))
 
 LAYERS = (
     "__init__ version docs",
-    "wire settings identity patches units text",
+    "wire settings identity patches units text server_events",
     "cluster planning scheduler",
     "control",
     "machine api_types",

@@ -14,6 +14,7 @@ import h11
 import msgspec
 import trio
 
+from pxd.server_events import DONE, EventParser, EventTooLong
 from pxd.views.formats import sanitize
 from pxd.wire import DECODE_ERRORS
 
@@ -164,20 +165,18 @@ async def stream_chat(
     Returns whether the stream ended with [DONE]. Raises `RequestFailed`. It has no deadline.
     """
     async with _open_request(server, "chat/completions", msgspec.json.encode(body)) as response:
-        rest = b""
-        while data := await response.receive():
-            *lines, rest = (rest + data).split(b"\n")
-            if len(rest) > MAX_BYTES:
-                raise RequestFailed(f"the server sent an event of more than {MAX_BYTES:,} bytes")
-            for line in lines:
-                name, _, value = line.partition(b":")
-                if name == b"data" and value.strip() == b"[DONE]":
-                    return True
-                if name == b"data" and value.strip():
+        parser = EventParser(MAX_BYTES)
+        try:
+            while data := await response.receive():
+                for value in (value for name, value in parser.feed(data) if name == b"data"):
+                    if value == DONE:
+                        return True
                     chunk = _decode(server, value, ChatChunk)
                     if chunk.error:
-                        raise ErrorResponse(server, 200, value.strip())
+                        raise ErrorResponse(server, 200, value)
                     on_chunk(chunk)
+        except EventTooLong as error:
+            raise RequestFailed(f"the server sent {error}") from error
     return False
 
 

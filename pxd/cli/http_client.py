@@ -15,6 +15,7 @@ from pxd.api_types.status import ClusterStatus, Progress
 from pxd.cli.find_daemon import DaemonAddress, find_daemon, find_daemon_with_token
 from pxd.cli.options import CommandError
 from pxd.cli.user_input import read_api_key
+from pxd.server_events import DONE, EventParser, Field
 from pxd.settings import is_loopback
 from pxd.wire import DECODE_ERRORS
 
@@ -26,10 +27,11 @@ CONTROL_TIMEOUT_S = 30.0
 STREAM_TIMEOUT_S = 60.0
 MAX_RESPONSE_BYTES = 64 << 20
 
+_READ_BYTES = 1 << 16
 _SHARE_HINT = "; to reach another machine, first run `pxd share` on it"
 _API_KEY_HINT = ". Set PXD_API_KEY to a valid key"
-_WAITING_COMMENT = b": waiting:"
-_PROGRESS_COMMENT = b": progress:"
+_WAITING_COMMENT = b"waiting:"
+_PROGRESS_COMMENT = b"progress:"
 
 ResponseT = TypeVar("ResponseT")
 
@@ -123,6 +125,17 @@ def _send_request(
         connection.close()
 
 
+def _read_fields(response: http.client.HTTPResponse) -> Iterator[Field]:
+    """Yield the fields of a stream up to its end. Raises `StreamFailed` and `EventTooLong`."""
+    parser = EventParser(MAX_RESPONSE_BYTES)
+    while piece := response.read1(_READ_BYTES):
+        for field in parser.feed(piece):
+            if field.value == DONE:
+                return
+            yield field
+    raise StreamFailed("pxd closed the connection during the response")
+
+
 def _decode_json(raw: bytes, response_type: type[ResponseT], url: str) -> ResponseT:
     try:
         return msgspec.json.decode(raw, type=response_type)
@@ -214,23 +227,18 @@ class Client:
         has_output = False
         try:
             with _send_request(daemon, "/v1/chat/completions", body, STREAM_TIMEOUT_S) as response:
-                while (line := response.readline(MAX_RESPONSE_BYTES)) != b"data: [DONE]\n":
-                    if not line:
-                        raise StreamFailed("pxd closed the connection during the response")
-                    if line.startswith(_WAITING_COMMENT):
-                        yield {"waiting": line.removeprefix(_WAITING_COMMENT).decode().strip()}
-                    elif line.startswith(_PROGRESS_COMMENT):
-                        yield {
-                            "waiting": _decode_json(
-                                line.removeprefix(_PROGRESS_COMMENT), Progress, daemon.url
-                            )
-                        }
-                    elif line.startswith(b"data: "):
-                        chunk = json.loads(line.removeprefix(b"data: "))
+                for name, value in _read_fields(response):
+                    if name == b"data":
+                        chunk = json.loads(value)
                         if "error" in chunk:
                             raise _stream_error(chunk["error"], has_output=has_output)
                         has_output = True
                         yield chunk
+                    elif value.startswith(_WAITING_COMMENT):
+                        yield {"waiting": value.removeprefix(_WAITING_COMMENT).decode().strip()}
+                    elif value.startswith(_PROGRESS_COMMENT):
+                        progress = value.removeprefix(_PROGRESS_COMMENT)
+                        yield {"waiting": _decode_json(progress, Progress, daemon.url)}
         except DaemonUnreachable as error:
             if has_output:
                 raise StreamFailed(f"lost the connection during the response: {error}") from error

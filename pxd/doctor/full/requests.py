@@ -11,6 +11,7 @@ import secrets
 import time
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
 from typing import Any
 
 from pxd.bench.prompts import prompt_text, random_words
@@ -19,6 +20,7 @@ from pxd.doctor.full.engine_alone import TOP_K, Completion
 from pxd.doctor.full.models import KNOWN_PROMPT
 from pxd.doctor.full.private_cluster import TIMEOUT_S, CheckFailed, PrivateNode
 from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.server_events import DONE, EventParser
 
 NUM_OUTPUT_TOKENS = 24
 TOP_LOGPROBS = 8
@@ -29,6 +31,7 @@ CPU_PROMPT_S = 60.0
 BATCH_PROMPTS = (5, 40, 100, 300)
 """The lengths in tokens of the prompts that run concurrently."""
 MAX_TOKENS_TO_KILL = 1500
+MAX_EVENT_BYTES = 64 << 20
 # Greedy decoding, whatever sampling defaults the model has.
 _GREEDY_PARAMS: dict[str, Any] = {
     "temperature": 0, "top_k": 0, "top_p": 1, "min_p": 0, "repetition_penalty": 1,
@@ -81,9 +84,9 @@ class CheckClient:
         completion = Completion(seed=fields.get("seed"))
         began = time.monotonic()
         with self._node.http.stream("POST", "/v1/completions", json=body) as response:
-            for line in response.iter_lines():
-                data = line.removeprefix("data: ")
-                if not data.startswith("{"):
+            parser = EventParser(MAX_EVENT_BYTES)
+            for name, data in chain.from_iterable(map(parser.feed, response.iter_bytes())):
+                if name != b"data" or data == DONE:
                     continue
                 chunk = json.loads(data)
                 if error := chunk.get("error"):
