@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import Annotated
 
 import msgspec
+from cachetools import FIFOCache
 
 from pxd.identity import write_private
 from pxd.p2p.address.multiaddrs import Address, parse_peer_addresses
-from pxd.p2p.bounded_dict import BoundedDict
 from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger(__name__)
@@ -58,10 +58,10 @@ class AddressBook:
     ) -> None:
         self._path = path
         self._pinned = pinned or {}
-        self._addresses: BoundedDict[str, tuple[Address, ...]] = BoundedDict(MAX_PEERS)
-        self._announced: BoundedDict[str, frozenset[Address]] = BoundedDict(MAX_PEERS)
+        self._addresses: FIFOCache[str, tuple[Address, ...]] = FIFOCache(MAX_PEERS)
+        self._announced: FIFOCache[str, frozenset[Address]] = FIFOCache(MAX_PEERS)
         """Each peer's last announcement, kept only to notice when it changes."""
-        self._last_seen_at: BoundedDict[str, float] = BoundedDict(MAX_PEERS)
+        self._last_seen_at: FIFOCache[str, float] = FIFOCache(MAX_PEERS)
         """When each peer last connected, in Unix time. Only these peers are saved."""
         self.has_unsaved_changes = False
         """Whether anything has changed since the last `snapshot` or `load`."""

@@ -8,8 +8,7 @@ import time
 from collections.abc import Callable
 
 import msgspec
-
-from pxd.p2p.bounded_dict import BoundedDict
+from cachetools import FIFOCache
 
 CAPACITY = 256
 LOG_INTERVAL_S = 600.0
@@ -52,14 +51,14 @@ class Refusals:
 
     def __init__(self, clock: Callable[[], float] = time.time) -> None:
         self._clock = clock
-        self._latest: BoundedDict[tuple[str, str], Refusal] = BoundedDict(CAPACITY)
+        self._latest: FIFOCache[tuple[str, str], Refusal] = FIFOCache(CAPACITY)
         """By (address, peer id)."""
-        self._warned_at: BoundedDict[tuple[str, str], float] = BoundedDict(CAPACITY)
+        self._warned_at: FIFOCache[tuple[str, str], float] = FIFOCache(CAPACITY)
         """When each (address, reason) was last logged."""
 
     def latest(self) -> tuple[Refusal, ...]:
         """Return the remembered refusals, oldest first."""
-        return tuple(self._latest.values())
+        return tuple(sorted(self._latest.values(), key=lambda refusal: refusal.at))
 
     def record(
         self, address: str, peer: str, reason: str, message: str = "", *, by_peer: bool = False

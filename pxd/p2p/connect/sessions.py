@@ -14,9 +14,9 @@ import logging
 from collections.abc import Callable, Collection
 
 import trio
+from cachetools import FIFOCache
 
 from pxd.p2p.address.address_book import MAX_PEERS
-from pxd.p2p.bounded_dict import BoundedDict
 from pxd.p2p.connect.host import Connection, Route
 from pxd.p2p.data_channel.tls import FrameStream
 from pxd.p2p.network import PeerHandler, PeerUnreachable
@@ -104,7 +104,7 @@ class Sessions:
     def __init__(self, own_id: str) -> None:
         self.own_id = own_id
         self._sessions: dict[str, Session] = {}
-        self.lost_routes: BoundedDict[str, Route] = BoundedDict(MAX_PEERS)
+        self.lost_routes: FIFOCache[str, Route] = FIFOCache(MAX_PEERS)
         """By peer, the route of the last connection of its previous session."""
         self._peer_handlers: list[PeerHandler] = []
         self._vanished_handlers: list[Callable[[str], None]] = []

@@ -13,10 +13,10 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 import trio
+from cachetools import FIFOCache
 
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.p2p.address.multiaddrs import strip_zone
-from pxd.p2p.bounded_dict import BoundedDict
 
 CAPACITY = 4096
 """How many addresses have a bucket, among strangers and among members each."""
@@ -39,9 +39,9 @@ class HandshakeLimiter:
     """Rate-limits failed handshakes per address. `now` is in seconds on a monotonic clock."""
 
     def __init__(self, capacity: int = CAPACITY) -> None:
-        self._strangers: BoundedDict[str, TokenBucket] = BoundedDict(capacity)
+        self._strangers: FIFOCache[str, TokenBucket] = FIFOCache(capacity)
         # Kept separately, so that no number of strangers can displace a member's address.
-        self._trusted: BoundedDict[str, _TrustedNetwork] = BoundedDict(capacity)
+        self._trusted: FIFOCache[str, _TrustedNetwork] = FIFOCache(capacity)
 
     def allows(self, host: str, now: float) -> bool:
         """Return whether a connection from `host` may try to be admitted."""

@@ -23,6 +23,7 @@ from typing import Literal, NamedTuple
 import msgspec
 import trio
 import zeroconf
+from cachetools import FIFOCache
 from zeroconf import IPVersion, ServiceBrowser, ServiceInfo, ServiceStateChange
 
 from pxd.p2p.address.multiaddrs import Address, parse_address, strip_zone
@@ -33,7 +34,6 @@ from pxd.p2p.address.own_addresses import (
     local_addresses,
     reachable_hosts,
 )
-from pxd.p2p.bounded_dict import BoundedDict
 from pxd.p2p.connect.key_proof import Admission
 
 log = logging.getLogger(__name__)
@@ -92,7 +92,7 @@ class _LastAnnouncement(NamedTuple):
     received_at: float
 
 
-def _list_discovered(by_peer: BoundedDict[str, _LastAnnouncement]) -> tuple[DiscoveredNode, ...]:
+def _list_discovered(by_peer: FIFOCache[str, _LastAnnouncement]) -> tuple[DiscoveredNode, ...]:
     now = time.monotonic()
     return tuple(
         DiscoveredNode(peer, tuple(map(str, last.addresses)), round(now - last.received_at, 3))
@@ -122,8 +122,8 @@ class LanDiscovery:
         self._warned_of_foreign = False
         self._multicast_error = ""
         """Why multicast does not work; empty while it does."""
-        self._members: BoundedDict[str, _LastAnnouncement] = BoundedDict(CAPACITY)
-        self._foreign: BoundedDict[str, _LastAnnouncement] = BoundedDict(CAPACITY)
+        self._members: FIFOCache[str, _LastAnnouncement] = FIFOCache(CAPACITY)
+        self._foreign: FIFOCache[str, _LastAnnouncement] = FIFOCache(CAPACITY)
 
     def status(self) -> DiscoveryStatus:
         return DiscoveryStatus(

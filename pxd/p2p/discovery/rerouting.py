@@ -7,11 +7,11 @@ the old one.
 import logging
 
 import trio
+from cachetools import FIFOCache
 
 from pxd.p2p.address.address_book import MAX_PEERS, AddressBook
 from pxd.p2p.address.own_addresses import OwnAddresses
 from pxd.p2p.address.path_ranking import find_faster_addresses
-from pxd.p2p.bounded_dict import BoundedDict
 from pxd.p2p.connect.host import DialFailed, Host
 from pxd.p2p.connect.sessions import Sessions
 
@@ -43,7 +43,7 @@ class Rerouting:
         """The peers for which `reroute` is running."""
         self._requested_peers: set[str] = set()
         """The peers for which a check was requested. A running check then starts over."""
-        self._preferred_hosts: BoundedDict[str, tuple[str, ...]] = BoundedDict(MAX_PEERS)
+        self._preferred_hosts: FIFOCache[str, tuple[str, ...]] = FIFOCache(MAX_PEERS)
 
     def update_preferred_hosts(self, peer: str, hosts: tuple[str, ...]) -> bool:
         """Note the order of the addresses in a peer's record, which mDNS does not keep. Returns

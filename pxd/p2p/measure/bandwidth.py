@@ -13,10 +13,10 @@ from typing import Annotated
 
 import msgspec
 import trio
+from cachetools import FIFOCache
 
 from pxd import wire
 from pxd.cluster.membership.token_bucket import TokenBucket
-from pxd.p2p.bounded_dict import BoundedDict
 from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
 
 ROUND_BYTES = (64 << 10, 256 << 10, 1 << 20, 3 << 20)
@@ -126,7 +126,7 @@ class BandwidthProber:
         self._filler = b""
         self._is_measuring = False
         self._incoming: _IncomingMeasurement | None = None
-        self._granted_at: BoundedDict[str, float] = BoundedDict(MAX_TRACKED_PEERS)
+        self._granted_at: FIFOCache[str, float] = FIFOCache(MAX_TRACKED_PEERS)
         self._rate_limiter = TokenBucket(1 / MIN_GLOBAL_INTERVAL_S, burst=2.0)
         network.serve(BEGIN, self._on_begin)
         network.serve(SENT, self._on_sent)

@@ -13,13 +13,13 @@ from typing import Annotated, Literal
 
 import msgspec
 import trio
+from cachetools import FIFOCache
 
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.p2p.address.announced import MAX_ANNOUNCED, resolve_data_port
 from pxd.p2p.address.multiaddrs import Address, parse_peer_addresses, strip_zone
 from pxd.p2p.address.own_addresses import LocalAddress, local_addresses
 from pxd.p2p.address.path_ranking import rank_addresses
-from pxd.p2p.bounded_dict import BoundedDict
 from pxd.p2p.network import CallFailed, Method
 from pxd.p2p.transport.noise import Libp2pIdentity, TcpStream
 from pxd.p2p.transport.tcp import find_root_cause
@@ -153,7 +153,7 @@ class DialBackService:
         self._addresses_of = addresses_of
         self._host_of = host_of
         self._num_running = 0
-        self._rate_limiters: BoundedDict[str, TokenBucket] = BoundedDict(MAX_REQUESTERS)
+        self._rate_limiters: FIFOCache[str, TokenBucket] = FIFOCache(MAX_REQUESTERS)
 
     async def serve(self, peer: str, request: DialBack) -> DialBackResponse:
         """Probe the addresses in the peer's record, and return the outcome for each.

@@ -1,9 +1,7 @@
 """Reads, validates and writes config.toml, which holds saved options for `pxd start`."""
 
 import difflib
-import json
 import os
-import re
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
@@ -195,25 +193,20 @@ def save_option(data_dir: Path, name: str, text: str | None) -> None:
 
 
 def write_option(data_dir: Path, name: str, value: object) -> None:
-    """Replace one option's line and keep all other lines. Raises `CommandError`."""
-    import tomllib
+    """Set one option, or remove it with None. Comments stay. Raises `CommandError`."""
+    import tomlkit
 
     from pxd.identity import write_private
 
     path = DataFiles(data_dir).config
-    old = decode_utf8(path.read_bytes()) if path.exists() else ""
-    expected = tomllib.loads(old)
-    if expected.pop(name, None) == value:
+    document = tomlkit.parse(decode_utf8(path.read_bytes()) if path.exists() else "")
+    if document.get(name) == value:
         return
-    assignment = re.compile(rf"\s*[\"']?{name}[\"']?\s*=")
-    lines = [line for line in old.splitlines() if not assignment.match(line)]
-    if value is not None:
-        expected[name] = value
-        # For these types, TOML writes values as JSON does.
-        lines.append(f"{name} = {json.dumps(value, ensure_ascii=False)}")
-    text = "".join(f"{line}\n" for line in lines)
-    if tomllib.loads(text) != expected:
-        raise CommandError(f"{path} does not have one option per line; edit it by hand")
+    if value is None:
+        del document[name]
+    else:
+        document[name] = value
+    text = tomlkit.dumps(document)
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         # It may be a link to a user's dotfiles. Root must not follow one of the service's user.

@@ -1,7 +1,9 @@
 """Remembers which pipeline has cached which prefix, for cache-aware routing."""
 
-from collections import Counter, OrderedDict
+from collections import Counter
 from collections.abc import Iterator, Sequence
+
+from cachetools import FIFOCache
 
 MAX_PREFIXES = 16_384
 """An entry takes about 200 bytes."""
@@ -53,9 +55,9 @@ class PrefixAffinity:
     """Maps at most `limit` block hashes to pipelines, and evicts the least recently used."""
 
     def __init__(self, limit: int = MAX_PREFIXES) -> None:
-        self._limit = limit
-        self._pipelines: OrderedDict[bytes, str] = OrderedDict()
-        self._branch_points: OrderedDict[bytes, BranchPoint] = OrderedDict()
+        # Setting an entry again makes it the newest. A lookup does not, as it computes nothing.
+        self._pipelines: FIFOCache[bytes, str] = FIFOCache(limit)
+        self._branch_points: FIFOCache[bytes, BranchPoint] = FIFOCache(limit)
 
     def remember(self, prefix: Prefix, pipeline: str) -> None:
         """Record that `pipeline` has computed all of `prefix`.
@@ -64,21 +66,16 @@ class PrefixAffinity:
         """
         for block_hash in reversed(prefix[:MAX_PREFIX_BLOCKS]):
             self._pipelines[block_hash] = pipeline
-            self._pipelines.move_to_end(block_hash)
-        while len(self._pipelines) > self._limit:
-            self._pipelines.popitem(last=False)
         self.get_branch_point(prefix).is_conversation = True
 
     def get_branch_point(self, prefix: Prefix) -> BranchPoint:
         """Return the counts for the last block of `prefix`."""
         if not 0 < len(prefix) < MAX_PREFIX_BLOCKS:
             return BranchPoint()  # All turns of a longer conversation would seem to branch here.
-        point = self._branch_points.setdefault(prefix[-1], BranchPoint())
+        point = self._branch_points.get(prefix[-1]) or BranchPoint()
         passed = filter(None, map(self._branch_points.get, prefix))
         point.is_conversation = any(earlier.is_conversation for earlier in passed)
-        self._branch_points.move_to_end(prefix[-1])
-        if len(self._branch_points) > self._limit:
-            self._branch_points.popitem(last=False)
+        self._branch_points[prefix[-1]] = point
         return point
 
     def find(self, prefix: Prefix) -> Iterator[tuple[int, str]]:
