@@ -26,9 +26,11 @@ from pxd.store.disk.disk import Disk, describe_origin
 from pxd.store.disk.hashing import RunningHash
 from pxd.store.disk.space import translate_disk_errors
 from pxd.store.inventory import proof_state
-from pxd.store.sync import MAX_SILENT_FAILURES, TURN_S, Attempt, Sync
+from pxd.store.sync import Sync
 from pxd.store.threads import in_thread
+from pxd.store.transfer.attempt import MAX_SILENT_FAILURES, Attempt
 from pxd.store.transfer.sources import HUB, Batch, Offers, Sources, offers_of
+from pxd.store.transfer.transfers import TURN_S
 
 log = logging.getLogger(__name__)
 
@@ -117,7 +119,7 @@ class Checker:
         files = {file.sha256: file for file in copy.manifest.files}
         # The user may have pulled a second copy, and then deleted the first.
         lost = (files[blob.file.sha256] for blob in blobs if blob.lost)
-        await self._sync.find_locally([file for file in lost if file.is_weights])
+        await self._sync.transfers.find_locally([file for file in lost if file.is_weights])
         unproven = [blob for blob in blobs if blob.present and blob.proof != "proven"]
         if not unproven:
             return

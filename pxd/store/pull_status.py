@@ -14,7 +14,7 @@ from pxd.store.core.wants import Priority, Want
 from pxd.store.inventory import proof_state
 from pxd.store.lost_models import explain_lost_model, list_lost_models
 from pxd.store.store import Store
-from pxd.store.sync import Attempt
+from pxd.store.transfer.attempt import Attempt
 from pxd.views.progress import CHECKING_WEIGHTS
 
 
@@ -85,7 +85,7 @@ def _view_whole_copy(
     if copy is None or not copy.is_whole:
         return None
     if holdings.has_lost_files(revision) and want not in store.sync.attempts:
-        return view(state="failed", reason=str(store.sync.explain_missing(want)))
+        return view(state="failed", reason=str(store.sync.transfers.explain_missing(want)))
     expected = copy.manifest.all_chunks - holdings.given_up(want)
     if not expected <= holdings.present or want in store.sync.attempts:
         attempt = store.sync.attempts.get(want, Attempt())

@@ -32,8 +32,9 @@ from pxd.store.disk.mount import Mount
 from pxd.store.disk.space import translate_disk_errors
 from pxd.store.disk.stage_files import StageFiles
 from pxd.store.inventory import Inventory, describe_demo, proof_state
-from pxd.store.sync import DISK_TIMEOUT_S, Attempt, Sync
+from pxd.store.sync import DISK_TIMEOUT_S, Sync
 from pxd.store.threads import in_thread
+from pxd.store.transfer.attempt import Attempt
 from pxd.store.transfer.server import FileServer
 from pxd.store.transfer.sources import Sources
 from pxd.views.progress import CHECKING_WEIGHTS

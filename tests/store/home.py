@@ -29,8 +29,8 @@ from pxd.serving.model_manager.helper_processes import HelperProcesses
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.operations.remove_model import ModelRemover
 from pxd.settings import DataFiles
-from pxd.store import sync
 from pxd.store.disk import space, writes
+from pxd.store.transfer.transfers import Transfers
 from tests.control.leader import description
 from tests.models.fake_hub import Hub, local_hub
 from tests.models.files import LAYER_KIB, write_random
@@ -319,18 +319,18 @@ def _simulate_disks(home: Home, patch: pytest.MonkeyPatch) -> None:
         machine = home.machine_at(path)
         return machine.capacity - machine.used_bytes
 
-    find_anywhere = sync.Sync.find_locally
+    find_anywhere = Transfers.find_locally
 
-    async def find_locally(self: sync.Sync, files: Any) -> bool:
+    async def find_locally(self: Transfers, files: Any) -> bool:
         """The user's folders and the hub's cache are on anna, unless they are shared."""
-        can_see = home.shares_folders or self is home.anna.store.sync
+        can_see = home.shares_folders or self is home.anna.store.sync.transfers
         return can_see and await find_anywhere(self, files)
 
     for name in ("replace_file", "write_at", "delete", "punch_hole"):
         patch.setattr(writes, name, partial(write, name, getattr(writes, name)))
     patch.setattr("os.fsync", lambda _: None)
     patch.setattr(space, "room", room)
-    patch.setattr(sync.Sync, "find_locally", find_locally)
+    patch.setattr(Transfers, "find_locally", find_locally)
 
 
 @asynccontextmanager
