@@ -1,8 +1,6 @@
 """The commands that change what a name means, or which node keeps a model: pull and rm."""
 
-import hashlib
 import logging
-import math
 import os
 import shlex
 from collections import defaultdict
@@ -18,7 +16,6 @@ from msgspec.structs import replace
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import ModelEntry, Phase, Share
 from pxd.cluster.model_names import (
-    is_gguf_source,
     is_same_source,
     join_adapter,
     normalize_model_name,
@@ -29,21 +26,19 @@ from pxd.cluster.partial_copies import copies_of, disk_budget, find_fallback, is
 from pxd.cluster.records import MAX_MODELS
 from pxd.cluster.replicated import next_stamp
 from pxd.models.errors import ModelError
-from pxd.models.lora.adapter_files import ADAPTER_CONFIG, list_adapter_files
-from pxd.models.lora.merge_protocol import MergeJob
 from pxd.settings import DEMO_MODEL, GGUF
+from pxd.store.adapter_merge import Merge, check_mergeable, check_merged_name, open_merge
 from pxd.store.cluster_view import ClusterView
 from pxd.store.core import updates
 from pxd.store.core.chunks import Chunks, union
 from pxd.store.core.manifest import Manifest, is_hub_id
-from pxd.store.core.names import choose_name, find_ignoring_case, find_name
+from pxd.store.core.names import choose_name, find_name
 from pxd.store.core.wants import Priority, Want
 from pxd.store.disk import space
 from pxd.store.disk.disk import Imported
 from pxd.store.importers.file_names import first_part_name
-from pxd.store.importers.hub import download_adapter
 from pxd.store.importers.hub_gguf import find_files_by_tag, gguf_path_of
-from pxd.store.importers.local import check_untrusted_directory, import_path
+from pxd.store.importers.local import import_path
 from pxd.store.importers.ollama_store import follow_manifest
 from pxd.store.importers.source_resolver import SourceResolver
 from pxd.store.store import Store
@@ -58,7 +53,6 @@ STAYS_SPLIT = "This machine has no room for all of {}, so it stays split."
 
 Check = Callable[[str, str], Awaitable[object]]
 """Gets a model's name and revision once its metadata is here, and raises if it cannot run."""
-Merge = Callable[[MergeJob, str, Callable[[float], None]], Awaitable[None]]
 
 
 @dataclass
@@ -442,46 +436,28 @@ class Pulls:
         model, adapter = split_adapter(requested)
 
         async def check_base(name: str, revision: str) -> None:
-            if any(is_gguf_source(blob.file.name) for blob in self._disk.blobs_of(revision)):
-                raise ModelError("--adapter needs the model's safetensors instead of a GGUF file")
+            check_mergeable(self._disk, revision)
             await self._check(name, revision)
 
-        await in_thread(self._disk.make_directories)
-        with self._disk.open_scratch() as scratch:
-            adapter_dir = await in_thread(_find_adapter, adapter, Path(scratch))
+        async with open_merge(self._store, self._merge, adapter) as merge:
             base = await self.pull(model, Request("pin", check_base, notes=request.notes))
             source = join_adapter(base, adapter)
-            name = self._name_merged(source, request.merged_name)
             table = self._cluster.model_settings
+            if request.merged_name:
+                name = check_merged_name(source, request.merged_name, table.sources)
+            else:
+                name = self.find(source) or shortest_unique_name(source, table.sources)
             base_revision = table.revision_of(base) or self._store.revision(base)
-            inputs = await in_thread(_digest_inputs, base_revision, adapter_dir)
+            inputs = await merge.digest_inputs(base_revision)
             earlier = self._disk.copies.get(table.revision_of(name))
             is_unchanged = earlier is not None and earlier.manifest.merged_from == inputs
             if is_unchanged and is_complete(table.revision_of(name), self._cluster.live_records()):
                 return await self._keep(name, request)
 
-            output = Path(scratch, "merged")
-            activity = "merging its adapter"
-            async with self._store.open(
-                Want(Priority.PULL, base, base_revision, "all"),
-                lambda _step, done, _text: show(f"{base} {done:.0%} downloaded"),
-            ) as files:
-                job = MergeJob(str(files.directory), str(output), str(adapter_dir))
-                await self._merge(
-                    job, activity, lambda done: show(f"{activity}: {math.floor(100 * done)}% done")
-                )
+            output = await merge.run(base, base_revision, show)
             show("storing it")
             imported = await self.import_scratch(output, merged_from=inputs)
             return await self._register(name, source, imported, request)
-
-    def _name_merged(self, source: str, custom_name: str) -> str:
-        sources = self._cluster.model_settings.sources
-        if not custom_name:
-            return self.find(source) or shortest_unique_name(source, sources)
-        name = find_ignoring_case(custom_name, sources) or custom_name
-        if not is_same_source(sources.get(name, source), source):
-            raise ModelError(f"{name} is already the name of {sources[name]}")
-        return name
 
     async def cancel(self, requested: str) -> str:
         """Give up a download or an update, and return the model's name."""
@@ -548,28 +524,3 @@ class Pulls:
             )
         await self._sync.scan()
         return max(0, before - await in_thread(space.used_bytes, paths))
-
-
-def _find_adapter(adapter: str, scratch: Path) -> Path:
-    """Return the directory of an adapter, downloaded if it is on the hub. Blocks."""
-    directory = Path(adapter)
-    if is_hub_id(adapter):
-        directory = scratch / "adapter"
-        directory.mkdir()
-        download_adapter(adapter, directory)
-    elif not (directory.is_absolute() and os.path.isdir(directory)):
-        raise ModelError(
-            f"{adapter!r} is not an adapter: it is neither a directory nor a Hugging Face ID"
-        )
-    check_untrusted_directory(directory)
-    if not (directory / ADAPTER_CONFIG).is_file():
-        raise ModelError(f"{adapter} is not an adapter: it has no {ADAPTER_CONFIG}")
-    return directory
-
-
-def _digest_inputs(base_revision: str, adapter: Path) -> str:
-    digest = hashlib.sha256(base_revision.encode())
-    for path in list_adapter_files(adapter):
-        with path.open("rb") as file:
-            digest.update(path.name.encode() + hashlib.file_digest(file, "sha256").digest())
-    return digest.hexdigest()
