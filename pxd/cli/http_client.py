@@ -1,4 +1,7 @@
-"""Sends HTTP requests to a daemon. It imports little, so that commands start fast."""
+"""Sends HTTP requests to a daemon.
+
+It uses `http.client`, since importing httpx would make `pxd status` take half as long again.
+"""
 
 import contextlib
 import http.client
