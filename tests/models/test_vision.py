@@ -97,7 +97,7 @@ def test_plan_counts_the_encoder_and_keeps_deepstack_layers_together(tmp_path: P
     node = {"num_gpus": 1, "tflops_fp16": 1, "memory_gib": 4, "memory_bandwidth_gbps": 1}
     nodes = [node | {"id": "a"}, node | {"id": "b"}]
     (tmp_path / "two.json").write_text(json.dumps({"nodes": nodes, "water_fill_only": ["a", "b"]}))
-    command = "plan", "--json", "--model", str(tmp_path), "--cluster", str(tmp_path / "two.json")
+    command = "plan", "--json", str(tmp_path), "--cluster", str(tmp_path / "two.json")
     seeing, blind = (json.loads(pxd(*command, *more).stdout) for more in ([], ["--no-vision"]))
     assert [each["pipelines"][0][0]["end"] for each in (seeing, blind)] == [3, 2]
     assert seeing["model"]["vision"]["weight_gib"] > 0.5

@@ -356,17 +356,17 @@ def test_nodes_of_one_name_get_unique_names(server: LiveServer, live: Planning) 
     assert "mac~WBenn" in text
 
 
-def test_live_plan_requires_the_model_option_if_none_is_loaded(server: LiveServer) -> None:
+def test_live_plan_requires_a_model_if_none_is_loaded(server: LiveServer) -> None:
     idle = make_idle_snapshot(None, {"a": machine("a", 16, 270.0)}, SettingsTable())
     server.daemon.plans = Planning(idle)
     server.daemon.other_plans.clear()
     assert "no model is loaded" in pxd("plan", "--node", server.url).stderr
-    named = pxd("plan", "--node", server.url, "--model", "qwen3:8b")
+    named = pxd("plan", "--node", server.url, "qwen3:8b")
     assert (named.exit_code, "36 layers" in named.stdout) == (0, True)
 
 
 def test_model_option_overrides_the_loaded_model_in_a_live_plan(server: LiveServer) -> None:
-    report = json.loads(pxd("plan", "--node", server.url, "--model", "demo", "--json").stdout)
+    report = json.loads(pxd("plan", "--node", server.url, "demo", "--json").stdout)
     assert report["model"]["name"] == "demo"
     assert report["pipelines"] == [[{"node": ANNA, "start": 0, "end": 8}]]
 
@@ -374,7 +374,7 @@ def test_model_option_overrides_the_loaded_model_in_a_live_plan(server: LiveServ
 def test_model_option_accepts_a_stored_models_name(server: LiveServer) -> None:
     stored = [StoredModel(name="mine", source=str(DEMO_DIRECTORY))]
     server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, stored=stored)
-    assert "mine  8 layers" in pxd("plan", "--node", server.url, "--model", "mine").stdout
+    assert "mine  8 layers" in pxd("plan", "--node", server.url, "mine").stdout
 
 
 def test_model_stored_on_another_machine_is_planned_via_the_daemon(
@@ -383,7 +383,7 @@ def test_model_stored_on_another_machine_is_planned_via_the_daemon(
     stored = [StoredModel(name="mine", source="/elsewhere/mine.gguf")]
     server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, stored=stored)
     server.daemon.other_plans["mine"] = msgspec.structs.replace(live, model="mine")
-    assert "mine  4 layers" in pxd("plan", "--node", server.url, "--model", "mine").stdout
+    assert "mine  4 layers" in pxd("plan", "--node", server.url, "mine").stdout
 
 
 def test_plan_exits_1_if_the_daemon_has_no_plan_inputs(server: LiveServer) -> None:

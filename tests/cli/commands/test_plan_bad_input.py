@@ -40,13 +40,15 @@ Refusal = Callable[..., str]
 def refusal(tmp_path: Path) -> Refusal:
     """The one line on stderr, for files with these contents and for these options."""
 
-    def run(*options: str, cluster: object = None, model: object = None) -> str:
-        for name, content in (("cluster", cluster or {"nodes": [A]}), ("model", model or FIELDS)):
+    def run(
+        *options: str, cluster: object = None, model: object = None, name: str | None = None
+    ) -> str:
+        for stem, content in (("cluster", cluster or {"nodes": [A]}), ("model", model or FIELDS)):
             raw = content if isinstance(content, bytes) else json.dumps(content).encode()
-            (tmp_path / f"{name}.json").write_bytes(raw)
+            (tmp_path / f"{stem}.json").write_bytes(raw)
         result = pxd(
             *("plan", "--cluster", str(tmp_path / "cluster.json")),
-            *("--model", str(tmp_path / "model.json"), *options),
+            *(str(tmp_path / "model.json") if name is None else name, *options),
         )
         assert (result.exit_code, result.stdout) == (2, "")
         assert result.stderr.endswith("\n")
@@ -117,17 +119,26 @@ def test_invalid_model_file_exits_2_with_a_one_line_error(
         (["--what-if", "t4"] * 9, "--what-if: at most 8 machines at once"),
         (["--cluster", "nowhere.json"], "cannot read nowhere.json: No such file or directory"),
         (["--cluster", "/"], "cannot read /: Is a directory"),
-        (["--model", "nowhere.json"], "cannot read nowhere.json: No such file or directory"),
-        (["--model", "no such model"], "there is no model 'no such model'"),
-        (["--model", ""], "there is no model ''"),
-        (["--model", "a\x00b.json"], "a\ufffdb.json"),
-        (["--model", "\x1b[31m"], "there is no model"),
     ],
 )
 def test_invalid_option_exits_2_with_a_one_line_error(
     refusal: Refusal, options: list[str], line: str
 ) -> None:
     assert line in refusal(*options)
+
+
+@pytest.mark.parametrize(
+    ("name", "line"),
+    [
+        ("nowhere.json", "cannot read nowhere.json: No such file or directory"),
+        ("no such model", "there is no model 'no such model'"),
+        ("", "there is no model ''"),
+        ("a\x00b.json", "a\ufffdb.json"),
+        ("\x1b[31m", "there is no model"),
+    ],
+)
+def test_invalid_model_exits_2_with_a_one_line_error(refusal, name, line):
+    assert line in refusal(name=name)
 
 
 def test_a_cluster_file_needs_a_model() -> None:
