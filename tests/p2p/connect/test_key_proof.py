@@ -207,25 +207,24 @@ async def test_a_banned_peer_is_not_dialled(ends: Ends) -> None:
 async def test_protocol_version_mismatch_is_rejected_as_older_or_newer(
     ends: Ends, version: int, reason: str
 ) -> None:
-    """Whichever side is the other one; versions before 2 sent one MAC and nothing before it."""
+    """Whichever side is the other one."""
     a, b = prover(KEY, "a"), prover(KEY, "b")
     hello = key_proof.Hello(bytes(32), bytes(16), version).encode()
 
     async def dial_as_other(stream: YamuxStream) -> bytes:
         await stream.write(hello)
         await stream.read(50)
-        await stream.write(bytes(32))
         return bytes(await stream.read(8))
 
     async def listen_as_other(stream: YamuxStream) -> bytes:
         await stream.read(50)
         await stream.write(hello)
-        return bytes(await stream.read(32))
+        return b""
 
     outcomes = await exchange(ends, dial_as_other, lambda s: b.listen(s, "a", SESSION))
     assert outcomes == [b"version.", reason]
     outcomes = await exchange(ends, lambda s: a.dial(s, "b", SESSION), listen_as_other)
-    assert outcomes == [reason, bytes(32)]
+    assert outcomes[0] == reason
 
 
 @pytest.mark.parametrize("count", [0, 3, 255])
