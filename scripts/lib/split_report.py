@@ -24,6 +24,15 @@ def number(value: float) -> str:
     return f"{value:.1f}" if abs(value) >= 10 else f"{value:.2f}"
 
 
+def format_spread(values: Sequence[float], unit: str) -> str:
+    """Return the median, and for several values their range."""
+    middle, low, high = (
+        f"{value:.0f}" if unit == "tokens" else number(value)
+        for value in (median(values), min(values), max(values))
+    )
+    return f"{middle} {unit}" + (f" ({low}–{high})" if len(values) > 1 else "")
+
+
 class Row(NamedTuple):
     title: str
     unit: str = "s"
@@ -35,8 +44,7 @@ class Row(NamedTuple):
 
     def format(self, *values: float) -> str:
         scale = 1000 if self.unit == "ms" else 1
-        texts = (number(scale * value) if self.has_winner else f"{value:.0f}" for value in values)
-        return f"{', '.join(texts)} {self.unit}"
+        return format_spread([scale * value for value in values], self.unit)
 
     def speed(self, ours: float, theirs: float) -> float:
         """Return how many times as fast `ours` is."""
@@ -170,7 +178,7 @@ def count_losses(runs: Sequence[Run]) -> tuple[int, int]:
 
 
 def format_tables(runs: Sequence[Run]) -> str:
-    """Return tables in Markdown for each series, with every run."""
+    """Return tables in Markdown for each series, with medians and their spread."""
     return "\n\n".join("\n".join(_format_series(series)) for series in _group_by_series(runs))
 
 
@@ -190,7 +198,7 @@ def _format_series(series: Sequence[Run]) -> Iterator[str]:
 
 def _format_table(series: Sequence[Run], rows: dict[str, Row]) -> Iterator[str]:
     servers = _list_means(series, next(iter(rows)))
-    yield f"| each start | {' | '.join(servers)} | pxd's speed |"
+    yield f"| median of {len(series)} (range) | {' | '.join(servers)} | pxd's speed |"
     yield "| --- " * (len(servers) + 2) + "|"
     for key, row in rows.items():
         cells = (row.format(*means) for means in _list_means(series, key).values())

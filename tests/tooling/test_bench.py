@@ -58,7 +58,7 @@ def test_tables_and_chart_compare_pxd_with_best_median_baseline(tmp_path: Path) 
         times = {name: {row: [float(value)] for row in SESSION_ROWS} for name, value in by_server}
         save_run(path, Run("a<b", link, "text", "commit", "host", 0, times))
     tables = format_tables(read_runs(path))
-    assert "| 2.00, 9.00, 1.00 s | 1.00, 8.00, 8.00 s | 4.00, 3.00, 5.00 s | 2.00 |" in tables
+    assert "| 2.00 s (1.00–9.00) | 8.00 s (1.00–8.00) | 4.00 s (3.00–5.00) | 2.00 |" in tables
     assert "| 2.00 s | 1.00 s | 9.00 s | **0.50** |" in tables
     *_, win, loss = ElementTree.fromstring(draw_chart(read_runs(path))).findall("{*}rect")
     assert win.get("width") == loss.get("width")

@@ -18,7 +18,7 @@ from huggingface_hub import snapshot_download
 import pxd
 from pxd.models.describe import describe_files
 from pxd.units import cdiv
-from scripts.lib.split_report import number
+from scripts.lib.split_report import format_spread, number
 from tests.checks.bench import models, report
 from tests.checks.bench.bench import Load, alternate, prompts, say
 from tests.checks.bench.client import Client, Result
@@ -175,12 +175,12 @@ def _measure(client: Client, num_tokens: int) -> Figures:
 
 def format_split_table(by_server: Mapping[str, Sequence[Figures]]) -> Iterator[str]:
     """Yield the lines of the table. All figures are times, and `BASELINE` is the first server."""
-    yield f"| each start | {' | '.join(by_server)} | pxd's speed: whole, split |"
+    yield f"| median (range) | {' | '.join(by_server)} | pxd's speed: whole, split |"
     yield "| --- " * (len(by_server) + 2) + "|"
     for row in by_server[BASELINE][0]:
         title, unit = row
         series = [[figures[row] for figures in starts] for starts in by_server.values()]
-        cells = [f"{', '.join(map(number, times))} {unit}" for times in series]
+        cells = [format_spread(times, unit) for times in series]
         theirs, *ours = map(statistics.median, series)
         speeds = [
             f"**{number(theirs / time)}**" if time > theirs else number(theirs / time)

@@ -42,7 +42,7 @@ class CrowdSize(NamedTuple):
     """How many requests are measured."""
 
 
-FULL_CROWD = CrowdSize(prompt=200, output=64, requests_per_user=3, min_requests=20)
+FULL_CROWD = CrowdSize(prompt=200, output=64, requests_per_user=2, min_requests=20)
 TINY_CROWD = CrowdSize(prompt=40, output=12, requests_per_user=2, min_requests=0)
 
 
