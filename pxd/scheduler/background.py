@@ -72,7 +72,9 @@ class BackgroundShare:
     Such a step runs up a debt, and the background sits out until other steps have paid it off.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, max_decodes: int) -> None:
+        """`max_decodes` bounds the pause that one step's background decodes cause."""
+        self._max_decodes = max_decodes
         self._debt_s = 0.0
         self._has_foreground = False
 
@@ -85,7 +87,9 @@ class BackgroundShare:
         if not self._has_foreground or len(foreground) == len(running):
             self._debt_s = 0.0
             return [running]
-        everybody = [*foreground, *(seq for seq in running if seq.is_background)]
+        background = [seq for seq in running if seq.is_background]
+        sitting_out = set([seq for seq in background if seq.can_decode][self._max_decodes :])
+        everybody = foreground + [seq for seq in background if seq not in sitting_out]
         if self._debt_s <= 0:
             return [everybody]
         # The foreground may have nothing to compute: it can even wait for a prefix that a

@@ -55,6 +55,17 @@ def test_chat_keeps_most_of_its_speed_and_the_job_advances(in_flight: int, tenan
     assert tokens.total() >= 0.2 * 5000
 
 
+def test_chat_pauses_for_no_more_of_a_jobs_decodes_than_a_small_chunk_has_tokens() -> None:
+    scheduler = make(kv_tokens=100_000)
+    clocked = Clocked(scheduler)
+    add_job(scheduler, [[number] for number in range(200)], ENDLESS)
+    clocked.run(1000)
+    scheduler.add(request(0, QUESTION, ENDLESS, client="chat"))
+    steps = [clocked.run(1) for _ in range(200)]
+    assert max(step.total() for step in steps) == 1 + BLOCK_TOKENS
+    assert len(sum(steps, Counter())) == 201, "all take turns"
+
+
 def test_long_prompt_keeps_most_of_its_speed_beside_a_job() -> None:
     scheduler = make(kv_tokens=100_000, prefill_chunk=256)
     clocked = Clocked(scheduler)
