@@ -86,8 +86,10 @@ def parse_request(data: bytes) -> BatchRequest | None:
     try:
         line = msgspec.json.decode(text, type=_Line)
         body = msgspec.json.format(bytes(line.body), indent=-1)
-    except DECODE_ERRORS as error:
+    except msgspec.ValidationError as error:
         raise LineError(str(error)) from error
+    except DECODE_ERRORS as error:
+        raise LineError(f"it is not valid JSON: {error}") from error
     if line.method.upper() != "POST":
         raise LineError("`method` must be POST")
     # Azure's files leave out the version.
