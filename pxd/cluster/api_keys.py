@@ -1,8 +1,8 @@
 """Holds the cluster's API keys, in a table that the members exchange and merge.
 
-A key can be revoked, but never changed or restored. The table keeps the `MAX_API_KEYS` newest keys,
-revoked or not. If revoked keys were evicted first, a member that had been away could bring one back
-as valid.
+A key's limits can change, and the latest change wins. A revocation wins over any change, and is
+final. The table keeps the `MAX_API_KEYS` newest keys, revoked or not. If revoked keys were evicted
+first, a member that had been away could bring one back as valid.
 """
 
 import hashlib
@@ -47,12 +47,19 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
     """Whether it was made with `--share-cache`. Read `uses_common_cache` instead."""
     no_load: bool = False
     """Whether it may use only models that are loaded."""
+    changed: Count = 0
+    """When its limits last changed, in milliseconds since the epoch; 0 if they never have."""
+
+    @property
+    def id(self) -> str:
+        """Tells keys apart, also those with the same name, and reveals nothing of the secret."""
+        return self.hash[:16].hex()
 
     @property
     def uses_common_cache(self) -> bool:
         """Whether it shares cached prompts with the other keys that have `--share-cache`.
 
-        Earlier versions set `shares_cache` on launch keys unasked, and a key can never be changed.
+        Earlier versions set `shares_cache` on launch keys unasked.
         """
         return self.shares_cache and not self.name.startswith(LAUNCH_PREFIX)
 
@@ -64,7 +71,7 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     @property
     def stamp(self) -> int:
-        return self.created
+        return max(self.created, self.changed)
 
     @property
     def retention_priority(self) -> tuple[bool, int]:
@@ -72,8 +79,9 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
         return True, self.created
 
     def merge(self, other: "ApiKey") -> "ApiKey":
-        # `revoked` is the first field, so the revoked copy of a key is the greater one.
-        return max(self, other)
+        revoked = self.revoked or other.revoked
+        copies = (msgspec.structs.replace(key, revoked=revoked) for key in (self, other))
+        return max(copies, key=lambda key: (key.changed, key))
 
 
 ApiKeyList = Annotated[tuple[ApiKey, ...], msgspec.Meta(max_length=MAX_API_KEYS)]
@@ -98,7 +106,10 @@ class ApiKeyTable(msgspec.Struct, frozen=True, dict=True):
 
     def find(self, secret: str, now: float) -> ApiKey | None:
         """Return the key for `secret`, or None if it is unknown, revoked or expired."""
-        key = self._keys_by_hash.get(hash_secret(secret))
+        return self.find_by_hash(hash_secret(secret), now)
+
+    def find_by_hash(self, key_hash: bytes, now: float) -> ApiKey | None:
+        key = self._keys_by_hash.get(key_hash)
         return key if key and _is_valid(key, now) else None
 
     def key_evicted_next(self, now: float) -> ApiKey | None:
@@ -107,7 +118,7 @@ class ApiKeyTable(msgspec.Struct, frozen=True, dict=True):
         return entries[0] if len(entries) == MAX_API_KEYS and _is_valid(entries[0], now) else None
 
     def merge(self, others: Iterable[ApiKey], max_stamp: int = MAX_COUNT) -> "ApiKeyTable":
-        """Return a new table that also has `others`, except keys created after `max_stamp`."""
+        """Return a new table that also has `others`, except keys changed after `max_stamp`."""
         return ApiKeyTable(replicated.merge(self.entries, others, MAX_API_KEYS, max_stamp))
 
     def apply_bans(self, bans: Iterable[Ban]) -> "ApiKeyTable":

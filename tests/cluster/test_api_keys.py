@@ -29,6 +29,16 @@ def test_revocation_wins_in_any_merge_order() -> None:
         assert table == ApiKeyTable().merge(reversed(updates))
 
 
+def test_latest_limits_win_in_any_merge_order_and_undo_no_revocation() -> None:
+    versions = [key(1, parallel=9), key(1, parallel=2, changed=5), key(1, parallel=1, changed=7)]
+    for updates in permutations([*versions, revoked(versions[0])]):
+        table = ApiKeyTable()
+        for each in updates:
+            table = table.merge([each])
+        assert table.entries == (revoked(versions[2]),)
+    assert ApiKeyTable().merge(versions, max_stamp=6).entries == (versions[1],)
+
+
 def test_revoked_key_evicted_from_a_full_table_is_not_merged_back() -> None:
     full = ApiKeyTable([revoked(key(1)), *(key(n) for n in range(2, MAX_API_KEYS + 1))])
     assert full.key_evicted_next(0) is None
