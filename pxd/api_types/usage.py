@@ -1,0 +1,79 @@
+"""Defines the reports of who has used the cluster, and of who is using it now."""
+
+from typing import Annotated, Literal
+
+import msgspec
+
+from pxd.cluster.records import Measure
+from pxd.wire import Count, Identifier, Name, Reason
+
+RECENT_DAYS = 30
+"""How many days of usage the screens show. `pxd key usage --json` has all."""
+
+
+class MissingNode(msgspec.Struct, frozen=True, kw_only=True):
+    """A machine whose part a report lacks, wholly or partly."""
+
+    id: str
+    name: str
+    reason: str
+    """Completes a sentence that begins with the name, such as "is offline"."""
+
+
+class UsageRow(msgspec.Struct, frozen=True, kw_only=True):
+    """What one API key has used of one model on one day, through all machines."""
+
+    day: str
+    """In UTC, as YYYY-MM-DD."""
+    key: str | None
+    """The key's name; None for the requests without a key."""
+    key_id: str | None
+    """Tells apart keys that have had the same name."""
+    key_state: Literal["valid", "expired", "revoked"] | None
+    model: str
+    requests: int
+    input_tokens: int
+    cached_tokens: int
+    """Those of the `input_tokens` that came from the prefix cache."""
+    output_tokens: int
+
+
+class UsageReport(msgspec.Struct, frozen=True, kw_only=True):
+    usage: list[UsageRow]
+    """By day, key and model."""
+    recent_since: str
+    """The first of the last `RECENT_DAYS` days."""
+    missing: list[MissingNode]
+    warnings: list[str]
+    """Sentences about machines that count, but cannot save their counts."""
+
+
+class RequestView(msgspec.Struct, frozen=True, kw_only=True):
+    """A client's request that has not ended. It has nothing of its prompt or output."""
+
+    id: Identifier
+    """The id in its response, without the API's prefix, and in the log."""
+    client_request_id: Name | None
+    """Its `X-Request-Id` header."""
+    key: Name | None
+    """The name of its API key."""
+    model: Name
+    machine: Name = ""
+    """The name of the machine that its client is connected to."""
+    age_s: Measure
+    input_tokens: Count
+    """0 until a pipeline has accepted it."""
+    output_tokens: Count
+    state: Literal["running", "waiting"]
+    reason: Reason
+    """Why it waits; empty while it runs."""
+
+
+class RequestList(msgspec.Struct, frozen=True, kw_only=True):
+    requests: list[RequestView]
+    """The oldest first."""
+    missing: list[MissingNode]
+
+
+class RequestRef(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    id: Annotated[str, msgspec.Meta(min_length=1, max_length=256)]

@@ -1,0 +1,1 @@
+"""Counts what each API key uses, keeps that on disk, and adds it up over the cluster."""

@@ -1,0 +1,139 @@
+"""Adds up the usage that all members have counted, for `pxd key usage` and the page."""
+
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
+from pathlib import Path
+from typing import Annotated, Literal, Protocol
+
+import msgspec
+import trio
+
+from pxd.api_types.usage import RECENT_DAYS, MissingNode, UsageReport, UsageRow
+from pxd.cluster.api_keys import ApiKeyTable
+from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
+from pxd.serving.cluster_state.ask_members import ask_members, name_machines
+from pxd.serving.cluster_state.view import Cluster
+from pxd.serving.usage.files import Counts, Sheet, SheetPage, day_of
+from pxd.serving.usage.ledger import UsageLedger, format_day
+from pxd.views.formats import format_list
+from pxd.wire import Reason
+
+PAGE_TIMEOUT_S = 5.0
+NODE_TIMEOUT_S = 30.0
+"""For all pages of one node."""
+DAY_S = 86400
+
+KeyState = Literal["valid", "expired", "revoked"]
+
+
+class UsageQuery(msgspec.Struct, frozen=True):
+    after: Annotated[str, msgspec.Meta(max_length=64)]
+    """The name of a sheet, or a day, which sorts before all of its sheets."""
+
+
+class UsageAnswer(msgspec.Struct, frozen=True):
+    page: SheetPage
+    save_error: Reason
+
+
+READ_USAGE: Method[UsageQuery, UsageAnswer] = Method(
+    "usage.read", UsageQuery, UsageAnswer, limit=256
+)
+
+
+class KeyHolder(Protocol):
+    api_keys: ApiKeyTable
+
+
+class ClusterUsage:
+    """Serves this node's `ledger` to members, and asks them for theirs."""
+
+    def __init__(
+        self, network: Network, cluster: Cluster, keys: KeyHolder, directory: Path
+    ) -> None:
+        self.ledger = UsageLedger(directory, cluster.now)
+        self._network = network
+        self._cluster = cluster
+        self._keys = keys
+        self._one_read = trio.Lock()
+        """Keeps members from using up this node's threads."""
+        network.serve(READ_USAGE, self._serve)
+
+    async def report(self, *, only_recent: bool = False) -> UsageReport:
+        """Return the usage of all days, or of the last `RECENT_DAYS`."""
+        cluster = self._cluster
+        now = cluster.now()
+        recent_since = format_day(now - (RECENT_DAYS - 1) * DAY_S)
+        since = recent_since if only_recent else ""
+        answers, missing = await ask_members(cluster, lambda node: self._read_node(node, since))
+        names = name_machines(cluster)
+        warnings = []
+        pages = []
+        for node, node_answers in answers.items():
+            name = names.get(node, node)
+            pages += [answer.page for answer in node_answers]
+            unreadable = [file for answer in node_answers for file in answer.page.unreadable]
+            if unreadable:
+                paths = format_list(f"usage/{file}" for file in unreadable)
+                reason = f"cannot read {paths} in its data directory (damaged, or from a newer pxd)"
+                missing.append(MissingNode(id=node, name=name, reason=reason))
+            if error := node_answers[-1].save_error:
+                warnings.append(
+                    f"{name} cannot save its latest counts ({error}), so a restart would lose them"
+                )
+        key_states = _find_key_states(self._keys.api_keys, now)
+        rows = await trio.to_thread.run_sync(add_up, pages, key_states)
+        return UsageReport(
+            usage=rows, recent_since=recent_since, missing=missing, warnings=warnings
+        )
+
+    async def _read_node(self, node: str, since: str) -> list[UsageAnswer]:
+        answers = []
+        after: str | None = since
+        with trio.move_on_after(NODE_TIMEOUT_S):
+            while after is not None:
+                query = UsageQuery(after)
+                answer = await self._network.call(node, READ_USAGE, query, timeout=PAGE_TIMEOUT_S)
+                answers.append(answer)
+                after = answer.page.last
+            return answers
+        raise CallTimeout(f"{node} has not sent its usage within {NODE_TIMEOUT_S:g} s")
+
+    async def _serve(self, _peer: str, query: UsageQuery) -> UsageAnswer:
+        try:
+            async with self._one_read:
+                return UsageAnswer(await self.ledger.read(query.after), self.ledger.save_error)
+        except OSError as error:
+            raise CallFailed("storage", f"cannot read its usage: {error.strerror}") from error
+
+
+def _find_key_states(table: ApiKeyTable, now: float) -> dict[str, KeyState]:
+    """Return the states of the keys that are not revoked, by their ids."""
+    states: dict[str, KeyState] = {key.id: "expired" for key in table.entries if not key.revoked}
+    for key in table.valid_keys(now):
+        states[key.id] = "valid"
+    return states
+
+
+def add_up(pages: Iterable[SheetPage], key_states: Mapping[str, KeyState]) -> list[UsageRow]:
+    """Sum the sheets by day, key and model. A sheet that several nodes have counts once."""
+    latest: dict[str, Sheet] = {}
+    for page in pages:
+        for name, sheet in page.sheets.items():
+            if name not in latest or sheet.total > latest[name].total:
+                latest[name] = sheet
+    totals: defaultdict[tuple[str, str, str, str], Counts] = defaultdict(Counts)
+    for name, sheet in latest.items():
+        for row in sheet.rows:
+            totals[day_of(name), row.key, row.key_id, row.model] += row.counts
+    return [
+        UsageRow(
+            day=day,
+            key=key or None,
+            key_id=key_id or None,
+            key_state=key_states.get(key_id, "revoked") if key_id else None,
+            model=model,
+            **msgspec.structs.asdict(totals[day, key, key_id, model]),
+        )
+        for day, key, key_id, model in sorted(totals)
+    ]

@@ -1,0 +1,163 @@
+"""Counts what this node's clients use, and saves it.
+
+A request is counted by the node that its client talks to, so once, however many pipelines work on
+it. Nothing happens for a single token: the ledger asks a request for its counts when it ends,
+before each save and before each report.
+"""
+
+import logging
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import NamedTuple
+
+import msgspec
+import trio
+
+from pxd.cluster.api_keys import ApiKey
+from pxd.serving.usage import files
+from pxd.serving.usage.files import Counts, Sheet, SheetPage, SheetRow
+from pxd.wire import MAX_COUNT
+
+log = logging.getLogger(__name__)
+
+SAVE_EVERY_S = 15.0
+"""The most that a crash loses, unless the disk is slow or full."""
+_NOTHING = Counts()
+_LARGEST_COUNTS = Counts(MAX_COUNT, MAX_COUNT, MAX_COUNT, MAX_COUNT)
+_EMPTY_SHEET_BYTES = len(msgspec.json.encode(Sheet(rows=())))
+
+
+class _Account(NamedTuple):
+    """The first fields of a `SheetRow`."""
+
+    key_id: str
+    key: str
+    model: str
+
+
+@dataclass(eq=False)
+class _Meter:
+    """A running request. `booked` is the part of its counts that the sheets have."""
+
+    account: _Account
+    measure: Callable[[], Counts]
+    booked: Counts = _NOTHING
+
+
+@dataclass(eq=False)
+class _OpenSheet:
+    name: str
+    counts: dict[_Account, Counts] = field(default_factory=dict)
+    max_bytes: int = _EMPTY_SHEET_BYTES
+    """The size that its file can reach without further rows."""
+
+    def try_add(self, account: _Account, counts: Counts) -> bool:
+        """Add to an account's row. Returns False if there is no space for a new one."""
+        if account not in self.counts:
+            row_bytes = len(msgspec.json.encode(SheetRow(*account, _LARGEST_COUNTS))) + len(",")
+            if self.max_bytes + row_bytes > files.MAX_SHEET_BYTES:
+                return False
+            self.max_bytes += row_bytes
+        self.counts[account] = self.counts.get(account, _NOTHING) + counts
+        return True
+
+    def freeze(self) -> Sheet:
+        rows = (SheetRow(*account, counts) for account, counts in self.counts.items())
+        return Sheet(rows=tuple(rows))
+
+
+def format_day(timestamp: float) -> str:
+    """Return the date in UTC, on which machines in different time zones agree."""
+    return datetime.fromtimestamp(timestamp, UTC).date().isoformat()
+
+
+class UsageLedger:
+    """Keeps usage in `directory` while `run` runs. If that fails, it stays in memory until it
+    can be saved, and `save_error` says why."""
+
+    def __init__(self, directory: Path, clock: Callable[[], float]) -> None:
+        self.save_error = ""
+        self._directory = directory
+        self._clock = clock
+        self._meters: set[_Meter] = set()
+        self._sheet: _OpenSheet | None = None
+        """The one to which counts are added."""
+        self._unsaved: dict[str, _OpenSheet] = {}
+        """The sheets that are ahead of their files, by name."""
+        self._request_began = trio.Event()
+
+    @contextmanager
+    def meter(
+        self, key: ApiKey | None, model: str, measure: Callable[[], Counts]
+    ) -> Iterator[None]:
+        """Count a request during the block. `measure` returns all that it has used so far."""
+        account = _Account(key.id, key.name, model) if key else _Account("", "", model)
+        meter = _Meter(account, measure)
+        self._meters.add(meter)
+        self._request_began.set()
+        try:
+            yield
+        finally:
+            self._meters.remove(meter)
+            self._book(meter)
+
+    def _book(self, meter: _Meter) -> None:
+        """Add what a request has used since the last call to today's sheet."""
+        measured = meter.measure()
+        if measured == meter.booked:
+            return
+        added = measured - meter.booked
+        meter.booked = measured
+        today = format_day(self._clock())
+        sheet = self._sheet
+        if not (
+            sheet and files.day_of(sheet.name) == today and sheet.try_add(meter.account, added)
+        ):
+            sheet = self._sheet = _OpenSheet(files.make_sheet_name(today))
+            sheet.try_add(meter.account, added)
+        self._unsaved[sheet.name] = sheet
+
+    def _freeze_unsaved(self) -> dict[str, Sheet]:
+        """Return the unsaved sheets, with all that running requests have used so far."""
+        for meter in self._meters:
+            self._book(meter)
+        return {name: sheet.freeze() for name, sheet in self._unsaved.items()}
+
+    async def read(self, after: str) -> SheetPage:
+        """Like `files.read_sheets`, but with the counts that are not saved yet."""
+        unsaved = self._freeze_unsaved()
+        page = await trio.to_thread.run_sync(files.read_sheets, self._directory, after)
+        in_page = {
+            name: sheet for name, sheet in unsaved.items() if after < name <= (page.last or name)
+        }
+        return msgspec.structs.replace(page, sheets=page.sheets | in_page)
+
+    async def run(self) -> None:
+        """Save regularly while there are requests, and once more when cancelled."""
+        try:
+            while True:
+                if not self._meters and not self._unsaved:
+                    self._request_began = trio.Event()
+                    await self._request_began.wait()
+                await trio.sleep(SAVE_EVERY_S)
+                await self._save()
+        finally:
+            with trio.CancelScope(shield=True):
+                await self._save()
+
+    async def _save(self) -> None:
+        for name, sheet in self._freeze_unsaved().items():
+            try:
+                await trio.to_thread.run_sync(files.write_sheet, self._directory, name, sheet)
+            except OSError as error:
+                if not self.save_error:
+                    log.warning("cannot save usage in %s: %s", self._directory, error)
+                self.save_error = error.strerror or str(error)
+                return
+            self.save_error = ""
+            # Requests may have ended during the write.
+            if self._unsaved[name].freeze() == sheet:
+                del self._unsaved[name]

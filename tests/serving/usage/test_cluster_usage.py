@@ -1,0 +1,197 @@
+"""Usage survives restarts, full disks and damaged files, and a copy of it counts once."""
+
+import errno
+import json
+import shutil
+from pathlib import Path
+from types import SimpleNamespace
+
+import pytest
+import trio
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.cluster.api_keys import ApiKey, ApiKeyTable, hash_secret
+from pxd.serving.usage import files
+from pxd.serving.usage.cluster_usage import DAY_S, ClusterUsage
+from pxd.serving.usage.files import Counts
+from pxd.views.usage import list_usage_by_key
+from tests.serving.views import NOW, view
+from tests.support.memory_network import MemoryHub
+
+ONE = Counts(requests=1, input_tokens=10, cached_tokens=4, output_tokens=3)
+
+
+def make_key(name: str, secret: str = "") -> ApiKey:
+    return ApiKey(revoked=False, created=1, hash=hash_secret(secret or name), name=name, by="a")
+
+
+class Nodes:
+    def __init__(self, root: Path, nursery: trio.Nursery) -> None:
+        self.root = root
+        self.now = NOW
+        self.members: dict = {}
+        self.keys = SimpleNamespace(api_keys=ApiKeyTable())
+        self.usage: dict[str, ClusterUsage] = {}
+        self._hub = MemoryHub()
+        self._nursery = nursery
+        self._running: dict[str, tuple[trio.CancelScope, trio.Event]] = {}
+
+    async def start(self, *names: str) -> None:
+        for name in names:
+            await self._nursery.start(self._run, name)
+
+    async def _run(self, name: str, task_status) -> None:
+        network = self._hub.network(name)
+        cluster = view(name, self.members, clock=lambda: self.now)
+        self.members[name].state = "alive"
+        self.usage[name] = ClusterUsage(network, cluster, self.keys, self.root / name)
+        ended = trio.Event()
+        async with trio.open_nursery() as nursery:
+            self._running[name] = nursery.cancel_scope, ended
+            await nursery.start(network.run)
+            nursery.start_soon(self.usage[name].ledger.run)
+            task_status.started()
+        ended.set()
+
+    async def stop(self, *names: str) -> None:
+        for name in names:
+            scope, ended = self._running.pop(name)
+            scope.cancel()
+            await ended.wait()
+            self.members[name].state = "left"
+
+    def request(self, node: str, key: ApiKey | None = None, model: str = "m") -> None:
+        with self.usage[node].ledger.meter(key, model, lambda: ONE):
+            pass
+
+    async def count(self, node: str = "a") -> tuple[int, list[str]]:
+        """Return the number of requests, and the machines that are missing."""
+        report = await self.usage[node].report()
+        return sum(row.requests for row in report.usage), [node.name for node in report.missing]
+
+
+@pytest.fixture
+async def nodes(tmp_path: Path, nursery: trio.Nursery) -> Nodes:
+    nodes = Nodes(tmp_path, nursery)
+    await nodes.start("a", "b")
+    return nodes
+
+
+async def test_total_survives_restarts_and_names_a_missing_machine(nodes: Nodes) -> None:
+    for node in "aab":
+        nodes.request(node)
+    await nodes.stop("a", "b")
+    await nodes.start("a")
+    nodes.request("a")
+    assert await nodes.count() == (3, ["b"])
+    await nodes.start("b")
+    [row] = (await nodes.usage["b"].report()).usage
+    assert (row.requests, row.input_tokens, row.cached_tokens, row.output_tokens) == (4, 40, 16, 12)
+    assert {path.stat().st_mode & 0o077 for path in nodes.root.rglob("*")} == {0}
+
+
+async def test_running_request_is_saved_within_a_minute_and_split_at_midnight(
+    nodes: Nodes, mock_clock: MockClock
+) -> None:
+    used = ONE
+    with nodes.usage["a"].ledger.meter(None, "m", lambda: used):
+        await trio.testing.wait_all_tasks_blocked()
+        mock_clock.jump(60)
+        while not files.read_sheets(nodes.root / "a", "").sheets:
+            await trio.lowlevel.checkpoint()
+        nodes.now += DAY_S
+        used += Counts(output_tokens=5)
+    rows = (await nodes.usage["a"].report()).usage
+    assert [(row.day, row.requests, row.output_tokens) for row in rows] == [
+        ("2027-01-15", 1, 3),
+        ("2027-01-16", 0, 5),
+    ]
+
+
+async def test_copied_data_directory_counts_once(nodes: Nodes) -> None:
+    nodes.request("a")
+    await nodes.usage["a"].ledger._save()
+    shutil.copytree(nodes.root / "a", nodes.root / "copy")
+    nodes.request("a")
+    await nodes.start("copy")
+    nodes.request("copy")
+    assert await nodes.count() == await nodes.count("copy") == (3, [])
+
+
+@pytest.mark.parametrize("content", [b"", b'{"format":1,"ro', b'{"format":2,"rows":[]}'])
+async def test_unreadable_file_is_named_and_kept_and_loses_nothing_else(
+    nodes: Nodes, content: bytes
+) -> None:
+    nodes.request("a")
+    await nodes.stop("a")
+    damaged = nodes.root / "a" / files.make_sheet_name("2027-01-15")
+    damaged.write_bytes(content)
+    await nodes.start("a")
+    nodes.request("a")
+    await nodes.usage["a"].ledger._save()
+    assert await nodes.count() == (2, ["a"])
+    assert damaged.name in (await nodes.usage["b"].report()).missing[0].reason
+    assert damaged.read_bytes() == content
+
+
+async def test_first_format_opens(nodes: Nodes) -> None:
+    counts = {"requests": 7, "input_tokens": 70, "cached_tokens": 20, "output_tokens": 9}
+    row = {"key_id": "ab" * 16, "key": "laura", "model": "demo", "counts": counts}
+    (nodes.root / "a").mkdir()
+    path = nodes.root / "a/2026-03-01-0123456789abcdef.json"
+    path.write_text(json.dumps({"format": 1, "rows": [row]}))
+    [read] = (await nodes.usage["a"].report()).usage
+    assert (read.day, read.key, read.model) == ("2026-03-01", "laura", "demo")
+    assert {name: getattr(read, name) for name in counts} == counts
+    assert not (await nodes.usage["a"].report(only_recent=True)).usage
+
+
+async def test_full_disk_is_reported_and_loses_nothing(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*_: object) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(files, "write_private", fail)
+        for _ in range(2):
+            nodes.request("a")
+            await nodes.usage["a"].ledger._save()
+            nodes.now += DAY_S
+        [warning] = (await nodes.usage["b"].report()).warnings
+        assert "No space left" in warning
+        assert await nodes.count("b") == (2, [])
+    await nodes.stop("a")
+    await nodes.start("a")
+    assert await nodes.count() == (2, [])
+
+
+async def test_many_long_names_are_counted_within_the_limit_on_disk(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(files, "MAX_SHEET_BYTES", 8192)
+    monkeypatch.setattr(files, "MAX_TOTAL_BYTES", 50_000)
+    for day in range(6):
+        nodes.now += DAY_S
+        for number in range(8):
+            nodes.request("a", make_key(f"{number}\n"), '\x01"/' * 170)
+        await nodes.usage["a"].ledger._save()
+        assert sum(path.stat().st_size for path in (nodes.root / "a").iterdir()) <= 50_000
+        rows = (await nodes.usage["b"].report()).usage
+        assert [row.day for row in rows].count(f"2027-01-{16 + day}") == 8
+    assert rows[0].day > "2027-01-16"
+
+
+async def test_key_made_again_under_its_name_is_counted_apart(nodes: Nodes) -> None:
+    keys = [make_key("laura", secret) for secret in "xyz"]
+    nodes.keys.api_keys = ApiKeyTable((replace(keys[1], revoked=True), keys[2]))
+    for count, key in enumerate(keys, start=1):
+        for _ in range(count):
+            nodes.request("b", key)
+    totals = list_usage_by_key((await nodes.usage["a"].report()).usage)
+    assert [(line.key.partition("~")[0], line.counts[0]) for line in totals] == [
+        ("laura", "3"),
+        ("laura (revoked)", "2"),
+        ("laura (revoked)", "1"),
+    ]
