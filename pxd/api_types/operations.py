@@ -1,9 +1,11 @@
 """Defines the argument and result types of cluster operations."""
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
+from msgspec import UNSET, UnsetType
 
+from pxd.cluster.api_keys import KeyModels, KeyName
 from pxd.cluster.engine_failure import EngineFailure
 from pxd.cluster.model_settings import ModelSettings
 from pxd.wire import Identifier, ModelOptions
@@ -61,7 +63,7 @@ class Restarting(msgspec.Struct, frozen=True, kw_only=True):
     node: NodeRef
     started: float
     """The old process's `NodeView.started`. A different value means that the node is back."""
-    within: Annotated[float, msgspec.Meta(ge=0, le=3600)]
+    within: Annotated[float, msgspec.Meta(ge=0, le=7200)]
     """The max time that the node waits for others to take over, in seconds."""
     overridden: Annotated[list[Identifier], msgspec.Meta(max_length=256)] = []
     """The saved options that the node's command line overrides."""
@@ -124,14 +126,46 @@ class SharingStatus(msgspec.Struct, frozen=True, kw_only=True):
     """The value of `--http`, if that option is what shares the API."""
 
 
+MAX_KEY_LIFETIME_S = 100 * 365 * 86400.0
+KeyLifetime = Annotated[float, msgspec.Meta(gt=0, le=MAX_KEY_LIFETIME_S)]
+"""In seconds from now."""
+KeyParallel = Annotated[int, msgspec.Meta(ge=0, le=1_000_000)]
+"""The maximum number of sequences at once on each node; 0 for the default."""
+
+
+class KeyLimitsChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """New limits for the API key `name`. Those that are unset stay as they are."""
+
+    name: KeyName
+    expires_in: KeyLifetime | UnsetType | None = UNSET
+    """None means never."""
+    models: KeyModels | UnsetType = UNSET
+    parallel: KeyParallel | UnsetType = UNSET
+    shares_cache: bool | UnsetType = UNSET
+    no_load: bool | UnsetType = UNSET
+
+
+class ChangedApiKey(msgspec.Struct, frozen=True, kw_only=True):
+    """An API key's limits after a change. See `ApiKeyView`."""
+
+    name: str
+    expires: int | None
+    models: tuple[str, ...]
+    parallel: int | None
+    shares_cache: bool
+    no_load: bool
+    confirmations: Confirmations
+    warning: str = ""
+
+
 class RevokedApiKey(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     confirmations: Confirmations
 
 
 class ApiKeyView(msgspec.Struct, frozen=True, kw_only=True):
-    """A valid API key, and what it was used for since the nodes started. Times are in seconds since
-    the epoch."""
+    """A valid API key, and what it has used in the last `usage.RECENT_DAYS` days. Times are in
+    seconds since the epoch."""
 
     name: str
     created: int
@@ -147,6 +181,36 @@ class ApiKeyView(msgspec.Struct, frozen=True, kw_only=True):
 
 MAX_DRAIN_S = 365 * 86400
 DrainSeconds = Annotated[float, msgspec.Meta(gt=0, le=MAX_DRAIN_S)]
+
+
+class ModelDrainCost(msgspec.Struct, frozen=True, kw_only=True):
+    """What a drain would do to a loaded model. Machines are given by name."""
+
+    name: str
+    outcome: Literal["stays", "moves", "unloads", "stops"]
+    """With `stays`, it keeps some of its pipelines. Only a model on demand `unloads`."""
+    machines: list[str] = []
+    """Where it then runs, if that is known."""
+    fetching: list[str] = []
+    """Those of them that lack its layers on disk."""
+    pauses: bool = False
+    """Whether no pipeline serves while the new one loads."""
+    lost_replicas: int = 0
+    old_context: int = 0
+    new_context: int = 0
+    loses_images: bool = False
+    slowdown: float = 1.0
+    """How many times longer an agent's session would take, by estimate."""
+
+
+class DrainCost(msgspec.Struct, frozen=True, kw_only=True):
+    """The forecast for a drain."""
+
+    node: NodeRef
+    models: list[ModelDrainCost]
+    """Those that would change."""
+    blocked_by: list[str] = []
+    """The pinned models for which the drain is refused. `models` then says what `--force` costs."""
 
 
 class DrainResult(msgspec.Struct, frozen=True, kw_only=True):

@@ -1,0 +1,53 @@
+"""The forecast of a drain agrees with what the leader then does."""
+
+import pytest
+import trio
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.api_types.operations import NodeRef
+from pxd.cluster.context_limits import context_limits
+from pxd.cluster.drained_nodes import find_models_blocking_drain
+from pxd.serving.operations.drain_cost import estimate_drain_cost, take_snapshot
+from tests.control.leader import Leader, Models, description
+
+
+@pytest.mark.parametrize("force", [False, True], ids=["graceful", "forced"])
+@pytest.mark.parametrize(
+    ("memory_gib", "outcome"),
+    [
+        pytest.param({"a": 16, "b": 16}, "moves", id="the-other-can-hold-it"),
+        pytest.param({"a": 8, "b": 8}, "stops", id="the-other-cannot"),
+        pytest.param({"a": 8, "b": 8, "c": 8}, "moves", id="a-stage-is-replaced"),
+    ],
+)
+async def test_forecast_agrees_with_the_leader(
+    clock: MockClock, memory_gib: dict[str, float], outcome: str, force: bool
+) -> None:
+    leader = Leader(Models(description), **memory_gib)
+    for _ in range(2):
+        await leader.run_for(30)
+        leader.obey()
+    before = leader.plan
+    node = leader.model().pipelines[0].tail
+    snapshot = take_snapshot(leader.view)
+    cost = estimate_drain_cost(
+        snapshot, NodeRef(id=node, name=node), trio.current_time(), force=force
+    )
+    assert leader.plan is before
+    [forecast] = cost.models
+    assert forecast.outcome == outcome
+
+    ended = {"stages": (), "heads": ()} if force else {}
+    leader.record(node, drain="forced" if force else "graceful", **ended)
+    await leader.run_for(30)
+    members = leader.cluster.members
+    model = leader.model()
+    assert cost.blocked_by == find_models_blocking_drain(node, leader.plan, members)
+    assert bool(cost.blocked_by) == (outcome == "stops" and not force)
+    assert forecast.machines == [stage.node for line in model.pipelines for stage in line.stages]
+    if outcome == "moves":
+        assert forecast.pauses == (not model.retiring)
+        assert (
+            forecast.new_context == context_limits(replace(model, retiring=()), members).advertised
+        )
