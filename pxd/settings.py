@@ -277,8 +277,8 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     leave_timeout: Annotated[
         float,
         Option(
-            "How long to wait on shutdown for other machines to take over. With 0, pxd does not "
-            "wait to save conversations either.",
+            "How long `pxd stop` and `pxd restart` wait for running requests, and for other "
+            "machines to take over. With 0, pxd does not wait to save conversations either.",
             "TIME",
             parse=parse_duration,
             default="20s",
@@ -347,7 +347,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     log_level: Annotated[LogLevel, Option("debug, info, warning or error.", "LEVEL")] = "info"
     log_requests: Annotated[
         bool,
-        Option("Log each request's model, token counts and speed, but never its content."),
+        Option("Log each request's key, model, token counts and speed, but never its content."),
     ] = False
 
     @property
@@ -393,6 +393,7 @@ class DataFiles:
         self.daemon = root / "daemon.json"
         self.log = root / "pxd.log"
         self.events = root / "events.json"
+        self.usage = root / "usage"
         # `daemon_fallback` stands in for `daemon.json` if the data directory accepts no new files.
         digest = hashlib.sha256(os.fsencode(root.absolute())).hexdigest()[:16]
         runtime = Path(os.environ.get("XDG_RUNTIME_DIR") or tempfile.gettempdir())

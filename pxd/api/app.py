@@ -25,6 +25,7 @@ from pxd.api.dialects import (
 from pxd.api.dialects.models import ModelRoutes
 from pxd.api.errors import EXCEPTION_HANDLERS, CatchExceptions
 from pxd.api.http.request_body import DiscardUnreadBody
+from pxd.api.http.request_id import EchoRequestId
 from pxd.api.routes.control_routes import control_routes
 from pxd.api.routes.inference_endpoint import InferenceEndpoint
 from pxd.api.routes.pull import PullAndDelete
@@ -69,6 +70,7 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
         # The outermost comes first.
         middleware=[
             Middleware(IdentifyCaller, daemon=daemon, sign_in=sign_in),
+            Middleware(EchoRequestId),
             Middleware(DiscardUnreadBody),
             Middleware(CatchExceptions),
             Middleware(NormalizePath, below_v1=below_v1),

@@ -24,6 +24,7 @@ from pxd.serving.requests.generation import (
     LoadForbidden,
     NotReady,
     Overloaded,
+    RequestCancelled,
     RequestError,
     UnknownModel,
 )
@@ -107,7 +108,7 @@ def from_request_error(error: RequestError, *, is_guest: bool) -> ApiError:
     headers = {}
     if isinstance(error, NotReady):
         headers["retry-after"] = str(max(1, error.retry_after))
-    elif isinstance(error, CannotLoad | DeadlineExceeded | EngineFailed):
+    elif isinstance(error, CannotLoad | DeadlineExceeded | EngineFailed | RequestCancelled):
         # The clients of OpenAI and Anthropic would retry at once, and fail in the same way.
         headers["x-should-retry"] = "false"
     # Subclasses must come before their base classes.
@@ -123,6 +124,9 @@ def from_request_error(error: RequestError, *, is_guest: bool) -> ApiError:
             return ApiError(403, message, type="permission_error", param="model", code=code)
         case KeyRevoked():
             return ApiError(401, message, type="authentication_error", code="invalid_api_key")
+        case RequestCancelled():
+            # Not all clients know the header, but none retries after this status.
+            return ApiError(400, message, code="request_cancelled", headers=headers)
         case CannotLoad():
             return ApiError(503, message, type=SERVER_ERROR, code="cannot_load", headers=headers)
         case Overloaded():
@@ -160,6 +164,7 @@ _OPERATION_STATUS = {
     "unknown_node": 404,
     "unknown_model": 404,
     "unknown_key": 404,
+    "unknown_request": 404,
     "exists": 409,
     "own_node": 409,
     "other_cluster": 409,

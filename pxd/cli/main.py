@@ -22,6 +22,7 @@ from pxd.cli.commands.cluster import (
     forget,
     invite,
     join,
+    requests,
     share,
     status,
 )
@@ -78,10 +79,12 @@ COMMANDS: dict[str, list[tuple[str, Callable[..., None], str, str]]] = {
     ],
     "Sharing": [
         ("share", share.share, "Open the API and the web page to your network.", share.HELP),
-        ("key", api_keys.key, "Manage API keys.", ""),
+        ("key", api_keys.key, "Manage API keys, and see their usage.", ""),
     ],
     "Monitoring": [
         ("status", status.status, "Show the cluster's machines and models.", status.HELP),
+        ("requests", requests.list_requests, "List the running requests.", requests.HELP),
+        ("cancel", requests.cancel, "End a running request.", requests.CANCEL_HELP),
         ("open", open_page.open_page, "Open the web page in a browser.", open_page.HELP),
         ("events", events.events, "Show recent cluster events.", events.HELP),
         ("logs", logs.logs, "Show a machine's log.", logs.HELP),

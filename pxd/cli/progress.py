@@ -53,6 +53,10 @@ class CannotProceed(Exception):
     """The wait cannot succeed by itself; the message says why and what to do."""
 
 
+class GaveUp(CommandError):
+    """`CannotProceed` has lasted for `GIVE_UP_AFTER_S`."""
+
+
 def spinner_text(state: str | Progress, width: int) -> Text:
     """Return the text or one-line bar that follows a spinner on a screen of `width` columns."""
     if isinstance(state, str) or state.percent is None:
@@ -131,7 +135,7 @@ def poll_until_done(client: Client, pending: PendingCheck, *, quiet: bool) -> Cl
                 if blocked_since is None:
                     blocked_since = time.monotonic()
                 if time.monotonic() - blocked_since > GIVE_UP_AFTER_S:
-                    fail(str(error))
+                    raise GaveUp(str(error)) from error
                 text = "planning"
             if not text:
                 return status

@@ -40,10 +40,12 @@ from pxd.api.parsing.fields import decode_body
 from pxd.api_types.inference import MAX_BODY
 from pxd.api_types.operations import NewApiKey
 from pxd.api_types.status import SearchResult
+from pxd.api_types.usage import RECENT_DAYS
 from pxd.chat.images.image_limits import MAX_FILE_BYTES, MAX_PIXELS
 from pxd.cluster.model_settings import FIELDS
 from pxd.settings import Settings
 from pxd.text import TextError, decode_user_text
+from pxd.views import usage
 from pxd.views.agents import format_context_warning
 from pxd.views.formats import (
     format_estimate,
@@ -72,6 +74,7 @@ TEMPLATES = Path(__file__).parent / "templates"
 MAX_QR_LINK_CHARS = 512
 MAX_RECOMMENDATIONS = 5
 MAX_HUB_RESULTS = 10
+MAX_USAGE_LINES = 300
 
 ADD_SLASH_SCRIPT = "if (!location.pathname.endsWith('/')) location.pathname += '/'"
 """The only inline script. Some proxies serve the page at /pxd, too, where no relative URL works."""
@@ -334,9 +337,20 @@ class Page:
 
     async def keys(self, _: Request) -> Response:
         sharing = self._daemon.sharing.status()
-        keys = await self._daemon.api_keys.views()
+        report = await self._daemon.operations.usage.report(only_recent=True)
+        newest_first = sorted(report.usage, key=lambda row: row.day, reverse=True)
         return self._html(
-            "keys.html", api_keys=keys, sharing=sharing, sentences=describe_sharing(sharing)
+            "keys.html",
+            api_keys=self._daemon.api_keys.views(report),
+            sharing=sharing,
+            sentences=describe_sharing(sharing),
+            num_days=RECENT_DAYS,
+            totals=usage.list_usage_by_key(report.usage),
+            days=usage.list_usage_by_day(newest_first),
+            max_lines=MAX_USAGE_LINES,
+            headers=usage.COUNT_HEADERS,
+            warnings=usage.list_usage_warnings(report),
+            note=usage.COUNTS_NOTE,
         )
 
     async def doctor(self, _: Request) -> Response:

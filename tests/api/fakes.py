@@ -16,6 +16,7 @@ from pxd.api.app import create_app
 from pxd.api.http.server import serve
 from pxd.api_types.operations import (
     Confirmations,
+    DrainCost,
     DrainResult,
     KeyRotation,
     KickResult,
@@ -54,6 +55,9 @@ from pxd.serving.operations.find_node import NodeCallError
 from pxd.serving.operations.leave import ActiveRequests
 from pxd.serving.operations.model_settings import SettingsManager
 from pxd.serving.operations.replicated_state import DEFAULT_GRACE_S, MAX_GRACE_S, AccessError
+from pxd.serving.operations.response_exchange import ResponseExchange
+from pxd.serving.operations.running_requests import RunningRequests
+from pxd.serving.request_label import RequestLabel
 from pxd.serving.requests.generation import (
     NO_KEY,
     Delta,
@@ -68,6 +72,7 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.model_hold import ModelLease
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.status.planner_inputs import Planning
+from pxd.serving.usage.cluster_usage import ClusterUsage
 from pxd.settings import Settings
 from pxd.web.routes import page_routes
 from pxd.wire import ModelOptions, ToolSupport
@@ -87,8 +92,8 @@ Step = Delta | Exception | trio.Event | str | Progress
 class FakeAnswer:
     """Runs through its script; tells how it was left."""
 
-    def __init__(self, number: int, model: str, prompt_tokens: int, script: list[Step]) -> None:
-        self.id = f"fake{number}"
+    def __init__(self, model: str, prompt_tokens: int, script: list[Step]) -> None:
+        self.label = RequestLabel()
         self.model = model
         self.prompt_tokens = prompt_tokens
         self.cached_tokens = 0
@@ -176,6 +181,7 @@ class FakeIngress:
         session: str = "",
         tenant: Tenant = NO_KEY,
         notice: WaitNotice | None = None,
+        label: RequestLabel | None = None,
     ) -> FakeAnswer:
         await trio.lowlevel.checkpoint()
         self.calls.append((model, prompt, generation))
@@ -194,7 +200,8 @@ class FakeIngress:
             if self.scripts
             else echo(text if isinstance(prompt, str) else texts[-1])
         )
-        stream = FakeAnswer(len(self.answers), "demo", len(text.split()), script)
+        stream = FakeAnswer("demo", len(text.split()), script)
+        stream.label = label or stream.label
         stream.notice = notice or stream.notice
         stream.prompt, stream.cached = text, self.cached
         stream.prompt_logprobs = self.prompt_logprobs
@@ -358,11 +365,18 @@ class FakeDrains:
     def __init__(self) -> None:
         self.drained = False
         self.unreachable = False
+        self.cost = DrainCost(node=NodeRef(id=PEERS["ben"], name="ben"), models=[])
+
+    async def estimate_cost(self, wanted: str | None, *, force: bool) -> DrainCost:
+        await trio.lowlevel.checkpoint()
+        if wanted not in ("ben", None):
+            raise NodeCallError("unknown_node", f"there is no such machine: {wanted!r}")
+        return replace(self.cost, blocked_by=[]) if force else self.cost
 
     async def set(self, wanted: str | None, request: Drain) -> DrainResult:
         await trio.lowlevel.checkpoint()
         self.asked, drained = (wanted, request), request.drained
-        if wanted not in ("ben", None):
+        if wanted not in ("ben", PEERS["ben"], None):
             raise NodeCallError("unknown_node", f"there is no such machine: {wanted!r}")
         if self.unreachable:
             raise NodeCallError("unreachable", "ben (dead) refused: no answer")
@@ -493,7 +507,12 @@ class FakeDaemon:
         self.node_id = PEERS["anna"]
         self.sharing = Sharing(self.settings)
         self.replicated_state = FakeReplicatedState()
-        self.api_keys = ApiKeys(MemoryHub().network("anna"), view("anna"), self.replicated_state)
+        self.api_keys = ApiKeys(view("anna"), self.replicated_state)
+        alone = view("anna")
+        network = self.network = MemoryHub().network("anna")
+        self.requests = RunningRequests(network, alone, list)
+        self.usage = ClusterUsage(network, alone, self.replicated_state, self.settings.files.usage)
+        self.responses = ResponseExchange(network, alone)
         self.drains = FakeDrains()
         self.model_settings = SettingsManager(
             self.replicated_state.view, self.replicated_state, FakeModelFiles()
@@ -613,15 +632,16 @@ class LiveServer:
 
     async def _main(self) -> None:
         self._token = trio.lowlevel.current_trio_token()
-        async with trio.open_nursery() as nursery:
+        async with trio.open_nursery() as background, trio.open_nursery() as nursery:
+            await background.start(self.daemon.network.run)
             self.app = create_app(self.daemon, page_routes)
-            self.url = await nursery.start(self._serve, self.app)
+            self.url = await nursery.start(self._serve, self.app, background)
             self.host, _, port = self.url.removeprefix("http://").rpartition(":")
             self.port = int(port)
             await self.daemon.sharing.restore()
             self._up.set()
 
-    async def _serve(self, app, *, task_status) -> None:
+    async def _serve(self, app, background: trio.Nursery, *, task_status) -> None:
         await serve(
             app,
             "127.0.0.1",
@@ -631,6 +651,7 @@ class LiveServer:
             network=self.daemon.sharing.listener,
             task_status=task_status,
         )
+        background.cancel_scope.cancel()
 
     def set(self, event: trio.Event) -> None:
         self.call(event.set)

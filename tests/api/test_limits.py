@@ -58,7 +58,7 @@ UNNOTICED = {
     *("_MAX_ENUMERATED", "_MAX_COMPARED_CHARS", "MAX_CHARGE_S"),
     *("MAX_SHORT_JOB_BYTES", "MAX_NOTICE", "_MAX_ERROR", "MAX_REASON", "MAX_RETAINED_BYTES"),
     # Nothing real comes near them.
-    *("MAX_EOS_TOKENS", "MAX_MARKER_LENGTH", "MAX_EXPIRES_S", "MAX_DEVICES", "_MAX_CLOCK_SKEW_S"),
+    *("MAX_EOS_TOKENS", "MAX_MARKER_LENGTH", "MAX_REQUEST_ID", "MAX_DEVICES", "_MAX_CLOCK_SKEW_S"),
 }
 """Bounds that do not change what a client gets."""
 

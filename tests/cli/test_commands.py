@@ -18,10 +18,19 @@ import pxd as package
 from pxd.api_types.status import EssentialNode, LocalModelView, Recommendation
 from pxd.cli.commands.node import stop as stop_module
 from pxd.cli.main import app
+from pxd.cluster.records import ShutdownWait
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.planning.machines import CPU, find_machine
 from pxd.serving.status.recommendations import recommend
-from tests.api.fakes import DEADLINE_S, TICKET, FakeDaemon, LiveServer, live_server, serving_status
+from tests.api.fakes import (
+    DEADLINE_S,
+    TICKET,
+    FakeDaemon,
+    LiveServer,
+    live_server,
+    node,
+    serving_status,
+)
 from tests.serving.status.machines import machine
 from tests.serving.views import Member
 
@@ -246,12 +255,11 @@ def test_stop_prints_the_daemons_reason_for_waiting(
     write_daemon_file(default_instance, server.url)
     monkeypatch.setattr(stop_module, "EXIT_GRACE_S", -19.5)
     server.daemon.ends_when_stopped = False
-    server.daemon.cluster = msgspec.structs.replace(
-        serving_status(), waits_for="others to load demo"
-    )
+    anna = node("anna", shutdown_wait=ShutdownWait("others to load demo", 20))
+    server.daemon.cluster = msgspec.structs.replace(serving_status(), nodes=[anna])
     result = pxd("stop")
     assert not server.daemon.at_once
-    assert result.stderr.startswith("  waiting for others to load demo\n")
+    assert result.stderr.startswith("  waiting up to 20 s for others to load demo\n")
 
 
 def test_stop_without_a_daemon_exits_1() -> None:

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from pxd.api_types.operations import ModelDrainCost
 from pxd.api_types.status import (
     ClusterStatus,
     DownloadView,
@@ -94,15 +95,32 @@ def test_drain_waits_while_the_plan_still_includes_the_node() -> None:
         assert _drain_progress(status, PEERS["ben"]) == "waiting for a plan without it"
 
 
-def test_drain_of_an_irreplaceable_node_fails_and_suggests_force(server: LiveServer) -> None:
+def test_refused_drain_changes_nothing_and_says_what_force_costs(server: LiveServer) -> None:
+    drains = server.daemon.drains
+    shrinks = ModelDrainCost(
+        name="demo", outcome="moves", machines=["anna"], old_context=8192, new_context=4736
+    )
+    drains.cost = msgspec.structs.replace(drains.cost, models=[shrinks], blocked_by=["demo"])
+    for options in ((), ("--no-wait",), ("--json",)):
+        done = pxd("drain", "ben", *options)
+        assert (done.exit_code, done.stdout, drains.drained) == (1, "", False)
+        for words in ("nothing has changed", "from 8,192 to about 4,736", "pxd drain --force ben"):
+            assert words in done.stderr
+    forced = pxd("drain", "--force", "--no-wait", "ben").stdout
+    assert forced.index("4,736") < forced.index("ben is drained")
+
+
+def test_drain_that_gets_stuck_is_undone(
+    server: LiveServer, unfinished: list[ClusterStatus]
+) -> None:
+    unfinished.append(server.daemon.cluster)
     placement = pipeline(("anna", 0, 4), ("ben", 4, 8))
     needed = model("demo", "serving", shortage="1.2 GiB are missing", retiring=[placement])
     show(server, node("ben", stage(4, 8), drained=True, drain_blocked_by=["demo"]), models=[needed])
     done = pxd("drain", "ben")
-    assert done.exit_code == 1
-    for words in ("1.2 GiB are missing", "pxd resume ben", "pxd drain --force ben"):
+    assert (done.exit_code, server.daemon.drains.drained) == (1, False)
+    for words in ("1.2 GiB are missing", "ben is back in service", "pxd drain --force ben"):
         assert words in done.stderr
-    assert pxd("drain", "--no-wait", "ben").exit_code == 0
 
 
 def test_drain_force_for_a_duration_prints_end_time_and_lost_models(server: LiveServer) -> None:

@@ -253,7 +253,7 @@ async def test_aborts_and_recoveries_appear_in_metrics_and_request_log(
     assert "secret" not in left
     assert re.fullmatch(
         r"request \w+ of sums: length, 150 tokens in, 0 cached, 10 out, TTFT [\d.]+ s, "
-        r"[\d.]+ tokens/s, pipeline \w+, recoveries: 1",
+        r"[\d.]+ tokens/s, pipeline \w+, recoveries: 1, no key",
         done,
     )
 

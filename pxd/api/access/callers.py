@@ -69,8 +69,8 @@ class CallerQuotas:
         self.connections = Quota(scale_connection_limit(MAX_CONNECTIONS) * 7 // 8)
         self.memory = Quota(MAX_MEMORY)
         # These are weak, so an entry disappears when no request uses it any more.
-        self.sequences: WeakValueDictionary[str, trio.Semaphore] = WeakValueDictionary()
-        self.load_waiters: WeakValueDictionary[object, trio.Semaphore] = WeakValueDictionary()
+        self.sequences: WeakValueDictionary[str, trio.CapacityLimiter] = WeakValueDictionary()
+        self.load_waiters: WeakValueDictionary[object, trio.CapacityLimiter] = WeakValueDictionary()
         self.locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._cpu_buckets: dict[str, TokenBucket] = {}
 
@@ -139,6 +139,14 @@ class Caller:
     def key_limit(self) -> int:
         """How many sequences the caller's key may run at once; 0 without a key."""
         return (self.key.parallel or MAX_SEQUENCES) if self.key else 0
+
+    def apply_limits(self, key: ApiKey) -> None:
+        """Take over the present version of the caller's key. If its limit on sequences has risen,
+        those that wait start at once. If it has fallen, those that run still finish."""
+        self.key = key
+        limiter = self._quotas.sequences.get(self._holder)
+        if limiter is not None and limiter.total_tokens != self.key_limit:
+            limiter.total_tokens = self.key_limit
 
     def close(self) -> None:
         """Release all that the request holds."""
@@ -211,24 +219,26 @@ class Caller:
             )
         self._charged_bytes += size
 
-    def get_sequence_semaphores(self) -> list[trio.Semaphore]:
-        """Return the semaphores that a sequence must acquire, in this order, before it runs.
+    def get_sequence_limiters(self) -> list[trio.CapacityLimiter]:
+        """Return the limiters that a sequence must acquire, in this order, before it runs.
 
         A key has one limit for all its requests. Without a key, there is a limit for this request
         and, except for the owner, another for the address.
         """
         by_caller = self._quotas.sequences
         if self.key:
-            return [by_caller.setdefault(self._holder, trio.Semaphore(self.key_limit))]
-        per_request = trio.Semaphore(MAX_SEQUENCES)
+            return [by_caller.setdefault(self._holder, trio.CapacityLimiter(self.key_limit))]
+        per_request = trio.CapacityLimiter(MAX_SEQUENCES)
         if self.is_owner:
             return [per_request]
-        per_address = by_caller.setdefault(self._holder, trio.Semaphore(MAX_KEYLESS_SEQUENCES))
+        per_address = by_caller.setdefault(
+            self._holder, trio.CapacityLimiter(MAX_KEYLESS_SEQUENCES)
+        )
         return [per_request, per_address]
 
-    def get_load_semaphore(self, model: str | None) -> trio.Semaphore:
-        """Return the semaphore that limits the caller's requests waiting for `model` to load."""
-        limit = trio.Semaphore(MAX_LOAD_WAITERS)
+    def get_load_limiter(self, model: str | None) -> trio.CapacityLimiter:
+        """Return the limiter of the caller's requests that wait for `model` to load."""
+        limit = trio.CapacityLimiter(MAX_LOAD_WAITERS)
         return self._quotas.load_waiters.setdefault((self._holder, model), limit)
 
 
@@ -283,7 +293,7 @@ class IdentifyCaller:
         key = next(filter(None, keys), None)
         is_owner = self._sign_in.is_owner(request)
         if key:
-            name = key.hash[:16].hex()
+            name = key.id
         else:
             address = request.client.host if request.client else ""
             name = f"@{address}"

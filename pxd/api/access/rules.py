@@ -32,8 +32,6 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     timeout_s: float
     is_cpu_heavy: bool = False
     """Whether a caller's requests run one at a time, and are charged the time that they take."""
-    counts_toward_usage: bool = False
-    """Whether requests to the route count toward their key's total in `pxd key list`."""
 
 
 PUBLIC = Rule(who="anybody", max_body=0, timeout_s=60)
@@ -41,10 +39,8 @@ READ = Rule(who="clients", max_body=64 << 10, timeout_s=60)
 RENDER = Rule(who="clients", max_body=1 << 20, timeout_s=60, is_cpu_heavy=True)
 UPLOAD = Rule(who="clients", max_body=MAX_BODY, timeout_s=180)
 # The request's own timeout comes first, and says why the time did not suffice.
-GENERATE = Rule(
-    who="clients", max_body=MAX_BODY, timeout_s=MAX_TIMEOUT_S + 120, counts_toward_usage=True
-)
-PULL = Rule(who="clients", max_body=64 << 10, timeout_s=MAX_TIMEOUT_S, counts_toward_usage=True)
+GENERATE = Rule(who="clients", max_body=MAX_BODY, timeout_s=MAX_TIMEOUT_S + 120)
+PULL = Rule(who="clients", max_body=64 << 10, timeout_s=MAX_TIMEOUT_S)
 CONTROL = Rule(who="owner", max_body=64 << 10, timeout_s=3600)
 CONFIGURE = Rule(who="owner", max_body=2 << 20, timeout_s=3600)
 
@@ -69,15 +65,8 @@ class RuledRoute(Route):
 
         with trio.move_on_after(self.rule.timeout_s) as timeout:
             async with AsyncExitStack() as stack:
-                caller = get_caller(request)
-                if (
-                    self.rule.counts_toward_usage
-                    and caller.key is not None
-                    and request.method == "POST"
-                ):
-                    request.app.state.daemon.api_keys.count_request(caller.key)
                 if self.rule.is_cpu_heavy:
-                    await stack.enter_async_context(caller.serialize_and_charge())
+                    await stack.enter_async_context(get_caller(request).serialize_and_charge())
                 await super().handle(scope, receive, tracked_send)
         if timeout.cancelled_caught and not response_started:
             message = f"The request did not finish within {self.rule.timeout_s:g} s"

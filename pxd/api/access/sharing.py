@@ -9,6 +9,7 @@ names a network address from the start, and then only `--open` waives the keys.
 """
 
 import logging
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Annotated
 from urllib.parse import urlsplit
@@ -46,7 +47,11 @@ class Sharing:
     the default might let clients in without a key.
     """
 
-    def __init__(self, settings: Settings) -> None:
+    def __init__(
+        self, settings: Settings, publish: Callable[[bool], None] = lambda _: None
+    ) -> None:
+        """`publish` is told whether the API is shared, by `restore` and after each change."""
+        self._publish = publish
         self.listener = NetworkListener()
         """To be passed to `serve`."""
         self._settings = settings
@@ -98,13 +103,17 @@ class Sharing:
             return not self._settings.open
         return self._state.network or self.has_proxy
 
+    @property
+    def _is_shared(self) -> bool:
+        return self._is_exposed_by_flag or self.listener.is_open or self.has_proxy
+
     def status(self) -> SharingStatus:
         network = self._is_exposed_by_flag or self.listener.is_open
         urls = [self._state.url] if self._state.url else []
         if network or not urls:
             urls += self._list_reachable_urls()
         return SharingStatus(
-            shared=network or bool(self._state.url),
+            shared=self._is_shared,
             network=network,
             needs_key=self._always_requires_key,
             urls=urls,
@@ -118,6 +127,7 @@ class Sharing:
                 await self._change_state()
             except ApiError as error:
                 log.error("%s; `pxd share` tries again", error.message)
+        self._publish(self._is_shared)
 
     async def share(self, url: str = "") -> SharingStatus:
         """Listen for other machines, or record the `url` of a proxy. Raises `ApiError`."""
@@ -162,6 +172,7 @@ class Sharing:
         self._state = new_state
         if new_state.network and not self._is_exposed_by_flag:
             await self.listener.open()
+        self._publish(self._is_shared)
 
     def _list_reachable_urls(self) -> list[str]:
         """Return the URLs at which other machines would reach this node, the likeliest first."""

@@ -5,23 +5,26 @@ A dialect is one client API, such as OpenAI's or Ollama's. Its parser turns a bo
 is new since the last one. The formatter turns choices and deltas into the dialect's JSON.
 """
 
-import secrets
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, Protocol
 
 import msgspec
 
 from pxd.api.errors import ApiError
+from pxd.serving.operations.response_exchange import StoredItems
+from pxd.serving.request_label import make_request_id
 from pxd.serving.requests.generation import (
     Delta,
     Generation,
+    InvalidRequest,
     Prompt,
     TokenLogprobs,
     ToolCall,
 )
 from pxd.serving.requests.recovery import RequestStream
+from pxd.serving.usage.files import Counts
 from pxd.wire import SamplingParams
 
 MAX_CHOICES = 2048
@@ -61,7 +64,7 @@ class Choice:
 
     def __init__(self, index: int, model: str) -> None:
         self.index = index
-        self.id = secrets.token_hex(12)
+        self.id = make_request_id()
         self.model = model
         self.prompt = ""
         """The prompt's text, if the response echoes it."""
@@ -128,6 +131,24 @@ class Choice:
             )
 
 
+def count_usage(choices: Sequence[Choice], n: int) -> Counts:
+    """Return what a request has used so far, which is nothing before its first output.
+
+    Each prompt counts once, although it has `n` choices. They are adjacent.
+    """
+    begun = {
+        choice.index // n: choice.prompt_tokens
+        for choice in choices
+        if choice.first_token_ns is not None
+    }
+    return Counts(
+        requests=1 if begun else 0,
+        input_tokens=sum(begun.values()),
+        cached_tokens=sum(choice.cached_tokens for choice in choices[::n]),
+        output_tokens=sum(choice.output_tokens for choice in choices),
+    )
+
+
 class ResponseFormatter(ABC):
     """Formats the choices of one request as a dialect's response.
 
@@ -142,6 +163,8 @@ class ResponseFormatter(ABC):
     """Whether the formatter needs the text of prompts."""
     returns_token_ids = False
     """Whether the formatter needs the token ids of prompts and outputs."""
+    is_echo_only = False
+    """Whether the client has asked for no output, so that the token after its prompt is dropped."""
     keeps_logprobs = False
     """Whether a stream keeps log probabilities after it has sent them."""
 
@@ -178,6 +201,32 @@ RequestParser = Callable[[bytes], ParseResult]
 """Parses a request's body. Raises `InvalidRequest`."""
 
 
+class StatefulParser(Protocol):
+    """A parser that stores conversations for each `owner`, which is the id of an API key."""
+
+    def parse_request(self, body: bytes, owner: str, fetched: StoredItems) -> ParseResult:
+        """Raises `NotStored` if the request refers to items that are neither stored here nor
+        `fetched` from other nodes, and `InvalidRequest` for anything else."""
+
+    def find_items(self, owner: str, name: str) -> list[bytes] | None:
+        """Return the JSON of the stored items that the id of a response or an item stands for."""
+
+
+class NotStored(InvalidRequest):
+    """A request refers to responses or items that this node lacks. `params` has the first field
+    that names each, by its id."""
+
+    def __init__(self, params: dict[str, str]) -> None:
+        name, param = next(iter(params.items()))
+        super().__init__(
+            f"{param}: pxd does not remember {name[:64]!r}, or cannot reach the machine that does; "
+            "send the whole conversation as `input`",
+            param=param,
+            code="previous_response_not_found",
+        )
+        self.names = list(params)
+
+
 class ApiDialect(msgspec.Struct, frozen=True):
     """The routes and the error format of one client API."""
 
@@ -187,8 +236,7 @@ class ApiDialect(msgspec.Struct, frozen=True):
     """The prefix of the paths whose errors `error_body` formats. Other errors have OpenAI's
     shape."""
     error_body: Callable[[ApiError], Any] = ApiError.body
-    stateful_routes: dict[str, Callable[[bytes, str], ParseResult]] = {}
-    """Parsers that keep state for each API key. Their second argument is the key's id."""
+    stateful_routes: dict[str, StatefulParser] = {}
 
 
 def encode_sse_event(content: object, name: str = "") -> bytes:

@@ -16,6 +16,7 @@ from pxd.api.dialects.base import (
     ApiRequest,
     Choice,
     ResponseFormatter,
+    count_usage,
     encode_sse_event,
 )
 from pxd.api.parsing.attachments import refused_attachment
@@ -277,17 +278,13 @@ def _parse_message(message: ChatMessage, param: str, history: ToolHistory) -> Me
 
 
 def format_usage(choices: Sequence[Choice], n: int) -> dict[str, Any]:
-    """Return OpenAI's `usage` object. Each prompt counts once, although it has `n` choices."""
-    # A prompt's choices are adjacent, so `[::n]` takes the first of each.
-    prompt_tokens = sum(choice.prompt_tokens for choice in choices[::n])
-    completion_tokens = sum(choice.output_tokens for choice in choices)
+    """Return OpenAI's `usage` object."""
+    counts = count_usage(choices, n)
     return {
-        "prompt_tokens": prompt_tokens,
-        "completion_tokens": completion_tokens,
-        "total_tokens": prompt_tokens + completion_tokens,
-        "prompt_tokens_details": {
-            "cached_tokens": sum(choice.cached_tokens for choice in choices[::n])
-        },
+        "prompt_tokens": counts.input_tokens,
+        "completion_tokens": counts.output_tokens,
+        "total_tokens": counts.input_tokens + counts.output_tokens,
+        "prompt_tokens_details": {"cached_tokens": counts.cached_tokens},
         "completion_tokens_details": {
             "reasoning_tokens": sum(choice.reasoning_tokens for choice in choices)
         },

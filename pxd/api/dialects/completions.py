@@ -98,7 +98,7 @@ class CompletionFormatter(ResponseFormatter):
     def __init__(self, *, n: int, echo: bool, is_echo_only: bool, include_usage: bool) -> None:
         self._n = n
         self.echoes_prompt = echo
-        self._is_echo_only = is_echo_only
+        self.is_echo_only = is_echo_only
         self._include_usage = include_usage
         self._text_offsets: dict[int, int] = {}
         """How many characters were sent so far, by choice index."""
@@ -128,7 +128,7 @@ class CompletionFormatter(ResponseFormatter):
         self, choice: Choice, text: str, logprobs: Sequence[TokenLogprobs], *, is_first: bool
     ) -> tuple[str, Sequence[TokenLogprobs]]:
         """Prepend the prompt to the first piece, and drop the output for a pure echo."""
-        if self._is_echo_only:
+        if self.is_echo_only:
             text = ""
             logprobs = ()
         if self.echoes_prompt and is_first:
@@ -142,11 +142,11 @@ class CompletionFormatter(ResponseFormatter):
         if not self.returns_token_ids:
             return {}
         prompt = choice.prompt_ids if is_first else None
-        return {"prompt_token_ids": prompt, "token_ids": () if self._is_echo_only else tokens}
+        return {"prompt_token_ids": prompt, "token_ids": () if self.is_echo_only else tokens}
 
     def _usage(self, choices: Sequence[Choice]) -> dict[str, Any]:
         counts = format_usage(choices, self._n)
-        if self._is_echo_only:
+        if self.is_echo_only:
             counts |= {"completion_tokens": 0, "total_tokens": counts["prompt_tokens"]}
         return counts
 

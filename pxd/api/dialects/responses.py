@@ -1,6 +1,7 @@
 """Serves POST /v1/responses: OpenAI's Responses API, which Codex requires.
 
-This node remembers the latest conversations, for `previous_response_id` and `item_reference`.
+This node remembers the latest conversations, for `previous_response_id` and `item_reference`. Other
+nodes fetch them from it (`pxd.serving.operations.response_exchange`).
 
 In this API a conversation is a flat list of items: messages, reasoning, tool calls and their
 outputs. `ResponsesParser` resolves references to stored items and merges items into chat messages.
@@ -16,6 +17,7 @@ import msgspec
 from pxd.api.dialects.base import (
     ApiDialect,
     ApiRequest,
+    NotStored,
     ResponseFormatter,
 )
 from pxd.api.dialects.response_store import MAX_STORED_BYTES, ResponseStore, StoredResponse
@@ -35,19 +37,12 @@ from pxd.api.parsing.fields import decode_body, decode_json
 from pxd.api.parsing.message_content import (
     MAX_MESSAGES,
 )
+from pxd.serving.operations.response_exchange import StoredItems
 from pxd.serving.requests.generation import (
     Generation,
     InvalidRequest,
     Message,
 )
-
-
-def _not_stored_error(param: str, name: str) -> InvalidRequest:
-    return InvalidRequest(
-        f"{param}: pxd does not remember {name[:64]!r}; send the whole conversation as `input`",
-        param=param,
-        code="previous_response_not_found",
-    )
 
 
 def _too_long_error() -> InvalidRequest:
@@ -63,7 +58,7 @@ def dialect() -> ApiDialect:
         routes={},
         path_prefix="/v1/responses",
         error_body=format_error_body,
-        stateful_routes={"/v1/responses": ResponsesParser().parse_request},
+        stateful_routes={"/v1/responses": ResponsesParser()},
     )
 
 
@@ -73,15 +68,17 @@ class ResponsesParser:
     def __init__(self) -> None:
         self._store = ResponseStore()
 
-    def parse_request(self, body: bytes, owner: str = "") -> tuple[ApiRequest, ResponseFormatter]:
-        """Parse a request, which may refer to `owner`'s responses. Raises `InvalidRequest`."""
+    def parse_request(
+        self, body: bytes, owner: str = "", fetched: StoredItems | None = None
+    ) -> tuple[ApiRequest, ResponseFormatter]:
+        """Parse a request, which may refer to `owner`'s responses; see `StatefulParser`."""
         request = decode_body(body, ResponsesRequest, refuses_foreign=True)
         if isinstance(request.input, str):
             new_items = [Item(role="user", content=request.input)]
         else:
             new_items = request.input or []
         chat, history_json, referenced_bytes = self._resolve_references(
-            owner, request.previous_response_id, new_items
+            owner, request.previous_response_id, new_items, fetched or {}
         )
         store = None
         if request.store is not False:
@@ -111,7 +108,7 @@ class ResponsesParser:
         return parsed, ResponsesFormatter(request, store, client_tools)
 
     def _resolve_references(
-        self, owner: str, previous_id: str | None, new_items: list[Item]
+        self, owner: str, previous_id: str | None, new_items: list[Item], fetched: StoredItems
     ) -> tuple[list[Item], list[bytes], int]:
         """Prepend the previous response's items, and replace references by the stored items.
 
@@ -122,14 +119,24 @@ class ResponsesParser:
             The whole conversation, the JSON of each item before `new_items`, and the decoded size
             in bytes of all that came from the store.
         """
-        stored = self._store.get(owner, previous_id) if previous_id else StoredResponse([], {})
-        if stored is None:
-            raise _not_stored_error("previous_response_id", previous_id or "")
-        history_json = stored.items
-        stored_json = list(stored.items)
+        missing: dict[str, str] = {}
+
+        def look_up(name: str, param: str) -> list[bytes]:
+            # A reference is to one item, and a previous response to a whole conversation.
+            if _is_response_id(name) != (param == "previous_response_id"):
+                raise NotStored({name: param})
+            items = self.find_items(owner, name) or fetched.get(name)
+            if items is None:
+                missing.setdefault(name, param)
+            return items or []
+
+        history_json = look_up(previous_id, "previous_response_id") if previous_id else []
+        stored_json = list(history_json)
         for index, item in enumerate(new_items):
             if item.is_reference:
-                stored_json.append(self._find_item(owner, item.id or "", f"input[{index}]"))
+                stored_json += look_up(item.id or "", f"input[{index}]")
+        if missing:
+            raise NotStored(missing)
         if sum(map(len, stored_json)) > MAX_STORED_BYTES or len(stored_json) > MAX_MESSAGES:
             raise _too_long_error()
         text = b"[%b]" % b",".join(stored_json)
@@ -143,13 +150,17 @@ class ResponsesParser:
         chat += [next(stored_items) if item.is_reference else item for item in new_items]
         return chat, history_json, size
 
-    def _find_item(self, owner: str, item_id: str, param: str) -> bytes:
-        """Return a stored item's JSON. The item "msg_abc_0" belongs to the response "resp_abc"."""
-        id_parts = item_id.split("_")
+    def find_items(self, owner: str, name: str) -> list[bytes] | None:
+        """Return the JSON of a stored response's whole conversation, or of one stored item.
+
+        The item "msg_abc_0" belongs to the response "resp_abc".
+        """
+        if _is_response_id(name):
+            stored = self._store.get(owner, name)
+            return stored.items if stored else None
+        id_parts = name.split("_")
         stored = self._store.get(owner, f"resp_{id_parts[1]}") if len(id_parts) > 1 else None
-        if stored is None or item_id not in stored.items_by_id:
-            raise _not_stored_error(param, item_id)
-        return stored.items_by_id[item_id]
+        return [stored.items_by_id[name]] if stored and name in stored.items_by_id else None
 
     def _store_response(
         self, owner: str, chat: StoredResponse, response_id: str, output: list[Item]
@@ -157,6 +168,10 @@ class ResponsesParser:
         added = _encode_for_store(output, [])
         whole = StoredResponse(chat.items + added.items, chat.items_by_id | added.items_by_id)
         self._store.add(owner, response_id, whole)
+
+
+def _is_response_id(name: str) -> bool:
+    return name.startswith("resp_")
 
 
 def _build_generation(request: ResponsesRequest, client_tools: ClientTools) -> Generation:

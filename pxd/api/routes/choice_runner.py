@@ -3,6 +3,8 @@
 A choice is one completion. The runner first takes a lease on the model, which waits until it is
 loaded. Then it starts one task per choice, in order, each once the caller has a free slot for a
 sequence. The first failure cancels all the others.
+
+While it runs, the request is listed for `pxd requests`, and metered for `pxd key usage`.
 """
 
 import math
@@ -14,7 +16,10 @@ import trio
 
 from pxd.api.access.callers import CPU_S_PER_REQUEST, Caller
 from pxd.api.daemon import Daemon
-from pxd.api.dialects.base import ApiRequest, Choice, ResponseFormatter
+from pxd.api.dialects.base import ApiRequest, Choice, ResponseFormatter, count_usage
+from pxd.api_types.usage import RequestView
+from pxd.serving.operations.running_requests import RequestState
+from pxd.serving.request_label import RequestLabel, make_request_id
 from pxd.serving.requests.generation import (
     ContextExceeded,
     DeadlineExceeded,
@@ -27,9 +32,9 @@ from pxd.serving.requests.inputs.embedding import get_requested_task
 from pxd.serving.requests.model_hold import Backlog, ModelLease
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.recovery import RequestStream
+from pxd.serving.usage.files import Counts
+from pxd.views.messages import first_line
 
-REQUEST_ID_HEADER = "x-request-id"
-"""The response header with the id of the first choice in the daemon's log."""
 # The memory that a log probability, and an embedding element or token id, hold until they are sent.
 LOGPROB_BYTES = 160
 ELEMENT_BYTES = 4
@@ -45,23 +50,26 @@ class ChoiceRunner:
         request: ApiRequest,
         formatter: ResponseFormatter,
         client_id: str,
+        client_request_id: str,
     ) -> None:
         self.formatter = formatter
         self.clients = daemon.clients
         self.choices = [
             Choice(index, request.model or "") for index in range(len(request.prompts) * request.n)
         ]
-        self.request_id = ""
-        """The first choice's id in the daemon's log."""
-        self.ids_are_sent = False
-        """Whether the choices' ids were sent to the client, and so must no longer change."""
-        self.notice = WaitNotice(arrived_at=trio.current_time())
+        self.request_id = self.choices[0].id if self.choices else make_request_id()
+        """Names the request in its response, in `pxd requests` and in the log."""
+        self._arrived_at = trio.current_time()
+        self.notice = WaitNotice(self._arrived_at)
+        self._client_request_id = client_request_id
+        self._is_behind_limit = False
+        """Whether it waits for other requests of its caller."""
         self._backlog = Backlog(len(self.choices))
         self._daemon = daemon
         self._caller = caller
         self._request = request
         self._client_id = client_id
-        self._sequence_semaphores = caller.get_sequence_semaphores()
+        self._sequence_limiters = caller.get_sequence_limiters()
         self._deadline = trio.current_time() + (request.generation.timeout or math.inf)
         self._may_send_deltas = trio.Event()
         """Holds back all output, and with it the HTTP status, until the prompts are accepted."""
@@ -74,14 +82,20 @@ class ChoiceRunner:
         prompt among them is still an HTTP error.
         """
         request = self._request
+        caller = self._caller
         loader = self._daemon.loader
+        api_keys = self._daemon.api_keys
+        operations = self._daemon.operations
         capability = ""  # A request without prompts only loads the model, and needs none.
         if request.prompts:
             # All prompts of a request need the same capability.
             capability = get_requested_task(request.prompts[0], request.generation) or "completion"
-        may_load = self._caller.may_load
+        may_load = caller.may_load
         async with AsyncExitStack() as stack:
-            stack.enter_context(self._daemon.api_keys.until_revoked(self._caller.key))
+            stack.enter_context(api_keys.until_revoked(caller.key, caller.apply_limits))
+            stack.enter_context(
+                operations.requests.until_cancelled(self.request_id, self._describe)
+            )
             name = await loader.find(
                 request.model, capability, may_load=may_load, deadline=self._deadline
             )
@@ -99,33 +113,65 @@ class ChoiceRunner:
                 may_load=may_load,
                 deadline=self._deadline,
             )
-            # The semaphore is held only while waiting for the model. The lease outlives it.
-            async with self._acquire_all(self._caller.get_load_semaphore(request.model)):
+            # The limiter is held only while waiting for the model. The lease outlives it.
+            async with self._acquire_all(caller.get_load_limiter(request.model)):
                 lease = await stack.enter_async_context(model_use)
-            await self._run_all(lease, on_delta)
+            with operations.usage.ledger.meter(caller.key, name, self._measure_usage):
+                await self._run_all(lease, on_delta)
+
+    def _measure_usage(self) -> Counts:
+        """Return the counts that the response reports."""
+        counts = count_usage(self.choices, self._request.n)
+        if self._request.generation.embeds:
+            return Counts(counts.requests, counts.input_tokens)
+        if self.formatter.is_echo_only:
+            return msgspec.structs.replace(counts, output_tokens=0)
+        return counts
+
+    def _describe(self) -> RequestState:
+        """Return the request's line in `pxd requests`."""
+        key = self._caller.key
+        submitted = (choice for choice in self.choices if choice.prompt_tokens)
+        running = next((choice for choice in submitted if not choice.finish_reason), None)
+        reason = first_line(self.notice.text) or ("" if running else self._explain_wait())
+        view = RequestView(
+            id=self.request_id,
+            client_request_id=self._client_request_id or None,
+            key=key.name if key else None,
+            model=self._backlog.model,
+            age_s=round(trio.current_time() - self._arrived_at, 3),
+            input_tokens=sum(choice.prompt_tokens for choice in self.choices[:: self._request.n]),
+            output_tokens=self._measure_usage().output_tokens,
+            state="waiting" if reason else "running",
+            reason=reason,
+        )
+        return RequestState(view, running.id if running else None)
+
+    def _explain_wait(self) -> str:
+        """Say why no pipeline has any of the choices, if the model is not the reason."""
+        if self.choices and all(choice.finish_reason for choice in self.choices):
+            return "its client has yet to read the response"
+        if not self._is_behind_limit:
+            return "it is being prepared"
+        if limit := self._backlog.key_limit:
+            return f"its API key has reached its limit of {limit} at once"
+        return "it is queued behind other requests of the same client"
 
     async def _run_all(
         self, lease: ModelLease, on_delta: Callable[[Choice, Delta], Awaitable[None]]
     ) -> None:
-        try:
-            async with trio.open_nursery() as nursery:
-                for choice in self.choices:
-                    if choice.index > 0 and not self._has_free_slot():
-                        # Earlier choices have to finish before this one can start.
-                        self._may_send_deltas.set()
-                    await nursery.start(
-                        self._run_choice, choice, lease, on_delta, nursery.cancel_scope
-                    )
-                self._may_send_deltas.set()
-        finally:
-            if self._caller.key is not None:
-                tokens = sum(choice.prompt_tokens + choice.output_tokens for choice in self.choices)
-                self._daemon.api_keys.spend(self._caller.key, tokens)
+        async with trio.open_nursery() as nursery:
+            for choice in self.choices:
+                if choice.index > 0 and not self._has_free_slot():
+                    # Earlier choices have to finish before this one can start.
+                    self._may_send_deltas.set()
+                await nursery.start(self._run_choice, choice, lease, on_delta, nursery.cancel_scope)
+            self._may_send_deltas.set()
         if self._failure is not None:
             raise self._failure
 
     def _has_free_slot(self) -> bool:
-        return all(semaphore.value for semaphore in self._sequence_semaphores)
+        return all(limiter.available_tokens > 0 for limiter in self._sequence_limiters)
 
     async def _run_choice(
         self,
@@ -140,7 +186,7 @@ class ChoiceRunner:
         self._backlog.key_limit = 0 if self._has_free_slot() else self._caller.key_limit
         try:
             async with (
-                self._acquire_all(*self._sequence_semaphores),
+                self._acquire_all(*self._sequence_limiters),
                 await self._submit(choice, lease) as stream,
             ):
                 self._record_start(choice, lease, stream)
@@ -160,12 +206,14 @@ class ChoiceRunner:
             await trio.lowlevel.checkpoint()
 
     @asynccontextmanager
-    async def _acquire_all(self, *semaphores: trio.Semaphore) -> AsyncIterator[None]:
-        """Hold all `semaphores`. Raises `DeadlineExceeded` if the request times out first."""
+    async def _acquire_all(self, *limiters: trio.CapacityLimiter) -> AsyncIterator[None]:
+        """Hold all `limiters`. Raises `DeadlineExceeded` if the request times out first."""
         async with AsyncExitStack() as stack:
+            self._is_behind_limit = True
             with trio.move_on_at(self._deadline) as waiting:
-                for semaphore in semaphores:
-                    await stack.enter_async_context(semaphore)
+                for limiter in limiters:
+                    await stack.enter_async_context(limiter)
+            self._is_behind_limit = False
             if waiting.cancelled_caught:
                 raise DeadlineExceeded(
                     "the request timed out while queued behind your other requests"
@@ -187,6 +235,7 @@ class ChoiceRunner:
                 generation, timeout=min(generation.timeout, math.ceil(remaining_s))
             )
         tenant = self._caller.tenant(generation.cache_salt)
+        key = self._caller.key
         return await self._daemon.ingress.generate(
             lease.model,
             request.prompts[prompt_index],
@@ -195,13 +244,11 @@ class ChoiceRunner:
             request.session,
             tenant,
             self.notice,
+            RequestLabel(choice.id, key.name if key else "", self._client_request_id),
         )
 
     def _record_start(self, choice: Choice, lease: ModelLease, stream: RequestStream) -> None:
         self._backlog.count -= 1
-        self.request_id = self.request_id or stream.id
-        if not self.ids_are_sent:
-            choice.id = stream.id
         choice.model = stream.model
         choice.prompt_tokens = stream.prompt_tokens
         choice.sampling = stream.sampling

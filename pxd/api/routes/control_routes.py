@@ -19,22 +19,29 @@ from pxd.api.access.sign_in import SignIn
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NO_STORE_HEADERS, ApiError, json_response
 from pxd.api.http.request_body import read_json_body
-from pxd.api_types.operations import DrainSeconds, ModelChoiceResult
+from pxd.api_types.operations import (
+    DrainCost,
+    DrainSeconds,
+    KeyLifetime,
+    KeyLimitsChange,
+    KeyParallel,
+    ModelChoiceResult,
+)
 from pxd.api_types.status import MAX_SEARCH_RESULTS, StopResult
 from pxd.api_types.trace import LogPosition
+from pxd.api_types.usage import RequestRef
 from pxd.cluster.api_keys import KeyModels, KeyName
 from pxd.cluster.model_settings import MAX_ALIASES
 from pxd.identity import IdentityError, Ticket
 from pxd.machine.process.log_file import LogQuery
 from pxd.serving.operations.drain import Drain
+from pxd.views.drain import explain_refused_drain
 from pxd.views.messages import with_lines
 from pxd.views.sharing import add_connection_details
 from pxd.views.stored import describe_removal
 from pxd.wire import DECODE_ERRORS, Identifier
 
 BodyT = TypeVar("BodyT")
-
-MAX_EXPIRES_S = 100 * 365 * 86400.0
 
 
 class EmptyBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -71,11 +78,9 @@ class KeyBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 class CreateKeyBody(KeyBody):
-    expires_in: Annotated[float, Meta(gt=0, le=MAX_EXPIRES_S)] | None = None
-    """In seconds."""
+    expires_in: KeyLifetime | None = None
     models: KeyModels = ()
-    parallel: Annotated[int, Meta(ge=0, le=1_000_000)] = 0
-    """The maximum number of sequences at once on each node; 0 for the default."""
+    parallel: KeyParallel = 0
     shares_cache: bool = False
     no_load: bool = False
 
@@ -167,8 +172,14 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         _post("logs", LogsBody, lambda body: daemon.operations.logs.read(body.node, body.query)),
         _post("steps", StepsBody, lambda body: daemon.operations.step_logs.read(body.positions)),
         _post("key/rotate", RotateBody, lambda body: daemon.replicated_state.rotate(body.grace)),
-        _get("api-keys", lambda: daemon.api_keys.views()),
+        _get("requests", lambda: daemon.operations.requests.list_all()),
+        _post(
+            "requests/cancel", RequestRef, lambda body: daemon.operations.requests.cancel(body.id)
+        ),
+        _get("api-keys", handlers.list_keys),
+        _get("api-keys/usage", lambda: daemon.operations.usage.report()),
         _post("api-keys/create", CreateKeyBody, handlers.create_key),
+        _post("api-keys/set", KeyLimitsChange, handlers.change_key),
         _post("api-keys/revoke", KeyBody, lambda body: daemon.api_keys.revoke(body.name)),
         _post("api-keys/launch", EmptyBody, handlers.get_launch_key),
         _get("sharing", handlers.get_sharing_status),
@@ -182,6 +193,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         _post("forget", NodeBody, lambda body: daemon.operations.former_members.forget(body.node)),
         _post("pardon", NodeBody, lambda body: daemon.replicated_state.unban(body.node)),
         _post("drain", DrainBody, handlers.drain),
+        _post("drain/cost", DrainBody, handlers.estimate_drain_cost),
         _post(
             "resume", ResumeBody, lambda body: daemon.operations.drains.set(body.node, Drain(False))
         ),
@@ -244,10 +256,12 @@ class _Handlers:
         banned = self._daemon.replicated_state.banned()
         return {"bans": [{"id": ban.peer, "name": ban.name, "by": ban.by} for ban in banned]}
 
+    async def list_keys(self) -> object:
+        usage = await self._daemon.operations.usage.report(only_recent=True)
+        return self._daemon.api_keys.views(usage)
+
     async def create_key(self, body: CreateKeyBody) -> object:
-        # A key keeps its models when an alias moves to another one.
-        models = tuple(map(self._resolve_alias, body.models))
-        absent = self._daemon.model_settings.list_absent_models(models)
+        models, warning = self._resolve_key_models(body.models)
         created = await self._daemon.api_keys.create(
             body.name,
             body.expires_in,
@@ -257,10 +271,24 @@ class _Handlers:
             no_load=body.no_load,
         )
         created = add_connection_details(created, self._daemon.sharing.status())
+        return msgspec.structs.replace(created, warning=with_lines(created.warning, warning))
+
+    async def change_key(self, body: KeyLimitsChange) -> object:
+        warning = ""
+        if body.models is not msgspec.UNSET:
+            models, warning = self._resolve_key_models(body.models)
+            body = msgspec.structs.replace(body, models=models)
+        return msgspec.structs.replace(await self._daemon.api_keys.change(body), warning=warning)
+
+    def _resolve_key_models(self, names: tuple[str, ...]) -> tuple[tuple[str, ...], str]:
+        """Return the models for a key, and a warning about those that the cluster lacks."""
+        # A key keeps its models when an alias moves to another one.
+        models = tuple(map(self._resolve_alias, names))
+        absent = self._daemon.model_settings.list_absent_models(models)
         warnings = (
             f"The key can use {name} only after `pxd pull {shlex.quote(name)}`." for name in absent
         )
-        return msgspec.structs.replace(created, warning=with_lines(created.warning, *warnings))
+        return models, with_lines("", *warnings)
 
     async def get_launch_key(self, _: EmptyBody) -> object:
         return {
@@ -311,7 +339,14 @@ class _Handlers:
             body.model, body.settings, body.add_aliases, body.remove_aliases
         )
 
+    async def estimate_drain_cost(self, body: DrainBody) -> DrainCost:
+        return await self._daemon.operations.drains.estimate_cost(body.node, force=body.force)
+
     async def drain(self, body: DrainBody) -> object:
+        """Drain a node, unless the drain could not finish."""
+        if not body.force and (cost := await self.estimate_drain_cost(body)).blocked_by:
+            message = explain_refused_drain(cost, self._daemon.status())
+            raise ApiError(409, message, code="drain_refused")
         return await self._daemon.operations.drains.set(
             body.node, Drain(True, body.force, body.seconds)
         )

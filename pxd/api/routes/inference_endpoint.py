@@ -26,15 +26,17 @@ from pxd.api.dialects.base import (
     ApiDialect,
     ApiRequest,
     Choice,
+    NotStored,
     ParseResult,
     ResponseFormatter,
 )
 from pxd.api.errors import json_response
 from pxd.api.http.client_disconnect import run_while_connected
 from pxd.api.http.request_body import read_json_body
+from pxd.api.http.request_id import REQUEST_ID_HEADER, get_client_request_id
 from pxd.api.parsing.attachments import load_images, omit_refused
 from pxd.api.parsing.image_urls import ImageFetcher
-from pxd.api.routes.choice_runner import REQUEST_ID_HEADER, ChoiceRunner
+from pxd.api.routes.choice_runner import ChoiceRunner
 from pxd.api.routes.failed_streams import FailedStreams
 from pxd.api.routes.streaming import EventStreamResponse
 from pxd.api.routes.vision_advice import vision_advice
@@ -93,11 +95,13 @@ class InferenceEndpoint:
         self._path = path
         self._salt = salt
         self._failed_streams = FailedStreams()
+        if parser := dialect.stateful_routes.get(path):
+            daemon.operations.responses.find_items = parser.find_items
 
     async def __call__(self, request: Request) -> Response:
         caller = get_caller(request)
         body = await read_json_body(request)
-        parsed, formatter = self._parse(body, caller)
+        parsed, formatter = await self._parse(body, caller)
         del body  # Frees up to 64 MiB before the request waits.
         # The body is paid for, but not the data that it refers to, such as a stored conversation.
         caller.charge_memory(parsed.referenced_bytes)
@@ -169,6 +173,7 @@ class InferenceEndpoint:
             parsed,
             formatter,
             self._hash_client_identity(request, parsed),
+            get_client_request_id(request.scope),
         )
         if parsed.stream:
             record_failure = partial(self._failed_streams.record, tenant, parsed)
@@ -211,10 +216,19 @@ class InferenceEndpoint:
         fetcher = ImageFetcher(caller.charge_memory, is_enabled=daemon.settings.fetch_images)
         return await load_images(chat, fetcher.fetch)
 
-    def _parse(self, body: bytes, caller: Caller) -> ParseResult:
-        if parse := self._dialect.stateful_routes.get(self._path):
-            return parse(body, caller.tenant().id)
-        return self._dialect.routes[self._path](body)
+    async def _parse(self, body: bytes, caller: Caller) -> ParseResult:
+        """Parse a request, with the stored responses that it refers to, from any node."""
+        parser = self._dialect.stateful_routes.get(self._path)
+        if parser is None:
+            return self._dialect.routes[self._path](body)
+        owner = caller.tenant().id
+        try:
+            return parser.parse_request(body, owner, {})
+        except NotStored as error:
+            names = error.names
+        fetched = await self._daemon.operations.responses.fetch(owner, names, caller.charge_memory)
+        await caller.charge_cpu(len(body) * CPU_S_PER_BYTE)
+        return parser.parse_request(body, owner, fetched)
 
     def _hash_client_identity(self, request: Request, parsed: ApiRequest) -> str:
         """Return an opaque id for fair scheduling, which tells other nodes nothing else.

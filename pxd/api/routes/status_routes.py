@@ -6,6 +6,7 @@ from starlette.responses import Response
 
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NO_STORE_HEADERS, SERVER_ERROR, ApiError, json_response
+from pxd.api_types.status import ClusterStatus
 from pxd.views.messages import first_line
 from pxd.views.paths import ValueT, hide_paths_in
 from pxd.views.status_text import explain_model_state
@@ -23,12 +24,15 @@ class StatusRoutes:
     async def readyz(self, request: Request) -> Response:
         """Respond with 200 if this node is ready, or else with 503 and the reason.
 
-        A node is ready if it is not leaving, and a model is served or a request would load one.
+        A node is ready if it is not leaving, and a model is served or a request would load one. A
+        drained node is ready only while no other can take its clients.
         """
         status = self._daemon.status()
         models = [*status.models, *status.pending]
         if any(node.leaving for node in status.nodes if node.id == status.self_id):
             return _not_ready("this machine is leaving the cluster")
+        if _can_hand_over_clients(status):
+            return _not_ready("this machine is drained; use another machine")
         # A paused model would never move if a proxy held its requests back.
         if any(model.state == "serving" or model.is_paused for model in models):
             return json_response({"status": "ready"})
@@ -68,6 +72,15 @@ class StatusRoutes:
                 headers={"retry-after": str(RETRY_AFTER_S)},
             )
         return json_response(_for_caller(request, planning), headers=NO_STORE_HEADERS)
+
+
+def _can_hand_over_clients(status: ClusterStatus) -> bool:
+    """Whether this node is drained, and another one that clients can reach as well is not."""
+    own = next((node for node in status.nodes if node.id == status.self_id), None)
+    if own is None or not own.drained:
+        return False
+    others = (node for node in status.nodes if node.live and not (node.drained or node.leaving))
+    return any(node.shares_api or not own.shares_api for node in others)
 
 
 def _for_caller(request: Request, content: ValueT) -> ValueT:

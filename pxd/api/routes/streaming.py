@@ -24,7 +24,8 @@ from starlette.types import Receive, Scope, Send
 from pxd.api.dialects.base import Choice
 from pxd.api.errors import from_request_error
 from pxd.api.http.client_disconnect import run_while_connected
-from pxd.api.routes.choice_runner import REQUEST_ID_HEADER, ChoiceRunner
+from pxd.api.http.request_id import REQUEST_ID_HEADER
+from pxd.api.routes.choice_runner import ChoiceRunner
 from pxd.serving.requests.generation import (
     Delta,
     EngineFailed,
@@ -58,9 +59,11 @@ class EventStreamResponse(Response):
         self._formatter = runner.formatter
         self._is_guest = is_guest
         self._may_see_paths = may_see_paths
+        self._is_preamble_sent = False
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         writer = _BodyWriter(send, self._formatter.media_type)
+        writer.headers[REQUEST_ID_HEADER] = self._runner.request_id
         wants_notices = any(name == NOTICES_HEADER for name, _ in scope["headers"])
         stream = partial(self._stream, writer, wants_notices=wants_notices)
         try:
@@ -81,9 +84,7 @@ class EventStreamResponse(Response):
         """Send the model's output, with keep-alive events and notices in the background."""
         failure: RequestError | None = None
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(
-                writer.send_keep_alives, partial(self._build_keep_alive_event, writer)
-            )
+            nursery.start_soon(writer.send_keep_alives, self._build_keep_alive_event)
             nursery.start_soon(partial(self._send_notices, writer, wants_notices=wants_notices))
             try:
                 await self._send_deltas(writer)
@@ -96,25 +97,21 @@ class EventStreamResponse(Response):
         if failure is not None:
             raise failure
 
-    def _take_preamble(self, writer: "_BodyWriter") -> bytes:
+    def _take_preamble(self) -> bytes:
         """Return the stream's opening events, or nothing if they were sent already.
 
         They wait for the first delta or keep-alive event. Until then a failure can still be an HTTP
         error, and the number of cached prompt tokens is unknown.
-
-        The first call also freezes the choices' ids, and sets the header with the request's id.
         """
-        if self._runner.ids_are_sent:
+        if self._is_preamble_sent:
             return b""
-        self._runner.ids_are_sent = True
-        if self._runner.request_id:
-            writer.headers[REQUEST_ID_HEADER] = self._runner.request_id
+        self._is_preamble_sent = True
         return self._formatter.format_stream_start(self._runner.choices)
 
-    def _build_keep_alive_event(self, writer: "_BodyWriter") -> bytes:
+    def _build_keep_alive_event(self) -> bytes:
         for choice in self._runner.choices:
             if not choice.finish_reason:
-                return self._take_preamble(writer) + self._formatter.format_keep_alive(choice)
+                return self._take_preamble() + self._formatter.format_keep_alive(choice)
         return b""
 
     async def _send_notices(self, writer: "_BodyWriter", *, wants_notices: bool) -> None:
@@ -142,9 +139,7 @@ class EventStreamResponse(Response):
 
     async def _send_deltas(self, writer: "_BodyWriter") -> None:
         async def send_delta(choice: Choice, delta: Delta) -> None:
-            await writer.write(
-                self._take_preamble(writer) + self._formatter.format_delta(choice, delta)
-            )
+            await writer.write(self._take_preamble() + self._formatter.format_delta(choice, delta))
 
         await self._runner.run(send_delta)
         await writer.write(self._formatter.format_stream_end(self._runner.choices))

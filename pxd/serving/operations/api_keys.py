@@ -1,93 +1,78 @@
-"""Creates, lists and revokes API keys, and counts their use.
+"""Creates, changes, lists and revokes API keys.
 
 The keys travel among the members with the cluster key; see
-`pxd.serving.operations.replicated_state`. Each node counts what it did for a key since it started.
+`pxd.serving.operations.replicated_state`.
 """
 
 import secrets
-from collections import Counter
-from collections.abc import Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Annotated
 
 import msgspec
 import trio
 
-from pxd.api_types.operations import ApiKeyView, NewApiKey, RevokedApiKey
+from pxd.api_types.operations import (
+    ApiKeyView,
+    ChangedApiKey,
+    KeyLimitsChange,
+    NewApiKey,
+    RevokedApiKey,
+)
+from pxd.api_types.usage import UsageReport, UsageRow
 from pxd.cluster.api_keys import LAUNCH_PREFIX, MAX_API_KEYS, SECRET_PREFIX, ApiKey, hash_secret
 from pxd.cluster.replicated import next_stamp
 from pxd.identity import write_private
-from pxd.p2p.network import Method, Network, NetworkError
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.replicated_state import AccessError, ReplicatedState
 from pxd.serving.requests.generation import KeyRevoked
-from pxd.wire import Count
-
-ASK_TIMEOUT_S = 2.0
-
-
-class KeyUsage(msgspec.Struct, frozen=True, array_like=True):
-    """The requests and tokens that one node has served for the key with this hash."""
-
-    hash: Annotated[bytes, msgspec.Meta(min_length=32, max_length=32)]
-    requests: Count
-    tokens: Count
-
-
-KeyUsageList = Annotated[tuple[KeyUsage, ...], msgspec.Meta(max_length=MAX_API_KEYS)]
-GET_USAGE: Method[None, KeyUsageList] = Method("api-keys.used", type(None), KeyUsageList)
+from pxd.views.usage import sum_tokens
 
 
 class ApiKeys:
-    def __init__(
-        self, network: Network, cluster: Cluster, replicated_state: ReplicatedState
-    ) -> None:
-        self._network = network
+    def __init__(self, cluster: Cluster, replicated_state: ReplicatedState) -> None:
         self._cluster = cluster
         self._replicated_state = replicated_state
-        # Usage at this node, by the key's hash.
-        self._requests: Counter[bytes] = Counter()
-        self._tokens: Counter[bytes] = Counter()
-        self._key_hash_by_scope: dict[trio.CancelScope, bytes] = {}
-        """The running `until_revoked` blocks, each with the hash of its key."""
+        self._blocks: dict[trio.CancelScope, tuple[bytes, Callable[[ApiKey], None]]] = {}
+        """The running `until_revoked` blocks, each with the hash of its key and its callback."""
         self._launch_lock = trio.Lock()
         """Keeps concurrent calls of `launch_key` from each creating a key."""
-        network.serve(GET_USAGE, self._serve_usage)
 
     def find(self, secret: str) -> ApiKey | None:
         """Return the valid key with this secret, or None."""
         return self._replicated_state.api_keys.find(secret, self._cluster.now())
 
     @contextmanager
-    def until_revoked(self, key: ApiKey | None) -> Iterator[None]:
-        """End the block as soon as `key` is no longer valid. Raises `KeyRevoked` then."""
+    def until_revoked(
+        self, key: ApiKey | None, apply_limits: Callable[[ApiKey], None]
+    ) -> Iterator[None]:
+        """End the block as soon as `key` is no longer valid. Raises `KeyRevoked` then.
+
+        `apply_limits` gets the key's present version, at the start and after each change.
+        """
         with trio.CancelScope() as scope:
             if key is not None:
-                self._key_hash_by_scope[scope] = key.hash
+                self._blocks[scope] = key.hash, apply_limits
+                self._update_block(scope)
             try:
                 yield
             finally:
-                self._key_hash_by_scope.pop(scope, None)
+                self._blocks.pop(scope, None)
         if scope.cancelled_caught:
             raise KeyRevoked("the request's API key is no longer valid")
 
     def on_change(self) -> None:
-        """Cancel the `until_revoked` blocks of keys that are no longer valid."""
-        if self._key_hash_by_scope:
-            valid = {
-                key.hash for key in self._replicated_state.api_keys.valid_keys(self._cluster.now())
-            }
-            for scope, key_hash in self._key_hash_by_scope.items():
-                if key_hash not in valid:
-                    scope.cancel()
+        """Bring the `until_revoked` blocks up to date with their keys."""
+        for scope in self._blocks:
+            self._update_block(scope)
 
-    def count_request(self, key: ApiKey) -> None:
-        self._requests[key.hash] += 1
-
-    def spend(self, key: ApiKey, tokens: int) -> None:
-        """Count the tokens of a prompt and its output."""
-        self._tokens[key.hash] += tokens
+    def _update_block(self, scope: trio.CancelScope) -> None:
+        key_hash, apply_limits = self._blocks[scope]
+        if key := self._replicated_state.api_keys.find_by_hash(key_hash, self._cluster.now()):
+            apply_limits(key)
+        else:
+            scope.cancel()
 
     async def create(
         self,
@@ -110,9 +95,8 @@ class ApiKeys:
         """
         if not name.strip():
             raise AccessError("bad_name", "a key's name must not be blank; say who will use it")
-        if shares_cache and name.startswith(LAUNCH_PREFIX):
-            message = f"a key whose name begins with {LAUNCH_PREFIX!r} cannot share its cache"
-            raise AccessError("reserved", f"{message}; choose another name")
+        if shares_cache:
+            _check_may_share_cache(name)
         now = self._cluster.now()
         table = self._replicated_state.api_keys
         if any(key.name == name for key in table.valid_keys(now)):
@@ -130,7 +114,7 @@ class ApiKeys:
             hash=hash_secret(secret),
             name=name,
             by=self._cluster.me,
-            expires=0 if expires_in is None else int(now + expires_in),
+            expires=_compute_expiry(now, expires_in),
             models=models,
             parallel=parallel,
             shares_cache=shares_cache,
@@ -159,39 +143,51 @@ class ApiKeys:
                 raise AccessError("storage", message) from error
             return created.key
 
+    async def change(self, change: KeyLimitsChange) -> ChangedApiKey:
+        """Change a key's limits, and publish them. Raises `AccessError`."""
+        keys = self._find_by_name(change.name)
+        now = self._cluster.now()
+        fields = msgspec.structs.asdict(change)
+        limits = {name: value for name, value in fields.items() if value is not msgspec.UNSET}
+        if limits.get("shares_cache"):
+            _check_may_share_cache(change.name)
+        if "expires_in" in limits:
+            limits["expires"] = _compute_expiry(now, limits.pop("expires_in"))
+        stamp = next_stamp(now, keys)
+        keys = [msgspec.structs.replace(key, changed=stamp, **limits) for key in keys]
+        key = keys[-1]
+        return ChangedApiKey(
+            name=key.name,
+            expires=key.expires or None,
+            models=key.models,
+            parallel=key.parallel or None,
+            shares_cache=key.uses_common_cache,
+            no_load=key.no_load,
+            confirmations=await self._replicated_state.change_api_keys(*keys),
+        )
+
+    def _find_by_name(self, name: str) -> list[ApiKey]:
+        """Return the valid keys with this name, which two members may have used at the same time.
+        Raises `AccessError` if there is none."""
+        valid = self._replicated_state.api_keys.valid_keys(self._cluster.now())
+        if matching := [key for key in valid if key.name == name]:
+            return matching
+        names = ", ".join(key.name for key in valid[:16]) or "none"
+        raise AccessError("unknown_key", f"there is no API key {name!r}; existing keys: {names}")
+
     async def revoke(self, name: str) -> RevokedApiKey:
         """Revoke the key with this name for good. Raises `AccessError`."""
-        valid = self._replicated_state.api_keys.valid_keys(self._cluster.now())
-        # Two members may have used a name at the same time.
-        matching = [key for key in valid if key.name == name]
-        if not matching:
-            names = ", ".join(key.name for key in valid[:16]) or "none"
-            raise AccessError(
-                "unknown_key", f"there is no API key {name!r}; existing keys: {names}"
-            )
+        matching = self._find_by_name(name)
         revoked = (msgspec.structs.replace(key, revoked=True) for key in matching)
         return RevokedApiKey(
             name=name, confirmations=await self._replicated_state.change_api_keys(*revoked)
         )
 
-    async def views(self) -> list[ApiKeyView]:
-        """List the valid keys, with their usage summed over all members that respond."""
-        requests = Counter(self._requests)
-        tokens = Counter(self._tokens)
-
-        async def add_peer_usage(peer: str) -> None:
-            try:
-                used = await self._network.call(peer, GET_USAGE, None, timeout=ASK_TIMEOUT_S)
-            except NetworkError:
-                return  # Its part is missing, as after a restart.
-            for usage in used:
-                requests[usage.hash] += usage.requests
-                tokens[usage.hash] += usage.tokens
-
-        async with trio.open_nursery() as nursery:
-            for peer, member in self._cluster.members.items():
-                if member.is_live and peer != self._cluster.me:
-                    nursery.start_soon(add_peer_usage, peer)
+    def views(self, report: UsageReport) -> list[ApiKeyView]:
+        """List the valid keys, each with its total in `report`."""
+        usage: defaultdict[str | None, list[UsageRow]] = defaultdict(list)
+        for row in report.usage:
+            usage[row.key_id].append(row)
         return [
             ApiKeyView(
                 name=key.name,
@@ -201,14 +197,19 @@ class ApiKeys:
                 parallel=key.parallel or None,
                 shares_cache=key.uses_common_cache,
                 no_load=key.no_load,
-                requests=requests[key.hash],
-                tokens=tokens[key.hash],
+                requests=sum(row.requests for row in usage[key.id]),
+                tokens=sum_tokens(usage[key.id]),
             )
             for key in self._replicated_state.api_keys.valid_keys(self._cluster.now())
         ]
 
-    async def _serve_usage(self, _peer: str, _request: None) -> KeyUsageList:
-        valid = self._replicated_state.api_keys.valid_keys(self._cluster.now())
-        return tuple(
-            KeyUsage(key.hash, self._requests[key.hash], self._tokens[key.hash]) for key in valid
-        )
+
+def _compute_expiry(now: float, expires_in: float | None) -> int:
+    """Return `ApiKey.expires`. None means never."""
+    return 0 if expires_in is None else int(now + expires_in)
+
+
+def _check_may_share_cache(name: str) -> None:
+    if name.startswith(LAUNCH_PREFIX):
+        message = f"a key whose name begins with {LAUNCH_PREFIX!r} cannot share its cache"
+        raise AccessError("reserved", f"{message}; create a key with another name")

@@ -7,16 +7,18 @@ given, and calls `_serve` on the target node, which may be the same one.
 import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
 import trio
 
-from pxd.api_types.operations import DrainResult, DrainSeconds
+from pxd.api_types.operations import DrainCost, DrainResult, DrainSeconds
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.records import DrainMode, Timestamp
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster_state.view import Cluster
+from pxd.serving.operations.drain_cost import estimate_drain_cost, take_snapshot
 from pxd.serving.operations.find_node import NodeCallError, find_member
 from pxd.serving.pipeline.stage_host import StageHost
 
@@ -85,6 +87,16 @@ class Drains:
         self._state_lock = trio.Lock()
         """Keeps a request and an expiry from interleaving, so that disk and record agree."""
         network.serve(DRAIN, self._serve)
+
+    async def estimate_cost(self, name_or_id: str | None, *, force: bool) -> DrainCost:
+        """Forecast the drain of a member, without changing anything. Raises `NodeCallError`."""
+        cluster = self._cluster
+        node = find_member(cluster.me if name_or_id is None else name_or_id, cluster)
+        if node.id not in (record.id for record in cluster.live_records()):
+            raise NodeCallError("unreachable", f"{node.name or node.id} is offline")
+        snapshot = take_snapshot(cluster)
+        estimate = partial(estimate_drain_cost, snapshot, node, trio.current_time(), force=force)
+        return await trio.to_thread.run_sync(estimate)
 
     async def set(self, name_or_id: str | None, request: Drain) -> DrainResult:
         """Drain or resume a member; None means this node. Raises `NodeCallError`."""

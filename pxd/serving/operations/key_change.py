@@ -6,7 +6,7 @@ is still known once the key is gone.
 
 - A node that has always been alone keeps everything. If it joins a cluster, that cluster's settings
   may replace its own, so it makes a backup.
-- One that leaves its cluster keeps only its models.
+- One that leaves its cluster keeps only its models. Its record of usage goes into the backup.
 - One that rejoins its cluster with another key drops what a kicked machine may have told it.
 
 Dropping leaves no tombstones, so it removes nothing from other members. They bring back all that
@@ -109,6 +109,8 @@ class KeyChange:
             for kind, count in tables.count_by_kind().items()
             if count > num_kept[kind]
         ]
+        if self.is_leaving and self._files.usage.exists():
+            dropped.append("record of usage")
         if not dropped:
             return ""
         listed = format_list(dropped, len(dropped))
@@ -151,6 +153,8 @@ class KeyChange:
             backup_dir = self._next_backup_dir()
             backup_dir.mkdir(parents=True, mode=0o700)
             _Tables.read(self._files).write(DataFiles(backup_dir))
+            if self.is_leaving and self._files.usage.exists():
+                self._files.usage.rename(DataFiles(backup_dir).usage)
             log.warning("%s", loss)
 
     def _drop_state(self, own_id: str) -> None:

@@ -8,9 +8,12 @@ from pxd.serving.operations.drain import Drains
 from pxd.serving.operations.former_members import FormerMembers
 from pxd.serving.operations.logs import NodeLogs
 from pxd.serving.operations.remove_model import ModelRemover
+from pxd.serving.operations.response_exchange import ResponseExchange
 from pxd.serving.operations.restart import Restarter
+from pxd.serving.operations.running_requests import RunningRequests
 from pxd.serving.operations.served_models import ServedModels
 from pxd.serving.operations.step_logs import StepLogs
+from pxd.serving.usage.cluster_usage import ClusterUsage
 
 
 class Operations(NamedTuple):
@@ -24,9 +27,13 @@ class Operations(NamedTuple):
     logs: NodeLogs
     step_logs: StepLogs
     restarter: Restarter
+    requests: RunningRequests
+    usage: ClusterUsage
+    responses: ResponseExchange
 
     async def run(self) -> None:
         """Run the services' background loops until cancelled."""
         async with trio.open_nursery() as nursery:
             for part in (self.served_models, self.remover, self.drains, self.former_members):
                 nursery.start_soon(part.run)
+            nursery.start_soon(self.usage.ledger.run)

@@ -4,6 +4,7 @@ import math
 
 import trio
 
+from pxd.serving.request_label import RequestLabel
 from pxd.serving.requests.generation import (
     DeadlineExceeded,
     Generation,
@@ -23,6 +24,7 @@ class RequestContext:
         session: str,
         tenant: Tenant,
         notice: WaitNotice,
+        label: RequestLabel,
     ) -> None:
         """Start the clock. `max_timeout_s` is the daemon's max seconds, which a client can only
         lower."""
@@ -31,6 +33,7 @@ class RequestContext:
         self.session = session
         self.tenant = tenant
         self.notice = notice
+        self.label = label
         self.has_timeout = generation.timeout is not None
         """Whether the client set its own time limit. Then it waits that long for a pipeline."""
         self._timeout_s = (

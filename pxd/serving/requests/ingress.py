@@ -41,6 +41,7 @@ from pxd.serving.metrics import Metrics
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.model_state.context_causes import explain_too_long
 from pxd.serving.model_state.vision_support import explain_no_images, format_no_images_error
+from pxd.serving.request_label import RequestLabel
 from pxd.serving.requests.deadline import RequestContext
 from pxd.serving.requests.dispatch import Dispatch
 from pxd.serving.requests.find_model import find_model
@@ -146,6 +147,7 @@ class ChatIngress:
         session: str = "",
         tenant: Tenant = NO_KEY,
         notice: WaitNotice | None = None,
+        label: RequestLabel | None = None,
     ) -> RequestStream:
         """Tokenize a prompt, submit it to a pipeline, and return the stream of its output.
 
@@ -162,7 +164,13 @@ class ChatIngress:
             DeadlineExceeded: No pipeline has accepted the request in time.
         """
         request = RequestContext(
-            generation, client, MAX_TIMEOUT_S, session, tenant, notice or WaitNotice()
+            generation,
+            client,
+            MAX_TIMEOUT_S,
+            session,
+            tenant,
+            notice or WaitNotice(),
+            label or RequestLabel(),
         )
         name = await self.loader.find(model, deadline=request.client_deadline)
         hold = self.loader.create_hold(name)

@@ -2,14 +2,17 @@
 
 import re
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 
 import httpx
 import pytest
+import trio
 
 from pxd.api.app import create_app
 from pxd.web.routes import page_routes
 from tests.api.access.key_requests import chat, make
-from tests.api.fakes import TOKEN, FakeDaemon, LiveServer, live_server
+from tests.api.fakes import TOKEN, FakeDaemon, LiveServer, echo, live_server
+from tests.e2e.daemons import wait_for
 
 
 @pytest.fixture
@@ -43,7 +46,7 @@ def test_protected_routes_return_401_without_a_valid_key(asking: LiveServer) -> 
 
 def test_api_key_grants_all_but_control_routes_until_revoked(asking: LiveServer) -> None:
     key = make(asking, "laura")
-    assert chat(asking, key).status_code == 200
+    assert chat(asking, key, model="demo").status_code == 200
     for headers in ({"x-api-key": key}, {"authorization": f"bearer {key}"}):
         assert httpx.get(f"{asking.url}/v1/models", headers=headers).status_code == 200
         assert httpx.get(f"{asking.url}/cluster/ticket", headers=headers).status_code == 403
@@ -80,3 +83,23 @@ def test_page_without_a_key_returns_401_and_leaks_no_names(asking: LiveServer) -
     with httpx.Client(base_url=asking.url, auth=("", key), headers=page) as client:
         assert client.get("/").headers["content-type"].startswith("text/html")
         assert client.post("/page/markdown", json={"text": "*a*"}).status_code == 200
+
+
+def test_raised_limit_starts_the_requests_that_wait_for_it(server: LiveServer) -> None:
+    key = make(server, "laura", parallel=1)
+    daemon = server.daemon
+    gate = trio.Event()
+    daemon.ingress.scripts.append([gate, *echo("late")])
+    with ThreadPoolExecutor() as pool:
+        first = pool.submit(chat, server, key)
+        wait_for(lambda: daemon.ingress.answers, "the first request runs")
+        second = pool.submit(chat, server, key)
+        wait_for(lambda: any(queue.key_limit for queue in list(daemon.loader.backlogs)), "a queue")
+        body = {"name": "laura", "parallel": 2}
+        own = {"X-Pxd-Control": TOKEN}
+        httpx.post(f"{server.url}/cluster/api-keys/set", headers=own, json=body).raise_for_status()
+        server.call(daemon.api_keys.on_change)
+        assert second.result().status_code == 200
+        assert not first.done()
+        server.set(gate)
+        assert first.result().status_code == 200

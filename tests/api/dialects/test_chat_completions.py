@@ -22,7 +22,7 @@ HELLO = [{"role": "user", "content": "hello there you"}]
 
 def test_non_streamed_response_has_message_finish_reason_and_usage(client: openai.OpenAI) -> None:
     completion = client.chat.completions.create(model="demo", messages=HELLO)
-    assert completion.id == "chatcmpl-fake0"
+    assert completion.id == f"chatcmpl-{completion._request_id}"
     assert completion.object == "chat.completion"
     assert completion.model == "demo"
     assert completion.choices[0].message.role == "assistant"
@@ -53,7 +53,7 @@ def test_max_tokens_accepts_int64_max(client: openai.OpenAI) -> None:
 
 def test_stream_sends_role_then_content_then_finish_reason(client: openai.OpenAI) -> None:
     chunks = list(client.chat.completions.create(model="demo", messages=HELLO, stream=True))
-    assert {chunk.id for chunk in chunks} == {"chatcmpl-fake0"}
+    assert len({chunk.id for chunk in chunks}) == 1
     assert chunks[0].choices[0].delta.role == "assistant"
     assert [chunk.choices[0].delta.content for chunk in chunks] == [
         *("", "hello", " there", " you"),

@@ -13,7 +13,8 @@ from pxd.api_types.status import ClusterStatus, ModelView
 from pxd.cluster.model_names import join_adapter
 from pxd.doctor.findings import DoctorReport
 from pxd.web.routes import page_routes
-from tests.api.fakes import TICKET, TOKEN, FakeDaemon, LiveServer
+from tests.api.access.key_requests import chat
+from tests.api.fakes import TICKET, TOKEN, FakeDaemon, LiveServer, node
 
 CONTROL = {"X-Pxd-Control": TOKEN}
 
@@ -88,6 +89,26 @@ def test_readyz_gets_503_while_the_node_is_leaving(server: LiveServer) -> None:
     assert (response.status_code, "leaving" in response.text) == (503, True)
 
 
+@pytest.mark.parametrize(
+    ("own", "other", "status"),
+    [
+        pytest.param({}, {}, 503, id="another-can-serve"),
+        pytest.param({"shares_api": True}, {"shares_api": True}, 503, id="both-are-shared"),
+        pytest.param({"shares_api": True}, {}, 200, id="clients-cannot-reach-the-other"),
+        pytest.param({}, {"drained": True}, 200, id="all-are-drained"),
+        pytest.param({}, {"leaving": True}, 200, id="the-other-is-leaving"),
+        pytest.param({}, {"state": "dead"}, 200, id="the-other-is-offline"),
+    ],
+)
+def test_drained_node_is_ready_only_if_no_other_can_take_its_clients(
+    server: LiveServer, own: dict, other: dict, status: int
+) -> None:
+    nodes = [node("anna", drained=True, **own), node("ben", **other)]
+    server.daemon.cluster = msgspec.structs.replace(server.daemon.cluster, nodes=nodes)
+    assert httpx.get(f"{server.url}/readyz").status_code == status
+    assert chat(server, "none").status_code == 200
+
+
 def test_status_route_returns_cluster_status_as_json(server: LiveServer) -> None:
     content = httpx.get(f"{server.url}/cluster/status").content
     assert msgspec.json.decode(content, type=ClusterStatus) == server.daemon.status()
@@ -156,7 +177,11 @@ CONTROL_ROUTES = [
     ("POST", "/cluster/models/set"),
     ("POST", "/cluster/models/show"),
     ("POST", "/cluster/key/rotate"),
+    ("GET", "/cluster/requests"),
+    ("POST", "/cluster/requests/cancel"),
     ("GET", "/cluster/api-keys"),
+    ("GET", "/cluster/api-keys/usage"),
+    ("POST", "/cluster/api-keys/set"),
     ("POST", "/cluster/api-keys/create"),
     ("POST", "/cluster/api-keys/revoke"),
     ("POST", "/cluster/api-keys/launch"),
@@ -175,6 +200,7 @@ CONTROL_ROUTES = [
     ("POST", "/cluster/invite"),
     ("POST", "/cluster/join"),
     ("POST", "/cluster/drain"),
+    ("POST", "/cluster/drain/cost"),
     ("POST", "/cluster/resume"),
     ("POST", "/cluster/models/use"),
     ("POST", "/cluster/models/stop"),

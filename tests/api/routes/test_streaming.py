@@ -253,7 +253,7 @@ async def test_every_dialect_sends_valid_keep_alive_events_during_waits(
 
     async def late(*_: Any) -> FakeAnswer:
         await trio.sleep(KEEP_ALIVE_S + 25)
-        return Slow(0, "demo", 1, [])
+        return Slow("demo", 1, [])
 
     async def full_name(*_: Any, **__: Any) -> str:
         return "ben/demo"
@@ -300,7 +300,7 @@ async def test_slow_anthropic_stream_sends_keep_alive_deltas_with_content_intact
 
     async def late(*_: Any) -> FakeAnswer:
         await trio.sleep(load_s)
-        answer = Slow(0, "demo", 1, [])
+        answer = Slow("demo", 1, [])
         answer.may_reason = may_reason
         return answer
 

@@ -93,7 +93,7 @@ class House:
         cluster = view(node, gossip=Seen(), clock=lambda: self.now)
         access = ReplicatedState(network, cluster, files, ring, BanTable(), ApiKeyTable(), changed)
         self.controls[node] = access
-        self.api_keys[node] = ApiKeys(network, cluster, access)
+        self.api_keys[node] = ApiKeys(cluster, access)
         await self.nursery.start(network.run)
         self.nursery.start_soon(access.run)
         return access
@@ -560,12 +560,7 @@ async def test_api_key_revocation_reaches_all_members_including_offline_ones(
     made = await keys["a"].create("laura", None, (), 0)
     assert made.confirmations.confirmed == refs("b", "c")
     for each in keys.values():
-        found = each.find(made.key)
-        assert found is not None
-        each.count_request(found)
-        each.spend(found, 10)
-    [listed] = await keys["b"].views()
-    assert (listed.name, listed.requests, listed.tokens) == ("laura", 3, 30)
+        assert each.find(made.key) is not None
     stored = house.files("c").api_keys.read_text()
     assert "laura" in stored
     assert made.key not in stored
@@ -632,7 +627,7 @@ async def test_revoking_a_key_ends_its_running_requests(house: House) -> None:
     key = keys.find((await house.api_keys["a"].create("laura", None, (), 0)).key)
 
     async def request() -> None:
-        with keys.until_revoked(key):
+        with keys.until_revoked(key, lambda _: None):
             await house.api_keys["a"].revoke("laura")
             keys.on_change()
             await trio.sleep(5)

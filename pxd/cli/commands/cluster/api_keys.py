@@ -1,13 +1,16 @@
-"""`pxd key`: create, list and revoke API keys."""
+"""`pxd key`: create, change, list and revoke API keys."""
 
 import io
 import sys
+from collections.abc import Sequence
 from datetime import datetime
 from typing import Annotated
 
 import typer
 
-from pxd.api_types.operations import ApiKeyView, NewApiKey, RevokedApiKey
+from pxd.api_types.operations import ApiKeyView, ChangedApiKey, NewApiKey, RevokedApiKey
+from pxd.api_types.usage import RECENT_DAYS
+from pxd.cli.commands.cluster import usage
 from pxd.cli.commands.cluster.access import format_confirmations
 from pxd.cli.http_client import Client
 from pxd.cli.options import (
@@ -34,8 +37,16 @@ CREATE_HELP = build_help(
     ("pxd key create kids --no-load", "can only use models that are already loaded"),
     ("pxd key create phone --models demo --parallel 2", "one model, two requests at a time"),
 )
+SET_HELP = build_help(
+    "Change an API key's limits on all machines. Its secret stays the same, and so do the limits "
+    "that you do not name. Requests that already run are allowed to finish, unless the key "
+    "expires.",
+    ("pxd key set laura --parallel 8", "eight requests at a time"),
+    ("pxd key set guest --expires 7d", "valid for a week from now"),
+    ("pxd key set kids --models all --load", "any model, whether it is loaded or not"),
+)
 LIST_HELP = build_help(
-    "List the API keys, with their request and token counts since pxd started.",
+    f"List the API keys, with their limits and what they have used in the last {RECENT_DAYS} days.",
     ("pxd key list", ""),
 )
 REVOKE_HELP = build_help(
@@ -44,6 +55,12 @@ REVOKE_HELP = build_help(
 )
 
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Who or what uses the key.")]
+
+PARALLEL_HELP = "Max concurrent requests per machine; 0 for the default."
+SHARE_CACHE_HELP = (
+    "Share the prefix cache with the other keys that have this option. This is faster, but lets "
+    "their users work out each other's prompts, token by token."
+)
 
 key = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
 
@@ -57,31 +74,17 @@ def create(
     models: Annotated[
         str, typer.Option(metavar="NAMES", help="Allow only these models, comma-separated.")
     ] = "",
-    parallel: Annotated[
-        int,
-        typer.Option(
-            metavar="N", min=0, help="Max concurrent requests per machine; 0 for the default."
-        ),
-    ] = 0,
+    parallel: Annotated[int, typer.Option(metavar="N", min=0, help=PARALLEL_HELP)] = 0,
     no_load: Annotated[
         bool, typer.Option("--no-load", help="Allow only models that are already loaded.")
     ] = False,
-    share_cache: Annotated[
-        bool,
-        typer.Option(
-            "--share-cache",
-            help="Share the prefix cache with the other keys that have this option. This is "
-            "faster, but lets their users work out each other's prompts, token by token.",
-        ),
-    ] = False,
+    share_cache: Annotated[bool, typer.Option("--share-cache", help=SHARE_CACHE_HELP)] = False,
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    lifetime_s = None if expires is None else parse_duration_option(expires, "--expires")
-    if lifetime_s == 0:
-        raise UsageError("--expires: must be greater than 0")
-    model_names = [model.strip() for model in models.split(",") if model.strip()]
+    lifetime_s = None if expires is None else _parse_lifetime(expires)
+    model_names = _parse_models(models)
     body = {"name": name, "expires_in": lifetime_s, "models": model_names, "parallel": parallel}
     body |= {"shares_cache": share_cache, "no_load": no_load}
     new_key = Client(node, data_dir).control("api-keys/create", NewApiKey, body)
@@ -89,6 +92,22 @@ def create(
         print_json(new_key)
     else:
         _show_key(new_key)
+
+
+def _parse_lifetime(text: str) -> float | None:
+    """Return the seconds of `--expires`; None for never."""
+    if text == "never":
+        return None
+    lifetime_s = parse_duration_option(text, "--expires")
+    if lifetime_s == 0:
+        raise UsageError("--expires: must be greater than 0")
+    return lifetime_s
+
+
+def _parse_models(text: str) -> list[str]:
+    """Return the names in `--models`; none for all."""
+    names = [name.strip() for name in text.split(",") if name.strip()]
+    return [] if names == ["all"] else names
 
 
 def _show_key(new_key: NewApiKey) -> None:
@@ -114,7 +133,54 @@ def _qr_code(link: str) -> str:
     return "".join(f"\x1b[97;40m{line}\x1b[0m\n" for line in buffer.getvalue().splitlines())
 
 
-@key.command("list", help=LIST_HELP, short_help="List the keys and their usage.")
+@key.command("set", cls=PlainHelp, help=SET_HELP, short_help="Change a key's limits.")
+def set_limits(
+    name: Name,
+    expires: Annotated[
+        str | None,
+        typer.Option(metavar="TIME", help="Expire after this time from now: 12h, 30d, or never."),
+    ] = None,
+    models: Annotated[
+        str | None,
+        typer.Option(metavar="NAMES", help="Allow only these models, comma-separated, or all."),
+    ] = None,
+    parallel: Annotated[int | None, typer.Option(metavar="N", min=0, help=PARALLEL_HELP)] = None,
+    no_load: Annotated[
+        bool | None,
+        typer.Option("--no-load/--load", help="Allow only models that are already loaded, or not."),
+    ] = None,
+    share_cache: Annotated[
+        bool | None, typer.Option("--share-cache/--no-share-cache", help=SHARE_CACHE_HELP)
+    ] = None,
+    node: Node = None,
+    data_dir: DataDir = None,
+    as_json: Json = False,
+) -> None:
+    given = {"parallel": parallel, "no_load": no_load, "shares_cache": share_cache}
+    limits: dict[str, object] = {
+        field: value for field, value in given.items() if value is not None
+    }
+    if expires is not None:
+        limits["expires_in"] = _parse_lifetime(expires)
+    if models is not None:
+        # An empty variable in a script must not open all models to the key.
+        if not models.replace(",", "").strip():
+            raise UsageError("--models: name at least one model, or `all`")
+        limits["models"] = _parse_models(models)
+    if not limits:
+        raise UsageError("name a limit to change, such as --parallel 8; see `pxd key set --help`")
+    changed = Client(node, data_dir).control("api-keys/set", ChangedApiKey, {"name": name} | limits)
+    if as_json:
+        print_json(changed)
+        return
+    confirmations = format_confirmations(changed.confirmations)
+    print_wrapped(f"The key {sanitize(name)} has these limits now. {confirmations}".strip())
+    show(build_table(*_build_limit_columns([changed]), width=screen_width()))
+    if changed.warning:
+        print_wrapped(f"! {changed.warning}")
+
+
+@key.command("list", help=LIST_HELP, short_help="List the keys and their limits.")
 def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
     keys = Client(node, data_dir).control("api-keys", list[ApiKeyView])
     if as_json:
@@ -126,16 +192,18 @@ def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False
                 Column("requests", [str(key.requests) for key in keys], align_right=True),
                 Column("tokens", [str(key.tokens) for key in keys], align_right=True),
                 Column("created", [_format_date(key.created) for key in keys], priority=1),
-                Column("expires", [_format_date(key.expires) for key in keys]),
-                Column("models", [_format_models(key) for key in keys], min_width=12),
-                Column("parallel", [str(key.parallel or "-") for key in keys], align_right=True),
-                Column("cache", ["shared" if key.shares_cache else "private" for key in keys]),
+                *_build_limit_columns(keys),
                 width=screen_width(),
             )
         )
-        print_wrapped("Each online machine counts since pxd started there; a restart resets that.")
+        print_wrapped(
+            f"Counts are for the last {RECENT_DAYS} days, on online machines: see `pxd key usage`."
+        )
     else:
         print("No API keys. Create one with `pxd key create NAME`.")
+
+
+key.command("usage", help=usage.HELP, short_help="Show what each key has used.")(usage.usage)
 
 
 @key.command("revoke", cls=PlainHelp, help=REVOKE_HELP, short_help="Revoke a key.")
@@ -146,7 +214,16 @@ def revoke(name: Name, node: Node = None, data_dir: DataDir = None, as_json: Jso
     print_result(revoked, text.strip(), as_json=as_json)
 
 
-def _format_models(key: ApiKeyView) -> str:
+def _build_limit_columns(keys: Sequence[ApiKeyView | ChangedApiKey]) -> list[Column]:
+    return [
+        Column("expires", [_format_date(key.expires) for key in keys]),
+        Column("models", [_format_models(key) for key in keys], min_width=12),
+        Column("parallel", [str(key.parallel or "-") for key in keys], align_right=True),
+        Column("cache", ["shared" if key.shares_cache else "private" for key in keys]),
+    ]
+
+
+def _format_models(key: ApiKeyView | ChangedApiKey) -> str:
     return (sanitize(", ".join(key.models)) or "all") + (", if loaded" if key.no_load else "")
 
 

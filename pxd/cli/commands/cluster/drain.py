@@ -1,14 +1,16 @@
 """`pxd drain` and `pxd resume`: take a node out of service gracefully, or put it back."""
 
+import sys
 from typing import Annotated
 
 import typer
 
-from pxd.api_types.operations import MAX_DRAIN_S, DrainResult
+from pxd.api_types.operations import MAX_DRAIN_S, DrainCost, DrainResult
 from pxd.api_types.status import ClusterStatus
 from pxd.cli import progress
 from pxd.cli.http_client import Client
 from pxd.cli.options import (
+    CommandError,
     DataDir,
     Json,
     Node,
@@ -19,14 +21,22 @@ from pxd.cli.options import (
     print_wrapped,
 )
 from pxd.units import format_layer_range
-from pxd.views.drain import explain_blocked_drain, format_node_argument, format_until_suffix
+from pxd.views.drain import (
+    describe_drain_cost,
+    explain_blocked_drain,
+    format_node_argument,
+    format_until_suffix,
+)
 from pxd.views.formats import format_list, sanitize
+from pxd.views.messages import with_lines
 
 HELP = build_help(
     "Free a machine's memory by moving its layers and requests to other machines. It stays in "
     "the cluster and still serves the API. It remains drained, even after a restart, until `pxd "
-    "resume`. A pinned model that does not fit on the others with its context stays loaded unless "
-    "you add --force.",
+    "resume`. The command first says what that costs. If the others cannot hold a pinned model "
+    "with its context, it changes nothing unless you add --force.\n\n"
+    "While another machine can take its clients, a drained machine answers /readyz with 503, so "
+    "that a load balancer stops sending it requests.",
     ("pxd drain", "drain this machine and wait"),
     ("pxd drain --force --for 2h", "free it right away, for two hours"),
     ("pxd drain ben", "drain another machine"),
@@ -71,9 +81,14 @@ def drain(
     if seconds is not None and not 0 < seconds <= MAX_DRAIN_S:
         raise UsageError("--for must be greater than 0 and at most a year")
     client = Client(node, data_dir)
-    result = client.control(
-        "drain", DrainResult, {"node": node_name, "force": force, "seconds": seconds}
-    )
+    body = {"node": node_name, "force": force, "seconds": seconds}
+    drained_before = {node.id for node in client.status().nodes if node.drained}
+    if not as_json:
+        cost = client.control("drain/cost", DrainCost, body)
+        if not cost.blocked_by:  # Otherwise the refusal explains it.
+            print_wrapped(describe_drain_cost(cost))
+            sys.stdout.flush()
+    result = client.control("drain", DrainResult, body)
     name = sanitize(result.node.name or result.node.id)
     peer = result.node.id
     argument = format_node_argument(result.node.name, peer, client.status()) if node_name else ""
@@ -86,9 +101,16 @@ def drain(
     if no_wait:
         return
     with progress.exit_on_ctrl_c("the drain continues", undo=undo):
-        status = progress.poll_until_done(
-            client, lambda status: _drain_progress(status, peer), quiet=as_json
-        )
+        try:
+            status = progress.poll_until_done(
+                client, lambda status: _drain_progress(status, peer), quiet=as_json
+            )
+        except progress.GaveUp as error:
+            # The forecast cannot know that a load will fail, or that another machine will leave.
+            if peer not in drained_before:
+                client.control("resume", DrainResult, {"node": peer})
+                raise CommandError(with_lines(str(error), f"{name} is back in service")) from error
+            raise
     if not as_json:
         print_wrapped(_format_outcome(status, name, force=force))
 
@@ -127,7 +149,9 @@ def _drain_progress(status: ClusterStatus, peer: str) -> str | None:
             f"{sanitize(target.name)} was resumed before its drain finished"
         )
     if target.drain_blocked_by:
-        raise progress.CannotProceed(explain_blocked_drain(target, status))
+        who = format_node_argument(target.name, peer, status)
+        remedy = f"Free the memory anyway: `pxd drain --force{who}`"
+        raise progress.CannotProceed(with_lines(explain_blocked_drain(target, status), remedy))
     if target.stages:
         loaded_stages = ", ".join(
             f"{sanitize(stage.model)} {format_layer_range(stage.start, stage.end)}"

@@ -14,6 +14,7 @@ from pxd.identity import IdentityError, lock_data_dir
 from pxd.machine.hardware import list_cached
 from pxd.machine.own_files import delete_files, delete_trees, find, remove_if_empty
 from pxd.machine.process import scratch
+from pxd.serving.usage import files as usage_files
 from pxd.settings import SERVICE_DATA_DIR, DataFiles
 from pxd.store.disk.disk import Disk
 
@@ -75,7 +76,9 @@ def delete_data(root: Path) -> None:
     files = DataFiles(root)
     for backup in find(files.dropped_state, "[0-9]+"):
         delete_files(backup, r"(bans|api-keys|model-settings)\.json")
+        usage_files.delete_all(DataFiles(backup).usage)
         remove_if_empty(backup)
+    usage_files.delete_all(files.usage)
     offload_files.delete_all(files.kv_offload)
     scratch.delete_leftovers(files.scratch)
     delete_files(files.agent_settings, r"[0-9a-f]{16}\.json")

@@ -11,7 +11,8 @@ from pxd.api_types.status import NodeView
 from pxd.cli import progress
 from pxd.cli.autostart import start_service
 from pxd.cli.commands.node.service_managers import START_TIMEOUT_S
-from pxd.cli.commands.node.stop import EXIT_GRACE_S, POLL_S, describe_shutdown_wait
+from pxd.cli.commands.node.shutdown_watch import ShutdownWatch
+from pxd.cli.commands.node.stop import EXIT_GRACE_S, POLL_S
 from pxd.cli.find_daemon import (
     NotRunning,
     find_daemon_with_token,
@@ -19,14 +20,15 @@ from pxd.cli.find_daemon import (
     local_data_dir,
 )
 from pxd.cli.http_client import Client
-from pxd.cli.options import CommandError, DataDir, build_help, print_wrapped
+from pxd.cli.options import CommandError, DataDir, build_help, print_wrapped, warn
 from pxd.settings import data_dir_option
 from pxd.views.formats import format_list, sanitize
 
 HELP = build_help(
     "Restart pxd in place, whether it runs in a terminal, in the background or as a service. "
     "It keeps its command-line options, and picks up `pxd config` changes and updates. Other "
-    "machines wait for it. Also starts a stopped service.",
+    "machines wait for it. Running requests get as long to finish as with `pxd stop`. Also starts "
+    "a stopped service.",
     ("pxd restart", "this machine"),
     ("pxd restart ben", "another machine"),
     ("pxd restart --now", "do not wait for requests"),
@@ -57,7 +59,8 @@ def restart(
         logs = f"`pxd logs{dir_option}`" if name is None else "`pxd logs` on that machine"
         timeout_s = restarting.within + EXIT_GRACE_S + START_TIMEOUT_S
         deadline = time.monotonic() + timeout_s
-        while not (restarted := _poll_restart(client, restarting, show_progress)):
+        watch = ShutdownWatch()
+        while not (restarted := _poll_restart(client, restarting, watch, show_progress)):
             # A restart keeps the process id, so the local process must not end.
             if pid is not None and not is_process_running(pid):
                 raise CommandError(f"pxd exited on this machine; see `pxd logs{dir_option}`")
@@ -67,6 +70,8 @@ def restart(
                 )
             time.sleep(POLL_S)
     print_wrapped(sanitize(f"{restarted.name} is back, running pxd {restarted.version}."))
+    if warning := watch.explain_timeout():
+        warn(warning)
     if restarting.overridden:
         options = format_list(
             (f"--{sanitize(option)}" for option in restarting.overridden), limit=16
@@ -79,7 +84,10 @@ def restart(
 
 
 def _poll_restart(
-    client: Client, restarting: Restarting, show_progress: progress.ProgressCallback
+    client: Client,
+    restarting: Restarting,
+    watch: ShutdownWatch,
+    show_progress: progress.ProgressCallback,
 ) -> NodeView | None:
     """Return the node if its new process is up. Otherwise show its progress and return None."""
     text = f"waiting for {sanitize(restarting.node.name)} to start"
@@ -91,7 +99,7 @@ def _poll_restart(
                 if is_new_process:
                     return node
                 text = (
-                    describe_shutdown_wait(status)
+                    watch.describe(status, node.id)
                     or f"{sanitize(node.name)} is leaving the cluster"
                 )
     show_progress(text)

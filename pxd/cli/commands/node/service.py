@@ -20,7 +20,6 @@ from pxd.cli.commands.node.config_file import (
     write_option,
 )
 from pxd.cli.commands.node.service_managers import (
-    STOP_TIMEOUT_S,
     ServiceManager,
     service_manager,
 )
@@ -40,7 +39,7 @@ from pxd.cli.commands.node.unusable_options import check_tp
 from pxd.cli.commands.node.welcome import warn_if_state_is_dropped
 from pxd.cli.find_daemon import NEEDS_SUDO, NotRunning, read_daemon_file
 from pxd.cli.http_client import Client
-from pxd.cli.options import CommandError, UsageError, build_help, fail, print_wrapped, warn
+from pxd.cli.options import CommandError, build_help, fail, print_wrapped, warn
 from pxd.machine.folder_privacy import find_guarded_folder, how_to_allow
 from pxd.machine.install_advice import is_from_wheel
 from pxd.settings import SERVICE_ADDRESS, SERVICE_DATA_DIR, Settings, default_data_dir, expand_home
@@ -75,10 +74,6 @@ def install(context: typer.Context, **options: Any) -> None:
     settings = build_settings(**saved | typed | {"data_dir": data_dir})
     if "tensor_parallel" in typed:
         check_tp(settings)
-    if settings.leave_timeout >= STOP_TIMEOUT_S:
-        raise UsageError(
-            f"--leave-timeout must be under {STOP_TIMEOUT_S} s, when the system kills the service"
-        )
     command = build_start_command(data_dir)
     if _is_system_wide():
         _check_readable_by_all(command[0])

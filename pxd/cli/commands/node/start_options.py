@@ -41,7 +41,7 @@ _COMMON_OPTIONS = {
     "http", "listen", "announce", "data_dir", "log_level", "help", "help_all",
 }  # fmt: skip
 """The options that `--help` shows."""
-HIDDEN_OPTIONS = {"priority", "max_layers", "leave_timeout"}
+HIDDEN_OPTIONS = {"priority", "max_layers"}
 """Options for tests. Only `--help-all` lists them, and they may change."""
 
 

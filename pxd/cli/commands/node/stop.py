@@ -9,15 +9,17 @@ import typer
 from pxd.api_types.status import ClusterStatus, StopResult
 from pxd.cli import progress
 from pxd.cli.commands.models.pin import unload
+from pxd.cli.commands.node.shutdown_watch import ShutdownWatch
 from pxd.cli.find_daemon import find_daemon_with_token, is_process_running
 from pxd.cli.http_client import Client
-from pxd.cli.options import CommandError, DataDir, Json, Node, build_help, fail, print_result
+from pxd.cli.options import CommandError, DataDir, Json, Node, build_help, fail, print_result, warn
 from pxd.views.formats import sanitize
 
 HELP = build_help(
     "Stop pxd on this machine. It first waits for other machines to take over and for running "
-    "requests to finish, by default for up to 20 seconds. Then it saves cached "
-    "conversations.\n\n"
+    "requests to finish, and shows what it waits for. Then it saves cached conversations. It waits "
+    "up to 20 seconds, or 2 if no other machine stays. To wait longer, run `pxd config "
+    "leave-timeout 5m`, which counts from the next start on.\n\n"
     "With MODEL, unload and unpin that model instead, and cancel its requests. It stays on disk, "
     "and the next request loads it again.",
     ("pxd stop", "stop pxd"),
@@ -61,14 +63,18 @@ def stop_and_wait(
     body = {"now": now, "for_good": for_good}
     timeout_s = client.control("stop", StopResult, body).within + EXIT_GRACE_S
     deadline = time.monotonic() + timeout_s
+    watch = ShutdownWatch()
     with progress.open_spinner() as show_progress:
         while daemon.pid is not None and is_process_running(daemon.pid):
             if time.monotonic() > deadline:
                 fail(f"pxd is still shutting down after {timeout_s:g} s; see `pxd logs`")
             with suppress(CommandError):  # Once it has left, it no longer answers.
-                if text := describe_shutdown_wait(client.status()):
+                status = client.status()
+                if text := watch.describe(status, status.self_id):
                     show_progress(text)
             time.sleep(POLL_S)
+    if warning := watch.explain_timeout():
+        warn(warning)
 
 
 def describe_models_going_down(status: ClusterStatus) -> list[str]:
@@ -86,10 +92,3 @@ def describe_models_going_down(status: ClusterStatus) -> list[str]:
         for essential in model.cannot_lose
         if essential.node == status.self_id
     ]
-
-
-def describe_shutdown_wait(status: ClusterStatus) -> str | None:
-    """Say what a node that is shutting down is waiting for, if anything."""
-    if not status.waits_for:
-        return None
-    return progress.append_loading_stages(f"waiting for {sanitize(status.waits_for)}", status)
