@@ -42,12 +42,8 @@ from pxd.cluster.plans import (
 from pxd.control.allocated_context import context_limit
 from pxd.control.inputs import with_memory_taken
 from pxd.planning.capacity import StageSizes
-from pxd.planning.context import (
-    bisect_max_tokens,
-    can_hold_model,
-    choose_context,
-    target_context,
-)
+from pxd.planning.context import bisect_max_tokens, can_hold_model, target_context
+from pxd.planning.context_choice import choose_context
 from pxd.planning.layout import smallest_layout
 from pxd.planning.layout_choice import choose_layout, max_context_beside_layout
 from pxd.planning.model import Placement, StageAllocation

@@ -1,7 +1,7 @@
-"""Chooses the context that a model's pipelines are cut for.
+"""Works out which contexts a model may get, and which of them fit. `context_choice.py` chooses.
 
 A context that the user asked for is used as it is. Otherwise the target is `AGENT_CONTEXT`, capped
-by the model's limit and by what fits. A pipeline serves more only with memory that is left over.
+by the model's limit. A pipeline serves more only with memory that is left over.
 
 Contexts, including all `low` and `high` bounds, are in tokens. `PlanSettings` starts out with a
 range, from `min_kv_tokens` to `max_kv_tokens`. Deciding on the context sets both to one value.
@@ -53,24 +53,6 @@ def make_plan_settings(model: ModelCost, requested: int = 0) -> PlanSettings:
 def target_context(settings: PlanSettings) -> int:
     """The context that pipelines are cut for, if memory allows."""
     return max(settings.min_kv_tokens, min(settings.max_kv_tokens, AGENT_CONTEXT))
-
-
-def choose_context(inputs: PlanInputs) -> PlanInputs:
-    """Decide on the context, which becomes `min_kv_tokens`. Applying it again changes nothing."""
-    low = inputs.settings.min_kv_tokens
-    high = target_context(inputs.settings)
-    if low == high:
-        return with_exact_context(inputs, low)
-    # Layers on the CPU beside a GPU (a "fallback") are so slow that they do not go there for
-    # context alone. Those CPUs count only if the model does not fit without them.
-    without_fallbacks = tuple(
-        replace(offer, max_layers=0) if offer.fallback else offer for offer in inputs.offers
-    )
-    tokens = find_max_context(replace(inputs, offers=without_fallbacks), low, high)
-    if not tokens and without_fallbacks != inputs.offers:
-        tokens = find_max_context(inputs, low, high)
-    # If nothing fits, the planner reports the shortage for the shortest context.
-    return with_exact_context(inputs, tokens or low)
 
 
 def can_hold_model(inputs: PlanInputs) -> bool:

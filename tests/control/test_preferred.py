@@ -5,12 +5,16 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.plan_memory import planned_context
 from pxd.cluster.records import ModelDemand, ModelOnDisk, PeerLink
+from pxd.control import several_models
 from pxd.control.floors import REPAIR_WAIT_S
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.models.catalog import find_catalog_entry
-from pxd.planning.context import MAX_RAM_CONTEXT
+from pxd.planning import replan
+from pxd.planning.context import MAX_RAM_CONTEXT, with_exact_context
 from pxd.planning.machines import find_machine
+from pxd.planning.result import PlanInputs
 from pxd.serving.operations.served_models import ServedModels
 from pxd.wire import ModelOptions
 from tests.control.leader import Leader, Models, description
@@ -176,3 +180,62 @@ async def test_a_larger_card_is_used_at_once_after_a_restart(clock: MockClock) -
     restarted.keep_busy("sums")
     await join(restarted, ram_gib=32, a="rtx-5090")
     assert len(restarted.model().pipelines[0].stages) == 1
+
+
+async def place_with_context(tokens: int, machines: dict[str, str]) -> Leader:
+    """Return a leader whose planner has chosen `tokens`, as that of another release might."""
+
+    def choose(inputs: PlanInputs) -> PlanInputs:
+        return with_exact_context(inputs, max(tokens, inputs.settings.min_kv_tokens))
+
+    leader = Leader(Qwen(description), a=1)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(several_models, "choose_context", choose)
+        patch.setattr(replan, "choose_context", choose)
+        # The caches must not mix the results of the two planners.
+        patch.setattr(several_models, "_choose_context", replan.choose_replan_context)
+        uncached = several_models._plan_model_cached.__wrapped__
+        patch.setattr(several_models, "_plan_model_cached", uncached)
+        await join(leader, ram_gib=64, **machines)
+    return leader
+
+
+async def serve_for_an_hour(leader: Leader) -> None:
+    for _ in range(4):
+        await leader.run_for(900)
+        leader.obey()
+
+
+@pytest.mark.parametrize(
+    ("machines", "tokens"),
+    [
+        pytest.param({"a": "rtx-4090", "b": "m4-pro-24"}, 65_536, id="longer-and-slower"),
+        pytest.param({"a": "rx-7900-xt"}, 1024, id="shorter-and-faster"),
+    ],
+)
+async def test_a_placed_model_stays_although_a_new_plan_would_have_another_context(
+    machines: dict[str, str], tokens: int, clock: MockClock
+) -> None:
+    fresh = Leader(Qwen(description), a=1)
+    await join(fresh, ram_gib=64, **machines)
+    leader = await place_with_context(tokens, machines)
+    placements = leader.model().placements
+    assert placements != fresh.model().placements
+
+    restarted = await restart(leader)
+    await join(restarted, ram_gib=64, **machines)
+    for each in (leader, restarted):
+        await serve_for_an_hour(each)
+        assert each.model().placements == placements
+        assert planned_context(each.model()) >= tokens
+
+
+async def test_a_placed_model_gives_up_speed_for_context_once_a_request_needs_it(
+    clock: MockClock,
+) -> None:
+    leader = await place_with_context(1024, {"a": "rx-7900-xt"})
+    await serve_for_an_hour(leader)
+    assert planned_context(leader.model()) < 30_000
+    leader.record("a", demands=(ModelDemand("sums", 1, has_waiting=True, tokens=30_000),))
+    await leader.run_for(5)
+    assert planned_context(leader.model()) >= 30_000

@@ -53,12 +53,12 @@ def test_context_is_model_maximum_capped_by_memory_left_after_weights() -> None:
 
 
 def test_plan_prefers_longer_context_to_second_replica_by_default() -> None:
-    two = node("a", 11), node("b", 11)
+    two = node("a", 10), node("b", 10)
     assert nodes(plan(*two, pipelines=2)) == [{"a", "b"}]
     assert nodes(plan(*two, context=8192, pipelines=2)) == [{"a"}, {"b"}]
 
 
-@pytest.mark.parametrize(("gib", "used"), [(11, {"gpu", "mac"}), (13, {"gpu"})])
+@pytest.mark.parametrize(("gib", "used"), [(9, {"gpu", "mac"}), (13, {"gpu"})])
 def test_slower_node_is_added_only_to_reach_agent_or_requested_context(
     gib: int, used: set[str]
 ) -> None:

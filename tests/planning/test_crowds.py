@@ -10,10 +10,10 @@ from pxd.control.inputs import inputs_from_records
 from pxd.models.catalog import find_catalog_entry
 from pxd.planning.context import (
     can_hold_model,
-    choose_context,
     with_exact_context,
     with_min_requests,
 )
+from pxd.planning.context_choice import choose_context
 from pxd.planning.forecast import forecast
 from pxd.planning.links import Link
 from pxd.planning.machines import find_machine

@@ -11,7 +11,8 @@ from msgspec.structs import replace
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records, without_machine
 from pxd.models.catalog import find_catalog_entry
-from pxd.planning.context import choose_context
+from pxd.planning.context import with_exact_context
+from pxd.planning.context_choice import choose_context
 from pxd.planning.fastest import WorkloadSearch
 from pxd.planning.forecast import forecast
 from pxd.planning.links import Link
@@ -136,7 +137,7 @@ def test_search_is_near_brute_force_when_cpu_stage_relieves_slow_gpu() -> None:
 def test_a_slow_machine_gets_only_what_the_pc_cannot_hold(
     model: str, machines: tuple[str, str], layers_elsewhere: int, seconds: float
 ) -> None:
-    inputs = household(model, *machines)
+    inputs = with_exact_context(household(model, *machines), 65_536)
     [pipeline] = forecast(inputs).pipelines
     assert (
         sum(end - start for node, start, end in pipeline.placement if node != "0")

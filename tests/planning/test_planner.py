@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from pxd.planning.context import choose_context
+from pxd.planning.context_choice import choose_context
 from pxd.planning.estimate import crowd_tokens_per_s
 from pxd.planning.fastest import WorkloadSearch
 from pxd.planning.links import Link
