@@ -114,7 +114,14 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
         for pipeline in candidates
         if pipeline.placement not in placements and pipeline_status(pipeline, members).is_loaded
     ]
-    spares = {spare.device_and_layers: spare for version in compatible for spare in version.spares}
+    # A side keeps the stages of absent nodes as spares. Those that a node has unloaded meanwhile
+    # must not claim the memory back from the models that run there now.
+    spares = {
+        spare.device_and_layers: spare
+        for version in compatible
+        for spare in version.spares
+        if not _is_unloaded(best, spare, members)
+    }
     merged = replace(
         best,
         suspended=tuple(suspended.values()),
@@ -137,18 +144,19 @@ def _drop_obsolete_suspensions(model: ModelPlan, members: Members) -> ModelPlan:
     running_ids = {pipeline.id for pipeline in _loaded_pipelines(model, members)}
     if not running_ids:
         return model
-
-    def is_unloaded(stage: StagePlan) -> bool:
-        is_online = stage.node in members and members[stage.node].is_live
-        return is_online and find_report(model, stage, members) is None
-
     suspended = (
         entry
         for entry in model.suspended
         if entry.pipeline.id not in running_ids
-        if entry.is_restarting or not any(map(is_unloaded, entry.pipeline.stages))
+        if entry.is_restarting
+        or not any(_is_unloaded(model, stage, members) for stage in entry.pipeline.stages)
     )
     return replace(model, suspended=tuple(suspended))
+
+
+def _is_unloaded(model: ModelPlan, stage: StagePlan, members: Members) -> bool:
+    is_online = stage.node in members and members[stage.node].is_live
+    return is_online and find_report(model, stage, members) is None
 
 
 def _drop_undersized_pipelines(

@@ -13,8 +13,7 @@ def add_machine(cluster: History, name: str, speed: int) -> None:
 
 
 def test_slow_replica_is_not_taken_for_a_temporary_pipeline() -> None:
-    cluster = History(seed=0)
-    cluster.members = {"leader": cluster.members["leader"]}
+    cluster = History()
     add_machine(cluster, "a", speed=10)
     add_machine(cluster, "b", speed=1)
     cluster.choice = ModelChoice(("red",))
@@ -23,7 +22,7 @@ def test_slow_replica_is_not_taken_for_a_temporary_pipeline() -> None:
     replicas = set(cluster.plan.model("red").placements)
     assert len(replicas) == 2
 
-    away = cluster.split_off("b")
+    away = cluster.split_off("b", leads=False)
     cluster.pass_time(20)
     away.pass_time(20)
     assert away.plan.lacks_of("red") == ("speed",)
