@@ -449,6 +449,13 @@ def test_context_option_is_shown_with_a_note_if_above_the_models_maximum(
     assert re.search(r" [\d.]+ of 1\.50? GiB", shown)
 
 
+def test_what_if_says_that_a_faster_machine_would_shorten_the_context(tmp_path: Path) -> None:
+    file = tmp_path / "home.json"
+    file.write_text(json.dumps({"nodes": [{"id": "nas", "ram_gib": 64}]}))
+    shown = pxd("plan", "qwen3:8b", "--cluster", str(file), "--what-if", "rtx-4060").stdout
+    assert "faster, but with a context of only" in shown
+
+
 def test_mixed_cluster_plan_picks_gguf_files_and_rates_what_if_machines(tmp_path: Path) -> None:
     nodes = [
         {"id": "pc", "machine": "rtx-3060", "ram_gib": 64},
