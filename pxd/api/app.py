@@ -30,6 +30,7 @@ from pxd.api.routes.control_routes import control_routes
 from pxd.api.routes.inference_endpoint import InferenceEndpoint
 from pxd.api.routes.pull import PullAndDelete
 from pxd.api.routes.status_routes import StatusRoutes
+from pxd.api.routes.tokenizer_routes import TokenizerRoutes
 
 DIALECTS = (chat_completions, completions, embeddings, rerank, responses, messages, ollama)
 
@@ -44,7 +45,7 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
     status = StatusRoutes(daemon)
     sign_in = SignIn(daemon.control_token, daemon.settings.files.browser_sessions)
     model_files = PullAndDelete(daemon)
-    model_routes = ModelRoutes(daemon).routes()
+    model_routes = ModelRoutes(daemon).routes() + TokenizerRoutes(daemon).routes()
     for dialect in dialects:
         for path in (*dialect.routes, *dialect.stateful_routes):
             endpoint = InferenceEndpoint(daemon, dialect, path, salt)

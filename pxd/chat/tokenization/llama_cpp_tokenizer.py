@@ -47,8 +47,9 @@ class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
     def get_vocab(self) -> dict[str, int]:
         return self._ids
 
-    def tokenize(self, text: str, **_: Any) -> list[str]:
-        return [self._names[token] for token in self._encode(text)]
+    def tokenize(self, text: str, *, split_special_tokens: bool = False, **_: Any) -> list[str]:
+        tokens = self._encode(text, parse_special=not split_special_tokens)
+        return [self._names[token] for token in tokens]
 
     def build_inputs_with_special_tokens(
         self, token_ids_0: list[int], token_ids_1: list[int] | None = None
@@ -69,14 +70,16 @@ class LlamaCppTokenizer(PreTrainedTokenizer):  # type: ignore[misc]
     def _join_pieces(self, tokens: list[int]) -> str:
         return b"".join(self.pieces[token] for token in tokens).decode(errors="replace")
 
-    def _encode(self, text: str, *, add_special: bool = False) -> list[int]:
+    def _encode(
+        self, text: str, *, add_special: bool = False, parse_special: bool = True
+    ) -> list[int]:
         data = text.encode()
         capacity = len(data) + 8  # an estimate: one token per byte, and a few special ones
         while True:
             tokens = (ctypes.c_int32 * capacity)()
-            # The last argument, parse_special, turns the texts of control tokens into their ids.
+            # `parse_special` turns the texts of control tokens into their ids.
             count = _llama.llama_tokenize(
-                self._vocab, data, len(data), tokens, len(tokens), add_special, True
+                self._vocab, data, len(data), tokens, len(tokens), add_special, parse_special
             )
             if count >= 0:
                 return list(tokens[:count])

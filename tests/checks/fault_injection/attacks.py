@@ -31,7 +31,7 @@ WRITE = (
     *("/v1/embeddings", "/api/embed", "/api/embeddings", "/api/chat", "/api/generate"),
     *("/v1/rerank", "/v1/reranking", "/v2/rerank"),
     *("/api/show", "/api/pull", "/page/markdown", "/page/pdf", "/page/agents", "/cluster/stop"),
-    "/page/text",
+    *("/page/text", "/tokenize", "/detokenize", "/apply-template"),
 )
 
 
@@ -78,6 +78,7 @@ def attacks() -> list[Attack]:
         Attack("huge body", CHAT, _chat("x" * 15_000_000)),
         Attack("wide characters", CHAT, _chat("x" * 7_000_000 + "🙂")),
         Attack("long count", "/v1/messages/count_tokens", _chat("a1 " * 1_400_000)),
+        Attack("many pieces", "/tokenize", {"content": "a1 " * 300_000, "with_pieces": True}),
         *(Attack("flood", path, at_once=4) for path in READ),
         *(
             Attack("nested", path, b'{"x":' + b"[" * 100_000 + b"]" * 100_000 + b"}")
