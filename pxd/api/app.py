@@ -26,6 +26,7 @@ from pxd.api.dialects.models import ModelRoutes
 from pxd.api.errors import EXCEPTION_HANDLERS, CatchExceptions
 from pxd.api.http.request_body import DiscardUnreadBody
 from pxd.api.http.request_id import EchoRequestId
+from pxd.api.http.response_counts import CountResponses, ResponseCounts
 from pxd.api.routes.control_routes import control_routes
 from pxd.api.routes.inference_endpoint import InferenceEndpoint
 from pxd.api.routes.pull import PullAndDelete
@@ -42,7 +43,8 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
     # Keys the hash that hides clients' identities from other nodes.
     salt = secrets.token_bytes(16)
     dialects = [module.dialect() for module in DIALECTS]
-    status = StatusRoutes(daemon)
+    response_counts = ResponseCounts()
+    status = StatusRoutes(daemon, response_counts)
     sign_in = SignIn(daemon.control_token, daemon.settings.files.browser_sessions)
     model_files = PullAndDelete(daemon)
     model_routes = ModelRoutes(daemon).routes() + TokenizerRoutes(daemon).routes()
@@ -70,6 +72,7 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
         routes=routes,
         # The outermost comes first.
         middleware=[
+            Middleware(CountResponses, counts=response_counts),
             Middleware(IdentifyCaller, daemon=daemon, sign_in=sign_in),
             Middleware(EchoRequestId),
             Middleware(DiscardUnreadBody),

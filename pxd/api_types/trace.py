@@ -4,7 +4,7 @@ These values hold counts and times, but no text and no token ids. Times are in s
 monotonic clock of the node that took them, which begins anew with each start of its daemon.
 """
 
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -52,6 +52,17 @@ class StepReturn(msgspec.Struct, frozen=True, array_like=True, gc=False):
     arrived_at: ClockTime
 
 
+QueueKind = Literal["key-limit", "pipeline"]
+"""A request waits at its ingress for its API key's limit, and then at a head for its admission."""
+
+
+class QueueWait(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The time that one request has spent in a queue, noted as it left."""
+
+    kind: QueueKind
+    seconds: Annotated[float, msgspec.Meta(ge=0, le=1e12)]
+
+
 class LogPosition(msgspec.Struct, frozen=True):
     """A place in a node's log of steps."""
 
@@ -68,6 +79,7 @@ class StepChunk(msgspec.Struct, frozen=True):
     end: LogPosition
     spans: Annotated[tuple[StepSpan, ...], msgspec.Meta(max_length=MAX_LOGGED_STEPS)] = ()
     returns: Annotated[tuple[StepReturn, ...], msgspec.Meta(max_length=MAX_LOGGED_STEPS)] = ()
+    waits: Annotated[tuple[QueueWait, ...], msgspec.Meta(max_length=MAX_LOGGED_STEPS)] = ()
     num_lost: Count = 0
     """How many entries the node had already forgotten."""
 

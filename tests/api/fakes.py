@@ -57,6 +57,8 @@ from pxd.serving.operations.model_settings import SettingsManager
 from pxd.serving.operations.replicated_state import DEFAULT_GRACE_S, MAX_GRACE_S, AccessError
 from pxd.serving.operations.response_exchange import ResponseExchange
 from pxd.serving.operations.running_requests import RunningRequests
+from pxd.serving.operations.step_logs import StepLogs
+from pxd.serving.pipeline.step_log import StepLog
 from pxd.serving.request_label import RequestLabel
 from pxd.serving.requests.generation import (
     NO_KEY,
@@ -513,6 +515,7 @@ class FakeDaemon:
         self.requests = RunningRequests(network, alone, list)
         self.usage = ClusterUsage(network, alone, self.replicated_state, self.settings.files.usage)
         self.responses = ResponseExchange(network, alone)
+        self.step_logs = StepLogs(network, alone, StepLog())
         self.drains = FakeDrains()
         self.model_settings = SettingsManager(
             self.replicated_state.view, self.replicated_state, FakeModelFiles()

@@ -13,8 +13,10 @@ from msgspec.structs import replace
 from pxd.api_types.trace import MAX_LOGGED_STEPS, ClusterReading, NodeReading, TracedStage
 from pxd.bench.trace import recording as recording_module
 from pxd.bench.trace.chrome_format import encode_trace
+from pxd.bench.trace.queues import summarize_queues
 from pxd.bench.trace.recording import Recording
 from pxd.bench.trace.timeline import PipelineSummary, _subtract, build_tracks, summarize_pipeline
+from pxd.cli.commands.bench.trace import format_verdict
 from pxd.serving.pipeline.step_log import StepLog
 from pxd.wire import Row, Sampled, Step, Tensor
 
@@ -101,7 +103,6 @@ def test_shares_are_right_although_the_clocks_differ_and_drift() -> None:
 @pytest.mark.parametrize(
     ("home", "bottleneck"),
     [
-        (Home(), "ben, layers 5–8"),
         (Home(compute_s=(0.01, 0.01, 0.03), num_users=8), "carl, layers 9–12"),
         (Home(delay_s=(0.001, 0.02, 0.001)), "the link between ben and carl"),
         (Home(delay_s=(0.001, 0.001, 0.2), num_users=8), "the link between anna and carl"),
@@ -114,6 +115,28 @@ def test_shares_are_right_although_the_clocks_differ_and_drift() -> None:
 )
 def test_slow_stage_or_link_is_named_as_the_bottleneck(home: Home, bottleneck: str) -> None:
     assert summarize(home).bottleneck.name == bottleneck
+
+
+@pytest.mark.parametrize(
+    ("kind", "seconds", "words"),
+    [
+        ("key-limit", 9.0, "API key's limit"),
+        ("pipeline", 9.0, "request slot"),
+        ("key-limit", 0.1, "Too few"),
+    ],
+)
+def test_no_machine_is_named_if_all_have_time_to_spare(kind, seconds: float, words: str) -> None:
+    log = StepLog()
+    start = log.read(None, 0.0).end
+    for share in (0.5, 1.5):
+        log.record_wait(kind, share * seconds)
+    [queue] = summarize_queues(log.read(start, 30.0).waits)
+    assert (queue.requests, queue.mean_s) == (2, pytest.approx(seconds))
+    summary = summarize(Home())
+    assert summary.bottleneck is None
+    verdict = format_verdict(summary, [queue])
+    assert words in verdict
+    assert not any(name in verdict for name in NAMES)
 
 
 def test_noise_in_the_first_clock_samples_is_not_taken_for_drift() -> None:

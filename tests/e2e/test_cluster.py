@@ -15,6 +15,7 @@ import openai
 import psutil
 import pytest
 import trio
+from prometheus_client.parser import text_string_to_metric_families
 
 from tests.checks.fault_injection.bad_clients import DisconnectingClients, SlowReaders
 from tests.support.processes import wait_ended
@@ -109,12 +110,50 @@ def test_bench_traces_all_stages_from_any_node(three: list[Daemon], tmp_path: Pa
     [pipeline] = result["trace"]["pipelines"]
     assert [part["kind"] for part in pipeline["parts"]] == ["stage"] * 3 + ["link"] * 3
     assert not result["trace"]["notes"]
+    assert [(queue["kind"], queue["requests"]) for queue in result["trace"]["queues"]] == [
+        ("pipeline", 2)
+    ]
     prefill_by_track = Counter[int]()
     for event in json.loads(file.read_text())["traceEvents"]:
         prefill_by_track[event.get("tid")] += event["args"].get("prefill_tokens", 0)
     # The last token of each prompt may run alone, which is a decode to the engine.
     expected = pytest.approx(result["loads"][0]["prompt_tokens"], abs=2)
     assert [*(+prefill_by_track).values()] == [expected] * 3
+
+
+@pytest.mark.slow
+def test_trace_reports_the_time_behind_a_keys_limit(
+    three: list[Daemon], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    created = three[2].pxd("key", "create", "tracer", "--parallel", "1", "--json")
+    monkeypatch.setitem(three[2]._environment, "PXD_API_KEY", json.loads(created.stdout)["key"])
+    load = "--streams", "3", "--requests", "3", "--prompt-tokens", "20", "--output-tokens", "20"
+    done = three[2].pxd("bench", *load, "--trace", str(tmp_path / "trace.json"))
+    assert "for an API key's limit" in done.stdout, done.stderr
+    assert three[2].pxd("key", "revoke", "tracer").returncode == 0
+
+
+def test_embeddings_count_as_neither_truncated_nor_generated(
+    three: list[Daemon], demo: str
+) -> None:
+    if demo != "demo":
+        pytest.skip("a chat model in GGUF gives no embeddings")
+
+    def scrape() -> Counter[str]:
+        families = text_string_to_metric_families(httpx.get(f"{three[0].url}/metrics").text)
+        return Counter(
+            {
+                sample.labels.get("finished_reason", sample.name): sample.value
+                for family in families
+                for sample in family.samples
+                if sample.name in ("vllm:request_success_total", "vllm:generation_tokens_total")
+            }
+        )
+
+    before = scrape()
+    body = {"input": ["one", "two"]}
+    httpx.post(f"{three[0].url}/v1/embeddings", json=body, timeout=DEADLINE_S).raise_for_status()
+    assert scrape() - before == {"stop": 2}
 
 
 def test_eight_concurrent_streams_across_nodes_complete_correctly(three: list[Daemon]) -> None:

@@ -49,6 +49,8 @@ async def scrape(node: ServingNode) -> Samples:
     assert response.headers["content-type"].startswith("text/plain; version=")
     found = {}
     for family in text_string_to_metric_families(response.text):
+        if family.name == "pxd_http_responses":
+            continue
         for sample in family.samples:
             labels = dict(sample.labels)
             assert labels.pop("model_name") == "sums"

@@ -184,10 +184,11 @@ class ChoiceRunner:
     ) -> None:
         """Generate one choice. It counts as started once its prompt is accepted."""
         self._backlog.key_limit = 0 if self._has_free_slot() else self._caller.key_limit
+        queued_at = trio.current_time() if self._backlog.key_limit else None
         try:
             async with (
                 self._acquire_all(*self._sequence_limiters),
-                await self._submit(choice, lease) as stream,
+                await self._submit(choice, lease, queued_at) as stream,
             ):
                 self._record_start(choice, lease, stream)
                 task_status.started()
@@ -220,7 +221,13 @@ class ChoiceRunner:
                 )
             yield
 
-    async def _submit(self, choice: Choice, lease: ModelLease) -> RequestStream:
+    async def _submit(
+        self, choice: Choice, lease: ModelLease, queued_at: float | None
+    ) -> RequestStream:
+        """`queued_at` is when the choice began to wait for its key's limit, if it had to."""
+        if queued_at is not None:
+            waited_s = trio.current_time() - queued_at
+            self._daemon.operations.step_logs.log.record_wait("key-limit", waited_s)
         if choice is self.choices[-1]:
             self._backlog.key_limit = 0  # It has its slot, and no choice is behind it.
         # The first choice was charged when the request arrived.

@@ -6,6 +6,7 @@ from starlette.responses import Response
 
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NO_STORE_HEADERS, SERVER_ERROR, ApiError, json_response
+from pxd.api.http.response_counts import ResponseCounts
 from pxd.api_types.status import ClusterStatus
 from pxd.views.messages import first_line
 from pxd.views.paths import ValueT, hide_paths_in
@@ -15,7 +16,8 @@ RETRY_AFTER_S = 5
 
 
 class StatusRoutes:
-    def __init__(self, daemon: Daemon) -> None:
+    def __init__(self, daemon: Daemon, response_counts: ResponseCounts) -> None:
+        self._response_counts = response_counts
         self._daemon = daemon
 
     async def healthz(self, _: Request) -> Response:
@@ -50,7 +52,8 @@ class StatusRoutes:
         return _not_ready(_for_caller(request, "; ".join(reasons)) or default_reason)
 
     async def metrics(self, _: Request) -> Response:
-        return Response(await self._daemon.metrics(), headers={"content-type": CONTENT_TYPE_LATEST})
+        text = await self._daemon.metrics() + self._response_counts.render()
+        return Response(text, headers={"content-type": CONTENT_TYPE_LATEST})
 
     async def status(self, request: Request) -> Response:
         status = await self._daemon.status_with_speeds()

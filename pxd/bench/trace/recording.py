@@ -15,7 +15,14 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from pxd.api_types.trace import ClusterReading, LogPosition, NodeReading, StepReturn, StepSpan
+from pxd.api_types.trace import (
+    ClusterReading,
+    LogPosition,
+    NodeReading,
+    QueueWait,
+    StepReturn,
+    StepSpan,
+)
 from pxd.views.formats import sanitize
 
 MAX_ENTRIES = 200_000
@@ -85,6 +92,7 @@ class Recording:
     def __init__(self, first: ClusterReading) -> None:
         self.positions: dict[str, LogPosition] = {}
         """Where to go on reading each node's log, by peer id."""
+        self.waits: list[QueueWait] = []
         self.stop_reason = ""
         """Why the recording has ended before the load. No later reading may be added."""
         self._boot = first.boot
@@ -105,7 +113,7 @@ class Recording:
         for node in reading.nodes:
             self._add_node(node)
         sizes = (len(source.spans) + len(source.returns) for source in self._sources.values())
-        if sum(sizes) >= MAX_ENTRIES:
+        if sum(sizes) + len(self.waits) >= MAX_ENTRIES:
             self.stop_reason = f"it holds at most {MAX_ENTRIES:,} steps"
 
     def _add_node(self, reading: NodeReading) -> None:
@@ -118,6 +126,7 @@ class Recording:
         source = self._sources.setdefault((reading.node, chunk.end.boot), _Source(name))
         source.spans += chunk.spans
         source.returns += chunk.returns
+        self.waits += chunk.waits
         source.answered_at = reading.answered_at
         source.has_gaps |= chunk.num_lost > 0 or bool(self._silent.pop(reading.node, ""))
         source.add_clock_sample(reading, chunk.now)

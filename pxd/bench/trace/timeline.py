@@ -1,4 +1,4 @@
-"""Arranges a recording's steps in tracks, and finds the bottleneck of each pipeline.
+"""Arranges a recording's steps in tracks, and finds the bottleneck of each pipeline, if it has one.
 
 A step goes around its pipeline: through each stage, over the link to the next one, and from the
 last stage back to the head. Each stage and each such hop gets a track.
@@ -27,6 +27,12 @@ from pxd.views.formats import sanitize
 
 SATURATED_SHARE = 0.85
 """A stage that is this busy would gain little from any link."""
+DOMINANT_SHARE = 0.5
+DOMINANT_RATIO = 2.0
+"""Stages take turns with a lone request, so none is saturated. But one that takes this share of the
+time, and this many times as long as any other part, still sets that request's speed."""
+MIN_LINK_SHARE = 0.15
+"""A link that holds up its receiver for less of the time is not what limits a pipeline."""
 LINK_WEIGHT = 2.0
 """A good network removes nearly all of a link's time. A machine twice as fast removes only half of
 a stage's."""
@@ -82,7 +88,8 @@ class PipelineSummary(msgspec.Struct, frozen=True):
     duration_s: float
     parts: list[Utilization]
     """The stages in their order, and then the links."""
-    bottleneck: Utilization
+    bottleneck: Utilization | None
+    """None if no stage or link is the limit, because too few requests ran at once."""
 
 
 def build_tracks(machines: Sequence[Steps]) -> list[PipelineTracks]:
@@ -166,12 +173,17 @@ def summarize_pipeline(pipeline: PipelineTracks) -> PipelineSummary:
     return PipelineSummary(pipeline.model, duration_s, parts, _find_bottleneck(parts))
 
 
-def _find_bottleneck(parts: Sequence[Utilization]) -> Utilization:
-    """Return a saturated stage, or else the part whose improvement would gain the most time."""
+def _find_bottleneck(parts: Sequence[Utilization]) -> Utilization | None:
+    """Return a saturated or dominant stage, or else a link whose improvement would gain more than
+    any stage's. To be the busiest does not make a stage the limit."""
     stage = max((part for part in parts if part.kind == "stage"), key=lambda part: part.share)
-    if stage.share >= SATURATED_SHARE:
+    runner_up = max((part.share for part in parts if part is not stage), default=1.0)
+    is_dominant = stage.share >= max(DOMINANT_SHARE, DOMINANT_RATIO * runner_up)
+    if stage.share >= SATURATED_SHARE or is_dominant:
         return stage
-    return max(parts, key=lambda part: part.share * (LINK_WEIGHT if part.kind == "link" else 1))
+    min_share = max(MIN_LINK_SHARE, stage.share / LINK_WEIGHT)
+    slow_links = (part for part in parts if part.kind == "link" and part.share >= min_share)
+    return max(slow_links, key=lambda part: part.share, default=None)
 
 
 def _merge(intervals: Iterable[Interval]) -> list[Interval]:

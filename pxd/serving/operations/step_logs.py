@@ -31,7 +31,7 @@ class StepLogs:
     def __init__(self, network: Network, cluster: Cluster, log: StepLog) -> None:
         self._network = network
         self._cluster = cluster
-        self._log = log
+        self.log = log
         self._rate_limit = TokenBucket(READS_PER_S, READS_AT_ONCE)
         network.serve(READ_STEPS, self._serve)
 
@@ -52,10 +52,10 @@ class StepLogs:
             for node, member in self._cluster.members.items():
                 if member.is_live:
                     nursery.start_soon(ask, node, member.record.name)
-        return ClusterReading(self._log.boot, tuple(readings))
+        return ClusterReading(self.log.boot, tuple(readings))
 
     async def _serve(self, _peer: str, query: StepQuery) -> StepChunk:
         now = trio.current_time()
         if not self._rate_limit.take(now):
             raise CallFailed("too-often", "too many requests; try again shortly")
-        return self._log.read(query.after, now)
+        return self.log.read(query.after, now)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.requests import Generated
 from pxd.serving.metrics import Metrics
+from pxd.serving.pipeline.step_log import StepLog
 
 
 @dataclass(slots=True)
@@ -22,7 +23,8 @@ class _Request:
 class HeadMetrics:
     """Observes the requests of one head. Times are in seconds, on any one clock."""
 
-    def __init__(self, metrics: Metrics, model: str) -> None:
+    def __init__(self, metrics: Metrics, model: str, step_log: StepLog) -> None:
+        self._step_log = step_log
         self._queue_time = metrics.queue_time.labels(model)
         self._prefill_time = metrics.prefill_time.labels(model)
         self._preemptions = metrics.preemptions.labels(model)
@@ -62,6 +64,7 @@ class HeadMetrics:
         else:
             request.was_scheduled = True
             self._queue_time.observe(now - request.queued_at)
+            self._step_log.record_wait("pipeline", now - request.queued_at)
             self._prefill_started_at[request_id] = now
 
     def on_step_returned(self, results: Sequence[Generated], now: float) -> None:

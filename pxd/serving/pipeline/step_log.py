@@ -12,6 +12,8 @@ from itertools import islice
 from pxd.api_types.trace import (
     MAX_LOGGED_STEPS,
     LogPosition,
+    QueueKind,
+    QueueWait,
     StepChunk,
     StepReturn,
     StepSpan,
@@ -19,13 +21,15 @@ from pxd.api_types.trace import (
 )
 from pxd.wire import Sampled, Step
 
+_Entry = StepSpan | StepReturn | QueueWait
+
 
 class StepLog:
     """Holds the last `MAX_LOGGED_STEPS` entries. Times are in seconds on a monotonic clock."""
 
     def __init__(self) -> None:
         self.boot = secrets.token_hex(8)
-        self._entries: deque[StepSpan | StepReturn] = deque(maxlen=MAX_LOGGED_STEPS)
+        self._entries: deque[_Entry] = deque(maxlen=MAX_LOGGED_STEPS)
         self._count = 0
 
     def record_step(
@@ -54,7 +58,11 @@ class StepLog:
         """Note that a step's tokens have reached the head."""
         self._append(StepReturn(sampled.pipeline, sampled.session, sampled.step, now))
 
-    def _append(self, entry: StepSpan | StepReturn) -> None:
+    def record_wait(self, kind: QueueKind, seconds: float) -> None:
+        """Note that a request has left a queue."""
+        self._append(QueueWait(kind, seconds))
+
+    def _append(self, entry: _Entry) -> None:
         self._entries.append(entry)
         self._count += 1
 
@@ -73,5 +81,6 @@ class StepLog:
             end,
             spans=tuple(entry for entry in entries if isinstance(entry, StepSpan)),
             returns=tuple(entry for entry in entries if isinstance(entry, StepReturn)),
+            waits=tuple(entry for entry in entries if isinstance(entry, QueueWait)),
             num_lost=num_new - len(entries),
         )

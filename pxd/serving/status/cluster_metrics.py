@@ -54,6 +54,12 @@ def _collect_members(status: ClusterStatus) -> Iterator[Metric]:
         },
     )
     yield make_gauge(
+        "pxd_member_drained",
+        "1 if `pxd drain` has excluded a member from plans, and 0 otherwise.",
+        ["node"],
+        {(names[node.id],): node.drained for node in status.nodes},
+    )
+    yield make_gauge(
         "pxd_leader",
         "1 for the member that this machine takes for the leader, and 0 for the others.",
         ["node"],
@@ -77,6 +83,12 @@ def _collect_models(status: ClusterStatus) -> Iterator[Metric]:
             for name, current in states.items()
             for state in (*get_args(ModelState), "paused")
         },
+    )
+    yield make_gauge(
+        "pxd_model_degraded",
+        "1 if the status calls a model degraded: it serves with less than it did.",
+        ["model_name"],
+        {(model.name,): model.is_degraded for model in models},
     )
     yield make_gauge(
         "pxd_model_pinned",

@@ -50,6 +50,18 @@ def test_states_are_those_of_all_members_but_memory_and_links_are_the_nodes_own(
     }
 
 
+def test_degraded_model_and_drained_machine_are_exported() -> None:
+    [demo] = serving_status().models
+    status = replace(
+        serving_status(),
+        models=[replace(demo, degraded="its context is shorter")],
+        nodes=[node("anna"), node("ben", drained=True)],
+    )
+    series = scrape(status, {}).keys()
+    assert {"pxd_model_degraded demo", "pxd_member_drained ben"} <= series
+    assert "pxd_member_drained anna" not in series
+
+
 def test_machines_with_the_same_name_have_their_own_series() -> None:
     twins = [node("anna"), node("ben", state="dead")]
     status = replace(serving_status(), nodes=[replace(each, name='my "pc"') for each in twins])

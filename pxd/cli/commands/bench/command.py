@@ -100,7 +100,7 @@ def bench(
         typer.Option(
             metavar="FILE",
             help="Write a timeline of each stage's steps, which https://ui.perfetto.dev opens, and "
-            "name the bottleneck. The file has no text.",
+            "report the time in queues and any bottleneck. The file has no text.",
         ),
     ] = None,
     timeout: Annotated[float, _float_option("S", "Request timeout in seconds.")] = 600.0,

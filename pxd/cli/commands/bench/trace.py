@@ -12,20 +12,26 @@ from rich.text import Text
 
 from pxd.api_types.trace import ClusterReading, LogPosition
 from pxd.bench.trace.chrome_format import encode_trace
+from pxd.bench.trace.queues import QueueSummary, summarize_queues
 from pxd.bench.trace.recording import Recording
 from pxd.bench.trace.timeline import PipelineSummary, build_tracks, summarize_pipeline
 from pxd.cli import output
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError
+from pxd.views.formats import format_latency
 from pxd.views.tables import AMBER, GREY, Column, build_table
 
 READ_EVERY_S = 1.0
 LEGEND = "A link counts as busy while the next stage has nothing to do but wait for it."
+QUEUE_NAMES = {"key-limit": "for an API key's limit", "pipeline": "for a pipeline's admission"}
+MIN_QUEUED_SHARE = 0.25
+"""A queue explains an idle pipeline if its waits add up to this share of the pipeline's time."""
 
 
 class TraceReport(msgspec.Struct, frozen=True):
     file: str
     pipelines: list[PipelineSummary]
+    queues: list[QueueSummary]
     notes: list[str]
 
 
@@ -75,7 +81,8 @@ class Tracer:
             notes = recording.list_notes()
             _write(self._path, "wb", encode_trace(pipelines, notes))
             summaries = [summarize_pipeline(pipeline) for pipeline in pipelines]
-            self._report = TraceReport(str(self._path), summaries, notes)
+            queues = summarize_queues(recording.waits)
+            self._report = TraceReport(str(self._path), summaries, queues, notes)
 
     def _keep_reading(self, recording: Recording, has_ended: threading.Event) -> None:
         is_last = False
@@ -103,8 +110,23 @@ def _write(path: Path, mode: str, pieces: Iterable[bytes]) -> None:
         raise CommandError(f"cannot write {path}: {error.strerror}") from error
 
 
+def format_verdict(pipeline: PipelineSummary, queues: Iterable[QueueSummary]) -> str:
+    """Name a pipeline's bottleneck, or else what has kept it from being busy."""
+    if pipeline.bottleneck:
+        return f"The bottleneck is {pipeline.bottleneck.name}."
+    min_queued_s = MIN_QUEUED_SHARE * pipeline.duration_s
+    long_queues = {queue.kind for queue in queues if queue.requests * queue.mean_s >= min_queued_s}
+    if "key-limit" in long_queues:
+        cause = "Requests waited behind an API key's limit: see `pxd key list`."
+    elif "pipeline" in long_queues:
+        cause = "Requests waited for a request slot, for KV cache or for their turn."
+    else:
+        cause = "Too few requests ran at once to keep a stage busy."
+    return f"No machine or link is the limit.\n{cause}"
+
+
 def _render(report: TraceReport) -> Iterator[RenderableType]:
-    """Yield the utilization of each pipeline's parts, its bottleneck, and where the file is."""
+    """Yield the utilization of each pipeline's parts, the queues, and where the file is."""
     for pipeline in report.pipelines:
         parts = pipeline.parts
         table = build_table(
@@ -115,7 +137,15 @@ def _render(report: TraceReport) -> Iterator[RenderableType]:
         yield ""
         yield Text(f"Where {pipeline.model} spent {pipeline.duration_s:.1f} s", "bold")
         yield Padding.indent(table, 2)
-        yield Padding.indent(Text(f"The bottleneck is {pipeline.bottleneck.name}."), 2)
+        yield Padding.indent(Text(format_verdict(pipeline, report.queues)), 2)
+    if queues := report.queues:
+        table = build_table(
+            Column("", [QUEUE_NAMES[queue.kind] for queue in queues]),
+            Column("requests", [str(queue.requests) for queue in queues], align_right=True),
+            Column("mean", [format_latency(queue.mean_s) for queue in queues], align_right=True),
+            Column("max", [format_latency(queue.max_s) for queue in queues], align_right=True),
+        )
+        yield from ("", Text("Time in queues", "bold"), Padding.indent(table, 2))
     yield ""
     if any(part.kind == "link" for pipeline in report.pipelines for part in pipeline.parts):
         yield Text(LEGEND, GREY)
