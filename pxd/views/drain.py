@@ -64,10 +64,8 @@ def _describe_model_cost(cost: ModelDrainCost) -> list[str]:
         loss = f" loses {replicas}, and" if cost.lost_replicas else ""
         lines = [f"{name}{loss} keeps serving on {machines}."]
     else:
-        meanwhile = "Its requests pause while it loads" if cost.pauses else "It keeps serving"
-        lines = [
-            f"{name} moves to {machines}. {meanwhile}, and then reads each conversation again."
-        ]
+        meanwhile = "Requests pause while it loads" if cost.pauses else "It serves meanwhile"
+        lines = [f"{name} moves to {machines}. {meanwhile}. Its cached prompts are computed again."]
     if cost.fetching:
         lines.append(
             f"Layers of {name} are first copied to {format_list(map(sanitize, cost.fetching))}."

@@ -7,6 +7,7 @@ import typer
 
 from pxd.api_types.operations import MAX_DRAIN_S, DrainCost, DrainResult
 from pxd.api_types.status import ClusterStatus
+from pxd.api_types.usage import RequestList
 from pxd.cli import progress
 from pxd.cli.http_client import Client
 from pxd.cli.options import (
@@ -27,7 +28,7 @@ from pxd.views.drain import (
     format_node_argument,
     format_until_suffix,
 )
-from pxd.views.formats import format_list, sanitize
+from pxd.views.formats import disambiguate_names, format_list, pluralize, sanitize
 from pxd.views.messages import with_lines
 
 HELP = build_help(
@@ -112,7 +113,10 @@ def drain(
                 raise CommandError(with_lines(str(error), f"{name} is back in service")) from error
             raise
     if not as_json:
-        print_wrapped(_format_outcome(status, name, force=force))
+        requests = client.control("requests", RequestList).requests
+        machine = disambiguate_names({node.id: node.name for node in status.nodes}).get(peer)
+        num_requests = sum(1 for request in requests if request.machine == machine)
+        print_wrapped(_format_outcome(status, name, num_requests, force=force))
 
 
 def resume(
@@ -123,7 +127,8 @@ def resume(
     print_result(result, f"{sanitize(result.node.name or result.node.id)} {done}.", as_json=as_json)
 
 
-def _format_outcome(status: ClusterStatus, name: str, *, force: bool) -> str:
+def _format_outcome(status: ClusterStatus, name: str, num_requests: int, *, force: bool) -> str:
+    """`num_requests` are those of the drained node's own clients."""
     free = f"{name} has no models loaded now"
     stopped = [sanitize(model.name) for model in status.models if model.is_blocked]
     if force and stopped:
@@ -132,6 +137,9 @@ def _format_outcome(status: ClusterStatus, name: str, *, force: bool) -> str:
         )
     if loading := [sanitize(model.name) for model in status.models if model.state == "loading"]:
         return f"{free}. Requests wait while others load {format_list(loading)}."
+    if num_requests:
+        count = pluralize(num_requests, "request")
+        return f"{free}. Stopping it would end {count} of its own clients; see `pxd requests`."
     return f"{free}. It is safe to stop it."
 
 
