@@ -24,6 +24,8 @@ LOCATE_TIMEOUT_S = 5.0
 DOWNLOAD_TIMEOUT_S = 120.0
 """For all items of one request. The largest conversation needs 3 Mbit/s for that."""
 PIECE_BYTES = 1 << 20
+MAX_FETCH_BYTES = 64 << 20
+"""More than a request may refer to, and than a member stores."""
 MAX_NAME = 128
 """Longer than any id that pxd gives."""
 MAX_NAMES = 8193
@@ -69,9 +71,14 @@ class ResponseExchange:
 
         `reserve` is first called with the bytes of all these items, and may raise to refuse them.
         """
-        wanted = tuple(name for name in dict.fromkeys(names) if len(name) <= MAX_NAME)
+        wanted = tuple(
+            name for name in dict.fromkeys(names) if name.isascii() and len(name) <= MAX_NAME
+        )
         located = await self._locate(ItemQuery(owner, wanted))
-        reserve(sum(sum(map(sum, sizes.values())) for sizes in located.values()))
+        num_bytes = sum(sum(map(sum, sizes.values())) for sizes in located.values())
+        if num_bytes > MAX_FETCH_BYTES:
+            return {}
+        reserve(num_bytes)
         fetched: StoredItems = {}
         with trio.move_on_after(DOWNLOAD_TIMEOUT_S):
             for peer, sizes in located.items():

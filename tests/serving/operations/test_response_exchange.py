@@ -36,7 +36,9 @@ async def test_items_larger_than_a_message_arrive_from_several_nodes(
     asker: ResponseExchange,
 ) -> None:
     reserved = []
-    fetched = await asker.fetch("laura", ["resp_1", "msg_2_0", "x" * 999], reserved.append)
+    fetched = await asker.fetch(
+        "laura", ["resp_1", "msg_2_0", "x" * 999, "\ud800"], reserved.append
+    )
     assert fetched == {"resp_1": ITEMS, "msg_2_0": [b"item"]}
     assert reserved == [sum(map(len, ITEMS)) + len(b"item")]
 
