@@ -38,6 +38,8 @@ class ApiKeys:
         """The running `until_revoked` blocks, each with the hash of its key and its callback."""
         self._launch_lock = trio.Lock()
         """Keeps concurrent calls of `launch_key` from each creating a key."""
+        self._change_lock = trio.Lock()
+        """Keeps concurrent changes of one key from undoing each other."""
 
     def find(self, secret: str) -> ApiKey | None:
         """Return the valid key with this secret, or None."""
@@ -145,6 +147,10 @@ class ApiKeys:
 
     async def change(self, change: KeyLimitsChange) -> ChangedApiKey:
         """Change a key's limits, and publish them. Raises `AccessError`."""
+        async with self._change_lock:
+            return await self._change(change)
+
+    async def _change(self, change: KeyLimitsChange) -> ChangedApiKey:
         keys = self._find_by_name(change.name)
         now = self._cluster.now()
         fields = msgspec.structs.asdict(change)
