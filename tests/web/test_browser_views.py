@@ -128,7 +128,7 @@ def test_key_is_checked_counted_and_gone_once_revoked(page: Page, server: LiveSe
     expect(page.locator("#new-key")).to_contain_text("only after pxd pull acme/other")
     key = page.locator("#new-key .command code").first.inner_text()
     assert key_requests.chat(server, key, model="demo").status_code == 200
-    expect(page.locator("[data-label=Requests]")).to_have_text("1")
+    expect(page.locator("[data-key] [data-label=Requests]")).to_have_text("1")
     page.once("dialog", lambda dialog: dialog.accept())
     page.get_by_role("button", name="Revoke").click()
     expect(page.locator("#new-key")).not_to_contain_text(key)

@@ -23,8 +23,8 @@ from pxd.wire import DECODE_ERRORS, Count, Name
 
 MAX_SHEET_BYTES = 1 << 20
 """About 5,000 pairs of a key and a model. A day with more gets further sheets."""
-MAX_TOTAL_BYTES = 64 << 20
-"""Beyond this, the oldest sheets are deleted. It holds over ten years of 100 pairs a day. Age alone
+MAX_TOTAL_BYTES = 32 << 20
+"""Beyond this, the oldest sheets are deleted. It holds five years of 100 pairs a day. Age alone
 deletes nothing, so a wrong clock cannot wipe out the history."""
 BLOCK_BYTES = 4096
 """The least that a file takes on disk."""

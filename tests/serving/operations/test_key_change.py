@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 
 from pxd import identity
+from pxd.cli.commands.node.installed_files import delete_data
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.bans import Ban, BanTable
 from pxd.cluster.model_choice import ModelChoice
@@ -15,6 +16,7 @@ from pxd.daemon.startup import StoredIdentity, load_identity
 from pxd.identity import Keyring, Ticket
 from pxd.p2p.transport.noise import peer_id_of
 from pxd.serving.operations import access_files, key_change
+from pxd.serving.usage.files import Sheet, make_sheet_name, write_sheet
 from pxd.settings import DataFiles, Settings
 
 OLD = Keyring.first(b"o" * 32)
@@ -70,6 +72,19 @@ def test_switching_cluster_drops_replicated_state_except_pulled_models(
     [backup] = map(DataFiles, files.dropped_state.iterdir())
     assert "Obey." in backup.model_settings.read_text()
     assert len(access_files.read_api_keys(backup.api_keys).entries) == 2
+
+
+def test_usage_stays_behind_in_the_backup_and_goes_with_an_uninstall(files: DataFiles) -> None:
+    name = make_sheet_name("2027-01-05")
+    write_sheet(files.usage, name, Sheet(rows=()))
+    files.cluster_key.unlink()
+    start(files, NEW)
+    assert not files.usage.exists()
+    [backup] = map(DataFiles, files.dropped_state.iterdir())
+    assert (backup.usage / name).exists()
+    write_sheet(files.usage, name, Sheet(rows=()))
+    delete_data(files.root)
+    assert not files.root.exists()
 
 
 @pytest.mark.parametrize("way", ["same-key", "update", "always-alone"])

@@ -43,7 +43,7 @@ SET_HELP = build_help(
     "expires.",
     ("pxd key set laura --parallel 8", "eight requests at a time"),
     ("pxd key set guest --expires 7d", "valid for a week from now"),
-    ("pxd key set kids --models all --load", "any model, whether it is loaded or not"),
+    ("pxd key set kids --models all", "any model"),
 )
 LIST_HELP = build_help(
     f"List the API keys, with their limits and what they have used in the last {RECENT_DAYS} days.",
@@ -188,7 +188,7 @@ def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False
     elif keys:
         show(
             build_table(
-                Column("name", [sanitize(key.name) for key in keys]),
+                Column("name", [sanitize(key.name) for key in keys], min_width=10),
                 Column("requests", [str(key.requests) for key in keys], align_right=True),
                 Column("tokens", [str(key.tokens) for key in keys], align_right=True),
                 Column("created", [_format_date(key.created) for key in keys], priority=1),

@@ -1,6 +1,9 @@
 """`pxd key usage`: show what each API key has used, by day and model."""
 
 from collections.abc import Sequence
+from itertools import groupby
+
+from rich.table import Table
 
 from pxd.api_types.usage import RECENT_DAYS, UsageReport
 from pxd.cli.http_client import Client
@@ -37,26 +40,32 @@ def usage(node: Node = None, data_dir: DataDir = None, as_json: Json = False) ->
 def _show_usage(report: UsageReport) -> None:
     recent = [row for row in report.usage if row.day >= report.recent_since]
     if recent:
-        days = list_usage_by_day(recent)
         totals = list_usage_by_key(recent)
-        by_day = build_table(
-            Column("day", [line.day for line in days]),
-            Column("key", [line.key for line in days], min_width=12),
-            Column("model", [line.model for line in days], min_width=12),
-            *_build_count_columns(days),
-            width=screen_width(),
-        )
         by_key = build_table(
             Column(f"last {RECENT_DAYS} days", [line.key for line in totals], min_width=12),
             *_build_count_columns(totals),
             width=screen_width(),
         )
-        show(by_day, "", by_key, "")
+        show(_build_day_table(list_usage_by_day(recent)), "", by_key, "")
         print_wrapped(COUNTS_NOTE)
     else:
         print(f"No requests in the last {RECENT_DAYS} days.")
     if len(recent) < len(report.usage):
         print_wrapped(f"`pxd key usage --json` has all days since {report.usage[0].day}.")
+
+
+def _build_day_table(lines: Sequence[UsageLine]) -> Table:
+    """Give each day a heading, since a column for it would leave too little room for the names."""
+    rows = []
+    for day, lines_of_day in groupby(lines, key=lambda line: line.day):
+        rows.append(UsageLine(day, day, "", ("",) * len(COUNT_HEADERS)))
+        rows += [line._replace(key=f"  {line.key}") for line in lines_of_day]
+    return build_table(
+        Column("day and key", [row.key for row in rows], min_width=16),
+        Column("model", [row.model for row in rows], min_width=12),
+        *_build_count_columns(rows),
+        width=screen_width(),
+    )
 
 
 def _build_count_columns(lines: Sequence[UsageLine]) -> list[Column]:

@@ -5,6 +5,10 @@ from pathlib import Path
 
 import pytest
 
+from pxd.api_types.usage import MissingNode, UsageReport, UsageRow
+from pxd.cli import output
+from pxd.cli.commands.cluster import usage
+from pxd.cli.http_client import Client
 from tests.api.access.key_requests import chat
 from tests.api.fakes import FakeDaemon, live_server
 from tests.cli.tools import pxd, write_daemon_file
@@ -68,3 +72,24 @@ def test_key_set_changes_only_the_named_limits_and_keeps_the_secret(default_inst
         assert pxd("key", "set", "laura", "--models", " ").exit_code == 2
         pxd("key", "revoke", "laura")
         assert "no API key 'laura'" in pxd("key", "set", "laura", "--expires", "1h").stderr
+
+
+def test_usage_of_busy_keys_keeps_its_numbers_in_80_columns(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    counts = {"requests": 12_345, "input_tokens": 987_654_321, "cached_tokens": 876_543_210}
+    names = {"key": "k" * 64, "key_id": "1", "key_state": "valid", "model": "acme/" + "m" * 60}
+    rows = [
+        UsageRow(day=day, output_tokens=7_654_321, **counts, **names)
+        for day in ("2026-01-01", "2027-01-04", "2027-01-05")
+    ]
+    missing = [MissingNode(id="b", name="ben", reason="is offline")]
+    report = UsageReport(usage=rows, recent_since="2026-12-07", missing=missing, warnings=[])
+    monkeypatch.setattr(Client, "control", lambda *_, **__: report)
+    monkeypatch.setattr(usage, "screen_width", lambda: 80)
+    monkeypatch.setattr(output, "screen_width", lambda: 80)
+    result = pxd("key", "usage")
+    assert result.stdout.count("12,345  987,654,321  876,543,210  7,654,321\n") == 2
+    assert "24,690  1,975,308,642  1,753,086,420  15,308,642\n" in result.stdout
+    assert "all days since 2026-01-01" in result.stdout
+    assert "incomplete: ben is offline" in result.stderr
