@@ -3,6 +3,7 @@
 They need only a model's tokenizer, so they load no model. A response has the fields of both.
 """
 
+import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 
@@ -37,7 +38,6 @@ from pxd.wire import MAX_CONTEXT
 # What one token of a response costs the daemon.
 TOKEN_BYTES = 64
 CPU_S_PER_TOKEN = 2e-7
-MAX_CACHED_CONTEXTS = 64
 CONTEXT_TTL_S = 2.0
 """Clients tokenize in bursts, and finding the context of an unloaded model runs the planner."""
 
@@ -45,9 +45,7 @@ CONTEXT_TTL_S = 2.0
 class TokenizerRoutes:
     def __init__(self, daemon: Daemon) -> None:
         self._daemon = daemon
-        self._contexts: TTLCache[str, int] = TTLCache(
-            MAX_CACHED_CONTEXTS, CONTEXT_TTL_S, trio.current_time
-        )
+        self._contexts: TTLCache[str, int] = TTLCache(math.inf, CONTEXT_TTL_S, trio.current_time)
 
     def routes(self) -> list[RuledRoute]:
         return [
