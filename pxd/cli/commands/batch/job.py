@@ -1,7 +1,6 @@
 """Sends the requests that a job has left, and writes each result as it arrives."""
 
 from collections import deque
-from collections.abc import Awaitable, Callable
 
 import trio
 
@@ -23,8 +22,10 @@ MAX_BYTES_IN_FLIGHT = MAX_BODY
 FIRST_CONTACT_S = 5.0
 """An address that has never responded is probably wrong, and is given up on so soon."""
 POLL_INTERVAL_S = 1.0
+STEADY_POLL_INTERVAL_S = 4.0
+"""A status takes the node's time, so a job asks less often while its window fits."""
 RATE_SAMPLES = 900
-"""The time left follows from the results of this many polls."""
+"""The time left follows from the results of this many `POLL_INTERVAL_S`."""
 
 
 class Job:
@@ -53,7 +54,7 @@ class Job:
     async def run(self, client: NodeClient, show: ProgressCallback) -> None:
         """Run until every request has a result. Raises a group with `CommandError`s."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_repeat, lambda: self._poll_status(client))
+            nursery.start_soon(self._poll_status, client)
             nursery.start_soon(self._show_progress, show)
             while self._ledger.num_left:
                 self._changed = trio.Event()
@@ -117,16 +118,19 @@ class Job:
 
     async def _poll_status(self, client: NodeClient) -> None:
         """Fit the window to the cluster's queue. This also notices a node that hangs."""
-        try:
-            status = await client.fetch_status()
-        except Unavailable as refusal:
-            self._wait_for(client, refusal)
-            return
-        if status is not None:
-            self._follow(status)
+        is_steady = False
+        while True:
+            await trio.sleep(STEADY_POLL_INTERVAL_S if is_steady else POLL_INTERVAL_S)
+            try:
+                status = await client.fetch_status()
+            except Unavailable as refusal:
+                self._wait_for(client, refusal)
+                status = None
+            is_steady = status is not None and self._follow(status)
             self._changed.set()
 
-    def _follow(self, status: ClusterStatus) -> None:
+    def _follow(self, status: ClusterStatus) -> bool:
+        """Return whether requests run, and the window stays as it was."""
         names = {self._served_names.get(entry.model) for entry in self._in_flight}
         # Until a model has answered, any of the cluster's may be the one that is meant.
         models = [
@@ -136,11 +140,13 @@ class Job:
         ]
         num_running = sum(model.requests.running for model in models)
         num_waiting = sum(model.requests.waiting for model in models)
+        size_before = self._window.size
         self._window.on_queue(num_running, num_waiting, len(self._in_flight))
         loading = (status.progress.get(model.name) for model in models)
         self._loading = "" if num_running else str(next(filter(None, loading), ""))
         if num_running and trio.current_time() > self._window.paused_until + POLL_INTERVAL_S:
             self._obstacle = ""
+        return num_running > 0 and self._window.size == size_before
 
     async def _show_progress(self, show: ProgressCallback) -> None:
         ledger = self._ledger
@@ -162,9 +168,3 @@ class Job:
                     note += f", {format_duration(max(left_s, 1))} left"
                 show(Progress("Requests", 100 * ledger.num_done // ledger.num_requests, note))
             await trio.sleep(POLL_INTERVAL_S)
-
-
-async def _repeat(action: Callable[[], Awaitable[None]]) -> None:
-    while True:
-        await trio.sleep(POLL_INTERVAL_S)
-        await action()

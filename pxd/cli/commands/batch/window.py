@@ -7,8 +7,10 @@ off as TCP does: it halves, and grows by one for each window of results.
 
 import math
 
+FIRST_WINDOW = 64
+"""Fills most pipelines at once. The queue's length is known only seconds later."""
 MIN_WINDOW = 16
-"""The window at the start, and after an outage."""
+"""Also the window after an outage."""
 MAX_WINDOW = 1024
 """Enough for the request slots of three pipelines, and within a caller's share of connections."""
 MIN_PAUSE_S = 0.25
@@ -21,7 +23,7 @@ OUTAGE_GAP_S = 5 * MAX_RETRY_AFTER_S
 class SendWindow:
     def __init__(self) -> None:
         self.paused_until = -math.inf
-        self._wanted = MIN_WINDOW
+        self._wanted = FIRST_WINDOW
         self._allowed: float = MAX_WINDOW
         self._pause_s = MIN_PAUSE_S
         self._outage_began_at = -math.inf
@@ -33,6 +35,8 @@ class SendWindow:
 
     def on_queue(self, num_running: int, num_waiting: int, num_in_flight: int) -> None:
         """Follow the cluster's counts of the model's requests, which include other clients'."""
+        if not num_running and not num_waiting:
+            return  # The counts are from before the job's requests arrived.
         if num_waiting <= num_running // 4 and num_in_flight >= self._wanted:
             self._wanted = min(2 * self._wanted, MAX_WINDOW)
         elif num_waiting > 2 * num_running and num_in_flight <= self._wanted:

@@ -110,7 +110,7 @@ def test_error_that_all_requests_would_get_stops_the_job(
     with fake_server(lambda _: response) as server:
         done = job.run(server.url)
     assert (done.exit_code, words in done.stderr, job.results()) == (1, True, {})
-    assert len(server.bodies) <= window.MIN_WINDOW
+    assert len(server.bodies) <= window.FIRST_WINDOW
 
 
 @pytest.mark.parametrize(("status", "model"), [(429, "b"), (503, "b"), (503, "a")])
@@ -140,7 +140,7 @@ def test_address_that_never_responds_is_given_up_on(
 def test_requests_are_sent_by_model_and_by_prefix(
     job: JobFiles, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(window, "MIN_WINDOW", 1)
+    monkeypatch.setattr(window, "FIRST_WINDOW", 1)
     texts = ("rules " * 500 + f"document{n % 3} " * 100 + f"question {n}" for n in range(18))
     job.write(*(chat(str(n), text, model="ab"[n % 2]) for n, text in enumerate(texts)))
     with fake_server(lambda _: OK) as server:
@@ -153,7 +153,7 @@ def test_requests_are_sent_by_model_and_by_prefix(
 def test_file_that_changes_during_the_job_stops_it(
     job: JobFiles, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
-    monkeypatch.setattr(window, "MIN_WINDOW", 1)
+    monkeypatch.setattr(window, "FIRST_WINDOW", 1)
     job.write(chat("a"), chat("b"))
 
     def respond(_):

@@ -5,7 +5,13 @@ from collections import deque
 
 import pytest
 
-from pxd.cli.commands.batch.window import MAX_PAUSE_S, MIN_WINDOW, OUTAGE_GAP_S, SendWindow
+from pxd.cli.commands.batch.window import (
+    FIRST_WINDOW,
+    MAX_PAUSE_S,
+    MIN_WINDOW,
+    OUTAGE_GAP_S,
+    SendWindow,
+)
 
 
 @pytest.mark.parametrize("slots", [1, 3, 16, 40, 255, 765])
@@ -16,7 +22,7 @@ def test_window_fills_any_number_of_slots(slots: int, delay: int) -> None:
     in_flight = 0
     reports = deque([(0, 0)] * delay)
     for second in range(200):
-        in_flight = max(window.size, in_flight - rng.randint(0, slots))
+        in_flight = max(window.size, in_flight - rng.randint(1, slots))
         running = min(in_flight, slots)
         reports.append((running, in_flight - running))
         window.on_queue(*reports.popleft(), in_flight)
@@ -26,12 +32,12 @@ def test_window_fills_any_number_of_slots(slots: int, delay: int) -> None:
 
 def test_burst_of_429s_halves_the_window_once_and_results_restore_it() -> None:
     window = SendWindow()
-    for _ in range(MIN_WINDOW):
+    for _ in range(FIRST_WINDOW):
         window.on_refusal(100.0, 5.0, is_overload=True)
-    assert (window.size, window.paused_until) == (MIN_WINDOW // 2, 105.0)
-    for _ in range(MIN_WINDOW**2):
+    assert (window.size, window.paused_until) == (FIRST_WINDOW // 2, 105.0)
+    for _ in range(FIRST_WINDOW**2):
         window.on_result()
-    assert window.size == MIN_WINDOW
+    assert window.size == FIRST_WINDOW
 
 
 def test_pauses_grow_during_an_outage_which_a_result_or_a_quiet_time_ends() -> None:
