@@ -38,6 +38,8 @@ from pxd.views.messages import first_line
 # The memory that a log probability, and an embedding element or token id, hold until they are sent.
 LOGPROB_BYTES = 160
 ELEMENT_BYTES = 4
+WRITE_GRACE_S = 1.0
+"""How long a cancelled request may finish a write. A client that reads needs far less."""
 
 
 class ChoiceRunner:
@@ -75,27 +77,57 @@ class ChoiceRunner:
         """Holds back all output, and with it the HTTP status, until the prompts are accepted."""
         self._failure: RequestError | None = None
 
-    async def run(self, on_delta: Callable[[Choice, Delta], Awaitable[None]]) -> None:
+    async def run(
+        self,
+        on_delta: Callable[[Choice, Delta], Awaitable[None]],
+        write_lock: trio.Lock | None = None,
+    ) -> None:
         """Run all choices to completion. Raises the first `RequestError` of any.
 
         `on_delta` is not called until all choices that may run at once are accepted, so that a bad
-        prompt among them is still an HTTP error.
+        prompt among them is still an HTTP error. It holds `write_lock` while it writes.
         """
+        async with trio.open_nursery() as nursery:
+            await nursery.start(self._obey_owner, nursery.cancel_scope, write_lock or trio.Lock())
+            try:
+                await self._load_and_run(on_delta)
+            except RequestError as error:
+                # Raised below, because the nursery would wrap it in an exception group.
+                self._failure = self._failure or error
+            nursery.cancel_scope.cancel()
+        if self._failure is not None:
+            raise self._failure
+
+    async def _obey_owner(
+        self, work: trio.CancelScope, write_lock: trio.Lock, *, task_status: "trio.TaskStatus[None]"
+    ) -> None:
+        """Cancel `work` once the owner cancels the request, or revokes its key."""
+        caller = self._caller
+        try:
+            with (
+                self._daemon.api_keys.until_revoked(caller.key, caller.apply_limits),
+                self._daemon.operations.requests.until_cancelled(self.request_id, self._describe),
+            ):
+                task_status.started()
+                await trio.sleep_forever()
+        except RequestError as error:
+            self._failure = self._failure or error
+        # Cancelling a write closes the connection, and then the client never learns why.
+        work.deadline = trio.current_time() + WRITE_GRACE_S
+        async with write_lock:
+            work.cancel()
+
+    async def _load_and_run(self, on_delta: Callable[[Choice, Delta], Awaitable[None]]) -> None:
         request = self._request
         caller = self._caller
         loader = self._daemon.loader
-        api_keys = self._daemon.api_keys
-        operations = self._daemon.operations
+        ledger = self._daemon.operations.usage.ledger
         capability = ""  # A request without prompts only loads the model, and needs none.
         if request.prompts:
             # All prompts of a request need the same capability.
             capability = get_requested_task(request.prompts[0], request.generation) or "completion"
         may_load = caller.may_load
         async with AsyncExitStack() as stack:
-            stack.enter_context(api_keys.until_revoked(caller.key, caller.apply_limits))
-            stack.enter_context(
-                operations.requests.until_cancelled(self.request_id, self._describe)
-            )
             name = await loader.find(
                 request.model, capability, may_load=may_load, deadline=self._deadline
             )
@@ -116,7 +148,7 @@ class ChoiceRunner:
             # The limiter is held only while waiting for the model. The lease outlives it.
             async with self._acquire_all(caller.get_load_limiter(request.model)):
                 lease = await stack.enter_async_context(model_use)
-            with operations.usage.ledger.meter(caller.key, name, self._measure_usage):
+            with ledger.meter(caller.key, name, self._measure_usage):
                 await self._run_all(lease, on_delta)
 
     def _measure_usage(self) -> Counts:
@@ -167,8 +199,6 @@ class ChoiceRunner:
                     self._may_send_deltas.set()
                 await nursery.start(self._run_choice, choice, lease, on_delta, nursery.cancel_scope)
             self._may_send_deltas.set()
-        if self._failure is not None:
-            raise self._failure
 
     def _has_free_slot(self) -> bool:
         return all(limiter.available_tokens > 0 for limiter in self._sequence_limiters)

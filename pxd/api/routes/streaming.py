@@ -141,7 +141,7 @@ class EventStreamResponse(Response):
         async def send_delta(choice: Choice, delta: Delta) -> None:
             await writer.write(self._take_preamble() + self._formatter.format_delta(choice, delta))
 
-        await self._runner.run(send_delta)
+        await self._runner.run(send_delta, writer.lock)
         await writer.write(self._formatter.format_stream_end(self._runner.choices))
 
 

@@ -114,6 +114,8 @@ class Asgi:
         self._path, self._headers = path, [(name, b"1") for name in headers]
         self._app = create_app(daemon)
         self.received: list[tuple[float, dict[str, Any]]] = []
+        self.write_s = 0.0
+        """How long the client takes to read a piece of the body."""
 
     async def run(self) -> None:
         more = {"model": "demo", "max_tokens": 9}
@@ -137,6 +139,8 @@ class Asgi:
             return messages.pop()
 
         async def send(message: dict[str, Any]) -> None:
+            if self.write_s and message.get("body"):
+                await trio.sleep(self.write_s)
             self.received.append((trio.current_time(), message))
 
         await self._app(scope, receive, send)
@@ -144,6 +148,26 @@ class Asgi:
     @property
     def pieces(self) -> list[tuple[float, bytes]]:
         return [(at, message["body"]) for at, message in self.received if message.get("body")]
+
+
+@pytest.mark.parametrize(("write_s", "is_whole"), [(0.2, True), (5.0, False)])
+async def test_cancelling_waits_for_a_write_unless_the_client_is_stuck(
+    autojump_clock: trio.testing.MockClock, nursery: trio.Nursery, write_s: float, is_whole: bool
+) -> None:
+    """The server closes a connection whose write is cancelled, so no error could follow."""
+    daemon = FakeDaemon()
+    await nursery.start(daemon.network.run)
+    daemon.ingress.scripts.append([Delta("first", 1), Delta("second", 1), trio.Event()])
+    client = Asgi(daemon)
+    client.write_s = write_s
+    async with trio.open_nursery() as request:
+        request.start_soon(client.run)
+        await trio.sleep(0.1)
+        [running] = (await daemon.requests.list_all()).requests
+        await daemon.requests.cancel(running.id)
+    body = b"".join(piece for _, piece in client.pieces)
+    assert (b"first" in body, b"second" in body) == (is_whole, False)
+    assert b"request_cancelled" in body
 
 
 async def run_with_pauses(
