@@ -5,7 +5,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.api_types.operations import NodeRef
+from pxd.api_types.operations import DrainCost, NodeRef
 from pxd.cluster.context_limits import context_limits
 from pxd.cluster.drained_nodes import find_models_blocking_drain
 from pxd.serving.operations.drain_cost import estimate_drain_cost, take_snapshot
@@ -51,3 +51,48 @@ async def test_forecast_agrees_with_the_leader(
         assert (
             forecast.new_context == context_limits(replace(model, retiring=()), members).advertised
         )
+
+
+def forecast_for(leader: Leader, node: str) -> DrainCost:
+    snapshot = take_snapshot(leader.view)
+    ref = NodeRef(id=node, name=node)
+    return estimate_drain_cost(snapshot, ref, trio.current_time(), force=False)
+
+
+async def test_drain_is_refused_for_a_model_that_is_still_loading(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=8, b=8)
+    await leader.run_for(30)
+    leader.obey("loading")
+    cost = forecast_for(leader, "b")
+    assert (cost.blocked_by, [model.outcome for model in cost.models]) == (["sums"], ["stops"])
+
+
+async def test_drain_is_refused_for_the_machine_that_takes_over(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=16, b=16, c=1)
+    for _ in range(2):
+        await leader.run_for(30)
+        leader.obey()
+    first = leader.model().pipelines[0].tail
+    leader.record(first, drain="graceful")
+    await leader.run_for(1)
+    leader.obey("loading")
+    second = leader.model().pipelines[0].tail
+    cost = forecast_for(leader, second)
+    [model] = cost.models
+    assert (cost.blocked_by, model.outcome, model.machines) == (["sums"], "stays", [first])
+
+    # If that drain is forced, the model is stuck, and no other drain is to blame.
+    leader.record(second, drain="forced", stages=(), heads=())
+    await leader.run_for(1)
+    cost = forecast_for(leader, "c")
+    assert (cost.blocked_by, cost.models) == ([], [])
+
+
+async def test_replicas_that_stay_fetch_nothing(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=16, b=16)
+    leader.replicate()
+    for _ in range(2):
+        await leader.run_for(30)
+        leader.obey()
+    [model] = forecast_for(leader, "a").models
+    assert (model.outcome, model.machines, model.fetching) == ("stays", ["b"], [])
