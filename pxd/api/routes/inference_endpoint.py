@@ -226,7 +226,13 @@ class InferenceEndpoint:
             return parser.parse_request(body, owner, {})
         except NotStored as error:
             names = error.names
-        fetched = await self._daemon.operations.responses.fetch(owner, names, caller.charge_memory)
+
+        async def pay_for_transfer(num_bytes: int) -> None:
+            # In advance, or a request that turns out to be invalid could fill the link for free.
+            caller.charge_memory(num_bytes)
+            await caller.charge_cpu(num_bytes * CPU_S_PER_BYTE)
+
+        fetched = await self._daemon.operations.responses.fetch(owner, names, pay_for_transfer)
         await caller.charge_cpu(len(body) * CPU_S_PER_BYTE)
         return parser.parse_request(body, owner, fetched)
 

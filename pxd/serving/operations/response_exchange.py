@@ -7,7 +7,7 @@ owner, exactly as it does to its own clients.
 """
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from itertools import accumulate, pairwise
 from typing import Annotated
 
@@ -65,11 +65,11 @@ class ResponseExchange:
         network.serve(READ_ITEMS, self._serve_read)
 
     async def fetch(
-        self, owner: str, names: Sequence[str], reserve: Callable[[int], None]
+        self, owner: str, names: Sequence[str], reserve: Callable[[int], Awaitable[None]]
     ) -> StoredItems:
         """Return those of the names that other members have and send in time.
 
-        `reserve` is first called with the bytes of all these items, and may raise to refuse them.
+        `reserve` is first awaited with the bytes of all these items, and may raise to refuse them.
         """
         wanted = tuple(
             name for name in dict.fromkeys(names) if name.isascii() and len(name) <= MAX_NAME
@@ -78,7 +78,7 @@ class ResponseExchange:
         num_bytes = sum(sum(map(sum, sizes.values())) for sizes in located.values())
         if num_bytes > MAX_FETCH_BYTES:
             return {}
-        reserve(num_bytes)
+        await reserve(num_bytes)
         fetched: StoredItems = {}
         with trio.move_on_after(DOWNLOAD_TIMEOUT_S):
             for peer, sizes in located.items():

@@ -1,6 +1,7 @@
 """A stored response reaches another node whole, and only for its owner."""
 
 import random
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -35,23 +36,19 @@ async def asker(nursery: trio.Nursery, hub: MemoryHub) -> ResponseExchange:
 async def test_items_larger_than_a_message_arrive_from_several_nodes(
     asker: ResponseExchange,
 ) -> None:
-    reserved = []
-    fetched = await asker.fetch(
-        "laura", ["resp_1", "msg_2_0", "x" * 999, "\ud800"], reserved.append
-    )
+    reserve = AsyncMock()
+    fetched = await asker.fetch("laura", ["resp_1", "msg_2_0", "x" * 999, "\ud800"], reserve)
     assert fetched == {"resp_1": ITEMS, "msg_2_0": [b"item"]}
-    assert reserved == [sum(map(len, ITEMS)) + len(b"item")]
+    reserve.assert_awaited_once_with(sum(map(len, ITEMS)) + len(b"item"))
 
 
 @pytest.mark.parametrize("owner", ["", "mallory"])
 async def test_other_owner_gets_nothing(asker: ResponseExchange, owner: str) -> None:
-    assert await asker.fetch(owner, ["resp_1", "msg_2_0"], lambda _: None) == {}
+    assert await asker.fetch(owner, ["resp_1", "msg_2_0"], AsyncMock()) == {}
 
 
 async def test_unreachable_node_costs_only_its_own_items(
     asker: ResponseExchange, hub: MemoryHub, clock: MockClock
 ) -> None:
     hub.cut("b")
-    assert await asker.fetch("laura", ["resp_1", "msg_2_0"], lambda _: None) == {
-        "msg_2_0": [b"item"]
-    }
+    assert await asker.fetch("laura", ["resp_1", "msg_2_0"], AsyncMock()) == {"msg_2_0": [b"item"]}
