@@ -13,7 +13,7 @@ from pxd.cluster.api_keys import ApiKeyTable
 from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
 from pxd.serving.cluster_state.ask_members import ask_members, name_machines
 from pxd.serving.cluster_state.view import Cluster
-from pxd.serving.usage.files import Counts, Sheet, SheetPage, day_of
+from pxd.serving.usage.files import MAX_PAGES, Counts, Sheet, SheetPage, day_of
 from pxd.serving.usage.ledger import UsageLedger, format_day
 from pxd.views.formats import format_list
 from pxd.wire import Reason
@@ -88,10 +88,12 @@ class ClusterUsage:
         )
 
     async def _read_node(self, node: str, since: str) -> list[UsageAnswer]:
-        answers = []
+        answers: list[UsageAnswer] = []
         after: str | None = since
         with trio.move_on_after(NODE_TIMEOUT_S):
             while after is not None:
+                if len(answers) == MAX_PAGES:
+                    raise CallFailed("bad-response", "it has sent more usage than pxd keeps")
                 query = UsageQuery(after)
                 answer = await self._network.call(node, READ_USAGE, query, timeout=PAGE_TIMEOUT_S)
                 answers.append(answer)

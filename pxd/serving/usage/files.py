@@ -26,6 +26,8 @@ MAX_SHEET_BYTES = 1 << 20
 MAX_TOTAL_BYTES = 32 << 20
 """Beyond this, the oldest sheets are deleted. It holds five years of 100 pairs a day. Age alone
 deletes nothing, so a wrong clock cannot wipe out the history."""
+MAX_PAGES = 2 * MAX_TOTAL_BYTES // MAX_SHEET_BYTES
+"""The most pages that a report reads from a node, with room for sheets restored from a backup."""
 BLOCK_BYTES = 4096
 """The least that a file takes on disk."""
 

@@ -5,8 +5,10 @@ import { currentView, find, toast } from './dom.js'
 import { isSignedIn } from './node.js'
 
 let latest = Promise.resolve()
+let isQueued = false
 
 async function refresh() {
+  isQueued = false
   if (!isSignedIn() || currentView() !== 'keys') return
   const created = find('#new-key [data-name]')
   await load('/page/keys', find('#key-list'))
@@ -14,8 +16,10 @@ async function refresh() {
   if (created && !find(`#key-list [data-key="${CSS.escape(created.dataset.name)}"]`)) created.remove()
 }
 
-// One at a time, so that an older list cannot replace a newer one.
+// One at a time, so that an older list cannot replace a newer one. Only one waits, as a silent machine makes each slow.
 export function showKeys() {
+  if (isQueued) return
+  isQueued = true
   latest = latest.then(refresh).catch(error => toast(error.message))
 }
 

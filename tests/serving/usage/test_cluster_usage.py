@@ -5,6 +5,7 @@ import json
 import shutil
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 import trio
@@ -195,3 +196,14 @@ async def test_key_made_again_under_its_name_is_counted_apart(nodes: Nodes) -> N
         ("laura (revoked)", "2"),
         ("laura (revoked)", "1"),
     ]
+
+
+async def test_member_that_sends_pages_without_end_is_named(
+    nodes: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    page = files.SheetPage(sheets={}, unreadable=(), last=files.make_sheet_name("2026-01-01"))
+    read = AsyncMock(return_value=page)
+    monkeypatch.setattr(nodes.usage["b"].ledger, "read", read)
+    nodes.request("a")
+    assert await nodes.count() == (1, ["b"])
+    assert read.await_count == files.MAX_PAGES
