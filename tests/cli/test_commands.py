@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -16,6 +17,7 @@ from rich.text import Text
 
 import pxd as package
 from pxd.api_types.status import EssentialNode, LocalModelView, Recommendation
+from pxd.cli.commands.node import shutdown_watch
 from pxd.cli.commands.node import stop as stop_module
 from pxd.cli.main import app
 from pxd.cluster.records import ShutdownWait
@@ -260,6 +262,25 @@ def test_stop_prints_the_daemons_reason_for_waiting(
     result = pxd("stop")
     assert not server.daemon.at_once
     assert result.stderr.startswith("  waiting up to 20 s for others to load demo\n")
+
+
+@pytest.mark.parametrize(
+    ("limit_s", "last_seen_s", "ending"),
+    [
+        pytest.param(2, 1.2, "", id="ended-in-time"),
+        pytest.param(2, 1.8, "leave-timeout 5m`", id="default"),
+        pytest.param(600, 599.8, "leave-timeout 1h`", id="raised"),
+    ],
+)
+def test_stop_advises_a_longer_wait_only_if_time_ran_out(
+    monkeypatch: pytest.MonkeyPatch, limit_s: float, last_seen_s: float, ending: str
+) -> None:
+    clock = SimpleNamespace(monotonic=iter([0, last_seen_s]).__next__)
+    monkeypatch.setattr(shutdown_watch, "time", clock)
+    anna = node("anna", shutdown_wait=ShutdownWait("a request", limit_s))
+    watch = shutdown_watch.ShutdownWatch()
+    watch.describe(replace(serving_status(), nodes=[anna]), anna.id)
+    assert watch.explain_timeout().rpartition("pxd config ")[2] == ending
 
 
 def test_stop_without_a_daemon_exits_1() -> None:

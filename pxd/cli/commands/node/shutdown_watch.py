@@ -8,9 +8,10 @@ from pxd.cluster.records import ShutdownWait
 from pxd.views.formats import format_duration, sanitize
 from pxd.views.messages import with_lines
 
-LAST_SECONDS = 1.0
+LAST_SECONDS = 0.5
 """A wait that is still seen this close to its limit counts as given up. The node is gone too soon
-afterwards to be asked."""
+afterwards to be asked. It covers two polls; more would blame waits that have ended in time."""
+_LONGER_LIMITS = ((300, "5m"), (3600, "1h"))
 
 
 class ShutdownWatch:
@@ -35,7 +36,10 @@ class ShutdownWatch:
         wait = self._given_up
         if wait is None:
             return ""
+        # The advice must exceed the limit, which the owner may have raised already.
+        longer = next((text for seconds, text in _LONGER_LIMITS if seconds > wait.limit_s), "")
+        advice = f"To wait longer from its next start on: `pxd config leave-timeout {longer}`"
         return with_lines(
             f"It stopped waiting for {sanitize(wait.what)} after {format_duration(wait.limit_s)}",
-            "To wait longer from its next start on: `pxd config leave-timeout 5m`",
+            advice if longer else "",
         )
