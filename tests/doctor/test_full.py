@@ -16,6 +16,7 @@ from pxd.doctor.findings import Finding
 from pxd.doctor.full.engine_alone import TOP_K, Completion, compare
 from pxd.doctor.full.model_check import LONG, ModelCheck, judge_cache_hit
 from pxd.doctor.full.models import HYBRID, find_on_disk, write_tiny_model
+from pxd.doctor.full.private_cluster import CheckFailed
 from pxd.doctor.full.report import examine_fully
 from pxd.doctor.full.requests import CheckClient
 from pxd.models.errors import ModelError
@@ -50,6 +51,16 @@ def test_the_keep_alive_chunks_of_a_slow_prompt_are_skipped() -> None:
     transport = httpx.MockTransport(lambda _: httpx.Response(200, text=stream))
     with httpx.Client(base_url="http://node", transport=transport) as http:
         assert CheckClient([SimpleNamespace(http=http)], None)._prompt_ids == [5, 6]
+
+
+def test_a_refused_stream_fails_with_the_nodes_message() -> None:
+    body = json.dumps({"error": {"message": "it does not fit"}}).encode()
+    transport = httpx.MockTransport(lambda _: httpx.Response(503, content=iter([body])))
+    with (
+        httpx.Client(base_url="http://node", transport=transport) as http,
+        pytest.raises(CheckFailed, match="it does not fit"),
+    ):
+        CheckClient([SimpleNamespace(http=http)], None)
 
 
 def test_find_on_disk_resolves_a_model_name_without_a_daemon(tmp_path: Path) -> None:

@@ -43,6 +43,13 @@ def last_line(output: str) -> str:
     return (output.strip().splitlines() or ["it printed nothing"])[-1]
 
 
+def check_response(response: httpx.Response) -> None:
+    """Raise `CheckFailed` with the node's message if it has refused a request."""
+    if response.is_error:
+        response.read()
+        raise CheckFailed(response.json()["error"]["message"])
+
+
 class PrivateNode:
     """A `pxd start` subprocess. Its methods raise `CheckFailed` and `httpx.HTTPError`."""
 
@@ -93,8 +100,7 @@ class PrivateNode:
     def call(self, path: str, body: object = None) -> Any:
         """POST `body`, or GET without one, and return the decoded response."""
         response = self.http.request("GET" if body is None else "POST", path, json=body)
-        if response.is_error:
-            raise CheckFailed(response.json()["error"]["message"])
+        check_response(response)
         return response.json()
 
     def status(self) -> ClusterStatus:

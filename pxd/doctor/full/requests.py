@@ -18,7 +18,7 @@ from pxd.bench.prompts import prompt_text, random_words
 from pxd.bench.timed_request import user_message
 from pxd.doctor.full.engine_alone import TOP_K, Completion
 from pxd.doctor.full.models import KNOWN_PROMPT
-from pxd.doctor.full.private_cluster import TIMEOUT_S, CheckFailed, PrivateNode
+from pxd.doctor.full.private_cluster import TIMEOUT_S, CheckFailed, PrivateNode, check_response
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.server_events import DONE, EventParser
 
@@ -84,6 +84,7 @@ class CheckClient:
         completion = Completion(seed=fields.get("seed"))
         began = time.monotonic()
         with self._node.http.stream("POST", "/v1/completions", json=body) as response:
+            check_response(response)
             parser = EventParser(MAX_EVENT_BYTES)
             for name, data in chain.from_iterable(map(parser.feed, response.iter_bytes())):
                 if name != b"data" or data == DONE:
