@@ -35,7 +35,7 @@ class LineError(Exception):
     """A line cannot be used. The message follows its number."""
 
 
-class _Line(msgspec.Struct):
+class _Line(msgspec.Struct, forbid_unknown_fields=True):
     custom_id: str
     url: str
     body: msgspec.Raw
@@ -61,6 +61,7 @@ class BatchRequest(NamedTuple):
     url: str
     body: bytes
     model: str
+    """Requests that name none share a value if they get the same default model."""
     prefix_key: bytes
     """Sorts requests with a common prefix next to each other."""
 
@@ -103,8 +104,8 @@ def parse_request(data: bytes) -> BatchRequest | None:
         id=ID_PREFIX + digest[:32],
         custom_id=line.custom_id,
         url=url,
-        body=body,
-        model=fields.model or "",
+        body=_turn_off_storing(body) if url == "/v1/responses" else body,
+        model=fields.model or (url if url == "/v1/embeddings" else ""),
         prefix_key=_build_prefix_key(b"".join(prompt)),
     )
 
@@ -121,6 +122,13 @@ def _check_body(body: bytes) -> _Body:
     if fields.stream:
         raise LineError("a batch cannot stream; remove `stream` from the body")
     return fields
+
+
+def _turn_off_storing(body: bytes) -> bytes:
+    """Make `store` false by default, or a job would push its key's conversations out of the node's
+    store of responses."""
+    fields = msgspec.json.decode(body, type=dict[str, msgspec.Raw])
+    return msgspec.json.encode({"store": False, **fields})
 
 
 def _too_large_error(limit: int, suffix: str = "") -> LineError:

@@ -48,6 +48,7 @@ class ResultsFile:
         self.path = path
         self._file = file
         self._lacks_newline = False
+        self._size = os.fstat(file.fileno()).st_size
 
     def iter_results(self) -> Iterator[tuple[int, Result]]:
         """Yield each result with its line's number, and then remove a line that a crash has torn.
@@ -65,11 +66,12 @@ class ResultsFile:
                 text = decode_utf8(data).strip()
                 result = msgspec.json.decode(text, type=Result) if text else None
             except (TextError, *DECODE_ERRORS) as error:
-                if not _is_torn(data, is_first=number == 1):
+                is_foreign = isinstance(error, msgspec.ValidationError)
+                if is_foreign or not _is_torn(data, is_first=number == 1):
                     raise self.refuse(
                         f"its line {number} is not a result of `pxd batch`"
                     ) from error
-                self._file.truncate(self._file.tell() - len(data))
+                self._size = self._file.truncate(self._size - len(data))
                 return
             self._lacks_newline = not data.endswith(b"\n")
             if result:
@@ -86,15 +88,18 @@ class ResultsFile:
             data = b"\n" + data
         descriptor = self._file.fileno()
         before = os.fstat(descriptor)
-        if not before.st_nlink:
-            raise CommandError(f"{self.path} was deleted or replaced during the job")
+        # An editor that saves the file drops the lines that were added since it read the file.
+        if not before.st_nlink or before.st_size != self._size:
+            raise CommandError(f"{self.path} was changed or deleted during the job")
+        size = self._size + len(data)
         try:
             while data:
                 data = data[os.write(descriptor, data) :]
         except OSError as error:
             with suppress(OSError):  # If this fails too, the next run removes the torn line.
-                os.ftruncate(descriptor, before.st_size)
+                os.ftruncate(descriptor, self._size)
             raise self._write_error(error) from error
+        self._size = size
         self._lacks_newline = False
 
     def sync(self) -> None:

@@ -8,9 +8,11 @@ import subprocess
 import threading
 from pathlib import Path
 
+import msgspec
 import pytest
 
 from pxd.cli.commands.batch import requests_file
+from pxd.cli.commands.batch.results_file import Result, ResultError, ResultResponse, open_results
 from tests.api.fakes import DEADLINE_S, LiveServer
 from tests.cli.commands.batch.jobs import JobFiles, chat
 from tests.cli.tools import command, pxd
@@ -28,6 +30,7 @@ def test_every_fault_is_named_by_its_line_and_nothing_is_sent(
         "`method` must be POST": chat("d") | {"method": "GET"},
         "`url` must be": chat("e") | {"url": "/v1/../cluster/stop"},
         "`body`: Expected `object`": chat("f") | {"body": "hi"},
+        "unknown field `model`": chat("h") | {"model": "outside the body"},
         "cannot stream": chat("g", stream=True),
         "recursion": '{"body": ' + "[" * 100_000,
     }
@@ -39,7 +42,7 @@ def test_every_fault_is_named_by_its_line_and_nothing_is_sent(
     for number, (line, words) in enumerate(zip(reported, [*faults, "not UTF-8"], strict=True), 3):
         assert line.startswith(f"! line {number}: ")
         assert words in line
-    assert (done.exit_code, "11 faults" in last) == (2, True)
+    assert (done.exit_code, "12 faults" in last) == (2, True)
     assert not server.daemon.ingress.calls
     assert not job.output.exists()
 
@@ -98,6 +101,17 @@ def test_torn_last_line_is_repaired(
     assert len(server.daemon.ingress.calls) == (4 if num_kept == -1 else 5)
 
 
+def test_line_may_be_torn_at_any_byte(job: JobFiles) -> None:
+    response = ResultResponse(200, "r", msgspec.Raw(b'{"a":[-1.5e3,true,"\\n\\u0001"]}'))
+    for error in (None, ResultError("code", "é😀")):
+        line = msgspec.json.encode(Result("batch_req_1", "é", response, error))
+        for size in range(len(line)):
+            job.output.write_bytes(line[:size])
+            with open_results(job.output) as results:
+                assert not list(results.iter_results())
+            assert not job.output.read_bytes()
+
+
 @pytest.mark.parametrize(
     "lines", [[chat("a", "other text")], [chat("z")]], ids=["same-id", "other-id"]
 )
@@ -114,7 +128,17 @@ def test_output_of_another_input_is_refused_and_kept(
     assert job.output.read_bytes() == before
 
 
-@pytest.mark.parametrize("content", [b"my notes", b'{"a": 1}\n', b"\0" * 9, b"x" * 200_000])
+@pytest.mark.parametrize(
+    "content",
+    [
+        b"my notes",
+        b'{"a": 1}\n',
+        b"\0" * 9,
+        b"x" * 200_000,
+        b'{"id":"batch_req_1","response":null}',
+    ],
+    ids=["text", "json", "zeros", "long", "another-programs-result"],
+)
 def test_other_file_is_never_overwritten(job: JobFiles, content: bytes) -> None:
     job.write(chat("a"))
     job.output.write_bytes(content)

@@ -53,6 +53,21 @@ def test_sdk_parses_the_results_of_all_four_routes(job: JobFiles, server: LiveSe
     assert priorities == [BACKGROUND_PRIORITY] * 3 + [BACKGROUND_PRIORITY + 2]
 
 
+def test_node_stores_only_the_responses_that_ask_for_it(job: JobFiles, server: LiveServer) -> None:
+    bodies = {"default": {"input": "x"}, "stored": {"input": "x", "store": True}}
+    job.write(*({"custom_id": n, "url": "/v1/responses", "body": bodies[n]} for n in bodies))
+    assert job.run(server.url).exit_code == 0
+    stored = {name: line["response"]["body"]["store"] for name, line in job.results().items()}
+    assert stored == {"default": False, "stored": True}
+
+
+def test_chats_go_on_if_there_is_no_default_model_for_embeddings(job: JobFiles) -> None:
+    job.write(chat("a"), {"custom_id": "b", "url": "/v1/embeddings", "body": {"input": "x"}})
+    with fake_server(lambda body: refusal(404) if "input" in body else OK) as server:
+        assert job.run(server.url).exit_code == 3
+    assert job.results().keys() == {"a", "b"}
+
+
 def test_refused_request_gets_an_error_line_that_later_runs_keep(
     job: JobFiles, server: LiveServer
 ) -> None:
@@ -149,7 +164,7 @@ def test_requests_are_sent_by_model_and_by_prefix(
     assert Counter(model for (model, _), _ in groups) == {"a": 3, "b": 3}
 
 
-@pytest.mark.parametrize("change", ["input", "output"])
+@pytest.mark.parametrize("change", ["input", "output", "output-in-place"])
 def test_file_that_changes_during_the_job_stops_it(
     job: JobFiles, monkeypatch: pytest.MonkeyPatch, change: str
 ) -> None:
@@ -159,14 +174,16 @@ def test_file_that_changes_during_the_job_stops_it(
     def respond(_):
         if change == "input":
             job.write(chat("a"), chat("b", "c"))
-        else:
+        elif change == "output":
             job.output.unlink()
+        else:
+            job.output.write_text("\n")
         return OK
 
     with fake_server(respond) as server:
         done = job.run(server.url)
     assert (done.exit_code, len(server.bodies)) == (1, 1)
-    assert str(getattr(job, change)) in done.stderr
+    assert str(getattr(job, change.partition("-")[0])) in done.stderr
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGKILL, -9)])
