@@ -95,6 +95,7 @@ class Caller:
     Attributes:
         name: Identifies the caller across requests.
         is_background: Whether the request yields to all others, and so has quotas of its own.
+            Only the limit on sequences is shared.
         is_client: Whether the caller has a key, or needs none.
         is_admitted: Whether it is a client and within its share of connections.
     """
@@ -144,9 +145,20 @@ class Caller:
         """Take over the present version of the caller's key. If its limit on sequences has risen,
         those that wait start at once. If it has fallen, those that run still finish."""
         self.key = key
-        limiter = self._quotas.sequences.get(self._holder)
-        if limiter is not None and limiter.total_tokens != self.key_limit:
-            limiter.total_tokens = self.key_limit
+        for holder, limit in self._list_sequence_limits().items():
+            limiter = self._quotas.sequences.get(holder)
+            if limiter is not None and limiter.total_tokens != limit:
+                limiter.total_tokens = limit
+
+    def _list_sequence_limits(self) -> dict[str, int]:
+        """Return the limits that span the caller's requests, by holder, in the order to wait.
+
+        Background requests count against the caller's limit too. But they first queue for one that
+        is smaller by one, so that a chat finds a place, or else is ahead of a job's whole queue.
+        """
+        limit = self.key_limit or MAX_KEYLESS_SEQUENCES
+        background = {self._holder: max(1, limit - 1)} if self.is_background else {}
+        return background | {self.name: limit}
 
     def close(self) -> None:
         """Release all that the request holds."""
@@ -225,16 +237,13 @@ class Caller:
         A key has one limit for all its requests. Without a key, there is a limit for this request
         and, except for the owner, another for the address.
         """
-        by_caller = self._quotas.sequences
-        if self.key:
-            return [by_caller.setdefault(self._holder, trio.CapacityLimiter(self.key_limit))]
-        per_request = trio.CapacityLimiter(MAX_SEQUENCES)
-        if self.is_owner:
-            return [per_request]
-        per_address = by_caller.setdefault(
-            self._holder, trio.CapacityLimiter(MAX_KEYLESS_SEQUENCES)
-        )
-        return [per_request, per_address]
+        limiters = [] if self.key else [trio.CapacityLimiter(MAX_SEQUENCES)]
+        if self.key or not self.is_owner:
+            limiters += (
+                self._quotas.sequences.setdefault(holder, trio.CapacityLimiter(limit))
+                for holder, limit in self._list_sequence_limits().items()
+            )
+        return limiters
 
     def get_load_limiter(self, model: str | None) -> trio.CapacityLimiter:
         """Return the limiter of the caller's requests that wait for `model` to load."""
