@@ -1,11 +1,14 @@
 """Lets background requests, such as those of `pxd batch`, yield to all others.
 
 A background request has a priority of `MIN_BACKGROUND_PRIORITY` or more. Beside *foreground*
-requests, whatever their tenant, three rules apply:
+requests, whatever their tenant, four rules apply:
 
 1. It is admitted only while no foreground request waits (`AdmissionQueue`).
 2. It is preempted when a foreground request needs its slot or its blocks (`preemption.py`).
 3. Steps with background rows get `BACKGROUND_SHARE` of the time (`BackgroundShare`).
+4. The KV that it computes is evicted first, and is not written to disk (`KVCacheManager.free`,
+   `CheckpointPolicy.may_use_disk`). Otherwise a job would flush the conversations of others from
+   both, and write terabytes that nobody reads.
 
 Among themselves, background requests are scheduled like any others.
 """
@@ -28,6 +31,7 @@ def name_quota_holder(name: str, *, is_background: bool) -> str:
 
     Background requests count apart. Otherwise a job would use up its key's quotas, and a chat with
     the same key would be refused, or wait behind the job before it even reached a scheduler.
+    Only a key's limit on sequences, which its owner has set, holds for both kinds together.
     """
     return f"{name}/background" if is_background else name
 

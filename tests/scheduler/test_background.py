@@ -3,11 +3,15 @@
 from collections import Counter, deque
 
 import pytest
+from msgspec.structs import replace
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.scheduler import Scheduler
 from pxd.wire import BACKGROUND_PRIORITY
+from tests.checks.checkpoints.pipeline import HOMES, CountingPipeline
+from tests.checks.checkpoints.texts import END, Ask, Passage
 from tests.scheduler.driver import drain, make
+from tests.scheduler.offload_stages import Offloading
 from tests.scheduler.pipeline import Pipeline, answer, request
 
 ENDLESS = 1 << 20
@@ -111,6 +115,47 @@ def test_chat_that_waits_for_a_jobs_prefix_does_not_stall() -> None:
     clocked.run(1)
     scheduler.add(request(0, [*shared, 1], 1))
     assert clocked.run(2000) == {0: 1, 1: 1}
+
+
+def test_job_recycles_its_own_blocks_but_keeps_its_common_prefix() -> None:
+    scheduler = make(kv_tokens=20 * BLOCK_TOKENS, max_running=1)
+    pipeline = Pipeline()
+    conversation = [7] * (10 * BLOCK_TOKENS + 1)
+    scheduler.add(request(0, conversation, 1))
+    drain(scheduler, pipeline)
+    shared = [9] * (3 * BLOCK_TOKENS)
+    add_job(scheduler, [shared + [number] * (3 * BLOCK_TOKENS) for number in range(10, 20)], 1)
+    job = list(scheduler._waiting.sequences)
+    drain(scheduler, pipeline)
+    assert [seq.start_position for seq in job] == [0] + [len(shared)] * 9
+    assert scheduler.held_tokens == 10 * BLOCK_TOKENS
+
+
+def test_job_writes_no_kv_to_disk() -> None:
+    offloading = Offloading(stages=1)
+    add_job(offloading.scheduler, [[number] * (40 * BLOCK_TOKENS) for number in range(3)], 1)
+    offloading.settle()
+    assert (len(offloading.answers), offloading.stores) == (3, [])
+
+
+def test_agents_conversation_with_state_outlasts_a_job_that_would_fill_the_disk() -> None:
+    home = replace(HOMES[0], tokens=16_000, checkpoints=2, state_blocks=20, slots=400)
+    answer = [Passage(10, 20)]
+    first = Ask("key", "turn", [Passage(11, 10_000), *END], answer)
+    second = first._replace(prompt=[*first.prompt, *answer, *END, Passage(12, 99), *END])
+    job = [
+        Ask("key", "job", [Passage(number, 4000), *END], answer, priority=BACKGROUND_PRIORITY)
+        for number in range(20, 40)
+    ]
+    totals = CountingPipeline(home).play([(0, [first]), (1, job), (600, [second])])
+    assert totals["reread"] < 2 * BLOCK_TOKENS
+
+
+def test_job_with_state_reads_each_of_its_documents_once() -> None:
+    home = replace(HOMES[0], checkpoints=2)
+    prompts = ([Passage(20 + n // 10, 4000), *END, Passage(99 + n, 300), *END] for n in range(30))
+    job = [Ask("key", "job", p, [Passage(10, 20)], priority=BACKGROUND_PRIORITY) for p in prompts]
+    assert CountingPipeline(home).play([(0, job)])["reread"] < 4000
 
 
 def test_jobs_queue_is_no_overload_and_leaves_room_for_others() -> None:

@@ -7,7 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.scheduler.batch import PlannedStep
-from pxd.wire import BlockCopy
+from pxd.wire import BACKGROUND_PRIORITY, BlockCopy
 from tests.checks.checkpoints.pipeline import HOMES, CountingPipeline, Home
 from tests.checks.checkpoints.texts import Ask, length
 from tests.checks.checkpoints.workloads import build_events
@@ -74,6 +74,8 @@ def test_checkpoints_survive_lost_steps_failed_copies_and_resizes(seed: int) -> 
         for ask in event:
             if isinstance(ask, Ask) and length(ask.prompt) < 30_000:
                 asks += [ask] * dice.choice([1, 1, 1, 2])
+    if seed % 3 == 0:
+        asks[::2] = (ask._replace(priority=BACKGROUND_PRIORITY) for ask in asks[::2])
     size = dice.randint(1, 4)
     groups = [asks[first : first + size] for first in range(0, len(asks), size)]
     FaultyPipeline(home, dice).play((dice.choice([0, 5, 700]), group) for group in groups)

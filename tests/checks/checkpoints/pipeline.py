@@ -183,6 +183,7 @@ class CountingPipeline:
                 eos=END_IDS,
                 message_ends=END_IDS,
                 is_user_turn=ask.is_user_turn,
+                priority=ask.priority,
                 tenant=ask.key,
                 cache_salt=ask.key.encode(),
             )

@@ -33,6 +33,7 @@ class Ask(NamedTuple):
     is_user_turn: bool = True
     cancel_at: float = math.inf
     """The position at which the client leaves."""
+    priority: int = 0
 
 
 Event = list[Ask] | Literal["crash", "unload"]
