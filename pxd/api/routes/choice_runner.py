@@ -66,7 +66,7 @@ class ChoiceRunner:
         self._client_request_id = client_request_id
         self._is_behind_limit = False
         """Whether it waits for other requests of its caller."""
-        self._backlog = Backlog(len(self.choices))
+        self._backlog = Backlog(len(self.choices), is_background=caller.is_background)
         self._daemon = daemon
         self._caller = caller
         self._request = request

@@ -36,6 +36,7 @@ class Backlog:
     count: int
     model: str = ""
     key_limit: int = 0
+    is_background: bool = False
 
 
 @dataclass(eq=False)

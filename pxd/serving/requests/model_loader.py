@@ -111,9 +111,16 @@ class ModelLoader:
                 if hold.is_interrupted and hold.state == "waiting":
                     counts[name, 0] += 1
         now = trio.current_time()
-        since = self._queued_since = {key: self._queued_since.get(key, now) for key in +counts}
+        # A job keeps requests waiting on purpose, which is no overload.
+        limited = {
+            (backlog.model, backlog.key_limit)
+            for backlog in self.backlogs
+            if backlog.count and backlog.key_limit and not backlog.is_background
+        }
+        self._queued_since = {key: self._queued_since.get(key, now) for key in limited}
+        overloaded = {key for key, at in self._queued_since.items() if now >= at + OVERLOADED_S}
         return [
-            IngressQueue(name, count, limit, limit > 0 and now >= since[name, limit] + OVERLOADED_S)
+            IngressQueue(name, count, limit, (name, limit) in overloaded)
             for (name, limit), count in counts.most_common()
             if count
         ]
