@@ -1,7 +1,16 @@
 """Which `Layout` a model should have, and in what order its parts get memory.
 
 The planner and llama.cpp's executor share this order, so a device that refuses memory gives up the
-same things as a plan for a smaller device.
+same things as a plan for a smaller device. After the weights and the context, a GGUF model gets:
+
+1. A second concurrent request, and a batch of 512 tokens.
+2. If it is hybrid, a snapshot of its state for each draft token that it may have to undo, and then
+   a third request. With fewer than `MAX_MTP_TOKENS` snapshots, it drafts only that many tokens.
+3. A batch of up to `FULL_BATCH`. With experts in RAM, this comes before step 2.
+4. A drafter that has a file of its own, or a large built-in one, such as GLM-5.3-Flash's.
+5. More concurrent requests: four or five, or more if each needs little memory.
+
+A model on MLX gets only working memory for long prompts.
 """
 
 from collections.abc import Callable

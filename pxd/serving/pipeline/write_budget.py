@@ -11,9 +11,14 @@ BASE_SPACE_BYTES = 8 * GIB
 FILLS_PER_DAY = 64
 """How many times a day a node's heads may write `BASE_SPACE_BYTES`, or `--kv-offload` if that is
 set higher. By default that is 512 GiB a day, which an SSD rated for 600 TB endures for 3 years.
-Two agents that evict each other without a break write about 40 GiB an hour."""
+Two agents that evict each other without a break write about 40 GiB an hour.
+
+By simulation, a day of 500 turns of one agent can reach about 370 GB if every turn has an extra
+request of 3,000 new tokens. With Qwen3.8-Flash-Next and GLM-5.3-Flash, even a short extra request
+raises it to as much as 200 GB."""
 EVICTION_RESERVE = 7 / 8
-"""The share of a day's bytes that is only for blocks which would otherwise be lost."""
+"""The share of a day's bytes that is only for blocks which would otherwise be lost. So by default,
+other saves slow down once a node has written 64 GiB in a short time."""
 DAY_S = 24 * 3600
 
 
