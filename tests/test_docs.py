@@ -132,14 +132,27 @@ def test_hardware_guide_model_table_matches_generator(title: str) -> None:
 def test_every_guide_is_indexed_and_not_named_like_a_command() -> None:
     assert {file.stem for file in docs.DIRECTORY.glob("*.md")} == {docs.INDEX, *docs.titles()}
     assert docs.titles().keys().isdisjoint(ROOT_COMMAND.commands)
-    assert f"pxd/docs/{docs.INDEX}.md" in (ROOT / "README.md").read_text()
+    readme = (ROOT / "README.md").read_text()
+    assert all(f"(pxd/docs/{topic}.md)" in readme for topic in (docs.INDEX, *docs.titles()))
+
+
+def test_messages_and_templates_point_to_guides_that_exist() -> None:
+    sources = (*ROOT.glob("pxd/**/*.py"), *PAGES)
+    text = "\n".join(source.read_text() for source in sources)
+    topics = set(re.findall(r"`pxd help ([a-z-]+)`", text))
+    template = (ROOT / "pxd/web/templates/guide.html").read_text()
+    topics |= set(re.findall(r'<a href="([a-z-]+)"', template))
+    assert "troubleshooting" in topics
+    assert topics <= {*docs.titles(), *ROOT_COMMAND.commands}
 
 
 @pytest.mark.parametrize(
     ("arguments", "code", "expected"),
     [
-        ("", 0, "Coming from Ollama"),
-        ("faq", 0, "## Where are my files?"),
+        ("", 0, "Agents and apps"),
+        ("maintenance", 0, "## Where are my files?"),
+        ("ollama", 0, "Coming from Ollama  (pxd help apps)"),
+        ("faq", 0, "Troubleshooting  (pxd help troubleshooting)"),
         ("key create", 0, "Usage: pxd key create"),
         ("how do I use gated models?", 0, "Download a gated or private model  (pxd help models)"),
         ("xyzzy", 2, "nothing in the guides"),

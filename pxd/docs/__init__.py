@@ -31,7 +31,13 @@ _MARKUP = re.compile(
 _STOP_WORDS = re.compile(
     "an?|and|another|are|can|do|does|for|how|i|in|is|it|my|of|on|the|to|use|what"
 )
-_SYNONYMS = dict.fromkeys(("computer", "computers", "pc"), "machine")
+_SYNONYMS = {
+    **dict.fromkeys(("computer", "computers", "pc"), "machine"),
+    "backup": "restore",
+    "faq": "troubleshooting",
+    "performance": "slow",
+    "upgrade": "update",
+}
 """The guides' word for what people type."""
 
 
@@ -75,7 +81,8 @@ def split_sections(topic: str, markdown: str) -> Iterator[Section]:
 def search(query: str) -> list[Section]:
     """Return the best sections for `query`, each cut down to the text around its first match.
 
-    Rare terms count more than frequent ones, and a match in a heading counts three times.
+    Rare terms count more than frequent ones, and a match in a heading counts three times. Among
+    equal scores, a heading with the query as it was typed comes first.
     """
     query_terms = dict.fromkeys(
         _SYNONYMS.get(word, word) for word in re.findall(r"\w+", query.lower())
@@ -89,7 +96,11 @@ def search(query: str) -> list[Section]:
         for section in matches:
             weight = 3 if term in section.heading.lower() else 1
             scores[section] = scores.get(section, 0.0) + weight / len(matches) ** 0.5
-    best = sorted(scores, key=lambda section: -scores[section])[:MAX_RESULTS]
+
+    def rank(section: Section) -> tuple[float, bool]:
+        return -scores[section], query.lower() not in section.heading.lower()
+
+    best = sorted(scores, key=rank)[:MAX_RESULTS]
     return [section._replace(text=_cut_excerpt(section.text, terms)) for section in best]
 
 

@@ -57,7 +57,7 @@ def promtool(*arguments: str, stdin: str = "") -> "subprocess.CompletedProcess[s
 @contextmanager
 def prometheus(root: Path, daemons: Sequence[Daemon], key: str) -> Iterator[str]:
     """Run a server as the guides configure it, but with seconds for minutes. Yields its URL."""
-    rules = read_yaml_of("lab.md")
+    rules = read_yaml_of("sharing.md")
     for rule in rules["groups"][0]["rules"]:
         rule["for"] = "1s"
     (root / "pxd-alerts.yml").write_text(yaml.safe_dump(rules))
@@ -137,7 +137,7 @@ def test_prometheus_scrapes_two_daemons_and_alerts_when_one_is_killed(tmp_path: 
 
 def test_rules_ignore_brief_trouble_and_fire_for_lasting_trouble(tmp_path: Path) -> None:
     """Run the rules with their real durations, on an hour of made-up samples, one per minute."""
-    (tmp_path / "rules.yml").write_text(yaml.safe_dump(read_yaml_of("lab.md")))
+    (tmp_path / "rules.yml").write_text(yaml.safe_dump(read_yaml_of("sharing.md")))
 
     def series(name: str, values: str, **labels: str) -> dict[str, str]:
         labels = {"job": "pxd", "instance": "desk", **labels}

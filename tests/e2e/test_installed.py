@@ -1,4 +1,4 @@
-"""The README's command for uv, on a machine without a compiler.
+"""The hardware guide's command for uv, on a machine without a compiler.
 
 It needs the package index, but takes the pinned versions, which `scripts/setup` has put into uv's
 cache. PyTorch would be a download of several GB, so the test only checks that pxd asks for it.
@@ -15,6 +15,7 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 
+from pxd import docs
 from tests.e2e.daemons import DEADLINE_S, Daemon, cluster
 from tests.support.pages import ROOT
 
@@ -83,7 +84,7 @@ def test_the_documented_command_installs_a_pxd_that_splits_a_model(
     if kind == "wheel":
         run("uv", "build", "--wheel", "--out-dir", tmp_path, cwd=root / "source")
         [source] = map(str, tmp_path.glob("pxd-*.whl"))
-    [command] = re.findall(r"^uv tool install .*", (ROOT / "README.md").read_text(), re.M)
+    [command] = re.findall(r"^uv tool install .*", docs.read("hardware"), re.M)
     run("bash", "-c", command.replace("git+URL", source), cwd=tmp_path)
 
     [packages] = root.glob("tools/pxd/lib/*/site-packages")

@@ -28,7 +28,7 @@ def client() -> Iterator[httpx.Client]:
 @pytest.mark.slow
 def test_all_links_and_anchors_in_served_guides_resolve(client: httpx.Client) -> None:
     pages: dict[str, str] = {}
-    waiting = [str(client.get(path).url) for path in ("/docs", "/docs/faq/", "/docs?q=tailscale")]
+    waiting = [str(client.get(path).url) for path in ("/docs", "/docs/api/", "/docs?q=tailscale")]
     while waiting:
         url, anchor = urldefrag(waiting.pop())
         if url not in pages:

@@ -36,7 +36,7 @@ def show_help(
     if not topic:
         print(f"{root.get_help()}\n\nGuides (read one with `pxd help NAME`):")
         for name, title in docs.titles().items():
-            print(f"  {name:13}{title}")
+            print(f"  {name:17}{title}")
     elif (name := " ".join(topic).lower()) in docs.titles():
         _show_guide(docs.read(name))
     elif command := _find_command(root, topic):
