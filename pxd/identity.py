@@ -290,7 +290,7 @@ def explain_foreign_lock(path: Path) -> str:
             return (
                 f"pxd on {host} is using the data directory {path.parent}, and machines cannot "
                 "share one; run this command there, or set PXD_DATA_DIR to a directory on this "
-                "machine's own disk. For a service, see `pxd help lab`"
+                "machine's own disk. For a service, see `pxd help sharing`"
             )
     return ""
 

@@ -56,5 +56,5 @@ def how_to_add(component: str) -> str:
     extra = component.replace(".", "-")
     return (
         f"run `scripts/install {component}` in a clone of pxd, or reinstall pxd with the extra "
-        f"`{extra}` (see `pxd help faq`)"
+        f"`{extra}` (see `pxd help hardware`)"
     )

@@ -1,4 +1,4 @@
-"""Judges a scenario by pxd/docs/promises.md.
+"""Judges a scenario by the promises and timeouts in pxd/docs/cluster.md.
 
 The judge knows what really happens, and sees what clients, `pxd status` and executors see. It
 never looks at a plan, and its times are those of the guides, not pxd's constants.

@@ -82,7 +82,7 @@ def explain_no_bundled_gpu(backend: str) -> str:
         if hardware.lacks_uvm_device():
             return f"{NO_UVM_DEVICE}; {NO_UVM_DEVICE_HINT}"
         if driver := hardware.nvidia_driver():
-            return f"CUDA finds no usable GPU with NVIDIA driver {driver}; see `pxd help faq`"
+            return f"CUDA finds no usable GPU with NVIDIA driver {driver}; see `pxd help hardware`"
         return "this build needs an NVIDIA GPU and its driver, and `nvidia-smi` finds none"
     if hardware.is_gpu_access_denied():
         return "this user may not open the GPU in /dev/dri; add the user to the group `render`"

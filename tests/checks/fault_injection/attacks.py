@@ -23,7 +23,7 @@ READ = (
     *("/", "/health", "/healthz", "/readyz", "/metrics", "/v1/models", "/v1/models/demo"),
     *("/api/version", "/api/tags", "/api/ps", "/cluster/status", "/cluster/planning"),
     *("/page/cluster", "/page/whole", "/page/enter", "/page/chat.js", "/page/doctor"),
-    *("/cluster/events", "/cluster/ticket", "/docs?q=model", "/docs", "/docs/faq"),
+    *("/cluster/events", "/cluster/ticket", "/docs?q=model", "/docs", "/docs/api"),
 )
 WRITE = (
     *(CHAT, "/v1/completions", "/v1/responses", "/v1/messages", "/v1/messages/count_tokens"),
