@@ -88,7 +88,7 @@ def test_the_guides_name_models_and_routes_that_exist() -> None:
 
 
 RUNNABLE = {"list", "ps", "show", "set", "pin", "unpin", "status", "events", "key", "plan", "run"}
-NEEDS_MORE = {"64k", "--cluster", "Qwen/Qwen3-8B", "Qwen/Qwen3.8-27B-FP8", "all-minilm"}
+NEEDS_MORE = {"64k", "Qwen/Qwen3-8B", "Qwen/Qwen3.8-27B-FP8", "all-minilm"}
 """A larger model, other files or a download."""
 
 
