@@ -6,6 +6,10 @@ those of Qwen3-VL (arXiv:2406.04334).
 A batch is made of rows, each a run of consecutive tokens of one request. A *position* counts tokens
 in a request, and an *index* counts them in the batch. An `ImageSpan` gives the positions of one
 image. Its `rows` and `columns` are those of its grid of patches, and are 0 without M-RoPE.
+
+Only the first stage gets an image. Later stages still need its position in some families: for
+M-RoPE, for DeepStack embeddings, or for bidirectional attention. `scripts/check families --images`
+compares tiny models with transformers.
 """
 
 from collections.abc import Mapping, Sequence

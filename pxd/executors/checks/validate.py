@@ -11,6 +11,9 @@ next token, so both ways have the same inputs.
 
 Errors are relative: 0.03 means 3%. Where a method takes `forward`, that is the forward pass under
 test; None stands for the runner's own.
+
+Tolerances are wide, so validation finds a wrong kernel or layout, but not a slightly inaccurate
+one.
 """
 
 import logging

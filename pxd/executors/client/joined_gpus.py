@@ -1,4 +1,8 @@
-"""Joins GPUs into one device for `--tp`. Only SGLang's executor knows them apart."""
+"""Joins GPUs into one device for `--tp`. Only SGLang's executor knows them apart.
+
+The planner sees one device, which runs no GGUF files. With `--tp 2`, GPUs with 9, 7 and 20 GiB free
+become one device of 14 GiB and one of 20 GiB.
+"""
 
 from collections.abc import Sequence
 

@@ -1,4 +1,8 @@
-"""Decides when a worker that loads, runs a step or encodes an image counts as hung."""
+"""Decides when a worker that loads, runs a step or encodes an image counts as hung.
+
+A fixed timeout cannot tell a hang from a long prefill on a slow CPU, so a step's limit follows from
+the recent steps of its size.
+"""
 
 from contextlib import suppress
 

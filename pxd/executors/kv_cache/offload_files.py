@@ -43,6 +43,8 @@ MAX_CONCURRENT_WRITERS = 8
 """This many shares stay free, so that as many stages can write at once without a check."""
 FREE_DISK_TOLERANCE = 0.02
 MAX_UNUSED_S = 7 * 86400
+"""The daemon deletes files that have been unused for this long, and at its start those of other
+versions of pxd."""
 
 _FILE_NAME = re.compile(r"(?P<slot>[0-9]{1,9})-(?P<label>[0-9a-f]{64})")
 _OWN_FILE = re.compile(rf"{_FILE_NAME.pattern}(\.[0-9]+)?")  # also while it is written

@@ -3,6 +3,10 @@
 MLX chooses a kernel by the device and the shapes. A fused one stores no scores. Without one, they
 take heads * queries * keys values, which is gigabytes. Such a call gets a slice of its queries at a
 time.
+
+For models that compute scores in their own code, the head shortens the chunks instead as the
+context grows (`Capabilities.halving_context`). `scripts/check mlx_full_size` tests the memory of
+real-sized models on a simulated Mac.
 """
 
 import io

@@ -6,6 +6,8 @@ worker, which is killed when its masks take too long.
 
 The server receives the vocabulary once, and then forks a worker for each request. A worker replies
 to each `MaskRequest` with a `MaskReply`.
+
+The request of a killed worker fails with an error that calls its grammar too complex.
 """
 
 import socket

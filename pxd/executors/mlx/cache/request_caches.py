@@ -6,6 +6,8 @@ caches cut out those that leave and append those that join.
 Measured on two CPU cores with MLX 0.32.4 in bfloat16: one step of 8 requests takes 7.7 ms as a
 batch and 31 ms one by one (demo model), or 188 and 464 ms (100M weights). Batching only the
 projections and attending row by row would need no padding, but was 1.1 to 1.7 times slower.
+
+Families in which padding would change the result, such as DeepSeek V4, decode one by one.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
