@@ -6,6 +6,9 @@ digests of its chunks are the file's *proof*, which the other nodes fetch and co
 
 If it does not, the file is *refuted*, and no stage uses it. The same node then streams the hub's
 file. The proof from that shows which chunks are wrong, and only those are dropped.
+
+Stages may load and serve while a file is unproven. A refutation or a damaged chunk therefore also
+discards the KV caches of the model's stages, in memory and on disk.
 """
 
 import logging

@@ -207,7 +207,11 @@ class Pulls:
         return ""
 
     async def _source_to_reread(self, name: str, requested: str, request: Request) -> str:
-        """Return where a command looks for new files of a known model; empty if it does not."""
+        """Return where a command looks for new files of a known model; empty if it does not.
+
+        Only a pull looks for a newer revision on the hub. A pin or a start reads a local path again
+        if it is given one.
+        """
         if os.path.isabs(requested):
             # A node may restart with an old copy, which must not replace another's original.
             is_stale = request.command == "start" and self._is_original_elsewhere(name)
@@ -503,7 +507,11 @@ class Pulls:
         await self._store.set_entry(updates.point_to(old, self._stamp(), name, source, ""))
 
     async def free_copy(self, name: str) -> int:
-        """Drop this node's weights of a model, if other nodes have them. Return the bytes freed."""
+        """Drop this node's weights of a model, if other nodes have them. Return the bytes freed.
+
+        It keeps the layers that it runs or stands by with, and so accepts a pinned model. The model
+        no longer counts as pulled here. Raises `ChoiceError` if nothing can be freed.
+        """
         entry = self._cluster.model_settings.entry_of(name)
         holdings = self._disk.holdings()
         revisions = holdings.revisions_of(entry) if entry else []

@@ -41,6 +41,7 @@ OTHER = "acme/other"
 NUM_STEPS = 50
 ROOMY = 100 * LAYER_BYTES
 NUM_SEEDS = int(os.environ.get("PXD_TEST_HISTORIES", "8"))
+"""`PXD_TEST_HISTORIES=200` runs more histories than the default."""
 
 
 class History:

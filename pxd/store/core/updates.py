@@ -5,6 +5,11 @@
 
 While `FETCHING`, the old revision serves, and each node fetches its share of the new one. While
 `TESTING`, plans use the new one. A model that is not loaded stays there until its next load.
+
+An update fails if it cannot be loaded, or if its self-test gives a warning and the old revision had
+none. An absent machine, or a shortage of memory that the old revision would suffer too, only
+postpones the test. The files of a failed update stay until their space is needed, or until `pxd
+pull --cancel` or a pull of other files deletes them.
 """
 
 from collections.abc import Sequence
@@ -100,6 +105,9 @@ def assign_shares(
 
     Each gets what it runs. Unless this node `takes_all`, any other layer goes to a node that has
     its old version, or else to this one.
+
+    The update waits only for these shares, although other nodes on which the model was pulled fetch
+    all of it too.
     """
     copies = copies_of(old.current, records) | copies_of(old.served, records)
     old_layers = max((copy.num_layers for copy in copies.values()), default=0) or num_layers

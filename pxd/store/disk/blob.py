@@ -6,6 +6,9 @@
     SHA256.verified   a mark: data and journal matched while they had these stamps
     SHA256.borrowed   a mark for a user's file with these bytes, which is used instead of the data
 
+A borrowed file whose stamp has changed is hashed again rather than given up, because backup
+programs change timestamps too.
+
 Invariants:
 - Data reaches the disk before its digest, and a digest is erased before its data.
 - If there is a proof, the journal agrees with it. An empty proof says that the cluster's chunks

@@ -1,4 +1,7 @@
-"""Reads the chunks of a file in order, each from the nearest place: this disk, a peer, the hub."""
+"""Reads the chunks of a file in order, each from the nearest place: this disk, a peer, the hub.
+
+The fastest peer comes first, unless the hub may be used and is `HUB_GAIN` times faster.
+"""
 
 import logging
 import math
