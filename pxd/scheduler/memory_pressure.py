@@ -1,4 +1,8 @@
-"""Makes steps smaller after a stage has run out of memory, and larger again after a while."""
+"""Makes steps smaller after a stage has run out of memory, and larger again after a while.
+
+Another program can take a step's working memory at any time, so the limits back off
+multiplicatively, as in congestion control. They rise only after the restarted requests have ended.
+"""
 
 MIN_STEP_TOKENS = 16
 RECOVERY_STEPS = 32
