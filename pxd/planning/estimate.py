@@ -56,7 +56,11 @@ def _estimate_peak(
 
 
 def crowd_tokens_per_s(problem: Problem, pipelines: Sequence[TimedPipeline]) -> float:
-    """Return what pipelines write together for many users, whose prompts they also have to read."""
+    """Return what pipelines write together for many users, whose prompts they also have to read.
+
+    The users send the requests of `RequestMix`, not the actual ones. Each pipeline decodes as many
+    at once as gives the most tokens/s, and each prefill occupies its slowest stage or link.
+    """
     prompt_times = problem.prefill_times(problem.prompt_tokens, problem.prompt_tokens / 2)
     rates = []
     for _, order, ends in pipelines:

@@ -27,12 +27,14 @@ from pxd.scheduler.cache_sizes import HOUSEHOLD_REQUESTS
 FETCH_PRICE = 0.25
 """For fetching the whole model. It is paid once, but a slow placement in every conversation."""
 LOAD_PRICE = 0.025
-"""For loading the whole model. An SSD is ten times as fast as gigabit Ethernet."""
+"""For loading the whole model. An SSD is ten times as fast as gigabit Ethernet. A stage that
+changes by one layer is loaded again whole."""
 URGENCY = 4
 """Multiplies both in the repair of a model's last pipeline, since interrupted requests wait.
 Fetching the whole model then costs as much as running at half the speed."""
 FIRST_LOAD = 0.1
-"""Multiplies both in a first load. Where a model was pulled is chance, and its placement lasts."""
+"""Multiplies both in a first load. Where a model was pulled is chance, and its placement lasts. Any
+load of an unloaded model is a first one, unless the disks hold an earlier split."""
 REPLACE_PRICE = 0.05
 """For replacing a pipeline that works. Its KV cache is lost, so a near tie must keep it."""
 CROWD_WEIGHT = 0.1
@@ -116,6 +118,8 @@ class Scorer:
         self._crowd_weight = PARALLEL_CROWD_WEIGHT if expects_crowd else CROWD_WEIGHT
 
     def score(self, pipeline: TimedPipeline) -> float:
+        """Return the pipeline's score. Its time counts as longer for a loss of a crowd's
+        throughput, for each stage beyond the ideal's, and without room for the ideal's layout."""
         slowdown = self._timer.workload_seconds(pipeline.order, pipeline.ends) / self._ideal_s
         # Only a crowd's loss counts. Its estimate omits that decodes wait behind prompts, so it
         # would trade balanced stages for a gain that may not exist.

@@ -7,6 +7,8 @@ With a device's memory bandwidth B and its FLOP/s F:
 
 Experts in the host's RAM are read by the CPU for a token, and copied to the GPU for a chunk.
 The constants were fitted to published measurements: see `tests/planning/published_speeds.py`.
+
+The median error on those same measurements is 15% for prefill and 16% for decoding.
 """
 
 from collections.abc import Sequence
