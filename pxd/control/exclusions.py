@@ -3,6 +3,9 @@
 The planner sees only the devices that it may use, so all that it can report is a lack of memory. A
 person who reads that closes programs, or buys a machine. If the memory is missing only because an
 engine has failed, a GPU is lost or a machine is drained, the plan carries that cause instead.
+
+The leader does not remember a quarantine that has ended. The machine is then an ordinary candidate
+for a move, so a model stays on a substitute that is about as good.
 """
 
 from collections.abc import Sequence

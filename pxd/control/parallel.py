@@ -25,7 +25,8 @@ def apply_parallel(
 ) -> PlanRequest:
     """Demand room for `--parallel`, with the context that the model gets without that option.
 
-    A model that has served with the option, and then loses memory, goes on with fewer requests.
+    A model that has served with the option, and then loses memory, halves the number until it fits.
+    It gets the full number again when the memory is back.
     """
     name = request.model.name
     options = request.model.options

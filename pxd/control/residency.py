@@ -12,6 +12,10 @@ evicted by leaving it out of the result. Contexts are in tokens.
 Only `timers` and the published plan carry over between calls. A timer resets unless every call
 polls it, so an early return can restart one. `tests/control/test_histories.py` checks in random
 histories that no model starves or is evicted needlessly.
+
+A model on demand is also evicted at the end of its keep-alive, after a failed load, when its name
+points to other files, and when it no longer fits beside the pinned ones. One that would not fit
+even if those lent all that they can is refused at once, and nothing is evicted for it.
 """
 
 import math

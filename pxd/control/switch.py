@@ -11,6 +11,11 @@ stay until the new model has proven itself. They are remembered as `ModelChoice.
 
 The phase follows from the plan and the records, so a new leader or a power cut loses nothing. The
 end changes the replicated pins, which `ServedModels` does on the leader.
+
+A new model that already serves commits at once, and unpinning it calls the switch off. If it does
+not fit, or its download fails, the old pins go on serving. After the commit, neither a later
+failure nor the rollback of a machine that was away brings them back. Of two switches on the sides
+of a partition, the later one wins (`SettingsTable.switched_at`).
 """
 
 from collections.abc import Collection

@@ -15,6 +15,10 @@ A node has *settled* once it has had time to meet the others and has taken its s
 derived leader *takes office* by beginning a new *term*, a counter as in Raft. A member has
 *vanished* if its port refuses connections, so that it is certainly dead.
 
+A leader that is cut off never steps down, and keeps its term, while the other side begins a later
+one. So when a partition heals, the other side's leader wins, even if that side was a single node,
+unless an earlier criterion favors another node.
+
 Invariants (`tests/cluster/membership/test_leadership.py`):
 - `term` never decreases, and a node takes office in a term above all that it has accepted.
 - The leader does not depend on the order of `members`.
