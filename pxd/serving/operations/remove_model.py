@@ -3,6 +3,8 @@
 The node that gets the command waits until the model is unloaded, and then frees its name. That is
 all it takes: each node's store deletes its files when it learns of it, also after being offline.
 `REPORT` only collects what that has freed.
+
+The model's offloaded KV goes too. Borrowed files, and files that another model shares, stay.
 """
 
 import shlex

@@ -14,6 +14,13 @@ counts, and `MAX_FAILURES` in either one quarantines the model on this node:
 
 When a quarantine ends, the counts stay, so one more failure begins the next one.
 
+A quarantine begins before `MAX_FAILURES` if another load would be of no use: after a refusal, NaN
+or wrong decoding with no fallback left, a repeated failure of the health check, or a hang at load
+during a switch of models. `pxd resume`, a new pin, and other files or options clear the counts.
+
+A lack of memory leads to no fallback. The fallbacks are undone when none is left and at a
+quarantine, except for the fast paths that broke their own validation.
+
 Invariants (`tests/serving/pipeline/test_failure_history.py`):
 
 - No prompt, however often it fails, causes a quarantine by itself or changes how the model loads.

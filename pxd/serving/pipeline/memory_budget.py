@@ -1,4 +1,9 @@
-"""Translates the plan into the memory limits that the executor of a stage is given."""
+"""Translates the plan into the memory limits that the executor of a stage is given.
+
+`--memory` limits all of a node's processes together, so plans also reserve memory for the daemon,
+executors, tokenizers and activations. Short-lived allocations, such as request bodies and decoded
+images, are not counted.
+"""
 
 import sys
 from typing import NamedTuple

@@ -1,4 +1,7 @@
-"""Tracks the deadline of a request, and who sent it."""
+"""Tracks the deadline of a request, and who sent it.
+
+The clock starts when the ingress receives the request, and covers all its waits and attempts.
+"""
 
 import math
 
