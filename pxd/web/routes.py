@@ -2,6 +2,8 @@
 
 The browser may run and load nothing but these files, so that text from a model or from
 another node can do no harm even if it got into the page as HTML.
+
+Only browsers get the page at `/`. Other clients get the response of `/health` there.
 """
 
 import base64

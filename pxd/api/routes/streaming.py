@@ -11,6 +11,8 @@ These get `: progress: JSON` instead while there is a bar to show; each comment 
 Three tasks write the body: deltas, keep-alive events and notices. Each passes whole events to
 `_BodyWriter.write`, and the first write commits the response to status 200.
 `tests/api/routes/test_streaming.py` checks the bytes, and failures before and after that point.
+
+In a chat completion, the comment `: recovered` says that the request has recovered from a failure.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,8 @@
-"""Decodes the image files of clients. They are hostile, so only a limited worker may do this."""
+"""Decodes the image files of clients. They are hostile, so only a limited worker may do this.
+
+A model sees the first frame, upright and on white, and color profiles are ignored. A file that
+lacks a part of its image is refused.
+"""
 
 import io
 import re
