@@ -1,4 +1,4 @@
-"""The walkthroughs in `pxd/README.md` follow the code."""
+"""The walkthroughs on the design pages follow the code."""
 
 import re
 import tempfile
@@ -10,18 +10,20 @@ import trio
 from tests.p2p.nodes import Nodes
 from tests.support.walks import PACKAGE, fetch, join, load_on_demand, modules_entered, request, walk
 
-PAGE = PACKAGE / "README.md"
 WALKS = {
-    "A chat request": request,
-    "A model loaded on demand": load_on_demand,
-    "A node that joins": join,
-    "A model that is downloaded": fetch,
+    ("serving", "The path of a request"): request,
+    ("control", "The reconciliation loop"): load_on_demand,
+    ("p2p", "A node that joins"): join,
+    ("store", "Fetching"): fetch,
 }
+"""By the package and the section of its README whose numbered list is the walkthrough."""
 
 
-def modules_named(title: str) -> set[str]:
-    text = PAGE.read_text().split(f"\n### {title}\n")[1].split("\n### ")[0]
-    return set(re.findall(r"`pxd/([\w/]+\.py)`", text))
+def modules_named(package: str, title: str) -> set[str]:
+    page = (PACKAGE / package / "README.md").read_text()
+    section = page.split(f"\n## {title}\n")[1].split("\n#")[0]
+    steps = "\n".join(re.findall(r"^\d+\. .*", section, re.MULTILINE))
+    return set(re.findall(r"`pxd/([\w/]+\.py)`", steps))
 
 
 async def connect() -> set[str]:
@@ -36,11 +38,11 @@ async def connect() -> set[str]:
     return entered
 
 
-@pytest.mark.parametrize("title", WALKS)
-def test_the_code_enters_every_module_that_a_walkthrough_names(title: str) -> None:
-    entered = walk(WALKS[title])
+@pytest.mark.parametrize(("package", "title"), WALKS)
+def test_the_code_enters_every_module_that_a_walkthrough_names(package: str, title: str) -> None:
+    entered = walk(WALKS[package, title])
     if title == "A node that joins":
         entered |= trio.run(connect)
-    named = modules_named(title)
+    named = modules_named(package, title)
     assert named
-    assert not named - entered, f"remove these from `{title}` in pxd/README.md"
+    assert not named - entered, f"remove these from `{title}` in pxd/{package}/README.md"
