@@ -1,4 +1,8 @@
-"""The guides' scrape configuration and alert rules, in a real Prometheus."""
+"""The guides' scrape configuration and alert rules, in a real Prometheus.
+
+Needs `prometheus` and `promtool` on the PATH. Outside a container, Debian's package also starts a
+server on port 9090, which this does not need: `systemctl disable --now prometheus` stops it.
+"""
 
 import re
 import shutil
@@ -41,7 +45,7 @@ STOCK_DASHBOARD = (
     "time_to_first_token_seconds_bucket",
     "request_time_per_output_token_seconds_bucket",
 )
-"""What `examples/observability/prometheus_grafana/grafana.json` asks for in vLLM's 48aecb19."""
+"""What vLLM's `examples/observability/prometheus_grafana/grafana.json` asks for."""
 
 
 def read_yaml_of(guide: str) -> Any:

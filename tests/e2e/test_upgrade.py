@@ -1,6 +1,6 @@
 """Today's pxd starts on a data directory that an earlier commit wrote.
 
-`data_dirs/1ac9f129.tar.gz` is that of anna, without her log and the measurements of her machine.
+The archive of `unpack` is that of anna, without her log and the measurements of her machine.
 ben had joined and was stopped, carl was kicked, and then she ran the commands whose results the
 test reads. `make_data_dir.py` wrote the other archives. Never write one anew: add another.
 """

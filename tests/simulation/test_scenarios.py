@@ -1,4 +1,4 @@
-"""Plays the scenarios that once failed. `scripts/check scenarios` plays any seed."""
+"""Plays the saved scenarios. `scripts/check scenarios` plays any seed."""
 
 import json
 import os

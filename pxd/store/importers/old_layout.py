@@ -1,4 +1,4 @@
-"""Reads the models of the versions before the content-addressed store (commit 2728cdaf).
+"""Reads the models of the versions before the content-addressed store.
 
 Those versions kept the names and sources in `state.json`. The files are at the user's path, in the
 hub's cache, or in a *copy*: a model directory below `cache/models`. A copy's weights may have

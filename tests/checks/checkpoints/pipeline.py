@@ -53,8 +53,8 @@ class Home(msgspec.Struct, frozen=True):
 
 
 HOMES = msgspec.json.decode(Path(__file__).with_name("homes.json").read_bytes(), type=list[Home])
-"""The caches that the planner of 27911fa3 gave the first choices of `hardware.md`. They are fixed,
-so that a change of the planner does not move the recorded totals."""
+"""A snapshot of the planned caches for the first choices of `hardware.md`. They are fixed, so that
+a change of the planner does not move the recorded totals."""
 
 
 class Turn:
