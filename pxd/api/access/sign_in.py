@@ -3,6 +3,8 @@
 The browser keeps two secrets: a cookie, and a key that the page sends in a header. Browsers send a
 cookie to all ports of a host, so another program's server on this machine could learn it. The key
 stays with the pages of this very port. The node saves hashes of both, which outlive a restart.
+
+If a link is used twice, the first use may have been a thief's, so its session ends.
 """
 
 import hashlib

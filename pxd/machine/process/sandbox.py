@@ -6,6 +6,10 @@ later ones; from Landlock's ABI 8 on, also those that already run.
 `confine` creates a ruleset that denies all file access, adds a rule for each allowed path and what
 is beneath it, and applies the ruleset. Python has no binding for Landlock, hence the raw system
 calls.
+
+This stops stray reads, not hostile code, since the network and Unix sockets stay open. A process
+may write only where its caller allows. An executor may also write to its scratch directory,
+`/dev/shm` and compile caches, and with a GPU to `/dev` and `/proc`.
 """
 
 import ctypes

@@ -41,6 +41,7 @@ from pxd.p2p.transport.yamux import MAX_WINDOW, StreamClosed, Yamux, YamuxStream
 log = logging.getLogger(__name__)
 
 ADMISSION_TIMEOUT_S = 5.0
+"""The deadline for the handshake and the proof together. Bytes that trickle in do not extend it."""
 RELAYED_ADMISSION_TIMEOUT_S = 15.0
 """Admission takes about 14 round trips, and each takes twice as long through a relay."""
 

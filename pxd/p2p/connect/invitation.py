@@ -36,7 +36,8 @@ PREFIX_DIGITS = 2
 CODE_LIFETIME_S = 600.0
 MAX_WRONG_GUESSES = 3
 """A code is void after this many wrong guesses. A new machine also tries its code on at most this
-many machines."""
+many machines, whatever names they take. So an attacker who plays both sides has twice as many
+guesses at the secret digits."""
 
 SHARE_BYTES = 33
 PROOF_BYTES = 32

@@ -2,9 +2,9 @@
 
 `PendingConnections` limits how many wait for admission at once. `HandshakeLimiter` keeps a token
 bucket per address. A failed handshake or proof takes a token, and tokens return over time. While
-there is none, connections from that address are closed as soon as they are accepted. An address
-from which a member was admitted, which may be a whole household behind one router, has a far larger
-bucket.
+there is none, connections from that address are closed as soon as they are accepted, which costs
+this node less than the caller. An address from which a member was admitted, which may be a whole
+household behind one router, has a far larger bucket.
 """
 
 import ipaddress

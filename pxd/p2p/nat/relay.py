@@ -6,7 +6,7 @@ are asked last, and only for a peer that is known to be alive, as behind two fir
 The caller opens a stream to the relay and names the member that it wants. The relay opens a stream
 to that member and names the caller. From then on it copies bytes both ways. The two ends speak
 Noise and prove the key over it as over TCP. The relay sees how much they send and when, but not
-what, and cannot impersonate anybody.
+what, and cannot impersonate anybody: each end checks the other's peer id, and its own list of bans.
 
 A relay buffers at most a window of bytes per direction, waits for a slow end, and never uses
 another relay, so there are no chains and no loops.

@@ -7,7 +7,9 @@ is still known once the key is gone.
 - A node that has always been alone keeps everything. If it joins a cluster, that cluster's settings
   may replace its own, so it makes a backup.
 - One that leaves its cluster keeps only its models. Its record of usage goes into the backup.
-- One that rejoins its cluster with another key drops what a kicked machine may have told it.
+- One that rejoins its cluster with another key drops what a kicked machine may have told it: the
+  API keys and bans that others made, and if any machine may be banned, also its model settings,
+  aliases and pins.
 
 Dropping leaves no tombstones, so it removes nothing from other members. They bring back all that
 they know.

@@ -15,7 +15,8 @@ from pxd.store.importers.local import import_path
 def find_remote_code(disk: Disk, source: str, revision: str) -> Path:
     """Return a directory with the code and the small files. Blocks. Raises `ModelError`.
 
-    All of it comes from `source`, because another node's settings could name any other code.
+    All of it comes from `source`, because another node's settings could name any other code. On
+    the hub, only the main branch counts, since strangers cannot put code there.
     """
     if os.path.isabs(source):
         # An earlier version of pxd may have listed further files of the folder.

@@ -3,6 +3,9 @@
 Needs torch (the ``torch`` extra), tokenizers and safetensors.  The number of steps,
 not the time, sets the schedule, so that a second run on the same machine with the
 same versions sees the same batches at the same learning rates.
+
+Only the tokens of answers count in the loss.  Matrices are trained with Muon, and
+embeddings and norms with AdamW.
 """
 
 from __future__ import annotations

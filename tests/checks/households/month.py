@@ -1,6 +1,15 @@
 """Takes a household through the events of a month, and checks pxd's promises at each.
 
 Speeds are compared in the seconds that the cards charge, which do not depend on this host's load.
+
+- Beside a guest, the passes of an agent's file may cost only so much more, and neither of the two
+  may wait for all of the other, or lose its cache.
+- An answer that a reset, lost packets or a nap interrupts must equal an undisturbed one. If the
+  laptop stays away and the others cannot hold the model, the error must name it.
+- Without the laptop or a card, the context must not shrink. The model may stop or be much slower
+  only if its status names the machine and the reason.
+- A second model must answer with the upload that was last pulled, even once the hub has lost it.
+- Once all is back, so are context and speed, and stages that have not moved still have their cache.
 """
 
 import time
@@ -45,6 +54,7 @@ GAME_SHARE = 0.9
 """What a game takes of a card's offer."""
 
 MAX_REREAD_TOKENS = 256
+"""A turn that reads more tokens again has lost its cache."""
 MAX_GUEST_SLOWDOWN = 2.0
 """The smaller chunks beside a guest may cost half as much again, and the context has grown."""
 MAX_GUEST_PAUSE = 0.9
