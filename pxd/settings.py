@@ -310,7 +310,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         str,
         Option(
             "Devices to use, such as cuda:0,cuda:1,cpu. auto uses all GPUs, and the CPU only if "
-            "a model does not fit on them.",
+            "a model needs it to fit, or gains speed or much context from it.",
             "LIST",
         ),
     ] = "auto"
