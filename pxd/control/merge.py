@@ -181,7 +181,10 @@ class _Preference(NamedTuple):
 
 
 def _preference(model: ModelPlan, snapshot: Snapshot) -> _Preference:
-    """Rank one side's plan for a model; the greatest is preferred."""
+    """Rank one side's plan for a model; the greatest is preferred.
+
+    The version with the current files and options wins, or else the busier one.
+    """
     settings = snapshot.settings
     loaded = _loaded_pipelines(model, snapshot.members)
     has_revision = settings.is_current(model.name, model.spec.revision)

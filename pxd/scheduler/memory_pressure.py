@@ -2,6 +2,7 @@
 
 Another program can take a step's working memory at any time, so the limits back off
 multiplicatively, as in congestion control. They rise only after the restarted requests have ended.
+A request fails for lack of memory only if no smaller step is possible.
 """
 
 MIN_STEP_TOKENS = 16

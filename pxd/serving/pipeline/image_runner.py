@@ -3,6 +3,11 @@
 A request arrives with its images already replaced by placeholder tokens. The files stay at the
 ingress, the node that the client talks to. The tokenizer process turns a file into the encoder's
 inputs, and the first stage's executor encodes them and keeps the result.
+
+An agent sends the same screenshots with every turn, and encoding one can take longer than many
+steps. So a request carries each image's digest, which is part of the prefix cache's key. As in
+vLLM, an image is fetched and encoded only if neither the prefix cache nor the cache of encodings
+covers it. Other requests go on meanwhile, and a bad image ends only its own request.
 """
 
 from collections.abc import Callable

@@ -25,6 +25,7 @@ from pxd.wire import Weights
 
 MAX_CONCURRENT_READS = 8
 READS_WHILE_BUSY = 1
+"""While this node serves requests, more reads at once would delay their hidden states."""
 OFFERS_TIMEOUT_S = 5.0
 READ_TIMEOUT_S = 15.0
 """After these times, a file whose disk hangs no longer holds up the others."""

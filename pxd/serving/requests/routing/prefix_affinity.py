@@ -28,7 +28,8 @@ class BranchPoint:
 
     def __init__(self) -> None:
         self.branches = Counter[str]()
-        """By pipeline. Old ones fade, so that a new replica has little to catch up on."""
+        """By pipeline. They outlast their requests, since an agent between two turns has none
+        running. Old ones fade, so that a new replica has little to catch up on."""
         self.is_conversation = False
         self._longest_tail = 0
         self._last_digest: int | None = None
