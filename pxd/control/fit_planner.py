@@ -4,7 +4,7 @@ A pinned model is one that the owner chose to keep loaded (`Snapshot.choice`). A
 on demand, and may be unloaded to make room.
 """
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from functools import cached_property
 
 from msgspec.structs import replace
@@ -195,14 +195,14 @@ class FitPlanner:
         """Return a model's context in tokens if all other models free what memory they can; 0 if
         the model does not fit even then."""
         if name not in self._max_context_cache:
-            taken = self._bytes_of_other_pinned(name)
+            taken = self._bytes_of_other_pinned(name, ignored=self._unplaceable_pinned)
             self._max_context_cache[name] = longest_context(self._requests[name], taken)
         return self._max_context_cache[name]
 
-    def _bytes_of_other_pinned(self, name: str) -> BytesByDevice:
+    def _bytes_of_other_pinned(self, name: str, ignored: Set[str] = frozenset()) -> BytesByDevice:
         """Return the memory that the other pinned models do not give up."""
-        pinned = (request for key, request in self._requests.items() if key in self._pinned)
-        others = [request for request in pinned if request.model.name != name]
+        names = self._pinned.keys() - {name, *ignored}
+        others = [request for key, request in self._requests.items() if key in names]
         taken = bytes_reserved_by_models(plan_with_min_context(others))
         if others:
             fixed = [model for model in self.fixed_caches({}) if model.name != name]
