@@ -95,6 +95,11 @@ def _merge_model(versions: Sequence[ModelPlan], snapshot: Snapshot) -> ModelPlan
     candidates = [pipeline for version in compatible for pipeline in version.pipelines]
     candidates.sort(key=lambda pipeline: not pipeline_status(pipeline, members).is_loaded)
     usable = _drop_undersized_pipelines(best, candidates, snapshot)
+    # The planner would replace a pipeline that cannot reach the context which the model has served.
+    served_context = snapshot.served_context(best.name)
+    short = [version for version in compatible if version.full_context < served_context]
+    short_ids = {pipeline.id for version in short for pipeline in version.pipelines}
+    usable = [pipeline for pipeline in usable if pipeline.id not in short_ids] or usable
     suspended = {entry.pipeline.id: entry for version in compatible for entry in version.suspended}
     max_pipelines = len(usable)
     if (preferred := snapshot.preferred.get(best.name)) and preferred.lacks:
