@@ -239,3 +239,18 @@ async def test_a_placed_model_gives_up_speed_for_context_once_a_request_needs_it
     leader.record("a", demands=(ModelDemand("sums", 1, has_waiting=True, tokens=30_000),))
     await leader.run_for(5)
     assert planned_context(leader.model()) >= 30_000
+
+
+async def test_an_idle_model_gains_context_on_its_gpus_when_memory_is_freed(
+    clock: MockClock,
+) -> None:
+    """Otherwise it would move, and read its prompt again, in the middle of a long conversation."""
+    leader = Leader(Qwen(description), a=1)
+    leader.add("b", 1)
+    [card] = make_hypothetical_node("b", find_machine("rtx-3060")).devices
+    leader.record("b", devices=(replace(card, offer=card.offer * 6 // 10),))
+    await join(leader, a="rtx-5070-ti")
+    assert planned_context(leader.model()) < 50_000
+    leader.record("b", devices=(card,))
+    await serve_for_an_hour(leader)
+    assert planned_context(leader.model()) >= 65_536
