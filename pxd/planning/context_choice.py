@@ -97,7 +97,9 @@ def _compare_plans(inputs: PlanInputs) -> int:
     return best.context if best else inputs.settings.min_kv_tokens
 
 
+@lru_cache(maxsize=16)
 def _find_fastest(inputs: PlanInputs) -> _Candidate | None:
+    """This is cached because the leader compares the same plans from several minimum contexts."""
     problem = Problem(inputs)
     search = WorkloadSearch(problem)
     if has_fixed_layers(inputs):
