@@ -14,10 +14,12 @@ from pxd.planning.context import with_exact_context
 from pxd.planning.context_choice import choose_context
 from pxd.planning.fastest import WorkloadSearch
 from pxd.planning.forecast import forecast
+from pxd.planning.layout_choice import LAYOUT_GAIN
 from pxd.planning.links import Link
 from pxd.planning.machines import CPU, find_machine
 from pxd.planning.model import AGENT_CONTEXT, node_ids_of
 from pxd.planning.problem import Problem
+from pxd.planning.replan import rated_workload_seconds
 from pxd.planning.result import ClusterPlan, PlanInputs
 from tests.support.markers import extended_except
 
@@ -83,7 +85,8 @@ def test_an_idle_machine_slows_a_model_only_for_a_larger_product(seed: int) -> N
         if not before.pipelines:
             continue
         old_context, old_speed = context_and_speed(before)
-        context, speed = context_and_speed(forecast(inputs))
+        after = forecast(inputs)
+        context, speed = context_and_speed(after)
         if speed >= 0.99 * old_speed:
             continue
         assert context >= old_context, "it is both slower and shorter"
@@ -91,6 +94,12 @@ def test_an_idle_machine_slows_a_model_only_for_a_larger_product(seed: int) -> N
             continue
         # Otherwise it must read prompts so much faster that the old session gets shorter.
         assert shortest_session_s(inputs, old_context) < shortest_session_s(others, old_context)
+        # That only shows that such a plan exists. The chosen one may pay for its layout, no more.
+        old_s, new_s = (
+            rated_workload_seconds(inputs, plan.pipelines[0].placement, old_context)
+            for plan in (before, after)
+        )
+        assert new_s < LAYOUT_GAIN * old_s
 
 
 def test_an_idle_pc_does_not_change_the_plan_of_a_fast_card() -> None:
