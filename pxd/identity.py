@@ -19,8 +19,8 @@ from typing import Annotated, BinaryIO, Literal, TypedDict
 
 import msgspec
 
+from pxd.bounds import DECODE_ERRORS, Count
 from pxd.text import strip_saved
-from pxd.wire import DECODE_ERRORS, Count
 
 KEY_BYTES = 32
 _NEW_KEY = "pxd then makes a new key"

@@ -16,8 +16,8 @@ from typing import Annotated, Literal, NamedTuple, get_args
 import msgspec
 import platformdirs
 
+from pxd.bounds import MAX_DEVICES
 from pxd.units import parse_duration, parse_signed_duration, parse_size
-from pxd.wire import MAX_DEVICES
 
 DEFAULT_HTTP = "127.0.0.1:8470"
 DEFAULT_LISTEN = "*:8471"

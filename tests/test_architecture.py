@@ -14,7 +14,8 @@ MODULES = sorted((ROOT / "pxd").rglob("*.py"))
 
 LAYERS = (
     "__init__ version docs",
-    "wire settings identity patches units text server_events",
+    "bounds model_options request_options wire framing server_events "
+    "settings identity patches units text atomic_write",
     "cluster planning scheduler",
     "control",
     "machine api_types",

@@ -3,7 +3,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd import wire
+from pxd import framing, request_options, wire
 
 NAN = float("nan")
 
@@ -30,7 +30,7 @@ def step(tokens: int = 3) -> wire.Step:
         rows=(wire.Row(1, 0, tokens, 1),),
         tensor=wire.Tensor("bf16", (tokens, 4)),
         new_requests=(
-            wire.NewRequest(1, wire.SamplingParams(temperature=0.5, seed=(1 << 63) - 1)),
+            wire.NewRequest(1, request_options.SamplingParams(temperature=0.5, seed=(1 << 63) - 1)),
         ),
         releases=(7,),
     )
@@ -46,12 +46,12 @@ async def test_concatenated_frames_round_trip_through_read_frame() -> None:
         (wire.Cancel(attempt_id="r"), b""),
         (wire.Weights(read_id=1, size=3), b"abc"),
     ]
-    data = b"".join(wire.encode(header, len(body)) + body for header, body in frames)
+    data = b"".join(framing.encode(header, len(body)) + body for header, body in frames)
     read = reader(data)
     for header, body in frames:
-        assert await wire.read_frame(read, wire.frame_decoder) == (header, body)
+        assert await framing.read_frame(read, framing.frame_decoder) == (header, body)
     with pytest.raises(EOFError):
-        await wire.read_frame(read, wire.frame_decoder)
+        await framing.read_frame(read, framing.frame_decoder)
 
 
 @pytest.mark.parametrize(
@@ -68,32 +68,32 @@ def test_decode_prefix_rejects_empty_header_and_oversized_lengths(
     prefix: bytes, allowed: bool
 ) -> None:
     if allowed:
-        assert wire.decode_prefix(prefix, wire.Limits()) == (1, 0)
+        assert framing.decode_prefix(prefix, framing.Limits()) == (1, 0)
     else:
-        with pytest.raises(wire.WireError, match="refusing"):
-            wire.decode_prefix(prefix, wire.Limits())
+        with pytest.raises(framing.WireError, match="refusing"):
+            framing.decode_prefix(prefix, framing.Limits())
 
 
 def test_encode_rejects_body_over_limit() -> None:
-    with pytest.raises(wire.WireError, match="too large"):
-        wire.encode(step(), 100, wire.Limits(body_bytes=99))
+    with pytest.raises(framing.WireError, match="too large"):
+        framing.encode(step(), 100, framing.Limits(body_bytes=99))
 
 
 @pytest.mark.parametrize("size", [0, 3, 5])
 def test_weights_frame_with_mismatched_or_oversized_body_is_refused(size: int) -> None:
     header = msgspec.msgpack.encode(wire.Weights(read_id=1, size=4))
-    with pytest.raises(wire.WireError, match="body of"):
-        wire.decode_header(header, size, wire.frame_decoder)
+    with pytest.raises(framing.WireError, match="body of"):
+        framing.decode_header(header, size, framing.frame_decoder)
     large = msgspec.msgpack.encode(wire.Weights(read_id=1, size=wire.MAX_WEIGHTS_BYTES + 1))
-    with pytest.raises(wire.WireError, match="bad header"):
-        wire.decode_header(large, wire.MAX_WEIGHTS_BYTES + 1, wire.frame_decoder)
+    with pytest.raises(framing.WireError, match="bad header"):
+        framing.decode_header(large, wire.MAX_WEIGHTS_BYTES + 1, framing.frame_decoder)
 
 
 @pytest.mark.parametrize("size", [0, 23, 25])
 def test_step_frame_whose_body_size_mismatches_tensor_is_refused(size: int) -> None:
     header = msgspec.msgpack.encode(step())
-    with pytest.raises(wire.WireError, match="body of"):
-        wire.decode_header(header, size, wire.frame_decoder)
+    with pytest.raises(framing.WireError, match="body of"):
+        framing.decode_header(header, size, framing.frame_decoder)
 
 
 @pytest.mark.parametrize(
@@ -121,8 +121,8 @@ def test_step_frame_whose_body_size_mismatches_tensor_is_refused(size: int) -> N
     ],
 )
 def test_headers_out_of_bounds_are_refused(header: object) -> None:
-    with pytest.raises(wire.WireError, match="bad header"):
-        wire.decode_header(msgspec.msgpack.encode(header), 0, wire.frame_decoder)
+    with pytest.raises(framing.WireError, match="bad header"):
+        framing.decode_header(msgspec.msgpack.encode(header), 0, framing.frame_decoder)
 
 
 @pytest.mark.parametrize(
@@ -138,15 +138,17 @@ def test_headers_out_of_bounds_are_refused(header: object) -> None:
         {"logit_bias": [[5, 101]]},
         {"logit_bias": [[-5, 1]]},
         {"logit_bias": [[5]]},
-        {"logit_bias": [[5, 1]] * (wire.MAX_BIASES + 1)},
-        {"suppressed": [1] * (wire.MAX_EOS_TOKENS + 1)},
+        {"logit_bias": [[5, 1]] * (request_options.MAX_BIASES + 1)},
+        {"suppressed": [1] * (request_options.MAX_EOS_TOKENS + 1)},
         {"min_length": -1},
-        {"logprobs": wire.MAX_LOGPROBS + 1},
+        {"logprobs": request_options.MAX_LOGPROBS + 1},
     ],
 )
 def test_sampling_out_of_bounds_is_refused(sampling: dict[str, object]) -> None:
     with pytest.raises(msgspec.ValidationError):
-        msgspec.msgpack.decode(msgspec.msgpack.encode(sampling), type=wire.SamplingParams)
+        msgspec.msgpack.decode(
+            msgspec.msgpack.encode(sampling), type=request_options.SamplingParams
+        )
 
 
 @pytest.mark.parametrize(
@@ -163,10 +165,10 @@ def test_decode_header_requires_body_size_equal_to_tensor_nbytes(
     header = msgspec.msgpack.encode(
         {"type": "filler", "measurement_id": 1, "round": 0, "tensor": tensor}
     )
-    assert wire.decode_header(header, size, wire.frame_decoder).tensor.nbytes == size
+    assert framing.decode_header(header, size, framing.frame_decoder).tensor.nbytes == size
     for wrong in (size - 1, size + 1):
-        with pytest.raises(wire.WireError, match="body of"):
-            wire.decode_header(header, wrong, wire.frame_decoder)
+        with pytest.raises(framing.WireError, match="body of"):
+            framing.decode_header(header, wrong, framing.frame_decoder)
 
 
 @pytest.mark.parametrize(
@@ -180,8 +182,8 @@ def test_an_invalid_tensor_is_refused(tensor: dict[str, object]) -> None:
     header = msgspec.msgpack.encode(
         {"type": "filler", "measurement_id": 1, "round": 0, "tensor": tensor}
     )
-    with pytest.raises(wire.WireError, match="bad header"):
-        wire.decode_header(header, 0, wire.frame_decoder)
+    with pytest.raises(framing.WireError, match="bad header"):
+        framing.decode_header(header, 0, framing.frame_decoder)
 
 
 def test_default_fields_are_omitted_from_encoding() -> None:
@@ -189,8 +191,8 @@ def test_default_fields_are_omitted_from_encoding() -> None:
         "dtype": "f32",
         "shape": [1, 2],
     }
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(wire.SamplingParams())) == {}
-    new_request = wire.NewRequest(1, wire.SamplingParams(temperature=0))
+    assert msgspec.msgpack.decode(msgspec.msgpack.encode(request_options.SamplingParams())) == {}
+    new_request = wire.NewRequest(1, request_options.SamplingParams(temperature=0))
     assert msgspec.msgpack.decode(msgspec.msgpack.encode(new_request)) == {
         "request_id": 1,
         "sampling": {"temperature": 0},
@@ -200,7 +202,7 @@ def test_default_fields_are_omitted_from_encoding() -> None:
 @given(st.binary(max_size=200))
 def test_decode_header_raises_only_wire_error_on_random_bytes(data: bytes) -> None:
     try:
-        wire.decode_header(data, 0, wire.frame_decoder)
-    except wire.WireError:
+        framing.decode_header(data, 0, framing.frame_decoder)
+    except framing.WireError:
         return
     assert data, "an empty header is never valid"

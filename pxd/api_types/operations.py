@@ -5,10 +5,11 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from pxd.bounds import Identifier
 from pxd.cluster.api_keys import KeyModels, KeyName
 from pxd.cluster.engine_failure import EngineFailure
 from pxd.cluster.model_settings import ModelSettings
-from pxd.wire import Identifier, ModelOptions
+from pxd.model_options import ModelOptions
 
 
 class EngineFailureReport(msgspec.Struct, frozen=True, kw_only=True):

@@ -8,7 +8,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from pxd.wire import Count, Identifier, Name
+from pxd.bounds import Count, Identifier, Name
 
 MAX_LOGGED_STEPS = 4096
 """How many of its latest steps a node remembers. That is several seconds even for a tiny model, and

@@ -15,9 +15,9 @@ import h11
 import msgspec
 import trio
 
+from pxd.bounds import DECODE_ERRORS
 from pxd.server_events import DONE, EventParser, EventTooLong
 from pxd.views.formats import sanitize
-from pxd.wire import DECODE_ERRORS
 
 MAX_BYTES = 1 << 20
 """The maximum size of one event, and of a response that is not a stream."""

@@ -8,8 +8,8 @@ from typing import Annotated, Any
 import msgspec
 
 from pxd.bench.timed_request import BenchRequest, user_message
+from pxd.bounds import DECODE_ERRORS, MAX_CONTEXT
 from pxd.text import TextError, decode_utf8
-from pxd.wire import DECODE_ERRORS, MAX_CONTEXT
 
 MAX_FILE_BYTES = 1 << 30
 SHAREGPT_ROLES = {"human": "user", "gpt": "assistant", "chatgpt": "assistant"}

@@ -41,7 +41,7 @@ from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tools.call_grammar import CallGrammar, marker_rule
 from pxd.chat.tools.tool_formats import GENERIC_FORMAT, PLACEHOLDER, TAG, first_marker
 from pxd.models.errors import ModelError
-from pxd.wire import MAX_GRAMMAR
+from pxd.request_options import MAX_GRAMMAR
 
 PARSER_LIMITS = LLParserLimits(max_lexer_states=50_000, verbose_errors=False)
 """A state takes one to two kB. The fuel (work limit) for each mask is llguidance's default."""

@@ -9,6 +9,7 @@ from urllib.parse import SplitResult, quote, urlsplit
 
 import msgspec
 
+from pxd.bounds import DECODE_ERRORS
 from pxd.cli.options import CommandError
 from pxd.identity import explain_foreign_lock
 from pxd.settings import (
@@ -22,7 +23,6 @@ from pxd.settings import (
     expand_home,
 )
 from pxd.views.messages import with_lines
-from pxd.wire import DECODE_ERRORS
 
 NEEDS_SUDO = "pxd is installed as a system service; run this command with `sudo`"
 _RUN_LOCALLY_HINT = "run this on its machine, as the user who started it, with --data-dir DIR"

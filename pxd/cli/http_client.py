@@ -15,12 +15,12 @@ from urllib.parse import quote, urlsplit
 import msgspec
 
 from pxd.api_types.status import ClusterStatus, Progress
+from pxd.bounds import DECODE_ERRORS
 from pxd.cli.find_daemon import DaemonAddress, find_daemon, find_daemon_with_token
 from pxd.cli.options import CommandError
 from pxd.cli.user_input import read_api_key
 from pxd.server_events import DONE, EventParser, Field
 from pxd.settings import is_loopback
-from pxd.wire import DECODE_ERRORS
 
 TIMEOUT_S = 10.0
 # The slowest operations are a kick with a key rotation (three broadcasts of up to 5 s each), and

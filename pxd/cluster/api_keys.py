@@ -12,9 +12,9 @@ from typing import Annotated
 
 import msgspec
 
+from pxd.bounds import MAX_COUNT, Count, Identifier
 from pxd.cluster import replicated
 from pxd.cluster.bans import Ban
-from pxd.wire import MAX_COUNT, Count, Identifier
 
 MAX_API_KEYS = 512
 MAX_KEY_MODELS = 8

@@ -11,7 +11,7 @@ from typing import Annotated
 
 import msgspec
 
-from pxd.wire import MAX_COUNT, Count, Identifier
+from pxd.bounds import MAX_COUNT, Count, Identifier
 
 MAX_BANS = 1024
 

@@ -2,8 +2,8 @@
 
 import msgspec
 
+from pxd.bounds import Count
 from pxd.planning.model import NO_LAYOUT, Layout
-from pxd.wire import Count
 
 
 class Cache(msgspec.Struct, frozen=True, omit_defaults=True):

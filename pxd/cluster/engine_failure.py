@@ -8,8 +8,9 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from pxd.bounds import Count, MachineName
 from pxd.cluster.model_entry import Revision
-from pxd.wire import Count, MachineName, ModelOptions
+from pxd.model_options import ModelOptions
 
 MAX_FAILURE_DETAIL = 500
 

@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec.structs import replace
 
-from pxd.wire import Count, Identifier, Name, Reason
+from pxd.bounds import Count, Identifier, Name, Reason
 
 MAX_SHARES = 256
 MAX_CLAIMS = 32

@@ -14,6 +14,7 @@ import msgspec
 import msgspec.inspect
 from msgspec import Meta
 
+from pxd.bounds import MAX_CONTEXT, MAX_COUNT, Count, Name
 from pxd.cluster import replicated
 from pxd.cluster.engine_failure import LoadOrder
 from pxd.cluster.model_choice import (
@@ -26,17 +27,8 @@ from pxd.cluster.model_choice import (
 )
 from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.replicated import NEVER_SET_STAMP, PRE_JOIN_STAMP, next_stamp
+from pxd.model_options import MAX_PARALLEL, MAX_REPLICAS, KvBits, ModelOptions
 from pxd.settings import DEMO_MODEL
-from pxd.wire import (
-    MAX_CONTEXT,
-    MAX_COUNT,
-    MAX_PARALLEL,
-    MAX_REPLICAS,
-    Count,
-    KvBits,
-    ModelOptions,
-    Name,
-)
 
 MAX_SYSTEM_PROMPT = 100_000
 """In characters."""

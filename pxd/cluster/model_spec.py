@@ -6,11 +6,12 @@ what the planner needs: the bytes of each layer's weights and KV cache, and wher
 
 import msgspec
 
+from pxd.bounds import Count, Reason
 from pxd.cluster.causes import Cause, Support, Supports
 from pxd.cluster.model_entry import Revision
+from pxd.model_options import ToolSupport
 from pxd.planning.context import DEFAULT_CONTEXT
 from pxd.planning.model import ModelCost
-from pxd.wire import Count, Reason, ToolSupport
 
 UNKNOWN_COST = ModelCost(
     layer_bytes=(), embedding_bytes=0, lm_head_bytes=0, tied=False, kv_bytes_per_token=(), splits=()

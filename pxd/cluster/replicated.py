@@ -10,7 +10,7 @@ from typing import Protocol, Self, TypeVar
 
 import msgspec
 
-from pxd.wire import MAX_COUNT
+from pxd.bounds import MAX_COUNT
 
 PRE_JOIN_STAMP = 0
 """Marks what a node set before it joined the cluster. It loses against everything."""

@@ -14,10 +14,10 @@ from pxd.control.several_models import (
 )
 from pxd.control.snapshot import Snapshot
 from pxd.control.timers import Timers
+from pxd.model_options import ModelOptions
 from pxd.planning.context import can_hold_model, with_min_requests
 from pxd.planning.context_choice import choose_context
 from pxd.planning.model import AGENT_CONTEXT
-from pxd.wire import ModelOptions
 
 
 def apply_parallel(

@@ -5,6 +5,7 @@ from collections.abc import Hashable, Mapping
 
 import msgspec
 
+from pxd.bounds import Name
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.model_choice import ModelChoice
 from pxd.cluster.model_entry import Revision
@@ -12,7 +13,7 @@ from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plans import ModelPlan, Plan, PreferredPlacement
-from pxd.wire import ModelOptions, Name
+from pxd.model_options import ModelOptions
 
 
 class SpecQuery(msgspec.Struct, frozen=True):

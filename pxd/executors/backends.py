@@ -15,8 +15,8 @@ from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, Mo
 from pxd.executors.torch.patches import skip_compiler_import
 from pxd.machine.install_advice import how_to_add
 from pxd.machine.process.lean_imports import import_quickly
+from pxd.model_options import DEFAULT_VARIANT, ModelVariant
 from pxd.patches import unhide_torch
-from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 if TYPE_CHECKING:
     # Imported lazily, since the daemon needs no engine.

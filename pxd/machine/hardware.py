@@ -22,9 +22,9 @@ import msgspec
 import psutil
 
 import pxd
+from pxd.bounds import DECODE_ERRORS
 from pxd.identity import write_private
 from pxd.machine import own_files
-from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger(__name__)
 

@@ -21,6 +21,7 @@ from typing import Literal
 
 import msgspec
 
+from pxd.bounds import DECODE_ERRORS
 from pxd.models.config import MAX_LAYERS, ModelConfig, read_json_bytes
 from pxd.models.containment import BOOKKEEPING_DIR
 from pxd.models.errors import ModelError
@@ -63,7 +64,6 @@ from pxd.planning.cost.tensors import (
 )
 from pxd.planning.cost.vision import count_vision_parameters
 from pxd.units import cdiv
-from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger(__name__)
 

@@ -22,6 +22,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.records import NodeRecord
 from pxd.control.inputs import inputs_from_records
+from pxd.model_options import KvBits
 from pxd.models.catalog import CatalogEntry, Repository
 from pxd.planning.context import can_hold_model, with_exact_context
 from pxd.planning.cost.llama_cpp_cache import bare_layer_sizes
@@ -30,7 +31,7 @@ from pxd.planning.model import AGENT_CONTEXT, ModelCost
 from pxd.planning.problem import with_rated_speeds
 from pxd.planning.result import ClusterPlan, PlanInputs
 from pxd.planning.workload import PROMPT_TOKENS
-from pxd.wire import MTP_CONTEXT, KvBits
+from pxd.wire import MTP_CONTEXT
 
 WEIGHT_PENALTIES = (0.0, 3.5, 5.5)
 """By the bits of `CatalogEntry.gguf`, from the most: for files of four, three and two bits."""

@@ -5,7 +5,7 @@ from typing import Literal
 import msgspec
 import numpy as np
 
-from pxd.wire import Count, TokenId
+from pxd.bounds import Count, TokenId
 
 
 class ImageArray(msgspec.Struct, frozen=True):

@@ -17,11 +17,13 @@ from typing import Annotated, Any, Literal, TypeVar, get_args
 import msgspec
 from msgspec.structs import replace
 
+from pxd.bounds import DECODE_ERRORS, MAX_CONTEXT
 from pxd.models.config import Config, ModelConfig, file_reference_error, read_json, read_json_bytes
 from pxd.models.errors import ModelError
 from pxd.planning.cost.encoders import encoder_task
 from pxd.planning.model import EncoderTask
-from pxd.wire import DECODE_ERRORS, MAX_CONTEXT, MAX_VECTOR_BYTES, Pooling
+from pxd.request_options import Pooling
+from pxd.wire import MAX_VECTOR_BYTES
 
 _MODULES_FILE = "modules.json"
 _GENERAL_FILE = "config_sentence_transformers.json"

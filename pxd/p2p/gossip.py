@@ -21,6 +21,7 @@ from typing import Unpack
 
 import trio
 
+from pxd.bounds import max_count
 from pxd.cluster.membership.leadership import (
     LeaderChanged,
     Leadership,
@@ -34,7 +35,6 @@ from pxd.cluster.membership.messages import MAX_MESSAGE, GossipMessage
 from pxd.cluster.membership.signing import Signer
 from pxd.cluster.records import NodeRecord, RecordChanges
 from pxd.p2p.network import Method, Network, NetworkError
-from pxd.wire import max_count
 
 log = logging.getLogger(__name__)
 

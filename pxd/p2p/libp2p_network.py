@@ -14,7 +14,7 @@ from typing import Any
 import msgspec
 import trio
 
-from pxd import wire
+from pxd import framing, wire
 from pxd.identity import InvitationStatus, Keyring
 from pxd.p2p import rpc_calls
 from pxd.p2p.address.address_book import AddressBook
@@ -364,7 +364,7 @@ class Libp2pNetwork:
     async def send(self, peer: str, frame: wire.Frame, body: wire.Buffer = b"") -> None:
         if isinstance(body, memoryview):
             body = body.cast("B")
-        header = wire.encode(frame, len(body))
+        header = framing.encode(frame, len(body))
         if peer == self.peer_id:
             await self._inbox.send_to_self(frame, body)
         else:

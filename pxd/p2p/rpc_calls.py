@@ -18,11 +18,11 @@ from typing import Annotated, Any, TypeVar
 import msgspec
 import trio
 
+from pxd.bounds import DECODE_ERRORS, Identifier, Reason
 from pxd.p2p.connect.host import Connection
 from pxd.p2p.network import CallFailed, CallTimeout, Method, PeerUnreachable, RequestT, ResponseT
 from pxd.p2p.transport.multistream import encode_protocol_request, expect_protocol
 from pxd.p2p.transport.yamux import INITIAL_WINDOW, StreamClosed, YamuxStream
-from pxd.wire import DECODE_ERRORS, Identifier, Reason
 
 log = logging.getLogger(__name__)
 

@@ -17,10 +17,11 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
+from pxd.model_options import MAX_PARALLEL
 from pxd.planning.cost.llama_cpp_cache import CPU_BATCH, bare_state_bytes
 from pxd.planning.model import MAX_SIZE, NO_LAYOUT, Layout, MemoryKind, ModelCost
 from pxd.scheduler.cache_sizes import HOUSEHOLD_REQUESTS
-from pxd.wire import MAX_MTP_TOKENS, MAX_PARALLEL
+from pxd.wire import MAX_MTP_TOKENS
 
 SMALLEST_BATCH = 128
 """A smaller batch would cost most of the prefill speed, for a few tokens of context."""

@@ -25,17 +25,9 @@ from typing import Any, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.wire import (
-    MAX_REASON,
-    MAX_VECTOR_BYTES,
-    Embed,
-    Failure,
-    History,
-    Pooling,
-    SamplingParams,
-    Task,
-    scored_tokens,
-)
+from pxd.bounds import MAX_REASON
+from pxd.request_options import Embed, History, Pooling, SamplingParams, Task, scored_tokens
+from pxd.wire import MAX_VECTOR_BYTES, Failure
 
 Floats = NDArray[np.float64]
 Tokens = NDArray[np.int64]

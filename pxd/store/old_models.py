@@ -12,6 +12,7 @@ from pathlib import Path
 
 import trio
 
+from pxd.bounds import DECODE_ERRORS
 from pxd.cluster.model_choice import ChoiceError
 from pxd.models.errors import ModelError
 from pxd.settings import DataFiles
@@ -22,7 +23,6 @@ from pxd.store.importers.old_layout import OldModel
 from pxd.store.pulls import Pulls
 from pxd.store.store import Store
 from pxd.store.threads import in_thread
-from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger(__name__)
 

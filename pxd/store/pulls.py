@@ -13,6 +13,7 @@ from typing import Literal
 import trio
 from msgspec.structs import replace
 
+from pxd.bounds import MAX_COUNT, MAX_NAME
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import ModelEntry, Phase, Share
 from pxd.cluster.model_names import (
@@ -44,7 +45,6 @@ from pxd.store.importers.source_resolver import SourceResolver
 from pxd.store.store import Store
 from pxd.store.threads import in_thread
 from pxd.views.stored import format_disk_size
-from pxd.wire import MAX_COUNT, MAX_NAME
 
 log = logging.getLogger(__name__)
 

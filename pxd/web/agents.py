@@ -9,8 +9,8 @@ import msgspec
 
 from pxd.api.daemon import Daemon
 from pxd.api_types.status import ClusterStatus, ModelView
+from pxd.bounds import Name
 from pxd.views.agents import AGENTS, NO_KEY, AgentTarget, list_agent_models
-from pxd.wire import Name
 
 KEY_PLACEHOLDER = "YOUR_KEY"
 

@@ -13,9 +13,9 @@ from typing import Literal
 
 import msgspec
 
+from pxd.framing import Limits
 from pxd.machine.process.fork_server import ForkServer
 from pxd.machine.process.worker_socket import FrameSocket
-from pxd.wire import Limits
 
 log = logging.getLogger(__name__)
 

@@ -10,11 +10,11 @@ from contextlib import suppress
 
 import msgspec
 
+from pxd.framing import WireError
 from pxd.machine.process.fork_server import serve_forks, set_cpu_time_alarm
 from pxd.machine.process.worker_socket import FrameSocket
 from pxd.web.markdown import render, render_guide
 from pxd.web.markdown_process import FRAME_LIMITS, Rendered, Style
-from pxd.wire import WireError
 
 BASE_CPU_LIMIT_S = 1.0
 CHARACTERS_PER_S = 100_000

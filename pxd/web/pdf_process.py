@@ -11,8 +11,8 @@ from weakref import WeakValueDictionary
 import msgspec
 import trio
 
+from pxd.framing import Limits, WireError, encode, read_frame
 from pxd.machine.process.child_process import ChildProcess, worker_environment
-from pxd.wire import Limits, WireError, encode, read_frame
 
 log = logging.getLogger(__name__)
 

@@ -43,6 +43,7 @@ from pxd.api_types.inference import MAX_BODY
 from pxd.api_types.operations import NewApiKey
 from pxd.api_types.status import SearchResult
 from pxd.api_types.usage import RECENT_DAYS
+from pxd.bounds import DECODE_ERRORS
 from pxd.chat.images.image_limits import MAX_FILE_BYTES, MAX_PIXELS
 from pxd.cluster.model_settings import FIELDS
 from pxd.settings import Settings
@@ -69,7 +70,7 @@ from pxd.web.dashboard_cache import DashboardCache
 from pxd.web.guides import Guides
 from pxd.web.markdown_process import MarkdownRenderer
 from pxd.web.pdf_process import MAX_PDF_BYTES, MAX_TEXT_BYTES, PdfError, PdfExtractor
-from pxd.wire import DECODE_ERRORS, MAX_IMAGES
+from pxd.wire import MAX_IMAGES
 
 STATIC = Path(__file__).parent / "static"
 TEMPLATES = Path(__file__).parent / "templates"

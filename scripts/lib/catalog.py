@@ -33,6 +33,7 @@ from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.executors.backends import Backend
 from pxd.executors.loading.model_files import open_files
 from pxd.executors.protocol import ExecutorError, LoadSpec
+from pxd.model_options import DEFAULT_VARIANT
 from pxd.models import catalog
 from pxd.models.describe import describe_files
 from pxd.models.shards import INDEX_NAME
@@ -42,7 +43,6 @@ from pxd.planning.cost.tensors import StoredTensor, refine_with_tensors
 from pxd.store.importers.file_names import all_part_paths
 from pxd.store.importers.hub_gguf import GgufRepository
 from pxd.store.importers.hub_repository import Repository
-from pxd.wire import DEFAULT_VARIANT
 
 Config = dict[str, Any]
 

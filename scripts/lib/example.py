@@ -14,11 +14,12 @@ from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.executors.worker.replies import run_step
 from pxd.machine.process.scratch import private_temporary_directory
 from pxd.models import DEMO_DIRECTORY
+from pxd.request_options import SamplingParams
 from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import SchedulerConfig
-from pxd.wire import Nack, SamplingParams
+from pxd.wire import Nack
 
 LAYERS = [(0, 4), (4, 8)]
 QUESTIONS = ["What is 8 + 9?", "What is 17 + 25?"]

@@ -46,6 +46,7 @@ from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.records import StageReport
 from pxd.doctor.findings import DoctorReport, Finding, note, ok
 from pxd.identity import InvitationStatus, Ticket
+from pxd.model_options import ModelOptions, ToolSupport
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
 from pxd.serving.cluster_state.view import ChangeSignal
@@ -77,7 +78,6 @@ from pxd.serving.status.planner_inputs import Planning
 from pxd.serving.usage.cluster_usage import ClusterUsage
 from pxd.settings import Settings
 from pxd.web.routes import page_routes
-from pxd.wire import ModelOptions, ToolSupport
 from tests.serving.views import view
 from tests.support.memory_network import MemoryHub
 

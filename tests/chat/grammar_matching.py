@@ -6,7 +6,8 @@ from typing import Any
 
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.executors.sampling.structured_output import GrammarMask
-from pxd.wire import NewRequest, SamplingParams
+from pxd.request_options import SamplingParams
+from pxd.wire import NewRequest
 from tests.serving.requests.http_harness import masks_for
 
 END = "<|return|>"

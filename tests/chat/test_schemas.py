@@ -10,7 +10,7 @@ from pydantic import TypeAdapter, conint
 from pxd.chat.conversation import Constraint
 from pxd.chat.grammars import write_grammar
 from pxd.chat.schemas import find_schema_violation, needs_validation
-from pxd.wire import MAX_GRAMMAR
+from pxd.request_options import MAX_GRAMMAR
 from tests.chat.grammar_matching import fits, vocabulary
 
 

@@ -21,10 +21,10 @@ import pytest
 from pxd.executors.llama_cpp import loader
 from pxd.executors.llama_cpp.library import declare, find_gpus, ggml
 from pxd.executors.protocol import LoadSpec
+from pxd.model_options import ModelVariant
 from pxd.planning.model import Layout
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.state_checkpoints import TAIL_TOKENS
-from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.answers import load_for_restores
 from tests.executors.llama_cpp.plain import record_logits
 from tests.executors.llama_cpp.tiny import tiny_gguf

@@ -24,9 +24,9 @@ from pxd.cli.commands.cluster.drain import _drain_progress
 from pxd.cli.http_client import Client
 from pxd.cluster.model_choice import ModelChoice
 from pxd.cluster.model_names import join_adapter
+from pxd.model_options import ModelOptions
 from pxd.models.catalog import candidate_repositories
 from pxd.serving.operations.drain import Drain
-from pxd.wire import ModelOptions
 from tests.api.fakes import PEERS, LiveServer, node, pipeline, serving_status, stage
 
 from .tools import pxd, write_daemon_file

@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pxd.bounds import MAX_COUNT, max_count
 from pxd.cluster.bans import MAX_BANS, Ban, BanTable
-from pxd.wire import MAX_COUNT, max_count
 
 BANS = st.lists(
     st.builds(

@@ -8,7 +8,7 @@ import pytest
 
 from pxd.cluster import model_settings
 from pxd.cluster.model_settings import ModelSettings, SettingsTable
-from pxd.wire import ModelOptions
+from pxd.model_options import ModelOptions
 
 EMPTY = SettingsTable()
 

@@ -1,6 +1,7 @@
 import msgspec
 import pytest
 
+from pxd.bounds import MAX_COUNT
 from pxd.cluster.causes import Cause
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.membership.messages import MemberState
@@ -13,7 +14,6 @@ from pxd.cluster.plan_acceptance import (
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan, pipeline_id
 from pxd.cluster.records import NodeRecord
 from pxd.planning.result import ReplanInputs
-from pxd.wire import MAX_COUNT
 from tests.planning.clusters import inputs_of, model_of
 from tests.support.specs import spec
 

@@ -20,6 +20,7 @@ from pxd.cluster.records import Device, NodeRecord, PeerLink, Quarantine
 from pxd.control.inputs import inputs_from_members, inputs_from_records
 from pxd.control.several_models import PlanRequest, plan_models
 from pxd.doctor.executor_check import check_several_devices
+from pxd.model_options import MAX_REPLICAS, ModelOptions
 from pxd.models.catalog import catalog
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import ReplanInputs
@@ -29,7 +30,6 @@ from pxd.views.plan import PlanView
 from pxd.views.plan_report import PlanQuery, make_report, to_json
 from pxd.views.status import Overview
 from pxd.web.dashboard import build_dashboard
-from pxd.wire import MAX_REPLICAS, ModelOptions
 from tests.control.leader import CRASH, GIB, Leader, Models, description
 
 

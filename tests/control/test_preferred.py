@@ -10,13 +10,13 @@ from pxd.cluster.records import ModelDemand, ModelOnDisk, PeerLink
 from pxd.control import several_models
 from pxd.control.floors import REPAIR_WAIT_S
 from pxd.control.hypothetical_nodes import make_hypothetical_node
+from pxd.model_options import ModelOptions
 from pxd.models.catalog import find_catalog_entry
 from pxd.planning import replan
 from pxd.planning.context import MAX_RAM_CONTEXT, with_exact_context
 from pxd.planning.machines import find_machine
 from pxd.planning.result import PlanInputs
 from pxd.serving.operations.served_models import ServedModels
-from pxd.wire import ModelOptions
 from tests.control.leader import Leader, Models, description
 
 pytestmark = pytest.mark.slow

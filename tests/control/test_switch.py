@@ -5,11 +5,11 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.bounds import MAX_COUNT
 from pxd.cluster.model_choice import ModelChoice, call_off_switch, pin_model
 from pxd.cluster.model_settings import SettingsTable
 from pxd.control.switch import FAILED_SWITCH_SHOWN_S, end_switch
 from pxd.views.causes import explain_failed_switch
-from pxd.wire import MAX_COUNT
 from tests.control.leader import CRASH, Leader, Models, description, nodes
 
 COMMITTED = ModelChoice(("new",))

@@ -12,11 +12,11 @@ from pxd.cluster.records import Device, ModelOnDisk, NodeRecord
 from pxd.control.moves import rate_plan
 from pxd.control.predict import make_idle_snapshot, predict
 from pxd.control.usual_cluster import UsualCluster, find_usual_cluster
+from pxd.model_options import ModelOptions
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.file_choice import choose_files
 from pxd.store.importers.source_resolver import _warn_of_awaited_memory
 from pxd.units import GIB
-from pxd.wire import ModelOptions
 from scripts.lib.docs import SETUPS, Setup, node
 
 MODELS = ("qwen3.6:35b", "qwen3.8:27b", "qwen3.5:122b")

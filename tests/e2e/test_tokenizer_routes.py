@@ -8,8 +8,8 @@ import httpx
 import pytest
 from transformers import AutoTokenizer
 
+from pxd.bounds import MAX_CONTEXT
 from pxd.models import DEMO_DIRECTORY
-from pxd.wire import MAX_CONTEXT
 from tests.e2e.daemons import DEADLINE_S, Daemon
 
 TEXT = " What is 17 + 25?\n Grüße 🙂"

@@ -12,22 +12,10 @@ import numpy as np
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.executors.worker.engine import Engine
+from pxd.model_options import DEFAULT_VARIANT, ModelVariant
+from pxd.request_options import Generate, History, SamplingParams, Task
 from pxd.scheduler.blocks import blocks_for
-from pxd.wire import (
-    DEFAULT_VARIANT,
-    Buffer,
-    Generate,
-    History,
-    ImageSpans,
-    ModelVariant,
-    NewBlocks,
-    NewRequest,
-    Row,
-    SamplingParams,
-    Step,
-    Task,
-    Tensor,
-)
+from pxd.wire import Buffer, ImageSpans, NewBlocks, NewRequest, Row, Step, Tensor
 
 GREEDY = SamplingParams(temperature=0)
 

@@ -7,10 +7,10 @@ from unittest.mock import patch
 
 import numpy as np
 
+from pxd.bounds import MAX_CONTEXT
 from pxd.scheduler import checkpoint_manager, chunked_prefill
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.state_checkpoints import TAIL_TOKENS
-from pxd.wire import MAX_CONTEXT
 from tests.executors.scheduled import ScheduledPipeline
 
 PARTIAL_TOKENS = 5

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 from safetensors.torch import load_file, save_file
 
-from pxd.wire import SamplingParams
+from pxd.request_options import SamplingParams
 from tests.executors.pipeline import Pipeline
 
 LAYERS = 6

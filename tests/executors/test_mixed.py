@@ -9,7 +9,8 @@ import trio
 from pxd.executors.client.executor_choice import installed_kinds
 from pxd.executors.client.worker_process import open_executor
 from pxd.executors.protocol import ExecutorError, LoadSpec
-from pxd.wire import NewBlocks, NewRequest, Row, Sampled, SamplingParams, Step, Tensor
+from pxd.request_options import SamplingParams
+from pxd.wire import NewBlocks, NewRequest, Row, Sampled, Step, Tensor
 from tests.executors.pipeline import Pipeline
 from tests.executors.steps import run_step
 from tests.support.markers import extended_except

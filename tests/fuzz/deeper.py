@@ -14,10 +14,11 @@ import mlx.core as mx
 import msgspec
 import trio
 
-from pxd import identity, wire
+from pxd import framing, identity, wire
 from pxd.api.errors import ApiError
 from pxd.api.routes.control_routes import KickBody, NodeBody, RotateBody, parse_body
 from pxd.api_types.status import ClusterStatus
+from pxd.bounds import DECODE_ERRORS, max_count
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.cli import http_client
 from pxd.cli.find_daemon import NoDaemon, NotRunning, read_daemon_file
@@ -51,7 +52,6 @@ from pxd.p2p.transport.yamux import StreamClosed
 from pxd.serving.operations.access_files import read_bans
 from pxd.serving.operations.replicated_state import AccessState
 from pxd.serving.requests.generation import Message
-from pxd.wire import DECODE_ERRORS, max_count
 from tests.chat.template_tokenizers import THINKING_TEMPLATE, tokenizer_with
 from tests.fuzz.examples import encoded, example
 from tests.fuzz.target import KEY, PEER, Bytes, Target, drive, in_file
@@ -148,7 +148,7 @@ def _decoded() -> Iterator[Target]:
     yield Target(
         "hidden states",
         _hidden_states,
-        (wire.WireError, StreamClosed, StepRejected),
+        (framing.WireError, StreamClosed, StepRejected),
         [_step()],
     )
 
@@ -157,12 +157,12 @@ def _step() -> bytes:
     tensor = wire.Tensor("bf16", (3, HIDDEN))
     rows = (wire.Row(1, 0, 2, 0), wire.Row(2, 5, 1, 1))
     step = wire.Step(pipeline="p", session=1, step=1, rows=rows, tensor=tensor)
-    return wire.encode(step, tensor.nbytes) + bytes(tensor.nbytes)
+    return framing.encode(step, tensor.nbytes) + bytes(tensor.nbytes)
 
 
 def _hidden_states(data: bytes) -> None:
     """What an executor does with a step of the stage before it."""
-    step, body = drive(wire.read_frame(Bytes(data).read, wire.frame_decoder))
+    step, body = drive(framing.read_frame(Bytes(data).read, framing.frame_decoder))
     if isinstance(step, wire.Step) and step.rows:
         check_hidden_states(step, HIDDEN)
         array = from_wire(step.tensor, body)

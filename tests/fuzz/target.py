@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from pxd.bounds import DECODE_ERRORS
 from pxd.p2p.transport.yamux import StreamClosed
-from pxd.wire import DECODE_ERRORS
 
 PEER = "12D3KooWPjceQrSwdWXPyLLeABRXmuqt69Rg3sBYbU1Nft9HyQ6X"
 KEY = b"k" * 32

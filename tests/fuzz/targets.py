@@ -13,7 +13,7 @@ from zeroconf import ServiceInfo
 
 import pxd.p2p
 import pxd.serving
-from pxd import wire
+from pxd import bounds, framing, wire
 from pxd.api.dialects import (
     chat_completions,
     completions,
@@ -87,7 +87,7 @@ def _rpc(decoder: Any) -> Callable[[bytes], object]:
 
 def _frames(decoder: Any) -> Callable[[bytes], object]:
     def parse(data: bytes) -> object:
-        return drive(wire.read_frame(Bytes(data).read, decoder))
+        return drive(framing.read_frame(Bytes(data).read, decoder))
 
     return parse
 
@@ -95,14 +95,16 @@ def _frames(decoder: Any) -> Callable[[bytes], object]:
 def _headers() -> Iterator[Target]:
     """The headers by themselves, so that changed values get past the lengths before them."""
     for name, kind, decoder in (
-        ("frame headers", wire.Frame, wire.frame_decoder),
+        ("frame headers", wire.Frame, framing.frame_decoder),
         ("command headers", Command, command_decoder),
         ("reply headers", WorkerReply, reply_decoder),
     ):
         yield Target(
             name,
-            lambda data, decoder=decoder: wire.decode_header(data, _body(data, decoder), decoder),
-            (wire.WireError,),
+            lambda data, decoder=decoder: framing.decode_header(
+                data, _body(data, decoder), decoder
+            ),
+            (framing.WireError,),
             encoded(kind),
         )
     for name, kind, decoder in (
@@ -123,7 +125,7 @@ def _body(data: bytes, decoder: Any) -> int:
     """The length of the body that a header asks for."""
     try:
         return _size(decoder.decode(data))
-    except wire.DECODE_ERRORS:
+    except bounds.DECODE_ERRORS:
         return 0
 
 
@@ -136,7 +138,7 @@ def _framed(kind: Any) -> list[bytes]:
     frames = []
     for header in encoded(kind):
         size = _size(msgspec.msgpack.decode(header, type=kind))
-        frames.append(wire._PREFIX.pack(len(header), size) + header + bytes(size))
+        frames.append(framing._PREFIX.pack(len(header), size) + header + bytes(size))
     return frames
 
 
@@ -291,17 +293,20 @@ def all_targets() -> list[Target]:
         Target("rpc responses", _rpc(rpc_calls._response_decoder), (StreamClosed,), bodies),
         Target(
             "frames",
-            _frames(wire.frame_decoder),
-            (wire.WireError, StreamClosed),
+            _frames(framing.frame_decoder),
+            (framing.WireError, StreamClosed),
             _framed(wire.Frame),
         ),
         Target(
-            "commands", _frames(command_decoder), (wire.WireError, StreamClosed), _framed(Command)
+            "commands",
+            _frames(command_decoder),
+            (framing.WireError, StreamClosed),
+            _framed(Command),
         ),
         Target(
             "replies",
             _frames(reply_decoder),
-            (wire.WireError, StreamClosed),
+            (framing.WireError, StreamClosed),
             _framed(WorkerReply),
         ),
         Target("yamux", _mux, (ProtocolViolation,), _MUX),

@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from pxd.cluster.records import LLAMA_CPP
 from pxd.executors.client.worker_process import open_executor
+from pxd.model_options import ModelVariant
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.file_choice import with_kv_bits
 from pxd.models.read_cost import read_cost
 from pxd.serving.model_manager.planned_cost import read_planned_cost
 from pxd.serving.model_manager.specs import combine_costs
 from pxd.store.importers.preview import preview
-from pxd.wire import ModelVariant
 from tests.simulated_card.shapes import catalog_shape, write_sparse_gguf
 from tests.support.markers import extended_except
 

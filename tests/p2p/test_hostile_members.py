@@ -7,7 +7,8 @@ import msgspec
 import pytest
 import trio
 
-from pxd import wire
+from pxd import framing, wire
+from pxd.bounds import MAX_COUNT
 from pxd.cluster.membership.messages import Claim, GossipDelta, SignedRecord, Updates
 from pxd.cluster.membership.signing import sign_goodbye, sign_record
 from pxd.cluster.plans import Epoch
@@ -18,7 +19,6 @@ from pxd.p2p.gossip import GOSSIP, Gossip
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.signatures import NodeSigner
 from pxd.p2p.transport.yamux import StreamClosed, YamuxStream
-from pxd.wire import MAX_COUNT
 from tests.p2p.data_channel.frames import Collector, step
 from tests.p2p.nodes import ECHO, Nodes, Text, eventually
 
@@ -66,8 +66,8 @@ async def test_malformed_rpc_request_closes_only_that_stream(nodes: Nodes, data:
         b"\xff\xff\xff\xff\0\0\0\0",
         b"\0\0\0\x01\xff\xff\xff\xff",
         b"\0\0\0\x04\0\0\0\0\xc1\xc1\xc1\xc1",
-        wire.encode(step(1, 100), 7) + b"1234567",
-        wire.encode(wire.Cancel(attempt_id="x"), 1) + b"1",
+        framing.encode(step(1, 100), 7) + b"1234567",
+        framing.encode(wire.Cancel(attempt_id="x"), 1) + b"1",
     ],
     ids=["no header", "huge header", "huge body", "not msgpack", "wrong size", "unwanted body"],
 )

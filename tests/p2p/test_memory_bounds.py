@@ -5,7 +5,7 @@ import tracemalloc
 import pytest
 import trio
 
-from pxd import wire
+from pxd import framing, wire
 from pxd.p2p import rpc_calls
 from pxd.p2p.connect import key_proof
 from pxd.p2p.connect.host import ADMISSION_TIMEOUT_S, MAX_STREAMS_BEFORE_PROOF
@@ -122,11 +122,11 @@ async def test_extra_data_channels_do_not_pile_up_tasks_while_handler_blocks(nod
     for _ in range(20):
         stream = await data_stream(b, a)
         with trio.move_on_after(0.2):
-            await stream.write(wire.encode(frame, len(body)), body)
+            await stream.write(framing.encode(frame, len(body)), body)
     assert tasks() < before + 20
     at_a.gate.set()
     last = await data_stream(b, a)
-    await last.write(wire.encode(wire.Cancel(attempt_id="last")))
+    await last.write(framing.encode(wire.Cancel(attempt_id="last")))
     await eventually(lambda: at_a.frames[-1][1] == wire.Cancel(attempt_id="last"))
 
 

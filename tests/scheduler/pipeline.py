@@ -8,13 +8,14 @@ from msgspec.structs import replace
 
 from pxd.executors.kv_cache.block_tables import BlockTables, move_keys
 from pxd.executors.mlx.cache.block_mirror import BlockMirror
+from pxd.request_options import SamplingParams, scored_tokens
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.image_cache import ImageJob
 from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import NO_LIMITS, Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
-from pxd.wire import ImageSpan, SampledToken, SamplingParams, scored_tokens
+from pxd.wire import ImageSpan, SampledToken
 
 GREEDY = SamplingParams(temperature=0)
 EOS = 7

@@ -6,9 +6,9 @@ from typing import NamedTuple
 import numpy as np
 from hypothesis import strategies as st
 
+from pxd.request_options import SamplingParams
 from pxd.scheduler.requests import build_sampling_history
 from pxd.scheduler.sampling import SamplingState
-from pxd.wire import SamplingParams
 
 VOCABULARY = 17
 # Some lie beyond the vocabulary.

@@ -7,21 +7,14 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from msgspec.structs import replace
 
+from pxd.bounds import BACKGROUND_PRIORITY
+from pxd.request_options import Generate, SamplingParams, Score
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.scheduler import NeverFits
 from pxd.scheduler.scheduler_config import SchedulerConfig
 from pxd.scheduler.waiting_queue import QueueFull
-from pxd.wire import (
-    BACKGROUND_PRIORITY,
-    MAX_DRAFT_TOKENS,
-    CacheLimits,
-    Generate,
-    ImageSpan,
-    SampledToken,
-    SamplingParams,
-    Score,
-)
+from pxd.wire import MAX_DRAFT_TOKENS, CacheLimits, ImageSpan, SampledToken
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.pipeline import (
     EOS,

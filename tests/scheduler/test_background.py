@@ -5,9 +5,9 @@ from collections import Counter, deque
 import pytest
 from msgspec.structs import replace
 
+from pxd.bounds import BACKGROUND_PRIORITY
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.scheduler import Scheduler
-from pxd.wire import BACKGROUND_PRIORITY
 from tests.checks.checkpoints.pipeline import HOMES, CountingPipeline
 from tests.checks.checkpoints.texts import END, Ask, Passage
 from tests.scheduler.driver import drain, make

@@ -5,8 +5,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.executors.mlx.cache.block_mirror import BlockMirror, BlockRun, MirrorError
+from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes, BlockPool
-from pxd.wire import NewBlocks, NewRequest, SamplingParams
+from pxd.wire import NewBlocks, NewRequest
 
 GREEDY = SamplingParams(temperature=0)
 

@@ -6,8 +6,9 @@ from collections import deque
 import pytest
 from msgspec.structs import replace
 
+from pxd.bounds import BACKGROUND_PRIORITY
 from pxd.scheduler.batch import PlannedStep
-from pxd.wire import BACKGROUND_PRIORITY, BlockCopy
+from pxd.wire import BlockCopy
 from tests.checks.checkpoints.pipeline import HOMES, CountingPipeline, Home
 from tests.checks.checkpoints.texts import Ask, length
 from tests.checks.checkpoints.workloads import build_events

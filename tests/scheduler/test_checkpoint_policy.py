@@ -1,10 +1,10 @@
 """Which checkpoint gives way, mostly in the example of the policy's docstring."""
 
+from pxd.bounds import MAX_CONTEXT
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.checkpoint_policy import CheckpointPolicy, Conversation, Landmark, Tiers
 from pxd.scheduler.state_checkpoints import Checkpoint
-from pxd.wire import MAX_CONTEXT
 
 SIZE = 50
 AGENT = [Checkpoint(b"agent", at, SIZE, []) for at in (10_000, 12_000, 29_000, 30_000)]

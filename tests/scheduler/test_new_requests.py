@@ -2,21 +2,14 @@
 
 from collections import Counter
 
-from pxd import wire
+from pxd import framing, request_options, wire
+from pxd.bounds import MAX_CONTEXT
+from pxd.request_options import Embed, Generate, History, SamplingParams
 from pxd.scheduler.batch import MAX_NEW_REQUEST_BYTES, PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.requests import EngineRequest, Generated
 from pxd.scheduler.scheduler import Scheduler
-from pxd.wire import (
-    MAX_CONTEXT,
-    Embed,
-    Failure,
-    Generate,
-    History,
-    Logprobs,
-    SampledToken,
-    SamplingParams,
-)
+from pxd.wire import Failure, Logprobs, SampledToken
 from tests.scheduler.configs import scheduler_config
 
 NEEDS_ANSWER = SamplingParams(temperature=0, repetition_penalty=1.2, grammar=b"{}")
@@ -72,7 +65,7 @@ def test_new_requests_per_step_are_limited_by_frame_header_size() -> None:
     size = 20_000
     config = scheduler_config(kv_tokens=128 * size, prefill_chunk=16)
     scheduler = Scheduler(config)
-    bias = tuple((token, 0.5) for token in range(100_000, 100_000 + wire.MAX_BIASES))
+    bias = tuple((token, 0.5) for token in range(100_000, 100_000 + request_options.MAX_BIASES))
     for number in range(80):
         scheduler.add(
             EngineRequest(
@@ -90,7 +83,7 @@ def test_new_requests_per_step_are_limited_by_frame_header_size() -> None:
         assert step is not None
         assert step.new_requests
         opened += [new_request.request_id for new_request in step.new_requests]
-        wire.encode(frame(step), 4 * len(step.tokens))
+        framing.encode(frame(step), 4 * len(step.tokens))
         scheduler.step_done(step.number, [])
     assert opened == list(range(80))
 
@@ -98,11 +91,13 @@ def test_new_requests_per_step_are_limited_by_frame_header_size() -> None:
 def test_the_largest_new_request_fits_into_a_header_that_is_full_otherwise() -> None:
     half = (1 << 30,) * (MAX_CONTEXT // 2)
     sampling = SamplingParams(
-        logit_bias=tuple((token, 0.5) for token in range(1 << 30, (1 << 30) + wire.MAX_BIASES)),
-        suppressed=tuple(range(1 << 30, (1 << 30) + wire.MAX_EOS_TOKENS)),
-        grammar=bytes(wire.MAX_GRAMMAR),
+        logit_bias=tuple(
+            (token, 0.5) for token in range(1 << 30, (1 << 30) + request_options.MAX_BIASES)
+        ),
+        suppressed=tuple(range(1 << 30, (1 << 30) + request_options.MAX_EOS_TOKENS)),
+        grammar=bytes(request_options.MAX_GRAMMAR),
     )
-    task = wire.Score(half[: wire.MAX_PROMPT_LOGPROBS])
+    task = request_options.Score(half[: request_options.MAX_PROMPT_LOGPROBS])
     new_requests = [
         wire.NewRequest(
             1, sampling, 0, (), History(prompt=(127,) * MAX_NEW_REQUEST_BYTES), task=task
@@ -111,7 +106,7 @@ def test_the_largest_new_request_fits_into_a_header_that_is_full_otherwise() -> 
     ]
     rows = [wire.Row(request, 100_000, 1, 1) for request in range(256)]
     step = PlannedStep(1, rows, [1] * 256, new_requests)
-    wire.encode(frame(step), 1024)
+    framing.encode(frame(step), 1024)
 
 
 def test_sampling_failure_ends_only_the_affected_request() -> None:
@@ -185,7 +180,9 @@ def test_mean_pooling_skips_prefix_cache_and_vectors_per_step_are_capped() -> No
             for row in step.rows
             if row.num_samples
         ]
-        wire.encode(wire.Sampled(pipeline="p", session=1, step=step.number, tokens=tuple(sampled)))
+        framing.encode(
+            wire.Sampled(pipeline="p", session=1, step=step.number, tokens=tuple(sampled))
+        )
         results = scheduler.step_done(step.number, sampled)
         assert all(result.vector == vector for result in results)
         most = max(most, len(results))
@@ -196,7 +193,7 @@ def test_mean_pooling_skips_prefix_cache_and_vectors_per_step_are_capped() -> No
 def test_an_encoder_gets_each_prompt_in_one_row() -> None:
     scheduler = Scheduler(scheduler_config(kv_tokens=8192, prefix_cache=False, step_tokens=64))
     for number, size in enumerate((3000, 1, 40, 30, 20)):
-        sampling, task = SamplingParams(), wire.EncoderPass()
+        sampling, task = SamplingParams(), request_options.EncoderPass()
         scheduler.add(
             EngineRequest(
                 request_id=number, tokens=[5] * size, max_new=1, sampling=sampling, task=task

@@ -5,13 +5,14 @@ import itertools
 import pytest
 from msgspec.structs import replace
 
+from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import OffloadMode, SchedulerConfig, StepLimits
 from pxd.scheduler.state_checkpoints import TAIL_TOKENS
-from pxd.wire import SampledToken, SamplingParams
+from pxd.wire import SampledToken
 
 STATE_BLOCKS = 38
 END = 9

@@ -5,12 +5,13 @@ import math
 
 import pytest
 
+from pxd.request_options import Score
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.pipeline_depth import has_room_for_step
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
-from pxd.wire import MAX_SCORED, Row, SampledToken, Score
+from pxd.wire import MAX_SCORED, Row, SampledToken
 from tests.scheduler.driver import make
 from tests.scheduler.pipeline import Pipeline, request
 

@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pxd.request_options import SamplingParams
 from pxd.scheduler.requests import build_sampling_history
 from pxd.scheduler.sampling import SamplingState, gumbel_noise, sample
-from pxd.wire import SamplingParams
 from tests.scheduler.sampling_cases import (
     VOCABULARY,
     Case,

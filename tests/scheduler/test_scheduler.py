@@ -5,12 +5,13 @@ import math
 import pytest
 from msgspec.structs import replace
 
+from pxd.request_options import Score
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.memory_pressure import MIN_STEP_TOKENS
 from pxd.scheduler.scheduler import NeverFits, Scheduler
 from pxd.scheduler.waiting_queue import OLDEST_EVERY, QueueFull
-from pxd.wire import SampledToken, Score
+from pxd.wire import SampledToken
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.driver import drain, make, pool
 from tests.scheduler.pipeline import (

@@ -2,10 +2,11 @@
 
 from collections.abc import Sequence
 
+from pxd.request_options import SamplingParams
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.requests import Generated
-from pxd.wire import Logprobs, SampledToken, SamplingParams
+from pxd.wire import Logprobs, SampledToken
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.pipeline import EOS, LimitedScheduler, Pipeline, answer, next_token, request
 

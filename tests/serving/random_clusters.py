@@ -31,6 +31,7 @@ from pxd.executors.protocol import (
     StageInfo,
 )
 from pxd.executors.worker.replies import run_step
+from pxd.model_options import DEFAULT_VARIANT, ModelOptions, ModelVariant
 from pxd.planning.capacity import StageSizes
 from pxd.planning.working_memory import working_bytes
 from pxd.serving.leader.describer import Describer
@@ -38,7 +39,7 @@ from pxd.serving.leader.loop import Leader as LeaderLoop
 from pxd.serving.model_manager.specs import combine_costs
 from pxd.serving.requests.generation import ContextExceeded, Generation, Sampling
 from pxd.serving.status.view import model_views
-from pxd.wire import DEFAULT_VARIANT, Buffer, ModelOptions, ModelVariant, Nack, Sampled, Step
+from pxd.wire import Buffer, Nack, Sampled, Step
 from tests.serving.conftest import inline_clock
 from tests.serving.harness import VOCABULARY, ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.views import choose, configure

@@ -26,13 +26,13 @@ from pxd.executors.protocol import (
     ModelRefused,
     StageInfo,
 )
+from pxd.model_options import ModelOptions
 from pxd.planning.model import ExecutorRefusal
 from pxd.planning.result import ReplanInputs
 from pxd.serving.devices import lost_gpus
 from pxd.serving.model_manager.specs import combine_costs
 from pxd.serving.pipeline.failure_handler import RETRY_UNCOUNTED_S
 from pxd.serving.status.view import _list_problems
-from pxd.wire import ModelOptions
 from tests.control.leader import GIB, Leader, Models, description
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
 

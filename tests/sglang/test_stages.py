@@ -17,9 +17,10 @@ import torch
 from safetensors.torch import load_file, save_file
 
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
+from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import blocks_for
 from pxd.scheduler.requests import EngineRequest
-from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
+from pxd.wire import NewBlocks, NewRequest, Row, Step, Tensor
 from tests.executors.worker.load_harness import Knowing
 from tests.sglang.remote import RemoteEngine, opened
 from tests.sglang.stages import KV_BYTES, LAYERS, Reference, Stages, pipeline

@@ -10,7 +10,7 @@ import pytest
 import torch
 
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo
-from pxd.wire import ModelVariant
+from pxd.model_options import ModelVariant
 from tests.executors.pipeline import Pipeline
 from tests.sglang import as_gpu
 from tests.sglang.remote import Prepare, RemoteEngine

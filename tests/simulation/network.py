@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import trio
 
-from pxd import wire
+from pxd import framing, wire
 from pxd.p2p.connect.host import Route
 from pxd.p2p.discovery.mdns import DiscoveryStatus
 from pxd.p2p.network import CallFailed, CallTimeout, Method, NetworkError, PeerUnreachable
@@ -111,12 +111,14 @@ class Connection:
 
     async def read_frames(self) -> None:
         async for header, body in self._incoming:
-            frame = wire.decode_header(header[wire.PREFIX_SIZE :], len(body), wire.frame_decoder)
+            frame = framing.decode_header(
+                header[framing.PREFIX_SIZE :], len(body), framing.frame_decoder
+            )
             if body and not self.network.wants_body(self.peer, frame):
                 body = b""
             try:
                 await self.network.handle_frame(self.peer, frame, body)
-            except wire.WireError:
+            except framing.WireError:
                 self.close()
 
 
@@ -253,7 +255,7 @@ class Network:
         await trio.sleep(seconds)
         connection = await self._connect(peer)
         connection.has_sent_frames = True
-        encoded = wire.encode(frame, len(body)), bytes(body)
+        encoded = framing.encode(frame, len(body)), bytes(body)
         connection.send(connection.remote.frames.send_nowait, encoded)
 
     def on_frame(self, handler: Call, wants_body: Call) -> None:

@@ -9,7 +9,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from pxd import wire
+from pxd import framing, wire
 from pxd.p2p.network import (
     CallFailed,
     CallTimeout,
@@ -243,7 +243,7 @@ class MemoryNetwork:
         link.casts.send_nowait((method.name, payload))
 
     async def send(self, peer: str, frame: wire.Frame, body: wire.Buffer = b"") -> None:
-        header = wire.encode(frame, len(body))
+        header = framing.encode(frame, len(body))
         link = self._way(peer)
         if link.frames is None:
             capacity = float("inf") if peer == self.peer_id else FRAMES_IN_FLIGHT
@@ -300,9 +300,9 @@ class MemoryNetwork:
     ) -> None:
         async with frames:
             async for data, body in frames:
-                size = len(data) - wire.PREFIX_SIZE
-                wire.decode_prefix(data[: wire.PREFIX_SIZE], wire.Limits())
-                frame = wire.decode_header(data[-size:], len(body), wire.frame_decoder)
+                size = len(data) - framing.PREFIX_SIZE
+                framing.decode_prefix(data[: framing.PREFIX_SIZE], framing.Limits())
+                frame = framing.decode_header(data[-size:], len(body), framing.frame_decoder)
                 if self._frame_handler is None:
                     continue
                 try:

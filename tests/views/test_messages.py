@@ -5,10 +5,10 @@ import msgspec
 import pytest
 
 from pxd.api_types.status import ContextPrice
+from pxd.model_options import ModelOptions
 from pxd.serving.requests.generation import CannotLoad, ContextExceeded, Delta
 from pxd.views.agents import format_context_warning
 from pxd.views.messages import as_one_line, first_line, for_guest, sanitize_message, with_lines
-from pxd.wire import ModelOptions
 from tests.api.access.key_requests import make
 from tests.api.fakes import FakeDaemon, live_server, serving_status
 

@@ -15,9 +15,9 @@ from pxd.api.access.callers import get_caller
 from pxd.api.access.cors import is_from_foreign_page
 from pxd.api.errors import SERVER_ERROR, ApiError, forbidden
 from pxd.api_types.inference import MAX_BODY
+from pxd.bounds import MAX_TIMEOUT_S
 from pxd.serving.requests.generation import Overloaded
 from pxd.views.messages import with_lines
-from pxd.wire import MAX_TIMEOUT_S
 
 Endpoint = Callable[[Request], Awaitable[Response]]
 AUTH_CHALLENGE_HEADERS = {"www-authenticate": "Bearer"}

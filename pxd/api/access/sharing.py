@@ -23,10 +23,10 @@ from pxd.api.access.proxies import is_forwarded
 from pxd.api.errors import SERVER_ERROR, ApiError
 from pxd.api.http.server import NetworkListener
 from pxd.api_types.operations import SharingStatus, explain_rejected_change
+from pxd.bounds import DECODE_ERRORS
 from pxd.identity import explain_unreadable, write_private
 from pxd.p2p.address.own_addresses import local_addresses, reachable_hosts
 from pxd.settings import DEFAULT_HTTP, Settings, StartupError, is_loopback, parse_endpoint
-from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger(__name__)
 

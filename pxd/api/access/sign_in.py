@@ -29,8 +29,8 @@ from pxd.api.access.control_token import (
 )
 from pxd.api.access.proxies import forwarded_clients, is_forwarded, is_forwarded_from_tls
 from pxd.api.errors import ApiError, forbidden
+from pxd.bounds import DECODE_ERRORS
 from pxd.identity import write_private
-from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger(__name__)
 

@@ -13,6 +13,7 @@ from typing import Any, Protocol
 import msgspec
 
 from pxd.api.errors import ApiError
+from pxd.request_options import SamplingParams
 from pxd.serving.operations.response_exchange import StoredItems
 from pxd.serving.request_label import make_request_id
 from pxd.serving.requests.generation import (
@@ -25,7 +26,6 @@ from pxd.serving.requests.generation import (
 )
 from pxd.serving.requests.recovery import RequestStream
 from pxd.serving.usage.files import Counts
-from pxd.wire import SamplingParams
 
 MAX_CHOICES = 2048
 """The maximum number of choices in one request: prompts times `n`."""

@@ -47,6 +47,8 @@ from pxd.api.parsing.tool_choice import (
 )
 from pxd.api.parsing.tool_history import ToolHistory
 from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
+from pxd.bounds import Name
+from pxd.request_options import MAX_LOGPROBS
 from pxd.serving.requests.generation import (
     CallDelta,
     Delta,
@@ -57,7 +59,6 @@ from pxd.serving.requests.generation import (
     Tool,
     ToolCall,
 )
-from pxd.wire import MAX_LOGPROBS, Name
 
 
 class FunctionCall(msgspec.Struct):

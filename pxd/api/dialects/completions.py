@@ -21,8 +21,9 @@ from pxd.api.dialects.chat_completions import StreamOptions, format_empty_chunk,
 from pxd.api.parsing.fields import Label, decode_body
 from pxd.api.parsing.sampling_params import SamplingFields
 from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
+from pxd.bounds import MAX_CONTEXT, Name, TokenId
+from pxd.request_options import MAX_LOGPROBS
 from pxd.serving.requests.generation import Delta, InvalidRequest, ScoredPiece, TokenLogprobs
-from pxd.wire import MAX_CONTEXT, MAX_LOGPROBS, Name, TokenId
 
 TextList = Annotated[list[str | list[TokenId] | TokenId], Meta(max_length=MAX_CONTEXT)]
 Texts = str | Annotated[TextList, Meta(min_length=1)]

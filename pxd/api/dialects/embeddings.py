@@ -13,9 +13,9 @@ from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, ResponseFormat
 from pxd.api.dialects.completions import TextList, Texts, split_prompts
 from pxd.api.parsing.common_fields import CommonFields
 from pxd.api.parsing.fields import Label, decode_body
+from pxd.bounds import MAX_CONTEXT, Name
 from pxd.models.pooling import normalized
 from pxd.serving.requests.generation import Generation
-from pxd.wire import MAX_CONTEXT, Name
 
 Dimensions = Annotated[int, Meta(ge=1, lt=1 << 31)]
 

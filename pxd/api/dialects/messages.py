@@ -45,6 +45,7 @@ from pxd.api.parsing.sampling_params import Count, StopString, parse_stop_string
 from pxd.api.parsing.thinking import ThinkingFields
 from pxd.api.parsing.tool_choice import MAX_TOOLS, serialize_arguments
 from pxd.api.parsing.tool_history import ToolHistory
+from pxd.bounds import Name
 from pxd.cluster.model_settings import MAX_STOPS, Probability
 from pxd.serving.requests.generation import (
     Generation,
@@ -54,7 +55,6 @@ from pxd.serving.requests.generation import (
     Tool,
     ToolCall,
 )
-from pxd.wire import Name
 
 BILLING_HEADER_LINE = re.compile(r"\Ax-anthropic-billing-header:.*\n*")
 """The first line of Claude Code's system prompt, which changes with each request. Left in, it would

@@ -21,13 +21,13 @@ from pxd.api.errors import ApiError, json_response
 from pxd.api.http.request_body import read_json_body
 from pxd.api.parsing.fields import decode_body
 from pxd.api_types.status import ModelView, NodeView, StoredModel
+from pxd.bounds import Name
 from pxd.cluster.model_names import split_adapter
 from pxd.cluster.records import ModelDetails
 from pxd.models.catalog import match_model_name
 from pxd.serving.requests.find_model import make_unknown_model_error
 from pxd.settings import DEMO_MODEL
 from pxd.views.formats import format_parameter_count
-from pxd.wire import Name
 
 FOR_EVER_S = 100 * 365 * 86400
 """Ollama shows a date as "Forever" if it is more than 20 years away."""

@@ -37,9 +37,10 @@ from pxd.api.parsing.tool_choice import (
     serialize_arguments,
 )
 from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
+from pxd.bounds import MAX_CONTEXT, Name
 from pxd.cluster.model_settings import MAX_STOPS, Penalty, Probability, Repetition
+from pxd.request_options import MAX_LOGPROBS
 from pxd.serving.requests.generation import Delta, Generation, Message, Sampling, ToolCall
-from pxd.wire import MAX_CONTEXT, MAX_LOGPROBS, Name
 
 VERSION = "0.13.5"
 """The release of Ollama whose API this is; clients ask for it."""

@@ -14,8 +14,8 @@ from pxd.api.dialects.base import MAX_CHOICES, ApiDialect, ApiRequest, Choice, R
 from pxd.api.dialects.embeddings import TruncationFields
 from pxd.api.parsing.fields import Label, decode_body
 from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
+from pxd.bounds import MAX_CONTEXT, Name
 from pxd.serving.requests.generation import Generation, InvalidRequest, TextPair
-from pxd.wire import MAX_CONTEXT, Name
 
 
 class RerankText(msgspec.Struct):

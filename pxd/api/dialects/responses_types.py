@@ -17,7 +17,8 @@ from pxd.api.parsing.message_content import (
 from pxd.api.parsing.response_format import ResponseFormat
 from pxd.api.parsing.sampling_params import ReasoningFields, TokenCount
 from pxd.api.parsing.tool_choice import MAX_TOOLS, Arguments
-from pxd.wire import MAX_LOGPROBS, Name
+from pxd.bounds import Name
+from pxd.request_options import MAX_LOGPROBS
 
 # Values of a request's `include` field.
 INCLUDE_LOGPROBS = "message.output_text.logprobs"

@@ -5,10 +5,10 @@ from typing import Annotated
 
 import msgspec
 
+from pxd.bounds import Name
 from pxd.serving.requests.generation import InvalidRequest
 from pxd.settings import MAX_KEEP_ALIVE_S
 from pxd.units import parse_signed_duration
-from pxd.wire import Name
 
 
 class CommonFields(msgspec.Struct, kw_only=True):

@@ -7,9 +7,9 @@ from msgspec import Meta
 
 from pxd.api.parsing.common_fields import CommonFields
 from pxd.api.parsing.fields import Label
+from pxd.bounds import Name
 from pxd.serving.requests.generation import InvalidRequest
 from pxd.serving.requests.inputs.reasoning_effort import thinking_options
-from pxd.wire import Name
 
 MAX_TEMPLATE_OPTIONS = 32
 _OFF = ("none", "off", "no", "false", "0", "disable", "disabled", "between_tools")

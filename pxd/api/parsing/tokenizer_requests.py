@@ -16,10 +16,10 @@ from msgspec import Meta
 from pxd.api.dialects import chat_completions
 from pxd.api.parsing.fields import decode_body, first_not_none
 from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
+from pxd.bounds import DECODE_ERRORS, MAX_CONTEXT, Name, TokenId
 from pxd.chat.tokenization.chat_worker import Tokenize
 from pxd.serving.requests.generation import Generation, InvalidRequest, Message, as_chat
 from pxd.serving.requests.inputs.omitted_images import list_images
-from pxd.wire import DECODE_ERRORS, MAX_CONTEXT, Name, TokenId
 
 
 class _TokenizeFields(msgspec.Struct, kw_only=True):

@@ -30,6 +30,7 @@ from pxd.api_types.operations import (
 from pxd.api_types.status import MAX_SEARCH_RESULTS, StopResult
 from pxd.api_types.trace import LogPosition
 from pxd.api_types.usage import RequestRef
+from pxd.bounds import DECODE_ERRORS, Identifier
 from pxd.cluster.api_keys import KeyModels, KeyName
 from pxd.cluster.model_settings import MAX_ALIASES
 from pxd.identity import IdentityError, Ticket
@@ -39,7 +40,6 @@ from pxd.views.drain import explain_refused_drain
 from pxd.views.messages import with_lines
 from pxd.views.sharing import add_connection_details
 from pxd.views.stored import describe_removal
-from pxd.wire import DECODE_ERRORS, Identifier
 
 BodyT = TypeVar("BodyT")
 

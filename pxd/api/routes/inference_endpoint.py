@@ -40,6 +40,7 @@ from pxd.api.routes.choice_runner import ChoiceRunner
 from pxd.api.routes.failed_streams import FailedStreams
 from pxd.api.routes.streaming import EventStreamResponse
 from pxd.api.routes.vision_advice import vision_advice
+from pxd.bounds import BACKGROUND_PRIORITY
 from pxd.serving.requests.generation import (
     InvalidRequest,
     LoadForbidden,
@@ -53,7 +54,6 @@ from pxd.serving.requests.inputs.omitted_images import (
 )
 from pxd.serving.requests.notice import WaitNotice
 from pxd.views.messages import with_lines
-from pxd.wire import BACKGROUND_PRIORITY
 
 CHOICE_BYTES = 512
 """Bytes that an empty choice holds until it is sent."""

@@ -24,6 +24,7 @@ from pxd.api.errors import SERVER_ERROR, ApiError, forbidden, json_response
 from pxd.api.http.request_body import read_json_body
 from pxd.api.parsing.fields import decode_body
 from pxd.api_types.status import ClusterStatus
+from pxd.bounds import Name
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import normalize_model_name
 from pxd.models.catalog import candidate_repositories, match_model_name
@@ -33,7 +34,6 @@ from pxd.store.core.manifest import is_hub_id
 from pxd.views.messages import with_lines
 from pxd.views.paths import hide_paths
 from pxd.views.stored import collect_models, describe_removal
-from pxd.wire import Name
 
 POLL_S = 0.5
 """How often to send the progress."""

@@ -25,6 +25,7 @@ from pxd.api.parsing.tokenizer_requests import (
     parse_template_request,
     parse_tokenize_request,
 )
+from pxd.bounds import MAX_CONTEXT
 from pxd.chat.tokenization.chat_worker import Detokenize, NameTokens, RenderChat
 from pxd.chat.tokenization.tokenizer import PromptTooLong
 from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
@@ -33,7 +34,6 @@ from pxd.serving.requests.generation import InvalidRequest, LoadForbidden, NotRe
 from pxd.serving.requests.inputs.encode_prompt import check_token_ids, translate_tokenizer_errors
 from pxd.serving.requests.inputs.sampling_defaults import apply_model_settings
 from pxd.settings import DEMO_MODEL
-from pxd.wire import MAX_CONTEXT
 
 # What one token of a response costs the daemon.
 TOKEN_BYTES = 64

@@ -11,9 +11,10 @@ from typing import Annotated, NamedTuple
 
 import msgspec
 
+from pxd.bounds import Count, TokenId
 from pxd.chat.images.image_marks import IMAGE_MARK, get_image_index
 from pxd.models.errors import ModelError
-from pxd.wire import Count, ImageDigest, ImageSpan, TokenId
+from pxd.wire import ImageDigest, ImageSpan
 
 _Token = Annotated[str, msgspec.Meta(min_length=1, max_length=100)]
 

@@ -14,10 +14,10 @@ from typing import Any
 
 import msgspec
 
+from pxd.bounds import DECODE_ERRORS
 from pxd.models.config import Config, file_reference_error, read_json
 from pxd.models.errors import ModelError
 from pxd.text import TextError, decode_utf8
-from pxd.wire import DECODE_ERRORS
 
 _STALE_PATH_KEYS = {
     "added_tokens_file", "cache_dir", "full_tokenizer_file", "merges_file", "name_or_path",

@@ -21,6 +21,7 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
+from pxd.bounds import MAX_DEVICES
 from pxd.cli import progress
 from pxd.cli.http_client import Client
 from pxd.cli.options import UsageError
@@ -52,7 +53,6 @@ from pxd.text import TextError, decode_utf8
 from pxd.views.causes import NO_ENCODER, explain_cause
 from pxd.views.formats import disambiguate_names, format_size
 from pxd.views.plan_report import PlanQuery
-from pxd.wire import MAX_DEVICES
 
 
 class _ModelCosts(NamedTuple):

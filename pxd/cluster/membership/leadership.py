@@ -30,9 +30,9 @@ from typing import NamedTuple
 
 import msgspec
 
+from pxd.bounds import MAX_COUNT
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.records import NodeRecord
-from pxd.wire import MAX_COUNT
 
 SETTLE_ALONE_S = 0.3
 """A node that expects no others takes its seniority this long after its start."""

@@ -31,6 +31,7 @@ from typing import Any, Literal
 import msgspec
 import numpy as np
 
+from pxd.bounds import MAX_COUNT
 from pxd.cluster.membership.anti_entropy import (
     MAX_ENTRIES_PER_MESSAGE,
     build_deltas,
@@ -66,7 +67,6 @@ from pxd.cluster.membership.probing import PROBE_TIMEOUT_S, Prober, sample
 from pxd.cluster.membership.signing import Signer, sign_goodbye, sign_record
 from pxd.cluster.membership.suspicion import Suspicion
 from pxd.cluster.records import NodeRecord
-from pxd.wire import MAX_COUNT
 
 GOSSIP_EVERY_S = 0.1
 GOSSIP_FANOUT = 3

@@ -11,7 +11,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from pxd.wire import Count, Identifier
+from pxd.bounds import Count, Identifier
 
 MAX_MESSAGE = 64 << 10
 """Maximum bytes of a message. Senders split larger ones, and receivers refuse them undecoded."""

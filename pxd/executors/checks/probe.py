@@ -4,7 +4,8 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from pxd.wire import MAX_LOGPROBS, DType, NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
+from pxd.request_options import MAX_LOGPROBS, SamplingParams
+from pxd.wire import DType, NewBlocks, NewRequest, Row, Step, Tensor
 
 PROBE_TOKENS = (5, 17)
 """Token ids that are low enough for any vocabulary."""

@@ -26,7 +26,8 @@ from numpy.typing import NDArray
 from pxd.executors.checks.probe import encode_inputs
 from pxd.executors.protocol import Mismatch
 from pxd.executors.runner import ForwardBatch, ForwardOutput, ModelRunner
-from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
+from pxd.request_options import SamplingParams
+from pxd.wire import NewBlocks, NewRequest, Row, Step, Tensor
 
 log = logging.getLogger(__name__)
 

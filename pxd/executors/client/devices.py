@@ -20,6 +20,7 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
+from pxd.bounds import MAX_DEVICES
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import GPU_KINDS, LLAMA_CPP, Device, device_labels
 from pxd.executors.client.executor_choice import (
@@ -47,7 +48,6 @@ from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.machine import hardware
 from pxd.machine.install_advice import get_bundled_backend
 from pxd.settings import ExecutorChoice, Settings, StartupError, parse_devices
-from pxd.wire import MAX_DEVICES
 
 log = logging.getLogger(__name__)
 

@@ -28,11 +28,11 @@ from pxd.executors.client.unusable_gpu import INSTALL_LLAMA_CPP_HINT
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription, ModelRefused
 from pxd.machine import hardware
+from pxd.model_options import DEFAULT_VARIANT, ModelVariant
 from pxd.models.containment import model_paths
 from pxd.models.file_patterns import metadata_files
 from pxd.models.gguf.directory import DRAFT_FILE, is_gguf
 from pxd.views.causes import NO_EXECUTOR
-from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 log = logging.getLogger(__name__)
 

@@ -24,13 +24,14 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
+from pxd.bounds import MAX_CONTEXT
 from pxd.executors.kv_cache.paged import PagedKVCache
 from pxd.executors.llama_cpp.context import LlamaContext
 from pxd.executors.llama_cpp.library import free_memory
 from pxd.executors.llama_cpp.shared_cells import PARKING_HOLDER, SharedCells
 from pxd.executors.runner import BlockFormat, CacheSpec
 from pxd.scheduler.blocks import BLOCK_TOKENS, round_down_to_blocks
-from pxd.wire import MAX_CONTEXT, Buffer, Step
+from pxd.wire import Buffer, Step
 
 _ALL_POSITIONS = range(MAX_CONTEXT)
 

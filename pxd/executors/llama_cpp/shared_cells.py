@@ -11,9 +11,10 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
+from pxd.bounds import MAX_CONTEXT
 from pxd.executors.llama_cpp.context import LlamaContext
+from pxd.model_options import MAX_PARALLEL
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.wire import MAX_CONTEXT, MAX_PARALLEL
 
 PARKING_HOLDER = MAX_PARALLEL
 """Holds the KV of a running sequence whose id is needed for a moment."""

@@ -13,13 +13,13 @@ from numpy.typing import NDArray
 
 from pxd.executors.loading.model_files import as_executor_error, kv_bits_error
 from pxd.executors.protocol import ModelDescription, ModelRefused
+from pxd.model_options import ModelVariant
 from pxd.models.describe import ModelFiles
 from pxd.models.encoders import read_encoder_cost, read_encoder_task
 from pxd.models.errors import ModelError
 from pxd.models.formats.dtypes import NUMPY_DTYPES, to_float32
 from pxd.models.formats.safetensors import data_offset, read_header
 from pxd.models.pooling import DenseLayer
-from pxd.wire import ModelVariant
 
 Floats = NDArray[np.float32]
 

@@ -11,13 +11,13 @@ from pathlib import Path
 import msgspec
 
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused
+from pxd.model_options import DEFAULT_VARIANT, ModelVariant
 from pxd.models.config import CONTEXT_LENGTH_KEYS, ModelConfig
 from pxd.models.describe import ModelFiles, describe_files
 from pxd.models.errors import ModelError
 from pxd.models.rope_scaling import choose_yarn_scaling
 from pxd.models.vision import Vision, read_vision
 from pxd.units import format_layer_range
-from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 MAX_LISTED_NAMES = 5
 DEFAULT_CONTEXT = 4096

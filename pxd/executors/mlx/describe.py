@@ -10,6 +10,7 @@ import mlx.core as mx
 import mlx.nn as nn
 import msgspec
 
+from pxd.bounds import MAX_REASON
 from pxd.executors.loading.model_files import (
     build_description,
     drop_deepstack_splits,
@@ -30,9 +31,9 @@ from pxd.executors.mlx.stage import Caches, MlxStage, infer_vocab_size
 from pxd.executors.mlx.vision.image_hooks import ImageHooks
 from pxd.executors.mlx.vision.vision_encoder import MlxVisionEncoder
 from pxd.executors.protocol import ExecutorError, ModelDescription
+from pxd.model_options import DEFAULT_VARIANT, ModelVariant
 from pxd.models.describe import ModelFiles
 from pxd.models.vision import Vision
-from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
 
 
 def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:

@@ -21,10 +21,10 @@ from llguidance import LLMatcher, LLTokenizer
 
 from pxd.chat.grammars import PARSER_LIMITS, build_token_table, get_matcher_error
 from pxd.chat.tokenization.detokenizer import Vocabulary
+from pxd.framing import Limits
 from pxd.machine.process import memory
 from pxd.machine.process.fork_server import serve_forks, set_cpu_time_alarm
 from pxd.machine.process.worker_socket import FrameSocket
-from pxd.wire import Limits
 
 FRAME_LIMITS = Limits(header_bytes=128 << 20, body_bytes=0)
 

@@ -20,12 +20,12 @@ from pxd.executors.sglang.required_release import check_version
 from pxd.executors.sglang.runtime import SPARE_STATES
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.repack import pop_quantization
+from pxd.model_options import DEFAULT_VARIANT, ModelVariant
 from pxd.models.describe import ModelFiles
 from pxd.models.families.table import family_of
 from pxd.models.formats.quant_config import QuantConfig
 from pxd.planning.model import Sharding
 from pxd.units import cdiv
-from pxd.wire import DEFAULT_VARIANT, ModelVariant
 
 MAX_GPUS = 8
 """The limit of `--tp`."""

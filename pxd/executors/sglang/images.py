@@ -13,10 +13,10 @@ from pxd.executors.protocol import ModelRefused
 from pxd.executors.sglang.architectures import USE_GGUF
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.vision_encoder import find_vision_refusal
+from pxd.model_options import ModelVariant
 from pxd.models.config import Config
 from pxd.models.describe import ModelFiles
 from pxd.models.vision import Vision
-from pxd.wire import ModelVariant
 
 _WITHOUT_IMAGES = f"add --no-vision, or {USE_GGUF}"
 

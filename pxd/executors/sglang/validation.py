@@ -38,12 +38,10 @@ from pxd.executors.sglang.runtime import ReferenceOutput, SglangStageSpec
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.loader import load_runner
 from pxd.machine.process import memory
+from pxd.model_options import ModelVariant
 from pxd.models.describe import ModelFiles
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.wire import (
-    ImageSpan,
-    ModelVariant,
-)
+from pxd.wire import ImageSpan
 
 log = logging.getLogger(__name__)
 

@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 import torch
 
+from pxd.bounds import MAX_REASON
 from pxd.executors.loading.model_files import (
     build_description,
     drop_deepstack_splits,
@@ -24,7 +25,7 @@ from pxd.executors.torch.repack import pop_quantization, refuse_mlx_layout
 from pxd.executors.torch.skeleton import make_skeleton, read_config
 from pxd.executors.torch.split import plan_stages
 from pxd.executors.torch.vision_encoder import find_vision_refusal
-from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelVariant
+from pxd.model_options import DEFAULT_VARIANT, ModelVariant
 
 
 def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:

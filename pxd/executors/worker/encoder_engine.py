@@ -34,10 +34,11 @@ from pxd.executors.worker.step_errors import NotFinite, classify_step_error
 from pxd.models.config import ModelConfig
 from pxd.models.describe import ModelFiles
 from pxd.models.pooling import Activation, read_embedding_config
+from pxd.request_options import EncoderPass
 from pxd.scheduler.blocks import round_up_to_blocks
 from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.sampling import Pooler
-from pxd.wire import MAX_VECTORS, Buffer, EncoderPass, Step, Tensor
+from pxd.wire import MAX_VECTORS, Buffer, Step, Tensor
 
 log = logging.getLogger(__name__)
 

@@ -12,6 +12,7 @@ from collections.abc import Callable
 import msgspec
 import numpy as np
 
+from pxd.bounds import MAX_REASON
 from pxd.executors.batch_images import ImageEmbeddings
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.runner import EncodeImage
@@ -19,7 +20,7 @@ from pxd.executors.worker.messages import EncodeImageInputs, ImageEncoded
 from pxd.executors.worker.step_errors import is_out_of_memory
 from pxd.machine.process import memory
 from pxd.models.image_inputs import ImageInputs
-from pxd.wire import MAX_REASON, Buffer
+from pxd.wire import Buffer
 
 log = logging.getLogger(__name__)
 

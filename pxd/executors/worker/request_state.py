@@ -6,8 +6,9 @@ copy of that state.
 
 from dataclasses import dataclass
 
+from pxd.request_options import Embed, scored_tokens
 from pxd.scheduler.sampling import SamplingState
-from pxd.wire import Embed, ImageSpan, NewRequest, scored_tokens
+from pxd.wire import ImageSpan, NewRequest
 
 
 @dataclass(eq=False, kw_only=True)

@@ -20,7 +20,8 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 
-from pxd.wire import PREFIX_SIZE, Buffer, Limits, decode_header, decode_prefix, encode
+from pxd.framing import PREFIX_SIZE, Limits, decode_header, decode_prefix, encode
+from pxd.wire import Buffer
 
 HeaderT = TypeVar("HeaderT")
 

@@ -10,8 +10,8 @@ from typing import Annotated
 
 import msgspec
 
+from pxd.bounds import DECODE_ERRORS, Count
 from pxd.models.formats.errors import ModelError
-from pxd.wire import DECODE_ERRORS, Count
 
 MAX_HEADER_BYTES = 100 << 20
 MAX_JSON_VALUES = 1 << 20

@@ -14,7 +14,7 @@ from typing import Annotated
 
 import msgspec
 
-from pxd.wire import Count
+from pxd.bounds import Count
 
 # -P keeps the daemon's working directory out of the module search path.
 WORKER_COMMAND = (sys.executable, "-P", "-m", "pxd.executors.worker.merge_worker")

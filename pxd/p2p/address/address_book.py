@@ -9,9 +9,9 @@ from typing import Annotated
 import msgspec
 from cachetools import FIFOCache
 
+from pxd.bounds import DECODE_ERRORS
 from pxd.identity import write_private
 from pxd.p2p.address.multiaddrs import Address, parse_peer_addresses
-from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger(__name__)
 

@@ -19,7 +19,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from pxd import wire
+from pxd import framing, wire
 from pxd.p2p.connect.sessions import Session
 from pxd.p2p.data_channel.tls import FrameStream
 from pxd.p2p.network import FrameFilter, FrameHandler
@@ -119,7 +119,7 @@ class FrameInbox:
             await self._read_frames(peer, channel)
         except StreamClosed as error:
             log.debug("the data channel of %s ended: %s", peer, error)
-        except wire.WireError as error:
+        except framing.WireError as error:
             log.warning("closing the data channel of %s: %s", peer, error)
         except Exception:
             log.exception("a frame of %s failed; closing its data channel", peer)
@@ -138,8 +138,10 @@ class FrameInbox:
             return
         try:
             while self._latest_channels.get(peer) is channel:
-                frame, body = await wire.read_frame(
-                    channel.stream.read, wire.frame_decoder, wants=partial(self._wants_body, peer)
+                frame, body = await framing.read_frame(
+                    channel.stream.read,
+                    framing.frame_decoder,
+                    wants=partial(self._wants_body, peer),
                 )
                 await self._deliver(peer, frame, body)
         finally:

@@ -15,7 +15,7 @@ import msgspec
 import trio
 from cachetools import FIFOCache
 
-from pxd import wire
+from pxd import framing, wire
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
 
@@ -87,9 +87,9 @@ class _IncomingMeasurement:
         self.complete = [trio.Event() for _ in ROUND_BYTES]
 
     def record_frame(self, round_index: int, now: float) -> None:
-        """Record the arrival of a frame. Raises `wire.WireError` for a surplus frame."""
+        """Record the arrival of a frame. Raises `framing.WireError` for a surplus frame."""
         if self.complete[round_index].is_set():
-            raise wire.WireError("more filler than belongs to a measurement")
+            raise framing.WireError("more filler than belongs to a measurement")
         self.arrivals[round_index].append(now)
         if len(self.arrivals[round_index]) == FRAMES_PER_ROUND:
             self.complete[round_index].set()
@@ -177,7 +177,7 @@ class BandwidthProber:
         return gb_per_s
 
     def on_filler_frame(self, peer: str, frame: wire.Filler) -> None:
-        """Record a filler frame. Raises `wire.WireError` if no accepted measurement expects it."""
+        """Record a filler frame. Raises `WireError` if no accepted measurement expects it."""
         incoming = self._incoming
         if (
             incoming is None
@@ -185,7 +185,7 @@ class BandwidthProber:
             or frame.round >= len(ROUND_BYTES)
             or frame.tensor.nbytes > ROUND_BYTES[frame.round] // FRAMES_PER_ROUND
         ):
-            raise wire.WireError("filler that nobody asked for")
+            raise framing.WireError("filler that nobody asked for")
         incoming.record_frame(frame.round, trio.current_time())
 
     def _is_being_measured(self) -> bool:

@@ -12,6 +12,7 @@ from collections.abc import Collection
 import msgspec
 import trio
 
+from pxd.bounds import MAX_REASON
 from pxd.cluster.causes import Support
 from pxd.cluster.model_spec import ModelSpec
 from pxd.control.inputs import nodes_by_software
@@ -22,7 +23,6 @@ from pxd.models.errors import ModelError
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError, PeerUnreachable
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.specs import ModelSpecs, sort_by_last_check
-from pxd.wire import MAX_REASON
 
 GOSSIP_WAIT_S = 10.0
 """How long a node that is asked waits to hear of the model from the others' records."""

@@ -17,6 +17,7 @@ from pathlib import Path
 import trio
 
 from pxd.cluster.plan_memory import bytes_reserved_by_models, usable_bytes
+from pxd.framing import WireError, encode, read_frame
 from pxd.machine import hardware
 from pxd.machine.process.child_process import REAP_TIMEOUT_S, ChildProcess, worker_environment
 from pxd.models.errors import MergeError
@@ -32,7 +33,6 @@ from pxd.models.lora.merge_protocol import (
 )
 from pxd.serving.cluster_state.view import Cluster
 from pxd.store.disk import space
-from pxd.wire import WireError, encode, read_frame
 
 STALL_TIMEOUT_S = 1800.0
 """The longest wait for progress; the process limits its processor time, as machines may be busy."""

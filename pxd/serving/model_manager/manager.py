@@ -28,6 +28,7 @@ from pxd.cluster.plans import ModelPlan
 from pxd.control.inputs import inputs_from_records, schedulable_nodes
 from pxd.control.predict import predict
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription
+from pxd.model_options import ModelOptions, ModelVariant
 from pxd.models.errors import ModelError, NoSuchModel
 from pxd.models.file_choice import with_kv_bits
 from pxd.models.read_cost import read_cost
@@ -56,7 +57,6 @@ from pxd.views.causes import explain_cause
 from pxd.views.engine_failures import describe_failure
 from pxd.views.messages import first_line, with_lines
 from pxd.views.slow_engine import explain_slow_engine
-from pxd.wire import ModelOptions, ModelVariant
 
 log = logging.getLogger(__name__)
 

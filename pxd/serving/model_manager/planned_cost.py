@@ -10,11 +10,11 @@ from pxd.executors.client.executor_choice import installed_kinds
 from pxd.executors.client.gpu_visibility import device_environment
 from pxd.executors.client.worker_process import open_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription
+from pxd.model_options import ModelVariant
 from pxd.models.errors import ModelError
 from pxd.models.read_cost import read_cost
 from pxd.planning.model import ModelCost
 from pxd.serving.model_manager.specs import combine_costs
-from pxd.wire import ModelVariant
 
 
 def read_planned_cost(directory: Path) -> ModelCost:

@@ -16,6 +16,7 @@ from pxd.cluster.records import FormerMember, NodeRecord
 from pxd.control.hypothetical_nodes import make_former_node, without_other_programs
 from pxd.control.predict import predict
 from pxd.control.snapshot import Snapshot
+from pxd.model_options import MAX_REPLICAS, ModelOptions
 from pxd.models.errors import ModelError
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import MIN_CONTEXT
@@ -23,7 +24,6 @@ from pxd.planning.model import ModelCost
 from pxd.views.causes import explain_cause
 from pxd.views.formats import format_list
 from pxd.views.messages import with_lines
-from pxd.wire import MAX_REPLICAS, ModelOptions
 
 
 class SizedOptions(NamedTuple):

@@ -13,11 +13,13 @@ from typing import Any, NamedTuple
 import msgspec
 import trio
 
+from pxd.bounds import MAX_REASON
 from pxd.chat.tokenization.tokenizer import check_tokenizer
 from pxd.cluster.causes import Cause
 from pxd.cluster.model_spec import ModelSpec
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.machine.hardware import load_cached, save_cached
+from pxd.model_options import DEFAULT_VARIANT, ModelOptions, ModelVariant, ToolSupport
 from pxd.models.config import ModelConfig
 from pxd.models.errors import (
     ModelError,
@@ -28,7 +30,6 @@ from pxd.planning.model import ModelCost
 from pxd.serving.cluster_state.view import Cluster
 from pxd.store.store import Store
 from pxd.store.threads import in_thread
-from pxd.wire import DEFAULT_VARIANT, MAX_REASON, ModelOptions, ModelVariant, ToolSupport
 
 log = logging.getLogger(__name__)
 

@@ -15,6 +15,7 @@ from pxd.cluster.model_entry import Revision
 from pxd.cluster.model_spec import ModelSpec
 from pxd.control.predict import predict
 from pxd.control.snapshot import Snapshot
+from pxd.model_options import KvBits
 from pxd.models.errors import ModelError
 from pxd.models.file_choice import with_kv_bits
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
@@ -22,7 +23,6 @@ from pxd.planning.model import AGENT_CONTEXT
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.specs import ModelSpecs, sort_by_last_check
 from pxd.store.threads import in_thread
-from pxd.wire import KvBits
 
 log = logging.getLogger(__name__)
 

@@ -6,10 +6,10 @@ from typing import NamedTuple
 from pxd.cluster.context_limits import context_limits
 from pxd.cluster.pipeline_status import pipeline_status
 from pxd.cluster.plans import ModelPlan
+from pxd.model_options import ModelOptions
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_state.context_causes import explain_context, is_too_short_for_agents
 from pxd.views.messages import as_one_line
-from pxd.wire import ModelOptions
 
 log = logging.getLogger(__name__)
 

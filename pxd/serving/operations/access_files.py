@@ -6,11 +6,11 @@ from typing import Any
 import msgspec
 
 from pxd import identity
+from pxd.bounds import DECODE_ERRORS
 from pxd.cluster.api_keys import ApiKeyList, ApiKeyTable
 from pxd.cluster.bans import BanList, BanTable
 from pxd.cluster.model_settings import SettingsTable
 from pxd.identity import IdentityError
-from pxd.wire import DECODE_ERRORS
 
 
 def read_bans(path: Path) -> BanTable:

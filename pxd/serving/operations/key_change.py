@@ -22,6 +22,7 @@ from pathlib import Path
 import msgspec
 
 from pxd import identity
+from pxd.bounds import DECODE_ERRORS
 from pxd.cluster.api_keys import ApiKeyTable
 from pxd.cluster.bans import BanTable
 from pxd.cluster.model_settings import ModelSettings, SettingsTable
@@ -31,7 +32,6 @@ from pxd.p2p.address.address_book import has_saved_peers
 from pxd.serving.operations import access_files
 from pxd.settings import DataFiles
 from pxd.views.formats import format_list, pluralize
-from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger(__name__)
 

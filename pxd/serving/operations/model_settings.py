@@ -17,6 +17,7 @@ from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import suggest_names
 from pxd.cluster.model_settings import ALIAS_PATTERN, SettingsTable, validate_settings
 from pxd.executors.protocol import ExecutorDied, ExecutorError
+from pxd.model_options import ModelOptions
 from pxd.models.catalog import catalog, find_catalog_entry, match_model_name
 from pxd.models.errors import ModelError
 from pxd.models.name_advice import unknown_model_advice
@@ -29,7 +30,6 @@ from pxd.serving.requests.find_model import is_preparing_model
 from pxd.serving.status.layouts import describe_loaded_layouts
 from pxd.store.core.manifest import is_hub_id
 from pxd.store.core.names import active_aliases, resolve_alias
-from pxd.wire import ModelOptions
 
 FILES_TIMEOUT_S = 10.0
 DESCRIBE_TIMEOUT_S = 18.0

@@ -15,6 +15,7 @@ import msgspec
 import trio
 
 from pxd.api_types.status import RemovedCopy, RemovedModel
+from pxd.bounds import Count, Name
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import ModelEntry
@@ -27,7 +28,6 @@ from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.operations.find_node import find_member
 from pxd.settings import DEMO_MODEL
 from pxd.store.core.names import resolve_alias
-from pxd.wire import Count, Name
 
 UNLOAD_TIMEOUT_S = 90.0
 """How long to wait for running requests to end."""

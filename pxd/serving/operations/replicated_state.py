@@ -35,6 +35,7 @@ from pxd.api_types.operations import (
     explain_rejected_change,
     explain_unsaved_change,
 )
+from pxd.bounds import MAX_COUNT, Count
 from pxd.cluster import replicated
 from pxd.cluster.api_keys import ApiKey, ApiKeyList, ApiKeyTable
 from pxd.cluster.bans import Ban, BanList, BanTable
@@ -55,7 +56,6 @@ from pxd.serving.operations.access_files import (
 from pxd.serving.operations.find_node import resolve_node
 from pxd.serving.operations.key_change import KeyChange, store_keyring
 from pxd.settings import DataFiles
-from pxd.wire import MAX_COUNT, Count
 
 log = logging.getLogger(__name__)
 

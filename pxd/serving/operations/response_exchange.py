@@ -14,9 +14,9 @@ from typing import Annotated
 import msgspec
 import trio
 
+from pxd.bounds import Count
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster_state.view import Cluster
-from pxd.wire import Count
 
 log = logging.getLogger(__name__)
 

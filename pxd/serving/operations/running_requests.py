@@ -13,6 +13,7 @@ import msgspec
 import trio
 
 from pxd.api_types.usage import RequestList, RequestRef, RequestView
+from pxd.bounds import Identifier
 from pxd.p2p.network import Method, Network, NetworkError
 from pxd.serving.cluster_state.ask_members import ask_members, name_machines
 from pxd.serving.cluster_state.view import Cluster
@@ -20,7 +21,6 @@ from pxd.serving.operations.find_node import NodeCallError
 from pxd.serving.requests.generation import RequestCancelled
 from pxd.views.formats import format_list
 from pxd.views.messages import with_lines
-from pxd.wire import Identifier
 
 log = logging.getLogger(__name__)
 

@@ -5,8 +5,8 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import asdict, replace
 
+from pxd.bounds import MAX_REASON
 from pxd.cluster.records import PipelineSpeeds, SelfTestState
-from pxd.wire import MAX_REASON
 
 
 @dataclass

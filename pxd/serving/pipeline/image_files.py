@@ -10,9 +10,10 @@ from typing import Annotated
 import msgspec
 import trio
 
+from pxd.bounds import Count, Identifier
 from pxd.chat.images.image_limits import MAX_FILE_BYTES
 from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
-from pxd.wire import Count, Identifier, ImageDigest
+from pxd.wire import ImageDigest
 
 PIECE_BYTES = 256 << 10
 """Small, since pings share the connection."""

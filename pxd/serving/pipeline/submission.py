@@ -8,24 +8,19 @@ from typing import Annotated
 
 import msgspec
 
-from pxd.p2p.network import Method
-from pxd.wire import (
+from pxd.bounds import (
     MAX_CONTEXT,
     MAX_COUNT,
-    MAX_EOS_TOKENS,
     MAX_TIMEOUT_S,
     Count,
-    Generate,
     Identifier,
-    ImageSpans,
-    SamplingParams,
     SchedulingPriority,
-    Task,
     Timeout,
     TokenId,
-    are_spans_ordered,
-    scored_tokens,
 )
+from pxd.p2p.network import Method
+from pxd.request_options import MAX_EOS_TOKENS, Generate, SamplingParams, Task, scored_tokens
+from pxd.wire import ImageSpans, are_spans_ordered
 
 SELF_TEST_CLIENT = "self-test"
 """The `Submission.client` of pxd's own requests, which the status does not count."""

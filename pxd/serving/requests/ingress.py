@@ -22,6 +22,7 @@ from functools import partial
 import msgspec
 import trio
 
+from pxd.bounds import MAX_TIMEOUT_S, MIN_BACKGROUND_PRIORITY
 from pxd.chat.conversation import has_unfinished_reasoning, is_continued
 from pxd.chat.grammars import ToolConstraint
 from pxd.chat.tokenization.detokenizer import Vocabulary
@@ -35,6 +36,7 @@ from pxd.cluster.context_limits import listed_context
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.models.errors import ModelError
 from pxd.p2p.network import Network
+from pxd.request_options import MAX_PROMPT_LOGPROBS, Task
 from pxd.scheduler.background import name_quota_holder
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.metrics import Metrics
@@ -87,12 +89,6 @@ from pxd.serving.requests.routing.unresponsive_nodes import Failover
 from pxd.settings import Settings
 from pxd.store.stored import stored_models
 from pxd.views.causes import explain_cause
-from pxd.wire import (
-    MAX_PROMPT_LOGPROBS,
-    MAX_TIMEOUT_S,
-    MIN_BACKGROUND_PRIORITY,
-    Task,
-)
 
 log = logging.getLogger(__name__)
 

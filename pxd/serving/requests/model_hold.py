@@ -12,7 +12,7 @@ from typing import Literal
 
 import trio
 
-from pxd.wire import MAX_CONTEXT
+from pxd.bounds import MAX_CONTEXT
 
 TOKEN_GRANULARITY = 1024
 """A hold's context is rounded up to a multiple of this, since each change is gossiped."""

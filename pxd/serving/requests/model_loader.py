@@ -25,6 +25,7 @@ import msgspec
 import trio
 
 from pxd.api_types.status import Progress
+from pxd.bounds import MAX_TIMEOUT_S
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.records import MAX_DEMANDS, OVERLOADED_S, IngressQueue, ModelDemand, WaitingPrompt
 from pxd.serving.cluster_state.view import ChangeSignal, Cluster
@@ -44,7 +45,6 @@ from pxd.serving.requests.obstacles import Obstacles
 from pxd.settings import Settings
 from pxd.store.stored import stored_models
 from pxd.views.messages import first_line, with_lines
-from pxd.wire import MAX_TIMEOUT_S
 
 FIND_TIMEOUT_S = 30.0
 """How long a request waits until a node that has just started knows the cluster's models."""

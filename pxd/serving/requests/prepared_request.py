@@ -6,16 +6,11 @@ import msgspec
 
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.cluster.plans import ModelPlan
+from pxd.request_options import EncoderPass, SamplingParams, Task, scored_tokens
 from pxd.serving.requests.generation import (
     Generation,
 )
-from pxd.wire import (
-    EncoderPass,
-    ImageSpan,
-    SamplingParams,
-    Task,
-    scored_tokens,
-)
+from pxd.wire import ImageSpan
 
 
 class PreparedRequest(msgspec.Struct, frozen=True, kw_only=True):

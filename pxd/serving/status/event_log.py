@@ -18,11 +18,11 @@ import msgspec
 import trio
 
 from pxd.api_types.status import ClusterStatus, Event, EventKind
+from pxd.bounds import DECODE_ERRORS
 from pxd.identity import write_private
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.status import events
 from pxd.serving.status.events import EventHistory, Observation
-from pxd.wire import DECODE_ERRORS
 
 log = logging.getLogger(__name__)
 

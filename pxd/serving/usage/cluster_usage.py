@@ -9,6 +9,7 @@ import msgspec
 import trio
 
 from pxd.api_types.usage import RECENT_DAYS, MissingNode, UsageReport, UsageRow
+from pxd.bounds import Reason
 from pxd.cluster.api_keys import ApiKeyTable
 from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
 from pxd.serving.cluster_state.ask_members import ask_members, name_machines
@@ -16,7 +17,6 @@ from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.usage.files import MAX_PAGES, Counts, Sheet, SheetPage, day_of
 from pxd.serving.usage.ledger import UsageLedger, format_day
 from pxd.views.formats import format_list
-from pxd.wire import Reason
 
 PAGE_TIMEOUT_S = 5.0
 NODE_TIMEOUT_S = 30.0

@@ -17,9 +17,9 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from pxd.bounds import DECODE_ERRORS, Count, Name
 from pxd.identity import write_private
 from pxd.machine import own_files
-from pxd.wire import DECODE_ERRORS, Count, Name
 
 MAX_SHEET_BYTES = 1 << 20
 """About 5,000 pairs of a key and a model. A day with more gets further sheets."""

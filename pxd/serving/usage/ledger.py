@@ -16,10 +16,10 @@ from typing import NamedTuple
 import msgspec
 import trio
 
+from pxd.bounds import MAX_COUNT
 from pxd.cluster.api_keys import ApiKey
 from pxd.serving.usage import files
 from pxd.serving.usage.files import Counts, Sheet, SheetPage, SheetRow
-from pxd.wire import MAX_COUNT
 
 log = logging.getLogger(__name__)
 

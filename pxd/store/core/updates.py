@@ -16,13 +16,13 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
+from pxd.bounds import MAX_REASON
 from pxd.cluster.model_entry import MAX_SHARES, ModelEntry, Phase, Share
 from pxd.cluster.partial_copies import copies_of, is_complete
 from pxd.cluster.plans import ModelPlan
 from pxd.cluster.records import NodeRecord
 from pxd.store.core.chunks import mask_of, runs_of, scale_ranges
 from pxd.store.core.wants import stages_on
-from pxd.wire import MAX_REASON
 
 
 def point_to(

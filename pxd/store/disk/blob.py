@@ -33,6 +33,7 @@ import msgspec
 import numpy as np
 from msgspec.structs import replace
 
+from pxd.bounds import DECODE_ERRORS
 from pxd.cluster.records import ProofState
 from pxd.machine.folder_privacy import find_refusal
 from pxd.models.errors import ChecksumError, ModelError
@@ -41,7 +42,7 @@ from pxd.store.core.chunks import CHUNK_BYTES, mask_of, runs_of, split_run
 from pxd.store.core.manifest import File
 from pxd.store.disk import writes
 from pxd.store.disk.hashing import DIGEST_BYTES, FileHasher, HashedFile, RunningHash, hash_chunks
-from pxd.wire import DECODE_ERRORS, Buffer
+from pxd.wire import Buffer
 
 log = logging.getLogger(__name__)
 

@@ -5,6 +5,7 @@ import re
 from collections import Counter
 from pathlib import Path
 
+from pxd.bounds import MAX_COUNT
 from pxd.cluster.records import MAX_DATE, ModelDetails
 from pxd.models.config import ModelConfig
 from pxd.models.describe import ModelFiles
@@ -12,7 +13,6 @@ from pxd.models.formats.gguf import TYPES
 from pxd.models.formats.safetensors import read_header
 from pxd.models.gguf.directory import read_metadata_value, read_model_header, weight_files
 from pxd.planning.cost.config import cost_from_config
-from pxd.wire import MAX_COUNT
 
 _MIXED_FILE_TYPES = {
     10: "Q2_K", 11: "Q3_K_S", 12: "Q3_K_M", 13: "Q3_K_L", 14: "Q4_K_S", 15: "Q4_K_M", 16: "Q5_K_S",

@@ -19,6 +19,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from pxd.bounds import DECODE_ERRORS, MAX_COUNT
 from pxd.cluster.records import ModelOnDisk
 from pxd.identity import write_private
 from pxd.machine import own_files
@@ -34,7 +35,6 @@ from pxd.store.disk.capabilities import read_capabilities
 from pxd.store.disk.details import read_details
 from pxd.store.disk.hashing import FileHasher, HashedFile
 from pxd.store.disk.model_directory import ModelDirectory
-from pxd.wire import DECODE_ERRORS, MAX_COUNT
 
 log = logging.getLogger(__name__)
 

@@ -17,6 +17,7 @@ from typing import NamedTuple
 import msgspec
 
 import pxd
+from pxd.bounds import DECODE_ERRORS
 from pxd.cluster.records import ModelOnDisk
 from pxd.machine import own_files
 from pxd.models.config import read_text
@@ -33,7 +34,6 @@ from pxd.store.core.manifest import OLLAMA_PREFIX, Layout, Manifest
 from pxd.store.disk import writes
 from pxd.text import BYTE_ORDER_MARK
 from pxd.units import cdiv
-from pxd.wire import DECODE_ERRORS
 
 INDEX = f"{BOOKKEEPING_DIR}/index"
 _NEW_LINK = f"{BOOKKEEPING_DIR}/link"

@@ -15,13 +15,13 @@ from pathlib import Path
 
 import msgspec
 
+from pxd.bounds import DECODE_ERRORS
 from pxd.identity import write_private
 from pxd.models.containment import BOOKKEEPING_DIR
 from pxd.models.gguf.directory import MMPROJ, MTP_HEAD, is_gguf, weight_files
 from pxd.settings import DEMO_MODEL, DataFiles
 from pxd.store.importers.local import cache_directory
 from pxd.store.importers.local_models import HUB, local_models
-from pxd.wire import DECODE_ERRORS
 
 _DIGEST_BYTES = 32
 _LABEL = f"{BOOKKEEPING_DIR}/model.json"

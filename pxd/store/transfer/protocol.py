@@ -5,12 +5,13 @@ from typing import Annotated
 
 import msgspec
 
+from pxd.bounds import Count
 from pxd.cluster.model_entry import Revision
 from pxd.cluster.records import ProofState
 from pxd.models.file_patterns import MAX_FILES
 from pxd.p2p.network import Method
 from pxd.store.core.manifest import Manifest, Sha256
-from pxd.wire import MAX_WEIGHTS_BYTES, Count
+from pxd.wire import MAX_WEIGHTS_BYTES
 
 
 class ManifestRequest(msgspec.Struct, frozen=True):

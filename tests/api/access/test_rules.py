@@ -6,8 +6,8 @@ import trio
 
 from pxd.api.access.rules import RuledRoute
 from pxd.api.app import create_app
+from pxd.bounds import MAX_TIMEOUT_S
 from pxd.web.routes import STATIC, page_routes
-from pxd.wire import MAX_TIMEOUT_S
 from tests.api.fakes import TOKEN, FakeDaemon
 from tests.checks.fault_injection.attacks import attacks
 

@@ -26,10 +26,11 @@ from pxd.planning.capacity import StageSizes
 from pxd.planning.forecast import forecast
 from pxd.planning.machines import find_machine
 from pxd.planning.working_memory import working_bytes_on
+from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.model_manager.specs import combine_costs
 from pxd.units import GIB, cdiv
-from pxd.wire import MAX_MTP_TOKENS, Buffer, SamplingParams, Step
+from pxd.wire import MAX_MTP_TOKENS, Buffer, Step
 from tests.checks.mlx_full_size.priced_mlx import AMPLE_BYTES, PricedGpu
 from tests.checks.mlx_full_size.sparse_models import VLM_MODELS, write_model, write_vlm_model
 from tests.executors.scheduled import ScheduledPipeline

@@ -3,6 +3,7 @@ import random
 
 import pytest
 
+from pxd.bounds import MAX_COUNT
 from pxd.cluster.membership.leadership import (
     INSTABILITY_WINDOW_S,
     ISOLATED_TIMEOUT_S,
@@ -18,7 +19,6 @@ from pxd.cluster.membership.member_list import Member
 from pxd.cluster.membership.messages import MemberState
 from pxd.cluster.plans import Epoch
 from pxd.cluster.records import Device, NodeRecord
-from pxd.wire import MAX_COUNT
 
 
 class View:

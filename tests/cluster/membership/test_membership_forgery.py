@@ -5,6 +5,7 @@ import hashlib
 import msgspec
 import pytest
 
+from pxd.bounds import MAX_COUNT
 from pxd.cluster.membership.gossip_filter import IgnoredUpdate
 from pxd.cluster.membership.member_list import DROP_AFTER_S
 from pxd.cluster.membership.membership import Membership
@@ -18,7 +19,6 @@ from pxd.cluster.membership.messages import (
 )
 from pxd.cluster.membership.signing import sign_record
 from pxd.cluster.records import NodeRecord
-from pxd.wire import MAX_COUNT
 from tests.cluster.single import (
     kinds,
     left,

@@ -4,6 +4,7 @@ import msgspec
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from pxd.bounds import MAX_COUNT
 from pxd.cluster.membership.messages import (
     MAX_MESSAGE,
     Ack,
@@ -18,7 +19,6 @@ from pxd.cluster.membership.messages import (
     SignedRecord,
     Updates,
 )
-from pxd.wire import MAX_COUNT
 from tests.cluster.single import left, member, record
 from tests.support.signers import signed
 

@@ -14,7 +14,7 @@ from pxd.chat.conversation import Constraint
 from pxd.chat.grammars import write_grammar
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
-from pxd.wire import History, SamplingParams
+from pxd.request_options import History, SamplingParams
 from tests.executors.contract.json_schemas import Schema, schemas
 from tests.executors.contract.loading import in_format_of
 from tests.executors.pipeline import Pipeline

@@ -9,9 +9,10 @@ import pytest
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import LoadSpec, StepRejected, TokenWithLogprobs
 from pxd.executors.worker.engine import Engine
+from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.requests import build_sampling_history
-from pxd.wire import MAX_DRAFT_TOKENS, MAX_SAMPLES, NewRequest, Row, SamplingParams, Step, Tensor
+from pxd.wire import MAX_DRAFT_TOKENS, MAX_SAMPLES, NewRequest, Row, Step, Tensor
 from tests.executors.contract.loading import in_format_of, needs_safetensors
 from tests.executors.pipeline import GREEDY, Pipeline, allocated, new_engine
 from tests.executors.scheduled import Guesser, ScheduledPipeline

@@ -15,8 +15,9 @@ from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo, StepRejected
 from pxd.executors.worker.engine import Engine
 from pxd.models.describe import describe_files
+from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, Step, Tensor
+from pxd.wire import NewBlocks, NewRequest, Row, Step, Tensor
 from tests.executors.contract.loading import in_format_of
 from tests.executors.pipeline import GREEDY, Pipeline, new_engine
 from tests.support.tiny_models import make_tiny_model

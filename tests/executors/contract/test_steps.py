@@ -14,17 +14,10 @@ from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected, TokenWithLogprobs
 from pxd.executors.worker.engine import Engine
 from pxd.models.describe import describe_files
+from pxd.request_options import History, SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.requests import build_sampling_history
-from pxd.wire import (
-    History,
-    NewBlocks,
-    NewRequest,
-    Row,
-    SamplingParams,
-    Step,
-    Tensor,
-)
+from pxd.wire import NewBlocks, NewRequest, Row, Step, Tensor
 from tests.executors.contract.loading import (
     LAYERS,
     Editor,

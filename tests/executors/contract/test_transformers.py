@@ -9,7 +9,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from pxd.wire import Embed, Pooling, SamplingParams, Score
+from pxd.request_options import Embed, Pooling, SamplingParams, Score
 from tests.executors.contract.loading import in_format_of
 from tests.executors.pipeline import Pipeline
 from tests.simulated_card.card import COMPUTING_ENGINE

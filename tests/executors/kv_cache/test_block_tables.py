@@ -5,8 +5,9 @@ from collections.abc import Sequence
 import pytest
 
 from pxd.executors.kv_cache.block_tables import BlockTables, TableError
+from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.wire import NewBlocks, NewRequest, SamplingParams
+from pxd.wire import NewBlocks, NewRequest
 
 
 def new_request(request: int, hits: Sequence[int] = (), cached: int | None = None) -> NewRequest:

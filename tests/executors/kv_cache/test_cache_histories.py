@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+from pxd.model_options import ModelVariant
 from pxd.planning.model import Layout
-from pxd.wire import ModelVariant
 from tests.executors.histories import History
 from tests.executors.scheduled import ScheduledPipeline
 from tests.support.markers import extended_except

@@ -14,19 +14,19 @@ from pxd.executors.backends import Backend
 from pxd.executors.client.executor_choice import installed_kinds
 from pxd.executors.kv_cache.offload_files import SlotFiles
 from pxd.executors.protocol import LoadSpec, StepRejected
+from pxd.model_options import ModelVariant
+from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import Scheduler
 from pxd.wire import (
     BlockCopy,
     CopyDone,
-    ModelVariant,
     NewBlocks,
     NewRequest,
     OffloadedBlocks,
     Row,
     SampledToken,
-    SamplingParams,
     Step,
     Tensor,
 )

@@ -10,8 +10,8 @@ import pytest
 
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError, LoadSpec
+from pxd.model_options import ModelVariant
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.wire import ModelVariant
 from tests.executors.scheduled import Guesser, ScheduledPipeline
 
 torch = pytest.importorskip("torch")

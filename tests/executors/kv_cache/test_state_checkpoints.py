@@ -10,8 +10,9 @@ import pytest
 
 from pxd.executors.protocol import StepRejected
 from pxd.executors.worker.draft_rollback import Replay
+from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS, FIRST_CHECKPOINT_BLOCK
-from pxd.wire import NewBlocks, NewRequest, Row, SamplingParams, StateCheckpoint, Step, Tensor
+from pxd.wire import NewBlocks, NewRequest, Row, StateCheckpoint, Step, Tensor
 from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
 from tests.support.tiny_models import make_tiny_model
 

@@ -12,7 +12,7 @@ import numpy as np
 from pxd.executors.llama_cpp.library import llama
 from pxd.executors.loading.threads import ThreadCount
 from pxd.executors.runner import ForwardBatch, ForwardOutput
-from pxd.wire import DEFAULT_VARIANT, ModelVariant
+from pxd.model_options import DEFAULT_VARIANT, ModelVariant
 from tests.executors.pipeline import Pipeline
 from tests.models.model_directory import make_model_directory
 

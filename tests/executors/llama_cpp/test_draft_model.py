@@ -18,8 +18,8 @@ from pxd.executors.llama_cpp.describe import describe
 from pxd.executors.protocol import CacheTarget, ExecutorDied, StageInfo
 from pxd.models.formats.gguf import read_header
 from pxd.planning.model import Layout
+from pxd.request_options import SamplingParams
 from pxd.serving.pipeline.kv_cache_resizer import KvCacheResizer
-from pxd.wire import SamplingParams
 from tests.executors.llama_cpp.answers import Reference, message
 from tests.executors.llama_cpp.tiny import tiny_gguf
 from tests.executors.llama_cpp.tiny_drafters import (

@@ -18,10 +18,10 @@ from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.llama_cpp.context import LlamaContext
 from pxd.executors.protocol import CacheTarget
 from pxd.planning.model import Layout
+from pxd.request_options import SamplingParams
 from pxd.scheduler import kv_offload
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.speculation_policy import Decodes, SpeculationPolicy
-from pxd.wire import SamplingParams
 from tests.executors.llama_cpp.answers import Reference, message, offloading
 from tests.executors.llama_cpp.tiny_mtp import SPLIT, WHOLE, start, with_head
 from tests.executors.scheduled import ScheduledPipeline

@@ -12,7 +12,7 @@ from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.backends import Backend
 from pxd.executors.llama_cpp import encoder
 from pxd.executors.protocol import ModelRefused
-from pxd.wire import EncoderPass
+from pxd.request_options import EncoderPass
 from tests.executors.llama_cpp.write_encoders import ENCODERS, FILES, QUERY, TEXTS
 from tests.executors.worker.encoder_runs import load, run
 from tests.models.model_directory import make_model_directory

@@ -24,8 +24,8 @@ from pxd.executors.llama_cpp.runner import LlamaRunner
 from pxd.executors.llama_cpp.struct_check import check_structs
 from pxd.executors.llama_cpp.structs import INPUT_FLAG, tensor_at
 from pxd.executors.protocol import LoadSpec, ModelRefused, StepRejected
+from pxd.request_options import Embed
 from pxd.settings import DEMO_MODEL
-from pxd.wire import Embed
 from scripts.packaging.probe_llama_cpp import compute_split_logits
 from tests.executors.llama_cpp.plain import load_stages
 from tests.executors.llama_cpp.same_cuts import check_same_cuts

@@ -19,10 +19,10 @@ from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.backends import Backend
 from pxd.executors.llama_cpp.library import declare, llama
 from pxd.executors.llama_cpp.vision import mtmd
+from pxd.model_options import ModelVariant
 from pxd.models.gguf.projector import KINDS, Projector
 from pxd.models.vision import read_vision
 from pxd.scheduler.blocks import blocks_for
-from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.answers import load_for_restores
 from tests.executors.llama_cpp.plain import PlainLlama, load_stages
 from tests.executors.llama_cpp.tiny_vision import MODELS, tiny_seeing_gguf

@@ -17,13 +17,13 @@ from pxd.executors.llama_cpp.context import (
     LlamaContext,
 )
 from pxd.executors.protocol import CacheTarget
+from pxd.model_options import ModelVariant
 from pxd.planning.model import Layout
 from pxd.scheduler import kv_offload
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.requests import EngineRequest
-from pxd.wire import ModelVariant
 from tests.executors.llama_cpp.answers import END, Reference, message, offloading
 from tests.executors.llama_cpp.tiny import EXPERTS, WIDTH, tiny_gguf
 from tests.executors.scheduled import GREEDY, Guesser, ScheduledPipeline

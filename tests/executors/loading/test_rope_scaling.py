@@ -8,10 +8,11 @@ import pytest
 
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError
+from pxd.model_options import ModelVariant
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
 from pxd.models.rope_scaling import choose_yarn_scaling
-from pxd.wire import ModelVariant, SamplingParams
+from pxd.request_options import SamplingParams
 from tests.executors.pipeline import Pipeline
 
 torch = pytest.importorskip("torch")

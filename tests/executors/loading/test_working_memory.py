@@ -15,8 +15,9 @@ from pxd.executors.sampling.sampler import Sampler
 from pxd.executors.worker.step_size import max_step_samples
 from pxd.machine import hardware
 from pxd.machine.process import memory
+from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.wire import NewRequest, Row, SamplingParams
+from pxd.wire import NewRequest, Row
 from tests.executors.pipeline import Pipeline
 
 torch = pytest.importorskip("torch")

@@ -12,7 +12,8 @@ import pytest
 from pxd.executors.backends import Backend
 from pxd.executors.mlx.describe import describe
 from pxd.executors.protocol import LoadSpec
-from pxd.wire import NewRequest, Row, SamplingParams, Step, Tensor
+from pxd.request_options import SamplingParams
+from pxd.wire import NewRequest, Row, Step, Tensor
 from tests.executors.pipeline import GREEDY, Pipeline
 from tests.support.tiny_models import make_tiny_model
 

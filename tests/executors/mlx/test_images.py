@@ -25,8 +25,10 @@ from pxd.executors.mlx.loader import check_weights, load_runner
 from pxd.executors.mlx.vision import chunked_attention
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.runner import ForwardBatch
+from pxd.model_options import ModelVariant
 from pxd.models.describe import describe_files
-from pxd.wire import ModelVariant, NewRequest, Row, SamplingParams, Step, Tensor
+from pxd.request_options import SamplingParams
+from pxd.wire import NewRequest, Row, Step, Tensor
 from tests.executors.image_matrix import TOLERANCE, ImageReference, load, run
 from tests.executors.scheduled import ScheduledPipeline
 from tests.support.markers import extended_except

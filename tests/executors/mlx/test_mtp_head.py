@@ -26,9 +26,10 @@ from pxd.executors.mlx.loader import check_weights
 from pxd.executors.mlx.mtp_head import MlxMtpHead
 from pxd.executors.runner import MtpRow
 from pxd.models.describe import describe_files
+from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.model_manager.specs import combine_costs
-from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, SamplingParams
+from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT
 from tests.executors.families import FAMILIES, LAYERS, Family, Reference
 from tests.executors.mlx.mlx_mtp import HEAD_FILE, OUTPUT_TOKENS, PROMPT, PROMPTS
 from tests.executors.scheduled import GREEDY, Guesser, ScheduledPipeline

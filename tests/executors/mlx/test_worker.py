@@ -18,20 +18,11 @@ from pxd.executors.client.worker_process import open_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError, LoadSpec, ModelRefused
 from pxd.executors.worker.messages import Checked
 from pxd.models import DEMO_DIRECTORY
+from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.slot_pool import label_block
 from pxd.serving.requests.generation import Message
-from pxd.wire import (
-    BlockCopy,
-    NewBlocks,
-    NewRequest,
-    OffloadedBlocks,
-    Row,
-    Sampled,
-    SamplingParams,
-    Step,
-    Tensor,
-)
+from pxd.wire import BlockCopy, NewBlocks, NewRequest, OffloadedBlocks, Row, Sampled, Step, Tensor
 from tests.checks.fault_injection.bit_flips import flip_in_memory, tensor_in
 from tests.executors.steps import run_step
 from tests.models.files import write_model

@@ -17,9 +17,9 @@ from pxd.executors.sampling.host_sampling import try_sample_on_host
 from pxd.executors.sampling.numpy_ops import NumpyOps
 from pxd.executors.sampling.sampler import Sampler, gumbel_noise
 from pxd.executors.worker.step_errors import NotFinite
+from pxd.request_options import MIN_LOGPROB, SamplingParams
 from pxd.scheduler import sampling as reference
 from pxd.scheduler.sampling import ConstraintError, SamplingState
-from pxd.wire import MIN_LOGPROB, SamplingParams
 from tests.scheduler.sampling_cases import VOCABULARY, Case, OnlySome, cases, long_cases, row
 
 

@@ -14,8 +14,9 @@ from hypothesis import strategies as st
 from pxd.chat.conversation import Constraint
 from pxd.chat.grammars import write_grammar
 from pxd.executors.sampling.structured_output import GrammarMask
+from pxd.request_options import History, SamplingParams
 from pxd.scheduler.sampling import GrammarFailed, SamplingState, sample
-from pxd.wire import History, NewRequest, SamplingParams
+from pxd.wire import NewRequest
 from tests.executors.contract.json_schemas import Schema, schemas
 from tests.serving.requests.http_harness import SIZE, demo, demo_masks
 

@@ -23,6 +23,7 @@ from pxd.executors.sglang import required_release, runtime
 from pxd.executors.sglang.architectures import CPU_ENGINE_ENV, import_sglang, read_config
 from pxd.executors.sglang.passes import split_batch
 from pxd.executors.sglang.stage_directory import TIED_LM_HEAD_FILE, populate_stage_directory
+from pxd.model_options import DEFAULT_VARIANT
 from pxd.models.catalog import catalog
 from pxd.models.config import read_json
 from pxd.models.describe import ModelFiles, describe_files
@@ -30,7 +31,7 @@ from pxd.models.formats.safetensors import read_header
 from pxd.models.shards import INDEX_NAME
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.scheduler.cache_sizes import CacheSizes
-from pxd.wire import DEFAULT_VARIANT, ImageSpan, Row
+from pxd.wire import ImageSpan, Row
 from tests.models.files import model_shapes, write_model, write_sharded
 
 

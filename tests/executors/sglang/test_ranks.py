@@ -14,8 +14,9 @@ import torch
 
 from pxd.executors.sglang.kv_cache import CachePools, StatefulSglangKVCache
 from pxd.executors.sglang.ranks import Ranks
+from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.wire import NewRequest, SamplingParams
+from pxd.wire import NewRequest
 
 ENDLESS_RANK = """
 import signal

@@ -7,7 +7,7 @@ import pytest
 
 from pxd.executors import protocol
 from pxd.executors.protocol import ExecutorError, LoadSpec
-from pxd.wire import SamplingParams
+from pxd.request_options import SamplingParams
 from tests.executors.pipeline import Pipeline, torch_weight_bytes
 
 torch = pytest.importorskip("torch")

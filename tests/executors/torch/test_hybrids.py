@@ -11,7 +11,7 @@ import pytest
 
 from pxd.executors import protocol
 from pxd.executors.protocol import ExecutorError, LoadSpec, StepRejected
-from pxd.wire import SamplingParams
+from pxd.request_options import SamplingParams
 from tests.executors.pipeline import Pipeline, new_engine
 from tests.support.markers import extended_except
 

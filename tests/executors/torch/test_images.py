@@ -22,8 +22,8 @@ from safetensors.torch import load_file, save_file
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import ModelRefused
 from pxd.executors.torch import paged_attention, split
+from pxd.model_options import ModelVariant
 from pxd.models.read_cost import read_cost, read_cost_with_vision
-from pxd.wire import ModelVariant
 from tests.executors.image_matrix import (
     TOLERANCE,
     ImageReference,

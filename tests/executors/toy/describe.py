@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 from pxd.executors.loading.model_files import build_description, kv_bits_error, open_files
 from pxd.executors.protocol import ExecutorError, ModelDescription
-from pxd.wire import DEFAULT_VARIANT, ModelVariant
+from pxd.model_options import DEFAULT_VARIANT, ModelVariant
 
 
 def describe(path: Path, variant: ModelVariant = DEFAULT_VARIANT) -> ModelDescription:

@@ -10,7 +10,8 @@ import pytest
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.worker.encoder_engine import EncoderEngine
-from pxd.wire import NewRequest, Row, SamplingParams, Step, Task, Tensor
+from pxd.request_options import SamplingParams, Task
+from pxd.wire import NewRequest, Row, Step, Tensor
 
 torch = pytest.importorskip("torch")
 transformers = pytest.importorskip("transformers")

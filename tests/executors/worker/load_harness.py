@@ -13,10 +13,11 @@ import msgspec
 from pxd.executors.backends import Backend
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.worker.engine import Engine
+from pxd.request_options import SamplingParams
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import Scheduler
-from pxd.wire import CopyDone, OffloadedBlocks, SampledToken, SamplingParams
+from pxd.wire import CopyDone, OffloadedBlocks, SampledToken
 from tests.executors.steps import sampled_tokens, wire_step
 from tests.scheduler.configs import scheduler_config
 from tests.support.tiny_models import VOCABULARY

@@ -13,10 +13,10 @@ from pxd.executors.mlx import runner
 from pxd.executors.sampling.sampler import Sampler
 from pxd.executors.worker import async_decode
 from pxd.executors.worker.async_decode import FAST_PATH, FORCE_ENV_VAR
+from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler_config import StepLimits
-from pxd.wire import SamplingParams
 from tests.executors.mlx.mlx_counts import as_on_a_gpu, counting_waits
 from tests.executors.pipeline import GREEDY, Pipeline
 from tests.executors.scheduled import Guesser, ScheduledPipeline

@@ -13,7 +13,7 @@ from pxd.executors.backends import Backend
 from pxd.executors.checks.health_check import HealthCheck
 from pxd.executors.protocol import ExecutorError, StepRejected
 from pxd.executors.worker.encoder_engine import group_by_length
-from pxd.wire import EncoderPass, Generate
+from pxd.request_options import EncoderPass, Generate
 from tests.executors.worker.encoder_runs import TEXTS, load, run
 
 torch = pytest.importorskip("torch")

@@ -20,6 +20,7 @@ from pxd.executors.sampling.numpy_ops import NumpyOps
 from pxd.executors.worker.engine import Engine
 from pxd.executors.worker.step_checks import check_finite
 from pxd.executors.worker.step_errors import NotFinite
+from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.scheduler import Scheduler
 from pxd.wire import (
@@ -32,7 +33,6 @@ from pxd.wire import (
     NewRequest,
     OffloadedBlocks,
     Row,
-    SamplingParams,
     Step,
     Tensor,
 )

@@ -9,7 +9,7 @@ import pytest
 import trio
 import trio.testing
 
-from pxd import wire
+from pxd import framing, wire
 from pxd.p2p.data_channel import channels
 from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.network import PeerUnreachable
@@ -194,8 +194,8 @@ async def test_send_fails_while_peer_is_down_and_works_after_its_restart(nodes: 
 async def test_a_frame_beyond_the_limits_is_refused_at_the_sender(nodes: Nodes) -> None:
     a = await nodes.start()
     b = await nodes.start(a)
-    with pytest.raises(wire.WireError):
-        await a.send(b.peer_id, step(0, 1), bytes(wire.Limits().body_bytes + 1))
+    with pytest.raises(framing.WireError):
+        await a.send(b.peer_id, step(0, 1), bytes(framing.Limits().body_bytes + 1))
     assert await a.call(b.peer_id, ECHO, Text("fine"), timeout=5)
 
 
@@ -210,7 +210,7 @@ async def test_channel_secret_is_single_use_and_bound_to_requesting_peer(nodes: 
     async def enter(network: Libp2pNetwork) -> None:
         stream = await network._channels._connect("127.0.0.1", there.port, there)
         with contextlib.suppress(StreamClosed):
-            await stream.write(wire.encode(wire.Cancel(attempt_id=network.peer_id)))
+            await stream.write(framing.encode(wire.Cancel(attempt_id=network.peer_id)))
             await stream.read(1)
 
     with trio.fail_after(10):

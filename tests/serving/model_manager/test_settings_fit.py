@@ -10,13 +10,13 @@ from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.records import FormerMember, NodeRecord
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.control.predict import make_idle_snapshot
+from pxd.model_options import ModelOptions
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.errors import ModelError
 from pxd.models.file_choice import with_kv_bits
 from pxd.planning.machines import find_machine
 from pxd.serving.model_manager.settings_fit import SettingsFit, SizedOptions
 from pxd.units import GIB
-from pxd.wire import ModelOptions
 from tests.serving.views import Member
 
 DESK = make_hypothetical_node("desk", find_machine("rtx-4090"))

@@ -12,6 +12,7 @@ from trio.testing import MockClock
 
 from pxd import identity
 from pxd.api_types.operations import NodeRef
+from pxd.bounds import max_count
 from pxd.cli.commands.node.welcome import warn_if_state_is_dropped
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.bans import MAX_BANS, Ban, BanTable
@@ -35,7 +36,6 @@ from pxd.serving.operations.replicated_state import (
 )
 from pxd.serving.requests.generation import KeyRevoked
 from pxd.settings import DataFiles
-from pxd.wire import max_count
 from tests.serving.views import view
 from tests.support.memory_network import MemoryHub
 

@@ -9,6 +9,7 @@ import pytest
 import trio
 import trio.testing
 
+from pxd.bounds import MAX_COUNT, max_count
 from pxd.cluster.model_choice import (
     MAX_CHOSEN,
     ChoiceError,
@@ -28,7 +29,6 @@ from pxd.serving.operations.served_models import (
     ServedModels,
 )
 from pxd.serving.requests.find_model import default_model
-from pxd.wire import MAX_COUNT, max_count
 from tests.serving.views import Described, Remembered, choose, view
 
 NOW = 1.8e9

@@ -5,8 +5,9 @@ from typing import Any
 import msgspec
 import pytest
 
+from pxd.bounds import MAX_CONTEXT
+from pxd.request_options import Generate
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.wire import MAX_CONTEXT, Generate
 from tests.serving.requests.http_harness import BOTH, demo, encode, serving
 
 

@@ -13,6 +13,7 @@ from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import LostAnswers
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.worker.step_checks import sample_positions
+from pxd.request_options import SamplingParams
 from pxd.scheduler.isolation import MIN_TOKENS_PER_ATTEMPT
 from pxd.scheduler.sampling import ConstraintError, GrammarFailed
 from pxd.serving.pipeline import outbox
@@ -28,7 +29,7 @@ from pxd.serving.requests.generation import (
 )
 from pxd.serving.requests.lost_answers import SHOWN_S
 from pxd.serving.requests.obstacles import OUTAGE_S
-from pxd.wire import Buffer, Cancel, Nack, Output, Sampled, SamplingParams, Step
+from pxd.wire import Buffer, Cancel, Nack, Output, Sampled, Step
 from tests.serving import harness
 from tests.serving.harness import VOCABULARY, ServingCluster, next_token
 from tests.serving.prompts import NAMES, ask, expected, prompt

@@ -11,13 +11,13 @@ import msgspec
 
 from pxd.api_types.inference import BACKGROUND_HEADER
 from pxd.api_types.status import ClusterStatus
+from pxd.bounds import DECODE_ERRORS
 from pxd.cli.commands.batch.requests_file import BatchRequest
 from pxd.cli.commands.batch.results_file import Result, ResultError, ResultResponse
 from pxd.cli.find_daemon import NoDaemon, find_daemon
 from pxd.cli.http_client import build_auth_headers, tls_context
 from pxd.cli.options import CommandError
 from pxd.views.messages import first_line, with_lines
-from pxd.wire import DECODE_ERRORS
 
 CONNECT_TIMEOUT_S = 20.0
 STATUS_TIMEOUT_S = 15.0

@@ -15,10 +15,10 @@ from typing import BinaryIO, NamedTuple
 import msgspec
 
 from pxd.api_types.inference import MAX_BODY, MAX_TEXT_BYTES
+from pxd.bounds import DECODE_ERRORS, Name
 from pxd.cli.options import CommandError, UsageError
 from pxd.text import TextError, decode_utf8
 from pxd.views.formats import format_list
-from pxd.wire import DECODE_ERRORS, Name
 
 URLS = ("/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/embeddings")
 ID_PREFIX = "batch_req_"

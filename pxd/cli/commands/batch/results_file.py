@@ -10,11 +10,11 @@ from typing import BinaryIO
 
 import msgspec
 
+from pxd.bounds import DECODE_ERRORS
 from pxd.cli.commands.batch.requests_file import ID_PREFIX
 from pxd.cli.options import CommandError, UsageError
 from pxd.text import TextError, decode_utf8
 from pxd.views.messages import with_lines
-from pxd.wire import DECODE_ERRORS
 
 _LINE_START = f'{{"id":"{ID_PREFIX}'.encode()
 _PEEK_BYTES = 64 << 10

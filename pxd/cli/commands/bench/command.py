@@ -6,6 +6,7 @@ from typing import Annotated
 
 import typer
 
+from pxd.bounds import MAX_CONTEXT
 from pxd.cli.commands.bench.options import (
     DEFAULT_DURATION_S,
     DEFAULT_OUTPUT_TOKENS,
@@ -14,7 +15,6 @@ from pxd.cli.commands.bench.options import (
     BenchOptions,
 )
 from pxd.cli.options import DataDir, Json, Node, build_help
-from pxd.wire import MAX_CONTEXT
 
 HELP = build_help(
     "Measure throughput, time to first token (TTFT) and inter-token latency (ITL) of this "

@@ -7,11 +7,11 @@ from typing import Annotated
 
 import typer
 
+from pxd.bounds import MAX_CONTEXT
 from pxd.cli.options import UsageError
 from pxd.cluster.model_names import join_adapter, normalize_model_name
 from pxd.cluster.model_settings import MIN_CONTEXT
 from pxd.settings import DEMO_MODEL, GGUF, expand_home
-from pxd.wire import MAX_CONTEXT
 
 Model = Annotated[
     str,

@@ -33,6 +33,7 @@ from pxd.cli.options import (
 from pxd.cli.output import screen_width, show
 from pxd.cli.user_input import decode_argument
 from pxd.cluster.model_settings import FIELDS, validate_settings
+from pxd.model_options import MAX_PARALLEL, ModelOptions
 from pxd.views.formats import format_parameter_count, sanitize, sanitize_multiline
 from pxd.views.layout import format_layout
 from pxd.views.messages import with_lines
@@ -42,7 +43,6 @@ from pxd.views.model_settings import (
     explain_unreadable_defaults,
 )
 from pxd.views.tables import Column, build_table
-from pxd.wire import MAX_PARALLEL, ModelOptions
 
 SET_HELP = build_help(
     "Change a model's settings on all machines. They override the defaults in the model's files, "

@@ -15,8 +15,8 @@ from pxd.chat.tokenization.tokenizer import MAX_TOKENS, PromptTooLong
 from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
 from pxd.models.pooling import EmbeddingConfig
 from pxd.planning.model import EncoderTask, encoder_task_from_capabilities
+from pxd.request_options import Embed, EncoderPass, Task
 from pxd.serving.requests.generation import Generation, InvalidRequest, Prompt, TextPair
-from pxd.wire import Embed, EncoderPass, Task
 
 _MODEL_PURPOSES: dict[EncoderTask, str] = {
     "": "generates text",

@@ -17,6 +17,7 @@ from pxd.chat.tokenization.tokenizer_process import (
 )
 from pxd.cluster.plans import ModelPlan
 from pxd.models.errors import ModelError
+from pxd.request_options import Generate, Score, Task
 from pxd.serving.requests.generation import (
     ContextExceeded,
     Generation,
@@ -31,11 +32,6 @@ from pxd.serving.requests.inputs.embedding import (
     encode_embedding_input,
 )
 from pxd.serving.requests.inputs.omitted_images import omit_images
-from pxd.wire import (
-    Generate,
-    Score,
-    Task,
-)
 
 ResultT = TypeVar("ResultT")
 

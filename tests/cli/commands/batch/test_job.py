@@ -11,9 +11,9 @@ from openai.types import Completion, CreateEmbeddingResponse
 from openai.types.chat import ChatCompletion
 from openai.types.responses import Response
 
+from pxd.bounds import BACKGROUND_PRIORITY
 from pxd.cli.commands.batch import job as job_module
 from pxd.cli.commands.batch import run, window
-from pxd.wire import BACKGROUND_PRIORITY
 from tests.api.fakes import DEADLINE_S, LiveServer
 from tests.bench.fake_server import fake_server, whole
 from tests.cli.commands.batch.jobs import JobFiles, chat
