@@ -13,12 +13,12 @@ import hashlib
 import os
 import secrets
 import socket
-import tempfile
 from pathlib import Path
 from typing import Annotated, BinaryIO, Literal, TypedDict
 
 import msgspec
 
+from pxd.atomic_write import write_atomically
 from pxd.bounds import DECODE_ERRORS, Count
 from pxd.text import strip_saved
 
@@ -194,33 +194,6 @@ class StateChanges(TypedDict, total=False):
     trusted: tuple[str, ...]
 
 
-def write_private(path: Path, data: bytes) -> None:
-    """Replace a file atomically, with mode 0600. The change is durable on return, if the file
-    system can synchronize directories."""
-    descriptor, temporary = tempfile.mkstemp(dir=path.parent, prefix=f".{path.name}.")
-    try:
-        with os.fdopen(descriptor, "wb") as file:
-            file.write(data)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(temporary, path)
-        _sync_directory(path.parent)
-    except BaseException:
-        with contextlib.suppress(FileNotFoundError):
-            os.unlink(temporary)
-        raise
-
-
-def _sync_directory(path: Path) -> None:
-    descriptor = os.open(path, os.O_RDONLY)
-    try:
-        # Some network file systems cannot do this, and the file already has its name.
-        with contextlib.suppress(OSError):
-            os.fsync(descriptor)
-    finally:
-        os.close(descriptor)
-
-
 def _read_key(path: Path) -> bytes | None:
     """Return a key, or None without the file. Makes the file private if others have access."""
     try:
@@ -240,7 +213,7 @@ def read_or_make_key(path: Path) -> bytes:
     key = _read_key(path)
     if key is None:
         key = secrets.token_bytes(KEY_BYTES)
-        write_private(path, key)
+        write_atomically(path, key)
     return key
 
 
@@ -340,7 +313,7 @@ def choose_keyring(path: Path, ticket: Ticket | None, *, alone: bool = False) ->
 def write_keyring(path: Path, ring: Keyring) -> None:
     """Store the keyring: as the raw key if that was never rotated, and otherwise as JSON."""
     is_first_key = ring == Keyring.first(ring.key)
-    write_private(
+    write_atomically(
         path, ring.key if is_first_key else msgspec.json.format(msgspec.json.encode(ring))
     )
 
@@ -399,4 +372,4 @@ def read_state(path: Path) -> NodeState:
 
 
 def write_state(path: Path, state: NodeState) -> None:
-    write_private(path, msgspec.json.format(msgspec.json.encode(state)))
+    write_atomically(path, msgspec.json.format(msgspec.json.encode(state)))

@@ -22,8 +22,8 @@ import msgspec
 import psutil
 
 import pxd
+from pxd.atomic_write import write_atomically
 from pxd.bounds import DECODE_ERRORS
-from pxd.identity import write_private
 from pxd.machine import own_files
 
 log = logging.getLogger(__name__)
@@ -235,7 +235,7 @@ def load_cached(path: Path, key: str | None, kind: type[ValueT]) -> ValueT | Non
 def save_cached(path: Path, key: str, value: msgspec.Struct) -> None:
     """Store a value for `load_cached`, replacing all others. Raises OSError."""
     content = _Cache(key=key, value=msgspec.Raw(msgspec.json.encode(value)))
-    write_private(path, msgspec.json.format(msgspec.json.encode(content)))
+    write_atomically(path, msgspec.json.format(msgspec.json.encode(content)))
 
 
 def list_cached(directory: Path) -> list[Path]:

@@ -23,8 +23,9 @@ from pxd.api.access.proxies import is_forwarded
 from pxd.api.errors import SERVER_ERROR, ApiError
 from pxd.api.http.server import NetworkListener
 from pxd.api_types.operations import SharingStatus, explain_rejected_change
+from pxd.atomic_write import write_atomically
 from pxd.bounds import DECODE_ERRORS
-from pxd.identity import explain_unreadable, write_private
+from pxd.identity import explain_unreadable
 from pxd.p2p.address.own_addresses import local_addresses, reachable_hosts
 from pxd.settings import DEFAULT_HTTP, Settings, StartupError, is_loopback, parse_endpoint
 
@@ -158,7 +159,7 @@ class Sharing:
                 try:
                     if new_state != old_state:
                         content = msgspec.json.encode(new_state)
-                        await trio.to_thread.run_sync(write_private, self._path, content)
+                        await trio.to_thread.run_sync(write_atomically, self._path, content)
                 except OSError as error:
                     await self._apply(old_state)
                     raise ApiError(

@@ -29,8 +29,8 @@ from pxd.api.access.control_token import (
 )
 from pxd.api.access.proxies import forwarded_clients, is_forwarded, is_forwarded_from_tls
 from pxd.api.errors import ApiError, forbidden
+from pxd.atomic_write import write_atomically
 from pxd.bounds import DECODE_ERRORS
-from pxd.identity import write_private
 
 log = logging.getLogger(__name__)
 
@@ -166,7 +166,7 @@ class SignIn:
         async with self._save_lock:
             content = msgspec.json.encode(self._sessions)
             try:
-                await trio.to_thread.run_sync(write_private, self._path, content)
+                await trio.to_thread.run_sync(write_atomically, self._path, content)
             except OSError as error:
                 # The owner must be able to sign in with a full disk, in order to remove models.
                 log.warning("cannot save the browser sessions for the next start: %s", error)

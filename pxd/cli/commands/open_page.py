@@ -9,10 +9,10 @@ from typing import Annotated
 
 import typer
 
+from pxd.atomic_write import write_atomically
 from pxd.cli.autostart import start_if_needed
 from pxd.cli.find_daemon import find_daemon_with_token, local_data_dir, normalize_node_url
 from pxd.cli.options import DataDir, Node, build_help
-from pxd.identity import write_private
 
 HELP = build_help(
     "Open the web page in your browser, signed in as the owner, so that you can manage models, "
@@ -55,7 +55,7 @@ def _open_privately(link: str, data_dir: Path) -> bool:
     file = data_dir.absolute() / "sign-in.html"
     content = f'<!doctype html><meta http-equiv="refresh" content="0;url={html.escape(link)}">'
     try:
-        write_private(file, content.encode())
+        write_atomically(file, content.encode())
     except OSError:
         return False  # With a full disk, the printed link still works.
     return webbrowser.open(file.as_uri())

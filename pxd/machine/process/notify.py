@@ -10,7 +10,7 @@ from pathlib import Path
 
 import msgspec
 
-from pxd.identity import write_private
+from pxd.atomic_write import write_atomically
 from pxd.settings import SERVICE_ADDRESS, DataFiles
 
 log = logging.getLogger(__name__)
@@ -60,7 +60,7 @@ def _write_daemon_file(files: DataFiles, data: bytes) -> Path | None:
         files.daemon_fallback.unlink()
     for path in (files.daemon, files.daemon_fallback):
         try:
-            write_private(path, data)
+            write_atomically(path, data)
         except OSError as error:
             log.warning("cannot write %s, where other pxd commands look for this: %s", path, error)
         else:

@@ -9,8 +9,8 @@ from typing import Annotated
 import msgspec
 from cachetools import FIFOCache
 
+from pxd.atomic_write import write_atomically
 from pxd.bounds import DECODE_ERRORS
-from pxd.identity import write_private
 from pxd.p2p.address.multiaddrs import Address, parse_peer_addresses
 
 log = logging.getLogger(__name__)
@@ -96,7 +96,7 @@ class AddressBook:
 
     def save(self, data: bytes) -> None:
         """Write a `snapshot` to disk. This blocks, so run it in a worker thread."""
-        write_private(self._path, data)
+        write_atomically(self._path, data)
 
     def known_peers(self) -> tuple[str, ...]:
         """Return the peers that have connected in this run or an earlier one."""

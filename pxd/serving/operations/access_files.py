@@ -5,7 +5,7 @@ from typing import Any
 
 import msgspec
 
-from pxd import identity
+from pxd import atomic_write, identity
 from pxd.bounds import DECODE_ERRORS
 from pxd.cluster.api_keys import ApiKeyList, ApiKeyTable
 from pxd.cluster.bans import BanList, BanTable
@@ -19,7 +19,7 @@ def read_bans(path: Path) -> BanTable:
 
 
 def write_bans(path: Path, bans: BanTable) -> None:
-    identity.write_private(path, msgspec.json.format(msgspec.json.encode(bans.entries)))
+    atomic_write.write_atomically(path, msgspec.json.format(msgspec.json.encode(bans.entries)))
 
 
 def read_api_keys(path: Path) -> ApiKeyTable:
@@ -31,7 +31,7 @@ def read_api_keys(path: Path) -> ApiKeyTable:
 
 
 def write_api_keys(path: Path, keys: ApiKeyTable) -> None:
-    identity.write_private(path, msgspec.json.format(msgspec.json.encode(keys.entries)))
+    atomic_write.write_atomically(path, msgspec.json.format(msgspec.json.encode(keys.entries)))
 
 
 def read_model_settings(path: Path) -> SettingsTable:
@@ -43,7 +43,7 @@ def read_model_settings(path: Path) -> SettingsTable:
 
 
 def write_model_settings(path: Path, table: SettingsTable) -> None:
-    identity.write_private(path, msgspec.json.format(msgspec.json.encode(table)))
+    atomic_write.write_atomically(path, msgspec.json.format(msgspec.json.encode(table)))
 
 
 def _read_json(path: Path, schema: Any, *, default: object, contents: str) -> Any:

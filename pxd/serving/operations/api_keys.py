@@ -21,9 +21,9 @@ from pxd.api_types.operations import (
     RevokedApiKey,
 )
 from pxd.api_types.usage import UsageReport, UsageRow
+from pxd.atomic_write import write_atomically
 from pxd.cluster.api_keys import LAUNCH_PREFIX, MAX_API_KEYS, SECRET_PREFIX, ApiKey, hash_secret
 from pxd.cluster.replicated import next_stamp
-from pxd.identity import write_private
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.replicated_state import AccessError, ReplicatedState
 from pxd.serving.requests.generation import KeyRevoked
@@ -139,7 +139,7 @@ class ApiKeys:
                 if any(key.name == name for key in valid):
                     name += f"-{secrets.token_hex(2)}"
                 created = await self.create(name, expires_in=None, models=(), parallel=0)
-                await trio.to_thread.run_sync(write_private, path, created.key.encode())
+                await trio.to_thread.run_sync(write_atomically, path, created.key.encode())
             except OSError as error:
                 message = f"cannot save a key in {path}: {error.strerror or error}"
                 raise AccessError("storage", message) from error

@@ -21,7 +21,7 @@ from pathlib import Path
 
 import msgspec
 
-from pxd import identity
+from pxd import atomic_write, identity
 from pxd.bounds import DECODE_ERRORS
 from pxd.cluster.api_keys import ApiKeyTable
 from pxd.cluster.bans import BanTable
@@ -201,7 +201,7 @@ def _note_origin(files: DataFiles, ring: Keyring) -> None:
     origin = _origin_of(ring)
     try:
         if origin != _read_origin(files):
-            identity.write_private(files.state_origin, msgspec.json.encode(origin))
+            atomic_write.write_atomically(files.state_origin, msgspec.json.encode(origin))
     except OSError as error:  # A node with a full disk still serves.
         log.warning("cannot write %s: %s", files.state_origin, error)
 

@@ -18,8 +18,8 @@ import msgspec
 import trio
 
 from pxd.api_types.status import ClusterStatus, Event, EventKind
+from pxd.atomic_write import write_atomically
 from pxd.bounds import DECODE_ERRORS
-from pxd.identity import write_private
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.status import events
 from pxd.serving.status.events import EventHistory, Observation
@@ -171,4 +171,4 @@ class EventLog:
             os.utime(self._path)
             if history == self._saved_history:
                 return
-        write_private(self._path, msgspec.json.encode(history))
+        write_atomically(self._path, msgspec.json.encode(history))

@@ -17,8 +17,8 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from pxd.atomic_write import write_atomically
 from pxd.bounds import DECODE_ERRORS, Count, Name
-from pxd.identity import write_private
 from pxd.machine import own_files
 
 MAX_SHEET_BYTES = 1 << 20
@@ -33,7 +33,7 @@ BLOCK_BYTES = 4096
 
 _SHEET_NAME = r"[0-9]{4}-[0-9]{2}-[0-9]{2}-[0-9a-f]{16}\.json"
 _UNFINISHED_NAME = rf"\.{_SHEET_NAME}\.\w+"
-"""What a crash during `write_private` leaves behind."""
+"""What a crash during `write_atomically` leaves behind."""
 SheetName = Annotated[str, msgspec.Meta(pattern=rf"\A{_SHEET_NAME}\Z")]
 
 
@@ -97,7 +97,7 @@ def write_sheet(directory: Path, name: str, sheet: Sheet) -> None:
     directory.mkdir(mode=0o700, exist_ok=True)
     if not (directory / name).exists():
         _make_room(directory)
-    write_private(directory / name, msgspec.json.encode(sheet))
+    write_atomically(directory / name, msgspec.json.encode(sheet))
 
 
 def _make_room(directory: Path) -> None:

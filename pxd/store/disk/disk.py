@@ -19,9 +19,9 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from pxd.atomic_write import write_atomically
 from pxd.bounds import DECODE_ERRORS, MAX_COUNT
 from pxd.cluster.records import ModelOnDisk
-from pxd.identity import write_private
 from pxd.machine import own_files
 from pxd.models.describe import INCOMPLETE_TENSORS, describe_files
 from pxd.models.errors import ChecksumError, ModelError
@@ -107,7 +107,7 @@ class Disk:
     def _note_own(self, revisions: set[str]) -> None:
         if self._own_list and (revisions != self._own_revisions or not self._own_list.exists()):
             with suppress(OSError):  # On a full disk, the worst result is that a model stays.
-                write_private(self._own_list, "\n".join(sorted(revisions)).encode())
+                write_atomically(self._own_list, "\n".join(sorted(revisions)).encode())
         self._own_revisions = revisions
 
     def _register(self, copy: Copy) -> None:

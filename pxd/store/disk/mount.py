@@ -15,7 +15,7 @@ from typing import BinaryIO
 
 import psutil
 
-from pxd import identity
+from pxd import atomic_write, identity
 from pxd.machine.folder_privacy import find_refusal
 from pxd.models.errors import ModelError
 from pxd.settings import DataFiles
@@ -147,7 +147,9 @@ class Mount:
     def _write_note(self, mount_point: Path) -> None:
         try:
             if self._read_note() != mount_point:
-                identity.write_private(self._note, os.fsencode(f"{self._root}\0{mount_point}"))
+                atomic_write.write_atomically(
+                    self._note, os.fsencode(f"{self._root}\0{mount_point}")
+                )
         except OSError as error:  # A node with a full disk still serves.
             log.info("cannot note where the models are: %s", error)
 

@@ -8,6 +8,7 @@ import struct
 import sys
 from pathlib import Path
 
+from pxd.atomic_write import write_atomically
 from pxd.wire import Buffer
 
 _F_PUNCHHOLE = 99  # macOS
@@ -16,12 +17,7 @@ _F_PUNCHHOLE = 99  # macOS
 def replace_file(path: Path, data: bytes, *, durable: bool = True) -> None:
     """Write a file completely or not at all. Unless `durable`, a power cut may leave it empty."""
     temporary = path.with_name(f"{path.name}.part")
-    with temporary.open("wb") as file:
-        file.write(data)
-        file.flush()
-        if durable:
-            os.fsync(file.fileno())
-    temporary.replace(path)
+    write_atomically(path, data, mode=0o666, durable=durable, temporary=temporary)
 
 
 def write_at(path: Path, file_size: int, offset: int, data: Buffer) -> None:

@@ -15,8 +15,8 @@ from pathlib import Path
 
 import msgspec
 
+from pxd.atomic_write import write_atomically
 from pxd.bounds import DECODE_ERRORS
-from pxd.identity import write_private
 from pxd.models.containment import BOOKKEEPING_DIR
 from pxd.models.gguf.directory import MMPROJ, MTP_HEAD, is_gguf, weight_files
 from pxd.settings import DEMO_MODEL, DataFiles
@@ -73,7 +73,7 @@ def read_old_models(files: DataFiles) -> dict[str, OldModel]:
 
 
 def write_old_models(files: DataFiles, models: dict[str, OldModel]) -> None:
-    write_private(files.old_models, msgspec.json.format(msgspec.json.encode(models)))
+    write_atomically(files.old_models, msgspec.json.format(msgspec.json.encode(models)))
 
 
 def _list_downloads() -> list[str]:

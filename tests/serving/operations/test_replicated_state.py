@@ -10,7 +10,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from pxd import identity
+from pxd import atomic_write, identity
 from pxd.api_types.operations import NodeRef
 from pxd.bounds import max_count
 from pxd.cli.commands.node.welcome import warn_if_state_is_dropped
@@ -470,7 +470,7 @@ async def test_rotate_rejects_grace_period_outside_0_to_30_days(
 async def test_full_disk_raises_and_applies_revoke_and_kick_but_not_create_or_unban(
     house: House, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    access, keys, write = house.controls["a"], house.api_keys["a"], identity.write_private
+    access, keys, write = house.controls["a"], house.api_keys["a"], atomic_write.write_atomically
     secret = (await keys.create("guest", None, (), 0)).key
 
     def full_at_a(path: Path, data: bytes) -> None:
@@ -479,7 +479,7 @@ async def test_full_disk_raises_and_applies_revoke_and_kick_but_not_create_or_un
         write(path, data)
 
     with monkeypatch.context() as patch:
-        patch.setattr(identity, "write_private", full_at_a)
+        patch.setattr(atomic_write, "write_atomically", full_at_a)
         # The house checks that bans are stored before they count.
         patch.setattr(f"{__name__}.read_bans", lambda path: house.controls[path.parent.name].bans)
         with pytest.raises(AccessError, match=r"guest is revoked, but .*No space"):

@@ -299,7 +299,7 @@ async def test_event_log_survives_corrupt_file_and_full_disk(
     path.write_bytes(content)
     log = EventLog(view("anna"), lambda: status(BEN), path, lambda _: told.set())
     with monkeypatch.context() as patch:
-        patch.setattr("pxd.serving.status.event_log.write_private", full)
+        patch.setattr("pxd.serving.status.event_log.write_atomically", full)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lambda: log.run(expects_peers=False))
             await trio.sleep(5)

@@ -155,7 +155,7 @@ async def test_full_disk_is_reported_and_loses_nothing(
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patch:
-        patch.setattr(files, "write_private", fail)
+        patch.setattr(files, "write_atomically", fail)
         for _ in range(2):
             nodes.request("a")
             await nodes.usage["a"].ledger._save()

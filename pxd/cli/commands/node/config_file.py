@@ -196,7 +196,7 @@ def write_option(data_dir: Path, name: str, value: object) -> None:
     """Set one option, or remove it with None. Comments stay. Raises `CommandError`."""
     import tomlkit
 
-    from pxd.identity import write_private
+    from pxd.atomic_write import write_atomically
 
     path = DataFiles(data_dir).config
     document = tomlkit.parse(decode_utf8(path.read_bytes()) if path.exists() else "")
@@ -210,7 +210,7 @@ def write_option(data_dir: Path, name: str, value: object) -> None:
     try:
         path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         # It may be a link to a user's dotfiles. Root must not follow one of the service's user.
-        write_private(path.resolve() if os.getuid() else path, text.encode())
+        write_atomically(path.resolve() if os.getuid() else path, text.encode())
         if os.getuid() == 0:
             # The machine's service runs as another user, who owns the directory.
             owner = path.parent.stat()

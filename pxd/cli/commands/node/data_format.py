@@ -39,10 +39,10 @@ def check_format(data_dir: Path) -> None:
 
 def mark_format(data_dir: Path) -> None:
     """Record a format that has changed. Call this once the node has started."""
-    from pxd.identity import write_private
+    from pxd.atomic_write import write_atomically
 
     if _read_format(data_dir) < DATA_FORMAT:
         try:
-            write_private(DataFiles(data_dir).format, f"{DATA_FORMAT}\n".encode())
+            write_atomically(DataFiles(data_dir).format, f"{DATA_FORMAT}\n".encode())
         except OSError as error:  # A node with a full disk still serves.
             log.warning("cannot record the format of %s: %s", data_dir, error)
