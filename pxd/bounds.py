@@ -4,6 +4,8 @@ from typing import Annotated
 
 import msgspec
 
+from pxd.units import MAX_LAYERS
+
 DECODE_ERRORS = (msgspec.DecodeError, UnicodeDecodeError, RecursionError)
 """All exceptions that msgspec's decoders raise for invalid bytes. `DecodeError` alone does not
 cover strings that are not UTF-8 and values that are nested too deeply."""
@@ -48,3 +50,11 @@ MAX_TIMEOUT_S = 24 * 3600.0
 Timeout = Annotated[float, msgspec.Meta(gt=0, le=MAX_TIMEOUT_S)]
 MAX_CONTEXT = 1 << 20
 """The max tokens of a request, so that its `History` fits in a header."""
+
+
+Measure = Annotated[float, msgspec.Meta(ge=0, le=1e15)]
+Timestamp = Annotated[float, msgspec.Meta(ge=0, le=1e11)]
+"""Seconds since the epoch, in a year that dates can have."""
+Bytes = Count
+Tokens = Annotated[int, msgspec.Meta(ge=0, le=1 << 40)]
+Layer = Annotated[int, msgspec.Meta(ge=0, lt=MAX_LAYERS)]

@@ -4,8 +4,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
-from pxd.bounds import Count, Identifier, Name, Reason
-from pxd.cluster.records import Measure
+from pxd.bounds import Count, Identifier, Measure, Name, Reason
 
 RECENT_DAYS = 30
 """How many days of usage the screens show. `pxd key usage --json` has all."""

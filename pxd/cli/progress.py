@@ -16,7 +16,7 @@ from rich.text import Text
 from pxd.api_types.status import ClusterStatus, NodeView, Progress
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, fail
-from pxd.cluster.records import StageReport
+from pxd.cluster.reports import StageReport
 from pxd.units import format_layer_range
 from pxd.views.formats import format_list, sanitize
 from pxd.views.messages import as_one_line, with_lines

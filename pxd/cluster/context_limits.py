@@ -21,7 +21,7 @@ from pxd.cluster.cache import needs_resize
 from pxd.cluster.pipeline_status import Members, PipelineStatus, pipeline_status, stage_report
 from pxd.cluster.plan_memory import iter_kv_capacities
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan
-from pxd.cluster.records import StageReport
+from pxd.cluster.reports import StageReport
 from pxd.scheduler.blocks import BLOCK_TOKENS
 
 

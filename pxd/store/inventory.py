@@ -12,15 +12,9 @@ import msgspec
 from msgspec.structs import replace
 
 from pxd.cluster.model_entry import Phase
+from pxd.cluster.models_on_disk import MAX_COPY_PROBLEM, MAX_LAYER_RUNS, ModelOnDisk, ProofState
 from pxd.cluster.partial_copies import copies_of, find_fallback
-from pxd.cluster.records import (
-    MAX_COPY_PROBLEM,
-    MAX_LAYER_RUNS,
-    MAX_MODELS,
-    ModelOnDisk,
-    NodeRecord,
-    ProofState,
-)
+from pxd.cluster.records import MAX_MODELS, NodeRecord
 from pxd.models import DEMO_DIRECTORY
 from pxd.settings import DEMO_MODEL
 from pxd.store.cluster_view import ClusterView

@@ -12,9 +12,11 @@ import trio
 from msgspec.structs import replace
 
 from pxd.cluster.model_entry import ModelEntry, Phase
+from pxd.cluster.models_on_disk import MAX_COPY_PROBLEM, HubDownload
 from pxd.cluster.plans import ModelPlan, StagePlan
-from pxd.cluster.records import MAX_COPY_PROBLEM, MAX_DOWNLOADS, HubDownload, LoadStep
+from pxd.cluster.records import MAX_DOWNLOADS
 from pxd.cluster.replicated import PRE_JOIN_STAMP
+from pxd.cluster.reports import LoadStep
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError, NoSuchModel

@@ -1,6 +1,6 @@
 """Explains which fast paths (optional optimizations) a stage has disabled, or could disable."""
 
-from pxd.cluster.records import FailureCause, FastPath
+from pxd.cluster.reports import FailureCause, FastPath
 from pxd.settings import FAST_PATHS
 from pxd.views.formats import sanitize
 from pxd.views.messages import with_lines

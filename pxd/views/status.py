@@ -18,7 +18,7 @@ from pxd.api_types.status import (
     NodeView,
 )
 from pxd.cluster.model_names import join_adapter, split_adapter
-from pxd.cluster.records import StageReport
+from pxd.cluster.reports import StageReport
 from pxd.units import format_layer_range
 from pxd.views.drain import format_until_suffix
 from pxd.views.events import build_event_lines, build_event_table, select_recent_events

@@ -15,7 +15,7 @@ from pxd.api_types.status import (
     SpeculationView,
     SpeedMetrics,
 )
-from pxd.cluster.records import OVERLOADED_S, StageReport
+from pxd.cluster.reports import OVERLOADED_S, StageReport
 from pxd.units import format_layer_range
 from pxd.views.formats import sanitize
 from pxd.views.messages import sanitize_message, with_lines

@@ -19,7 +19,8 @@ from pxd.api_types.status import (
     NodeView,
     SpeedMetrics,
 )
-from pxd.cluster.records import GPU_KINDS, StageReport
+from pxd.cluster.records import GPU_KINDS
+from pxd.cluster.reports import StageReport
 from pxd.units import format_layer_range
 from pxd.views.chat_models import capabilities_by_model, chat_model_states
 from pxd.views.events import EventLine, build_event_lines

@@ -3,7 +3,7 @@
 import msgspec
 
 from pxd.api_types.status import ClusterStatus, Progress
-from pxd.cluster.records import ModelDetails
+from pxd.cluster.models_on_disk import ModelDetails
 from pxd.settings import DEMO_MODEL
 from pxd.views import stored
 from pxd.views.formats import format_parameter_count, sanitize

@@ -43,7 +43,7 @@ from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.bans import Ban
 from pxd.cluster.model_choice import ChoiceError, ModelChoice, pin_model, unpin_model
 from pxd.cluster.model_settings import SettingsTable
-from pxd.cluster.records import StageReport
+from pxd.cluster.reports import StageReport
 from pxd.doctor.findings import DoctorReport, Finding, note, ok
 from pxd.identity import InvitationStatus, Ticket
 from pxd.model_options import ModelOptions, ToolSupport

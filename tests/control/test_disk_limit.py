@@ -2,7 +2,8 @@
 
 import pytest
 
-from pxd.cluster.records import Device, ModelOnDisk, NodeRecord
+from pxd.cluster.models_on_disk import ModelOnDisk
+from pxd.cluster.records import Device, NodeRecord
 from pxd.control.inputs import inputs_from_records
 from pxd.planning.model import ModelCost
 

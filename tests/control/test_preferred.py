@@ -5,8 +5,9 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.model_spec import ModelSpec
+from pxd.cluster.models_on_disk import ModelOnDisk
 from pxd.cluster.plan_memory import planned_context
-from pxd.cluster.records import ModelDemand, ModelOnDisk, PeerLink
+from pxd.cluster.records import ModelDemand, PeerLink
 from pxd.control import several_models
 from pxd.control.floors import REPAIR_WAIT_S
 from pxd.control.hypothetical_nodes import make_hypothetical_node

@@ -8,7 +8,8 @@ from pxd.cluster.former_members import make_former_member, make_tombstone
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_spec import ModelSpec
-from pxd.cluster.records import Device, ModelOnDisk, NodeRecord
+from pxd.cluster.models_on_disk import ModelOnDisk
+from pxd.cluster.records import Device, NodeRecord
 from pxd.control.moves import rate_plan
 from pxd.control.predict import make_idle_snapshot, predict
 from pxd.control.usual_cluster import UsualCluster, find_usual_cluster

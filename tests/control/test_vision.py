@@ -4,7 +4,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.causes import Cause
-from pxd.cluster.records import ModelOnDisk
+from pxd.cluster.models_on_disk import ModelOnDisk
 from pxd.control.moves import LASTING_S
 from pxd.planning.model import VisionCost
 from pxd.serving.leader.loop import Leader as LeaderLoop

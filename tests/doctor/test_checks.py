@@ -8,7 +8,9 @@ import msgspec
 import pytest
 
 from pxd.api_types.status import ModelView
-from pxd.cluster.records import Device, ModelOnDisk, StageReport
+from pxd.cluster.models_on_disk import ModelOnDisk
+from pxd.cluster.records import Device
+from pxd.cluster.reports import StageReport
 from pxd.doctor import (
     clocks,
     cluster_health,

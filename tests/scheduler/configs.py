@@ -4,7 +4,7 @@ from typing import Any, TypeVar
 
 from msgspec.structs import replace
 
-from pxd.cluster.records import StageReport
+from pxd.cluster.reports import StageReport
 from pxd.executors.protocol import StageInfo
 from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.scheduler_config import SchedulerConfig

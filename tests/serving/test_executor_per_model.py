@@ -15,7 +15,8 @@ from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.model_status import model_status
 from pxd.cluster.plans import Plan
-from pxd.cluster.records import Device, Downgrade, FastPath, StageReport
+from pxd.cluster.records import Device, Downgrade
+from pxd.cluster.reports import FastPath, StageReport
 from pxd.control.inputs import inputs_from_members
 from pxd.executors.client.merge_descriptions import merge_descriptions
 from pxd.executors.protocol import (

@@ -12,7 +12,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from trio.testing import MockClock
 
 from pxd.api.app import create_app
-from pxd.cluster.records import ModelOnDisk
+from pxd.cluster.models_on_disk import ModelOnDisk
 from pxd.scheduler.requests import Sequence
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.speculation import Speculator

@@ -21,8 +21,9 @@ from msgspec.structs import replace
 from pxd.cluster.former_members import make_former_member
 from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.model_settings import SettingsTable
+from pxd.cluster.models_on_disk import ModelOnDisk
 from pxd.cluster.plans import Epoch, ModelPlan, PipelinePlan, Plan, StagePlan
-from pxd.cluster.records import ModelDemand, ModelOnDisk, NodeRecord
+from pxd.cluster.records import ModelDemand, NodeRecord
 from pxd.models.shards import read_tensor_spans
 from pxd.planning.model import Layout
 from pxd.serving.model_manager.helper_processes import HelperProcesses

@@ -13,7 +13,8 @@ from pxd.cluster.engine_failure import EngineFailure, LoadOrder
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import Phase
 from pxd.cluster.model_settings import SettingsTable
-from pxd.cluster.records import Quarantine, StageReport
+from pxd.cluster.records import Quarantine
+from pxd.cluster.reports import StageReport
 from pxd.executors.protocol import ExecutorError
 from pxd.models.errors import ModelError
 from pxd.models.gguf import modelfile

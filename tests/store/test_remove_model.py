@@ -7,7 +7,8 @@ import trio
 from trio.testing import MockClock
 
 from pxd.cluster.model_choice import ChoiceError
-from pxd.cluster.records import ModelDemand, StageReport
+from pxd.cluster.records import ModelDemand
+from pxd.cluster.reports import StageReport
 from pxd.executors.kv_cache.offload_files import SlotFiles
 from pxd.serving.operations.remove_model import UNLOAD_TIMEOUT_S
 from pxd.views.stored import describe_removal

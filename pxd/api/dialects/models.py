@@ -23,7 +23,7 @@ from pxd.api.parsing.fields import decode_body
 from pxd.api_types.status import ModelView, NodeView, StoredModel
 from pxd.bounds import Name
 from pxd.cluster.model_names import split_adapter
-from pxd.cluster.records import ModelDetails
+from pxd.cluster.models_on_disk import ModelDetails
 from pxd.models.catalog import match_model_name
 from pxd.serving.requests.find_model import make_unknown_model_error
 from pxd.settings import DEMO_MODEL

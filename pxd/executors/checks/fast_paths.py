@@ -10,7 +10,7 @@ The state is global, because a worker process holds one stage.
 import logging
 from collections.abc import Callable, Iterable
 
-from pxd.cluster.records import MAX_FAST_PATH_REASON, FastPath
+from pxd.cluster.reports import MAX_FAST_PATH_REASON, FastPath
 from pxd.executors.worker.messages import Suspects
 from pxd.settings import FastPathName
 

@@ -18,7 +18,8 @@ from typing import NamedTuple
 from pxd.cluster.engine_failure import EngineFailure
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.plans import ModelPlan
-from pxd.cluster.records import MAX_FAST_PATH_REASON, Device, FailureCause, FastPath
+from pxd.cluster.records import Device
+from pxd.cluster.reports import MAX_FAST_PATH_REASON, FailureCause, FastPath
 from pxd.settings import FAST_PATHS, Settings, parse_fast_paths
 
 

@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 
-from pxd.cluster.records import VISION_ENCODER
+from pxd.cluster.reports import VISION_ENCODER
 from pxd.executors.checks.fast_paths import record_fast_path
 from pxd.executors.loading.model_files import (
     check_cuts,

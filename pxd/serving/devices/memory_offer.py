@@ -17,7 +17,8 @@ from msgspec.structs import replace
 from pxd.cluster.engine_failure import MEMORY_FAILURES
 from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_pipelines, is_overcommitted
 from pxd.cluster.plans import spares_as_pipelines
-from pxd.cluster.records import Device, StageReport, device_labels
+from pxd.cluster.records import Device, device_labels
+from pxd.cluster.reports import StageReport
 from pxd.executors.client.devices import query_free_memory
 from pxd.machine import hardware
 from pxd.machine.memory_budget import GPU_MARGIN, Ram, assign_memory_offers

@@ -17,7 +17,7 @@ from pxd.cluster.causes import Cause
 from pxd.cluster.partial_copies import copies_of
 from pxd.cluster.pipeline_status import stage_report
 from pxd.cluster.plans import PipelinePlan
-from pxd.cluster.records import StageReport
+from pxd.cluster.reports import StageReport
 from pxd.serving.cluster_state.view import Cluster
 from pxd.views.formats import format_size_fraction, sanitize
 from pxd.views.progress import CHECKING, CHECKING_WEIGHTS, ProgressEstimator

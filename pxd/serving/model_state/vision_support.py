@@ -5,7 +5,7 @@ The plan may have left out its vision encoder, or a stage may have failed to loa
 
 from pxd.cluster.pipeline_status import Members, pipeline_status, stage_report
 from pxd.cluster.plans import ModelPlan
-from pxd.cluster.records import VISION_ENCODER, StageReport
+from pxd.cluster.reports import VISION_ENCODER, StageReport
 from pxd.views.causes import explain_cause
 
 

@@ -14,8 +14,9 @@ import msgspec
 import trio
 
 from pxd.api_types.operations import DrainCost, DrainResult, DrainSeconds
+from pxd.bounds import Timestamp
 from pxd.cluster.membership.token_bucket import TokenBucket
-from pxd.cluster.records import DrainMode, Timestamp
+from pxd.cluster.records import DrainMode
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.drain_cost import estimate_drain_cost, take_snapshot

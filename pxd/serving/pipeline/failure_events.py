@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from pxd.cluster.engine_failure import EngineFailure, LoadOrder
-from pxd.cluster.records import FailureCause
+from pxd.cluster.reports import FailureCause
 from pxd.executors.client.fallbacks import Selection
 from pxd.executors.protocol import ProbeResult
 

@@ -35,7 +35,8 @@ from msgspec.structs import replace
 
 from pxd.cluster.engine_failure import MEMORY_FAILURES, EngineFailure, FailureKind, LoadOrder
 from pxd.cluster.plans import ModelPlan, StagePlan
-from pxd.cluster.records import Device, FastPath
+from pxd.cluster.records import Device
+from pxd.cluster.reports import FastPath
 from pxd.executors.client.fallbacks import Fallbacks
 from pxd.executors.protocol import ProbeResult
 from pxd.serving.cluster_state.fault_log import RETENTION_S

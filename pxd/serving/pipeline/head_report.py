@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from msgspec.structs import asdict, replace
 
 from pxd.bounds import MAX_REASON
-from pxd.cluster.records import PipelineSpeeds, SelfTestState
+from pxd.cluster.reports import PipelineSpeeds, SelfTestState
 
 
 @dataclass

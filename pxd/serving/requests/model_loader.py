@@ -27,7 +27,8 @@ import trio
 from pxd.api_types.status import Progress
 from pxd.bounds import MAX_TIMEOUT_S
 from pxd.cluster.demand import ModelUse
-from pxd.cluster.records import MAX_DEMANDS, OVERLOADED_S, IngressQueue, ModelDemand, WaitingPrompt
+from pxd.cluster.records import MAX_DEMANDS, ModelDemand, WaitingPrompt
+from pxd.cluster.reports import OVERLOADED_S, IngressQueue
 from pxd.serving.cluster_state.view import ChangeSignal, Cluster
 from pxd.serving.model_state.progress import ModelProgress
 from pxd.serving.requests.find_model import find_model

@@ -27,7 +27,7 @@ from pxd.api_types.status import (
     NodeView,
     PipelineStageView,
 )
-from pxd.cluster.records import Timestamp
+from pxd.bounds import Timestamp
 from pxd.control.rollout import SPARE_TTL_S
 from pxd.views.events import select_recent_events
 from pxd.views.formats import format_list

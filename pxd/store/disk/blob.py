@@ -34,7 +34,7 @@ import numpy as np
 from msgspec.structs import replace
 
 from pxd.bounds import DECODE_ERRORS
-from pxd.cluster.records import ProofState
+from pxd.cluster.models_on_disk import ProofState
 from pxd.machine.folder_privacy import find_refusal
 from pxd.models.errors import ChecksumError, ModelError
 from pxd.models.stamps import FileStamp, stamp_of

@@ -6,7 +6,7 @@ from collections import Counter
 from pathlib import Path
 
 from pxd.bounds import MAX_COUNT
-from pxd.cluster.records import MAX_DATE, ModelDetails
+from pxd.cluster.models_on_disk import MAX_DATE, ModelDetails
 from pxd.models.config import ModelConfig
 from pxd.models.describe import ModelFiles
 from pxd.models.formats.gguf import TYPES

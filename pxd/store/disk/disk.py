@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from pxd.atomic_write import write_atomically
 from pxd.bounds import DECODE_ERRORS, MAX_COUNT
-from pxd.cluster.records import ModelOnDisk
+from pxd.cluster.models_on_disk import ModelOnDisk
 from pxd.machine import own_files
 from pxd.models.describe import INCOMPLETE_TENSORS, describe_files
 from pxd.models.errors import ChecksumError, ModelError

@@ -18,7 +18,7 @@ import msgspec
 
 import pxd
 from pxd.bounds import DECODE_ERRORS
-from pxd.cluster.records import ModelOnDisk
+from pxd.cluster.models_on_disk import ModelOnDisk
 from pxd.machine import own_files
 from pxd.models.config import read_text
 from pxd.models.containment import BOOKKEEPING_DIR

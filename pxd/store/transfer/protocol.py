@@ -7,7 +7,7 @@ import msgspec
 
 from pxd.bounds import Count
 from pxd.cluster.model_entry import Revision
-from pxd.cluster.records import ProofState
+from pxd.cluster.models_on_disk import ProofState
 from pxd.models.file_patterns import MAX_FILES
 from pxd.p2p.network import Method
 from pxd.store.core.manifest import Manifest, Sha256

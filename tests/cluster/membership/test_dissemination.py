@@ -5,7 +5,8 @@ import pytest
 
 from pxd.cluster.membership.dissemination import RETRANSMISSIONS, BroadcastQueue
 from pxd.cluster.membership.messages import MAX_MESSAGE, Claim, SignedRecord
-from pxd.cluster.records import NodeRecord, StageReport
+from pxd.cluster.records import NodeRecord
+from pxd.cluster.reports import StageReport
 from tests.support.signers import signed
 
 pytestmark = pytest.mark.slow

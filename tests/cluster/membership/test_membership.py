@@ -20,7 +20,8 @@ from pxd.cluster.membership.messages import (
     Updates,
 )
 from pxd.cluster.membership.probing import LOST_TIMEOUT_S
-from pxd.cluster.records import NodeRecord, StageReport
+from pxd.cluster.records import NodeRecord
+from pxd.cluster.reports import StageReport
 from tests.cluster.single import (
     kinds,
     left,

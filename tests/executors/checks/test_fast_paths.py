@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from pxd.cluster.records import FastPath
+from pxd.cluster.reports import FastPath
 from pxd.executors.checks.fast_paths import (
     disable_fast_paths,
     fast_paths,

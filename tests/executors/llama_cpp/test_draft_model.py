@@ -13,7 +13,7 @@ from trio.testing import MockClock
 pytest.importorskip("llama_cpp")
 
 from pxd.cluster import pipeline_status
-from pxd.cluster.records import LOST_DRAFTER
+from pxd.cluster.reports import LOST_DRAFTER
 from pxd.executors.llama_cpp.describe import describe
 from pxd.executors.protocol import CacheTarget, ExecutorDied, StageInfo
 from pxd.models.formats.gguf import read_header

@@ -17,7 +17,7 @@ pytest.importorskip("torch")
 
 from mlx.utils import tree_flatten
 
-from pxd.cluster.records import FastPath
+from pxd.cluster.reports import FastPath
 from pxd.executors.batch_images import BatchImages
 from pxd.executors.mlx.describe import describe
 from pxd.executors.mlx.extra_models import vlm

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from pxd.cluster.records import FastPath
+from pxd.cluster.reports import FastPath
 from pxd.executors.mlx import runner
 from pxd.executors.sampling.sampler import Sampler
 from pxd.executors.worker import async_decode

@@ -9,7 +9,8 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.cluster.records import Device, StageReport
+from pxd.cluster.records import Device
+from pxd.cluster.reports import StageReport
 from pxd.executors.loading import stage_memory
 from pxd.machine import hardware
 from pxd.machine.memory_budget import GPU_MARGIN

@@ -5,8 +5,8 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from pxd.cluster.models_on_disk import ModelOnDisk
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
-from pxd.cluster.records import ModelOnDisk
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from tests.serving.views import choose, view
 from tests.support.specs import spec

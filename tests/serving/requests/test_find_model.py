@@ -2,8 +2,9 @@
 
 import pytest
 
+from pxd.cluster.models_on_disk import ModelOnDisk
 from pxd.cluster.plans import Epoch, Plan
-from pxd.cluster.records import FormerMember, FormerModel, ModelOnDisk, NodeRecord
+from pxd.cluster.records import FormerMember, FormerModel, NodeRecord
 from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import UnknownModel
 from tests.serving.views import Member, add_name, view

@@ -3,7 +3,8 @@
 import pytest
 
 from pxd.api_types.status import Progress
-from pxd.cluster.records import NodeRecord, StageReport
+from pxd.cluster.records import NodeRecord
+from pxd.cluster.reports import StageReport
 from pxd.serving.model_state.progress import ModelProgress
 from tests.serving.views import Member, view
 

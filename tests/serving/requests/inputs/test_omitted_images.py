@@ -10,7 +10,7 @@ from pxd.chat.images.image_cache import ImagesRefused
 from pxd.chat.tokenization.tokenizer_process import EncodedPrompt
 from pxd.cluster.causes import Cause
 from pxd.cluster.plans import ModelPlan
-from pxd.cluster.records import VISION_ENCODER, FastPath
+from pxd.cluster.reports import VISION_ENCODER, FastPath
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.requests.generation import Generation, InvalidRequest
 from pxd.serving.requests.inputs.omitted_images import (

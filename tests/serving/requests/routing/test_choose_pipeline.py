@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
 from msgspec.structs import replace
 
-from pxd.cluster.records import KvUsage
+from pxd.cluster.reports import KvUsage
 from pxd.scheduler.blocks import BlockHashes
 from pxd.serving.requests.routing.choose_pipeline import (
     BLOCKS_PER_SLACK,
