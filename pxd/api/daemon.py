@@ -5,14 +5,9 @@ from typing import Protocol
 
 from pxd.api.access.sharing import Sharing
 from pxd.api_types.operations import EngineFailureReport
-from pxd.api_types.status import (
-    ClusterStatus,
-    LocalModelView,
-    Recommendation,
-    SearchResult,
-    StartupInfo,
-    StoredModel,
-)
+from pxd.api_types.search import Recommendation, SearchResult
+from pxd.api_types.status import ClusterStatus, StartupInfo
+from pxd.api_types.stored import LocalModelView, StoredModel
 from pxd.doctor.findings import DoctorReport
 from pxd.identity import InvitationStatus, Ticket
 from pxd.serving.model_manager.manager import ModelManager

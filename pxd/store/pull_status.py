@@ -4,7 +4,7 @@ import shlex
 from collections.abc import Iterable
 from functools import partial
 
-from pxd.api_types.status import DownloadView, PulledModelView
+from pxd.api_types.stored import DownloadView, PulledModelView
 from pxd.cluster.model_entry import ModelEntry, Phase
 from pxd.cluster.partial_copies import copies_of, is_complete
 from pxd.cluster.records import NodeRecord

@@ -9,7 +9,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from pxd.api_types.status import StoredCopy, StoredModel
+from pxd.api_types.stored import StoredCopy, StoredModel
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.models_on_disk import ModelOnDisk
 from pxd.cluster.partial_copies import apply_fallbacks, has_all_layers, is_complete_without_vision

@@ -8,7 +8,8 @@ from typing import assert_never
 import msgspec
 from rich.table import Table
 
-from pxd.api_types.status import Event, EventKind, NodeView
+from pxd.api_types.events import Event, EventKind
+from pxd.api_types.status import NodeView
 from pxd.views.formats import disambiguate_names, format_duration, format_list, sanitize
 from pxd.views.tables import AMBER, GREY, WrappedText
 

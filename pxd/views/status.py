@@ -10,13 +10,8 @@ from rich.padding import Padding
 from rich.table import Table
 from rich.text import Text
 
-from pxd.api_types.status import (
-    ClusterStatus,
-    DeviceView,
-    Event,
-    ModelView,
-    NodeView,
-)
+from pxd.api_types.events import Event
+from pxd.api_types.status import ClusterStatus, DeviceView, ModelView, NodeView
 from pxd.cluster.model_names import join_adapter, split_adapter
 from pxd.cluster.reports import StageReport
 from pxd.units import format_layer_range

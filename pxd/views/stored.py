@@ -6,11 +6,9 @@ from typing import Literal
 
 import msgspec
 
-from pxd.api_types.status import (
-    ClusterStatus,
+from pxd.api_types.status import ClusterStatus, ModelView, NodeView
+from pxd.api_types.stored import (
     DownloadView,
-    ModelView,
-    NodeView,
     PulledModelView,
     RemovedModel,
     StoredCopy,

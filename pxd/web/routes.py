@@ -41,7 +41,7 @@ from pxd.api.http.request_body import read_json_body
 from pxd.api.parsing.fields import decode_body
 from pxd.api_types.inference import MAX_BODY
 from pxd.api_types.operations import NewApiKey
-from pxd.api_types.status import SearchResult
+from pxd.api_types.search import SearchResult
 from pxd.api_types.usage import RECENT_DAYS
 from pxd.bounds import DECODE_ERRORS
 from pxd.chat.images.image_limits import MAX_FILE_BYTES, MAX_PIXELS

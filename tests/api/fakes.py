@@ -23,20 +23,20 @@ from pxd.api_types.operations import (
     ModelChoiceResult,
     NodeRef,
 )
+from pxd.api_types.search import FoundModel, Recommendation, SearchResult
 from pxd.api_types.status import (
     ClusterStatus,
-    FoundModel,
-    LocalModelView,
     ModelView,
     NodeView,
     PipelineStageView,
     Progress,
+    StartupInfo,
+)
+from pxd.api_types.stored import (
+    LocalModelView,
     PulledModelView,
-    Recommendation,
     RemovedCopy,
     RemovedModel,
-    SearchResult,
-    StartupInfo,
     StoredModel,
 )
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable

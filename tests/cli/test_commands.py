@@ -16,7 +16,9 @@ from msgspec.structs import replace
 from rich.text import Text
 
 import pxd as package
-from pxd.api_types.status import EssentialNode, LocalModelView, Recommendation
+from pxd.api_types.search import Recommendation
+from pxd.api_types.status import EssentialNode
+from pxd.api_types.stored import LocalModelView
 from pxd.cli.commands.node import shutdown_watch
 from pxd.cli.commands.node import stop as stop_module
 from pxd.cli.main import app

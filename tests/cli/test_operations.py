@@ -10,15 +10,8 @@ import msgspec
 import pytest
 
 from pxd.api_types.operations import ModelDrainCost
-from pxd.api_types.status import (
-    ClusterStatus,
-    DownloadView,
-    ModelView,
-    PulledModelView,
-    SpareView,
-    StoredCopy,
-    StoredModel,
-)
+from pxd.api_types.status import ClusterStatus, ModelView, SpareView
+from pxd.api_types.stored import DownloadView, PulledModelView, StoredCopy, StoredModel
 from pxd.cli import progress
 from pxd.cli.commands.cluster.drain import _drain_progress
 from pxd.cli.http_client import Client

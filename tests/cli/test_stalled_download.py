@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from pxd.api_types.status import DownloadView
+from pxd.api_types.stored import DownloadView
 from pxd.views.status_rows import reason_without_progress
 
 

@@ -14,8 +14,10 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from pxd.api_types.events import Event
 from pxd.api_types.operations import ApiKeyView
-from pxd.api_types.status import Event, LocalModelView, Recommendation
+from pxd.api_types.search import Recommendation
+from pxd.api_types.stored import LocalModelView
 from pxd.bench.agent_replay import TurnResult
 from pxd.bench.agent_session import TurnKind
 from pxd.bench.metrics import LatencyStats, LoadResult

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
-from pxd.api_types.status import StoredModel
+from pxd.api_types.stored import StoredModel
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.errors import ModelError
 from pxd.serving.status.local_models import list_unused_local_models

@@ -23,7 +23,8 @@ pytest.importorskip("playwright")
 from PIL import Image
 from playwright.sync_api import Page, expect
 
-from pxd.api_types.status import Event, LocalModelView
+from pxd.api_types.events import Event
+from pxd.api_types.stored import LocalModelView
 from pxd.models import DEMO_DIRECTORY
 from pxd.serving.requests.generation import ContextExceeded, Delta
 from tests.api.access.key_requests import make

@@ -9,11 +9,11 @@ pytest.importorskip("playwright")
 
 from playwright.sync_api import Page, expect
 
-from pxd.api_types.status import (
+from pxd.api_types.events import Event
+from pxd.api_types.status import Progress
+from pxd.api_types.stored import (
     DownloadView,
-    Event,
     LocalModelView,
-    Progress,
     PulledModelView,
     StoredCopy,
     StoredModel,

@@ -20,7 +20,8 @@ from pxd.api.dialects.ollama import VERSION
 from pxd.api.errors import ApiError, json_response
 from pxd.api.http.request_body import read_json_body
 from pxd.api.parsing.fields import decode_body
-from pxd.api_types.status import ModelView, NodeView, StoredModel
+from pxd.api_types.status import ModelView, NodeView
+from pxd.api_types.stored import StoredModel
 from pxd.bounds import Name
 from pxd.cluster.model_names import split_adapter
 from pxd.cluster.models_on_disk import ModelDetails

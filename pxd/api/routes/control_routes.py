@@ -27,7 +27,8 @@ from pxd.api_types.operations import (
     KeyParallel,
     ModelChoiceResult,
 )
-from pxd.api_types.status import MAX_SEARCH_RESULTS, StopResult
+from pxd.api_types.search import MAX_SEARCH_RESULTS
+from pxd.api_types.status import StopResult
 from pxd.api_types.trace import LogPosition
 from pxd.api_types.usage import RequestRef
 from pxd.bounds import DECODE_ERRORS, Identifier

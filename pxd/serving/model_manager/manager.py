@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from pxd.api_types.status import PulledModelView
+from pxd.api_types.stored import PulledModelView
 from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
 from pxd.cluster.causes import EXCLUSION_CODES
 from pxd.cluster.engine_failure import EngineFailure

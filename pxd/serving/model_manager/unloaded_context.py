@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import msgspec
 import trio
 
-from pxd.api_types.status import StoredModel
+from pxd.api_types.stored import StoredModel
 from pxd.cluster.context_limits import context_limits
 from pxd.cluster.model_entry import Revision
 from pxd.cluster.model_spec import ModelSpec

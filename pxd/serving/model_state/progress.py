@@ -12,7 +12,8 @@ from typing import NamedTuple
 import trio
 from msgspec.structs import replace
 
-from pxd.api_types.status import Progress, PulledModelView
+from pxd.api_types.status import Progress
+from pxd.api_types.stored import PulledModelView
 from pxd.cluster.causes import Cause
 from pxd.cluster.partial_copies import copies_of
 from pxd.cluster.pipeline_status import stage_report

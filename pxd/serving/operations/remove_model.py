@@ -14,7 +14,7 @@ from pathlib import Path
 import msgspec
 import trio
 
-from pxd.api_types.status import RemovedCopy, RemovedModel
+from pxd.api_types.stored import RemovedCopy, RemovedModel
 from pxd.bounds import Count, Name
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.model_choice import ChoiceError

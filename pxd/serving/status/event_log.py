@@ -17,7 +17,8 @@ from typing import get_args
 import msgspec
 import trio
 
-from pxd.api_types.status import ClusterStatus, Event, EventKind
+from pxd.api_types.events import Event, EventKind
+from pxd.api_types.status import ClusterStatus
 from pxd.atomic_write import write_atomically
 from pxd.bounds import DECODE_ERRORS
 from pxd.serving.cluster_state.view import Cluster

@@ -19,14 +19,8 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from pxd.api_types.status import (
-    ClusterStatus,
-    Event,
-    EventKind,
-    ModelView,
-    NodeView,
-    PipelineStageView,
-)
+from pxd.api_types.events import Event, EventKind
+from pxd.api_types.status import ClusterStatus, ModelView, NodeView, PipelineStageView
 from pxd.bounds import Timestamp
 from pxd.control.rollout import SPARE_TTL_S
 from pxd.views.events import select_recent_events

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from pxd.api_types.status import LocalModelView, StoredModel
+from pxd.api_types.stored import LocalModelView, StoredModel
 from pxd.cluster.model_names import is_same_source
 from pxd.store.importers.local_models import HUB, local_models
 from pxd.store.importers.ollama_store import follow_manifest

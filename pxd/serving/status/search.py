@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Literal, NamedTuple
 
-from pxd.api_types.status import FoundModel, Recommendation, SearchResult
+from pxd.api_types.search import FoundModel, Recommendation, SearchResult
 from pxd.cluster.model_names import find_similar_names
 from pxd.cluster.partial_copies import disk_budget
 from pxd.cluster.pipeline_status import Members

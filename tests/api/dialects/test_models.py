@@ -12,7 +12,7 @@ import openai
 import pytest
 from msgspec.structs import replace
 
-from pxd.api_types.status import StoredModel
+from pxd.api_types.stored import StoredModel
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.describe import describe_files
 from pxd.store.disk.details import read_details

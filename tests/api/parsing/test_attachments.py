@@ -10,7 +10,7 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.api.app import create_app
-from pxd.api_types.status import StoredModel
+from pxd.api_types.stored import StoredModel
 from pxd.serving.requests.generation import Message
 from tests.api.fakes import FakeDaemon
 

@@ -10,7 +10,7 @@ import trio
 from msgspec.structs import replace
 
 from pxd.api.dialects import completions
-from pxd.api_types.status import StoredModel
+from pxd.api_types.stored import StoredModel
 from pxd.serving.requests.generation import InvalidRequest
 from tests.api.fakes import LiveServer
 from tests.serving.views import add_name

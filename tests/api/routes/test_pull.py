@@ -14,7 +14,7 @@ import trio
 from pxd.api.access import accounts
 from pxd.api.access.control_token import CONTROL_HEADER
 from pxd.api.routes import pull
-from pxd.api_types.status import DownloadView
+from pxd.api_types.stored import DownloadView
 from tests.api.access.browser import enter, link
 from tests.api.fakes import FakeDaemon, live_server
 

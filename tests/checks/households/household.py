@@ -11,7 +11,8 @@ from typing import NamedTuple
 
 import msgspec
 
-from pxd.api_types.status import ClusterStatus, ModelView, Recommendation
+from pxd.api_types.search import Recommendation
+from pxd.api_types.status import ClusterStatus, ModelView
 from pxd.models.file_choice import choose_files
 from pxd.planning.model import AGENT_CONTEXT
 from tests.checks.households.computer import Computer, Failure, card_seconds, passes_by_device

@@ -9,7 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from pxd.api_types.status import StoredModel
+from pxd.api_types.stored import StoredModel
 from pxd.cluster.former_members import make_former_member
 from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.model_spec import ModelSpec

@@ -5,7 +5,7 @@ from itertools import groupby
 import msgspec
 import pytest
 
-from pxd.api_types.status import Recommendation
+from pxd.api_types.search import Recommendation
 from pxd.cluster.records import Device, NodeRecord
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.machine.memory_budget import GPU_MARGIN

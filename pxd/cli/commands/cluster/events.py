@@ -6,7 +6,7 @@ from typing import Annotated
 import msgspec
 import typer
 
-from pxd.api_types.status import Event
+from pxd.api_types.events import Event
 from pxd.cli import output
 from pxd.cli.find_daemon import NotRunning, local_data_dir
 from pxd.cli.http_client import Client

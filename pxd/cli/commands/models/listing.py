@@ -9,7 +9,8 @@ from rich.console import Group, RenderableType
 from rich.padding import Padding
 from rich.text import Text
 
-from pxd.api_types.status import ClusterStatus, LocalModelView, ModelView
+from pxd.api_types.status import ClusterStatus, ModelView
+from pxd.api_types.stored import LocalModelView
 from pxd.cli.autostart import start_if_needed
 from pxd.cli.commands.node.config_file import read_config
 from pxd.cli.detach import wait_for_starting_node

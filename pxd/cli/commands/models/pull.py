@@ -9,7 +9,8 @@ from typing import Annotated, TypeVar
 import msgspec
 import typer
 
-from pxd.api_types.status import ClusterStatus, Progress, PulledModelView, RemovedModel
+from pxd.api_types.status import ClusterStatus, Progress
+from pxd.api_types.stored import PulledModelView, RemovedModel
 from pxd.cli import progress
 from pxd.cli.autostart import start_if_needed
 from pxd.cli.commands.models.options import Model, absolutize_if_path, resolve_model_source

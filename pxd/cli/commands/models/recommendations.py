@@ -4,7 +4,7 @@ import shlex
 
 from rich.console import RenderableType
 
-from pxd.api_types.status import TOY, Recommendation
+from pxd.api_types.search import TOY, Recommendation
 from pxd.cli.http_client import Client
 from pxd.cli.options import print_json, print_wrapped
 from pxd.cli.output import screen_width, show

@@ -5,7 +5,7 @@ from typing import Annotated
 import typer
 from rich.text import Text
 
-from pxd.api_types.status import MAX_SEARCH_RESULTS, FoundModel, SearchResult
+from pxd.api_types.search import MAX_SEARCH_RESULTS, FoundModel, SearchResult
 from pxd.cli import progress
 from pxd.cli.autostart import start_if_needed
 from pxd.cli.commands.models.recommendations import recommend

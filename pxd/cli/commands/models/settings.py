@@ -8,7 +8,7 @@ import typer
 from msgspec.inspect import FloatType, IntType, LiteralType
 
 from pxd.api_types.operations import SettingsChange, SettingsView
-from pxd.api_types.status import StoredModel
+from pxd.api_types.stored import StoredModel
 from pxd.cli import progress
 from pxd.cli.commands.cluster.access import format_confirmations
 from pxd.cli.commands.models.options import (

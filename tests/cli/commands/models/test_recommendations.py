@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from pxd.api_types.status import Recommendation
+from pxd.api_types.search import Recommendation
 from pxd.cli.commands.models.recommendations import _print_first_step
 from tests.api.fakes import LiveServer
 from tests.cli.tools import pxd, write_daemon_file

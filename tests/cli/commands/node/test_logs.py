@@ -6,7 +6,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from pxd.api_types.status import Event
+from pxd.api_types.events import Event
 from pxd.machine.process import self_restart
 from pxd.serving.status.events import EventHistory
 from tests.cli.tools import pxd
