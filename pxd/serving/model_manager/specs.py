@@ -14,7 +14,7 @@ import msgspec
 import trio
 
 from pxd.bounds import MAX_REASON
-from pxd.chat.tokenization.tokenizer import check_tokenizer
+from pxd.chat.tokenization.loading import check_tokenizer
 from pxd.cluster.causes import Cause
 from pxd.cluster.model_spec import ModelSpec
 from pxd.executors.protocol import ExecutorError, ModelDescription
