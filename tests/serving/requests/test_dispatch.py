@@ -9,6 +9,7 @@ from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.executors.protocol import ExecutorDied, LoadSpec, StageInfo
 from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.pipeline import head as head_module
+from pxd.serving.pipeline import request_table
 from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import (
     Generation,
@@ -144,7 +145,7 @@ async def test_short_requests_are_balanced_evenly_across_replicas(clock: MockClo
 async def test_overloaded_replica_spills_over_to_another_without_delay(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(head_module, "TOKEN_QUOTA", 4 * head_module.MIN_QUOTA_TOKENS)
+    monkeypatch.setattr(request_table, "TOKEN_QUOTA", 4 * request_table.MIN_QUOTA_TOKENS)
     async with ServingCluster("a", "b", "c").running() as cluster:
         plan = await replicas(cluster, "a", "b")
         homes = {pipeline.id: pipeline.head for pipeline in plan.models[0].pipelines}

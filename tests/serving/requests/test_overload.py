@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from trio.testing import MockClock
 
-from pxd.serving.pipeline import head as head_module
-from pxd.serving.pipeline.head import MIN_QUOTA_TOKENS
+from pxd.serving.pipeline import request_table
 from pxd.serving.pipeline.quota import Quota
+from pxd.serving.pipeline.request_table import MIN_QUOTA_TOKENS
 from pxd.serving.requests import dispatch
 from pxd.serving.requests.generation import Generation, GenerationFailed, Overloaded, Sampling
 from tests.serving.harness import ServingCluster
@@ -37,7 +37,7 @@ async def test_request_burst_is_served_up_to_quota_and_the_rest_get_429(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """From the JSON body to the last event. One node may fill half of what a head can hold."""
-    monkeypatch.setattr(head_module, "TOKEN_QUOTA", ROOM * MIN_QUOTA_TOKENS)
+    monkeypatch.setattr(request_table, "TOKEN_QUOTA", ROOM * MIN_QUOTA_TOKENS)
     monkeypatch.setattr("pxd.api.access.callers.scale_connection_limit", lambda _: 1 << 16)
     async with ServingCluster("a", "b").running() as cluster:
         await cluster.ready(cluster.publish("b"))
@@ -77,7 +77,7 @@ async def test_high_priority_flood_from_one_ingress_does_not_starve_another(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither by the number of its requests nor by calling them urgent."""
-    monkeypatch.setattr(head_module, "TOKEN_QUOTA", 2000 * MIN_QUOTA_TOKENS)
+    monkeypatch.setattr(request_table, "TOKEN_QUOTA", 2000 * MIN_QUOTA_TOKENS)
     async with ServingCluster("a", "b", "c").running() as cluster:
         await cluster.ready(cluster.publish("b"))
         head = cluster.nodes["b"]
@@ -111,8 +111,8 @@ async def test_high_priority_flood_from_one_ingress_does_not_starve_another(
 async def test_total_prompt_tokens_over_quota_raise_overloaded(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(head_module, "TOKEN_QUOTA", 1000)
-    monkeypatch.setattr(head_module, "MIN_QUOTA_TOKENS", 1)
+    monkeypatch.setattr(request_table, "TOKEN_QUOTA", 1000)
+    monkeypatch.setattr(request_table, "MIN_QUOTA_TOKENS", 1)
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
         node = cluster.nodes["a"]
@@ -131,7 +131,7 @@ async def test_total_prompt_tokens_over_quota_raise_overloaded(
 async def test_overloaded_is_raised_only_when_all_pipelines_are_full(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(head_module, "TOKEN_QUOTA", 4 * head_module.MIN_QUOTA_TOKENS)
+    monkeypatch.setattr(request_table, "TOKEN_QUOTA", 4 * request_table.MIN_QUOTA_TOKENS)
     async with ServingCluster("a", "b", "c").running() as cluster:
         plans = [cluster.make_plan(name).models[0].pipelines[0] for name in ("a", "b")]
         plan = cluster.make_plan("a")

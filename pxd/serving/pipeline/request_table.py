@@ -1,0 +1,193 @@
+"""Keeps the requests of a pipeline's head, and sends their outputs to their ingresses."""
+
+from collections import deque
+from collections.abc import Callable
+
+from pxd.bounds import MIN_BACKGROUND_PRIORITY
+from pxd.p2p.network import CallFailed
+from pxd.request_options import scored_tokens
+from pxd.scheduler.background import name_quota_holder
+from pxd.scheduler.isolation import MIN_TOKENS_PER_ATTEMPT
+from pxd.scheduler.requests import EngineRequest, Generated
+from pxd.scheduler.scheduler import Scheduler
+from pxd.serving.pipeline.head_metrics import HeadMetrics
+from pxd.serving.pipeline.outbox import Outbox
+from pxd.serving.pipeline.quota import Quota
+from pxd.serving.pipeline.submission import MAX_ENGINE_FAILURES, SELF_TEST_CLIENT, Submission
+from pxd.wire import (
+    Failure,
+    Output,
+)
+
+MAX_FAILED_PROMPTS = 256
+
+TOKEN_QUOTA = 1 << 23
+"""The max tokens of all requests together, as submitted. A token takes about 36 bytes."""
+MIN_QUOTA_TOKENS = 1 << 10
+"""The min tokens that a request counts for."""
+
+
+class ActiveRequest:
+    """Where a request's tokens go, and how much of the head's quota it uses."""
+
+    def __init__(self, ingress: str, submission: Submission, failed_prompt_ids: deque[int]) -> None:
+        self.ingress = ingress
+        self.attempt_id = submission.attempt_id
+        self.key_id = submission.tenant
+        """Empty if the request came without an API key."""
+        self.is_self_test = submission.client == SELF_TEST_CLIENT
+        self.prompt_id = submission.prompt_id
+        self.is_last_attempt = submission.suspect
+        self.num_engine_failures = max(
+            failed_prompt_ids.count(self.prompt_id), (MAX_ENGINE_FAILURES - 1) * submission.suspect
+        )
+        self.cleared_at = submission.generated + MIN_TOKENS_PER_ATTEMPT
+        """The `num_output_tokens` that show that its prompt does not make engines fail."""
+        self.tenant = submission.tenant or ingress
+        """The requests without a key that come through one ingress count as one tenant."""
+        is_background = submission.priority >= MIN_BACKGROUND_PRIORITY
+        self.quota_holder = name_quota_holder(self.tenant, is_background=is_background)
+        self.num_output_tokens = submission.generated
+        """The index of the next token within the output."""
+        self.has_output = False
+        """Whether this attempt has delivered any."""
+        self.num_prefilled_tokens = 0
+        """The number of prefilled tokens in the last heartbeat."""
+        num_tokens = len(submission.tokens) + len(scored_tokens(submission.task))
+        self.num_quota_tokens = max(num_tokens, MIN_QUOTA_TOKENS)
+
+
+class RequestTable:
+    """The requests that a head has accepted. `on_removed` is called whenever one leaves."""
+
+    def __init__(
+        self, outbox: Outbox, metrics: HeadMetrics, on_removed: Callable[[], None]
+    ) -> None:
+        self._outbox = outbox
+        self._metrics = metrics
+        self._on_removed = on_removed
+        self.requests: dict[int, ActiveRequest] = {}
+        """By request id."""
+        self.ids: dict[tuple[str, str], int] = {}
+        """By ingress and attempt id."""
+        self._quota = Quota(TOKEN_QUOTA)
+        self._failed_prompt_ids: deque[int] = deque(maxlen=MAX_FAILED_PROMPTS)
+        """One for each attempt that an engine has failed in. The next attempt is a suspect, even
+        if it is a new request with the same prompt."""
+
+    def reserve(self, ingress: str, submission: Submission) -> ActiveRequest:
+        """Take a request's quota, before `add` or `release`. Raises `CallFailed`."""
+        active_request = ActiveRequest(ingress, submission, self._failed_prompt_ids)
+        if not self._quota.acquire(active_request.quota_holder, active_request.num_quota_tokens):
+            raise CallFailed("overloaded", "this pipeline has too many requests")
+        return active_request
+
+    def release(self, active_request: ActiveRequest) -> None:
+        self._quota.release(active_request.quota_holder, active_request.num_quota_tokens)
+
+    def add(self, request_id: int, active_request: ActiveRequest) -> None:
+        self.requests[request_id] = active_request
+        self.ids[active_request.ingress, active_request.attempt_id] = request_id
+
+    def is_self_test(self, request_id: int) -> bool:
+        return request_id in self.requests and self.requests[request_id].is_self_test
+
+    def deliver(self, result: Generated) -> None:
+        """Send a request's new tokens, or its failure, to its ingress."""
+        active_request = self.requests.get(result.request_id)
+        if active_request is None:
+            return
+        if result.failure:
+            self.fail(result.request_id, result.failure)
+            return
+        self._outbox.put(
+            active_request.ingress,
+            Output(
+                attempt_id=active_request.attempt_id,
+                index=active_request.num_output_tokens,
+                tokens=result.tokens,
+                logprobs=result.logprobs,
+                finish=result.finish,
+                num_cached_tokens=result.num_cached_tokens,
+                vector=result.vector,
+            ),
+        )
+        active_request.num_output_tokens += len(result.tokens)
+        active_request.has_output = True
+        if result.finish is not None:
+            active_request.cleared_at = 0  # However short it was, it has completed.
+            self.remove(result.request_id)
+
+    def fail(self, request_id: int, failure: Failure) -> None:
+        active_request = self.remove(request_id)
+        if active_request is not None:
+            output = Output(
+                attempt_id=active_request.attempt_id,
+                index=active_request.num_output_tokens,
+                failure=failure,
+            )
+            self._outbox.put(active_request.ingress, output)
+
+    def fail_culprit(self, request_id: int, failure: Failure) -> None:
+        culprit = self.requests.get(request_id)
+        self.fail(request_id, failure)
+        if culprit and not culprit.is_self_test:
+            self._failed_prompt_ids.append(culprit.prompt_id)
+
+    def remove(self, request_id: int) -> ActiveRequest | None:
+        """Remove a request and free its quota. The caller removes it from the scheduler."""
+        active_request = self.requests.pop(request_id, None)
+        if active_request is not None:
+            del self.ids[active_request.ingress, active_request.attempt_id]
+            if active_request.num_output_tokens >= active_request.cleared_at:
+                while active_request.prompt_id in self._failed_prompt_ids:
+                    self._failed_prompt_ids.remove(active_request.prompt_id)
+            self._metrics.remove(request_id)
+            self.release(active_request)
+            self._on_removed()
+        return active_request
+
+    def send_heartbeats(self, scheduler: Scheduler | None, only_if_prefill_advanced: bool) -> None:
+        for request_id, active_request in list(self.requests.items()):
+            prefilled = scheduler.num_prefilled_tokens(request_id) if scheduler else 0
+            if only_if_prefill_advanced and prefilled <= active_request.num_prefilled_tokens:
+                continue
+            active_request.num_prefilled_tokens = prefilled
+            image = scheduler.awaited_image(request_id) if scheduler else 0
+            output = Output(
+                attempt_id=active_request.attempt_id,
+                index=active_request.num_output_tokens,
+                awaited_image_number=image,
+                num_prefilled_tokens=prefilled,
+            )
+            self._outbox.put(active_request.ingress, output)
+
+    def list_queued_attempts(self) -> list[str]:
+        """Return the ids of the attempts that wait for the scheduler to admit them."""
+        waiting_ids = self._scheduler.waiting_ids if self._scheduler else []
+        return [self.requests[request_id].attempt_id for request_id in waiting_ids]
+
+
+def to_engine_request(
+    submission: Submission, request_id: int, active_request: ActiveRequest, now: float
+) -> EngineRequest:
+    """Convert a submission to the scheduler's form of a request."""
+    return EngineRequest(
+        request_id=request_id,
+        tokens=submission.tokens,
+        max_new=submission.max_new,
+        sampling=submission.sampling,
+        task=submission.task,
+        generated=submission.generated,
+        eos=frozenset(submission.eos),
+        message_ends=frozenset(submission.message_ends),
+        is_user_turn=submission.is_user_turn,
+        priority=submission.priority,
+        tenant=active_request.tenant,
+        client=submission.client,
+        deadline=now + submission.timeout,
+        cache_salt=submission.cache_salt,
+        images=submission.images,
+        prompt_id=active_request.prompt_id,
+        num_engine_failures=active_request.num_engine_failures,
+    )
