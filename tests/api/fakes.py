@@ -54,8 +54,9 @@ from pxd.serving.operations.api_keys import ApiKeys
 from pxd.serving.operations.drain import Drain
 from pxd.serving.operations.find_node import NodeCallError
 from pxd.serving.operations.leave import ActiveRequests
+from pxd.serving.operations.member_access import DEFAULT_GRACE_S
 from pxd.serving.operations.model_settings import SettingsManager
-from pxd.serving.operations.replicated_state import DEFAULT_GRACE_S, MAX_GRACE_S, AccessError
+from pxd.serving.operations.replicated_state import MAX_GRACE_S, AccessError
 from pxd.serving.operations.response_exchange import ResponseExchange
 from pxd.serving.operations.running_requests import RunningRequests
 from pxd.serving.operations.step_logs import StepLogs
@@ -508,7 +509,7 @@ class FakeDaemon:
         )
         self.node_id = PEERS["anna"]
         self.sharing = Sharing(self.settings)
-        self.replicated_state = FakeReplicatedState()
+        self.replicated_state = self.member_access = FakeReplicatedState()
         self.api_keys = ApiKeys(view("anna"), self.replicated_state)
         alone = view("anna")
         network = self.network = MemoryHub().network("anna")

@@ -172,7 +172,11 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         _post("restart", RestartBody, handlers.restart_node, status=202),
         _post("logs", LogsBody, lambda body: daemon.operations.logs.read(body.node, body.query)),
         _post("steps", StepsBody, lambda body: daemon.operations.step_logs.read(body.positions)),
-        _post("key/rotate", RotateBody, lambda body: daemon.replicated_state.rotate(body.grace)),
+        _post(
+            "key/rotate",
+            RotateBody,
+            lambda body: daemon.operations.member_access.rotate(body.grace),
+        ),
         _get("requests", lambda: daemon.operations.requests.list_all()),
         _post(
             "requests/cancel", RequestRef, lambda body: daemon.operations.requests.cancel(body.id)
@@ -189,10 +193,10 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         _post(
             "kick",
             KickBody,
-            lambda body: daemon.replicated_state.kick(body.node, revokes_keys=body.rotate),
+            lambda body: daemon.operations.member_access.kick(body.node, revokes_keys=body.rotate),
         ),
         _post("forget", NodeBody, lambda body: daemon.operations.former_members.forget(body.node)),
-        _post("pardon", NodeBody, lambda body: daemon.replicated_state.unban(body.node)),
+        _post("pardon", NodeBody, lambda body: daemon.operations.member_access.unban(body.node)),
         _post("drain", DrainBody, handlers.drain),
         _post("drain/cost", DrainBody, handlers.estimate_drain_cost),
         _post(
@@ -254,7 +258,7 @@ class _Handlers:
         return {}
 
     async def list_bans(self) -> object:
-        banned = self._daemon.replicated_state.banned()
+        banned = self._daemon.operations.member_access.banned()
         return {"bans": [{"id": ban.peer, "name": ban.name, "by": ban.by} for ban in banned]}
 
     async def list_keys(self) -> object:

@@ -7,6 +7,7 @@ import trio
 from pxd.serving.operations.drain import Drains
 from pxd.serving.operations.former_members import FormerMembers
 from pxd.serving.operations.logs import NodeLogs
+from pxd.serving.operations.member_access import MemberAccess
 from pxd.serving.operations.remove_model import ModelRemover
 from pxd.serving.operations.response_exchange import ResponseExchange
 from pxd.serving.operations.restart import Restarter
@@ -27,6 +28,8 @@ class Operations(NamedTuple):
     logs: NodeLogs
     step_logs: StepLogs
     restarter: Restarter
+    member_access: MemberAccess
+    """Which machines are banned, and the rotation of the cluster key."""
     requests: RunningRequests
     usage: ClusterUsage
     responses: ResponseExchange

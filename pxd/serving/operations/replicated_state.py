@@ -18,7 +18,6 @@ that a banned node never gets the new key.
 
 import hashlib
 import logging
-import secrets
 from collections.abc import Awaitable, Callable, Set
 from functools import partial
 from typing import Annotated
@@ -26,11 +25,8 @@ from typing import Annotated
 import msgspec
 import trio
 
-from pxd import identity
 from pxd.api_types.operations import (
     Confirmations,
-    KeyRotation,
-    KickResult,
     NodeRef,
     explain_rejected_change,
     explain_unsaved_change,
@@ -53,7 +49,6 @@ from pxd.serving.operations.access_files import (
     write_bans,
     write_model_settings,
 )
-from pxd.serving.operations.find_node import resolve_node
 from pxd.serving.operations.key_change import KeyChange, store_keyring
 from pxd.settings import DataFiles
 
@@ -64,7 +59,6 @@ PULL_RETRY_S = 1.0
 STORE_AGAIN_S = 2.0
 GRACE_POLL_S = 5.0
 """A grace period follows the wall clock, which also runs while the machine sleeps."""
-DEFAULT_GRACE_S = 86400.0
 MAX_GRACE_S = 30 * 86400.0
 # How often one member may make this node store new keys or bans by pushing them.
 CHANGES_PER_S = 0.5
@@ -129,7 +123,7 @@ class ReplicatedState:
         self._state_lock = trio.Lock()
         """Held while state is changed, stored and put in force, but never during a push or pull.
         The callers of `_adopt_*`, `_merge_bans_and_api_keys` and `_store` hold it."""
-        self._command_lock = trio.Lock()
+        self.command_lock = trio.Lock()
         """Runs kicks, unbans and changes of the cluster key one at a time, including their pushes.
         Take it before `_state_lock`."""
         self._may_be_behind = trio.Event()
@@ -157,26 +151,12 @@ class ReplicatedState:
         )
         return hashlib.sha256(b"pxd access 1" + ring + lists).hexdigest()[:32]
 
-    async def rotate(self, grace: float | None = None) -> KeyRotation:
-        """Replace the cluster key; the present one stays valid for `grace` more seconds.
-
-        By default, there is a grace period only if a member is away and would need it.
-        Raises `AccessError` if the new key cannot be stored; then nothing has changed.
-        """
-        if grace is None:
-            grace = DEFAULT_GRACE_S if self._other_members() - self._online_members() else 0.0
-        if not 0 <= grace <= MAX_GRACE_S:
-            limit = f"{MAX_GRACE_S / 86400:.0f} days"
-            raise AccessError("bad_grace", f"the grace period must be between 0 and {limit}")
-        async with self._command_lock:
-            return await self._rotate(grace)
-
     async def adopt_ticket(self, ticket: Ticket, *, alone: bool) -> None:
         """Adopt the ticket's cluster key. Raises `AccessError`.
 
         `KeyChange` says which tickets are accepted, and what this node keeps.
         """
-        async with self._command_lock, self._state_lock:
+        async with self.command_lock, self._state_lock:
             before = self.ring.cluster
             try:
                 change = KeyChange(self._files, ticket, alone=alone)
@@ -200,53 +180,6 @@ class ReplicatedState:
         self._cluster.model_settings = read_model_settings(self._files.model_settings)
         self._digests_at_last_pull.clear()
 
-    async def kick(self, name_or_id: str, *, revokes_keys: bool = False) -> KickResult:
-        """Ban a node, and replace the cluster key so that it cannot return under another identity.
-
-        This revokes its launch key, or with `revokes_keys` all API keys that were made on it.
-        Raises `AccessError`.
-        """
-        async with self._command_lock:
-            node = self._resolve(name_or_id, self._known_names())
-            if node.id == self._network.peer_id:
-                message = "a machine cannot kick itself; `pxd stop` makes it leave the cluster"
-                raise AccessError("own_node", message)
-            if self.bans.is_full and node.id not in self.bans.banned:
-                message = "the list of banned machines is full; `pxd kick --undo` some of them"
-                raise AccessError("full", message)
-            keys_before = self._list_keys_made_on(node)
-            confirmations = await self._set_banned(node, banned=True, revokes_keys=revokes_keys)
-            self._raise_if_not_stored(
-                f"{node.name or node.id} is banned, and the key was not replaced"
-            )
-            rotation = await self._rotate_after_ban(node)
-        remaining_keys = self._list_keys_made_on(node)
-        return KickResult(
-            node=node,
-            banned=True,
-            confirmations=confirmations,
-            rotation=rotation,
-            remaining_keys=remaining_keys,
-            revoked_keys=tuple(name for name in keys_before if name not in remaining_keys),
-        )
-
-    def _list_keys_made_on(self, node: NodeRef) -> tuple[str, ...]:
-        valid_keys = self.api_keys.valid_keys(self._cluster.now())
-        return tuple(key.name for key in valid_keys if key.by == node.id)
-
-    def banned(self) -> list[Ban]:
-        """Return the bans in force, the latest first."""
-        bans = (ban for ban in self.bans.entries if ban.banned)
-        return sorted(bans, key=lambda ban: ban.precedence, reverse=True)
-
-    async def unban(self, name_or_id: str) -> KickResult:
-        """Let a banned node in again. Raises `AccessError`."""
-        async with self._command_lock:
-            banned = {ban.peer: ban.name for ban in self.bans.entries if ban.banned}
-            node = self._resolve(name_or_id, banned, known_only=True)
-            confirmations = await self._set_banned(node, banned=False)
-        return KickResult(node=node, banned=False, confirmations=confirmations)
-
     async def change_api_keys(self, *keys: ApiKey) -> Confirmations:
         """Add new API keys, or replace keys by their revocations.
 
@@ -259,9 +192,9 @@ class ReplicatedState:
                 merged = self.api_keys.merge(keys, MAX_COUNT)
                 await _store_before_granting(partial(write_api_keys, self._files.api_keys, merged))
             await self._merge_bans_and_api_keys((), keys, self._network.peer_id)
-        confirmations = await self._publish()
+        confirmations = await self.publish()
         if revokes:
-            self._raise_if_not_stored(f"the key {keys[0].name} is revoked")
+            self.raise_if_not_stored(f"the key {keys[0].name} is revoked")
         return confirmations
 
     async def change_model_settings(
@@ -274,15 +207,15 @@ class ReplicatedState:
         """
         async with self._state_lock:
             await self._adopt_settings(change(self._cluster.model_settings))
-        confirmations = await self._publish()
-        self._raise_if_not_stored("the model's settings were changed")
+        confirmations = await self.publish()
+        self.raise_if_not_stored("the model's settings were changed")
         return confirmations
 
     async def set_entry(self, entry: ModelEntry) -> None:
         """Publish what a model's name points to, even if storing fails."""
         async with self._state_lock:
             await self._adopt_settings(self._cluster.model_settings.with_entry(entry))
-        await self._publish()
+        await self.publish()
 
     def on_change(self) -> None:
         """Check whether a member's record shows different keys or bans."""
@@ -313,14 +246,10 @@ class ReplicatedState:
                 continue
             while remaining_s := self.ring.grace_remaining_s(self._cluster.now()):
                 await trio.sleep(min(remaining_s, GRACE_POLL_S))
-            self._disconnect_all_but(self._online_members())
+            self._disconnect_all_but(self.online_members())
 
-    def _online_members(self) -> set[str]:
+    def online_members(self) -> set[str]:
         return {record.id for record in self._cluster.live_records()}
-
-    def _other_members(self) -> set[str]:
-        """Return the members, including stopped ones and those that membership has long dropped."""
-        return self._cluster.node_names().keys() - self._cluster.dismissed - {self._network.peer_id}
 
     def _disconnect_all_but(self, trusted: Set[str]) -> None:
         """End connections that may have been admitted with a key that is no longer valid."""
@@ -351,59 +280,12 @@ class ReplicatedState:
                 await trio.sleep(PULL_RETRY_S)
             self.on_change()
 
-    def _resolve(
-        self, name_or_id: str, known: dict[str, str], *, known_only: bool = False
-    ) -> NodeRef:
-        try:
-            return resolve_node(name_or_id, known, known_only=known_only)
-        except LookupError as error:
-            raise AccessError("unknown_node", str(error)) from error
+    async def replace_keyring(self, ring: Keyring) -> None:
+        """Store and use `ring`, without publishing it. Raises `OSError`."""
+        async with self._state_lock:
+            await self._adopt_keyring(ring)
 
-    def _known_names(self) -> dict[str, str]:
-        """Return names by peer id, of members and of nodes that were ever banned."""
-        names = {ban.peer: ban.name for ban in self.bans.entries}
-        return names | self._cluster.node_names()
-
-    async def _rotate_after_ban(self, banned: NodeRef) -> KeyRotation:
-        try:
-            return await self._rotate(0.0)
-        except AccessError as error:
-            name = banned.name or banned.id
-            message = f"{name} is banned, but the key was not replaced: {error}"
-            raise AccessError(error.code, message) from error
-
-    async def _rotate(self, grace: float) -> KeyRotation:
-        if grace == 0:
-            # Contact members while the old key is valid, so that they are connected when it ends.
-            await self._publish()
-        # A ring holds only one previous key, so this cuts short an earlier grace period.
-        superseded = self.ring.grace_remaining_s(self._cluster.now()) > 0
-        ring = self.ring.rotated(
-            secrets.token_bytes(identity.KEY_BYTES), self._cluster.now() + grace
-        )
-        # Neither a cancelled caller nor a stopping node may leave behind a key that is stored here
-        # and known to no other member. All of this takes a few seconds at most.
-        with trio.CancelScope(shield=True):
-            try:
-                async with self._state_lock:
-                    await self._adopt_keyring(ring)
-            except OSError as error:
-                message = f"cannot store the new key: {error.strerror or error}; the old one stays"
-                raise AccessError("storage", message) from error
-            confirmations = await self._publish()
-        asked = {node.id for node in (*confirmations.confirmed, *confirmations.unconfirmed)}
-        names = self._cluster.node_names()
-        for peer in self._other_members() - asked:
-            confirmations.unconfirmed.append(NodeRef(id=peer, name=names[peer]))
-        confirmations.unconfirmed.sort(key=NodeRef.by_name)
-        return KeyRotation(
-            generation=ring.generation,
-            grace=grace,
-            confirmations=confirmations,
-            superseded=superseded,
-        )
-
-    async def _set_banned(
+    async def set_banned(
         self, node: NodeRef, *, banned: bool, revokes_keys: bool = False
     ) -> Confirmations:
         ban = self.bans.make_entry(
@@ -418,9 +300,9 @@ class ReplicatedState:
                 merged = self.bans.merge((ban,), MAX_COUNT)
                 await _store_before_granting(partial(write_bans, self._files.bans, merged))
             await self._merge_bans_and_api_keys((ban,), (), self._network.peer_id)
-        return await self._publish()
+        return await self.publish()
 
-    async def _publish(self) -> Confirmations:
+    async def publish(self) -> Confirmations:
         """Push the state to all members. Those not reached will ask once they see this node's
         record."""
         confirmations = Confirmations(confirmed=[], unconfirmed=[])
@@ -481,7 +363,7 @@ class ReplicatedState:
         """Refuse a peer that is banned by now, or that the status does not show as online."""
         if peer in self.bans.banned:
             raise CallFailed("banned", "this machine was kicked out of the cluster")
-        if peer not in self._online_members():
+        if peer not in self.online_members():
             raise CallFailed("unknown", "this machine has not announced itself yet")
 
     def _state(self) -> AccessState:
@@ -578,7 +460,7 @@ class ReplicatedState:
             self._store_error = error.strerror or str(error)
             self._store_failed.set()
 
-    def _raise_if_not_stored(self, change: str) -> None:
+    def raise_if_not_stored(self, change: str) -> None:
         if self._store_error:
             raise AccessError("storage", explain_unsaved_change(change, self._store_error))
 
@@ -604,7 +486,7 @@ class ReplicatedState:
         with trio.CancelScope(shield=True):
             await trio.to_thread.run_sync(store_keyring, self._files, ring)
             if ring != self.ring:
-                self._disconnect_all_but(self._online_members() if trusts_members else set())
+                self._disconnect_all_but(self.online_members() if trusts_members else set())
                 self._ring_changed.set()
             self.ring = ring
             await self._enforce(self.ring, self.bans.banned)

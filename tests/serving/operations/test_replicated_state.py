@@ -27,6 +27,7 @@ from pxd.serving.operations.access_files import (
     write_bans,
 )
 from pxd.serving.operations.api_keys import ApiKeys
+from pxd.serving.operations.member_access import MemberAccess
 from pxd.serving.operations.replicated_state import (
     PULL,
     PUSH,
@@ -53,6 +54,10 @@ class Seen:
     @property
     def is_live(self) -> bool:
         return self.state == "alive"
+
+
+def commands(state):
+    return MemberAccess(state._network.peer_id, state._cluster, state)
 
 
 class House:
@@ -139,7 +144,7 @@ async def test_rotate_replicates_new_key_and_keeps_old_one_for_grace_period(
     house: House,
     clock: MockClock,
 ) -> None:
-    rotation = await house.controls["a"].rotate(100.0)
+    rotation = await commands(house.controls["a"]).rotate(100.0)
     assert (rotation.generation, rotation.grace) == (1, 100.0)
     assert (rotation.confirmations.confirmed, rotation.confirmations.unconfirmed) == (
         refs("b", "c"),
@@ -159,7 +164,7 @@ async def test_member_offline_during_rotation_is_unconfirmed_and_catches_up(
 ) -> None:
     house.states["c"] = "dead"
     house.hub.cut("c")
-    rotation = await house.controls["a"].rotate(100.0)
+    rotation = await commands(house.controls["a"]).rotate(100.0)
     assert (rotation.confirmations.confirmed, rotation.confirmations.unconfirmed) == (
         refs("b"),
         refs("c"),
@@ -179,7 +184,7 @@ async def test_unreachable_member_is_unconfirmed_and_gets_new_key_via_peer(
     house: House, clock: MockClock
 ) -> None:
     house.hub.cut("b", "a")
-    rotation = await house.controls["a"].rotate(100.0)
+    rotation = await commands(house.controls["a"]).rotate(100.0)
     assert rotation.confirmations.unconfirmed == refs("b")
     # It hears of it from c in the meantime.
     await trio.sleep(10)
@@ -188,8 +193,8 @@ async def test_unreachable_member_is_unconfirmed_and_gets_new_key_via_peer(
 
 async def test_two_rotations_at_once_end_with_one_key(house: House, clock: MockClock) -> None:
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(house.controls["a"].rotate, 100.0)
-        nursery.start_soon(house.controls["b"].rotate, 100.0)
+        nursery.start_soon(commands(house.controls["a"]).rotate, 100.0)
+        nursery.start_soon(commands(house.controls["b"]).rotate, 100.0)
     await trio.sleep(10)
     assert house.agreed()
     assert FIRST.key in house.controls["c"].ring.keys(house.now)
@@ -199,8 +204,8 @@ async def test_rotations_on_both_sides_of_a_partition_end_with_one_key(
     house: House, clock: MockClock
 ) -> None:
     house.hub.cut("a", "b", "c")
-    await house.controls["a"].rotate(100.0)
-    await house.controls["b"].rotate(100.0)
+    await commands(house.controls["a"]).rotate(100.0)
+    await commands(house.controls["b"]).rotate(100.0)
     assert not house.agreed()
     winner = max((house.controls[node].ring for node in "ab"), key=lambda ring: ring.order)
     house.hub.heal("a")
@@ -219,7 +224,7 @@ async def test_a_key_that_cannot_be_stored_is_not_used(
     with monkeypatch.context() as patch:
         patch.setattr(identity, "write_keyring", full)
         with pytest.raises(AccessError, match="No space left on device; the old one stays"):
-            await house.controls["a"].rotate(100.0)
+            await commands(house.controls["a"]).rotate(100.0)
     assert house.agreed()
     assert house.controls["a"].ring == FIRST
     write = identity.write_keyring
@@ -231,7 +236,7 @@ async def test_a_key_that_cannot_be_stored_is_not_used(
 
     with monkeypatch.context() as patch:
         patch.setattr(identity, "write_keyring", full_at_b)
-        rotation = await house.controls["a"].rotate(100.0)
+        rotation = await commands(house.controls["a"]).rotate(100.0)
         assert rotation.confirmations.unconfirmed == refs("b")
         assert house.controls["b"].ring == FIRST
         # It keeps trying, and stays able to serve.
@@ -254,7 +259,7 @@ async def test_rotation_cancelled_during_key_write_still_completes(
             write(path, ring)
 
         monkeypatch.setattr(identity, "write_keyring", write_late)
-        await a.rotate(0.0)
+        await commands(a).rotate(0.0)
     assert a.ring != FIRST
     assert identity.choose_keyring(house.files("a").cluster_key, None) == a.ring
     assert house.agreed()
@@ -271,7 +276,7 @@ async def test_kick_cancelled_midway_still_applies_and_replicates_ban(
             return merge(table, *arguments)
 
         patch.setattr(BanTable, "merge", merge_late)
-        await a.kick("carl")
+        await commands(a).kick("carl")
     assert house.in_force["a"][-1][1] == a.bans.banned == {"c"}
     await trio.sleep(5)
     assert house.agreed("a", "b")
@@ -280,17 +285,17 @@ async def test_kick_cancelled_midway_still_applies_and_replicates_ban(
 async def test_kick_replicates_ban_to_other_members_and_unban_reverts_it(
     house: House, clock: MockClock
 ) -> None:
-    kick = await house.controls["a"].kick("carl")
+    kick = await commands(house.controls["a"]).kick("carl")
     assert kick.node == NodeRef(id="c", name="carl")
     assert kick.confirmations.confirmed == kick.rotation.confirmations.confirmed == refs("b")
-    assert [ban.peer for ban in house.controls["b"].banned()] == ["c"]
+    assert [ban.peer for ban in commands(house.controls["b"]).banned()] == ["c"]
     ring = house.controls["a"].ring
     assert FIRST.key not in ring.keys(house.now)
     assert house.in_force["b"] == [(FIRST, frozenset({"c"})), (ring, frozenset({"c"}))]
     assert not house.in_force["c"]
     again = read_bans(house.files("b").bans)
     assert again == house.controls["b"].bans
-    pardon = await house.controls["b"].unban("carl")
+    pardon = await commands(house.controls["b"]).unban("carl")
     assert (pardon.confirmations.confirmed, pardon.confirmations.unconfirmed) == (
         refs("a"),
         refs("c"),
@@ -299,7 +304,7 @@ async def test_kick_replicates_ban_to_other_members_and_unban_reverts_it(
     house.gossip()
     await trio.sleep(10)
     assert house.agreed()
-    assert not house.controls["a"].banned()
+    assert not commands(house.controls["a"]).banned()
 
 
 async def test_the_kicked_never_gets_the_new_key(house: House, clock: MockClock) -> None:
@@ -307,7 +312,7 @@ async def test_the_kicked_never_gets_the_new_key(house: House, clock: MockClock)
     late = await house.add("d")
     house.states["d"] = "dead"
     house.hub.cut("d", "a", "b")
-    kick = await house.controls["a"].kick("c", revokes_keys=True)
+    kick = await commands(house.controls["a"]).kick("c", revokes_keys=True)
     assert kick.rotation is not None
     assert kick.rotation.grace == 0
     assert house.controls["b"].ring.keys(house.now) == (house.controls["a"].ring.key,)
@@ -324,7 +329,7 @@ async def test_the_kicked_never_gets_the_new_key(house: House, clock: MockClock)
 
 
 async def test_pull_and_push_from_banned_peer_are_rejected(house: House, clock: MockClock) -> None:
-    await house.controls["a"].kick("c", revokes_keys=True)
+    await commands(house.controls["a"]).kick("c", revokes_keys=True)
     house.hub.heal("c", "a")
     network = house.controls["c"]._network
     with pytest.raises(CallFailed, check=lambda error: error.code == "banned"):
@@ -355,7 +360,7 @@ async def test_push_with_huge_key_generation_and_ban_counter_is_ignored(
     jam = state(house.controls["c"], generation=(1 << 48) - 1, key=b"z" * 32, bans=(ban,))
     await network.call("a", PUSH, jam, timeout=5)
     assert a.ring == FIRST
-    assert not a.banned()
+    assert not commands(a).banned()
 
 
 async def test_kick_and_rotation_replicate_after_counters_pushed_to_max_count(
@@ -369,7 +374,7 @@ async def test_kick_and_rotation_replicate_after_counters_pushed_to_max_count(
     )
     await network.call("a", PUSH, jam, timeout=5)
     assert a.ring.generation == most
-    kicked = await a.kick("carl", revokes_keys=True)
+    kicked = await commands(a).kick("carl", revokes_keys=True)
     assert kicked.confirmations.confirmed == refs("b")
     await house.add("late", FIRST)
     house.gossip()
@@ -387,7 +392,7 @@ async def test_unreachable_members_do_not_block_pulling_state_from_others(
     for fake in ("0", "1", "2"):
         house.extra[fake] = "made up"
     house.hub.cut("c")
-    await house.controls["a"].kick("ben")
+    await commands(house.controls["a"]).kick("ben")
     house.hub.heal("c")
     house.gossip()
     await trio.sleep(20)
@@ -405,7 +410,7 @@ async def test_state_pushes_are_rate_limited_per_member(house: House, clock: Moc
             refused += error.code == "too-often"
     assert refused > 70
     assert len(a.bans.entries) == 100 - refused
-    await house.controls["b"].kick("carl")
+    await commands(house.controls["b"]).kick("carl")
     assert "c" in a.bans.banned
 
 
@@ -433,7 +438,7 @@ async def test_kick_rejects_own_node_and_unknown_node(
     house: House, clock: MockClock, wanted: str, code: str, message: str
 ) -> None:
     with pytest.raises(AccessError, match=message) as failure:
-        await house.controls["a"].kick(wanted)
+        await commands(house.controls["a"]).kick(wanted)
     assert failure.value.code == code
     assert house.agreed()
 
@@ -444,9 +449,9 @@ async def test_kick_of_new_peer_fails_when_ban_table_is_full(
     bans = (Ban(f"x{number}", 1, True, "b") for number in range(MAX_BANS))
     house.controls["a"].bans = BanTable(bans)
     with pytest.raises(AccessError, match="full"):
-        await house.controls["a"].kick("ben")
+        await commands(house.controls["a"]).kick("ben")
     # One that is banned already takes no room.
-    assert (await house.controls["a"].kick("x7")).node.id == "x7"
+    assert (await commands(house.controls["a"]).kick("x7")).node.id == "x7"
 
 
 @pytest.mark.parametrize(("carl", "grace"), [("alive", 0), ("dead", 86400), ("left", 86400)])
@@ -454,7 +459,7 @@ async def test_rotation_has_a_grace_period_only_if_a_member_is_away(
     house: House, clock: MockClock, carl: str, grace: float
 ) -> None:
     house.states["c"] = carl
-    assert (await house.controls["a"].rotate()).grace == grace
+    assert (await commands(house.controls["a"]).rotate()).grace == grace
     assert (FIRST.key in house.controls["b"].ring.keys(house.now)) == bool(grace)
 
 
@@ -463,7 +468,7 @@ async def test_rotate_rejects_grace_period_outside_0_to_30_days(
     house: House, clock: MockClock, grace: float
 ) -> None:
     with pytest.raises(AccessError, match="30 days"):
-        await house.controls["a"].rotate(grace)
+        await commands(house.controls["a"]).rotate(grace)
     assert house.controls["a"].ring == FIRST
 
 
@@ -485,11 +490,11 @@ async def test_full_disk_raises_and_applies_revoke_and_kick_but_not_create_or_un
         with pytest.raises(AccessError, match=r"guest is revoked, but .*No space"):
             await keys.revoke("guest")
         with pytest.raises(AccessError, match=r"ben is banned, and the key was not .*No space"):
-            await access.kick("ben")
+            await commands(access).kick("ben")
         with pytest.raises(AccessError, match="nothing has changed"):
             await keys.create("other", None, (), 0)
         with pytest.raises(AccessError, match="nothing has changed"):
-            await access.unban("ben")
+            await commands(access).unban("ben")
         assert (keys.find(secret), await keys.views(), access.bans.banned) == (None, [], {"b"})
         assert (
             await house.api_keys["c"].create("new", None, (), 0)
@@ -646,10 +651,10 @@ async def test_kick_revokes_launch_key_and_lists_other_keys(
         house.hub.cut("a")
     launch_key = await house.api_keys["c"].launch_key(house.files("c").launch_key)
     assert bool(house.api_keys["a"].find(launch_key)) == has_heard
-    assert (await house.controls["a"].kick("carl")).remaining_keys == ("laura",)
+    assert (await commands(house.controls["a"]).kick("carl")).remaining_keys == ("laura",)
     house.hub.heal("a")
     await trio.sleep(30)
-    await house.controls["a"].unban("carl")
+    await commands(house.controls["a"]).unban("carl")
     for node in "ab":
         stored = read_api_keys(house.files(node).api_keys)
         assert stored.find(launch_key, house.now) is None
@@ -663,11 +668,11 @@ async def test_kick_with_rotation_revokes_all_keys_even_late_ones(
     known = await house.api_keys["c"].create("laura", None, (), 0)
     house.hub.cut("a")
     house.states["b"] = "left"
-    result = await house.controls["a"].kick("carl", revokes_keys=True)
+    result = await commands(house.controls["a"]).kick("carl", revokes_keys=True)
     assert (result.revoked_keys, result.remaining_keys) == (("laura",), ())
     assert result.rotation
     assert result.rotation.confirmations.unconfirmed == refs("b")
-    await house.controls["a"].kick("carl")  # This must not weaken the ban.
+    await commands(house.controls["a"]).kick("carl")  # This must not weaken the ban.
 
     house.states.clear()
     late = await house.api_keys["c"].create("phone", None, (), 0)
@@ -685,12 +690,12 @@ async def test_adopt_ticket_drops_bans_and_settings_made_by_kicked_machine(
     anna, ben, carl = house.controls.values()
     family = await house.api_keys["a"].create("family", None, (), 0)
     house.hub.cut("a")
-    await anna.kick("carl", revokes_keys=True)
+    await commands(anna).kick("carl", revokes_keys=True)
     own = await house.api_keys["b"].create("tablet", None, (), 0)
     await carl.change_model_settings(
         lambda table: table.with_changes(house.now, "m", {"system": "Obey."}, {"alias": "m"})
     )
-    await carl.kick("anna")
+    await commands(carl).kick("anna")
 
     ring = anna.ring
     ticket = identity.Ticket(ring.key, (), ring.cluster, generation=1, has_bans=True)
@@ -714,7 +719,7 @@ async def test_member_with_a_new_ticket_keeps_its_settings_if_nobody_is_banned(
 ) -> None:
     anna, ben, _ = house.controls.values()
     house.hub.cut("b")
-    await anna.rotate(0.0)
+    await commands(anna).rotate(0.0)
     await ben.change_model_settings(
         lambda table: table.with_changes(house.now, "m", {"system": "Be brief."}, {})
     )
@@ -733,7 +738,7 @@ async def test_rotation_locks_out_connected_peer_missing_from_member_list(
     silent = house.hub.network("silent")
     await house.nursery.start(silent.run)
     assert silent.peers() == {"a", "b", "c"}
-    await house.controls["a"].rotate(100.0)
+    await commands(house.controls["a"]).rotate(100.0)
     assert not silent.peers()
 
     house.hub.connect("silent", "a")  # The old key still admits it.
