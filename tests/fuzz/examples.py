@@ -52,6 +52,7 @@ def _example(info: inspect.Type, depth: int) -> Any:
             return next(iter(members)).value
         case inspect.StrType():
             examples = ("a" * max(info.min_length or 0, 1), "a" * 64, "a/b", "/a")
+            examples += (f"2027-01-05-{'0' * 16}.json",)
             return next(text for text in examples if re.search(info.pattern or "", text))
         case inspect.BytesType():
             return b"\x01" * max(info.min_length or 0, 1)
