@@ -96,7 +96,7 @@ def _parse_text(request: _TokenizeFields) -> Tokenize:
             "add_special: it differs from add_special_tokens; send only one", param="add_special"
         )
     return Tokenize(
-        [text] if isinstance(text, str) else text,
+        [text] if isinstance(text, str) else list(text),
         add_special=bool(flags.pop()) if flags else request.prompt is not None,
         parse_special=request.parse_special is not False,
     )
