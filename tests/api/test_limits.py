@@ -14,8 +14,12 @@ ROWS = {name: value for value, name in re.findall(r"\| ([^|]+) \|[^|]+\| `([\w.]
 UNITS = {"": 1, "s": 1, "KiB": 1 << 10, "MiB": 1 << 20}
 
 ON_THE_WAY = (
-    *("api/**/*.py", "serving/requests/**/*.py", "wire.py", "bounds.py", "request_options.py"),
-    *("serving/pipeline/head*.py", "serving/pipeline/submission.py"),
+    *("api/**/*.py", "serving/requests/**/*.py", "wire.py", "bounds.py", "*_options.py"),
+    *(
+        "serving/pipeline/head*.py",
+        "serving/pipeline/request_table.py",
+        "serving/pipeline/submission.py",
+    ),
     *(
         "chat/tokenization/tokenizer*.py",
         "chat/tools/tool*.py",

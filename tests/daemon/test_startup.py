@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from pxd import atomic_write, identity
+from pxd import identity
 from pxd.cluster.model_choice import ModelChoice, list_changed_pins
 from pxd.cluster.model_settings import SettingsTable
 from pxd.daemon.startup import load_identity, load_tls_context
@@ -16,10 +16,10 @@ from pxd.settings import Settings, StartupError
 
 
 def fill(patch: pytest.MonkeyPatch, number: int = errno.ENOSPC) -> None:
-    def full(path: Path, data: bytes) -> None:
+    def full(descriptor: int) -> None:
         raise OSError(number, os.strerror(number))
 
-    patch.setattr(atomic_write, "write_atomically", full)
+    patch.setattr("os.fsync", full)
 
 
 def test_a_first_start_needs_disk_space_for_the_keys(

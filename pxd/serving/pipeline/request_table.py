@@ -162,11 +162,6 @@ class RequestTable:
             )
             self._outbox.put(active_request.ingress, output)
 
-    def list_queued_attempts(self) -> list[str]:
-        """Return the ids of the attempts that wait for the scheduler to admit them."""
-        waiting_ids = self._scheduler.waiting_ids if self._scheduler else []
-        return [self.requests[request_id].attempt_id for request_id in waiting_ids]
-
 
 def to_engine_request(
     submission: Submission, request_id: int, active_request: ActiveRequest, now: float
