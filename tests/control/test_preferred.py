@@ -117,6 +117,26 @@ async def test_a_slow_first_ping_after_a_restart_moves_no_layers(
     assert restarted.model().pipelines[0].nodes == {"a"}, "the link is still slow after the load"
 
 
+@pytest.mark.parametrize(("slow_for_s", "is_kept"), [(30, True), (90, False)])
+async def test_only_a_lasting_slow_link_makes_a_slower_repair_the_preferred_placement(
+    slow_for_s: int, is_kept: bool, clock: MockClock
+) -> None:
+    leader = Leader(Qwen(description), a=1)
+    await join(leader, ram_gib=32, a="rtx-5070-ti", b="m4-16")
+    usual = leader.plan.preferred["sums"].placement
+    leader.record("a", demands=(ModelDemand("sums", 1, has_waiting=True),))
+    leader.cluster.members["b"].state = "dead"
+    await leader.run_for(REPAIR_WAIT_S)
+    await join(leader)
+    assert leader.plan.preferred["sums"].lacks == ("speed",)
+
+    leader.cluster.members["b"].state = "alive"
+    leader.record("b", links=(PeerLink("a", 1.0),))
+    await leader.run_for(slow_for_s)
+    assert leader.plan.preferred["sums"].lacks == (("speed",) if is_kept else ())
+    assert (leader.plan.preferred["sums"].placement == usual) == is_kept
+
+
 async def test_a_restart_prefers_stored_layers_to_the_saved_placement(clock: MockClock) -> None:
     before = Leader(Qwen(description), a=1)
     await join(before, a="m4-pro-24", b="m4-pro-24")
