@@ -495,7 +495,8 @@ async def test_full_disk_raises_and_applies_revoke_and_kick_but_not_create_or_un
             await keys.create("other", None, (), 0)
         with pytest.raises(AccessError, match="nothing has changed"):
             await commands(access).unban("ben")
-        assert (keys.find(secret), await keys.views(), access.bans.banned) == (None, [], {"b"})
+        assert (keys.find(secret), access.bans.banned) == (None, {"b"})
+        assert not access.api_keys.valid_keys(house.now)
         assert (
             await house.api_keys["c"].create("new", None, (), 0)
         ).confirmations.unconfirmed == refs("a")
