@@ -198,12 +198,16 @@ def _format_series(series: Sequence[Run]) -> Iterator[str]:
 
 def _format_table(series: Sequence[Run], rows: dict[str, Row]) -> Iterator[str]:
     servers = _list_means(series, next(iter(rows)))
-    yield f"| median of {len(series)} (range) | {' | '.join(servers)} | pxd's speed |"
+    yield f"| {_describe_starts(series)} | {' | '.join(servers)} | pxd's speed |"
     yield "| --- " * (len(servers) + 2) + "|"
     for key, row in rows.items():
         cells = (row.format(*means) for means in _list_means(series, key).values())
         speed = _format_speed(_compare(series, key).speed) if row.has_winner else "–"
         yield f"| {row.title} | {' | '.join(cells)} | {speed} |"
+
+
+def _describe_starts(series: Sequence[Run]) -> str:
+    return f"medians of {len(series)} starts" if len(series) > 1 else "one start"
 
 
 def _format_speed(speed: float) -> str:
@@ -233,7 +237,8 @@ def draw_chart(runs: Sequence[Run]) -> str:
         parts.append(f'<rect x="{x:.1f}" y="{top}" {size} fill="{color}"/>')
 
     for series, color in colored:
-        legend = f"■ {series[0].model} over {series[0].link}, medians of {len(series)} starts"
+        first = series[0]
+        legend = f"■ {first.model} over {first.link} at {first.commit}, {_describe_starts(series)}"
         write(12, legend, color=color)
         y += LINE
     y += LINE // 2
