@@ -1,4 +1,3 @@
-# mypy: ignore-errors
 """A test double of an NVIDIA GPU, for a CPU build of PyTorch, whose private parts it uses.
 
 Its tensors say `cuda` and hold real values. It raises where CUDA would: for tensors of two devices
