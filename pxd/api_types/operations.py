@@ -193,7 +193,7 @@ class ModelDrainCost(msgspec.Struct, frozen=True, kw_only=True):
     machines: list[str] = []
     """Where it then runs, if that is known."""
     fetching: list[str] = []
-    """Those of them that lack its layers on disk."""
+    """The `machines` that do not have their layers of the model on disk yet."""
     pauses: bool = False
     """Whether no pipeline serves while the new one loads."""
     lost_replicas: int = 0
@@ -209,7 +209,7 @@ class DrainCost(msgspec.Struct, frozen=True, kw_only=True):
 
     node: NodeRef
     models: list[ModelDrainCost]
-    """Those that would change."""
+    """The models that the drain would change."""
     blocked_by: list[str] = []
     """The pinned models for which the drain is refused. `models` then says what `--force` costs."""
 

@@ -33,7 +33,7 @@ class UsageRow(msgspec.Struct, frozen=True, kw_only=True):
     requests: int
     input_tokens: int
     cached_tokens: int
-    """Those of the `input_tokens` that came from the prefix cache."""
+    """How many of the `input_tokens` came from the prefix cache."""
     output_tokens: int
 
 

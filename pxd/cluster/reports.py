@@ -216,7 +216,7 @@ class HeadReport(msgspec.Struct, frozen=True, kw_only=True):
     warning: Reason = ""
     """What the self-test found."""
     requests: RequestCounts = RequestCounts()
-    """Those of clients; the self-test's are left out."""
+    """The numbers of clients' requests, without the requests of the self-test."""
     queued: bool = False
     """Requests wait for lack of capacity."""
     stalled: bool = False

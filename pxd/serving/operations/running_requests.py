@@ -38,7 +38,7 @@ class RequestState(msgspec.Struct, frozen=True):
 
 class NodeRequests(msgspec.Struct, frozen=True):
     requests: tuple[RequestState, ...]
-    """Those of the node's own clients."""
+    """The requests of the node's own clients."""
     queued_attempts: tuple[Identifier, ...]
     """The attempts, from any ingress, that wait in the queues of the node's heads."""
 
@@ -55,7 +55,7 @@ class RunningRequests:
         self._cluster = cluster
         self._list_queued_attempts = list_queued_attempts
         self._requests: dict[str, tuple[trio.CancelScope, Callable[[], RequestState]]] = {}
-        """Those of this node's clients, by id."""
+        """The cancel scope and the describing function of each client's request, by its id."""
         network.serve(LIST_REQUESTS, self._serve_list)
         network.serve(CANCEL_REQUEST, self._serve_cancel)
 

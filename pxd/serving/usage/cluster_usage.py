@@ -1,4 +1,4 @@
-"""Adds up the usage that all members have counted, for `pxd key usage` and the page."""
+"""Sums the usage that all members have counted, for `pxd key usage` and the page."""
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
@@ -82,7 +82,7 @@ class ClusterUsage:
                     f"{name} cannot save its latest counts ({error}), so a restart would lose them"
                 )
         key_states = _find_key_states(self._keys.api_keys, now)
-        rows = await trio.to_thread.run_sync(add_up, pages, key_states)
+        rows = await trio.to_thread.run_sync(sum_sheets, pages, key_states)
         return UsageReport(
             usage=rows, recent_since=recent_since, missing=missing, warnings=warnings
         )
@@ -117,7 +117,7 @@ def _find_key_states(table: ApiKeyTable, now: float) -> dict[str, KeyState]:
     return states
 
 
-def add_up(pages: Iterable[SheetPage], key_states: Mapping[str, KeyState]) -> list[UsageRow]:
+def sum_sheets(pages: Iterable[SheetPage], key_states: Mapping[str, KeyState]) -> list[UsageRow]:
     """Sum the sheets by day, key and model. A sheet that several nodes have counts once."""
     latest: dict[str, Sheet] = {}
     for page in pages:

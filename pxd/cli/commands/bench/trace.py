@@ -25,7 +25,7 @@ READ_EVERY_S = 1.0
 LEGEND = "A link counts as busy while the next stage has nothing to do but wait for it."
 QUEUE_NAMES = {"key-limit": "for an API key's limit", "pipeline": "for a pipeline's admission"}
 MIN_QUEUED_SHARE = 0.25
-"""A queue explains an idle pipeline if its waits add up to this share of the pipeline's time."""
+"""A queue explains an idle pipeline if its waits amount to this share of the pipeline's time."""
 
 
 class TraceReport(msgspec.Struct, frozen=True):
