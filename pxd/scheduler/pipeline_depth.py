@@ -10,12 +10,63 @@ time that the slowest stage or link needs for it.
 
 Example: there are four stages, and a chunk takes as long on a link as in a stage. Its round trip
 has four stages and three links, so seven chunks are in flight.
+
+A chunk that would not share the decodes' forward pass (`passes.py`) runs *apart*, in a step of its
+own. Such steps have a window of their own. One stage can then decode while another computes a
+chunk, and a prompt starts without waiting for a step to return.
 """
 
 from collections.abc import Collection
+from collections.abc import Sequence as Items
+from typing import NamedTuple
 
 from pxd.scheduler.batch import PlannedStep
+from pxd.scheduler.passes import SharedPass
+from pxd.scheduler.requests import Sequence
 from pxd.scheduler.scheduler_config import SchedulerConfig
+from pxd.wire import Row
+
+
+class Room(NamedTuple):
+    """What the next step may contain."""
+
+    for_decodes: bool
+    for_chunks: bool
+    keeps_chunks_apart: bool = False
+
+
+def find_room(
+    in_flight: Collection[PlannedStep],
+    generating: Items[Sequence],
+    config: SchedulerConfig,
+    *,
+    has_prompts: bool,
+) -> Room:
+    """Return what the stages need beside the steps `in_flight`.
+
+    Args:
+        generating: The requests that decode.
+        has_prompts: Whether other requests run or wait.
+    """
+    if not generating:
+        has_room = has_room_for_step(in_flight, config, is_decoding=False)
+        return Room(has_room, has_room)
+    others = [step for step in in_flight if not step.is_apart]
+    has_room = has_room_for_step(others, config, is_decoding=True)
+    if not (has_prompts and _should_keep_chunks_apart(generating, config)):
+        return Room(has_room, has_room)
+    chunks = [step for step in in_flight if step.is_apart or step.prompt_work]
+    has_room_for_chunks = has_room_for_step(chunks, config, is_decoding=True)
+    return Room(has_room, has_room_for_chunks, keeps_chunks_apart=True)
+
+
+def _should_keep_chunks_apart(generating: Items[Sequence], config: SchedulerConfig) -> bool:
+    """Whether even the smallest chunk would not share the pass of one step's decodes."""
+    if config.stages == 1 or not config.capabilities.attends_across_rows:
+        return False
+    cost = config.pass_cost
+    decodes = [Row(0, seq.num_sent, 1, 1) for seq in generating[:: config.max_in_flight]]
+    return not SharedPass(cost, decodes).is_cheaper_for(Row(0, 0, cost.min_chunk(0), 0))
 
 
 def has_room_for_step(

@@ -11,6 +11,7 @@ from pxd.bounds import BACKGROUND_PRIORITY
 from pxd.request_options import Generate, SamplingParams, Score
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.scheduler import NeverFits
 from pxd.scheduler.scheduler_config import SchedulerConfig
 from pxd.scheduler.waiting_queue import QueueFull
@@ -45,8 +46,9 @@ class SchedulerMachine(RuleBasedStateMachine):
         running=st.integers(1, 6),
         prefix_cache=st.booleans(),
         shares=st.booleans(),
+        batch=st.sampled_from([0, 512]),
     )
-    def begin(self, blocks, in_flight, chunk, budget, running, prefix_cache, shares) -> None:
+    def begin(self, blocks, in_flight, chunk, budget, running, prefix_cache, shares, batch) -> None:
         config = scheduler_config(
             kv_tokens=blocks * BLOCK_TOKENS,
             max_in_flight=in_flight,
@@ -55,6 +57,9 @@ class SchedulerMachine(RuleBasedStateMachine):
             max_running=running,
             prefix_cache=prefix_cache,
             shares_blocks=shares,
+            batch=batch,
+            # Attention is so dear that, with a `batch`, most chunks run apart from the decodes.
+            pass_cost=PassCost(doubling_context=64),
         )
         self.begin_with(config, SharingPipeline(blocks) if shares else Pipeline(capacity=blocks))
 
@@ -204,7 +209,8 @@ class SchedulerMachine(RuleBasedStateMachine):
             # Only a prefill chunk in flight makes room for more steps; see `pipeline_depth.py`.
             *earlier, _ = self.scheduler._in_flight.values()
             if not any(sent.prompt_work for sent in earlier):
-                assert len(earlier) < self.scheduler.config.max_in_flight
+                same_window = [sent for sent in earlier if sent.is_apart == step.is_apart]
+                assert len(same_window) < self.scheduler.config.max_in_flight
         self.vision.begin()
 
     def spans(self, step: PlannedStep) -> list[tuple[ImageSpan, ...]]:

@@ -1,5 +1,7 @@
 """Rows share a pass of llama.cpp only where that is cheaper than another pass."""
 
+from collections import deque
+
 import pytest
 
 from pxd.scheduler.chunk_size import PassCost
@@ -51,3 +53,42 @@ def test_a_chunk_with_its_own_pass_has_whole_tiles(batch, starts, num_tokens):
     frame, _ = scheduler.schedule(StepLimits(work_budget=150)).to_frame("pipeline", 1)
     assert frame.pass_starts == starts
     assert [row.num_tokens for row in frame.rows] == [1, num_tokens]
+
+
+def start_crowd(**options):
+    """Return a scheduler of two stages, with eight decodes in two steps in flight, and those."""
+    scheduler, pipeline = make(in_flight=2, stages=2, **options), Pipeline()
+    for number in range(8):
+        scheduler.add(request(number, [number + 1] * 250, 1000))
+    flying = deque()
+    for _ in range(100):
+        flying.extend(iter(scheduler.schedule, None))
+        step = flying.popleft()
+        scheduler.step_done(step.number, pipeline.run(step))
+    flying.extend(iter(scheduler.schedule, None))
+    assert [len(step.tokens) for step in flying] == [4, 4]
+    return scheduler, pipeline, flying
+
+
+def test_chunks_with_passes_of_their_own_get_steps_and_a_window_of_their_own():
+    scheduler, pipeline, flying = start_crowd(batch=512, pass_cost=CPU)
+    scheduler.add(request(8, [9] * 256, 1))
+    chunks = list(iter(scheduler.schedule, None))
+    assert [[row.request_id for row in step.rows] for step in chunks] == [[8], [8]]
+    # Decodes that come back go out again at once, although three steps are still in flight.
+    scheduler.step_done(flying[0].number, pipeline.run(flying[0]))
+    [step] = iter(scheduler.schedule, None)
+    assert [row.num_tokens for row in step.rows] == [1] * 4
+
+
+@pytest.mark.parametrize(
+    ("batch", "cost"),
+    [pytest.param(512, GPU, id="llama.cpp-on-gpu"), pytest.param(0, CPU, id="other-engines")],
+)
+def test_a_chunk_that_can_share_the_decodes_pass_waits_for_their_step(batch, cost):
+    scheduler, pipeline, flying = start_crowd(batch=batch, pass_cost=cost)
+    scheduler.add(request(8, [9] * 2000, 1))
+    assert scheduler.schedule() is None
+    scheduler.step_done(flying[0].number, pipeline.run(flying[0]))
+    [step] = iter(scheduler.schedule, None)
+    assert [row.num_tokens > 1 for row in step.rows] == [False] * 4 + [True]
