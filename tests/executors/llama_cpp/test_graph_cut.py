@@ -14,7 +14,8 @@ pytest.importorskip("llama_cpp")
 
 from pxd.cluster.records import LLAMA_CPP
 from pxd.doctor.full.models import write_tiny_model
-from pxd.executors.llama_cpp import structs
+from pxd.executors.llama_cpp import graph_cut, structs
+from pxd.executors.llama_cpp.context import Batch
 from pxd.executors.llama_cpp.dataflow import Cut, Dataflow
 from pxd.executors.llama_cpp.graph import Graph
 from pxd.executors.llama_cpp.graph_cut import GraphCutter, join_rows, read_token_ids
@@ -217,3 +218,37 @@ def test_load_finds_a_graph_that_is_wrong_only_for_single_tokens(
     monkeypatch.setattr(GraphCutter, "write", write_wrongly)
     runner = load("llama", tmp_path, 4, 8)
     assert re.fullmatch(expected, runner.config.decode_mismatch)
+
+
+def run_stage(family, root, num_tokens):
+    context = load(family, root, 4, 8).kv_cache.context
+    rows = np.random.default_rng(0).normal(size=(num_tokens, context.input_width))
+    zeros = np.zeros(num_tokens, np.int32)
+    positions = np.arange(num_tokens, dtype=np.int32)
+    return context, context.decode(Batch(rows.astype(np.float32), positions, zeros, zeros > 0))
+
+
+def list_scaling_ops(graph):
+    nodes = map(tensor_at, graph.nodes().tolist())
+    named = [node for node in nodes if node.name.startswith(b"ffn_moe_weighted")]
+    return [ggml.ggml_op_name(node.op) for node in named if not node.view_src]
+
+
+@pytest.mark.parametrize("num_tokens", [1, 40])
+@pytest.mark.parametrize("family", ["qwen35moe", "gpt-oss"])
+def test_faster_scaling_of_experts_on_a_cpu_changes_no_value(
+    tmp_path, monkeypatch, graphs, family, num_tokens
+):
+    _context, values = run_stage(family, tmp_path, num_tokens)
+    assert list_scaling_ops(graphs[-1]) == [b"OUT_PROD"] * 4
+    monkeypatch.setattr(graph_cut, "replace_expert_scalings", lambda *_: None)
+    _context, expected = run_stage(family, tmp_path, num_tokens)
+    assert list_scaling_ops(graphs[-1]) == [b"MUL"] * 4
+    np.testing.assert_array_equal(values, expected)
+
+
+@pytest.mark.usefixtures("card")
+def test_a_gpu_keeps_its_own_scaling_of_experts(tmp_path, graphs):
+    context = load("qwen35moe", tmp_path, 4, 8).kv_cache.context
+    context.decode_dummy_token(0)
+    assert list_scaling_ops(graphs[-1]) == [b"MUL"] * 4
