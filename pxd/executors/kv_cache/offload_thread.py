@@ -72,12 +72,7 @@ class OffloadThread:
 
     def pop_finished_loads(self) -> list[LoadedSlots]:
         """Return what was read since the last call: all of a request's slots, or none."""
-        results = []
-        while True:
-            try:
-                results.append(self._loaded.get_nowait())
-            except queue.Empty:
-                return results
+        return [self._loaded.get_nowait() for _ in range(self._loaded.qsize())]
 
     def _run(self) -> None:
         try:
