@@ -44,6 +44,10 @@ def working_bytes_on(model: ModelCost, kind: str) -> int:
 def compute_buffer_bytes(model: ModelCost, layout: Layout, cells: int, kind: MemoryKind) -> int:
     """Estimate llama.cpp's buffers for a pass that attends to `cells` positions, rather high."""
     activations = BYTES_PER_ROOT_FLOP * math.isqrt(max(model.layer_flops, default=0))
+    if kind == "cpu":
+        # A stage scales its experts' outputs into a copy; see `llama_cpp/expert_scaling.py`.
+        num_active = max((experts.active for experts in model.experts if experts), default=0)
+        activations += 4 * model.hidden_size * num_active
     # A row of the float16 attention mask, and four hidden states in float32.
     inputs = 2 * cells + 16 * model.hidden_size
     if kind in ("metal", "integrated"):
