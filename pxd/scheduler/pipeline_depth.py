@@ -11,9 +11,9 @@ time that the slowest stage or link needs for it.
 Example: there are four stages, and a chunk takes as long on a link as in a stage. Its round trip
 has four stages and three links, so seven chunks are in flight.
 
-A chunk that would not share the decodes' forward pass (`passes.py`) runs *apart*, in a step of its
-own. Such steps have a window of their own. One stage can then decode while another computes a
-chunk, and a prompt starts without waiting for a step to return.
+Where not even the smallest chunk would share the decodes' forward pass (`passes.py`), chunks run
+*apart*: in steps of their own, which have a window of their own. One stage can then decode while
+another computes a chunk, and a prompt starts without waiting for a step to return.
 """
 
 from collections.abc import Collection
@@ -32,7 +32,7 @@ class Room(NamedTuple):
 
     for_decodes: bool
     for_chunks: bool
-    keeps_chunks_apart: bool = False
+    keeps_chunks_apart: bool = False  # If so, it has decodes or chunks, but not both.
 
 
 def find_room(
@@ -64,6 +64,8 @@ def _should_keep_chunks_apart(generating: Items[Sequence], config: SchedulerConf
     """Whether even the smallest chunk would not share the pass of one step's decodes."""
     if config.stages == 1 or not config.capabilities.attends_across_rows:
         return False
+    if len(generating) == 1:
+        return False  # It would wait behind one more chunk, and the prompts would gain little.
     cost = config.pass_cost
     decodes = [Row(0, seq.num_sent, 1, 1) for seq in generating[:: config.max_in_flight]]
     return not SharedPass(cost, decodes).is_cheaper_for(Row(0, 0, cost.min_chunk(0), 0))
