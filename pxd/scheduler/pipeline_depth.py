@@ -26,6 +26,10 @@ from pxd.scheduler.requests import Sequence
 from pxd.scheduler.scheduler_config import SchedulerConfig
 from pxd.wire import Row
 
+MIN_RESPONSES_APART = 4
+"""Beside fewer responses, such as an agent's subagents, chunks that run apart gain no throughput,
+and a response often waits behind one more of them."""
+
 
 class Room(NamedTuple):
     """What the next step may contain."""
@@ -61,11 +65,9 @@ def find_room(
 
 
 def _should_keep_chunks_apart(generating: Items[Sequence], config: SchedulerConfig) -> bool:
-    """Whether even the smallest chunk would not share the pass of one step's decodes."""
-    if config.stages == 1 or not config.capabilities.attends_across_rows:
+    is_busy_split = config.stages > 1 and len(generating) >= MIN_RESPONSES_APART
+    if not (is_busy_split and config.capabilities.attends_across_rows):
         return False
-    if len(generating) == 1:
-        return False  # It would wait behind one more chunk, and the prompts would gain little.
     cost = config.pass_cost
     decodes = [Row(0, seq.num_sent, 1, 1) for seq in generating[:: config.max_in_flight]]
     return not SharedPass(cost, decodes).is_cheaper_for(Row(0, 0, cost.min_chunk(0), 0))

@@ -58,7 +58,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             prefix_cache=prefix_cache,
             shares_blocks=shares,
             batch=batch,
-            # Attention is so dear that, with a `batch`, most chunks run apart from the decodes.
+            # Attention is so dear that, with a `batch`, chunks run apart from enough decodes.
             pass_cost=PassCost(doubling_context=64),
         )
         self.begin_with(config, SharingPipeline(blocks) if shares else Pipeline(capacity=blocks))

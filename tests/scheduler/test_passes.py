@@ -94,12 +94,13 @@ def test_a_chunk_that_can_share_the_decodes_pass_waits_for_their_step(batch, cos
     assert [row.num_tokens > 1 for row in step.rows] == [False] * 4 + [True]
 
 
-def test_a_lone_response_waits_behind_no_further_chunk():
+@pytest.mark.parametrize(("num_responses", "is_apart"), [(1, False), (3, False), (4, True)])
+def test_a_few_responses_keep_their_steps_with_the_chunks(num_responses, is_apart):
     scheduler, pipeline, flying = start_crowd(batch=512, pass_cost=CPU)
-    for number in range(1, 8):
+    for number in range(num_responses, 8):
         scheduler.cancel(number)
     for step in flying:
         scheduler.step_done(step.number, pipeline.run(step))
     scheduler.add(request(8, [9] * 2000, 1))
     steps = list(iter(scheduler.schedule, None))
-    assert [[row.request_id for row in step.rows] for step in steps] == [[0, 8], [8]]
+    assert [step.is_apart for step in steps] == [False] * 2 + [True] * 2 * is_apart
