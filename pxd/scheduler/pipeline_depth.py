@@ -11,9 +11,10 @@ time that the slowest stage or link needs for it.
 Example: there are four stages, and a chunk takes as long on a link as in a stage. Its round trip
 has four stages and three links, so seven chunks are in flight.
 
-Where not even the smallest chunk would share the decodes' forward pass (`passes.py`), chunks run
-*apart*: in steps of their own, which have a window of their own. One stage can then decode while
-another computes a chunk, and a prompt starts without waiting for a step to return.
+Where a split model has several responses, and not even the smallest chunk would share their forward
+pass (`passes.py`), chunks run *apart*: in steps of their own, which have a window of their own. One
+stage can then decode while another computes a chunk, and a prompt starts without waiting for a step
+to return.
 """
 
 from collections.abc import Collection
@@ -57,19 +58,24 @@ def find_room(
         return Room(has_room, has_room)
     others = [step for step in in_flight if not step.is_apart]
     has_room = has_room_for_step(others, config, is_decoding=True)
-    if not (has_prompts and _should_keep_chunks_apart(generating, config)):
+    if not has_prompts:
         return Room(has_room, has_room)
     chunks = [step for step in in_flight if step.is_apart or step.prompt_work]
     has_room_for_chunks = has_room_for_step(chunks, config, is_decoding=True)
-    return Room(has_room, has_room_for_chunks, keeps_chunks_apart=True)
+    if _should_keep_chunks_apart(generating, config):
+        return Room(has_room, has_room_for_chunks, keeps_chunks_apart=True)
+    # Chunks that were sent apart may still be in flight.
+    return Room(has_room, has_room and has_room_for_chunks)
 
 
 def _should_keep_chunks_apart(generating: Items[Sequence], config: SchedulerConfig) -> bool:
-    is_busy_split = config.stages > 1 and len(generating) >= MIN_RESPONSES_APART
+    # Background responses must not lengthen the pauses of a few others.
+    responses = [seq for seq in generating if not seq.is_background] or generating
+    is_busy_split = config.stages > 1 and len(responses) >= MIN_RESPONSES_APART
     if not (is_busy_split and config.capabilities.attends_across_rows):
         return False
     cost = config.pass_cost
-    decodes = [Row(0, seq.num_sent, 1, 1) for seq in generating[:: config.max_in_flight]]
+    decodes = [Row(0, seq.num_sent, 1, 1) for seq in responses[:: config.max_in_flight]]
     return not SharedPass(cost, decodes).is_cheaper_for(Row(0, 0, cost.min_chunk(0), 0))
 
 

@@ -4,6 +4,7 @@ from collections import deque
 
 import pytest
 
+from pxd.bounds import BACKGROUND_PRIORITY
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.passes import find_pass_starts
 from pxd.scheduler.scheduler_config import StepLimits
@@ -104,3 +105,28 @@ def test_a_few_responses_keep_their_steps_with_the_chunks(num_responses, is_apar
     scheduler.add(request(8, [9] * 2000, 1))
     steps = list(iter(scheduler.schedule, None))
     assert [step.is_apart for step in steps] == [False] * 2 + [True] * 2 * is_apart
+
+
+def test_chunks_that_run_apart_still_count_once_the_crowd_has_shrunk():
+    scheduler, pipeline, flying = start_crowd(batch=512, pass_cost=CPU)
+    scheduler.add(request(8, [9] * 2000, 1))
+    assert len(list(iter(scheduler.schedule, None))) == 2
+    for number in range(3, 8):
+        scheduler.cancel(number)
+    for step in flying:
+        scheduler.step_done(step.number, pipeline.run(step))
+    rows = [row for step in iter(scheduler.schedule, None) for row in step.rows]
+    assert sorted(row.request_id for row in rows) == [0, 1, 2]
+
+
+@pytest.mark.parametrize(("num_chats", "is_apart"), [(0, True), (1, False), (4, True)])
+def test_a_batch_job_does_not_make_a_lone_chat_part_of_a_crowd(num_chats, is_apart):
+    scheduler, pipeline = make(in_flight=2, stages=2, batch=512, pass_cost=CPU), Pipeline()
+    for number in range(8):
+        priority = 0 if number < num_chats else BACKGROUND_PRIORITY
+        scheduler.add(request(number, [number + 1] * 250, 1000, priority=priority))
+    for _ in range(200):
+        for step in list(iter(scheduler.schedule, None)):
+            scheduler.step_done(step.number, pipeline.run(step))
+    scheduler.add(request(8, [9] * 2000, 1))
+    assert any(step.is_apart for step in iter(scheduler.schedule, None)) == is_apart
