@@ -65,6 +65,7 @@ class Patch(NamedTuple):
 
 
 _FIND_MODELS = Patch("transformers.utils.import_utils:define_import_structure")
+_HUB_TELEMETRY_OFF = Patch("huggingface_hub.constants:HF_HUB_DISABLE_TELEMETRY")
 _JINJA_SANDBOX = Patch("transformers.utils.chat_template_utils:ImmutableSandboxedEnvironment")
 
 
@@ -133,6 +134,14 @@ def skip_deep_copy(tokenizer: object) -> Iterator[None]:
         yield
     finally:
         del vars(tokenizer)["__deepcopy__"]
+
+
+def disable_hub_telemetry() -> None:
+    """Keep huggingface_hub from telling the hub which coding agent has started this process.
+
+    Remove this when it has a setting for that, beside a variable that it reads at its import.
+    """
+    _HUB_TELEMETRY_OFF.apply(True)
 
 
 def defer_libp2p_imports() -> None:

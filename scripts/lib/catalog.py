@@ -43,6 +43,7 @@ from pxd.planning.cost.tensors import StoredTensor, refine_with_tensors
 from pxd.store.importers.file_names import all_part_paths
 from pxd.store.importers.hub_gguf import GgufRepository
 from pxd.store.importers.hub_repository import Repository
+from pxd.store.transfer import hub_client
 
 Config = dict[str, Any]
 
@@ -297,6 +298,7 @@ def main() -> None:
     if given.worker:
         _try_all(given.worker[0], Path(given.worker[1]))
         return
+    hub_client.install()
     entries = json.loads(PATH.read_text())
     chosen = [entry for entry in entries if entry["name"] in given.names or not given.names]
     with TemporaryDirectory() as root:

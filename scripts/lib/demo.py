@@ -36,6 +36,7 @@ from pxd.planning.capacity import StageSizes
 from pxd.planning.context import make_plan_settings
 from pxd.planning.model import ModelCost
 from pxd.settings import ExecutorChoice
+from pxd.store.transfer import hub_client
 from pxd.units import format_layer_range
 from pxd.views.tables import BLUE, GREEN, RED
 
@@ -64,6 +65,7 @@ class DemoModel(NamedTuple):
 def choose_model() -> DemoModel:
     """Download the real model, or fall back to the built-in one."""
     announce(f"fetching {REPOSITORY} (270 MB, once)")
+    hub_client.install()
     try:
         # Unlike a download, this does not retry for minutes.
         huggingface_hub.model_info(REPOSITORY, timeout=10)

@@ -1,4 +1,4 @@
-"""Proxy variables, with a hub and a SOCKS proxy on loopback."""
+"""Proxies and timeouts, with a hub and a SOCKS proxy on loopback."""
 
 import os
 import select
@@ -11,11 +11,13 @@ from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from huggingface_hub import close_session
+from huggingface_hub import close_session, get_session, hf_hub_url
+from huggingface_hub.utils import build_hf_headers
 
 from pxd.models.errors import HubUnavailable, ModelError
 from pxd.store.importers.hub_repository import Repository
 from pxd.store.importers.hub_search import search_hub
+from pxd.store.transfer import hub_client
 from tests.models.fake_hub import Hub, local_hub
 
 UNUSABLE = ["socks4://127.0.0.1:1080", "ftp://anna:secret@127.0.0.1", "http://127.0.0.1:port"]
@@ -65,6 +67,18 @@ def hub(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Hub]:
 
 def download() -> bytes:
     return Repository("acme/a").read_small("a.gguf").data
+
+
+def test_a_timeout_of_years_stops_no_request() -> None:
+    hub_client.install()
+    response = get_session().head(hf_hub_url("acme/a", "a.gguf"), timeout=1_500_000_000)
+    assert response.status_code == 200
+
+
+def test_the_hub_does_not_learn_which_coding_agent_runs_pxd(monkeypatch) -> None:
+    monkeypatch.setattr("huggingface_hub.utils._headers.detect_agent", lambda: "an-agent")
+    hub_client.install()
+    assert "an-agent" not in build_hf_headers()["user-agent"]
 
 
 @pytest.mark.parametrize("scheme", ["socks5", "socks5h", "socks"])

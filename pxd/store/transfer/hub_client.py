@@ -15,6 +15,10 @@ from huggingface_hub.utils import httpx
 from socksio import SOCKSError
 
 from pxd.models.errors import ModelError
+from pxd.patches import disable_hub_telemetry
+
+MAX_CONNECT_S = 3600
+"""Some systems set the hub's timeouts to years, and httpx2 cannot wait for more than 24 days."""
 
 _install_lock = threading.Lock()
 
@@ -27,6 +31,7 @@ def install() -> None:
 
 @cache
 def _install_once() -> None:
+    disable_hub_telemetry()
     set_client_factory(_create_client)  # This closes the client that is in use.
 
 
@@ -36,7 +41,7 @@ def _create_client() -> Any:
     return httpx.Client(
         transport=httpx.HTTPTransport(),  # With this, the client adds no proxies of its own.
         mounts={pattern: url and _ProxyTransport(pattern, url) for pattern, url in proxies.items()},
-        event_hooks={"request": [_refuse_if_offline]},
+        event_hooks={"request": [_refuse_if_offline, _limit_connect_timeout]},
         follow_redirects=True,
         timeout=None,
     )
@@ -45,6 +50,12 @@ def _create_client() -> Any:
 def _refuse_if_offline(_request: object) -> None:
     if is_offline_mode():
         raise errors.OfflineModeIsEnabled("HF_HUB_OFFLINE is set")
+
+
+def _limit_connect_timeout(request: Any) -> None:
+    timeouts = request.extensions["timeout"]
+    if (timeouts["connect"] or 0) > MAX_CONNECT_S:
+        timeouts["connect"] = MAX_CONNECT_S
 
 
 class _ProxyTransport(httpx.BaseTransport):  # type: ignore[misc]

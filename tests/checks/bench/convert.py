@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 from huggingface_hub import snapshot_download
 from platformdirs import user_cache_path
 
+from pxd.store.transfer import hub_client
 from scripts.packaging.llama_cpp_source import llama_cpp_source
 from tests.checks.bench.bench import say
 from tests.support.errors import BenchError
@@ -30,6 +31,7 @@ def find_or_convert(model: str) -> Path:
     file = MODELS / f"{model}-Q4_K_M.gguf"
     if file.exists():
         return file
+    hub_client.install()
     try:
         weights = snapshot_download(model, allow_patterns=SOURCE_FILES)
     except (OSError, ValueError) as error:

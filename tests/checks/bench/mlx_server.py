@@ -17,6 +17,7 @@ from huggingface_hub import snapshot_download
 
 import pxd
 from pxd.models.describe import describe_files
+from pxd.store.transfer import hub_client
 from pxd.units import cdiv
 from scripts.lib.split_report import format_spread, number
 from tests.checks.bench import models, report
@@ -77,6 +78,7 @@ def mlx(
 def _find_or_download(model: str) -> Path:
     if Path(model).is_dir():
         return Path(model).resolve()
+    hub_client.install()
     try:
         return Path(snapshot_download(model, allow_patterns=SOURCE_FILES))
     except (OSError, ValueError) as error:
