@@ -7,7 +7,7 @@ lengths are checked against `Limits` before anything is allocated.
 
 import struct
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -17,7 +17,6 @@ from pxd.wire import Buffer, Frame, SizedHeader, Tensor
 _PREFIX = struct.Struct(">II")
 PREFIX_SIZE = _PREFIX.size
 _SKIP_CHUNK_BYTES = 256 << 10
-HeaderT = TypeVar("HeaderT")
 
 
 class WireError(Exception):
@@ -67,7 +66,7 @@ def decode_prefix(prefix: Buffer, limits: Limits) -> tuple[int, int]:
     return header_size, body_size
 
 
-def decode_header(
+def decode_header[HeaderT](
     data: Buffer, body_size: int, decoder: "msgspec.msgpack.Decoder[HeaderT]"
 ) -> HeaderT:
     """Decode and check a header. Its `tensor` or `size`, if it has one, must match the body."""
@@ -84,7 +83,7 @@ def decode_header(
     return header
 
 
-async def read_frame(
+async def read_frame[HeaderT](
     read_exactly: Callable[[int], Awaitable[Buffer]],
     decoder: "msgspec.msgpack.Decoder[HeaderT]",
     limits: Limits | None = None,

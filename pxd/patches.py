@@ -15,7 +15,8 @@ from importlib import import_module
 from importlib.metadata import version
 from importlib.util import cache_from_source, find_spec, module_from_spec
 from pathlib import Path
-from typing import Any, NamedTuple
+from types import ModuleType
+from typing import Any, NamedTuple, NoReturn
 
 import msgspec
 
@@ -24,7 +25,7 @@ ImportStructure = dict[frozenset[str], dict[str, set[str]]]
 
 TRANSFORMERS = ("5.19.0", "5.27.1")
 CHECKED_ON = {
-    "huggingface-hub": ("1.33.0", "2.4.0"),
+    "huggingface-hub": ("1.33.0", "2.10.0"),
     "libp2p": ("0.8.1",),
     "transformers": TRANSFORMERS,
 }
@@ -151,6 +152,23 @@ def defer_libp2p_imports() -> None:
     """
     defer_package_init("libp2p")
     defer_package_init("libp2p.transport")
+
+
+def replace_unused_libp2p_dependencies() -> None:
+    """Let libp2p be imported without coincurve and miniupnpc, which pxd does not install.
+
+    They are for secp256k1 keys and UPnP. Every node has an Ed25519 key, so others are refused.
+
+    Remove this when both have wheels for pxd's Python, or libp2p makes them optional.
+    """
+
+    def refuse_key(*_: object) -> NoReturn:
+        raise ValueError("pxd does not support secp256k1 keys")
+
+    coincurve = ModuleType("coincurve")
+    vars(coincurve).update(PublicKey=refuse_key, PrivateKey=refuse_key)
+    for module in (coincurve, ModuleType("miniupnpc")):
+        sys.modules.setdefault(module.__name__, module)
 
 
 def hide_torch() -> None:

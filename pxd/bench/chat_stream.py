@@ -8,7 +8,7 @@ import ssl
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 from urllib.parse import quote, urlsplit
 
 import h11
@@ -26,7 +26,6 @@ MIN_KEY_CHARS = 6
 """Shorter keys are placeholders, such as "x" or "none"."""
 
 TokenCount = Annotated[int, msgspec.Meta(ge=0, le=1 << 24)]
-DecodedT = TypeVar("DecodedT")
 
 
 @dataclass(frozen=True)
@@ -186,13 +185,13 @@ async def list_models(server: ChatServer) -> list[ListedModel]:
     return (await get_json(server, "models", _ModelList)).data
 
 
-async def get_json(server: ChatServer, route: str, kind: type[DecodedT]) -> DecodedT:
+async def get_json[DecodedT](server: ChatServer, route: str, kind: type[DecodedT]) -> DecodedT:
     """GET a route and decode its JSON as `kind`, without a deadline. Raises `RequestFailed`."""
     async with _open_request(server, route, b"") as response:
         return _decode(server, await response.read(), kind)
 
 
-def _decode(server: ChatServer, data: bytes, kind: type[DecodedT]) -> DecodedT:
+def _decode[DecodedT](server: ChatServer, data: bytes, kind: type[DecodedT]) -> DecodedT:
     try:
         return msgspec.json.decode(data, type=kind)
     except DECODE_ERRORS as error:

@@ -9,7 +9,7 @@ import json
 import ssl
 from collections.abc import Generator, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from urllib.parse import quote, urlsplit
 
 import msgspec
@@ -35,8 +35,6 @@ _SHARE_HINT = "; to reach another machine, first run `pxd share` on it"
 _API_KEY_HINT = ". Set PXD_API_KEY to a valid key"
 _WAITING_COMMENT = b"waiting:"
 _PROGRESS_COMMENT = b"progress:"
-
-ResponseT = TypeVar("ResponseT")
 
 
 class DaemonUnreachable(CommandError):
@@ -139,7 +137,7 @@ def _read_fields(response: http.client.HTTPResponse) -> Iterator[Field]:
     raise StreamFailed("pxd closed the connection during the response")
 
 
-def _decode_json(raw: bytes, response_type: type[ResponseT], url: str) -> ResponseT:
+def _decode_json[ResponseT](raw: bytes, response_type: type[ResponseT], url: str) -> ResponseT:
     try:
         return msgspec.json.decode(raw, type=response_type)
     except DECODE_ERRORS as error:
@@ -176,17 +174,17 @@ class Client:
         daemon = find_daemon(self._node, self._data_dir)
         return msgspec.structs.replace(daemon, api_key=self._api_key)
 
-    def get(
+    def get[ResponseT](
         self, path: str, response_type: type[ResponseT], *, no_timeout: bool = False
     ) -> ResponseT:
         """GET a route that needs no control token."""
         return self._call(path, response_type, None, None if no_timeout else TIMEOUT_S)
 
-    def post(self, path: str, response_type: type[ResponseT], body: object) -> ResponseT:
+    def post[ResponseT](self, path: str, response_type: type[ResponseT], body: object) -> ResponseT:
         """POST to an inference route. It has no timeout, since the model may have to load."""
         return self._call(path, response_type, body, None)
 
-    def _call(
+    def _call[ResponseT](
         self, path: str, response_type: type[ResponseT], body: object, timeout_s: float | None
     ) -> ResponseT:
         daemon = self._find_daemon()
@@ -203,7 +201,7 @@ class Client:
     def status(self) -> ClusterStatus:
         return self.get("/cluster/status", ClusterStatus)
 
-    def control(
+    def control[ResponseT](
         self,
         path: str,
         response_type: type[ResponseT],
@@ -218,7 +216,7 @@ class Client:
         with _send_request(daemon, f"/cluster/{path}", body, timeout) as response:
             return _decode_json(response.read(MAX_RESPONSE_BYTES), response_type, daemon.url)
 
-    def chat(self, request: dict[str, Any]) -> Generator[dict[str, Any], None, None]:
+    def chat(self, request: dict[str, Any]) -> Generator[dict[str, Any]]:
         """Yield the chunks of a streamed chat completion. Closing the iterator cancels the request.
 
         While the request waits, there are extra chunks `{"waiting": reason}`. The reason is text

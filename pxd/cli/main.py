@@ -167,7 +167,7 @@ def _register_commands() -> None:
             if isinstance(command, typer.Typer):
                 app.add_typer(command, name=name, help=summary)
             else:
-                extras = {"cls": PlainHelp} | _TYPER_OVERRIDES.get(name, {})
+                extras: dict[str, Any] = {"cls": PlainHelp} | _TYPER_OVERRIDES.get(name, {})
                 app.command(name, help=text or summary, short_help=summary, **extras)(command)
 
 

@@ -6,7 +6,7 @@ et al., 2011). To delete an entry, a later one says that it is gone.
 
 import hashlib
 from collections.abc import Hashable, Iterable
-from typing import Protocol, Self, TypeVar
+from typing import Protocol, Self
 
 import msgspec
 
@@ -36,10 +36,7 @@ class Entry(Protocol):
         """Merge two entries with the same key."""
 
 
-EntryT = TypeVar("EntryT", bound=Entry)
-
-
-def merge(
+def merge[EntryT: Entry](
     ours: Iterable[EntryT], theirs: Iterable[EntryT], limit: int, max_stamp: int = MAX_COUNT
 ) -> tuple[EntryT, ...]:
     """Merge two maps, and return the `limit` entries with the highest priority, in ascending order.

@@ -16,7 +16,7 @@ import sys
 from collections.abc import Iterator
 from glob import glob
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import msgspec
 import psutil
@@ -45,8 +45,6 @@ _CPU_BRAND = "machdep.cpu.brand_string"
 _WIRED_LIMIT = "iogpu.wired_limit_mb"
 _FREE_PAGES = ("vm.page_free_count", "vm.page_pageable_external_count", "vm.page_purgeable_count")
 _sysctlbyname = getattr(ctypes.CDLL(None), "sysctlbyname", None)  # macOS has it, Linux does not
-
-ValueT = TypeVar("ValueT")
 
 
 def memory_total() -> int:
@@ -218,7 +216,7 @@ def machine_key() -> str:
     )
 
 
-def load_cached(path: Path, key: str | None, kind: type[ValueT]) -> ValueT | None:
+def load_cached[ValueT](path: Path, key: str | None, kind: type[ValueT]) -> ValueT | None:
     """Return the value stored under `key`, decoded as `kind`; None if it must be measured.
     Without a key, return the value even if it is out of date."""
     try:

@@ -12,7 +12,7 @@ import re
 from array import array
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Annotated, Any, Literal, TypeVar, get_args
+from typing import Annotated, Any, Literal, get_args
 
 import msgspec
 from msgspec.structs import replace
@@ -48,7 +48,6 @@ _UNSUPPORTED = (
 Activation = Literal["Identity", "Sigmoid", "Tanh"]
 """As PyTorch calls them."""
 _Features = Annotated[int, msgspec.Meta(ge=1, le=MAX_VECTOR_BYTES // 4)]
-SettingsT = TypeVar("SettingsT")
 
 
 class DenseLayer(msgspec.Struct, frozen=True):
@@ -215,7 +214,7 @@ def _apply_modules(
     return embedding
 
 
-def _read_settings(path: Path, kind: type[SettingsT]) -> SettingsT:
+def _read_settings[SettingsT](path: Path, kind: type[SettingsT]) -> SettingsT:
     """Read a settings file as the type `kind`. An absent file counts as empty."""
     settings = read_json(path) if path.is_file() else {}
     for name in _UNSUPPORTED:

@@ -5,11 +5,9 @@ import time
 from collections.abc import Callable, Iterator
 from functools import lru_cache, wraps
 from pathlib import Path
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from pxd.models.containment import BOOKKEEPING_DIR
-
-CallT = TypeVar("CallT", bound=Callable[..., Any])
 
 DAY_S = 24 * 3600
 TIMESTAMP_RESOLUTION_NS = 20_000_000
@@ -40,7 +38,7 @@ def stamp_of(path: Path) -> FileStamp | None:
         return None
 
 
-def cache_until_files_change(call: CallT) -> CallT:
+def cache_until_files_change[CallT: Callable[..., Any]](call: CallT) -> CallT:
     """Cache a function of a model's directory while no file there changes, and for a day at most,
     because bit rot changes no stamp. Results are shared, so do not change them."""
 

@@ -16,6 +16,7 @@ the Noise handshake of py-libp2p 0.8.1. It does not use that library's Swarm and
 pxd/DECISIONS.md.
 """
 
-from pxd.patches import defer_libp2p_imports
+from pxd.patches import defer_libp2p_imports, replace_unused_libp2p_dependencies
 
+replace_unused_libp2p_dependencies()
 defer_libp2p_imports()

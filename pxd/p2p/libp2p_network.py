@@ -51,8 +51,6 @@ from pxd.p2p.network import (
     Method,
     NetworkError,
     PeerUnreachable,
-    RequestT,
-    ResponseT,
 )
 from pxd.p2p.rpc_calls import RpcServer, decode_response, encode_message
 from pxd.p2p.transport.listeners import listen, listen_on_next_port
@@ -320,7 +318,7 @@ class Libp2pNetwork:
         if (changed or reordered) and self._nursery:
             self._nursery.start_soon(self._rerouting.reroute, peer)
 
-    async def call(
+    async def call[RequestT, ResponseT](
         self,
         peer: str,
         method: Method[RequestT, ResponseT],
@@ -341,12 +339,14 @@ class Libp2pNetwork:
                 return await rpc_calls.call(connection, method, request, remaining_s)
         raise CallTimeout(f"{method.name}: no answer from {peer} within {timeout:g} s")
 
-    def cast(self, peer: str, method: Method[RequestT, None], message: RequestT) -> None:
+    def cast[RequestT](self, peer: str, method: Method[RequestT, None], message: RequestT) -> None:
         if self._nursery and self._casts_in_flight[peer] < MAX_CALLS_IN_FLIGHT:
             self._casts_in_flight[peer] += 1
             self._nursery.start_soon(self._cast, peer, method, message)
 
-    async def _cast(self, peer: str, method: Method[RequestT, None], message: RequestT) -> None:
+    async def _cast[RequestT](
+        self, peer: str, method: Method[RequestT, None], message: RequestT
+    ) -> None:
         try:
             if peer == self.peer_id:
                 await self.call(peer, method, message, timeout=CAST_TIMEOUT_S)

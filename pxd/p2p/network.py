@@ -9,14 +9,11 @@ once it has proved that it holds the cluster key.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import Generic, Protocol, TypeVar
+from typing import Protocol
 
 import msgspec
 
 from pxd.wire import Buffer, Frame
-
-RequestT = TypeVar("RequestT")
-ResponseT = TypeVar("ResponseT")
 
 
 class NetworkError(Exception):
@@ -40,7 +37,7 @@ class CallFailed(NetworkError):
         self.message = message
 
 
-class Method(Generic[RequestT, ResponseT]):
+class Method[RequestT, ResponseT]:
     """A typed call: its name on the wire and the structs on both sides, at most 4 MiB each.
 
     Requests of more than `limit` bytes are refused undecoded.
@@ -90,7 +87,7 @@ class Network(Protocol):
     def on_vanished(self, handler: Callable[[str], None]) -> None:
         """Call `handler(peer)` when a disconnected peer's last address refuses connections."""
 
-    async def call(
+    async def call[RequestT, ResponseT](
         self,
         peer: str,
         method: Method[RequestT, ResponseT],
@@ -103,14 +100,14 @@ class Network(Protocol):
         `timeout` is in seconds. Raises `PeerUnreachable`, `CallTimeout` or `CallFailed`.
         """
 
-    def cast(self, peer: str, method: Method[RequestT, None], message: RequestT) -> None:
+    def cast[RequestT](self, peer: str, method: Method[RequestT, None], message: RequestT) -> None:
         """Send a message without waiting. It is dropped if it cannot be delivered soon.
 
         An unconnected peer is dialed in the background and gets the message if that succeeds
         quickly. Never blocks, and never raises on network trouble.
         """
 
-    def serve(
+    def serve[RequestT, ResponseT](
         self,
         method: Method[RequestT, ResponseT],
         handler: Callable[[str, RequestT], Awaitable[ResponseT]],

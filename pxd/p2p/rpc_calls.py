@@ -13,14 +13,14 @@ import logging
 import struct
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 import trio
 
 from pxd.bounds import DECODE_ERRORS, Identifier, Reason
 from pxd.p2p.connect.host import Connection
-from pxd.p2p.network import CallFailed, CallTimeout, Method, PeerUnreachable, RequestT, ResponseT
+from pxd.p2p.network import CallFailed, CallTimeout, Method, PeerUnreachable
 from pxd.p2p.transport.multistream import encode_protocol_request, expect_protocol
 from pxd.p2p.transport.yamux import INITIAL_WINDOW, StreamClosed, YamuxStream
 
@@ -42,7 +42,6 @@ ENVELOPE_LIMIT = MESSAGE_LIMIT + 4096
 """The maximum bytes of a payload together with the struct around it."""
 
 _Payload = Annotated[bytes, msgspec.Meta(max_length=MESSAGE_LIMIT)]
-MessageT = TypeVar("MessageT")
 
 
 class RpcRequest(msgspec.Struct, frozen=True, array_like=True):
@@ -73,7 +72,7 @@ def pack(message: object) -> bytes:
     return _LENGTH.pack(len(data)) + data
 
 
-async def read_message(
+async def read_message[MessageT](
     stream: YamuxStream, decoder: "msgspec.msgpack.Decoder[MessageT]", limit: int = ENVELOPE_LIMIT
 ) -> MessageT:
     """Read one message of at most `limit` bytes.
@@ -90,7 +89,7 @@ async def _read_size(stream: YamuxStream, limit: int = ENVELOPE_LIMIT) -> int:
     return int(size)
 
 
-async def _read_body(
+async def _read_body[MessageT](
     stream: YamuxStream, size: int, decoder: "msgspec.msgpack.Decoder[MessageT]"
 ) -> MessageT:
     try:
@@ -107,7 +106,7 @@ def encode_message(value: object) -> bytes:
     return data
 
 
-def decode_response(method: Method[Any, ResponseT], data: bytes) -> ResponseT:
+def decode_response[ResponseT](method: Method[Any, ResponseT], data: bytes) -> ResponseT:
     """Decode a response to `method`. Raises `CallFailed` ("bad-response") if it is invalid."""
     try:
         return method.response.decode(data)
@@ -115,7 +114,7 @@ def decode_response(method: Method[Any, ResponseT], data: bytes) -> ResponseT:
         raise CallFailed("bad-response", f"an invalid response: {error}") from error
 
 
-async def call(
+async def call[RequestT, ResponseT](
     connection: Connection,
     method: Method[RequestT, ResponseT],
     request: RequestT,
@@ -160,7 +159,7 @@ class RpcServer:
         self._bytes_in_flight: Counter[str] = Counter()
         """The bytes that running requests hold, by peer."""
 
-    def add(
+    def add[RequestT, ResponseT](
         self,
         method: Method[RequestT, ResponseT],
         handler: Callable[[str, RequestT], Awaitable[ResponseT]],

@@ -9,7 +9,7 @@ PC without a GPU.
 
 import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import Annotated, NamedTuple, TypeVar
+from typing import Annotated, NamedTuple
 
 import msgspec
 
@@ -24,7 +24,6 @@ _MIN_RTT_MS = 1e-6
 _MAX_VALUE = 1e6
 _MAX_REASON = 200
 
-_T = TypeVar("_T")
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=128)]
 _Positive = Annotated[float, msgspec.Meta(gt=0, le=1e6)]
 _Table = dict[str, dict[str, float]]
@@ -206,7 +205,7 @@ def _check_known(where: str, names: Iterable[str], nodes: Mapping[str, DeviceOff
             raise ValueError(f"{where}: there is no machine {name!r} in the file")
 
 
-def decode_json(raw: bytes, kind: type[_T]) -> _T:
+def decode_json[T](raw: bytes, kind: type[T]) -> T:
     """Strict JSON as `kind`. Raises ValueError, in one line that says where it went wrong."""
     try:
         return msgspec.json.decode(raw, type=kind)

@@ -199,7 +199,8 @@ class SamplingState:
         """The presence and frequency penalty of each of `counts.tokens`, float64 ``(n,)``."""
         counts = self.counts.counts
         params = self.params
-        return params.presence_penalty * (counts > 0) + params.frequency_penalty * counts
+        presence: Floats = params.presence_penalty * (counts > 0)
+        return presence + params.frequency_penalty * counts
 
     def append(self, token: int) -> None:
         """Record a sampled token."""

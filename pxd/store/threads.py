@@ -1,14 +1,11 @@
 """Runs blocking calls for the model services."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import trio
 
-ResultT = TypeVar("ResultT")
 
-
-async def in_thread(call: Callable[..., ResultT], *arguments: object) -> ResultT:
+async def in_thread[ResultT](call: Callable[..., ResultT], *arguments: object) -> ResultT:
     """Run a call in a thread. If the caller is cancelled, the thread is abandoned and runs on, so a
     download that hangs delays neither shutdown nor a newer plan."""
     # Threads that hang must not use up the limiter that the rest of the daemon shares.

@@ -5,11 +5,9 @@ they are recognized by their form, where the text leaves the daemon.
 """
 
 import re
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
-
-ValueT = TypeVar("ValueT")
 
 # A directory's name may have spaces. It does not end with one, or go on into another clause.
 _DIRECTORY = r"(?:(?![:;] )[^/\n`])++(?<!\s)/+"
@@ -23,7 +21,7 @@ def hide_paths(text: str) -> str:
     return _DIRECTORIES.sub(".../", text) if "/" in text else text
 
 
-def hide_paths_in(value: ValueT) -> ValueT:
+def hide_paths_in[ValueT](value: ValueT) -> ValueT:
     """Return a copy of a structure, with `hide_paths` applied to all of its text."""
     hidden: Any = value
     if isinstance(value, str):

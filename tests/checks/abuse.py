@@ -6,7 +6,7 @@ import tempfile
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 import trio
@@ -31,7 +31,6 @@ Examples
 Exit code 0: all responses were right, and nothing leaked; 1: not so; 2: there was no cluster.
 """
 
-ResultT = TypeVar("ResultT", abuse.AbuseReport, hostile_key.AttackReport)
 
 app = typer.Typer(add_completion=False, rich_markup_mode=None)
 
@@ -82,7 +81,7 @@ def main(
     raise typer.Exit(0 if all(result.passed for result in results.values()) else 1)
 
 
-def _run(
+def _run[ResultT: (abuse.AbuseReport, hostile_key.AttackReport)](
     run: Callable[[Testbed, Path], Awaitable[ResultT]],
     lines: Callable[[ResultT], list[str]],
     *,

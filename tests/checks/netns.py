@@ -14,9 +14,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager, suppress
-from typing import Any, TypeVar
-
-ResultT = TypeVar("ResultT")
+from typing import Any
 
 _NEWNET = 0x40000000
 _TABLE, _NARROW = "inet pxd_netns", "inet pxd_narrow"
@@ -63,7 +61,9 @@ class Namespace:
     def sh(self, *arguments: str) -> str:
         return _sh(*self.command(*arguments))
 
-    def call(self, function: Callable[..., ResultT], *arguments: Any, **more: Any) -> ResultT:
+    def call[ResultT](
+        self, function: Callable[..., ResultT], *arguments: Any, **more: Any
+    ) -> ResultT:
         """Run `function` in a thread whose sockets belong to this namespace."""
         return self._inside.submit(function, *arguments, **more).result()
 

@@ -10,7 +10,6 @@ import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -20,7 +19,6 @@ from pxd.p2p.transport.noise import Libp2pIdentity
 from tests.p2p.nodes import ECHO, KEY, Text, echo
 from tests.support.netns import Machine
 
-T = TypeVar("T")
 PORT = 8471
 
 
@@ -48,10 +46,10 @@ class Remote:
                 await trio.sleep_forever()
             nursery.cancel_scope.cancel()
 
-    def run(self, function: Callable[..., Awaitable[T]], *arguments: object) -> T:
+    def run[T](self, function: Callable[..., Awaitable[T]], *arguments: object) -> T:
         return trio.from_thread.run(function, *arguments, trio_token=self._token)
 
-    def do(self, function: Callable[..., T], *arguments: object) -> T:
+    def do[T](self, function: Callable[..., T], *arguments: object) -> T:
         return trio.from_thread.run_sync(function, *arguments, trio_token=self._token)
 
     def call(self, other: "Remote | RelayProcess", text: str = "hi", timeout: float = 20.0) -> str:

@@ -3,10 +3,11 @@
 import os
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 from hypothesis import given
 from hypothesis import strategies as st
 from libp2p.crypto.ed25519 import create_new_key_pair
-from libp2p.crypto.secp256k1 import create_new_key_pair as create_secp256k1
 from libp2p.peer.id import ID
 
 from pxd.p2p.signatures import NodeSigner
@@ -45,7 +46,11 @@ def test_verify_returns_false_for_malformed_peer_id(node: str) -> None:
 
 
 def test_verify_returns_false_for_secp256k1_peer_id() -> None:
-    node = ID.from_pubkey(create_secp256k1().public_key).to_base58()
+    key = ec.generate_private_key(ec.SECP256K1()).public_key()
+    point = key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
+    # An identity multihash of 37 bytes, around libp2p's protobuf for a key of type 2.
+    node = ID(bytes([0, 37, 8, 2, 18, 33]) + point).to_base58()
+    assert node.startswith("16Uiu2")
     assert not SIGNER.verify(node, b"so it is", SIGNATURE)
 
 

@@ -1,6 +1,6 @@
 """Sets `Capabilities` by keywords."""
 
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -9,7 +9,6 @@ from pxd.executors.protocol import StageInfo
 from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.scheduler_config import SchedulerConfig
 
-StageT = TypeVar("StageT", StageInfo, StageReport)
 CACHES_PREFIXES = Capabilities(prefix_cache=True)
 
 
@@ -20,5 +19,5 @@ def scheduler_config(base: Capabilities = CACHES_PREFIXES, /, **fields: Any) -> 
     return SchedulerConfig(capabilities=replace(base, **changes), **fields)
 
 
-def with_capabilities(stage: StageT, **changes: Any) -> StageT:
+def with_capabilities[StageT: (StageInfo, StageReport)](stage: StageT, **changes: Any) -> StageT:
     return replace(stage, capabilities=replace(stage.capabilities, **changes))

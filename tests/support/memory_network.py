@@ -18,8 +18,6 @@ from pxd.p2p.network import (
     Method,
     PeerHandler,
     PeerUnreachable,
-    RequestT,
-    ResponseT,
 )
 from pxd.p2p.rpc_calls import RpcServer, decode_response, encode_message
 
@@ -194,7 +192,7 @@ class MemoryNetwork:
         for handler in self._vanished_handlers:
             handler(peer)
 
-    def serve(
+    def serve[RequestT, ResponseT](
         self,
         method: Method[RequestT, ResponseT],
         handler: Callable[[str, RequestT], Awaitable[ResponseT]],
@@ -204,7 +202,7 @@ class MemoryNetwork:
     def on_frame(self, handler: FrameHandler, wants: FrameFilter = lambda *_: True) -> None:
         self._frame_handler = handler
 
-    async def call(
+    async def call[RequestT, ResponseT](
         self,
         peer: str,
         method: Method[RequestT, ResponseT],
@@ -230,7 +228,7 @@ class MemoryNetwork:
             raise call.response
         return decode_response(method, call.response)
 
-    def cast(self, peer: str, method: Method[RequestT, None], message: RequestT) -> None:
+    def cast[RequestT](self, peer: str, method: Method[RequestT, None], message: RequestT) -> None:
         payload = encode_message(message)
         try:
             link = self._way(peer)

@@ -8,7 +8,6 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import httpx
 import psutil
@@ -18,8 +17,6 @@ from tests.support.errors import BenchError
 START_TIMEOUT_S = 180.0
 STOP_TIMEOUT_S = 15.0
 POLL_S = 0.05
-
-FoundT = TypeVar("FoundT")
 
 
 def free_port() -> int:
@@ -99,7 +96,7 @@ class Program:
             )
         self.pid = self.process.pid
 
-    def wait_for(
+    def wait_for[FoundT](
         self, find: Callable[[], FoundT | None], what: str, timeout_s: float = START_TIMEOUT_S
     ) -> FoundT:
         """Poll until `find` returns something. Raises `BenchError` if the program ends before."""

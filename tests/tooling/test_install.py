@@ -1,12 +1,14 @@
 """What scripts/install decides for a machine, with stand-ins for its commands and for the setup."""
 
 import os
+import re
 import shutil
 import subprocess
 import tomllib
 from pathlib import Path
 
 import pytest
+from packaging.specifiers import SpecifierSet
 
 from tests.tooling.fake_commands import write_commands
 
@@ -271,9 +273,15 @@ def test_llama_cpp_failure_aborts_linux_install_unless_opted_out(tmp_path: Path)
     assert machine.install("llama.cpp", status=1)[0] == ["cpu vlm torch"]
 
 
-def test_the_package_allows_the_same_pythons_as_the_setup() -> None:
-    project = tomllib.loads((INSTALL.parents[1] / "pyproject.toml").read_text())["project"]
-    assert f"'{project['requires-python']}'" in INSTALL.with_name("setup").read_text()
+def test_the_package_allows_the_pythons_that_the_setup_and_the_release_take() -> None:
+    root = INSTALL.parents[1]
+    allowed = tomllib.loads((root / "pyproject.toml").read_text())["project"]["requires-python"]
+    own = (root / ".python-version").read_text().strip()
+    [for_sglang] = re.findall(r" python=(3\.\d+)", (root / "scripts/setup").read_text())
+    assert own in SpecifierSet(allowed)
+    assert for_sglang in SpecifierSet(allowed)
+    for name in ("scripts/release", "scripts/packaging/Containerfile", "pxd/docs/hardware.md"):
+        assert set(re.findall(r"python[= ]?(3\.\d+)", (root / name).read_text())) == {own}
 
 
 def test_a_dry_run_writes_nothing(tmp_path: Path) -> None:

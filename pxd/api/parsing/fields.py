@@ -5,7 +5,7 @@ change nothing here, and fields that nobody knows, are ignored. Null means the s
 """
 
 import re
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
@@ -22,9 +22,6 @@ MAX_LABEL = 4096
 Label = Annotated[str, Meta(max_length=MAX_LABEL)]
 """The name of a user or a session, which is hashed for every choice."""
 
-BodyT = TypeVar("BodyT")
-ValueT = TypeVar("ValueT")
-
 
 class EncodedFile:
     """A field with a file's base64 or URL, as a string or in an object. Unlike other strings it
@@ -40,7 +37,7 @@ class EncodedFile:
         return text
 
 
-def decode_json(text: bytes, kind: type[BodyT]) -> BodyT:
+def decode_json[BodyT](text: bytes, kind: type[BodyT]) -> BodyT:
     """Decode JSON as `kind`, which may have `EncodedFile` fields.
 
     Raises msgspec's errors, and `ApiError` (413) if there is too much text outside those fields.
@@ -61,7 +58,7 @@ def decode_json(text: bytes, kind: type[BodyT]) -> BodyT:
     return decoded
 
 
-def decode_body(
+def decode_body[BodyT](
     body: bytes, kind: type[BodyT], param_prefix: str = "", *, refuses_foreign: bool = False
 ) -> BodyT:
     """Decode a request's body as `kind`, and refuse the fields that pxd does not support.
@@ -102,7 +99,7 @@ def _to_invalid_request(error: msgspec.ValidationError, param_prefix: str) -> In
     return InvalidRequest(f"{path}: {text}" if path else text, param=path or None)
 
 
-def first_not_none(*values: ValueT | None) -> ValueT | None:
+def first_not_none[ValueT](*values: ValueT | None) -> ValueT | None:
     """Return the first value that is set, for a setting that has several names."""
     for value in values:
         if value is not None:

@@ -6,7 +6,7 @@ another sign-in nor allow a model's code: either would outlast the end of a stol
 
 import shlex
 from collections.abc import Awaitable, Callable
-from typing import Annotated, Any, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 from msgspec import Meta
@@ -41,8 +41,6 @@ from pxd.views.drain import explain_refused_drain
 from pxd.views.messages import with_lines
 from pxd.views.sharing import add_connection_details
 from pxd.views.stored import describe_removal
-
-BodyT = TypeVar("BodyT")
 
 
 class EmptyBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -382,7 +380,7 @@ def _get(path: str, handler: Callable[[], Awaitable[object]]) -> RuledRoute:
     return RuledRoute(f"/cluster/{path}", respond, CONTROL)
 
 
-def _post(
+def _post[BodyT](
     path: str,
     kind: type[BodyT],
     handler: Callable[[BodyT], Awaitable[object]],
@@ -404,7 +402,7 @@ def _post(
     return RuledRoute(f"/cluster/{path}", respond, rule, "POST")
 
 
-def parse_body(data: bytes, kind: type[BodyT]) -> BodyT:
+def parse_body[BodyT](data: bytes, kind: type[BodyT]) -> BodyT:
     """Decode a JSON body as `kind`. Raises `ApiError` (400) if it does not match."""
     try:
         return msgspec.json.decode(data, type=kind)

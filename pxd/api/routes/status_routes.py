@@ -9,7 +9,7 @@ from pxd.api.errors import NO_STORE_HEADERS, SERVER_ERROR, ApiError, json_respon
 from pxd.api.http.response_counts import ResponseCounts
 from pxd.api_types.status import ClusterStatus
 from pxd.views.messages import first_line
-from pxd.views.paths import ValueT, hide_paths_in
+from pxd.views.paths import hide_paths_in
 from pxd.views.status_text import explain_model_state
 
 RETRY_AFTER_S = 5
@@ -86,7 +86,7 @@ def _can_hand_over_clients(status: ClusterStatus) -> bool:
     return any(node.shares_api or not own.shares_api for node in others)
 
 
-def _for_caller(request: Request, content: ValueT) -> ValueT:
+def _for_caller[ValueT](request: Request, content: ValueT) -> ValueT:
     return content if request.state.may_see_paths else hide_paths_in(content)
 
 

@@ -173,15 +173,11 @@ def _exif_transposition(image: Image.Image) -> Image.Transpose | None:
 
 
 def _scale_color_key(image: Image.Image) -> None:
-    """Scale a PNG's transparent color to 8 bits. Pillow scales only the samples."""
-    if isinstance(image, PngImagePlugin.PngImageFile) and "transparency" in image.info:
-        key = image.info["transparency"]
-        raw_mode = image.tile[0].args
-        if raw_mode == "RGB;16B":
-            image.info["transparency"] = tuple(value >> 8 for value in key)
-        elif raw_mode in ("L;2", "L;4"):
-            # Gray of 2 or 4 bits: 85 is 255 / 3, and 17 is 255 / 15.
-            image.info["transparency"] = key * (85 if raw_mode == "L;2" else 17)
+    """Scale a 16-bit PNG's transparent color to 8 bits. Pillow scales only the samples."""
+    if not isinstance(image, PngImagePlugin.PngImageFile):
+        return
+    if "transparency" in image.info and image.tile[0].args == "RGB;16B":
+        image.info["transparency"] = tuple(value >> 8 for value in image.info["transparency"])
 
 
 def _flatten_on_white(image: Image.Image) -> Image.Image:

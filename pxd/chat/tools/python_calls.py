@@ -7,11 +7,9 @@ sets.
 
 import codecs
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import regex
-
-T = TypeVar("T")
 
 
 class UnterminatedArgument(ValueError):
@@ -118,7 +116,7 @@ class PythonReader:
         # The round trip through UTF-16 joins each pair into one character.
         return "".join(parts).encode("utf-16", "surrogatepass").decode("utf-16")
 
-    def _read_items(self, end: str, read: Callable[[], T]) -> list[T]:
+    def _read_items[T](self, end: str, read: Callable[[], T]) -> list[T]:
         """Read comma-separated items, through the closing bracket `end`."""
         items = []
         while not self._accept(end):

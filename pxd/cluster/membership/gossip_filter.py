@@ -7,7 +7,7 @@ about. Each peer has a budget for the work that it causes, and each node one for
 record changes. Every check is charged to these budgets.
 """
 
-from typing import Literal, TypeVar
+from typing import Literal
 
 import msgspec
 
@@ -27,8 +27,6 @@ PEER_BURST = 4096.0
 _FORGERY_COSTS = 32
 """The tokens that a bad signature costs the peer that sent it."""
 _MAX_PEERS = 1024
-
-T = TypeVar("T")
 
 
 class IgnoredUpdate(msgspec.Struct, frozen=True):
@@ -106,7 +104,7 @@ class GossipFilter:
             self._penalize_forgery(now, peer, claim.node)
         return is_valid
 
-    def limit_reply(self, now: float, peer: str, items: list[T]) -> list[T]:
+    def limit_reply[T](self, now: float, peer: str, items: list[T]) -> list[T]:
         """Return as many of the requested items as the peer's budget allows, and charge for
         them."""
         return items[: self._get_limits(peer).allowance.take_up_to(now, len(items))]

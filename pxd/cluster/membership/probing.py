@@ -9,7 +9,6 @@ Nothing here sends messages. Times are in seconds on a monotonic clock.
 
 import math
 from collections.abc import Collection, Iterable, Sequence
-from typing import TypeVar
 
 import msgspec
 import numpy as np
@@ -33,13 +32,11 @@ MAX_HEALTH_PENALTY = 8
 _MAX_PARALLEL_PROBES = 32
 _MAX_RELAYS_PER_PEER = 64
 
-T = TypeVar("T")
 
-
-def sample(rng: np.random.Generator, items: Sequence[T], count: int) -> list[T]:
+def sample[T](rng: np.random.Generator, items: Sequence[T], count: int) -> list[T]:
     """Return up to `count` different items in random order."""
     indices = rng.choice(len(items), min(count, len(items)), replace=False)
-    return [items[index] for index in indices]
+    return [items[index] for index in indices.tolist()]
 
 
 class Probe(msgspec.Struct, eq=False):

@@ -6,13 +6,10 @@ options, software and device. Here they are global to the process, which loads o
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TypeVar
 
 import msgspec
 
 from pxd.executors.protocol import Mismatch
-
-ResultT = TypeVar("ResultT")
 
 _outcomes: dict[str, bytes] | None = None
 """Each trial's result as msgpack, by name. None outside `cache_trial_results`, where nothing is
@@ -34,7 +31,9 @@ def cache_trial_results(earlier: Mapping[str, bytes] | None) -> Iterator[dict[st
         _outcomes = None
 
 
-def run_once(name: str, result_type: type[ResultT], trial: Callable[[], ResultT]) -> ResultT:
+def run_once[ResultT](
+    name: str, result_type: type[ResultT], trial: Callable[[], ResultT]
+) -> ResultT:
     """Return the cached result of `trial`, or run it. An exception is not cached."""
     if _outcomes is None:
         return trial()

@@ -14,16 +14,14 @@ whatever reassigns, truncates or loses a block must update `_contents`
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.units import cdiv
 from pxd.wire import NewBlocks, NewRequest
 
-ValueT = TypeVar("ValueT")
 
-
-def move_keys(by_block: dict[int, ValueT], moves: Mapping[int, int]) -> None:
+def move_keys[ValueT](by_block: dict[int, ValueT], moves: Mapping[int, int]) -> None:
     """Move entries from source to target blocks, all at once. Targets lose their old entries."""
     moved = {moves[block]: by_block.pop(block) for block in moves if block in by_block}
     for target in moves.values():

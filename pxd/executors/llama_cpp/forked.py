@@ -12,14 +12,12 @@ import resource
 import signal
 import warnings
 from collections.abc import Callable
-from typing import NoReturn, TypeVar
+from typing import NoReturn
 
 import msgspec
 
 from pxd.executors.llama_cpp.library import AbortCallback, find_gpus, format_abort_message, ggml
 from pxd.executors.protocol import ExecutorError
-
-ResultT = TypeVar("ResultT")
 
 TIMEOUT_S = 120
 _MAX_REASON = 200
@@ -40,7 +38,7 @@ class JobFailed(Exception):
     """The job has raised an exception, or llama.cpp has crashed."""
 
 
-def run_forked(job: Callable[[], ResultT], result_type: type[ResultT]) -> ResultT:
+def run_forked[ResultT](job: Callable[[], ResultT], result_type: type[ResultT]) -> ResultT:
     """Return the result of `job`, for which llama.cpp sees no GPU. It must use only one thread.
 
     Raises:

@@ -47,7 +47,7 @@ def load_stage_state(own_tensors: list[int], data: Buffer, read: Callable[[Buffe
         num_spans = np.frombuffer(data, np.int64, 1)
         spans = np.frombuffer(data, np.int64, 2 * num_spans.item(), num_spans.nbytes).reshape(-1, 2)
         rest = memoryview(data)[num_spans.nbytes + spans.nbytes :]
-        sparse = memoryview(mmap.mmap(-1, spans.max()))
+        sparse = memoryview(mmap.mmap(-1, int(spans.max())))
         for start, end in spans.tolist():
             sparse[start:end] = rest[: end - start]
             rest = rest[end - start :]

@@ -52,6 +52,6 @@ def to_wire(array: mx.array) -> tuple[Tensor, memoryview]:
     # Read the raw buffer. Viewing bfloat16 as integers for NumPy would be another operation, and
     # another wait for the GPU.
     mx.eval(array)
-    data = memoryview(array)  # type: ignore[arg-type]
+    data = memoryview(array)
     contiguous = data if data.c_contiguous else bytes(data)
     return Tensor(dtype, shape), np.frombuffer(contiguous, "u1").data

@@ -1,11 +1,11 @@
 """Defines the array functions that the sampler and the engine need from a tensor library."""
 
 from collections.abc import Callable
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from numpy.typing import NDArray
 
-Array: TypeAlias = Any
+type Array = Any
 """An array on the device. It must have NumPy's `shape`, `reshape`, indexing by arrays (also for
 assignment), and arithmetic, bitwise and comparison operators. int32 arithmetic must wrap around."""
 

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import cache
 from multiprocessing.connection import Connection
-from typing import Any, TypeVar, TypeVarTuple, get_type_hints
+from typing import Any, get_type_hints
 
 import msgspec
 import numpy as np
@@ -31,8 +31,6 @@ from pxd.wire import Buffer
 
 log = logging.getLogger(__name__)
 
-Args = TypeVarTuple("Args")
-ResultT = TypeVar("ResultT")
 
 COMMAND = [sys.executable, "-P", "-X", "faulthandler", "-m", "pxd.executors.sglang.rank_runner"]
 EXIT_GRACE_S = 1.0
@@ -97,7 +95,9 @@ class Ranks:
             watcher.start()
             self._watchers.append(watcher)
 
-    def call(self, method: Callable[[*Args], ResultT], *args: *Args) -> list[ResultT]:
+    def call[*Args, ResultT](
+        self, method: Callable[[*Args], ResultT], *args: *Args
+    ) -> list[ResultT]:
         """Run a method that has no all-reduce on all ranks, and return their results in order.
 
         Raises what rank 0 raises, or else `ExecutorError` for another rank.
@@ -116,7 +116,7 @@ class Ranks:
         return results
 
     @contextmanager
-    def in_lockstep(self, method: Callable[[*Args], None], *args: *Args) -> Iterator[None]:
+    def in_lockstep[*Args](self, method: Callable[[*Args], None], *args: *Args) -> Iterator[None]:
         """Have the other ranks run `method`, while the block makes the same all-reduces.
 
         With several ranks, an error ends them all: the others would wait in an all-reduce.

@@ -3,8 +3,6 @@
 A slot is one token's index in a layer's pool: block id * BLOCK_TOKENS + offset in the block.
 """
 
-from typing import TypeAlias
-
 import numpy as np
 import torch
 
@@ -12,7 +10,7 @@ from pxd.executors.runner import ForwardBatch, Indices
 from pxd.executors.torch.tensors import upload
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 
-Slots: TypeAlias = torch.Tensor | slice
+type Slots = torch.Tensor | slice
 """The slots of whole sequences: int64 ``(rows, max_seq_len)``, or a slice for one whose blocks are
 consecutive."""
 

@@ -13,7 +13,7 @@ Each row of the batch has consecutive tokens of one request: one for a decode, m
 
 from collections.abc import Iterator
 from functools import cached_property, partial
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 import numpy as np
 import torch
@@ -44,7 +44,7 @@ GPU_GROUP_KEYS = 8192
 The figure for GPUs is an estimate."""
 
 
-_PartialOutput: TypeAlias = tuple[torch.Tensor | slice, torch.Tensor]
+type _PartialOutput = tuple[torch.Tensor | slice, torch.Tensor]
 """Some of a batch's tokens, and their output ``(tokens, heads, head_dim)``."""
 
 

@@ -16,14 +16,12 @@ import time
 from contextlib import suppress
 from io import BufferedReader, RawIOBase
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 
 from pxd.framing import PREFIX_SIZE, Limits, decode_header, decode_prefix, encode
 from pxd.wire import Buffer
-
-HeaderT = TypeVar("HeaderT")
 
 PARENT_CHECK_MS = 1000
 READ_AHEAD_BYTES = 64 << 10
@@ -70,7 +68,7 @@ class _CountingReader(RawIOBase):
         return self._num_bytes_read
 
 
-class FrameSocket(Generic[HeaderT]):
+class FrameSocket[HeaderT]:
     """Sends and receives blocking frames on a stream socket; `decoder` reads what comes in."""
 
     def __init__(

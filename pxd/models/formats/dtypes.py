@@ -23,4 +23,5 @@ def to_bfloat16(values: np.ndarray) -> np.ndarray:
     """Round floats to bfloat16, as uint16 of the same shape."""
     words = np.ascontiguousarray(values, np.float32).view(np.uint32)
     # Adding the lowest bit that is kept rounds ties to even.
-    return ((words + 0x7FFF + ((words >> 16) & 1)) >> 16).astype(np.uint16)
+    rounded: np.ndarray = words + 0x7FFF + ((words >> 16) & 1)
+    return (rounded >> 16).astype(np.uint16)

@@ -1,7 +1,6 @@
 """Asks all machines of the cluster for their part of a report, and names those that are missing."""
 
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import trio
 
@@ -9,8 +8,6 @@ from pxd.api_types.usage import MissingNode
 from pxd.p2p.network import CallFailed, NetworkError
 from pxd.serving.cluster_state.view import Cluster
 from pxd.views.formats import disambiguate_names
-
-AnswerT = TypeVar("AnswerT")
 
 
 def name_machines(cluster: Cluster) -> dict[str, str]:
@@ -20,7 +17,7 @@ def name_machines(cluster: Cluster) -> dict[str, str]:
     return disambiguate_names({node: names[node] for node in names if node not in dismissed})
 
 
-async def ask_members(
+async def ask_members[AnswerT](
     cluster: Cluster, ask: Callable[[str], Awaitable[AnswerT]]
 ) -> tuple[dict[str, AnswerT], list[MissingNode]]:
     """Call `ask(peer id)` at once for all members that are online, including this node.

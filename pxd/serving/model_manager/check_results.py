@@ -3,7 +3,6 @@
 import logging
 from hashlib import sha256
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -12,7 +11,6 @@ from pxd.machine import hardware
 
 log = logging.getLogger(__name__)
 
-ResultT = TypeVar("ResultT", bound=msgspec.Struct)
 
 MAX_RESULTS = 512
 
@@ -35,7 +33,7 @@ class CheckResults:
     def __init__(self, directory: Path) -> None:
         self._directory = directory
 
-    async def get(self, key: str, kind: type[ResultT]) -> ResultT | None:
+    async def get[ResultT: msgspec.Struct](self, key: str, kind: type[ResultT]) -> ResultT | None:
         return await trio.to_thread.run_sync(hardware.load_cached, self._file(key), key, kind)
 
     async def put(self, key: str, result: msgspec.Struct) -> None:

@@ -8,7 +8,7 @@ import math
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping
 from contextlib import closing
 from functools import partial
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -49,8 +49,6 @@ TIMING_TTL_S = 600.0
 MIN_TIMED_S = 3.0
 """Less than a batch says little about a source's speed, unless it takes so long."""
 
-RequestT = TypeVar("RequestT")
-ResponseT = TypeVar("ResponseT")
 
 Offers = Mapping[str, Mapping[str, Offer]]
 """By peer, and then by SHA-256."""
@@ -84,7 +82,7 @@ class Sources:
         self._hub_pace = Pace()
         self._timings: dict[str, _Timing] = {}
 
-    async def _ask_all(
+    async def _ask_all[RequestT, ResponseT](
         self, method: Method[RequestT, ResponseT], request: RequestT
     ) -> dict[str, ResponseT]:
         responses = {}

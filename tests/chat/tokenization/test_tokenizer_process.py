@@ -136,7 +136,6 @@ def tokenizers() -> list[psutil.Process]:
     return with_argument(psutil.Process().children(), "pxd.chat.tokenization.chat_worker")
 
 
-@pytest.mark.skipif(not hasattr(os, "waitid"), reason="macOS has it from Python 3.13 on")
 async def test_process_killed_while_idle_restarts_without_failing_a_request(
     directory: Path,
 ) -> None:

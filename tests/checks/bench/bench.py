@@ -3,14 +3,11 @@
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TypeVar
 
 from tests.checks.bench.client import Prompts, RandomPrompt
 
-SampleT = TypeVar("SampleT")
 
-
-def alternate(rounds: int, *sides: Callable[[int], SampleT]) -> list[list[SampleT]]:
+def alternate[SampleT](rounds: int, *sides: Callable[[int], SampleT]) -> list[list[SampleT]]:
     """Take one sample of each side per round, in turns. Each side is called with the round's
     number."""
     samples: list[list[SampleT]] = [[] for _ in sides]

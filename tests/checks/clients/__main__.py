@@ -63,7 +63,7 @@ def main(
     Agents are started by `pxd launch`, against a node that asks for keys. Each also plays a day in
     its default mode, at a context of 64k: it reads files through two summaries, and runs a command.
     Each client has a home of its own, without telemetry or updates. There, agents are set up for
-    another provider, which must get no request. Some need Node.js 22."""
+    another provider, which must get no request. Those from npm need Node.js 26."""
     names = [name.strip() for name in only.split(",")] if only else list(CLIENTS)
     if unknown := [name for name in names if name not in CLIENTS]:
         raise typer.BadParameter(f"no client {', '.join(unknown)}; there are {', '.join(CLIENTS)}")

@@ -2,14 +2,11 @@
 
 import signal
 from collections.abc import Awaitable, Callable
-from typing import TypeVar
 
 import trio
 
-ResultT = TypeVar("ResultT")
 
-
-async def until_stopped(run: Callable[[], Awaitable[ResultT]]) -> ResultT | None:
+async def until_stopped[ResultT](run: Callable[[], Awaitable[ResultT]]) -> ResultT | None:
     """Return the result of `run`, or None if a signal cancelled it."""
     result: ResultT | None = None
     async with trio.open_nursery() as nursery:

@@ -1,14 +1,11 @@
 """The pipelines of one plan epoch, and whose turn it is."""
 
 from collections.abc import Iterable
-from typing import Generic, TypeVar
 
 import msgspec
 
 from tests.planning.reference.cost import Loads
 from tests.planning.reference.shortest import NO_PATH, Path
-
-Epoch = TypeVar("Epoch")
 
 
 class StaleEpoch(Exception):
@@ -22,7 +19,7 @@ class PipelineRoom(msgspec.Struct, frozen=True):
     free: int
 
 
-class EpochPipelines(Generic[Epoch]):
+class EpochPipelines[Epoch]:
     """Hands out the pipelines of one epoch in turn.
 
     A pipeline belongs to the plan that it was made in and lives no longer: a new plan gets a new

@@ -89,6 +89,8 @@ def parse_request(data: bytes) -> BatchRequest | None:
         body = msgspec.json.format(bytes(line.body), indent=-1)
     except msgspec.ValidationError as error:
         raise LineError(str(error)) from error
+    except RecursionError as error:
+        raise LineError("it is nested too deeply") from error
     except DECODE_ERRORS as error:
         raise LineError(f"it is not valid JSON: {error}") from error
     if line.method.upper() != "POST":

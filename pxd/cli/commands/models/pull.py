@@ -4,7 +4,7 @@ import os
 import shlex
 import sys
 from collections.abc import Mapping
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 import typer
@@ -38,8 +38,6 @@ RM_HELP = build_help(
     ("pxd rm qwen3:8b", ""),
     ("pxd rm qwen3:8b --from laptop", "free one machine's disk"),
 )
-
-ResponseT = TypeVar("ResponseT")
 
 
 def pull(
@@ -184,7 +182,7 @@ def _remove(client: Client, name: str, machine: str | None, *, as_json: bool) ->
     return result
 
 
-def call_with_progress(
+def call_with_progress[ResponseT](
     client: Client, verb: str, response_type: type[ResponseT], body: object, *, quiet: bool
 ) -> ResponseT:
     """Call a route that makes the daemon look up a model, which takes minutes for a large one."""

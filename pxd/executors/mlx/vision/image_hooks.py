@@ -74,7 +74,7 @@ class ImageHooks:
 
         Gemma 4 makes an image's per-layer inputs from the padding token.
         """
-        is_image = np.isin(np.arange(tokens.size), images.indices)
+        is_image: np.ndarray = np.isin(np.arange(tokens.size), images.indices)
         return mx.where(mx.array(is_image), self._pad_token, tokens)
 
     @contextmanager

@@ -5,7 +5,6 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from pxd.chat.images.image_cache import ImagesRefused
 from pxd.chat.tokenization.detokenizer import Vocabulary
@@ -32,8 +31,6 @@ from pxd.serving.requests.inputs.embedding import (
     encode_embedding_input,
 )
 from pxd.serving.requests.inputs.omitted_images import omit_images
-
-ResultT = TypeVar("ResultT")
 
 
 async def encode_prompt(
@@ -81,7 +78,7 @@ async def encode_prompt(
     return encoded or EncodedPrompt(tokens), task
 
 
-async def retry_without_refused_images(
+async def retry_without_refused_images[ResultT](
     encode: Callable[[tuple[Message, ...] | str], Awaitable[ResultT]],
     prompt: tuple[Message, ...] | str,
 ) -> ResultT:

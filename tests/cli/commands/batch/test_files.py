@@ -32,7 +32,7 @@ def test_every_fault_is_named_by_its_line_and_nothing_is_sent(
         "`body`: Expected `object`": chat("f") | {"body": "hi"},
         "unknown field `model`": chat("h") | {"model": "outside the body"},
         "cannot stream": chat("g", stream=True),
-        "recursion": '{"body": ' + "[" * 100_000,
+        "nested too deeply": '{"body": ' + "[" * 1_000_000,
     }
     job.write(chat("a"), "", *faults.values())
     with job.input.open("ab") as file:
