@@ -48,18 +48,16 @@ def _asked_by_pxd(frame: FrameType | None) -> bool:
 
 
 def _disguise(module: ModuleType, answers: Mapping[str, object]) -> None:
-    def shown(name: str, answer: object) -> property:
-        def get(_: ModuleType) -> object:
-            if _package_of(sys._getframe(1)) != "pxd":
-                return vars(module)[name]
-            if answer is MISSING:
-                raise AttributeError(name)
-            return answer
+    # Not properties: the interpreter skips those of a module once it has specialized the caller.
+    def get(self: ModuleType, name: str) -> object:
+        # importlib makes all new modules of the type of `sys`.
+        if name not in answers or self is not module or _package_of(sys._getframe(1)) != "pxd":
+            return ModuleType.__getattribute__(self, name)
+        if answers[name] is MISSING:
+            raise AttributeError(name)
+        return answers[name]
 
-        return property(get, lambda _, value: vars(module).__setitem__(name, value))
-
-    parts = {name: shown(name, answer) for name, answer in answers.items() if name in vars(module)}
-    module.__class__ = type("module", (type(module),), parts)
+    module.__class__ = type("module", (type(module),), {"__getattribute__": get})
 
 
 def _hide_linux_files(path: Any) -> None:

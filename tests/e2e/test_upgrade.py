@@ -29,14 +29,14 @@ LAURAS_KEY = "pxd-WGFsqwwjqJhvdvqbGvwZ0sHXbYh8E1BCjViP0ROra4w"
 
 def unpack(root: Path) -> Path:
     with tarfile.open(DATA_DIRS / "1ac9f129.tar.gz") as archive:
-        archive.extractall(root)
+        archive.extractall(root, filter="tar")
     return root / "anna"
 
 
 def unpack_home(commit: str, root: Path) -> dict[str, str]:
     """Unpack an archive of `make_data_dir` as if it had been made in `root`. Return its secrets."""
     with tarfile.open(DATA_DIRS / f"{commit}.tar.gz") as archive:
-        archive.extractall(root)
+        archive.extractall(root, filter="tar")
     secrets = json.loads((root / "secrets.json").read_text())
     for path in (root / "anna").rglob("*"):
         if path.is_file() and not path.is_symlink() and path.suffix in (".json", ".borrowed"):

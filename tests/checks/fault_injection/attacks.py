@@ -72,7 +72,7 @@ def attacks() -> list[Attack]:
         Attack("doubling grammar", CHAT, _chat(grammar=f"start: A0\n{doubling}A18: /[a-z]?/")),
         Attack("chain of $ref", CHAT, _chat(json_schema=schema)),
         Attack("regex", CHAT, _chat(regex="((a{1,900}){1,900}){1,900}b")),
-        Attack("code block", "/page/markdown", {"text": '```scala\n"' + "\\" * 80}),
+        Attack("code block", "/page/markdown", {"text": '```rita\n"' + "1" * 80}),
         Attack("brackets", "/page/markdown", {"text": "[*a" * 40_000}),
         # These come last, as the key has to wait long after them.
         Attack("huge body", CHAT, _chat("x" * 15_000_000)),

@@ -76,6 +76,6 @@ def test_split_blocks_keeps_finished_blocks_when_lines_are_appended(text: str, m
 
 def test_code_is_shown_plain_if_highlighting_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(completion_view, "RENDER_TIMEOUT_S", 0.2)
-    lines = seen(['```scala\n"', "\\" * 80, "\n```\n\nThe end"], monkeypatch)
-    assert "".join(lines).count("\\") == 80
+    lines = seen(['```rita\n"', "1" * 80, "\n```\n\nThe end"], monkeypatch)
+    assert "".join(lines).count("1") == 80
     assert lines[-1] == "The end"
