@@ -129,7 +129,8 @@ def cases(reference: ImageReference, pipeline: ScheduledPipeline) -> Iterator[tu
     assert any(row.num_samples > 1 for step in pipeline.steps for row in step.rows), "no drafts"
     yield "draft tokens", error
 
-    pipeline.start(max_in_flight=1)
+    # Chunks that are sized to overlap in several stages would be too small to share a step.
+    pipeline.start(max_in_flight=1, stages=1)
     _, error = run(reference, pipeline, reference.text, reference.swapped, prompt)
     assert any(len(step.rows) > 1 for step in pipeline.steps), "no batch"
     yield "batch", error
