@@ -1,6 +1,6 @@
 """Finds the Python environment in which each kind of executor runs.
 
-That is the daemon's own, if it has the kind's package. SGLang needs other releases of PyTorch and
+That is the daemon's own, if it has the kind's package. SGLang needs other releases of Python and
 transformers than pxd, so `scripts/setup` gives it an environment beside that: `PREFIX-sglang`.
 """
 
