@@ -10,6 +10,7 @@ import random
 import re
 import string
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -151,6 +152,35 @@ def _expert_settings(inner: int, num_active: int, count: int) -> dict[str, int]:
         "expert_used_count": num_active,
         "expert_feed_forward_length": inner,
     }
+
+
+def _qwen3(config: Config) -> ModelShape:
+    """Qwen3 in its real size, dense or with experts."""
+    width = config["hidden_size"]
+    head = config["head_dim"]
+    settings = {
+        "context_length": config["max_position_embeddings"],
+        "feed_forward_length": config["intermediate_size"],
+        "attention.head_count": config["num_attention_heads"],
+        "attention.head_count_kv": config["num_key_value_heads"],
+        "attention.key_length": head,
+        "attention.value_length": head,
+        "rope.freq_base": config["rope_parameters"]["rope_theta"],
+    }
+    layer = _vectors("attn_norm ffn_norm", width) | _vectors("attn_q_norm attn_k_norm", head)
+    queries = head * config["num_attention_heads"]
+    layer |= _attention(width, queries, head * config["num_key_value_heads"])
+    if num_experts := config.get("num_experts"):
+        inner = config["moe_intermediate_size"]
+        layer |= _experts(width, inner, num_experts)
+        settings |= _expert_settings(inner, config["num_experts_per_tok"], num_experts)
+    else:
+        layer |= _mlp(width, config["intermediate_size"])
+    vocab_size = config["vocab_size"]
+    layers = [layer] * config["num_hidden_layers"]
+    architecture = "qwen3moe" if num_experts else "qwen3"
+    output: Shapes = {"output": (width, vocab_size)}
+    return ModelShape(architecture, width, vocab_size, settings, layers, output)
 
 
 def _qwen35(config: Config, *, mtp: bool = True, real_size: bool = False) -> ModelShape:
@@ -493,7 +523,7 @@ def random_text(num_tokens: int, seed: int = 0) -> str:
     return "".join(f" {word}" for word in random.Random(seed).choices(WORDS, k=num_tokens))
 
 
-def _tokenizer_metadata(vocab_size: int, template: str) -> dict[str, Any]:
+def tokenizer_metadata(vocab_size: int, template: str) -> dict[str, Any]:
     """Describe a byte-level BPE tokenizer with the template's markers. `Ġ` stands for a space."""
     markers = set(re.findall(r"<[|\uff5c][^<>\s]+>|<\w+\|>|</?think>", template)) - set(SPECIAL)
     special = {*SPECIAL, *markers}
@@ -542,6 +572,14 @@ def write_real_size(name: str, path: Path, size: int | None = None) -> Path:
         tensors |= _requantize(tensors, size)
     template = llama_cpp_source() / "models/templates" / f"{TEMPLATES[model.architecture]}.jinja"
     return write_sparse_gguf(model, path, template.read_text(), lambda key, _: tensors[key].type)
+
+
+def write_qwen(config: Config, path: Path) -> Path:
+    """Write a Qwen3 or a hybrid successor from its config.json, as a usual Q4 without a drafter."""
+    is_hybrid = "layer_types" in config
+    model = _qwen35(config, mtp=False, real_size=True) if is_hybrid else _qwen3(config)
+    choose_type = partial(_type_in_q4, has_experts="num_experts" in config)
+    return write_sparse_gguf(model, path, choose_type=choose_type)
 
 
 def write_draft_file(name: str, model_file: Path) -> None:
@@ -632,7 +670,7 @@ def write_sparse_gguf(
         "attention.layer_norm_rms_epsilon": 1e-6,
     }
     metadata = {"general.architecture": model.architecture}
-    metadata |= _tokenizer_metadata(model.vocab_size, template)
+    metadata |= tokenizer_metadata(model.vocab_size, template)
     metadata |= {f"{model.architecture}.{key}": value for key, value in settings.items()}
 
     tensors = {}

@@ -5,7 +5,7 @@ import sys
 
 import typer
 
-from tests.checks.bench import batch, card, llama, mlx_server, planning
+from tests.checks.bench import batch, card, gpu, llama, mlx_server, planning
 
 EXAMPLES = """
 Examples
@@ -18,6 +18,8 @@ Examples
 
   scripts/bench batch FILE         `pxd batch` beside `pxd bench`, and a chat beside a job
 
+  scripts/bench gpu                an NVIDIA GPU, beside llama-server, RPC and SGLang
+
   scripts/bench card               agents and a guest on a priced card, beside llama-server
 
   scripts/bench card --machines m4-16,m4-16,m4-16   a split on priced cards, beside RPC
@@ -29,6 +31,7 @@ app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=T
 app.command()(planning.plan)
 app.command()(llama.llama)
 app.command()(batch.batch)
+app.command()(gpu.gpu)
 app.command()(card.card)
 app.command()(mlx_server.mlx)
 

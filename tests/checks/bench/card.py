@@ -3,17 +3,13 @@
 import os
 import shlex
 import sys
-from collections.abc import Callable
-from contextlib import AbstractContextManager
-from itertools import product
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated
 
-import httpx
 import typer
-from rich.console import Console
-from rich.table import Table
 
 from pxd.models.formats.gguf import read_header
 from pxd.store.importers.file_names import find_draft_files
@@ -22,7 +18,6 @@ from scripts.packaging.install_llama_cpp import Unavailable
 from tests.checks import netns
 from tests.checks.bench.bench import say
 from tests.checks.bench.card_scenarios import (
-    Rows,
     agents,
     cache,
     decode,
@@ -41,9 +36,9 @@ from tests.checks.bench.card_servers import (
 )
 from tests.checks.bench.delay import LINKS
 from tests.checks.bench.llama import RPC_SERVERS, find_program
-from tests.checks.households.computer import Failure, parse_household
+from tests.checks.bench.race import Rows, check_scenarios, has_failures, print_table, race
+from tests.checks.households.computer import parse_household
 from tests.checks.households.stand_in import write_stand_in
-from tests.support.errors import BenchError
 
 SCENARIOS: dict[str, Callable[..., Rows]] = {
     "prompt": prompt,
@@ -65,9 +60,6 @@ LLAMA_OPTIONS = {
 HOST_LAYERS_AT_16_GIB = {"untuned": 24, "tuned": 30, "backend-sampling": 30}
 """How many layers of Qwen3.6-35B keep their experts in RAM with those options."""
 RPC_OPTIONS = "-c 65536 -np 4 -kvu"
-
-Column = dict[tuple[str, str], str | float]
-"""A server's values, by scenario and title."""
 
 
 def card(
@@ -113,11 +105,11 @@ def card(
         scenarios += ["decode", "subagents", "decoders"]
     known_servers = ["pxd", "rpc"] if is_split else ["pxd", *LLAMA_OPTIONS]
     names = servers.split(",") if servers else known_servers
-    unknown = {text.partition(":")[0] for text in scenarios} - SCENARIOS.keys()
-    unknown |= set(names).difference(known_servers) | set(links.split(",")).difference(LINKS)
+    check_scenarios(scenarios, SCENARIOS)
+    unknown = set(names).difference(known_servers) | set(links.split(",")).difference(LINKS)
     if unknown:
         listed = ", ".join(sorted(unknown))
-        raise typer.BadParameter(f"no such scenario, server or link for these machines: {listed}")
+        raise typer.BadParameter(f"no such server or link for these machines: {listed}")
     if names[0] == "rpc" and not layers:
         raise typer.BadParameter("rpc needs --layers, unless pxd runs before it")
     if layers and layers.count(",") != machines.count(","):
@@ -126,8 +118,24 @@ def card(
     rpc_server = find_program(programs, RPC_SERVERS) if "rpc" in names else ""
     if reason := netns.why_not():
         sys.exit(reason)
-    columns: dict[str, Column] = {name: {} for name in names}
-    serving: AbstractContextManager[Server]
+    rpc_layers = [int(count) for count in layers.split(",") if count]
+
+    @contextmanager
+    def serve(name: str, _scenarios: Sequence[str]) -> Iterator[Server]:
+        if name == "pxd":
+            serving = serve_with_pxd(home, has_drafts=drafts)
+        elif name == "rpc":
+            options = f"{RPC_OPTIONS} {llama}"
+            say(f"  llama-server {options}, with layers {rpc_layers}")
+            command = [program, *shlex.split(options)]
+            serving = serve_with_llama_server(home, command, rpc_server, rpc_layers)
+        else:
+            serving = _serve_on_one_machine(name, home, program, llama)
+        with serving as server:
+            if rpc_server and not rpc_layers:
+                rpc_layers.extend(server.count_layers())
+            yield server
+
     # /tmp may be in RAM, and pxd offloads gigabytes of KV.
     with TemporaryDirectory(prefix="pxd-bench-", dir="/var/tmp") as root:
         try:
@@ -135,23 +143,9 @@ def card(
             home = Home(parse_household(machines), model, file, kv_bits, links.split(","))
             if drafts and "--spec-type" not in llama:
                 llama = f"{_draft_options(file)} {llama}"
-            rpc_layers = [int(count) for count in layers.split(",") if count]
             # Each scenario gets a new server, as leftovers in its caches would change the result.
-            for name, scenario in product(names, scenarios):
-                if name == "pxd":
-                    say("==> pxd")
-                    serving = serve_with_pxd(home, has_drafts=drafts)
-                elif name == "rpc":
-                    options = f"{RPC_OPTIONS} {llama}"
-                    say(f"==> rpc: llama-server {options}, with layers {rpc_layers}")
-                    command = [program, *shlex.split(options)]
-                    serving = serve_with_llama_server(home, command, rpc_server, rpc_layers)
-                else:
-                    serving = _serve_on_one_machine(name, home, program, llama)
-                with serving as server:
-                    rpc_layers = rpc_layers or (server.count_layers() if rpc_server else [])
-                    columns[name] |= _run_scenario(server, scenario)
-        except (Unavailable, ValueError, Failure, BenchError) as error:
+            columns = race(names, serve, [[scenario] for scenario in scenarios], SCENARIOS)
+        except (Unavailable, ValueError) as error:
             sys.exit(str(error))
     print(
         f"{model} on a simulated {machines}, not a GPU; the host's load is {os.getloadavg()[1]:.1f}"
@@ -159,7 +153,8 @@ def card(
     print(
         "Times without a unit are seconds that the busiest card has charged, unless on the clock."
     )
-    _print_table(columns)
+    print_table(columns, [("pxd", name) for name in names if name != "pxd"])
+    raise typer.Exit(has_failures(columns))
 
 
 def _draft_options(file: Path) -> str:
@@ -180,36 +175,5 @@ def _serve_on_one_machine(
         missing_bytes = (16 - home.machines[0].gpus[0].memory_gib) * 2**30
         host_layers = HOST_LAYERS_AT_16_GIB[name] + round(missing_bytes / expert_bytes)
         options += f" --n-cpu-moe {max(0, host_layers)}"
-    say(f"==> {name}: llama-server {options}")
+    say(f"  llama-server {options}")
     return serve_with_llama_server(home, [program, *shlex.split(options)])
-
-
-def _run_scenario(server: Server, scenario: str) -> Column:
-    """Return the values by scenario and row. Rows after a server's error are missing."""
-    values: Column = {}
-    name, *numbers = scenario.split(":")
-    try:
-        for title, value in SCENARIOS[name](server, *map(int, numbers)):
-            say(f"  {title}: {_format(value)}")
-            values[scenario, title] = value
-    except (Failure, httpx.HTTPError) as error:
-        say(f"  {scenario} fails: {error}")
-    return values
-
-
-def _format(value: str | float) -> str:
-    return value if isinstance(value, str) else f"{value:.2f}"
-
-
-def _print_table(columns: dict[str, Column]) -> None:
-    has_one_peer = len(columns) == 2 and "pxd" in columns
-    table = Table("", *columns, "pxd's speed" if has_one_peer else "", box=None, pad_edge=False)
-    for row in dict.fromkeys(row for column in columns.values() for row in column):
-        values = {name: column.get(row, "fails") for name, column in columns.items()}
-        cells = [_format(value) for value in values.values()]
-        own = values.pop("pxd", "")
-        peer = values.popitem()[1] if has_one_peer else ""
-        if isinstance(own, float) and isinstance(peer, float):
-            cells.append(f"{peer / own:.2f}")
-        table.add_row(row[1], *cells)
-    Console(width=110).print(table)

@@ -3,7 +3,6 @@
 import itertools
 import random
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from statistics import mean, median
 
@@ -11,12 +10,10 @@ from pxd.planning.workload import PROMPT_TOKENS, TURN_INPUT_TOKENS, TURN_OUTPUT_
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests.checks.bench.card_agent import QUOTES, Agent
 from tests.checks.bench.card_servers import KEYS, MODEL, Server
+from tests.checks.bench.race import Rows
 from tests.checks.households.computer import card_seconds
 from tests.checks.households.people import LONG_ANSWER_TOKENS, Chat, Turn, read_beside_answer
 from tests.simulated_card.card import Pass
-
-Rows = Iterator[tuple[str, str | float]]
-"""Titles with their values. A float is a time on the clock, by which servers are compared."""
 
 NUM_TURNS = 3
 NUM_TIMED_TURNS = 8

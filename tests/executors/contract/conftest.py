@@ -7,14 +7,25 @@ from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.executors.client.executor_choice import installed_kinds
 from tests.executors import toy
 from tests.simulated_card.card import SimulatedCard, skip_without_card
+from tests.support import gpu_under_test
 
 CUDA = ["torch on cuda"] if "torch" in installed_kinds() else []
 CARD = "llama.cpp on card"
 CARD_SAMPLE = ("decode_together", "live_or_released_blocks", "draft_tokens_share_a_step")
 LONG = ("identical_across_splits", "after_reopening_the_request")
+KINDS = [gpu_under_test.KIND] if gpu_under_test.KIND else [*installed_kinds(), *CUDA, CARD, "toy"]
+SGLANG_ON_GPU = (
+    *CARD_SAMPLE,
+    "invalid_step_is_rejected",
+    "mix_prefill_and_decode",
+    "new_session_drops",
+    "rolled_back_and_only_once",
+    "round_trip_is_bit_exact",
+)
+"""On a GPU, SGLang takes half a minute to load a stage. These tests share few stages."""
 
 
-@pytest.fixture(scope="module", params=[*installed_kinds(), *CUDA, CARD, "toy"])
+@pytest.fixture(scope="module", params=KINDS)
 def kind(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
     with pytest.MonkeyPatch.context() as patch, ExitStack() as stack:
         patch.setitem(EXECUTOR_KINDS, "toy", toy.KIND)
@@ -42,6 +53,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """The stand-in for CUDA is eight times slower than a CPU. So it runs only the first case of
     each test, except for those that sample thousands of tokens. `-k cuda` asks for all."""
+    if gpu_under_test.KIND == "sglang":
+        items[:] = [item for item in items if any(name in item.name for name in SGLANG_ON_GPU)]
     if "cuda" in config.option.keyword:
         return
     on_cuda = [item for item in items if CUDA and CUDA[0] in item.name]

@@ -1,5 +1,6 @@
 """Engines that load a model, also from files that were changed."""
 
+import json
 import shutil
 from collections.abc import Callable
 from functools import cache
@@ -12,6 +13,7 @@ import pytest
 from pxd.executors.protocol import LoadSpec
 from pxd.executors.worker.engine import Engine
 from tests.executors.pipeline import new_engine
+from tests.support import gpu_under_test
 
 LAYERS = 6
 Editor = Callable[[dict[str, mx.array]], dict[str, mx.array]]
@@ -20,11 +22,25 @@ Editor = Callable[[dict[str, mx.array]], dict[str, mx.array]]
 @cache
 def in_format_of(kind: str, path: Path) -> Path:
     """A model of safetensors, as the files that an executor runs."""
+    if kind == gpu_under_test.KIND == "sglang":
+        return _in_float16(path)
     if kind != "llama.cpp":
         return path
     from tests.executors.llama_cpp.converted import converted  # SGLang's environment cannot.
 
     return converted(path)
+
+
+def _in_float16(path: Path) -> Path:
+    """SGLang's GPU kernels take no float32."""
+    copy = edited_copy(
+        path,
+        path.with_name(f"{path.name}-float16"),
+        lambda weights: {name: weight.astype(mx.float16) for name, weight in weights.items()},
+    )
+    config = json.loads((copy / "config.json").read_text())
+    (copy / "config.json").write_text(json.dumps(config | {"dtype": "float16"}))
+    return copy
 
 
 def needs_safetensors(kind: str) -> None:

@@ -1,6 +1,8 @@
 """Splits a random model of each of llama.cpp's architectures, and writes ARCHITECTURES.md."""
 
 import argparse
+import os
+import re
 import subprocess
 import sys
 from concurrent.futures import ProcessPoolExecutor
@@ -11,6 +13,7 @@ import numpy as np
 
 from pxd.executors import llama_cpp
 from pxd.executors.backends import Backend
+from pxd.executors.client.gpu_visibility import device_environment
 from pxd.executors.llama_cpp.model import simulate
 from pxd.executors.protocol import ExecutorError
 from pxd.models.formats.errors import ModelError
@@ -34,6 +37,11 @@ RESTORE_TOLERANCES = {"grok": 1e-3}
 """Grok has no flash attention, so its sums round by the place of its cells, even without a hit."""
 
 
+def list_running() -> list[str]:
+    """Return the architectures that run on a CPU, whole or split, according to the table."""
+    return re.findall(r"^\| (\S+) \| \d+ \|", TABLE.read_text(), re.M)
+
+
 def build_generator(directory: Path) -> Path:
     """Compile generate_model.cpp against the installed llama.cpp."""
     source = llama_cpp_source()
@@ -46,6 +54,7 @@ def build_generator(directory: Path) -> Path:
     drop_unused = "-Wl,-dead_strip" if sys.platform == "darwin" else "-Wl,--gc-sections"
     command = ["c++", "-std=c++17", "-O1", "-ffunction-sections", "-fdata-sections", drop_unused]
     command += [*includes, str(Path(__file__).with_name("generate_model.cpp")), f"-o{program}"]
+    command += [f'-DLIBRARY_DIRECTORY="{libraries}"']
     command += [f"-L{libraries}", f"-Wl,-rpath,{libraries}", "-lllama", "-lggml", "-lggml-base"]
     subprocess.run(command, check=True)
     return program
@@ -53,9 +62,10 @@ def build_generator(directory: Path) -> Path:
 
 def generate(generator: Path, architecture: str, file: Path) -> bool:
     """Write a model, and return whether that worked. Some architectures have a fixed depth."""
+    no_gpu = os.environ | device_environment(None)
     for min_layers in (MIN_LAYERS, 1):
         command = [str(generator), architecture, str(min_layers), str(file)]
-        if subprocess.run(command, capture_output=True, check=False).returncode == 0:
+        if subprocess.run(command, env=no_gpu, capture_output=True, check=False).returncode == 0:
             return True
     return False
 

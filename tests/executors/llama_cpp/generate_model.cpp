@@ -55,6 +55,10 @@ int main(int argc, char ** argv) {
         }
         return 0;
     }
+    // In its makers' archives, each backend is a library of its own.
+    if (!ggml_backend_reg_by_name("CPU")) {
+        ggml_backend_load_all_from_path(LIBRARY_DIRECTORY);
+    }
     const llm_arch arch = llama_arch_from_string(argv[1]);
     gguf_context_ptr settings = get_gguf_ctx(arch, moe_implemented(arch));
     if (arch == LLM_ARCH_GEMMA4) {  // Like the large models, and not like E2B.

@@ -1,0 +1,143 @@
+"""Times pxd beside tuned peers on this machine's NVIDIA GPU."""
+
+import shutil
+import sys
+from collections.abc import Sequence
+from contextlib import AbstractContextManager
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated
+
+import typer
+
+from pxd.cluster.records import LLAMA_CPP
+from pxd.executors.client.environments import describe_versions, is_installed
+from tests.checks.bench import gpu_servers
+from tests.checks.bench.bench import say
+from tests.checks.bench.gpu_scenarios import SAMPLING, load, lone, prompt, users
+from tests.checks.bench.gpu_servers import Server, Setup
+from tests.checks.bench.llama import RPC_SERVERS, find_program
+from tests.checks.bench.race import check_scenarios, has_failures, print_table, race
+from tests.checks.gpu.device import open_gpu
+from tests.checks.gpu.models import write_model
+from tests.support.errors import BenchError
+
+SCENARIOS = {"load": load, "lone": lone, "prompt": prompt, "users": users}
+DEFAULT_SCENARIOS = "load lone prompt:30 prompt:4000 prompt:30000 users:16 users:64"
+RANDOM_MODELS = {
+    "8b": ("dense-8b", LLAMA_CPP),
+    "35b": ("hybrid-35b", LLAMA_CPP),
+    "8b-safetensors": ("dense-8b", "sglang"),
+}
+PEERS = {LLAMA_CPP: {"pxd": "llama-server", "pxd2": "rpc"}, "sglang": {"pxd": "sglang"}}
+"""For each kind of executor, the peer of each way to run pxd."""
+
+
+def gpu(
+    scenarios: Annotated[
+        list[str] | None,
+        typer.Argument(
+            help="load, lone[:SAMPLING], prompt[:TOKENS], users[:COUNT[:SAMPLING]], where SAMPLING "
+            f"is one of {', '.join(SAMPLING)}. Default: {DEFAULT_SCENARIOS}."
+        ),
+    ] = None,
+    model: Annotated[
+        list[str] | None,
+        typer.Option(
+            help="A GGUF file, a directory of safetensors, or one of the random models "
+            f"{', '.join(RANDOM_MODELS)}. Repeatable. Default: all of those."
+        ),
+    ] = None,
+    servers: Annotated[
+        str,
+        typer.Option(
+            help="The columns: pxd, pxd2 (two stages), llama-server, rpc and sglang. pxd@DIR and "
+            "pxd2@DIR run another checkout. Default: all that read the model."
+        ),
+    ] = "",
+    rounds: Annotated[int, typer.Option(min=1, help="Fresh starts of each server.")] = 1,
+    card: Annotated[str, typer.Option(help="Use simulated cards, such as rtx-5090.")] = "",
+    programs: Annotated[
+        Path | None, typer.Option(metavar="DIR", help="llama.cpp's programs, if not on the PATH.")
+    ] = None,
+) -> None:
+    """One agent and a crowd on an NVIDIA GPU, beside llama-server, its RPC and SGLang's server.
+
+    llama.cpp's programs must be built from the source of pxd's llama.cpp, with -DGGML_RPC=ON. The
+    random models take up to 25 GB of /var/tmp, one at a time.
+    """
+    scenarios = scenarios or DEFAULT_SCENARIOS.split()
+    _check_arguments(scenarios, model or (), servers)
+    has_failed = False
+    with TemporaryDirectory(prefix="pxd-bench-", dir="/var/tmp") as root:
+        device = open_gpu(card, Path(root), computes=False)
+        for index, name in enumerate(model or RANDOM_MODELS):
+            shape, kind = RANDOM_MODELS.get(
+                name, ("", "sglang" if Path(name).is_dir() else LLAMA_CPP)
+            )
+            if not is_installed(kind) or (card and kind != LLAMA_CPP):
+                print(f"{name}: skipped, as {kind} does not run here")
+                continue
+            known = ["pxd", "pxd2", *PEERS[kind].values()]
+            names = [one for one in servers.split(",") if one.partition("@")[0] in known] or known
+            if kind == LLAMA_CPP:
+                _find_programs(programs, names)
+            directory = Path(root, str(index))
+            directory.mkdir()
+            path = Path(name).resolve()
+            if shape:
+                say(f"==> writing {name} with random weights")
+                try:
+                    path = write_model(shape, kind, directory, has_weights=not card)
+                except (BenchError, OSError) as error:
+                    sys.exit(str(error))
+            title = f"{name}{' with random weights' * bool(shape)} on {device.title}"
+            setup = Setup(device, path, directory, programs)
+            has_failed |= _compare(setup, kind, title, names, scenarios, rounds)
+            shutil.rmtree(directory)
+    raise typer.Exit(has_failed)
+
+
+def _check_arguments(scenarios: Sequence[str], models: Sequence[str], servers: str) -> None:
+    """Refuse a mistake before minutes have been spent."""
+    check_scenarios(scenarios, SCENARIOS)
+    words = {word for text in scenarios for word in text.split(":")[1:] if not word.isdigit()}
+    unknown = words - SAMPLING.keys()
+    unknown |= {name for name in models if name not in RANDOM_MODELS and not Path(name).exists()}
+    known = {name for peers in PEERS.values() for pair in peers.items() for name in pair}
+    for name in filter(None, servers.split(",")):
+        kind, is_other, checkout = name.partition("@")
+        if kind not in known or (is_other and not Path(checkout, "pxd/__main__.py").exists()):
+            unknown.add(name)
+    if unknown:
+        raise typer.BadParameter(f"no such sampling, model or server: {', '.join(sorted(unknown))}")
+
+
+def _find_programs(directory: Path | None, names: Sequence[str]) -> None:
+    if "rpc" in names:
+        find_program(directory, RPC_SERVERS)
+    if "rpc" in names or "llama-server" in names:
+        find_program(directory, ["llama-server"])
+
+
+def _count_users(scenario: str) -> int:
+    name, *arguments = scenario.split(":")
+    return int(next(iter(arguments), 16)) if name == "users" else 0
+
+
+def _compare(
+    setup: Setup, kind: str, title: str, names: Sequence[str], scenarios: Sequence[str], rounds: int
+) -> bool:
+    """Print a model's table, and return whether a server has failed."""
+
+    def serve(name: str, group: Sequence[str]) -> AbstractContextManager[Server]:
+        return gpu_servers.serve(setup, name, max(map(_count_users, group)))
+
+    # Each server is tuned once for an agent, and once for the largest crowd.
+    crowds = [text for text in scenarios if _count_users(text)]
+    groups = [[text for text in scenarios if text not in crowds], crowds]
+    columns = race(names, serve, [group for group in groups if group], SCENARIOS, rounds)
+    print(f"\n{title}\n{describe_versions(kind)}")
+    others = [(name.partition("@")[0], name) for name in names if "@" in name]
+    print_table(columns, [*PEERS[kind].items(), *others])
+    return has_failures(columns)

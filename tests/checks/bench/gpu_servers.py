@@ -1,0 +1,176 @@
+"""Starts pxd and its tuned peers on one GPU."""
+
+import json
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from pathlib import Path
+from typing import NamedTuple
+
+import psutil
+import trio
+
+from pxd.bench.chat_stream import ChatServer, RequestFailed
+from pxd.bench.prompts import PromptSizer
+from pxd.bench.warm_up import warm_up
+from pxd.executors.client.environments import resolve_worker_python
+from pxd.models.formats.gguf import read_header
+from tests.checks.bench.bench import say
+from tests.checks.bench.llama import RPC_SERVERS, find_program
+from tests.checks.gpu import daemons
+from tests.checks.gpu.device import Gpu
+from tests.support.errors import BenchError
+from tests.support.processes import Program, free_port, is_healthy, is_listening
+
+CONTEXT = 32_768
+TOKENS_PER_USER = 512
+START_TIMEOUT_S = 900
+
+
+class Server(NamedTuple):
+    """A server that has answered its first requests."""
+
+    api: ChatServer
+    sizer: PromptSizer
+    load_s: float
+    gpu: Gpu
+    programs: Sequence[Program]
+
+    def processes(self) -> list[psutil.Process]:
+        return [process for program in self.programs for process in program.family()]
+
+
+class Setup(NamedTuple):
+    """What all servers of a table have in common."""
+
+    gpu: Gpu
+    model: Path
+    directory: Path
+    programs: Path | None
+    """Where llama.cpp's programs are, if not on the PATH."""
+
+    @property
+    def is_gguf(self) -> bool:
+        return not self.model.is_dir()
+
+    def count_layers(self) -> int:
+        if self.is_gguf:
+            header = read_header(self.model)
+            return header.setting("block_count") - (header.setting("nextn_predict_layers") or 0)
+        config = json.loads((self.model / "config.json").read_bytes())
+        return config.get("text_config", config)["num_hidden_layers"]
+
+
+@contextmanager
+def serve(setup: Setup, name: str, num_users: int) -> Iterator[Server]:
+    """Start a server that is tuned for this many users, or for one agent if that is 0.
+
+    Raises `BenchError`.
+    """
+    started = time.monotonic()
+    with ExitStack() as stack:
+        start = {"llama-server": _start_llama, "rpc": _start_rpc, "sglang": _start_sglang}.get(name)
+        url, programs = (start or partial(_start_pxd, name))(setup, num_users, stack)
+        try:
+            warm = trio.run(warm_up, ChatServer(f"{url}/v1"))
+        except RequestFailed as error:
+            raise BenchError(f"{error}\n{programs[0].tail()}") from error
+        yield Server(warm.server, warm.sizer, time.monotonic() - started, setup.gpu, programs)
+
+
+def _start_pxd(
+    name: str, setup: Setup, num_users: int, stack: ExitStack
+) -> tuple[str, list[Program]]:
+    """Start `pxd` with its defaults, or `pxd2` as two daemons with half of the layers each.
+
+    `pxd@DIR` runs the checkout in that directory.
+    """
+    kind, _, checkout = name.partition("@")
+    common = [] if setup.is_gguf else ["--executor", "sglang"]
+    options = [common]
+    if kind == "pxd2":
+        layers = setup.count_layers()
+        common += ["--memory", f"{0.45 * setup.gpu.free_bytes() / 2**30:.1f}GB"]
+        halves = (f"1-{layers // 2}", f"{layers // 2 + 1}-{layers}")
+        options = [[*common, "--layers", half] for half in halves]
+    # The crowd's start finds the model imported and checked, as a restart does.
+    directory = setup.directory / name.replace("/", "-")
+    settings = ["--parallel", str(num_users)] if num_users else ["--unset", "parallel"]
+    nodes = stack.enter_context(
+        daemons.serve(
+            directory,
+            setup.gpu,
+            setup.model,
+            options,
+            settings,
+            Path(checkout) if checkout else None,
+        )
+    )
+    return nodes[0].url, [node.program for node in nodes]
+
+
+def _start_program(
+    setup: Setup, stack: ExitStack, command: Sequence[object], environment: dict[str, str]
+) -> Program:
+    name = Path(str(command[0])).name
+    say(f"  {name} {' '.join(map(str, command[1:]))}")
+    log = setup.directory / f"{name}.log"
+    program = Program(name, list(map(str, command)), log, environment=environment)
+    stack.callback(program.stop)
+    return program
+
+
+def _llama_environment(setup: Setup, program: str, *, is_part: bool) -> dict[str, str]:
+    environment = setup.gpu.environment(for_pxd=False)
+    if setup.gpu.is_simulated and is_part:
+        # pxd's own llama.cpp, against which the card is linked, has no RPC.
+        environment |= {"CARD_PART": "1", "LD_LIBRARY_PATH": str(Path(program).parent)}
+    return environment
+
+
+def _start_llama(
+    setup: Setup, num_users: int, stack: ExitStack, split: Sequence[str] = ()
+) -> tuple[str, list[Program]]:
+    options = f"-c {CONTEXT} -np 4 -kvu"
+    if num_users:
+        # Each user gets a slot with its own KV cache. No prompt comes twice, so none is saved.
+        options = f"-c {TOKENS_PER_USER * num_users} -np {num_users}"
+        options += " --cache-ram 0 --ctx-checkpoints 0"
+    options += " -ngl all --fit off -b 4096 -ub 2048 --backend-sampling"
+    if setup.gpu.is_simulated:
+        options += " --threads 1"
+    path = find_program(setup.programs, ["llama-server"])
+    url = f"http://127.0.0.1:{(port := free_port())}"
+    command = [path, "-m", setup.model, "--port", port, *options.split(), *split]
+    program = _start_program(
+        setup, stack, command, _llama_environment(setup, path, is_part=bool(split))
+    )
+    program.wait_for(partial(is_healthy, url), "loading", START_TIMEOUT_S)
+    return url, [program]
+
+
+def _start_rpc(setup: Setup, num_users: int, stack: ExitStack) -> tuple[str, list[Program]]:
+    path = find_program(setup.programs, RPC_SERVERS)
+    port = free_port()
+    command = [path, "--host", "127.0.0.1", "--port", port, "--device", "CUDA0"]
+    remote = _start_program(setup, stack, command, _llama_environment(setup, path, is_part=True))
+    remote.wait_for(partial(is_listening, "127.0.0.1", port), "starting")
+    # The local device has the last layers, so that no logits cross the link.
+    split = ["--rpc", f"127.0.0.1:{port}", "--device", "RPC0,CUDA0", "-ts", "1,1"]
+    url, programs = _start_llama(setup, num_users, stack, split)
+    return url, [*programs, remote]
+
+
+def _start_sglang(setup: Setup, num_users: int, stack: ExitStack) -> tuple[str, list[Program]]:
+    python, environment = resolve_worker_python("sglang")
+    environment |= setup.gpu.environment(for_pxd=False)
+    # By default, its process group would listen on the network.
+    environment |= {"SGLANG_HOST_IP": "127.0.0.1", "GLOO_SOCKET_IFNAME": "lo"}
+    url = f"http://127.0.0.1:{(port := free_port())}"
+    command = [python, "-m", "sglang.launch_server", "--model-path", setup.model, "--port", port]
+    # Graphs for larger batches would only lengthen its load.
+    command += ["--host", "127.0.0.1", "--cuda-graph-max-bs-decode", max(num_users, 4)]
+    program = _start_program(setup, stack, command, environment)
+    program.wait_for(partial(is_healthy, url), "loading", START_TIMEOUT_S)
+    return url, [program]
