@@ -18,9 +18,8 @@ SAMPLING: dict[str, Mapping[str, Any]] = {
     "top-k": _QWEN,
     "greedy": {"temperature": 0},
     "penalty": _QWEN | {"presence_penalty": 1.5},
-    # SGLang refuses a `top_k` of 0, and no vocabulary is as large as this.
-    "top-p": {"temperature": 1, "top_k": 1_000_000, "top_p": 0.95, "min_p": 0},
-    "min-p": {"temperature": 1, "top_k": 1_000_000, "top_p": 1, "min_p": 0.05},
+    "top-p": {"temperature": 1, "top_k": -1, "top_p": 0.95, "min_p": 0},
+    "min-p": {"temperature": 1, "top_k": -1, "top_p": 1, "min_p": 0.05},
 }
 """Each names all filters, since the servers' defaults differ."""
 DEFAULT_SAMPLING = "top-k"

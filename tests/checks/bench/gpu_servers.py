@@ -1,6 +1,7 @@
 """Starts pxd and its tuned peers on one GPU."""
 
 import json
+import random
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -12,8 +13,9 @@ import psutil
 import trio
 
 from pxd.bench.chat_stream import ChatServer, RequestFailed
-from pxd.bench.prompts import PromptSizer
-from pxd.bench.warm_up import warm_up
+from pxd.bench.prompts import WORDS, PromptSizer, prompt_text, random_words
+from pxd.bench.timed_request import BenchRequest, time_request, user_message
+from pxd.bench.warm_up import WarmServer, warm_up
 from pxd.executors.client.environments import resolve_worker_python
 from pxd.models.formats.gguf import read_header
 from tests.checks.bench.bench import say
@@ -74,9 +76,20 @@ def serve(setup: Setup, name: str, num_users: int) -> Iterator[Server]:
         url, programs = (start or partial(_start_pxd, name))(setup, num_users, stack)
         try:
             warm = trio.run(warm_up, ChatServer(f"{url}/v1"))
+            load_s = time.monotonic() - started
+            sizer = _refine_sizer(warm)
         except RequestFailed as error:
             raise BenchError(f"{error}\n{programs[0].tail()}") from error
-        yield Server(warm.server, warm.sizer, time.monotonic() - started, setup.gpu, programs)
+        yield Server(warm.server, sizer, load_s, setup.gpu, programs)
+
+
+def _refine_sizer(warm: WarmServer) -> PromptSizer:
+    """Count the tokens of a long prompt. From the warm-up's short ones, 30,000 could be 32,000."""
+    num_words = 3 * len(WORDS)  # It must fit `TOKENS_PER_USER`.
+    messages = user_message(prompt_text(random_words(num_words, random.Random())))
+    timing = trio.run(time_request, warm.server, BenchRequest(messages=messages, max_tokens=8))
+    overhead = warm.sizer.overhead
+    return PromptSizer(overhead, ((timing.prompt_tokens or num_words) - overhead) / num_words)
 
 
 def _start_pxd(

@@ -20,7 +20,7 @@ from rich.text import Text
 
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP
-from pxd.executors.client.environments import describe_versions, is_installed
+from pxd.executors.client.environments import describe_versions, is_installed, resolve_worker_python
 from tests.checks.bench.bench import say
 from tests.checks.gpu.device import Gpu, open_gpu
 from tests.checks.gpu.parts import NODE_GIB, OUTCOME_FILE, PARTS, Outcome
@@ -36,7 +36,10 @@ def run_part(kind: str, part: str, root: Path, card: str, is_cancelled: Event) -
     directory.mkdir()
     command = [sys.executable, "-u", "-m", "tests.checks.gpu.parts", kind, part, str(directory)]
     started = time.monotonic()
-    program = Program(part, [*command, card], root / f"{directory.name}.log")
+    # Some parts load llama.cpp themselves, which may need PyTorch's CUDA libraries.
+    _, environment = resolve_worker_python(LLAMA_CPP) if kind == LLAMA_CPP else ("", {})
+    log = root / f"{directory.name}.log"
+    program = Program(part, [*command, card], log, environment=environment)
     while program.running and time.monotonic() < started + PART_TIMEOUT_S:
         if is_cancelled.wait(POLL_S):
             break

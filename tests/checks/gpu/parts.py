@@ -16,17 +16,19 @@ from typing import Literal, NamedTuple
 
 import msgspec
 
+from pxd.cluster.records import LLAMA_CPP
 from pxd.doctor.findings import DoctorReport, Finding
-from pxd.doctor.full.model_check import ModelCheck
+from pxd.doctor.full.model_check import MAX_ERROR, MAX_TINY_GGUF_ERROR, ModelCheck
 from pxd.doctor.full.models import CheckedModel
 from pxd.doctor.full.requests import CheckClient
 from pxd.executors.client.environments import resolve_worker_python
 from scripts.packaging.install_llama_cpp import Unavailable
-from tests.checks.bench.client import Client, RandomPrompt
+from tests.checks.bench.client import Client
 from tests.checks.gpu import daemons
 from tests.checks.gpu.cuts import check_cuts
 from tests.checks.gpu.device import Gpu, open_gpu
 from tests.checks.gpu.models import write_model
+from tests.simulated_card.shapes import random_text
 from tests.support import gpu_under_test, preloaded
 from tests.support.daemon_process import PXD
 
@@ -110,8 +112,16 @@ def compare_split(name: str, job: Job) -> Outcome:
     model = CheckedModel(name, write_model(name, job.kind, job.directory), depth=8)
     findings: list[Finding] = []
     num_tokens = SIMULATED_PROMPT_TOKENS if job.gpu.is_simulated else None
+    # Unlike the doctor's own files, these GGUF files are quantized, so they get the usual limit.
+    scale = MAX_ERROR / MAX_TINY_GGUF_ERROR if job.kind == LLAMA_CPP else 1
     _RandomModelCheck(
-        model, job.kind, job.directory, findings, lambda _: None, long_prompt_tokens=num_tokens
+        model,
+        job.kind,
+        job.directory,
+        findings,
+        lambda _: None,
+        tolerance_scale=scale,
+        long_prompt_tokens=num_tokens,
     ).run()
     return _summarize(findings)
 
@@ -136,8 +146,8 @@ def fill_memory(job: Job) -> Outcome:
         client = Client(daemon.url)
         peak = 0
         with ThreadPoolExecutor(1) as pool:
-            # The client can only estimate a prompt's tokens.
-            answer = pool.submit(client.generate, [RandomPrompt(context - 300, "full")], 100)
+            # The chat template takes less than the rest.
+            answer = pool.submit(client.generate, [random_text(context - 150)], 100)
             while not answer.done():
                 peak = max(peak, job.gpu.used_bytes(daemon.program.family()))
                 time.sleep(WATCH_S)
