@@ -14,7 +14,7 @@ from pxd.cluster.records import LLAMA_CPP
 from pxd.executors.client.environments import describe_versions, is_installed
 from tests.checks.bench import gpu_servers
 from tests.checks.bench.bench import say
-from tests.checks.bench.gpu_scenarios import SAMPLING, load, lone, prompt, users
+from tests.checks.bench.gpu_scenarios import SAMPLING, load, lone, plan, prompt, users
 from tests.checks.bench.gpu_servers import Server, Setup
 from tests.checks.bench.llama import RPC_SERVERS, find_program
 from tests.checks.bench.race import check_scenarios, has_failures, print_table, race
@@ -22,8 +22,8 @@ from tests.checks.gpu.device import open_gpu
 from tests.checks.gpu.models import write_model
 from tests.support.errors import BenchError
 
-SCENARIOS = {"load": load, "lone": lone, "prompt": prompt, "users": users}
-DEFAULT_SCENARIOS = "load lone prompt:30 prompt:4000 prompt:30000 users:16 users:64"
+SCENARIOS = {"load": load, "plan": plan, "lone": lone, "prompt": prompt, "users": users}
+DEFAULT_SCENARIOS = "load plan lone prompt:30 prompt:4000 prompt:30000 users:16 users:64"
 RANDOM_MODELS = {
     "8b": ("dense-8b", LLAMA_CPP),
     "35b": ("hybrid-35b", LLAMA_CPP),
@@ -37,8 +37,8 @@ def gpu(
     scenarios: Annotated[
         list[str] | None,
         typer.Argument(
-            help="load, lone[:SAMPLING], prompt[:TOKENS], users[:COUNT[:SAMPLING]], where SAMPLING "
-            f"is one of {', '.join(SAMPLING)}. Default: {DEFAULT_SCENARIOS}."
+            help="load, plan, lone[:SAMPLING], prompt[:TOKENS], users[:COUNT[:SAMPLING]], where "
+            f"SAMPLING is one of {', '.join(SAMPLING)}. Default: {DEFAULT_SCENARIOS}."
         ),
     ] = None,
     model: Annotated[

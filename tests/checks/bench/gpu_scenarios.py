@@ -1,5 +1,6 @@
 """The rows of `scripts/bench gpu`. They need nothing of a server but OpenAI's chat API."""
 
+import json
 import random
 from collections.abc import Mapping
 from statistics import median
@@ -75,6 +76,19 @@ def load(server: Server) -> Rows:
         "  the GPU's memory in use, GB",
         f"{server.gpu.used_bytes(server.processes()) / 2**30:.1f}",
     )
+
+
+def plan(server: Server) -> Rows:
+    """What `pxd plan` expects, to be compared with the other rows."""
+    if server.daemon is None:
+        return
+    planned = json.loads(server.daemon.run("plan", "--json"))
+    [pipeline] = planned["predicted"]["pipelines"]
+    yield "planned: the context", f"{planned['context']:,}"
+    yield "  the memory in use, GB", f"{sum(node['used_gib'] for node in planned['nodes']):.1f}"
+    num_tokens = pipeline["prompt_tokens"]
+    yield f"  the first token after {num_tokens:,}, ms", f"{pipeline['ttft_ms']:,.0f}"
+    yield "  each token of the turns after it, ms", f"{pipeline['token_ms']:.2f}"
 
 
 def lone(server: Server, sampling: str = DEFAULT_SAMPLING) -> Rows:

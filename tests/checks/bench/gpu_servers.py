@@ -21,6 +21,7 @@ from pxd.models.formats.gguf import read_header
 from tests.checks.bench.bench import say
 from tests.checks.bench.llama import RPC_SERVERS, find_program
 from tests.checks.gpu import daemons
+from tests.checks.gpu.daemons import Daemon
 from tests.checks.gpu.device import Gpu
 from tests.support.errors import BenchError
 from tests.support.processes import Program, free_port, is_healthy, is_listening
@@ -38,9 +39,17 @@ class Server(NamedTuple):
     load_s: float
     gpu: Gpu
     programs: Sequence[Program]
+    daemon: Daemon | None
+    """The first of pxd's; None for a peer."""
 
     def processes(self) -> list[psutil.Process]:
         return [process for program in self.programs for process in program.family()]
+
+
+class _Started(NamedTuple):
+    url: str
+    programs: list[Program]
+    daemon: Daemon | None = None
 
 
 class Setup(NamedTuple):
@@ -73,14 +82,14 @@ def serve(setup: Setup, name: str, num_users: int) -> Iterator[Server]:
     started = time.monotonic()
     with ExitStack() as stack:
         start = {"llama-server": _start_llama, "rpc": _start_rpc, "sglang": _start_sglang}.get(name)
-        url, programs = (start or partial(_start_pxd, name))(setup, num_users, stack)
+        url, programs, daemon = (start or partial(_start_pxd, name))(setup, num_users, stack)
         try:
             warm = trio.run(warm_up, ChatServer(f"{url}/v1"))
             load_s = time.monotonic() - started
             sizer = _refine_sizer(warm)
         except RequestFailed as error:
             raise BenchError(f"{error}\n{programs[0].tail()}") from error
-        yield Server(warm.server, sizer, load_s, setup.gpu, programs)
+        yield Server(warm.server, sizer, load_s, setup.gpu, programs, daemon)
 
 
 def _refine_sizer(warm: WarmServer) -> PromptSizer:
@@ -92,9 +101,7 @@ def _refine_sizer(warm: WarmServer) -> PromptSizer:
     return PromptSizer(overhead, ((timing.prompt_tokens or num_words) - overhead) / num_words)
 
 
-def _start_pxd(
-    name: str, setup: Setup, num_users: int, stack: ExitStack
-) -> tuple[str, list[Program]]:
+def _start_pxd(name: str, setup: Setup, num_users: int, stack: ExitStack) -> _Started:
     """Start `pxd` with its defaults, or `pxd2` as two daemons with half of the layers each.
 
     `pxd@DIR` runs the checkout in that directory.
@@ -120,7 +127,7 @@ def _start_pxd(
             Path(checkout) if checkout else None,
         )
     )
-    return nodes[0].url, [node.program for node in nodes]
+    return _Started(nodes[0].url, [node.program for node in nodes], nodes[0])
 
 
 def _start_program(
@@ -144,7 +151,7 @@ def _llama_environment(setup: Setup, program: str, *, is_part: bool) -> dict[str
 
 def _start_llama(
     setup: Setup, num_users: int, stack: ExitStack, split: Sequence[str] = ()
-) -> tuple[str, list[Program]]:
+) -> _Started:
     options = f"-c {CONTEXT} -np 4 -kvu"
     if num_users:
         # Each user gets a slot with its own KV cache. No prompt comes twice, so none is saved.
@@ -160,10 +167,10 @@ def _start_llama(
         setup, stack, command, _llama_environment(setup, path, is_part=bool(split))
     )
     program.wait_for(partial(is_healthy, url), "loading", START_TIMEOUT_S)
-    return url, [program]
+    return _Started(url, [program])
 
 
-def _start_rpc(setup: Setup, num_users: int, stack: ExitStack) -> tuple[str, list[Program]]:
+def _start_rpc(setup: Setup, num_users: int, stack: ExitStack) -> _Started:
     path = find_program(setup.programs, RPC_SERVERS)
     port = free_port()
     command = [path, "--host", "127.0.0.1", "--port", port, "--device", "CUDA0"]
@@ -171,11 +178,11 @@ def _start_rpc(setup: Setup, num_users: int, stack: ExitStack) -> tuple[str, lis
     remote.wait_for(partial(is_listening, "127.0.0.1", port), "starting")
     # The local device has the last layers, so that no logits cross the link.
     split = ["--rpc", f"127.0.0.1:{port}", "--device", "RPC0,CUDA0", "-ts", "1,1"]
-    url, programs = _start_llama(setup, num_users, stack, split)
-    return url, [*programs, remote]
+    url, programs, _ = _start_llama(setup, num_users, stack, split)
+    return _Started(url, [*programs, remote])
 
 
-def _start_sglang(setup: Setup, num_users: int, stack: ExitStack) -> tuple[str, list[Program]]:
+def _start_sglang(setup: Setup, num_users: int, stack: ExitStack) -> _Started:
     python, environment = resolve_worker_python("sglang")
     environment |= setup.gpu.environment(for_pxd=False)
     # By default, its process group would listen on the network.
@@ -186,4 +193,4 @@ def _start_sglang(setup: Setup, num_users: int, stack: ExitStack) -> tuple[str, 
     command += ["--host", "127.0.0.1", "--cuda-graph-max-bs-decode", max(num_users, 4)]
     program = _start_program(setup, stack, command, environment)
     program.wait_for(partial(is_healthy, url), "loading", START_TIMEOUT_S)
-    return url, [program]
+    return _Started(url, [program])

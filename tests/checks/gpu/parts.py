@@ -55,7 +55,7 @@ def _judge(has_passed: bool, detail: str) -> Outcome:
     return Outcome("passed" if has_passed else "FAILED", detail)
 
 
-def _summarize(findings: Sequence[Finding]) -> Outcome:
+def summarize(findings: Sequence[Finding]) -> Outcome:
     """A warning fails, too: it means that a fast path is off, or that a split was not checked."""
     for finding in findings:
         print(finding.level, finding.check, finding.text, *finding.details, sep=" | ")
@@ -77,7 +77,7 @@ def run_doctor(job: Job) -> Outcome:
     command += ["--data-dir", str(job.directory / "data")]
     report = subprocess.run(command, stdout=subprocess.PIPE, check=False).stdout
     findings = msgspec.json.decode(report, type=DoctorReport).findings
-    return _summarize(findings)
+    return summarize(findings)
 
 
 def run_contract(job: Job) -> Outcome:
@@ -123,7 +123,7 @@ def compare_split(name: str, job: Job) -> Outcome:
         tolerance_scale=scale,
         long_prompt_tokens=num_tokens,
     ).run()
-    return _summarize(findings)
+    return summarize(findings)
 
 
 def run_cuts(job: Job) -> Outcome:
