@@ -23,6 +23,7 @@ from pxd.bounds import (
 from pxd.cluster.cache import Cache
 from pxd.cluster.engine_failure import EngineFailure
 from pxd.scheduler.capabilities import Capabilities
+from pxd.wire import Verdict
 
 MAX_FAST_PATH_REASON = 160
 OVERLOADED_S = 30.0
@@ -150,8 +151,8 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
     """It has run out of memory, and has not been ready since."""
     decode_mismatch: EngineFailure | None = None
     """Set if its decoding differs from its prefill, and the owner has it serve anyway."""
-    fatal_step: Count | None = None
-    """While it restarts: see `Nack.fatal_step`. The head may learn of a death from either."""
+    verdict: Verdict | None = None
+    """While it restarts: whose fault that is. The head may see this before the `Nack`."""
     num_restarts: Count = 0
     """How often its executor died."""
     failures: StageFailures = StageFailures()

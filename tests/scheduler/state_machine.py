@@ -17,6 +17,7 @@ from pxd.scheduler.scheduler_config import SchedulerConfig
 from pxd.scheduler.waiting_queue import QueueFull
 from pxd.wire import MAX_DRAFT_TOKENS, CacheLimits, ImageSpan, SampledToken
 from tests.scheduler.configs import scheduler_config
+from tests.scheduler.failed_steps import fail_step
 from tests.scheduler.pipeline import (
     EOS,
     LimitedScheduler,
@@ -254,7 +255,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         if number in self.doomed or not self.scheduler.survives_loss_of(number):
             return
         del self.flying[place]
-        ended = self.scheduler.step_failed(number, out_of_memory=True)
+        ended = fail_step(self.scheduler, number, out_of_memory=True)
         for lost in ended:
             assert lost not in self.ended
             self.ended[lost] = "failed"
@@ -271,7 +272,7 @@ class SchedulerMachine(RuleBasedStateMachine):
         if not self.scheduler.survives_loss_of(self.flying[-1][0]):
             return
         number, _ = self.flying.pop()
-        for lost in self.scheduler.step_failed(number):
+        for lost in fail_step(self.scheduler, number):
             assert lost not in self.ended
             self.ended[lost] = "failed"
 

@@ -12,6 +12,7 @@ from pxd.wire import BlockCopy
 from tests.checks.checkpoints.pipeline import HOMES, CountingPipeline, Home
 from tests.checks.checkpoints.texts import Ask, length
 from tests.checks.checkpoints.workloads import build_events
+from tests.scheduler.failed_steps import fail_step
 from tests.support.markers import extended_except
 
 pytestmark = pytest.mark.slow
@@ -29,7 +30,7 @@ class FaultyPipeline(CountingPipeline):
         scheduler = self.scheduler
         dice = self._dice
         if (step.rows or step.saves) and not (step.store or step.load) and dice.random() < 0.02:
-            scheduler.step_failed(step.number)
+            fail_step(scheduler, step.number)
             return
         super().execute(step)
         if dice.random() < 0.03 and not self.home.whole:

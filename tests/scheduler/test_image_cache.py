@@ -9,6 +9,7 @@ from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.scheduler.state_checkpoints import move_out_of_images
 from pxd.wire import ImageSpan, SampledToken
 from tests.scheduler.configs import scheduler_config
+from tests.scheduler.failed_steps import fail_step
 from tests.scheduler.pipeline import (
     LimitedScheduler,
     SharingPipeline,
@@ -141,7 +142,7 @@ def test_a_bidirectional_image_that_never_fits_into_memory_fails() -> None:
     ended: list[int] = []
     for _ in range(10):
         if step := scheduler.schedule():
-            ended += scheduler.step_failed(step.number, out_of_memory=True)
+            ended += fail_step(scheduler, step.number, out_of_memory=True)
     assert ended == [number]
 
 

@@ -8,6 +8,7 @@ import pxd.scheduler.kv_cache
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.scheduler_config import OffloadMode
 from pxd.scheduler.slot_pool import label_block
+from tests.scheduler.failed_steps import fail_step
 from tests.scheduler.offload_stages import Offloading
 from tests.scheduler.pipeline import answer, request
 
@@ -398,7 +399,7 @@ def test_load_of_failed_step_is_resent_and_leaks_no_blocks(stages: int, reached:
     assert step is not None
     assert step.load is not None
     system.stages.run(step, min(reached, stages))
-    assert system.scheduler.step_failed(step.number) == [2]
+    assert fail_step(system.scheduler, step.number) == [2]
     system.run()
     assert system.pool.num_used == system.offload.slots.num_used == 4
     ask(system, 3, [1] * 10)
@@ -417,7 +418,7 @@ def test_load_of_failed_step_does_not_block_request_needing_its_blocks(stages: i
     ask(system, 2, prompt(1, 4, tail=8))
     step = system.scheduler.schedule()
     assert step is not None
-    system.scheduler.step_failed(step.number)
+    fail_step(system.scheduler, step.number)
     ask(system, 3, [1] * (7 * BLOCK_TOKENS - 1))
     system.settle()
     assert system.answers[3] == answer([1] * (7 * BLOCK_TOKENS - 1), 1)
@@ -433,7 +434,7 @@ def test_load_of_failed_step_does_not_block_a_later_load(stages: int) -> None:
     ask(system, 2, prompt(1, 2))
     step = system.scheduler.schedule()
     assert step is not None
-    assert system.scheduler.step_failed(step.number) == [2]
+    assert fail_step(system.scheduler, step.number) == [2]
     ask(system, 3, prompt(1, 2))
     system.settle()
     assert system.answers[3] == answer(prompt(1, 2), 1)

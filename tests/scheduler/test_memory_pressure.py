@@ -6,6 +6,7 @@ from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.memory_pressure import MIN_STEP_TOKENS, RECOVERY_STEPS, MemoryPressure
 from pxd.scheduler.scheduler import Scheduler
 from tests.scheduler.configs import scheduler_config
+from tests.scheduler.failed_steps import fail_step
 from tests.scheduler.pipeline import Pipeline, answer, request
 
 
@@ -31,7 +32,7 @@ class Cramped:
             sampled = self.pipeline.run(step)
             if not self.has_memory(step, scheduler):
                 self.refused.append(step)
-                self.failed += scheduler.step_failed(step.number, out_of_memory=True)
+                self.failed += fail_step(scheduler, step.number, out_of_memory=True)
                 continue
             for result in scheduler.step_done(step.number, sampled):
                 self.answers.setdefault(result.request_id, []).extend(result.tokens)
@@ -119,7 +120,7 @@ def test_schedule_after_oom_waits_for_all_in_flight_steps() -> None:
     assert all(step is not None and step.rows[0].request_id == 1 for step in steps)
     results = [pipeline.run(step) for step in steps if step is not None]
     assert scheduler.step_done(0, results[0]) == []
-    assert scheduler.step_failed(1, out_of_memory=True) == []
+    assert fail_step(scheduler, 1, out_of_memory=True) == []
     assert scheduler.schedule() is None
     # The stage does not know the request any more: that is no failure of its own.
     assert scheduler.step_failed(2, (1,)) == []
@@ -140,7 +141,7 @@ def test_reopened_request_restarts_if_step_with_its_release_fails() -> None:
     first = scheduler.schedule()
     assert first is not None
     pipeline.run(first)
-    assert scheduler.step_failed(first.number, out_of_memory=True) == []
+    assert fail_step(scheduler, first.number, out_of_memory=True) == []
     again, behind = scheduler.schedule(), scheduler.schedule()
     assert again is not None
     assert behind is not None
@@ -148,7 +149,7 @@ def test_reopened_request_restarts_if_step_with_its_release_fails() -> None:
     assert len(behind.new_requests) == 1
     pipeline.run(again)
     sampled = pipeline.run(behind)
-    assert scheduler.step_failed(again.number, out_of_memory=True) == []
+    assert fail_step(scheduler, again.number, out_of_memory=True) == []
     scheduler.step_done(behind.number, sampled)
     while (step := scheduler.schedule()) is not None:
         for result in scheduler.step_done(step.number, pipeline.run(step)):

@@ -10,6 +10,7 @@ from hypothesis.stateful import initialize, invariant, rule
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.scheduler_config import OffloadMode, StepLimits
 from tests.scheduler.configs import scheduler_config
+from tests.scheduler.failed_steps import fail_step
 from tests.scheduler.offload_stages import Stages
 from tests.scheduler.state_machine import SchedulerMachine
 
@@ -88,7 +89,7 @@ class OffloadMachine(SchedulerMachine):
             return
         self.check_limits(step)
         self.pipeline.run(self.vision.merge(step), min(reached, len(self.pipeline.all) - 1))
-        for lost in self.scheduler.step_failed(step.number):
+        for lost in fail_step(self.scheduler, step.number):
             assert lost not in self.ended
             self.ended[lost] = "failed"
 

@@ -14,6 +14,7 @@ from pxd.scheduler.waiting_queue import OLDEST_EVERY, QueueFull
 from pxd.wire import SampledToken
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.driver import drain, make, pool
+from tests.scheduler.failed_steps import fail_step
 from tests.scheduler.pipeline import (
     EOS,
     Pipeline,
@@ -197,8 +198,8 @@ def test_a_failed_step_ends_its_requests_and_releases_them_everywhere() -> None:
     first, second = scheduler.schedule(), scheduler.schedule()
     assert first is not None
     assert second is not None
-    assert scheduler.step_failed(first.number, also=[99]) == [0]
-    assert scheduler.step_failed(first.number) == []
+    assert fail_step(scheduler, first.number, (99,)) == [0]
+    assert fail_step(scheduler, first.number) == []
     after = scheduler.schedule()
     assert after is not None
     assert after.releases == [0]
@@ -215,7 +216,7 @@ def test_step_failed_removes_request_blocks_from_prefix_cache() -> None:
     assert pool(scheduler).num_cached == 2
     step = scheduler.schedule()
     assert step is not None
-    assert scheduler.step_failed(step.number) == [0]
+    assert fail_step(scheduler, step.number) == [0]
     assert pool(scheduler).num_cached == 0
 
 
@@ -229,7 +230,7 @@ def test_releases_of_a_failed_step_are_not_lost() -> None:
     second = scheduler.schedule()
     assert second is not None
     assert second.releases == [0]
-    scheduler.step_failed(second.number)
+    fail_step(scheduler, second.number)
     released = scheduler.schedule()
     assert released is None or released.releases == [1]
     scheduler.step_done(first.number, [])
@@ -511,4 +512,4 @@ def test_partial_hit_of_a_failed_step_is_not_offered_again() -> None:
         scheduler.add(request(request_id, range(40), 1))
         step = scheduler.schedule()
         assert step.new_requests[0].num_cached_tokens == num_cached
-        scheduler.step_failed(step.number)
+        fail_step(scheduler, step.number)

@@ -16,6 +16,7 @@ from numpy.typing import NDArray
 from pxd.executors.checks.probe import PROBE_TOKENS
 from pxd.executors.protocol import (
     ExecutorError,
+    NoMemory,
     ProbeResult,
     StepRejected,
     TokenWithLogprobs,
@@ -52,9 +53,10 @@ class HealthCheck:
         self._damage_reported = 0  # damaged offloaded blocks that earlier checks have reported
         self.fault = ""
         """What a check has found; empty while none has failed."""
+        self._has_raised = False  # whether the fault is an error, rather than wrong values
         self._first_layer = first_layer
         self.is_excused = False
-        """Whether a baseline is missing for another reason than NaN."""
+        """Whether a baseline is missing because the device is not deterministic."""
         self.baseline = self._measure_baseline(earlier)
         self._baselines = {first_layer: self.baseline}
 
@@ -62,7 +64,11 @@ class HealthCheck:
         """Note the first layer that the engine runs now. Raises `ExecutorError`."""
         self._first_layer = layer
         if layer not in self._baselines:
-            self._baselines[layer] = self._measure_baseline()
+            try:
+                self._baselines[layer] = self._measure_baseline()
+            except NoMemory as error:  # Unlike at the load, requests may have used it up.
+                log.warning("health checks do not compare results: %s", error)
+                self._baselines[layer] = None
 
     def _measure_baseline(self, earlier: ProbeResult | None = None) -> ProbeResult | None:
         """Return a reproducible result of the probe; None if results cannot be compared."""
@@ -72,10 +78,11 @@ class HealthCheck:
                 return first
             second = _run_probe(self._engine)
         except StepRejected as error:
-            if error.code not in ("not-finite", "out-of-memory"):
+            if error.code == "out-of-memory":
+                raise NoMemory(f"even the smallest step does not fit: {error.reason}") from error
+            if error.code != "not-finite":
                 raise ExecutorError(f"it cannot compute: {error.reason}") from error
             log.warning("health checks do not compare results: %s", error.reason)
-            self.is_excused = error.code == "out-of-memory"
             return None
         if not _is_close(first, second):
             log.warning("health checks do not compare results: this device is not deterministic")
@@ -84,15 +91,17 @@ class HealthCheck:
         return second
 
     def run(self) -> Checked:
-        """Run the probe. A fault deletes the stage's offloaded KV, which may be wrong too."""
+        """Run the probe. Wrong values delete the stage's offloaded KV, which may be wrong too.
+
+        An error does not: CUDA raises one for all work after a fault, and so saves nothing more.
+        """
         self.fault = self.fault or self._find_fault()
-        if (files := self._engine.offload_files) is None:
-            return Checked(self.fault)
-        if self.fault:
-            files.delete()
         already_reported = self._damage_reported
-        self._damage_reported = files.num_damaged
-        return Checked(self.fault, self._damage_reported - already_reported)
+        if (files := self._engine.offload_files) is not None:
+            if self.fault and not self._has_raised:
+                files.delete()
+            self._damage_reported = files.num_damaged
+        return Checked(self.fault, self._damage_reported - already_reported, self._has_raised)
 
     def _find_fault(self) -> str:
         """Run the probe, and describe what is wrong. Returns an empty string if nothing is."""
@@ -105,6 +114,7 @@ class HealthCheck:
             # baseline, the probe may never have been finite.
             if code == "out-of-memory" or (code == "not-finite" and baseline is None):
                 return ""
+            self._has_raised = code != "not-finite"
             return f"a test computation failed: {error}"[:MAX_FAULT_CHARACTERS]
         return (
             ""

@@ -3,6 +3,7 @@
 import tempfile
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 
 import torch
 
@@ -12,6 +13,7 @@ from pxd.executors.sglang.kv_cache import SglangKVCache, StatefulSglangKVCache
 from pxd.executors.sglang.rank_runner import RankRunner
 from pxd.executors.sglang.ranks import Ranks
 from pxd.executors.sglang.runtime import SglangStageSpec, choose_capacity
+from pxd.executors.torch.device import wait_for_stream
 from pxd.executors.torch.ops import TorchOps
 from pxd.executors.torch.tensors import to_wire
 from pxd.machine.process.scratch import ensure_directory
@@ -36,6 +38,7 @@ class SglangRunner:
             hidden_bytes=self._hidden_size * sglang.dtype.itemsize,
             max_model_len=sglang.model_config.context_len,
             takes_images=spec.vision is not None,
+            wait_for_device=partial(wait_for_stream, torch.device(sglang.device)),
         )
         self.ops = TorchOps(torch.device(sglang.device))
         num_blocks, max_requests = choose_capacity(spec, self.min_free_memory())

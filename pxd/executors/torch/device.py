@@ -54,3 +54,9 @@ def synchronize(device: torch.device) -> None:
     """Wait until the device has finished all its work."""
     if device.type == "cuda":
         torch.cuda.synchronize(device)
+
+
+def wait_for_stream(device: torch.device) -> None:
+    """Wait for this thread's work on the device, but not for the vision encoder's beside it."""
+    if device.type == "cuda":
+        torch.cuda.current_stream(device).synchronize()

@@ -1,8 +1,10 @@
 """Runs batches on PyTorch, with transformers' model code and pxd's paged attention."""
 
 from contextlib import AbstractContextManager
+from functools import partial
 
 from pxd.executors.runner import ForwardBatch, ForwardOutput, RunnerConfig
+from pxd.executors.torch.device import wait_for_stream
 from pxd.executors.torch.kv_cache import TorchKVCache
 from pxd.executors.torch.ops import TorchOps
 from pxd.executors.torch.paged_attention import PagedAttention
@@ -38,6 +40,7 @@ class TorchRunner:
             hidden_bytes=stage.output_width * stage.dtype.itemsize,
             takes_images=vision is not None,
             encode_image=vision_encoder.encode if vision_encoder else None,
+            wait_for_device=partial(wait_for_stream, stage.device),
         )
 
     def input_width(self, _dtype: DType) -> int:

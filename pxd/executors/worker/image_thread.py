@@ -5,6 +5,7 @@ engine's thread evicts only in `submit`, when no image is being encoded.
 """
 
 import logging
+import os
 import queue
 import threading
 from collections.abc import Callable
@@ -34,10 +35,12 @@ class ImageThread:
         encode: EncodeImage,
         encoded: dict[bytes, ImageEmbeddings],
         reply: Callable[[ImageEncoded], None],
+        wait_for_device: Callable[[], None],
     ) -> None:
         self._encode = encode
         self._encoded = encoded
         self._reply = reply
+        self._wait_for_device = wait_for_device
         self._jobs: queue.SimpleQueue[tuple[bytes, Buffer]] = queue.SimpleQueue()
         # One thread for all images: tensor libraries keep streams and pools for each thread.
         threading.Thread(target=self._run, name="vision-encoder", daemon=True).start()
@@ -70,12 +73,22 @@ class ImageThread:
             failure = str(error)
         except Exception as error:
             log.exception("the vision encoder failed")
+            self._exit_if_device_is_broken()
             failure = f"the vision encoder failed: {type(error).__name__}: {error}"
             if is_out_of_memory(error):
                 failure = "the vision encoder ran out of memory; send a smaller image"
         else:
             return ImageEncoded(embeddings.nbytes)
         return ImageEncoded(failure=failure[:MAX_REASON] or "the vision encoder failed")
+
+    def _exit_if_device_is_broken(self) -> None:
+        """End the process after an error that CUDA keeps. The failure is then judged as a crash
+        during this image. Otherwise, the next step's requests would get the blame."""
+        try:
+            self._wait_for_device()
+        except Exception:
+            log.exception("the device no longer works")
+            os._exit(1)
 
 
 def _validate_embeddings(embeddings: ImageEmbeddings, tokens: int) -> ImageEmbeddings:

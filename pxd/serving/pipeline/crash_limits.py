@@ -1,4 +1,4 @@
-"""Makes a pipeline's steps smaller after its engines have died in steps. Times are in seconds.
+"""Makes a pipeline's steps smaller after verdicts on lost engines. Times are in seconds.
 
 A system that kills an engine for lack of memory seldom says so, and a faulty kernel may crash only
 when several requests share a step. The head cannot tell those from a bad prompt, so it tries the
@@ -9,12 +9,17 @@ remedies in turn:
 3. A death in a suspect's own step shows that sharing is not the cause, and lifts that limit. If it
    is the suspect's last attempt, smaller steps have not helped either, and are given up too.
 
+An error that leaves the engine unusable, as CUDA's do, is a death too.
+
 This module has no I/O and no clock.
 """
 
 import math
+from collections.abc import Sequence
 
 from pxd.scheduler.memory_pressure import MemoryPressure
+from pxd.serving.pipeline.request_table import ActiveRequest
+from pxd.wire import Verdict
 
 CRASH_WINDOW_S = 600.0
 """For this long after a death, new sessions begin with smaller steps, and another death counts as a
@@ -32,17 +37,20 @@ class CrashLimits:
         self._shared_death_at = -math.inf
         self._max_rows = 0
 
-    def record_death(
-        self, now: float, num_requests: int, *, is_suspect: bool, is_last_attempt: bool
-    ) -> None:
-        """Note a death in a step with so many requests. The flags describe a lone one."""
-        self._died_at = -math.inf if is_last_attempt and num_requests == 1 else now
-        if num_requests > 1:
+    def record(self, verdict: Verdict, culprits: Sequence[ActiveRequest], now: float) -> None:
+        """Note the verdict on a death. `culprits` are those of its culprits that still run."""
+        # A death in the self-test counts as a failed load, which changes the next load instead.
+        if all(culprit.is_self_test for culprit in culprits):
+            return
+        self._died_at = now
+        if (num_rows := len(verdict.culprits)) > 1:
             is_repeated = self.get_max_rows(now) or now < self._shared_death_at + CRASH_WINDOW_S
-            self._max_rows = num_requests // 2 if is_repeated else 0
+            self._max_rows = num_rows // 2 if is_repeated else 0
             self._shared_death_at = now
-        elif is_suspect:
+        elif verdict.is_alone and culprits[0].num_engine_failures:
             self._shared_death_at = -math.inf
+            if culprits[0].is_last_attempt and not verdict.is_machine_fault:
+                self._died_at = -math.inf
 
     def get_max_rows(self, now: float) -> int:
         """Return how many requests may share a step; 0 for no limit."""

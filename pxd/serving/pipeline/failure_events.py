@@ -51,7 +51,7 @@ class GpuMissing(NamedTuple):
 
 
 class StepFailed(NamedTuple):
-    """A client's step has failed, or has left the engine broken."""
+    """An engine has failed, and the verdict is that requests are at fault."""
 
     load: Load
     failure: EngineFailure
@@ -60,8 +60,8 @@ class StepFailed(NamedTuple):
     """Identifies the prompt that has failed alone; None if others may be the cause."""
 
 
-class EngineLost(NamedTuple):
-    """A loaded engine has died, or has failed a health check, and no step is to blame."""
+class MachineFailed(NamedTuple):
+    """A loaded engine has failed, and the verdict is that the machine is at fault."""
 
     load: Load
     failure: EngineFailure
@@ -101,7 +101,7 @@ Event = (
     | LoadFailed
     | GpuMissing
     | StepFailed
-    | EngineLost
+    | MachineFailed
     | RequestCompleted
     | StagesObserved
     | MemoryObserved

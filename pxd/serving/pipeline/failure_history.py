@@ -3,7 +3,7 @@
 `FailureHistory` is a state machine without I/O or a clock. Times are in seconds. It keeps two
 counts, and `MAX_FAILURES` in either one quarantines the model on this node:
 
-- The *machine's failures*: failed loads, and engines that were lost outside a client's step. They
+- The *machine's failures*: failed loads, and the verdicts against it (see `blame.py`). They
   count while they are consecutive, since a large model takes minutes to load, and a limit per
   minute would never be reached. Each makes the pause longer, as in Kubernetes' CrashLoopBackOff.
 - The *failed prompts*: the different prompts that have failed alone since a request has completed.
@@ -23,7 +23,7 @@ quarantine, except for the fast paths that broke their own validation.
 
 Invariants (`tests/serving/pipeline/test_failure_history.py`):
 
-- No prompt, however often it fails, causes a quarantine by itself or changes how the model loads.
+- No prompt that always fails causes a quarantine by itself, and none changes how the model loads.
 - Loads that keep failing end in a quarantine, but not before the last resort has been tried.
 """
 
@@ -155,8 +155,8 @@ class FailureHistory:
                 self._on_gpu_missing(event)
             case events.StepFailed():
                 self._on_step_failed(event, now)
-            case events.EngineLost():
-                self._on_engine_lost(event, now)
+            case events.MachineFailed():
+                self._on_machine_failed(event, now)
             case events.RequestCompleted():
                 self._failed_prompts.pop(event.device, None)
             case events.StagesObserved():
@@ -221,7 +221,7 @@ class FailureHistory:
             self.blame = Blame(event.failure, event.order, event.load.device)
             self._pause(len(prompts), now)
 
-    def _on_engine_lost(self, event: events.EngineLost, now: float) -> None:
+    def _on_machine_failed(self, event: events.MachineFailed, now: float) -> None:
         self._note_blame(event)
         is_final = event.failure.kind == "health-check" and self._is_check_repeated(now)
         self._count(now, event.load, is_final=is_final)
@@ -234,7 +234,7 @@ class FailureHistory:
         self._failed_check_at = now
         return is_repeated
 
-    def _note_blame(self, event: events.LoadFailed | events.EngineLost) -> None:
+    def _note_blame(self, event: events.LoadFailed | events.MachineFailed) -> None:
         # A fallback's failure may be its own, and would hide why it was needed.
         if self.blame and self.num_failures and event.load.selection.uses_fallback:
             self.blame = self.blame._replace(order=event.order)

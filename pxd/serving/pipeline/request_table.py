@@ -3,6 +3,8 @@
 from collections import deque
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from pxd.bounds import MIN_BACKGROUND_PRIORITY
 from pxd.p2p.network import CallFailed
 from pxd.request_options import scored_tokens
@@ -17,6 +19,7 @@ from pxd.serving.pipeline.submission import MAX_ENGINE_FAILURES, SELF_TEST_CLIEN
 from pxd.wire import (
     Failure,
     Output,
+    Verdict,
 )
 
 MAX_FAILED_PROMPTS = 256
@@ -128,11 +131,16 @@ class RequestTable:
             )
             self._outbox.put(active_request.ingress, output)
 
-    def fail_culprit(self, request_id: int, failure: Failure) -> None:
+    def fail_culprit(self, request_id: int, failure: Failure, verdict: Verdict) -> None:
+        """Fail one of a verdict's culprits, whose prompt then comes back as a suspect."""
         culprit = self.requests.get(request_id)
+        if culprit is None or culprit.is_self_test:
+            self.fail(request_id, failure)
+            return
+        if verdict.is_machine_fault:
+            failure = replace(failure, code="interrupted")
         self.fail(request_id, failure)
-        if culprit and not culprit.is_self_test:
-            self._failed_prompt_ids.append(culprit.prompt_id)
+        self._failed_prompt_ids.append(culprit.prompt_id)
 
     def remove(self, request_id: int) -> ActiveRequest | None:
         """Remove a request and free its quota. The caller removes it from the scheduler."""

@@ -28,6 +28,7 @@ from tests.executors.llama_cpp.answers import END, Reference, message, offloadin
 from tests.executors.llama_cpp.tiny import EXPERTS, WIDTH, tiny_gguf
 from tests.executors.scheduled import GREEDY, Guesser, ScheduledPipeline
 from tests.models.gguf_files import directory_of
+from tests.scheduler.failed_steps import fail_step
 from tests.simulated_card.card import SimulatedCard
 
 pytestmark = pytest.mark.slow
@@ -317,7 +318,7 @@ def test_late_release_does_not_cache_its_kv_in_another_requests_block(tmp_path: 
     scheduler.add(EngineRequest(request_id=1000, tokens=message(0, 30), max_new=5, sampling=GREEDY))
     failed = scheduler.schedule()
     pipeline._execute(failed)
-    scheduler.step_failed(failed.number)
+    fail_step(scheduler, failed.number)
     prompt = message(1, 30)
     scheduler.add(EngineRequest(request_id=1001, tokens=prompt, max_new=1, sampling=GREEDY))
     step = scheduler.schedule()

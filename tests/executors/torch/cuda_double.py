@@ -1,7 +1,9 @@
 """A test double of an NVIDIA GPU, for a CPU build of PyTorch, whose private parts it uses.
 
 Its tensors say `cuda` and hold real values. It raises where CUDA would: for tensors of two devices
-in one operation, and for `.numpy()`. It says nothing about time, memory or CUDA's own kernels.
+in one operation, and for `.numpy()`. A kernel's fault is raised late, when the host next waits
+for the device, and then by all further work. It says nothing about time, memory or CUDA's own
+kernels.
 """
 
 import ctypes
@@ -18,6 +20,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 NO_KERNEL = {"empty", "empty_like", "empty_strided", "new_empty", "_unsafe_view", "detach_"}
 INDEXING = {"index", "index_put_", "_index_put_impl_"}
+WAITING = {"_local_scalar_dense", "nonzero", "equal"}
 CPU, CUDA = torch.device("cpu"), torch.device("cuda", 0)
 
 
@@ -85,6 +88,16 @@ def _describe(op):
 
 class _Cuda(TorchDispatchMode):
     _should_skip_dynamo = classmethod(lambda _: False)
+    has_fault = is_broken = False
+
+    def fail_kernel(self):
+        """Let the kernel that was started last make an illegal memory access."""
+        self.has_fault = True
+
+    def synchronize(self, *_):
+        if self.has_fault:
+            self.is_broken = True
+            raise RuntimeError("CUDA error: an illegal memory access was encountered")
 
     def __torch_dispatch__(self, op, _types, args=(), kwargs=None):
         kwargs, places = kwargs or {}, set()
@@ -98,6 +111,10 @@ class _Cuda(TorchDispatchMode):
         if composite:
             with self:
                 return op.decompose(*args, **kwargs)
+        if self.has_fault:
+            to_host = "to cpu" in places or (name == "copy_" and not args[0].is_cuda)
+            if to_host or name in WAITING or (self.is_broken and starts_kernel):
+                self.synchronize()
         may_mix = not starts_kernel or name == "copy_" or (name in INDEXING and args[0].is_cuda)
         if {"gpu", "host"} <= places and not may_mix:
             raise RuntimeError(f"{op}: expected all tensors to be on the same device")
@@ -119,9 +136,10 @@ def pretend_cuda(total=24 << 30, free=23 << 30, integrated=False):
     card.memory_clock_rate = 10_501_000
     card.memory_bus_width = 384
     card.uuid = "00000000-0000-0000-0000-000000000000"
+    device = _Cuda()
     answers = {
         "is_available": True, "device_count": 1, "current_device": 0, "_lazy_init": None,
-        "synchronize": None, "empty_cache": None, "is_current_stream_capturing": False,
+        "current_stream": device, "empty_cache": None, "is_current_stream_capturing": False,
         "mem_get_info": (free, total), "get_device_name": "stand-in",
         "memory_reserved": 0, "memory_allocated": 0, "max_memory_allocated": 0,
         "reset_peak_memory_stats": None, "set_per_process_memory_fraction": None,
@@ -136,8 +154,8 @@ def pretend_cuda(total=24 << 30, free=23 << 30, integrated=False):
     torch.__future__.set_overwrite_module_params_on_conversion(True)
     calls = {name: lambda *_, answer=answer, **__: answer for name, answer in answers.items()}
     try:
-        with mock.patch.multiple(torch.cuda, **calls), _Cuda():
-            yield
+        with mock.patch.multiple(torch.cuda, synchronize=device.synchronize, **calls), device:
+            yield device
     finally:
         guards[1] = before
         torch._C._set_only_lift_cpu_tensors(False)

@@ -12,6 +12,7 @@ from trio.testing import MockClock
 from pxd.executors.protocol import ExecutorDied
 from pxd.scheduler.isolation import HEAD_START_S
 from pxd.serving.pipeline.failure_history import MAX_FAILURES
+from pxd.serving.pipeline.submission import MAX_ENGINE_FAILURES
 from pxd.serving.requests.generation import EngineFailed, Generation, RequestError, Sampling, Tenant
 from tests.serving.harness import ServingCluster, ServingNode
 from tests.serving.pipeline.frail_executor import Frail, nack
@@ -65,9 +66,13 @@ class Poisoned(Frail):
                 await self.release(step.releases)
                 return nack(step, "bad-step", "it has missed a step")
             return await super().step(step, body)
+        return await self.fail(step, culprits)
+
+    async def fail(self, step, culprits):
         if self.trouble in ("crash", "kill", "hang"):
             self.hung, self.was_killed = self.trouble == "hang", self.trouble == "kill"
-            await trio.sleep(self.watchdog.timeout_s(start) * self.hung)
+            num_tokens = sum(row.num_tokens for row in step.rows)
+            await trio.sleep(self.watchdog.timeout_s(num_tokens) * self.hung)
             self.die(self.trouble)
             raise ExecutorDied(self.trouble)
         await self.release((*step.releases, *(row.request_id for row in step.rows)))
@@ -177,3 +182,104 @@ async def test_completed_requests_keep_different_bad_prompts_from_adding_up(
                 assert (await ask(victim, "hello", 100, stop=("]",)))[1] == "stop"
                 await trio.sleep(1)
         assert not victim.view.record.quarantined
+
+
+class FailsInBatches(Poisoned):
+    async def step(self, step, body):
+        if step and len(step.rows) > 1 and not self.fault:
+            return await self.fail(step, [row.request_id for row in step.rows])
+        return await super().step(step, body)
+
+
+@pytest.mark.parametrize("trouble", ["crash", "breaks-device"])
+async def test_fault_that_needs_a_batch_makes_batches_smaller(clock: MockClock, trouble) -> None:
+    async with ServingCluster("a").running() as cluster:
+        cluster.order, node = ["a"], cluster.nodes["a"]
+        node.executor_type = type("Faulty", (FailsInBatches,), {"trouble": trouble})
+        node.can_rollback = False
+        await cluster.ready(cluster.publish("a"))
+        async with trio.open_nursery() as nursery:
+            for user in range(2):
+                nursery.start_soon(answer_innocently, node, f"question of {user}", 300, [])
+        assert len(node.executors) == 3
+        assert [report.failure.detail for report in node.stages.recent_failures] in (
+            ["crash"] * 2,
+            ["why"] * 2,
+        )
+        assert node.stages.failures.history_of(node.view.plan.models[0]).blame is None
+
+
+class Overheats(Poisoned):
+    """Also fails after every `period` steps, whatever they contain."""
+
+    period, num_steps = 60, 0
+
+    async def step(self, step, body):
+        self.num_steps += bool(step and step.rows)
+        if self.num_steps > self.period and step and step.rows and not self.fault:
+            self.num_steps = 0
+            return await self.fail(step, [row.request_id for row in step.rows])
+        return await super().step(step, body)
+
+
+async def replace_when_quarantined(cluster: ServingCluster, node: ServingNode, spare: str) -> None:
+    """Do what the leader would."""
+    while not node.view.record.quarantined:
+        await node.view.changed.event.wait()
+    cluster.order = [spare if name == node.peer_id else name for name in cluster.order]
+    cluster.publish(*cluster.order)
+
+
+@pytest.mark.parametrize("trouble", ["crash", "breaks-device"])
+async def test_machine_that_keeps_failing_in_good_prompts_is_replaced(
+    clock: MockClock, trouble: str
+) -> None:
+    async with ServingCluster("a", "b").running() as cluster:
+        cluster.order, node = ["a"], cluster.nodes["a"]
+        node.executor_type = type("Faulty", (Overheats,), {"trouble": trouble})
+        node.can_rollback = False
+        await cluster.ready(cluster.publish("a"))
+        node.nursery.start_soon(replace_when_quarantined, cluster, node, "b")
+        for number in range(6):
+            await answer_innocently(node, f"question {number}", 300, [])
+        # The first failure could still have been the prompt's.
+        assert (cluster.order, len(node.executors)) == (["b"], 1 + MAX_FAILURES)
+
+
+@pytest.mark.parametrize("seed", extended_except(range(40), 0, 1, 2))
+async def test_innocent_requests_outlast_bad_prompts_and_a_flaky_machine(
+    clock: MockClock, seed: int
+) -> None:
+    rng = random.Random(seed)
+    async with ServingCluster("a", "b", "c", "spare").running() as cluster:
+        cluster.order = NAMES[: rng.randint(1, 3)]
+        nodes = list(cluster.nodes.values())
+        flaky = cluster.nodes[rng.choice(cluster.order)]
+        options = {"trouble": rng.choice(TROUBLES), "position": rng.choice([0, 30, 45])}
+        for node in nodes:
+            node.can_rollback = False
+            node.delay = rng.choice([0, 0.01, 0.05])
+            node.executor_type = type("Healthy", (Poisoned,), options)
+        options = options | {"trouble": rng.choice(TROUBLES), "period": rng.choice([20, 35, 60])}
+        flaky.executor_type = type("Flaky", (Overheats,), options)
+        await cluster.ready(cluster.publish(*cluster.order))
+        flaky.nursery.start_soon(replace_when_quarantined, cluster, flaky, "spare")
+
+        async def send_bad_prompt(node: ServingNode, text: str) -> None:
+            with pytest.raises(EngineFailed):
+                await ask(node, text.ljust(40), 20, ignore_eos=True)
+
+        num_bad, num_innocent = rng.randint(0, 2), rng.randint(1, 8)
+        async with trio.open_nursery() as nursery:
+            for number in rng.sample(range(num_bad + num_innocent), num_bad + num_innocent):
+                node = rng.choice(nodes)
+                if number < num_bad:
+                    nursery.start_soon(send_bad_prompt, node, f"{POISON} {number}")
+                else:
+                    count = rng.choice([3, 40, 150])
+                    nursery.start_soon(answer_innocently, node, f"question {number}", count, [])
+                await trio.sleep(rng.choice([0, 0, 0.3, 10]))
+        assert not any(node.view.record.quarantined for node in nodes if node is not flaky)
+        # A failure in a shared step, and one in a suspect's own, may precede each that counts.
+        num_reloads = sum(max(len(node.executors) - 1, 0) for node in nodes)
+        assert num_reloads <= 3 * MAX_FAILURES + (MAX_ENGINE_FAILURES + 1) * num_bad

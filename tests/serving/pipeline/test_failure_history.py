@@ -58,7 +58,7 @@ class Node:
         self.send(events.StepFailed(self.plan(device), replace(CRASH, kind=kind), ORDER, prompt_id))
 
     def lose_engine(self, kind: str = "killed") -> None:
-        self.send(events.EngineLost(self.plan(), replace(CRASH, kind=kind), ORDER))
+        self.send(events.MachineFailed(self.plan(), replace(CRASH, kind=kind), ORDER))
 
     def serve(self, seconds: float, are_ready=(True,)) -> None:
         self.send(events.StagesObserved(are_ready))

@@ -14,9 +14,9 @@ from pxd.cluster.records import LostAnswers
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.worker.step_checks import sample_positions
 from pxd.request_options import SamplingParams
-from pxd.scheduler.isolation import MIN_TOKENS_PER_ATTEMPT
 from pxd.scheduler.sampling import ConstraintError, GrammarFailed
 from pxd.serving.pipeline import outbox
+from pxd.serving.pipeline.failure_history import MAX_FAILURES
 from pxd.serving.pipeline.submission import MAX_ENGINE_FAILURES, SUBMIT, Submission
 from pxd.serving.requests.generation import (
     EngineFailed,
@@ -62,10 +62,12 @@ async def test_a_step_that_always_fails_ends_its_request(clock: MockClock) -> No
 
 
 @pytest.mark.parametrize("interval", [2, 5, 20], ids=lambda steps: f"every-{steps}-steps")
-async def test_a_stage_that_fails_after_a_few_tokens_each_time_ends_the_request(
+async def test_a_stage_that_keeps_failing_ends_the_request_or_is_replaced(
     clock: MockClock, interval: int
 ) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
+        for node in cluster.nodes.values():
+            node.can_rollback = False  # Drafts would shorten the answer to a few steps.
         await cluster.ready(cluster.publish(*NAMES))
         executor = cluster.nodes["b"].executors[0]
         run_step = executor.step
@@ -81,11 +83,14 @@ async def test_a_stage_that_fails_after_a_few_tokens_each_time_ends_the_request(
             return await run_step(step, body)
 
         executor.step = fail_at_intervals
-        if interval > MIN_TOKENS_PER_ATTEMPT:
-            assert (await ask(cluster.nodes["a"], "hello", 120, ignore_eos=True))[1] == "length"
+        if interval > 2:
+            assert (await ask(cluster.nodes["a"], "hello", 200, ignore_eos=True))[1] == "length"
+            assert num_steps == (1 + MAX_FAILURES) * interval
+            assert len(cluster.nodes["b"].executors) == 2
         else:
+            # No retry decodes past the failure, just as if the prompt were the cause.
             with pytest.raises(EngineFailed, match=r"^sums failed on b \(layers 3–4\): bug"):
-                await ask(cluster.nodes["a"], "hello", 120, ignore_eos=True)
+                await ask(cluster.nodes["a"], "hello", 200, ignore_eos=True)
             assert num_steps == MAX_ENGINE_FAILURES * interval
 
 

@@ -1,0 +1,186 @@
+"""Gives each failure of a stage its one verdict. The head and the node only act on that.
+
+`judge` is a pure function of the `Evidence`, which a stage's `Witness` gathers from the steps that
+it runs. A death, a hang, an exception and a lack of memory all go through it:
+
+1. The culprits are the requests of the step, or those of them that the engine names. An image that
+   was being encoded is one too.
+2. Without any culprit, or in the self-test, the machine is at fault.
+3. A prompt that has failed alone, and then gets past that point, was not the cause. So the machine
+   is unreliable, and the next failure is its fault too.
+4. A step that is refused only because an earlier one has failed is nobody's fault.
+
+Rule 3 leaves out shared steps. Their requests may pass because they now run apart, and
+`CrashLimits` has the remedy for that. This module has no I/O and no clock. Times are in seconds.
+"""
+
+import math
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from pxd.cluster.engine_failure import FailureKind
+from pxd.serving.pipeline.failure_history import STABLE_AFTER_S
+from pxd.wire import MAX_CULPRITS, Nack, NackCode, Row, Step, Verdict
+
+MAX_PROMPTS = 4096
+"""No engine runs so many requests, but a faulty head might never release any."""
+FAILURE_KINDS: dict[NackCode, FailureKind] = {
+    "executor-failed": "error",
+    "not-finite": "not-finite",
+    "out-of-memory": "out-of-memory",
+}
+"""The codes with which a step fails in the engine, rather than being refused by it."""
+
+
+class Evidence(NamedTuple):
+    """What a stage knows about a failure."""
+
+    step: Step | None = None
+    """The step that has failed, whatever was sent after it; None if none was running."""
+    nack: Nack | None = None
+    """The engine's reply to it; None if the engine has died or hung."""
+    image_id: int | None = None
+    """Identifies the image that was being encoded."""
+    prompt_ids: Mapping[int, int] = {}
+    """The `NewRequest.prompt_id` of each open request."""
+    follows_failure: bool = False
+    """Whether the head sent the step before it learned that an earlier one had failed."""
+    unreliable_until: float = -math.inf
+    """Until when rule 3 holds for any failure."""
+    cleared_until: Mapping[int, float] = {}
+    """By prompt id, until when it holds for that prompt, even if others have failed meanwhile."""
+
+
+class Ruling(NamedTuple):
+    """A verdict, with what only the stage's own node needs to know."""
+
+    verdict: Verdict
+    prompt_id: int | None = None
+    """Identifies the prompt or image that has failed alone; None if others may be the cause."""
+    is_self_test: bool = False
+
+
+def judge(evidence: Evidence, now: float) -> Ruling:
+    """Decide whose fault a failure is."""
+    step, nack, image_id = evidence.step, evidence.nack, evidence.image_id
+    is_refusal = nack is not None and nack.code not in FAILURE_KINDS
+    if is_refusal and evidence.follows_failure:
+        return Ruling(Verdict())
+
+    culprits = _find_culprits(step, nack) if step else set()
+    causes = {n: evidence.prompt_ids.get(n) for n in culprits}
+    lacks_memory = nack is not None and nack.code == "out-of-memory"
+    if lacks_memory:
+        causes |= evidence.prompt_ids  # All open requests take memory.
+    cause_ids = [*causes.values(), *([] if image_id is None else [image_id])]
+    is_alone = len(cause_ids) == 1
+    prompt_id = (cause_ids[0] or None) if is_alone else None
+
+    is_self_test = step is not None and step.is_self_test
+    doubted_until = max(
+        evidence.unreliable_until, evidence.cleared_until.get(prompt_id or 0, -math.inf)
+    )
+    # A refused step has not run, and a smaller one may have enough memory.
+    is_machine_fault = not (is_refusal or lacks_memory) and (
+        not cause_ids or is_self_test or now < doubted_until
+    )
+    verdict = Verdict(
+        culprits=tuple(sorted(culprits)[:MAX_CULPRITS]),
+        includes_image=image_id is not None,
+        is_alone=is_alone,
+        is_machine_fault=is_machine_fault,
+    )
+    return Ruling(verdict, prompt_id, is_self_test)
+
+
+def _find_culprits(step: Step, nack: Nack | None) -> set[int]:
+    named = set(nack.request_ids if nack else ())
+    if with_rows := {row.request_id for row in step.rows}:
+        return with_rows & named or with_rows
+    opened = {request.request_id for request in step.new_requests}
+    return named or opened | {save.request_id for save in step.saves}
+
+
+def _find_point(row: Row) -> int:
+    """Return the length up to which a retry must get. It repeats a failed decode as part of its
+    prefill, which proves nothing, so it must then decode once more."""
+    return row.position + row.num_tokens + (row.num_samples == row.num_tokens)
+
+
+class Witness:
+    """Sees one stage's steps in order, and keeps the evidence. It outlasts the stage's engines."""
+
+    def __init__(self) -> None:
+        self._session: int | None = None
+        self._prompt_ids: dict[int, int] = {}
+        self._last_failed_step = -1  # here or on an earlier stage
+        self._points: dict[int, int] = {}
+        """By prompt id, where it has last failed alone, unless it has got past that since."""
+        self._unreliable_until = -math.inf
+        self._cleared_until: dict[int, float] = {}
+
+    def note_success(self, step: Step, now: float) -> None:
+        self._note(step)
+        if not self._points:
+            return
+        for row in step.rows:
+            prompt_id = self._prompt_ids.get(row.request_id, 0)
+            # Only output counts. A prefill may get further just because its chunks are smaller.
+            has_passed = row.position + row.num_tokens >= self._points.get(prompt_id, math.inf)
+            if has_passed and row.num_samples:
+                del self._points[prompt_id]
+                self._unreliable_until = self._cleared_until[prompt_id] = now + STABLE_AFTER_S
+                _forget_oldest(self._cleared_until)
+
+    def rule(
+        self, step: Step | None, nack: Nack | None, now: float, image_id: int | None = None
+    ) -> Ruling:
+        """Return the ruling on a failure. Call it once for each; see `Evidence` for the rest."""
+        if step is not None:
+            self._note(step)
+        follows_failure = step is not None and step.num_acked_steps <= self._last_failed_step
+        evidence = Evidence(
+            step,
+            nack,
+            image_id,
+            self._prompt_ids,
+            follows_failure,
+            self._unreliable_until,
+            self._cleared_until,
+        )
+        ruling = judge(evidence, now)
+        if step is None:
+            return ruling
+        self._last_failed_step = step.step
+        if nack is None or may_break_engine(nack):
+            # The machine answers once for a cleared prompt, or a bad one would be excused for ever.
+            self._unreliable_until = -math.inf
+            for row in step.rows:
+                if ruling.prompt_id and row.request_id in ruling.verdict.culprits:
+                    self._cleared_until.pop(ruling.prompt_id, None)
+                    self._points[ruling.prompt_id] = _find_point(row)
+                    _forget_oldest(self._points)
+        return ruling
+
+    def _note(self, step: Step) -> None:
+        if step.session != self._session:
+            self._session = step.session
+            self._prompt_ids.clear()
+            self._last_failed_step = -1
+        if step.previous_step is not None and step.previous_step < step.step - 1:
+            self._last_failed_step = step.step - 1
+        for request_id in step.releases:
+            self._prompt_ids.pop(request_id, None)
+        for request in step.new_requests:
+            self._prompt_ids[request.request_id] = request.prompt_id
+            _forget_oldest(self._prompt_ids)
+
+
+def may_break_engine(nack: Nack) -> bool:
+    """Whether a step has failed in a way after which the engine may compute nothing right."""
+    return nack.code in ("executor-failed", "not-finite")
+
+
+def _forget_oldest[ValueT](table: dict[int, ValueT]) -> None:
+    if len(table) > MAX_PROMPTS:
+        del table[next(iter(table))]

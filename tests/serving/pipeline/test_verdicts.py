@@ -1,0 +1,85 @@
+"""The verdict on each kind of failure, from the steps that a stage has seen."""
+
+import pytest
+from msgspec.structs import replace
+
+from pxd.request_options import SamplingParams
+from pxd.serving.pipeline.blame import Witness
+from pxd.serving.pipeline.failure_history import STABLE_AFTER_S
+from pxd.wire import NewRequest, Row, Step, Tensor, Verdict
+from tests.serving.pipeline.frail_executor import nack
+
+
+def step(*rows, number=1, **fields):
+    """Return a step that opens its requests. The prompt of request n has the id 100 + n."""
+    opened = tuple(NewRequest(row[0], SamplingParams(), prompt_id=100 + row[0]) for row in rows)
+    fields = {"previous_step": number - 1, "num_acked_steps": number} | fields
+    return Step(
+        pipeline="p",
+        session=1,
+        step=number,
+        rows=tuple(Row(*row) for row in rows),
+        tensor=Tensor("i32", (0,)),
+        new_requests=opened,
+        **fields,
+    )
+
+
+LONE, SHARED = step((1, 50, 1, 1)), step((1, 50, 1, 1), (2, 0, 9, 0))
+
+
+@pytest.mark.parametrize("code", [None, "executor-failed", "not-finite", "out-of-memory"])
+def test_all_kinds_of_failure_get_the_same_verdict(code):
+    lone, shared = (
+        Witness().rule(each, code and nack(each, code, ""), 0) for each in (LONE, SHARED)
+    )
+    assert (lone.verdict, lone.prompt_id) == (Verdict((1,), is_alone=True), 101)
+    assert (shared.verdict, shared.prompt_id) == (Verdict((1, 2)), None)
+
+
+def test_engine_may_name_the_culprit_but_all_open_requests_take_memory():
+    witness = Witness()
+    named = replace(nack(SHARED, "not-finite", ""), request_ids=(2,))
+    assert witness.rule(SHARED, named, 0).verdict == Verdict((2,), is_alone=True)
+    assert witness.rule(LONE, nack(LONE, "out-of-memory", ""), 0).verdict == Verdict((1,))
+
+
+def test_image_is_a_culprit_and_without_any_the_machine_is_at_fault():
+    assert Witness().rule(None, None, 0).verdict == Verdict(is_machine_fault=True)
+    assert Witness().rule(None, None, 0, image_id=7).prompt_id == 7
+    assert Witness().rule(LONE, None, 0, image_id=7).verdict == Verdict((1,), includes_image=True)
+
+
+@pytest.mark.parametrize(("num_acked", "culprits"), [(1, ()), (2, (1,))])
+@pytest.mark.parametrize("has_failed_here", [False, True])
+def test_refusal_is_excused_only_in_a_step_sent_behind_a_failed_one(
+    has_failed_here, num_acked, culprits
+):
+    witness = Witness()
+    if has_failed_here:
+        witness.rule(LONE, nack(LONE, "out-of-memory", ""), 0)
+    later = step(
+        (1, 51, 1, 1), number=2, num_acked_steps=num_acked, previous_step=int(has_failed_here)
+    )
+    assert witness.rule(later, nack(later, "bad-step", ""), 0).verdict.culprits == culprits
+
+
+@pytest.mark.parametrize(
+    ("failed", "retry", "delay", "is_machine_fault"),
+    [
+        (LONE, (1, 51, 1, 1), 0, True),
+        (LONE, (1, 51, 1, 1), STABLE_AFTER_S, False),
+        (LONE, (1, 0, 51, 1), 0, False),  # It has not decoded again.
+        (SHARED, (1, 51, 1, 1), 0, False),
+        (step((1, 0, 50, 1)), (1, 0, 50, 1), 0, True),
+        (step((1, 0, 50, 0)), (1, 48, 16, 0), 0, False),  # Its chunks are smaller now.
+    ],
+)
+def test_machine_answers_once_for_a_failure_that_the_retry_gets_past(
+    failed, retry, delay, is_machine_fault
+):
+    witness = Witness()
+    witness.rule(failed, None, 0)
+    witness.note_success(step(retry), 0)
+    verdicts = [witness.rule(step((3, 0, 9, 1)), None, delay).verdict for _ in range(2)]
+    assert [verdict.is_machine_fault for verdict in verdicts] == [is_machine_fault, False]
