@@ -42,6 +42,7 @@ FastPathName = Literal[
     "async-decode",
     "batched-decode",
     "cuda-graphs",
+    "device-top-k",
     "flash-attention",
     "mlx-speculation",
     "mtp",

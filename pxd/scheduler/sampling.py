@@ -158,8 +158,10 @@ class SamplingState:
     ) -> None:
         self.params = params
         self.mask = mask
+        self.vocab_size = vocab_size
         self.is_greedy = params.temperature < MIN_TEMPERATURE
         self.top_k = params.top_k if params.top_k < vocab_size else 0  # 0 turns it off
+        self.min_score = math.log(params.min_p) if params.min_p else -math.inf
         bias: Counter[int] = Counter()
         for token, value in params.logit_bias:
             if token < vocab_size:
@@ -172,6 +174,15 @@ class SamplingState:
         self.counts = TokenCounts(counted, vocab_size, params.penalty_window)
         self.pooler = Pooler(task.pooling) if isinstance(task, Embed) else None
         self._scored = scored_tokens(task) if task else ()
+        is_filtered = self.is_greedy or self.top_k > 0 or params.top_p < 1 or params.min_p > 0
+        raises_logits = (
+            max(bias.values(), default=0) > 0
+            or min(params.presence_penalty, params.frequency_penalty) < 0
+            or params.repetition_penalty < 1
+        )
+        needs_all_logits = params.logprobs is not None or self.pooler is not None
+        self.suits_candidates = is_filtered and not (raises_logits or needs_all_logits)
+        """Whether the likeliest tokens usually suffice; see `executors/sampling/candidates.py`."""
 
     def prompt_token(self, position: int) -> int | None:
         """The token at `position` of a prompt that is being scored; None if it must be sampled."""
@@ -223,10 +234,16 @@ def gumbel_noise(seed: int, position: int, vocab_size: int) -> Floats:
 
 def noise_bits(seed: int, position: int, vocab_size: int) -> NDArray[np.uint32]:
     """Hash each token id. The device and host samplers must get the same bits."""
+    key = np.array(noise_key(seed, position), np.int32).view(np.uint32)
+    return hash_tokens(np.arange(vocab_size, dtype=np.uint32), key)
+
+
+def hash_tokens(tokens: NDArray[np.uint32], keys: NDArray[np.uint32]) -> NDArray[np.uint32]:
+    """Turn `tokens` into their `noise_bits`, in place, given each row's `noise_key`."""
     first, second, third = HASH_MULTIPLIERS
-    bits: NDArray[Any] = np.arange(vocab_size, dtype=np.uint32)
+    bits: NDArray[Any] = tokens
     bits *= first
-    bits += noise_key(seed, position) % (1 << 32)
+    bits += keys
     bits ^= bits >> 16
     bits *= second
     bits ^= bits >> 13

@@ -12,6 +12,7 @@ CACHE_SIZE_LOG = re.compile(r"[:,] size = +([\d.]+) MiB")
 COMPUTE_BUFFER_LOG = re.compile(r"(\S+) compute buffer size = *([\d.]+) MiB")
 
 KV_STATE_CLEAR = "_ZN14llama_kv_cache11state_clearEi"
+GRAPH_RESULT = "_ZN13llama_context15get_gf_res_prevEv"
 MTMD_MEMORY_USAGE = "_Z21mtmd_get_memory_usagePKc19mtmd_context_params"
 
 
@@ -60,6 +61,7 @@ KV_GETTERS = (
 
 SYMBOLS = (
     KV_STATE_CLEAR,
+    GRAPH_RESULT,
     MTMD_MEMORY_USAGE,
     *(memory_class.vtable_symbol for memory_class in MemoryClass),
     *(getter for _, getter in KV_GETTERS),

@@ -41,26 +41,66 @@ def try_sample_on_host(
     only_top_p = params.top_p < 1 and not params.min_p and not state.top_k
     if not (only_top_p or 0 < state.top_k <= MAX_CANDIDATES):
         return None
-    top_scores = _score_top_k(logits, state.top_k or NUCLEUS_CANDIDATES, params.temperature)
-    if top_scores is None:
+    tokens = top_k_candidates(logits, state.top_k or NUCLEUS_CANDIDATES)
+    values = logits[tokens].tolist()
+    if not 0 < len(values) <= MAX_CANDIDATES or not math.isfinite(sum(values)):
         return None
-    scores = top_scores
-    if params.min_p:
-        min_score = math.log(params.min_p)
-        scores = {token: score for token, score in scores.items() if score >= min_score}
-    if scores and params.top_p < 1:
-        if only_top_p:
-            # Nothing was filtered before, so top-p refers to the whole vocabulary.
-            total = float(np.exp((logits - logits.max()) / params.temperature).sum())
-        else:
-            total = sum(map(math.exp, scores.values()))
-        nucleus = _select_nucleus(scores, params.top_p * total)
-        if nucleus is None:
-            return None
-        scores = nucleus
+    ranked = sorted(zip((-value for value in values), tokens.tolist(), strict=True))
+    total = None
+    if only_top_p:
+        # Nothing was filtered before, so top-p refers to the whole vocabulary.
+        total = float(np.exp((logits - logits.max()) / params.temperature).sum())
+    return _sample_ranked(ranked, state.top_k or NUCLEUS_CANDIDATES, total, state, position)
+
+
+def try_sample_from_top(
+    tokens: list[int], logits: list[float], state: SamplingState, position: int
+) -> int | None:
+    """Sample the usual lone row from its `pxd.executors.sampling.candidates.Candidates`.
+
+    Returns None unless it has raw logits, and is greedy or has a top-k that cuts above the floor.
+    """
+    k = 1 if state.is_greedy else state.top_k
+    if not (0 < k < len(tokens) and state.keeps_raw_logits(position)):
+        return None
+    ascending = sorted(logits)
+    kth = ascending[-k]
+    if kth <= ascending[0]:
+        return None
+    ranked = sorted([(-value, tokens[index]) for index, value in enumerate(logits) if value >= kth])
+    return ranked[0][1] if state.is_greedy else _sample_ranked(ranked, k, None, state, position)
+
+
+def _sample_ranked(
+    ranked: list[tuple[float, int]],
+    k: int,
+    total: float | None,
+    state: SamplingState,
+    position: int,
+) -> int | None:
+    """Sample from the first `k` of `ranked` and their ties; None if the nucleus is wider.
+
+    Args:
+        ranked: Negated logits with their tokens, sorted.
+        total: The mass to which top-p refers, unless it is that of these tokens.
+    """
+    params = state.params
+    best, _ = ranked[0]
+    kth, _ = ranked[:k][-1]  # There may be fewer than k.
+    min_score = max(state.min_score, (best - kth) / params.temperature)
+    scores = {
+        token: score
+        for value, token in ranked
+        if (score := (best - value) / params.temperature) >= min_score
+    }
+    if params.top_p < 1:
+        mass = params.top_p * (total or sum(map(math.exp, scores.values())))
+        scores = _select_nucleus(scores, mass)
+    if len(scores) < 2:
+        return next(iter(scores), None)
     # The Gumbel-max trick: the argmax of score plus noise is a sample of the softmax.
     key = noise_key(params.seed, position)
-    return max(scores, key=lambda token: scores[token] + _gumbel_noise(token, key), default=None)
+    return max(scores, key=lambda token: scores[token] + _gumbel_noise(token, key))
 
 
 def _sample_unfiltered(
@@ -83,24 +123,8 @@ def _sample_unfiltered(
     return int(tokens[np.argmax(scores + bits_to_gumbel(bits[tokens]))])
 
 
-def _score_top_k(
-    logits: NDArray[np.float32], k: int, temperature: float
-) -> dict[int, float] | None:
-    """Score the top `k` tokens and their ties, best first; None if too many or not finite."""
-    tokens = top_k_candidates(logits, k)
-    if not 0 < len(tokens) <= MAX_CANDIDATES:
-        return None
-    values = logits[tokens].tolist()
-    if not math.isfinite(sum(values)):
-        return None
-    ranked = sorted(zip(tokens.tolist(), values, strict=True), key=lambda pair: -pair[1])
-    _, best = ranked[0]
-    _, kth = ranked[:k][-1]  # There may be fewer than k.
-    return {token: (value - best) / temperature for token, value in ranked if value >= kth}
-
-
-def _select_nucleus(scores: dict[int, float], mass: float) -> dict[int, float] | None:
-    """Return the first `scores` whose exponentials add up to `mass`; None if all fall short."""
+def _select_nucleus(scores: dict[int, float], mass: float) -> dict[int, float]:
+    """Return the first `scores` whose exponentials add up to `mass`; none if all fall short."""
     nucleus = {}
     cumulative = 0.0
     for token, score in scores.items():
@@ -108,7 +132,7 @@ def _select_nucleus(scores: dict[int, float], mass: float) -> dict[int, float] |
         cumulative += math.exp(score)
         if cumulative >= mass:
             return nucleus
-    return None
+    return {}
 
 
 def _gumbel_noise(token: int, key: int) -> float:
