@@ -18,6 +18,11 @@ MIN_CPU_BYTES = 24 * _MIB
 GPU_FACTOR = 4
 MIN_GPU_BYTES = 512 * _MIB
 """A GPU needs steps of about a thousand tokens."""
+CACHE_FIRST_BYTES = 16 << 30
+SPARE_SHARE = 1 / 32
+MAX_GROWTH = 4
+"""A card that has `CACHE_FIRST_BYTES` left beside all of a model's weights gives a share of the
+rest to longer steps and larger batches. So a model that barely fits loses no context."""
 
 BYTES_PER_ROOT_FLOP = 14
 """A token's activations in llama.cpp, per square root of a layer's FLOPs, which grows with its
@@ -34,11 +39,13 @@ def working_bytes(model: ModelCost) -> int:
     return BYTES_PER_HIDDEN_VALUE * model.hidden_size + BYTES_PER_LOGIT * _vocab_size(model)
 
 
-def working_bytes_on(model: ModelCost, kind: str) -> int:
-    """The working memory of a stage on a kind of device."""
+def working_bytes_on(model: ModelCost, kind: str, card_bytes: int = 0) -> int:
+    """The working memory of a stage on a kind of device. A card offers `card_bytes` of its own."""
     if kind == "cpu":
         return max(working_bytes(model), MIN_CPU_BYTES)
-    return max(GPU_FACTOR * working_bytes(model), MIN_GPU_BYTES)
+    needed = max(GPU_FACTOR * working_bytes(model), MIN_GPU_BYTES)
+    spare = max(0, card_bytes - model.total_bytes - CACHE_FIRST_BYTES)
+    return min(needed + int(SPARE_SHARE * spare), MAX_GROWTH * needed)
 
 
 def compute_buffer_bytes(model: ModelCost, layout: Layout, cells: int, kind: MemoryKind) -> int:

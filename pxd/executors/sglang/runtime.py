@@ -37,8 +37,12 @@ ATTENTION_BACKENDS = {"cuda": None, "cpu": "torch_native"}
 
 MEM_FRACTION_STATIC = 0.95
 """The share of memory for weights and KV. SGLang requires it, though pxd sizes the pools."""
-GRAPH_BATCH_SIZES = [1, 2, 4, 8, 16, 32]
+GRAPH_BATCH_SIZES = [1, 2, 4, 8, 16, 24, 32, 48, 64, 80, 96, 112, MAX_SEQS]
 """A decode batch is padded to the next of these sizes. A larger one runs without a graph."""
+MIN_GRAPH_ROWS = 32
+GRAPH_ROW_BYTES = 8 << 20
+"""Graphs keep their activations and logits. Beyond `MIN_GRAPH_ROWS`, a stage has them for one row
+for so many bytes of its working memory, which grows with the card."""
 MIN_STATE_SLOTS = 3
 """Validation runs this many requests together."""
 SPARE_STATES = 3
@@ -217,6 +221,11 @@ def _create_memory_file() -> int:
     raise ExecutorError("SGLang runs only on Linux")
 
 
+def choose_graph_sizes(working_bytes: int) -> list[int]:
+    max_rows = max(MIN_GRAPH_ROWS, working_bytes // GRAPH_ROW_BYTES)
+    return [size for size in GRAPH_BATCH_SIZES if size <= max_rows]
+
+
 def _make_server_args(spec: SglangStageSpec, device: str, pp_size: int) -> Any:
     from sglang.srt.server_args import ServerArgs
 
@@ -238,7 +247,7 @@ def _make_server_args(spec: SglangStageSpec, device: str, pp_size: int) -> Any:
         skip_tokenizer_init=True,
         # Without rings, all kinds of layers have one pool, because a block is one page of it.
         disable_hybrid_swa_memory=not spec.ring_tokens,
-        cuda_graph_bs_decode=GRAPH_BATCH_SIZES,
+        cuda_graph_bs_decode=choose_graph_sizes(spec.min_working_bytes),
         # A prompt's kernels take long enough to hide their launches.
         cuda_graph_backend_prefill="disabled",
         log_level="warning",
@@ -299,7 +308,7 @@ def supports_cuda_graphs(runner: Any) -> bool:
 
 
 def capture_graphs(runner: Any) -> None:
-    """Capture a CUDA graph for decoding each of `GRAPH_BATCH_SIZES`, and use them from now on."""
+    """Capture a CUDA graph for decoding each of `choose_graph_sizes`, and use them from now on."""
     from sglang.srt.model_executor.runner.decode_cuda_graph_runner import DecodeCudaGraphRunner
 
     with torch.no_grad():

@@ -39,7 +39,7 @@ def get_memory_limits(host: StageContext, assignment: Assignment) -> MemoryLimit
     device = record.devices[index]
     cost = replan_inputs.inputs.model
     usable = device.offer - record.reserved_bytes_on(index) - device.overhead_for_format(cost.gguf)
-    return MemoryLimits(working_bytes_on(cost, device.kind), max(0, usable))
+    return MemoryLimits(working_bytes_on(cost, device.kind, device.card_offer), max(0, usable))
 
 
 def get_kv_cache_target(host: StageContext, model: ModelPlan, stage: StagePlan) -> CacheTarget:
