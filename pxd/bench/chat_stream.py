@@ -60,6 +60,12 @@ class ChunkDelta(msgspec.Struct):
         """False for chunks that only name the role, or keep the connection alive."""
         return bool(self.content or self.reasoning_text or self.tool_calls)
 
+    @property
+    def size(self) -> int:
+        """About how many characters of output it has."""
+        calls = sum(map(len, self.tool_calls or ()))
+        return len(self.content or "") + len(self.reasoning_text or "") + calls
+
 
 class ChunkChoice(msgspec.Struct):
     delta: ChunkDelta = msgspec.field(default_factory=ChunkDelta)

@@ -3,7 +3,6 @@
 import statistics
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import pairwise
 
 import msgspec
 
@@ -12,8 +11,6 @@ from pxd.bench.timed_request import RequestTiming
 from pxd.views.formats import format_latency, pluralize
 
 MAX_ERRORS = 5
-MULTI_TOKEN_CHUNK_THRESHOLD = 1.1
-"""Above this many tokens per chunk, a note says that ITL is not the time between tokens."""
 TOLERANCE = 0.02
 """A deviation in prompt length, or a share of cached tokens, gets a note above this fraction."""
 
@@ -101,9 +98,7 @@ def summarize(
     per_s = 1 / duration if duration else 0.0
     total_prompt = _sum_if_known([timing.prompt_tokens for timing in completed])
     total_output = sum(timing.output_tokens for timing in counted)
-    gaps = (
-        later - earlier for timing in counted for earlier, later in pairwise(timing.chunk_times)
-    )
+    gaps = (gap for timing in counted for gap in timing.iter_token_gaps())
     errors = [timing.error for timing in sent if timing.error is not None]
     return LoadResult(
         streams=run.pattern.streams,
@@ -201,15 +196,6 @@ def _describe_token_caveats(
             f"{num_early} of {pluralize(len(completed), 'response')} "
             f"ended early: the server does not "
             "support ignore_eos, or the context was full."
-        )
-    chunks = sum(len(timing.chunk_times) for timing in completed)
-    # The token that stops an answer has no text.
-    num_stop_tokens = sum(timing.finish_reason == "stop" for timing in completed)
-    tokens = sum(timing.output_tokens for timing in completed) - num_stop_tokens
-    if chunks and tokens > MULTI_TOKEN_CHUNK_THRESHOLD * chunks:
-        yield (
-            f"There were {tokens / chunks:.1f} tokens per chunk. ITL is the time between chunks; "
-            "TPOT is the time per token."
         )
     if num_silent := sum(timing.ttft_s is None for timing in completed):
         yield f"{pluralize(num_silent, 'response')} had no text, and so no TTFT."

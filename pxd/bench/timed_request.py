@@ -1,8 +1,10 @@
 """Sends one chat request and records when each part of its response arrives."""
 
 import secrets
+import statistics
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import pairwise
 from typing import Any, Literal
 
 import msgspec
@@ -19,6 +21,8 @@ from pxd.bench.chat_stream import (
 
 TIMEOUT_S = 600.0
 MAX_MODEL_NAME_CHARS = 4096
+MULTI_TOKEN_CHUNK_THRESHOLD = 1.1
+"""Up to this many tokens per chunk, each chunk counts as one token."""
 MAX_CHUNKS_PER_TOKEN = 16
 """A stream with more chunks than this per requested token is taken to be endless."""
 
@@ -63,6 +67,8 @@ class RequestTiming(msgspec.Struct, kw_only=True):
     sent_at: float = 0.0
     chunk_times: list[float] = []
     """When each chunk with text, reasoning or a tool call arrived."""
+    chunk_sizes: list[int] = []
+    """The characters of each of them."""
     finished_at: float = 0.0
     """When the finish reason arrived."""
     ended_at: float = 0.0
@@ -103,6 +109,27 @@ class RequestTiming(msgspec.Struct, kw_only=True):
             self.output_tokens - 1
         )
 
+    @property
+    def tokens_per_chunk(self) -> float:
+        # The token that stops an answer has no text.
+        num_tokens = self.output_tokens - (self.finish_reason == "stop")
+        return num_tokens / max(len(self.chunk_times), 1)
+
+    def iter_token_gaps(self) -> Iterator[float]:
+        """Yield the time before each token but the first chunk's.
+
+        A chunk's tokens share the time since the chunk before. The API does not say how many it
+        has, so they are estimated from its length.
+        """
+        gaps = (later - earlier for earlier, later in pairwise(self.chunk_times))
+        if self.tokens_per_chunk <= MULTI_TOKEN_CHUNK_THRESHOLD:
+            yield from gaps
+            return
+        token_size = statistics.fmean(self.chunk_sizes) / self.tokens_per_chunk
+        for gap, size in zip(gaps, self.chunk_sizes[1:], strict=True):
+            count = max(1, round(size / token_size))
+            yield from [gap / count] * count
+
     def add(self, chunk: ChatChunk, now: float) -> None:
         """Record a chunk. Raises `RequestFailed` if the stream is far longer than requested."""
         self.model = self.model or (chunk.model or "")[:MAX_MODEL_NAME_CHARS]
@@ -117,6 +144,7 @@ class RequestTiming(msgspec.Struct, kw_only=True):
             choice = chunk.choices[0]
             if choice.delta.has_output:
                 self.chunk_times.append(now)
+                self.chunk_sizes.append(choice.delta.size)
             if choice.finish_reason:
                 self.finish_reason = choice.finish_reason[:32]
                 self.finished_at = now

@@ -19,6 +19,7 @@ def timing(sent: float, *chunks: float, **fields: Any) -> RequestTiming:
         "finished_at": chunks[-1],
         "ended_at": chunks[-1],
     }
+    usual["chunk_sizes"] = [4] * len(chunks)
     return RequestTiming(sent_at=sent, chunk_times=list(chunks), **usual | fields)
 
 
@@ -45,10 +46,10 @@ def test_summarize_counts_only_the_elapsed_time_of_failed_requests() -> None:
 
 
 def test_time_per_token_counts_tokens_that_share_a_chunk_or_have_no_text() -> None:
-    several = timing(1, 2, 3, 4, completion_tokens=9, finished_at=6)
+    several = timing(1, 2, 3, 4, completion_tokens=9, finished_at=6, chunk_sizes=[4, 28, 4])
     result = summarize(LoadRun(LoadPattern(), [several]))
-    assert (result.output_tokens, result.tpot_ms.mean, result.itl_ms.mean) == (9, 500, 1000)
-    assert "3.0 tokens per chunk" in result.notes[0]
+    assert (result.output_tokens, result.tpot_ms.mean, result.itl_ms.mean) == (9, 500, 250)
+    assert (result.itl_ms.samples, result.itl_ms.max) == (8, 1000)
 
 
 def test_an_answer_in_one_chunk_has_no_time_per_token() -> None:
