@@ -35,8 +35,6 @@ SHARED = ("fields", "sampling_params", "response_format", "tool_choice", "messag
 UNNOTICED = {
     # It only changes which events keep a stream alive.
     "_MAX_BARE_PINGS",
-    # It delays a token in the middle of a stream by less than a step.
-    "MAX_HOLD_S",
     # They divide work among steps and frames.
     *(
         "MAX_DRAFT_TOKENS",
@@ -57,7 +55,7 @@ UNNOTICED = {
     *("MAX_PREFIXES", "MAX_PREFIX_BLOCKS", "MAX_PREFIX_SLACK", "MAX_MOVES", "MAX_FAILOVERS"),
     *("SUBMIT_TIMEOUT_S", "REFUSAL_TIMEOUT_S"),
     # They limit what a node does and remembers after requests have ended.
-    *("MAX_ORPHAN_CANCELLATIONS", "MAX_IDLE_DEMANDS", "MAX_FAILED_PROMPTS"),
+    *("MAX_ORPHAN_CANCELLATIONS", "MAX_IDLE_DEMANDS", "MAX_FAILED_PROMPTS", "MAX_CULPRITS"),
     # Another way gives the same result.
     *("_MAX_ENUMERATED", "_MAX_COMPARED_CHARS", "MAX_CHARGE_S"),
     *("MAX_SHORT_JOB_BYTES", "MAX_NOTICE", "_MAX_ERROR", "MAX_REASON", "MAX_RETAINED_BYTES"),

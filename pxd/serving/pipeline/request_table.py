@@ -24,6 +24,9 @@ from pxd.wire import (
 
 MAX_FAILED_PROMPTS = 256
 
+NUM_URGENT_TOKENS = 4
+"""So many of an answer's first tokens leave at once. Some, such as <think>, have no text."""
+
 TOKEN_QUOTA = 1 << 23
 """The max tokens of all requests together, as submitted. A token takes about 36 bytes."""
 MIN_QUOTA_TOKENS = 1 << 10
@@ -52,8 +55,7 @@ class ActiveRequest:
         self.quota_holder = name_quota_holder(self.tenant, is_background=is_background)
         self.num_output_tokens = submission.generated
         """The index of the next token within the output."""
-        self.has_output = False
-        """Whether this attempt has delivered any."""
+        self.first_held_index = submission.generated + NUM_URGENT_TOKENS
         self.num_prefilled_tokens = 0
         """The number of prefilled tokens in the last heartbeat."""
         num_tokens = len(submission.tokens) + len(scored_tokens(submission.task))
@@ -103,6 +105,7 @@ class RequestTable:
         if result.failure:
             self.fail(result.request_id, result.failure)
             return
+        is_early = active_request.num_output_tokens < active_request.first_held_index
         self._outbox.put(
             active_request.ingress,
             Output(
@@ -114,9 +117,9 @@ class RequestTable:
                 num_cached_tokens=result.num_cached_tokens,
                 vector=result.vector,
             ),
+            may_wait=not (is_early or result.finish),
         )
         active_request.num_output_tokens += len(result.tokens)
-        active_request.has_output = True
         if result.finish is not None:
             active_request.cleared_at = 0  # However short it was, it has completed.
             self.remove(result.request_id)

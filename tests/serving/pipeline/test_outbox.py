@@ -8,7 +8,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from pxd.p2p.network import PeerUnreachable
 from pxd.serving.pipeline import outbox as outbox_module
-from pxd.serving.pipeline.outbox import RETRY_S, Outbox
+from pxd.serving.pipeline.outbox import RETRY_S, TICK_S, Outbox
 from pxd.wire import Failure, Logprobs, Output
 
 
@@ -154,3 +154,36 @@ async def test_output_is_split_at_max_logprobs_per_frame(
         output("a", 2, 3, 4),
         output("a", 4, 5, finish="length"),
     ]
+
+
+async def stream(nursery: trio.Nursery, token_s: float) -> list[tuple[float, Output]]:
+    """Put an answer of 101 tokens, and return each frame with the delay of its first token."""
+    frames = []
+
+    class Network:
+        async def send(self, peer, frame):
+            frames.append((trio.current_time() - began - frame.index * token_s, frame))
+
+    outbox = Outbox(Network(), nursery)
+    began = trio.current_time()
+    for index in range(100):
+        outbox.put("x", output("a", index, index), may_wait=True)
+        await trio.sleep(token_s)
+    outbox.put("x", output("a", 100, 100, finish="stop"))
+    await wait_all_tasks_blocked()
+    assert [token for _, frame in frames for token in frame.tokens] == list(range(101))
+    return frames
+
+
+async def test_fast_stream_leaves_once_a_tick(clock: MockClock, nursery: trio.Nursery) -> None:
+    frames = await stream(nursery, 0.004)
+    assert len(frames) <= 0.4 / TICK_S + 2
+    assert frames[0][0] == 0
+    assert max(delay for delay, _ in frames) <= TICK_S + 1e-9
+
+
+async def test_stream_at_reading_speed_gets_each_token_at_once(
+    clock: MockClock, nursery: trio.Nursery
+) -> None:
+    frames = await stream(nursery, 0.04)
+    assert [delay for delay, _ in frames] == pytest.approx([0] * 101, abs=1e-9)

@@ -226,7 +226,7 @@ async def test_tokens_that_come_twice_or_late_are_dropped(clock: MockClock) -> N
             async for delta in answer:
                 text += delta.text
                 tokens += delta.tokens
-                if tokens == 5:
+                if tokens == 4:
                     cluster.nodes["b"].executors[-1].die("killed by signal 9")
         assert (text, tokens) == (expected("echo", 30, 2), 30)
         assert answer.recoveries == 1

@@ -20,7 +20,7 @@ async def test_multi_token_utf8_characters_are_never_split(stream: bool) -> None
     assert (answer.text, answer.finish) == (text, "stop")
     assert not any("\N{REPLACEMENT CHARACTER}" in piece for piece in answer.pieces)
     if stream:
-        assert "🙂" in answer.pieces
+        assert "a" in answer.pieces  # The three bytes that have come with it must wait.
 
 
 @BOTH

@@ -249,7 +249,7 @@ async def test_request_resumes_after_connection_to_head_is_lost(clock: MockClock
             text = ""
             async for delta in answer:
                 text += delta.text
-                if text.count("[") == 5:
+                if text.count("[") == 4:
                     cluster.hub.cut("c", "a")
                     cluster.hub.heal("c", "a")
         assert text == expected("cut", 30, 2)
@@ -370,7 +370,7 @@ async def test_disconnect_during_recovery_appears_in_lost_answers_until_expiry(
     """Also one whose client has given up waiting."""
     async with ServingCluster("a", "c").running() as cluster:
         with trio.move_on_after(60):
-            await begun(cluster, 5)
+            await begun(cluster, 4)
         lost = cluster.members["c"].record.lost_answers
         assert lost == LostAnswers(1, "sums: the client disconnected during recovery")
         await trio.sleep(SHOWN_S + 1)
@@ -379,7 +379,7 @@ async def test_disconnect_during_recovery_appears_in_lost_answers_until_expiry(
 
 async def test_outage_mid_stream_raises_generation_failed_after_timeout(clock: MockClock) -> None:
     async with ServingCluster("a", "c").running() as cluster:
-        seconds, text, error = await begun(cluster, 5)
+        seconds, text, error = await begun(cluster, 4)
         assert expected("far", 30, 1).startswith(text)
         assert isinstance(error, GenerationFailed)
         assert seconds == pytest.approx(OUTAGE_S, abs=3)
@@ -388,7 +388,7 @@ async def test_outage_mid_stream_raises_generation_failed_after_timeout(clock: M
 async def test_request_resumes_if_new_pipeline_appears_within_outage_timeout(
     clock: MockClock,
 ) -> None:
-    for tokens in (0, 5):
+    for tokens in (0, 4):
         async with (
             ServingCluster("a", "c").running() as cluster,
             trio.open_nursery() as nursery,
