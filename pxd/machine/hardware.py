@@ -121,7 +121,7 @@ def find_gpus(system: Path = Path("/")) -> tuple[str, list[str]]:
     nvidia = sorted(path.name for path in system.glob("proc/driver/nvidia/gpus/*"))
     if not nvidia:
         # Under WSL, only nvidia-smi lists the GPUs.
-        nvidia = re.findall(r"^GPU \d+: (.*)", _run_command("nvidia-smi", "-L"), re.M)
+        nvidia = re.findall(r"^GPU \d+: (.*)", run_command("nvidia-smi", "-L"), re.M)
     if nvidia:
         return "NVIDIA", nvidia
     # AMD's driver (KFD) also lists CPUs, whose `gfx_target_version` is 0.
@@ -134,7 +134,7 @@ def find_gpus(system: Path = Path("/")) -> tuple[str, list[str]]:
 def nvidia_driver() -> str:
     """Return the version of NVIDIA's driver; "" if it does not work, as after an update before the
     reboot."""
-    output = _run_command("nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader")
+    output = run_command("nvidia-smi", "--query-gpu=driver_version", "--format=csv,noheader")
     return output.partition("\n")[0].strip()
 
 
@@ -147,12 +147,12 @@ def lacks_uvm_device(system: Path = Path("/")) -> bool:
 def create_uvm_device(system: Path = Path("/")) -> None:
     """Try to create /dev/nvidia-uvm. An executor cannot, as its sandbox disables setuid."""
     if lacks_uvm_device(system):
-        _run_command(*CREATE_UVM_DEVICE.split())
+        run_command(*CREATE_UVM_DEVICE.split())
 
 
 def nvidia_capabilities() -> list[float]:
     """Return the compute capability of each NVIDIA GPU, such as 8.6 for an RTX 3090."""
-    output = _run_command("nvidia-smi", "--query-gpu=compute_cap", "--format=csv,noheader")
+    output = run_command("nvidia-smi", "--query-gpu=compute_cap", "--format=csv,noheader")
     return [float(number) for number in re.findall(r"^\d+\.\d+", output, re.M)]
 
 
@@ -170,6 +170,15 @@ def display_controllers(system: Path = Path("/")) -> dict[str, str]:
         if maker and _read_text(card / "class").startswith("0x03"):  # PCI class: display controller
             makers[card.name] = maker
     return makers
+
+
+def identify_card_models(system: Path = Path("/")) -> list[str]:
+    """Return the PCI ids of each GPU's model, which tell a new card from the old one in a slot."""
+    names = ("vendor", "device", "subsystem_device", "revision")
+    return [
+        ":".join(_read_text(system / "sys/bus/pci/devices" / address / n).strip() for n in names)
+        for address in display_controllers(system)
+    ]
 
 
 def vulkan_drivers(system: Path = Path("/")) -> list[str]:
@@ -195,11 +204,11 @@ def gpu_memory_free(uuid: str, default: int) -> int:
     if not uuid:
         return default
     query = ("--query-gpu=memory.free", "--format=csv,noheader,nounits")
-    mib = _run_command("nvidia-smi", f"--id={uuid}", *query).strip()
+    mib = run_command("nvidia-smi", f"--id={uuid}", *query).strip()
     return int(mib) << 20 if mib.isdecimal() else default
 
 
-def _run_command(*command: str) -> str:
+def run_command(*command: str) -> str:
     """Return a command's stdout, or "" if the command is missing, fails or times out."""
     try:
         result = subprocess.run(command, capture_output=True, timeout=_GPU_TIMEOUT, check=True)

@@ -45,7 +45,7 @@ from pxd.executors.client.unusable_gpu import (
 )
 from pxd.executors.client.worker_process import MEASURE_TIMEOUT_S, measure_device, open_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.machine import hardware
+from pxd.machine import hardware, nvidia
 from pxd.machine.install_advice import get_bundled_backend
 from pxd.settings import ExecutorChoice, Settings, StartupError, parse_devices
 
@@ -69,6 +69,7 @@ def _cache_key(settings: Settings) -> str:
     return (
         f"{hardware.machine_key()}, {vendor} GPUs {gpus}, {driver}, visible {read_allowed_gpus()}, "
         f"Vulkan {hardware.vulkan_drivers()}, denied {hardware.is_gpu_access_denied()}, "
+        f"cards {hardware.identify_card_models()}, NVIDIA's {nvidia.describe_cards()}, "
         f"render nodes {hardware.list_render_nodes()}, "
         f"devices {settings.devices}, {settings.executor} of {installed_versions()}"
     )

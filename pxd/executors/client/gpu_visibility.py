@@ -1,10 +1,11 @@
 """Restricts a worker process to one device, with CUDA_VISIBLE_DEVICES and its equivalents."""
 
 import os
+from collections.abc import Mapping
 
 from pxd.cluster.records import Device
 from pxd.executors.client.unusable_gpu import GPU_REQUIRED_VAR
-from pxd.machine import hardware
+from pxd.machine import hardware, nvidia
 
 _CUDA_VAR = "CUDA_VISIBLE_DEVICES"
 _VISIBLE_DEVICES_VARS = ("HIP_VISIBLE_DEVICES", _CUDA_VAR)
@@ -18,10 +19,9 @@ def device_environment(gpu: int | None, *, required: bool = True) -> dict[str, s
     `gpu` counts among those that the daemon sees. If it is `required`, the process fails rather
     than fall back to the CPU. This assumes that CUDA, ROCm and Vulkan number the GPUs alike.
     """
-    allowed = read_allowed_gpus()
     if gpu is None:
         visible = ""
-    elif allowed is None:
+    elif (allowed := read_allowed_gpus()) is None:
         visible = str(gpu)
     else:
         visible = allowed[gpu] if gpu < len(allowed) else ""
@@ -43,7 +43,19 @@ def environment_for_device(device: Device) -> dict[str, str]:
     return environment
 
 
+def find_mig_uuid(environment: Mapping[str, str]) -> str:
+    """Return the UUID of the MIG instance that `device_environment` has selected, if any."""
+    visible = environment.get(_CUDA_VAR, "")
+    return visible if visible.startswith(nvidia.MIG_PREFIX) else ""
+
+
 def read_allowed_gpus() -> list[str] | None:
+    """Return the numbers or UUIDs of the GPUs that pxd may use; None for all, by their numbers.
+    Each MIG instance counts as a GPU."""
+    return nvidia.expand_instances(_read_listed_gpus())
+
+
+def _read_listed_gpus() -> list[str] | None:
     """Return the GPU numbers or UUIDs that the user has allowed; None if all are allowed."""
     value = _read_visible_devices()
     if value is None:
@@ -68,4 +80,4 @@ def _read_visible_devices() -> str | None:
 
 
 def are_all_gpus_hidden() -> bool:
-    return read_allowed_gpus() == []
+    return _read_listed_gpus() == []

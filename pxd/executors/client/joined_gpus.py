@@ -12,7 +12,7 @@ from pxd.cluster.records import Device
 from pxd.executors.client.environments import is_installed
 from pxd.executors.client.executor_choice import is_sglang_allowed_on_cpu
 from pxd.executors.client.gpu_visibility import read_allowed_gpus
-from pxd.machine import hardware
+from pxd.machine import hardware, nvidia
 from pxd.machine.install_advice import how_to_add
 from pxd.settings import Settings, parse_devices
 
@@ -39,7 +39,8 @@ def _count_usable_gpus(settings: Settings) -> int:
     maker, present = hardware.find_gpus()
     count = len(present) if maker == "NVIDIA" else 0
     if (allowed := read_allowed_gpus()) is not None:
-        count = min(count, len(allowed))
+        # MIG instances cannot exchange tensors directly.
+        count = min(count, sum(not gpu.startswith(nvidia.MIG_PREFIX) for gpu in allowed))
     if requested := parse_devices(settings.devices):
         gpus, num_cpus = requested
         return num_cpus if is_sglang_allowed_on_cpu() else min(count, len(gpus))

@@ -12,6 +12,7 @@ Invariants (`tests/executors/client/test_ready_executors.py`):
 
 import logging
 import os
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
 from hashlib import sha256
@@ -27,9 +28,10 @@ from pxd.executors.client.merge_descriptions import merge_descriptions
 from pxd.executors.client.unusable_gpu import INSTALL_LLAMA_CPP_HINT
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription, ModelRefused
-from pxd.machine import hardware
+from pxd.machine import hardware, nvidia
 from pxd.model_options import DEFAULT_VARIANT, ModelVariant
 from pxd.models.containment import model_paths
+from pxd.models.errors import ModelError
 from pxd.models.file_patterns import metadata_files
 from pxd.models.gguf.directory import DRAFT_FILE, is_gguf
 from pxd.views.causes import NO_EXECUTOR
@@ -40,6 +42,8 @@ SPARE_LIFETIME_S = 3600.0
 """How long to keep a process after the last use of its kind."""
 RESPAWN_DELAY_S = 1.0
 """The wait after a stage ends before a new process is prepared. Another stage may follow first."""
+HANDOVER_S = 10.0
+"""How long a stage waits for another one to leave a card that takes only one process."""
 NO_LLAMA_CPP = f"GGUF needs llama.cpp; {INSTALL_LLAMA_CPP_HINT}, then run `pxd restart`"
 ONLY_GGUF = "it runs only GGUF; for safetensors, start it without `--executor` and `--devices`"
 Inodes = list[tuple[int, int]]
@@ -97,7 +101,8 @@ class ReadyExecutors:
             limited: Whether memory is limited, so that no spare process fits beside a stage.
         """
         self._is_memory_limited = limited
-        self._num_stages = 0
+        self._num_stages = Counter[int]()  # by device
+        self._stage_ended = trio.Event()
         self._devices = devices
         self._open_new = open_new
         self._descriptions_directory = descriptions_directory
@@ -128,7 +133,7 @@ class ReadyExecutors:
 
     @property
     def _lacks_memory_for_spare(self) -> bool:
-        return self._is_memory_limited and self._num_stages > 0
+        return self._is_memory_limited and self._num_stages.total() > 0
 
     @property
     def _may_keep_spare(self) -> bool:
@@ -169,20 +174,50 @@ class ReadyExecutors:
         Raises `ExecutorError`, `ModelError`, or `ExecutorDied` if no process can be started.
         """
         files = await trio.to_thread.run_sync(_read_inodes, path)
-        executor = await self._take_spare_or_start(kind, device, files)
-        self._num_stages += 1
-        self._respawn_scope.cancel()
+        async with self._occupy(device):
+            executor = await self._take_spare_or_start(kind, device, files)
+            self._respawn_scope.cancel()
+            try:
+                # A spare that has described another model may hold the card.
+                is_beside_spare = self._spare is not None and device == self._spare_device
+                if self._is_memory_limited or (
+                    is_beside_spare and await self._is_exclusive(device)
+                ):
+                    await self._close_spare()
+                yield executor
+            finally:
+                await executor.aclose()
+                if (kind, device) == (self._spare_kind, self._spare_device):
+                    self._respawn_scope.cancel()
+                    self._respawn_scope = trio.CancelScope()
+                    self._nursery.start_soon(self._respawn_spare, self._respawn_scope)
+
+    @asynccontextmanager
+    async def _occupy(self, device: int) -> AsyncIterator[None]:
+        """Count a stage on a device. Raises `ModelError` if its engine would crash beside another,
+        so that the stage tries again later without counting a failure."""
+        if self._num_stages[device] and await self._is_exclusive(device):
+            with trio.move_on_after(HANDOVER_S):
+                while self._num_stages[device]:
+                    await self._stage_ended.wait()
+            if self._num_stages[device]:
+                raise ModelError(
+                    f"the GPU {self._devices[device].name} is in exclusive compute mode, and "
+                    "another model holds it; unload that one, or have an administrator run "
+                    "`nvidia-smi -c DEFAULT`"
+                )
+        self._num_stages[device] += 1
         try:
-            if self._is_memory_limited:
-                await self._close_spare()
-            yield executor
+            yield
         finally:
-            self._num_stages -= 1
-            await executor.aclose()
-            if (kind, device) == (self._spare_kind, self._spare_device):
-                self._respawn_scope.cancel()
-                self._respawn_scope = trio.CancelScope()
-                self._nursery.start_soon(self._respawn_spare, self._respawn_scope)
+            self._num_stages[device] -= 1
+            self._stage_ended.set()
+            self._stage_ended = trio.Event()
+
+    async def _is_exclusive(self, device: int) -> bool:
+        # The list is empty if the plan counts on a device that this machine no longer has.
+        uuids = [uuid for gpu in self._devices[device : device + 1] for uuid in gpu.uuid.split(",")]
+        return await trio.to_thread.run_sync(any, map(nvidia.is_exclusive, uuids))
 
     async def _respawn_spare(self, scope: trio.CancelScope) -> None:
         """Prepare a spare process after a stage has ended, unless a new stage cancels `scope`."""

@@ -1,0 +1,72 @@
+"""Asks `nvidia-smi` which NVIDIA cards this machine has. Without that program, there are none.
+
+Multi-Instance GPU (MIG) divides a card into *instances*, which have memory and a UUID of their own.
+CUDA's numbers reach only one of them, so each is selected by its UUID:
+https://docs.nvidia.com/datacenter/tesla/mig-user-guide/mig-device-names.html
+"""
+
+import os
+import re
+from typing import NamedTuple
+
+from pxd.machine.hardware import run_command
+
+MIG_PREFIX = "MIG-"
+_LISTED = re.compile(
+    r"^\s*(?:GPU \d+:|MIG (?P<slices>\d+c\.)?(?P<profile>\S+)).*\(UUID: (?P<uuid>[^)\s]+)\)", re.M
+)
+
+
+class Card(NamedTuple):
+    uuid: str
+    instances: list[str]
+    """The UUIDs of its MIG instances; empty if it is not divided."""
+
+
+def list_cards() -> list[Card]:
+    """Return the cards in the order of the PCI bus, which need not be CUDA's."""
+    cards: list[Card] = []
+    sliced: set[tuple[int, str]] = set()
+    for line in _LISTED.finditer(run_command("nvidia-smi", "-L")):
+        if not line["profile"]:
+            cards.append(Card(line["uuid"], []))
+            continue
+        # Compute instances, such as 1c.3g.40gb, share the memory of their GPU instance. The list
+        # does not say which one that is, so only the first of a size counts.
+        if line["slices"]:
+            if (len(cards), line["profile"]) in sliced:
+                continue
+            sliced.add((len(cards), line["profile"]))
+        if cards:
+            cards[-1].instances.append(line["uuid"])
+    return cards
+
+
+def describe_cards() -> str:
+    """Return a text that changes whenever one of CUDA's numbers may mean another card."""
+    cards = list_cards()
+    order = os.environ.get("CUDA_DEVICE_ORDER", "") if len(cards) > 1 else ""
+    return f"{[[card.uuid, *card.instances] for card in cards]} in the order {order!r}"
+
+
+def expand_instances(allowed: list[str] | None) -> list[str] | None:
+    """Replace each divided card among the entries of CUDA_VISIBLE_DEVICES with its instances.
+    None stands for all cards, and an entry may be the beginning of a UUID."""
+    cards = list_cards()
+    if not any(card.instances for card in cards):
+        return allowed
+    entries = []
+    for entry in [card.uuid for card in cards] if allowed is None else allowed:
+        matches = [card for card in cards if card.uuid.startswith(entry)]
+        entries += (matches[0].instances if len(matches) == 1 else []) or [entry]
+    return list(dict.fromkeys(entries))
+
+
+def is_exclusive(uuid: str) -> bool:
+    """Whether only one process at a time can use the card with this UUID or PCI address."""
+    # With the Multi-Process Service, which recommends this mode, its server is that one process.
+    pipes = os.environ.get("CUDA_MPS_PIPE_DIRECTORY", "/tmp/nvidia-mps")
+    if not uuid or os.path.exists(f"{pipes}/control"):
+        return False
+    query = ("--query-gpu=compute_mode", "--format=csv,noheader")
+    return run_command("nvidia-smi", f"--id={uuid}", *query).startswith("Exclusive")
