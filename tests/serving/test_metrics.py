@@ -13,8 +13,8 @@ from trio.testing import MockClock
 
 from pxd.api.app import create_app
 from pxd.cluster.models_on_disk import ModelOnDisk
+from pxd.scheduler.request_pool import RequestPool
 from pxd.scheduler.requests import Sequence
-from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.speculation import Speculator
 from pxd.scheduler.speculation_policy import SpeculationPolicy
 from pxd.wire import Output, SampledToken
@@ -118,13 +118,13 @@ async def test_preemptions_equal_those_of_the_scheduler(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     preempted = []
-    preempt = Scheduler._preempt
+    preempt = RequestPool.preempt
 
-    def spy(scheduler: Scheduler, sequence: Sequence) -> None:
+    def spy(scheduler: RequestPool, sequence: Sequence) -> None:
         preempted.append(sequence.request_id)
         preempt(scheduler, sequence)
 
-    monkeypatch.setattr(Scheduler, "_preempt", spy)
+    monkeypatch.setattr(RequestPool, "preempt", spy)
     cluster = ServingCluster("a")
     a = cluster.nodes["a"]
     a.kv_tokens, a.pace = 256, 0.01

@@ -106,7 +106,7 @@ class CountingPipeline:
         """Run each event after its pause, then unload. Return the columns of the check's table."""
         with (
             patch("trio.current_time", lambda: self._now),
-            patch("pxd.scheduler.scheduler.MAX_DRAFT_TOKENS", NUM_DRAFTS),
+            patch("pxd.scheduler.step_filler.MAX_DRAFT_TOKENS", NUM_DRAFTS),
             patch("pxd.scheduler.speculation.MAX_MTP_TOKENS", NUM_DRAFTS),
             patch("pxd.scheduler.speculation.MAX_MTP_ROWS", MAX_DRAFTING),
         ):

@@ -20,8 +20,8 @@ from pxd.executors.protocol import CacheTarget
 from pxd.planning.model import Layout
 from pxd.request_options import SamplingParams
 from pxd.scheduler import kv_offload
-from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.speculation_policy import Decodes, SpeculationPolicy
+from pxd.scheduler.step_filler import StepFiller
 from tests.executors.llama_cpp.answers import Reference, message, offloading
 from tests.executors.llama_cpp.tiny_mtp import SPLIT, WHOLE, start, with_head
 from tests.executors.scheduled import ScheduledPipeline
@@ -97,7 +97,7 @@ def test_random_draft_schedules_match_plain_llama_cpp_logprobs(
     dice = random.Random(seed)
     monkeypatch.setattr(kv_offload, "LONG_CONVERSATION_BLOCKS", 1)
     # Rows of unequal length take several calls.
-    monkeypatch.setattr(Scheduler, "_limit_drafts_of_step", lambda *_: 3)
+    monkeypatch.setattr(StepFiller, "_limit_drafts_of_step", lambda *_: 3)
     path = directory_of(with_head(tmp_path, "qwen35"), tmp_path)
     pipeline = ScheduledPipeline.load(path, bounds, ["llama.cpp"], **offloading(tmp_path))
     layout = Layout(batch=128, requests=4, snapshots=3 - int(seed) % 3, state_copies=1)

@@ -112,7 +112,7 @@ def eventful_run(pipeline: ScheduledPipeline) -> list[Any]:
     run(10)
     scheduler.cancel(1)
     run(4)
-    scheduler._preempt(scheduler._running[3])
+    scheduler._requests.preempt(scheduler._running[3])
     run(5)
     add(
         4,
