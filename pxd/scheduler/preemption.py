@@ -59,6 +59,7 @@ def choose_victims_for_admission(
     missing_blocks: int,
     missing_slots: int,
     ref_count: Callable[[int], int],
+    only_idle: bool = True,
 ) -> list[Sequence]:
     """Choose sequences to preempt for a new sequence of `tenant` that needs `blocks` blocks.
 
@@ -81,7 +82,8 @@ def choose_victims_for_admission(
         for sequences in tenants.values():
             share = share_of(sequences)
             if share > wanted_share:
-                candidates += [(share, seq) for seq in sequences[1:] if seq.is_idle]
+                others = (seq for seq in sequences[1:] if seq.is_idle or not only_idle)
+                candidates += [(share, seq) for seq in others]
         if not candidates:
             return []
         # Take the least urgent sequence of the tenant with the largest share.

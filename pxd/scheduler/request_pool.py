@@ -82,7 +82,15 @@ class RequestPool:
             num_free -= sum(1 for seq in self.running.values() if seq.has_snapshot)
         return num_free
 
-    def _choose_victims(self, sequence: Sequence) -> list[Sequence]:
+    def awaits_preemption(self) -> bool:
+        """Whether `admit` may displace another tenant's request, once no step is in flight."""
+        queue = self.waiting.front
+        first = queue.peek()
+        if first is None:
+            return False
+        return bool(self._choose_victims(queue.peek_least_served(first), only_idle=False))
+
+    def _choose_victims(self, sequence: Sequence, *, only_idle: bool = True) -> list[Sequence]:
         """Choose sequences to preempt for `sequence`, among tenants over their fair share."""
         num_blocks = blocks_for(sequence.num_known_tokens)
         num_running = len(self.running)
@@ -93,6 +101,7 @@ class RequestPool:
             missing_blocks=num_blocks + num_running - self.kv_cache.pool.num_free,
             missing_slots=num_running + 1 - self.pressure.max_running,
             ref_count=self.kv_cache.pool.ref_count,
+            only_idle=only_idle,
         )
 
     def append_slot_or_preempt(self, sequence: Sequence) -> bool:

@@ -65,7 +65,9 @@ class StepFiller:
             seq.is_generating and seq.is_awaiting_token for seq in sequences
         )
         if room.for_decodes and not awaits_full_batch:
-            self._add_decodes(step, fair_share.limit_decodes(sequences), limits, token_budget, plan)
+            limit = limits.max_tenant_decodes
+            served = fair_share.limit_decodes(sequences, limit, is_ahead=step.is_ahead)
+            self._add_decodes(step, served, limits, token_budget, plan)
         if room.for_chunks and not (room.keeps_chunks_apart and step.rows):
             self._add_prefills(step, sequences, limits)
             step.is_apart |= room.keeps_chunks_apart and bool(step.rows)
@@ -95,10 +97,16 @@ class StepFiller:
         plan: DraftPlan,
     ) -> None:
         is_alone = len(self._running) == 1
-        max_drafts = self._limit_drafts_of_step(sequences, limits, token_budget, plan)
+        max_drafts = 0
+        if not step.is_ahead:
+            max_drafts = self._limit_drafts_of_step(sequences, limits, token_budget, plan)
         for sequence in sequences:
             if len(step.rows) >= plan.rows:
                 break
+            if step.is_ahead and sequence.can_decode_ahead:
+                if self._kv_cache.append_slot(sequence):
+                    self._add_placeholder(step, sequence)
+                continue
             if not self._can_decode(sequence, step) or not self._requests.append_slot_or_preempt(
                 sequence
             ):
@@ -264,5 +272,14 @@ class StepFiller:
         self._kv_cache.announce(sequence, step)
         step.add_row(sequence, count, draft_tokens)
         self._kv_cache.checkpoints.add_to_step(sequence, step)
-        # Sequences that were not served come first next time.
+        self._move_to_end(sequence)
+
+    def _add_placeholder(self, step: PlannedStep, sequence: Sequence) -> None:
+        self._kv_cache.announce(sequence, step)
+        step.add_placeholder(sequence)
+        sequence.has_snapshot = False
+        self._move_to_end(sequence)
+
+    def _move_to_end(self, sequence: Sequence) -> None:
+        """Let the sequences that were not served come first next time."""
         self._running[sequence.request_id] = self._running.pop(sequence.request_id)

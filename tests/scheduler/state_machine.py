@@ -20,6 +20,7 @@ from tests.scheduler.configs import scheduler_config
 from tests.scheduler.failed_steps import fail_step
 from tests.scheduler.pipeline import (
     EOS,
+    FillingPipeline,
     LimitedScheduler,
     Oracle,
     Pipeline,
@@ -48,8 +49,11 @@ class SchedulerMachine(RuleBasedStateMachine):
         prefix_cache=st.booleans(),
         shares=st.booleans(),
         batch=st.sampled_from([0, 512]),
+        runs_ahead=st.booleans(),
     )
-    def begin(self, blocks, in_flight, chunk, budget, running, prefix_cache, shares, batch) -> None:
+    def begin(
+        self, blocks, in_flight, chunk, budget, running, prefix_cache, shares, batch, runs_ahead
+    ) -> None:
         config = scheduler_config(
             kv_tokens=blocks * BLOCK_TOKENS,
             max_in_flight=in_flight,
@@ -59,10 +63,12 @@ class SchedulerMachine(RuleBasedStateMachine):
             prefix_cache=prefix_cache,
             shares_blocks=shares,
             batch=batch,
+            runs_ahead=in_flight == 1 and runs_ahead,
             # Attention is so dear that, with a `batch`, chunks run apart from enough decodes.
             pass_cost=PassCost(doubling_context=64),
         )
-        self.begin_with(config, SharingPipeline(blocks) if shares else Pipeline(capacity=blocks))
+        pipeline = SharingPipeline(blocks) if shares else Pipeline(capacity=blocks)
+        self.begin_with(config, FillingPipeline(pipeline))
 
     def begin_with(self, config: SchedulerConfig, pipeline) -> None:
         # With these stages and links, more prefill chunks than `max_in_flight` are in flight.
@@ -209,7 +215,9 @@ class SchedulerMachine(RuleBasedStateMachine):
             self.flying.append((step.number, self.pipeline.run(self.vision.merge(step))))
             # Only a prefill chunk in flight makes room for more steps; see `pipeline_depth.py`.
             *earlier, _ = self.scheduler._in_flight.values()
-            if not any(sent.prompt_work for sent in earlier):
+            if step.is_ahead:
+                assert len(earlier) == 1
+            elif not any(sent.prompt_work for sent in earlier):
                 same_window = [sent for sent in earlier if sent.is_apart == step.is_apart]
                 assert len(same_window) < self.scheduler.config.max_in_flight
         self.vision.begin()

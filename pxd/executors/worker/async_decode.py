@@ -129,6 +129,7 @@ class AsyncDecoder:
             num_acked_steps=step.num_acked_steps,
             cache_limits=step.cache_limits,
             token_ids=step.token_ids,
+            is_ahead=step.is_ahead,
             num_mtp_tokens=step.num_mtp_tokens,
         )
         if step != predicted or bytes(body) != tokens.astype("<i4").tobytes():

@@ -16,6 +16,8 @@ def run_step(
     engine: Engine | EncoderEngine, step: Step, body: Buffer
 ) -> tuple[Sampled | Nack | Step, Buffer]:
     """Run a step and make its reply. Never raises because of a step's content."""
+    if step.is_ahead and isinstance(engine, Engine):
+        step, body = engine.fill_placeholders(step, body)
     try:
         output = engine.step(step, body)
     except StepRejected as error:

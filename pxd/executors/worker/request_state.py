@@ -24,6 +24,9 @@ class RequestState:
     state_blocks: tuple[int, ...] = ()  # the blocks into which its offloaded checkpoint is loaded
     images: tuple[ImageSpan, ...] = ()
     has_state: bool = False  # it has run, or a checkpoint was restored
+    eos: tuple[int, ...] = ()
+    last_sample: int | None = None  # what follows its latest row, unless that had drafts
+    has_ended: bool = False  # that row has sampled an EOS, or has failed
 
     @property
     def lacks_state(self) -> bool:
@@ -42,4 +45,5 @@ class RequestState:
             is_pooled=isinstance(new_request.task, Embed),
             state_blocks=new_request.state_blocks,
             images=new_request.images,
+            eos=new_request.eos,
         )

@@ -1,0 +1,157 @@
+"""Steps that are sent ahead change when a token comes, but never which."""
+
+import random
+from collections import Counter, deque
+
+import pytest
+
+from pxd.bounds import BACKGROUND_PRIORITY
+from pxd.scheduler.blocks import BLOCK_TOKENS
+from pxd.scheduler.run_ahead import is_worth_running_ahead
+from pxd.wire import PLACEHOLDER
+from tests.scheduler.configs import scheduler_config
+from tests.scheduler.pipeline import (
+    EOS,
+    FillingPipeline,
+    LimitedScheduler,
+    Oracle,
+    SharingPipeline,
+    answer,
+    request,
+)
+
+
+class Head:
+    """Keeps as many steps in flight as it may, and resubmits what a failure has ended."""
+
+    def __init__(self, *, runs_ahead=True, blocks=64, **config):
+        config = scheduler_config(
+            kv_tokens=blocks * BLOCK_TOKENS, shares_blocks=True, runs_ahead=runs_ahead, **config
+        )
+        self.scheduler = LimitedScheduler(config, Oracle)
+        self.pipeline = FillingPipeline(SharingPipeline(blocks))
+        self.in_flight = deque()
+        self.prompts, self.outputs, self.finishes = {}, {}, {}
+        self.counts = Counter()
+
+    def add(self, number, tokens, max_new, ends_after=None, **more):
+        self.prompts[number], self.outputs[number] = list(tokens), []
+        if ends_after is not None:
+            self.pipeline.ends[number] = len(tokens) + ends_after
+        self.scheduler.add(request(number, tokens, max_new, eos=frozenset({EOS}), **more))
+
+    def send(self):
+        while step := self.scheduler.schedule():
+            self.in_flight.append((step, self.pipeline.run(step)))
+            self.counts["ahead"] += PLACEHOLDER in step.tokens
+            self.counts["drafts"] += any(row.num_samples > 1 for row in step.rows)
+            self.counts["announced"] += len(step.new_requests)
+
+    def turn(self):
+        self.send()
+        step, sampled = self.in_flight.popleft()
+        for result in self.scheduler.step_done(step.number, sampled, seconds=1.0):
+            self.outputs[result.request_id] += result.tokens
+            if result.finish:
+                self.finishes[result.request_id] = result.finish
+
+    def fail(self):
+        """The oldest step fails through nobody's fault, and the engine refuses the next."""
+        self.send()
+        while self.in_flight and self.in_flight[0][0].rows:
+            step, _ = self.in_flight.popleft()
+            lost = [row.request_id for row in step.rows]
+            assert not self.scheduler.step_failed(step.number, lost)
+
+
+def run_history(seed, *, runs_ahead):
+    dice = random.Random(seed)
+    head = Head(
+        runs_ahead=runs_ahead,
+        blocks=dice.choice([6, 9, 64]),
+        max_running=dice.choice([1, 3, 8]),
+        prefill_chunk=dice.choice([40, 512]),
+    )
+    head.scheduler.limit(max_draft_tokens=dice.choice([0, 4]))
+    arrivals = {dice.randrange(150): number for number in range(8)}
+    cancel_after = {number: dice.choice([3, 40, 999, 999]) for number in range(8)}
+    failures = {dice.randrange(200) for _ in range(dice.choice([0, 4]))}
+    for turn in range(10_000):
+        if (number := arrivals.pop(turn, None)) is not None:
+            head.add(
+                number,
+                [*range(100, dice.choice([100, 170])), *[number + 10] * dice.randint(1, 70)],
+                dice.randint(1, 150),
+                dice.choice([None, dice.randrange(100)]),
+                tenant=dice.choice("ab"),
+                priority=dice.choice([0, 0, 0, BACKGROUND_PRIORITY]),
+            )
+        for number, output in head.outputs.items():
+            if len(output) >= cancel_after[number]:  # as a stop string does
+                head.scheduler.cancel(number)
+                del output[cancel_after[number] :]
+                head.finishes[number] = "cancelled"
+        if turn in failures:
+            head.fail()
+        head.send()
+        if head.in_flight:
+            head.turn()
+        elif not arrivals:
+            break
+    assert not head.scheduler.request_ids
+    assert head.scheduler.kv_cache.pool.num_used == 0
+    return head
+
+
+def test_outputs_are_the_same_under_cancellation_preemption_drafts_and_failures():
+    counts = Counter()
+    for seed in range(40):
+        ahead, plain = (run_history(seed, runs_ahead=is_on) for is_on in (True, False))
+        assert (ahead.outputs, ahead.finishes) == (plain.outputs, plain.finishes), seed
+        for number, output in ahead.outputs.items():
+            assert output[:8] == answer(ahead.prompts[number], len(output[:8]))
+        assert not plain.counts["ahead"]
+        counts += ahead.counts
+        counts["requests"] += len(ahead.outputs)
+    assert counts["ahead"] > 2000
+    assert counts["drafts"] > 100
+    assert counts["announced"] > counts["requests"] + 20  # so some were preempted
+
+
+def test_the_engine_always_has_its_next_step_but_none_beyond_max_tokens():
+    head = Head()
+    head.add(0, [1], 200)
+    depths = []
+    while head.scheduler.request_ids:
+        head.send()
+        depths.append(len(head.in_flight))
+        head.turn()
+    assert depths == [2] * 199 + [1]
+
+
+@pytest.mark.parametrize("priority", [0, BACKGROUND_PRIORITY], ids=["tenant", "background"])
+def test_a_guest_still_displaces_a_request_that_always_has_a_step_in_flight(priority):
+    head = Head(max_running=3)
+    for number in range(3):
+        head.add(number, [number + 10], 500, tenant="script", priority=priority)
+    for _ in range(5):
+        head.turn()
+    head.add(9, [1], 500, tenant="guest")
+    for _ in range(4):
+        head.turn()
+    assert head.outputs[9]
+
+
+def test_a_long_queue_of_one_tenant_does_not_stop_steps_ahead():
+    head = Head(max_running=2)
+    for number in range(9):
+        head.add(number, [number + 10], 50, priority=BACKGROUND_PRIORITY)
+    for _ in range(30):
+        head.turn()
+    assert head.counts["ahead"] >= 28
+
+
+def test_only_short_steps_or_large_batches_are_sent_ahead():
+    assert is_worth_running_ahead(0.004, 1)
+    assert not is_worth_running_ahead(0.03, 1)
+    assert is_worth_running_ahead(0.03, 64)
