@@ -12,6 +12,7 @@ import gc
 import logging
 import os
 import sys
+import tempfile
 import warnings
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
@@ -216,9 +217,13 @@ def _set_environment(spec: SglangStageSpec, layer_partition: list[int]) -> None:
 
 def _create_memory_file() -> int:
     """Return the descriptor of a new anonymous file."""
-    if sys.platform == "linux":
+    if sys.platform != "linux":
+        raise ExecutorError("SGLang runs only on Linux")
+    if hasattr(os, "memfd_create"):
         return os.memfd_create("pxd-sglang")
-    raise ExecutorError("SGLang runs only on Linux")
+    # Builds of Python for old versions of glibc lack that function.
+    with tempfile.TemporaryFile() as file:
+        return os.dup(file.fileno())
 
 
 def choose_graph_sizes(working_bytes: int) -> list[int]:
