@@ -1,6 +1,8 @@
 """Serves one HTTP/1.1 connection with hypercorn, and drops clients that stop reading."""
 
+import socket
 import ssl
+import sys
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -22,6 +24,11 @@ because programs such as Open WebUI send all chunks of a document at once, and r
 SEND_TIMEOUT_S = 30.0
 SEND_CHUNK_BYTES = 64 << 10
 RECEIVE_BYTES = 8 << 10
+_UNSENT_BYTES = 16 << 10
+"""Without this limit, the kernel wakes a writer only after megabytes have drained, and a client
+that reads slowly looks like one that has stopped."""
+_TCP_NOTSENT_LOWAT = 0x201 if sys.platform == "darwin" else 25
+"""trio sets this option only if `socket` has its name, which some builds of Python lack."""
 
 
 @dataclass
@@ -88,6 +95,8 @@ class HttpConnection(TCPServer):
             server = parse_socket_addr(sock.family, sock.getsockname())
         except OSError:
             return  # The client left before it was served.
+        with suppress(OSError):  # Some sandboxes' kernels lack the option.
+            sock.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, _UNSENT_BYTES)
         async with TaskGroup() as tasks:
             self._task_group = tasks
             self.protocol = self._http = _Http11(  # type: ignore[assignment]

@@ -4,6 +4,7 @@ pxd accepts connections itself, and hands each to hypercorn. That lets it evict 
 when there are too many, and open a second listener while it runs, for `pxd share`.
 """
 
+import errno
 import ipaddress
 import logging
 import socket
@@ -30,21 +31,51 @@ KEYLESS_WEIGHT = 8
 BACKLOG = MAX_CONNECTIONS
 IDLE_TIMEOUT_S = 30.0
 GRACE_S = 3.0
+PORT_ATTEMPTS = 8
+"""How often to look for a port that is free at both loopback addresses."""
+_IPV4_LOCALHOSTS = "127.0.0.1", "0.0.0.0"
 
 
 class BindError(OSError):
     """The API cannot listen on its address; the message says what to do."""
 
+    def __init__(self, host: str, port: int, cause: OSError) -> None:
+        endpoint = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+        super().__init__(
+            f"the API cannot listen on {endpoint} ({cause.strerror or cause}); "
+            "choose another address with --http HOST:PORT"
+        )
+        self.is_taken = cause.errno == errno.EADDRINUSE
+
 
 async def _bind(host: str, port: int) -> list[trio.SocketListener]:
+    """Listen at `host`, and at [::1] too if clients can reach that host as `localhost`.
+
+    They try [::1] first, so any program that listened there would get their prompts and keys.
+    """
+    num_attempts_left = PORT_ATTEMPTS if port == 0 else 1
+    while True:
+        listeners = await _listen(host, port)
+        addresses = dict(listener.socket.getsockname()[:2] for listener in listeners)
+        if "::1" in addresses or "::" in addresses or addresses.keys().isdisjoint(_IPV4_LOCALHOSTS):
+            return listeners
+        try:
+            return listeners + await _listen("::1", next(iter(addresses.values())))
+        except BindError as error:
+            if not error.is_taken:
+                return listeners  # Without IPv6, nobody else can listen there either.
+            for listener in listeners:
+                listener.socket.close()
+            num_attempts_left -= 1
+            if not num_attempts_left:
+                raise
+
+
+async def _listen(host: str, port: int) -> list[trio.SocketListener]:
     try:
         listeners = await trio.open_tcp_listeners(port, host=host, backlog=BACKLOG)
     except OSError as error:
-        endpoint = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
-        raise BindError(
-            f"the API cannot listen on {endpoint} ({error.strerror or error}); "
-            "choose another address with --http HOST:PORT"
-        ) from error
+        raise BindError(host, port, error) from error
     clamp_mss((listener.socket for listener in listeners), DATA_MSS)
     if port != 0:
         return list(listeners)

@@ -3,6 +3,7 @@
 import json
 import socket
 import ssl
+import sys
 import threading
 import time
 from collections.abc import Iterator
@@ -343,3 +344,41 @@ async def test_tls_serves_despite_a_stalled_handshake_and_rejects_plain_http(
         with pytest.raises(httpx.RemoteProtocolError):
             await client.get(f"{url.replace('https', 'http')}/health")
     nursery.cancel_scope.cancel()
+
+
+def listen_at_ipv6_loopback(port: int) -> socket.socket:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        pytest.skip("this machine has no IPv6")
+    return socket.create_server(("::1", port), family=socket.AF_INET6)
+
+
+@pytest.mark.parametrize("host", ["127.0.0.1", "0.0.0.0", "localhost"])
+async def test_no_other_program_can_listen_where_localhost_leads_first(nursery, host):
+    url = await nursery.start(serve, create_app(FakeDaemon()), host, 0)
+    with pytest.raises(OSError, match="in use"):
+        listen_at_ipv6_loopback(httpx.URL(url).port)
+
+
+async def test_serve_refuses_a_port_that_is_taken_at_the_ipv6_loopback():
+    with listen_at_ipv6_loopback(0) as other:
+        port = other.getsockname()[1]
+        with pytest.raises(BindError, match=rf"\[::1\]:{port}"):
+            await serve(create_app(FakeDaemon()), "127.0.0.1", port)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="the option's number is Linux's")
+def test_a_slow_reader_wakes_the_writer_before_megabytes_have_drained(monkeypatch):
+    tcp_notsent_lowat = 25
+    limits = []
+    read_data = pxd.api.http.http_connection.HttpConnection._read_data
+
+    async def note_limit(self):
+        limits.append(self._tcp.getsockopt(socket.IPPROTO_TCP, tcp_notsent_lowat))
+        await read_data(self)
+
+    monkeypatch.setattr(pxd.api.http.http_connection.HttpConnection, "_read_data", note_limit)
+    with live_server(FakeDaemon()) as server:
+        httpx.get(f"{server.url}/health")
+    assert 0 < limits[-1] <= pxd.api.http.http_connection.SEND_CHUNK_BYTES
