@@ -92,7 +92,7 @@ class Inventory:
                 f"it has more models than it can list, so {len(omitted)} cannot be loaded, such "
                 f"as {omitted[0]}; `pxd rm` the ones you do not need"
             )
-        lost = list_lost_models(self._cluster, self._disk.copies) if has_disk else []
+        lost = list_lost_models(self._cluster, self._disk) if has_disk else []
         problem = "; ".join(filter(None, (problem, *map(explain_lost_model, lost))))
         if problem != self._cluster.problem_of("inventory"):
             self._cluster.report_problem("inventory", problem)

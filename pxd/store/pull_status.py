@@ -21,7 +21,7 @@ from pxd.views.progress import CHECKING_WEIGHTS
 def pull_views(cluster: ClusterView, store: Store) -> list[PulledModelView]:
     """List the models that were pulled on this node, and those that are being updated."""
     views = []
-    lost = [] if store.sync.disk_problem else list_lost_models(cluster, store.disk.copies)
+    lost = [] if store.sync.disk_problem else list_lost_models(cluster, store.disk)
     for entry in sorted(cluster.model_settings.names, key=lambda entry: entry.name):
         copy = store.disk.copies.get(entry.pulled)
         if entry in lost:

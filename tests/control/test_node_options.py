@@ -77,3 +77,14 @@ async def test_gap_in_fixed_layers_is_named(clock: MockClock) -> None:
     leader.record("a", fixed_layers=(4, 0))
     await leader.run_for(5)
     assert "`--layers` leave out 1–4 of its 6 layers" in leader.reason()
+
+
+async def test_a_standby_with_fixed_layers_gets_no_warning(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=40, b=40, c=40)
+    leader.record("a", fixed_layers=(0, 4))
+    leader.record("b", fixed_layers=(4, 0))
+    leader.record("c", fixed_layers=(4, 0))
+    await leader.run_for(5)
+    [standby] = leader.model().standby
+    assert standby.node not in leader.model().pipelines[0].nodes
+    assert not _explain_exclusion_by_fixed_layers(leader.plan, standby.node)

@@ -21,9 +21,15 @@ from pxd.models.errors import ModelError
 from pxd.planning.capacity import StageSizes
 from pxd.planning.context import MIN_CONTEXT
 from pxd.planning.model import ModelCost
+from pxd.serving.model_manager.failover import find_lacking_memory
 from pxd.views.causes import explain_cause
 from pxd.views.formats import format_list
 from pxd.views.messages import with_lines
+
+_FAILOVER_LOSSES = {
+    "memory": "Failover ends: if {} fails, the other machines cannot hold the model",
+    "context": "Failover loses context: if {} fails, the other machines can hold only less",
+}
 
 
 class SizedOptions(NamedTuple):
@@ -129,8 +135,30 @@ class SettingsFit(NamedTuple):
             costs.append(f"Weights of {layers} are in RAM, which is much slower than a GPU")
         if after.why_no_images and not before.why_no_images and new.options.vision != "off":
             costs.append("The model no longer accepts images")
+        costs += self._describe_lost_failover(before, after)
         undo = format_undo(self.name, old.options, new.options)
         return with_lines("This change has a cost", *costs, f"Undo it: `{undo}`") if costs else ""
+
+    def _describe_lost_failover(self, before: ModelPlan, after: ModelPlan) -> list[str]:
+        """Name the machines whose loss the others could make up for so far, but no longer."""
+        plan = self.idle.plan
+        members = self.idle.members
+        if after.on_demand:
+            return []
+        lacked = find_lacking_memory(before, plan, members)
+        losses = []
+        for lacking, consequence in _FAILOVER_LOSSES.items():
+            names = sorted(
+                members[node].record.name
+                for node, lacks in find_lacking_memory(after, plan, members).items()
+                if lacks == lacking and lacked.get(node) not in (lacking, "memory")
+            )
+            if names:
+                losses.append(consequence.format(format_list(names, 8, conjunction="or")))
+        has_backup = before.standby or len(before.pipelines) > 1
+        if has_backup and after.options.replicas == 1 and before.options.replicas != 1:
+            losses.append("Failover gets slow: no other machine keeps the model's layers ready")
+        return losses
 
     def _find_cause(self, sized: SizedOptions, members: Members) -> Cause | None:
         """Return why the leader would refuse the model; None if it would load it, or only wait."""

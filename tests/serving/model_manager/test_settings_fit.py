@@ -77,3 +77,14 @@ def test_describe_costs_names_tradeoffs_and_the_undo_command() -> None:
     assert "Speculative decoding" in costs
     assert costs.endswith("`pxd set qwen --unset context --parallel 2`")
     assert "context shrinks" in home().describe_costs(sized(), sized(parallel=8))
+
+
+def test_describe_costs_says_when_a_setting_ends_failover() -> None:
+    twin = make_hypothetical_node("twin", find_machine("rtx-4090"))
+    members = {record.id: Member(record) for record in (DESK, twin)}
+    idle = make_idle_snapshot(None, members, SettingsTable())
+    fit = SettingsFit("qwen", replace(idle, choice=ModelChoice(("qwen",))), ())
+    assert "Failover" not in fit.describe_costs(sized(), sized(32768))
+    assert "Failover ends: if desk or twin fails" in fit.describe_costs(sized(), sized(200_000))
+    assert "Failover" not in fit.describe_costs(sized(200_000), sized(190_000))
+    assert "Failover" not in home().describe_costs(sized(), sized(32768))
