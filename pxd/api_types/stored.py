@@ -100,3 +100,5 @@ class RemovedModel(msgspec.Struct, frozen=True, kw_only=True):
     is_kept: bool = False
     """Whether only one machine has freed its copy."""
     offline: list[str] = []
+    aliases: list[str] = []
+    """The aliases that have gone with the model."""

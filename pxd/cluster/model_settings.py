@@ -358,8 +358,19 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         )
 
     def with_entry(self, entry: ModelEntry) -> "SettingsTable":
-        """Return the table with `entry`, unless it has a later one for that name."""
-        return self.merge(SettingsTable(names=(entry,)))
+        """Return the table with `entry`, unless it has a later one for that name.
+
+        If that removes the model, its aliases go too.
+        """
+        table = self.merge(SettingsTable(names=(entry,)))
+        if entry.name in table.sources:
+            return table
+        removals = tuple(
+            AliasEntry(min(max(entry.stamp, alias.stamp + 1), MAX_COUNT), alias.name, "")
+            for alias in self.aliases
+            if alias.model == entry.name
+        )
+        return table.merge(SettingsTable(aliases=removals))
 
     def with_options(self, options: Mapping[str, ModelOptions]) -> "SettingsTable":
         """Return a table for forecasts, in which these models have no other settings."""

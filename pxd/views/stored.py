@@ -257,6 +257,8 @@ def describe_removal(removed: RemovedModel) -> list[str]:
     sentences = [
         f"{name} is removed." if is_complete else f"{name} has not been removed everywhere yet."
     ]
+    if removed.aliases:
+        sentences.append(f"Aliases removed: {', '.join(map(sanitize, removed.aliases))}.")
     if removed.is_kept:
         sentences = [f"{name} stays available; `pxd list` shows where."]
     sentences.append(f"Freed {format_list(freed, len(freed))}." if freed else "No space was freed.")

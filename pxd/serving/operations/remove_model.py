@@ -4,7 +4,8 @@ The node that gets the command waits until the model is unloaded, and then frees
 all it takes: each node's store deletes its files when it learns of it, also after being offline.
 `REPORT` only collects what that has freed.
 
-The model's offloaded KV goes too. Borrowed files, and files that another model shares, stay.
+The model's aliases and offloaded KV go too. Borrowed files, and files that another model shares,
+stay.
 """
 
 import shlex
@@ -98,6 +99,7 @@ class ModelRemover:
             for record in cluster.live_records()
             if any(copy.name == name and copy.external_bytes for copy in record.models)
         }
+        aliases = cluster.model_settings.aliases_of(name)
         await self._pulls.remove(name)
         live = [record.id for record in cluster.live_records()]
         replies = await self._call_all(live, Removal(name))
@@ -105,6 +107,7 @@ class ModelRemover:
         await self._wait_until_unlisted(name, {*reached})
         return RemovedModel(
             model=name,
+            aliases=aliases,
             copies=[
                 self._describe_removal(peer, replies[peer], left.get(peer, []))
                 for peer in sorted(reached, key=cluster.name_of)

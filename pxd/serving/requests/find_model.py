@@ -48,10 +48,10 @@ def find_model(
     if cluster.plan is None:
         raise NotReady("the cluster has no plan yet; it is still forming")
     if requested_name is None:
-        if default := default_model(cluster, capability, may_load=may_load):
-            return default
-        raise _preparing_error() if is_preparing_model(cluster) else _no_default_error(capability)
-
+        requested_name = default_model(cluster, capability, may_load=may_load)
+        if not requested_name:
+            is_preparing = is_preparing_model(cluster)
+            raise _preparing_error() if is_preparing else _no_default_error(capability)
     return _resolve_name(cluster, cluster.plan, requested_name)
 
 
@@ -111,11 +111,12 @@ def default_model(
 ) -> str:
     """Return the model for requests that name none; empty if there is none yet.
 
-    It is the first of these that has `capability`, and is pinned, planned or, with `may_load`,
-    complete on disk:
-    1. The model with the alias `default`.
+    It is the first of these that has `capability`:
+    1. The model with the alias `default`, even if it cannot be used now. No other stands in for it.
     2. The pinned models.
-    3. The others, the most recently used first. For a chat with `may_load`, `demo` comes last.
+    3. The others that are planned or, with `may_load`, complete on disk, the most recently used
+       first. For a chat with `may_load`, `demo` comes last, even after the model that was used
+       last and is offline.
     """
     records = cluster.live_records()
     uses = cluster.model_uses()
@@ -131,12 +132,20 @@ def default_model(
         usable.add(DEMO_MODEL)
         fully_stored = {name for name, model in stored.items() if model.complete}
 
-    names_by_preference = [cluster.model_settings.alias_targets.get(DEFAULT_ALIAS, ""), *pinned]
+    names_by_preference = pinned
+    table = cluster.model_settings
+    if (chosen := table.alias_targets.get(table.find_alias(DEFAULT_ALIAS) or "")) in table.sources:
+        names_by_preference = [chosen, *pinned]
+        usable.add(chosen)
     # While the owner's model is being prepared, requests wait for it instead of taking another.
     if not is_preparing_model(cluster):
         others = _sort_by_recent_use(usable | fully_stored, uses)
         if capability == "completion" and may_load:
-            others = sorted([cluster.last_used.name, *others], key=lambda name: name == DEMO_MODEL)
+            last_used = cluster.last_used.name
+            others = [last_used, *others]
+            offline = offline_models(cluster).keys() & {last_used}
+            usable |= offline
+            others.sort(key=lambda name: (name == DEMO_MODEL, name in offline))
         names_by_preference += others
 
     for name in names_by_preference:
