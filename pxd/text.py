@@ -1,10 +1,12 @@
-"""Decodes the text that people save, pipe, paste or attach.
+"""Decodes the text that people save, pipe, paste or attach, and encodes lines of JSON.
 
 JSON, TOML and chat templates are UTF-8 by definition, so `decode_utf8` guesses nothing. A user's
 own text may have any encoding that Windows programs write, which `decode_user_text` detects.
 """
 
 from typing import NamedTuple
+
+import msgspec
 
 BYTE_ORDER_MARK = "\ufeff"
 _ENCODINGS = (
@@ -60,3 +62,16 @@ def decode_user_text(data: bytes) -> UserText:
 def strip_saved(text: str) -> str:
     """Return a key or a ticket without what an editor adds when it is saved in a file."""
     return text.removeprefix(BYTE_ORDER_MARK).strip()
+
+
+def encode_json_line(content: object) -> bytes:
+    """Encode `content` as JSON and a line feed, for a stream or a file with a value on each line.
+
+    JSON allows three of Unicode's line ends within a string, but `str.splitlines` cuts there, and
+    so do the line readers of httpx and requests.
+    """
+    data = msgspec.json.encode(content)
+    if not data.isascii():
+        for line_end in "\x85\u2028\u2029":
+            data = data.replace(line_end.encode(), b"\\u%04x" % ord(line_end))
+    return data + b"\n"

@@ -170,6 +170,9 @@ class OutputParser:
         self._content_has_reasoning_begin = False
         self._calls_in_reasoning: set[tuple[str, str]] = set()
 
+        self.content_spans: list[range] = []
+        """Where in the output the content so far stands. No span touches the next."""
+
         # What is parsed, but not returned yet.
         self._reasoning: list[str] = []
         self._content: list[str] = []
@@ -192,6 +195,11 @@ class OutputParser:
     @property
     def has_reached_content(self) -> bool:
         return self._content_start is not None
+
+    @property
+    def num_decided_chars(self) -> int:
+        """How much of the output is known either to be content or not to be."""
+        return self._offset - (len(self._open_call.space) if self._open_call else 0)
 
     def add(self, text: str) -> ParsedOutput:
         """Take more output, and return what is now certain."""
@@ -278,11 +286,11 @@ class OutputParser:
         text_length = max(len(stripped), length - MAX_SPACE)
         if is_last and not match and self.is_in_content and not self._num_calls:
             text_length = length
+        self._offset += text_length
         self._emit_text(window[:text_length])
         if match is None:
-            self._offset += text_length
             return text_length > 0
-        self._offset += length
+        self._offset += length - text_length
         self._handle_marker(match, space=window[text_length:length])
         return True
 
@@ -399,6 +407,7 @@ class OutputParser:
             self._num_calls += 1
 
     def _emit_text(self, text: str) -> None:
+        """Pass on `text`, which ends at the offset."""
         self._quotations.add(text)
         if self._state == "reasoning":
             text = text if self._has_reasoning else text.lstrip()
@@ -407,3 +416,7 @@ class OutputParser:
         elif text:
             self._state = "content"
             self._content.append(text)
+            start = self._offset - len(text)
+            if self.content_spans and self.content_spans[-1].stop == start:
+                start = self.content_spans.pop().start
+            self.content_spans.append(range(start, self._offset))

@@ -26,6 +26,7 @@ from pxd.serving.requests.generation import (
 )
 from pxd.serving.requests.recovery import RequestStream
 from pxd.serving.usage.files import Counts
+from pxd.text import encode_json_line
 
 MAX_CHOICES = 2048
 """The maximum number of choices in one request: prompts times `n`."""
@@ -242,4 +243,4 @@ class ApiDialect(msgspec.Struct, frozen=True):
 def encode_sse_event(content: object, name: str = "") -> bytes:
     """Encode `content` as the JSON of a server-sent event."""
     head = f"event: {name}\n".encode() if name else b""
-    return head + b"data: " + msgspec.json.encode(content) + b"\n\n"
+    return head + b"data: " + encode_json_line(content) + b"\n"

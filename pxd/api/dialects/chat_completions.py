@@ -32,6 +32,7 @@ from pxd.api.parsing.message_content import (
     Content,
     ContentPart,
     build_message,
+    check_has_content,
     parse_content,
     reject_unsupported_part,
 )
@@ -253,6 +254,8 @@ def _parse_message(message: ChatMessage, param: str, history: ToolHistory) -> Me
         raise unsupported_parameter_error(
             f"{param}.function_call", "it is deprecated; use `tool_calls`"
         )
+    if not (message.audio or message.images):
+        check_has_content(message.role, message.content, f"{param}.content")
     thinking = []
     if message.role == "assistant" and isinstance(message.content, list):
         for index, part in enumerate(message.content):

@@ -57,9 +57,11 @@ def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
             "suffix", "it cannot be combined with `echo` or a prompt of token ids"
         )
     # There is no default limit: OpenAI's 16 tokens would truncate outputs.
-    is_echo_only = echo and 0 in (request.max_tokens, request.n_predict)
+    is_echo_only = echo and 0 in (request.max_tokens, request.n_predict, request.max_new_tokens)
     if is_echo_only:  # One token is generated, and the formatter drops it.
-        request = msgspec.structs.replace(request, max_tokens=1, n_predict=None)
+        request = msgspec.structs.replace(
+            request, max_tokens=1, n_predict=None, max_new_tokens=None
+        )
     generation = request.to_generation(
         logprobs=request.logprobs,
         suffix=request.suffix or "",

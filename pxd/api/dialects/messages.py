@@ -37,6 +37,7 @@ from pxd.api.parsing.message_content import (
     MISSING_SUMMARY,
     Piece,
     build_message,
+    check_has_content,
     join_texts,
     reject_unsupported_part,
 )
@@ -303,6 +304,7 @@ def _parse_turn(turn: Turn, param: str, history: ToolHistory) -> list[Message]:
     """Convert a turn to one message for each tool result, summary or change of tools, and one for
     the rest."""
     role: Any = "user" if turn.role in ("ctx", "msg") else turn.role
+    check_has_content(turn.role, turn.content, param)
     if isinstance(turn.content, str):
         return [Message(role, turn.content)]
     pieces: list[Piece] = []

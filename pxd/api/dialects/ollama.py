@@ -19,7 +19,7 @@ from pxd.api.dialects.chat_completions import format_logprobs
 from pxd.api.errors import ApiError
 from pxd.api.parsing.attachments import image_attachment
 from pxd.api.parsing.fields import EncodedFile, decode_body
-from pxd.api.parsing.message_content import MAX_MESSAGES
+from pxd.api.parsing.message_content import MAX_MESSAGES, check_has_content
 from pxd.api.parsing.response_format import ANY_OBJECT, build_json_constraint
 from pxd.api.parsing.sampling_params import (
     REPEAT_LAST_N,
@@ -41,6 +41,7 @@ from pxd.bounds import MAX_CONTEXT, Name
 from pxd.cluster.model_settings import MAX_STOPS, Penalty, Probability, Repetition
 from pxd.request_options import MAX_LOGPROBS
 from pxd.serving.requests.generation import Delta, Generation, Message, Sampling, ToolCall
+from pxd.text import encode_json_line
 
 VERSION = "0.13.5"
 """The release of Ollama whose API this is; clients ask for it."""
@@ -107,9 +108,6 @@ class OllamaRequest(ThinkingFields, kw_only=True):
         constraint = None
         if self.format:
             constraint = ANY_OBJECT if self.format == "json" else build_json_constraint(self.format)
-        has_penalty = (
-            options.repeat_penalty or options.presence_penalty or options.frequency_penalty
-        )
         generation = Generation(
             max_tokens=max_tokens,
             sampling=Sampling(
@@ -119,7 +117,7 @@ class OllamaRequest(ThinkingFields, kw_only=True):
                 min_p=options.min_p,
                 repetition_penalty=options.repeat_penalty,
                 repeat_last_n=options.repeat_last_n,
-                default_repeat_last_n=REPEAT_LAST_N if has_penalty else None,
+                default_repeat_last_n=REPEAT_LAST_N if options.repeat_penalty else None,
                 presence_penalty=options.presence_penalty,
                 frequency_penalty=options.frequency_penalty,
             ),
@@ -185,6 +183,8 @@ def parse_chat_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
 
 def _parse_message(message: OllamaMessage, index: int) -> Message:
     """Convert the message at `index` of a chat, without its images."""
+    if not message.images:
+        check_has_content(message.role, message.content, f"messages[{index}].content")
     calls = []
     for call_index, call in enumerate(message.tool_calls or ()):
         call_id = call.id or f"call_{index}_{call_index}"
@@ -368,10 +368,10 @@ class OllamaFormatter(ResponseFormatter):
             self._last_delta = delta
         if choice.finish_reason or not (delta.text or delta.reasoning):
             return b""
-        return msgspec.json.encode(self._build_line(choice, delta)) + b"\n"
+        return encode_json_line(self._build_line(choice, delta))
 
     def format_keep_alive(self, choice: Choice) -> bytes:
-        return msgspec.json.encode(self._build_line(choice, Delta("", 0))) + b"\n"
+        return encode_json_line(self._build_line(choice, Delta("", 0)))
 
     def format_stream_end(self, choices: Sequence[Choice]) -> bytes:
         [choice] = choices
@@ -379,10 +379,10 @@ class OllamaFormatter(ResponseFormatter):
         line = self._build_line(choice, self._last_delta, *choice.calls) | self._build_statistics(
             choice
         )
-        return msgspec.json.encode(line) + b"\n"
+        return encode_json_line(line)
 
     def format_stream_error(self, _: Sequence[Choice], error: ApiError, /) -> bytes:
-        return msgspec.json.encode(format_error_body(error)) + b"\n"
+        return encode_json_line(format_error_body(error))
 
 
 def format_error_body(error: ApiError) -> dict[str, Any]:

@@ -9,6 +9,7 @@ outputs. `ResponsesParser` resolves references to stored items and merges items 
 id of the caller's API key, and `param` the path of a field, for errors.
 """
 
+from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
@@ -17,6 +18,7 @@ import msgspec
 from pxd.api.dialects.base import (
     ApiDialect,
     ApiRequest,
+    Choice,
     NotStored,
     ResponseFormatter,
 )
@@ -54,11 +56,15 @@ def _too_long_error() -> InvalidRequest:
 
 
 def dialect() -> ApiDialect:
+    parser = ResponsesParser()
     return ApiDialect(
         routes={},
         path_prefix="/v1/responses",
         error_body=format_error_body,
-        stateful_routes={"/v1/responses": ResponsesParser()},
+        stateful_routes={
+            "/v1/responses": parser,
+            "/v1/responses/input_tokens": InputTokensParser(parser),
+        },
     )
 
 
@@ -168,6 +174,30 @@ class ResponsesParser:
         added = _encode_for_store(output, [])
         whole = StoredResponse(chat.items + added.items, chat.items_by_id | added.items_by_id)
         self._store.add(owner, response_id, whole)
+
+
+class InputTokensParser:
+    """Parses a request to count the tokens of the prompt that `responses` would build."""
+
+    def __init__(self, responses: ResponsesParser) -> None:
+        self._responses = responses
+
+    def parse_request(
+        self, body: bytes, owner: str, fetched: StoredItems
+    ) -> tuple[ApiRequest, ResponseFormatter]:
+        parsed, _ = self._responses.parse_request(body, owner, fetched)
+        return parsed, InputTokensFormatter()
+
+    def find_items(self, owner: str, name: str) -> list[bytes] | None:
+        return self._responses.find_items(owner, name)
+
+
+class InputTokensFormatter(ResponseFormatter):
+    only_counts_tokens = True
+
+    def format_response(self, choices: Sequence[Choice]) -> Any:
+        [choice] = choices
+        return {"object": "response.input_tokens", "input_tokens": choice.prompt_tokens}
 
 
 def _is_response_id(name: str) -> bool:

@@ -26,6 +26,7 @@ from pxd.api.parsing.message_content import (
     MISSING_SUMMARY,
     Piece,
     build_message,
+    check_has_content,
     join_texts,
     parse_content,
 )
@@ -92,9 +93,9 @@ def _parse_item(item: Item, param: str) -> Message | None:
     """Convert an item; None if it has nothing for the model to read. Raises `InvalidRequest`."""
     match item.type:
         case "message":
-            return build_message(
-                item.role or "user", parse_content(item.content, f"{param}.content")
-            )
+            role = item.role or "user"
+            check_has_content(role, item.content, f"{param}.content")
+            return build_message(role, parse_content(item.content, f"{param}.content"))
         case "agent_message":
             # Sent between Codex's agents. Codex labels the text as encrypted, but pxd's is plain.
             parts = item.content if isinstance(item.content, list) else []

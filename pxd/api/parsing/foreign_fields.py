@@ -21,7 +21,8 @@ Fields = Mapping[str, msgspec.Raw]
 _LIMITS = ("max_tokens", "max_completion_tokens", "max_output_tokens", "n_predict", "num_predict")
 _SYSTEM_PROMPTS = ("system", "instructions")
 _SYNONYMS = (
-    _LIMITS,
+    (*_LIMITS, "max_new_tokens"),
+    ("min_tokens", "min_new_tokens"),
     _SYSTEM_PROMPTS,
     ("stop", "stop_sequences"),
     ("messages", "input"),

@@ -72,6 +72,15 @@ def build_message(role: Any, pieces: Iterable[Piece], **message_fields: Any) -> 
     return Message(role, "".join(texts), images=tuple(attachments), **message_fields)
 
 
+def check_has_content(role: str, content: str | Sequence[object] | None, param: str) -> None:
+    """Raise `InvalidRequest` for a user's message without content; an empty string is content.
+
+    Programs write null for a missing value, and a model would invent an answer to it.
+    """
+    if role == "user" and not content and content != "":
+        raise InvalidRequest(f"{param}: a user's message must have content", param=param)
+
+
 def parse_content(content: str | Sequence[ContentPart] | None, param: str) -> list[Piece]:
     """Read a string, or a list of OpenAI's parts. Raises `InvalidRequest`."""
     if content is None or isinstance(content, str):

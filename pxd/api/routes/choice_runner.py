@@ -24,7 +24,6 @@ from pxd.serving.requests.generation import (
     ContextExceeded,
     DeadlineExceeded,
     Delta,
-    Generation,
     GenerationFailed,
     RequestError,
 )
@@ -264,7 +263,7 @@ class ChoiceRunner:
         await self._caller.charge_cpu(CPU_S_PER_REQUEST if choice.index else 0)
         request = self._request
         prompt_index, sample_index = divmod(choice.index, request.n)
-        generation = _offset_seed(request.generation, sample_index)
+        generation = msgspec.structs.replace(request.generation, sample_index=sample_index)
         remaining_s = self._deadline - trio.current_time()
         if generation.timeout is not None and remaining_s > 0:
             # The time spent waiting so far counts toward the timeout.
@@ -316,10 +315,3 @@ class ChoiceRunner:
     def _charge_for_logprobs(self, num_tokens: int) -> None:
         logprobs_per_token = 1 + (self._request.generation.logprobs or 0)
         self._caller.charge_memory(num_tokens * logprobs_per_token * LOGPROB_BYTES)
-
-
-def _offset_seed(generation: Generation, sample_index: int) -> Generation:
-    """Give each choice of a prompt its own seed, so that they differ."""
-    if generation.seed is None or sample_index == 0:
-        return generation
-    return msgspec.structs.replace(generation, seed=(generation.seed + sample_index) % (1 << 63))

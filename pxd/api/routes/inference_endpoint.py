@@ -2,7 +2,7 @@
 
 A dialect is one client API, such as OpenAI's. A request does one of three things:
 
-- It counts a prompt's tokens (Anthropic's /v1/messages/count_tokens).
+- It counts a prompt's tokens (/v1/messages/count_tokens and /v1/responses/input_tokens).
 - It unloads a model (Ollama).
 - It generates `n` choices (completions or embeddings) per prompt. Without any prompt, that only
   loads the model.

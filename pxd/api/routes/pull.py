@@ -31,6 +31,7 @@ from pxd.models.catalog import candidate_repositories, match_model_name
 from pxd.models.name_advice import unknown_model_advice
 from pxd.settings import DEMO_MODEL
 from pxd.store.core.manifest import is_hub_id
+from pxd.text import encode_json_line
 from pxd.views.messages import with_lines
 from pxd.views.paths import hide_paths
 from pxd.views.stored import collect_models, describe_removal
@@ -218,4 +219,4 @@ class _JsonLinesResponse(StreamingResponse):
 
 async def _encode_lines(lines: trio.MemoryReceiveChannel[Line]) -> AsyncIterator[bytes]:
     async for line in lines:
-        yield msgspec.json.encode(line) + b"\n"
+        yield encode_json_line(line)

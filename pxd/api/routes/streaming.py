@@ -18,7 +18,6 @@ In a chat completion, the comment `: recovered` says that the request has recove
 from collections.abc import Callable
 from functools import partial
 
-import msgspec
 import trio
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
@@ -33,6 +32,7 @@ from pxd.serving.requests.generation import (
     EngineFailed,
     RequestError,
 )
+from pxd.text import encode_json_line
 from pxd.views.messages import as_one_line, for_guest
 from pxd.views.paths import hide_paths
 
@@ -133,7 +133,7 @@ class EventStreamResponse(Response):
             # A line break would end the comment.
             line = f": waiting: {as_one_line(text)}".rstrip()
             if wants_notices and notice.progress:
-                line = f": progress: {msgspec.json.encode(notice.progress).decode()}"
+                line = f": progress: {encode_json_line(notice.progress).decode().rstrip()}"
             if line != last_sent:
                 last_sent = line
                 await writer.write(f"{line}\n\n".encode(errors="replace"), is_event=False)

@@ -47,6 +47,8 @@ class Vocabulary(msgspec.Struct, frozen=True):
     min_p: float = 0.0
     repetition_penalty: float = 1.0
     penalty_window: int | None = None
+    names_penalty_window: bool = True
+    """False if the window is only llama.cpp's default, for the model's own repetition penalty."""
     embedding: EmbeddingConfig = EmbeddingConfig()
     defaults: RequestDefaults = RequestDefaults()
     infill_eos: tuple[int, ...] = ()

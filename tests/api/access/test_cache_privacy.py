@@ -37,7 +37,7 @@ BODIES: dict[str, dict[str, Any]] = {
     "/api/generate": {"prompt": "one"},
 }
 """A request for each route that runs the model. A new route fails the test until it is here."""
-ONLY_TOKENIZES = "/v1/messages/count_tokens"
+ONLY_TOKENIZE = {"/v1/messages/count_tokens", "/v1/responses/input_tokens"}
 
 
 def salt_of(server: LiveServer, headers: Any, **fields: str) -> bytes:
@@ -123,7 +123,7 @@ def test_launch_key_of_an_earlier_version_is_private(server: LiveServer) -> None
     assert "cannot share its cache" in create_key(server, "launch@x", shares_cache=True).text
 
 
-@pytest.mark.parametrize("path", [path for path in ROUTES if path != ONLY_TOKENIZES])
+@pytest.mark.parametrize("path", [path for path in ROUTES if path not in ONLY_TOKENIZE])
 def test_every_route_honors_cache_salt(server: LiveServer, path: str) -> None:
     for fields in ({}, {"cache_salt": "laura"}, {"cache_salt": "ben"}, {"cache_salt": "laura"}):
         httpx.post(server.url + path, json=BODIES[path] | fields | {"model": "demo"})

@@ -182,6 +182,7 @@ def test_messages_and_sampling_parameters_reach_the_ingress(
                     top_k=40,
                     min_p=0.05,
                     repetition_penalty=1.1,
+                    has_vllm_penalty=True,
                     presence_penalty=0.5,
                     frequency_penalty=-0.25,
                     logit_bias=((5, -100.0), (0, 1.0)),

@@ -215,7 +215,8 @@ def test_null_fields_parse_like_absent_fields() -> None:
     ("message", "said"),
     [
         ({}, ""),
-        ({"role": "user", "content": None}, ""),
+        ({"role": "user", "content": ""}, ""),
+        ({"role": "tool", "content": None}, ""),
         ({"role": "system", "content": []}, ""),
         ({"content": None, "reasoning_content": "Hm."}, ""),
         ({"content": []}, ""),

@@ -27,7 +27,7 @@ READ = (
 )
 WRITE = (
     *(CHAT, "/v1/completions", "/v1/responses", "/v1/messages", "/v1/messages/count_tokens"),
-    *("/api/copy", "/api/create", "/api/delete"),
+    *("/v1/responses/input_tokens", "/api/copy", "/api/create", "/api/delete"),
     *("/v1/embeddings", "/api/embed", "/api/embeddings", "/api/chat", "/api/generate"),
     *("/v1/rerank", "/v1/reranking", "/v2/rerank"),
     *("/api/show", "/api/pull", "/page/markdown", "/page/pdf", "/page/agents", "/cluster/stop"),

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from pxd.bounds import MAX_CONTEXT
+from pxd.models.config import RequestDefaults
 from pxd.request_options import Generate
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from tests.serving.requests.http_harness import BOTH, demo, encode, serving
@@ -91,11 +92,10 @@ async def test_text_that_cannot_become_a_stop_string_is_sent_at_once() -> None:
     assert "".join(pieces) == "abTHE_EMU"
 
 
-async def test_a_stop_string_ends_the_answer_also_before_min_tokens() -> None:
-    """Which bars tokens only: text that one is told to end with can come of any of them."""
+async def test_min_tokens_holds_back_stop_strings_and_eos() -> None:
     async with serving("one two three") as client:
         answer = await client.answer(stream=False, stop="two", min_tokens=100)
-    assert (answer.text, answer.finish) == ("one ", "stop")
+    assert answer.text == "one two three"
     assert client.script.new_requests[0].sampling.min_length > 100
     assert client.script.new_requests[0].sampling.suppressed == demo().vocabulary.eos
 
@@ -299,3 +299,107 @@ async def test_ignore_eos_emits_eos_as_text_until_max_tokens() -> None:
         answer = await client.answer(stream=False, **fields)
     end = demo().vocabulary.piece(demo().vocabulary.eos[0]).decode()
     assert (answer.text, answer.finish) == ("ab" + 3 * end, "length")
+
+
+@pytest.mark.parametrize(
+    ("is_named", "fields", "window"),
+    [
+        (False, {"frequency_penalty": 2}, 0),
+        (False, {"presence_penalty": 1.5}, 0),
+        (False, {"repetition_penalty": 1.1}, 0),
+        (False, {"frequency_penalty": 0}, 64),
+        (False, {"repeat_penalty": 1.1, "frequency_penalty": 2}, 64),
+        (False, {"frequency_penalty": 2, "repeat_last_n": 8}, 8),
+        (True, {"frequency_penalty": 2}, 64),
+    ],
+)
+async def test_openai_penalties_take_only_a_window_that_somebody_named(
+    is_named, fields, window, monkeypatch
+):
+    changes = {"penalty_window": 64, "names_penalty_window": is_named}
+    monkeypatch.setattr(demo(), "vocabulary", msgspec.structs.replace(demo().vocabulary, **changes))
+    async with serving("abc") as client:
+        await client.complete(prompt="go", **fields)
+        await client.ask(**fields)
+        await client.post("/v1/responses", model="sums", input="go", **fields)
+        if "repetition_penalty" not in fields:
+            await client.post("/api/generate", model="sums", prompt="go", options=fields)
+    assert {request.sampling.penalty_window for request in client.script.new_requests} == {window}
+
+
+async def test_choices_of_neighboring_seeds_are_independent_and_repeatable():
+    async with serving("abc") as client:
+        for seed in (1, 2, 3, 1):
+            await client.ask(seed=seed, n=3)
+    seeds = [request.sampling.seed for request in client.script.new_requests]
+    assert len(set(seeds[:9])) == 9
+    assert set(seeds[9:]) == set(seeds[:3])
+
+
+async def test_choices_differ_if_the_seed_comes_from_a_modelfile(monkeypatch):
+    vocabulary = msgspec.structs.replace(demo().vocabulary, defaults=RequestDefaults(seed=7))
+    monkeypatch.setattr(demo(), "vocabulary", vocabulary)
+    async with serving("abc") as client:
+        await client.ask(n=3)
+    seeds = {request.sampling.seed for request in client.script.new_requests}
+    assert len(seeds) == 3
+    assert 7 in seeds
+
+
+USER = {"role": "user", "content": "go"}
+ROUTES = {
+    "/v1/chat/completions": {"messages": [USER]},
+    "/v1/completions": {"prompt": "go"},
+    "/v1/responses": {"input": [USER]},
+    "/v1/messages": {"messages": [USER], "max_tokens": 99},
+    "/api/chat": {"messages": [USER]},
+    "/api/generate": {"prompt": "go"},
+}
+
+
+@pytest.mark.parametrize("path", ROUTES)
+async def test_streams_survive_a_reader_that_cuts_at_unicode_line_ends(path):
+    async with serving("a\u2028b\u2029c\x85d") as client:
+        response = await client.post(path, model="sums", stream=True, **ROUTES[path])
+    lines = response.text.splitlines()
+    assert lines == response.text.split("\n")[:-1]
+    assert all(escape in response.text for escape in (r"\u2028", r"\u2029", r"\u0085"))
+
+
+@pytest.mark.parametrize("content", [{}, {"content": None}, {"content": []}])
+@pytest.mark.parametrize("path", [path for path in ROUTES if "prompt" not in ROUTES[path]])
+async def test_a_users_message_without_content_is_refused(path, content):
+    field = "input" if "input" in ROUTES[path] else "messages"
+    body = ROUTES[path] | {field: [{"role": "user", **content}]}
+    async with serving("abc") as client:
+        response = await client.post(path, model="sums", **body)
+    assert response.status_code == 400
+    assert f"{field}[0].content" in response.text
+
+
+@pytest.mark.parametrize("path", ROUTES)
+async def test_fields_of_transformers_and_llama_cpp_are_honored_or_refused(path):
+    is_openai = path in ("/v1/chat/completions", "/v1/completions", "/v1/responses")
+    async with serving("one two three") as client:
+        for name in ("max_new_tokens", "min_new_tokens", "n_probs"):
+            response = await client.post(path, model="sums", **ROUTES[path], **{name: 2})
+            if is_openai and name != "n_probs":
+                assert response.status_code == 200
+            else:
+                assert (response.status_code, name in response.text) == (400, True)
+            if is_openai and name == "max_new_tokens":
+                usage = response.json()["usage"]
+                assert usage.get("completion_tokens", usage.get("output_tokens")) == 2
+    minimums = [request.sampling.min_length > 0 for request in client.script.new_requests]
+    assert minimums == ([False, True] if is_openai else [])
+
+
+async def test_input_tokens_counts_the_prompt_of_a_response_with_its_history():
+    async with serving("abc") as client:
+        first = await client.post("/v1/responses", model="sums", input="go")
+        body = {"input": "on", "instructions": "Add.", "previous_response_id": first.json()["id"]}
+        counted = await client.post("/v1/responses/input_tokens", model="sums", **body)
+        assert len(client.script.new_requests) == 1
+        second = await client.post("/v1/responses", model="sums", **body)
+    num_tokens = second.json()["usage"]["input_tokens"]
+    assert counted.json() == {"object": "response.input_tokens", "input_tokens": num_tokens}

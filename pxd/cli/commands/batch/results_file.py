@@ -13,7 +13,7 @@ import msgspec
 from pxd.bounds import DECODE_ERRORS
 from pxd.cli.commands.batch.requests_file import ID_PREFIX
 from pxd.cli.options import CommandError, UsageError
-from pxd.text import TextError, decode_utf8
+from pxd.text import TextError, decode_utf8, encode_json_line
 from pxd.views.messages import with_lines
 
 _LINE_START = f'{{"id":"{ID_PREFIX}'.encode()
@@ -83,7 +83,7 @@ class ResultsFile:
 
     def append(self, result: Result) -> None:
         """Write a line, whole or not at all. Raises `CommandError`."""
-        data = msgspec.json.encode(result) + b"\n"
+        data = encode_json_line(result)
         if self._lacks_newline:
             data = b"\n" + data
         descriptor = self._file.fileno()

@@ -5,7 +5,6 @@ import time
 from collections.abc import Iterator
 from typing import Annotated
 
-import msgspec
 import typer
 from rich.console import Console, Group, RenderableType
 from rich.live import Live
@@ -16,6 +15,7 @@ from pxd.api_types.status import ClusterStatus
 from pxd.cli import output
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, DataDir, Json, Node, build_help, print_json
+from pxd.text import encode_json_line
 from pxd.views.status import Overview
 from pxd.views.tables import GREY, RED
 
@@ -67,7 +67,7 @@ def _watch_lines(client: Client, *, as_json: bool) -> None:
         if isinstance(result, CommandError):
             print(f"pxd: {result}; trying again", file=sys.stderr)
         elif as_json:
-            print(msgspec.json.encode(result).decode())
+            print(encode_json_line(result).decode(), end="")
         else:
             output.show(Overview(result), "")
         sys.stdout.flush()

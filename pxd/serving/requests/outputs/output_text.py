@@ -7,8 +7,10 @@ Returned text is final, and the whole text must not depend on how the tokens wer
 calls (`tests/serving/requests/outputs/test_output_text.py`).
 """
 
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
+from operator import attrgetter
 
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs, Tool
@@ -21,9 +23,9 @@ class OutputText:
 
     The model's own stop strings end its turn anywhere. Others apply only to the answer.
 
-    A token's log probabilities come with the text in which the token begins. Tokens that begin in a
-    stop string are left out. A token's id waits for its log probabilities, because clients pair
-    them chunk by chunk.
+    A token's log probabilities come with the first of its text that is content. Tokens without any,
+    such as those of reasoning, calls or a stop string, get none. A token's id waits for its log
+    probabilities, because clients pair them chunk by chunk.
     """
 
     def __init__(
@@ -34,8 +36,10 @@ class OutputText:
         tools: Sequence[Tool] = (),
         *,
         one_call: bool = False,
+        min_tokens: int = 0,
     ) -> None:
-        """With `one_call`, the output ends after its first call."""
+        """With `one_call`, the output ends after its first call. As in vLLM, a stop string counts
+        only if it ends after the first `min_tokens` tokens."""
         self._vocabulary = vocabulary
         self._detokenizer = vocabulary.detokenizer()
         model_stops = {*vocabulary.stops, *(set(stops) & set(vocabulary.defaults.stop))}
@@ -45,11 +49,12 @@ class OutputText:
         )
         self._parser = vocabulary.output_parser(prompt, tools)
         self._one_call = one_call
+        self._num_protected_tokens_left = min_tokens
         # How many characters have entered the stop matchers, and how many they have passed on.
         self._decoded_chars = 0
         self._emitted_chars = 0
-        self._pending_logprobs: deque[tuple[int, TokenLogprobs]] = deque()
-        """Log probabilities that are not sent yet, each with its token's offset in the text."""
+        self._pending_logprobs: deque[tuple[range, TokenLogprobs]] = deque()
+        """Log probabilities that are not sent yet, each with its token's place in the text."""
         self._pending_ids: deque[int] = deque()
 
     def add(
@@ -62,10 +67,17 @@ class OutputText:
         text = ""
         stopped = False
         for index, token in enumerate(tokens):
+            piece = self._detokenizer.add([token])
             if logprobs:
+                # A token that completes no character belongs to the next one.
+                span = range(self._decoded_chars, self._decoded_chars + max(len(piece), 1))
                 scored = decode_logprobs(self._vocabulary, token, logprobs[index])
-                self._pending_logprobs.append((self._decoded_chars, scored))
-            safe_text, stopped = self._match_stops(self._detokenizer.add([token]))
+                self._pending_logprobs.append((span, scored))
+            if self._num_protected_tokens_left:
+                self._num_protected_tokens_left -= 1
+                for matcher in (self._turn_matcher, self._answer_matcher):
+                    matcher.num_protected_chars = self._decoded_chars + len(piece)
+            safe_text, stopped = self._match_stops(piece)
             text += safe_text
             if stopped:
                 # Draft tokens accepted after the stop string are not part of the output.
@@ -113,14 +125,23 @@ class OutputText:
         return piece, bool(self._matched_stop)
 
     def _pop_logprobs(self, flush: bool) -> tuple[TokenLogprobs, ...]:
-        """Take the log probabilities of the tokens that begin in the emitted text, or all."""
+        """Take the log probabilities of the tokens in the emitted content, and drop those of
+        tokens that are known to be elsewhere. `flush` says that no text follows."""
+        parser = self._parser
         ready = []
         while self._pending_logprobs:
-            offset, logprobs = self._pending_logprobs[0]
-            if not flush and offset >= self._emitted_chars:
+            span, logprobs = self._pending_logprobs[0]
+            index = bisect_right(parser.content_spans, span.start, key=attrgetter("stop"))
+            is_content = any(
+                content.start < span.stop for content in parser.content_spans[index : index + 1]
+            )
+            # Special tokens at the end have no text, but a completion lists every token.
+            is_trailing = flush and span.start == self._decoded_chars and parser.is_in_content
+            if is_content or is_trailing:
+                ready.append(logprobs)
+            elif span.stop > parser.num_decided_chars and not flush:
                 break
             self._pending_logprobs.popleft()
-            ready.append(logprobs)
         return tuple(ready)
 
     def _pop_ids(self, *, flush: bool) -> tuple[int, ...]:

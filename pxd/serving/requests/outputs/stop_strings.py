@@ -17,6 +17,9 @@ class StopMatcher:
         self._stops = sorted(stop for stop in stops if stop)
         self._max_length = max(map(len, self._stops), default=1)
         self._pending_text = ""
+        self._num_passed_chars = 0
+        self.num_protected_chars = 0
+        """A stop string that ends within this many first characters of the text is ignored."""
         self._match: tuple[int, str] | None = None
         """The earliest (index, stop string) in the pending text, if there is one."""
         self.matched_stop = ""
@@ -37,6 +40,7 @@ class StopMatcher:
             self._match = (start - partial_start, stop)
         safe_text = self._pending_text[:partial_start]
         self._pending_text = self._pending_text[partial_start:]
+        self._num_passed_chars += partial_start
         return safe_text, False
 
     def finish(self) -> str:
@@ -50,7 +54,10 @@ class StopMatcher:
 
     def _update_match(self, num_new_chars: int) -> None:
         """Look for stop strings that end in the new text. Searching all again is quadratic."""
-        num_old_chars = len(self._pending_text) - num_new_chars
+        num_old_chars = max(
+            len(self._pending_text) - num_new_chars,
+            self.num_protected_chars - self._num_passed_chars,
+        )
         for stop in self._stops:
             start = self._pending_text.find(stop, max(0, num_old_chars - len(stop) + 1))
             if start >= 0 and (self._match is None or (start, stop) < self._match):
@@ -77,7 +84,6 @@ class AnswerStopMatcher(StopMatcher):
         self._parser = parser
         self._is_in_answer = parser.has_reached_content or not any(stops)
         self._undecided: list[str] = []
-        self._num_passed_chars = 0
 
     def add(self, text: str) -> tuple[str, bool]:
         if self._is_in_answer:

@@ -51,6 +51,7 @@ class StreamOutput:
             prompt,
             generation.tools,
             one_call=generation.one_call,
+            min_tokens=generation.min_tokens,
         )
         self._reasoning_budget = ReasoningBudget(
             vocabulary, prompt, generation.reasoning_budget, generation.tools

@@ -189,3 +189,47 @@ def test_only_a_continued_message_keeps_its_first_space(last, expected):
     )
     delta = OutputText(vocabulary, (), ()).add(tokenize(" capital"), (), "stop")
     assert (delta.reasoning, delta.text) == expected
+
+
+def run_in_pieces(answer, tokens, size):
+    deltas = []
+    for start in range(0, len(tokens), size):
+        piece = tokens[start : start + size]
+        finish = "stop" if start + size >= len(tokens) else None
+        deltas.append(answer.add(piece, [Logprobs(-1.0)] * len(piece), finish))
+        if deltas[-1].finish:
+            break
+    return deltas
+
+
+CALL = '<tool_call>{"name": "f", "arguments": {}}</tool_call>'
+FRAGMENTS = ["<think>", "</think>", CALL, "<tool_call>", "END", "\n", " ", "a", "é🙂", "`", "<"]
+
+
+@settings(deadline=None)
+@given(st.lists(st.sampled_from(FRAGMENTS), min_size=1, max_size=8), st.integers(1, 9))
+def test_logprobs_of_each_delta_spell_its_content(fragments, size):
+    answer = OutputText(THINKER, ["END"], (), [Tool("f")])
+    for delta in run_in_pieces(answer, tokenize("".join(fragments)), size):
+        assert b"".join(entry.token.piece for entry in delta.logprobs).decode() == delta.text
+
+
+@pytest.mark.parametrize("size", [1, 4, 100])
+@pytest.mark.parametrize(
+    ("output", "stop", "min_tokens", "expected"),
+    [
+        ("1,2,3,4", ",", 3, "1,2"),
+        ("1,2,3,4", ",", 4, "1,2,3"),
+        ("aENDb", "END", 3, "a"),
+        ("aENDb", "END", 4, "aENDb"),
+        ("<think>a</think>b,c,d", ",", 18, "b,c"),
+        ("aUser:bUser:c", ",", 6, "aUser:b"),
+        ("aUse,b", "U", 2, "aUse,b"),
+    ],
+)
+def test_a_stop_string_counts_only_if_it_ends_after_min_tokens(
+    output, stop, min_tokens, expected, size
+):
+    answer = OutputText(THINKER, [stop], (), min_tokens=min_tokens)
+    deltas = run_in_pieces(answer, tokenize(output), size)
+    assert "".join(delta.text for delta in deltas) == expected
