@@ -140,7 +140,12 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
     ] = None
     join: Annotated[
         str | None,
-        Option("Join a cluster with a ticket from `pxd ticket`.", "TICKET", env="PXD_JOIN"),
+        Option(
+            "Join a cluster with a ticket from `pxd ticket`. Leave the ticket out to paste it or "
+            "pipe it in, since other accounts can read a command line.",
+            "[TICKET]",
+            env="PXD_JOIN",
+        ),
     ] = None
     data_dir: Annotated[
         Path,

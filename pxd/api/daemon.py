@@ -100,6 +100,10 @@ class Daemon(Protocol):
     async def join(self, ticket: Ticket) -> None:
         """Move this node, alone so far, to another cluster. Raises `AccessError`."""
 
+    @property
+    def start_command(self) -> str:
+        """The command that starts this node again with the same options."""
+
     def stop(self, *, now: bool = False) -> float:
         """Begin to leave. Returns at once, with the maximum seconds that leaving can take.
 

@@ -28,7 +28,7 @@ from pxd.cli.commands.cluster import (
 )
 from pxd.cli.commands.models import listing, pin, pull, search, settings
 from pxd.cli.commands.node import config, installation, logs, restart, service, start, stop
-from pxd.cli.commands.node.start_options import BriefHelp
+from pxd.cli.commands.node.ticket_input import CommandWithJoin
 from pxd.cli.ollama_compat import reject_unsupported, translate_arguments
 from pxd.cli.options import CommandError, PlainHelp, build_help, fail
 from pxd.patches import hide_torch
@@ -156,7 +156,7 @@ def _declare_global_options(
 
 
 _TYPER_OVERRIDES: dict[str, dict[str, Any]] = {
-    "start": {"cls": BriefHelp},
+    "start": {"cls": CommandWithJoin},
     "config": {"context_settings": {"ignore_unknown_options": True}},  # Values may be negative.
 }
 

@@ -41,10 +41,16 @@ class Platform:
     read_cost: ReadCost
     store_speeds: Callable[[tuple[Device, ...]], None]
     dry_run_start: Callable[[], Awaitable[list[str]]]
+    start_command: str = "pxd start"
+    """Starts this process again with the same options."""
 
 
 def make_local_platform(
-    settings: Settings, stored: StoredIdentity, devices: Sequence[Device], executors: ReadyExecutors
+    settings: Settings,
+    stored: StoredIdentity,
+    devices: Sequence[Device],
+    executors: ReadyExecutors,
+    start_command: str,
 ) -> Platform:
     """Return the platform of this machine, given its measured `devices`."""
     network = Libp2pNetwork(
@@ -69,4 +75,5 @@ def make_local_platform(
         read_cost=read_cost,
         store_speeds=partial(store_speeds, settings),
         dry_run_start=dry_run_start,
+        start_command=start_command,
     )

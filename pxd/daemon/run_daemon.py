@@ -59,16 +59,22 @@ class _NodeResources(NamedTuple):
     """How many had a working driver before the devices were measured."""
 
 
-async def run(settings: Settings, *, started: Callable[["StartupInfo"], None]) -> bool:
+async def run(
+    settings: Settings,
+    *,
+    started: Callable[["StartupInfo"], None],
+    start_command: str = "pxd start",
+) -> bool:
     """Run a daemon until SIGINT, SIGTERM or `Node.stop`. After a second signal it no longer waits
     for anything, and a third SIGINT ends it without a goodbye.
 
+    `start_command` would start it again as it is, and is what `pxd stop` prints.
     Returns whether it has ended in order to restart.
     Raises `IdentityError` and `StartupError` with a message for people.
     """
     identity.prepare_data_dir(settings.data_dir)
     try:
-        return await _run(settings, started)
+        return await _run(settings, started, start_command)
     except BaseExceptionGroup as group:
         error = _find_user_error(group)
         if error is None:
@@ -93,7 +99,9 @@ def _check_models_dir(settings: Settings) -> None:
     mount.release()
 
 
-async def _run(settings: Settings, started: Callable[["StartupInfo"], None]) -> bool:
+async def _run(
+    settings: Settings, started: Callable[["StartupInfo"], None], start_command: str
+) -> bool:
     with identity.lock_data_dir(settings.files.lock):
         if settings.models_dir:
             _check_models_dir(settings)
@@ -102,15 +110,18 @@ async def _run(settings: Settings, started: Callable[["StartupInfo"], None]) -> 
         scratch.delete_leftovers(settings.files.scratch)
         if settings.kv_offload == 0:
             offload_files.delete_all(settings.files.kv_offload)
-        return await _Daemon(settings, started).run()
+        return await _Daemon(settings, started, start_command).run()
 
 
 class _Daemon:
     """Takes the process through startup and then runs a node. A signal can stop either phase."""
 
-    def __init__(self, settings: Settings, on_started: Callable[["StartupInfo"], None]) -> None:
+    def __init__(
+        self, settings: Settings, on_started: Callable[["StartupInfo"], None], start_command: str
+    ) -> None:
         self._settings = settings
         self._on_started = on_started
+        self._start_command = start_command
         self._startup_scope = trio.CancelScope()
         self._node: Node | None = None
 
@@ -142,7 +153,11 @@ class _Daemon:
         while True:
             async with trio.open_nursery() as tasks:
                 platform = make_local_platform(
-                    self._settings, node_identity, resources.devices, resources.executors
+                    self._settings,
+                    node_identity,
+                    resources.devices,
+                    resources.executors,
+                    self._start_command,
                 )
                 node = Node(self._settings, node_identity, platform, tasks)
                 self._node = node

@@ -4,11 +4,17 @@ There are four ways: `scripts/install`, a single-file build (which sets `PXD_FIL
 and a wheel.
 """
 
+import json
 import os
+import shlex
 import sys
 from pathlib import Path
 
 _ROOT = Path(__file__).resolve().parents[2]
+_UV_OPTIONS = r"--overrides <(echo 'fastecdsa>=4,<5') --excludes <(printf 'coincurve\nminiupnpc')"
+"""With these, libp2p needs no compiler."""
+_EXTRAS = {"torch": "torch", "llama-cpp": "llama-cpp-python", "vlm": "mlx-vlm"}
+"""The distribution that shows that an extra is installed."""
 
 
 def is_from_installer() -> bool:
@@ -43,7 +49,37 @@ def how_to_update() -> str:
     """Return the instruction that updates pxd, as the middle of a sentence."""
     if "PXD_FILE" in os.environ:
         return "replace pxd's single file with a newer one"
+    if is_from_wheel():
+        return "run the command that `pxd update` prints"
     return "run `pxd update`" if is_from_installer() else "install a newer pxd"
+
+
+def build_reinstall_command() -> str:
+    """Return the command for bash or zsh that updates what uv or pip has installed.
+
+    It names pxd's source, because the name `pxd` on PyPI belongs to another project.
+    """
+    from importlib import metadata  # Imported here, so that commands start faster.
+
+    installed = {package.name.lower().replace("_", "-") for package in metadata.distributions()}
+    extras = ",".join(extra for extra, name in _EXTRAS.items() if name in installed)
+    package = metadata.distribution("pxd")
+    # The installer has recorded the source, as PEP 610 defines.
+    origin = json.loads(package.read_text("direct_url.json") or "{}")
+    url = origin.get("url", "git+URL")
+    if repository := origin.get("vcs_info"):
+        revision = repository.get("requested_revision")
+        url = f"{repository['vcs']}+{url}" + (f"@{revision}" if revision else "")
+    requirement = shlex.quote(f"pxd[{extras}] @ {url}" if extras else f"pxd @ {url}")
+    python = shlex.quote(sys.executable)
+    if (package.read_text("INSTALLER") or "").strip() != "uv":
+        # pip keeps a package whose version number has not changed.
+        return f"{python} -m pip install --force-reinstall {requirement}"
+    if Path(sys.prefix, "uv-receipt.toml").exists():
+        install = f"uv tool install --python {sys.version_info.major}.{sys.version_info.minor}"
+    else:
+        install = f"uv pip install --python {python}"
+    return f"{install} --reinstall-package pxd {_UV_OPTIONS} {requirement}"
 
 
 def how_to_add(component: str) -> str:

@@ -360,15 +360,15 @@ class Page:
         return self._html("doctor.html", report=await self._daemon.doctor())
 
     async def invite(self, _: Request) -> Response:
-        line = f"pxd start --join {self._daemon.ticket()}"
+        ticket = self._daemon.ticket()
         invitation = self._daemon.invite()
         return self._html(
             "invite.html",
             raw_code=invitation.code,
             code=format_invite_code(invitation.code),
             addresses=[shlex.quote(address) for address in invitation.at],
-            line=line,
-            qr_code=_qr_code(line),
+            ticket=ticket,
+            qr_code=_qr_code(ticket),
         )
 
     def _html(self, template: str, status: int = 200, /, **values: object) -> Response:

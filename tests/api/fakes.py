@@ -533,6 +533,7 @@ class FakeDaemon:
         self.other_programs_models: list[LocalModelView] = []
         self.plans: Planning | None = None
         self.other_plans: dict[str, Planning] = {}
+        self.start_command = "pxd start"
         self.stopped = threading.Event()
         self.ends_when_stopped = True
         self.at_once = False

@@ -24,7 +24,7 @@ async def test_persist_failure_is_reported_as_node_problem_until_a_write_succeed
     )
     device = Device(executors=("mlx",))
     stored = load_identity(settings)
-    platform = make_local_platform(settings, stored, [device], executors)
+    platform = make_local_platform(settings, stored, [device], executors, "pxd start")
     node = Node(settings, stored, platform, nursery)
     node.cluster.report_problem("audit", "plan 1.1@x: it makes less of its objective")
     write = identity.write_state

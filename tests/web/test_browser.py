@@ -81,8 +81,8 @@ def test_real_cluster_page_survives_node_kill_and_adds_model_node_and_key(
         page.get_by_role("link", name="Cluster", exact=True).press("Enter")
         page.get_by_role("button", name="Add a machine").press("Enter")
         page.get_by_text("reusable ticket").click()
-        line = page.locator("#findings code").last.inner_text()
-        dora = Daemon(tmp_path, "dora", *options, join=line.removeprefix("pxd start --join "))
+        ticket = page.locator("#findings code").last.inner_text()
+        dora = Daemon(tmp_path, "dora", *options, join=ticket)
         try:
             page.get_by_role("link", name="API keys").press("Enter")
             page.get_by_label("Name", exact=True).fill("laura")

@@ -365,7 +365,7 @@ class _Handlers:
     async def stop_node(self, body: StopBody) -> object:
         if body.for_good:
             self._daemon.operations.former_members.ask_to_be_forgotten()
-        return StopResult(self._daemon.stop(now=body.now))
+        return StopResult(self._daemon.stop(now=body.now), self._daemon.start_command)
 
     async def restart_node(self, body: RestartBody) -> object:
         return await self._daemon.operations.restarter.restart(body.node, now=body.now)

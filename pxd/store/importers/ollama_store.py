@@ -15,6 +15,7 @@ from typing import Annotated
 
 import msgspec
 
+from pxd.machine.path_access import explain_unreadable
 from pxd.models.config import read_json
 from pxd.models.containment import check_file
 from pxd.models.errors import ModelError
@@ -121,7 +122,7 @@ def _find_blob(digest: str, blobs: Path) -> Path:
 
 def _read_manifest(file: Path) -> _ManifestOrList:
     if not os.path.isfile(file):
-        raise ModelError(f"{file} is not a file")
+        raise ModelError(explain_unreadable(file) or f"{file} is not a file")
     try:
         return msgspec.convert(read_json(file), _ManifestOrList)
     except msgspec.ValidationError as error:

@@ -12,6 +12,8 @@ from pathlib import Path
 from typing import NamedTuple
 from urllib.parse import unquote
 
+from pxd.machine.path_access import explain_unreadable
+
 MAX_WORDS = 32
 """The maximum number of words in a path whose spaces are neither quoted nor escaped."""
 
@@ -71,7 +73,9 @@ def find_file(typed_path: str) -> Path | None:
         path = unquote(name[url.end() :]) if url else os.path.expanduser(name)
         # macOS names screenshots with a narrow no-break space, which nobody can type.
         for candidate in (path, re.sub(r" (?=[AP]M\b)", "\u202f", path)):
-            if os.path.exists(candidate) and not os.path.isdir(candidate):
+            # Opening an unreadable one tells the user why. Prose must not count as a path.
+            is_unreadable = _PATH_PREFIX.match(candidate) and explain_unreadable(candidate)
+            if is_unreadable or (os.path.exists(candidate) and not os.path.isdir(candidate)):
                 return Path(candidate)
     return None
 

@@ -21,7 +21,7 @@ TICKET_HELP = build_help(
     "Print a ticket for joining this cluster. Unlike a code from `pxd invite`, it is reusable "
     "and does not expire. It contains the cluster key, so keep it secret.",
     ("pxd ticket", ""),
-    ("pxd start --join TICKET", "run this on the other machine"),
+    ("pxd start --join", "on the other machine; paste the ticket"),
 )
 ROTATE_HELP = build_help(
     "Replace the cluster key on all machines, without a restart. If all are online, the old key "
@@ -81,7 +81,7 @@ def _format_rotation(rotation: KeyRotation) -> str:
         tickets = "Existing tickets are invalid"
         remedy = (
             "They need a new ticket, and until then trust anyone who has the old key.\n"
-            "On each of them, run `pxd stop`, then `pxd start --join TICKET` with a new ticket."
+            "On each of them, run `pxd stop`, then its `pxd start` with `--join`, and paste one."
         )
     lines = [
         f"The cluster has a new key (number {rotation.generation + 1}). {old}",
@@ -160,7 +160,7 @@ def _format_kick(result: KickResult) -> str:
     else:
         lines = [
             f"{name} may join again, with a new ticket from `pxd ticket`.",
-            "On it, run `pxd stop`, then `pxd start --join TICKET`.",
+            "On it, run `pxd stop`, then its `pxd start` with `--join`, and paste the ticket.",
         ]
     if result.revoked_keys:
         names = ", ".join(map(sanitize, result.revoked_keys))

@@ -11,7 +11,7 @@ import typer
 from pxd.cli import progress
 from pxd.cli.autostart import start_local_node, start_service
 from pxd.cli.commands.node.config_file import save_option, validate_option
-from pxd.cli.commands.node.start import move_ticket_to_environment
+from pxd.cli.commands.node.ticket_input import move_ticket_to_environment, read_ticket
 from pxd.cli.commands.node.welcome import warn_if_state_is_dropped
 from pxd.cli.find_daemon import (
     NotRunning,
@@ -26,7 +26,8 @@ from pxd.views.formats import format_list
 
 HELP = build_help(
     "Join a cluster with a code from `pxd invite`, or a ticket from `pxd ticket`. Starts pxd in "
-    "the background if it is not running.",
+    "the background if it is not running. Without CODE, it reads one from the terminal or a pipe. "
+    "Give a ticket that way, since other accounts can read a command line.",
     ("pxd join 482-190-371", "on the same network"),
     ("pxd join 482-190-371 --at 192.0.2.7", "from another network"),
     ("pxd join 482-190-371 --memory 0", "serve the API, but run no models"),
@@ -35,9 +36,9 @@ HELP = build_help(
 
 def join(
     code: Annotated[
-        list[str],
+        list[str] | None,
         typer.Argument(metavar="CODE", envvar="PXD_JOIN", help="Nine digits, or a ticket."),
-    ],
+    ] = None,
     at: Annotated[
         str | None,
         typer.Option(metavar="HOST[:PORT]", help="Address of the machine that shows the code."),
@@ -55,6 +56,7 @@ def join(
     dir_option = data_dir_option(data_dir) if data_dir else ""
     if memory is not None:
         validate_option(root, "memory", memory)
+    code = code or [read_ticket("Code or ticket")]
     ticket = _parse_ticket(code[0]) if len(code) == 1 else ""
     if ticket and at:
         raise UsageError("--at is for a code; a ticket already has the addresses")

@@ -11,6 +11,7 @@ from pxd.bounds import MAX_CONTEXT
 from pxd.cli.options import UsageError
 from pxd.cluster.model_names import join_adapter, normalize_model_name
 from pxd.cluster.model_settings import MIN_CONTEXT
+from pxd.machine.path_access import explain_unreadable
 from pxd.settings import DEMO_MODEL, GGUF, expand_home
 
 Model = Annotated[
@@ -66,7 +67,7 @@ def resolve_model_path(value: str) -> str:
     if not value or value.startswith((".", "~", "/")) or names_local_file:
         if path.is_file():
             raise ValueError(f"{value!r} is neither a directory nor a file that ends in {GGUF}")
-        raise ValueError(f"no such directory or GGUF file: {value!r}")
+        raise ValueError(explain_unreadable(path) or f"no such directory or GGUF file: {value!r}")
     return value
 
 

@@ -16,10 +16,12 @@ from pxd.cli.commands.node.start_options import SINGLE_FILE
 from pxd.cli.commands.node.stop import stop_and_wait
 from pxd.cli.find_daemon import NotRunning, configured_data_dir, read_daemon_file
 from pxd.cli.options import CommandError, build_help, fail, print_wrapped, warn
-from pxd.machine.install_advice import is_from_installer
+from pxd.machine.install_advice import build_reinstall_command, is_from_installer, is_from_wheel
+from pxd.machine.path_access import explain_unreadable
 from pxd.settings import SERVICE_DATA_DIR, DataFiles, data_dir_option, expand_home
 from pxd.store.disk.space import used_bytes
 from pxd.views.formats import format_size
+from pxd.views.messages import with_lines
 
 UPDATE_HELP = build_help(
     "Update pxd from the source it was installed from, and restart it on this machine. Run it "
@@ -55,7 +57,8 @@ def _check_source_owner(source: Path) -> None:
     """Raise `CommandError` if another user could have put something at the path `source`."""
     remedy = "to update, run scripts/install in a copy of pxd that you trust"
     if not source.exists():
-        raise CommandError(f"{source}, where pxd was installed from, is gone; {remedy}")
+        problem = explain_unreadable(source) or f"{source}, where pxd was installed from, is gone"
+        raise CommandError(f"{problem}; {remedy}")
     trusted = {0, os.geteuid(), int(os.environ.get("SUDO_UID", "0"))}
     # Whoever owns a directory or a link on the way decides where the path leads.
     for path in (source.absolute(), source.resolve()):
@@ -69,6 +72,15 @@ def _check_source_owner(source: Path) -> None:
 def update() -> None:
     if SINGLE_FILE:
         fail(f"replace {SINGLE_FILE} with the new file, then run `pxd restart`")
+    if is_from_wheel():
+        fail(
+            with_lines(
+                "uv or pip has installed this pxd, so update it with its source. The name `pxd` "
+                "alone would install another project's package from PyPI",
+                f"Run: `{build_reinstall_command()}`",
+                "Then run `pxd restart`",
+            )
+        )
     install_dir = _find_install_dir()
     source = (install_dir / "source").read_text(encoding="utf-8").strip()
     script = install_dir / "install"

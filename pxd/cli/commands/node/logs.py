@@ -17,6 +17,7 @@ from pxd.cli.commands.node.service_managers import service_manager
 from pxd.cli.find_daemon import NotRunning, local_data_dir, read_daemon_file
 from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, DataDir, build_help
+from pxd.machine.path_access import explain_unreadable
 from pxd.machine.process.log_file import (
     CHUNK_BYTES,
     MAX_BYTES,
@@ -76,7 +77,8 @@ def logs(
     elif follow or is_running or os.path.exists(path):
         read = partial(_read_local, path)
     else:
-        raise CommandError(f"pxd is not running here, and {path} does not exist; {start_hint}")
+        missing = f"pxd is not running here, and {path} does not exist; {start_hint}"
+        raise CommandError(explain_unreadable(path) or missing)
     try:
         query = _show_available_lines(read, LogQuery(last=min(lines, MAX_LINES)))
         if not is_running:

@@ -23,18 +23,21 @@ from pxd.cli.commands.node.service_managers import (
     ServiceManager,
     service_manager,
 )
-from pxd.cli.commands.node.start import move_ticket_to_environment
 from pxd.cli.commands.node.start_options import (
     CONTEXT_PARAMETER,
     HELP_ALL_PARAMETER,
     SINGLE_FILE,
-    BriefHelp,
     build_settings,
     build_start_command,
     build_typer_parameters,
     find_explicit_options,
 )
 from pxd.cli.commands.node.stop import stop_and_wait
+from pxd.cli.commands.node.ticket_input import (
+    CommandWithJoin,
+    move_ticket_to_environment,
+    resolve_join_option,
+)
 from pxd.cli.commands.node.unusable_options import check_tp
 from pxd.cli.commands.node.welcome import warn_if_state_is_dropped
 from pxd.cli.find_daemon import NEEDS_SUDO, NotRunning, read_daemon_file
@@ -49,7 +52,7 @@ INSTALL_HELP = build_help(
     "service. Takes the options of `pxd start`, and saves them as `pxd config` does.",
     ("pxd service install", "with your existing keys and models"),
     ("pxd service install --memory 8", "use at most 8 GiB"),
-    ("sudo pxd service install --join TICKET", "system-wide, and join a cluster"),
+    ("sudo pxd service install --join", "system-wide, and join a cluster"),
 )
 
 app = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
@@ -67,6 +70,7 @@ def _require_service() -> ServiceManager:
 def install(context: typer.Context, **options: Any) -> None:
     del options["help_all"]
     manager = service_manager()
+    options["join"] = resolve_join_option(options["join"])
     typed = {field: options[field] for field in find_explicit_options(context, options)}
     unit_options = _read_unit_options(context, manager)
     data_dir = _choose_data_dir(unit_options)
@@ -215,7 +219,7 @@ install.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
     ]
 )
 app.command(
-    "install", cls=BriefHelp, help=INSTALL_HELP, short_help="Install and start the service."
+    "install", cls=CommandWithJoin, help=INSTALL_HELP, short_help="Install and start the service."
 )(install)
 
 

@@ -18,12 +18,18 @@ from pxd.api_types.status import StartupInfo
 from pxd.cli.commands.node import welcome
 from pxd.cli.commands.node.config_file import list_config_options, read_config
 from pxd.cli.commands.node.data_format import mark_format
+from pxd.cli.commands.node.start_command import format_start_command
 from pxd.cli.commands.node.start_options import (
     CONTEXT_PARAMETER,
     HELP_ALL_PARAMETER,
     build_settings,
     build_typer_parameters,
     find_explicit_options,
+)
+from pxd.cli.commands.node.ticket_input import (
+    JOIN_ENV,
+    move_ticket_to_environment,
+    resolve_join_option,
 )
 from pxd.cli.commands.node.unusable_options import (
     check_tp,
@@ -42,12 +48,11 @@ from pxd.settings import (
     expand_home,
 )
 
-_JOIN_ENV = "PXD_JOIN"
 HELP = build_help(
     "Start pxd on this machine. It runs in the foreground until Ctrl-C or `pxd stop`. A machine "
     "remembers its cluster and rejoins it on later starts. `pxd config` saves options.",
     ("pxd start --detach", "run in the background"),
-    ("pxd start --join TICKET", "join a cluster"),
+    ("pxd start --join", "join a cluster; asks for its ticket"),
     ("pxd start --memory 8GB", "use at most 8 GB"),
     ("pxd start --model qwen3:8b", "start with this model pinned"),
 )
@@ -59,6 +64,7 @@ _Detach = Annotated[bool, typer.Option("--detach", "-d", help="Run in the backgr
 
 def start(context: typer.Context, *, detach: _Detach = False, **options: Any) -> None:
     del options["help_all"]
+    options["join"] = resolve_join_option(options["join"])
     is_typed = not is_command_line_saved()
     restart_mode = os.environ.pop(self_restart.RESTART_MODE_VAR, None)
     if restart_mode:
@@ -86,7 +92,7 @@ def start(context: typer.Context, *, detach: _Detach = False, **options: Any) ->
         welcome.warn_if_state_is_dropped(settings.files, settings.join)
         run_detached(settings, [part for part in sys.orig_argv if part not in ("--detach", "-d")])
     else:
-        _run_in_foreground(settings)
+        _run_in_foreground(settings, format_start_command(context, settings, explicit))
 
 
 # Typer reads the options from the signature.
@@ -122,29 +128,15 @@ def _on_started(settings: Settings, started: StartupInfo) -> None:
     welcome.print_welcome(settings, started, stop_hint)
 
 
-def move_ticket_to_environment(ticket: str) -> None:
-    """Restart this process if the ticket is on its command line, which every user of the machine
-    can read. The environment, which is private, carries it instead."""
-    arguments = [sys.executable]
-    for argument in sys.orig_argv[1:]:
-        if argument == ticket and arguments[-1] == "--join":
-            del arguments[-1]
-        elif argument not in (ticket, f"--join={ticket}"):
-            arguments.append(argument)
-    was_on_command_line = len(arguments) < len(sys.orig_argv)
-    if was_on_command_line:
-        os.execve(sys.executable, arguments, {**os.environ, _JOIN_ENV: ticket})
-
-
 def _describe_first_error(error: BaseException) -> str:
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     return " ".join(f"{type(error).__name__}: {error}".split())
 
 
-def _run_in_foreground(settings: Settings) -> None:
+def _run_in_foreground(settings: Settings, start_command: str) -> None:
     # Executors inherit the environment, and do not need the ticket.
-    os.environ.pop(_JOIN_ENV, None)
+    os.environ.pop(JOIN_ENV, None)
     ensure_usable_home(settings.data_dir)
     open_files.raise_limit()
     log_output.set_up(settings.log_level)
@@ -154,8 +146,9 @@ def _run_in_foreground(settings: Settings) -> None:
     from pxd.identity import IdentityError
 
     try:
+        started = partial(_on_started, settings)
         should_restart = trio.run(
-            partial(run_daemon.run, settings, started=partial(_on_started, settings))
+            partial(run_daemon.run, settings, started=started, start_command=start_command)
         )
         if should_restart:
             from pxd.p2p.address.address_book import has_saved_peers

@@ -19,7 +19,8 @@ HELP = build_help(
     "Stop pxd on this machine. It first waits for other machines to take over and for running "
     "requests to finish, and shows what it waits for. Then it saves cached conversations. It waits "
     "up to 20 seconds, or 2 if no other machine stays. To wait longer, run `pxd config "
-    "leave-timeout 5m`, which counts from the next start on.\n\n"
+    "leave-timeout 5m`, which counts from the next start on. At the end it prints the command "
+    "that starts pxd again with the same options.\n\n"
     "With MODEL, unload and unpin that model instead, and cancel its requests. It stays on disk, "
     "and the next request loads it again.",
     ("pxd stop", "stop pxd"),
@@ -49,19 +50,24 @@ def stop(
     losses = []
     with suppress(CommandError):  # A node whose status fails must still stop.
         losses = describe_models_going_down(client.status())
-    stop_and_wait(node, data_dir, now=now)
-    text = f"pxd at {daemon.url} is stopped. `pxd start` starts it again."
-    print_result({"stopped": daemon.url}, "\n".join([text, *losses]), as_json=as_json)
+    command = stop_and_wait(node, data_dir, now=now)
+    text = f"pxd at {daemon.url} is stopped. `{sanitize(command)}` starts it again."
+    result = {"stopped": daemon.url, "start_command": command}
+    print_result(result, "\n".join([text, *losses]), as_json=as_json)
 
 
 def stop_and_wait(
     node: Node, data_dir: DataDir, *, now: bool = False, for_good: bool = False
-) -> None:
-    """Stop pxd. With `for_good`, the other machines forget this one. Raises `CommandError`."""
+) -> str:
+    """Stop pxd, and return the command that starts it as it was. Raises `CommandError`.
+
+    With `for_good`, the other machines forget this one.
+    """
     daemon = find_daemon_with_token(node, data_dir)
     client = Client(node, data_dir)
     body = {"now": now, "for_good": for_good}
-    timeout_s = client.control("stop", StopResult, body).within + EXIT_GRACE_S
+    result = client.control("stop", StopResult, body)
+    timeout_s = result.within + EXIT_GRACE_S
     deadline = time.monotonic() + timeout_s
     watch = ShutdownWatch()
     with progress.open_spinner() as show_progress:
@@ -75,6 +81,7 @@ def stop_and_wait(
             time.sleep(POLL_S)
     if warning := watch.explain_timeout():
         warn(warning)
+    return result.start_command
 
 
 def describe_models_going_down(status: ClusterStatus) -> list[str]:

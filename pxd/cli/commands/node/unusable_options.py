@@ -15,8 +15,12 @@ from pxd.settings import LAUNCHD_LABEL, Settings
 
 def is_command_line_saved() -> bool:
     """Whether a restart, systemd or launchd has started this process, and not a person."""
-    is_launchd = os.environ.get("XPC_SERVICE_NAME") == LAUNCHD_LABEL
-    return is_launchd or RESTART_MODE_VAR in os.environ or "NOTIFY_SOCKET" in os.environ
+    return is_service() or RESTART_MODE_VAR in os.environ
+
+
+def is_service() -> bool:
+    """Whether systemd or launchd has started this process."""
+    return os.environ.get("XPC_SERVICE_NAME") == LAUNCHD_LABEL or "NOTIFY_SOCKET" in os.environ
 
 
 def check_tp(settings: Settings) -> None:

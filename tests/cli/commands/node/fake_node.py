@@ -15,7 +15,7 @@ class FakeNode(types.ModuleType):
         self.settings: Settings | None = None
         self.failure: BaseException | None = None
 
-    async def run(self, settings: Settings, *, started: Any) -> None:
+    async def run(self, settings: Settings, *, started: Any, start_command: str) -> None:
         self.settings = settings
         if self.failure:
             raise self.failure

@@ -1,8 +1,10 @@
 """`pxd update` and `pxd uninstall`, in a directory as scripts/install makes it."""
 
+import json
 import os
 import subprocess
 import sys
+from importlib import metadata
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -142,3 +144,26 @@ def test_update_refuses_a_source_that_is_gone_or_foreign(
     monkeypatch.setenv("SUDO_UID", "54321")
     update()
     execve.assert_called_once()
+
+
+@pytest.mark.parametrize("installer", ["uv", "pip"])
+def test_update_of_a_package_prints_the_guides_command_with_its_url(
+    installer, tmp_path, monkeypatch
+):
+    origin = {"url": "https://example.com/pxd.git", "vcs_info": {"vcs": "git"}}
+    for name in ("pxd", "torch"):
+        (info := tmp_path / f"{name}-1.dist-info").mkdir()
+        (info / "METADATA").write_text(f"Name: {name}\nVersion: 1\n")
+        (info / "INSTALLER").write_text(installer)
+        (info / "direct_url.json").write_text(json.dumps(origin))
+    (tmp_path / "uv-receipt.toml").touch()
+    packages = list(metadata.distributions(path=[str(tmp_path)]))
+    monkeypatch.setattr(metadata, "distributions", lambda: packages)
+    monkeypatch.setattr(metadata, "distribution", {each.name: each for each in packages}.get)
+    monkeypatch.setattr(sys, "prefix", str(tmp_path))
+    monkeypatch.setattr("pxd.cli.commands.node.installation.is_from_wheel", lambda: True)
+    command = pxd("update").stderr.split("Run: `")[1].split("`")[0]
+    options, _, requirement = command.partition(" 'pxd[")
+    assert requirement == "torch] @ git+https://example.com/pxd.git'"
+    guide = (Path(__file__).parents[4] / "pxd/docs/hardware.md").read_text()
+    assert options.split(" install ")[1].removeprefix("--python ")[4:] in guide
