@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from pxd.cluster.api_keys import ApiKey
 from tests.models.fake_hub import Hub
 from tests.simulation.judge import IDLE_MOVE_S, Judge, Request, Service
 from tests.simulation.kernel import Call, World
@@ -225,6 +226,8 @@ class Household:
         claims = {"blackout": set(self._family), "game": {f"game on {machine.name}"}}
         # The owner does not stop or pin the main model in the middle of a switch.
         claims |= {fault: {"fault", "pin", "stop"} for fault in FAULTS}
+        # While the members have different keys, the owner gives no other command.
+        claims["kick"] = {*self._family, *COMMANDS, "fault"}
         claim = claims.get(kind, {kind if kind in COMMANDS else machine.name})
         if self._claimed.isdisjoint(claim):
             self._claimed |= claim
@@ -271,13 +274,18 @@ class Household:
         yield from self._kill(machine, seconds + 20)
 
     def _quit(self, machine: Machine, seconds: float, command: str = "stop") -> Pauses:
+        yield from self._shut_down(machine, command)
+        yield seconds
+        machine.start()
+
+    def _shut_down(self, machine: Machine, command: str = "stop") -> Pauses:
         self._command(machine, command, {})
         deadline = self.world.now + machine.settings.leave_timeout + 30
         while machine.process and self.world.now < deadline:
             yield 1
         if machine.process:
             self.judge.fault("does-not-stop", machine.name)
-        yield from self._kill(machine, seconds)
+        machine.kill()
 
     def _restart(self, machine: Machine, seconds: float) -> Pauses:
         """Half of the restarts are those of `pxd update`."""
@@ -354,6 +362,43 @@ class Household:
         # A machine that has just woken refuses, until it notices that the visitor is gone.
         yield from self._insist(machine, "forget", {"node": "visitor"})
 
+    def _kick(self, machine: Machine, seconds: float) -> Pauses:
+        """Kick the visitor while `machine` is off. It then meets that machine, and lifts the limits
+        of an API key that was made there. Finally the owner gives both a new ticket."""
+        stranger = self._visitor
+        kicker = next(member for member in self._family.values() if member is not machine)
+        limits = {"name": f"lodger at {self.world.now:.0f}", "models": [MAIN], "no_load": True}
+        # For the promises, this is a visit, and a machine that stops.
+        parts = [Event(self.world.now, kind, machine.name, 0) for kind in ("visit", "quit")]
+        for part in parts:
+            self.judge.on_begin(part)
+        stranger.start()
+        yield 20
+        yield from self._insist(machine, "api-keys/create", limits)
+        yield from self._shut_down(machine)
+        yield from self._insist(kicker, "kick", {"node": stranger.name, "rotate": True})
+        yield seconds
+        machine.start()
+        yield 20
+        yield from self._insist(stranger, "api-keys/set", limits | {"models": [], "no_load": False})
+        if all(key.no_load for key in _find_keys(machine, limits["name"])):
+            self.judge.fault("kick-not-played", "the stranger has not reached the member")
+        yield from self._shut_down(machine)
+        stranger.kill()
+        stranger.is_awake = False
+        machine.take_ticket(kicker)
+        machine.start()
+        yield 40
+        for member in self._family.values():
+            found = [(key.models, key.no_load) for key in _find_keys(member, limits["name"])]
+            if found != [((MAIN,), True)]:
+                self.judge.fault("kicked-machine-changes-key", f"{member.name} has {found}")
+        yield from self._insist(kicker, "pardon", {"node": stranger.name})
+        yield from self._insist(machine, "forget", {"node": stranger.name})
+        stranger.take_ticket(kicker)
+        for part in parts:
+            self.judge.on_end(part)
+
     def _pin(self, machine: Machine, seconds: float) -> Pauses:
         yield from self._insist(machine, "models/use", {"model": SMALL})
         yield seconds
@@ -385,6 +430,10 @@ class Household:
     def _update(self, machine: Machine, _: float) -> Pauses:
         self.models.upload(MAIN)
         yield from self._pull(machine, 0)
+
+
+def _find_keys(machine: Machine, name: str) -> list[ApiKey]:
+    return [key for key in machine.node.replicated_state.api_keys.entries if key.name == name]
 
 
 def _parse_response(request: Request, data: bytes) -> None:

@@ -92,7 +92,9 @@ class Machine:
         return self is other or (self.is_awake and other.is_awake and not is_cut)
 
     def talks_with(self, other: "Machine") -> bool:
-        return self.reaches(other) and other.reaches(self)
+        ours, theirs = self.network, other.network
+        is_refused = ours and theirs and not (ours.admits(theirs) and theirs.admits(ours))
+        return self.reaches(other) and other.reaches(self) and not is_refused
 
     def list_online(self) -> list["Machine"]:
         return [other for other in self.lan.values() if other.is_up and self.talks_with(other)]
@@ -109,6 +111,10 @@ class Machine:
     def start(self) -> None:
         self.is_awake = True
         self.process = Process(self.world, self.name, self._main, self._on_exit)
+
+    def take_ticket(self, member: "Machine") -> None:
+        """Do to the data directory what `pxd start --join` does, while pxd is stopped."""
+        load_identity(replace(self.settings, join=member.node.ticket()))
 
     def kill(self) -> None:
         if self.process:

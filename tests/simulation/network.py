@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any
 import trio
 
 from pxd import framing, wire
+from pxd.identity import Keyring
 from pxd.p2p.connect.host import Route
 from pxd.p2p.discovery.mdns import DiscoveryStatus
 from pxd.p2p.network import CallFailed, CallTimeout, Method, NetworkError, PeerUnreachable
@@ -134,6 +135,8 @@ class Network:
         self.copied = trio.Event()
         self.backoff: dict[str, tuple[float, float]] = {}
         """When to dial each peer, and the pause after that."""
+        self.ring: Keyring | None = None
+        self._banned: frozenset[str] = frozenset()
         self._connections: dict[str, Connection] = {}
         self._loopback = Connection(self, self.peer_id)
         self._lost_peers: set[str] = set()
@@ -262,8 +265,25 @@ class Network:
         self.handle_frame = handler
         self.wants_body = wants_body
 
+    def admits(self, other: "Network") -> bool:
+        """Whether a handshake would succeed, as far as this side is concerned."""
+        if self.ring is None or other.ring is None:
+            return True
+        now = self.machine.world.wall_clock()
+        shares_key = not set(self.ring.keys(now)).isdisjoint(other.ring.keys(now))
+        return shares_key and other.peer_id not in self._banned
+
+    def set_keys(self, ring: Keyring) -> None:
+        self.ring = ring
+
     async def set_banned(self, banned: frozenset[str]) -> None:
-        assert not banned, "no scenario kicks a machine"
+        self._banned = banned
+        for peer in sorted(banned):
+            self.disconnect(peer)
+
+    def disconnect(self, peer: str) -> None:
+        if connection := self._connections.get(peer):
+            connection.close()
 
     def peers(self) -> frozenset[str]:
         return frozenset(self._connections)
@@ -278,4 +298,4 @@ class Network:
         return DiscoveryStatus("", (), ())
 
     wait_for_network_change = staticmethod(trio.sleep_forever)
-    addresses = refusals = learn = set_keys = use_relays = lambda *_: ()
+    addresses = circuit_addresses = refusals = learn = use_relays = lambda *_: ()

@@ -78,7 +78,8 @@ class Scenario(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
 
 def make_scenario(seed: int) -> Scenario:
     """Even seeds run on llama.cpp. In every third, the disturbances overlap. Every fifth ends
-    with a lunch or a night. Every seventh has an engine that fails, or a switch of models."""
+    with a lunch or a night. Every seventh has an engine that fails, or a switch of models.
+    In every eleventh, a stranger is kicked while a member is off."""
     rng = random.Random(seed)
 
     def draw(weights: dict) -> object:
@@ -136,4 +137,7 @@ def make_scenario(seed: int) -> Scenario:
             client = rng.choice(["agent", "chat"])
             faults.append(Event(at + rng.randrange(seconds), client, rng.choice(names), 4))
         scenario.events[:] = sorted([*scenario.events, *faults], key=lambda event: event.at)
+    if seed % 11 == 6:
+        kick = Event(rng.choice([0, 60, 300]), "kick", rng.choice(names), rng.choice([3, 30, 130]))
+        scenario.events[:] = sorted([*scenario.events, kick], key=lambda event: event.at)
     return scenario

@@ -8,8 +8,8 @@ is still known once the key is gone.
   may replace its own, so it makes a backup.
 - One that leaves its cluster keeps only its models. Its record of usage goes into the backup.
 - One that rejoins its cluster with another key drops what a kicked machine may have told it: the
-  API keys and bans that others made, and if any machine may be banned, also its model settings,
-  aliases and pins.
+  API keys and bans that others made, and if any machine may be banned, also its own API keys whose
+  limits were changed, and its model settings, aliases and pins.
 
 Dropping leaves no tombstones, so it removes nothing from other members. They bring back all that
 they know.
@@ -175,10 +175,14 @@ class KeyChange:
         if not self.is_rejoining:
             return tables
         bans = (ban for ban in tables.bans.entries if ban.by == own_id)
-        keys = (key for key in tables.api_keys.entries if key.by == own_id or key.revoked)
-        # Settings name no author, so all of them are suspect once a machine is banned. A key
-        # file that was copied here does not say whether one is.
+        # Settings and changes of a key's limits name no author, so all of them are suspect once a
+        # machine is banned. A key file that was copied here does not say whether one is.
         may_have_bans = self.ring == self._stored or not self._ticket or self._ticket.has_bans
+        keys = (
+            key
+            for key in tables.api_keys.entries
+            if key.revoked or (key.by == own_id and not (key.changed and may_have_bans))
+        )
         settings = only_names if may_have_bans else tables.settings
         return _Tables(BanTable(bans), ApiKeyTable(tuple(keys)), settings)
 

@@ -4,6 +4,7 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from msgspec.structs import replace
 
 from pxd import identity
 from pxd.cli.commands.node.installed_files import delete_data
@@ -131,3 +132,13 @@ def test_state_survives_crash_between_storing_key_and_state_origin(
         patch.setattr(key_change, "_note_origin", Mock())
         key_change.store_keyring(files, ring)
     assert list_state(start(files)) == before
+
+
+@pytest.mark.parametrize(("has_bans", "kept"), [(True, []), (False, ["own"])])
+def test_own_key_with_changed_limits_is_dropped_if_a_machine_is_banned(files, has_bans, kept):
+    own, _ = access_files.read_api_keys(files.api_keys).entries
+    access_files.write_api_keys(files.api_keys, ApiKeyTable((replace(own, changed=7),)))
+    ring = OLD.rotated(b"r" * 32, 0)
+    ticket = Ticket(ring.key, (), ring.cluster, ring.generation, has_bans)
+    stored = load_identity(Settings(data_dir=files.root, name="laptop", join=str(ticket)))
+    assert [key.name for key in stored.api_keys.entries] == kept
