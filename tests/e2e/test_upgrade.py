@@ -117,8 +117,8 @@ def check_access_and_settings(anna: Daemon, secrets: dict[str, str]) -> None:
 # The first of these did not record whether a switch had ended, so its old pin counts as unpinned.
 @pytest.mark.parametrize(
     ("commit", "outgoing"),
-    [("23af90bf", []), ("6ccc7e46", ["acme/tiny"])],
-    ids=["23af90bf", "6ccc7e46"],
+    [("23af90bf", []), ("6ccc7e46", ["acme/tiny"]), ("e93a67d5", ["acme/tiny"])],
+    ids=["23af90bf", "6ccc7e46", "e93a67d5"],
 )
 def test_old_data_dir_keeps_rotated_key_sharing_and_switch(
     tmp_path: Path, commit: str, outgoing: list[str]
