@@ -28,7 +28,7 @@ def test_rotate_with_grace_0_says_the_old_key_no_longer_works(server: LiveServer
     result = pxd("cluster-key", "rotate", "--grace", "0")
     assert server.daemon.replicated_state.grace == 0
     assert "no longer works" in result.stdout
-    assert "--join TICKET" in result.stdout
+    assert "with `--join`" in result.stdout
 
 
 def test_rotate_json_has_generation_grace_and_confirmations() -> None:
