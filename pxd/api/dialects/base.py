@@ -115,8 +115,7 @@ class Choice:
         self.text += delta.text
         self.reasoning += delta.reasoning
         self.output_tokens += delta.tokens
-        if delta.reasoning:
-            self.reasoning_tokens += delta.tokens
+        self.reasoning_tokens += delta.reasoning_tokens
         for call in delta.calls:
             # A new index begins a tool call. A known one continues that call's arguments.
             if call.index == len(self.calls):

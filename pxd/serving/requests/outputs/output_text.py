@@ -12,6 +12,7 @@ from collections import deque
 from collections.abc import Sequence
 from operator import attrgetter
 
+from pxd.chat.output_parser import ParsedOutput
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs, Tool
 from pxd.serving.requests.outputs.stop_strings import AnswerStopMatcher, StopMatcher
@@ -66,6 +67,7 @@ class OutputText:
         """
         text = ""
         stopped = False
+        parts: list[ParsedOutput] = []
         for index, token in enumerate(tokens):
             piece = self._detokenizer.add([token])
             if logprobs:
@@ -83,6 +85,15 @@ class OutputText:
                 # Draft tokens accepted after the stop string are not part of the output.
                 tokens = tokens[: index + 1]
                 break
+            # Elsewhere it does not matter which token has caused what, and one parse is cheaper.
+            if self._one_call or not self._parser.is_in_content:
+                parts.append(self._parser.add(text))
+                self._emitted_chars += len(text)
+                text = ""
+                if self._one_call and parts[-1].calls:
+                    tokens = tokens[: index + 1]
+                    finish = None
+                    break
         if finish is not None and not stopped:
             safe_text, stopped = self._match_stops(self._detokenizer.finish(), is_last=True)
             text += safe_text
@@ -90,9 +101,14 @@ class OutputText:
         is_all_emitted = finish is not None and self._emitted_chars == self._decoded_chars
         finish_reason: Finish | None = "stop" if stopped else finish
         if finish_reason is None:
-            reasoning, content, calls = self._parser.add(text)
+            rest = self._parser.add(text)
         else:
-            reasoning, content, calls = self._parser.finish(text, cut=stopped or finish == "length")
+            rest = self._parser.finish(text, cut=stopped or finish == "length")
+        num_reasoning_tokens = sum(1 for part in parts if part.reasoning)
+        if rest.reasoning:
+            num_reasoning_tokens += len(tokens) - len(parts)
+        parts.append(rest)
+        calls = tuple(call for part in parts for call in part.calls)
         if self._one_call and calls:
             calls = calls[:1]
             finish_reason = "stop"
@@ -100,11 +116,12 @@ class OutputText:
         self._pending_ids.extend(tokens)
         ready_ids = self._pop_ids(flush=finish_reason is not None)
         return Delta(
-            text=content,
+            text="".join(part.content for part in parts),
             tokens=len(tokens),
             finish=finish_reason,
             logprobs=ready_logprobs,
-            reasoning=reasoning,
+            reasoning="".join(part.reasoning for part in parts),
+            reasoning_tokens=num_reasoning_tokens,
             calls=calls,
             stopped_by=self._matched_stop,
             token_ids=ready_ids,

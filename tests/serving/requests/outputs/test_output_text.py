@@ -233,3 +233,13 @@ def test_a_stop_string_counts_only_if_it_ends_after_min_tokens(
     answer = OutputText(THINKER, [stop], (), min_tokens=min_tokens)
     deltas = run_in_pieces(answer, tokenize(output), size)
     assert "".join(delta.text for delta in deltas) == expected
+
+
+@pytest.mark.parametrize("size", [1, 5, 200])
+def test_counts_and_a_single_call_do_not_depend_on_how_many_tokens_arrive_at_once(size):
+    kept = f"<think>abc</think>So.{CALL}"
+    answer = OutputText(THINKER, (), (), [Tool("f")], one_call=True)
+    deltas = run_in_pieces(answer, tokenize(f"{kept}More.{CALL}"), size)
+    assert "".join(delta.text for delta in deltas) == "So."
+    assert sum(delta.reasoning_tokens for delta in deltas) == 3
+    assert (sum(delta.tokens for delta in deltas), deltas[-1].finish) == (len(kept), "stop")
