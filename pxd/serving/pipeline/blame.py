@@ -7,15 +7,17 @@ it runs. A death, a hang, an exception and a lack of memory all go through it:
    was being encoded is one too.
 2. Without any culprit, or in the self-test, the machine is at fault.
 3. A prompt that has failed alone, and then gets past that point, was not the cause. So the machine
-   is unreliable, and the next failure is its fault too.
-4. A step that is refused only because an earlier one has failed is nobody's fault.
+   is unreliable, and the next failure is its fault too. So is a failure in tokens that the same
+   prompt had got through before its last one.
+4. Several steps are in flight. One that was sent behind a failed one is nobody's fault if it is
+   refused, or if it has one of the same culprits.
 
 Rule 3 leaves out shared steps. Their requests may pass because they now run apart, and
 `CrashLimits` has the remedy for that. This module has no I/O and no clock. Times are in seconds.
 """
 
 import math
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from pxd.cluster.engine_failure import FailureKind
@@ -45,10 +47,14 @@ class Evidence(NamedTuple):
     """The `NewRequest.prompt_id` of each open request."""
     follows_failure: bool = False
     """Whether the head sent the step before it learned that an earlier one had failed."""
+    earlier_culprits: Collection[int] = ()
+    """The culprits of those earlier steps."""
     unreliable_until: float = -math.inf
     """Until when rule 3 holds for any failure."""
     cleared_until: Mapping[int, float] = {}
     """By prompt id, until when it holds for that prompt, even if others have failed meanwhile."""
+    failed_rows: Mapping[int, Row] = {}
+    """By prompt id, where it has last failed alone, unless it has got past that since."""
 
 
 class Ruling(NamedTuple):
@@ -64,10 +70,12 @@ def judge(evidence: Evidence, now: float) -> Ruling:
     """Decide whose fault a failure is."""
     step, nack, image_id = evidence.step, evidence.nack, evidence.image_id
     is_refusal = nack is not None and nack.code not in FAILURE_KINDS
-    if is_refusal and evidence.follows_failure:
+    rows = step.rows if step else ()
+    culprits = _find_culprits(step, nack) if step else set()
+    is_consequence = is_refusal or not culprits.isdisjoint(evidence.earlier_culprits)
+    if nack is not None and evidence.follows_failure and is_consequence:
         return Ruling(Verdict())
 
-    culprits = _find_culprits(step, nack) if step else set()
     causes = {n: evidence.prompt_ids.get(n) for n in culprits}
     lacks_memory = nack is not None and nack.code == "out-of-memory"
     if lacks_memory:
@@ -80,9 +88,12 @@ def judge(evidence: Evidence, now: float) -> Ruling:
     doubted_until = max(
         evidence.unreliable_until, evidence.cleared_until.get(prompt_id or 0, -math.inf)
     )
+    earlier = evidence.failed_rows.get(prompt_id or 0)
+    ends = [row.position + row.num_tokens for row in rows if row.request_id in culprits]
+    has_worked_before = earlier is not None and bool(ends) and max(ends) <= earlier.position
     # A refused step has not run, and a smaller one may have enough memory.
     is_machine_fault = not (is_refusal or lacks_memory) and (
-        not cause_ids or is_self_test or now < doubted_until
+        not cause_ids or is_self_test or now < doubted_until or has_worked_before
     )
     verdict = Verdict(
         culprits=tuple(sorted(culprits)[:MAX_CULPRITS]),
@@ -114,21 +125,21 @@ class Witness:
         self._session: int | None = None
         self._prompt_ids: dict[int, int] = {}
         self._last_failed_step = -1  # here or on an earlier stage
-        self._points: dict[int, int] = {}
-        """By prompt id, where it has last failed alone, unless it has got past that since."""
+        self._earlier_culprits: set[int] = set()
+        self._failed_rows: dict[int, Row] = {}
         self._unreliable_until = -math.inf
         self._cleared_until: dict[int, float] = {}
 
     def note_success(self, step: Step, now: float) -> None:
         self._note(step)
-        if not self._points:
+        if not self._failed_rows:
             return
         for row in step.rows:
             prompt_id = self._prompt_ids.get(row.request_id, 0)
+            failed = self._failed_rows.get(prompt_id)
             # Only output counts. A prefill may get further just because its chunks are smaller.
-            has_passed = row.position + row.num_tokens >= self._points.get(prompt_id, math.inf)
-            if has_passed and row.num_samples:
-                del self._points[prompt_id]
+            if failed and row.num_samples and row.position + row.num_tokens >= _find_point(failed):
+                del self._failed_rows[prompt_id]
                 self._unreliable_until = self._cleared_until[prompt_id] = now + STABLE_AFTER_S
                 _forget_oldest(self._cleared_until)
 
@@ -139,27 +150,32 @@ class Witness:
         if step is not None:
             self._note(step)
         follows_failure = step is not None and step.num_acked_steps <= self._last_failed_step
+        if not follows_failure:
+            self._earlier_culprits.clear()
         evidence = Evidence(
             step,
             nack,
             image_id,
             self._prompt_ids,
             follows_failure,
+            self._earlier_culprits,
             self._unreliable_until,
             self._cleared_until,
+            self._failed_rows,
         )
         ruling = judge(evidence, now)
         if step is None:
             return ruling
         self._last_failed_step = step.step
-        if nack is None or may_break_engine(nack):
+        self._earlier_culprits.update(ruling.verdict.culprits)
+        if ruling.verdict != Verdict() and (nack is None or may_break_engine(nack)):
             # The machine answers once for a cleared prompt, or a bad one would be excused for ever.
             self._unreliable_until = -math.inf
             for row in step.rows:
                 if ruling.prompt_id and row.request_id in ruling.verdict.culprits:
                     self._cleared_until.pop(ruling.prompt_id, None)
-                    self._points[ruling.prompt_id] = _find_point(row)
-                    _forget_oldest(self._points)
+                    self._failed_rows[ruling.prompt_id] = row
+                    _forget_oldest(self._failed_rows)
         return ruling
 
     def _note(self, step: Step) -> None:

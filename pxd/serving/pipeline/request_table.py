@@ -141,7 +141,7 @@ class RequestTable:
             self.fail(request_id, failure)
             return
         if verdict.is_machine_fault:
-            failure = replace(failure, code="interrupted")
+            failure = replace(failure, code="machine-failed")
         self.fail(request_id, failure)
         self._failed_prompt_ids.append(culprit.prompt_id)
 

@@ -52,7 +52,10 @@ class RetryBudget:
 
     def record_failure(self, attempt: RequestAttempt, failure: Failure) -> None:
         """Count a failed attempt. Raises `GenerationFailed` if a budget is used up."""
-        if failure.code == "interrupted":
+        if failure.code == "machine-failed":
+            # An earlier failure may have been the machine's too, before that could be known.
+            self._num_engine_failures = max(self._num_engine_failures - 1, 0)
+        if failure.code in ("interrupted", "machine-failed"):
             # The request or machine at fault runs out of tries, and this one must outlast it.
             self.num_failures = max(self.num_failures, 1)
             return

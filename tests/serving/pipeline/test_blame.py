@@ -248,8 +248,11 @@ async def test_machine_that_keeps_failing_in_good_prompts_is_replaced(
 
 @pytest.mark.parametrize("seed", extended_except(range(40), 0, 1, 2))
 async def test_innocent_requests_outlast_bad_prompts_and_a_flaky_machine(
-    clock: MockClock, seed: int
+    clock: MockClock, seed: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    # The order in which trio runs its tasks decides whom a failure hits, so it is seeded too.
+    monkeypatch.setattr("trio._core._run._ALLOW_DETERMINISTIC_SCHEDULING", True)
+    monkeypatch.setattr("trio._core._run._r", random.Random(seed))
     rng = random.Random(seed)
     async with ServingCluster("a", "b", "c", "spare").running() as cluster:
         cluster.order = NAMES[: rng.randint(1, 3)]
@@ -282,4 +285,4 @@ async def test_innocent_requests_outlast_bad_prompts_and_a_flaky_machine(
         assert not any(node.view.record.quarantined for node in nodes if node is not flaky)
         # A failure in a shared step, and one in a suspect's own, may precede each that counts.
         num_reloads = sum(max(len(node.executors) - 1, 0) for node in nodes)
-        assert num_reloads <= 3 * MAX_FAILURES + (MAX_ENGINE_FAILURES + 1) * num_bad
+        assert num_reloads <= 3 * MAX_FAILURES + (MAX_ENGINE_FAILURES + 2) * num_bad

@@ -1,12 +1,16 @@
 """The verdict on each kind of failure, from the steps that a stage has seen."""
 
+from types import SimpleNamespace
+
 import pytest
 from msgspec.structs import replace
 
 from pxd.request_options import SamplingParams
 from pxd.serving.pipeline.blame import Witness
 from pxd.serving.pipeline.failure_history import STABLE_AFTER_S
-from pxd.wire import NewRequest, Row, Step, Tensor, Verdict
+from pxd.serving.requests.generation import EngineFailed
+from pxd.serving.requests.retry_budget import RetryBudget
+from pxd.wire import Failure, NewRequest, Row, Step, Tensor, Verdict
 from tests.serving.pipeline.frail_executor import nack
 
 
@@ -83,3 +87,27 @@ def test_machine_answers_once_for_a_failure_that_the_retry_gets_past(
     witness.note_success(step(retry), 0)
     verdicts = [witness.rule(step((3, 0, 9, 1)), None, delay).verdict for _ in range(2)]
     assert [verdict.is_machine_fault for verdict in verdicts] == [is_machine_fault, False]
+
+
+@pytest.mark.parametrize(("length", "is_machine_fault"), [(50, True), (51, False)])
+def test_machine_answers_once_for_a_failure_in_tokens_that_have_worked(length, is_machine_fault):
+    witness = Witness()
+    witness.rule(LONE, None, 0)
+    verdicts = [witness.rule(step((1, 0, length, 0)), None, 0).verdict for _ in range(2)]
+    assert [verdict.is_machine_fault for verdict in verdicts] == [is_machine_fault, False]
+
+
+@pytest.mark.parametrize(("request_id", "culprits"), [(1, ()), (2, (2,))])
+def test_request_with_two_failed_steps_in_flight_gets_one_verdict(request_id, culprits):
+    witness = Witness()
+    witness.rule(LONE, nack(LONE, "executor-failed", ""), 0)
+    later = step((request_id, 51, 1, 1), number=2, num_acked_steps=1)
+    assert witness.rule(later, nack(later, "executor-failed", ""), 0).verdict.culprits == culprits
+
+
+def test_verdict_against_the_machine_gives_a_request_an_attempt_back():
+    budget, attempt = RetryBudget(), SimpleNamespace(num_prefilled=0)
+    for code in ("executor-died", "executor-died", "machine-failed", "executor-died"):
+        budget.record_failure(attempt, Failure(code, "why"))
+    with pytest.raises(EngineFailed):
+        budget.record_failure(attempt, Failure("executor-died", "why"))
