@@ -5,6 +5,9 @@ the next step comes back. So a model in one stage gets a step *ahead*, as with v
 scheduling. A decode's token is not known yet, so the step has a *placeholder*, which the engine
 replaces with the request's last sample. If that sample has ended the request, it skips the row.
 
+A split model's first stage never sees a sample. So its head holds the step, and fills it in the
+moment that the tokens arrive, before any other work (`placeholders.py`).
+
 Nothing is guessed, so nothing is ever undone, and the output stays the same. Wherever the next step
 could depend on the outcome of the one in flight in another way, the scheduler waits for that.
 """
@@ -36,6 +39,10 @@ def can_run_ahead(in_flight: Collection[PlannedStep], requests: RequestPool) -> 
     if step.num_mtp_tokens or {row.num_samples for row in step.rows} not in ({1}, {0, 1}):
         return False
     running = requests.running.values()
+    # No step can pass one that is held, so that must have nothing else to wait for.
+    is_all_in_step = len(step.rows) == len(running) and all(seq.can_decode_ahead for seq in running)
+    if requests.config.stages > 1 and (requests.waiting or not is_all_in_step):
+        return False
     # The time of a chunk, or of a background step, decides whose turn is next.
     if step.prompt_work and any(sequence.num_prompt_left for sequence in running):
         return False

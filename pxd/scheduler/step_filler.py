@@ -27,6 +27,8 @@ from pxd.scheduler.request_pool import RequestPool
 from pxd.scheduler.requests import Sequence
 from pxd.scheduler.scheduler_config import SchedulerConfig, StepLimits
 from pxd.scheduler.speculation import DraftPlan, Speculator, take_mtp_tokens
+from pxd.scheduler.speculation_policy import Decodes
+from pxd.units import cdiv
 from pxd.wire import MAX_DRAFT_TOKENS, MAX_SCORED
 
 MIN_ENCODER_TOKENS = 512
@@ -59,10 +61,17 @@ class StepFiller:
             return
         token_budget, even_rows = self._compute_decode_budget(sequences)
         plan = self._speculator.plan(sequences, even_rows, limits)
-        # With drafts, one large batch can be faster than several small ones in flight. If the plan
-        # says so, the decodes that are ready wait until the others have come back.
-        awaits_full_batch = plan.rows > even_rows and any(
-            seq.is_generating and seq.is_awaiting_token for seq in sequences
+        # One large batch can be faster than several small ones in flight. The decodes that are
+        # ready then wait until the others have come back.
+        awaited = sequences if plan.rows > even_rows else ()
+        if self._is_one_batch_faster(sequences, even_rows, limits):
+            plan = plan._replace(
+                rows=min(len(sequences), token_budget, self._config.step_samples - 1)
+            )
+            # New prompts keep ending, so waiting for their first tokens might never end.
+            awaited = awaited or [seq for seq in sequences if seq.num_sent == seq.num_computed + 1]
+        awaits_full_batch = not step.is_ahead and any(
+            seq.is_generating and seq.is_awaiting_token for seq in awaited
         )
         if room.for_decodes and not awaits_full_batch:
             limit = limits.max_tenant_decodes
@@ -73,6 +82,22 @@ class StepFiller:
             step.is_apart |= room.keeps_chunks_apart and bool(step.rows)
         if plan.num_drafted is not None:
             self._speculator.ask_for_drafts(step, self._running, plan.num_drafted)
+
+    def _is_one_batch_faster(
+        self, sequences: Items[Sequence], even_rows: int, limits: StepLimits
+    ) -> bool:
+        """Whether a GPU's graph of one shape gains more than stages that overlap."""
+        config = self._config
+        if config.stages == 1 or not config.capabilities.runs_ahead or limits.speculation is None:
+            return False
+        lengths = [len(seq.tokens) for seq in sequences if seq.is_generating]
+        has_tenant_limit = len({seq.request.tenant for seq in sequences}) > 1
+        max_rows = limits.max_tenant_decodes if has_tenant_limit else math.inf
+        if not 1 < len(lengths) <= min(max_rows, config.step_samples - 1):
+            return False
+        num_steps = cdiv(len(lengths), max(even_rows, 1))
+        spread = Decodes(sum(lengths) // len(lengths), len(lengths), num_steps)
+        return limits.speculation.is_one_batch_faster(spread)
 
     def _compute_decode_budget(self, sequences: Items[Sequence]) -> tuple[int, int]:
         """Return how many tokens, drafts included, and how many rows a step's decodes may take."""

@@ -8,12 +8,11 @@ from msgspec.structs import replace
 
 from pxd.executors.kv_cache.block_tables import BlockTables, move_keys
 from pxd.executors.mlx.cache.block_mirror import BlockMirror
-from pxd.executors.worker.placeholders import fill_placeholders
-from pxd.executors.worker.request_state import RequestState
 from pxd.request_options import SamplingParams, scored_tokens
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.image_cache import ImageJob
+from pxd.scheduler.placeholders import fill_placeholders
 from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import NO_LIMITS, Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
@@ -233,20 +232,18 @@ class FillingPipeline:
     def __init__(self, pipeline) -> None:
         self._pipeline = pipeline
         self.ends = pipeline.ends
-        self._requests: dict[int, RequestState] = {}
+        self._last: dict[int, int] = {}
 
     def run(self, step: PlannedStep) -> list[SampledToken]:
         if step.is_ahead:
-            filled, body = fill_placeholders(*step.to_frame("p", 0), self._requests)
+            ends = step.placeholder_eos
+            samples = {n: None if self._last[n] in ends[n] else self._last[n] for n in ends}
+            filled, body = fill_placeholders(*step.to_frame("p", 0), samples)
             tokens = memoryview(body).cast("i").tolist()
             step = dataclasses.replace(step, rows=list(filled.rows), tokens=tokens)
         assert PLACEHOLDER not in step.tokens
-        for new in step.new_requests:
-            self._requests[new.request_id] = RequestState.from_new_request(new)
         sampled = self._pipeline.run(step)
-        for sample in sampled:
-            state = self._requests[sample.request_id]
-            state.last_sample, state.has_ended = sample.token, sample.token in state.eos
+        self._last |= {sample.request_id: sample.token for sample in sampled}
         return sampled
 
 

@@ -63,7 +63,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             prefix_cache=prefix_cache,
             shares_blocks=shares,
             batch=batch,
-            runs_ahead=in_flight == 1 and runs_ahead,
+            runs_ahead=runs_ahead,
             # Attention is so dear that, with a `batch`, chunks run apart from enough decodes.
             pass_cost=PassCost(doubling_context=64),
         )

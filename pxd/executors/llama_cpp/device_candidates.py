@@ -18,7 +18,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.executors.llama_cpp import internals
-from pxd.executors.llama_cpp.graph import Graph
+from pxd.executors.llama_cpp.graph import Graph, read_tensor
 from pxd.executors.llama_cpp.library import declare, ggml
 from pxd.executors.llama_cpp.structs import tensor_at
 from pxd.executors.sampling.candidates import (
@@ -132,9 +132,9 @@ class CandidateFinder:
         tokens = np.empty((nodes.num_rows, NUM_CANDIDATES), np.int32)
         logits = np.empty(tokens.shape, np.float32)
         probabilities = np.empty(tokens.shape, np.float32)
-        _copy(nodes.tokens, tokens)
-        _copy(nodes.logits, logits)
-        _copy(nodes.probabilities, probabilities)
+        read_tensor(nodes.tokens, tokens)
+        read_tensor(nodes.logits, logits)
+        read_tensor(nodes.probabilities, probabilities)
         # The likeliest token has 1 / total. A device that gives 0 instead of NaN is no better.
         largest = np.maximum.reduce(probabilities, axis=1).tolist()
         totals = np.array([1 / value if value > 0 else np.nan for value in largest], np.float32)
@@ -151,13 +151,8 @@ class CandidateFinder:
     def _read_rows(self, rows: Sequence[int]) -> NDArray[np.float32]:
         logits = np.empty((len(rows), self._vocab_size), np.float32)
         for row, values in zip(rows, logits, strict=True):
-            _copy(self._nodes.all_logits, values, row * values.nbytes)
+            read_tensor(self._nodes.all_logits, values, row * values.nbytes)
         return logits
-
-
-def _copy(tensor: int, target: NDArray[np.generic], offset: int = 0) -> None:
-    start = ctypes.c_char.from_buffer(target.data)  # `target.ctypes` takes longer than the copy.
-    ggml.ggml_backend_tensor_get(tensor, ctypes.addressof(start), offset, target.nbytes)
 
 
 def _find_logits_name(context: int, logits: int) -> ctypes.c_void_p | None:

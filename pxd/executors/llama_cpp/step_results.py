@@ -7,6 +7,8 @@ import numpy as np
 from pxd.executors.llama_cpp.context import Floats
 from pxd.executors.sampling.candidates import NUM_CANDIDATES, Candidates, DeviceLogits
 
+_NOTHING = np.empty((0, 0), np.float32)
+
 
 class StepResults:
     """Copies only what a later call would destroy, and of `DeviceLogits` only undecided rows."""
@@ -14,7 +16,7 @@ class StepResults:
     def __init__(self, find_undecided: Callable[[Candidates, int], Sequence[int]] | None) -> None:
         """See `ForwardBatch.find_undecided`."""
         self._find_undecided = find_undecided
-        self._latest: Floats | DeviceLogits = np.empty((0, 0), np.float32)
+        self._latest: Floats | DeviceLogits = _NOTHING
         self._earlier: list[Floats | Candidates] = []
         self._num_earlier_rows = 0
         self._kept_rows: dict[int, Floats] = {}  # by their number in the step

@@ -25,8 +25,6 @@ class RequestState:
     images: tuple[ImageSpan, ...] = ()
     has_state: bool = False  # it has run, or a checkpoint was restored
     eos: tuple[int, ...] = ()
-    last_sample: int | None = None  # what follows its latest row, unless that had drafts
-    has_ended: bool = False  # that row has sampled an EOS, or has failed
 
     @property
     def lacks_state(self) -> bool:

@@ -1,0 +1,62 @@
+"""Completes a step that was planned before its tokens were known; see `run_ahead.py`."""
+
+from array import array
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from msgspec.structs import replace
+
+from pxd.wire import PLACEHOLDER, Buffer, Row, Sampled, Step, Tensor
+
+
+def fill_placeholders(
+    step: Step, body: Buffer, last_samples: Mapping[int, int | None]
+) -> tuple[Step, Buffer]:
+    """Put in each request's last sample, and drop its row if that is None, as it has ended.
+
+    The step need not be valid. A placeholder that stands for nothing stays, and is refused as a
+    token beyond the vocabulary.
+    """
+    if step.tensor.dtype != "i32":
+        return step, body
+    tokens = array("i")
+    tokens.frombytes(body)
+    rows: list[Row] = []
+    old_pass_starts = set(step.pass_starts)
+    pass_starts = []
+    start = 0
+    for index, row in enumerate(step.rows):
+        if index in old_pass_starts:
+            pass_starts.append(len(rows))
+        if row.num_tokens == 1 and start < len(tokens) and tokens[start] == PLACEHOLDER:
+            token = last_samples.get(row.request_id, PLACEHOLDER)
+            if token is None:
+                # A recurrent state must stay where the answer has ended, to be saved there.
+                del tokens[start]
+                continue
+            tokens[start] = token
+        rows.append(row)
+        start += row.num_tokens
+    if len(rows) < len(step.rows):
+        tensor = Tensor("i32", (len(tokens),))
+        step = replace(step, rows=tuple(rows), tensor=tensor, pass_starts=tuple(pass_starts))
+    if step.token_ids:
+        step = replace(step, token_ids=tuple(tokens))
+    return step, tokens.tobytes()
+
+
+class HeldStep(NamedTuple):
+    """A split model's step ahead, which the head holds until the step before it has returned."""
+
+    step: Step
+    body: Buffer
+    eos: Mapping[int, frozenset[int]]  # of each request with a row
+
+    def complete(self, before: Sampled | None) -> tuple[Step, Buffer]:
+        """Return the frame to send. If the step `before` has failed, it has no rows."""
+        last_samples: dict[int, int | None] = dict.fromkeys(self.eos)
+        for sample in before.tokens if before else ():
+            if sample.failure is None and sample.token not in self.eos.get(sample.request_id, ()):
+                last_samples[sample.request_id] = sample.token
+        step, body = fill_placeholders(self.step, self.body, last_samples)
+        return replace(step, is_ahead=False), body
