@@ -17,6 +17,8 @@ class MissingNode(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     reason: str
     """Completes a sentence that begins with the name, such as "is offline"."""
+    counted_until: float | None = None
+    """In a report of usage, the time of its latest counts that the report has, in Unix time."""
 
 
 class UsageRow(msgspec.Struct, frozen=True, kw_only=True):

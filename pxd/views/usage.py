@@ -1,6 +1,7 @@
 """Turns a usage report into the rows and notes that `pxd key usage` and the page show."""
 
 from collections.abc import Iterable, Sequence
+from datetime import UTC, datetime
 from typing import NamedTuple
 
 from pxd.api_types.usage import MissingNode, UsageReport, UsageRow
@@ -65,7 +66,15 @@ def _format_sums(rows: Sequence[UsageRow]) -> tuple[str, ...]:
 
 def list_usage_warnings(report: UsageReport) -> list[str]:
     warnings = (sanitize(f"{warning}.") for warning in report.warnings)
-    return [*explain_missing(report.missing, "These numbers are incomplete"), *warnings]
+    return [*map(_explain_missing_usage, report.missing), *warnings]
+
+
+def _explain_missing_usage(node: MissingNode) -> str:
+    [sentence] = explain_missing([node], "These numbers may be incomplete")
+    if node.counted_until is None:
+        return sentence
+    until = datetime.fromtimestamp(node.counted_until, UTC)
+    return f"{sentence} It is counted up to its last known request, at {until:%Y-%m-%d %H:%M} UTC."
 
 
 def explain_missing(missing: Iterable[MissingNode], consequence: str) -> list[str]:

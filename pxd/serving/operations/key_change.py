@@ -9,7 +9,7 @@ is still known once the key is gone.
 - One that leaves its cluster keeps only its models. Its record of usage goes into the backup.
 - One that rejoins its cluster with another key drops what a kicked machine may have told it: the
   API keys and bans that others made, and if any machine may be banned, also its own API keys whose
-  limits were changed, and its model settings, aliases and pins.
+  limits were changed, its model settings, aliases and pins, and its copies of others' usage.
 
 Dropping leaves no tombstones, so it removes nothing from other members. They bring back all that
 they know.
@@ -30,6 +30,7 @@ from pxd.cluster.replicated import PRE_JOIN_STAMP, Entry
 from pxd.identity import Keyring, Ticket
 from pxd.p2p.address.address_book import has_saved_peers
 from pxd.serving.operations import access_files
+from pxd.serving.usage.files import COPIES
 from pxd.settings import DataFiles
 from pxd.views.formats import format_list, pluralize
 
@@ -97,6 +98,15 @@ class KeyChange:
     def drops_state(self) -> bool:
         return self.is_leaving or self.is_rejoining
 
+    @property
+    def _may_have_bans(self) -> bool:
+        # A key file that was copied here does not say whether a machine is banned.
+        return self.ring == self._stored or not self._ticket or self._ticket.has_bans
+
+    @property
+    def _drops_usage_copies(self) -> bool:
+        return self.is_rejoining and self._may_have_bans and (self._files.usage / COPIES).exists()
+
     def describe_loss(self, own_id: str) -> str:
         """Say what `apply` drops or puts at risk; empty if nothing."""
         if not (self.drops_state or self._is_first_join):
@@ -113,6 +123,8 @@ class KeyChange:
         ]
         if self.is_leaving and self._files.usage.exists():
             dropped.append("record of usage")
+        if self._drops_usage_copies:
+            dropped.append("the other machines' usage")
         if not dropped:
             return ""
         listed = format_list(dropped, len(dropped))
@@ -157,6 +169,8 @@ class KeyChange:
             _Tables.read(self._files).write(DataFiles(backup_dir))
             if self.is_leaving and self._files.usage.exists():
                 self._files.usage.rename(DataFiles(backup_dir).usage)
+            if self._drops_usage_copies:
+                (self._files.usage / COPIES).rename(DataFiles(backup_dir).usage)
             log.warning("%s", loss)
 
     def _drop_state(self, own_id: str) -> None:
@@ -176,8 +190,8 @@ class KeyChange:
             return tables
         bans = (ban for ban in tables.bans.entries if ban.by == own_id)
         # Settings and changes of a key's limits name no author, so all of them are suspect once a
-        # machine is banned. A key file that was copied here does not say whether one is.
-        may_have_bans = self.ring == self._stored or not self._ticket or self._ticket.has_bans
+        # machine is banned.
+        may_have_bans = self._may_have_bans
         keys = (
             key
             for key in tables.api_keys.entries

@@ -39,4 +39,4 @@ class Operations(NamedTuple):
         async with trio.open_nursery() as nursery:
             for part in (self.served_models, self.remover, self.drains, self.former_members):
                 nursery.start_soon(part.run)
-            nursery.start_soon(self.usage.ledger.run)
+            nursery.start_soon(self.usage.run)

@@ -1,7 +1,8 @@
 """Sums the usage that all members have counted, for `pxd key usage` and the page."""
 
 from collections import defaultdict
-from collections.abc import Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping
+from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Annotated, Literal, Protocol
 
@@ -14,14 +15,15 @@ from pxd.cluster.api_keys import ApiKeyTable
 from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
 from pxd.serving.cluster_state.ask_members import ask_members, name_machines
 from pxd.serving.cluster_state.view import Cluster
+from pxd.serving.usage.copies import SheetCopies
+from pxd.serving.usage.exchange import SheetExchange
 from pxd.serving.usage.files import MAX_PAGES, Counts, Sheet, SheetPage, day_of
-from pxd.serving.usage.ledger import UsageLedger, format_day
+from pxd.serving.usage.ledger import DAY_S, UsageLedger, format_day
 from pxd.views.formats import format_list
 
 PAGE_TIMEOUT_S = 5.0
 NODE_TIMEOUT_S = 30.0
 """For all pages of one node."""
-DAY_S = 86400
 
 KeyState = Literal["valid", "expired", "revoked"]
 
@@ -46,18 +48,39 @@ class KeyHolder(Protocol):
 
 
 class ClusterUsage:
-    """Serves this node's `ledger` to members, and asks them for theirs."""
+    """Serves this node's `ledger` to members, and asks them for theirs. Where a member gives no
+    answer, or is gone for good, the copies of its sheets stand in."""
 
     def __init__(
         self, network: Network, cluster: Cluster, keys: KeyHolder, directory: Path
     ) -> None:
-        self.ledger = UsageLedger(directory, cluster.now)
+        self._copies = SheetCopies(directory)
+        self.ledger = UsageLedger(
+            directory, cluster.me, cluster.now, self._copies.on_own_sheet_saved
+        )
+        self._exchange = SheetExchange(network, cluster, self.ledger, self._copies)
         self._network = network
         self._cluster = cluster
         self._keys = keys
         self._one_read = trio.Lock()
         """Keeps members from using up this node's threads."""
         network.serve(READ_USAGE, self._serve)
+
+    async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.ledger.run)
+            nursery.start_soon(self._exchange.run)
+
+    @asynccontextmanager
+    async def changing_cluster(self) -> AsyncIterator[None]:
+        """Let the block move sheets away, as `KeyChange` does, without memory bringing any back."""
+        await self.ledger.close_sheet()
+        async with self._copies.lock:
+            await self._copies.save()
+            try:
+                yield
+            finally:
+                self._copies.reset()
 
     async def report(self, *, only_recent: bool = False) -> UsageReport:
         """Return the usage of all days, or of the last `RECENT_DAYS`."""
@@ -68,10 +91,12 @@ class ClusterUsage:
         answers, missing = await ask_members(cluster, lambda node: self._read_node(node, since))
         names = name_machines(cluster)
         warnings = []
-        pages = []
+        async with self._copies.lock:
+            sheets = await self._copies.read_since(since)
+        missing = [_add_counted_until(node, sheets) for node in missing]
         for node, node_answers in answers.items():
             name = names.get(node, node)
-            pages += [answer.page for answer in node_answers]
+            sheets += [item for answer in node_answers for item in answer.page.sheets.items()]
             unreadable = [file for answer in node_answers for file in answer.page.unreadable]
             if unreadable:
                 paths = format_list(f"usage/{file}" for file in unreadable)
@@ -82,7 +107,7 @@ class ClusterUsage:
                     f"{name} cannot save its latest counts ({error}), so a restart would lose them"
                 )
         key_states = _find_key_states(self._keys.api_keys, now)
-        rows = await trio.to_thread.run_sync(sum_sheets, pages, key_states)
+        rows = await trio.to_thread.run_sync(sum_sheets, sheets, key_states)
         return UsageReport(
             usage=rows, recent_since=recent_since, missing=missing, warnings=warnings
         )
@@ -102,11 +127,17 @@ class ClusterUsage:
         raise CallTimeout(f"{node} has not sent its usage within {NODE_TIMEOUT_S:g} s")
 
     async def _serve(self, _peer: str, query: UsageQuery) -> UsageAnswer:
+        save_error = self.ledger.save_error or self._copies.save_error
         try:
             async with self._one_read:
-                return UsageAnswer(await self.ledger.read(query.after), self.ledger.save_error)
+                return UsageAnswer(await self.ledger.read(query.after), save_error)
         except OSError as error:
             raise CallFailed("storage", f"cannot read its usage: {error.strerror}") from error
+
+
+def _add_counted_until(node: MissingNode, sheets: Iterable[tuple[str, Sheet]]) -> MissingNode:
+    times = (sheet.counted_at for _, sheet in sheets if sheet.writer == node.id)
+    return msgspec.structs.replace(node, counted_until=max(times, default=None))
 
 
 def _find_key_states(table: ApiKeyTable, now: float) -> dict[str, KeyState]:
@@ -117,13 +148,13 @@ def _find_key_states(table: ApiKeyTable, now: float) -> dict[str, KeyState]:
     return states
 
 
-def sum_sheets(pages: Iterable[SheetPage], key_states: Mapping[str, KeyState]) -> list[UsageRow]:
+def sum_sheets(
+    sheets: Iterable[tuple[str, Sheet]], key_states: Mapping[str, KeyState]
+) -> list[UsageRow]:
     """Sum the sheets by day, key and model. A sheet that several nodes have counts once."""
     latest: dict[str, Sheet] = {}
-    for page in pages:
-        for name, sheet in page.sheets.items():
-            if name not in latest or sheet.total > latest[name].total:
-                latest[name] = sheet
+    for name, sheet in sheets:
+        latest[name] = latest[name].merge(sheet) if name in latest else sheet
     totals: defaultdict[tuple[str, str, str, str], Counts] = defaultdict(Counts)
     for name, sheet in latest.items():
         for row in sheet.rows:

@@ -3,13 +3,14 @@
 A *sheet* is one file with counts from one day. It has a random name, and only the process that
 began it ever writes it. That has three consequences:
 
-- Saving never reads, so a damaged file, or one from a newer pxd, loses nothing but itself.
-- The counts of a sheet only grow, so of two versions the one with the greater sum is the later.
-- A copy of a data directory has the same names, so each sheet can be counted once.
+- Its writer never reads it, so a damaged file, or one from a newer pxd, loses nothing but itself.
+- The counts of a sheet only grow, so of two versions of a row, the greater is the later.
+- A copy, on another member or in a backup, has the same name, so each sheet can be counted once.
 
 All functions block.
 """
 
+import hashlib
 import re
 import secrets
 from pathlib import Path
@@ -18,7 +19,7 @@ from typing import Annotated, Literal
 import msgspec
 
 from pxd.atomic_write import write_atomically
-from pxd.bounds import DECODE_ERRORS, Count, Name
+from pxd.bounds import DECODE_ERRORS, Count, Name, Timestamp
 from pxd.machine import own_files
 
 MAX_SHEET_BYTES = 1 << 20
@@ -26,8 +27,13 @@ MAX_SHEET_BYTES = 1 << 20
 MAX_TOTAL_BYTES = 32 << 20
 """Beyond this, the oldest sheets are deleted. It holds five years of 100 pairs a day. Age alone
 deletes nothing, so a wrong clock cannot wipe out the history."""
+COPIES = "copies"
+"""The subdirectory for the sheets of other members."""
+MAX_COPY_BYTES = 128 << 20
+"""Like `MAX_TOTAL_BYTES`, for the copies. It holds 32,000 small sheets."""
 MAX_PAGES = 2 * MAX_TOTAL_BYTES // MAX_SHEET_BYTES
 """The most pages that a report reads from a node, with room for sheets restored from a backup."""
+MAX_WRITER_CHARS = 128
 BLOCK_BYTES = 4096
 """The least that a file takes on disk."""
 
@@ -52,6 +58,11 @@ class Counts(msgspec.Struct, frozen=True):
         return Counts(*(ours - theirs for ours, theirs in zip(self.all, other.all, strict=True)))
 
     @property
+    def charged_tokens(self) -> int:
+        """The tokens that had to be computed: uncached input, and output."""
+        return max(0, self.input_tokens - self.cached_tokens) + self.output_tokens
+
+    @property
     def all(self) -> tuple[int, ...]:
         return msgspec.structs.astuple(self)
 
@@ -69,10 +80,34 @@ class Sheet(msgspec.Struct, frozen=True, kw_only=True):
 
     format: Literal[1] = 1
     rows: tuple[SheetRow, ...]
+    writer: Annotated[str, msgspec.Meta(max_length=MAX_WRITER_CHARS)] = ""
+    """The peer id of the node that has counted; empty in early sheets."""
+    counted_at: Timestamp = 0.0
+    """When its counts last grew."""
 
     @property
-    def total(self) -> int:
-        return sum(sum(row.counts.all) for row in self.rows)
+    def num_bytes(self) -> int:
+        return len(msgspec.json.encode(self))
+
+    def merge(self, other: "Sheet") -> "Sheet":
+        """Merge two versions of one sheet. Neither can lower what the other charges a key."""
+        rows = sorted(
+            (*self.rows, *other.rows), key=lambda row: (row.counts.charged_tokens, row.counts.all)
+        )
+        greatest = {(row.key_id, row.key, row.model): row for row in rows}
+        return Sheet(
+            rows=tuple(greatest.values()),
+            writer=max(self.writer, other.writer),
+            counted_at=max(self.counted_at, other.counted_at),
+        )
+
+    def digest(self, name: str) -> int:
+        """Return a `Count` that differs between sheets and their versions."""
+        rows = sorted(map(msgspec.msgpack.encode, self.rows))
+        return int.from_bytes(hashlib.sha256(b"".join((name.encode(), *rows))).digest()[:6])
+
+
+EMPTY_SHEET = Sheet(rows=())
 
 
 class SheetPage(msgspec.Struct, frozen=True, kw_only=True):
@@ -95,20 +130,42 @@ def day_of(sheet_name: str) -> str:
 def write_sheet(directory: Path, name: str, sheet: Sheet) -> None:
     """Replace a sheet's file atomically. Raises `OSError`."""
     directory.mkdir(mode=0o700, exist_ok=True)
-    if not (directory / name).exists():
-        _make_room(directory)
     write_atomically(directory / name, msgspec.json.encode(sheet))
 
 
-def _make_room(directory: Path) -> None:
-    """Delete the oldest sheets until a new one can grow to its full size."""
+def make_room(directory: Path, max_bytes: int) -> list[str]:
+    """Delete the oldest sheets until a new one can grow to its full size, and return their names.
+    Raises `OSError`."""
     own_files.delete_files(directory, _UNFINISHED_NAME)
     used_bytes = MAX_SHEET_BYTES
-    for path in sorted(own_files.find(directory, _SHEET_NAME), reverse=True):
+    deleted = []
+    for name in reversed(list_sheets(directory)):
         # A file that damage has blown up must not displace all that are older.
-        used_bytes += min(max(path.stat().st_size, BLOCK_BYTES), MAX_SHEET_BYTES)
-        if used_bytes > MAX_TOTAL_BYTES:
-            path.unlink()
+        used_bytes += min(max((directory / name).stat().st_size, BLOCK_BYTES), MAX_SHEET_BYTES)
+        if used_bytes > max_bytes:
+            (directory / name).unlink()
+            deleted.append(name)
+    return deleted
+
+
+def list_sheets(directory: Path) -> list[str]:
+    """Return the names of the sheets, the oldest first; none if they cannot be listed."""
+    return sorted(path.name for path in own_files.find(directory, _SHEET_NAME))
+
+
+def read_sheet(directory: Path, name: str) -> Sheet | None:
+    """Return None if the file is missing, damaged, or from a newer pxd."""
+    try:
+        with (directory / name).open("rb") as file:
+            return msgspec.json.decode(file.read(MAX_SHEET_BYTES), type=Sheet)
+    except (OSError, *DECODE_ERRORS):
+        return None
+
+
+def read_readable(directory: Path, since: str) -> list[tuple[str, Sheet]]:
+    """Return the readable sheets from the day `since` on, each with its name."""
+    names = (name for name in list_sheets(directory) if name > since)
+    return [(name, sheet) for name in names if (sheet := read_sheet(directory, name))]
 
 
 def read_sheets(directory: Path, after: str) -> SheetPage:
@@ -124,12 +181,10 @@ def read_sheets(directory: Path, after: str) -> SheetPage:
     unreadable = []
     num_bytes = 0
     for name in filter(re.compile(_SHEET_NAME).fullmatch, names):
-        try:
-            with (directory / name).open("rb") as file:
-                data = file.read(MAX_SHEET_BYTES)
-            sheets[name] = msgspec.json.decode(data, type=Sheet)
-            num_bytes += len(data)
-        except (OSError, *DECODE_ERRORS):
+        if sheet := read_sheet(directory, name):
+            sheets[name] = sheet
+            num_bytes += sheet.num_bytes
+        else:
             unreadable.append(name)
         if num_bytes >= MAX_SHEET_BYTES:
             return SheetPage(sheets=sheets, unreadable=tuple(unreadable), last=name)
@@ -137,5 +192,6 @@ def read_sheets(directory: Path, after: str) -> SheetPage:
 
 
 def delete_all(directory: Path) -> None:
-    own_files.delete_files(directory, f"{_SHEET_NAME}|{_UNFINISHED_NAME}")
-    own_files.remove_if_empty(directory)
+    for folder in (directory / COPIES, directory):
+        own_files.delete_files(folder, f"{_SHEET_NAME}|{_UNFINISHED_NAME}")
+        own_files.remove_if_empty(folder)

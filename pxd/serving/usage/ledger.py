@@ -6,7 +6,7 @@ before each save and before each report.
 """
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
@@ -23,11 +23,12 @@ from pxd.serving.usage.files import Counts, Sheet, SheetPage, SheetRow
 
 log = logging.getLogger(__name__)
 
+DAY_S = 86400
 SAVE_EVERY_S = 15.0
 """The most that a crash loses, unless the disk is slow or full."""
 _NOTHING = Counts()
 _LARGEST_COUNTS = Counts(MAX_COUNT, MAX_COUNT, MAX_COUNT, MAX_COUNT)
-_EMPTY_SHEET_BYTES = len(msgspec.json.encode(Sheet(rows=())))
+_EMPTY_SHEET_BYTES = Sheet(rows=(), writer="w" * files.MAX_WRITER_CHARS, counted_at=1e11).num_bytes
 
 
 class _Account(NamedTuple):
@@ -50,6 +51,8 @@ class _Meter:
 @dataclass(eq=False)
 class _OpenSheet:
     name: str
+    writer: str
+    counted_at: int = 0
     counts: dict[_Account, Counts] = field(default_factory=dict)
     max_bytes: int = _EMPTY_SHEET_BYTES
     """The size that its file can reach without further rows."""
@@ -64,9 +67,10 @@ class _OpenSheet:
         self.counts[account] = self.counts.get(account, _NOTHING) + counts
         return True
 
-    def freeze(self) -> Sheet:
-        rows = (SheetRow(*account, counts) for account, counts in self.counts.items())
-        return Sheet(rows=tuple(rows))
+    def freeze(self, accounts: Iterable[_Account] = ()) -> Sheet:
+        """Return the sheet with the rows of these accounts, or else with all."""
+        rows = (SheetRow(*account, self.counts[account]) for account in accounts or self.counts)
+        return Sheet(rows=tuple(rows), writer=self.writer, counted_at=self.counted_at)
 
 
 def format_day(timestamp: float) -> str:
@@ -78,7 +82,15 @@ class UsageLedger:
     """Keeps usage in `directory` while `run` runs. If that fails, it stays in memory until it
     can be saved, and `save_error` says why."""
 
-    def __init__(self, directory: Path, clock: Callable[[], float]) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        writer: str,
+        clock: Callable[[], float],
+        on_saved: Callable[[str, Sheet], None],
+    ) -> None:
+        self._writer = writer
+        self._on_saved = on_saved
         self.save_error = ""
         self._directory = directory
         self._clock = clock
@@ -88,6 +100,10 @@ class UsageLedger:
         self._unsaved: dict[str, _OpenSheet] = {}
         """The sheets that are ahead of their files, by name."""
         self._request_began = trio.Event()
+        self._changes: dict[_OpenSheet, set[_Account]] = {}
+        """The rows that have grown since `take_changes` last returned."""
+        self._has_changes = trio.Event()
+        self._save_lock = trio.Lock()
 
     @contextmanager
     def meter(
@@ -116,11 +132,26 @@ class UsageLedger:
         if not (
             sheet and files.day_of(sheet.name) == today and sheet.try_add(meter.account, added)
         ):
-            sheet = self._sheet = _OpenSheet(files.make_sheet_name(today))
+            sheet = self._sheet = _OpenSheet(files.make_sheet_name(today), self._writer)
             sheet.try_add(meter.account, added)
+        sheet.counted_at = int(self._clock())
         self._unsaved[sheet.name] = sheet
+        self._changes.setdefault(sheet, set()).add(meter.account)
+        self._has_changes.set()
 
-    def _freeze_unsaved(self) -> dict[str, Sheet]:
+    async def take_changes(self) -> dict[str, Sheet]:
+        """Wait until rows have grown, and return their sheets with only those rows, by name."""
+        await self._has_changes.wait()
+        self._has_changes = trio.Event()
+        changes, self._changes = self._changes, {}
+        return {sheet.name: sheet.freeze(accounts) for sheet, accounts in changes.items()}
+
+    async def close_sheet(self) -> None:
+        """Save the counts so far, and add later ones to a new sheet."""
+        await self._save()
+        self._sheet = None
+
+    def freeze_unsaved(self) -> dict[str, Sheet]:
         """Return the unsaved sheets, with all that running requests have used so far."""
         for meter in self._meters:
             self._book(meter)
@@ -128,7 +159,7 @@ class UsageLedger:
 
     async def read(self, after: str) -> SheetPage:
         """Like `files.read_sheets`, but with the counts that are not saved yet."""
-        unsaved = self._freeze_unsaved()
+        unsaved = self.freeze_unsaved()
         page = await trio.to_thread.run_sync(files.read_sheets, self._directory, after)
         in_page = {
             name: sheet for name, sheet in unsaved.items() if after < name <= (page.last or name)
@@ -149,15 +180,25 @@ class UsageLedger:
                 await self._save()
 
     async def _save(self) -> None:
-        for name, sheet in self._freeze_unsaved().items():
+        async with self._save_lock:
+            await self._save_each()
+
+    async def _save_each(self) -> None:
+        for name, sheet in self.freeze_unsaved().items():
             try:
-                await trio.to_thread.run_sync(files.write_sheet, self._directory, name, sheet)
+                await trio.to_thread.run_sync(self._write, name, sheet)
             except OSError as error:
                 if not self.save_error:
                     log.warning("cannot save usage in %s: %s", self._directory, error)
                 self.save_error = error.strerror or str(error)
                 return
             self.save_error = ""
+            self._on_saved(name, sheet)
             # Requests may have ended during the write.
             if self._unsaved[name].freeze() == sheet:
                 del self._unsaved[name]
+
+    def _write(self, name: str, sheet: Sheet) -> None:
+        if not (self._directory / name).exists():
+            files.make_room(self._directory, files.MAX_TOTAL_BYTES)
+        files.write_sheet(self._directory, name, sheet)

@@ -17,7 +17,7 @@ from pxd.daemon.startup import StoredIdentity, load_identity
 from pxd.identity import Keyring, Ticket
 from pxd.p2p.transport.noise import peer_id_of
 from pxd.serving.operations import access_files, key_change
-from pxd.serving.usage.files import Sheet, make_sheet_name, write_sheet
+from pxd.serving.usage.files import COPIES, Sheet, make_sheet_name, write_sheet
 from pxd.settings import DataFiles, Settings
 
 OLD = Keyring.first(b"o" * 32)
@@ -142,3 +142,18 @@ def test_own_key_with_changed_limits_is_dropped_if_a_machine_is_banned(files, ha
     ticket = Ticket(ring.key, (), ring.cluster, ring.generation, has_bans)
     stored = load_identity(Settings(data_dir=files.root, name="laptop", join=str(ticket)))
     assert [key.name for key in stored.api_keys.entries] == kept
+
+
+@pytest.mark.parametrize("has_bans", [True, False])
+def test_copies_of_usage_are_dropped_if_a_machine_is_banned(files, has_bans):
+    name = make_sheet_name("2027-01-05")
+    for directory in (files.usage, files.usage / COPIES):
+        write_sheet(directory, name, Sheet(rows=()))
+    ring = OLD.rotated(b"r" * 32, 0)
+    ticket = Ticket(ring.key, (), ring.cluster, ring.generation, has_bans)
+    load_identity(Settings(data_dir=files.root, name="laptop", join=str(ticket)))
+    assert (files.usage / name).exists()
+    assert (files.usage / COPIES / name).exists() != has_bans
+    assert (files.dropped_state / "1/usage" / name).exists() == has_bans
+    delete_data(files.root)
+    assert not files.root.exists()

@@ -13,10 +13,11 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable, hash_secret
-from pxd.serving.usage import files
-from pxd.serving.usage.cluster_usage import DAY_S, ClusterUsage
-from pxd.serving.usage.files import Counts
-from pxd.views.usage import list_usage_by_key
+from pxd.serving.usage import exchange, files
+from pxd.serving.usage.cluster_usage import ClusterUsage
+from pxd.serving.usage.files import Counts, Sheet, SheetRow
+from pxd.serving.usage.ledger import DAY_S
+from pxd.views.usage import list_usage_by_key, list_usage_warnings
 from tests.serving.views import NOW, view
 from tests.support.memory_network import MemoryHub
 
@@ -31,6 +32,8 @@ class Nodes:
     def __init__(self, root: Path, nursery: trio.Nursery) -> None:
         self.root = root
         self.now = NOW
+        self.copying = False
+        self.clusters: dict = {}
         self.members: dict = {}
         self.keys = SimpleNamespace(api_keys=ApiKeyTable())
         self.usage: dict[str, ClusterUsage] = {}
@@ -44,14 +47,18 @@ class Nodes:
 
     async def _run(self, name: str, task_status) -> None:
         network = self._hub.network(name)
-        cluster = view(name, self.members, clock=lambda: self.now)
+        cluster = self.clusters[name] = view(name, self.members, clock=lambda: self.now)
         self.members[name].state = "alive"
         self.usage[name] = ClusterUsage(network, cluster, self.keys, self.root / name)
         ended = trio.Event()
         async with trio.open_nursery() as nursery:
             self._running[name] = nursery.cancel_scope, ended
             await nursery.start(network.run)
-            nursery.start_soon(self.usage[name].ledger.run)
+            nursery.start_soon(
+                self.usage[name].run if self.copying else self.usage[name].ledger.run
+            )
+            for other in self.clusters.values():
+                other.changed.notify()
             task_status.started()
         ended.set()
 
@@ -207,3 +214,75 @@ async def test_member_that_sends_pages_without_end_is_named(
     nodes.request("a")
     assert await nodes.count() == (1, ["b"])
     assert read.await_count == files.MAX_PAGES
+
+
+@pytest.fixture
+async def copying(tmp_path: Path, nursery: trio.Nursery, mock_clock: MockClock) -> Nodes:
+    mock_clock.autojump_threshold = 0.02  # Threads get that long before the clock jumps.
+    nodes = Nodes(tmp_path, nursery)
+    nodes.copying = True
+    await nodes.start("a", "b")
+    return nodes
+
+
+async def wait_for_count(nodes: Nodes, node: str, count: int) -> None:
+    with trio.fail_after(600):
+        while (await nodes.count(node))[0] != count:
+            await trio.sleep(5)
+
+
+async def test_usage_outlives_its_machine_and_reaches_one_that_never_met_it(copying: Nodes) -> None:
+    copying.request("b")
+    copying.request("b")
+    await trio.sleep(1)
+    await copying.stop("b", "a")
+    shutil.rmtree(copying.root / "b")
+    await copying.start("a", "c")
+    await wait_for_count(copying, "c", 2)
+    await copying.stop("a")
+    report = await copying.usage["c"].report()
+    assert [(node.name, node.counted_until) for node in report.missing] == [("a", None), ("b", NOW)]
+    assert "last known request, at 2027-01-15 08:00 UTC" in list_usage_warnings(report)[1]
+    del copying.members["b"]
+    assert await copying.count("c") == (2, ["a"])
+
+
+async def test_lost_cast_is_repaired(copying: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    await trio.sleep(1)
+    monkeypatch.setattr(copying.usage["b"]._network, "cast", lambda *_: None)
+    copying.request("b")
+    await trio.sleep(60)
+    await copying.stop("b")
+    assert await copying.count() == (1, ["b"])
+
+
+async def test_member_can_neither_lower_counts_nor_fill_the_disk(
+    copying: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(files, "MAX_COPY_BYTES", files.MAX_SHEET_BYTES + 5 * files.BLOCK_BYTES)
+    copying.request("a")
+    [name] = copying.usage["a"].ledger.freeze_unsaved()
+    all_cached = Sheet(rows=(SheetRow("", "", "m", Counts(9, 99, 99, 0)),))
+    days = [f"2026-01-{day}" for day in range(10, 30)] + ["2099-01-01"]
+    for forged in (name, *map(files.make_sheet_name, days)):
+        rows = exchange.SheetRows(forged, all_cached)
+        await copying.usage["b"]._network.call("a", exchange.ANNOUNCE, rows, timeout=5)
+    await copying.stop("a")
+    assert len(files.list_sheets(copying.root / "a" / files.COPIES)) == 5
+    await copying.start("a")
+    today = (await copying.usage["a"].report()).usage[-1]
+    assert (today.day, today.input_tokens, today.cached_tokens) == ("2027-01-15", 10, 4)
+
+
+async def test_casts_of_a_busy_node_stay_bounded_with_100_machines(
+    copying: Nodes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for number in range(98):
+        view(f"n{number}", copying.members)
+    casts = []
+    monkeypatch.setattr(copying.usage["a"]._network, "cast", lambda *args: casts.append(args[2]))
+    for number in range(20):
+        copying.request("a", make_key(str(number)))
+        await trio.sleep(0.5)
+    assert 99 <= len(casts) <= 10 * exchange.CASTS_PER_S + 99
+    assert max(len(cast.sheet.rows) for cast in casts) <= 10

@@ -196,9 +196,7 @@ def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False
                 width=screen_width(),
             )
         )
-        print_wrapped(
-            f"Counts are for the last {RECENT_DAYS} days, on online machines: see `pxd key usage`."
-        )
+        print_wrapped(f"Counts are for the last {RECENT_DAYS} days: see `pxd key usage`.")
     else:
         print("No API keys. Create one with `pxd key create NAME`.")
 
