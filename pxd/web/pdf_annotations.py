@@ -1,13 +1,11 @@
-"""Describes what people have put onto a PDF's page: a form's values, typed text and comments.
+"""Puts what people have added to a PDF's page into its text: values, typed text and comments.
 
 A viewer stores these in annotations, beside the page's own text (ISO 32000-2, 12.5 and 12.7).
 """
 
-import math
-from collections.abc import Iterator, Sequence
 from typing import Any
 
-from pypdf import PageObject
+from pypdf import PageObject, Transformation
 from pypdf.generic import (
     DictionaryObject,
     NameObject,
@@ -17,35 +15,68 @@ from pypdf.generic import (
 )
 
 from pxd.web.pdf_layout import TextRun
+from pxd.web.pdf_rows import lay_out, read_words, turn_upright
 
-MAX_LABEL_CHARS = 80
+FONT_SIZE = 10.0
+"""Values are taken to have this size, in points."""
 
+_COMMENT = "[Comment: "
 _HIDDEN_ANNOTATION = 1 << 1 | 1 << 5
 _PASSWORD_FIELD = 1 << 13
-_RADIO_BUTTON = 1 << 15
 _PUSH_BUTTON = 1 << 16
 
 
-def describe_annotations(page: PageObject, runs: Sequence[TextRun]) -> Iterator[str]:
-    """Yield a line for each annotation that says something. `runs` are the page's printed text."""
-    for annotation in map(_resolve, _get(page, "/Annots") or ()):
-        if not isinstance(annotation, DictionaryObject):
-            continue
-        kind = _get(annotation, "/Subtype")
-        # A popup repeats its parent's comment, and a link's text is only for screen readers.
-        if (_get(annotation, "/F") or 0) & _HIDDEN_ANNOTATION or kind in ("/Popup", "/Link"):
-            continue
-        if kind == "/Widget":
-            name = _get_inherited(annotation, "/TU") or _get_inherited(annotation, "/T")
-            what = f"Field {_as_text(name)}".strip()
-            value = _read_value(annotation)
-        else:
-            what = "Typed text" if kind == "/FreeText" else "Comment"
-            value = _as_text(_get(annotation, "/Contents"))
-        if value:
-            # Many fields have names such as "f1_07", so only the printed label says what they are.
-            label = _find_label(annotation, runs)
-            yield f'[{what}, beside "{label}": {value}]' if label else f"[{what}: {value}]"
+def add_annotations(page: PageObject, printed: str) -> str:
+    """Return a page's `printed` text, with what people have added in brackets."""
+    annotations = list(filter(_is_shown, map(_resolve, _get(page, "/Annots") or ())))
+    upright = turn_upright(page)
+    marks = [
+        _place(text, annotation, upright)
+        for annotation in annotations
+        if (text := _describe(annotation, has_labels=bool(printed.strip())))
+    ]
+    if not marks:
+        return printed
+    words, rotated = read_words(page)
+    rows = lay_out([*words, *marks])
+    if any(_get(annotation, "/Subtype") in ("/Widget", "/FreeText") for annotation in annotations):
+        return "\n".join([*rows, rotated])
+    # Rows would interleave the columns of an article, so only those with comments follow it.
+    return "\n".join([printed, *(row.strip() for row in rows if _COMMENT in row)])
+
+
+def _is_shown(annotation: Any) -> bool:
+    # A popup repeats its parent's comment, and a link's text is only for screen readers.
+    return (
+        isinstance(annotation, DictionaryObject)
+        and not (_get(annotation, "/F") or 0) & _HIDDEN_ANNOTATION
+        and _get(annotation, "/Subtype") not in ("/Popup", "/Link")
+    )
+
+
+def _describe(annotation: DictionaryObject, *, has_labels: bool) -> str:
+    """Return what stands in the text for an annotation; empty if it says nothing."""
+    kind = _get(annotation, "/Subtype")
+    if kind != "/Widget":
+        text = _as_text(_get(annotation, "/Contents"))
+        return text and f"{'[' if kind == '/FreeText' else _COMMENT}{text}]"
+    value = _read_value(annotation)
+    name = _as_text(_get_inherited(annotation, "/T"))
+    title = _as_text(_get_inherited(annotation, "/TU")) or name
+    # A tooltip is meant for people, but most names are like "f1_07".
+    is_titled = title != name or (name and not has_labels)
+    return value and (f"[{title}: {value}]" if is_titled else f"[{value}]")
+
+
+def _place(text: str, annotation: DictionaryObject, upright: Transformation) -> TextRun:
+    """Put a text where the first line of its annotation's rectangle is."""
+    numbers = [float(_resolve(number)) for number in _get(annotation, "/Rect") or ()]
+    corners = (numbers[:2], numbers[2:]) if len(numbers) == 4 else ([0.0, 0.0],) * 2
+    (left, right), (bottom, top) = map(sorted, zip(*map(upright.apply_on, corners), strict=True))
+    baseline = max((bottom + top) / 2, top - FONT_SIZE) - FONT_SIZE / 3
+    width = min(right - left, FONT_SIZE / 2 * len(text))
+    # A line break would part a value from its label and its column.
+    return TextRun(text.replace("\n", " ¶ "), left, baseline, FONT_SIZE, width, is_value=True)
 
 
 def _read_value(widget: DictionaryObject) -> str:
@@ -55,7 +86,7 @@ def _read_value(widget: DictionaryObject) -> str:
     value = _get_inherited(widget, "/V")
     options = [_resolve(option) for option in _get_inherited(widget, "/Opt") or ()]
     if kind == "/Btn":
-        return "" if flags & _PUSH_BUTTON else _read_button(widget, flags, value, options)
+        return "" if flags & _PUSH_BUTTON else _read_button(widget, value, options)
     if kind == "/Sig":
         return "signed" if value else ""
     if kind == "/Tx" and flags & _PASSWORD_FIELD:
@@ -66,38 +97,14 @@ def _read_value(widget: DictionaryObject) -> str:
     return ", ".join(shown.get(text, text) for text in texts)
 
 
-def _read_button(widget: DictionaryObject, flags: int, value: Any, options: list[Any]) -> str:
+def _read_button(widget: DictionaryObject, value: Any, options: list[Any]) -> str:
     # The buttons of a group share one value, but each has its own state.
     state = _as_text(_get(widget, "/AS") or value)
     if state in ("", "Off"):
-        return "" if flags & _RADIO_BUTTON else "not checked"
+        return " "
     if state.isdecimal() and int(state) < len(options):
-        state = _as_text(options[int(state)])
-    return (
-        "checked" if state in ("Yes", "On") and not flags & _RADIO_BUTTON else f"checked ({state})"
-    )
-
-
-def _find_label(annotation: DictionaryObject, runs: Sequence[TextRun]) -> str:
-    """Return the nearest text on an annotation's line: before it, or for a button also after it."""
-    corners = [_resolve(number) for number in _get(annotation, "/Rect") or ()]
-    if len(corners) != 4:
-        return ""
-    left, right = sorted(map(float, corners[0::2]))
-    bottom, top = sorted(map(float, corners[1::2]))
-    is_button = _get_inherited(annotation, "/FT") == "/Btn"
-
-    def distance(run: TextRun) -> float:
-        if not (bottom - run.size / 2 <= run.y <= top and run.text.strip()):
-            return math.inf
-        if run.x < left:
-            return left - run.x
-        return run.x - right if is_button else math.inf
-
-    nearest = min(runs, key=distance, default=None)
-    if nearest is None or distance(nearest) == math.inf:
-        return ""
-    return " ".join(nearest.text.split())[:MAX_LABEL_CHARS]
+        return f"x: {_as_text(options[int(state)])}"
+    return "x"
 
 
 def _resolve(value: Any) -> Any:

@@ -30,10 +30,16 @@ class TextRun(NamedTuple):
     x: float
     y: float
     size: float
+    width: float = 0.0
+    is_value: bool = False
+    """Whether somebody has added it to the page, as a form's value or a comment."""
+
+    @property
+    def end(self) -> float:
+        return self.x + self.width
 
 
-def read_printed_text(page: PageObject) -> tuple[str, list[TextRun]]:
-    """Return a page's text, and the runs that it consists of."""
+def read_printed_text(page: PageObject) -> str:
     runs: list[TextRun] = []
 
     def add_run(text: str, matrix: Any, text_matrix: Any, _font: Any, font_size: float) -> None:
@@ -45,7 +51,7 @@ def read_printed_text(page: PageObject) -> tuple[str, list[TextRun]]:
     lines = page.extract_text(visitor_text=add_run).split("\n")
     if any(map(str.strip, lines)):
         lines = _align_columns(lines, _read_rows(page))
-    return "\n".join(_raise_exponents(lines, runs)).strip("\n"), runs
+    return "\n".join(_correct_exponents(lines, runs)).strip("\n")
 
 
 def _read_rows(page: PageObject) -> list[str]:
@@ -85,16 +91,23 @@ def _is_prose(line: str) -> bool:
     return len(re.findall(r"[\u2e80-\u9fff]{4}|[^\W\d\u2e80-\u9fff]{2,}", line)) >= MIN_PROSE_WORDS
 
 
-def _raise_exponents(lines: list[str], runs: list[TextRun]) -> list[str]:
-    """Write small, raised numbers as superscripts, or ten to the sixth would read 106."""
+def raise_exponents(runs: list[TextRun]) -> list[str]:
+    """Return each run's text, with small, raised numbers as superscripts.
+
+    Otherwise, ten to the sixth would read 106.
+    """
     raised = [run.text for run in runs]
     printed = [(index, run) for index, run in enumerate(runs) if run.text.strip()]
     for (_, base), (index, run) in pairwise(printed):
         is_raised = run.size < 0.9 * base.size and 0.15 < (run.y - base.y) / base.size < 0.8
         if is_raised and _EXPONENT.fullmatch(run.text.strip()):
             raised[index] = run.text.translate(_SUPERSCRIPTS)
+    return raised
+
+
+def _correct_exponents(lines: list[str], runs: list[TextRun]) -> list[str]:
     plain_lines = "".join(run.text for run in runs).split("\n")
-    pairs = zip(plain_lines, "".join(raised).split("\n"), strict=True)
+    pairs = zip(plain_lines, "".join(raise_exponents(runs)).split("\n"), strict=True)
     corrections = {_squeeze(old): _squeeze(new) for old, new in pairs if old != new}
 
     def correct(line: str) -> str:

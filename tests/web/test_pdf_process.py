@@ -1,10 +1,13 @@
 """What a PDF's text becomes, which PDFs are refused, and that a hostile one fails alone."""
 
 import io
+import re
 
 import psutil
 import pytest
 import trio
+from fontTools.fontBuilder import FontBuilder
+from fontTools.misc.psCharStrings import T2CharString
 from pypdf import PdfWriter
 from pypdf.generic import ArrayObject, ContentStream, DictionaryObject, NameObject
 
@@ -78,30 +81,103 @@ RADIO = WIDGET + b"/Parent <</T (pay) /FT /Btn /Ff 32768 /V /1 /Opt [(cash) (car
 @pytest.mark.parametrize(
     ("entries", "expected"),
     [
-        (WIDGET + b"/FT /Tx /T (f1) /TU (Name) /V (J\xfcrgen)", "[Field Name: Jürgen]"),
-        (WIDGET + b"/Parent <</FT /Tx /T (sum) /V (12.50)>>", "[Field sum: 12.50]"),
-        (
-            WIDGET + b"/FT /Tx /T (f1) /V (7) /Rect [150 695 300 715]",
-            '[Field f1, beside "Age:": 7]',
-        ),
-        (WIDGET + b"/FT /Btn /T (paid) /V /Yes /AS /Yes", "[Field paid: checked]"),
-        (WIDGET + b"/FT /Btn /T (paid)", "[Field paid: not checked]"),
-        (RADIO + b"/AS /1", "[Field pay: checked (card)]"),
-        (RADIO + b"/AS /Off", None),
-        (
-            WIDGET + b"/FT /Ch /T (in) /V [(d) (UK)] /Opt [[(d) (Peru)] (UK)]",
-            "[Field in: Peru, UK]",
-        ),
-        (WIDGET + b"/FT /Tx /T (blank) /V null", None),
-        (WIDGET + b"/FT /Tx /T (hidden) /V (x) /F 2", None),
-        (WIDGET + b"/FT /Tx /T (password) /V (x) /Ff 8192", None),
-        (b"/Subtype /FreeText /Contents (Paid in May)", "[Typed text: Paid in May]"),
-        (b"/Subtype /Text /Contents (Too high)", "[Comment: Too high]"),
+        (WIDGET + b"/FT /Tx /T (f1) /TU (Name) /V (J\xfcrgen)", "[Name: Jürgen]"),
+        (WIDGET + b"/Parent <</FT /Tx /T (sum) /V (12.50)>>", "[12.50]"),
+        (WIDGET + b"/FT /Tx /T (f1) /V (1 Main St\\rParis)", "[1 Main St ¶ Paris]"),
+        (WIDGET + b"/FT /Btn /T (paid) /V /Yes /AS /Yes", "[x]"),
+        (WIDGET + b"/FT /Btn /T (paid)", "[ ]"),
+        (RADIO + b"/AS /1", "[x: card]"),
+        (RADIO + b"/AS /Off", "[ ]"),
+        (WIDGET + b"/FT /Ch /T (in) /V [(d) (UK)] /Opt [[(d) (Peru)] (UK)]", "[Peru, UK]"),
+        (WIDGET + b"/FT /Tx /T (blank) /V null", ""),
+        (WIDGET + b"/FT /Tx /T (hidden) /V (x) /F 2", ""),
+        (WIDGET + b"/FT /Tx /T (password) /V (x) /Ff 8192", ""),
+        (b"/Subtype /FreeText /Contents (Paid in May)", "[Paid in May]"),
     ],
 )
-def test_text_has_what_a_viewer_shows_of_annotations(entries: bytes, expected: str | None) -> None:
-    lines = read_lines(draw((70, 700, "Age:")), b"null <<%b>>" % entries)
-    assert lines == (["Age:", expected] if expected else ["Age:"])
+def test_text_has_what_a_viewer_shows_of_annotations(entries: bytes, expected: str) -> None:
+    lines = read_lines(draw((70, 700, "Age:")), b"null <</Rect [98 695 300 715] %b>>" % entries)
+    assert lines == [f"Age: {expected}".strip()]
+
+
+def field(x: float, y: float, value: str, width: float = 200) -> bytes:
+    rectangle = f"/Rect [{x} {y} {x + width} {y + 12}]"
+    kind = f"/FT /Btn /AS {value}" if value.startswith("/") else f"/FT /Tx /V ({value})"
+    return f"<</Subtype /Widget /T (f1) {rectangle} {kind}>> ".encode()
+
+
+def test_ticks_stand_beside_labels_to_their_left_and_in_the_row_of_their_question() -> None:
+    printed = b"".join(
+        draw((50, y, question), (250, y, "Yes"), (305, y, "No"))
+        for y, question in ((760, "Allergic?"), (745, "Smoker?"))
+    )
+    ticks = ((274, 758, "/Yes"), (324, 758, "/Off"), (274, 743, "/Off"), (324, 743, "/Yes"))
+    lines = read_lines(printed, b"".join(field(*tick, width=12) for tick in ticks))
+    assert [re.split(" {3,}", line) for line in lines] == [
+        ["Allergic?", "Yes [x]", "No [ ]"],
+        ["Smoker?", "Yes [ ]", "No [x]"],
+    ]
+
+
+@pytest.mark.parametrize(
+    "row", [b"(Smoker?        Yes        No) Tj", b"[(Smoker?) -2224 (Y) (es) -2224 (No)] TJ"]
+)
+def test_ticks_stand_before_labels_to_their_right_within_one_piece_of_text(row: bytes) -> None:
+    # In Helvetica, "Yes" begins at 125 and "No" at 172.
+    ticks = field(110, 758, "/Off", 11) + field(158, 758, "/Yes", 11)
+    [line] = read_lines(b"BT /F 12 Tf 50 760 Td %b ET" % row, ticks)
+    assert re.split(" {3,}", line) == ["Smoker?", "[ ] Yes", "[x] No"]
+
+
+def test_values_stand_below_their_labels_also_beside_a_blank_field() -> None:
+    printed = draw((50, 762, "Income"), (300, 762, "Debts"), (50, 722, "Rent"), size=8)
+    printed += draw((300, 722, "Savings"), size=8)
+    values = field(50, 744, "4200") + field(300, 744, "350") + field(300, 704, "9000")
+    first, second, third, fourth = read_lines(printed, values + field(50, 704, ""))
+    assert (second.index("[4200]"), second.index("[350]")) == (0, first.index("Debts"))
+    assert (fourth.strip(), fourth.index("[")) == ("[9000]", third.index("Savings"))
+
+
+def test_form_on_a_rotated_page_is_read_as_it_is_shown() -> None:
+    printed = b"BT /F 12 Tf 0 1 -1 0 60 50 Tm (Name:) Tj ET"
+    value = b"<</Subtype /Widget /FT /Tx /V (Ann) /Rect [50 90 64 290]>>"
+    writer = PdfWriter(io.BytesIO(make_pdf(printed, annotations=value)))
+    writer.pages[0].rotate(90)
+    writer.write(file := io.BytesIO())
+    assert extract_text(file.getvalue()).text.splitlines()[1].split() == ["Name:", "[Ann]"]
+
+
+def test_fields_on_a_scan_have_their_names_and_the_page_counts_as_unread() -> None:
+    read = extract_text(make_pdf(b"", annotations=field(50, 700, "Ann")))
+    assert read == PdfText("[Page 1]\n(no text)\n[f1: Ann]\n\n", 1, 1)
+
+
+def test_comment_follows_the_text_with_the_row_that_it_is_on() -> None:
+    comment = b"<</Subtype /Text /Contents (Too high) /Rect [120 695 140 715]>>"
+    lines = read_lines(draw((70, 700, "Rent 800"), (70, 680, "Food 90")), comment)
+    assert lines == ["Rent 800", "Food 90", "Rent 800 [Comment: Too high]"]
+
+
+@pytest.mark.slow
+async def test_sandbox_reads_the_symbols_of_an_embedded_font_without_a_unicode_map() -> None:
+    names = ["x", "lessequal", "minus", "five", "alpha"]
+    builder = FontBuilder(1000, isTTF=False)
+    builder.setupGlyphOrder([".notdef", *names])
+    glyphs = {name: T2CharString(program=["endchar"]) for name in [".notdef", *names]}
+    builder.setupCFF("Symbols", {}, glyphs, {})
+    table = builder.font["CFF "]
+    table.cff[0].Encoding = [".notdef", *names] + [".notdef"] * 250
+    writer = PdfWriter(io.BytesIO(make_pdf(b"BT /F 12 Tf <0102030405> Tj ET")))
+    program = ContentStream(None, None)
+    program.set_data(table.compile(builder.font))
+    program[NameObject("/Subtype")] = NameObject("/Type1C")
+    descriptor = DictionaryObject({NameObject("/FontFile3"): writer._add_object(program)})
+    font = writer.pages[0]["/Resources"]["/Font"]["/F"]
+    font[NameObject("/BaseFont")] = NameObject("/Symbols")
+    font[NameObject("/FontDescriptor")] = descriptor
+    writer.write(file := io.BytesIO())
+    read = await PdfExtractor().extract(file.getvalue(), "laura")
+    assert "x≤\N{MINUS SIGN}5\N{GREEK SMALL LETTER ALPHA}" in read.text
 
 
 @pytest.mark.parametrize(
