@@ -4,17 +4,34 @@ JSON, TOML and chat templates are UTF-8 by definition, so `decode_utf8` guesses 
 own text may have any encoding that Windows programs write, which `decode_user_text` detects.
 """
 
+import re
+from collections.abc import Iterable
 from typing import NamedTuple
 
 import msgspec
 
 BYTE_ORDER_MARK = "\ufeff"
+UTF_8 = "UTF-8"
 _ENCODINGS = (
     *("ascii", "utf-8", "utf-8-sig", "utf-16", "utf-16-le", "utf-16-be", "utf-32"),
-    *("cp874", "cp932", "gb18030", "cp949", "big5hkscs"),
-    *(f"cp{number}" for number in range(1250, 1259)),
+    *("cp1252", "cp932", "gb18030"),
 )
-"""Unicode and Windows' code pages. Each further candidate would make wrong guesses likelier."""
+"""Unicode, and the code pages that even a short text tells apart."""
+_RUSSIAN_AND_KOREAN = ("cp1251", "cp949")
+"""Their words have bytes above 127 in a row. A lone one is rather a pound sign or an accent."""
+_LANGUAGES = {
+    "cp1250": "bs|cs|hr|hu|pl|ro|sk|sl|sq|sr",
+    "cp1253": "el",
+    "cp1254": "az|tr",
+    "cp1255": "he",
+    "cp1256": "ar|fa|ur",
+    "cp1257": "et|lt|lv",
+    "cp1258": "vi",
+    "cp874": "th",
+    "big5hkscs": "zh.(hant|hk|mo|tw)",
+}
+"""Windows' other code pages. Each is a candidate only for people who read one of its languages,
+since a table of numbers with a pound sign is just as valid in most of them."""
 _SEPARATORS_TO_TABS = bytes.maketrans(b"\x01\x1c\x1d\x1e\x1f", b"\t" * 5)
 """Logs and exports have these between their fields, and chardet would take them for binary."""
 
@@ -26,7 +43,15 @@ class TextError(ValueError):
 class UserText(NamedTuple):
     text: str
     guessed_encoding: str = ""
-    """The code page that was assumed, which the user must be told. Empty for Unicode."""
+    """What was assumed, which the user must be told; empty for intact Unicode. It is `UTF_8` if
+    stray bytes were replaced."""
+
+    @property
+    def notice(self) -> str:
+        if self.guessed_encoding != UTF_8:
+            return self.guessed_encoding and f"read as {self.guessed_encoding}"
+        line = self.text.partition("\ufffd")[0].count("\n") + 1
+        return f"read as UTF-8, with \ufffd for invalid bytes, first in line {line}"
 
 
 def decode_utf8(data: bytes) -> str:
@@ -39,24 +64,48 @@ def decode_utf8(data: bytes) -> str:
         raise TextError(f"line {line} is not UTF-8; save the file as UTF-8") from error
 
 
-def decode_user_text(data: bytes) -> UserText:
-    """Decode a user's own text, and give it Unix line ends. Raises `TextError` for binary data."""
+def decode_user_text(data: bytes, languages: Iterable[str] = (), encoding: str = "") -> UserText:
+    """Decode a user's own text, and give it Unix line ends. Raises `TextError`.
+
+    `languages` are the user's, such as "pl-PL" or "zh_TW". Nothing is guessed with an `encoding`.
+    """
+    guess = "" if encoding else _guess_encoding(data, languages)
+    try:
+        text = data.decode(encoding or guess, "replace" if guess == UTF_8 else "strict")
+    except UnicodeDecodeError as error:
+        line = data[: error.start].decode(encoding or guess, "replace").count("\n") + 1
+        raise TextError(f"line {line} is not valid {encoding or guess}") from error
+    is_certain = guess != UTF_8 and guess.lower().startswith("utf")
+    text = text.removeprefix(BYTE_ORDER_MARK).replace("\r\n", "\n")
+    return UserText(text, "" if is_certain else guess)
+
+
+def _guess_encoding(data: bytes, languages: Iterable[str]) -> str:
+    # chardet would prefer any code page that takes all bytes to UTF-8 with a single fault.
+    if b"\0" not in data:
+        valid = data.decode(errors="ignore")
+        num_invalid = len(data) - len(valid.encode())
+        if not num_invalid:
+            return "utf-8"
+        if len(valid) - len(valid.encode("ascii", "ignore")) > num_invalid:
+            return UTF_8
     # Imported here, so that commands start faster.
     import chardet
 
-    # By default it reads only the start, which may be ASCII in a file that is not.
+    candidates = [
+        *_ENCODINGS,
+        *(_RUSSIAN_AND_KOREAN if re.search(rb"[\x80-\xff]{2}", data) else ()),
+    ]
+    tags = " ".join(languages).lower()
+    for code_page, codes in _LANGUAGES.items():
+        if re.search(rf"(^| )({codes})(?![a-z])", tags):
+            candidates.append(code_page)
     sample = data.translate(_SEPARATORS_TO_TABS)
-    detected = chardet.detect(sample, max_bytes=len(data) + 1, include_encodings=_ENCODINGS)
-    encoding = detected["encoding"]
-    if encoding is None:
+    # By default it reads only the start, which may be ASCII in a file that is not.
+    detected = chardet.detect(sample, max_bytes=len(data), include_encodings=candidates)
+    if detected["encoding"] is None:
         raise TextError("it is not text")
-    try:
-        text = data.decode(encoding)
-    except UnicodeDecodeError as error:
-        raise TextError(f"it is not valid {encoding}; save it as UTF-8") from error
-    # ASCII may declare a code page, as HTML does, and is the same text in it.
-    is_guess = not (encoding.lower().startswith("utf") or data.isascii())
-    return UserText(text.replace("\r\n", "\n"), encoding if is_guess else "")
+    return detected["encoding"]
 
 
 def strip_saved(text: str) -> str:

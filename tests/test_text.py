@@ -1,4 +1,5 @@
 """Text as people save it."""
+# ruff: noqa: RUF001
 
 import gzip
 import random
@@ -21,6 +22,8 @@ LETTER = "Sehr geehrte Frau Müller,\nviele Grüße aus Köln. Die Miete beträg
 @example("1a2b\x1fFix the build\x1e\n3c4d\x1fAdd a test\x1e\n")
 @example('<meta charset="windows-1252">plain')
 @example("BMW builds cars.")
+@example("%PDF-1.7 begins a PDF.")
+@example("done\a\n" * 20)
 @example("MZ-80 was a computer.")
 @example("\x1b[31mFAILED\x1b[0m")
 @example('<meta charset="windows-1251">é')
@@ -44,6 +47,39 @@ def test_valid_utf8_comes_through_with_or_without_a_mark(text):
 )
 def test_windows_text_is_read_and_a_guess_is_named(text, encoding, guess):
     assert decode_user_text(text.replace("\n", "\r\n").encode(encoding)) == (text, guess)
+
+
+@pytest.mark.parametrize(
+    "text", ["Tea,£7.50\n", "Mon;21.5°C\n", "½ cup of milk\n", "name\nMuñoz\n", "area\n12 m²\n"]
+)
+@pytest.mark.parametrize("languages", [(), ("en-GB", "de")])
+def test_short_western_tables_are_not_taken_for_other_code_pages(text, languages):
+    assert decode_user_text(text.encode("cp1252"), languages) == (text, "Windows-1252")
+
+
+@pytest.mark.parametrize(
+    ("text", "encoding", "language"),
+    [
+        ("Zażółć gęślą jaźń, proszę o fakturę.\n", "cp1250", "pl_PL.UTF-8"),
+        ("Καλημέρα, το τιμολόγιο είναι έτοιμο.\n", "cp1253", "el"),
+        ("請檢查三月份的發票，並告訴我總金額。\n", "big5", "zh-TW"),
+    ],
+)
+def test_other_code_pages_are_read_for_their_languages_or_by_name(text, encoding, language):
+    data = text.encode(encoding)
+    assert decode_user_text(data, ["en", language]).text == text
+    assert decode_user_text(data, encoding=encoding) == (text, "")
+    assert decode_user_text(data, ["en-PL"]).notice.startswith("read as")
+
+
+@pytest.mark.parametrize("line", ["请检查三月份的发票。\n", "Größe: 5 €\n"])
+def test_utf8_with_a_stray_byte_keeps_its_other_lines_and_names_the_first_fault(line):
+    data = line.encode() * 5
+    read = decode_user_text(data + b"caf\xe9\n" + data)
+    assert read.text == line * 5 + "caf\ufffd\n" + line * 5
+    assert read.notice.endswith("first in line 6")
+    with pytest.raises(TextError, match="line 6 is not valid utf-8"):
+        decode_user_text(data + b"caf\xe9\n", encoding="utf-8")
 
 
 @pytest.mark.parametrize(

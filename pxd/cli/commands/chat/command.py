@@ -24,7 +24,7 @@ from pxd.cli.commands.models.options import absolutize_if_path, resolve_model_so
 from pxd.cli.commands.models.pull import pull_model
 from pxd.cli.http_client import Client, DaemonError, ModelEntry
 from pxd.cli.options import DataDir, Node, UsageError, build_help, fail
-from pxd.cli.user_input import decode_argument, decode_input
+from pxd.cli.user_input import check_encoding, decode_argument, decode_input
 from pxd.cluster.model_settings import Reasoning
 from pxd.views.messages import sanitize_message, with_lines
 from pxd.views.tables import GREY
@@ -75,6 +75,14 @@ def run(
             "--format", metavar="json|SCHEMA", help="Output JSON, or JSON that matches a schema."
         ),
     ] = None,
+    encoding: Annotated[
+        str,
+        typer.Option(
+            metavar="NAME",
+            show_default=False,
+            help="Encoding of piped text, such as windows-1250. Default: a guess by your locale.",
+        ),
+    ] = "",
     keep_alive: Annotated[
         str | None,
         typer.Option(metavar="TIME", help="Keep the model loaded this long afterwards: 30m, 2h."),
@@ -88,6 +96,8 @@ def run(
     if name and _looks_like_prompt(name):
         prompt = [name, *(prompt or ())]
         name = None
+    if encoding:
+        check_encoding(encoding)
     options: dict[str, object] = {
         "max_tokens": max_tokens,
         "temperature": temperature,
@@ -97,11 +107,11 @@ def run(
     }
     # Read the arguments first, so that a mistyped path starts no node.
     source = resolve_model_source(name) if name else None
-    piped = read_piped()
+    piped = read_piped(encoding)
     attached = _attach_images(images or ())
-    typed = " ".join(decode_argument(part, "the prompt") for part in prompt or ())
+    typed = " ".join(decode_argument(part, "the prompt", encoding) for part in prompt or ())
     message = _build_message(typed, piped, attached)
-    system = system and decode_argument(system, "--system")
+    system = system and decode_argument(system, "--system", encoding)
     start_if_needed(node, data_dir)
     client = make_private_client(node, data_dir)
     offline_model = _find_offline_model(client, name) if name else None
@@ -193,11 +203,13 @@ def _print_embedding(client: Client, request: dict[str, Any], message: UserMessa
     print(json.dumps(response["data"][0]["embedding"]))
 
 
-def read_piped() -> str:
+def read_piped(encoding: str = "") -> str:
     """Return the text on stdin, or "" for a terminal. Raises `UsageError` for binary input."""
     if sys.stdin.isatty():
         return ""
-    text = decode_input(sys.stdin.buffer.read(), "stdin", ". To attach an image, use --image")
+    text = decode_input(
+        sys.stdin.buffer.read(), "stdin", encoding, ". To attach an image, use --image"
+    )
     # The first line keeps its indentation, which matters in code.
     return text.rstrip().lstrip("\n")
 

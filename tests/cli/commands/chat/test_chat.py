@@ -343,6 +343,21 @@ def test_piped_text_is_decoded_and_keeps_its_indentation(server, encoding):
     assert ("was read as Windows-1252" in result.stderr) == (encoding == "cp1252")
 
 
+def test_piped_text_is_read_by_the_locale_or_in_the_named_encoding(server, monkeypatch):
+    def read(*options):
+        result = pxd("run", "--node", server.url, *options, stdin=text.encode("cp1250"))
+        return server.daemon.ingress.calls[-1][1][0].content, " ".join(result.stderr.split())
+
+    text = "Proszę o fakturę z Łodzi."
+    assert read("--encoding", "windows-1250") == (text, "")
+    monkeypatch.setenv("LANG", "pl_PL.UTF-8")
+    content, notice = read()
+    assert content == text
+    assert "--encoding" in notice
+    assert "line 1 is not valid utf-8" in read("--encoding", "utf-8")[1]
+    assert "'rot13' is unknown" in read("--encoding", "rot13")[1]
+
+
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "cp1252"])
 def test_system_prompt_from_a_file_is_decoded(server, encoding):
     argument = "Viele Grüße aus Köln\r".encode(encoding).decode(errors="surrogateescape")
