@@ -9,11 +9,12 @@ import re
 from markdown_it.rules_block import StateBlock
 from markdown_it.rules_inline import StateInline
 
-from pxd.web.mathml import ALIGNED_ENVIRONMENTS, MATRIX_ENVIRONMENTS
-
 CODE_SPAN = r"(?<!`)(?P<ticks>`++).+?(?<!`)(?P=ticks)(?!`)"
 
-_ENVIRONMENT = rf"\{{(?:{ALIGNED_ENVIRONMENTS}|{MATRIX_ENVIRONMENTS}|equation)\*?\}}"
+_ENVIRONMENT = (
+    r"\{(?:aligned|align|eqnarray|gathered|gather|multline|split|equation"
+    r"|[pbBvV]?matrix|smallmatrix|array|cases)\*?\}"
+)
 _FORMULA = re.compile(
     r"(?<!\$)\$\$(?P<dollars>(?:[^\\$`]|\\.|(?<!\$)\$(?!\$))+)\$\$(?!\$)"
     r"|\\\[(?P<brackets>(?:[^\\`]|\\[^\[\]])+)\\\]"
@@ -27,6 +28,10 @@ _DELIMITER = re.compile(
     rf"{CODE_SPAN}|\${{2,}}|\\(?:begin|end){_ENVIRONMENT}|\\."  # The last also skips `\\` and `\$`.
 )
 _CLOSERS = {"$$": "$$", "\\[": "\\]", "\\(": "\\)"}
+_ESCAPED_BRACKETS = re.compile(
+    r"\\\[[A-Za-z]{3,}\\\]|\\[\[(][^\s\\]*\\[dsw](?![A-Za-z]).*|\\[\[(]\(?\.[*+].*"
+)
+"""A regular expression, such as `\\[INFO\\]`, `\\(\\d+\\)` or `\\(.*\\)`."""
 _LATEX_SIGN = re.compile(r"[\\^_=+]")
 _WORD_BESIDE_SPACE = re.compile(r"[^\W\d]{2}\s|\s[^\W\d]{2}")
 _VARIABLE_OR_AMOUNT = re.compile(r"(?!(?:th|st|nd|rd|s)\b)[A-Za-z0-9_{(]")
@@ -36,6 +41,8 @@ _VARIABLE_OR_AMOUNT = re.compile(r"(?!(?:th|st|nd|rd|s)\b)[A-Za-z0-9_{(]")
 def match_formula(text: str, start: int, end: int) -> re.Match[str] | None:
     """Return the formula that begins at `start`. Its `lastgroup` is the LaTeX."""
     match = _FORMULA.match(text, start, end)
+    if match and _ESCAPED_BRACKETS.fullmatch(match[0]):
+        return None
     if match is None or match.lastgroup not in ("dollar", "dollars"):
         return match
     latex = match[match.lastgroup]

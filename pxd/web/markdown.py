@@ -20,7 +20,6 @@ from pygments.util import ClassNotFound
 from pxd.docs import anchor_of
 from pxd.web.markdown_parser import ALLOWED_URL_SCHEME, MAX_NESTING, build_parser
 from pxd.web.markdown_process import Rendered, render_verbatim
-from pxd.web.mathml import typeset
 
 MAX_HIGHLIGHTED_CHARS = 16 << 10
 """Code blocks with more characters are not highlighted, since that takes time."""
@@ -91,9 +90,10 @@ class _Renderer(RendererHTML):
 
 class _CompletionRenderer(_Renderer):
     def formula(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
+        """Show it as it was written, until `static/formulas.js` has typeset it."""
         token = tokens[index]
-        source = f'<code class="formula {token.info}">{html.escape(token.markup)}</code>'
-        return typeset(token.content, token.info) or source
+        attributes = f'class="formula {token.info}" data-latex="{html.escape(token.content)}"'
+        return f"<code {attributes}>{html.escape(token.markup)}</code>"
 
     def verbatim(self, tokens: Sequence[Token], index: int, *_: Any) -> str:
         return render_verbatim(tokens[index].content)

@@ -1,5 +1,5 @@
 """Parses a model's Markdown. It departs from CommonMark where that would drop what a model meant:
-line breaks, the stars of `2*3*4`, the cells of a long row, and definitions of links.
+line breaks, the stars of `2*3*4`, backslashes, the cells of a long row, and definitions of links.
 """
 
 import re
@@ -15,6 +15,7 @@ from pxd.web.formula_rules import CODE_SPAN, match_formula, parse_formula, parse
 MAX_NESTING = 40
 """The parser drops blocks that lie deeper."""
 MIN_UNDERLINE_CHARS = 3
+MAX_WORD_CHARS = 100
 ALLOWED_URL_SCHEME = re.compile(r"(https?|mailto):", re.IGNORECASE)
 
 _HIDDEN_PIPE = "\0"
@@ -23,6 +24,9 @@ _CELL_END = re.compile(r"(?<!\\)\|")
 _DELIMITER_ROW = re.compile(r"(?=.*\|)(?=.*-)[-:|>\s]+")
 _CODE_OR_FORMULA_START = re.compile(rf"{CODE_SPAN}|\\.|\$")
 _DUNDER_NAME = re.compile(r"__[a-z][a-z_]*__(?!\w)")
+_PATH_OR_PATTERN = re.compile(
+    r"\\(?![*_$#|~`])|(?<!\w)[A-Za-z]:\\|(?<!\d)%\\|(?<!\w)\.\\|\\\*\.\w|[\^+\[\]{}]"
+)
 _FIRST_CJK_CHARACTER = "\u2e80"
 
 
@@ -35,6 +39,7 @@ def build_parser(renderer: type[RendererHTML]) -> MarkdownIt:
     parser.block.ruler.before("lheading", "formula", parse_formula_lines, {"alt": ["paragraph"]})
     parser.block.ruler.at("lheading", _parse_underlined_heading)
     parser.inline.ruler.before("escape", "formula", parse_formula)
+    parser.inline.ruler.at("escape", _parse_backslash)
     parser.inline.ruler.at("emphasis", _parse_emphasis)
     parser.validateLink = lambda url: bool(ALLOWED_URL_SCHEME.match(url))  # type: ignore[method-assign]
     return parser
@@ -109,6 +114,23 @@ def _parse_underlined_heading(state: StateBlock, first: int, end: int, silent: b
     del state.tokens[num_tokens:]
     state.line = first
     return False
+
+
+def _parse_backslash(state: StateInline, silent: bool) -> bool:
+    """Drop a backslash only where it guards a mark of Markdown, as in `\\$5` or `snake\\_case`.
+
+    The word around it tells whether it belongs to a path or a regular expression instead.
+    """
+    start = state.pos
+    if state.src[start] != "\\":
+        return False
+    following = state.src[start + 1 : min(start + 2, state.posMax)].strip()
+    before = state.src[max(0, start - MAX_WORD_CHARS) : start + 1].split()[-1]
+    word = before + state.src[start : start + MAX_WORD_CHARS].split()[0][1:]
+    if not silent:
+        state.pending += f"\\{following}" if _PATH_OR_PATTERN.search(word) else following
+    state.pos += 1 + len(following)
+    return True
 
 
 def _parse_emphasis(state: StateInline, silent: bool) -> bool:

@@ -7,7 +7,7 @@ from pxd.cluster.models_on_disk import ModelDetails
 from pxd.settings import DEMO_MODEL
 from pxd.views import stored
 from pxd.views.formats import format_parameter_count, sanitize
-from pxd.views.messages import sanitize_message
+from pxd.views.messages import sanitize_message, with_lines
 from pxd.views.status_rows import reason_without_progress
 from pxd.views.status_text import format_context
 
@@ -42,7 +42,10 @@ class DiskItem(msgspec.Struct, frozen=True):
 
 
 def build_model_items(status: ClusterStatus) -> list[ModelListItem]:
-    return [_build_model_item(status, model) for model in stored.collect_models(status)]
+    # A pinned model gets its row at once, although the plan has it only after its download.
+    pinned = [model for model in status.pending if not model.on_demand]
+    models = stored.collect_models(msgspec.structs.replace(status, models=status.models + pinned))
+    return [_build_model_item(status, model) for model in models]
 
 
 def build_disk_items(status: ClusterStatus) -> list[DiskItem]:
@@ -90,6 +93,10 @@ def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> Model
     elif model.added and model.added.state != "here":
         retry_route = "models/add"
         cancel_route = "models/cancel"
+    note = _explain_state(status, model)
+    if is_stuck and model.downloads and not retry_route:
+        machine = names.get(model.downloads[0].node, "another machine")
+        note = with_lines(note, f"Retry or cancel it on {machine}, or remove the model")
     progress = Progress() if has_failed else status.progress.get(model.name, Progress())
     return ModelListItem(
         name=model.name,
@@ -97,7 +104,7 @@ def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> Model
         css_class=css_classes.get(model.state, ""),
         facts=" · ".join(_list_facts(status, model)),
         copies=" · ".join(stored.format_copy(names, copy) for copy in model.stored.copies),
-        note=sanitize_message(_explain_state(status, model)),
+        note=sanitize_message(note),
         progress=progress,
         can_pin=not is_pinned and not is_fetching,
         can_unpin=is_pinned,
@@ -129,6 +136,8 @@ def _explain_state(status: ClusterStatus, model: stored.ListedModel) -> str:
         return model.note
     if model.planned:
         return reason_without_progress(status, model.planned)
+    if model.state == "incomplete" and not model.is_offline and not model.added:
+        return "files are missing; Pin downloads the rest"
     if model.added and model.state == "fetching" and model.name in status.progress:
         return model.added.reason
     return model.note

@@ -10,7 +10,7 @@ import base64
 import hashlib
 import os
 import shlex
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated
 
@@ -45,8 +45,9 @@ from pxd.api_types.search import SearchResult
 from pxd.api_types.usage import RECENT_DAYS
 from pxd.bounds import DECODE_ERRORS
 from pxd.chat.images.image_limits import MAX_FILE_BYTES, MAX_PIXELS
+from pxd.cluster.api_keys import MAX_KEY_MODELS
 from pxd.cluster.model_settings import FIELDS
-from pxd.settings import Settings
+from pxd.settings import Settings, default_data_dir
 from pxd.text import TextError, decode_user_text
 from pxd.views import usage
 from pxd.views.agents import format_context_warning
@@ -73,6 +74,7 @@ from pxd.web.pdf_process import MAX_PDF_BYTES, MAX_TEXT_BYTES, PdfError, PdfExtr
 from pxd.wire import MAX_IMAGES
 
 STATIC = Path(__file__).parent / "static"
+KATEX = Path(__file__).parent / "katex"
 TEMPLATES = Path(__file__).parent / "templates"
 MAX_QR_LINK_CHARS = 512
 MAX_RECOMMENDATIONS = 5
@@ -86,8 +88,8 @@ _ADD_SLASH_HASH = base64.b64encode(hashlib.sha256(ADD_SLASH_SCRIPT.encode()).dig
 HEADERS = {
     "content-security-policy": (
         f"default-src 'none'; script-src 'self' 'sha256-{_ADD_SLASH_HASH}'; style-src 'self'; "
-        "img-src 'self' blob:; connect-src 'self'; base-uri 'none'; form-action 'none'; "
-        "frame-ancestors 'none'"
+        "img-src 'self' blob:; font-src 'self'; connect-src 'self'; base-uri 'none'; "
+        "form-action 'none'; frame-ancestors 'none'"
     ),
     "cross-origin-opener-policy": "same-origin",
     "cross-origin-resource-policy": "same-origin",
@@ -105,7 +107,33 @@ ATTACHMENT_LIMITS = {
     "text": MAX_TEXT_BYTES,
 }
 """The limits on attachments, which `static/image_formats.js` reads."""
-_MEDIA_TYPES = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
+ENCODINGS = {
+    "Windows-1252": "Western European",
+    "Windows-1250": "Central European",
+    "Windows-1257": "Baltic",
+    "Windows-1251": "Cyrillic",
+    "Windows-1253": "Greek",
+    "Windows-1254": "Turkish",
+    "Windows-1255": "Hebrew",
+    "Windows-1256": "Arabic",
+    "Windows-1258": "Vietnamese",
+    "CP874": "Thai",
+    "GB18030": "Simplified Chinese",
+    "Big5-HKSCS": "Traditional Chinese",
+    "CP932": "Japanese",
+    "CP949": "Korean",
+    "CP850": "Western European, DOS",
+    "CP852": "Central European, DOS",
+    "CP866": "Cyrillic, DOS",
+    "MacRoman": "Western European, Mac",
+}
+"""What a user can choose for an attached file that is not Unicode."""
+_MEDIA_TYPES = {
+    ".js": "text/javascript",
+    ".css": "text/css",
+    ".svg": "image/svg+xml",
+    ".woff2": "font/woff2",
+}
 
 
 class MarkdownText(msgspec.Struct):
@@ -118,6 +146,10 @@ class PdfUpload(msgspec.Struct):
 
 class TextUpload(msgspec.Struct):
     file: Annotated[bytes, msgspec.Meta(max_length=MAX_TEXT_BYTES)]
+    languages: Annotated[
+        list[Annotated[str, msgspec.Meta(max_length=64)]], msgspec.Meta(max_length=64)
+    ] = []
+    encoding: str = ""
 
 
 def page_routes(daemon: Daemon, sign_in: SignIn, fallback: Endpoint) -> list[RuledRoute]:
@@ -145,12 +177,13 @@ def _load_templates(settings: Settings) -> Environment:
         "gib": format_size,
         "rate": format_rate,
         "rough": format_estimate,
-        "day": lambda timestamp: f"{datetime.fromtimestamp(timestamp):%Y-%m-%d}",
+        "iso_time": lambda timestamp: datetime.fromtimestamp(timestamp, UTC).isoformat(),
     }
     templates.globals |= {
         "settings": settings,
         "is_guest": False,
         "add_slash": ADD_SLASH_SCRIPT,
+        "max_key_models": MAX_KEY_MODELS,
         "attachment_limits": ATTACHMENT_LIMITS,
     }
     return templates
@@ -181,6 +214,17 @@ class Page:
         guides = Guides(
             self._templates.get_template("guide.html"), self._renderer.render_guide, HEADERS
         )
+        katex = {
+            str(file.relative_to(KATEX)): _static_endpoint(file)
+            for file in KATEX.rglob("*")
+            if file.suffix in _MEDIA_TYPES
+        }
+
+        async def katex_file(request: Request) -> Response:
+            if endpoint := katex.get(request.path_params["name"]):
+                return await endpoint(request)
+            raise ApiError(404, "The page has no such file")
+
         return [
             *guides.routes(),
             _RootRoute(root, self._templates.get_template("sign_in.html").render()),
@@ -200,6 +244,7 @@ class Page:
             RuledRoute("/page/keys", self.keys, CONTROL),
             RuledRoute("/page/new-key", self.new_key, CONTROL, "POST"),
             *(RuledRoute(f"/page/{file.name}", _static_endpoint(file), PUBLIC) for file in files),
+            RuledRoute("/page/katex/{name:path}", katex_file, PUBLIC),
             RuledRoute("/page/model-settings", self.model_settings, CONTROL),
         ]
 
@@ -214,7 +259,7 @@ class Page:
         html = await self._dashboard.render(
             template, is_guest=request.state.is_guest, may_see_paths=request.state.may_see_paths
         )
-        return _respond_with_etag(request, html, "text/html")
+        return _respond_with_etag(request, html.encode(), "text/html")
 
     async def search(self, request: Request) -> Response:
         """Search for models. A path, link or exact name is also offered as it was typed."""
@@ -271,11 +316,16 @@ class Page:
     async def file_text(self, request: Request) -> Response:
         """Decode an attached file. The error `not_text` lets the page try it as an image."""
         upload = decode_body(await read_json_body(request), TextUpload)
+        if upload.encoding and upload.encoding not in ENCODINGS:
+            raise ApiError(400, "encoding: the page does not offer it", param="encoding")
         try:
-            decoded = await trio.to_thread.run_sync(decode_user_text, upload.file)
+            decoded = await trio.to_thread.run_sync(
+                decode_user_text, upload.file, upload.languages, upload.encoding
+            )
         except TextError as error:
             raise ApiError(400, f"file: {error}", param="file", code="not_text") from error
-        return json_response(decoded._asdict(), headers=HEADERS | NO_STORE_HEADERS)
+        reply = {"text": decoded.text, "notice": decoded.notice, "encodings": ENCODINGS}
+        return json_response(reply, headers=HEADERS | NO_STORE_HEADERS)
 
     async def enter(self, request: Request) -> Response:
         """Sign in the browser that opens the link of `pxd open`."""
@@ -314,6 +364,8 @@ class Page:
         model = next((view for view in models if view.name == query.model), default)
         # Whether the browser uses the node's local URL, and so presumably runs on its machine.
         is_here = query.url.replace("//localhost:", "//127.0.0.1:") == status.http
+        # `pxd launch` looks for a node in the default data directory.
+        is_here &= self._daemon.settings.data_dir == default_data_dir()
         cards = (
             build_agent_cards(model, query.url, needs_key=needs_key, is_here=is_here)
             if model
@@ -402,7 +454,7 @@ def _qr_code(text: str) -> str:
 
 
 def _static_endpoint(path: Path) -> Endpoint:
-    content = path.read_text(encoding="utf-8")
+    content = path.read_bytes()
     media_type = _MEDIA_TYPES[path.suffix]
 
     async def respond(request: Request) -> Response:
@@ -411,10 +463,10 @@ def _static_endpoint(path: Path) -> Endpoint:
     return respond
 
 
-def _respond_with_etag(request: Request, text: str, media_type: str) -> Response:
-    """Respond with `text`, or with 304 if the browser's ETag matches."""
-    tag = f'"{hashlib.blake2b(text.encode(), digest_size=12).hexdigest()}"'
+def _respond_with_etag(request: Request, content: bytes, media_type: str) -> Response:
+    """Respond with `content`, or with 304 if the browser's ETag matches."""
+    tag = f'"{hashlib.blake2b(content, digest_size=12).hexdigest()}"'
     headers = {**HEADERS, "etag": tag, "vary": "accept"}
     if request.headers.get("if-none-match") == tag:
         return Response(status_code=304, headers=headers)
-    return Response(text, headers=headers, media_type=media_type)
+    return Response(content, headers=headers, media_type=media_type)

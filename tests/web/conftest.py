@@ -36,6 +36,6 @@ def page(browser) -> Iterator:
         tabs.on("request", lambda request: hosts.add(request.url.split("/")[2].split(":")[0]))
         yield tabs.new_page()
     # The browser also notes what the node refused, and the connections that a test has cut.
-    expected = re.compile("status of 40[013]|ERR_CONNECTION_RESET")
+    expected = re.compile("status of 40[0139]|ERR_CONNECTION_RESET")
     assert [fault for fault in faults if not expected.search(fault)] == []
     assert hosts <= {"127.0.0.1", ""}  # The file of `pxd open` has no host.

@@ -50,8 +50,7 @@ def test_phone_scrolls_only_the_table_or_formula_that_is_too_wide(
     page.set_viewport_size({"width": 390, "height": 800})
     table = "|a" * 8 + "|\n" + "|-" * 8 + "|\n" + "|1991|Python" * 4 + "|"
     send(page, f"{table}\n\nSo ${'x+' * 60}1$ and $\\boxed{{1}} \\cancel{{5}}$")
-    expect(page.locator(".assistant .box")).to_have_css("border-top-style", "solid")
-    expect(page.locator(".updiagonalstrike")).not_to_have_css("background-image", "none")
+    expect(page.locator(".assistant .katex")).to_have_count(2)
     count_lines = """cells => cells.map(cell => {
       const range = new Range()
       range.selectNodeContents(cell)
@@ -184,3 +183,38 @@ def test_reply_is_rendered_once_the_connection_is_back(page: Page) -> None:
     chat(page, "**bold**")
     page.unroute("**/page/markdown")
     expect(page.locator(".assistant strong")).to_have_text("bold")
+
+
+def test_regenerate_without_a_connection_keeps_the_answer(page: Page, server: LiveServer) -> None:
+    chat(page, "one")
+    page.route("**/chat/completions", lambda route: route.abort("connectionreset"))
+    page.get_by_role("button", name="Regenerate").click()
+    expect(page.locator("#refusal")).to_contain_text("Not sent: The connection to pxd was lost")
+    expect(page.locator(".assistant .text")).to_have_text("one")
+    expect(page.locator(".versions")).to_have_count(0)
+
+
+def test_title_follows_an_edit_of_the_first_message(page: Page, server: LiveServer) -> None:
+    chat(page, "one")
+    page.get_by_role("button", name="Edit").click()
+    page.get_by_label("Edit your message").fill("two")
+    page.locator(".edit").get_by_role("button", name="Send").click()
+    expect(page.locator("#chats")).to_have_text("two")
+
+
+def test_file_in_a_code_page_shows_its_letters_and_can_be_read_in_another(
+    page: Page, server: LiveServer
+) -> None:
+    content = "id;name\n" * 9 + "1;Łódź\n"
+    files = [("old.csv", content.encode("cp1250")), ("new.csv", "2;Köln".encode())]
+    page.locator("input[type=file]").first.set_input_files(
+        [{"name": name, "mimeType": "text/csv", "buffer": data} for name, data in files]
+    )
+    expect(page.locator(".tray .file")).to_have_count(2)
+    expect(page.locator(".tray .file").first).to_contain_text("read as")
+    page.get_by_label("Encoding of old.csv").select_option("Windows-1250")
+    expect(page.locator(".encoding pre")).to_have_text("1;Łódź")
+    expect(page.locator(".tray .file").first).to_contain_text("read as Windows-1250")
+    chat(page, "Compare")
+    [sent] = last_prompt(server.daemon.ingress)
+    assert sent == f"old.csv:\n```\n{content}```\n\nnew.csv:\n```\n2;Köln\n```\n\nCompare"

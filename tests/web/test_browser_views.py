@@ -1,5 +1,6 @@
 """The management views in a real browser: they stay true, and fit a phone."""
 
+import re
 from collections.abc import Iterator
 
 import pytest
@@ -174,3 +175,55 @@ def test_sign_in_form_takes_a_whole_link(page: Page) -> None:
         page.keyboard.press("Enter")
         expect(page.locator("#prompt")).to_be_visible()
         page.close()
+
+
+def test_forget_asks_first(page: Page, server: LiveServer) -> None:
+    give_long_names(server.daemon)
+    open_view(page, "cluster")
+    questions = []
+    page.once("dialog", lambda dialog: (questions.append(dialog.message), dialog.dismiss()))
+    page.get_by_role("button", name="Forget").click()
+    assert [question[:7] for question in questions] == ["Forget "]
+    expect(page.locator("#toast")).to_be_empty()
+
+
+def test_key_form_trims_the_name_and_says_how_many_models_it_takes(
+    page: Page, server: LiveServer
+) -> None:
+    key_requests.make(server, "laura")
+    open_view(page, "keys")
+    expect(page.locator("[data-label=Created]")).to_have_text(re.compile(r"^\d{4}-\d\d-\d\d$"))
+    page.get_by_label("Name", exact=True).fill(" laura ")
+    models = page.get_by_label("Allowed models")
+    for count, is_valid in ((9, False), (8, True)):
+        models.fill(", ".join(["demo"] * count))
+        assert models.evaluate("field => field.checkValidity()") == is_valid
+    page.keyboard.press("Enter")
+    expect(page.locator("#toast")).to_contain_text("already")
+    expect(page.locator("#key-list [data-label=Created]")).to_have_count(1)
+
+
+def test_settings_keep_a_space_as_stop_sequence_and_errors_name_the_field(
+    page: Page, server: LiveServer
+) -> None:
+    open_view(page, "models")
+    page.get_by_role("button", name="Settings of demo").click()
+    page.get_by_label("Stop sequences").fill(" ")
+    page.get_by_role("button", name="Save").click()
+    expect(page.locator("#toast")).to_contain_text("are saved")
+    page.get_by_role("button", name="Settings of demo").click()
+    expect(page.get_by_label("Stop sequences")).to_have_value(" \n")
+    error = {"error": {"message": "Lower `--context`, or run `pxd set demo --context 4k`"}}
+    page.route("**/models/set", lambda route: route.fulfill(status=400, json=error))
+    page.get_by_role("button", name="Save").click()
+    expect(page.locator("dialog [role=alert]")).to_have_text(
+        re.compile("Lower “Context.*”, or run `pxd set demo --context 4k`")
+    )
+
+
+def test_launch_line_names_a_node_that_has_its_own_data_directory(
+    page: Page, server: LiveServer
+) -> None:
+    open_view(page, "agents")
+    expect(page.locator(".agent .command").first).to_contain_text(f"--node {server.url}")
+    expect(page.get_by_text("Replace YOUR_KEY")).to_have_count(0)

@@ -2,7 +2,6 @@
 
 import random
 import re
-import unicodedata
 from collections import Counter
 from html import unescape
 from html.parser import HTMLParser
@@ -10,16 +9,15 @@ from html.parser import HTMLParser
 import pytest
 
 from pxd.web.markdown import render
-from pxd.web.mathml import MAX_FORMULA_CHARS
 
 TAGS = {
     *("a", "blockquote", "br", "button", "code", "del", "div", "em", "figcaption", "figure", "h1"),
     *("hr", "li", "ol", "p", "pre", "s", "span", "strong", "table", "tbody", "td", "th", "thead"),
-    *("tr", "ul", "math", "mrow", "mi", "mo", "mn", "mfrac", "mtext", "msup", "msub", "mstyle"),
+    *("tr", "ul"),
 }
 ATTRIBUTES = {
     *("class", "href", "target", "rel", "type", "tabindex", "role", "aria-label", "data-copy"),
-    *("display", "mathvariant", "start", "stretchy", "title"),
+    *("data-latex", "start", "title"),
 }
 
 
@@ -72,7 +70,7 @@ def test_render_supports_bold_math_tables_and_code_highlighting() -> None:
         "**bold** $x^2$ costs $5 or $6\n\n| a |\n|--:|\n| 1 |\n\n```python\nreturn 1\n```\n"
     )
     assert "<strong>bold</strong>" in shown
-    assert "<msup><mi>x</mi><mn>2</mn></msup>" in shown
+    assert 'data-latex="x^2"' in shown
     assert "costs $5 or $6" in shown
     assert '<td class="right">1</td>' in shown
     assert '<span class="k">return</span>' in shown
@@ -97,13 +95,19 @@ def test_incremental_rendering_equals_rendering_the_whole_text() -> None:
     assert render_as_it_streams(text, 1) == html(text)
 
 
+BACKSLASHED = (
+    *(r"C:\Users\me\.ssh\config", r"\\nas\share", r"D:\_build", r"C:\temp\*.txt", r"logs\*.log"),
+    *(r"%APPDATA%\_cache", r".\#notes", r"C:\$Recycle.Bin", "C:\\", r"HKLM\Software\(Default)"),
+    *(r"\d+\.\d+", r"^\$\d+", r"\(\d{3}\)", r"\[INFO\]", r"\[(.*?)\]", r"a\.b\+", r"s/\//\\/g"),
+)
+
+
 def visible_text(markup: str) -> str:
     """Return what a reader sees, with a line break for `<br>` and a tab between cells."""
     markup = re.sub(r'<li value="(\d+)">', r"\1. ", markup.replace("\n", " "))
     markup = markup.replace('<li class="plus">', "+ ").replace("<br> ", "<br>")
     markup = markup.replace("<br>", "\n").replace("</td> <td>", "\t")
-    text = unescape(re.sub("<[^>]*>", "", markup))
-    return unicodedata.normalize("NFKC", text).replace("\N{MINUS SIGN}", "-").strip()
+    return unescape(re.sub("<[^>]*>", "", markup)).strip()
 
 
 @pytest.mark.parametrize(
@@ -121,6 +125,8 @@ def visible_text(markup: str) -> str:
         "Use the <br> tag",
         "[1]: https://example.org/source",
         "1991. Linux",
+        *(f"Use {word} here" for word in BACKSLASHED),
+        "Open C:\\temp\\\nand go on",
     ],
 )
 def test_prose_is_shown_as_it_was_written(text: str) -> None:
@@ -134,6 +140,7 @@ def test_prose_is_shown_as_it_was_written(text: str) -> None:
         ("*a 2*3 b*", "<em>a 2*3 b</em>"),
         ("(*this*), **that**.", "(<em>this</em>), <strong>that</strong>."),
         ("这是**重点**内容", "这是<strong>重点</strong>内容"),
+        (r"\*a\* costs \$5, snake\_case, \#1", "*a* costs $5, snake_case, #1"),
         ("Title\n=====", "<h1>Title</h1>"),
         ("- Price: $$\n- Food: good\n- Drinks: $$", "<li>Food: good</li>"),
         ("```\necho $$\n- a | b\n```", "echo $$\n- a | b"),
@@ -144,30 +151,21 @@ def test_markdown_that_is_meant_still_works(text: str, expected: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("text", "expected"),
+    ("text", "formulas"),
     [
-        ("It is\n\\[\nx^2\n- 2x\n+ 1\n\\] here", "Itisx2-2x+1here"),
-        ("It is $$\na\n=\nb\n$$", "Itisa=b"),
-        ("1. So:\n   $$\n   a\n   - b\n   $$", "1.So:a-b"),
-        ("1. So: \\[\na\n- b\n\\]", "1.So:a-b"),
-        ("> $$\n> a\n> - b\n> $$", "a-b"),
-        ("\\begin{align}\na &= 1 \\\\\n- b &= 2\n\\end{align}", "a=1-b=2"),
-        ("$$a &= 1 \\\\[2pt] b &= 2$$", "a=1b=2"),
-        ("$50% + \\text{3\\%}$", "50%+3%"),
-        ("$\\$5 + x$ and the $n$th, H$_2$O and $ y $", "$5+xandthenth,H2Oandy"),
-        ("$\\bigl\\{ x \\bigr\\}$", "{x}"),
+        ("It is\n\\[\nx^2\n- 2x\n+ 1\n\\] here", ["x^2 - 2x + 1"]),
+        ("It is $$\na\n=\nb\n$$", ["a = b"]),
+        ("1. So:\n   $$\n   a\n   - b\n   $$", ["a - b"]),
+        ("1. So: \\[\na\n- b\n\\]", ["a - b"]),
+        ("> $$\n> a\n> - b\n> $$", ["a - b"]),
+        ("\\begin{align}\na\n- b\n\\end{align}", [r"\begin{align} a - b \end{align}"]),
+        (r"$\$5 + x$ and the $n$th, H$_2$O and $ y $", [r"\$5 + x", "n", "_2", "y"]),
+        (r"\(\delta\), \(\sin x\) and \[x\]", [r"\delta", r"\sin x", "x"]),
     ],
 )
-def test_formula_is_typeset_with_all_its_signs(text: str, expected: str) -> None:
-    assert "<math" in html(text)
-    assert "".join(visible_text(html(text)).split()) == expected
-
-
-def test_formula_keeps_its_rows_boxes_strokes_and_powers() -> None:
-    assert html("$$\\begin{aligned}a &= 7 \\\\ b &= 8\\end{aligned}$$").count("<mtr>") == 2
-    assert '<mrow class="box">' in html("$\\boxed{5}$")
-    assert '<mrow class="updiagonalstrike">' in html("$\\cancel{5}$")
-    assert "</mo></mrow><mn>2</mn></msup>" in html("$\\binom{n}{k}^2$")
+def test_formula_is_found_with_all_its_signs(text: str, formulas: list[str]) -> None:
+    found = [attributes.get("data-latex") for _, attributes in Elements(html(text)).found]
+    assert [" ".join(latex.split()) for latex in found if latex] == formulas
 
 
 def test_formula_that_is_not_closed_yet_is_shown_as_it_was_written() -> None:
@@ -177,7 +175,7 @@ def test_formula_that_is_not_closed_yet_is_shown_as_it_was_written() -> None:
 @pytest.mark.parametrize(
     ("row", "cells"),
     [
-        ("| $|x|$ is even | `a|b` |", "|x| is even\ta|b"),
+        ("| $|x|$ is even | `a|b` |", "$|x|$ is even\ta|b"),
         ("| $5 | 6$ |", "$5\t6$"),
         ("| one<br>two | <br> |", "one\ntwo\t<br>"),
         ("| 1 | 2 | 3 |", "1\t2 | 3"),
@@ -228,7 +226,7 @@ class RandomAnswer:
         return self.term() + "".join(rest)
 
     def span(self) -> str:
-        match self.rng.randrange(8):
+        match self.rng.randrange(9):
             case 0:
                 return (
                     self.keep(self.rng.choice(["*", "**", "/", "^"])).join(
@@ -246,6 +244,8 @@ class RandomAnswer:
                 return f"{mark}{self.word()}{mark}"
             case 4:
                 return f"[{self.word()}](https://example.org)"
+            case 5:
+                return self.keep(self.rng.choice(BACKSLASHED))
             case _:
                 return self.word()
 
@@ -288,20 +288,3 @@ def test_random_answers_keep_every_word_digit_and_operator(first_seed: int) -> N
         shown = visible_text(markup)
         assert [word for word in answer.words if word not in shown] == [], answer.text
         assert answer.content - Counter(shown) == Counter(), answer.text
-
-
-@pytest.mark.parametrize(
-    "latex",
-    [
-        r"\newcommand{\a}{xx}\newcommand{\b}{\a\a}\b",
-        r"\def\a{\a}\a",
-        "{" * (MAX_FORMULA_CHARS // 2),
-        "x" * (MAX_FORMULA_CHARS + 1),
-        r"\frac",
-        r"\frac{1}",
-        r"\unheardof{x}",
-        r"\begin{tikzcd}a\end{tikzcd}",
-    ],
-)
-def test_oversized_invalid_or_macro_latex_is_shown_as_code(latex: str) -> None:
-    assert html(f"${latex}$") == f'<p><code class="formula inline">${latex}$</code></p>\n'

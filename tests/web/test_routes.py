@@ -63,7 +63,17 @@ def test_page_responses_have_strict_csp_and_security_headers(client: httpx.Clien
         assert answer.headers["x-content-type-options"] == "nosniff"
         assert answer.headers["cross-origin-resource-policy"] == "same-origin"
         assert "access-control-allow-origin" not in answer.headers
-    assert sum(len(answer.content) for answer in answers) < 150_000
+    assert sum(len(answer.content) for answer in answers) < 160_000
+
+
+def test_katex_is_served_with_its_fonts_and_nothing_beside_it(client: httpx.Client) -> None:
+    sheet = client.get("/page/katex/katex.min.css")
+    names = ["katex.min.js", *re.findall(r"url\((fonts/[^)]*\.woff2)\)", sheet.text)]
+    answers = [sheet, *(client.get(f"/page/katex/{name}") for name in names)]
+    assert {answer.status_code for answer in answers} == {200}
+    assert answers[-1].headers["content-type"] == "font/woff2"
+    assert sum(len(answer.content) for answer in answers) < 600_000
+    assert client.get("/page/katex/..%2Fstatic%2Fdom.js").status_code == 404
 
 
 def test_static_files_and_templates_have_no_absolute_url_paths() -> None:

@@ -95,7 +95,8 @@ class ApiKeys:
             AccessError: The name is blank, taken or reserved, the table is full, or the key cannot
                 be stored.
         """
-        if not name.strip():
+        name = name.strip()
+        if not name:
             raise AccessError("bad_name", "a key's name must not be blank; say who will use it")
         if shares_cache:
             _check_may_share_cache(name)

@@ -32,6 +32,7 @@ async function show(url, target) {
 
 // Keep a button from being pressed twice, and say what went wrong.
 export async function busy(button, act) {
+  const view = button.closest('main > section')
   button.disabled = true
   button.ariaBusy = true
   try {
@@ -41,6 +42,8 @@ export async function busy(button, act) {
   }
   button.ariaBusy = null
   button.disabled = false
+  // Disabling the button has dropped the focus, and an update may have replaced the button.
+  if (document.activeElement === document.body) (button.isConnected ? button : view)?.focus({ preventScroll: true })
 }
 
 async function send(form) {

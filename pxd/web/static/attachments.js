@@ -4,7 +4,7 @@ import { addBlob, blobOf } from './blob_store.js'
 import { find, make } from './dom.js'
 import { LIMITS, accepted, dataUrl, fitted } from './image_formats.js'
 import { attachmentsOf } from './store.js'
-import { readTextFile, textWithFiles } from './text_files.js'
+import { encodingChoice, readTextFile, textWithFiles } from './text_files.js'
 
 const urls = new Map() // By the attachment's id.
 const trays = new WeakMap() // By form.
@@ -46,11 +46,7 @@ export class Tray {
       this.#list.append(waiting)
       this.#reading = this.#reading.then(async () => {
         const read = await readTextFile(file)
-        if (read) {
-          // Always plain text, so that opening an attached HTML file runs nothing.
-          const blob = new Blob([read.text], { type: 'text/plain;charset=utf-8' })
-          return this.#show('files', { ...await addBlob(blob, name), note: read.note }, waiting)
-        }
+        if (read) return this.#showText(file, name, read, waiting)
         if (this.images.length >= LIMITS.count) throw new Error(`The limit is ${LIMITS.count} images.`)
         this.#show('images', await addBlob(await accepted(file), name), waiting)
       }).catch(error => this.#errors.append(make('p', {}, `${name} is not attached. ${error.message}`))).finally(() => waiting.remove())
@@ -77,6 +73,24 @@ export class Tray {
     return { images, files }
   }
 
+  // `replaced` is the same file's attachment in another encoding.
+  async #showText(file, name, read, before, replaced) {
+    // Always plain text, so that opening an attached HTML file runs nothing.
+    const attachment = { ...await addBlob(new Blob([read.text], { type: 'text/plain;charset=utf-8' }), name), note: read.note }
+    if (!before.isConnected) return // It was removed meanwhile.
+    const others = this.files, item = this.#show('files', attachment, before)
+    const choose = encoding => {
+      this.#errors.replaceChildren()
+      this.#reading = this.#reading.then(async () => this.#showText(file, name, await readTextFile(file, encoding), item, attachment))
+        .catch(error => this.#errors.append(make('p', {}, `${name} keeps its encoding. ${error.message}`)))
+    }
+    if (read.encodings) item.append(encodingChoice(name, read, choose))
+    if (!replaced) return
+    before.remove()
+    this.#set({ files: others.map(other => other === replaced ? attachment : other) })
+    find('select', item).focus()
+  }
+
   #show(kind, attachment, before = null) {
     const item = preview(attachment)
     const onclick = () => {
@@ -87,6 +101,7 @@ export class Tray {
     item.append(make('button', { type: 'button', ariaLabel: `Remove ${attachment.name}`, title: 'Remove', onclick }, '×'))
     this.#list.insertBefore(item, before)
     this.#set({ [kind]: [...this[kind], attachment] })
+    return item
   }
 
   #set(lists) {

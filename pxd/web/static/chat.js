@@ -16,6 +16,7 @@ const tray = new Tray(find('#ask'))
 const IDEAS = ['Explain recursion with an example in Python', 'Plan a weekend in Lisbon', 'Write a friendly reminder of an unpaid bill']
 const OTHERS = '#models' // Leads to the view of this name.
 const NEW_CHAT = '#chat/new' // The address of a conversation that has no message yet.
+const CONNECTION_LOST = 'The connection to pxd was lost.'
 const LEAVING_EVENTS = ['beforeunload', 'pagehide']
 const SAVE_EVERY_MS = 1000
 const ABANDONED_AFTER_MS = 5000 // A reply that was not saved for so long has lost the tab that wrote it.
@@ -402,7 +403,7 @@ function remarks(turn) {
   if (isRefusal(turn)) found.push('the model has not seen this message')
   if (isWrittenElsewhere(turn)) found.push('being written in another tab')
   else if (!turn.end && !turn.error && !running.has(turn)) found.push('unfinished')
-  if (turn.end === 'disconnected') found.push(make('strong', {}, 'The connection to pxd was lost.'))
+  if (turn.end === 'disconnected') found.push(make('strong', {}, CONNECTION_LOST))
   if (turn.end === 'left') found.push('stopped because the page was reloaded or closed')
   if (turn.end === 'stopped') found.push('stopped')
   if (turn.end === 'length') found.push('cut off at the length limit')
@@ -447,8 +448,12 @@ function sendNew(text) {
   say(message, path(chat).at(-1), () => putInInputBox(message))
 }
 
+const titleOf = message => (message.text || attachmentsOf(message)[0].name).replace(/\s+/g, ' ').slice(0, 80)
+
 function say(message, parent, giveBack) {
-  if (!chat.turns.size) chat.title = (message.text || attachmentsOf(message)[0].name).replace(/\s+/g, ' ').slice(0, 80)
+  const [first] = path(chat)
+  if (!first) chat.title = titleOf(message)
+  else if (!parent && chat.title === titleOf(first)) update(chat, { title: titleOf(message) })
   const shownBefore = chat.last
   generate(add(chat, parent, { role: 'user', ...message }), { shownBefore, giveBack })
 }
@@ -481,10 +486,11 @@ async function generate(question, { start, shownBefore = chat.last, giveBack }) 
   waits.delete(turn)
   const added = giveBack ? [turn, question] : [turn]
   const hasOtherReplies = added.some(({ id }) => children(own, id).some(child => child !== turn))
-  if (turn.error && !turn.first && own === chat && !document.hidden && !hasOtherReplies) {
+  const failure = turn.end === 'disconnected' ? CONNECTION_LOST : turn.error
+  if (failure && !turn.first && own === chat && !document.hidden && !hasOtherReplies) {
     retract(own, added, shownBefore)
     show()
-    refusal.replaceChildren(make('p', {}, make('b', {}, 'Not sent: '), ...withCode(turn.error)))
+    refusal.replaceChildren(make('p', {}, make('b', {}, 'Not sent: '), ...withCode(failure)))
     return giveBack?.()
   }
   saveAsEnded()

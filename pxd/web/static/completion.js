@@ -1,6 +1,7 @@
 // Requests a chat completion, and shows it as it streams.
 
 import { make } from './dom.js'
+import { typeset } from './formulas.js'
 import { ConnectionLost, request } from './node.js'
 
 // Yields the events of a stream. `{ recovered: true }` means that the cluster changed, and generation resumed.
@@ -51,6 +52,7 @@ export function writer(target) {
         rest.innerHTML = html.rest
         rest.className = ''
         begin += html.length
+        typeset(target)
       } catch (error) {
         // The dashboard's next update shows that the node is back.
         if (error instanceof ConnectionLost) document.addEventListener('cluster', retry, { once: true })

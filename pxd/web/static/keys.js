@@ -12,6 +12,8 @@ async function refresh() {
   if (!isSignedIn() || currentView() !== 'keys') return
   const created = find('#new-key [data-name]')
   await load('/page/keys', find('#key-list'))
+  // The node may be in another time zone than its reader. Swedish dates are written as in ISO 8601.
+  for (const time of document.querySelectorAll('#key-list time')) time.textContent = new Date(time.dateTime).toLocaleDateString('sv')
   // It has been revoked, or has expired.
   if (created && !find(`#key-list [data-key="${CSS.escape(created.dataset.name)}"]`)) created.remove()
 }

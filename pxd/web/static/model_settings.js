@@ -11,11 +11,17 @@ let before = {}
 const texts = form => Object.fromEntries(new FormData(form))
 
 function valueOf(name, text) {
-  if (!text.trim()) return null
-  if (name === 'stop')
+  if (name === 'stop' && /[^\r\n]/.test(text))
     return text.split(/\r?\n/).filter(Boolean).map(line => line.replace(/\\([nr\\])/g, (_, letter) => ESCAPES[letter]))
+  if (!text.trim()) return null
   return name === 'system' || Number.isNaN(Number(text)) ? text : Number(text)
 }
+
+// The node's messages name the options of `pxd set`. Commands between backticks keep them.
+const withLabels = (message, form) => message.replace(/`pxd [^`]*`|`?--([a-z-]+)`?/g, (whole, option) => {
+  const label = form.elements[option?.replaceAll('-', '_')]?.labels[0].firstChild.textContent.trim()
+  return label ? `“${label}”` : whole
+})
 
 async function open(model) {
   dialog.innerHTML = await (await request(`/page/model-settings?${new URLSearchParams({ model })}`)).text()
@@ -51,7 +57,7 @@ export function watchModelSettings() {
     event.preventDefault()
     const { target: form, submitter } = event
     submitter.disabled = true
-    await save(form).catch(error => { find('[role=alert]', form).textContent = error.message })
+    await save(form).catch(error => { find('[role=alert]', form).textContent = withLabels(error.message, form) })
     submitter.disabled = false
   })
 }

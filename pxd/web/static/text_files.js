@@ -1,9 +1,11 @@
 // Reads the text of attached files, and puts it into a message for the model. The node decodes text files and PDFs.
 
 import { blobOf } from './blob_store.js'
-import { count } from './dom.js'
+import { count, make } from './dom.js'
 import { LIMITS, dataUrl } from './image_formats.js'
 import { request } from './node.js'
+
+const SAMPLE_LINES = 3
 
 async function toBase64(blob) {
   return (await dataUrl(blob)).split(',')[1] ?? ''
@@ -16,20 +18,35 @@ async function readPdf(file) {
   return { text: pdf.text, note: `${count(pdf.num_pages, 'page')}${unread} · only the text is read` }
 }
 
-// Returns the file's `text` and a `note` to show with it, or null if it is neither a PDF nor text within the limit. Throws the reason for a refusal.
-export async function readTextFile(file) {
+// Returns the file's `text` and a `note` to show with it, or null if it is neither a PDF nor text. Throws the reason for a refusal.
+// If it is not Unicode, there are also the `encodings` that the user may choose instead.
+export async function readTextFile(file, encoding = '') {
   if (file.type.startsWith('image/')) return null
   if (file.type === 'application/pdf' || await file.slice(0, 5).text() === '%PDF-') return readPdf(file)
+  if (file.size > LIMITS.text && file.type.startsWith('text/')) throw new Error(`A text file can have at most ${LIMITS.text >> 10} KiB.\nAttach only the part that you need.`)
   if (file.size > LIMITS.text) return null
   let decoded
   try {
-    decoded = await (await request('/page/text', { file: await toBase64(file) })).json()
+    decoded = await (await request('/page/text', { file: await toBase64(file), languages: navigator.languages.slice(0, 64), encoding })).json()
   } catch (error) {
-    if (error.cause === 'not_text') return null
+    if (error.cause === 'not_text' && !encoding) return null
     throw error
   }
-  const guess = decoded.guessed_encoding ? ` · read as ${decoded.guessed_encoding}` : ''
-  return { text: decoded.text, note: count(decoded.text.trimEnd().split('\n').length, 'line') + guess }
+  const notice = encoding ? `read as ${encoding}` : decoded.notice
+  const note = [count(decoded.text.trimEnd().split('\n').length, 'line'), notice].filter(Boolean).join(' · ')
+  return { text: decoded.text, note, encodings: notice && decoded.encodings }
+}
+
+// Shows the first lines in which encodings differ, since only a reader can tell whether the right one was chosen.
+export function encodingChoice(name, { text, encodings }, choose) {
+  const sample = (text.match(/.{0,30}[^\0-\x7f].{0,50}/g) ?? []).slice(0, SAMPLE_LINES)
+  const options = Object.entries(encodings).map(([value, script]) => make('option', { value }, `${script} (${value})`))
+  const onchange = ({ target }) => {
+    choose(target.value)
+    target.value = ''
+  }
+  return make('div', { className: 'encoding' }, make('pre', {}, sample.join('\n')),
+    make('select', { ariaLabel: `Encoding of ${name}`, onchange }, make('option', { value: '', disabled: true, selected: true }, 'Wrong letters? Choose an encoding'), ...options))
 }
 
 async function asCodeBlock(file) {
