@@ -1,10 +1,10 @@
 """Starts a request's next decode before its last token is read, as `mlx_lm.generate_step` does.
 
-Otherwise a GPU idles while the token goes to the scheduler, the next step comes back, and the host
-builds its graph. This needs the whole model in one stage. The scheduler is not involved: the stage
-predicts that the next step is the same batch, one token further, and runs its forward pass early.
-Sampling waits for the real step, so penalties and grammars work as usual. If anything else comes
-first, the pass is undone. So the output is the same as with synchronous decoding.
+Otherwise a GPU idles while the host builds the next graph, even if the step was sent ahead
+(`pxd.scheduler.run_ahead`). This needs the whole model in one stage. The scheduler is not involved:
+the stage predicts that the next step is the same batch, one token further, and runs its forward
+pass early. Sampling waits for the real step, so penalties and grammars work as usual. If anything
+else comes first, the pass is undone. So the output is the same as with synchronous decoding.
 
 At most one pass runs early, and it stays within the requests' blocks. Only the real step commits
 its KV and advances the requests. `tests/executors/worker/test_async_decode.py` compares the output

@@ -1,4 +1,4 @@
-"""The part of a head's report that outlasts its sessions. `Head.build_report` adds the load."""
+"""The parts of a head's report: what outlasts its sessions, and its scheduler's load."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -6,7 +6,17 @@ from dataclasses import dataclass, field
 from msgspec.structs import asdict, replace
 
 from pxd.bounds import MAX_REASON
-from pxd.cluster.reports import PipelineSpeeds, SelfTestState
+from pxd.cluster.plans import LONG_CONVERSATION_TOKENS
+from pxd.cluster.reports import (
+    OVERLOADED_S,
+    HeadReport,
+    KvUsage,
+    PipelineSpeeds,
+    RequestCounts,
+    SelfTestState,
+)
+from pxd.scheduler.kv_offload import LONG_CONVERSATION_BLOCKS
+from pxd.scheduler.scheduler import Scheduler
 
 
 @dataclass
@@ -28,3 +38,34 @@ class HeadReporter:
         """Take a session's speeds. One that it has not measured yet keeps its last value."""
         measured = {name: value for name, value in asdict(speeds).items() if value}
         self.speeds = replace(self.speeds, **measured)
+
+
+def count_held_tokens(scheduler: Scheduler) -> int:
+    """Return the length of the longest conversation that the pipeline would lose."""
+    if scheduler.kv_cache.offload.num_restored >= LONG_CONVERSATION_BLOCKS:
+        # After a restart, a conversation is only on disk, and its length is unknown.
+        return max(scheduler.held_tokens, LONG_CONVERSATION_TOKENS)
+    return scheduler.held_tokens
+
+
+def add_load(
+    report: HeadReport, scheduler: Scheduler, num_tests: int, backlog_s: float
+) -> HeadReport:
+    """Add the requests, apart from `num_tests` of the self-test, and the use of the KV cache.
+
+    `backlog_s` is how long requests have been waiting for capacity; negative if none have.
+    """
+    pool = scheduler.kv_cache.pool
+    # The self-test begins on an idle pipeline, so its requests are the first to run.
+    num_running_tests = min(num_tests, scheduler.num_running)
+    running = scheduler.num_running - num_running_tests
+    waiting = max(0, scheduler.num_waiting - (num_tests - num_running_tests))
+    has_backlog = scheduler.num_foreground_waiting > 0 and backlog_s >= 0
+    is_overloaded = has_backlog and backlog_s >= OVERLOADED_S
+    return replace(
+        report,
+        requests=RequestCounts(running, waiting, is_overloaded=is_overloaded),
+        # A queue behind the self-test is no reason for a replica.
+        queued=has_backlog and not num_tests,
+        kv=KvUsage(pool.capacity, pool.num_free, pool.num_evictable),
+    )

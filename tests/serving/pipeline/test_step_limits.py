@@ -1,0 +1,38 @@
+"""A tenant's share of a step follows what decodes cost on the device."""
+
+import pytest
+
+from pxd.scheduler.chunk_size import PassCost
+from pxd.scheduler.speculation_policy import DraftPrices
+from pxd.serving.pipeline.step_limits import compute_step_limits
+from pxd.serving.pipeline.timings import PipelineTimings
+from tests.scheduler.test_run_ahead import Head
+
+
+@pytest.mark.parametrize(
+    ("row_s", "num_rows"),
+    [
+        pytest.param(2e-3, 16, id="dear-rows"),
+        pytest.param(1.1e-4, 37, id="half-speed"),
+        pytest.param(1e-5, 64, id="cheap-rows"),
+    ],
+)
+def test_a_chat_is_in_every_step_beside_as_many_rows_of_a_script_as_are_cheap(row_s, num_rows):
+    prices = DraftPrices(step_s=tuple(0.0041 + row_s * rows for rows in range(32)))
+    head = Head(blocks=200)
+    for number in range(65):
+        head.add(number, [number + 10], 50, tenant="script" if number else "chat")
+    head.turn()
+    timings = PipelineTimings(PassCost(), prices)
+    head.scheduler.limits = compute_step_limits(
+        timings, head.scheduler, speculate="off", stores="all"
+    )
+    for _ in range(3):
+        head.turn()
+    for _ in range(5):
+        head.turn()
+        [(step, _)] = head.in_flight
+        request_ids = [row.request_id for row in step.rows]
+        assert 0 in request_ids
+        assert len(request_ids) == 1 + num_rows
+    assert all(head.outputs.values())
