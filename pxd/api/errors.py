@@ -14,6 +14,7 @@ from pxd.cluster.model_choice import ChoiceError
 from pxd.serving.operations.find_node import NodeCallError
 from pxd.serving.operations.replicated_state import AccessError
 from pxd.serving.requests.generation import (
+    BudgetExceeded,
     CannotLoad,
     ContextExceeded,
     DeadlineExceeded,
@@ -129,6 +130,11 @@ def from_request_error(error: RequestError, *, is_guest: bool) -> ApiError:
             return ApiError(400, message, code="request_cancelled", headers=headers)
         case CannotLoad():
             return ApiError(503, message, type=SERVER_ERROR, code="cannot_load", headers=headers)
+        case BudgetExceeded():
+            # Some versions of the SDKs would sleep for all those hours, without a word.
+            headers["x-should-retry"] = "false"
+            quota = "insufficient_quota"
+            return ApiError(429, message, type=quota, code=quota, headers=headers)
         case Overloaded():
             return ApiError(429, message, type=OVERLOADED_ERROR, code="overloaded", headers=headers)
         case NotReady():

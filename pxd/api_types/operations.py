@@ -5,7 +5,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import UNSET, UnsetType
 
-from pxd.bounds import Identifier
+from pxd.bounds import Count, Identifier
 from pxd.cluster.api_keys import KeyModels, KeyName
 from pxd.cluster.engine_failure import EngineFailure
 from pxd.cluster.model_settings import ModelSettings
@@ -144,6 +144,8 @@ class KeyLimitsChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     parallel: KeyParallel | UnsetType = UNSET
     shares_cache: bool | UnsetType = UNSET
     no_load: bool | UnsetType = UNSET
+    tokens_per_day: Count | UnsetType = UNSET
+    max_tokens: Count | UnsetType = UNSET
 
 
 class ChangedApiKey(msgspec.Struct, frozen=True, kw_only=True):
@@ -155,6 +157,8 @@ class ChangedApiKey(msgspec.Struct, frozen=True, kw_only=True):
     parallel: int | None
     shares_cache: bool
     no_load: bool
+    tokens_per_day: int | None = None
+    max_tokens: int | None = None
     confirmations: Confirmations
     warning: str = ""
 
@@ -176,6 +180,8 @@ class ApiKeyView(msgspec.Struct, frozen=True, kw_only=True):
     parallel: int | None
     shares_cache: bool = False
     no_load: bool = False
+    tokens_per_day: int | None = None
+    max_tokens: int | None = None
     requests: int
     tokens: int
 

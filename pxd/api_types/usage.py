@@ -39,6 +39,19 @@ class UsageRow(msgspec.Struct, frozen=True, kw_only=True):
     output_tokens: int
 
 
+class KeyBudget(msgspec.Struct, frozen=True, kw_only=True):
+    """The limits on a valid key's tokens. None means that it has no such limit."""
+
+    key: str
+    key_id: str
+    tokens_per_day: int | None
+    spent_today: int
+    """Uncached input and output tokens, since midnight in UTC."""
+    renews_at: int
+    """The next midnight in UTC, in Unix time."""
+    max_tokens: int | None
+
+
 class UsageReport(msgspec.Struct, frozen=True, kw_only=True):
     usage: list[UsageRow]
     """By day, key and model."""
@@ -47,6 +60,7 @@ class UsageReport(msgspec.Struct, frozen=True, kw_only=True):
     missing: list[MissingNode]
     warnings: list[str]
     """Sentences about machines that count, but cannot save their counts."""
+    budgets: list[KeyBudget] = []
 
 
 class RequestView(msgspec.Struct, frozen=True, kw_only=True):

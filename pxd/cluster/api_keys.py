@@ -49,6 +49,10 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
     """Whether it may use only models that are loaded."""
     changed: Count = 0
     """When its limits last changed, in milliseconds since the epoch; 0 if they never have."""
+    tokens_per_day: Count = 0
+    """Its budget of uncached input and output tokens, in the whole cluster; 0 for none."""
+    max_tokens: Count = 0
+    """The most output tokens of one completion; 0 for no limit."""
 
     @property
     def id(self) -> str:

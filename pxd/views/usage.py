@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from typing import NamedTuple
 
-from pxd.api_types.usage import MissingNode, UsageReport, UsageRow
+from pxd.api_types.usage import KeyBudget, MissingNode, UsageReport, UsageRow
 from pxd.views.formats import disambiguate_names, sanitize
 
 NO_KEY = "(no key)"
@@ -62,6 +62,23 @@ def _format_sums(rows: Sequence[UsageRow]) -> tuple[str, ...]:
         (row.requests, row.input_tokens, row.cached_tokens, row.output_tokens) for row in rows
     )
     return tuple(f"{sum(column):,}" for column in zip(*counts, strict=True))
+
+
+def format_token_limits(tokens_per_day: int | None, max_tokens: int | None) -> str:
+    limits = [f"{tokens_per_day:,} tokens per day"] if tokens_per_day else []
+    if max_tokens:
+        limits.append(f"{max_tokens:,} output tokens per response")
+    return ", ".join(limits)
+
+
+def describe_budget(budget: KeyBudget) -> str:
+    limits = format_token_limits(budget.tokens_per_day, budget.max_tokens)
+    sentence = f"{sanitize(budget.key)} may use {limits}"
+    if not budget.tokens_per_day:
+        return f"{sentence}."
+    is_spent = budget.spent_today >= budget.tokens_per_day
+    consequence = " It is refused until 00:00 UTC." if is_spent else ""
+    return f"{sentence}, and has spent {budget.spent_today:,} today.{consequence}"
 
 
 def list_usage_warnings(report: UsageReport) -> list[str]:

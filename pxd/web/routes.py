@@ -406,6 +406,7 @@ class Page:
             headers=usage.COUNT_HEADERS,
             warnings=usage.list_usage_warnings(report),
             note=usage.COUNTS_NOTE,
+            budgets=[usage.describe_budget(budget) for budget in report.budgets],
         )
 
     async def doctor(self, _: Request) -> Response:

@@ -75,6 +75,7 @@ class ChoiceRunner:
         self._may_send_deltas = trio.Event()
         """Holds back all output, and with it the HTTP status, until the prompts are accepted."""
         self._failure: RequestError | None = None
+        self._book_usage: Callable[[], None] = lambda: None
 
     async def run(
         self,
@@ -120,7 +121,8 @@ class ChoiceRunner:
         request = self._request
         caller = self._caller
         loader = self._daemon.loader
-        ledger = self._daemon.operations.usage.ledger
+        usage = self._daemon.operations.usage
+        usage.require_budget(caller.key)
         capability = ""  # A request without prompts only loads the model, and needs none.
         if request.prompts:
             # All prompts of a request need the same capability.
@@ -147,7 +149,7 @@ class ChoiceRunner:
             # The limiter is held only while waiting for the model. The lease outlives it.
             async with self._acquire_all(caller.get_load_limiter(request.model)):
                 lease = await stack.enter_async_context(model_use)
-            with ledger.meter(caller.key, name, self._measure_usage):
+            with usage.ledger.meter(caller.key, name, self._measure_usage) as self._book_usage:
                 await self._run_all(lease, on_delta)
 
     def _measure_usage(self) -> Counts:
@@ -225,6 +227,8 @@ class ChoiceRunner:
                 async for delta in stream:
                     self._record_delta(choice, delta, stream)
                     await on_delta(choice, delta)
+                if choice is self.choices[-1]:
+                    self._book_usage()  # Before the key's next request gets this slot.
             if not choice.finish_reason:
                 raise GenerationFailed("the output ended unexpectedly")
         except RequestError as error:
@@ -263,7 +267,14 @@ class ChoiceRunner:
         await self._caller.charge_cpu(CPU_S_PER_REQUEST if choice.index else 0)
         request = self._request
         prompt_index, sample_index = divmod(choice.index, request.n)
-        generation = msgspec.structs.replace(request.generation, sample_index=sample_index)
+        key = self._caller.key
+        # The budget may have run out while this choice waited.
+        self._daemon.operations.usage.require_budget(key)
+        generation = msgspec.structs.replace(
+            request.generation,
+            sample_index=sample_index,
+            key_max_tokens=key.max_tokens if key else 0,
+        )
         remaining_s = self._deadline - trio.current_time()
         if generation.timeout is not None and remaining_s > 0:
             # The time spent waiting so far counts toward the timeout.
@@ -271,7 +282,6 @@ class ChoiceRunner:
                 generation, timeout=min(generation.timeout, math.ceil(remaining_s))
             )
         tenant = self._caller.tenant(generation.cache_salt)
-        key = self._caller.key
         return await self._daemon.ingress.generate(
             lease.model,
             request.prompts[prompt_index],

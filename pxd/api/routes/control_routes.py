@@ -31,7 +31,7 @@ from pxd.api_types.search import MAX_SEARCH_RESULTS
 from pxd.api_types.status import StopResult
 from pxd.api_types.trace import LogPosition
 from pxd.api_types.usage import RequestRef
-from pxd.bounds import DECODE_ERRORS, Identifier
+from pxd.bounds import DECODE_ERRORS, Count, Identifier
 from pxd.cluster.api_keys import KeyModels, KeyName
 from pxd.cluster.model_settings import MAX_ALIASES
 from pxd.identity import IdentityError, Ticket
@@ -82,6 +82,8 @@ class CreateKeyBody(KeyBody):
     parallel: KeyParallel = 0
     shares_cache: bool = False
     no_load: bool = False
+    tokens_per_day: Count = 0
+    max_tokens: Count = 0
 
 
 class ModelBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -272,6 +274,8 @@ class _Handlers:
             body.parallel,
             shares_cache=body.shares_cache,
             no_load=body.no_load,
+            tokens_per_day=body.tokens_per_day,
+            max_tokens=body.max_tokens,
         )
         created = add_connection_details(created, self._daemon.sharing.status())
         return msgspec.structs.replace(created, warning=with_lines(created.warning, warning))

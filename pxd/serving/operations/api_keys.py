@@ -85,6 +85,8 @@ class ApiKeys:
         *,
         shares_cache: bool = False,
         no_load: bool = False,
+        tokens_per_day: int = 0,
+        max_tokens: int = 0,
     ) -> NewApiKey:
         """Create and publish a key. `expires_in` is in seconds, and None means never.
 
@@ -122,6 +124,8 @@ class ApiKeys:
             parallel=parallel,
             shares_cache=shares_cache,
             no_load=no_load,
+            tokens_per_day=tokens_per_day,
+            max_tokens=max_tokens,
         )
         confirmations = await self._replicated_state.change_api_keys(key)
         return NewApiKey(name=name, key=secret, confirmations=confirmations)
@@ -170,6 +174,8 @@ class ApiKeys:
             parallel=key.parallel or None,
             shares_cache=key.uses_common_cache,
             no_load=key.no_load,
+            tokens_per_day=key.tokens_per_day or None,
+            max_tokens=key.max_tokens or None,
             confirmations=await self._replicated_state.change_api_keys(*keys),
         )
 
@@ -204,6 +210,8 @@ class ApiKeys:
                 parallel=key.parallel or None,
                 shares_cache=key.uses_common_cache,
                 no_load=key.no_load,
+                tokens_per_day=key.tokens_per_day or None,
+                max_tokens=key.max_tokens or None,
                 requests=sum(row.requests for row in usage[key.id]),
                 tokens=sum_tokens(usage[key.id]),
             )

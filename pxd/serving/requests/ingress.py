@@ -74,6 +74,7 @@ from pxd.serving.requests.inputs.omitted_images import list_images, omit_all_ima
 from pxd.serving.requests.inputs.reasoning_effort import asks_for_reasoning
 from pxd.serving.requests.inputs.sampling_defaults import (
     apply_file_defaults,
+    apply_key_cap,
     apply_model_settings,
     apply_reasoning_budget,
     build_sampling_params,
@@ -279,7 +280,7 @@ class ChatIngress:
 
         is_chat = bool(as_chat(prompt))
         vocabulary = _adapt_vocabulary(model.name, tokenizer.vocabulary, generation, prompt)
-        generation = apply_file_defaults(generation, vocabulary.defaults)
+        generation = apply_key_cap(apply_file_defaults(generation, vocabulary.defaults))
         generation = apply_reasoning_budget(
             generation, settings, vocabulary, is_requested=wants_reasoning
         )

@@ -9,16 +9,27 @@ from typing import Annotated, Literal, Protocol
 import msgspec
 import trio
 
-from pxd.api_types.usage import RECENT_DAYS, MissingNode, UsageReport, UsageRow
+from pxd.api_types.usage import RECENT_DAYS, KeyBudget, MissingNode, UsageReport, UsageRow
 from pxd.bounds import Reason
-from pxd.cluster.api_keys import ApiKeyTable
+from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
 from pxd.serving.cluster_state.ask_members import ask_members, name_machines
 from pxd.serving.cluster_state.view import Cluster
+from pxd.serving.usage.budgets import find_next_day
 from pxd.serving.usage.copies import SheetCopies
 from pxd.serving.usage.exchange import SheetExchange
-from pxd.serving.usage.files import MAX_PAGES, Counts, Sheet, SheetPage, day_of
-from pxd.serving.usage.ledger import DAY_S, UsageLedger, format_day
+from pxd.serving.usage.files import (
+    COPIES,
+    DAY_S,
+    MAX_PAGES,
+    Counts,
+    Sheet,
+    SheetPage,
+    day_of,
+    format_day,
+    read_readable,
+)
+from pxd.serving.usage.ledger import UsageLedger
 from pxd.views.formats import format_list
 
 PAGE_TIMEOUT_S = 5.0
@@ -65,6 +76,36 @@ class ClusterUsage:
         self._one_read = trio.Lock()
         """Keeps members from using up this node's threads."""
         network.serve(READ_USAGE, self._serve)
+        self._directory = directory
+        self._load_spending()
+
+    def _load_spending(self) -> None:
+        """Read today's sheets. This blocks, as no request may be admitted before it ends."""
+        now = self._cluster.now()
+        spending = self.ledger.spending
+        spending.clear()
+        for directory in (self._directory, self._directory / COPIES):
+            for name, sheet in read_readable(directory, format_day(now)):
+                spending.observe(name, sheet.rows, now, is_own=directory == self._directory)
+
+    def require_budget(self, key: ApiKey | None) -> None:
+        """Raise `BudgetExceeded` if the key has used up today's tokens, on all members together."""
+        self.ledger.spending.require_budget(key, self._cluster.now())
+
+    def _list_budgets(self) -> list[KeyBudget]:
+        now = self._cluster.now()
+        return [
+            KeyBudget(
+                key=key.name,
+                key_id=key.id,
+                tokens_per_day=key.tokens_per_day or None,
+                spent_today=self.ledger.spending.spent_today(key, now),
+                renews_at=find_next_day(now),
+                max_tokens=key.max_tokens or None,
+            )
+            for key in self._keys.api_keys.valid_keys(now)
+            if key.tokens_per_day or key.max_tokens
+        ]
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -81,6 +122,7 @@ class ClusterUsage:
                 yield
             finally:
                 self._copies.reset()
+                self._load_spending()
 
     async def report(self, *, only_recent: bool = False) -> UsageReport:
         """Return the usage of all days, or of the last `RECENT_DAYS`."""
@@ -109,7 +151,11 @@ class ClusterUsage:
         key_states = _find_key_states(self._keys.api_keys, now)
         rows = await trio.to_thread.run_sync(sum_sheets, sheets, key_states)
         return UsageReport(
-            usage=rows, recent_since=recent_since, missing=missing, warnings=warnings
+            usage=rows,
+            recent_since=recent_since,
+            missing=missing,
+            warnings=warnings,
+            budgets=self._list_budgets(),
         )
 
     async def _read_node(self, node: str, since: str) -> list[UsageAnswer]:

@@ -20,8 +20,8 @@ from pxd.bounds import Count
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.usage.copies import SheetCopies
-from pxd.serving.usage.files import Sheet, SheetName, day_of
-from pxd.serving.usage.ledger import DAY_S, SAVE_EVERY_S, UsageLedger, format_day
+from pxd.serving.usage.files import DAY_S, Sheet, SheetName, day_of, format_day
+from pxd.serving.usage.ledger import SAVE_EVERY_S, UsageLedger
 
 log = logging.getLogger(__name__)
 
@@ -169,8 +169,10 @@ class SheetExchange:
 
     def _accept(self, peer: str, name: str, sheet: Sheet) -> None:
         # Sheets of days to come would displace the true ones for good.
-        is_timely = day_of(name) <= format_day(self._cluster.now() + DAY_S)
+        now = self._cluster.now()
+        is_timely = day_of(name) <= format_day(now + DAY_S)
         if is_timely and peer in self._list_peers():
+            self._ledger.spending.observe(name, sheet.rows, now, is_own=False)
             self._copies.add(name, sheet)
             self._rows_arrived.set()
 

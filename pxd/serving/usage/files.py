@@ -13,6 +13,7 @@ All functions block.
 import hashlib
 import re
 import secrets
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Annotated, Literal
 
@@ -22,6 +23,7 @@ from pxd.atomic_write import write_atomically
 from pxd.bounds import DECODE_ERRORS, Count, Name, Timestamp
 from pxd.machine import own_files
 
+DAY_S = 86400
 MAX_SHEET_BYTES = 1 << 20
 """About 5,000 pairs of a key and a model. A day with more gets further sheets."""
 MAX_TOTAL_BYTES = 32 << 20
@@ -117,6 +119,11 @@ class SheetPage(msgspec.Struct, frozen=True, kw_only=True):
     unreadable: tuple[SheetName, ...]
     last: SheetName | None
     """The name after which to continue; None if there are no more."""
+
+
+def format_day(timestamp: float) -> str:
+    """Return the date in UTC, on which machines in different time zones agree."""
+    return datetime.fromtimestamp(timestamp, UTC).date().isoformat()
 
 
 def make_sheet_name(day: str) -> str:

@@ -2,14 +2,13 @@
 
 A request is counted by the node that its client talks to, so once, however many pipelines work on
 it. Nothing happens for a single token: the ledger asks a request for its counts when it ends,
-before each save and before each report.
+before each save and before each report, and every `BOOK_EVERY_S` if its key has a budget.
 """
 
 import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from pathlib import Path
 from typing import NamedTuple
 
@@ -19,13 +18,14 @@ import trio
 from pxd.bounds import MAX_COUNT
 from pxd.cluster.api_keys import ApiKey
 from pxd.serving.usage import files
-from pxd.serving.usage.files import Counts, Sheet, SheetPage, SheetRow
+from pxd.serving.usage.budgets import Spending
+from pxd.serving.usage.files import Counts, Sheet, SheetPage, SheetRow, format_day
 
 log = logging.getLogger(__name__)
 
-DAY_S = 86400
 SAVE_EVERY_S = 15.0
 """The most that a crash loses, unless the disk is slow or full."""
+BOOK_EVERY_S = 1.0
 _NOTHING = Counts()
 _LARGEST_COUNTS = Counts(MAX_COUNT, MAX_COUNT, MAX_COUNT, MAX_COUNT)
 _EMPTY_SHEET_BYTES = Sheet(rows=(), writer="w" * files.MAX_WRITER_CHARS, counted_at=1e11).num_bytes
@@ -45,6 +45,7 @@ class _Meter:
 
     account: _Account
     measure: Callable[[], Counts]
+    has_budget: bool
     booked: Counts = _NOTHING
 
 
@@ -73,11 +74,6 @@ class _OpenSheet:
         return Sheet(rows=tuple(rows), writer=self.writer, counted_at=self.counted_at)
 
 
-def format_day(timestamp: float) -> str:
-    """Return the date in UTC, on which machines in different time zones agree."""
-    return datetime.fromtimestamp(timestamp, UTC).date().isoformat()
-
-
 class UsageLedger:
     """Keeps usage in `directory` while `run` runs. If that fails, it stays in memory until it
     can be saved, and `save_error` says why."""
@@ -89,6 +85,7 @@ class UsageLedger:
         clock: Callable[[], float],
         on_saved: Callable[[str, Sheet], None],
     ) -> None:
+        self.spending = Spending()
         self._writer = writer
         self._on_saved = on_saved
         self.save_error = ""
@@ -108,14 +105,17 @@ class UsageLedger:
     @contextmanager
     def meter(
         self, key: ApiKey | None, model: str, measure: Callable[[], Counts]
-    ) -> Iterator[None]:
-        """Count a request during the block. `measure` returns all that it has used so far."""
+    ) -> Iterator[Callable[[], None]]:
+        """Count a request during the block. `measure` returns all that it has used so far.
+
+        Yields a function that books that at once.
+        """
         account = _Account(key.id, key.name, model) if key else _Account("", "", model)
-        meter = _Meter(account, measure)
+        meter = _Meter(account, measure, has_budget=bool(key and key.tokens_per_day))
         self._meters.add(meter)
         self._request_began.set()
         try:
-            yield
+            yield lambda: self._book(meter)
         finally:
             self._meters.remove(meter)
             self._book(meter)
@@ -135,6 +135,8 @@ class UsageLedger:
             sheet = self._sheet = _OpenSheet(files.make_sheet_name(today), self._writer)
             sheet.try_add(meter.account, added)
         sheet.counted_at = int(self._clock())
+        row = SheetRow(*meter.account, sheet.counts[meter.account])
+        self.spending.observe(sheet.name, [row], sheet.counted_at, is_own=True)
         self._unsaved[sheet.name] = sheet
         self._changes.setdefault(sheet, set()).add(meter.account)
         self._has_changes.set()
@@ -173,11 +175,19 @@ class UsageLedger:
                 if not self._meters and not self._unsaved:
                     self._request_began = trio.Event()
                     await self._request_began.wait()
-                await trio.sleep(SAVE_EVERY_S)
+                with trio.move_on_after(SAVE_EVERY_S):
+                    await self._keep_budgets_booked()
                 await self._save()
         finally:
             with trio.CancelScope(shield=True):
                 await self._save()
+
+    async def _keep_budgets_booked(self) -> None:
+        while True:
+            await trio.sleep(BOOK_EVERY_S)
+            for meter in self._meters:
+                if meter.has_budget:
+                    self._book(meter)
 
     async def _save(self) -> None:
         async with self._save_lock:

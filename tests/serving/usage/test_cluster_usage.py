@@ -13,10 +13,10 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable, hash_secret
+from pxd.serving.requests.generation import BudgetExceeded
 from pxd.serving.usage import exchange, files
 from pxd.serving.usage.cluster_usage import ClusterUsage
-from pxd.serving.usage.files import Counts, Sheet, SheetRow
-from pxd.serving.usage.ledger import DAY_S
+from pxd.serving.usage.files import DAY_S, Counts, Sheet, SheetRow
 from pxd.views.usage import list_usage_by_key, list_usage_warnings
 from tests.serving.views import NOW, view
 from tests.support.memory_network import MemoryHub
@@ -286,3 +286,23 @@ async def test_casts_of_a_busy_node_stay_bounded_with_100_machines(
         await trio.sleep(0.5)
     assert 99 <= len(casts) <= 10 * exchange.CASTS_PER_S + 99
     assert max(len(cast.sheet.rows) for cast in casts) <= 10
+
+
+async def test_budget_holds_on_all_members_until_midnight_also_after_a_restart(
+    copying: Nodes,
+) -> None:
+    key = replace(make_key("ci"), tokens_per_day=2 * ONE.charged_tokens)
+    copying.request("a", key)
+    await trio.sleep(1)
+    copying.usage["b"].require_budget(key)
+    copying.request("b", key)
+    await trio.sleep(1)
+    await copying.stop("a", "b")
+    await copying.start("a")
+    with pytest.raises(BudgetExceeded) as refusal:
+        copying.usage["a"].require_budget(key)
+    copying.now += refusal.value.retry_after - 1
+    with pytest.raises(BudgetExceeded):
+        copying.usage["a"].require_budget(key)
+    copying.now += 1
+    copying.usage["a"].require_budget(key)

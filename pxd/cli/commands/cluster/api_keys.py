@@ -28,6 +28,7 @@ from pxd.cli.options import (
 from pxd.cli.output import has_unicode, screen_width, show
 from pxd.views.formats import sanitize
 from pxd.views.tables import Column, build_table
+from pxd.views.usage import format_token_limits
 
 CREATE_HELP = build_help(
     "Create an API key that works on all machines. Prints the key, the API address, and a chat "
@@ -36,6 +37,7 @@ CREATE_HELP = build_help(
     ("pxd key create guest --expires 7d", "valid for a week"),
     ("pxd key create kids --no-load", "can only use models that are already loaded"),
     ("pxd key create phone --models demo --parallel 2", "one model, two requests at a time"),
+    ("pxd key create ci --tokens-per-day 2000000", "with a daily budget"),
 )
 SET_HELP = build_help(
     "Change an API key's limits on all machines. Its secret stays the same, and so do the limits "
@@ -43,6 +45,7 @@ SET_HELP = build_help(
     "expires.",
     ("pxd key set laura --parallel 8", "eight requests at a time"),
     ("pxd key set guest --expires 7d", "valid for a week from now"),
+    ("pxd key set ci --tokens-per-day 0", "no budget"),
     ("pxd key set kids --models all", "any model"),
 )
 LIST_HELP = build_help(
@@ -57,6 +60,8 @@ REVOKE_HELP = build_help(
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Who or what uses the key.")]
 
 PARALLEL_HELP = "Max concurrent requests per machine; 0 for the default."
+BUDGET_HELP = "Max uncached input and output tokens per day (UTC), on all machines; 0 for no limit."
+MAX_TOKENS_HELP = "Max output tokens of a response, whatever its request asks for; 0 for no limit."
 SHARE_CACHE_HELP = (
     "Share the prefix cache with the other keys that have this option. This is faster, but lets "
     "their users work out each other's prompts, token by token."
@@ -75,6 +80,8 @@ def create(
         str, typer.Option(metavar="NAMES", help="Allow only these models, comma-separated.")
     ] = "",
     parallel: Annotated[int, typer.Option(metavar="N", min=0, help=PARALLEL_HELP)] = 0,
+    tokens_per_day: Annotated[int, typer.Option(metavar="N", min=0, help=BUDGET_HELP)] = 0,
+    max_tokens: Annotated[int, typer.Option(metavar="N", min=0, help=MAX_TOKENS_HELP)] = 0,
     no_load: Annotated[
         bool, typer.Option("--no-load", help="Allow only models that are already loaded.")
     ] = False,
@@ -87,6 +94,7 @@ def create(
     model_names = _parse_models(models)
     body = {"name": name, "expires_in": lifetime_s, "models": model_names, "parallel": parallel}
     body |= {"shares_cache": share_cache, "no_load": no_load}
+    body |= {"tokens_per_day": tokens_per_day, "max_tokens": max_tokens}
     new_key = Client(node, data_dir).control("api-keys/create", NewApiKey, body)
     if as_json:
         print_json(new_key)
@@ -145,6 +153,12 @@ def set_limits(
         typer.Option(metavar="NAMES", help="Allow only these models, comma-separated, or all."),
     ] = None,
     parallel: Annotated[int | None, typer.Option(metavar="N", min=0, help=PARALLEL_HELP)] = None,
+    tokens_per_day: Annotated[
+        int | None, typer.Option(metavar="N", min=0, help=BUDGET_HELP)
+    ] = None,
+    max_tokens: Annotated[
+        int | None, typer.Option(metavar="N", min=0, help=MAX_TOKENS_HELP)
+    ] = None,
     no_load: Annotated[
         bool | None,
         typer.Option("--no-load/--load", help="Allow only models that are already loaded, or not."),
@@ -157,6 +171,7 @@ def set_limits(
     as_json: Json = False,
 ) -> None:
     given = {"parallel": parallel, "no_load": no_load, "shares_cache": share_cache}
+    given |= {"tokens_per_day": tokens_per_day, "max_tokens": max_tokens}
     limits: dict[str, object] = {
         field: value for field, value in given.items() if value is not None
     }
@@ -176,6 +191,7 @@ def set_limits(
     confirmations = format_confirmations(changed.confirmations)
     print_wrapped(f"The key {sanitize(name)} has these limits now. {confirmations}".strip())
     show(build_table(*_build_limit_columns([changed]), width=screen_width()))
+    _print_token_limits([changed])
     if changed.warning:
         print_wrapped(f"! {changed.warning}")
 
@@ -196,6 +212,7 @@ def list_keys(node: Node = None, data_dir: DataDir = None, as_json: Json = False
                 width=screen_width(),
             )
         )
+        _print_token_limits(keys)
         print_wrapped(f"Counts are for the last {RECENT_DAYS} days: see `pxd key usage`.")
     else:
         print("No API keys. Create one with `pxd key create NAME`.")
@@ -219,6 +236,13 @@ def _build_limit_columns(keys: Sequence[ApiKeyView | ChangedApiKey]) -> list[Col
         Column("parallel", [str(key.parallel or "-") for key in keys], align_right=True),
         Column("cache", ["shared" if key.shares_cache else "private" for key in keys]),
     ]
+
+
+def _print_token_limits(keys: Sequence[ApiKeyView | ChangedApiKey]) -> None:
+    """Print them as sentences, since 80 columns have no room for them in the table."""
+    for view in keys:
+        if limits := format_token_limits(view.tokens_per_day, view.max_tokens):
+            print_wrapped(f"{sanitize(view.name)}: {limits}.")
 
 
 def _format_models(key: ApiKeyView | ChangedApiKey) -> str:

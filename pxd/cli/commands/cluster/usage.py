@@ -14,6 +14,7 @@ from pxd.views.usage import (
     COUNT_HEADERS,
     COUNTS_NOTE,
     UsageLine,
+    describe_budget,
     list_usage_by_day,
     list_usage_by_key,
     list_usage_warnings,
@@ -50,6 +51,8 @@ def _show_usage(report: UsageReport) -> None:
         print_wrapped(COUNTS_NOTE)
     else:
         print(f"No requests in the last {RECENT_DAYS} days.")
+    for budget in report.budgets:
+        print_wrapped(describe_budget(budget))
     if len(recent) < len(report.usage):
         print_wrapped(f"`pxd key usage --json` has all days since {report.usage[0].day}.")
 
