@@ -164,3 +164,14 @@ def test_jobs_queue_is_no_overload_and_leaves_room_for_others() -> None:
     assert not scheduler.lacks_capacity
     scheduler.add(request(0, QUESTION, 1))
     assert next(iter(drain(scheduler, Pipeline()))) == 0
+
+
+def test_job_is_no_conversation_to_wait_for() -> None:
+    scheduler = make(kv_tokens=100_000)
+    clocked = Clocked(scheduler)
+    add_job(scheduler, [[1] * (40 * BLOCK_TOKENS)], 50)
+    while not clocked.run(1):
+        assert scheduler.held_tokens == 0
+    assert (scheduler.num_running, scheduler.held_tokens) == (1, 0)
+    clocked.run(ENDLESS)
+    assert (scheduler.num_running, scheduler.held_tokens) == (0, 0)
