@@ -82,6 +82,8 @@ class RequestView(msgspec.Struct, frozen=True, kw_only=True):
     state: Literal["running", "waiting"]
     reason: Reason
     """Why it waits; empty while it runs."""
+    is_background: bool = False
+    """Whether it belongs to a batch job, and so yields to all other requests."""
 
 
 class RequestList(msgspec.Struct, frozen=True, kw_only=True):

@@ -177,6 +177,7 @@ class ChoiceRunner:
             output_tokens=self._measure_usage().output_tokens,
             state="waiting" if reason else "running",
             reason=reason,
+            is_background=self._caller.is_background,
         )
         return RequestState(view, running.id if running else None)
 

@@ -53,9 +53,7 @@ def _show_requests(requests: Sequence[RequestView]) -> None:
     # Many requests wait for the same reason, and a reason is too long for a column.
     reasons = dict.fromkeys(request.reason for request in requests if request.reason)
     footnotes = {reason: f"({number})" for number, reason in enumerate(reasons, start=1)}
-    states = [
-        f"{request.state} {footnotes.get(request.reason, '')}".strip() for request in requests
-    ]
+    states = [_format_state(request, footnotes.get(request.reason, "")) for request in requests]
     inputs = [f"{request.input_tokens:,}" if request.input_tokens else "-" for request in requests]
     table = build_table(
         Column("id", [sanitize(request.id[:SHORT_ID_CHARS]) for request in requests]),
@@ -73,6 +71,10 @@ def _show_requests(requests: Sequence[RequestView]) -> None:
         print()
     for reason, footnote in footnotes.items():
         print_wrapped(f"{footnote} {sanitize(reason)}")
+
+
+def _format_state(request: RequestView, footnote: str) -> str:
+    return f"{'job, ' if request.is_background else ''}{request.state} {footnote}".strip()
 
 
 def cancel(
