@@ -10,6 +10,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, ExceptionHandler, Message, Receive, Scope, Send
 
+from pxd.api_types.inference import CAUSE_HEADER, ErrorCause, infer_cause
 from pxd.cluster.model_choice import ChoiceError
 from pxd.serving.operations.find_node import NodeCallError
 from pxd.serving.operations.replicated_state import AccessError
@@ -38,6 +39,10 @@ INVALID_REQUEST_ERROR = "invalid_request_error"
 SERVER_ERROR = "server_error"
 OVERLOADED_ERROR = "overloaded_error"
 RETRY_OR_ASK_OWNER = "Try again in a minute. If that does not help, tell the person who runs pxd."
+USE_PXD_BATCH = (
+    "pxd does not serve OpenAI's Files and Batch APIs. It runs the same file with "
+    "`pxd batch requests.jsonl -o results.jsonl`"
+)
 
 NO_STORE_HEADERS = {"cache-control": "no-store"}
 """The headers of responses that hold secrets or are soon out of date."""
@@ -56,6 +61,7 @@ class ApiError(Exception):
         code: str | None = None,
         headers: Mapping[str, str] | None = None,
         overflow: ContextExceeded | None = None,
+        cause: ErrorCause | None = None,
     ) -> None:
         super().__init__(message)
         self.status = status
@@ -66,6 +72,7 @@ class ApiError(Exception):
         self.headers = dict(headers or {})
         self.overflow = overflow
         """The context overflow behind this error, for dialects that word it in their own way."""
+        self.cause = cause or infer_cause(status)
 
     @property
     def remedies(self) -> str:
@@ -86,10 +93,11 @@ class ApiError(Exception):
         """Return this error as a response, in the format of the request's dialect."""
         if not request.state.may_see_paths:
             self.message = hide_paths(self.message)
+        headers = self.headers | {CAUSE_HEADER: self.cause}
         for path_prefix, format_error in request.app.state.error_bodies.items():
             if request.url.path.startswith(path_prefix):
-                return json_response(format_error(self), self.status, self.headers)
-        return json_response(self.body(), self.status, self.headers)
+                return json_response(format_error(self), self.status, headers)
+        return json_response(self.body(), self.status, headers)
 
 
 def json_response(
@@ -102,6 +110,12 @@ def json_response(
 
 def from_request_error(error: RequestError, *, is_guest: bool) -> ApiError:
     """Convert a failure in `pxd.serving` to an HTTP error. A guest's has no commands."""
+    converted = _convert(error, is_guest=is_guest)
+    converted.cause = error.cause
+    return converted
+
+
+def _convert(error: RequestError, *, is_guest: bool) -> ApiError:
     message = str(error)
     if is_guest and (shortened := for_guest(message)) != message:
         may_pass = isinstance(error, NotReady | CannotLoad | DeadlineExceeded)
@@ -153,7 +167,9 @@ def from_request_error(error: RequestError, *, is_guest: bool) -> ApiError:
 def _from_http_exception(request: Request, error: HTTPException) -> ApiError:
     where = f"{request.method} {request.url.path}"
     if error.status_code == 404:
-        return ApiError(404, f"Unknown request URL: {where}", code="unknown_url")
+        is_batch_api = request.url.path.split("/")[1:3] in (["v1", "files"], ["v1", "batches"])
+        message = with_lines(f"Unknown request URL: {where}", USE_PXD_BATCH if is_batch_api else "")
+        return ApiError(404, message, code="unknown_url", cause="permanent")
     if error.status_code == 405:
         allowed = (error.headers or {}).get("Allow", "").split(", ")
         methods = ", ".join(sorted({*allowed, "OPTIONS"}))
@@ -235,9 +251,10 @@ class CatchExceptions:
             log.exception("%s %s failed; this is a bug in pxd", scope["method"], scope["path"])
             if not response_started:
                 message = "Internal error; see `pxd logs`"
-                error = ApiError(500, message, type=SERVER_ERROR)
+                error = ApiError(500, message, type=SERVER_ERROR, cause="unknown")
                 await error.response(Request(scope))(scope, receive, send)
 
 
 def forbidden(reason: str) -> ApiError:
-    return ApiError(403, f"Refused: {reason}", type="permission_error", code="forbidden")
+    message = f"Refused: {reason}"
+    return ApiError(403, message, type="permission_error", code="forbidden", cause="permanent")

@@ -31,6 +31,22 @@ def lacks_served_context(model: ModelPlan, plan: Plan | None) -> bool:
     return plan is not None and "context" in plan.lacks_of(model.name)
 
 
+def lacks_machine(model: ModelPlan, plan: Plan | None, members: Members) -> bool:
+    """Whether a machine on which the model has served is away, for however long."""
+    preferred = plan.preferred.get(model.name) if plan else None
+    machines = {**preferred.machines, **preferred.lost_machines} if preferred else {}
+    return bool(find_absent_machines(machines, members))
+
+
+def may_regain_context(model: ModelPlan, plan: Plan | None, members: Members, tokens: int) -> bool:
+    """Whether a prompt that is too long now may fit once a machine or its memory is back."""
+    if tokens >= model.max_context:
+        return False
+    if lacks_served_context(model, plan) or lacks_machine(model, plan, members):
+        return True
+    return bool(find_clipped_bottlenecks(model, members, context_limits(model, members).advertised))
+
+
 def explain_too_long(model: ModelPlan, plan: Plan | None, members: Members) -> str:
     """Like `explain_context`, for a prompt that exceeds it. This names an absent machine."""
     if lacks_served_context(model, plan):

@@ -7,6 +7,7 @@ import math
 
 import trio
 
+from pxd.bounds import MIN_BACKGROUND_PRIORITY
 from pxd.serving.request_label import RequestLabel
 from pxd.serving.requests.generation import (
     DeadlineExceeded,
@@ -45,6 +46,10 @@ class RequestContext:
         now = trio.current_time()
         self.arrived_at = now if notice.arrived_at is None else notice.arrived_at
         self.deadline = now + self._timeout_s
+
+    @property
+    def is_background(self) -> bool:
+        return self.priority >= MIN_BACKGROUND_PRIORITY
 
     @property
     def seconds_left(self) -> float:

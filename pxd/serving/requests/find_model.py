@@ -14,6 +14,9 @@ A model can be known in several ways at once:
 import shlex
 from collections.abc import Collection, Mapping
 
+import trio
+
+from pxd.api_types.inference import ErrorCause
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import NodeRecord
@@ -26,6 +29,9 @@ from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL
 from pxd.store.stored import stored_models
 from pxd.views.messages import with_lines
 from pxd.views.stored import explain_missing_disks, explain_no_files
+
+SETTLE_S = 60.0
+"""For this long after a machine has come or gone, a node may not know who has a model's files."""
 
 
 def find_model(
@@ -90,20 +96,25 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
     if offline := match_model_name(requested_name, offline_models(cluster)):
         return offline  # `obstacles.py` decides whether the request waits for its machine.
     if name is not None and (disks := explain_missing_disks(records)):
-        raise CannotLoad(f"{name} cannot be loaded: {with_lines(*disks)}")
+        raise CannotLoad(f"{name} cannot be loaded: {with_lines(*disks)}").caused_by("permanent")
     if name is not None and name in at_least_partial:
         raise UnknownModel(
             with_lines(
                 f"the online machines have only part of {name}",
                 f"Download the rest: `pxd pull {shlex.quote(at_least_partial[name])}`",
             )
-        )
+        ).caused_by(_find_cause_of_missing_files(cluster))
     if name is not None:
-        raise UnknownModel(explain_no_files(name))
+        raise UnknownModel(explain_no_files(name)).caused_by(_find_cause_of_missing_files(cluster))
     if requested_name in cluster.model_settings.alias_targets.values():
         raise UnknownModel(explain_no_files(requested_name))
     usable = [*(pinned_or_planned | fully_stored)]
     raise make_unknown_model_error(requested_name, usable, cluster.usual().nodes)
+
+
+def _find_cause_of_missing_files(cluster: Cluster) -> ErrorCause:
+    changed_at = max(member.since for member in cluster.members.values())
+    return "temporary" if trio.current_time() < changed_at + SETTLE_S else "permanent"
 
 
 def default_model(

@@ -22,7 +22,7 @@ from functools import partial
 import msgspec
 import trio
 
-from pxd.bounds import MAX_TIMEOUT_S, MIN_BACKGROUND_PRIORITY
+from pxd.bounds import MAX_TIMEOUT_S
 from pxd.chat.conversation import has_unfinished_reasoning, is_continued
 from pxd.chat.grammars import ToolConstraint
 from pxd.chat.tokenization.detokenizer import Vocabulary
@@ -41,7 +41,11 @@ from pxd.scheduler.background import name_quota_holder
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.metrics import Metrics
 from pxd.serving.model_manager.tokenizers import Tokenizers
-from pxd.serving.model_state.context_causes import explain_too_long
+from pxd.serving.model_state.context_causes import (
+    explain_too_long,
+    lacks_machine,
+    may_regain_context,
+)
 from pxd.serving.model_state.vision_support import explain_no_images, format_no_images_error
 from pxd.serving.request_label import RequestLabel
 from pxd.serving.requests.deadline import RequestContext
@@ -49,6 +53,7 @@ from pxd.serving.requests.dispatch import Dispatch
 from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import (
     NO_KEY,
+    ContextExceeded,
     Generation,
     InvalidRequest,
     NotReady,
@@ -181,7 +186,8 @@ class ChatIngress:
                 )
                 return await self._open_stream(tokenizer, hold, prepared, request)
             # Reached only if the deadline has cancelled the block above.
-            raise request.make_timeout_error(request.notice.text or "no pipeline accepted it")
+            error = request.make_timeout_error(request.notice.text or "no pipeline accepted it")
+            raise error.caused_by("temporary" if request.notice.text else "unknown")
         except BaseException:
             hold.release()  # On success, the stream releases it.
             raise
@@ -230,6 +236,8 @@ class ChatIngress:
         plan = self.cluster.plan
         if planned and planned.why_no_images and plan and plan.has_served_images(name):
             return ""  # The request waits for them to come back.
+        if planned and self._may_regain_images(planned):
+            return ""  # `_omit_unsupported_images` refuses it, and says that this may pass.
         if planned and planned.spec.is_known:
             return self._explain_no_image_support(planned)
         if self.cluster.model_settings.for_model(name).options.vision == "off":
@@ -254,7 +262,18 @@ class ChatIngress:
         if not list_images(messages):
             return prompt
         refusal = self._explain_no_image_support(model)
-        return omit_all_images(messages, refusal) if refusal else prompt
+        try:
+            return omit_all_images(messages, refusal) if refusal else prompt
+        except InvalidRequest as error:
+            if self._may_regain_images(model):
+                error.cause = "temporary"
+            raise
+
+    def _may_regain_images(self, model: ModelPlan) -> bool:
+        """Whether the vision encoder lacks the memory of a machine that is away."""
+        why = model.why_no_images
+        lacks_memory = why is not None and why.code == "vision-no-memory"
+        return lacks_memory and lacks_machine(model, self.cluster.plan, self.cluster.members)
 
     async def _prepare_request(
         self,
@@ -325,15 +344,23 @@ class ChatIngress:
             limit_in_errors = min(tokenizer.vocabulary.embedding.max_tokens or context, context)
 
         encode = partial(encode_prompt, tokenizer, model, generation, tenant)
-        with translate_tokenizer_errors(
-            get_prompt_field(prompt, generation), limit_in_errors, explain_limit
-        ):
-            if generation.drops_oldest:
-                encoded, task = await encode_with_truncation(
-                    encode, generation.max_tokens, prompt, context
-                )
-            else:
-                encoded, task = await encode(prompt, context)
+        try:
+            with translate_tokenizer_errors(
+                get_prompt_field(prompt, generation), limit_in_errors, explain_limit
+            ):
+                if generation.drops_oldest:
+                    encoded, task = await encode_with_truncation(
+                        encode, generation.max_tokens, prompt, context
+                    )
+                else:
+                    encoded, task = await encode(prompt, context)
+        except ContextExceeded as error:
+            is_cluster_limit = limit_in_errors == context
+            if is_cluster_limit and may_regain_context(
+                model, plan, self.cluster.members, error.tokens
+            ):
+                error.cause = "temporary"
+            raise
         if generation.score_prompt and len(encoded.tokens) > MAX_PROMPT_LOGPROBS:
             raise InvalidRequest(
                 f"echo: {MAX_PROMPT_LOGPROBS} tokens at most can have log probabilities, "
@@ -416,8 +443,7 @@ class ChatIngress:
 
 def _name_quota_holder(request: RequestContext) -> str:
     """Return the name of the tokenizer's queues, and of the throttle, that a request uses."""
-    is_background = request.priority >= MIN_BACKGROUND_PRIORITY
-    return name_quota_holder(request.tenant.id, is_background=is_background)
+    return name_quota_holder(request.tenant.id, is_background=request.is_background)
 
 
 def _keep_last_message(prompt: Prompt) -> Prompt:

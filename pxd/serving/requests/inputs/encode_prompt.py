@@ -109,7 +109,7 @@ def translate_tokenizer_errors(
             advice += ' `"truncate": true` shortens it, as does `pxd set MODEL --truncate`.'
         raise ContextExceeded(error.tokens, context, advice.strip(), field) from error
     except TokenizerStopped as error:
-        raise GenerationFailed(str(error)) from error
+        raise GenerationFailed(str(error)).caused_by("unknown") from error
     except ModelError as error:
         raise InvalidRequest(str(error), param=field) from error
 

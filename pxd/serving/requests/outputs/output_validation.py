@@ -3,7 +3,7 @@
 import json
 
 from pxd.chat.schemas import needs_validation
-from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
+from pxd.chat.tokenization.tokenizer_process import TokenizerProcess, TokenizerStopped
 from pxd.models.errors import ModelError
 from pxd.serving.requests.generation import Delta, Generation, GenerationFailed
 
@@ -31,7 +31,7 @@ class OutputValidator:
             if call.name in self._excluded_tools:
                 raise GenerationFailed(
                     f"the model called {call.name}, which the request excludes; try again"
-                )
+                ).caused_by("request")
             if call.name in self._strict_schemas:
                 schema = json.dumps(self._strict_schemas[call.name])
                 await self._validate(schema, call.arguments, f"call of {call.name}")
@@ -48,4 +48,4 @@ class OutputValidator:
             raise GenerationFailed(
                 f"the model's {what} does not match its schema ({error}); try again, or state "
                 "this rule in the prompt"
-            ) from error
+            ).caused_by("unknown" if isinstance(error, TokenizerStopped) else "request") from error
