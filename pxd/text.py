@@ -32,6 +32,8 @@ _LANGUAGES = {
 }
 """Windows' other code pages. Each is a candidate only for people who read one of its languages,
 since a table of numbers with a pound sign is just as valid in most of them."""
+_NOT_UTF_8 = re.compile(rb"[\0\x02-\x06]|\x1b\$")
+"""Binary data, UTF-16 and ISO 2022 have these, and can still be valid as UTF-8."""
 _SEPARATORS_TO_TABS = bytes.maketrans(b"\x01\x1c\x1d\x1e\x1f", b"\t" * 5)
 """Logs and exports have these between their fields, and chardet would take them for binary."""
 
@@ -82,12 +84,14 @@ def decode_user_text(data: bytes, languages: Iterable[str] = (), encoding: str =
 
 def _guess_encoding(data: bytes, languages: Iterable[str]) -> str:
     # chardet would prefer any code page that takes all bytes to UTF-8 with a single fault.
-    if b"\0" not in data:
+    if not _NOT_UTF_8.search(data):
         valid = data.decode(errors="ignore")
         num_invalid = len(data) - len(valid.encode())
         if not num_invalid:
             return "utf-8"
-        if len(valid) - len(valid.encode("ascii", "ignore")) > num_invalid:
+        # Chinese code pages have valid pairs by chance, but also faults in a row.
+        are_stray = "\ufffd\ufffd" not in data.decode(errors="replace").strip("\ufffd")
+        if are_stray and len(valid) - len(valid.encode("ascii", "ignore")) > num_invalid:
             return UTF_8
     # Imported here, so that commands start faster.
     import chardet

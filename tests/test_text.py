@@ -42,6 +42,7 @@ def test_valid_utf8_comes_through_with_or_without_a_mark(text):
         (LETTER, "utf-16-be", ""),
         (LETTER, "cp1252", "Windows-1252"),
         ("Добрый день! Отчёт за прошлый месяц готов.\n", "cp1251", "Windows-1251"),
+        ("id,性别,学历\n1,女,硕士\n", "gbk", "GB18030"),
         ("こんにちは。先月の報告書ができました。\n", "cp932", "CP932"),
     ],
 )
@@ -88,6 +89,7 @@ def test_utf8_with_a_stray_byte_keeps_its_other_lines_and_names_the_first_fault(
         pytest.param(b"\x89PNG\r\n\x1a\n\0\0\0\rIHDR", id="image"),
         pytest.param(gzip.compress(LETTER.encode()), id="archive"),
         pytest.param(random.Random(0).randbytes(4096), id="random"),
+        pytest.param("こんにちは".encode("iso2022_jp"), id="iso-2022"),
         pytest.param(bytes(4096), id="zeros"),
         pytest.param((DEMO_DIRECTORY / "model.safetensors").read_bytes()[-4096:], id="weights"),
     ],

@@ -29,7 +29,9 @@ _DELIMITER = re.compile(
 )
 _CLOSERS = {"$$": "$$", "\\[": "\\]", "\\(": "\\)"}
 _ESCAPED_BRACKETS = re.compile(
-    r"\\\[[A-Za-z]{3,}\\\]|\\[\[(][^\s\\]*\\[dsw](?![A-Za-z]).*|\\[\[(]\(?\.[*+].*"
+    r"\\\[(?:[A-Za-z]{3,}|\d+|0-9|a-z|A-Z)\\\]"
+    r"|\\[\[(][^\s\\]*\\[dsw](?![A-Za-z]).*"
+    r"|\\[\[(]\(?\.[*+].*"
 )
 """A regular expression, such as `\\[INFO\\]`, `\\(\\d+\\)` or `\\(.*\\)`."""
 _LATEX_SIGN = re.compile(r"[\\^_=+]")
@@ -41,7 +43,11 @@ _VARIABLE_OR_AMOUNT = re.compile(r"(?!(?:th|st|nd|rd|s)\b)[A-Za-z0-9_{(]")
 def match_formula(text: str, start: int, end: int) -> re.Match[str] | None:
     """Return the formula that begins at `start`. Its `lastgroup` is the LaTeX."""
     match = _FORMULA.match(text, start, end)
-    if match and _ESCAPED_BRACKETS.fullmatch(match[0]):
+    # The second is a group in a command of sed.
+    if match and (
+        _ESCAPED_BRACKETS.fullmatch(match[0])
+        or (match["parentheses"] and text.endswith("s/", 0, start))
+    ):
         return None
     if match is None or match.lastgroup not in ("dollar", "dollars"):
         return match

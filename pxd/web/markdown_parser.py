@@ -27,6 +27,8 @@ _DUNDER_NAME = re.compile(r"__[a-z][a-z_]*__(?!\w)")
 _PATH_OR_PATTERN = re.compile(
     r"\\(?![*_$#|~`])|(?<!\w)[A-Za-z]:\\|(?<!\d)%\\|(?<!\w)\.\\|\\\*\.\w|[\^+\[\]{}]"
 )
+_PATH_WITH_SPACES = re.compile(r"(?<!\w)[A-Za-z]:\\[^\n,;:]*\S\Z")
+_PRICE = re.compile(r"(?<![\^\w:])\\\$\d")
 _FIRST_CJK_CHARACTER = "\u2e80"
 
 
@@ -127,8 +129,11 @@ def _parse_backslash(state: StateInline, silent: bool) -> bool:
     following = state.src[start + 1 : min(start + 2, state.posMax)].strip()
     before = state.src[max(0, start - MAX_WORD_CHARS) : start + 1].split()[-1]
     word = before + state.src[start : start + MAX_WORD_CHARS].split()[0][1:]
+    is_price = _PRICE.match(state.src, start)
+    is_in_path = _PATH_WITH_SPACES.search(state.src, max(0, start - MAX_WORD_CHARS), start)
     if not silent:
-        state.pending += f"\\{following}" if _PATH_OR_PATTERN.search(word) else following
+        is_kept = not is_price and (is_in_path or _PATH_OR_PATTERN.search(word))
+        state.pending += f"\\{following}" if is_kept else following
     state.pos += 1 + len(following)
     return True
 

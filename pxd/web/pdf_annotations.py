@@ -21,6 +21,8 @@ FONT_SIZE = 10.0
 """Values are taken to have this size, in points."""
 
 _COMMENT = "[Comment: "
+_SIGNED = "[Signed]"
+_REMARKS = (_COMMENT, _SIGNED)
 _HIDDEN_ANNOTATION = 1 << 1 | 1 << 5
 _PASSWORD_FIELD = 1 << 13
 _PUSH_BUTTON = 1 << 16
@@ -39,10 +41,11 @@ def add_annotations(page: PageObject, printed: str) -> str:
         return printed
     words, rotated = read_words(page)
     rows = lay_out([*words, *marks])
-    if any(_get(annotation, "/Subtype") in ("/Widget", "/FreeText") for annotation in annotations):
+    if any(not mark.text.startswith(_REMARKS) for mark in marks):
         return "\n".join([*rows, rotated])
-    # Rows would interleave the columns of an article, so only those with comments follow it.
-    return "\n".join([printed, *(row.strip() for row in rows if _COMMENT in row)])
+    # Rows would interleave the columns of an article, so only those with remarks follow it.
+    remarked = (row.strip() for row in rows if any(remark in row for remark in _REMARKS))
+    return "\n".join([printed, *remarked])
 
 
 def _is_shown(annotation: Any) -> bool:
@@ -60,7 +63,9 @@ def _describe(annotation: DictionaryObject, *, has_labels: bool) -> str:
     if kind != "/Widget":
         text = _as_text(_get(annotation, "/Contents"))
         return text and f"{'[' if kind == '/FreeText' else _COMMENT}{text}]"
-    value = _read_value(annotation)
+    if _get_inherited(annotation, "/FT") == "/Sig":
+        return _SIGNED if _get_inherited(annotation, "/V") else ""
+    value = _read_value(annotation, has_labels=has_labels)
     name = _as_text(_get_inherited(annotation, "/T"))
     title = _as_text(_get_inherited(annotation, "/TU")) or name
     # A tooltip is meant for people, but most names are like "f1_07".
@@ -79,16 +84,19 @@ def _place(text: str, annotation: DictionaryObject, upright: Transformation) -> 
     return TextRun(text.replace("\n", " ¶ "), left, baseline, FONT_SIZE, width, is_value=True)
 
 
-def _read_value(widget: DictionaryObject) -> str:
+def _read_value(widget: DictionaryObject, *, has_labels: bool) -> str:
     """Return what a field shows; empty if it is blank."""
     kind = _get_inherited(widget, "/FT")
     flags = _get_inherited(widget, "/Ff") or 0
     value = _get_inherited(widget, "/V")
     options = [_resolve(option) for option in _get_inherited(widget, "/Opt") or ()]
     if kind == "/Btn":
-        return "" if flags & _PUSH_BUTTON else _read_button(widget, value, options)
-    if kind == "/Sig":
-        return "signed" if value else ""
+        if flags & _PUSH_BUTTON:
+            return ""
+        state = _read_state(widget, value)
+        if state.isdecimal() and int(state) < len(options):
+            return f"x: {_as_text(options[int(state)])}"
+        return ("x" if has_labels else f"x: {state}") if state else " "
     if kind == "/Tx" and flags & _PASSWORD_FIELD:
         return ""
     # An option may be a pair of what is stored and what is shown.
@@ -97,14 +105,13 @@ def _read_value(widget: DictionaryObject) -> str:
     return ", ".join(shown.get(text, text) for text in texts)
 
 
-def _read_button(widget: DictionaryObject, value: Any, options: list[Any]) -> str:
-    # The buttons of a group share one value, but each has its own state.
-    state = _as_text(_get(widget, "/AS") or value)
-    if state in ("", "Off"):
-        return " "
-    if state.isdecimal() and int(state) < len(options):
-        return f"x: {_as_text(options[int(state)])}"
-    return "x"
+def _read_state(widget: DictionaryObject, value: Any) -> str:
+    """Return the name of a button's state; empty if it is off."""
+    # The buttons of a group share one value. It is theirs only if they have an appearance for it.
+    appearances = _get(_get(widget, "/AP") or DictionaryObject(), "/N")
+    is_own = not appearances or f"/{_as_text(value)}" in appearances
+    state = _as_text(_get(widget, "/AS") or (value if is_own else None))
+    return "" if state == "Off" else state
 
 
 def _resolve(value: Any) -> Any:

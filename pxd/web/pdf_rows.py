@@ -71,16 +71,19 @@ def read_words(page: PageObject) -> tuple[list[TextRun], str]:
         if word.text.strip() and not word.rotated
     ]
     raised = zip(words, raise_exponents(words), strict=True)
-    rotated = "".join(word.text for word in assembler.tj_ops if word.rotated)
+    has_rotated = any(word.rotated for word in assembler.tj_ops)
+    others = [angle for angle in (0, 90, 180, 270) if angle != page.rotation % 360]
+    rotated = page.extract_text(orientations=tuple(others)) if has_rotated else ""
     return [word._replace(text=text) for word, text in raised], rotated
 
 
 def lay_out(words: Sequence[TextRun]) -> list[str]:
     """Return the rows from top to bottom. Words that are far apart keep their columns."""
-    column_width = _COLUMN_WIDTH * (median(word.size for word in words) or 1)
+    usual_size = median(word.size for word in words) or 1
+    column_width = _COLUMN_WIDTH * usual_size
     margin = min(word.x for word in words)
     lines = []
-    for row in _group_rows(words):
+    for row in _group_rows(words, _ROW_HEIGHT * usual_size):
         if any(map(_is_right_to_left, row)):
             lines.append(_join(_mirror(row), -max(word.end for word in words), column_width))
         else:
@@ -88,10 +91,10 @@ def lay_out(words: Sequence[TextRun]) -> list[str]:
     return lines
 
 
-def _group_rows(words: Sequence[TextRun]) -> Iterator[list[TextRun]]:
+def _group_rows(words: Sequence[TextRun], row_height: float) -> Iterator[list[TextRun]]:
     row: list[TextRun] = []
     for word in sorted(words, key=lambda word: -word.y):
-        if row and row[0].y - word.y > _ROW_HEIGHT * max(row[0].size, word.size):
+        if row and row[0].y - word.y > row_height:
             yield row
             row = []
         row.append(word)

@@ -62,6 +62,7 @@ def test_unknown_endless_or_untrusted_latex_is_shown_as_it_was_written(page: Pag
     formulas = [
         *(r"$\def\a{\a}\a$", r"$\frac{1}$", r"$\unheardof{x}$", "$" + "x+" * 2001 + "1$"),
         *(r"$\href{https://example.org}{x}$", r"$\includegraphics{a.png}$", r"$\htmlId{ask}{x}$"),
+        r"$\def\a{x+x}\def\b{\a\a}\b$",
         "$" + "{" * 1900 + "x" + "}" * 1901 + "$",
     ]
     show(page, "\n\n".join(formulas), 0)

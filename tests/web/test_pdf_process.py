@@ -147,6 +147,31 @@ def test_form_on_a_rotated_page_is_read_as_it_is_shown() -> None:
     assert extract_text(file.getvalue()).text.splitlines()[1].split() == ["Name:", "[Ann]"]
 
 
+def test_large_and_rotated_words_join_neither_rows_nor_each_other() -> None:
+    printed = draw((50, 700, "Smoker?"), (50, 686, "Diabetic?"), size=10)
+    printed += draw((400, 702, "2024"), size=28)
+    printed += b"BT /F 9 Tf 0 1 -1 0 20 20 Tm (Dose 1) Tj 0 -12 Td (2 weeks) Tj ET"
+    lines = read_lines(printed, field(110, 698, "/Yes", 11) + field(110, 684, "/Off", 11))
+    expected = ["Smoker? [x] 2024", "Diabetic? [ ]", "Dose 1", "2 weeks"]
+    assert [" ".join(line.split()) for line in lines] == expected
+
+
+def test_only_the_radio_button_with_the_groups_value_is_ticked_and_a_scan_names_it() -> None:
+    buttons = b"".join(
+        b"<</Subtype /Widget /Parent <</T (smoker) /FT /Btn /V /No>> /AP <</N <</%b 1>> >> "
+        b"/Rect [%d 698 %d 709]>>" % (state, x, x + 11)
+        for state, x in ((b"Yes", 50), (b"No", 300))
+    )
+    assert re.split(" {3,}", read_lines(b"", buttons)[1]) == ["[smoker:  ]", "[smoker: x: No]"]
+
+
+def test_signature_leaves_an_article_in_its_order() -> None:
+    lines = [f"this is line {number} of the contract" for number in range(20)]
+    article = [(70 + 250 * (n // 10), 700 - 14 * (n % 10), line) for n, line in enumerate(lines)]
+    signature = b"<</Subtype /Widget /FT /Sig /V <</Name (A)>> /Rect [70 99 200 120]>>"
+    assert read_lines(draw(*article), signature) == [*lines, "[Signed]"]
+
+
 def test_fields_on_a_scan_have_their_names_and_the_page_counts_as_unread() -> None:
     read = extract_text(make_pdf(b"", annotations=field(50, 700, "Ann")))
     assert read == PdfText("[Page 1]\n(no text)\n[f1: Ann]\n\n", 1, 1)

@@ -5,6 +5,8 @@ import { make } from './dom.js'
 
 const WRITTEN = 'code[data-latex]'
 const MAX_CHARACTERS = 4000
+// KaTeX counts the expansions of macros, but not their size.
+const DEFINES_MACRO = /\\(?:[gex]?def|let|futurelet|(?:re)?newcommand|providecommand)(?![a-zA-Z])|\\[a-zA-Z]*@/
 const OPTIONS = {
   maxExpand: 1000,
   maxSize: 10,
@@ -23,9 +25,9 @@ function load() {
     document.head.prepend(Object.assign(element, { onload, onerror })))))
 }
 
-// Returns null if the formula is too long, or is not LaTeX that KaTeX knows.
+// Returns null if the formula is too long, defines macros, or is not LaTeX that KaTeX knows.
 function toHtml(written, displayMode) {
-  if (written.length > MAX_CHARACTERS) return null
+  if (written.length > MAX_CHARACTERS || DEFINES_MACRO.test(written)) return null
   // Models mean a percentage, but LaTeX would drop the rest of the line as a comment.
   const latex = written.replace(/\\.|%/gs, sign => sign === '%' ? '\\%' : sign)
   // They also write rows with `&`, but without an environment around them.
