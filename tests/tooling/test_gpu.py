@@ -52,7 +52,7 @@ def test_a_real_gpu_counts_only_the_memory_of_the_given_processes(nvidia_smi):
         *utilization*) printf '0\\n40\\n60\\n' ;;
         esac""")
     gpu = NvidiaGpu()
-    assert gpu.environment() == {"CUDA_VISIBLE_DEVICES": "GPU-1234"}
+    assert gpu.environment()["CUDA_VISIBLE_DEVICES"] == "GPU-1234"
     assert gpu.used_bytes([psutil.Process(), psutil.Process().parent()]) == 300 << 20
     with gpu.watch_busy_share() as busy_share:
         pass

@@ -72,10 +72,9 @@ def _name_sampling(sampling: str) -> str:
 def load(server: Server) -> Rows:
     """From the start of the first program until a request has been answered."""
     yield "the load, s", server.load_s
-    yield (
-        "  the GPU's memory in use, GB",
-        f"{server.gpu.used_bytes(server.processes()) / 2**30:.1f}",
-    )
+    # In a container, the driver may not list the processes.
+    used = server.gpu.used_bytes(server.processes())
+    yield "  the GPU's memory in use, GB", f"{used / 2**30:.1f}" if used else "unknown"
 
 
 def plan(server: Server) -> Rows:

@@ -16,6 +16,7 @@ from pxd.bench.chat_stream import ChatServer, RequestFailed
 from pxd.bench.prompts import WORDS, PromptSizer, prompt_text, random_words
 from pxd.bench.timed_request import BenchRequest, time_request, user_message
 from pxd.bench.warm_up import WarmServer, warm_up
+from pxd.cluster.records import LLAMA_CPP
 from pxd.executors.client.environments import resolve_worker_python
 from pxd.models.formats.gguf import read_header
 from tests.checks.bench.bench import say
@@ -107,7 +108,7 @@ def _start_pxd(name: str, setup: Setup, num_users: int, stack: ExitStack) -> _St
     `pxd@DIR` runs the checkout in that directory.
     """
     kind, _, checkout = name.partition("@")
-    common = [] if setup.is_gguf else ["--executor", "sglang"]
+    common = ["--devices", "cuda:0", "--executor", LLAMA_CPP if setup.is_gguf else "sglang"]
     options = [common]
     if kind == "pxd2":
         layers = setup.count_layers()
@@ -142,7 +143,9 @@ def _start_program(
 
 
 def _llama_environment(setup: Setup, program: str, *, is_part: bool) -> dict[str, str]:
-    environment = setup.gpu.environment(for_pxd=False)
+    # The programs may need PyTorch's CUDA libraries, as pxd's own llama.cpp does.
+    _, environment = resolve_worker_python(LLAMA_CPP)
+    environment |= setup.gpu.environment(for_pxd=False)
     if setup.gpu.is_simulated and is_part:
         # pxd's own llama.cpp, against which the card is linked, has no RPC.
         environment |= {"CARD_PART": "1", "LD_LIBRARY_PATH": str(Path(program).parent)}
@@ -158,6 +161,8 @@ def _start_llama(
         options = f"-c {TOKENS_PER_USER * num_users} -np {num_users}"
         options += " --cache-ram 0 --ctx-checkpoints 0"
     options += " -ngl all --fit off -b 4096 -ub 2048 --backend-sampling"
+    if not split:
+        options += " --device CUDA0"  # A build without CUDA then fails, instead of using the CPU.
     if setup.gpu.is_simulated:
         options += " --threads 1"
     path = find_program(setup.programs, ["llama-server"])

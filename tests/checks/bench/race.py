@@ -1,5 +1,6 @@
 """The harness of `scripts/bench gpu` and `card`: servers take turns at scenarios, for one table."""
 
+import subprocess
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
@@ -50,7 +51,7 @@ def race[ServerT](
                     with serve(name, group) as server:
                         for scenario in group:
                             _run(server, scenario, scenarios, columns[name])
-                except (Failure, BenchError, httpx.HTTPError) as error:
+                except (Failure, BenchError, httpx.HTTPError, subprocess.SubprocessError) as error:
                     say(f"  {name} fails: {error}")
                     columns[name][_FAILURES].append(" ".join(group))
     return columns

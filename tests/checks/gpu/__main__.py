@@ -98,7 +98,9 @@ def main() -> int:
         # A part has up to two daemons, and the engine alone beside them.
         num_fitting = gpu.free_bytes() // (3 * NODE_GIB << 30)
         is_cancelled = Event()
-        with ThreadPoolExecutor(max(1, min(num_fitting, (os.cpu_count() or 1) * 2 // 3))) as pool:
+        with ThreadPoolExecutor(
+            max(1, min(num_fitting, len(os.sched_getaffinity(0)) * 2 // 3))
+        ) as pool:
             try:
                 results = pool.map(lambda job: run_part(*job, root, given.card, is_cancelled), jobs)
                 outcomes = dict(zip(jobs, results, strict=True)) | outcomes

@@ -11,6 +11,7 @@ from statistics import fmean
 
 import psutil
 
+from pxd.executors.client.unusable_gpu import GPU_REQUIRED_VAR
 from pxd.machine import hardware
 from pxd.planning.machines import CPU, find_machine
 from scripts.packaging.install_llama_cpp import Unavailable
@@ -37,7 +38,8 @@ class NvidiaGpu:
 
     def environment(self, *, for_pxd: bool = True) -> dict[str, str]:
         """Return the variables that give a new process this GPU, and no other."""
-        return {"CUDA_VISIBLE_DEVICES": self._uuid}
+        # Tests that load a model themselves would otherwise fall back to the CPU, and pass.
+        return {"CUDA_VISIBLE_DEVICES": self._uuid, GPU_REQUIRED_VAR: "1"}
 
     def free_bytes(self) -> int:
         [[mib]] = self._ask("--query-gpu=memory.free")
@@ -61,7 +63,7 @@ class NvidiaGpu:
                 yield lambda: fmean(samples or [0]) / 100
             finally:
                 watcher.terminate()
-                samples += map(int, watcher.stdout.read().split())
+                samples += map(int, filter(str.isdigit, watcher.stdout.read().split()))
 
 
 class SimulatedGpu:

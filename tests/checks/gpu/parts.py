@@ -161,7 +161,7 @@ def fill_memory(job: Job) -> Outcome:
 
 def count_jobs() -> int:
     """Return how many processes a part may run at once."""
-    return max(1, (os.cpu_count() or 1) // 4)
+    return min(max(1, len(os.sched_getaffinity(0)) // 4), 4)
 
 
 PARTS: dict[str, Callable[[Job], Outcome]] = {
