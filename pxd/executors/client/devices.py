@@ -145,9 +145,8 @@ async def query_free_memory(devices: Sequence[Device]) -> tuple[Device, ...]:
             return
         try:
             with trio.fail_after(FREE_MEMORY_TIMEOUT_S):
-                async with open_executor(
-                    LLAMA_CPP, environment=environment_for_device(gpu)
-                ) as executor:
+                environment = await trio.to_thread.run_sync(environment_for_device, gpu)
+                async with open_executor(LLAMA_CPP, environment=environment) as executor:
                     updated[index] = replace(gpu, free=await executor.free_gpu_memory())
         except (ExecutorError, ExecutorDied, trio.TooSlowError) as error:
             why = str(error) or "it does not answer"
@@ -172,7 +171,7 @@ async def is_unused_gpu_free(settings: Settings, devices: Sequence[Device], num_
         [card] = await query_free_memory([Device(kind="cuda", gpu=gpu, executors=executors)])
         if card.free is not None and card.free < MIN_FREE_TO_MEASURE:
             continue  # A measurement would take the last memory of the program that runs there.
-        environment = device_environment(gpu)
+        environment = await trio.to_thread.run_sync(device_environment, gpu)
         try:
             # Measure as a start does, or the node would restart in vain.
             if kinds := devices[0].executors if used else executors:

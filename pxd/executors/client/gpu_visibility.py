@@ -27,7 +27,8 @@ def device_environment(gpu: int | None, *, required: bool = True) -> dict[str, s
         visible = allowed[gpu] if gpu < len(allowed) else ""
     # ROCm treats an empty variable as unset.
     return dict.fromkeys(_VISIBLE_DEVICES_VARS, visible or "-1") | {
-        _VULKAN_DEVICES_VAR: visible,
+        # Vulkan does not take the UUIDs that all cards get beside a MIG instance.
+        _VULKAN_DEVICES_VAR: str(gpu) if visible and _read_listed_gpus() is None else visible,
         "GGML_METAL_DEVICES": "0" if gpu is None else "1",  # a count, not an index
         GPU_REQUIRED_VAR: "1" if gpu is not None and required else "",
     }

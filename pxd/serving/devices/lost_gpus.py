@@ -59,7 +59,9 @@ async def _probe_gpu(gpu: Device) -> bool:
             *gpu.executors_for_format(gguf=True),
             *gpu.executors_for_format(gguf=False)[-1:],
         ):
-            await measure_device(kind=kind, environment=environment_for_device(gpu))
+            # It asks `nvidia-smi`, which may hang beside a lost GPU.
+            environment = await trio.to_thread.run_sync(environment_for_device, gpu)
+            await measure_device(kind=kind, environment=environment)
     except (ExecutorError, ExecutorDied) as error:
         log.debug("the GPU %s is still unusable: %s", gpu.name, error)
         return False

@@ -52,9 +52,12 @@ class Evidence(NamedTuple):
     unreliable_until: float = -math.inf
     """Until when rule 3 holds for any failure."""
     cleared_until: Mapping[int, float] = {}
-    """By prompt id, until when it holds for that prompt, even if others have failed meanwhile."""
+    """By run id, until when it holds for that run, even if others have failed meanwhile."""
     failed_rows: Mapping[int, Row] = {}
-    """By prompt id, where it has last failed alone, unless it has got past that since."""
+    """By run id, where it has last failed alone, unless it has got past that since."""
+    run_ids: Mapping[int, int] = {}
+    """What identifies each open request through its retries. The choices of one prompt differ in
+    it, since one's success says nothing about another's tokens."""
 
 
 class Ruling(NamedTuple):
@@ -85,11 +88,18 @@ def judge(evidence: Evidence, now: float) -> Ruling:
     prompt_id = (cause_ids[0] or None) if is_alone else None
 
     is_self_test = step is not None and step.is_self_test
+    # An image has no run.
+    run_id = prompt_id and next((evidence.run_ids.get(n) for n in causes), None)
     doubted_until = max(
-        evidence.unreliable_until, evidence.cleared_until.get(prompt_id or 0, -math.inf)
+        evidence.unreliable_until, evidence.cleared_until.get(run_id or 0, -math.inf)
     )
-    earlier = evidence.failed_rows.get(prompt_id or 0)
-    ends = [row.position + row.num_tokens for row in rows if row.request_id in culprits]
+    earlier = evidence.failed_rows.get(run_id or 0)
+    # A retry repeats tokens only in its prefill. Decoding them is a new request's first try.
+    ends = [
+        row.position + row.num_tokens
+        for row in rows
+        if row.request_id in culprits and not _is_decode(row)
+    ]
     has_worked_before = earlier is not None and bool(ends) and max(ends) <= earlier.position
     # A refused step has not run, and a smaller one may have enough memory.
     is_machine_fault = not (is_refusal or lacks_memory) and (
@@ -112,10 +122,19 @@ def _find_culprits(step: Step, nack: Nack | None) -> set[int]:
     return named or opened | {save.request_id for save in step.saves}
 
 
-def _find_point(row: Row) -> int:
-    """Return the length up to which a retry must get. It repeats a failed decode as part of its
-    prefill, which proves nothing, so it must then decode once more."""
-    return row.position + row.num_tokens + (row.num_samples == row.num_tokens)
+def _is_decode(row: Row) -> bool:
+    return row.num_samples == row.num_tokens
+
+
+def _disproves(row: Row, failed: Row) -> bool:
+    """Whether a retry's successful `row` shows that its request was not why `failed` failed."""
+    end = row.position + row.num_tokens
+    failed_end = failed.position + failed.num_tokens
+    if _is_decode(failed):
+        # Repeating that token in a prefill proves nothing, so it must decode once more.
+        return row.num_samples > 0 and end > failed_end
+    # A smaller chunk may pass just because it needs less memory.
+    return end >= failed_end and row.num_tokens >= failed.num_tokens
 
 
 class Witness:
@@ -124,6 +143,7 @@ class Witness:
     def __init__(self) -> None:
         self._session: int | None = None
         self._prompt_ids: dict[int, int] = {}
+        self._run_ids: dict[int, int] = {}
         self._last_failed_step = -1  # here or on an earlier stage
         self._earlier_culprits: set[int] = set()
         self._failed_rows: dict[int, Row] = {}
@@ -135,12 +155,11 @@ class Witness:
         if not self._failed_rows:
             return
         for row in step.rows:
-            prompt_id = self._prompt_ids.get(row.request_id, 0)
-            failed = self._failed_rows.get(prompt_id)
-            # Only output counts. A prefill may get further just because its chunks are smaller.
-            if failed and row.num_samples and row.position + row.num_tokens >= _find_point(failed):
-                del self._failed_rows[prompt_id]
-                self._unreliable_until = self._cleared_until[prompt_id] = now + STABLE_AFTER_S
+            run_id = self._run_ids.get(row.request_id, 0)
+            failed = self._failed_rows.get(run_id)
+            if failed and _disproves(row, failed):
+                del self._failed_rows[run_id]
+                self._unreliable_until = self._cleared_until[run_id] = now + STABLE_AFTER_S
                 _forget_oldest(self._cleared_until)
 
     def rule(
@@ -162,6 +181,7 @@ class Witness:
             self._unreliable_until,
             self._cleared_until,
             self._failed_rows,
+            self._run_ids,
         )
         ruling = judge(evidence, now)
         if step is None:
@@ -172,9 +192,10 @@ class Witness:
             # The machine answers once for a cleared prompt, or a bad one would be excused for ever.
             self._unreliable_until = -math.inf
             for row in step.rows:
-                if ruling.prompt_id and row.request_id in ruling.verdict.culprits:
-                    self._cleared_until.pop(ruling.prompt_id, None)
-                    self._failed_rows[ruling.prompt_id] = row
+                run_id = self._run_ids.get(row.request_id)
+                if ruling.prompt_id and run_id and row.request_id in ruling.verdict.culprits:
+                    self._cleared_until.pop(run_id, None)
+                    self._failed_rows[run_id] = row
                     _forget_oldest(self._failed_rows)
         return ruling
 
@@ -182,14 +203,18 @@ class Witness:
         if step.session != self._session:
             self._session = step.session
             self._prompt_ids.clear()
+            self._run_ids.clear()
             self._last_failed_step = -1
         if step.previous_step is not None and step.previous_step < step.step - 1:
             self._last_failed_step = step.step - 1
         for request_id in step.releases:
             self._prompt_ids.pop(request_id, None)
+            self._run_ids.pop(request_id, None)
         for request in step.new_requests:
             self._prompt_ids[request.request_id] = request.prompt_id
+            self._run_ids[request.request_id] = hash((request.prompt_id, request.sampling.seed))
             _forget_oldest(self._prompt_ids)
+            _forget_oldest(self._run_ids)
 
 
 def may_break_engine(nack: Nack) -> bool:
