@@ -74,7 +74,9 @@ def build_reinstall_command() -> str:
     python = shlex.quote(sys.executable)
     if (package.read_text("INSTALLER") or "").strip() != "uv":
         # pip keeps a package whose version number has not changed.
-        return f"{python} -m pip install --force-reinstall {requirement}"
+        # Reinstalling the engines too would replace their builds for this machine's GPU.
+        pip = f"{python} -m pip install"
+        return f"{pip} --force-reinstall --no-deps {requirement} && {pip} {requirement}"
     if Path(sys.prefix, "uv-receipt.toml").exists():
         install = f"uv tool install --python {sys.version_info.major}.{sys.version_info.minor}"
     else:

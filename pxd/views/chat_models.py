@@ -18,6 +18,8 @@ def chat_model_states(status: ClusterStatus) -> dict[str, str]:
         if stored.complete and "completion" in stored.capabilities:
             states.setdefault(stored.name, "on disk")
     default = status.default_model
+    if default in status.offline_models:
+        states.setdefault(default, "offline")  # No other model answers in its place.
     if default in states:
         return {default: states[default], **states}
     return states

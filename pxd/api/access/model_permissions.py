@@ -48,6 +48,8 @@ def usable_models(request: Request, status: ClusterStatus) -> set[str]:
     names = {model.name for model in status.models if model.state != "stopping"}
     if caller.may_load:
         names |= {model.name for model in status.stored if model.complete}
+        # Clients take the first listed model, and requests wait for the default's machine.
+        names |= {status.default_model} & set(status.offline_models)
     if caller.key is not None and caller.key.models:
         names &= {match_model_name(name, sources) for name in caller.key.models}
     return names

@@ -98,7 +98,7 @@ class ChangedTool(msgspec.Struct):
 
 class ContentBlock(msgspec.Struct):
     type: str = "text"
-    text: str = ""
+    text: str | None = None
     thinking: str = ""
     id: str = ""
     name: str = ""
@@ -416,8 +416,10 @@ def _parse_blocks(
         # If an error's path ends in the block's type, Claude Code drops that block and goes on.
         # Otherwise it would send it again, as part of each later message of the user.
         match block.type:
+            case "text" if block.text is None:
+                raise InvalidRequest(f"{path}: a text block has no text", param=path)
             case "text":
-                pieces.append(block.text)
+                pieces.append(block.text or "")
             case "image":
                 pieces.append(_parse_image(source, block.transformations, f"{path}.image"))
             case "tool_reference":

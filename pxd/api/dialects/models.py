@@ -94,6 +94,8 @@ class ModelRoutes:
             by_name[model.name] = msgspec.structs.replace(
                 listed, revision=model.revision, details=model.details, stored=model
             )
+        if (default := status.default_model) in status.offline_models:
+            by_name.setdefault(default, _ListedModel(default, "", 0, ["completion"], 0, "on_disk"))
         usable = usable_models(request, status)
         # The order is: the default, pinned models, those loaded on demand, stored ones, the demo.
         names = sorted(by_name, key=lambda name: (name != status.default_model, name == DEMO_MODEL))

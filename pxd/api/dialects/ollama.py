@@ -108,6 +108,7 @@ class OllamaRequest(ThinkingFields, kw_only=True):
         constraint = None
         if self.format:
             constraint = ANY_OBJECT if self.format == "json" else build_json_constraint(self.format)
+        has_repeat_penalty = options.repeat_penalty not in (None, 1)
         generation = Generation(
             max_tokens=max_tokens,
             sampling=Sampling(
@@ -117,7 +118,7 @@ class OllamaRequest(ThinkingFields, kw_only=True):
                 min_p=options.min_p,
                 repetition_penalty=options.repeat_penalty,
                 repeat_last_n=options.repeat_last_n,
-                default_repeat_last_n=REPEAT_LAST_N if options.repeat_penalty else None,
+                default_repeat_last_n=REPEAT_LAST_N if has_repeat_penalty else None,
                 presence_penalty=options.presence_penalty,
                 frequency_penalty=options.frequency_penalty,
             ),

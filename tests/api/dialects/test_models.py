@@ -16,6 +16,7 @@ from pxd.api_types.stored import StoredModel
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.describe import describe_files
 from pxd.store.disk.details import read_details
+from pxd.views.chat_models import chat_model_states
 from tests.api.fakes import LiveServer
 
 CAPABILITIES = ["completion", "tools"]
@@ -76,6 +77,15 @@ def test_ollamas_clients_get_digest_date_and_details(server: LiveServer, tmp_pat
         "BF16",
     )
     assert client.show("demo").modelinfo[f"{shown.family}.context_length"] == 2048
+
+
+def test_default_model_stays_first_while_its_machine_is_off(server: LiveServer) -> None:
+    status = replace(server.daemon.cluster, default_model="big", offline_models={"big": "ben"})
+    server.daemon.cluster = status
+    listed = openai.OpenAI(base_url=f"{server.url}/v1", api_key="x").models.list().data
+    assert [model.id for model in listed] == ["big", "demo"]
+    assert [model.model for model in ollama.Client(server.url).list().models] == ["big", "demo"]
+    assert list(chat_model_states(status)) == ["big", "demo"]
 
 
 def test_a_model_without_a_pipeline_has_no_context(server: LiveServer) -> None:

@@ -308,6 +308,7 @@ async def test_ignore_eos_emits_eos_as_text_until_max_tokens() -> None:
         (False, {"presence_penalty": 1.5}, 0),
         (False, {"repetition_penalty": 1.1}, 0),
         (False, {"frequency_penalty": 0}, 64),
+        (False, {"repeat_penalty": 1.0, "frequency_penalty": 2}, 0),
         (False, {"repeat_penalty": 1.1, "frequency_penalty": 2}, 64),
         (False, {"frequency_penalty": 2, "repeat_last_n": 8}, 8),
         (True, {"frequency_penalty": 2}, 64),
@@ -366,7 +367,9 @@ async def test_streams_survive_a_reader_that_cuts_at_unicode_line_ends(path):
     assert all(escape in response.text for escape in (r"\u2028", r"\u2029", r"\u0085"))
 
 
-@pytest.mark.parametrize("content", [{}, {"content": None}, {"content": []}])
+@pytest.mark.parametrize(
+    "content", [{}, {"content": None}, {"content": []}, {"content": [{"type": "text"}]}]
+)
 @pytest.mark.parametrize("path", [path for path in ROUTES if "prompt" not in ROUTES[path]])
 async def test_a_users_message_without_content_is_refused(path, content):
     field = "input" if "input" in ROUTES[path] else "messages"
