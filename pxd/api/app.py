@@ -10,7 +10,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from pxd.api.access.callers import IdentifyCaller
 from pxd.api.access.cors import AllowOrigins
 from pxd.api.access.known_hosts import KnownHosts, collect_known_host_names
-from pxd.api.access.rules import GENERATE, PUBLIC, PULL, READ, RENDER, Endpoint, RuledRoute
+from pxd.api.access.rules import GENERATE, PROBE, PUBLIC, PULL, RENDER, SCRAPE, Endpoint, RuledRoute
 from pxd.api.access.sign_in import SignIn
 from pxd.api.daemon import Daemon
 from pxd.api.dialects import (
@@ -58,9 +58,9 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
         RuledRoute("/api/delete", model_files.delete, PULL, "DELETE"),
         *(page(daemon, sign_in, status.healthz) if page else ()),
         RuledRoute("/health", status.healthz, PUBLIC),
-        RuledRoute("/healthz", status.healthz, READ),
-        RuledRoute("/readyz", status.readyz, READ),
-        RuledRoute("/metrics", status.metrics, RENDER),
+        RuledRoute("/healthz", status.healthz, PROBE),
+        RuledRoute("/readyz", status.readyz, PROBE),
+        RuledRoute("/metrics", status.metrics, SCRAPE),
         RuledRoute("/cluster/status", status.status, RENDER),
         RuledRoute("/cluster/events", status.events, RENDER),
         RuledRoute("/cluster/planning", status.planning, RENDER),

@@ -183,6 +183,7 @@ def _from_http_exception(request: Request, error: HTTPException) -> ApiError:
 
 
 _OPERATION_STATUS = {
+    "forbidden": 403,
     "unknown_node": 404,
     "unknown_model": 404,
     "unknown_key": 404,

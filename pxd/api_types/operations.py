@@ -6,7 +6,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from pxd.bounds import Count, Identifier
-from pxd.cluster.api_keys import KeyModels, KeyName
+from pxd.cluster.api_keys import KeyModels, KeyName, Role
 from pxd.cluster.engine_failure import EngineFailure
 from pxd.cluster.model_settings import ModelSettings
 from pxd.model_options import ModelOptions
@@ -146,6 +146,7 @@ class KeyLimitsChange(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_
     no_load: bool | UnsetType = UNSET
     tokens_per_day: Count | UnsetType = UNSET
     max_tokens: Count | UnsetType = UNSET
+    role: Role | UnsetType = UNSET
 
 
 class ChangedApiKey(msgspec.Struct, frozen=True, kw_only=True):
@@ -159,6 +160,7 @@ class ChangedApiKey(msgspec.Struct, frozen=True, kw_only=True):
     no_load: bool
     tokens_per_day: int | None = None
     max_tokens: int | None = None
+    role: Role = "user"
     confirmations: Confirmations
     warning: str = ""
 
@@ -182,6 +184,7 @@ class ApiKeyView(msgspec.Struct, frozen=True, kw_only=True):
     no_load: bool = False
     tokens_per_day: int | None = None
     max_tokens: int | None = None
+    role: Role = "user"
     requests: int
     tokens: int
 

@@ -25,7 +25,8 @@ from pxd.settings import (
 from pxd.views.messages import with_lines
 
 NEEDS_SUDO = "pxd is installed as a system service; run this command with `sudo`"
-_RUN_LOCALLY_HINT = "run this on its machine, as the user who started it, with --data-dir DIR"
+_RUN_LOCALLY_HINT = "Run this on its machine, as the user who started it"
+_ADMIN_KEY_HINT = "To manage models, settings, keys, requests and drains from here, set PXD_API_KEY"
 
 
 class NoDaemon(CommandError):
@@ -145,12 +146,17 @@ def find_daemon_with_token(node: str | None, data_dir: Path | None) -> DaemonAdd
     try:
         local_daemon = read_daemon_file(root)
     except NoDaemon as error:
-        raise NoDaemon(
-            f"no control token for {daemon.url} ({error}); {_RUN_LOCALLY_HINT}"
-        ) from error
+        raise _refuse_other_daemon(f"you have no control token for {daemon.url}") from error
     if local_daemon.url != daemon.url.replace("//localhost:", "//127.0.0.1:"):
-        raise NoDaemon(f"{daemon.url} is not the pxd that uses {root}; {_RUN_LOCALLY_HINT}")
+        raise _refuse_other_daemon(f"{daemon.url} is not the pxd that uses {root}")
     return local_daemon
+
+
+def _refuse_other_daemon(problem: str) -> NoDaemon:
+    if os.environ.get("PXD_API_KEY"):
+        problem = f"no API key may run this command, and {problem}"
+        return NoDaemon(with_lines(problem, _RUN_LOCALLY_HINT))
+    return NoDaemon(with_lines(problem, _RUN_LOCALLY_HINT, _ADMIN_KEY_HINT))
 
 
 def configured_data_dir() -> Path:

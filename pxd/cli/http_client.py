@@ -16,7 +16,7 @@ import msgspec
 
 from pxd.api_types.status import ClusterStatus, Progress
 from pxd.bounds import DECODE_ERRORS
-from pxd.cli.find_daemon import DaemonAddress, find_daemon, find_daemon_with_token
+from pxd.cli.find_daemon import DaemonAddress, NoDaemon, find_daemon, find_daemon_with_token
 from pxd.cli.options import CommandError
 from pxd.cli.user_input import read_api_key
 from pxd.server_events import DONE, EventParser, Field
@@ -121,6 +121,8 @@ def _send_request(
     except (OSError, http.client.HTTPException) as error:
         reason = getattr(error, "strerror", None) or str(error) or type(error).__name__
         remedy = "; is pxd running?" if is_loopback(host) else _SHARE_HINT
+        if isinstance(error, ssl.SSLCertVerificationError):
+            remedy = "; to trust a certificate of your own, set SSL_CERT_FILE to its file"
         raise DaemonUnreachable(f"cannot connect to {daemon.url} ({reason}){remedy}") from error
     finally:
         connection.close()
@@ -209,9 +211,14 @@ class Client:
         *,
         no_timeout: bool = False,
     ) -> ResponseT:
-        """Call `/cluster/{path}` with the control token, and decode the response as
-        `response_type`."""
-        daemon = find_daemon_with_token(self._node, self._data_dir)
+        """Call `/cluster/{path}` with the control token, or else with the API key, and decode the
+        response as `response_type`."""
+        try:
+            daemon = find_daemon_with_token(self._node, self._data_dir)
+        except NoDaemon:
+            if not read_api_key():
+                raise
+            daemon = find_daemon(self._node, self._data_dir)
         timeout = None if no_timeout else CONTROL_TIMEOUT_S
         with _send_request(daemon, f"/cluster/{path}", body, timeout) as response:
             return _decode_json(response.read(MAX_RESPONSE_BYTES), response_type, daemon.url)

@@ -8,7 +8,7 @@ first, a member that had been away could bring one back as valid.
 import hashlib
 from collections.abc import Iterable
 from functools import cached_property
-from typing import Annotated
+from typing import Annotated, Literal
 
 import msgspec
 
@@ -23,6 +23,7 @@ SECRET_PREFIX = "pxd-"
 LAUNCH_PREFIX = "launch@"
 """Begins the name of the key that a machine keeps for `pxd launch`."""
 
+Role = Literal["user", "metrics", "admin"]
 KeyName = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
 KeyModels = Annotated[tuple[Identifier, ...], msgspec.Meta(max_length=MAX_KEY_MODELS)]
 
@@ -48,11 +49,15 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
     no_load: bool = False
     """Whether it may use only models that are loaded."""
     changed: Count = 0
-    """When its limits last changed, in milliseconds since the epoch; 0 if they never have."""
+    """When its limits last changed, in milliseconds since the epoch; 0 if they never have.
+
+    A key that an admin key has made counts as changed, since `by` is not its true author.
+    """
     tokens_per_day: Count = 0
     """Its budget of uncached input and output tokens, in the whole cluster; 0 for none."""
     max_tokens: Count = 0
     """The most output tokens of one completion; 0 for no limit."""
+    role: Role = "user"
 
     @property
     def id(self) -> str:
@@ -126,12 +131,13 @@ class ApiKeyTable(msgspec.Struct, frozen=True, dict=True):
         return ApiKeyTable(replicated.merge(self.entries, others, MAX_API_KEYS, max_stamp))
 
     def apply_bans(self, bans: Iterable[Ban]) -> "ApiKeyTable":
-        """Return a new table in which banned nodes' launch keys, or all their keys, are revoked."""
+        """Return a new table without the launch and admin keys of banned nodes, or all theirs."""
         revokes_all = {ban.peer: ban.revokes_keys for ban in bans if ban.banned}
         return self.merge(
             msgspec.structs.replace(key, revoked=True)
             for key in self.entries
-            if key.by in revokes_all and (revokes_all[key.by] or key.name.startswith(LAUNCH_PREFIX))
+            if key.by in revokes_all
+            and (revokes_all[key.by] or key.role == "admin" or key.name.startswith(LAUNCH_PREFIX))
         )
 
 

@@ -28,7 +28,7 @@ class Ban(msgspec.Struct, frozen=True, array_like=True):
     by: Annotated[str, msgspec.Meta(max_length=128)]
     name: Annotated[str, msgspec.Meta(max_length=64)] = ""
     revokes_keys: bool = False
-    """Whether all API keys that were made on the peer are void, and not only its launch key."""
+    """Whether all API keys that were made on the peer are void, not only launch and admin keys."""
 
     @property
     def precedence(self) -> tuple[int, bool, bool, str, str]:

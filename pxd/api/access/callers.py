@@ -127,6 +127,11 @@ class Caller:
         self._charged_bytes = 0
 
     @property
+    def may_manage(self) -> bool:
+        """Whether the caller is the owner, or has an admin key."""
+        return self.is_owner or (self.key is not None and self.key.role == "admin")
+
+    @property
     def may_load(self) -> bool:
         """Whether the caller's requests may load models."""
         return self.key is None or not self.key.no_load
@@ -278,7 +283,7 @@ class IdentifyCaller:
         is_remote = request.client is not None and not is_loopback(request.client.host)
         is_remote = is_remote or is_forwarded(request)
         # A guest is somebody who presumably cannot run pxd's commands.
-        request.state.is_guest = not caller.is_owner and (caller.key is not None or is_remote)
+        request.state.is_guest = not caller.may_manage and (caller.key is not None or is_remote)
         request.state.may_see_paths = caller.is_owner or (
             caller.key is None and is_daemons_account(request)
         )

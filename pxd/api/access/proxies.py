@@ -17,4 +17,5 @@ def forwarded_clients(request: Request) -> list[str]:
 
 
 def is_forwarded_from_tls(request: Request) -> bool:
-    return request.headers.get("x-forwarded-proto") == "https"
+    # A proxy may add its header to one that the client has sent.
+    return set(request.headers.getlist("x-forwarded-proto")) == {"https"}

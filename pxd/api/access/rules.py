@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from contextlib import AsyncExitStack
-from typing import Literal
+from typing import Literal, get_args
 
 import msgspec
 import trio
@@ -13,9 +13,11 @@ from starlette.types import Message, Receive, Scope, Send
 
 from pxd.api.access.callers import get_caller
 from pxd.api.access.cors import is_from_foreign_page
+from pxd.api.access.roles import require_role
 from pxd.api.errors import SERVER_ERROR, ApiError, forbidden
 from pxd.api_types.inference import MAX_BODY
 from pxd.bounds import MAX_TIMEOUT_S
+from pxd.cluster.api_keys import Role
 from pxd.serving.requests.generation import Overloaded
 from pxd.views.messages import with_lines
 
@@ -27,6 +29,8 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     who: Literal["anybody", "clients", "owner"]
     """Clients need a key if the node asks for one. The owner has the control token, or a browser
     that is signed in."""
+    roles: frozenset[Role] = frozenset()
+    """The roles of the API keys that may use the route, also if it is the owner's."""
     max_body: int
     """In bytes."""
     timeout_s: float
@@ -34,15 +38,24 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
     """Whether a caller's requests run one at a time, and are charged the time that they take."""
 
 
+_USERS: frozenset[Role] = frozenset({"user"})
+_ADMINS: frozenset[Role] = frozenset({"admin"})
+_READERS = _USERS | _ADMINS
+_ALL_ROLES: frozenset[Role] = frozenset(get_args(Role))
+
 PUBLIC = Rule(who="anybody", max_body=0, timeout_s=60)
-READ = Rule(who="clients", max_body=64 << 10, timeout_s=60)
-RENDER = Rule(who="clients", max_body=1 << 20, timeout_s=60, is_cpu_heavy=True)
-UPLOAD = Rule(who="clients", max_body=MAX_BODY, timeout_s=180)
+READ = Rule(who="clients", roles=_READERS, max_body=64 << 10, timeout_s=60)
+RENDER = Rule(who="clients", roles=_READERS, max_body=1 << 20, timeout_s=60, is_cpu_heavy=True)
+PROBE = msgspec.structs.replace(READ, roles=_ALL_ROLES)
+SCRAPE = msgspec.structs.replace(RENDER, roles=_ALL_ROLES)
+UPLOAD = Rule(who="clients", roles=_USERS, max_body=MAX_BODY, timeout_s=180)
 # The request's own timeout comes first, and says why the time did not suffice.
-GENERATE = Rule(who="clients", max_body=MAX_BODY, timeout_s=MAX_TIMEOUT_S + 120)
-PULL = Rule(who="clients", max_body=64 << 10, timeout_s=MAX_TIMEOUT_S)
+GENERATE = Rule(who="clients", roles=_USERS, max_body=MAX_BODY, timeout_s=MAX_TIMEOUT_S + 120)
+PULL = Rule(who="clients", roles=_USERS, max_body=64 << 10, timeout_s=MAX_TIMEOUT_S)
 CONTROL = Rule(who="owner", max_body=64 << 10, timeout_s=3600)
-CONFIGURE = Rule(who="owner", max_body=2 << 20, timeout_s=3600)
+MANAGE = msgspec.structs.replace(CONTROL, roles=_ADMINS)
+CONFIGURE = msgspec.structs.replace(MANAGE, max_body=2 << 20)
+ACCOUNT = msgspec.structs.replace(CONTROL, roles=_ALL_ROLES, is_cpu_heavy=True)
 
 
 class RuledRoute(Route):
@@ -94,8 +107,11 @@ class RuledRoute(Route):
                 "allows that"
             )
         # A wrong method never reaches the endpoint: Starlette refuses it with 405.
-        if self.rule.who == "owner" and request.method in (self.methods or ()):
-            sign_in.require_owner(request)
+        if not caller.is_owner and request.method in (self.methods or ()):
+            if caller.key is not None:
+                require_role(request, caller.key, self.rule.roles)
+            elif self.rule.who == "owner":
+                sign_in.require_owner(request)
         has_too_many_connections = caller.is_client and not caller.is_admitted
         if has_too_many_connections:
             raise Overloaded(

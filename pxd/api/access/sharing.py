@@ -99,6 +99,11 @@ class Sharing:
         return bool(self._state.url)
 
     @property
+    def has_plain_proxy(self) -> bool:
+        """Whether its clients reach that proxy without TLS."""
+        return self.has_proxy and urlsplit(self._state.url).scheme != "https"
+
+    @property
     def _always_requires_key(self) -> bool:
         if self._is_exposed_by_flag:
             return not self._settings.open

@@ -2,10 +2,14 @@
 
 All of them need the control token, or a browser that is signed in. A browser can neither make
 another sign-in nor allow a model's code: either would outlast the end of a stolen sign-in.
+
+An admin key may use those with the rule `MANAGE` or `CONFIGURE`, within `_check_admins_body` and
+the handlers' `by_admin`. Any key may read its own usage.
 """
 
 import shlex
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Annotated, Any
 
 import msgspec
@@ -13,11 +17,13 @@ from msgspec import Meta
 from starlette.requests import Request
 from starlette.responses import Response
 
-from pxd.api.access.rules import CONFIGURE, CONTROL, Rule, RuledRoute
+from pxd.api.access.callers import get_caller
+from pxd.api.access.public_names import refuse_paths, resolve_public_name
+from pxd.api.access.rules import ACCOUNT, CONFIGURE, CONTROL, MANAGE, Rule, RuledRoute
 from pxd.api.access.sharing import BaseUrl
 from pxd.api.access.sign_in import SignIn
 from pxd.api.daemon import Daemon
-from pxd.api.errors import NO_STORE_HEADERS, ApiError, json_response
+from pxd.api.errors import NO_STORE_HEADERS, ApiError, forbidden, json_response
 from pxd.api.http.request_body import read_json_body
 from pxd.api_types.operations import (
     DrainCost,
@@ -32,13 +38,15 @@ from pxd.api_types.status import StopResult
 from pxd.api_types.trace import LogPosition
 from pxd.api_types.usage import RequestRef
 from pxd.bounds import DECODE_ERRORS, Count, Identifier
-from pxd.cluster.api_keys import KeyModels, KeyName
+from pxd.cluster.api_keys import KeyModels, KeyName, Role
+from pxd.cluster.model_names import normalize_model_name
 from pxd.cluster.model_settings import MAX_ALIASES
 from pxd.identity import IdentityError, Ticket
 from pxd.machine.process.log_file import LogQuery
 from pxd.serving.operations.drain import Drain
 from pxd.views.drain import explain_refused_drain
 from pxd.views.messages import with_lines
+from pxd.views.paths import hide_paths_in
 from pxd.views.sharing import add_connection_details
 from pxd.views.stored import describe_removal
 
@@ -84,6 +92,7 @@ class CreateKeyBody(KeyBody):
     no_load: bool = False
     tokens_per_day: Count = 0
     max_tokens: Count = 0
+    role: Role = "user"
 
 
 class ModelBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -161,7 +170,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         _get("engine-failures", lambda: daemon.engine_failures()),
         _get("ticket", handlers.get_ticket),
         _get("started", lambda: daemon.started()),
-        _get("recommendations", lambda: daemon.recommendations()),
+        _get("recommendations", lambda: daemon.recommendations(), MANAGE),
         _get("models/local", lambda: daemon.local_models()),
         _get("invited", handlers.get_invitation),
         _post("invite", EmptyBody, handlers.invite),
@@ -177,15 +186,30 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             RotateBody,
             lambda body: daemon.operations.member_access.rotate(body.grace),
         ),
-        _get("requests", lambda: daemon.operations.requests.list_all()),
-        _post(
+        _get("requests", lambda: daemon.operations.requests.list_all(), MANAGE),
+        _manage(
             "requests/cancel", RequestRef, lambda body: daemon.operations.requests.cancel(body.id)
         ),
-        _get("api-keys", handlers.list_keys),
-        _get("api-keys/usage", lambda: daemon.operations.usage.report()),
-        _post("api-keys/create", CreateKeyBody, handlers.create_key),
-        _post("api-keys/set", KeyLimitsChange, handlers.change_key),
-        _post("api-keys/revoke", KeyBody, lambda body: daemon.api_keys.revoke(body.name)),
+        _get("api-keys", handlers.list_keys, MANAGE),
+        RuledRoute("/cluster/api-keys/usage", handlers.report_usage, ACCOUNT),
+        _manage(
+            "api-keys/create",
+            CreateKeyBody,
+            handlers.create_key,
+            admin_handler=partial(handlers.create_key, by_admin=True),
+        ),
+        _manage(
+            "api-keys/set",
+            KeyLimitsChange,
+            handlers.change_key,
+            admin_handler=partial(handlers.change_key, by_admin=True),
+        ),
+        _manage(
+            "api-keys/revoke",
+            KeyBody,
+            handlers.revoke_key,
+            admin_handler=partial(handlers.revoke_key, by_admin=True),
+        ),
         _post("api-keys/launch", EmptyBody, handlers.get_launch_key),
         _get("sharing", handlers.get_sharing_status),
         _post("sharing/on", ShareBody, lambda body: daemon.sharing.share(body.url)),
@@ -197,31 +221,37 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         ),
         _post("forget", NodeBody, lambda body: daemon.operations.former_members.forget(body.node)),
         _post("pardon", NodeBody, lambda body: daemon.operations.member_access.unban(body.node)),
-        _post("drain", DrainBody, handlers.drain),
-        _post("drain/cost", DrainBody, handlers.estimate_drain_cost),
-        _post(
+        _manage("drain", DrainBody, handlers.drain),
+        _manage("drain/cost", DrainBody, handlers.estimate_drain_cost),
+        _manage(
             "resume", ResumeBody, lambda body: daemon.operations.drains.set(body.node, Drain(False))
         ),
-        _post(
+        _manage(
             "models/use",
             UseBody,
             handlers.pin_model,
+            admin_handler=partial(handlers.pin_model, by_admin=True),
             needs_token=lambda body: bool(body.trust_remote_code),
         ),
-        _post("models/unpin", ModelBody, handlers.unpin_model),
-        _post("models/stop", ModelBody, lambda body: handlers.unpin_model(body, unload=True)),
-        _post(
+        _manage("models/unpin", ModelBody, handlers.unpin_model),
+        _manage("models/stop", ModelBody, lambda body: handlers.unpin_model(body, unload=True)),
+        _manage(
             "models/show",
             ModelBody,
             lambda body: daemon.model_settings.show_with_split_note(body.model),
         ),
         _post("models/set", SettingsBody, handlers.configure_model, rule=CONFIGURE),
-        _post("models/add", NamedBody, handlers.add_model),
-        _post(
+        _manage(
+            "models/add",
+            NamedBody,
+            handlers.add_model,
+            admin_handler=partial(handlers.add_model, by_admin=True),
+        ),
+        _manage(
             "models/search", SearchBody, lambda body: daemon.search_models(body.words, body.limit)
         ),
-        _post("models/cancel", ModelBody, handlers.cancel_pull),
-        _post("models/remove", RemoveBody, handlers.remove_model),
+        _manage("models/cancel", ModelBody, handlers.cancel_pull),
+        _manage("models/remove", RemoveBody, handlers.remove_model),
     ]
 
 
@@ -234,6 +264,13 @@ class _Handlers:
 
     def _resolve_alias(self, model: str) -> str:
         return self._daemon.model_settings.resolve(model)
+
+    def _resolve_source(self, model: str, *, by_admin: bool) -> str:
+        """Return what to pin or pull. For an admin key, that is never a path."""
+        source = self._resolve_alias(model)
+        if by_admin:
+            return resolve_public_name(self._daemon, normalize_model_name(source))
+        return source
 
     async def get_ticket(self) -> object:
         return {"ticket": self._daemon.ticket()}
@@ -265,7 +302,7 @@ class _Handlers:
         usage = await self._daemon.operations.usage.report(only_recent=True)
         return self._daemon.api_keys.views(usage)
 
-    async def create_key(self, body: CreateKeyBody) -> object:
+    async def create_key(self, body: CreateKeyBody, *, by_admin: bool = False) -> object:
         models, warning = self._resolve_key_models(body.models)
         created = await self._daemon.api_keys.create(
             body.name,
@@ -276,16 +313,31 @@ class _Handlers:
             no_load=body.no_load,
             tokens_per_day=body.tokens_per_day,
             max_tokens=body.max_tokens,
+            role=body.role,
+            by_admin=by_admin,
         )
         created = add_connection_details(created, self._daemon.sharing.status())
+        if body.role != "user":
+            created = msgspec.structs.replace(created, link="")  # The link opens a chat.
         return msgspec.structs.replace(created, warning=with_lines(created.warning, warning))
 
-    async def change_key(self, body: KeyLimitsChange) -> object:
+    async def change_key(self, body: KeyLimitsChange, *, by_admin: bool = False) -> object:
         warning = ""
         if body.models is not msgspec.UNSET:
             models, warning = self._resolve_key_models(body.models)
             body = msgspec.structs.replace(body, models=models)
-        return msgspec.structs.replace(await self._daemon.api_keys.change(body), warning=warning)
+        changed = await self._daemon.api_keys.change(body, by_admin=by_admin)
+        return msgspec.structs.replace(changed, warning=warning)
+
+    async def revoke_key(self, body: KeyBody, *, by_admin: bool = False) -> object:
+        return await self._daemon.api_keys.revoke(body.name, by_admin=by_admin)
+
+    async def report_usage(self, request: Request) -> Response:
+        caller = get_caller(request)
+        usage = self._daemon.operations.usage
+        if caller.key is None or caller.may_manage:
+            return _respond(request, await usage.report())
+        return _respond(request, await usage.report_of_key(caller.key))
 
     def _resolve_key_models(self, names: tuple[str, ...]) -> tuple[tuple[str, ...], str]:
         """Return the models for a key, and a warning about those that the cluster lacks."""
@@ -305,16 +357,21 @@ class _Handlers:
     async def get_sharing_status(self) -> object:
         return self._daemon.sharing.status()
 
-    async def pin_model(self, body: UseBody) -> object:
+    async def pin_model(self, body: UseBody, *, by_admin: bool = False) -> object:
         return await self._daemon.operations.served_models.pin(
-            self._resolve_alias(body.model),
+            self._resolve_source(body.model, by_admin=by_admin),
+            hub_only=by_admin,
             only=body.only,
             trust_code=body.trust_remote_code,
         )
 
-    async def add_model(self, body: NamedBody) -> object:
+    async def add_model(self, body: NamedBody, *, by_admin: bool = False) -> object:
         return await self._daemon.models.pull(
-            self._resolve_alias(body.model), body.name, replace=body.replace, must_fit=body.must_fit
+            self._resolve_source(body.model, by_admin=by_admin),
+            body.name,
+            replace=body.replace,
+            must_fit=body.must_fit,
+            hub_only=by_admin,
         )
 
     async def cancel_pull(self, body: ModelBody) -> object:
@@ -375,13 +432,13 @@ class _Handlers:
         return await self._daemon.operations.restarter.restart(body.node, now=body.now)
 
 
-def _get(path: str, handler: Callable[[], Awaitable[object]]) -> RuledRoute:
+def _get(path: str, handler: Callable[[], Awaitable[object]], rule: Rule = CONTROL) -> RuledRoute:
     """Make a GET route that responds with the handler's result as JSON."""
 
-    async def respond(_: Request) -> Response:
-        return json_response(await handler(), headers=NO_STORE_HEADERS)
+    async def respond(request: Request) -> Response:
+        return _respond(request, await handler())
 
-    return RuledRoute(f"/cluster/{path}", respond, CONTROL)
+    return RuledRoute(f"/cluster/{path}", respond, rule)
 
 
 def _post[BodyT](
@@ -391,19 +448,47 @@ def _post[BodyT](
     status: int = 200,
     rule: Rule = CONTROL,
     needs_token: Callable[[BodyT], bool] = lambda _: False,
+    admin_handler: Callable[[BodyT], Awaitable[object]] | None = None,
 ) -> RuledRoute:
     """Make a POST route that decodes its body as `kind` and passes it to the handler.
 
-    `needs_token` says for which bodies a browser's sign-in is not enough.
+    `needs_token` says for which bodies a browser's sign-in is not enough. `admin_handler` replaces
+    the handler for an admin key.
     """
 
     async def respond(request: Request) -> Response:
         body = parse_body(await read_json_body(request) or b"{}", kind)
+        handle = handler
+        if not get_caller(request).is_owner:
+            _check_admins_body(body)
+            handle = admin_handler or handler
         if needs_token(body):
             request.app.state.sign_in.require_token(request)
-        return json_response(await handler(body), status, NO_STORE_HEADERS)
+        return _respond(request, await handle(body), status)
 
     return RuledRoute(f"/cluster/{path}", respond, rule, "POST")
+
+
+def _manage[BodyT](
+    path: str, kind: type[BodyT], handler: Callable[[BodyT], Awaitable[object]], **options: Any
+) -> RuledRoute:
+    """Like `_post`, for a route that admin keys may use too."""
+    return _post(path, kind, handler, rule=MANAGE, **options)
+
+
+def _check_admins_body(body: object) -> None:
+    """Raise `ApiError` (403) if the body names a path, or changes whose code may run."""
+    if isinstance(body, UseBody) and body.trust_remote_code is not None:
+        raise forbidden("an admin key may not decide whether a model's own code runs")
+    if isinstance(body, ModelBody):
+        refuse_paths(body.model)
+    if isinstance(body, CreateKeyBody | KeyLimitsChange) and body.models is not msgspec.UNSET:
+        refuse_paths(*body.models)
+
+
+def _respond(request: Request, content: object, status: int = 200) -> Response:
+    shown = content if request.state.may_see_paths else hide_paths_in(content)
+    return json_response(shown, status, NO_STORE_HEADERS)
 
 
 def parse_body[BodyT](data: bytes, kind: type[BodyT]) -> BodyT:

@@ -5,7 +5,6 @@ the whole cluster. Only the owner can choose files on this machine.
 """
 
 import hashlib
-import re
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
 
@@ -19,6 +18,7 @@ from pxd.api.access.accounts import is_daemons_account
 from pxd.api.access.callers import get_caller
 from pxd.api.access.control_token import require_local_client
 from pxd.api.access.model_permissions import resolve_permitted_model
+from pxd.api.access.public_names import resolve_public_name
 from pxd.api.daemon import Daemon
 from pxd.api.errors import SERVER_ERROR, ApiError, forbidden, json_response
 from pxd.api.http.request_body import read_json_body
@@ -27,14 +27,11 @@ from pxd.api_types.status import ClusterStatus
 from pxd.bounds import Name
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import normalize_model_name
-from pxd.models.catalog import candidate_repositories, match_model_name
-from pxd.models.name_advice import unknown_model_advice
-from pxd.settings import DEMO_MODEL
-from pxd.store.core.manifest import is_hub_id
+from pxd.models.catalog import candidate_repositories
 from pxd.text import encode_json_line
 from pxd.views.messages import with_lines
 from pxd.views.paths import hide_paths
-from pxd.views.stored import collect_models, describe_removal
+from pxd.views.stored import describe_removal
 
 POLL_S = 0.5
 """How often to send the progress."""
@@ -58,7 +55,7 @@ class PullAndDelete:
         resolve_permitted_model(request, self._daemon, name)
         hub_only = not get_caller(request).is_owner
         if hub_only:
-            name = self._resolve_public_name(name)
+            name = resolve_public_name(self._daemon, name)
         pull = _Pull(self._daemon, name, hub_only=hub_only)
         if body.stream is False:
             await pull.run()
@@ -101,30 +98,6 @@ class PullAndDelete:
                     "If pxd is a system service, run `sudo pxd pull MODEL` or `sudo pxd rm MODEL`",
                 )
             )
-
-    def _resolve_public_name(self, name: str) -> str:
-        """Resolve a name to a hub model or a listed one, never to a path. Raises `ApiError`."""
-        if name == DEMO_MODEL or _is_hub_model(name):
-            return name
-        status = self._daemon.status()
-        names = [model.name for model in collect_models(status)]
-        if match := match_model_name(name, {listed: listed for listed in names}):
-            return match
-        # A plain name is just unknown. Anything else may be a path.
-        if re.fullmatch(r"\w[\w.:-]*", name):
-            message = f"there is no model {name!r}.{unknown_model_advice(name, names)}"
-            raise ApiError(404, message, code="model_not_found")
-        raise forbidden(
-            "without the control token, pull accepts only Hugging Face models, as OWNER/NAME or "
-            "OWNER/NAME:QUANTIZATION; for local files, use `pxd pull`"
-        )
-
-
-def _is_hub_model(name: str) -> bool:
-    """Whether `name` is in the catalog, or is OWNER/NAME with an optional suffix like ":Q4_K_M"."""
-    # A catalog name gives several repositories, all on the hub. Any other name gives one.
-    repository = candidate_repositories(name)[0]
-    return is_hub_id(re.sub(r":\w[\w./-]*\Z", "", repository))
 
 
 class _Pull:

@@ -6,7 +6,7 @@ The keys travel among the members with the cluster key; see
 
 import secrets
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -22,11 +22,19 @@ from pxd.api_types.operations import (
 )
 from pxd.api_types.usage import UsageReport, UsageRow
 from pxd.atomic_write import write_atomically
-from pxd.cluster.api_keys import LAUNCH_PREFIX, MAX_API_KEYS, SECRET_PREFIX, ApiKey, hash_secret
+from pxd.cluster.api_keys import (
+    LAUNCH_PREFIX,
+    MAX_API_KEYS,
+    SECRET_PREFIX,
+    ApiKey,
+    Role,
+    hash_secret,
+)
 from pxd.cluster.replicated import next_stamp
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.replicated_state import AccessError, ReplicatedState
 from pxd.serving.requests.generation import KeyRevoked
+from pxd.views.messages import with_lines
 from pxd.views.usage import sum_tokens
 
 
@@ -87,11 +95,13 @@ class ApiKeys:
         no_load: bool = False,
         tokens_per_day: int = 0,
         max_tokens: int = 0,
+        role: Role = "user",
+        by_admin: bool = False,
     ) -> NewApiKey:
         """Create and publish a key. `expires_in` is in seconds, and None means never.
 
         The key is limited to `models`, and to `parallel` sequences at once on each node. With ()
-        and 0, the key sets no limits of its own.
+        and 0, the key sets no limits of its own. `by_admin` says that an admin key asks for it.
 
         Raises:
             AccessError: The name is blank, taken or reserved, the table is full, or the key cannot
@@ -100,6 +110,8 @@ class ApiKeys:
         name = name.strip()
         if not name:
             raise AccessError("bad_name", "a key's name must not be blank; say who will use it")
+        if by_admin:
+            _check_admin_may_change([], role)
         if shares_cache:
             _check_may_share_cache(name)
         now = self._cluster.now()
@@ -113,9 +125,12 @@ class ApiKeys:
             message = f"the cluster is at its limit of {MAX_API_KEYS} keys"
             raise AccessError("full", f"{message}: revoke {would_be_evicted.name!r} first")
         secret = f"{SECRET_PREFIX}{secrets.token_urlsafe(32)}"
+        stamp = next_stamp(now, table.entries)
         key = ApiKey(
             revoked=False,
-            created=next_stamp(now, table.entries),
+            created=stamp,
+            changed=stamp if by_admin else 0,
+            role=role,
             hash=hash_secret(secret),
             name=name,
             by=self._cluster.me,
@@ -150,9 +165,11 @@ class ApiKeys:
                 raise AccessError("storage", message) from error
             return created.key
 
-    async def change(self, change: KeyLimitsChange) -> ChangedApiKey:
+    async def change(self, change: KeyLimitsChange, *, by_admin: bool = False) -> ChangedApiKey:
         """Change a key's limits, and publish them. Raises `AccessError`."""
         async with self._change_lock:
+            if by_admin:
+                _check_admin_may_change(self._find_by_name(change.name), change.role)
             return await self._change(change)
 
     async def _change(self, change: KeyLimitsChange) -> ChangedApiKey:
@@ -176,6 +193,7 @@ class ApiKeys:
             no_load=key.no_load,
             tokens_per_day=key.tokens_per_day or None,
             max_tokens=key.max_tokens or None,
+            role=key.role,
             confirmations=await self._replicated_state.change_api_keys(*keys),
         )
 
@@ -188,9 +206,11 @@ class ApiKeys:
         names = ", ".join(key.name for key in valid[:16]) or "none"
         raise AccessError("unknown_key", f"there is no API key {name!r}; existing keys: {names}")
 
-    async def revoke(self, name: str) -> RevokedApiKey:
+    async def revoke(self, name: str, *, by_admin: bool = False) -> RevokedApiKey:
         """Revoke the key with this name for good. Raises `AccessError`."""
         matching = self._find_by_name(name)
+        if by_admin:
+            _check_admin_may_change(matching)
         revoked = (msgspec.structs.replace(key, revoked=True) for key in matching)
         return RevokedApiKey(
             name=name, confirmations=await self._replicated_state.change_api_keys(*revoked)
@@ -212,6 +232,7 @@ class ApiKeys:
                 no_load=key.no_load,
                 tokens_per_day=key.tokens_per_day or None,
                 max_tokens=key.max_tokens or None,
+                role=key.role,
                 requests=sum(row.requests for row in usage[key.id]),
                 tokens=sum_tokens(usage[key.id]),
             )
@@ -222,6 +243,15 @@ class ApiKeys:
 def _compute_expiry(now: float, expires_in: float | None) -> int:
     """Return `ApiKey.expires`. None means never."""
     return 0 if expires_in is None else int(now + expires_in)
+
+
+def _check_admin_may_change(
+    keys: Iterable[ApiKey], new_role: Role | msgspec.UnsetType = msgspec.UNSET
+) -> None:
+    if new_role == "admin" or any(key.role == "admin" for key in keys):
+        problem = "Refused: an admin key may neither grant its role nor change a key that has it"
+        remedy = "Run this on a machine of the cluster, as the user who started pxd"
+        raise AccessError("forbidden", with_lines(problem, remedy))
 
 
 def _check_may_share_cache(name: str) -> None:

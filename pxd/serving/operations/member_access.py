@@ -44,7 +44,7 @@ class MemberAccess:
     async def kick(self, name_or_id: str, *, revokes_keys: bool = False) -> KickResult:
         """Ban a node, and replace the cluster key so that it cannot return under another identity.
 
-        This revokes its launch key, or with `revokes_keys` all API keys that were made on it.
+        This revokes the launch and admin keys that were made on it, or with `revokes_keys` all.
         Raises `AccessError`.
         """
         async with self._state.command_lock:

@@ -128,7 +128,7 @@ class ClusterUsage:
         """Return the usage of all days, or of the last `RECENT_DAYS`."""
         cluster = self._cluster
         now = cluster.now()
-        recent_since = format_day(now - (RECENT_DAYS - 1) * DAY_S)
+        recent_since = _find_recent_since(now)
         since = recent_since if only_recent else ""
         answers, missing = await ask_members(cluster, lambda node: self._read_node(node, since))
         names = name_machines(cluster)
@@ -158,6 +158,31 @@ class ClusterUsage:
             budgets=self._list_budgets(),
         )
 
+    async def report_of_key(self, key: ApiKey) -> UsageReport:
+        """Return one key's usage of the last `RECENT_DAYS`. Any key may ask for that, so it comes
+        from this node's sheets and copies, and costs other members nothing."""
+        cluster = self._cluster
+        now = cluster.now()
+        since = _find_recent_since(now)
+        sheets = [*self.ledger.freeze_unsaved().items()]
+        sheets += await trio.to_thread.run_sync(read_readable, self._directory, since)
+        async with self._copies.lock:
+            sheets += await self._copies.read_since(since)
+        rows = await trio.to_thread.run_sync(sum_sheets, sheets, {key.id: "valid"})
+        online = {record.id for record in cluster.live_records()}
+        missing = [
+            _add_counted_until(MissingNode(id=node, name=name, reason="is offline"), sheets)
+            for node, name in name_machines(cluster).items()
+            if node not in online
+        ]
+        return UsageReport(
+            usage=[row for row in rows if row.key_id == key.id],
+            recent_since=since,
+            missing=missing,
+            warnings=[],
+            budgets=[budget for budget in self._list_budgets() if budget.key_id == key.id],
+        )
+
     async def _read_node(self, node: str, since: str) -> list[UsageAnswer]:
         answers: list[UsageAnswer] = []
         after: str | None = since
@@ -179,6 +204,10 @@ class ClusterUsage:
                 return UsageAnswer(await self.ledger.read(query.after), save_error)
         except OSError as error:
             raise CallFailed("storage", f"cannot read its usage: {error.strerror}") from error
+
+
+def _find_recent_since(now: float) -> str:
+    return format_day(now - (RECENT_DAYS - 1) * DAY_S)
 
 
 def _add_counted_until(node: MissingNode, sheets: Iterable[tuple[str, Sheet]]) -> MissingNode:

@@ -71,7 +71,7 @@ def test_request_that_waited_is_refused_once_the_budget_is_spent(server: LiveSer
     with ThreadPoolExecutor() as pool:
         results = [pool.submit(send), pool.submit(send)]
         wait_for(lambda: len(control(server, "requests")["requests"]) == 2, "both", DEADLINE_S)
-        trio.from_thread.run_sync(gate.set, trio_token=server._token)
+        server.set(gate)
         assert sorted(result.result().status_code for result in results) == [200, 429]
 
 

@@ -12,7 +12,7 @@ from tests.api.fakes import TOKEN, FakeDaemon
 from tests.checks.fault_injection.attacks import attacks
 
 ROUTES = create_app(FakeDaemon(), page_routes).routes
-OPEN = {"/health", "/page/enter", "/docs", "/docs/{topic}"}
+OPEN = {"/health", "/page/enter", "/docs", "/docs/{topic}", "/page/katex/{name:path}"}
 OPEN |= {f"/page/{file.name}" for file in STATIC.iterdir()}
 OWNER = {"X-Pxd-Control": TOKEN}
 
@@ -41,7 +41,7 @@ async def test_every_route_enforces_its_auth_body_limit_and_timeout(
         # From here on, whoever gets past the rule waits for ever.
         route.app = lambda *_: trio.sleep_forever()
         assert await status({}) == (504 if route.path in OPEN else 401)
-        assert await status(guest) == (403 if rule.who == "owner" else 504)
+        assert await status(guest) == (504 if route.path in OPEN or "user" in rule.roles else 403)
         began = trio.current_time()
         assert await status(OWNER) == 504
         assert trio.current_time() - began == pytest.approx(rule.timeout_s, abs=5)

@@ -141,7 +141,7 @@ def test_cancelled_client_is_told_why_and_does_not_retry(
     assert answer.cancelled
 
 
-@pytest.mark.parametrize("path", ["cluster/requests", "cluster/api-keys/usage", "page/keys"])
+@pytest.mark.parametrize("path", ["cluster/requests", "cluster/api-keys", "page/keys"])
 def test_only_the_owner_sees_requests_and_usage(server: LiveServer, path: str) -> None:
     for headers in ({}, {"x-api-key": make(server, "laura")}):
         assert httpx.get(f"{server.url}/{path}", headers=headers).status_code == 403

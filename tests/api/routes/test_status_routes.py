@@ -153,7 +153,7 @@ def test_doctor_route_returns_the_report_with_no_store(server: LiveServer) -> No
 
 def test_stop_route_returns_202_and_stops_the_daemon_gracefully(server: LiveServer) -> None:
     response = httpx.post(f"{server.url}/cluster/stop", headers=CONTROL)
-    assert (response.status_code, response.json()) == (202, {"within": 20.0})
+    assert (response.status_code, response.json()["within"]) == (202, 20.0)
     assert server.daemon.stopped.is_set()
     assert not server.daemon.at_once
     server.join()
@@ -162,7 +162,7 @@ def test_stop_route_returns_202_and_stops_the_daemon_gracefully(server: LiveServ
 def test_stop_route_with_now_skips_the_grace_period(server: LiveServer) -> None:
     url, server.daemon.ends_when_stopped = f"{server.url}/cluster/stop", False
     assert httpx.post(url, headers=CONTROL, json={"now": "x"}).status_code == 400
-    assert httpx.post(url, headers=CONTROL, json={"now": True}).json() == {"within": 0.0}
+    assert httpx.post(url, headers=CONTROL, json={"now": True}).json()["within"] == 0.0
     assert server.daemon.at_once
 
 

@@ -24,6 +24,7 @@ READ = (
     *("/api/version", "/api/tags", "/api/ps", "/cluster/status", "/cluster/planning"),
     *("/page/cluster", "/page/whole", "/page/enter", "/page/chat.js", "/page/doctor"),
     *("/cluster/events", "/cluster/ticket", "/docs?q=model", "/docs", "/docs/api"),
+    "/page/katex/katex.min.css",
 )
 WRITE = (
     *(CHAT, "/v1/completions", "/v1/responses", "/v1/messages", "/v1/messages/count_tokens"),

@@ -26,6 +26,7 @@ from pxd.cli.options import (
     print_wrapped,
 )
 from pxd.cli.output import has_unicode, screen_width, show
+from pxd.cluster.api_keys import Role
 from pxd.views.formats import sanitize
 from pxd.views.tables import Column, build_table
 from pxd.views.usage import format_token_limits
@@ -38,6 +39,7 @@ CREATE_HELP = build_help(
     ("pxd key create kids --no-load", "can only use models that are already loaded"),
     ("pxd key create phone --models demo --parallel 2", "one model, two requests at a time"),
     ("pxd key create ci --tokens-per-day 2000000", "with a daily budget"),
+    ("pxd key create ops --role admin", "manages the cluster with --node"),
 )
 SET_HELP = build_help(
     "Change an API key's limits on all machines. Its secret stays the same, and so do the limits "
@@ -60,6 +62,10 @@ REVOKE_HELP = build_help(
 Name = Annotated[str, typer.Argument(metavar="NAME", help="Who or what uses the key.")]
 
 PARALLEL_HELP = "Max concurrent requests per machine; 0 for the default."
+ROLE_HELP = (
+    "What the key is for: `user` runs models, `metrics` only scrapes and probes, and `admin` only "
+    "manages models, settings, keys, requests and drains."
+)
 BUDGET_HELP = "Max uncached input and output tokens per day (UTC), on all machines; 0 for no limit."
 MAX_TOKENS_HELP = "Max output tokens of a response, whatever its request asks for; 0 for no limit."
 SHARE_CACHE_HELP = (
@@ -73,6 +79,7 @@ key = typer.Typer(no_args_is_help=True, rich_markup_mode=None)
 @key.command("create", cls=PlainHelp, help=CREATE_HELP, short_help="Create a key.")
 def create(
     name: Name,
+    role: Annotated[Role, typer.Option("--role", metavar="ROLE", help=ROLE_HELP)] = "user",
     expires: Annotated[
         str | None, typer.Option(metavar="TIME", help="Expire after this time: 12h, 30d.")
     ] = None,
@@ -94,7 +101,7 @@ def create(
     model_names = _parse_models(models)
     body = {"name": name, "expires_in": lifetime_s, "models": model_names, "parallel": parallel}
     body |= {"shares_cache": share_cache, "no_load": no_load}
-    body |= {"tokens_per_day": tokens_per_day, "max_tokens": max_tokens}
+    body |= {"role": role, "tokens_per_day": tokens_per_day, "max_tokens": max_tokens}
     new_key = Client(node, data_dir).control("api-keys/create", NewApiKey, body)
     if as_json:
         print_json(new_key)
@@ -144,6 +151,7 @@ def _qr_code(link: str) -> str:
 @key.command("set", cls=PlainHelp, help=SET_HELP, short_help="Change a key's limits.")
 def set_limits(
     name: Name,
+    role: Annotated[Role | None, typer.Option("--role", metavar="ROLE", help=ROLE_HELP)] = None,
     expires: Annotated[
         str | None,
         typer.Option(metavar="TIME", help="Expire after this time from now: 12h, 30d, or never."),
@@ -175,6 +183,8 @@ def set_limits(
     limits: dict[str, object] = {
         field: value for field, value in given.items() if value is not None
     }
+    if role is not None:
+        limits["role"] = role
     if expires is not None:
         limits["expires_in"] = _parse_lifetime(expires)
     if models is not None:
@@ -246,6 +256,8 @@ def _print_token_limits(keys: Sequence[ApiKeyView | ChangedApiKey]) -> None:
 
 
 def _format_models(key: ApiKeyView | ChangedApiKey) -> str:
+    if key.role != "user":
+        return f"none ({key.role})"
     return (sanitize(", ".join(key.models)) or "all") + (", if loaded" if key.no_load else "")
 
 

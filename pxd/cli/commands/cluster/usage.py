@@ -22,7 +22,8 @@ from pxd.views.usage import (
 
 HELP = build_help(
     "Show the requests and tokens of each API key, by day and model, for the whole cluster. The "
-    "counts survive restarts, and include revoked keys and requests without a key.",
+    "counts survive restarts, and include revoked keys and requests without a key. With --node, a "
+    "key in PXD_API_KEY sees its own usage and budget.",
     ("pxd key usage", f"the last {RECENT_DAYS} days"),
     ("pxd key usage --json", "all days"),
 )

@@ -43,7 +43,10 @@ def config(
     unset: Annotated[bool, typer.Option("--unset", help="Remove the saved value.")] = False,
     data_dir: DataDir = None,
     as_json: Json = False,
+    node: Annotated[str | None, typer.Option(hidden=True)] = None,
 ) -> None:
+    if node is not None:
+        raise UsageError("no API key may run `pxd config`; run it on that machine, without --node")
     root = local_data_dir(data_dir).absolute()
     saved = read_config(root)
     if name is not None:

@@ -1,0 +1,187 @@
+"""Who may use each route, and what an admin key may do there."""
+
+import re
+
+import httpx
+import pytest
+import trio
+from starlette.responses import Response
+
+from pxd.api.app import create_app
+from pxd.cluster.api_keys import ApiKey, ApiKeyTable
+from pxd.cluster.bans import Ban
+from pxd.serving.usage.files import Counts
+from pxd.web.routes import STATIC, page_routes
+from tests.api.fakes import TOKEN, FakeDaemon
+
+ROLES = ("user", "metrics", "admin")
+TABLE = {
+    "keyless user metrics admin owner": """
+        /health /docs /docs/{topic} /page/enter /page/katex/{name:path}""",
+    "user metrics admin owner": "/healthz /readyz /metrics /cluster/api-keys/usage",
+    "user admin owner": """
+        / /v1/models /v1/models/{id:path} /api/version /api/tags /api/ps /api/show /api/copy
+        /api/create /cluster/status /cluster/events /cluster/planning /page/whole /page/cluster
+        /page/markdown /page/agents""",
+    "user owner": """
+        /v1/chat/completions /v1/completions /v1/embeddings /v1/rerank /v2/rerank /v1/responses
+        /v1/responses/input_tokens /v1/messages /v1/messages/count_tokens /api/chat /api/generate
+        /api/embed /api/embeddings /api/pull /api/delete /tokenize /detokenize /apply-template
+        /page/pdf /page/text /v1/reranking""",
+    "admin owner": """
+        /cluster/recommendations /cluster/requests /cluster/requests/cancel /cluster/api-keys
+        /cluster/api-keys/create /cluster/api-keys/set /cluster/api-keys/revoke /cluster/drain
+        /cluster/drain/cost /cluster/resume /cluster/models/use /cluster/models/unpin
+        /cluster/models/stop /cluster/models/show /cluster/models/set /cluster/models/add
+        /cluster/models/search /cluster/models/cancel /cluster/models/remove""",
+    "owner": """
+        /cluster/doctor /cluster/engine-failures /cluster/ticket /cluster/started /cluster/invite
+        /cluster/invited /cluster/join /cluster/bans /cluster/sign-in /cluster/stop /cluster/restart
+        /cluster/logs /cluster/steps /cluster/key/rotate /cluster/api-keys/launch /cluster/sharing
+        /cluster/sharing/on /cluster/sharing/off /cluster/kick /cluster/forget /cluster/pardon
+        /cluster/models/local /page/leave /page/doctor /page/invite /page/search /page/local-models
+        /page/recommendations /page/keys /page/new-key /page/model-settings""",
+}
+"""The callers that get past each route's rule, on a node that is shared."""
+
+
+class Node:
+    def __init__(self, daemon: FakeDaemon) -> None:
+        self.daemon = daemon
+        self.app = create_app(daemon, page_routes)
+        self.headers = {"keyless": {}, "owner": {"X-Pxd-Control": TOKEN}}
+
+    async def ask(
+        self,
+        caller: str,
+        path: str,
+        body: dict | None = None,
+        *,
+        method: str = "",
+        base: str = "http://localhost",
+        peer: str = "127.0.0.1",
+        headers: tuple = (),
+    ) -> httpx.Response:
+        transport = httpx.ASGITransport(self.app, client=(peer, 50000))
+        async with httpx.AsyncClient(transport=transport) as client:
+            return await client.request(
+                method or ("GET" if body is None else "POST"),
+                base + path,
+                json=body,
+                headers=[*self.headers[caller].items(), *headers],
+            )
+
+
+@pytest.fixture
+async def node(nursery: trio.Nursery, tmp_path) -> Node:
+    node = Node(FakeDaemon(http="0.0.0.0:0", data_dir=tmp_path))
+    await nursery.start(node.daemon.network.run)
+    for role in ROLES:
+        created = await node.daemon.api_keys.create(role, None, (), 0, role=role)
+        node.headers[role] = {"x-api-key": created.key}
+    return node
+
+
+async def test_every_route_with_every_role(node: Node, autojump_clock) -> None:
+    expected = {path: who for who, paths in TABLE.items() for path in paths.split()}
+    expected |= {f"/page/{file.name}": expected["/health"] for file in STATIC.glob("*.*")}
+    found = {}
+    for route in node.app.routes:
+        route.app = Response(status_code=204)
+        [method] = route.methods - {"HEAD"}
+        admitted = []
+        for caller in ("keyless", *ROLES, "owner"):
+            response = await node.ask(caller, re.sub(r"\{.*\}", "x", route.path), method=method)
+            assert response.status_code in (204, 401 if caller == "keyless" else 403), route.path
+            admitted += [caller] * (response.status_code == 204)
+        found[route.path] = " ".join(admitted)
+    assert found == expected, "a new route needs its line in the table"
+
+
+HTTPS = ("x-forwarded-proto", "https")
+HTTP = ("x-forwarded-proto", "http")
+FORWARDED = ("x-forwarded-for", "127.0.0.1")
+
+
+@pytest.mark.parametrize(
+    ("base", "peer", "headers", "status"),
+    [
+        ("http://localhost", "127.0.0.1", (), 200),
+        ("http://localhost", "127.0.0.1", (HTTPS, FORWARDED), 200),
+        ("https://192.0.2.1", "192.0.2.2", (), 200),
+        ("http://192.0.2.1", "192.0.2.2", (), 403),
+        ("http://192.0.2.1", "192.0.2.1", (), 403),
+        ("http://localhost", "192.0.2.2", (HTTPS,), 403),
+        ("http://localhost", "127.0.0.1", (FORWARDED,), 403),
+        ("http://localhost", "127.0.0.1", (HTTPS, HTTP), 403),
+        ("https://localhost", "127.0.0.1", (HTTP,), 403),
+    ],
+)
+async def test_admin_key_needs_tls_or_loopback(node: Node, base, peer, headers, status) -> None:
+    for path in ("/cluster/api-keys", "/cluster/status"):
+        response = await node.ask("admin", path, base=base, peer=peer, headers=headers)
+        assert response.status_code == status
+        assert status == 200 or "only over TLS" in response.text
+
+
+@pytest.mark.parametrize(("url", "status"), [("http://a.example", 403), ("https://a.example", 200)])
+async def test_loopback_does_not_count_behind_a_plain_proxy(node: Node, url, status) -> None:
+    await node.daemon.sharing.share(url)
+    assert (await node.ask("admin", "/cluster/api-keys")).status_code == status
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("api-keys/create", {"name": "second", "role": "admin"}),
+        ("api-keys/create", {"name": "second", "models": ["/models/a"]}),
+        ("api-keys/set", {"name": "user", "role": "admin"}),
+        ("api-keys/set", {"name": "admin", "expires_in": None}),
+        ("api-keys/revoke", {"name": "admin"}),
+        ("models/use", {"model": "acme/tiny", "trust_remote_code": True}),
+        ("models/use", {"model": "/models/a"}),
+        ("models/use", {"model": "hf.co//models/a"}),
+        ("models/add", {"model": "models/../../a"}),
+        ("models/add", {"model": "acme/tiny+/models/adapter"}),
+        ("models/show", {"model": "~/a"}),
+    ],
+)
+async def test_admin_key_is_refused_what_is_the_owners(node: Node, path: str, body: dict) -> None:
+    keys = node.daemon.replicated_state.api_keys
+    assert (await node.ask("admin", f"/cluster/{path}", body)).status_code == 403
+    assert node.daemon.replicated_state.api_keys == keys
+    assert not node.daemon.models.asked
+
+
+async def test_admin_key_pulls_only_from_the_hub_and_sees_no_path(node: Node) -> None:
+    (await node.ask("admin", "/cluster/models/add", {"model": "acme/tiny"})).raise_for_status()
+    assert node.daemon.models.asked == [("acme/tiny", True)]
+    removed = await node.ask("admin", "/cluster/models/remove", {"model": "tiny"})
+    assert removed.json()["copies"][0]["left"] == [".../cache"]
+
+
+async def test_key_from_an_admin_key_is_as_suspect_as_a_changed_one(node: Node) -> None:
+    """A kicked machine could use its admin key on a member that is away; see `KeyChange`."""
+    await node.ask("admin", "/cluster/api-keys/create", {"name": "new"})
+    entries = node.daemon.replicated_state.api_keys.entries
+    assert [key.name for key in entries if key.changed] == ["new"]
+
+
+def test_kick_revokes_the_admin_keys_that_were_made_there() -> None:
+    keys = (ApiKey(False, 1, role[0].encode() * 32, role, "ben", role=role) for role in ROLES)
+    table = ApiKeyTable(tuple(keys)).apply_bans([Ban("ben", 1, True, "anna")])
+    assert {key.name for key in table.valid_keys(0)} == {"user", "metrics"}
+
+
+async def test_key_reads_only_its_own_usage_and_budget(node: Node) -> None:
+    for role in ROLES:
+        await node.ask("owner", "/cluster/api-keys/set", {"name": role, "tokens_per_day": 9})
+    for key in (*node.daemon.replicated_state.api_keys.entries, None):
+        with node.daemon.usage.ledger.meter(key, "demo", lambda: Counts(1, 2, 0, 3)):
+            pass
+    for role, seen in (("user", 1), ("metrics", 1), ("admin", 4)):
+        report = (await node.ask(role, "/cluster/api-keys/usage")).json()
+        assert len(report["usage"]) == seen
+        if seen == 1:
+            [row], [budget] = report["usage"], report["budgets"]
+            assert (row["key"], budget["key"], budget["spent_today"]) == (role, role, 5)
