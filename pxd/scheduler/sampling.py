@@ -171,7 +171,8 @@ class SamplingState:
         suppressed = [token for token in params.suppressed if token < vocab_size]
         self._suppressed: Tokens = np.array(suppressed, np.int64)
         counted = history if history is not None and params.has_penalties else History()
-        self.counts = TokenCounts(counted, vocab_size, params.penalty_window)
+        self._counts = TokenCounts(counted, vocab_size, params.penalty_window)
+        self._uncounted: list[int] = []
         self.pooler = Pooler(task.pooling) if isinstance(task, Embed) else None
         self._scored = scored_tokens(task) if task else ()
         is_filtered = self.is_greedy or self.top_k > 0 or params.top_p < 1 or params.min_p > 0
@@ -183,6 +184,14 @@ class SamplingState:
         needs_all_logits = params.logprobs is not None or self.pooler is not None
         self.suits_candidates = is_filtered and not (raises_logits or needs_all_logits)
         """Whether the likeliest tokens usually suffice; see `executors/sampling/candidates.py`."""
+
+    @property
+    def counts(self) -> TokenCounts:
+        """New tokens are counted only now, which can be while a device computes the next."""
+        for token in self._uncounted:
+            self._counts.add(token)
+        self._uncounted.clear()
+        return self._counts
 
     def prompt_token(self, position: int) -> int | None:
         """The token at `position` of a prompt that is being scored; None if it must be sampled."""
@@ -216,7 +225,7 @@ class SamplingState:
     def append(self, token: int) -> None:
         """Record a sampled token."""
         if self.params.has_penalties:
-            self.counts.add(token)
+            self._uncounted.append(token)
         if self.mask is not None:
             self.mask.add(token)
 

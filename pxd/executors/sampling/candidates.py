@@ -22,6 +22,7 @@ from pxd.scheduler.sampling import (
     ConstraintError,
     Floats,
     SamplingState,
+    Tokens,
     bits_to_gumbel,
     hash_tokens,
     noise_key,
@@ -64,158 +65,182 @@ def may_decide(state: SamplingState, position: int) -> bool:
     return state.suits_candidates and state.prompt_token(position) is None
 
 
-def choose_tokens(
-    candidates: Candidates, states: Sequence[SamplingState], positions: Sequence[int]
-) -> list[int | None]:
-    """Return each row's token, or None if its candidates do not decide it. Changes no state."""
-    totals = candidates.totals.tolist()
-    rows = [
-        row
-        for row, (state, position) in enumerate(zip(states, positions, strict=True))
-        if may_decide(state, position) and not math.isnan(totals[row])
-    ]
-    chosen: list[int | None] = [None] * len(states)
-    if len(rows) == 1:
-        [row] = rows
-        tokens, logits = candidates.tokens[row].tolist(), candidates.logits[row].tolist()
-        chosen[row] = try_sample_from_top(tokens, logits, states[row], positions[row])
-        if chosen[row] is not None:
+class CandidateChooser:
+    """Chooses the tokens of some rows. It changes no state, and is valid until one changes.
+
+    Making it does all the work that needs no logits, which a device need not wait for.
+    """
+
+    def __init__(self, states: Sequence[SamplingState], positions: Sequence[int]) -> None:
+        self._num_rows = len(states)
+        self._rows = [row for row in range(len(states)) if may_decide(states[row], positions[row])]
+        self._states = states = [states[row] for row in self._rows]
+        self._positions = positions = [positions[row] for row in self._rows]
+        is_raw = list(map(SamplingState.keeps_raw_logits, states, positions))
+        self._edits = None if all(is_raw) else _LogitEdits(states, positions)
+        # A greedy row is one whose top-p leaves only the first token.
+        settings = [
+            (1.0, 1, 0.0, -math.inf)
+            if state.is_greedy
+            else (state.params.temperature, state.top_k, state.params.top_p, state.min_score)
+            for state in states
+        ]
+        self._settings = np.array(settings).reshape(-1, 4).T[:, :, None]
+        self._is_raw = np.array(is_raw, bool)[:, None]
+        keys = list(map(noise_key, (state.params.seed for state in states), positions))
+        self._keys = np.array(keys, np.int32).view(np.uint32)[:, None]
+
+    def choose(self, candidates: Candidates) -> list[int | None]:
+        """Return each row's token, or None if its candidates do not decide it."""
+        chosen: list[int | None] = [None] * self._num_rows
+        if not self._rows:
             return chosen
-    if rows:
+        candidates = candidates.take(self._rows)
+        logits: NDArray[Any] = candidates.logits
+        if self._edits is not None:
+            logits = self._edits.apply(candidates.tokens, logits.astype(np.float64))
+        if len(self._rows) == 1 and (token := self._try_lone_row(candidates, logits)) is not None:
+            chosen[self._rows[0]] = token
+            return chosen
         # Infinite logits, and bounds that overflow, lead to undecided rows at worst.
         with np.errstate(invalid="ignore", over="ignore"):
-            winners = _choose_in_batch(
-                candidates.take(rows),
-                [states[row] for row in rows],
-                [positions[row] for row in rows],
-            )
-        for row, token in zip(rows, winners, strict=True):
+            winners = self._choose_in_batch(candidates, logits.astype(np.float64, copy=False))
+        for row, token in zip(self._rows, winners, strict=True):
             chosen[row] = token if token >= 0 else None
-    return chosen
+        return chosen
+
+    def _try_lone_row(self, candidates: Candidates, logits: NDArray[Any]) -> int | None:
+        [tokens], [raw], [total] = (values.tolist() for values in candidates)
+        if math.isnan(total):
+            return None
+        processed = raw if self._edits is None else logits[0].tolist()
+        max_total = total * (1 + TOTAL_TOLERANCE)
+        state, position = self._states[0], self._positions[0]
+        return try_sample_from_top(tokens, raw, processed, max_total, state, position)
+
+    def _choose_in_batch(self, candidates: Candidates, logits: Floats) -> list[int]:
+        """Return a token for each row, or -1. `logits` are the candidates' after all edits."""
+        temperature, top_k, top_p, min_score = self._settings
+        floor = candidates.logits.min(axis=1, keepdims=True).astype(np.float64)
+        order, logits = _rank(candidates.tokens, logits)
+        is_known = logits > floor  # Of the other tokens, not even the order is known.
+        rows = np.arange(len(logits))
+        best = logits[:, :1]
+        scores = (logits - best) / temperature
+        floor_score = (floor - best) / temperature
+        has_kth = (top_k > 0) & (top_k <= scores.shape[1])
+        kth = scores[rows, (top_k * has_kth)[:, 0].astype(np.intp) - 1][:, None]
+        cutoff = np.maximum(min_score, np.where(has_kth, kth, -np.inf))
+        is_closed = (cutoff > floor_score) | (floor == -np.inf)
+
+        # The unknown tokens that pass top-k and min-p weigh between `min_rest` and `max_rest`.
+        min_rest = max_rest = np.zeros_like(floor)
+        if not is_closed.all():
+            at_least, at_most = _count_others(candidates, floor)
+            at_most = np.where(temperature <= 1, at_most, np.inf)
+            at_most += (~is_known).sum(axis=1, keepdims=True)
+            at_most = np.fmin(at_most, self._states[0].vocab_size)
+            is_plain = self._is_raw & (temperature == 1) & (top_k == 0)
+            is_plain &= (min_score == -np.inf) & np.isfinite(at_least)
+            max_rest = np.where(is_closed, 0, at_most * np.exp(floor_score))
+            min_rest = np.where(is_plain & ~is_closed, at_least * np.exp(floor_score), 0)
+
+        scores = _trim(scores, is_known & (scores >= cutoff))
+        mass = np.exp(scores).cumsum(axis=1)
+        known_mass = mass[:, -1:]
+        # Top-p keeps a token if those before it fall short. The first always stays.
+        top_p = np.where(top_p < 1, top_p, np.inf)
+        max_nucleus = top_p * (known_mass + max_rest)
+        in_nucleus = scores > -np.inf
+        in_nucleus[:, 1:] &= mass[:, :-1] < max_nucleus
+        scores = _trim(scores, in_nucleus)
+        tokens = candidates.tokens[rows[:, None], order[:, : scores.shape[1]]]
+        noise = bits_to_gumbel(hash_tokens(tokens.astype(np.uint32), self._keys))
+        winner = (scores + noise).argmax(axis=1)
+
+        # The widest nucleus must end among the candidates, and the narrowest must have the winner.
+        min_nucleus = (top_p * (known_mass + min_rest))[:, 0]
+        is_decided = is_known[:, 0] & (is_closed | (known_mass >= max_nucleus))[:, 0]
+        is_decided &= (winner == 0) | (mass[rows, winner - 1] < min_nucleus)
+        is_decided &= ~np.isnan(candidates.totals)
+        chosen: list[int] = np.where(is_decided, tokens[rows, winner], -1).tolist()
+        return chosen
 
 
-def _choose_in_batch(
-    candidates: Candidates, states: Sequence[SamplingState], positions: Sequence[int]
-) -> list[int]:
-    """Return a token for each row, or -1."""
-    raw = candidates.logits.astype(np.float64)
-    floor = raw.min(axis=1, keepdims=True)
-    is_raw = list(map(SamplingState.keeps_raw_logits, states, positions))
-    logits = raw if all(is_raw) else _process(candidates.tokens, raw.copy(), states, positions)
-    tokens, logits = _rank(candidates.tokens, logits)
-    is_known = logits > floor  # Of the other tokens, not even the order is known.
-
-    # A greedy row is one whose top-p leaves only the first token.
-    settings = [
-        (1.0, 1, 0.0, -math.inf)
-        if state.is_greedy
-        else (state.params.temperature, state.top_k, state.params.top_p, state.min_score)
-        for state in states
-    ]
-    temperature, top_k, top_p, min_score = np.array(settings).T[:, :, None]
-    rows = np.arange(len(states))
-    best = logits[:, :1]
-    scores = (logits - best) / temperature
-    floor_score = (floor - best) / temperature
-    has_kth = (top_k > 0) & (top_k <= scores.shape[1])
-    kth = scores[rows, (top_k * has_kth)[:, 0].astype(np.intp) - 1][:, None]
-    cutoff = np.maximum(min_score, np.where(has_kth, kth, -np.inf))
-    is_closed = (cutoff > floor_score) | (floor == -np.inf)
-
-    # The unknown tokens that pass top-k and min-p weigh between `min_rest` and `max_rest`.
-    min_rest = max_rest = np.zeros_like(floor)
-    if not is_closed.all():
-        at_least, at_most = _count_others(raw, floor, candidates.totals[:, None])
-        at_most = np.where(temperature <= 1, at_most, np.inf)
-        at_most = np.fmin(at_most + (~is_known).sum(axis=1, keepdims=True), states[0].vocab_size)
-        is_plain = np.array(is_raw)[:, None] & (temperature == 1) & (top_k == 0)
-        is_plain &= (min_score == -np.inf) & np.isfinite(at_least)
-        max_rest = np.where(is_closed, 0, at_most * np.exp(floor_score))
-        min_rest = np.where(is_plain & ~is_closed, at_least * np.exp(floor_score), 0)
-
-    is_kept = is_known & (scores >= cutoff)
+def _trim(scores: Floats, is_kept: NDArray[np.bool_]) -> Floats:
+    """Set the rest of each row to -inf, and drop the columns in which no row keeps a score."""
     width = max(1, int(is_kept.sum(axis=1).max()))
-    tokens = tokens[:, :width]
-    scores = np.where(is_kept[:, :width], scores[:, :width], -np.inf)
-    mass = np.exp(scores).cumsum(axis=1)
-    known_mass = mass[:, -1:]
-    # Top-p keeps a token if those before it fall short. The first always stays.
-    top_p = np.where(top_p < 1, top_p, np.inf)
-    max_nucleus = top_p * (known_mass + max_rest)
-    scores[:, 1:][mass[:, :-1] >= max_nucleus] = -np.inf
-    keys = [noise_key(state.params.seed, at) for state, at in zip(states, positions, strict=True)]
-    bits = hash_tokens(tokens.astype(np.uint32), np.array(keys, np.int32).view(np.uint32)[:, None])
-    winner = (scores + bits_to_gumbel(bits)).argmax(axis=1)
-
-    # The widest nucleus must end among the candidates, and the narrowest must have the winner.
-    min_nucleus = (top_p * (known_mass + min_rest))[:, 0]
-    is_decided = is_known[:, 0] & (is_closed | (known_mass >= max_nucleus))[:, 0]
-    is_decided &= (winner == 0) | (mass[rows, winner - 1] < min_nucleus)
-    chosen: list[int] = np.where(is_decided, tokens[rows, winner], -1).tolist()
-    return chosen
+    return np.where(is_kept[:, :width], scores[:, :width], -np.inf)
 
 
-def _rank(tokens: NDArray[np.int32], logits: Floats) -> tuple[NDArray[np.int32], Floats]:
-    """Sort each row by descending logit, and ties by token id."""
-    rows = np.arange(len(tokens))[:, None]
+def _rank(tokens: NDArray[np.int32], logits: Floats) -> tuple[NDArray[np.intp], Floats]:
+    """Sort each row by descending logit, and ties by token id. Returns the order, too."""
     order = np.argsort(-logits, axis=1)
-    ranked = logits[rows, order]
+    ranked = logits.take(order + np.arange(0, logits.size, logits.shape[1])[:, None])
     if (ranked[:, 1:] == ranked[:, :-1]).any():
         order = np.lexsort((tokens, -logits), axis=1)  # It takes several times as long.
-    return tokens[rows, order], ranked
+    return order, ranked
 
 
-def _count_others(logits: Floats, floor: Floats, totals: NDArray[Any]) -> tuple[Floats, Floats]:
+def _count_others(candidates: Candidates, floor: Floats) -> tuple[Floats, Floats]:
     """Bound how many tokens at the floor would weigh as much as all that are no candidates.
 
     That is at temperature 1. At a lower one, they weigh less.
     """
-    largest = logits.max(axis=1, keepdims=True)
-    rest = totals - np.exp(logits - largest).sum(axis=1, keepdims=True)
+    largest = candidates.logits.max(axis=1, keepdims=True)
+    totals = candidates.totals[:, None].astype(np.float64)
+    rest = totals - np.exp(candidates.logits - largest).sum(axis=1, keepdims=True)
     error = TOTAL_TOLERANCE * totals
     scale = np.exp(largest - floor)
     return np.maximum(rest - error, 0) * scale, (rest + error) * scale
 
 
-def _process(
-    tokens: NDArray[np.int32],
-    logits: Floats,
-    states: Sequence[SamplingState],
-    positions: Sequence[int],
-) -> Floats:
-    """Apply masks, bias and penalties to the candidates' `logits`, in place."""
-    for row, state in enumerate(states):
-        if state.mask is not None:
+class _LogitEdits:
+    """The masks, bias and penalties of some rows. A *key* names a token of one of the rows."""
+
+    def __init__(self, states: Sequence[SamplingState], positions: Sequence[int]) -> None:
+        self._masks = [
+            (row, state.mask) for row, state in enumerate(states) if state.mask is not None
+        ]
+        self._row_keys = np.arange(len(states)) << 32
+        self._suppressed = self._to_keys(list(map(SamplingState.suppressed, states, positions)))
+        self._biased = self._to_keys([state.bias_tokens for state in states])
+        self._bias = np.concatenate([state.bias for state in states])
+        self._seen = self._to_keys([state.counts.tokens for state in states])
+        self._penalties = np.concatenate([state.penalties() for state in states])
+        by_row = np.array([state.params.repetition_penalty for state in states])
+        self._repetition = by_row[self._seen >> 32]
+
+    def _to_keys(self, tokens: list[Tokens]) -> Tokens:
+        return np.concatenate(tokens) + self._row_keys.repeat(list(map(len, tokens)))
+
+    def apply(self, tokens: NDArray[np.int32], logits: Floats) -> Floats:
+        """Edit the candidates' `logits` in place, and return them."""
+        for row, mask in self._masks:
             try:
-                logits[row, ~state.mask.allowed()[tokens[row]]] = -np.inf
+                logits[row, ~mask.allowed().take(tokens[row], mode="clip")] = -np.inf
             except ConstraintError:
                 logits[row] = -np.inf  # The sampler meets the error again, and reports it.
 
-    offsets = np.arange(len(states)) << 32
-    keys = (tokens + offsets[:, None]).ravel()
-    order = keys.argsort()
-    keys = keys[order]
-    flat = logits.reshape(-1)
+        keys = (tokens + self._row_keys[:, None]).ravel()
+        order = keys.argsort()
+        keys = keys[order]
+        flat = logits.reshape(-1)
 
-    def find(ids: list[NDArray[np.int64]]) -> tuple[NDArray[np.intp], NDArray[np.bool_]]:
-        """Return where in `flat` each row's `ids` are, and which of them are candidates at all."""
-        wanted = np.concatenate(ids) + offsets.repeat(list(map(len, ids)))
-        index = np.minimum(keys.searchsorted(wanted), len(keys) - 1)
-        is_found = keys[index] == wanted
-        return order[index[is_found]], is_found
+        def find(wanted: Tokens) -> tuple[NDArray[np.intp], NDArray[np.bool_]]:
+            """Return where in `flat` the `wanted` keys are, and which of them are candidates."""
+            index = keys[:-1].searchsorted(wanted)
+            is_found = keys[index] == wanted
+            return order[index[is_found]], is_found
 
-    suppressed = list(map(SamplingState.suppressed, states, positions))
-    if any(map(len, suppressed)):
-        flat[find(suppressed)[0]] = -np.inf
-    if any(state.bias.size for state in states):
-        index, is_found = find([state.bias_tokens for state in states])
-        flat[index] += np.concatenate([state.bias for state in states])[is_found]
-    seen = [state.counts.tokens for state in states]
-    if any(map(len, seen)):
-        index, is_found = find(seen)
-        by_row = np.array([state.params.repetition_penalty for state in states])
-        repetition = by_row[index // tokens.shape[1]]
-        values = flat[index]
-        values = np.where(values > 0, values / repetition, values * repetition)
-        flat[index] = values - np.concatenate([state.penalties() for state in states])[is_found]
-    return logits
+        if self._suppressed.size:
+            flat[find(self._suppressed)[0]] = -np.inf
+        if self._biased.size:
+            index, is_found = find(self._biased)
+            flat[index] += self._bias[is_found]
+        if self._seen.size:
+            index, is_found = find(self._seen)
+            values, repetition = flat[index], self._repetition[is_found]
+            values = np.where(values > 0, values / repetition, values * repetition)
+            flat[index] = values - self._penalties[is_found]
+        return logits

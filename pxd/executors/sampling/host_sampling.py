@@ -7,6 +7,8 @@ Scores are (logit - largest logit) / temperature.
 """
 
 import math
+import sys
+from collections.abc import Iterable
 
 import numpy as np
 from numpy.typing import NDArray
@@ -25,6 +27,7 @@ MAX_CANDIDATES = 256
 NUCLEUS_CANDIDATES = 128
 """Without top-k, the nucleus is looked for among this many of the likeliest tokens."""
 _UINT32 = 0xFFFFFFFF
+_MAX_LOG_REST = 32 * math.log(2)  # No vocabulary has more tokens, and none weighs more than 1.
 
 
 def try_sample_on_host(
@@ -54,21 +57,50 @@ def try_sample_on_host(
 
 
 def try_sample_from_top(
-    tokens: list[int], logits: list[float], state: SamplingState, position: int
+    tokens: list[int],
+    raw: list[float],
+    logits: list[float],
+    max_total: float,
+    state: SamplingState,
+    position: int,
 ) -> int | None:
-    """Sample the usual lone row from its `pxd.executors.sampling.candidates.Candidates`.
+    """Sample a lone row from its candidates, if that is easy; see `candidates.py`.
 
-    Returns None unless it has raw logits, and is greedy or has a top-k that cuts above the floor.
+    Args:
+        raw: The candidates' logits, which masks and penalties have lowered to `logits`.
+        max_total: An upper bound of the row's `Candidates.totals`.
     """
-    k = 1 if state.is_greedy else state.top_k
-    if not (0 < k < len(tokens) and state.keeps_raw_logits(position)):
-        return None
+    params = state.params
+    floor = min(raw)
     ascending = sorted(logits)
-    kth = ascending[-k]
-    if kth <= ascending[0]:
+    k = 1 if state.is_greedy else state.top_k
+    cutoff = ascending[-k] if 0 < k <= len(tokens) else -math.inf
+    if params.min_p and not state.is_greedy:
+        # It is a little low, so that `_sample_ranked` has the last word on rounding.
+        cutoff = max(cutoff, ascending[-1] + params.temperature * (state.min_score - 1e-6))
+    ranked = sorted(
+        [(-value, tokens[i]) for i, value in enumerate(logits) if value >= cutoff and value > floor]
+    )
+    if not ranked or state.is_greedy:
+        return ranked[0][1] if ranked else None
+    if cutoff > floor:
+        return _sample_ranked(ranked, len(ranked), None, state, position)
+    if params.top_p >= 1 or params.temperature > 1 or k or params.min_p or floor == -math.inf:
         return None
-    ranked = sorted([(-value, tokens[index]) for index, value in enumerate(logits) if value >= kth])
-    return ranked[0][1] if state.is_greedy else _sample_ranked(ranked, k, None, state, position)
+    # Top-p refers to all tokens. Below temperature 1, the others weigh less than they do at 1.
+    largest, best = max(raw), ascending[-1]
+    rest = max_total - sum([math.exp(value - largest) for value in raw if value > floor])
+    rest += (len(raw) - len(ranked)) * math.exp(floor - largest)
+    log_rest = (
+        math.log(max(rest, sys.float_info.min))
+        + largest
+        - floor
+        + (floor - best) / params.temperature
+    )
+    known = sum([math.exp((-value - best) / params.temperature) for value, _ in ranked])
+    totals = known, known + math.exp(min(log_rest, _MAX_LOG_REST))
+    narrow, wide = (_sample_ranked(ranked, len(ranked), total, state, position) for total in totals)
+    return wide if narrow == wide else None
 
 
 def _sample_ranked(
@@ -88,14 +120,18 @@ def _sample_ranked(
     best, _ = ranked[0]
     kth, _ = ranked[:k][-1]  # There may be fewer than k.
     min_score = max(state.min_score, (best - kth) / params.temperature)
-    scores = {
-        token: score
+    pairs = (
+        (token, score)
         for value, token in ranked
         if (score := (best - value) / params.temperature) >= min_score
-    }
-    if params.top_p < 1:
-        mass = params.top_p * (total or sum(map(math.exp, scores.values())))
-        scores = _select_nucleus(scores, mass)
+    )
+    if total is not None:
+        scores = _select_nucleus(pairs, params.top_p * total)
+    else:
+        scores = dict(pairs)
+        if params.top_p < 1:
+            mass = params.top_p * sum(map(math.exp, scores.values()))
+            scores = _select_nucleus(scores.items(), mass)
     if len(scores) < 2:
         return next(iter(scores), None)
     # The Gumbel-max trick: the argmax of score plus noise is a sample of the softmax.
@@ -123,11 +159,11 @@ def _sample_unfiltered(
     return int(tokens[np.argmax(scores + bits_to_gumbel(bits[tokens]))])
 
 
-def _select_nucleus(scores: dict[int, float], mass: float) -> dict[int, float]:
+def _select_nucleus(scores: Iterable[tuple[int, float]], mass: float) -> dict[int, float]:
     """Return the first `scores` whose exponentials add up to `mass`; none if all fall short."""
     nucleus = {}
     cumulative = 0.0
-    for token, score in scores.items():
+    for token, score in scores:
         nucleus[token] = score
         cumulative += math.exp(score)
         if cumulative >= mass:

@@ -5,7 +5,7 @@ from typing import cast
 
 from pxd.executors.protocol import StepSample, get_token_id
 from pxd.executors.runner import ForwardOutput
-from pxd.executors.sampling.candidates import Candidates
+from pxd.executors.sampling.candidates import CandidateChooser, Candidates
 from pxd.executors.sampling.sampler import Sampler
 from pxd.executors.worker.async_decode import AsyncDecoder
 from pxd.executors.worker.request_state import RequestState
@@ -26,6 +26,7 @@ class StepSampling:
         self._positions: list[int] = []
         self._states: list[SamplingState] = []
         self._drafts: list[int | None] | None = None
+        self._chooser: CandidateChooser | None = None
 
     def prepare(self) -> None:
         """Do what needs no logits, unless that has been done."""
@@ -39,6 +40,11 @@ class StepSampling:
         # Without the drafts' ids, every position is sampled, and the head finds the accepted ones.
         if step.token_ids and any(row.num_samples > 1 for row in step.rows):
             self._drafts = list_preceding_draft_tokens(step, self._requests)
+
+    def prepare_for_candidates(self) -> None:
+        """After `prepare`, also do the sampler's work that needs no `DeviceLogits`."""
+        if self._drafts is None:
+            self._chooser = CandidateChooser(self._states, self._positions)
 
     def _state_of(self, request_id: int) -> SamplingState:
         return cast(SamplingState, self._requests[request_id].sampling)
@@ -60,7 +66,7 @@ class StepSampling:
         if self._drafts is not None:
             return [*self._sampler.verify(*rows, self._drafts)]
         if decoder is None:
-            return [*self._sampler.sample(*rows)]
+            return [*self._sampler.sample(*rows, self._chooser)]
         pending = self._sampler.start(*rows)
         decoder.launch_next_step(self._step, pending)
         return [*self._sampler.finish(pending)]

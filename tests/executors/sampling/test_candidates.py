@@ -9,9 +9,9 @@ import pytest
 
 from pxd.executors.sampling.candidates import (
     NUM_CANDIDATES,
+    CandidateChooser,
     Candidates,
     DeviceLogits,
-    choose_tokens,
 )
 from pxd.executors.sampling.numpy_ops import NumpyOps
 from pxd.executors.sampling.sampler import Sampler
@@ -103,7 +103,7 @@ def test_decided_tokens_equal_the_reference(size):
     num_decided = 0
     for seed in range(750 // size):
         logits, states, expected = random_batch(seed, size)
-        chosen = choose_tokens(find_candidates(logits), states, [7] * size)
+        chosen = CandidateChooser(states, [7] * size).choose(find_candidates(logits))
         assert all(token in (None, right) for token, right in zip(chosen, expected, strict=True))
         num_decided += size - chosen.count(None)
     assert num_decided > 250
