@@ -40,11 +40,16 @@ EventKind = Literal[
     # Requests.
     "resumed",
     "lost",
+    # Keys, pins and settings. Its `reason` says what was done, on the machine in `nodes`.
+    "changed",
 ]
 
 
 class Event(msgspec.Struct, frozen=True, kw_only=True):
-    """Something that this node has observed. Times are seconds since the epoch, by its clock."""
+    """Something that this node has observed. Times are seconds since the epoch, by its clock.
+
+    A change has the time of the machine on which it was made.
+    """
 
     at: Timestamp
     kind: EventKind
@@ -56,3 +61,5 @@ class Event(msgspec.Struct, frozen=True, kw_only=True):
     count: int = 0
     """The number of affected requests."""
     reason: str = ""
+    key: str = ""
+    """The name of the API key that has made a change; empty if none has."""

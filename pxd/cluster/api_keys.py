@@ -117,6 +117,9 @@ class ApiKeyTable(msgspec.Struct, frozen=True, dict=True):
         """Return the key for `secret`, or None if it is unknown, revoked or expired."""
         return self.find_by_hash(hash_secret(secret), now)
 
+    def find_even_if_invalid(self, secret: str) -> ApiKey | None:
+        return self._keys_by_hash.get(hash_secret(secret))
+
     def find_by_hash(self, key_hash: bytes, now: float) -> ApiKey | None:
         key = self._keys_by_hash.get(key_hash)
         return key if key and _is_valid(key, now) else None

@@ -34,7 +34,7 @@ def format_event(event: Event, names: Mapping[str, str]) -> str:
         node_names.append(names.get(peer_id) or recorded_name or short_id)
     sentence = _describe_event(event, format_list(sorted(node_names)))
     if event.reason:
-        sentence += f": {event.reason}"
+        sentence += f" {event.reason}" if event.kind == "changed" else f": {event.reason}"
     return sanitize(sentence)
 
 
@@ -99,6 +99,8 @@ def _describe_event(event: Event, who: str) -> str:
             return f"{requests} sent to {who} {were} interrupted and resumed"
         case "lost":
             return f"{requests} sent to {who} {were} lost"
+        case "changed":
+            return f"the key {event.key}, through {who}," if event.key else who
     assert_never(event.kind)
 
 
@@ -133,16 +135,24 @@ def build_event_table(lines: Iterable[EventLine]) -> Table:
     return grid
 
 
-def select_recent_events(events: Sequence[Event], notable: int, routine: int) -> tuple[Event, ...]:
-    """Return the latest events: up to `routine` routine ones, and up to `notable` others.
+def select_recent_events(
+    events: Sequence[Event], notable: int, routine: int, changes: int = 0
+) -> tuple[Event, ...]:
+    """Return up to `routine` routine events, `changes` changes and `notable` others, the latest.
 
     A flapping machine or model gets at most `MAX_EVENTS_PER_SUBJECT` of the notable ones.
     """
     routine_left = routine
     notable_left = notable
+    changes_left = changes
     num_by_subject = Counter[str]()
     kept = []
     for event in reversed(events):
+        if event.kind == "changed":
+            if changes_left:
+                changes_left -= 1
+                kept.append(event)
+            continue
         if event.kind in ROUTINE_EVENTS:
             if routine_left:
                 routine_left -= 1

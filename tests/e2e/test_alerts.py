@@ -9,6 +9,7 @@ import shutil
 import subprocess
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -163,6 +164,15 @@ def test_rules_ignore_brief_trouble_and_fire_for_lasting_trouble(tmp_path: Path)
         series("pxd_engine_failures_total", "0x10 2x50", model_name="often", kind="crashed"),
         series("pxd_engine_failures_total", "0x20 1x40", model_name="often", kind="hung"),
     ]
+    for job, route, status, values in (
+        ("failing", "/v1/messages", "502", "0x20 10+10x40"),
+        ("blip", "/v1/messages", "502", "0x20 90x40"),
+        ("refused", "/v1/messages", "429", "0+90x60"),
+        ("drained", "/readyz", "503", "0+90x60"),
+    ):
+        responses = partial(series, "pxd_http_responses_total", job=job)
+        inputs.append(responses("0+100x60", route="/v1/messages", status="200"))
+        inputs.append(responses(values, route=route, status=status))
     for model, pinned, serving in (
         ("moved", "1x60", "1x10 0x4 1x45"),
         ("on-demand", "0x60", "0x60"),
@@ -173,6 +183,7 @@ def test_rules_ignore_brief_trouble_and_fire_for_lasting_trouble(tmp_path: Path)
         inputs.append(series("pxd_model_state", serving, model_name=model, state="serving"))
     fired = (
         'alertname="PxdClusterUnreachable"',
+        'alertname="PxdErrorsRising"',
         'alertname="PxdQueueGrowing",model_name="growing"',
         'alertname="PxdMachineOffline",node="gone"',
         'alertname="PxdEngineFailing",model_name="often"',
@@ -184,7 +195,12 @@ def test_rules_ignore_brief_trouble_and_fire_for_lasting_trouble(tmp_path: Path)
         "eval_time": "60m",
         "exp_samples": [{"labels": f"{{{labels}}}", "value": 1} for labels in fired],
     }
-    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [check]}
+    errors = {
+        "expr": f"max by (job) ({ever_fired}) unless on (job) up",
+        "eval_time": "60m",
+        "exp_samples": [{"labels": '{job="failing"}', "value": 1}],
+    }
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [check, errors]}
     path = tmp_path / "test.yml"
     path.write_text(yaml.safe_dump({"rule_files": ["rules.yml"], "tests": [test]}))
     result = promtool("test", "rules", str(path))

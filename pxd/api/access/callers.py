@@ -22,6 +22,7 @@ from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from pxd.api.access.accounts import is_daemons_account
 from pxd.api.access.cache_salts import choose_salt
 from pxd.api.access.proxies import is_forwarded
+from pxd.api.access.refusal_log import RefusalLog
 from pxd.api.access.sign_in import SignIn
 from pxd.api.daemon import Daemon
 from pxd.api.http.http_connection import MAX_CONNECTIONS, ConnectionUsage
@@ -30,6 +31,7 @@ from pxd.cluster.api_keys import ApiKey
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.machine.process.open_files import scale_connection_limit
 from pxd.scheduler.background import name_quota_holder
+from pxd.serving.operations.changes import acting_key
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests.generation import InvalidRequest, Overloaded, Tenant
 from pxd.settings import is_loopback
@@ -273,6 +275,7 @@ class IdentifyCaller:
         self._daemon = daemon
         self._sign_in = sign_in
         self._quotas = CallerQuotas()
+        self._refusals = RefusalLog(daemon.api_keys)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] != "http":
@@ -297,9 +300,16 @@ class IdentifyCaller:
                 await caller.charge_cpu(max(size * CPU_S_PER_BYTE, MIN_CPU_S_PER_CHUNK))
             return message
 
+        async def logging_send(message: Message) -> None:
+            if message["type"] == "http.response.start" and message["status"] >= 400:
+                secrets = _list_api_secrets(request)
+                self._refusals.on_response(request, message["status"], caller.key, secrets)
+            await send(message)
+
+        acting_key.set(caller.key.name if caller.key and not caller.is_owner else "")
         with closing(caller):
             await caller.charge_cpu(CPU_S_PER_REQUEST)
-            await self._app(scope, throttled_receive, send)
+            await self._app(scope, throttled_receive, logging_send)
 
     def _identify(self, request: Request) -> Caller:
         secrets = _list_api_secrets(request)

@@ -36,7 +36,6 @@ from pxd.api_types.operations import (
 from pxd.api_types.search import MAX_SEARCH_RESULTS
 from pxd.api_types.status import StopResult
 from pxd.api_types.trace import LogPosition
-from pxd.api_types.usage import RequestRef
 from pxd.bounds import DECODE_ERRORS, Count, Identifier
 from pxd.cluster.api_keys import KeyModels, KeyName, Role
 from pxd.cluster.model_names import normalize_model_name
@@ -128,6 +127,11 @@ class SettingsBody(ModelBody):
     remove_aliases: Annotated[tuple[str, ...], Meta(max_length=MAX_ALIASES)] = ()
 
 
+class CancelBody(msgspec.Struct, forbid_unknown_fields=True):
+    id: Annotated[str, Meta(min_length=1, max_length=256)] | None = None
+    key: KeyName | None = None
+
+
 class ShareBody(msgspec.Struct, forbid_unknown_fields=True):
     url: BaseUrl = ""
 
@@ -187,9 +191,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             lambda body: daemon.operations.member_access.rotate(body.grace),
         ),
         _get("requests", lambda: daemon.operations.requests.list_all(), MANAGE),
-        _manage(
-            "requests/cancel", RequestRef, lambda body: daemon.operations.requests.cancel(body.id)
-        ),
+        _manage("requests/cancel", CancelBody, handlers.cancel_requests),
         _get("api-keys", handlers.list_keys, MANAGE),
         RuledRoute("/cluster/api-keys/usage", handlers.report_usage, ACCOUNT),
         _manage(
@@ -297,6 +299,15 @@ class _Handlers:
     async def list_bans(self) -> object:
         banned = self._daemon.operations.member_access.banned()
         return {"bans": [{"id": ban.peer, "name": ban.name, "by": ban.by} for ban in banned]}
+
+    async def cancel_requests(self, body: CancelBody) -> object:
+        requests = self._daemon.operations.requests
+        if body.id and not body.key:
+            return await requests.cancel(body.id)
+        if body.id or not body.key:
+            raise ApiError(400, "Bad request: send either `id` or `key`", code="bad_request")
+        self._daemon.api_keys.find_by_name(body.key)  # A typing error must not look like success.
+        return await requests.cancel_all_of(body.key)
 
     async def list_keys(self) -> object:
         usage = await self._daemon.operations.usage.report(only_recent=True)

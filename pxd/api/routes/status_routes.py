@@ -4,6 +4,7 @@ from prometheus_client import CONTENT_TYPE_LATEST
 from starlette.requests import Request
 from starlette.responses import Response
 
+from pxd.api.access.callers import get_caller
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NO_STORE_HEADERS, SERVER_ERROR, ApiError, json_response
 from pxd.api.http.response_counts import ResponseCounts
@@ -60,8 +61,11 @@ class StatusRoutes:
         return json_response(_for_caller(request, status), headers=NO_STORE_HEADERS)
 
     async def events(self, request: Request) -> Response:
-        events = _for_caller(request, self._daemon.events.current())
-        return json_response({"events": events}, headers=NO_STORE_HEADERS)
+        events = self._daemon.events.current()
+        if not get_caller(request).may_manage:
+            # Changes name the keys and their limits.
+            events = tuple(event for event in events if event.kind != "changed")
+        return json_response({"events": _for_caller(request, events)}, headers=NO_STORE_HEADERS)
 
     async def planning(self, request: Request) -> Response:
         """Respond with the planner's current inputs, for `pxd plan`."""

@@ -53,6 +53,9 @@ class ApiKeys:
         """Return the valid key with this secret, or None."""
         return self._replicated_state.api_keys.find(secret, self._cluster.now())
 
+    def find_even_if_invalid(self, secret: str) -> ApiKey | None:
+        return self._replicated_state.api_keys.find_even_if_invalid(secret)
+
     @contextmanager
     def until_revoked(
         self, key: ApiKey | None, apply_limits: Callable[[ApiKey], None]
@@ -169,11 +172,11 @@ class ApiKeys:
         """Change a key's limits, and publish them. Raises `AccessError`."""
         async with self._change_lock:
             if by_admin:
-                _check_admin_may_change(self._find_by_name(change.name), change.role)
+                _check_admin_may_change(self.find_by_name(change.name), change.role)
             return await self._change(change)
 
     async def _change(self, change: KeyLimitsChange) -> ChangedApiKey:
-        keys = self._find_by_name(change.name)
+        keys = self.find_by_name(change.name)
         now = self._cluster.now()
         fields = msgspec.structs.asdict(change)
         limits = {name: value for name, value in fields.items() if value is not msgspec.UNSET}
@@ -197,7 +200,7 @@ class ApiKeys:
             confirmations=await self._replicated_state.change_api_keys(*keys),
         )
 
-    def _find_by_name(self, name: str) -> list[ApiKey]:
+    def find_by_name(self, name: str) -> list[ApiKey]:
         """Return the valid keys with this name, which two members may have used at the same time.
         Raises `AccessError` if there is none."""
         valid = self._replicated_state.api_keys.valid_keys(self._cluster.now())
@@ -208,7 +211,7 @@ class ApiKeys:
 
     async def revoke(self, name: str, *, by_admin: bool = False) -> RevokedApiKey:
         """Revoke the key with this name for good. Raises `AccessError`."""
-        matching = self._find_by_name(name)
+        matching = self.find_by_name(name)
         if by_admin:
             _check_admin_may_change(matching)
         revoked = (msgspec.structs.replace(key, revoked=True) for key in matching)

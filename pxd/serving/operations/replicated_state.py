@@ -18,7 +18,7 @@ that a banned node never gets the new key.
 
 import hashlib
 import logging
-from collections.abc import Awaitable, Callable, Set
+from collections.abc import Awaitable, Callable, Iterable, Set
 from functools import partial
 from typing import Annotated
 
@@ -49,6 +49,15 @@ from pxd.serving.operations.access_files import (
     write_bans,
     write_model_settings,
 )
+from pxd.serving.operations.changes import (
+    MAX_TEXT,
+    Change,
+    ChangeList,
+    acting_key,
+    describe_key_changes,
+    describe_model_changes,
+    merge_changes,
+)
 from pxd.serving.operations.key_change import KeyChange, store_keyring
 from pxd.settings import DataFiles
 
@@ -63,6 +72,8 @@ MAX_GRACE_S = 30 * 86400.0
 # How often one member may make this node store new keys or bans by pushing them.
 CHANGES_PER_S = 0.5
 CHANGES_BURST = 20.0
+MAX_CLOCK_LEAD_S = 86400.0
+"""Changes that are dated later than this would displace the true ones from the events."""
 MAX_LOGGED_PEERS = 8
 """How many peers are listed when a change of bans is logged."""
 
@@ -86,6 +97,7 @@ class AccessState(msgspec.Struct, frozen=True):
     bans: BanList
     api_keys: ApiKeyList = ()
     model_settings: SettingsTable = SettingsTable()
+    changes: ChangeList = ()
 
 
 PUSH: Method[AccessState, str] = Method("access.push", AccessState, str)
@@ -119,6 +131,9 @@ class ReplicatedState:
         self.bans = bans
         cluster.banned = bans.banned
         self.api_keys = api_keys
+        self.on_new_change: Callable[[Change], None] = lambda _: None
+        """Is told who has changed what, on any member. After a restart, it may be told again."""
+        self._changes: tuple[Change, ...] = ()
         self._enforce = enforce
         self._state_lock = trio.Lock()
         """Held while state is changed, stored and put in force, but never during a push or pull.
@@ -179,6 +194,20 @@ class ReplicatedState:
         self.api_keys = read_api_keys(self._files.api_keys)
         self._cluster.model_settings = read_model_settings(self._files.model_settings)
         self._digests_at_last_pull.clear()
+        self._changes = ()
+
+    def _note_own_changes(self, texts: Iterable[str]) -> None:
+        cluster = self._cluster
+        author = cluster.me, cluster.record.name, acting_key.get()
+        self._adopt_changes(Change(cluster.now(), *author, text[:MAX_TEXT]) for text in texts)
+
+    def _adopt_changes(self, changes: Iterable[Change]) -> None:
+        known = set(self._changes)
+        latest = self._cluster.now() + MAX_CLOCK_LEAD_S
+        self._changes = merge_changes(known, (change for change in changes if change.at < latest))
+        for change in self._changes:
+            if change not in known:
+                self.on_new_change(change)
 
     async def change_api_keys(self, *keys: ApiKey) -> Confirmations:
         """Add new API keys, or replace keys by their revocations.
@@ -191,6 +220,7 @@ class ReplicatedState:
             if not revokes:
                 merged = self.api_keys.merge(keys, MAX_COUNT)
                 await _store_before_granting(partial(write_api_keys, self._files.api_keys, merged))
+            self._note_own_changes(describe_key_changes(self.api_keys, self.api_keys.merge(keys)))
             await self._merge_bans_and_api_keys((), keys, self._network.peer_id)
         confirmations = await self.publish()
         if revokes:
@@ -206,7 +236,9 @@ class ReplicatedState:
             AccessError: The result cannot be stored. It applies even then.
         """
         async with self._state_lock:
-            await self._adopt_settings(change(self._cluster.model_settings))
+            table = change(self._cluster.model_settings)
+            self._note_own_changes(describe_model_changes(self._cluster.model_settings, table))
+            await self._adopt_settings(table)
         confirmations = await self.publish()
         self.raise_if_not_stored("the model's settings were changed")
         return confirmations
@@ -299,7 +331,9 @@ class ReplicatedState:
             if not banned:
                 merged = self.bans.merge((ban,), MAX_COUNT)
                 await _store_before_granting(partial(write_bans, self._files.bans, merged))
+            keys_before = self.api_keys
             await self._merge_bans_and_api_keys((ban,), (), self._network.peer_id)
+            self._note_own_changes(describe_key_changes(keys_before, self.api_keys))
         return await self.publish()
 
     async def publish(self) -> Confirmations:
@@ -335,13 +369,13 @@ class ReplicatedState:
         """Merge a pushed state, and return our digest. Only real changes use up the rate limit."""
         self._refuse_unless_member(peer)
         now = trio.current_time()
-        old_digest = self.digest
+        before = self.digest, self._changes
         rate_limit = self._get_rate_limit(peer)
         if not rate_limit.has(now):
             raise CallFailed("too-often", "the sender changes keys and bans too often")
         try:
             await self._merge_state(peer, state)
-            if self.digest != old_digest:
+            if (self.digest, self._changes) != before:
                 rate_limit.take(now)
         except OSError as error:
             log.error("cannot store a new cluster key, so it is not used: %s", error)
@@ -378,6 +412,7 @@ class ReplicatedState:
             bans=self.bans.entries,
             api_keys=self.api_keys.entries,
             model_settings=self._cluster.model_settings,
+            changes=self._changes,
         )
 
     async def _merge_state(self, peer: str, state: AccessState) -> bool:
@@ -400,6 +435,7 @@ class ReplicatedState:
             await self._merge_bans_and_api_keys(state.bans, state.api_keys, peer, max_stamp)
             # The sender may be banned by now. Then take neither its settings nor its key.
             self._refuse_unless_member(peer)
+            self._adopt_changes(state.changes)
             settings = self._cluster.model_settings
             await self._adopt_settings(settings.merge(state.model_settings, max_stamp))
             if ring.generation <= max_stamp and self.ring.is_superseded_by(ring):
@@ -424,8 +460,6 @@ class ReplicatedState:
         if merged_bans != self.bans or merged_keys != self.api_keys:
             # The digest that this node shows must match what is in force.
             with trio.CancelScope(shield=True):
-                if merged_keys != self.api_keys:
-                    log.info("%s changed the API keys", source)
                 banned_before = self.bans.banned
                 self.bans = merged_bans
                 self._cluster.banned = merged_bans.banned

@@ -14,6 +14,7 @@ import trio
 
 from pxd.api_types.usage import RequestList, RequestRef, RequestView
 from pxd.bounds import Identifier
+from pxd.cluster.api_keys import KeyName
 from pxd.p2p.network import Method, Network, NetworkError
 from pxd.serving.cluster_state.ask_members import ask_members, name_machines
 from pxd.serving.cluster_state.view import Cluster
@@ -43,8 +44,15 @@ class NodeRequests(msgspec.Struct, frozen=True):
     """The attempts, from any ingress, that wait in the queues of the node's heads."""
 
 
+class KeyRef(msgspec.Struct, frozen=True):
+    name: KeyName
+
+
 LIST_REQUESTS: Method[None, NodeRequests] = Method("requests.list", type(None), NodeRequests)
 CANCEL_REQUEST: Method[RequestRef, bool] = Method("requests.cancel", RequestRef, bool, limit=2048)
+CANCEL_KEY: Method[KeyRef, NodeRequests] = Method(
+    "requests.cancel-key", KeyRef, NodeRequests, limit=2048
+)
 
 
 class RunningRequests:
@@ -58,6 +66,7 @@ class RunningRequests:
         """The cancel scope and the describing function of each client's request, by its id."""
         network.serve(LIST_REQUESTS, self._serve_list)
         network.serve(CANCEL_REQUEST, self._serve_cancel)
+        network.serve(CANCEL_KEY, self._serve_cancel_key)
 
     @contextmanager
     def until_cancelled(
@@ -74,14 +83,21 @@ class RunningRequests:
             raise RequestCancelled("the request was cancelled by the person who runs pxd")
 
     async def list_all(self) -> RequestList:
-        report, _ = await self._collect()
+        report, _ = await self._collect(LIST_REQUESTS, None)
         return report
 
-    async def _collect(self) -> tuple[RequestList, dict[str, str]]:
-        """Return the cluster's requests, and the peer id of each one's ingress by its id."""
+    async def cancel_all_of(self, key_name: str) -> RequestList:
+        """End all requests of an API key, and return their last states."""
+        report, _ = await self._collect(CANCEL_KEY, KeyRef(key_name))
+        return report
+
+    async def _collect[QueryT](
+        self, method: Method[QueryT, NodeRequests], query: QueryT
+    ) -> tuple[RequestList, dict[str, str]]:
+        """Return the requests that all members name, and each one's ingress by its id."""
 
         async def ask(node: str) -> NodeRequests:
-            return await self._network.call(node, LIST_REQUESTS, None, timeout=ASK_TIMEOUT_S)
+            return await self._network.call(node, method, query, timeout=ASK_TIMEOUT_S)
 
         answers, missing = await ask_members(self._cluster, ask)
         names = name_machines(self._cluster)
@@ -110,7 +126,7 @@ class RunningRequests:
     async def cancel(self, name: str) -> RequestView:
         """End the request with this id, beginning of an id, or `X-Request-Id`, and return its last
         state. Raises `NodeCallError`."""
-        report, ingresses = await self._collect()
+        report, ingresses = await self._collect(LIST_REQUESTS, None)
         request = _find_request(name, report)
         try:
             was_running = await self._network.call(
@@ -134,6 +150,17 @@ class RunningRequests:
         scope, _ = self._requests[request.id]
         scope.cancel()
         return True
+
+    async def _serve_cancel_key(self, peer: str, key: KeyRef) -> NodeRequests:
+        cancelled = []
+        for scope, describe in self._requests.values():
+            if (state := describe()).view.key == key.name:
+                cancelled.append(state)
+                scope.cancel()
+        if cancelled:
+            by = self._cluster.name_of(peer)
+            log.info("the requests of the key %r are cancelled (by %s)", key.name, by)
+        return NodeRequests(tuple(cancelled), ())
 
 
 def _find_request(name: str, report: RequestList) -> RequestView:

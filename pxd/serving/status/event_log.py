@@ -22,6 +22,7 @@ from pxd.api_types.status import ClusterStatus
 from pxd.atomic_write import write_atomically
 from pxd.bounds import DECODE_ERRORS
 from pxd.serving.cluster_state.view import Cluster
+from pxd.serving.operations.changes import Change
 from pxd.serving.status import events
 from pxd.serving.status.events import EventHistory, Observation
 
@@ -115,6 +116,15 @@ class EventLog:
         """Return all events up to this moment, oldest first."""
         self._observe()
         return self.history.events
+
+    def record_change(self, change: Change) -> None:
+        nodes = {change.node: change.node_name}
+        event = Event(at=change.at, kind="changed", nodes=nodes, key=change.key, reason=change.text)
+        history = events.record_change(self.history, event)
+        if self._observation:
+            self._apply_observation(msgspec.structs.replace(self._observation, history=history))
+        else:
+            self.history = history
 
     def on_joining_cluster(self) -> None:
         """Note that this node is about to enter another cluster."""

@@ -38,9 +38,10 @@ MIN_INTERRUPTION_S = 2.0
 """A shorter interruption is no event: plans and the records of nodes arrive one by one."""
 MERGE_WINDOW_S = 60.0
 """Answers that are resumed or lost within this time make one event."""
-# How many events the history keeps: notable ones, and routine ones.
+# How many events the history keeps: notable ones, routine ones, and changes.
 MAX_NOTABLE = 300
 MAX_ROUTINE = 100
+MAX_CHANGES = 1000
 _RESTART_REASON = "a restart was requested"
 MAX_MACHINES = 1024
 MAX_REASON = 300
@@ -147,6 +148,20 @@ def record_stop(before: Observation, status: ClusterStatus, now: float) -> Event
     reason = _RESTART_REASON if is_restart else ""
     stop = Event(at=now, kind="stopped", nodes=_this_node(status), reason=reason)
     return replace(_append_events(before.history, [stop]), running=False)
+
+
+def record_change(history: EventHistory, change: Event) -> EventHistory:
+    """Add a change at its own time, since a node that was away hears of it late."""
+    events = history.events
+    if change in events:
+        return history
+    index = len(events)
+    while index and events[index - 1].at > change.at:
+        index -= 1
+    events = (*events[:index], change, *events[index:])
+    return replace(
+        history, events=select_recent_events(events, MAX_NOTABLE, MAX_ROUTINE, MAX_CHANGES)
+    )
 
 
 def is_due(before: Observation, now: float) -> bool:
@@ -273,7 +288,9 @@ def _append_events(history: EventHistory, new_events: Iterable[Event]) -> EventH
             events = (*events, event)
     if events is history.events:
         return history
-    return replace(history, events=select_recent_events(events, MAX_NOTABLE, MAX_ROUTINE))
+    return replace(
+        history, events=select_recent_events(events, MAX_NOTABLE, MAX_ROUTINE, MAX_CHANGES)
+    )
 
 
 def _drop_latest(

@@ -185,3 +185,22 @@ async def test_key_reads_only_its_own_usage_and_budget(node: Node) -> None:
         if seen == 1:
             [row], [budget] = report["usage"], report["budgets"]
             assert (row["key"], budget["key"], budget["spent_today"]) == (role, role, 5)
+
+
+async def test_refusals_are_logged_at_a_bounded_rate_without_secrets(
+    node: Node, caplog: pytest.LogCaptureFixture, autojump_clock
+) -> None:
+    await node.ask("metrics", "/v1/models")
+    await node.daemon.api_keys.revoke("user")
+    secret = node.headers["user"]["x-api-key"]
+    await node.ask("user", f"/v1/models/{secret}", headers=[("x-forwarded-for", f"::1%{secret}")])
+    for _ in range(50):
+        await node.ask("keyless", "/v1/models", headers=[("x-api-key", "pxd-mistyped")])
+    await trio.sleep(10)
+    await node.ask("keyless", "/v1/models")
+    lines = [record.message for record in caplog.records if record.name.endswith("refusal_log")]
+    assert lines[0] == "refused the API key metrics from 127.0.0.1, with 403 at /v1/models"
+    assert lines[1].startswith("refused the revoked API key user")
+    assert len(lines) == 21
+    assert "32 earlier refusals" in lines[-1]
+    assert "pxd-" not in "".join(lines)

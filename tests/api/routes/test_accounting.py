@@ -174,3 +174,20 @@ def test_page_shows_usage_with_names_as_text(server: LiveServer) -> None:
     usage = httpx.get(f"{server.url}/page/keys", headers=OWNER).text.partition('id="usage"')[2]
     assert usage.count("&lt;b&gt;laura") == 2
     assert 'data-label="Output">3<' in usage
+
+
+def test_cancelling_a_key_ends_its_running_and_waiting_requests_only(server: LiveServer) -> None:
+    laura, tom = make(server, "laura", parallel=1), make(server, "tom")
+    gate = trio.Event()
+    server.daemon.ingress.scripts += [[Delta("a", 1), gate, *echo("b")] for _ in range(2)]
+    post = partial(httpx.post, f"{server.url}/cluster/requests/cancel", headers=OWNER)
+    with ThreadPoolExecutor() as pool:
+        results = [pool.submit(chat, server, key, model="demo") for key in (laura, tom)]
+        wait_for_requests(server, "running", "running")
+        results.append(pool.submit(chat, server, laura, model="demo"))
+        wait_for_requests(server, "running", "running", "waiting")
+        assert post(json={"key": "lara"}).status_code == 404
+        assert len(post(json={"key": "laura"}).json()["requests"]) == 2
+        wait_for_requests(server, "running")
+        server.set(gate)
+        assert [result.result().status_code for result in results] == [400, 200, 400]

@@ -17,7 +17,8 @@ from pxd.views.formats import sanitize
 
 HELP = build_help(
     "Show recent events, oldest first: machines joining and leaving, models loading or failing, "
-    "and interrupted requests. Each machine keeps its own history across restarts.",
+    "interrupted requests, and who changed keys, pins and settings. Each machine keeps its own "
+    "history across restarts.",
     ("pxd events", "this machine's full history"),
     ("pxd events -n 10", "the last ten"),
     ("pxd events --node ben:8470", "another machine's history"),

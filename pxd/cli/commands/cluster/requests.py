@@ -11,6 +11,7 @@ from pxd.cli.options import (
     DataDir,
     Json,
     Node,
+    UsageError,
     build_help,
     print_json,
     print_result,
@@ -32,6 +33,7 @@ CANCEL_HELP = build_help(
     "End a running or waiting request, on any machine. Its client gets an error that says so, and "
     "its API key keeps working.",
     ("pxd cancel 3f9a1c07", ""),
+    ("pxd cancel --key laura", "end all requests of that API key"),
 )
 
 SHORT_ID_CHARS = 8
@@ -79,16 +81,24 @@ def _format_state(request: RequestView, footnote: str) -> str:
 
 def cancel(
     request_id: Annotated[
-        str,
+        str | None,
         typer.Argument(
             metavar="ID",
             help="An id from `pxd requests` or from a response, or the client's X-Request-Id.",
         ),
-    ],
+    ] = None,
+    key: Annotated[
+        str | None, typer.Option(metavar="NAME", help="End all requests of this API key.")
+    ] = None,
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
+    if (request_id is None) == (key is None):
+        raise UsageError("name either a request's ID, or a key with --key NAME")
+    if key is not None:
+        _cancel_key(Client(node, data_dir), key, as_json=as_json)
+        return
     request = Client(node, data_dir).control("requests/cancel", RequestView, {"id": request_id})
     sender = "without a key" if request.key is None else f"of {request.key}"
     text = (
@@ -96,3 +106,11 @@ def cancel(
         f"{format_duration(request.age_s)} and {pluralize(request.output_tokens, 'output token')}."
     )
     print_result(request, sanitize(text), as_json=as_json)
+
+
+def _cancel_key(client: Client, name: str, *, as_json: bool) -> None:
+    report = client.control("requests/cancel", RequestList, {"key": name})
+    text = f"Cancelled {pluralize(len(report.requests), 'request')} of {name}. The key still works."
+    print_result(report, sanitize(text), as_json=as_json)
+    for warning in explain_missing(report.missing, "Some may still run"):
+        warn(warning)
