@@ -29,6 +29,7 @@ class StepSender:
         # Random, so that it also differs from the sessions before a restart of this node.
         self.window = HeadWindow(pipeline.id, secrets.randbits(47), now)
         self._held: HeldStep | None = None
+        self._last_held_id: int | None = None
         self._offload_index_deadline = -math.inf
 
     def can_send(self, offload: OffloadManager, now: float) -> bool:
@@ -49,13 +50,20 @@ class StepSender:
         else:
             self._send(*self.window.add(frame, body))
 
-    def send_held_step(self, outcome: Outcome) -> None:
-        """Send the step that is held, if it waits for this outcome."""
+    def send_held_step(self, outcome: Outcome) -> bool:
+        """Send the step that is held, if it waits for this outcome.
+
+        Returns whether it has done so in the middle of all its answers, where nothing is urgent.
+        """
         held = self._held
-        if held and (outcome.session, outcome.step) == (held.step.session, held.step.step - 1):
-            self._held = None
-            before = outcome if isinstance(outcome, Sampled) else None
-            self._send(*self.window.add(*held.complete(before)))
+        if not held or (outcome.session, outcome.step) != (held.step.session, held.step.step - 1):
+            return False
+        self._held = None
+        step, body = held.complete(outcome if isinstance(outcome, Sampled) else None)
+        self._send(*self.window.add(step, body))
+        was_held = outcome.step == self._last_held_id
+        self._last_held_id = step.step
+        return was_held and len(step.rows) == len(held.step.rows)
 
     def resend_if_due(self, offload: OffloadManager, now: float) -> None:
         for frame, body in self.window.poll(now, offload.oldest_event):
