@@ -167,7 +167,8 @@ def _convert(error: RequestError, *, is_guest: bool) -> ApiError:
 def _from_http_exception(request: Request, error: HTTPException) -> ApiError:
     where = f"{request.method} {request.url.path}"
     if error.status_code == 404:
-        is_batch_api = request.url.path.split("/")[1:3] in (["v1", "files"], ["v1", "batches"])
+        # `NormalizePath` has removed the /v1 of a path that no route has.
+        is_batch_api = request.url.path.split("/")[1] in ("files", "batches")
         message = with_lines(f"Unknown request URL: {where}", USE_PXD_BATCH if is_batch_api else "")
         return ApiError(404, message, code="unknown_url", cause="permanent")
     if error.status_code == 405:

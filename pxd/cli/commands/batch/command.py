@@ -15,6 +15,7 @@ HELP = build_help(
     "The exit code is 0 if all requests succeeded, 3 if some have an error line, 2 if a file "
     "cannot be used, and 1 if the job stopped early.",
     ("pxd batch in.jsonl -o out.jsonl", "run a job, or continue it"),
+    ("pxd batch in.jsonl -o out.jsonl --retry-failed", "repeat what has failed"),
 )
 
 
@@ -23,9 +24,16 @@ def batch(
     output: Annotated[
         Path, typer.Option("--output", "-o", metavar="FILE", help="JSONL file for the results.")
     ],
+    retry_failed: Annotated[
+        bool,
+        typer.Option(
+            "--retry-failed",
+            help="Remove the output's error lines, and run those requests again as they are now.",
+        ),
+    ] = False,
     node: Node = None,
     data_dir: DataDir = None,
 ) -> None:
     from pxd.cli.commands.batch.run import run_batch
 
-    run_batch(source, output, node, data_dir)
+    run_batch(source, output, node, data_dir, retry_failed=retry_failed)

@@ -5,11 +5,14 @@ memory does not grow with its input, and a kill leaves nothing behind.
 """
 
 import hashlib
+import math
 import sqlite3
-from typing import NamedTuple
+from contextlib import closing
+from itertools import islice
+from typing import Any, NamedTuple
 
-from pxd.cli.commands.batch.requests_file import BatchRequest, LineLocation
-from pxd.cli.commands.batch.results_file import Result
+from pxd.cli.commands.batch.requests_file import BatchRequest, CustomId, LineLocation
+from pxd.cli.commands.batch.results_file import Answer, Result
 
 MAX_KEPT_FAILURES = 5
 
@@ -24,6 +27,10 @@ _SCHEMA = """
         PRIMARY KEY (model, position)
     ) WITHOUT ROWID;
 """
+_SELECT_QUEUED = (
+    "SELECT queue.model, position, num_failures, id, line, offset, size"
+    " FROM queue JOIN requests USING (line)"
+)
 
 
 class Entry(NamedTuple):
@@ -33,6 +40,7 @@ class Entry(NamedTuple):
     id: str
     model: str
     num_failures: int
+    """How often it has failed in a way that may have been a machine's fault."""
 
 
 class KnownRequest(NamedTuple):
@@ -49,9 +57,12 @@ class Ledger:
         self.num_requests = 0
         self.num_done = 0
         self.num_failed = 0
+        self.num_cut_off = 0
         self.first_failures: list[tuple[int, str]] = []
         """The input's line and the message of the first few."""
         self.has_one_model = True
+        self.served_names: dict[str, str] = {}
+        """The model that has first answered, also in an earlier run, by `Entry.model`."""
         self._database = sqlite3.connect("")
         self._database.executescript(_SCHEMA)
         self._last_position = 0
@@ -65,7 +76,7 @@ class Ledger:
     def num_left(self) -> int:
         return self.num_requests - self.num_done
 
-    def find(self, custom_id: str) -> KnownRequest | None:
+    def find(self, custom_id: CustomId) -> KnownRequest | None:
         query = "SELECT line, id, is_done FROM requests WHERE custom_id = ?"
         row = self._database.execute(query, (_hash(custom_id),)).fetchone()
         return KnownRequest(*row) if row else None
@@ -78,7 +89,7 @@ class Ledger:
         )
         self.num_requests += 1
 
-    def record(self, line: int, result: Result) -> None:
+    def record(self, line: int, result: Result, answer: Answer) -> None:
         """Note that the request on the input's `line` has its result in the output."""
         self._database.execute("UPDATE requests SET is_done = 1 WHERE line = ?", (line,))
         self.num_done += 1
@@ -86,6 +97,11 @@ class Ledger:
             self.num_failed += 1
             if len(self.first_failures) < MAX_KEPT_FAILURES:
                 self.first_failures.append((line, result.error.message))
+        else:
+            self.num_cut_off += answer.is_cut_off
+            query = "SELECT model FROM requests WHERE line = ?"
+            [model] = self._database.execute(query, (line,)).fetchone()
+            self.served_names.setdefault(model, answer.model)
 
     def build_queue(self) -> None:
         """Order the requests without a result by their model, and then by their prefix."""
@@ -99,19 +115,26 @@ class Ledger:
 
     def take(self) -> Entry | None:
         """Remove the next request from the queue; None if it is empty."""
-        query = (
-            "SELECT queue.model, position, num_failures, id, line, offset, size"
-            " FROM queue JOIN requests USING (line)"
-            " WHERE queue.model >= ? ORDER BY queue.model, position LIMIT 1"
-        )
+        query = f"{_SELECT_QUEUED} WHERE queue.model >= ? ORDER BY queue.model, position LIMIT 1"
         for first_model in (self._model, ""):
             if row := self._database.execute(query, (first_model,)).fetchone():
-                self._model, position, num_failures, request_id, *location = row
-                self._database.execute(
-                    "DELETE FROM queue WHERE model = ? AND position = ?", (self._model, position)
-                )
-                return Entry(LineLocation(*location), request_id, self._model, num_failures)
+                self._model = row[0]
+                return self._remove(row)
         return None
+
+    def take_sample(self, count: int) -> list[Entry]:
+        """Remove up to `count` requests from all over the queue, including its last one."""
+        [length] = self._database.execute("SELECT count(*) FROM queue").fetchone()
+        query = f"{_SELECT_QUEUED} ORDER BY queue.model DESC, position DESC"
+        with closing(self._database.execute(query)) as cursor:
+            rows = list(islice(cursor, 0, None, max(1, math.ceil(length / count))))
+        return [self._remove(row) for row in rows]
+
+    def _remove(self, row: Any) -> Entry:
+        model, position, num_failures, request_id, *location = row
+        query = "DELETE FROM queue WHERE model = ? AND position = ?"
+        self._database.execute(query, (model, position))
+        return Entry(LineLocation(*location), request_id, model, num_failures)
 
     def put_back(self, entry: Entry) -> None:
         """Queue a request again, last, so that one which is always refused holds up no other."""
@@ -127,6 +150,7 @@ class Ledger:
             self._model += "\x01"  # This sorts directly after it.
 
 
-def _hash(custom_id: str) -> bytes:
-    """An id may be of any length."""
-    return hashlib.sha256(custom_id.encode()).digest()[:16]
+def _hash(custom_id: CustomId) -> bytes:
+    """An id may be of any length. 7 and "7" are the same, as they are for a spreadsheet."""
+    text = custom_id if isinstance(custom_id, str) else str(int(custom_id))
+    return hashlib.sha256(text.encode()).digest()[:16]

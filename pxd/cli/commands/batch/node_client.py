@@ -1,4 +1,4 @@
-"""Sends a job's requests to a node, and tells a result from a refusal that may pass."""
+"""Sends a job's requests to a node, and reads what the node says about each failure."""
 
 import socket
 from collections.abc import AsyncIterator
@@ -9,7 +9,7 @@ from typing import NamedTuple
 import httpx
 import msgspec
 
-from pxd.api_types.inference import BACKGROUND_HEADER
+from pxd.api_types.inference import BACKGROUND_HEADER, CAUSE_HEADER, infer_cause
 from pxd.api_types.status import ClusterStatus
 from pxd.bounds import DECODE_ERRORS
 from pxd.cli.commands.batch.requests_file import BatchRequest
@@ -42,15 +42,6 @@ class Unavailable(Exception):
         self.retry_after_s = retry_after_s
 
 
-class Usage(msgspec.Struct):
-    """The Responses API has the second name of each count."""
-
-    prompt_tokens: int = 0
-    input_tokens: int = 0
-    completion_tokens: int = 0
-    output_tokens: int = 0
-
-
 class _ApiError(msgspec.Struct):
     message: str
     type: str | None = None
@@ -58,18 +49,15 @@ class _ApiError(msgspec.Struct):
 
 
 class _Body(msgspec.Struct):
-    model: str = ""
-    usage: Usage | None = None
     error: _ApiError | None = None
 
 
 class Outcome(NamedTuple):
     result: Result
-    model: str
-    """The model's own name, which the request may have abbreviated; empty after a failure."""
-    usage: Usage
-    may_pass: bool
-    """Whether it is a failure that another try may not have."""
+    cause: str
+    """The `ErrorCause` of a failure that may be the request's own; empty after a success."""
+    may_differ: bool
+    """Whether the node advises another try, as after an output that has violated its schema."""
 
 
 class NodeClient:
@@ -137,26 +125,26 @@ def _read_outcome(request: BatchRequest, response: httpx.Response) -> Outcome:
         body = _Body()
     error = body.error
     message = error.message if error else f"{response.url} returned HTTP {status}"
+    if status == 413 and not error:
+        error = _ApiError(message, code="request_too_large")  # A proxy's limit.
+    cause = "" if status < 400 else response.headers.get(CAUSE_HEADER) or infer_cause(status)
     # A server's error in another format is that of a proxy, which has lost the node.
-    if status in (408, 429, 503) or (status >= 500 and not error):
+    if cause == "temporary" or (status >= 500 and not error):
         header = response.headers.get("retry-after", "")
         raise Unavailable(message, status, float(header) if header.isdecimal() else 0.0)
     if status == 401:
         raise CommandError(with_lines(first_line(message), "Set PXD_API_KEY to a valid key"))
-    if error and error.code in ("forbidden", "unknown_url"):
-        raise CommandError(message)
-    if status == 413 and not error:
-        error = _ApiError(message, code="request_too_large")  # A proxy's limit.
-    elif not (error if status >= 400 else status == 200 and content):
+    if not (error if status >= 400 else status == 200 and content and not error):
         raise CommandError(f"{message}, but no result; is that pxd's address?")
+    if cause == "permanent":
+        raise CommandError(message)
     failure = ResultError(str(error.code or error.type or status), message) if error else None
     request_id = response.headers.get("x-request-id", "")
     result_response = ResultResponse(status, request_id, msgspec.Raw(content or "null"))
     return Outcome(
         Result(request.id, request.custom_id, result_response, failure),
-        body.model,
-        body.usage or Usage(),
-        may_pass=status >= 500 and response.headers.get("x-should-retry") != "false",
+        cause,
+        may_differ=status >= 500 and response.headers.get("x-should-retry") != "false",
     )
 
 

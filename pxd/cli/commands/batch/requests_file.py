@@ -1,8 +1,11 @@
 """Reads a job's input: a request on each line, in OpenAI's batch format."""
 
+import codecs
 import hashlib
+import json
 import os
 import re
+import shlex
 import shutil
 import stat
 import tempfile
@@ -19,6 +22,7 @@ from pxd.bounds import DECODE_ERRORS, Name
 from pxd.cli.options import CommandError, UsageError
 from pxd.text import TextError, decode_utf8
 from pxd.views.formats import format_list
+from pxd.views.messages import with_lines
 
 URLS = ("/v1/chat/completions", "/v1/completions", "/v1/responses", "/v1/embeddings")
 ID_PREFIX = "batch_req_"
@@ -29,6 +33,11 @@ MAX_PREFIX_BYTES = 256 << 10
 
 _FILE_FIELD = re.compile(rb'"(?:url|image_url|file_data|data)":"[^"]*"')
 _SKIP_BYTES = 1 << 20
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
+_MAX_EXACT_FLOAT = 2**53
+
+CustomId = str | int | float
+"""A table's column of whole numbers becomes floats, such as 7.0, once it has had an empty cell."""
 
 
 class LineError(Exception):
@@ -36,7 +45,7 @@ class LineError(Exception):
 
 
 class _Line(msgspec.Struct, forbid_unknown_fields=True):
-    custom_id: str
+    custom_id: CustomId
     url: str
     body: msgspec.Raw
     method: str = "POST"
@@ -57,13 +66,19 @@ class _Body(msgspec.Struct):
 class BatchRequest(NamedTuple):
     id: str
     """A digest of the request. In the output, it proves which request a line answers."""
-    custom_id: str
+    custom_id: CustomId
     url: str
     body: bytes
     model: str
     """Requests that name none share a value if they get the same default model."""
     prefix_key: bytes
     """Sorts requests with a common prefix next to each other."""
+    names_model: bool
+
+    def with_model(self, model: str) -> "BatchRequest":
+        """Return the request with `model` in its body. Its `id` stays."""
+        fields = msgspec.json.decode(self.body, type=dict[str, msgspec.Raw])
+        return self._replace(body=msgspec.json.encode({**fields, "model": model}), names_model=True)
 
 
 class LineLocation(NamedTuple):
@@ -92,7 +107,10 @@ def parse_request(data: bytes) -> BatchRequest | None:
     except RecursionError as error:
         raise LineError("it is nested too deeply") from error
     except DECODE_ERRORS as error:
-        raise LineError(f"it is not valid JSON: {error}") from error
+        raise LineError(_explain_invalid_json(text, error)) from error
+    number = line.custom_id
+    if isinstance(number, float) and not (number.is_integer() and abs(number) < _MAX_EXACT_FLOAT):
+        raise LineError("`custom_id` must be a string or a whole number")
     if line.method.upper() != "POST":
         raise LineError("`method` must be POST")
     # Azure's files leave out the version.
@@ -109,7 +127,26 @@ def parse_request(data: bytes) -> BatchRequest | None:
         body=_turn_off_storing(body) if url == "/v1/responses" else body,
         model=fields.model or (url if url == "/v1/embeddings" else ""),
         prefix_key=_build_prefix_key(b"".join(prompt)),
+        names_model=bool(fields.model),
     )
+
+
+def _explain_invalid_json(text: str, error: Exception) -> str:
+    """Name what Python and JavaScript write without complaint, although JSON does not allow it."""
+    constants: list[str] = []
+    try:
+        content = json.dumps(json.loads(text, parse_constant=constants.append), ensure_ascii=False)
+    except (ValueError, RecursionError):
+        content = ""
+    if constants:
+        origin = ", and often stands for a table's empty cell" if constants[0] == "NaN" else ""
+        return f"it has {constants[0]}, which is not JSON{origin}; replace that value"
+    if half := _SURROGATE.search(content):
+        return (
+            f"it has \\u{ord(half[0]):04x}, which is half of a character such as an emoji (a lone "
+            "surrogate); the text was probably cut there, so remove that escape"
+        )
+    return f"it is not valid JSON: {error}"
 
 
 def _check_body(body: bytes) -> _Body:
@@ -155,11 +192,15 @@ class RequestsFile:
     def iter_lines(self) -> Iterator[tuple[LineLocation, bytes]]:
         """Yield every line. One beyond `MAX_LINE_BYTES` is cut off just after that limit."""
         number = offset = 0
+        has_begun = False
         while data := self._file.readline(MAX_LINE_BYTES + 1):
             number += 1
             if number == 1 and b"\0" in data:
                 # Every line of UTF-16 or of an archive would be reported.
                 raise UsageError(f"{self.path} is not UTF-8 text; save it as UTF-8, uncompressed")
+            if not has_begun and (start := data.removeprefix(codecs.BOM_UTF8).lstrip()):
+                has_begun = True
+                self._refuse_other_json(start)
             size = len(data)
             rest = data
             while rest and not rest.endswith(b"\n"):
@@ -167,6 +208,21 @@ class RequestsFile:
                 size += len(rest)
             yield LineLocation(number, offset, size), data
             offset += size
+
+    def _refuse_other_json(self, first_line: bytes) -> None:
+        """Name the one fault of a file in which every line would be reported."""
+        if first_line.startswith(b"["):
+            kind, selector = "a JSON array", ".[]"
+        elif first_line.rstrip() == b"{":
+            kind, selector = "indented JSON", "."
+        else:
+            return
+        raise UsageError(
+            with_lines(
+                f"{self.path} is {kind}, but a job needs JSON Lines: one request on each line",
+                f"Convert it: `jq -c '{selector}' {shlex.quote(str(self.path))} > lines.jsonl`",
+            )
+        )
 
     def read(self, location: LineLocation, expected_id: str) -> BatchRequest:
         """Read a line again. Raises `CommandError` unless it is still the request `expected_id`."""

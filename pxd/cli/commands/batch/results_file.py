@@ -2,22 +2,28 @@
 
 import fcntl
 import os
+import re
+import shutil
 import stat
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
 import msgspec
 
+from pxd.api_types.inference import MAX_BODY
 from pxd.bounds import DECODE_ERRORS
-from pxd.cli.commands.batch.requests_file import ID_PREFIX
+from pxd.cli.commands.batch.requests_file import ID_PREFIX, CustomId
 from pxd.cli.options import CommandError, UsageError
 from pxd.text import TextError, decode_utf8, encode_json_line
 from pxd.views.messages import with_lines
 
 _LINE_START = f'{{"id":"{ID_PREFIX}'.encode()
+_LINE_END = b',"error":null}\n'
 _PEEK_BYTES = 64 << 10
+_ZEROS = re.compile(rb"\0+")
 
 
 class ResultError(msgspec.Struct):
@@ -31,51 +37,154 @@ class ResultResponse(msgspec.Struct):
     body: msgspec.Raw
 
 
+class Usage(msgspec.Struct):
+    """The Responses API has the second name of each count."""
+
+    prompt_tokens: int = 0
+    input_tokens: int = 0
+    completion_tokens: int = 0
+    output_tokens: int = 0
+
+
+class _Ending(msgspec.Struct):
+    finish_reason: str | None = None
+    reason: str | None = None
+
+
+class Answer(msgspec.Struct):
+    """What a job needs to know of a response's body."""
+
+    model: str = ""
+    """The model's own name, which the request may have abbreviated."""
+    usage: Usage | None = None
+    choices: list[_Ending] = []
+    incomplete_details: _Ending | None = None
+
+    @property
+    def is_cut_off(self) -> bool:
+        if self.incomplete_details:
+            return self.incomplete_details.reason == "max_output_tokens"
+        return any(choice.finish_reason == "length" for choice in self.choices)
+
+
 class Result(msgspec.Struct):
     """A line of the output. A failure has both the node's `response` and an `error`, because
     readers of OpenAI's files look at the first, and readers of vLLM's at the second."""
 
     id: str
-    custom_id: str
+    custom_id: CustomId
     response: ResultResponse
     error: ResultError | None
 
+    def read_answer(self) -> Answer:
+        """Return an empty answer if the body is none."""
+        try:
+            return msgspec.json.decode(self.response.body, type=Answer)
+        except DECODE_ERRORS:
+            return Answer()
+
 
 class ResultsFile:
-    """An output that this process has locked. Read it to its end before appending to it."""
+    """An output that this process has locked. Read and `repair` it before appending to it."""
 
     def __init__(self, path: Path, file: BinaryIO) -> None:
         self.path = path
         self._file = file
         self._lacks_newline = False
+        self._damaged_at: int | None = None
+        """Where the first line begins that a crash has torn, or a power cut has left zeros in."""
+        self._last_result_at = -1
         self._size = os.fstat(file.fileno()).st_size
 
-    def iter_results(self) -> Iterator[tuple[int, Result]]:
-        """Yield each result with its line's number, and then remove a line that a crash has torn.
+    def close(self) -> None:
+        self._file.close()
 
-        Raises `UsageError` for anything else in the file, and then changes nothing.
+    def iter_results(self) -> Iterator[tuple[int, Result]]:
+        """Yield each whole result with its line's number.
+
+        Raises `UsageError` for anything in the file but results, and what a crash leaves of them.
         """
+        return ((number, result) for number, _, result in self._iter_lines())
+
+    def _iter_lines(self) -> Iterator[tuple[int, bytes, Result]]:
         self._file.seek(0)
         number = 0
-        while data := self._file.readline(_PEEK_BYTES):
+        has_results = False
+        first_doubtful = 0
+        end = 0
+        while data := self._read_line(is_known=has_results):
             number += 1
-            # A file of another kind may be huge, and have no line breaks.
-            if not data.endswith(b"\n") and (number > 1 or ID_PREFIX.encode() in data):
-                data += self._file.readline()
+            start, end = end, self._file.tell()
             try:
                 text = decode_utf8(data).strip()
                 result = msgspec.json.decode(text, type=Result) if text else None
             except (TextError, *DECODE_ERRORS) as error:
-                is_foreign = isinstance(error, msgspec.ValidationError)
-                if is_foreign or not _is_torn(data, is_first=number == 1):
-                    raise self.refuse(
-                        f"its line {number} is not a result of `pxd batch`"
-                    ) from error
-                self._size = self._file.truncate(self._size - len(data))
-                return
+                if isinstance(error, msgspec.ValidationError) or not _is_damaged(data):
+                    raise self._refuse_line(first_doubtful or number) from error
+                if self._damaged_at is None:
+                    self._damaged_at = start
+                # Many kinds of file have zeros, so something else must show that it is an output.
+                if b"\0" in data.rstrip(b"\0") and not _has_part_of_result(data):
+                    first_doubtful = first_doubtful or number
+                continue
             self._lacks_newline = not data.endswith(b"\n")
             if result:
-                yield number, result
+                has_results = True
+                first_doubtful = 0
+                self._last_result_at = start
+                yield number, data, result
+        if first_doubtful and not has_results:
+            raise self._refuse_line(first_doubtful)
+
+    def _read_line(self, *, is_known: bool) -> bytes:
+        """Return the next line, with one zero for each run of them. A file of another kind may be
+        huge and have no line breaks, so of that only a part is returned."""
+        line = bytearray()
+        while not line.endswith(b"\n") and (part := self._file.readline(_PEEK_BYTES)):
+            if line.endswith(b"\0"):
+                part = part.lstrip(b"\0")
+            line += _ZEROS.sub(b"\0", part) if b"\0" in part else part
+            is_known = is_known or ID_PREFIX.encode() in line
+            if not is_known and len(line) >= (MAX_BODY if line.startswith(b"\0") else _PEEK_BYTES):
+                break
+        return bytes(line)
+
+    def _refuse_line(self, number: int) -> UsageError:
+        return self.refuse(f"its line {number} is not a result of `pxd batch`")
+
+    def repair(self, is_unwanted: Callable[[Result], bool] | None = None) -> None:
+        """Remove the damaged lines, and any unwanted ones. Raises `CommandError`."""
+        damaged_at = self._damaged_at
+        if is_unwanted or (damaged_at is not None and damaged_at < self._last_result_at):
+            self._rewrite(is_unwanted or (lambda _: False))
+        elif damaged_at is not None:
+            self._size = self._file.truncate(damaged_at)  # This needs no space on the disk.
+        self._damaged_at = None
+
+    def _rewrite(self, is_unwanted: Callable[[Result], bool]) -> None:
+        """A copy takes the file's place, so that a crash meanwhile loses nothing."""
+        target = self.path.resolve()
+        try:
+            with ExitStack() as undo:
+                descriptor, name = tempfile.mkstemp(".tmp", ".pxd-batch-", target.parent)
+                os.close(descriptor)
+                undo.callback(os.unlink, name)
+                copy = undo.enter_context(_open_locked(Path(name)))
+                shutil.copymode(target, name)
+                for _, data, result in self._iter_lines():
+                    if not is_unwanted(result):
+                        copy.write(data.removesuffix(b"\n") + b"\n")
+                copy.flush()
+                os.fsync(copy.fileno())
+                self._check_unchanged()
+                os.replace(name, target)
+                undo.pop_all()
+        except OSError as error:
+            raise self._write_error(error) from error
+        self._file.close()
+        self._file = copy
+        self._size = os.fstat(copy.fileno()).st_size
+        self._lacks_newline = False
 
     def refuse(self, why: str, remedy: str = "") -> UsageError:
         problem = f"{self.path} does not belong to this input: {why}"
@@ -87,10 +196,7 @@ class ResultsFile:
         if self._lacks_newline:
             data = b"\n" + data
         descriptor = self._file.fileno()
-        before = os.fstat(descriptor)
-        # An editor that saves the file drops the lines that were added since it read the file.
-        if not before.st_nlink or before.st_size != self._size:
-            raise CommandError(f"{self.path} was changed or deleted during the job")
+        self._check_unchanged()
         size = self._size + len(data)
         try:
             while data:
@@ -103,22 +209,52 @@ class ResultsFile:
         self._lacks_newline = False
 
     def sync(self) -> None:
-        """Make the results durable. A network file system may report a full disk only now."""
+        """Make the results durable, and check that the path leads to them. Raises `CommandError`.
+
+        A network file system may report a full disk only now.
+        """
+        self._check_unchanged()
         try:
             os.fsync(self._file.fileno())
         except OSError as error:
             raise self._write_error(error) from error
 
+    def _check_unchanged(self) -> None:
+        """An editor that saves the file drops the lines that were added since it read the file. It
+        may keep the file that is open here as a backup."""
+        opened = os.fstat(self._file.fileno())
+        try:
+            is_same_file = os.path.samestat(opened, self.path.stat())
+        except OSError:
+            is_same_file = False
+        if not is_same_file or opened.st_size != self._size:
+            raise CommandError(f"{self.path} was changed, moved or deleted during the job")
+
     def _write_error(self, error: OSError) -> CommandError:
         return CommandError(f"cannot write {self.path}: {error.strerror}")
 
 
-def _is_torn(data: bytes, *, is_first: bool) -> bool:
-    """Whether `data` is what an interrupted `append` leaves. After a power cut, it ends in NULs."""
-    written = data.rstrip(b"\0")
-    if data.endswith(b"\n") or (is_first and not written):
-        return False
-    return _LINE_START.startswith(written[: len(_LINE_START)])
+def _is_damaged(data: bytes) -> bool:
+    """Whether a line is what an interrupted `append` leaves, or has zeros in place of blocks that
+    a power cut has kept from the disk."""
+    written, zeros, _ = data.partition(b"\0")
+    is_incomplete = bool(zeros) or not data.endswith(b"\n")
+    return is_incomplete and _LINE_START.startswith(written[: len(_LINE_START)])
+
+
+def _has_part_of_result(data: bytes) -> bool:
+    return ID_PREFIX.encode() in data or data.endswith(_LINE_END)
+
+
+def _open_locked(path: Path) -> BinaryIO:
+    with ExitStack() as undo:
+        file = undo.enter_context(path.open("a+b"))
+        try:
+            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError as error:
+            raise UsageError(f"another `pxd batch` is writing {path}") from error
+        undo.pop_all()
+    return file
 
 
 @contextmanager
@@ -126,9 +262,5 @@ def open_results(path: Path) -> Iterator[ResultsFile]:
     """Open or create an output, and lock it. Raises `UsageError` and `OSError`."""
     if str(path) == "-" or (path.exists() and not stat.S_ISREG(path.stat().st_mode)):
         raise UsageError(f"the output must be a file, from which a job can continue, not {path}")
-    with path.open("a+b") as file:
-        try:
-            fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            raise UsageError(f"another `pxd batch` is writing {path}") from error
-        yield ResultsFile(path, file)
+    with closing(ResultsFile(path, _open_locked(path))) as results:
+        yield results

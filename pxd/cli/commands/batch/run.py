@@ -16,6 +16,7 @@ from pxd.cli.commands.batch.job import Job
 from pxd.cli.commands.batch.ledger import Ledger
 from pxd.cli.commands.batch.node_client import open_node_client
 from pxd.cli.commands.batch.requests_file import (
+    CustomId,
     LineError,
     RequestsFile,
     open_requests,
@@ -30,12 +31,14 @@ from pxd.views.messages import first_line, with_lines
 
 EXIT_WITH_FAILURES = 3
 """Every request has a line, but some are errors. Unlike after 1, another run would do nothing."""
-MAX_UNATTENDED_OUTAGE_S = 3600.0
-"""Without a terminal, nobody sees what the job waits for. With one, it waits until Ctrl-C."""
+MAX_UNATTENDED_OUTAGE_S = 72 * 3600.0
+"""Outlasts a weekend, and a key's daily budget. On a terminal, a job waits until Ctrl-C."""
 MAX_SHOWN_ID = 60
 
 
-def run_batch(source: Path, output: Path, node: str | None, data_dir: Path | None) -> None:
+def run_batch(
+    source: Path, output: Path, node: str | None, data_dir: Path | None, *, retry_failed: bool
+) -> None:
     """Raises `CommandError`, or `typer.Exit` if the job has ended with failed requests."""
     try:
         if output.exists() and output.samefile(source):
@@ -43,7 +46,7 @@ def run_batch(source: Path, output: Path, node: str | None, data_dir: Path | Non
         with open_requests(source) as requests, closing(Ledger()) as ledger:
             _check_requests(requests, ledger)
             with open_results(output) as results:
-                _match_results(results, ledger)
+                _match_results(results, ledger, retry_failed=retry_failed)
                 if ledger.num_left:
                     _run_job(requests, results, ledger, node, data_dir)
                 _report(ledger, output)
@@ -75,25 +78,32 @@ def _check_requests(requests: RequestsFile, ledger: Ledger) -> None:
         raise UsageError(f"{requests.path} has no requests")
 
 
-def _match_results(results: ResultsFile, ledger: Ledger) -> None:
+def _match_results(results: ResultsFile, ledger: Ledger, *, retry_failed: bool = False) -> None:
     """Record the results of earlier runs. Raises `UsageError` for one of another request."""
+    has_retries = False
     for number, result in results.iter_results():
+        if retry_failed and result.error:
+            has_retries = True
+            continue
         known = ledger.find(result.custom_id)
         answers = f"its line {number} answers {_quote(result.custom_id)}"
         remedy = f"Or delete line {number} from it"
+        if result.error:
+            remedy = "Or, if you have corrected failed requests, add --retry-failed"
         if known is None:
-            raise results.refuse(f"{answers}, which the input lacks")
+            raise results.refuse(f"{answers}, which the input lacks", remedy)
         if known.id != result.id:
             why = f"{answers}, but another request than the input's line {known.line}"
             raise results.refuse(why, remedy)
         if known.is_done:
             raise results.refuse(f"{answers} a second time", remedy)
-        ledger.record(known.line, result)
+        ledger.record(known.line, result, result.read_answer())
+    results.repair((lambda result: result.error is not None) if has_retries else None)
     ledger.build_queue()
 
 
-def _quote(custom_id: str) -> str:
-    return repr(custom_id[:MAX_SHOWN_ID])
+def _quote(custom_id: CustomId) -> str:
+    return repr(custom_id[:MAX_SHOWN_ID] if isinstance(custom_id, str) else custom_id)
 
 
 def _run_job(
@@ -114,7 +124,10 @@ def _run_job(
     began_at = time.monotonic()
     with open_spinner() as show:
         stop = trio.run(_run_until_stopped, job, node, data_dir, show)
-    results.sync()
+    try:
+        results.sync()
+    except CommandError as error:
+        raise CommandError(with_lines(str(error), "The same command continues the job")) from error
     if stop and ledger.num_left:
         done = f"{ledger.num_done:,} of {_count(ledger.num_requests)} done"
         error = CommandError(with_lines(str(stop), f"{done}. The same command continues the job"))
@@ -146,6 +159,9 @@ async def _run_until_stopped(
                 number = await anext(signals)
                 stop = CommandError("interrupted")
                 stop.exit_code = 128 + number
+                if number == signal.SIGINT:
+                    job.finish()
+                    await anext(signals)
                 nursery.cancel_scope.cancel()
     except* (CommandError, sqlite3.Error) as group:
         # Many requests fail at once, for one reason.
@@ -160,13 +176,16 @@ def _report(ledger: Ledger, output: Path) -> None:
     num_succeeded = ledger.num_done - ledger.num_failed
     counts = f"{num_succeeded:,} succeeded, {ledger.num_failed:,} failed"
     print_wrapped(f"{sanitize(str(output))} is complete: {counts}.")
+    if num_cut_off := ledger.num_cut_off:
+        answers = "1 answer was" if num_cut_off == 1 else f"{num_cut_off:,} answers were"
+        print_wrapped(f"{answers} cut off by `max_tokens`, or by the end of the context.")
     if not ledger.num_failed:
         return
     for line, message in sorted(ledger.first_failures):
         print_wrapped(f"  line {line}: {sanitize(first_line(message))}")
     if num_more := ledger.num_failed - len(ledger.first_failures):
         print_wrapped(f"  and {num_more:,} more")
-    print_wrapped("To run a failed request again, delete its line from the output first.")
+    print_wrapped("To run them again, corrected or not, add --retry-failed.")
     raise typer.Exit(EXIT_WITH_FAILURES)
 
 

@@ -3,6 +3,9 @@
 A pipeline is full while requests wait for it, whatever its hardware or the key's limit. So the
 window follows the model's queue, which it keeps short but not empty. Only after a 429 does it back
 off as TCP does: it halves, and grows by one for each window of results.
+
+Other refusals may concern only some requests, such as the long ones. So the job pauses only once a
+whole window has been refused since the last result.
 """
 
 import math
@@ -26,6 +29,8 @@ class SendWindow:
         self._wanted = FIRST_WINDOW
         self._allowed: float = MAX_WINDOW
         self._pause_s = MIN_PAUSE_S
+        self._num_refusals = 0
+        """Since the last result."""
         self._outage_began_at = -math.inf
         self._last_refused_at = -math.inf
 
@@ -45,13 +50,21 @@ class SendWindow:
     def on_result(self) -> None:
         self._allowed = min(self._allowed + 1 / self._allowed, MAX_WINDOW)
         self._pause_s = MIN_PAUSE_S
+        self._num_refusals = 0
         self._last_refused_at = -math.inf
 
-    def on_refusal(self, now: float, retry_after_s: float, *, is_overload: bool) -> None:
-        """Pause after a lost connection, a 503 or, if `is_overload`, a 429."""
+    def on_refusal(
+        self, now: float, retry_after_s: float, num_queued: int, *, is_429: bool
+    ) -> None:
+        """Note a refusal that may pass. `num_queued` counts the requests that are not in flight,
+        including this one."""
+        self._num_refusals += 1
         if now < self.paused_until:
             return  # It was sent before the refusal that has begun this pause.
-        if is_overload:
+        if not is_429 and self._num_refusals < min(self.size, num_queued):
+            return
+        # A smaller window is no remedy for a long wait, as for a key's daily budget.
+        if is_429 and retry_after_s <= MAX_RETRY_AFTER_S:
             self._allowed = max(self.size / 2, 1)
         else:
             self._wanted = MIN_WINDOW

@@ -23,8 +23,8 @@ class JobFiles:
         texts = (line if isinstance(line, str) else json.dumps(line) for line in lines)
         self.input.write_text("".join(f"{text}\n" for text in texts))
 
-    def run(self, url: str) -> Result:
-        return pxd("batch", str(self.input), "-o", str(self.output), "--node", url)
+    def run(self, url: str, *options: str) -> Result:
+        return pxd("batch", str(self.input), "-o", str(self.output), "--node", url, *options)
 
     def results(self) -> dict[str, dict[str, Any]]:
         lines = [json.loads(line) for line in self.output.read_bytes().splitlines()]
