@@ -18,6 +18,8 @@ Examples
 
   scripts/bench batch FILE         `pxd batch` beside `pxd bench`, and a chat beside a job
 
+  scripts/bench batch --card rtx-5090   the same job on a priced card, also with failures
+
   scripts/bench gpu                an NVIDIA GPU, beside llama-server, RPC and SGLang
 
   scripts/bench card               agents and a guest on a priced card, beside llama-server
