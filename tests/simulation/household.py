@@ -8,6 +8,7 @@ from pathlib import Path
 
 from pxd.cluster.api_keys import ApiKey
 from tests.models.fake_hub import Hub
+from tests.simulation.batch_job import BatchJob
 from tests.simulation.judge import IDLE_MOVE_S, Judge, Request, Service
 from tests.simulation.kernel import Call, World
 from tests.simulation.machine import Machine
@@ -18,6 +19,8 @@ MODEL_OF = {"small": SMALL, "pin": SMALL, "other": OTHER, "embed": EMBEDDER}
 MODEL_OF |= {"switch": SUCCESSOR, "faulty_switch": SUCCESSOR}
 NOTHING_TO_DO = (("models/stop", "unknown_model"), ("forget", "unknown_node"))
 MAX_ANSWER_S = 4000
+JOB_PROMPT_TOKENS = 300
+"""The judge takes positions beyond `GUEST_TOKENS` for the agent's."""
 LONG_LULL_S = 800
 LEAP_EVERY_S = 15
 LEAP_MARGIN_S = 60
@@ -44,6 +47,8 @@ class Household:
         self._visitor = Machine(self, "visitor", "m4-max-64", root)
         self._keys: dict[str, str] = {}
         self._conversation = ""
+        self._root = root
+        self._job: BatchJob | None = None
         self._claimed: set[str] = set()
         """What the running disturbances need for themselves."""
         self._agenda = [0.0]
@@ -66,6 +71,8 @@ class Household:
         if "crash" in judge.faults:
             return
         self._wait_for_answers()
+        if self._job and not world.run(MAX_ANSWER_S, lambda: self._job.is_done):
+            judge.fault("job-never-ends", str(self._job))
         end = max(world.now, judge.crowded_until) + scenario.calm
         while scenario.busy and world.now < end:
             self._ask(self._desk, "agent", 2)
@@ -217,6 +224,13 @@ class Household:
     def _begin(self, event: Event) -> None:
         machine = self._family[event.machine]
         kind = event.kind
+        if kind == "job":
+            prompts = [self._write(JOB_PROMPT_TOKENS) for _ in range(event.length)]
+            # Without a pin, the default is whichever model was used last.
+            names_model = not self._scenario.pinned or self.world.rng.random() < 0.5
+            key = self._keys["guest"]
+            self._job = BatchJob(machine, key, prompts, self._root, names_model=names_model)
+            return
         if not machine.is_up:
             return
         if kind in CLIENTS:

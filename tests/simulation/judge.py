@@ -52,6 +52,7 @@ MAX_FAILED_LOADS = 5
 RETRY_PAUSES_S = (60, 300, 900, 3600)
 """The pauses after the last failed load of a series, and after each later one."""
 MAX_FAILED_ATTEMPTS = 3
+MAX_JOB_CRASHES = 30
 NAMES_FAILURE = r"acme/\w+ (crashed|produces NaN|lost its engine) on \w+ \(layers? "
 BLAMES_MEMORY = r"memory|does not fit|no room"
 BUSY_S = 5
@@ -383,8 +384,11 @@ class Judge(logging.Handler):
                 self._failed_loads[executor.machine.process, executor.model].append(self._world.now)
         elif executor.machine.faults[executor.model].defect == "crashes in steps":
             self._num_client_crashes += 1
+            # A job has many requests, so only a quarantine limits its crashes.
+            has_job = any(request.client == "job" for request in self._all_requests)
+            job_crashes = MAX_JOB_CRASHES if has_job else 0
             asked = (request.ended_at > self._began_at for request in self._all_requests)
-            if self._num_client_crashes > MAX_FAILED_ATTEMPTS * sum(asked):
+            if self._num_client_crashes > MAX_FAILED_ATTEMPTS * sum(asked) + job_crashes:
                 self.fault("requests-crash-too-often", executor.place)
 
     def _judge_retry(self, executor: Executor, text: str) -> None:
@@ -431,6 +435,11 @@ class Judge(logging.Handler):
         self.say(f"{request.client} asks {request.machine.name}: {len(request.prompt)} tokens")
         request.earlier_work_s = sum(machine.worked_s for machine in self._lan.values())
         self.requests.append(request)
+        self._all_requests.append(request)
+
+    def on_job(self, request: Request) -> None:
+        """A job asks for its model until the `request` has ended. `BatchJob` judges its results."""
+        self.say(f"a job begins on {request.machine.name}")
         self._all_requests.append(request)
 
     def _close(self, request: Request) -> None:

@@ -48,7 +48,7 @@ class Event(msgspec.Struct, frozen=True, omit_defaults=True):
     kind: str = msgspec.field(name="do")
     machine: str = msgspec.field(name="on")
     length: int = msgspec.field(name="for")
-    """The seconds of a disturbance, or the tokens of an answer."""
+    """The seconds of a disturbance, the tokens of an answer, or the requests of a job."""
     defect: str = ""
     """For a faulty engine or switch, one of `DEFECTS`."""
     load_s: int = 0
@@ -79,7 +79,8 @@ class Scenario(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
 def make_scenario(seed: int) -> Scenario:
     """Even seeds run on llama.cpp. In every third, the disturbances overlap. Every fifth ends
     with a lunch or a night. Every seventh has an engine that fails, or a switch of models.
-    In every eleventh, a stranger is kicked while a member is off."""
+    In every eleventh, a stranger is kicked while a member is off. In every thirteenth, a batch job
+    begins just before a disturbance."""
     rng = random.Random(seed)
 
     def draw(weights: dict) -> object:
@@ -140,4 +141,14 @@ def make_scenario(seed: int) -> Scenario:
     if seed % 11 == 6:
         kick = Event(rng.choice([0, 60, 300]), "kick", rng.choice(names), rng.choice([3, 30, 130]))
         scenario.events[:] = sorted([*scenario.events, kick], key=lambda event: event.at)
+    if seed % 13 == 1:
+        add_job(scenario, rng)
     return scenario
+
+
+def add_job(scenario: Scenario, rng: random.Random) -> None:
+    disturbances = [event for event in scenario.events if event.kind not in CLIENTS]
+    faults = [event for event in disturbances if event.kind in FAULTS]
+    at = max(0, rng.choice(faults or disturbances).at - rng.choice([1, 5, 15]))
+    job = Event(at, "job", rng.choice(list(scenario.machines)), rng.choice([3, 40, 100]))
+    scenario.events[:] = sorted([job, *scenario.events], key=lambda event: event.at)
