@@ -38,7 +38,7 @@ def found(served: ModelPlan, asked: str, *sources: tuple[str, str]) -> str:
     return find_model(cluster, asked)
 
 
-def test_find_model_does_not_substitute_a_similarly_named_model() -> None:
+async def test_find_model_does_not_substitute_a_similarly_named_model() -> None:
     """`tuned/mini` is not served yet, or was stopped."""
     model = ModelPlan(name="mini", source="/home/ann/mini")
     known = ("mini", "/home/ann/mini"), ("tuned/mini", "/home/ben/tuned/mini")
@@ -50,7 +50,7 @@ def test_find_model_does_not_substitute_a_similarly_named_model() -> None:
             found(model, asked, *known)
 
 
-def test_find_model_resolves_short_name_unless_another_model_has_it() -> None:
+async def test_find_model_resolves_short_name_unless_another_model_has_it() -> None:
     repository = "mlx-community/Qwen3-8B-4bit"
     served = ModelPlan(name="Qwen3-8B-4bit", source=repository)
     assert found(served, "qwen3:8b", (served.name, repository)) == served.name
@@ -209,6 +209,7 @@ async def test_circuit_breaker_skips_failing_replica_until_pause_ends(clock: Moc
 async def test_tokens_that_come_twice_or_late_are_dropped(clock: MockClock) -> None:
     async with ServingCluster("a", "b", "c").running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
+        cluster.send_tokens_singly()
         node = cluster.nodes["c"]
         take, seen = node.ingress.dispatch.receive_output, []
 

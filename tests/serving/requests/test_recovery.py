@@ -242,6 +242,7 @@ async def test_request_stops_early_when_cancel_arrives_before_submit(clock: Mock
 async def test_request_resumes_after_connection_to_head_is_lost(clock: MockClock) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
+        cluster.send_tokens_singly()
         node = cluster.nodes["c"]
         node.network.on_peer(lambda peer, up: up or node.ingress.dispatch.on_head_lost(peer, "cut"))
         generation = Generation(max_tokens=30, sampling=Sampling(temperature=0))
