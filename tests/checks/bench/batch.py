@@ -42,7 +42,8 @@ SCHEMA = {
     "required": ["topic", "urgent"],
     "additionalProperties": False,
 }
-IMPOSSIBLE_SCHEMA = {"type": "string", "pattern": "^(?!a)a{20}$"}
+CARD_SCHEMA = {"type": "string", "pattern": "^[a-z]{20}$"}
+IMPOSSIBLE_SCHEMA = {"type": "string", "pattern": "^(?![a-z])[a-z]{20}$"}
 """A grammar cannot look ahead, so each answer is generated, and then fails with a 502."""
 
 Command = Callable[..., str]
@@ -94,13 +95,13 @@ def batch(
 
 
 def _passes_on_card(card: str, count: int, streams: list[int], rounds: int) -> bool:
-    """A priced card computes no logits for a schema to choose from, so good requests have none."""
+    """Good and bad requests have the same grammar, as any grammar makes a step cost more."""
     with tempfile.TemporaryDirectory(prefix="pxd-bench-") as directory:
         root = Path(directory)
         gpu = open_gpu(card, root, computes=False)
         model = write_model("dense-8b", LLAMA_CPP, root, has_weights=False)
         print(f"a random 8B model on {gpu.title}; {report.machine()}")
-        write = partial(write_job, root, count, schema=None)
+        write = partial(write_job, root, count, CARD_SCHEMA)
         jobs = {
             "pxd batch": write,
             f"pxd batch, 1 in {FAILS_EVERY} fails": partial(write, has_failures=True),
@@ -116,7 +117,7 @@ def _passes_on_card(card: str, count: int, streams: list[int], rounds: int) -> b
 
 
 def write_job(
-    root: Path, count: int, schema: dict[str, Any] | None = SCHEMA, *, has_failures: bool = False
+    root: Path, count: int, schema: dict[str, Any] = SCHEMA, *, has_failures: bool = False
 ) -> Path:
     """Write the same requests each time, but with a salt that hides earlier runs' prefixes."""
     rng = random.Random(0)
@@ -135,9 +136,8 @@ def write_job(
                 "cache_salt": salt,
             }
             fails = has_failures and number % FAILS_EVERY == 0
-            if own_schema := IMPOSSIBLE_SCHEMA if fails else schema:
-                json_schema = {"name": "ticket", "schema": own_schema}
-                body["response_format"] = {"type": "json_schema", "json_schema": json_schema}
+            json_schema = {"name": "ticket", "schema": IMPOSSIBLE_SCHEMA if fails else schema}
+            body["response_format"] = {"type": "json_schema", "json_schema": json_schema}
             line = {"custom_id": f"ticket-{number}", "url": "/v1/chat/completions", "body": body}
             print(json.dumps(line), file=file)
     return path

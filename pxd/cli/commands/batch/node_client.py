@@ -141,10 +141,13 @@ def _read_outcome(request: BatchRequest, response: httpx.Response) -> Outcome:
     failure = ResultError(str(error.code or error.type or status), message) if error else None
     request_id = response.headers.get("x-request-id", "")
     result_response = ResultResponse(status, request_id, msgspec.Raw(content or "null"))
+    # If the node blames the output, greedy sampling would give that output again.
+    would_repeat = request.is_greedy and response.headers.get(CAUSE_HEADER) == "request"
+    is_discouraged = response.headers.get("x-should-retry") == "false"
     return Outcome(
         Result(request.id, request.custom_id, result_response, failure),
         cause,
-        may_differ=status >= 500 and response.headers.get("x-should-retry") != "false",
+        may_differ=status >= 500 and not (would_repeat or is_discouraged),
     )
 
 

@@ -13,7 +13,7 @@ import zlib
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import Any, BinaryIO, NamedTuple
 
 import msgspec
 
@@ -56,6 +56,7 @@ class _Body(msgspec.Struct):
 
     model: Name | None = None
     stream: bool | None = None
+    temperature: Any = None
     tools: msgspec.Raw = msgspec.Raw()
     instructions: msgspec.Raw = msgspec.Raw()
     messages: msgspec.Raw = msgspec.Raw()
@@ -74,6 +75,7 @@ class BatchRequest(NamedTuple):
     prefix_key: bytes
     """Sorts requests with a common prefix next to each other."""
     names_model: bool
+    is_greedy: bool
 
     def with_model(self, model: str) -> "BatchRequest":
         """Return the request with `model` in its body. Its `id` stays."""
@@ -128,6 +130,7 @@ def parse_request(data: bytes) -> BatchRequest | None:
         model=fields.model or (url if url == "/v1/embeddings" else ""),
         prefix_key=_build_prefix_key(b"".join(prompt)),
         names_model=bool(fields.model),
+        is_greedy=fields.temperature == 0,
     )
 
 

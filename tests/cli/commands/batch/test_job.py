@@ -254,6 +254,13 @@ def test_first_ctrl_c_lets_running_requests_finish(job: JobFiles, num_signals: i
     assert len(server.bodies) == window.FIRST_WINDOW
 
 
+def test_greedy_output_that_violates_its_schema_is_not_generated_again(job: JobFiles) -> None:
+    job.write(chat("greedy", temperature=0), chat("random", temperature=1))
+    with fake_server(lambda _: refusal(502, header="x-pxd-cause: request\r\n")) as server:
+        assert job.run(server.url).exit_code == 3
+    assert Counter(map(text_of, server.bodies)) == {"greedy": 1, "random": 3}
+
+
 def test_daemon_tells_the_job_which_errors_are_final(job: JobFiles, server: LiveServer) -> None:
     too_long = ContextExceeded(9, 8, "", None)
     server.daemon.ingress.scripts += [
