@@ -168,7 +168,8 @@ class ClusterUsage:
         sheets += await trio.to_thread.run_sync(read_readable, self._directory, since)
         async with self._copies.lock:
             sheets += await self._copies.read_since(since)
-        rows = await trio.to_thread.run_sync(sum_sheets, sheets, {key.id: "valid"})
+        key_states = _find_key_states(self._keys.api_keys, now)
+        rows = await trio.to_thread.run_sync(sum_sheets, sheets, key_states)
         online = {record.id for record in cluster.live_records()}
         missing = [
             _add_counted_until(MissingNode(id=node, name=name, reason="is offline"), sheets)
