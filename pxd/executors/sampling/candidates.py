@@ -31,6 +31,8 @@ from pxd.scheduler.sampling import (
 NUM_CANDIDATES = 128
 """Twice the largest top-k that models recommend, which leaves room for penalties and ties."""
 MIN_VOCAB_SIZE = 2 * NUM_CANDIDATES
+MAX_SINGLE_ROWS = 8
+"""For so few rows, such as a token and its drafts, plain Python is faster than arrays."""
 TOTAL_TOLERANCE = 1e-3
 """The max relative error of `Candidates.totals`, which a device sums in float32."""
 
@@ -99,24 +101,30 @@ class CandidateChooser:
         logits: NDArray[Any] = candidates.logits
         if self._edits is not None:
             logits = self._edits.apply(candidates.tokens, logits.astype(np.float64))
-        if len(self._rows) == 1 and (token := self._try_lone_row(candidates, logits)) is not None:
-            chosen[self._rows[0]] = token
-            return chosen
+        if len(self._rows) <= MAX_SINGLE_ROWS:
+            tokens = self._try_rows_singly(candidates, logits)
+            if None not in tokens:
+                for row, token in zip(self._rows, tokens, strict=True):
+                    chosen[row] = token
+                return chosen
         # Infinite logits, and bounds that overflow, lead to undecided rows at worst.
         with np.errstate(invalid="ignore", over="ignore"):
             winners = self._choose_in_batch(candidates, logits.astype(np.float64, copy=False))
-        for row, token in zip(self._rows, winners, strict=True):
-            chosen[row] = token if token >= 0 else None
+        for row, winner in zip(self._rows, winners, strict=True):
+            chosen[row] = winner if winner >= 0 else None
         return chosen
 
-    def _try_lone_row(self, candidates: Candidates, logits: NDArray[Any]) -> int | None:
-        [tokens], [raw], [total] = (values.tolist() for values in candidates)
-        if math.isnan(total):
-            return None
-        processed = raw if self._edits is None else logits[0].tolist()
-        max_total = total * (1 + TOTAL_TOLERANCE)
-        state, position = self._states[0], self._positions[0]
-        return try_sample_from_top(tokens, raw, processed, max_total, state, position)
+    def _try_rows_singly(self, candidates: Candidates, logits: NDArray[Any]) -> list[int | None]:
+        tokens, raw, totals = (values.tolist() for values in candidates)
+        edited = raw if self._edits is None else logits.tolist()
+        chosen: list[int | None] = [None] * len(totals)
+        for row, (state, position) in enumerate(zip(self._states, self._positions, strict=True)):
+            if not math.isnan(totals[row]):
+                max_total = totals[row] * (1 + TOTAL_TOLERANCE)
+                chosen[row] = try_sample_from_top(
+                    tokens[row], raw[row], edited[row], max_total, state, position
+                )
+        return chosen
 
     def _choose_in_batch(self, candidates: Candidates, logits: Floats) -> list[int]:
         """Return a token for each row, or -1. `logits` are the candidates' after all edits."""

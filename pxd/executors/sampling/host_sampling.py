@@ -64,7 +64,7 @@ def try_sample_from_top(
     state: SamplingState,
     position: int,
 ) -> int | None:
-    """Sample a lone row from its candidates, if that is easy; see `candidates.py`.
+    """Sample one row from its candidates, if that is easy; see `candidates.py`.
 
     Args:
         raw: The candidates' logits, which masks and penalties have lowered to `logits`.

@@ -43,8 +43,7 @@ class StepSampling:
 
     def prepare_for_candidates(self) -> None:
         """After `prepare`, also do the sampler's work that needs no `DeviceLogits`."""
-        if self._drafts is None:
-            self._chooser = CandidateChooser(self._states, self._positions)
+        self._chooser = CandidateChooser(self._states, self._positions)
 
     def _state_of(self, request_id: int) -> SamplingState:
         return cast(SamplingState, self._requests[request_id].sampling)
@@ -64,7 +63,7 @@ class StepSampling:
             return []
         rows = output.values, self._states, self._positions, self._request_ids
         if self._drafts is not None:
-            return [*self._sampler.verify(*rows, self._drafts)]
+            return [*self._sampler.verify(*rows, self._drafts, self._chooser)]
         if decoder is None:
             return [*self._sampler.sample(*rows, self._chooser)]
         pending = self._sampler.start(*rows)

@@ -98,7 +98,7 @@ def random_batch(seed, size):
     return np.stack(logits), states, expected
 
 
-@pytest.mark.parametrize("size", [1, 25])
+@pytest.mark.parametrize("size", [1, 2, 25])
 def test_decided_tokens_equal_the_reference(size):
     num_decided = 0
     for seed in range(750 // size):
