@@ -126,8 +126,8 @@ def _run_job(
         stop = trio.run(_run_until_stopped, job, node, data_dir, show)
     try:
         results.sync()
-    except CommandError as error:
-        raise CommandError(with_lines(str(error), "The same command continues the job")) from error
+    except CommandError as cause:
+        raise CommandError(with_lines(str(cause), "The same command continues the job")) from cause
     if stop and ledger.num_left:
         done = f"{ledger.num_done:,} of {_count(ledger.num_requests)} done"
         error = CommandError(with_lines(str(stop), f"{done}. The same command continues the job"))
