@@ -92,16 +92,20 @@ class CandidateChooser:
         keys = list(map(noise_key, (state.params.seed for state in states), positions))
         self._keys = np.array(keys, np.int32).view(np.uint32)[:, None]
 
-    def choose(self, candidates: Candidates) -> list[int | None]:
-        """Return each row's token, or None if its candidates do not decide it."""
+    def choose(self, candidates: Candidates, *, as_batch: bool = False) -> list[int | None]:
+        """Return each row's token, or None if its candidates do not decide it.
+
+        With `as_batch`, a row is decided only if it would be beside any number of others.
+        """
         chosen: list[int | None] = [None] * self._num_rows
         if not self._rows:
             return chosen
         candidates = candidates.take(self._rows)
         logits: NDArray[Any] = candidates.logits
         if self._edits is not None:
-            logits = self._edits.apply(candidates.tokens, logits.astype(np.float64))
-        if len(self._rows) <= MAX_SINGLE_ROWS:
+            # In float32, as `Sampler` does, or the two would break ties differently.
+            logits = self._edits.apply(candidates.tokens, logits.astype(np.float32))
+        if len(self._rows) <= MAX_SINGLE_ROWS and not as_batch:
             tokens = self._try_rows_singly(candidates, logits)
             if None not in tokens:
                 for row, token in zip(self._rows, tokens, strict=True):
@@ -213,16 +217,16 @@ class _LogitEdits:
         self._row_keys = np.arange(len(states)) << 32
         self._suppressed = self._to_keys(list(map(SamplingState.suppressed, states, positions)))
         self._biased = self._to_keys([state.bias_tokens for state in states])
-        self._bias = np.concatenate([state.bias for state in states])
+        self._bias = np.concatenate([state.bias for state in states], dtype=np.float32)
         self._seen = self._to_keys([state.counts.tokens for state in states])
-        self._penalties = np.concatenate([state.penalties() for state in states])
-        by_row = np.array([state.params.repetition_penalty for state in states])
+        self._penalties = np.concatenate([state.penalties() for state in states], dtype=np.float32)
+        by_row = np.array([state.params.repetition_penalty for state in states], np.float32)
         self._repetition = by_row[self._seen >> 32]
 
     def _to_keys(self, tokens: list[Tokens]) -> Tokens:
         return np.concatenate(tokens) + self._row_keys.repeat(list(map(len, tokens)))
 
-    def apply(self, tokens: NDArray[np.int32], logits: Floats) -> Floats:
+    def apply(self, tokens: NDArray[np.int32], logits: NDArray[np.float32]) -> NDArray[np.float32]:
         """Edit the candidates' `logits` in place, and return them."""
         for row, mask in self._masks:
             try:

@@ -103,6 +103,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
             sizes=sizes,
             kv_bytes=spec.kv_bytes,
             min_working_bytes=spec.min_working_bytes + encoding_bytes,
+            graph_sizes=runtime.choose_graph_sizes(spec.min_working_bytes),
             reference=reference,
             vision=vision,
             ring_tokens=ring_tokens,

@@ -78,6 +78,7 @@ class SglangStageSpec(msgspec.Struct, frozen=True, kw_only=True):
     sizes: CacheSizes  # of all ranks together
     kv_bytes: int  # 0 if no budget is given
     min_working_bytes: int
+    graph_sizes: list[int]  # the numbers of rows for which a CUDA graph is captured
     reference: ReferenceOutput | None  # None if this load makes no comparison with transformers
     vision: Vision | None  # None if it takes no images
     ring_tokens: int  # the sliding window, if its KV is kept in rings (`window_rings.py`), or 0
@@ -252,7 +253,7 @@ def _make_server_args(spec: SglangStageSpec, device: str, pp_size: int) -> Any:
         skip_tokenizer_init=True,
         # Without rings, all kinds of layers have one pool, because a block is one page of it.
         disable_hybrid_swa_memory=not spec.ring_tokens,
-        cuda_graph_bs_decode=choose_graph_sizes(spec.min_working_bytes),
+        cuda_graph_bs_decode=spec.graph_sizes,
         # A prompt's kernels take long enough to hide their launches.
         cuda_graph_backend_prefill="disabled",
         log_level="warning",
@@ -313,7 +314,7 @@ def supports_cuda_graphs(runner: Any) -> bool:
 
 
 def capture_graphs(runner: Any) -> None:
-    """Capture a CUDA graph for decoding each of `choose_graph_sizes`, and use them from now on."""
+    """Capture a CUDA graph for decoding each of `graph_sizes`, and use them from now on."""
     from sglang.srt.model_executor.runner.decode_cuda_graph_runner import DecodeCudaGraphRunner
 
     with torch.no_grad():

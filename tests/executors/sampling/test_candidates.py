@@ -19,7 +19,6 @@ from pxd.executors.worker.step_errors import NotFinite
 from pxd.request_options import History, SamplingParams
 from pxd.scheduler import sampling as reference
 from pxd.scheduler.sampling import SamplingState
-from tests.executors.sampling.test_sampler import ops  # noqa: F401 - a fixture
 
 VOCAB_SIZE = 3000
 
@@ -109,7 +108,7 @@ def test_decided_tokens_equal_the_reference(size):
     assert num_decided > 250
 
 
-def test_each_library_narrows_a_large_batch_to_the_reference_tokens(ops):  # noqa: F811
+def test_each_library_narrows_a_large_batch_to_the_reference_tokens(ops):
     for seed in range(2):
         logits, states, expected = random_batch(seed, 99)
         sampler = Sampler(ops, Path(), VOCAB_SIZE)
@@ -155,3 +154,14 @@ def test_a_broken_logit_outside_the_candidates_fails_only_its_request(value):
             on_device(logits), states, [1] * 3, [7, 8, 9]
         )
     assert error.value.request_ids == (8,)
+
+
+@pytest.mark.parametrize(("penalty", "seen_logit"), [(1.05, 15.75), (1.1, 16.5)])
+def test_a_penalty_that_leads_to_a_tie_gives_the_token_that_all_logits_give(penalty, seen_logit):
+    logits = -np.arange(1000, dtype=np.float32)[None]
+    logits[0, [3, 7]] = seen_logit, 15.0
+    params = SamplingParams(temperature=0, repetition_penalty=penalty)
+    state = SamplingState(params, 1000, History(prompt=(3,)))
+    penalised = logits[0, 3] / np.float32(penalty)
+    [token] = CandidateChooser([state], [0]).choose(find_candidates(logits))
+    assert token == (3 if penalised >= 15 else 7)

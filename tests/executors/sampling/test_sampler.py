@@ -23,23 +23,6 @@ from pxd.scheduler.sampling import ConstraintError, SamplingState
 from tests.scheduler.sampling_cases import VOCABULARY, Case, OnlySome, cases, long_cases, row
 
 
-@pytest.fixture(scope="module", params=["numpy", "torch", "torch as a GPU", "mlx"])
-def ops(request: pytest.FixtureRequest) -> ArrayOps:
-    if request.param.startswith("torch"):
-        device = pytest.importorskip("torch").device("cpu")
-        from pxd.executors.torch.ops import TorchOps
-
-        ops = TorchOps(device)
-        ops.on_cpu = request.param == "torch"
-        return ops
-    if request.param == "mlx":
-        pytest.importorskip("mlx.core")
-        from pxd.executors.mlx.ops import MlxOps
-
-        return MlxOps()
-    return NumpyOps()
-
-
 def sample(
     ops: ArrayOps, logits: ArrayLike, states: Sequence[SamplingState], positions: Sequence[int]
 ) -> list[SampleResult]:
