@@ -27,6 +27,8 @@ def infer_cause(status: int) -> ErrorCause:
     """Return the cause of an error about which only its HTTP status is known."""
     if status in (408, 429, 503):
         return "temporary"
+    if status >= 500:
+        return "unknown"
     if status in (403, 404):
         return "model"
     return "permanent" if status in (401, 405) else "request"

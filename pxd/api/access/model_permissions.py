@@ -62,6 +62,6 @@ def _match_models(names: Iterable[str], sources: dict[str, str]) -> list[str]:
 
 
 def _map_names_to_sources(status: ClusterStatus) -> dict[str, str]:
-    """Map the name of each stored or loaded model to its source."""
+    """Map the name of each model to its source, even if its machines are away."""
     stored = {model.name: model.source for model in status.stored}
-    return stored | {model.name: model.source for model in status.models}
+    return status.offline_models | stored | {model.name: model.source for model in status.models}

@@ -20,6 +20,7 @@ from pxd.serving.requests.inputs.omitted_images import (
     Chat,
     list_images,
     list_new_images,
+    make_image_error,
     omit_images,
     omit_oldest_images,
 )
@@ -35,6 +36,10 @@ _BASE64_HINT = "send the file itself, in base64"
 
 class UnusableAttachment(Exception):
     """An attachment cannot be loaded. The message says why, and never quotes the file."""
+
+
+class UnreachableAttachment(UnusableAttachment):
+    """A download has failed, which the network or the server may have caused."""
 
 
 class Attachment(MessageImage, frozen=True):
@@ -81,7 +86,7 @@ def omit_refused(chat: Chat) -> Chat:
 async def load_images(chat: Chat, fetch: FetchImage) -> Chat:
     """Replace each attachment by its decoded or downloaded image, and free its source.
 
-    Attachments that fail to load are passed to `omit_images`, which may raise `InvalidRequest`.
+    An old attachment that fails to load becomes a note, and a new one raises `InvalidRequest`.
     """
     chat = omit_oldest_images(chat)
     files: dict[str, bytes] = {}
@@ -95,10 +100,11 @@ async def load_images(chat: Chat, fetch: FetchImage) -> Chat:
         try:
             files[image.field] = await _load_source(image.source.take(), fetch)
         except UnusableAttachment as error:
-            reasons[image.field] = str(error)
             if image.field in new_fields:
-                # `omit_images` will refuse the request, so the other images are not needed.
-                break
+                refusal = make_image_error(image, str(error))
+                is_unclear = isinstance(error, UnreachableAttachment)
+                raise refusal.caused_by("unknown" if is_unclear else "request") from error
+            reasons[image.field] = str(error)
     messages = []
     for message in omit_images(chat, reasons):
         images = tuple(

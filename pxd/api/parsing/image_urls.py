@@ -15,7 +15,7 @@ import httpx
 import psutil
 import trio
 
-from pxd.api.parsing.attachments import UnusableAttachment
+from pxd.api.parsing.attachments import UnreachableAttachment, UnusableAttachment
 
 MAX_URLS = 32
 """The maximum number of different URLs in one request."""
@@ -102,11 +102,11 @@ class ImageFetcher:
                 with trio.fail_at(min(self._deadline, trio.current_time() + _PER_URL_LIMIT_S)):
                     self._files[url] = await self._download(url)
             except trio.TooSlowError:
-                raise _fetch_error("it took too long") from None
+                raise _fetch_error("it took too long", may_pass=True) from None
             except (httpx.InvalidURL, UnicodeError):
                 raise _fetch_error("the URL is not valid") from None
             except httpx.HTTPError:
-                raise _fetch_error("its server sent an invalid response") from None
+                raise _fetch_error("its server sent an invalid response", may_pass=True) from None
         return self._files[url]
 
     async def _download(self, text: str) -> bytes:
@@ -126,7 +126,9 @@ class ImageFetcher:
 
     async def _read(self, response: httpx.Response) -> bytes:
         if response.status_code != 200:
-            raise _fetch_error(f"its server responded with status {response.status_code}")
+            status = response.status_code
+            may_pass = status in (408, 429) or status >= 500
+            raise _fetch_error(f"its server responded with status {status}", may_pass=may_pass)
         if response.headers.get("content-encoding", "identity").lower() != "identity":
             raise _fetch_error("its server sent a compressed response")
         file = bytearray()
@@ -139,8 +141,9 @@ class ImageFetcher:
         return bytes(file)
 
 
-def _fetch_error(why: str) -> UnusableAttachment:
-    return UnusableAttachment(f"the image could not be fetched: {why}")
+def _fetch_error(why: str, *, may_pass: bool = False) -> UnusableAttachment:
+    kind = UnreachableAttachment if may_pass else UnusableAttachment
+    return kind(f"the image could not be fetched: {why}")
 
 
 @cache
@@ -170,7 +173,7 @@ async def _get(transport: httpx.AsyncHTTPTransport, url: httpx.URL) -> httpx.Res
             return await transport.handle_async_request(request)
         except (httpx.ConnectError, httpx.ConnectTimeout):
             continue
-    raise _fetch_error("its server cannot be reached, or has no valid certificate")
+    raise _fetch_error("its server cannot be reached, or has no valid certificate", may_pass=True)
 
 
 async def _resolve_public_addresses(host: str) -> list[str]:
@@ -186,5 +189,5 @@ async def _resolve_public_addresses(host: str) -> list[str]:
     local_networks = list_local_networks()
     all_public = all(is_public(ip_address(address), local_networks) for address in addresses)
     if not addresses or not all_public:
-        raise _fetch_error("its host is unknown, or is not a public address")
+        raise _fetch_error("its host is unknown, or is not a public address", may_pass=True)
     return addresses

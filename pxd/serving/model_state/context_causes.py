@@ -3,9 +3,9 @@
 import shlex
 from typing import Literal
 
-from pxd.cluster.context_limits import context_limits, find_clipped_bottlenecks
+from pxd.cluster.context_limits import context_limits, find_clipped_bottlenecks, listed_context
 from pxd.cluster.pipeline_status import Members
-from pxd.cluster.plan_memory import BytesByDevice
+from pxd.cluster.plan_memory import BytesByDevice, planned_context
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.control.allocated_context import context_limit
 from pxd.control.inputs import inputs_from_members, members_supporting, with_memory_taken
@@ -42,9 +42,14 @@ def may_regain_context(model: ModelPlan, plan: Plan | None, members: Members, to
     """Whether a prompt that is too long now may fit once a machine or its memory is back."""
     if tokens >= model.max_context:
         return False
-    if lacks_served_context(model, plan) or lacks_machine(model, plan, members):
+    preferred = plan.preferred.get(model.name) if plan else None
+    if preferred and find_absent_machines(preferred.lost_machines, members):
+        return True  # The context that it had with them is no longer known.
+    is_degraded = lacks_served_context(model, plan) or lacks_machine(model, plan, members)
+    if is_degraded and tokens < listed_context(model, plan, members):
         return True
-    return bool(find_clipped_bottlenecks(model, members, context_limits(model, members).advertised))
+    clipped = find_clipped_bottlenecks(model, members, context_limits(model, members).advertised)
+    return bool(clipped) and tokens < planned_context(model)
 
 
 def explain_too_long(model: ModelPlan, plan: Plan | None, members: Members) -> str:

@@ -22,6 +22,7 @@ from functools import partial
 import msgspec
 import trio
 
+from pxd.api_types.inference import ErrorCause
 from pxd.bounds import MAX_TIMEOUT_S
 from pxd.chat.conversation import has_unfinished_reasoning, is_continued
 from pxd.chat.grammars import ToolConstraint
@@ -30,6 +31,7 @@ from pxd.chat.tokenization.tokenizer import MAX_TOKENS
 from pxd.chat.tokenization.tokenizer_process import (
     EncodedPrompt,
     TokenizerProcess,
+    TokenizerStopped,
 )
 from pxd.cluster.causes import Cause
 from pxd.cluster.context_limits import listed_context
@@ -427,7 +429,8 @@ class ChatIngress:
             )
         except ModelError as error:
             field = "response_format" if constraint else "tools"
-            raise InvalidRequest(f"{field}: {error}", param=field) from error
+            cause: ErrorCause = "unknown" if isinstance(error, TokenizerStopped) else "request"
+            raise InvalidRequest(f"{field}: {error}", param=field).caused_by(cause) from error
         # A step will wait as long for this grammar's matcher.
         await self.dispatch.throttle.charge_and_wait(tenant, written.seconds)
         return written.grammar

@@ -1,12 +1,14 @@
-"""Creates API keys, and sends chat requests with them."""
+"""Creates API keys, sends chat requests with them, and lists those requests."""
 
 from functools import partial
 
 import httpx
 import trio
 
-from tests.api.fakes import LiveServer
+from tests.api.fakes import DEADLINE_S, TOKEN, LiveServer
+from tests.e2e.daemons import wait_for
 
+OWNER = {"X-Pxd-Control": TOKEN}
 CHAT = {"messages": [{"role": "user", "content": "one two"}]}
 
 
@@ -19,3 +21,16 @@ def chat(server: LiveServer, key: str, **more: str) -> httpx.Response:
     headers = {"authorization": f"Bearer {key}"}
     url = f"{server.url}/v1/chat/completions"
     return httpx.post(url, json=CHAT | more, headers=headers)
+
+
+def ask_as_owner(server: LiveServer, path: str) -> dict:
+    return httpx.get(f"{server.url}/cluster/{path}", headers=OWNER).raise_for_status().json()
+
+
+def wait_for_requests(server: LiveServer, *states: str) -> list[dict]:
+    def list_if_ready() -> list[dict] | None:
+        requests = ask_as_owner(server, "requests")["requests"]
+        is_ready = all(request["reason"] != "it is being prepared" for request in requests)
+        return requests if is_ready and [row["state"] for row in requests] == [*states] else None
+
+    return wait_for(list_if_ready, f"requests are {states}", DEADLINE_S)

@@ -11,31 +11,16 @@ import pytest
 import trio
 
 from pxd.serving.requests.generation import Delta, Overloaded
-from tests.api.access.key_requests import CHAT, chat, make
-from tests.api.fakes import DEADLINE_S, TOKEN, LiveServer, echo
-from tests.e2e.daemons import wait_for
+from tests.api.access.key_requests import CHAT, OWNER, ask_as_owner, chat, make, wait_for_requests
+from tests.api.fakes import DEADLINE_S, LiveServer, echo
 
-OWNER = {"X-Pxd-Control": TOKEN}
 ASKED = {"model": "demo", **CHAT}
-
-
-def ask_as_owner(server: LiveServer, path: str) -> dict:
-    return httpx.get(f"{server.url}/cluster/{path}", headers=OWNER).raise_for_status().json()
 
 
 def read_usage(server: LiveServer) -> list[tuple]:
     fields = ("key", "model", "requests", "input_tokens", "cached_tokens", "output_tokens")
     rows = ask_as_owner(server, "api-keys/usage")["usage"]
     return [tuple(row[field] for field in fields) for row in rows]
-
-
-def wait_for_requests(server: LiveServer, *states: str) -> list[dict]:
-    def list_if_ready() -> list[dict] | None:
-        requests = ask_as_owner(server, "requests")["requests"]
-        is_ready = all(request["reason"] != "it is being prepared" for request in requests)
-        return requests if is_ready and [row["state"] for row in requests] == [*states] else None
-
-    return wait_for(list_if_ready, f"requests are {states}", DEADLINE_S)
 
 
 def cancel(server: LiveServer, name: str) -> httpx.Response:

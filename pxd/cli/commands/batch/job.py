@@ -146,7 +146,10 @@ class Job:
         is_model_needed = ledger.has_one_model or entry.model in ledger.served_names
         if error and outcome.cause == "model" and is_model_needed:
             raise CommandError(error.message)
-        self._false_start.on_response(error)
+        if outcome.cause == "unknown":
+            self._false_start.on_refusal()
+        else:
+            self._false_start.on_response(error)
         if outcome.cause == "unknown" and entry.num_failures + 1 < MAX_UNCLEAR_FAILURES:
             ledger.put_back(entry._replace(num_failures=entry.num_failures + 1))
         else:

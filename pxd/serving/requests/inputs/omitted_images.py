@@ -54,7 +54,7 @@ def omit_images(chat: Chat, reasons: Mapping[str, str]) -> Chat:
     """
     for image in list_new_images(chat):
         if image.field in reasons:
-            raise _make_image_error(image, reasons[image.field])
+            raise make_image_error(image, reasons[image.field])
     return tuple(
         _replace_images_with_notes(message, reasons) if message.images else message
         for message in chat
@@ -64,7 +64,7 @@ def omit_images(chat: Chat, reasons: Mapping[str, str]) -> Chat:
 def omit_all_images(chat: Chat, refusal: str) -> Chat:
     """Replace all images with notes. Raises `InvalidRequest` with `refusal` if an image is new."""
     if new := list_new_images(chat):
-        raise _make_image_error(new[0], refusal)
+        raise make_image_error(new[0], refusal)
     return omit_images(
         chat, {image.field: "this model cannot see images" for image in list_images(chat)}
     )
@@ -79,13 +79,13 @@ def omit_oldest_images(chat: Chat) -> Chat:
         return chat
     reason = f"a request can have at most {MAX_IMAGES} images"
     if len(new) > MAX_IMAGES:
-        raise _make_image_error(list_new_images(chat)[MAX_IMAGES], f"{reason}; send fewer")
+        raise make_image_error(list_new_images(chat)[MAX_IMAGES], f"{reason}; send fewer")
     old = [image.field for image in images if image.field not in new]
     num_omitted = cdiv(excess, OMITTED_AT_ONCE) * OMITTED_AT_ONCE
     return omit_images(chat, dict.fromkeys(old[:num_omitted], reason))
 
 
-def _make_image_error(image: MessageImage, reason: str) -> InvalidRequest:
+def make_image_error(image: MessageImage, reason: str) -> InvalidRequest:
     return InvalidRequest(f"{image.field}: {reason}", image.field, "unsupported_content")
 
 

@@ -27,8 +27,8 @@ from pxd.serving.requests.generation import (
     GenerationFailed,
     ModelQuarantined,
 )
+from tests.api.access.key_requests import wait_for_requests
 from tests.api.fakes import DEADLINE_S, LiveServer
-from tests.api.routes.test_accounting import wait_for_requests
 from tests.bench.fake_server import fake_server, whole
 from tests.cli.commands.batch.jobs import JobFiles, chat
 from tests.cli.tools import command
@@ -120,7 +120,12 @@ def test_passing_refusal_is_retried_and_writes_no_line(job: JobFiles, response) 
 
 @pytest.mark.parametrize(
     ("header", "attempts"),
-    [("", 3), ("x-should-retry: false\r\n", 1), ("x-pxd-cause: unknown\r\n", 2)],
+    [
+        ("x-pxd-cause: request\r\n", 3),
+        ("x-pxd-cause: request\r\nx-should-retry: false\r\n", 1),
+        ("x-pxd-cause: unknown\r\n", 2),
+        ("", 2),
+    ],
 )
 def test_failure_on_the_node_becomes_a_result(job: JobFiles, header: str, attempts: int) -> None:
     job.write(chat("a"))
