@@ -6,7 +6,7 @@ from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.speculation_policy import DraftPrices
 from pxd.serving.pipeline.step_limits import compute_step_limits
 from pxd.serving.pipeline.timings import PipelineTimings
-from tests.scheduler.test_run_ahead import Head
+from tests.scheduler.eager_head import Head
 
 
 @pytest.mark.parametrize(
