@@ -10,16 +10,10 @@ from pathlib import Path
 from pxd.cli.find_daemon import configured_data_dir, find_daemon
 from pxd.cli.http_client import Client
 from pxd.cli.options import warn
-from pxd.cli.user_input import read_api_key
+from pxd.cli.user_input import read_users_api_key
 from pxd.cluster.api_keys import SECRET_PREFIX
 from pxd.identity import IdentityError, read_or_make_key
 from pxd.settings import DataFiles, NoHome
-
-
-def read_users_api_key() -> str:
-    """Return PXD_API_KEY; empty if it is unset or a placeholder, which a node would ignore."""
-    key = read_api_key()
-    return key if key.startswith(SECRET_PREFIX) else ""
 
 
 def make_private_client(node: str | None, data_dir: Path | None) -> Client:

@@ -18,7 +18,7 @@ from pxd.api_types.status import ClusterStatus, Progress
 from pxd.bounds import DECODE_ERRORS
 from pxd.cli.find_daemon import DaemonAddress, NoDaemon, find_daemon, find_daemon_with_token
 from pxd.cli.options import CommandError
-from pxd.cli.user_input import read_api_key
+from pxd.cli.user_input import read_api_key, read_users_api_key
 from pxd.server_events import DONE, EventParser, Field
 from pxd.settings import is_loopback
 
@@ -216,7 +216,7 @@ class Client:
         try:
             daemon = find_daemon_with_token(self._node, self._data_dir)
         except NoDaemon:
-            if not read_api_key():
+            if not read_users_api_key():
                 raise
             daemon = find_daemon(self._node, self._data_dir)
         timeout = None if no_timeout else CONTROL_TIMEOUT_S

@@ -4,6 +4,7 @@ import os
 import re
 
 from pxd.cli.options import UsageError, warn
+from pxd.cluster.api_keys import SECRET_PREFIX
 from pxd.text import BYTE_ORDER_MARK, TextError, decode_user_text, strip_saved
 
 VISIBLE_ASCII = re.compile(r"[!-~]*")
@@ -52,3 +53,9 @@ def parse_api_key(text: str, source: str) -> str:
 def read_api_key() -> str:
     """Return the key in the environment; empty if there is none. Raises `UsageError`."""
     return parse_api_key(os.environ.get("PXD_API_KEY", ""), "PXD_API_KEY")
+
+
+def read_users_api_key() -> str:
+    """Return PXD_API_KEY; empty if it is unset or a placeholder, which a node would ignore."""
+    key = read_api_key()
+    return key if key.startswith(SECRET_PREFIX) else ""

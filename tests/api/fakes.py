@@ -318,10 +318,14 @@ class FakeReplicatedState:
         self.api_keys = ApiKeyTable()
         self.grace: float | None = None
         self.bans: list[Ban] = []
+        self.announced: list[str] = []
         self.confirmations = Confirmations(
             confirmed=[NodeRef(id=PEERS["ben"], name="ben")],
             unconfirmed=[NodeRef(id=PEERS["carl"], name="carl")],
         )
+
+    async def announce(self, text: str) -> None:
+        self.announced.append(text)
 
     async def rotate(self, grace: float | None) -> KeyRotation:
         grace = DEFAULT_GRACE_S if grace is None else grace  # carl is offline.

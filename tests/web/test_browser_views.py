@@ -227,3 +227,21 @@ def test_launch_line_names_a_node_that_has_its_own_data_directory(
     open_view(page, "agents")
     expect(page.locator(".agent .command").first).to_contain_text(f"--node {server.url}")
     expect(page.get_by_text("Replace YOUR_KEY")).to_have_count(0)
+
+
+def test_budget_is_set_with_a_key_and_changed_later(page: Page) -> None:
+    open_view(page, "keys")
+    page.get_by_label("Name", exact=True).fill("ci")
+    page.get_by_label("Tokens per day").fill("2000")
+    page.get_by_label("Max tokens per response").fill("50")
+    page.keyboard.press("Enter")
+    expect(page.locator(".budget")).to_contain_text("2,000 tokens per day, 50 output tokens")
+    page.get_by_label("Key to change").fill("ci")
+    page.get_by_label("New daily budget").fill("0")
+    page.keyboard.press("Enter")
+    expect(page.locator(".budget")).to_have_text("ci may use 50 output tokens per response.")
+    page.get_by_label("Name", exact=True).fill("scraper")
+    page.locator("select[name=role]").select_option("metrics")
+    page.get_by_role("button", name="Create a key").click()
+    expect(page.locator("#new-key")).to_contain_text("API key for scraper")
+    expect(page.locator("[data-key=scraper]")).to_contain_text("none (metrics)")

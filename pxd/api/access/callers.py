@@ -31,7 +31,7 @@ from pxd.cluster.api_keys import ApiKey
 from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.machine.process.open_files import scale_connection_limit
 from pxd.scheduler.background import name_quota_holder
-from pxd.serving.operations.changes import acting_key
+from pxd.serving.cluster_state.changes import acting_key
 from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests.generation import InvalidRequest, Overloaded, Tenant
 from pxd.settings import is_loopback

@@ -2,7 +2,7 @@
 
 from starlette.requests import Request
 
-from pxd.api.access.control_token import has_local_host_header
+from pxd.api.access.control_token import has_local_host_header, is_local_connection
 from pxd.api.access.proxies import is_forwarded, is_forwarded_from_tls
 from pxd.api.access.sign_in import is_encrypted
 from pxd.api.errors import forbidden
@@ -43,9 +43,9 @@ def _is_private(request: Request) -> bool:
     """Whether nobody on the network can have read the request."""
     if "x-forwarded-proto" in request.headers and not is_forwarded_from_tls(request):
         return False  # The proxy may speak TLS with this node, but not with its client.
+    if request.app.state.daemon.sharing.has_plain_proxy and is_local_connection(request):
+        return False  # Its clients look like local programs, and may write any header themselves.
     if is_encrypted(request):
         return True
-    # The clients of a proxy that adds no header look like local programs.
-    may_be_proxied = is_forwarded(request) or request.app.state.daemon.sharing.has_plain_proxy
     is_from_loopback = request.client is not None and is_loopback(request.client.host)
-    return is_from_loopback and has_local_host_header(request) and not may_be_proxied
+    return is_from_loopback and has_local_host_header(request) and not is_forwarded(request)

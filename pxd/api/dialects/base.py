@@ -81,6 +81,8 @@ class Choice:
         """The prompt's embedding, if it was requested."""
         self.sampling: SamplingParams | None = None
         """With the model's defaults; None until the request is submitted."""
+        self.key_max_tokens = 0
+        """The cap that the request's API key puts on the output; 0 for none."""
         self.drops_oldest = False
         """Whether truncation is on, by the request or by the model's settings."""
         self.may_reason = True
@@ -136,15 +138,15 @@ def count_usage(choices: Sequence[Choice], n: int) -> Counts:
 
     Each prompt counts once, although it has `n` choices. They are adjacent.
     """
-    begun = {
-        choice.index // n: choice.prompt_tokens
-        for choice in choices
-        if choice.first_token_ns is not None
-    }
+    # The choice that began first stands for its prompt, so that no count ever falls.
+    begun = (choice for choice in choices if choice.first_token_ns is not None)
+    first: dict[int, Choice] = {}
+    for choice in sorted(begun, key=lambda choice: choice.first_token_ns or 0):
+        first.setdefault(choice.index // n, choice)
     return Counts(
-        requests=1 if begun else 0,
-        input_tokens=sum(begun.values()),
-        cached_tokens=sum(choice.cached_tokens for choice in choices[::n]),
+        requests=1 if first else 0,
+        input_tokens=sum(choice.prompt_tokens for choice in first.values()),
+        cached_tokens=sum(choice.cached_tokens for choice in first.values()),
         output_tokens=sum(choice.output_tokens for choice in choices),
     )
 

@@ -71,7 +71,8 @@ class MessagesFormatter(ResponseFormatter):
         # Report only the client's own stop strings. The model may have others.
         if choice.stopped_by in self._stops:
             return {"stop_reason": "stop_sequence", "stop_sequence": choice.stopped_by}
-        if choice.finish_reason == "length" and choice.output_tokens < self._max_tokens:
+        limit = min(self._max_tokens, choice.key_max_tokens or self._max_tokens)
+        if choice.finish_reason == "length" and choice.output_tokens < limit:
             return {"stop_reason": "model_context_window_exceeded", "stop_sequence": None}
         return {"stop_reason": _STOP_REASONS.get(choice.finish_reason), "stop_sequence": None}
 

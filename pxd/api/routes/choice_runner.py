@@ -252,7 +252,7 @@ class ChoiceRunner:
             if waiting.cancelled_caught:
                 raise DeadlineExceeded(
                     "the request timed out while queued behind your other requests"
-                )
+                ).caused_by("unknown")
             yield
 
     async def _submit(
@@ -269,12 +269,13 @@ class ChoiceRunner:
         request = self._request
         prompt_index, sample_index = divmod(choice.index, request.n)
         key = self._caller.key
-        # The budget may have run out while this choice waited.
-        self._daemon.operations.usage.require_budget(key)
+        # The budget may have run out while this choice waited. Embeddings have no output, so the
+        # size of the body bounds their cost, and what is paid for need not be thrown away.
+        if choice.index == 0 or not request.generation.embeds:
+            self._daemon.operations.usage.require_budget(key)
+        choice.key_max_tokens = key.max_tokens if key else 0
         generation = msgspec.structs.replace(
-            request.generation,
-            sample_index=sample_index,
-            key_max_tokens=key.max_tokens if key else 0,
+            request.generation, sample_index=sample_index, key_max_tokens=choice.key_max_tokens
         )
         remaining_s = self._deadline - trio.current_time()
         if generation.timeout is not None and remaining_s > 0:

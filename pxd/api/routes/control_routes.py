@@ -191,7 +191,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             lambda body: daemon.operations.member_access.rotate(body.grace),
         ),
         _get("requests", lambda: daemon.operations.requests.list_all(), MANAGE),
-        _manage("requests/cancel", CancelBody, handlers.cancel_requests),
+        _manage("requests/cancel", CancelBody, handlers.cancel_requests, act="cancel requests"),
         _get("api-keys", handlers.list_keys, MANAGE),
         RuledRoute("/cluster/api-keys/usage", handlers.report_usage, ACCOUNT),
         _manage(
@@ -223,10 +223,13 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         ),
         _post("forget", NodeBody, lambda body: daemon.operations.former_members.forget(body.node)),
         _post("pardon", NodeBody, lambda body: daemon.operations.member_access.unban(body.node)),
-        _manage("drain", DrainBody, handlers.drain),
+        _manage("drain", DrainBody, handlers.drain, act="drain a machine"),
         _manage("drain/cost", DrainBody, handlers.estimate_drain_cost),
         _manage(
-            "resume", ResumeBody, lambda body: daemon.operations.drains.set(body.node, Drain(False))
+            "resume",
+            ResumeBody,
+            lambda body: daemon.operations.drains.set(body.node, Drain(False)),
+            act="resume a machine",
         ),
         _manage(
             "models/use",
@@ -236,7 +239,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             needs_token=lambda body: bool(body.trust_remote_code),
         ),
         _manage("models/unpin", ModelBody, handlers.unpin_model),
-        _manage("models/stop", ModelBody, lambda body: handlers.unpin_model(body, unload=True)),
+        _manage("models/stop", ModelBody, partial(handlers.unpin_model, unload=True), act="unload"),
         _manage(
             "models/show",
             ModelBody,
@@ -248,12 +251,13 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             NamedBody,
             handlers.add_model,
             admin_handler=partial(handlers.add_model, by_admin=True),
+            act="pull",
         ),
         _manage(
             "models/search", SearchBody, lambda body: daemon.search_models(body.words, body.limit)
         ),
-        _manage("models/cancel", ModelBody, handlers.cancel_pull),
-        _manage("models/remove", RemoveBody, handlers.remove_model),
+        _manage("models/cancel", ModelBody, handlers.cancel_pull, act="stop pulling"),
+        _manage("models/remove", RemoveBody, handlers.remove_model, act="remove"),
     ]
 
 
@@ -460,11 +464,12 @@ def _post[BodyT](
     rule: Rule = CONTROL,
     needs_token: Callable[[BodyT], bool] = lambda _: False,
     admin_handler: Callable[[BodyT], Awaitable[object]] | None = None,
+    act: str = "",
 ) -> RuledRoute:
     """Make a POST route that decodes its body as `kind` and passes it to the handler.
 
     `needs_token` says for which bodies a browser's sign-in is not enough. `admin_handler` replaces
-    the handler for an admin key.
+    the handler for an admin key, and `act` says in the events what that key has asked for.
     """
 
     async def respond(request: Request) -> Response:
@@ -473,6 +478,9 @@ def _post[BodyT](
         if not get_caller(request).is_owner:
             _check_admins_body(body)
             handle = admin_handler or handler
+            if act:
+                what = f"{act} {body.model}" if isinstance(body, ModelBody) else act
+                await request.app.state.daemon.replicated_state.announce(f"asked to {what}")
         if needs_token(body):
             request.app.state.sign_in.require_token(request)
         return _respond(request, await handle(body), status)

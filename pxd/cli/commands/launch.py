@@ -16,7 +16,7 @@ import typer
 
 from pxd.api_types.status import ModelView
 from pxd.cli import progress
-from pxd.cli.cache_secret import derive_cache_secret, read_users_api_key
+from pxd.cli.cache_secret import derive_cache_secret
 from pxd.cli.find_daemon import DaemonAddress, NoDaemon, configured_data_dir, find_daemon
 from pxd.cli.http_client import Client, ModelEntry
 from pxd.cli.options import (
@@ -30,6 +30,7 @@ from pxd.cli.options import (
     warn,
 )
 from pxd.cli.output import screen_width, show
+from pxd.cli.user_input import read_users_api_key
 from pxd.settings import DataFiles, NoHome
 from pxd.text import decode_utf8
 from pxd.views.agents import (

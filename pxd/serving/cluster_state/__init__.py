@@ -1,1 +1,1 @@
-"""This node's copy of the cluster's state: the members' records and the current plan."""
+"""This node's copy of the cluster's state: the members' records, the plan and recent changes."""

@@ -184,6 +184,8 @@ class ApiKeys:
             _check_may_share_cache(change.name)
         if "expires_in" in limits:
             limits["expires"] = _compute_expiry(now, limits.pop("expires_in"))
+        if change.role == "admin" and any(key.role != "admin" for key in keys):
+            limits["by"] = self._cluster.me  # A kick revokes the admin keys that a machine gave.
         stamp = next_stamp(now, keys)
         keys = [msgspec.structs.replace(key, changed=stamp, **limits) for key in keys]
         key = keys[-1]

@@ -40,6 +40,15 @@ from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.model_settings import SettingsTable
 from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
+from pxd.serving.cluster_state.changes import (
+    MAX_TEXT,
+    Change,
+    ChangeList,
+    acting_key,
+    describe_key_changes,
+    describe_model_changes,
+    merge_changes,
+)
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.access_files import (
     read_api_keys,
@@ -48,15 +57,6 @@ from pxd.serving.operations.access_files import (
     write_api_keys,
     write_bans,
     write_model_settings,
-)
-from pxd.serving.operations.changes import (
-    MAX_TEXT,
-    Change,
-    ChangeList,
-    acting_key,
-    describe_key_changes,
-    describe_model_changes,
-    merge_changes,
 )
 from pxd.serving.operations.key_change import KeyChange, store_keyring
 from pxd.settings import DataFiles
@@ -195,6 +195,11 @@ class ReplicatedState:
         self._cluster.model_settings = read_model_settings(self._files.model_settings)
         self._digests_at_last_pull.clear()
         self._changes = ()
+
+    async def announce(self, text: str) -> None:
+        """Add an act that changes no replicated state to the events of all members."""
+        self._note_own_changes([text])
+        await self.publish()
 
     def _note_own_changes(self, texts: Iterable[str]) -> None:
         cluster = self._cluster

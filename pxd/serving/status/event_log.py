@@ -21,8 +21,8 @@ from pxd.api_types.events import Event, EventKind
 from pxd.api_types.status import ClusterStatus
 from pxd.atomic_write import write_atomically
 from pxd.bounds import DECODE_ERRORS
+from pxd.serving.cluster_state.changes import Change
 from pxd.serving.cluster_state.view import Cluster
-from pxd.serving.operations.changes import Change
 from pxd.serving.status import events
 from pxd.serving.status.events import EventHistory, Observation
 

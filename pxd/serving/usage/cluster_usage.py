@@ -168,8 +168,9 @@ class ClusterUsage:
         sheets += await trio.to_thread.run_sync(read_readable, self._directory, since)
         async with self._copies.lock:
             sheets += await self._copies.read_since(since)
+        own = ((name, sheet.only_key(key.id)) for name, sheet in sheets)
         key_states = _find_key_states(self._keys.api_keys, now)
-        rows = await trio.to_thread.run_sync(sum_sheets, sheets, key_states)
+        rows = await trio.to_thread.run_sync(sum_sheets, own, key_states)
         online = {record.id for record in cluster.live_records()}
         missing = [
             _add_counted_until(MissingNode(id=node, name=name, reason="is offline"), sheets)
@@ -177,7 +178,7 @@ class ClusterUsage:
             if node not in online
         ]
         return UsageReport(
-            usage=[row for row in rows if row.key_id == key.id],
+            usage=rows,
             recent_since=since,
             missing=missing,
             warnings=[],

@@ -91,6 +91,10 @@ class Sheet(msgspec.Struct, frozen=True, kw_only=True):
     def num_bytes(self) -> int:
         return len(msgspec.json.encode(self))
 
+    def only_key(self, key_id: str) -> "Sheet":
+        rows = tuple(row for row in self.rows if row.key_id == key_id)
+        return msgspec.structs.replace(self, rows=rows)
+
     def merge(self, other: "Sheet") -> "Sheet":
         """Merge two versions of one sheet. Neither can lower what the other charges a key."""
         rows = sorted(

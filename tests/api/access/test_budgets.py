@@ -84,6 +84,12 @@ def test_running_request_counts_against_the_budget(server: LiveServer) -> None:
         assert chat(server, key, model="demo").status_code == 429
 
 
+def test_cap_does_not_look_like_a_full_context(server: LiveServer) -> None:
+    client = anthropic.Anthropic(base_url=server.url, api_key=make(server, max_tokens=5))
+    server.daemon.ingress.scripts.append([Delta("a", 5, "length")])
+    assert client.messages.create(max_tokens=99, **ASKED).stop_reason == "max_tokens"
+
+
 @pytest.mark.parametrize(("asked", "limit"), [(None, 5), (40, 5), (3, 3)])
 def test_cap_only_lowers_a_limit(asked: int | None, limit: int) -> None:
     assert apply_key_cap(Generation(max_tokens=asked, key_max_tokens=5)).max_tokens == limit

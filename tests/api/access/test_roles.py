@@ -127,7 +127,9 @@ async def test_admin_key_needs_tls_or_loopback(node: Node, base, peer, headers, 
 @pytest.mark.parametrize(("url", "status"), [("http://a.example", 403), ("https://a.example", 200)])
 async def test_loopback_does_not_count_behind_a_plain_proxy(node: Node, url, status) -> None:
     await node.daemon.sharing.share(url)
-    assert (await node.ask("admin", "/cluster/api-keys")).status_code == status
+    for headers in ((), (("x-forwarded-proto", "https"),)):
+        response = await node.ask("admin", "/cluster/api-keys", headers=headers)
+        assert response.status_code == status
 
 
 @pytest.mark.parametrize(
@@ -165,6 +167,21 @@ async def test_key_from_an_admin_key_is_as_suspect_as_a_changed_one(node: Node) 
     await node.ask("admin", "/cluster/api-keys/create", {"name": "new"})
     entries = node.daemon.replicated_state.api_keys.entries
     assert [key.name for key in entries if key.changed] == ["new"]
+
+
+async def test_events_say_what_an_admin_key_has_asked_for(node: Node) -> None:
+    for caller in ("owner", "admin"):
+        await node.ask(caller, "/cluster/models/remove", {"model": "tiny"})
+    assert node.daemon.replicated_state.announced == ["asked to remove tiny"]
+
+
+async def test_kick_revokes_a_key_that_got_the_admin_role_there(node: Node) -> None:
+    state = node.daemon.replicated_state
+    await state.change_api_keys(ApiKey(False, 1, b"l" * 32, "laura", "desk"))
+    await node.ask("owner", "/cluster/api-keys/set", {"name": "laura", "role": "admin"})
+    for kicked, is_valid in (("desk", True), (node.daemon.network.peer_id, False)):
+        table = state.api_keys.apply_bans([Ban(kicked, 1, True, "anna")])
+        assert bool(table.find_by_hash(b"l" * 32, 0)) == is_valid
 
 
 def test_kick_revokes_the_admin_keys_that_were_made_there() -> None:

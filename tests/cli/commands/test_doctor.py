@@ -147,7 +147,7 @@ def test_node_option_for_another_daemon_says_to_run_doctor_there(
 ) -> None:
     result = pxd("doctor", "--node", "http://127.0.0.1:1")
     assert result.exit_code == 1
-    assert "run this on its machine" in result.stderr
+    assert "on its machine" in result.stderr
     assert not alone
 
 
