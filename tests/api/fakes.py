@@ -324,7 +324,7 @@ class FakeReplicatedState:
             unconfirmed=[NodeRef(id=PEERS["carl"], name="carl")],
         )
 
-    async def announce(self, text: str) -> None:
+    def announce(self, text: str) -> None:
         self.announced.append(text)
 
     async def rotate(self, grace: float | None) -> KeyRotation:

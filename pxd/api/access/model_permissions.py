@@ -23,8 +23,10 @@ def resolve_permitted_model(request: Request, daemon: Daemon, requested: str | N
     # A key that lists no models may use all.
     if key is None or not key.models:
         return requested
-    sources = _map_names_to_sources(daemon.status())
+    status = daemon.status()
+    sources = _map_names_to_sources(status)
     allowed = _match_models(key.models, sources)
+    allowed.sort(key=lambda name: name in status.offline_models)
     matches = _match_models([requested], sources) if requested else allowed
     model = matches[0] if matches else None
     if model is None and requested in key.models:

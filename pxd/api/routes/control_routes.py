@@ -480,7 +480,7 @@ def _post[BodyT](
             handle = admin_handler or handler
             if act:
                 what = f"{act} {body.model}" if isinstance(body, ModelBody) else act
-                await request.app.state.daemon.replicated_state.announce(f"asked to {what}")
+                request.app.state.daemon.replicated_state.announce(f"asked to {what}")
         if needs_token(body):
             request.app.state.sign_in.require_token(request)
         return _respond(request, await handle(body), status)

@@ -184,8 +184,11 @@ class ApiKeys:
             _check_may_share_cache(change.name)
         if "expires_in" in limits:
             limits["expires"] = _compute_expiry(now, limits.pop("expires_in"))
-        if change.role == "admin" and any(key.role != "admin" for key in keys):
-            limits["by"] = self._cluster.me  # A kick revokes the admin keys that a machine gave.
+        if change.role == "admin" and any(key.by != self._cluster.me for key in keys):
+            # A kick revokes the admin keys that a machine has made, and would miss this one.
+            problem = f"the key {change.name} was made on another machine"
+            remedy = "Give it the role admin there, or make a new key with `pxd key create`"
+            raise AccessError("forbidden", with_lines(problem, remedy))
         stamp = next_stamp(now, keys)
         keys = [msgspec.structs.replace(key, changed=stamp, **limits) for key in keys]
         key = keys[-1]

@@ -65,6 +65,8 @@ log = logging.getLogger(__name__)
 
 PUSH_TIMEOUT_S = 5.0
 PULL_RETRY_S = 1.0
+ANNOUNCE_INTERVAL_S = 10.0
+"""Long enough to leave most of a member's rate limit to revocations."""
 STORE_AGAIN_S = 2.0
 GRACE_POLL_S = 5.0
 """A grace period follows the wall clock, which also runs while the machine sleeps."""
@@ -144,6 +146,7 @@ class ReplicatedState:
         self._may_be_behind = trio.Event()
         """Wakes `_pull_when_behind`."""
         self._store_failed = trio.Event()
+        self._has_announced = trio.Event()
         self._ring_changed = trio.Event()
         self._digests_at_last_pull: dict[str, tuple[str, str]] = {}
         """By peer: its digest and ours after the last complete pull from it."""
@@ -196,10 +199,10 @@ class ReplicatedState:
         self._digests_at_last_pull.clear()
         self._changes = ()
 
-    async def announce(self, text: str) -> None:
-        """Add an act that changes no replicated state to the events of all members."""
+    def announce(self, text: str) -> None:
+        """Add an act that changes no replicated state to the events of all members, soon."""
         self._note_own_changes([text])
-        await self.publish()
+        self._has_announced.set()
 
     def _note_own_changes(self, texts: Iterable[str]) -> None:
         cluster = self._cluster
@@ -265,7 +268,15 @@ class ReplicatedState:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._keep_stored)
             nursery.start_soon(self._disconnect_when_grace_ends)
+            nursery.start_soon(self._publish_announcements)
             await self._pull_when_behind()
+
+    async def _publish_announcements(self) -> None:
+        while True:
+            await self._has_announced.wait()
+            self._has_announced = trio.Event()
+            await self.publish()
+            await trio.sleep(ANNOUNCE_INTERVAL_S)
 
     async def _keep_stored(self) -> None:
         while True:

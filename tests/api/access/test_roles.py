@@ -175,13 +175,11 @@ async def test_events_say_what_an_admin_key_has_asked_for(node: Node) -> None:
     assert node.daemon.replicated_state.announced == ["asked to remove tiny"]
 
 
-async def test_kick_revokes_a_key_that_got_the_admin_role_there(node: Node) -> None:
-    state = node.daemon.replicated_state
-    await state.change_api_keys(ApiKey(False, 1, b"l" * 32, "laura", "desk"))
-    await node.ask("owner", "/cluster/api-keys/set", {"name": "laura", "role": "admin"})
-    for kicked, is_valid in (("desk", True), (node.daemon.network.peer_id, False)):
-        table = state.api_keys.apply_bans([Ban(kicked, 1, True, "anna")])
-        assert bool(table.find_by_hash(b"l" * 32, 0)) == is_valid
+async def test_a_key_gets_the_admin_role_only_where_it_was_made(node: Node) -> None:
+    await node.daemon.replicated_state.change_api_keys(ApiKey(False, 1, b"l" * 32, "far", "desk"))
+    for name, status in (("far", 403), ("user", 200)):
+        response = await node.ask("owner", "/cluster/api-keys/set", {"name": name, "role": "admin"})
+        assert response.status_code == status
 
 
 def test_kick_revokes_the_admin_keys_that_were_made_there() -> None:

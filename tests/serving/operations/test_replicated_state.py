@@ -414,6 +414,18 @@ async def test_state_pushes_are_rate_limited_per_member(house: House, clock: Moc
     assert "c" in a.bans.banned
 
 
+async def test_many_announcements_arrive_and_leave_room_for_a_kick(
+    house: House, clock: MockClock
+) -> None:
+    seen: list = []
+    house.controls["b"].on_new_change = seen.append
+    for number in range(50):
+        house.controls["a"].announce(f"asked to remove m{number}")
+        await trio.sleep(0.1)
+    assert refs("b") == (await commands(house.controls["a"]).kick("carl")).confirmations.confirmed
+    assert len(seen) == 50
+
+
 async def test_push_of_1000_bans_is_logged_as_a_short_summary(
     house: House, clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -41,5 +41,5 @@ class FalseStart:
         self.num_errors += 1
 
     def on_refusal(self) -> None:
-        """Note that a request has to wait, or failed for an unclear cause. It may be a good one."""
+        """Note a request that has to wait, or that a machine has failed. It may be a good one."""
         self._is_ruled_out |= self.is_suspected

@@ -146,7 +146,8 @@ class Job:
         is_model_needed = ledger.has_one_model or entry.model in ledger.served_names
         if error and outcome.cause == "model" and is_model_needed:
             raise CommandError(error.message)
-        if outcome.cause == "unknown":
+        response = outcome.result.response
+        if outcome.cause == "unknown" and response and response.status_code >= 500:
             self._false_start.on_refusal()
         else:
             self._false_start.on_response(error)
