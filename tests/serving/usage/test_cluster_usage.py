@@ -217,8 +217,7 @@ async def test_member_that_sends_pages_without_end_is_named(
 
 
 @pytest.fixture
-async def copying(tmp_path: Path, nursery: trio.Nursery, mock_clock: MockClock) -> Nodes:
-    mock_clock.autojump_threshold = 0.02  # Threads get that long before the clock jumps.
+async def copying(tmp_path: Path, nursery: trio.Nursery) -> Nodes:
     nodes = Nodes(tmp_path, nursery)
     nodes.copying = True
     await nodes.start("a", "b")
@@ -231,7 +230,9 @@ async def wait_for_count(nodes: Nodes, node: str, count: int) -> None:
             await trio.sleep(5)
 
 
-async def test_usage_outlives_its_machine_and_reaches_one_that_never_met_it(copying: Nodes) -> None:
+async def test_usage_outlives_its_machine_and_reaches_one_that_never_met_it(
+    copying: Nodes, clock: MockClock
+) -> None:
     copying.request("b")
     copying.request("b")
     await trio.sleep(1)
@@ -247,7 +248,9 @@ async def test_usage_outlives_its_machine_and_reaches_one_that_never_met_it(copy
     assert await copying.count("c") == (2, ["a"])
 
 
-async def test_lost_cast_is_repaired(copying: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lost_cast_is_repaired(
+    copying: Nodes, clock: MockClock, monkeypatch: pytest.MonkeyPatch
+) -> None:
     await trio.sleep(1)
     monkeypatch.setattr(copying.usage["b"]._network, "cast", lambda *_: None)
     copying.request("b")
@@ -257,7 +260,7 @@ async def test_lost_cast_is_repaired(copying: Nodes, monkeypatch: pytest.MonkeyP
 
 
 async def test_member_can_neither_lower_counts_nor_fill_the_disk(
-    copying: Nodes, monkeypatch: pytest.MonkeyPatch
+    copying: Nodes, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(files, "MAX_COPY_BYTES", files.MAX_SHEET_BYTES + 5 * files.BLOCK_BYTES)
     copying.request("a")
@@ -275,7 +278,7 @@ async def test_member_can_neither_lower_counts_nor_fill_the_disk(
 
 
 async def test_casts_of_a_busy_node_stay_bounded_with_100_machines(
-    copying: Nodes, monkeypatch: pytest.MonkeyPatch
+    copying: Nodes, clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for number in range(98):
         view(f"n{number}", copying.members)
@@ -290,6 +293,7 @@ async def test_casts_of_a_busy_node_stay_bounded_with_100_machines(
 
 async def test_budget_holds_on_all_members_until_midnight_also_after_a_restart(
     copying: Nodes,
+    clock: MockClock,
 ) -> None:
     key = replace(make_key("ci"), tokens_per_day=2 * ONE.charged_tokens)
     copying.request("a", key)
