@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from pxd.api.parsing import image_urls
-from pxd.api.parsing.attachments import UnusableAttachment
+from pxd.api.parsing.attachments import UnreachableAttachment, UnusableAttachment
 from pxd.api.parsing.image_urls import ImageFetcher, is_public, list_local_networks
 
 PRIVATE = """0.0.0.0 10.0.0.1 100.64.0.1 127.0.0.1 169.254.169.254 172.16.0.1 192.0.0.192
@@ -88,6 +88,16 @@ async def test_fetch_refuses_unsafe_redirects_and_bad_responses(
     with pytest.raises(UnusableAttachment, match=words):
         await ImageFetcher(lambda _: None, is_enabled=True).fetch(site.url)
     assert len(site.requests) == 1
+
+
+@pytest.mark.parametrize(("status", "may_pass"), [(404, False), (429, True), (503, True)])
+async def test_a_servers_trouble_is_not_blamed_on_the_request(
+    site: Site, status: int, may_pass: bool
+) -> None:
+    site.answers.append(b"%d No\r\n\r\n" % status)
+    with pytest.raises(UnusableAttachment) as failure:
+        await ImageFetcher(lambda _: None, is_enabled=True).fetch(site.url)
+    assert isinstance(failure.value, UnreachableAttachment) == may_pass
 
 
 async def test_fetch_times_out_on_a_silent_server(
