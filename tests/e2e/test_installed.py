@@ -84,8 +84,9 @@ def test_the_documented_command_installs_a_pxd_that_splits_a_model(
     if kind == "wheel":
         run("uv", "build", "--wheel", "--out-dir", tmp_path, cwd=root / "source")
         [source] = map(str, tmp_path.glob("pxd-*.whl"))
-    [command] = re.findall(r"^uv tool install .*", docs.read("hardware"), re.M)
-    run("bash", "-c", command.replace("git+URL", source), cwd=tmp_path)
+    command, update = re.findall(r"^uv tool install .*", docs.read("hardware"), re.M)
+    for line in (command, update):
+        run("bash", "-c", line.replace("git+URL", source), cwd=tmp_path)
 
     [packages] = root.glob("tools/pxd/lib/*/site-packages")
     installed = {package.name: package for package in distributions(path=[str(packages)])}
