@@ -52,5 +52,5 @@ def write_model(path: Path, tokenizer_file: Path) -> None:
     shape = copy.deepcopy(shapes.catalog_shape("qwen3.6:35b", real_size=True))
     assert shape is not None
     shape.settings["context_length"] = CONTEXT
-    with patch.object(shapes, "_tokenizer_metadata", tokenizer_metadata):
+    with patch.object(shapes, "tokenizer_metadata", tokenizer_metadata):
         shapes.write_sparse_gguf(shape, path)

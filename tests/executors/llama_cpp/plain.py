@@ -12,6 +12,7 @@ import numpy as np
 from pxd.executors.llama_cpp.library import llama
 from pxd.executors.loading.threads import ThreadCount
 from pxd.executors.runner import ForwardBatch, ForwardOutput
+from pxd.executors.sampling.candidates import DeviceLogits
 from pxd.model_options import DEFAULT_VARIANT, ModelVariant
 from tests.executors.pipeline import Pipeline
 from tests.models.model_directory import make_model_directory
@@ -79,7 +80,10 @@ def record_logits(pipeline: Pipeline) -> list[np.ndarray]:
 
     def record(batch: ForwardBatch) -> ForwardOutput:
         output: ForwardOutput = forward(batch)
-        logits.extend(np.array(output.values))
+        values = output.values
+        if isinstance(values, DeviceLogits):
+            values = values.read_rows(range(len(values.candidates.totals)))
+        logits.extend(np.array(values))
         return output
 
     runner.forward = record
