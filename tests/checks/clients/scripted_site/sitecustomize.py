@@ -22,6 +22,9 @@ def follow_script(module):
         return start(sampler, logits, states, positions, requests)
 
     module.Sampler.start = start_scripted
+    # The script's token is not among the card's candidates, so every row needs all its logits.
+    module.Sampler._decide_by_candidates = lambda *_: {}
+    module.Sampler.find_undecided = lambda _, candidates, *__: range(len(candidates.totals))
 
 
 card_site = Path(__file__).parents[3] / "simulated_card/sparse_site/sitecustomize.py"
