@@ -11,6 +11,7 @@ import msgspec
 
 from pxd.bounds import DECODE_ERRORS
 from pxd.cli.options import CommandError
+from pxd.cli.user_input import read_users_api_key
 from pxd.identity import explain_foreign_lock
 from pxd.settings import (
     DEFAULT_HTTP,
@@ -25,7 +26,7 @@ from pxd.settings import (
 from pxd.views.messages import with_lines
 
 NEEDS_SUDO = "pxd is installed as a system service; run this command with `sudo`"
-_RUN_LOCALLY_HINT = "Run this on its machine, as the user who started it"
+_RUN_LOCALLY_HINT = "Run this on its machine, as the user who started it, with --data-dir DIR"
 _ADMIN_KEY_HINT = "To manage models, settings, keys, requests and drains from here, set PXD_API_KEY"
 
 
@@ -153,7 +154,7 @@ def find_daemon_with_token(node: str | None, data_dir: Path | None) -> DaemonAdd
 
 
 def _refuse_other_daemon(problem: str) -> NoDaemon:
-    if os.environ.get("PXD_API_KEY"):
+    if read_users_api_key():
         problem = f"no API key may run this command, and {problem}"
         return NoDaemon(with_lines(problem, _RUN_LOCALLY_HINT))
     return NoDaemon(with_lines(problem, _RUN_LOCALLY_HINT, _ADMIN_KEY_HINT))

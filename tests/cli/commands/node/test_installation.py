@@ -14,6 +14,7 @@ from pxd.cli.commands.node import installation
 from pxd.cli.commands.node.installation import update
 from pxd.cli.options import CommandError
 from pxd.settings import DataFiles
+from tests.cli import tools
 from tests.cli.tools import WITH_PREFIX, write_daemon_file
 
 pytestmark = pytest.mark.slow
@@ -162,8 +163,9 @@ def test_update_of_a_package_prints_the_guides_command_with_its_url(
     monkeypatch.setattr(metadata, "distribution", {each.name: each for each in packages}.get)
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
     monkeypatch.setattr("pxd.cli.commands.node.installation.is_from_wheel", lambda: True)
-    command = pxd("update").stderr.split("Run: `")[1].split("`")[0]
-    options, _, requirement = command.partition(" 'pxd[")
-    assert requirement == "torch] @ git+https://example.com/pxd.git'"
+    command = tools.pxd("update").stderr.split("Run: `")[1].split("`")[0]
+    for part in command.split(" && "):
+        assert part.endswith(" 'pxd[torch] @ git+https://example.com/pxd.git'")
+    options = command.partition(" 'pxd[")[0]
     guide = (Path(__file__).parents[4] / "pxd/docs/hardware.md").read_text()
     assert options.split(" install ")[1].removeprefix("--python ")[4:] in guide
