@@ -229,7 +229,7 @@ def test_launch_line_names_a_node_that_has_its_own_data_directory(
     expect(page.get_by_text("Replace YOUR_KEY")).to_have_count(0)
 
 
-def test_budget_is_set_with_a_key_and_changed_later(page: Page) -> None:
+def test_budget_is_set_with_a_key_and_changed_later(page: Page, server: LiveServer) -> None:
     open_view(page, "keys")
     page.get_by_label("Name", exact=True).fill("ci")
     page.get_by_label("Tokens per day").fill("2000")

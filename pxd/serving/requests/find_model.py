@@ -145,7 +145,8 @@ def default_model(
 
     names_by_preference = pinned
     table = cluster.model_settings
-    if (chosen := table.alias_targets.get(table.find_alias(DEFAULT_ALIAS) or "")) in table.sources:
+    chosen = table.alias_targets.get(table.find_alias(DEFAULT_ALIAS) or "", "")
+    if chosen in table.sources or chosen in usable or chosen in stored:
         names_by_preference = [chosen, *pinned]
         usable.add(chosen)
     # While the owner's model is being prepared, requests wait for it instead of taking another.
