@@ -88,8 +88,8 @@ def test_the_guides_name_models_and_routes_that_exist() -> None:
 
 
 RUNNABLE = {"list", "ps", "show", "set", "pin", "unpin", "status", "events", "key", "plan", "run"}
-NEEDS_MORE = {"64k", "Qwen/Qwen3-8B", "Qwen/Qwen3.8-27B-FP8", "all-minilm"}
-"""A larger model, other files or a download."""
+NEEDS_MORE = {"64k", "Qwen/Qwen3-8B", "Qwen/Qwen3.8-27B-FP8", "all-minilm", "--node"}
+"""A larger model, other files, a download or another machine."""
 
 
 @pytest.mark.slow

@@ -180,6 +180,7 @@ async def test_slow_reader_over_buffer_quota_fails_without_affecting_others(
     monkeypatch.setattr(dispatch, "MAX_BUFFERED_BYTES", 40_000)
     async with ServingCluster("a").running() as cluster:
         await cluster.ready(cluster.publish("a"))
+        cluster.send_tokens_singly()
         node = cluster.nodes["a"]
         generation = Generation(max_tokens=400, sampling=Sampling(temperature=0), min_tokens=400)
         async with await node.ingress.generate("sums", prompt("slow"), generation) as slow:
