@@ -79,7 +79,8 @@ def _format_limit(key: ApiKey, field: str) -> str:
 
 
 def describe_model_changes(before: SettingsTable, after: SettingsTable) -> Iterator[str]:
-    old_pins, new_pins = before.choice.names, after.choice.names
+    old_pins = before.choice.names
+    new_pins = after.choice.names
     yield from (f"pinned {name}" for name in new_pins if name not in old_pins)
     yield from (f"unpinned {name}" for name in old_pins if name not in new_pins)
     for model in after.models:

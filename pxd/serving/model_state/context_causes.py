@@ -38,12 +38,17 @@ def lacks_machine(model: ModelPlan, plan: Plan | None, members: Members) -> bool
     return bool(find_absent_machines(machines, members))
 
 
+def _find_lost_machines(model: ModelPlan, plan: Plan | None, members: Members) -> tuple[str, ...]:
+    """Name the machines of an earlier placement that stayed away too long, and still do."""
+    preferred = plan.preferred.get(model.name) if plan else None
+    return find_absent_machines(preferred.lost_machines, members) if preferred else ()
+
+
 def may_regain_context(model: ModelPlan, plan: Plan | None, members: Members, tokens: int) -> bool:
     """Whether a prompt that is too long now may fit once a machine or its memory is back."""
     if tokens >= model.max_context:
         return False
-    preferred = plan.preferred.get(model.name) if plan else None
-    if preferred and find_absent_machines(preferred.lost_machines, members):
+    if _find_lost_machines(model, plan, members):
         return True  # The context that it had with them is no longer known.
     is_degraded = lacks_served_context(model, plan) or lacks_machine(model, plan, members)
     if is_degraded and tokens < listed_context(model, plan, members):
@@ -56,8 +61,7 @@ def explain_too_long(model: ModelPlan, plan: Plan | None, members: Members) -> s
     """Like `explain_context`, for a prompt that exceeds it. This names an absent machine."""
     if lacks_served_context(model, plan):
         return explain_degraded(model.name, plan, members)
-    preferred = plan.preferred.get(model.name) if plan else None
-    if preferred and (absent := find_absent_machines(preferred.lost_machines, members)):
+    if absent := _find_lost_machines(model, plan, members):
         return with_lines(
             explain_absent(absent, members, "less memory is available"),
             explain_context(model, plan, members),

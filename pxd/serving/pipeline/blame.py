@@ -71,7 +71,9 @@ class Ruling(NamedTuple):
 
 def judge(evidence: Evidence, now: float) -> Ruling:
     """Decide whose fault a failure is."""
-    step, nack, image_id = evidence.step, evidence.nack, evidence.image_id
+    step = evidence.step
+    nack = evidence.nack
+    image_id = evidence.image_id
     is_refusal = nack is not None and nack.code not in FAILURE_KINDS
     rows = step.rows if step else ()
     culprits = _find_culprits(step, nack) if step else set()

@@ -21,7 +21,7 @@ class FalseStart:
         """A job that `has_results` from an earlier run is continued on purpose."""
         self.num_errors = 0
         self.message = ""
-        """That of the first error."""
+        """The first error's message."""
         self._kind: tuple[str, str] | None = None
         self._is_ruled_out = has_results
 
