@@ -144,6 +144,9 @@ class Mask(Protocol):
     def add(self, token: int) -> None:
         """Append a token to the output."""
 
+    def prefetch(self) -> None:
+        """Begin to compute the next result of `allowed`, without waiting for it."""
+
 
 class SamplingState:
     """What the last stage keeps for one request. Token ids beyond the vocabulary are ignored."""
@@ -175,14 +178,12 @@ class SamplingState:
         self._uncounted: list[int] = []
         self.pooler = Pooler(task.pooling) if isinstance(task, Embed) else None
         self._scored = scored_tokens(task) if task else ()
-        is_filtered = self.is_greedy or self.top_k > 0 or params.top_p < 1 or params.min_p > 0
         raises_logits = (
             max(bias.values(), default=0) > 0
             or min(params.presence_penalty, params.frequency_penalty) < 0
             or params.repetition_penalty < 1
         )
-        needs_all_logits = params.logprobs is not None or self.pooler is not None
-        self.suits_candidates = is_filtered and not (raises_logits or needs_all_logits)
+        self.suits_candidates = not raises_logits and self.pooler is None
         """Whether the likeliest tokens usually suffice; see `executors/sampling/candidates.py`."""
 
     @property

@@ -3,8 +3,8 @@
 A device finds these *candidates* in a few kernels, and they are a thousandth of the logits. All
 other tokens lie at or below the *floor*, the smallest logit among a row's candidates. Masks,
 penalties and a negative bias keep them there. So the candidates *decide* a row if its filters cut
-above the floor, and then give exactly the token of `pxd.scheduler.sampling`. A row that they do not
-decide is sampled from all its logits.
+above the floor, or if no other token has enough noise to win from the floor. They then give exactly
+the token of `pxd.scheduler.sampling`. A row that they do not decide is sampled from all its logits.
 
 Example: with top-k 20 and a presence penalty, a row is decided if 20 candidates are still above the
 floor after the penalty.
@@ -18,15 +18,19 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.executors.sampling.host_sampling import try_sample_from_top
+from pxd.executors.sampling.lucky_tokens import find_lucky_tokens
+from pxd.request_options import MIN_LOGPROB
 from pxd.scheduler.sampling import (
     ConstraintError,
     Floats,
+    Mask,
     SamplingState,
     Tokens,
     bits_to_gumbel,
     hash_tokens,
     noise_key,
 )
+from pxd.wire import Logprobs
 
 NUM_CANDIDATES = 128
 """Twice the largest top-k that models recommend, which leaves room for penalties and ties."""
@@ -53,6 +57,14 @@ class Candidates(NamedTuple):
         index = np.array(rows, np.intp)
         return Candidates(self.tokens[index], self.logits[index], self.totals[index])
 
+    def compute_logprobs(self, row: int, token: int, num_top: int) -> Logprobs:
+        """Return the log probabilities of a row that has been decided for `token`."""
+        tokens, logits = self.tokens[row], self.logits[row]
+        scores = np.maximum(logits - logits.max() - np.log(self.totals[row]), MIN_LOGPROB)
+        top = np.lexsort((tokens, -logits))[:num_top]
+        likeliest = tuple(zip(tokens[top].tolist(), scores[top].tolist(), strict=True))
+        return Logprobs(float(scores[(tokens == token).argmax()]), likeliest)
+
 
 class DeviceLogits(NamedTuple):
     """Logits that stay on a device without an array library, which has found their candidates."""
@@ -70,7 +82,8 @@ def may_decide(state: SamplingState, position: int) -> bool:
 class CandidateChooser:
     """Chooses the tokens of some rows. It changes no state, and is valid until one changes.
 
-    Making it does all the work that needs no logits, which a device need not wait for.
+    Making it does all the work that needs no logits, which a device need not wait for. That
+    includes waiting for the grammars' masks.
     """
 
     def __init__(self, states: Sequence[SamplingState], positions: Sequence[int]) -> None:
@@ -89,6 +102,11 @@ class CandidateChooser:
         ]
         self._settings = np.array(settings).reshape(-1, 4).T[:, :, None]
         self._is_raw = np.array(is_raw, bool)[:, None]
+        self._num_top = {
+            index: num_top
+            for index, state in enumerate(states)
+            if (num_top := state.params.logprobs)
+        }
         keys = list(map(noise_key, (state.params.seed for state in states), positions))
         self._keys = np.array(keys, np.int32).view(np.uint32)[:, None]
 
@@ -105,17 +123,19 @@ class CandidateChooser:
         if self._edits is not None:
             # In float32, as `Sampler` does, or the two would break ties differently.
             logits = self._edits.apply(candidates.tokens, logits.astype(np.float32))
+        tokens: list[int | None] = [None]
         if len(self._rows) <= MAX_SINGLE_ROWS and not as_batch:
             tokens = self._try_rows_singly(candidates, logits)
-            if None not in tokens:
-                for row, token in zip(self._rows, tokens, strict=True):
-                    chosen[row] = token
-                return chosen
-        # Infinite logits, and bounds that overflow, lead to undecided rows at worst.
-        with np.errstate(invalid="ignore", over="ignore"):
-            winners = self._choose_in_batch(candidates, logits.astype(np.float64, copy=False))
-        for row, winner in zip(self._rows, winners, strict=True):
-            chosen[row] = winner if winner >= 0 else None
+        if None in tokens:
+            # Infinite logits, and bounds that overflow, lead to undecided rows at worst.
+            with np.errstate(invalid="ignore", over="ignore"):
+                tokens = self._choose_in_batch(candidates, logits.astype(np.float64, copy=False))
+        for index, num_top in self._num_top.items():
+            raw = candidates.logits[index]
+            if np.count_nonzero(raw > raw.min()) < num_top:
+                tokens[index] = None  # Its likeliest tokens may tie with others.
+        for row, token in zip(self._rows, tokens, strict=True):
+            chosen[row] = token
         return chosen
 
     def _try_rows_singly(self, candidates: Candidates, logits: NDArray[Any]) -> list[int | None]:
@@ -130,8 +150,8 @@ class CandidateChooser:
                 )
         return chosen
 
-    def _choose_in_batch(self, candidates: Candidates, logits: Floats) -> list[int]:
-        """Return a token for each row, or -1. `logits` are the candidates' after all edits."""
+    def _choose_in_batch(self, candidates: Candidates, logits: Floats) -> list[int | None]:
+        """Return each decided row's token. `logits` are the candidates' after all edits."""
         temperature, top_k, top_p, min_score = self._settings
         floor = candidates.logits.min(axis=1, keepdims=True).astype(np.float64)
         order, logits = _rank(candidates.tokens, logits)
@@ -167,16 +187,23 @@ class CandidateChooser:
         in_nucleus[:, 1:] &= mass[:, :-1] < max_nucleus
         scores = _trim(scores, in_nucleus)
         tokens = candidates.tokens[rows[:, None], order[:, : scores.shape[1]]]
-        noise = bits_to_gumbel(hash_tokens(tokens.astype(np.uint32), self._keys))
-        winner = (scores + noise).argmax(axis=1)
+        noisy = scores + bits_to_gumbel(hash_tokens(tokens.astype(np.uint32), self._keys))
+        winner = noisy.argmax(axis=1)
 
-        # The widest nucleus must end among the candidates, and the narrowest must have the winner.
+        # The narrowest nucleus must have the winner.
         min_nucleus = (top_p * (known_mass + min_rest))[:, 0]
-        is_decided = is_known[:, 0] & (is_closed | (known_mass >= max_nucleus))[:, 0]
-        is_decided &= (winner == 0) | (mass[rows, winner - 1] < min_nucleus)
+        is_decided = is_known[:, 0] & ((winner == 0) | (mass[rows, winner - 1] < min_nucleus))
         is_decided &= ~np.isnan(candidates.totals)
-        chosen: list[int] = np.where(is_decided, tokens[rows, winner], -1).tolist()
-        return chosen
+        # Unless the widest ends among the candidates, another token may win by its noise.
+        is_open = is_decided & ~(is_closed | (known_mass >= max_nucleus))[:, 0]
+        for row in is_open.nonzero()[0].tolist():
+            lead = noisy[row, winner[row]] - floor_score[row, 0]
+            lucky = find_lucky_tokens(int(self._keys[row, 0]), lead, self._states[row].vocab_size)
+            if lucky:
+                lucky = [*set(lucky).difference(tokens[row, scores[row] > -np.inf].tolist())]
+            is_decided[row] = lucky == []
+        pairs = zip(tokens[rows, winner].tolist(), is_decided.tolist(), strict=True)
+        return [token if is_final else None for token, is_final in pairs]
 
 
 def _trim(scores: Floats, is_kept: NDArray[np.bool_]) -> Floats:
@@ -207,12 +234,21 @@ def _count_others(candidates: Candidates, floor: Floats) -> tuple[Floats, Floats
     return np.maximum(rest - error, 0) * scale, (rest + error) * scale
 
 
+def _read_mask(mask: Mask) -> NDArray[np.bool_]:
+    try:
+        return mask.allowed()
+    except ConstraintError:
+        return np.zeros(1, bool)  # The sampler meets the error again, and reports it.
+
+
 class _LogitEdits:
     """The masks, bias and penalties of some rows. A *key* names a token of one of the rows."""
 
     def __init__(self, states: Sequence[SamplingState], positions: Sequence[int]) -> None:
         self._masks = [
-            (row, state.mask) for row, state in enumerate(states) if state.mask is not None
+            (row, _read_mask(state.mask))
+            for row, state in enumerate(states)
+            if state.mask is not None
         ]
         self._row_keys = np.arange(len(states)) << 32
         self._suppressed = self._to_keys(list(map(SamplingState.suppressed, states, positions)))
@@ -228,11 +264,10 @@ class _LogitEdits:
 
     def apply(self, tokens: NDArray[np.int32], logits: NDArray[np.float32]) -> NDArray[np.float32]:
         """Edit the candidates' `logits` in place, and return them."""
-        for row, mask in self._masks:
-            try:
-                logits[row, ~mask.allowed().take(tokens[row], mode="clip")] = -np.inf
-            except ConstraintError:
-                logits[row] = -np.inf  # The sampler meets the error again, and reports it.
+        for row, allowed in self._masks:
+            logits[row, ~allowed.take(tokens[row], mode="clip")] = -np.inf
+        if not (self._suppressed.size or self._biased.size or self._seen.size):
+            return logits
 
         keys = (tokens + self._row_keys[:, None]).ravel()
         order = keys.argsort()

@@ -13,6 +13,7 @@ from collections.abc import Iterable
 import numpy as np
 from numpy.typing import NDArray
 
+from pxd.executors.sampling.lucky_tokens import limit_noise_bits
 from pxd.executors.sampling.numpy_ops import top_k_candidates
 from pxd.scheduler.sampling import (
     HASH_MULTIPLIERS,
@@ -151,8 +152,7 @@ def _sample_unfiltered(
     bits = noise_bits(state.params.seed, position, len(logits))
     # Any other token needs this much noise to win, which only small bits give.
     lead = ((values - values.min()) / temperature + bits_to_gumbel(bits[likeliest])).max()
-    max_bits = math.ceil(2**33 * math.exp(-lead))  # twice the bound, to be safe from rounding
-    can_win = bits <= min(max_bits, _UINT32)
+    can_win = bits <= limit_noise_bits(lead)
     can_win[likeliest] = True
     [tokens] = can_win.nonzero()
     scores = (logits[tokens].astype(np.float64) - values.max()) / temperature

@@ -1,7 +1,8 @@
 """Masks tokens for structured output. `pxd.executors.sampling.mask_worker` computes the masks.
 
 One server process holds the vocabulary, and forks a worker for each request with a grammar.
-`GrammarMask.add` sends that worker a token without waiting, and `allowed` collects the next mask.
+That begins when the request is opened, in another thread, so that its prefill hides it.
+`GrammarMask.prefetch` sends the worker new tokens without waiting, and `allowed` collects the mask.
 
 Each message to a worker gets one reply, and only the latest mask is valid. A worker's failure must
 become a `ConstraintError`, which fails one request; any other exception fails the whole step
@@ -28,6 +29,7 @@ from pxd.scheduler.sampling import ConstraintError, GrammarFailed
 from pxd.wire import NewRequest
 
 _decoder = msgspec.msgpack.Decoder(MaskReply)
+_starter = ThreadPoolExecutor(1, "grammar-starter")
 
 
 class GrammarMasks:
@@ -44,7 +46,7 @@ class GrammarMasks:
 
     def open(self, new_request: NewRequest) -> "GrammarMask":
         if self._server is None or _has_died(self._server):
-            self._server = ThreadPoolExecutor(1).submit(_start_server, self._path)
+            self._server = _starter.submit(_start_server, self._path)
         return GrammarMask(new_request, self._server, self._vocab_size)
 
 
@@ -74,19 +76,29 @@ class GrammarMask:
     def __init__(
         self, new_request: NewRequest, server: "Future[ForkServer]", vocabulary: int
     ) -> None:
-        self._grammar = new_request.sampling.grammar
-        # The output so far, which the worker is sent when it starts.
-        self._tokens = list(new_request.history.output) if new_request.history else []
-        self._server = server
+        output = new_request.history.output if new_request.history else ()
+        opening = MaskRequest(output, new_request.sampling.grammar)
+        self._worker = _starter.submit(_start_worker, server, opening)
+        weakref.finalize(self, self._worker.add_done_callback, _close_worker)
         self._num_logits = vocabulary
-        self._worker: FrameSocket[MaskReply] | None = None
-        self._last_reply = MaskReply(b"", "")  # the worker's latest reply
-        self._num_pending_replies = 0  # replies that have yet to be received
+        self._unsent_tokens: list[int] = []
+        self._last_reply = MaskReply(b"", "")
+        self._num_pending_replies = 1  # replies that have yet to be received
+        self._allowed: NDArray[np.bool_] | None = None  # `_last_reply`, if it is up to date
 
     def allowed(self) -> NDArray[np.bool_]:
         """Return the tokens allowed next, as bool ``(vocab,)``. Raises `ConstraintError`."""
+        if self._allowed is None:
+            self._allowed = self._receive_mask()
+        return self._allowed
+
+    def _receive_mask(self) -> NDArray[np.bool_]:
+        # The server loads a third-party tokenizer, which may raise anything.
+        if (failure := self._worker.exception()) is not None:
+            raise ConstraintError(f"the model's tokenizer cannot be used: {failure}") from failure
+        worker = self._worker.result()
+        self.prefetch()
         try:
-            worker = self._worker or self._start_worker()
             while self._num_pending_replies:
                 self._last_reply, _ = worker.receive()
                 self._num_pending_replies -= 1
@@ -105,22 +117,25 @@ class GrammarMask:
         return allowed
 
     def add(self, token: int) -> None:
-        if self._worker is None:
-            self._tokens.append(token)
-            return
-        self._num_pending_replies += 1
-        # If the worker has ended, `allowed` will report it.
-        with suppress(OSError):
-            self._worker.send(MaskRequest([token]))
+        self._unsent_tokens.append(token)
+        self._allowed = None
 
-    def _start_worker(self) -> FrameSocket[MaskReply]:
-        try:
-            connection = self._server.result().fork()
-        except Exception as error:
-            # The server loads a third-party tokenizer, which may raise anything.
-            raise ConstraintError(f"the model's tokenizer cannot be used: {error}") from error
-        self._worker = FrameSocket(connection, _decoder, FRAME_LIMITS)
-        self._num_pending_replies = 1
-        weakref.finalize(self, self._worker.close)
-        self._worker.send(MaskRequest(self._tokens, self._grammar))
-        return self._worker
+    def prefetch(self) -> None:
+        # If the worker has not started, or has ended, `allowed` will report it.
+        if self._unsent_tokens and self._worker.done() and not self._worker.exception():
+            self._num_pending_replies += 1
+            with suppress(OSError):
+                self._worker.result().send(MaskRequest(self._unsent_tokens))
+            self._unsent_tokens = []
+
+
+def _start_worker(server: "Future[ForkServer]", opening: MaskRequest) -> FrameSocket[MaskReply]:
+    worker = FrameSocket(server.result().fork(), _decoder, FRAME_LIMITS)
+    with suppress(OSError):  # If it has ended, `allowed` will report it.
+        worker.send(opening)
+    return worker
+
+
+def _close_worker(worker: "Future[FrameSocket[MaskReply]]") -> None:
+    if not worker.exception():
+        worker.result().close()

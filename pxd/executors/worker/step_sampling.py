@@ -5,7 +5,8 @@ from typing import cast
 
 from pxd.executors.protocol import StepSample, get_token_id
 from pxd.executors.runner import ForwardOutput
-from pxd.executors.sampling.candidates import CandidateChooser, Candidates
+from pxd.executors.sampling.array_ops import Array
+from pxd.executors.sampling.candidates import CandidateChooser, Candidates, DeviceLogits
 from pxd.executors.sampling.sampler import Sampler
 from pxd.executors.worker.async_decode import AsyncDecoder
 from pxd.executors.worker.request_state import RequestState
@@ -37,6 +38,7 @@ class StepSampling:
             self._request_ids.append(request_id)
             self._positions.append(position)
             self._states.append(self._state_of(request_id))
+        self._prefetch_masks()
         # Without the drafts' ids, every position is sampled, and the head finds the accepted ones.
         if step.token_ids and any(row.num_samples > 1 for row in step.rows):
             self._drafts = list_preceding_draft_tokens(step, self._requests)
@@ -44,6 +46,11 @@ class StepSampling:
     def prepare_for_candidates(self) -> None:
         """After `prepare`, also do the sampler's work that needs no `DeviceLogits`."""
         self._chooser = CandidateChooser(self._states, self._positions)
+
+    def _prefetch_masks(self) -> None:
+        for state in self._states:
+            if state.mask is not None:
+                state.mask.prefetch()
 
     def _state_of(self, request_id: int) -> SamplingState:
         return cast(SamplingState, self._requests[request_id].sampling)
@@ -61,7 +68,16 @@ class StepSampling:
                 pooler.add(hidden, row.position)
         if not self._states:
             return []
-        rows = output.values, self._states, self._positions, self._request_ids
+        results = self._sample_logits(output.values, decoder)
+        # Waking a worker for each grammar would delay a next step that is probably waiting.
+        if not self._step.is_ahead:
+            self._prefetch_masks()
+        return results
+
+    def _sample_logits(
+        self, logits: Array | DeviceLogits, decoder: AsyncDecoder | None
+    ) -> list[StepSample]:
+        rows = logits, self._states, self._positions, self._request_ids
         if self._drafts is not None:
             return [*self._sampler.verify(*rows, self._drafts, self._chooser)]
         if decoder is None:

@@ -2,6 +2,7 @@
 
 import copy
 import random
+from itertools import count
 from pathlib import Path
 
 import numpy as np
@@ -13,6 +14,7 @@ from pxd.executors.sampling.candidates import (
     Candidates,
     DeviceLogits,
 )
+from pxd.executors.sampling.lucky_tokens import find_lucky_tokens, limit_noise_bits
 from pxd.executors.sampling.numpy_ops import NumpyOps
 from pxd.executors.sampling.sampler import Sampler
 from pxd.executors.worker.step_errors import NotFinite
@@ -126,13 +128,14 @@ def test_each_library_narrows_a_large_batch_to_the_reference_tokens(ops):
         pytest.param(SamplingParams(temperature=1.2, min_p=0.05), id="min-p"),
         pytest.param(SamplingParams(top_k=20, top_p=0.95, presence_penalty=1.5), id="penalty"),
         pytest.param(SamplingParams(top_p=0.9, presence_penalty=1.5), id="top-p-penalty"),
+        pytest.param(SamplingParams(temperature=0.4), id="no-filter"),
     ],
 )
-def test_usual_settings_read_hardly_any_logits_even_beside_logprobs(params):
+def test_usual_settings_read_hardly_any_logits_even_beside_a_bias(params):
     rng = np.random.default_rng(0)
     logits = np.stack([zipf_logits(rng, 2) for _ in range(41)])
     states = [SamplingState(params, VOCAB_SIZE) for _ in range(40)]
-    states.append(SamplingState(SamplingParams(logprobs=2), VOCAB_SIZE))
+    states.append(SamplingState(SamplingParams(logit_bias=((5, 9),)), VOCAB_SIZE))
     mirrors = copy.deepcopy(states)
     sampler = Sampler(NumpyOps(), Path(), VOCAB_SIZE)
     read = []
@@ -142,6 +145,55 @@ def test_usual_settings_read_hardly_any_logits_even_beside_logprobs(params):
         assert results[:40] == list(map(reference.sample, logits, mirrors, positions))[:40]
     assert read.count(40) == 4
     assert len(read) <= 4 + 4
+
+
+@pytest.mark.parametrize("vocab_size", [VOCAB_SIZE, 250_000])
+def test_lucky_tokens_include_all_with_that_much_noise(vocab_size):
+    num_found = 0
+    for position in range(1_500_000 // vocab_size * 2):
+        noise = reference.gumbel_noise(3, position, vocab_size)
+        bits = reference.noise_bits(3, position, vocab_size)
+        lucky = find_lucky_tokens(reference.noise_key(3, position), 13.2, vocab_size)
+        assert sorted(lucky) == np.flatnonzero(bits <= limit_noise_bits(13.2)).tolist()
+        assert set(np.flatnonzero(noise >= 13.2)) <= set(lucky)
+        num_found += len(lucky)
+    assert num_found
+
+
+def test_a_token_outside_the_candidates_can_win_by_its_noise():
+    vocab_size = 100_000
+    position = next(n for n in count() if reference.gumbel_noise(0, n, vocab_size).max() > 15)
+    noise = reference.gumbel_noise(0, position, vocab_size)
+    logits = np.full((1, vocab_size), -0.01, np.float32)
+    unluckiest = noise.argsort()[:NUM_CANDIDATES]
+    logits[0, unluckiest] = 0
+    for lead, winner in ((14, noise.argmax()), (30, unluckiest[0])):
+        logits[0, unluckiest[0]] = lead - noise.min()
+        state = SamplingState(SamplingParams(seed=0), vocab_size)
+        read = []
+        sampler = Sampler(NumpyOps(), Path(), vocab_size)
+        assert sampler.sample(on_device(logits, read), [state], [position], [1]) == [winner]
+        assert bool(read) == (lead == 14)
+
+
+def test_logprobs_from_candidates_equal_those_from_all_logits():
+    rng = np.random.default_rng(0)
+    logits = np.stack([zipf_logits(rng, 2).round(row % 3) for row in range(12)])
+    logits[0, 3:] = -np.inf  # Its likeliest tokens tie with others.
+    params = [SamplingParams(top_k=5, seed=row, logprobs=(20, 0, 3)[row % 3]) for row in range(12)]
+    states = [SamplingState(each, VOCAB_SIZE) for each in params]
+    read = []
+    results = Sampler(NumpyOps(), Path(), VOCAB_SIZE).sample(
+        on_device(logits, read), states, [1] * 12, range(12)
+    )
+    assert read == [0]
+    for row, state, (token, logprobs) in list(zip(logits, states, results, strict=True))[1:]:
+        expected = row - np.logaddexp.reduce(row.astype(np.float64))
+        likeliest = np.argsort(-row, kind="stable")[: state.params.logprobs]
+        assert token == reference.sample(row, state, 1)
+        assert logprobs.token == pytest.approx(expected[token], abs=1e-5)
+        assert [top for top, _ in logprobs.top] == likeliest.tolist()
+        assert [value for _, value in logprobs.top] == pytest.approx(expected[likeliest], abs=1e-5)
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf])
