@@ -371,6 +371,16 @@ class Libp2pNetwork:
             await self._channels.send(await self._dialer.ensure_session(peer), header, body)
             self.sent_bytes[peer] += len(header) + len(body)
 
+    def try_send(self, peer: str, frame: wire.Frame, body: wire.Buffer = b"") -> bool:
+        session = self._sessions.get(peer)
+        if session is None or not session.is_alive:
+            return False
+        body = memoryview(body).cast("B")
+        header = framing.encode(frame, len(body))
+        is_sent = self._channels.try_send(session, header, body)
+        self.sent_bytes[peer] += is_sent * (len(header) + len(body))
+        return is_sent
+
     async def _serve_peer(self, connection: Connection) -> None:
         """Serve a peer that has proved the key, until the connection ends."""
         # A rejected connection is closed first and then admitted, which releases those who wait for

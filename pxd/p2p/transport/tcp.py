@@ -47,7 +47,7 @@ async def send_some(sock: trio.socket.SocketType, data: memoryview, mss: int) ->
     Under heavy packet loss, a short message goes out in single segments of `mss` bytes. With
     segmentation offload, some paths would treat a larger write as one oversized packet.
     """
-    if len(data) <= SHORT_MESSAGE_BYTES and _has_heavy_loss(sock):
+    if len(data) <= SHORT_MESSAGE_BYTES and has_heavy_loss(sock):
         # MSG_EOR keeps the kernel from merging this data with the next write.
         return await sock.send(data[:mss], socket.MSG_EOR)
     while True:
@@ -58,15 +58,15 @@ async def send_some(sock: trio.socket.SocketType, data: memoryview, mss: int) ->
             await trio.lowlevel.wait_writable(sock)
 
 
-def _has_heavy_loss(sock: trio.socket.SocketType) -> bool:
+def has_heavy_loss(sock: trio.socket.SocketType) -> bool:
     """Return whether TCP retransmits so much that it is slow anyway; False outside Linux."""
-    has_heavy_loss = False
+    is_lossy = False
     if sys.platform == "linux":
         info = sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCPI_SEGS_OUT + _UINT32_BYTES)
         num_retransmits = _read_uint32(info, _TCPI_TOTAL_RETRANS)
         num_segments = _read_uint32(info, _TCPI_SEGS_OUT)
-        has_heavy_loss = num_retransmits * HEAVY_LOSS_ONE_IN > num_segments
-    return has_heavy_loss
+        is_lossy = num_retransmits * HEAVY_LOSS_ONE_IN > num_segments
+    return is_lossy
 
 
 def _read_uint32(data: bytes, offset: int) -> int:
