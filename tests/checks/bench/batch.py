@@ -42,7 +42,6 @@ SCHEMA = {
     "required": ["topic", "urgent"],
     "additionalProperties": False,
 }
-CARD_SCHEMA = {"type": "string", "pattern": "^[a-z]{20}$"}
 IMPOSSIBLE_SCHEMA = {"type": "string", "pattern": "^(?![a-z])[a-z]{20}$"}
 """A grammar cannot look ahead, so each answer is generated, and then fails with a 502."""
 
@@ -66,7 +65,7 @@ def batch(
     nodes: Annotated[int, typer.Option(min=1, help="Daemons that share the model.")] = 2,
     rounds: Annotated[int, typer.Option(min=1, help="Turns of each.")] = 3,
 ) -> None:
-    """A job with a JSON schema: its throughput, and the speed of a chat beside it.
+    """A job: its throughput, and the speed of a chat beside it.
 
     Exits with 1 if either misses its target. The job's time includes the command's start.
     """
@@ -95,13 +94,13 @@ def batch(
 
 
 def _passes_on_card(card: str, count: int, streams: list[int], rounds: int) -> bool:
-    """Good and bad requests have the same grammar, as any grammar makes a step cost more."""
+    """Only the failing requests have a grammar, so `pxd bench` pays for none."""
     with tempfile.TemporaryDirectory(prefix="pxd-bench-") as directory:
         root = Path(directory)
         gpu = open_gpu(card, root, computes=False)
         model = write_model("dense-8b", LLAMA_CPP, root, has_weights=False)
         print(f"a random 8B model on {gpu.title}; {report.machine()}")
-        write = partial(write_job, root, count, CARD_SCHEMA)
+        write = partial(write_job, root, count, None)
         jobs = {
             "pxd batch": write,
             f"pxd batch, 1 in {FAILS_EVERY} fails": partial(write, has_failures=True),
@@ -117,7 +116,7 @@ def _passes_on_card(card: str, count: int, streams: list[int], rounds: int) -> b
 
 
 def write_job(
-    root: Path, count: int, schema: dict[str, Any] = SCHEMA, *, has_failures: bool = False
+    root: Path, count: int, schema: dict[str, Any] | None = SCHEMA, *, has_failures: bool = False
 ) -> Path:
     """Write the same requests each time, but with a salt that hides earlier runs' prefixes."""
     rng = random.Random(0)
@@ -136,8 +135,11 @@ def write_job(
                 "cache_salt": salt,
             }
             fails = has_failures and number % FAILS_EVERY == 0
-            json_schema = {"name": "ticket", "schema": IMPOSSIBLE_SCHEMA if fails else schema}
-            body["response_format"] = {"type": "json_schema", "json_schema": json_schema}
+            if fails:
+                body["temperature"] = 0.7  # The job tries a greedy request only once.
+            if own_schema := IMPOSSIBLE_SCHEMA if fails else schema:
+                json_schema = {"name": "ticket", "schema": own_schema}
+                body["response_format"] = {"type": "json_schema", "json_schema": json_schema}
             line = {"custom_id": f"ticket-{number}", "url": "/v1/chat/completions", "body": body}
             print(json.dumps(line), file=file)
     return path
