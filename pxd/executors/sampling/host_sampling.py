@@ -13,13 +13,16 @@ from collections.abc import Iterable
 import numpy as np
 from numpy.typing import NDArray
 
-from pxd.executors.sampling.lucky_tokens import limit_noise_bits
+from pxd.executors.sampling.lucky_tokens import find_lucky_tokens, limit_noise_bits
 from pxd.executors.sampling.numpy_ops import top_k_candidates
 from pxd.scheduler.sampling import (
     HASH_MULTIPLIERS,
     UNIFORM_SCALE,
+    Floats,
     SamplingState,
+    Tokens,
     bits_to_gumbel,
+    hash_tokens,
     noise_bits,
     noise_key,
 )
@@ -40,21 +43,33 @@ def try_sample_on_host(
     uses the general sampler.
     """
     params = state.params
-    if not state.top_k and params.top_p >= 1 and not params.min_p:
-        return _sample_unfiltered(logits, state, position)
-    only_top_p = params.top_p < 1 and not params.min_p and not state.top_k
-    if not (only_top_p or 0 < state.top_k <= MAX_CANDIDATES):
+    if state.top_k > MAX_CANDIDATES:
         return None
     tokens = top_k_candidates(logits, state.top_k or NUCLEUS_CANDIDATES)
     values = logits[tokens].tolist()
     if not 0 < len(values) <= MAX_CANDIDATES or not math.isfinite(sum(values)):
         return None
+    is_complete = state.top_k or len(values) < NUCLEUS_CANDIDATES  # No other token can stay.
+    is_complete = is_complete or (min(values) - max(values)) / params.temperature < state.min_score
+    if not is_complete and params.min_p:
+        return None
+    if not is_complete and params.top_p >= 1:
+        return _sample_unfiltered(logits, tokens, state, position)
     ranked = sorted(zip((-value for value in values), tokens.tolist(), strict=True))
-    total = None
-    if only_top_p:
-        # Nothing was filtered before, so top-p refers to the whole vocabulary.
-        total = float(np.exp((logits - logits.max()) / params.temperature).sum())
-    return _sample_ranked(ranked, state.top_k or NUCLEUS_CANDIDATES, total, state, position)
+    if is_complete:
+        return _sample_ranked(ranked, state.top_k or len(ranked), None, state, position)
+
+    # Nothing was filtered before, so top-p refers to the whole vocabulary.
+    weights = np.exp((logits - max(values)) / params.temperature)
+    total = float(weights.sum())
+    token = _sample_ranked(ranked, NUCLEUS_CANDIDATES, total, state, position)
+    if token is not None:
+        return token
+    # The nucleus is wider. It mostly has the winner among all tokens, which then is its winner too.
+    token = _sample_unfiltered(logits, tokens, state, position)
+    is_likelier = logits > logits[token]
+    is_likelier[:token] |= logits[:token] == logits[token]
+    return token if (weights * is_likelier).sum() < params.top_p * total else None
 
 
 def try_sample_from_top(
@@ -141,22 +156,23 @@ def _sample_ranked(
 
 
 def _sample_unfiltered(
-    logits: NDArray[np.float32], state: SamplingState, position: int
-) -> int | None:
-    """Sample from all tokens, but compute noise only for the likeliest and the luckiest."""
-    likeliest = top_k_candidates(logits, NUCLEUS_CANDIDATES)
-    values = logits[likeliest].astype(np.float64)
-    if not values.size or not np.isfinite(values).all():
-        return None
-    temperature = state.params.temperature
-    bits = noise_bits(state.params.seed, position, len(logits))
-    # Any other token needs this much noise to win, which only small bits give.
-    lead = ((values - values.min()) / temperature + bits_to_gumbel(bits[likeliest])).max()
-    can_win = bits <= limit_noise_bits(lead)
-    can_win[likeliest] = True
-    [tokens] = can_win.nonzero()
-    scores = (logits[tokens].astype(np.float64) - values.max()) / temperature
-    return int(tokens[np.argmax(scores + bits_to_gumbel(bits[tokens]))])
+    logits: NDArray[np.float32], likeliest: Tokens, state: SamplingState, position: int
+) -> int:
+    """Sample from all tokens, but compute noise only for the `likeliest` and the luckiest."""
+    key = noise_key(state.params.seed, position)
+    floor = float(logits[likeliest].min())
+
+    def score(tokens: Tokens) -> Floats:
+        bits = hash_tokens(tokens.astype(np.uint32), np.array(key, np.int32).view(np.uint32))
+        above_floor = logits[tokens].astype(np.float64) - floor
+        return above_floor / state.params.temperature + bits_to_gumbel(bits)
+
+    lead = score(likeliest).max()  # Any other token needs this much noise to win.
+    if (lucky := find_lucky_tokens(key, lead, len(logits))) is None:
+        bits = noise_bits(state.params.seed, position, len(logits))
+        lucky = np.flatnonzero(bits <= limit_noise_bits(lead)).tolist()
+    tokens = np.concatenate([likeliest, np.array(lucky, np.int64)])
+    return int(tokens[score(tokens).argmax()])
 
 
 def _select_nucleus(scores: Iterable[tuple[int, float]], mass: float) -> dict[int, float]:

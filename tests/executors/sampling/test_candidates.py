@@ -110,6 +110,13 @@ def test_decided_tokens_equal_the_reference(size):
     assert num_decided > 250
 
 
+def test_rows_on_the_host_get_the_reference_tokens():
+    sampler = Sampler(NumpyOps(), Path(), VOCAB_SIZE)
+    for seed in range(1500):
+        logits, states, expected = random_batch(seed, 1)
+        assert sampler.sample(logits, states, [7], [1]) == expected
+
+
 def test_each_library_narrows_a_large_batch_to_the_reference_tokens(ops):
     for seed in range(2):
         logits, states, expected = random_batch(seed, 99)
