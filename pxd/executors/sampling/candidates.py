@@ -216,8 +216,10 @@ def _rank(tokens: NDArray[np.int32], logits: Floats) -> tuple[NDArray[np.intp], 
     """Sort each row by descending logit, and ties by token id. Returns the order, too."""
     order = np.argsort(-logits, axis=1)
     ranked = logits.take(order + np.arange(0, logits.size, logits.shape[1])[:, None])
-    if (ranked[:, 1:] == ranked[:, :-1]).any():
-        order = np.lexsort((tokens, -logits), axis=1)  # It takes several times as long.
+    # The exact sort takes several times as long. The order of masked tokens does not matter.
+    has_ties = ((ranked[:, 1:] == ranked[:, :-1]) & (ranked[:, 1:] > -np.inf)).any(axis=1)
+    if has_ties.any():
+        order[has_ties] = np.lexsort((tokens[has_ties], -logits[has_ties]), axis=1)
     return order, ranked
 
 
