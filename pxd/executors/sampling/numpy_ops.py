@@ -66,6 +66,14 @@ class NumpyOps:
         return np.take_along_axis(x, indices, axis=-1)
 
 
+def mask_scores(scores: Array, allowed: Array) -> Array:
+    """Set what is not `allowed` to -inf. `np.where` branches, so it can take 8 times as long."""
+    limits = allowed.astype(np.float32)
+    limits -= 0.5
+    limits *= np.inf
+    return np.minimum(scores, limits, out=limits)
+
+
 def top_k_candidates(values: Array, k: int) -> Array:
     """Return ascending indices into `values` ``(n,)`` that include those of the `k` largest.
 
