@@ -1,4 +1,4 @@
-"""Gathers the logits or hidden states of a step's calls, each of which overwrites the last's."""
+"""Gathers the logits of a step's calls, each of which overwrites the last's."""
 
 from collections.abc import Callable, Sequence
 
