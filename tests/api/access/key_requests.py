@@ -23,13 +23,16 @@ def chat(server: LiveServer, key: str, **more: str) -> httpx.Response:
     return httpx.post(url, json=CHAT | more, headers=headers)
 
 
-def ask_as_owner(server: LiveServer, path: str) -> dict:
-    return httpx.get(f"{server.url}/cluster/{path}", headers=OWNER).raise_for_status().json()
+def control(server: LiveServer, path: str, body: dict | None = None) -> dict:
+    method = "GET" if body is None else "POST"
+    url = f"{server.url}/cluster/{path}"
+    response = httpx.request(method, url, headers=OWNER, json=body)
+    return response.raise_for_status().json()
 
 
 def wait_for_requests(server: LiveServer, *states: str) -> list[dict]:
     def list_if_ready() -> list[dict] | None:
-        requests = ask_as_owner(server, "requests")["requests"]
+        requests = control(server, "requests")["requests"]
         is_ready = all(request["reason"] != "it is being prepared" for request in requests)
         return requests if is_ready and [row["state"] for row in requests] == [*states] else None
 

@@ -12,18 +12,11 @@ import trio
 
 from pxd.serving.requests.generation import Delta, Generation, InvalidRequest
 from pxd.serving.requests.inputs.sampling_defaults import apply_key_cap
-from tests.api.access.key_requests import CHAT, chat
-from tests.api.fakes import DEADLINE_S, TOKEN, LiveServer
+from tests.api.access.key_requests import CHAT, chat, control
+from tests.api.fakes import DEADLINE_S, LiveServer
 from tests.e2e.daemons import wait_for
 
 ASKED = {"model": "demo", **CHAT}
-
-
-def control(server: LiveServer, path: str, body: dict | None = None) -> dict:
-    method = "GET" if body is None else "POST"
-    url = f"{server.url}/cluster/{path}"
-    response = httpx.request(method, url, headers={"X-Pxd-Control": TOKEN}, json=body)
-    return response.raise_for_status().json()
 
 
 def make(server: LiveServer, **limits: int) -> str:

@@ -11,7 +11,7 @@ import pytest
 import trio
 
 from pxd.serving.requests.generation import Delta, Overloaded
-from tests.api.access.key_requests import CHAT, OWNER, ask_as_owner, chat, make, wait_for_requests
+from tests.api.access.key_requests import CHAT, OWNER, chat, control, make, wait_for_requests
 from tests.api.fakes import DEADLINE_S, LiveServer, echo
 
 ASKED = {"model": "demo", **CHAT}
@@ -19,7 +19,7 @@ ASKED = {"model": "demo", **CHAT}
 
 def read_usage(server: LiveServer) -> list[tuple]:
     fields = ("key", "model", "requests", "input_tokens", "cached_tokens", "output_tokens")
-    rows = ask_as_owner(server, "api-keys/usage")["usage"]
+    rows = control(server, "api-keys/usage")["usage"]
     return [tuple(row[field] for field in fields) for row in rows]
 
 

@@ -4,10 +4,25 @@ import pytest
 from msgspec.structs import replace
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from pxd.cluster.plans import PreferredPlacement
+from pxd.chat.tokenization.tokenizer_process import TokenizerStopped
+from pxd.cluster.plans import Cause, PreferredPlacement
+from pxd.models.errors import ModelError
 from pxd.serving.requests.generation import RequestError
+from pxd.serving.requests.inputs.encode_prompt import translate_tokenizer_errors
 from tests.serving.harness import ServingCluster
 from tests.serving.prompts import ask
+
+
+def prefer(model, machine):
+    return PreferredPlacement(
+        placement=(),
+        host_layers=0,
+        machines={machine: machine},
+        context=256,
+        workload_s=1.0,
+        revision="",
+        options=model.options,
+    )
 
 
 @pytest.mark.parametrize(("length", "cause"), [(100, "temporary"), (300, "request")])
@@ -19,16 +34,7 @@ async def test_a_prompt_waits_only_if_it_fitted_with_the_absent_machine(
     async with cluster.running():
         plan = cluster.make_plan("a")
         [model] = plan.models
-        preferred = PreferredPlacement(
-            placement=(),
-            host_layers=0,
-            machines={"b": "b"},
-            context=256,
-            workload_s=1.0,
-            revision="",
-            options=model.options,
-        )
-        plan = replace(plan, preferred={model.name: preferred})
+        plan = replace(plan, preferred={model.name: prefer(model, "b")})
         for node in cluster.nodes.values():
             node.take(plan)
         await cluster.ready(plan)
@@ -37,3 +43,40 @@ async def test_a_prompt_waits_only_if_it_fitted_with_the_absent_machine(
         with pytest.raises(RequestError) as refusal:
             await ask(cluster.nodes["ingress"], "x" * length)
         assert refusal.value.cause == cause
+
+
+@pytest.mark.parametrize(("has_new_settings", "cause"), [(False, "temporary"), (True, "permanent")])
+async def test_a_model_that_no_longer_fits_is_waited_for_unless_its_owner_has_caused_that(
+    has_new_settings, cause, clock
+):
+    cluster = ServingCluster("a", "ingress")
+    async with cluster.running():
+        plan = cluster.make_plan("a")
+        [model] = plan.models
+        preferred = prefer(model, "a")
+        plan = replace(
+            plan,
+            models=(
+                replace(
+                    model,
+                    pipelines=(),
+                    state="waiting",
+                    cause=Cause("no-memory", detail="too little memory"),
+                ),
+            ),
+            preferred={model.name: preferred.void() if has_new_settings else preferred},
+        )
+        for node in cluster.nodes.values():
+            node.take(plan)
+        with pytest.raises(RequestError, match="memory") as refusal:
+            await ask(cluster.nodes["ingress"], "x")
+        assert refusal.value.cause == cause
+
+
+@pytest.mark.parametrize(
+    ("error", "cause"), [(TokenizerStopped("it was killed"), "unknown"), (ModelError(), "request")]
+)
+def test_a_stopped_tokenizer_is_not_blamed_on_the_request(error, cause):
+    with pytest.raises(RequestError) as refusal, translate_tokenizer_errors("messages", 8):
+        raise error
+    assert refusal.value.cause == cause

@@ -27,7 +27,7 @@ from pxd.serving.requests.generation import (
     GenerationFailed,
     ModelQuarantined,
 )
-from tests.api.access.key_requests import wait_for_requests
+from tests.api.access.key_requests import control, make, wait_for_requests
 from tests.api.fakes import DEADLINE_S, LiveServer
 from tests.bench.fake_server import fake_server, whole
 from tests.cli.commands.batch.jobs import JobFiles, chat
@@ -280,6 +280,31 @@ def test_daemon_tells_the_job_which_errors_are_final(job: JobFiles, server: Live
     assert (stopped.exit_code, "does not fit" in stopped.stderr, job.results()) == (1, True, {})
     assert job.run(server.url).exit_code == 3
     assert job.results()["a"]["error"]["message"] == str(too_long)
+
+
+def test_key_for_another_model_stops_the_job_without_a_line(job, server, monkeypatch):
+    monkeypatch.setenv("PXD_API_KEY", make(server, "ci", "other"))
+    job.write(chat("a", model="demo"))
+    done = job.run(server.url)
+    assert (done.exit_code, "is for other only" in done.stderr, job.results()) == (1, True, {})
+
+
+def test_job_waits_for_its_keys_budget_and_then_goes_on(job, server, monkeypatch):
+    limits = {"name": "ci", "tokens_per_day": 8, "parallel": 1}
+    monkeypatch.setenv("PXD_API_KEY", control(server, "api-keys/create", limits)["key"])
+    refusals = []
+    wait = job_module.Job._wait_for
+
+    def raise_budget(self, client, refusal):
+        refusals.append(str(refusal))
+        control(server, "api-keys/set", {"name": "ci", "tokens_per_day": 9000})
+        wait(self, client, refusal)
+
+    monkeypatch.setattr(job_module.Job, "_wait_for", raise_budget)
+    job.write(*(chat(str(number), model="demo") for number in range(8)))
+    assert job.run(server.url).exit_code == 0
+    assert len(job.results()) == 8
+    assert "may go on at" in refusals[0]
 
 
 def test_model_that_has_answered_in_an_earlier_run_stops_the_job_if_it_is_gone(
