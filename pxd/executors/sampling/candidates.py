@@ -60,7 +60,7 @@ class Candidates(NamedTuple):
     def compute_logprobs(self, row: int, token: int, num_top: int) -> Logprobs:
         """Return the log probabilities of a row that has been decided for `token`."""
         tokens, logits = self.tokens[row], self.logits[row]
-        scores = np.maximum(logits - logits.max() - np.log(self.totals[row]), MIN_LOGPROB)
+        scores = np.clip(logits - logits.max() - np.log(self.totals[row]), MIN_LOGPROB, 0)
         top = np.lexsort((tokens, -logits))[:num_top]
         likeliest = tuple(zip(tokens[top].tolist(), scores[top].tolist(), strict=True))
         return Logprobs(float(scores[(tokens == token).argmax()]), likeliest)

@@ -39,8 +39,8 @@ def try_sample_on_host(
 ) -> int | None:
     """Sample from `logits` ``(vocab,)``, to which masks and penalties have been applied.
 
-    Returns None if there are too many candidates, or if one of them is not finite. The caller then
-    uses the general sampler.
+    Returns None if the likeliest and the luckiest tokens do not settle it, or if one of them is not
+    finite. The caller then uses the general sampler.
     """
     params = state.params
     if state.top_k > MAX_CANDIDATES:
@@ -160,14 +160,15 @@ def _sample_unfiltered(
 ) -> int:
     """Sample from all tokens, but compute noise only for the `likeliest` and the luckiest."""
     key = noise_key(state.params.seed, position)
-    floor = float(logits[likeliest].min())
+    temperature = state.params.temperature
+    best, floor = float(logits[likeliest].max()), float(logits[likeliest].min())
 
     def score(tokens: Tokens) -> Floats:
         bits = hash_tokens(tokens.astype(np.uint32), np.array(key, np.int32).view(np.uint32))
-        above_floor = logits[tokens].astype(np.float64) - floor
-        return above_floor / state.params.temperature + bits_to_gumbel(bits)
+        return (logits[tokens].astype(np.float64) - best) / temperature + bits_to_gumbel(bits)
 
-    lead = score(likeliest).max()  # Any other token needs this much noise to win.
+    # Any other token needs this much noise to win.
+    lead = score(likeliest).max() + (best - floor) / temperature
     if (lucky := find_lucky_tokens(key, lead, len(logits))) is None:
         bits = noise_bits(state.params.seed, position, len(logits))
         lucky = np.flatnonzero(bits <= limit_noise_bits(lead)).tolist()

@@ -117,6 +117,15 @@ def test_rows_on_the_host_get_the_reference_tokens():
         assert sampler.sample(logits, states, [7], [1]) == expected
 
 
+def test_tokens_that_a_model_bans_with_the_lowest_float_do_not_drown_the_others():
+    logits = zipf_logits(np.random.default_rng(0), 0.5)[None]
+    logits[0, 100:] = np.finfo(np.float32).min
+    sampler = Sampler(NumpyOps(), Path(), VOCAB_SIZE)
+    for seed in range(10):
+        state = SamplingState(SamplingParams(seed=seed), VOCAB_SIZE, None, FixedMask(range(140)))
+        assert sampler.sample(logits, [state], [7], [1]) == [reference.sample(logits[0], state, 7)]
+
+
 def test_each_library_narrows_a_large_batch_to_the_reference_tokens(ops):
     for seed in range(2):
         logits, states, expected = random_batch(seed, 99)
@@ -201,6 +210,11 @@ def test_logprobs_from_candidates_equal_those_from_all_logits():
         assert logprobs.token == pytest.approx(expected[token], abs=1e-5)
         assert [top for top, _ in logprobs.top] == likeliest.tolist()
         assert [value for _, value in logprobs.top] == pytest.approx(expected[likeliest], abs=1e-5)
+
+
+def test_a_devices_rounding_gives_no_positive_logprob():
+    candidates = Candidates(np.array([[4, 5]]), np.array([[50.0, 0]]), np.array([0.9999999]))
+    assert candidates.compute_logprobs(0, 4, 0).token == 0
 
 
 @pytest.mark.parametrize("value", [np.nan, np.inf])
