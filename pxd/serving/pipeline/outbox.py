@@ -18,6 +18,10 @@ log = logging.getLogger(__name__)
 
 TICK_S = 0.03
 """About two frames of a screen. Tokens at reading speed still leave one by one."""
+TICK_S_PER_STREAM = 0.001
+MAX_TICK_S = 0.1
+"""An output costs the ingress about a quarter of a millisecond. A crowd gets longer ticks, or its
+outputs would fill the event loop, and new requests would wait behind them."""
 RETRY_S = 0.5
 MAX_LOGPROBS_PER_FRAME = 1 << 12
 """The max logprobs in one frame, so that they fit into its header."""
@@ -88,7 +92,8 @@ class Outbox:
         while queue.due or queue.held:
             queue.due |= queue.held
             queue.held.clear()
-            next_tick = trio.current_time() + TICK_S
+            tick_s = min(max(TICK_S, TICK_S_PER_STREAM * len(queue.due)), MAX_TICK_S)
+            next_tick = trio.current_time() + tick_s
             while True:
                 await self._send_due(ingress, queue)
                 if not queue.due:

@@ -8,7 +8,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from pxd.p2p.network import PeerUnreachable
 from pxd.serving.pipeline import outbox as outbox_module
-from pxd.serving.pipeline.outbox import RETRY_S, TICK_S, Outbox
+from pxd.serving.pipeline.outbox import MAX_TICK_S, RETRY_S, TICK_S, Outbox
 from pxd.wire import Failure, Logprobs, Output
 
 
@@ -180,6 +180,23 @@ async def test_fast_stream_leaves_once_a_tick(clock: MockClock, nursery: trio.Nu
     assert len(frames) <= 0.4 / TICK_S + 2
     assert frames[0][0] == 0
     assert max(delay for delay, _ in frames) <= TICK_S + 1e-9
+
+
+@pytest.mark.parametrize(("num_streams", "tick_s"), [(20, TICK_S), (60, 0.06), (300, MAX_TICK_S)])
+async def test_crowd_gets_longer_ticks(clock, nursery, num_streams, tick_s):
+    times = []
+
+    class Network:
+        async def send(self, peer, frame):
+            if frame.attempt_id == "0":
+                times.append(trio.current_time())
+
+    outbox = Outbox(Network(), nursery)
+    for index in range(30):
+        for number in range(num_streams):
+            outbox.put("x", output(str(number), index, index), may_wait=True)
+        await trio.sleep(0.011)
+    assert times[2] - times[1] == pytest.approx(tick_s)
 
 
 async def test_stream_at_reading_speed_gets_each_token_at_once(
