@@ -59,7 +59,8 @@ class Candidates(NamedTuple):
 
     def compute_logprobs(self, row: int, token: int, num_top: int) -> Logprobs:
         """Return the log probabilities of a row that has been decided for `token`."""
-        tokens, logits = self.tokens[row], self.logits[row]
+        tokens = self.tokens[row]
+        logits = self.logits[row]
         scores = np.clip(logits - logits.max() - np.log(self.totals[row]), MIN_LOGPROB, 0)
         top = np.lexsort((tokens, -logits))[:num_top]
         likeliest = tuple(zip(tokens[top].tolist(), scores[top].tolist(), strict=True))
@@ -199,9 +200,11 @@ class CandidateChooser:
         for row in is_open.nonzero()[0].tolist():
             lead = noisy[row, winner[row]] - floor_score[row, 0]
             lucky = find_lucky_tokens(int(self._keys[row, 0]), lead, self._states[row].vocab_size)
-            if lucky:
-                lucky = [*set(lucky).difference(tokens[row, scores[row] > -np.inf].tolist())]
-            is_decided[row] = lucky == []
+            if lucky is None:
+                is_decided[row] = False
+            elif lucky:  # Those that have already competed cannot change the winner.
+                competitors = tokens[row, scores[row] > -np.inf].tolist()
+                is_decided[row] = set(lucky).issubset(competitors)
         pairs = zip(tokens[rows, winner].tolist(), is_decided.tolist(), strict=True)
         return [token if is_final else None for token, is_final in pairs]
 
