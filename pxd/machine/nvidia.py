@@ -12,6 +12,7 @@ from typing import NamedTuple
 from pxd.machine.hardware import run_command
 
 MIG_PREFIX = "MIG-"
+UUID_PREFIXES = ("GPU-", MIG_PREFIX)
 _LISTED = re.compile(
     r"^\s*(?:GPU \d+:|MIG (?P<slices>\d+c\.)?(?P<profile>\S+)).*\(UUID: (?P<uuid>[^)\s]+)\)", re.M
 )
@@ -22,12 +23,19 @@ class Card(NamedTuple):
     instances: list[str]
     """The UUIDs of its MIG instances; empty if it is not divided."""
 
+    @property
+    def devices(self) -> list[str]:
+        """The UUIDs that select its parts, or the whole card."""
+        return self.instances or [self.uuid]
+
 
 def list_cards() -> list[Card]:
     """Return the cards in the order of the PCI bus, which need not be CUDA's."""
     cards: list[Card] = []
     sliced: set[tuple[int, str]] = set()
-    for line in _LISTED.finditer(run_command("nvidia-smi", "-L")):
+    # A busy driver may miss the time limit, which must not make a divided card look whole.
+    listing = run_command("nvidia-smi", "-L") or run_command("nvidia-smi", "-L")
+    for line in _LISTED.finditer(listing):
         if not line["profile"]:
             cards.append(Card(line["uuid"], []))
             continue
@@ -53,12 +61,15 @@ def expand_instances(allowed: list[str] | None) -> list[str] | None:
     """Replace each divided card among the entries of CUDA_VISIBLE_DEVICES with its instances.
     None stands for all cards, and an entry may be the beginning of a UUID."""
     cards = list_cards()
-    if not any(card.instances for card in cards):
-        return allowed
+    if allowed is None:
+        is_divided = any(card.instances for card in cards)
+        return [uuid for card in cards for uuid in card.devices] if is_divided else None
     entries = []
-    for entry in [card.uuid for card in cards] if allowed is None else allowed:
+    for entry in allowed:
         matches = [card for card in cards if card.uuid.startswith(entry)]
-        entries += (matches[0].instances if len(matches) == 1 else []) or [entry]
+        if entry == "0" and len(cards) == 1 and cards[0].instances:
+            matches = cards  # With several cards, only CUDA knows which one a number means.
+        entries += matches[0].devices if len(matches) == 1 else [entry]
     return list(dict.fromkeys(entries))
 
 

@@ -19,35 +19,47 @@ def device_environment(gpu: int | None, *, required: bool = True) -> dict[str, s
     `gpu` counts among those that the daemon sees. If it is `required`, the process fails rather
     than fall back to the CPU. This assumes that CUDA, ROCm and Vulkan number the GPUs alike.
     """
-    if gpu is None:
-        visible = ""
-    elif (allowed := read_allowed_gpus()) is None:
-        visible = str(gpu)
-    else:
-        visible = allowed[gpu] if gpu < len(allowed) else ""
+    visible = "" if gpu is None else _select(gpu, read_allowed_gpus())
+    return _build_environment(gpu, visible, required=required)
+
+
+def _select(gpu: int, allowed: list[str] | None) -> str:
+    """Return the number or UUID of a GPU; empty if there is no such one."""
+    if allowed is None:
+        return str(gpu)
+    return allowed[gpu] if gpu < len(allowed) else ""
+
+
+def _build_environment(gpu: int | None, visible: str, *, required: bool) -> dict[str, str]:
     # ROCm treats an empty variable as unset.
     return dict.fromkeys(_VISIBLE_DEVICES_VARS, visible or "-1") | {
-        # Vulkan does not take the UUIDs that all cards get beside a MIG instance.
-        _VULKAN_DEVICES_VAR: str(gpu) if visible and _read_listed_gpus() is None else visible,
+        # Vulkan takes no UUIDs.
+        _VULKAN_DEVICES_VAR: ""
+        if gpu is None or not visible
+        else _select(gpu, _read_listed_gpus()),
         "GGML_METAL_DEVICES": "0" if gpu is None else "1",  # a count, not an index
         GPU_REQUIRED_VAR: "1" if gpu is not None and required else "",
     }
 
 
 def environment_for_device(device: Device) -> dict[str, str]:
-    """Return the environment variables for the executors on a measured device."""
+    """Return the environment variables for the executors on a measured device.
+
+    This never asks `nvidia-smi`, whose failure would renumber the devices of a machine with MIG.
+    """
     if device.kind == "metal":
-        return device_environment(0, required=False)
-    environment = device_environment(device.gpu)
-    for gpu in device.gpus[1:]:
-        environment[_CUDA_VAR] += f",{device_environment(gpu)[_CUDA_VAR]}"
-    return environment
+        return _build_environment(0, "0", required=False)
+    visible = [_select(gpu, _read_listed_gpus()) for gpu in device.gpus]
+    uuids = device.uuid.split(",")
+    if device.kind == "cuda" and all(uuid.startswith(nvidia.UUID_PREFIXES) for uuid in uuids):
+        visible = uuids
+    return _build_environment(device.gpu, ",".join(visible), required=True)
 
 
-def find_mig_uuid(environment: Mapping[str, str]) -> str:
-    """Return the UUID of the MIG instance that `device_environment` has selected, if any."""
+def find_selected_uuid(environment: Mapping[str, str]) -> str:
+    """Return the UUID by which `device_environment` has selected an NVIDIA GPU, if it has."""
     visible = environment.get(_CUDA_VAR, "")
-    return visible if visible.startswith(nvidia.MIG_PREFIX) else ""
+    return visible if visible.startswith(nvidia.UUID_PREFIXES) else ""
 
 
 def read_allowed_gpus() -> list[str] | None:

@@ -7,7 +7,11 @@ import trio
 
 from pxd.cluster.records import Device
 from pxd.executors.client import devices, ready_executors, worker_process
-from pxd.executors.client.gpu_visibility import device_environment, read_allowed_gpus
+from pxd.executors.client.gpu_visibility import (
+    device_environment,
+    environment_for_device,
+    read_allowed_gpus,
+)
 from pxd.executors.client.joined_gpus import find_tp_problem
 from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.executors.client.worker_process import WorkerExecutor
@@ -72,7 +76,9 @@ def test_card_of_any_maker_is_told_from_another_model_in_its_slot(tmp_path):
         (TWO_CARDS, None, None),
         (TWO_CARDS, "GPU-bb", ["GPU-bb"]),
         (DIVIDED, None, ["MIG-a0", "MIG-a2", "MIG-a3", "GPU-bb"]),
-        (DIVIDED, "GPU-b,GPU-a", ["GPU-b", "MIG-a0", "MIG-a2", "MIG-a3"]),
+        (DIVIDED, "GPU-b,GPU-a", ["GPU-bb", "MIG-a0", "MIG-a2", "MIG-a3"]),
+        (DIVIDED.partition("GPU 1")[0], "0", ["MIG-a0", "MIG-a2", "MIG-a3"]),
+        (TWO_CARDS, "0", ["0"]),
         (DIVIDED, "MIG-a3", ["MIG-a3"]),
         (DIVIDED, "", []),
     ],
@@ -92,9 +98,35 @@ async def test_mig_instances_are_told_apart_and_never_joined(smi, tmp_path, monk
     monkeypatch.setattr(worker_process, "open_executor", lambda *_, **__: fake_executor())
     monkeypatch.setattr(WorkerExecutor, "measure", measure)
     found = [await worker_process.measure_device(environment=device_environment(n)) for n in (0, 3)]
-    assert [device.uuid for device in found] == ["MIG-a0", "0000:01:00.0"]
+    assert [device.uuid for device in found] == ["MIG-a0", "GPU-bb"]
     settings = Settings(data_dir=tmp_path, name="box", tensor_parallel=2)
     assert "needs 2 NVIDIA GPUs" in find_tp_problem(settings)
+
+
+def test_one_failed_call_changes_no_selection(smi, tmp_path):
+    smi(DIVIDED)
+    command = tmp_path / "nvidia-smi"
+    fail_once = f"#!/bin/sh\nmkdir {tmp_path}/failed 2>/dev/null && exit 15\n"
+    command.write_text(fail_once + command.read_text())
+    assert device_environment(3)["CUDA_VISIBLE_DEVICES"] == "GPU-bb"
+    assert (tmp_path / "failed").exists()
+
+
+@pytest.mark.parametrize(
+    ("device", "cuda", "vulkan"),
+    [
+        (Device(kind="cuda", gpu=3, uuid="GPU-bb"), "GPU-bb", "3"),
+        (Device(kind="cuda", gpu=1, uuid="MIG-a2"), "MIG-a2", "1"),
+        (Device(kind="cuda", gpu=0, other_gpus=(1,), uuid="GPU-aa,GPU-bb"), "GPU-aa,GPU-bb", "0"),
+        (Device(kind="cuda", gpu=1, uuid="0000:01:00.0"), "1", "1"),
+        (Device(), "-1", ""),
+    ],
+)
+def test_measured_device_is_selected_without_nvidia_smi(smi, device, cuda, vulkan):
+    smi("")
+    environment = environment_for_device(device)
+    assert environment["CUDA_VISIBLE_DEVICES"] == cuda
+    assert environment["GGML_VK_VISIBLE_DEVICES"] == vulkan
 
 
 @pytest.mark.parametrize("mode", ["Default", "Exclusive_Process", "Exclusive_Process with MPS"])
