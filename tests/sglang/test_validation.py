@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo
+from pxd.executors.sglang.graph_sizes import GRAPH_BATCH_SIZES
 from pxd.model_options import ModelVariant
 from tests.executors.pipeline import Pipeline
 from tests.sglang import as_gpu
@@ -106,9 +107,21 @@ def replay_does_nothing() -> None:
     as_gpu.Graph.replay = lambda _: None
 
 
+def largest_graph_does_nothing() -> None:
+    GRAPH_BATCH_SIZES.append(8)  # Validation's three prompts fit the one before.
+    replay = as_gpu.Graph.replay
+    graphs = []  # SGLang captures the largest first.
+    torch.cuda.CUDAGraph = lambda: graphs.append(as_gpu.Graph()) or graphs[-1]
+    as_gpu.Graph.replay = lambda graph: graph is graphs[0] or replay(graph)
+
+
 @pytest.mark.parametrize(
     ("fault", "words"),
-    [(capture_runs_out_of_memory, "out of memory"), (replay_does_nothing, "differs from")],
+    [
+        (capture_runs_out_of_memory, "out of memory"),
+        (replay_does_nothing, "differs from"),
+        (largest_graph_does_nothing, "differs from"),
+    ],
 )
 def test_failing_cuda_graphs_are_disabled_and_output_stays_correct(
     fault: Prepare, words: str, tmp_path: Path

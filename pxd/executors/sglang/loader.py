@@ -10,6 +10,7 @@ from pathlib import Path
 
 import torch
 
+from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.executors.checks.cached_results import has_passed
 from pxd.executors.loading.model_files import open_stage_files, wrap_library_errors
 from pxd.executors.loading.stage_memory import (
@@ -22,6 +23,7 @@ from pxd.executors.runner import ModelRunner
 from pxd.executors.sglang import runtime
 from pxd.executors.sglang.architectures import ARCHITECTURES, read_config
 from pxd.executors.sglang.describe import describe_supported_model
+from pxd.executors.sglang.graph_sizes import choose_graph_sizes
 from pxd.executors.sglang.images import add_mrope_settings, get_supported_vision
 from pxd.executors.sglang.rank_runner import RankRunner
 from pxd.executors.sglang.ranks import Ranks
@@ -52,9 +54,9 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     vision = get_supported_vision(source, model_files, spec.variant)
     if vision is not None and vision.mrope:
         config = add_mrope_settings(config, source, vision)
+    text_config = skeleton.read_config(source).get_text_config()
     ring_tokens = 0
     if ARCHITECTURES[config["model_type"]].has_rings:
-        text_config = skeleton.read_config(source).get_text_config()
         config = add_window_settings(config, text_config)
         ring_tokens = text_config.sliding_window
     layers = slice(spec.start, spec.end)
@@ -79,7 +81,16 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
             # Load the encoder before SGLang's pools, which then leave room for it.
             encoder = TorchVisionEncoder(source, model_files, device)
             encoding_bytes = read_vision_cost(source, vision).working_bytes
-        check_weights_fit(cdiv(weight_bytes, spec.num_gpus), free_memory(device), LOW_MEMORY_ADVICE)
+        free_bytes = free_memory(device)
+        check_weights_fit(cdiv(weight_bytes, spec.num_gpus), free_bytes, LOW_MEMORY_ADVICE)
+        min_working_bytes = spec.min_working_bytes + encoding_bytes
+        needed_bytes = cdiv(weight_bytes + spec.kv_bytes, spec.num_gpus) + min_working_bytes
+        graph_sizes = choose_graph_sizes(
+            context=description.context,
+            num_logits=text_config.vocab_size if spec.end == model_files.layers else 0,
+            spare_bytes=free_bytes - needed_bytes - EXECUTOR_KINDS["sglang"].gpu_overhead,
+            working_bytes=spec.min_working_bytes,
+        )
         check_headers(source, model_files, spec.start, spec.end)
         populate_stage_directory(
             source, Path(stage_directory), model_files, spec.start, spec.end, config
@@ -102,8 +113,8 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
             context=description.context,
             sizes=sizes,
             kv_bytes=spec.kv_bytes,
-            min_working_bytes=spec.min_working_bytes + encoding_bytes,
-            graph_sizes=runtime.choose_graph_sizes(spec.min_working_bytes),
+            min_working_bytes=min_working_bytes,
+            graph_sizes=graph_sizes,
             reference=reference,
             vision=vision,
             ring_tokens=ring_tokens,

@@ -103,6 +103,10 @@ class RankRunner:
         finally:
             gc.freeze()  # Capturing has undone the freeze of `import_quickly`.
 
+    def replay_only(self, sizes: list[int]) -> None:
+        """Pad each decode batch to the next of these `graph_sizes`."""
+        self.sglang.decode_cuda_graph_runner.capture_bs = sizes
+
     def drop_graphs(self) -> None:
         gc.unfreeze()
         runtime.drop_graphs(self.sglang)

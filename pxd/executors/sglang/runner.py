@@ -82,6 +82,16 @@ class SglangRunner:
         with self._ranks.in_lockstep(self._local.capture_graphs):
             self._local.capture_graphs()
 
+    @contextmanager
+    def padding_to_largest_graph(self) -> Iterator[None]:
+        """Within the context, every decode batch replays the largest CUDA graph."""
+        sizes = self.sglang.decode_cuda_graph_runner.capture_bs
+        self._ranks.call(self._local.replay_only, sizes[-1:])
+        try:
+            yield
+        finally:
+            self._ranks.call(self._local.replay_only, sizes)
+
     def drop_graphs(self) -> None:
         self._ranks.call(self._local.drop_graphs)
 

@@ -38,12 +38,6 @@ ATTENTION_BACKENDS = {"cuda": None, "cpu": "torch_native"}
 
 MEM_FRACTION_STATIC = 0.95
 """The share of memory for weights and KV. SGLang requires it, though pxd sizes the pools."""
-GRAPH_BATCH_SIZES = [1, 2, 4, 8, 16, 24, 32, 48, 64, 80, 96, 112, MAX_SEQS]
-"""A decode batch is padded to the next of these sizes. A larger one runs without a graph."""
-MIN_GRAPH_ROWS = 32
-GRAPH_ROW_BYTES = 8 << 20
-"""Graphs keep their activations and logits. Beyond `MIN_GRAPH_ROWS`, a stage has them for one row
-for so many bytes of its working memory, which grows with the card."""
 MIN_STATE_SLOTS = 3
 """Validation runs this many requests together."""
 SPARE_STATES = 3
@@ -225,11 +219,6 @@ def _create_memory_file() -> int:
     # Builds of Python for old versions of glibc lack that function.
     with tempfile.TemporaryFile() as file:
         return os.dup(file.fileno())
-
-
-def choose_graph_sizes(working_bytes: int) -> list[int]:
-    max_rows = max(MIN_GRAPH_ROWS, working_bytes // GRAPH_ROW_BYTES)
-    return [size for size in GRAPH_BATCH_SIZES if size <= max_rows]
 
 
 def _make_server_args(spec: SglangStageSpec, device: str, pp_size: int) -> Any:

@@ -4,7 +4,7 @@
    with its quantized weights.
 2. They, and the whole stage, must compute the same for prompts in chunks, in a batch and token by
    token, as for each prompt at once. That covers pages and state.
-3. So must its CUDA graphs, or they are not used.
+3. So must its smallest CUDA graphs and its largest, or they are not used.
 
 If it takes images, the first prompt has one. The stage must also use an image's embeddings as it
 does those of tokens, and rotate queries and keys by M-RoPE positions as transformers does.
@@ -163,6 +163,8 @@ def _check_graphs(runner: SglangRunner, spec: SglangStageSpec, baseline: "_Basel
     """Capture the CUDA graphs, which turns them on, and check their results and memory."""
     runner.capture_graphs()
     baseline.compare_with_chunked_run()
+    with runner.padding_to_largest_graph():  # Large batches have other kernels.
+        baseline.compare_with_chunked_run()
     if runner.min_free_memory() < spec.min_working_bytes:
         raise ExecutorError("CUDA graphs leave too little memory for steps")
 
