@@ -47,6 +47,8 @@ FastPathName = Literal[
     "mlx-speculation",
     "mtp",
     "op-offload",
+    "prepared-steps",
+    "run-ahead",
     "state-snapshots",
 ]
 FAST_PATHS: tuple[FastPathName, ...] = get_args(FastPathName)

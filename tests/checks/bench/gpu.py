@@ -12,10 +12,11 @@ import typer
 
 from pxd.cluster.records import LLAMA_CPP
 from pxd.executors.client.environments import describe_versions, is_installed
+from pxd.settings import FAST_PATHS
 from tests.checks.bench import gpu_servers
 from tests.checks.bench.bench import say
 from tests.checks.bench.gpu_scenarios import SAMPLING, load, lone, plan, prompt, users
-from tests.checks.bench.gpu_servers import Server, Setup
+from tests.checks.bench.gpu_servers import Column, Server, Setup
 from tests.checks.bench.llama import RPC_SERVERS, find_program
 from tests.checks.bench.race import check_scenarios, has_failures, print_table, race
 from tests.checks.gpu.device import open_gpu
@@ -52,7 +53,8 @@ def gpu(
         str,
         typer.Option(
             help="The columns: pxd, pxd2 (two stages), llama-server, rpc and sglang. pxd@DIR and "
-            "pxd2@DIR run another checkout. Default: all that read the model."
+            "pxd2@DIR run another checkout, and pxd-no-PATH runs with `--disable PATH`. "
+            "Default: all that read the model."
         ),
     ] = "",
     rounds: Annotated[int, typer.Option(min=1, help="Fresh starts of each server.")] = 1,
@@ -79,7 +81,7 @@ def gpu(
                 print(f"{name}: skipped, as {kind} does not run here")
                 continue
             known = ["pxd", "pxd2", *PEERS[kind].values()]
-            names = [one for one in servers.split(",") if one.partition("@")[0] in known] or known
+            names = [one for one in servers.split(",") if Column.parse(one).kind in known] or known
             if kind == LLAMA_CPP:
                 _find_programs(programs, names)
             directory = Path(root, str(index))
@@ -106,8 +108,14 @@ def _check_arguments(scenarios: Sequence[str], models: Sequence[str], servers: s
     unknown |= {name for name in models if name not in RANDOM_MODELS and not Path(name).exists()}
     known = {name for peers in PEERS.values() for pair in peers.items() for name in pair}
     for name in filter(None, servers.split(",")):
-        kind, is_other, checkout = name.partition("@")
-        if kind not in known or (is_other and not Path(checkout, "pxd/__main__.py").exists()):
+        kind, disabled, checkout = Column.parse(name)
+        is_valid = name in known or (
+            kind in PEERS[LLAMA_CPP]
+            and bool(disabled or checkout)
+            and disabled in ("", *FAST_PATHS)
+            and (not checkout or Path(checkout, "pxd/__main__.py").exists())
+        )
+        if not is_valid:
             unknown.add(name)
     if unknown:
         raise typer.BadParameter(f"no such sampling, model or server: {', '.join(sorted(unknown))}")
@@ -138,6 +146,6 @@ def _compare(
     groups = [[text for text in scenarios if text not in crowds], crowds]
     columns = race(names, serve, [group for group in groups if group], SCENARIOS, rounds)
     print(f"\n{title}\n{describe_versions(kind)}")
-    others = [(name.partition("@")[0], name) for name in names if "@" in name]
+    others = [(plain, name) for name in names if (plain := Column.parse(name).kind) != name]
     print_table(columns, [*PEERS[kind].items(), *others])
     return has_failures(columns)

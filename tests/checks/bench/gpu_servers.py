@@ -47,6 +47,20 @@ class Server(NamedTuple):
         return [process for program in self.programs for process in program.family()]
 
 
+class Column(NamedTuple):
+    """A server of the table, which is written as `KIND[-no-PATH][@DIR]`."""
+
+    kind: str
+    disabled: str  # a fast path that pxd runs without
+    checkout: str  # the directory of another version of pxd
+
+    @classmethod
+    def parse(cls, name: str) -> "Column":
+        rest, _, checkout = name.partition("@")
+        kind, _, disabled = rest.partition("-no-")
+        return cls(kind, disabled, checkout)
+
+
 class _Started(NamedTuple):
     url: str
     programs: list[Program]
@@ -103,12 +117,11 @@ def _refine_sizer(warm: WarmServer) -> PromptSizer:
 
 
 def _start_pxd(name: str, setup: Setup, num_users: int, stack: ExitStack) -> _Started:
-    """Start `pxd` with its defaults, or `pxd2` as two daemons with half of the layers each.
-
-    `pxd@DIR` runs the checkout in that directory.
-    """
-    kind, _, checkout = name.partition("@")
+    """Start `pxd` with its defaults, or `pxd2` as two daemons with half of the layers each."""
+    kind, disabled, checkout = Column.parse(name)
     common = ["--devices", "cuda:0", "--executor", LLAMA_CPP if setup.is_gguf else "sglang"]
+    if disabled:
+        common += ["--disable", disabled]
     options = [common]
     if kind == "pxd2":
         layers = setup.count_layers()
