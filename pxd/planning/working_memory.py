@@ -66,6 +66,15 @@ def compute_buffer_bytes(model: ModelCost, layout: Layout, cells: int, kind: Mem
     return layout.batch * (activations + inputs) + logits + uploads
 
 
+def pinned_output_bytes(model: ModelCost, card_bytes: int) -> int:
+    """What llama.cpp pins of the host's RAM for a stage on a card that offers `card_bytes`.
+
+    It gets three quarters of the working memory, and a call's logits an eighth of that. With pxd's
+    graph hook, it keeps room for four copies of them.
+    """
+    return working_bytes_on(model, "card", card_bytes) * 3 // 8 if model.gguf else 0
+
+
 def helper_bytes(model: ModelCost) -> int:
     """What the helper processes for a model take of the host's memory."""
     return HELPER_BYTES + HELPER_BYTES_PER_TOKEN * _vocab_size(model)

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from pxd.planning.capacity import compute_budgets
 from pxd.planning.context import make_plan_settings
 from pxd.planning.forecast import forecast
 from pxd.planning.model import AGENT_CONTEXT, DeviceOffer, Experts, ModelCost
@@ -109,6 +110,17 @@ def test_experts_are_offloaded_for_agent_context_at_linear_time_cost() -> None:
     assert [made.pipelines[0].stages[0].host_layers for made in plans] == [0, 1, 6]
     none, one, six = (made.estimates[0].workload_s for made in plans)
     assert (six - none) / (one - none) == pytest.approx(6)
+
+
+def test_experts_leave_room_in_ram_for_llama_cpps_pinned_outputs() -> None:
+    offers = replace(node("gpu", 12), host="host"), replace(HOST, memory=2 * GIB)
+
+    def room_for_experts(model: ModelCost) -> int:
+        inputs = PlanInputs(model=model, offers=offers, settings=make_plan_settings(model, 0))
+        return compute_budgets(inputs)["gpu"].host_expert_bytes
+
+    # A call's logits take 48 MiB of 512, and llama.cpp keeps room for four copies.
+    assert room_for_experts(MIXTURE) - room_for_experts(replace(MIXTURE, gguf=True)) == 192 * MIB
 
 
 def test_a_gpu_too_small_for_the_kv_cache_leaves_whole_layers_to_its_host() -> None:

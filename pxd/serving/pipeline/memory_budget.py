@@ -16,7 +16,7 @@ from pxd.executors.protocol import (
 from pxd.planning.cost.llama_cpp_cache import bare_layer_sizes
 from pxd.planning.cost.llama_cpp_pool import max_num_checkpoints
 from pxd.planning.model import make_device_id
-from pxd.planning.working_memory import working_bytes_on
+from pxd.planning.working_memory import pinned_output_bytes, working_bytes_on
 from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
 
@@ -50,11 +50,15 @@ def get_kv_cache_target(host: StageContext, model: ModelPlan, stage: StagePlan) 
         model = plan.model(model.name) or model
     # The stages share the spare RAM equally. The record may not list this one yet.
     num_stages = max(1, len(host.cluster.record.stages))
+    host_bytes = _get_unreserved_ram_bytes(host) // num_stages
+    devices = host.cluster.record.devices
+    if stage.device < len(devices) and devices[stage.device].has_own_memory:
+        host_bytes -= pinned_output_bytes(model.spec.cost, devices[stage.device].card_offer)
     return CacheTarget(
         kv_bytes=stage.kv_bytes,
         context=stage.context,
         min_context=min(stage.context, model.options.context),
-        host_bytes=_get_unreserved_ram_bytes(host) // num_stages,
+        host_bytes=max(0, host_bytes),
         layout=stage.layout,
     )
 
