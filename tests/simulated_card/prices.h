@@ -31,6 +31,12 @@ struct Prices {
         return 5e-6 + of_reading(2.0 * ggml_nbytes(source), false);
     }
 
+    // Returns the seconds of a copy to the host. The driver stages one into pageable memory, which
+    // halves its speed. These prices are assumed, too.
+    double of_transfer(double bytes, bool is_pinned) const {
+        return 10e-6 + (is_pinned ? 1 : 2) * bytes / PCIE_BYTES_PER_S;
+    }
+
     // Returns the seconds of a node of a sampler. These prices are assumed, not fitted: a launch for
     // each kernel, and for top-k a radix sort, which moves keys and indices four times.
     double of_sampling(const ggml_tensor *node) const {

@@ -13,6 +13,8 @@ COMPUTE_BUFFER_LOG = re.compile(r"(\S+) compute buffer size = *([\d.]+) MiB")
 
 KV_STATE_CLEAR = "_ZN14llama_kv_cache11state_clearEi"
 GRAPH_RESULT = "_ZN13llama_context15get_gf_res_prevEv"
+GRAPH_SCHEDULER = "_ZNK13llama_context9get_schedEv"
+RESERVE_OUTPUTS = "_ZN13llama_context14output_reserveEi"
 MTMD_MEMORY_USAGE = "_Z21mtmd_get_memory_usagePKc19mtmd_context_params"
 
 
@@ -62,6 +64,8 @@ KV_GETTERS = (
 SYMBOLS = (
     KV_STATE_CLEAR,
     GRAPH_RESULT,
+    GRAPH_SCHEDULER,
+    RESERVE_OUTPUTS,
     MTMD_MEMORY_USAGE,
     *(memory_class.vtable_symbol for memory_class in MemoryClass),
     *(getter for _, getter in KV_GETTERS),

@@ -31,7 +31,7 @@ class StepResults:
         if isinstance(latest, DeviceLogits):
             assert self._find_undecided is not None
             rows = self._find_undecided(latest.candidates, first)
-            values = latest.read_rows(rows)
+            values = latest.read_rows(rows).copy()
             self._kept_rows |= {first + row: values[index] for index, row in enumerate(rows)}
             self._earlier.append(latest.candidates)
             self._num_earlier_rows += len(latest.candidates.totals)

@@ -72,7 +72,8 @@ class DeviceLogits(NamedTuple):
 
     candidates: Candidates
     read_rows: Callable[[Sequence[int]], NDArray[np.float32]]
-    """Copies some ascending rows to the host, as ``(rows, vocab)``."""
+    """Copies some ascending rows to the host, as ``(rows, vocab)``. The next call may overwrite
+    them."""
 
 
 def may_decide(state: SamplingState, position: int) -> bool:

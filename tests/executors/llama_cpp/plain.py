@@ -82,7 +82,7 @@ def record_logits(pipeline: Pipeline) -> list[np.ndarray]:
         output: ForwardOutput = forward(batch)
         values = output.values
         if isinstance(values, DeviceLogits):
-            values = values.read_rows(range(len(values.candidates.totals)))
+            values = values.read_rows(range(len(values.candidates.totals))).copy()
         logits.extend(np.array(values))
         return output
 

@@ -4,10 +4,12 @@ import pytest
 
 pytest.importorskip("llama_cpp")
 
+from pxd.cluster.reports import FastPath
+from pxd.executors.checks import fast_paths
 from pxd.executors.llama_cpp import device_candidates
 from pxd.executors.llama_cpp.device_candidates import CandidateFinder
 from pxd.executors.llama_cpp.library import llama
-from pxd.request_options import SamplingParams
+from pxd.request_options import SamplingParams, Score
 from tests.executors.llama_cpp.answers import message
 from tests.executors.llama_cpp.tiny_mtp import SPLIT, WHOLE, start, with_head
 from tests.models.gguf_files import directory_of
@@ -66,3 +68,72 @@ def test_a_wrong_top_k_is_noticed_and_never_used(card, tmp_path, monkeypatch, ca
     monkeypatch.setattr(ggml, "ggml_top_k", lambda arena, x, k: top_k(arena, negate(arena, x), k))
     assert answer(start(path, WHOLE), SETTINGS["top-k"]) == expected
     assert "top-k is wrong" in caplog.text
+
+
+@pytest.mark.parametrize(
+    "is_faulty",
+    [
+        pytest.param(lambda rows, run: rows == 4, id="large batch"),
+        pytest.param(lambda rows, run: run >= 3, id="replayed graph"),
+    ],
+)
+def test_a_fault_in_only_the_last_row_is_noticed(card, tmp_path, monkeypatch, caplog, is_faulty):
+    path = directory_of(with_head(tmp_path, "qwen35"), tmp_path)
+    expected = answer(start(path, WHOLE), SETTINGS["top-k"])
+    queue_reads = CandidateFinder.queue_reads
+
+    def read_wrongly(finder):
+        queue_reads(finder)  # The simulated card copies at once.
+        if is_faulty(finder._num_rows, finder._num_runs + 1):
+            finder._results[1, finder._num_rows - 1] *= 2
+
+    monkeypatch.setattr(CandidateFinder, "queue_reads", read_wrongly)
+    assert answer(start(path, WHOLE), SETTINGS["top-k"]) == expected
+    assert "top-k is wrong" in caplog.text
+
+
+@pytest.mark.parametrize(("sampling", "max_waits"), [("top-k", 1), ("unfiltered", 2)])
+def test_host_waits_once_for_candidates_and_once_for_other_rows(
+    card, tmp_path, sampling, max_waits
+):
+    pipeline = start(directory_of(with_head(tmp_path, "qwen35"), tmp_path), WHOLE)
+    for _ in range(2):  # The first results are checked.
+        card.new_events()
+        pipeline.start(has_mtp=False)
+        pipeline.run(PROMPTS, 20, sampling=SETTINGS[sampling])
+    names = [event.name for event in card.new_events() if event.name in ("pass", "read")]
+    waits = [part.count("read") for part in " ".join(names).split("pass")]
+    assert max(waits[-15:-3]) == max_waits
+
+
+def test_no_step_pins_memory(card, tmp_path):
+    pipeline = start(directory_of(with_head(tmp_path, "qwen35"), tmp_path), WHOLE)
+    card.new_events()
+    first, *rest = PROMPTS[0]
+    pipeline.run([[first]], 2, sampling=SamplingParams(logprobs=1), task=Score(tuple(rest)))
+    assert "pinned" not in {event.name for event in card.new_events()}
+
+
+@pytest.mark.parametrize("name", ["device-top-k", "prepared-steps", "run-ahead"])
+def test_each_path_of_a_gpu_can_be_turned_off(card, tmp_path, monkeypatch, name):
+    path = directory_of(with_head(tmp_path, "qwen35"), tmp_path)
+
+    def run():
+        pipeline = start(path, WHOLE)
+        [engine] = pipeline.engines
+        prepared = []
+        engine.runner.config = engine.runner.config._replace(prepare=prepared.append)
+        pipeline.start(has_mtp=False)
+        card.new_events()
+        [output] = pipeline.run(PROMPTS[:1], 20, sampling=SETTINGS["top-k"])
+        in_use = {
+            "device-top-k": engine.runner.config.finds_candidates,
+            "prepared-steps": bool(prepared),
+            "run-ahead": any(step.is_ahead for step in pipeline.steps),
+        }
+        return output.tokens, {name for name, is_used in in_use.items() if not is_used}
+
+    tokens, unused = run()
+    assert not unused
+    monkeypatch.setattr(fast_paths, "_disabled", {name: FastPath(name, "turned off")})
+    assert run() == (tokens, {name})
