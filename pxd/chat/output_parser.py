@@ -40,21 +40,39 @@ _ID_CHARACTERS = 9
 
 
 class CallDelta(msgspec.Struct, frozen=True):
-    """A piece of the tool call number `index`. The first piece has `id` and `name`.
-
-    `OutputParser` emits each call as a single piece.
-    """
+    """The tool call number `index` of an output. It always comes whole."""
 
     index: int
     arguments: str
-    id: str = ""
-    name: str = ""
+    id: str
+    name: str
 
 
-class ParsedOutput(NamedTuple):
-    reasoning: str
-    content: str
-    calls: tuple[CallDelta, ...]
+class OutputPart(NamedTuple):
+    """Some reasoning, some content, or one call. It ends at the output's character `end`."""
+
+    end: int
+    reasoning: str = ""
+    content: str = ""
+    call: CallDelta | None = None
+
+
+@dataclass(frozen=True)
+class ParsedOutput:
+    parts: Sequence[OutputPart]
+    """In the order in which the model has written them. None is empty."""
+
+    @property
+    def reasoning(self) -> str:
+        return "".join(part.reasoning for part in self.parts)
+
+    @property
+    def content(self) -> str:
+        return "".join(part.content for part in self.parts)
+
+    @property
+    def calls(self) -> tuple[CallDelta, ...]:
+        return tuple(part.call for part in self.parts if part.call)
 
 
 # In the order in which they come. Some markers count only at a start, or right after a call.
@@ -173,10 +191,8 @@ class OutputParser:
         self.content_spans: list[range] = []
         """Where in the output the content so far stands. No span touches the next."""
 
-        # What is parsed, but not returned yet.
-        self._reasoning: list[str] = []
-        self._content: list[str] = []
-        self._calls: list[CallDelta] = []
+        self._parts: list[OutputPart] = []
+        """What is parsed, but not returned yet."""
 
     @property
     def is_reasoning(self) -> bool:
@@ -234,10 +250,8 @@ class OutputParser:
                 has_advanced = self._advance_in_text()
             if self._content_start is None and self.is_in_content:
                 self._content_start = self._offset
-        parsed = ParsedOutput("".join(self._reasoning), "".join(self._content), tuple(self._calls))
-        self._reasoning.clear()
-        self._content.clear()
-        self._calls.clear()
+        parsed = ParsedOutput(self._parts)
+        self._parts = []
         return parsed
 
     def _read(self, start: int, length: int = _WINDOW) -> tuple[str, bool]:
@@ -403,7 +417,8 @@ class OutputParser:
             elif (call.name, call.arguments) in self._calls_in_reasoning:
                 continue  # The model has drafted this call in its reasoning, and means it once.
             call_id = call.id or secrets.token_hex(_ID_CHARACTERS)[:_ID_CHARACTERS]
-            self._calls.append(CallDelta(self._num_calls, call.arguments, call_id, call.name))
+            numbered = CallDelta(self._num_calls, call.arguments, call_id, call.name)
+            self._parts.append(OutputPart(self._offset, call=numbered))
             self._num_calls += 1
 
     def _emit_text(self, text: str) -> None:
@@ -411,11 +426,12 @@ class OutputParser:
         self._quotations.add(text)
         if self._state == "reasoning":
             text = text if self._has_reasoning else text.lstrip()
-            self._has_reasoning |= bool(text)
-            self._reasoning.append(text)
+            if text:
+                self._has_reasoning = True
+                self._parts.append(OutputPart(self._offset, reasoning=text))
         elif text:
             self._state = "content"
-            self._content.append(text)
+            self._parts.append(OutputPart(self._offset, content=text))
             start = self._offset - len(text)
             if self.content_spans and self.content_spans[-1].stop == start:
                 start = self.content_spans.pop().start

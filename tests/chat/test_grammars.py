@@ -180,15 +180,17 @@ def test_random_output_under_a_tool_grammar_parses_to_valid_calls(key: str, need
         for _ in range(5):
             tokens, ended = write_at_random(grammar, table, known, random)
             answer = OutputText(known, (), (), (KNOW, LEARN))
-            delta = answer.add(tokens, (), "stop" if ended else "length")
-            for call in delta.calls:
+            deltas = answer.add(tokens, (), "stop" if ended else "length")
+            calls = [call for delta in deltas for call in delta.calls]
+            for call in calls:
                 tool = {"know": KNOW, "learn": LEARN}[call.name]
                 jsonschema.validate(json.loads(call.arguments), tool.parameters)
             # A call, or a list of calls, that is cut off stays text.
-            if needed and (ended or delta.calls):
-                assert not delta.text.strip(), known.detokenizer().add(tokens)
-            assert not needed or not ended or delta.calls, known.detokenizer().add(tokens)
-            called += len(delta.calls)
+            if needed and (ended or calls):
+                text = "".join(delta.text for delta in deltas)
+                assert not text.strip(), known.detokenizer().add(tokens)
+            assert not needed or not ended or calls, known.detokenizer().add(tokens)
+            called += len(calls)
     assert called or not needed
 
 
@@ -327,7 +329,7 @@ def write_forced(family, text, **content_rules):
     tokens = chat.encode_text(text)
     if not (matcher.consume_tokens(tokens) and matcher.is_accepting()):
         return None
-    [parsed] = OutputText(known, (), (), [tool]).add(tokens, (), "stop").calls
+    [parsed] = OutputText(known, (), (), [tool]).add(tokens, (), "stop")[0].calls
     return json.loads(parsed.arguments)
 
 

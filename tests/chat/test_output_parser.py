@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd.chat.conversation import Tool, ToolCall
-from pxd.chat.output_parser import OutputParser
+from pxd.chat.output_parser import OutputParser, ParsedOutput
 from pxd.chat.tools.tool_formats import ArgumentTags, ToolCallFormat
 from pxd.serving.requests.outputs.reasoning_budget import ReasoningBudget
 from tests.chat.made_up_templates import TEMPLATES, chat_tokenizer, format_of
@@ -30,11 +30,10 @@ def parse(family: str, output: str, *, cut: bool = False) -> tuple[str, str, lis
     results = []
     for pieces in ([output], output):
         parser = chat_tokenizer(TEMPLATES[family]).vocabulary.output_parser((), TOOLS)
-        reasoning, content, calls = zip(
-            *map(parser.add, pieces), parser.finish(cut=cut), strict=True
-        )
-        arguments = [json.loads(call.arguments) for batch in calls for call in batch]
-        results.append(("".join(reasoning), "".join(content), arguments))
+        outputs = [*map(parser.add, pieces), parser.finish(cut=cut)]
+        whole = ParsedOutput([part for parsed in outputs for part in parsed.parts])
+        arguments = [json.loads(call.arguments) for call in whole.calls]
+        results.append((whole.reasoning, whole.content, arguments))
     assert results[0] == results[1]
     return results[0]
 

@@ -245,8 +245,9 @@ class TemplateCheck:
 
     def _read(self, prompt: list[int], tokens: list[int], step: int) -> tuple[str, str, list[Any]]:
         text = OutputText(self.chat.vocabulary.with_think_tags(), (), prompt, TOOLS)
-        deltas = [text.add(tokens[at : at + step], (), None) for at in range(0, len(tokens), step)]
-        deltas.append(text.add((), (), "stop"))
+        groups = [tokens[at : at + step] for at in range(0, len(tokens), step)]
+        deltas = [delta for group in groups for delta in text.add(group, (), None)]
+        deltas.extend(text.add((), (), "stop"))
         return (
             "".join(delta.reasoning for delta in deltas),
             "".join(delta.text for delta in deltas).strip(),

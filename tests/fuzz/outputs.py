@@ -57,7 +57,7 @@ def _stream(data: bytes) -> None:
     vocabulary = msgspec.structs.replace(vocabulary, pieces=pieces)
     text = OutputText(vocabulary, case.stops, [], [Tool("f", "", case.schema)])
     for token in range(len(pieces)):
-        if text.add([token], [], None).finish:
+        if text.add([token], [], None)[-1].finish:
             return
     text.add([], [], "stop")
 

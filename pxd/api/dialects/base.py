@@ -17,12 +17,12 @@ from pxd.request_options import SamplingParams
 from pxd.serving.operations.response_exchange import StoredItems
 from pxd.serving.request_label import make_request_id
 from pxd.serving.requests.generation import (
+    CallDelta,
     Delta,
     Generation,
     InvalidRequest,
     Prompt,
     TokenLogprobs,
-    ToolCall,
 )
 from pxd.serving.requests.recovery import RequestStream
 from pxd.serving.usage.files import Counts
@@ -89,7 +89,7 @@ class Choice:
         """False once it is known that the output is unlikely to begin with reasoning."""
         self.text = ""
         self.reasoning = ""
-        self.calls: list[ToolCall] = []
+        self.calls: list[CallDelta] = []
         self.logprobs: list[TokenLogprobs] = []
         self.output_tokens = 0
         self.reasoning_tokens = 0
@@ -118,14 +118,7 @@ class Choice:
         self.reasoning += delta.reasoning
         self.output_tokens += delta.tokens
         self.reasoning_tokens += delta.reasoning_tokens
-        for call in delta.calls:
-            # A new index begins a tool call. A known one continues that call's arguments.
-            if call.index == len(self.calls):
-                self.calls.append(ToolCall(call.id, call.name, call.arguments))
-            else:
-                so_far = self.calls[call.index]
-                arguments = so_far.arguments + call.arguments
-                self.calls[call.index] = msgspec.structs.replace(so_far, arguments=arguments)
+        self.calls += delta.calls
         self.stopped_by = delta.stopped_by
         if delta.finish is not None:
             self.finish_reason = (
@@ -156,6 +149,8 @@ class ResponseFormatter(ABC):
 
     A non-streaming response calls only `format_response`. A stream calls `format_stream_start`,
     then `format_delta` for each delta, and finally `format_stream_end` or `format_stream_error`.
+
+    An event carries one kind of thing: reasoning, text, one call, or the end.
     """
 
     media_type = "text/event-stream; charset=utf-8"

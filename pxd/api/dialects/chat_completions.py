@@ -336,21 +336,18 @@ class ChatFormatter(ResponseFormatter):
         # A comment, which clients skip. pxd's own page shows it.
         data = b": recovered\n\n" if choice.recovered else b""
         data += self._start_choices_up_to(choice)
-        delta_json: dict[str, Any] = (
-            {"reasoning_content": delta.reasoning} if delta.reasoning else {}
-        )
-        if delta.text or (delta.logprobs and not delta_json):
-            delta_json["content"] = delta.text
-        if delta.calls:
-            delta_json["tool_calls"] = [
-                {"index": call.index, **_format_call(call, self._custom_tool_names)}
-                for call in delta.calls
-            ]
-        if delta_json:
-            data += self._encode_chunk(choice.index, delta_json, logprobs=delta.logprobs)
+        for part in delta.split_by_kind():
+            data += self._encode_chunk(choice.index, self._format_part(part), None, part.logprobs)
         if choice.finish_reason:
             data += self._encode_chunk(choice.index, {}, finish=choice.finish_reason)
         return data
+
+    def _format_part(self, part: Delta) -> dict[str, Any]:
+        if part.calls:
+            [call] = part.calls
+            call_json = _format_call(call, self._custom_tool_names)
+            return {"tool_calls": [{"index": call.index, **call_json}]}
+        return {"reasoning_content": part.reasoning} if part.reasoning else {"content": part.text}
 
     def format_keep_alive(self, choice: Choice) -> bytes:
         if self._include_usage and choice.first_token_ns is None:
@@ -397,15 +394,11 @@ class ChatFormatter(ResponseFormatter):
         return data + b"data: [DONE]\n\n"
 
 
-def _format_call(call: ToolCall | CallDelta, custom_tool_names: Container[str]) -> dict[str, Any]:
+def _format_call(call: CallDelta, custom_tool_names: Container[str]) -> dict[str, Any]:
     if call.name in custom_tool_names:
         called = {"name": call.name, "input": decode_custom_input(call.arguments)}
         return {"id": call.id, "type": "custom", "custom": called}
-    # In a stream, only a call's first delta has its id and name.
-    function = {"name": call.name} if call.name else {}
-    function["arguments"] = call.arguments
-    if not call.id:
-        return {"function": function}
+    function = {"name": call.name, "arguments": call.arguments}
     return {"id": call.id, "type": "function", "function": function}
 
 

@@ -163,13 +163,15 @@ class CompletionFormatter(ResponseFormatter):
         text_offset = self._text_offsets.get(choice.index, 0)
         self._text_offsets[choice.index] = text_offset + len(text)
         ids = self._token_id_fields(choice, delta.token_ids, is_first=is_first)
-        if not (text or logprobs or ids or choice.finish_reason):
-            return b""
-        entry = (
-            _format_choice(choice.index, text, logprobs, choice.finish_reason or None, text_offset)
-            | ids
+        entries = []
+        if text or logprobs or ids:
+            entries.append(_format_choice(choice.index, text, logprobs, None, text_offset) | ids)
+        if choice.finish_reason:
+            no_ids = self._token_id_fields(choice, (), is_first=False)
+            entries.append(_format_choice(choice.index, "", (), choice.finish_reason) | no_ids)
+        return b"".join(
+            encode_sse_event({**self._envelope, "choices": [entry]}) for entry in entries
         )
-        return encode_sse_event({**self._envelope, "choices": [entry]})
 
     def format_keep_alive(self, choice: Choice) -> bytes:
         if self._include_usage and choice.first_token_ns is None:

@@ -12,8 +12,8 @@ from pxd.api.dialects.base import (
 )
 from pxd.api.errors import ApiError
 from pxd.serving.requests.generation import (
+    CallDelta,
     Delta,
-    ToolCall,
 )
 
 _MAX_BARE_PINGS = 24
@@ -89,14 +89,11 @@ class MessagesFormatter(ResponseFormatter):
         if delta.text:
             data += self._append_text("text", delta.text)
         for call in delta.calls:
-            if call.id:  # Only a call's first delta has its id.
-                data += self._switch_block(
-                    call.id, _format_tool_use(ToolCall(call.id, call.name, "{}"))
-                )
-            if call.arguments:
-                data += self._encode_block_delta(
-                    {"type": "input_json_delta", "partial_json": call.arguments}
-                )
+            data += self._close_block()  # A model may give two calls the same id.
+            data += self._switch_block(call.id, _format_tool_use(call) | {"input": {}})
+            data += self._encode_block_delta(
+                {"type": "input_json_delta", "partial_json": call.arguments}
+            )
         return data
 
     def format_keep_alive(self, choice: Choice, /) -> bytes:
@@ -186,7 +183,7 @@ def _format_usage(choice: Choice) -> dict[str, int | None]:
     }
 
 
-def _format_tool_use(call: ToolCall) -> dict[str, Any]:
+def _format_tool_use(call: CallDelta) -> dict[str, Any]:
     arguments = msgspec.Raw(call.arguments.encode())
     return {
         "type": "tool_use",

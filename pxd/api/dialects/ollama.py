@@ -40,7 +40,14 @@ from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
 from pxd.bounds import MAX_CONTEXT, Name
 from pxd.cluster.model_settings import MAX_STOPS, Penalty, Probability, Repetition
 from pxd.request_options import MAX_LOGPROBS
-from pxd.serving.requests.generation import Delta, Generation, Message, Sampling, ToolCall
+from pxd.serving.requests.generation import (
+    CallDelta,
+    Delta,
+    Generation,
+    Message,
+    Sampling,
+    ToolCall,
+)
 from pxd.text import encode_json_line
 
 VERSION = "0.13.5"
@@ -48,7 +55,7 @@ VERSION = "0.13.5"
 
 _IMAGE_TAG = re.compile(r"\[img(?:-([0-9]{1,9}))?\]")
 _BARE_TEMPLATE = re.compile(r"\{\{ *\.Prompt *\}\}")
-_FormatOutput = Callable[[str, str, Sequence[ToolCall]], dict[str, Any]]
+_FormatOutput = Callable[[str, str, Sequence[CallDelta]], dict[str, Any]]
 """Turns text, reasoning and tool calls into the fields of a response."""
 Images = Annotated[list[EncodedFile], Meta(max_length=MAX_MESSAGES)] | None
 
@@ -300,7 +307,7 @@ def _now() -> str:
     return datetime.now(UTC).isoformat().replace("+00:00", "Z")
 
 
-def _format_chat_output(text: str, reasoning: str, calls: Sequence[ToolCall]) -> dict[str, Any]:
+def _format_chat_output(text: str, reasoning: str, calls: Sequence[CallDelta]) -> dict[str, Any]:
     message: dict[str, Any] = {"role": "assistant", "content": text}
     if reasoning:
         message["thinking"] = reasoning
@@ -309,17 +316,17 @@ def _format_chat_output(text: str, reasoning: str, calls: Sequence[ToolCall]) ->
             {
                 "id": call.id,
                 "function": {
-                    "index": index,  # Clients merge the calls that have the same one, or none.
+                    "index": call.index,  # Clients merge calls that have the same one, or none.
                     "name": call.name,
                     "arguments": msgspec.Raw(call.arguments.encode()),
                 },
             }
-            for index, call in enumerate(calls)
+            for call in calls
         ]
     return {"message": message}
 
 
-def _format_generate_output(text: str, reasoning: str, _: Sequence[ToolCall]) -> dict[str, Any]:
+def _format_generate_output(text: str, reasoning: str, _: Sequence[CallDelta]) -> dict[str, Any]:
     fields = {"response": text}
     if reasoning:
         fields["thinking"] = reasoning
@@ -334,15 +341,12 @@ class OllamaFormatter(ResponseFormatter):
     def __init__(self, format_output: _FormatOutput) -> None:
         self._format_output = format_output
         self._started_ns = time.monotonic_ns()
-        self._last_delta = Delta("", 0)
 
-    def _build_line(
-        self, choice: Choice, output: Delta | Choice, *calls: ToolCall
-    ) -> dict[str, Any]:
-        line = {"model": choice.model, "created_at": _now(), "done": bool(choice.finish_reason)}
+    def _build_line(self, choice: Choice, output: Delta | Choice) -> dict[str, Any]:
+        line = {"model": choice.model, "created_at": _now(), "done": False}
         if output.logprobs:
             line["logprobs"] = format_logprobs(output.logprobs)["content"]
-        return {**line, **self._format_output(output.text, output.reasoning, calls)}
+        return {**line, **self._format_output(output.text, output.reasoning, output.calls)}
 
     def _build_statistics(self, choice: Choice) -> dict[str, Any]:
         """Return the token counts and durations of the last line. Durations are in nanoseconds."""
@@ -350,6 +354,7 @@ class OllamaFormatter(ResponseFormatter):
         first_token_ns = choice.first_token_ns or now
         load_ns = int(choice.load_s * 1e9)
         return {
+            "done": True,
             "done_reason": "length" if choice.finish_reason == "length" else "stop",
             "total_duration": now - self._started_ns,
             "load_duration": load_ns,
@@ -361,25 +366,19 @@ class OllamaFormatter(ResponseFormatter):
 
     def format_response(self, choices: Sequence[Choice]) -> Any:
         [choice] = choices
-        return self._build_line(choice, choice, *choice.calls) | self._build_statistics(choice)
+        return self._build_line(choice, choice) | self._build_statistics(choice)
 
     def format_delta(self, choice: Choice, delta: Delta, /) -> bytes:
-        if choice.finish_reason:
-            # `format_stream_end` sends it, in the line that has the statistics.
-            self._last_delta = delta
-        if choice.finish_reason or not (delta.text or delta.reasoning):
-            return b""
-        return encode_json_line(self._build_line(choice, delta))
+        lines = (self._build_line(choice, part) for part in delta.split_by_kind())
+        return b"".join(map(encode_json_line, lines))
 
     def format_keep_alive(self, choice: Choice) -> bytes:
         return encode_json_line(self._build_line(choice, Delta("", 0)))
 
     def format_stream_end(self, choices: Sequence[Choice]) -> bytes:
         [choice] = choices
-        # Arguments come whole in this dialect, so calls are in the last line.
-        line = self._build_line(choice, self._last_delta, *choice.calls) | self._build_statistics(
-            choice
-        )
+        # Clients take only the statistics from this line.
+        line = self._build_line(choice, Delta("", 0)) | self._build_statistics(choice)
         return encode_json_line(line)
 
     def format_stream_error(self, _: Sequence[Choice], error: ApiError, /) -> bytes:

@@ -66,10 +66,6 @@ class ResponsesFormatter(ResponseFormatter):
 
     def format_response(self, choices: Sequence[Choice]) -> Any:
         [choice] = choices
-        calls = tuple(
-            CallDelta(index, call.arguments, call.id, call.name)
-            for index, call in enumerate(choice.calls)
-        )
         # Build the items as a stream of one delta would, and discard the events.
         delta = Delta(
             choice.text,
@@ -77,7 +73,7 @@ class ResponsesFormatter(ResponseFormatter):
             finish=None,
             logprobs=tuple(choice.logprobs),
             reasoning=choice.reasoning,
-            calls=calls,
+            calls=tuple(choice.calls),
         )
         self.format_delta(choice, delta)
         self.format_stream_end(choices)
@@ -165,7 +161,9 @@ class ResponsesFormatter(ResponseFormatter):
             data += self._encode_item_event(
                 "reasoning_text.delta", content_index=0, delta=delta.reasoning
             )
-        if delta.text:
+        # Special tokens at the end have log probabilities, but no text that could open a message.
+        is_in_message = bool(self._items) and self._items[-1]["type"] == "message"
+        if delta.text or (delta.logprobs and is_in_message):
             data += self._switch_item("message", choice)
             logprobs = format_logprobs(delta.logprobs)["content"]
             part = self._items[-1]["content"][0]
@@ -175,27 +173,22 @@ class ResponsesFormatter(ResponseFormatter):
                 "output_text.delta", content_index=0, delta=delta.text, logprobs=logprobs
             )
         for call in delta.calls:
-            data += self._add_call_delta(choice, call)
+            data += self._add_call(choice, call)
         return data
 
-    def _add_call_delta(self, choice: Choice, call: CallDelta) -> bytes:
-        """Open an item if the delta begins a tool call, and append its arguments."""
-        data = b""
-        new_text = call.arguments
-        if call.id:
-            # This parses the arguments, which relies on `OutputParser` emitting whole calls.
-            item = self._tools.build_call_item(call.name, call.arguments)
-            if item["type"] in _STREAMED_CALL_FIELDS:
-                # The item opens with this field empty, and the text follows as a delta.
-                field, _ = _STREAMED_CALL_FIELDS[item["type"]]
-                new_text = item[field]
-                item[field] = ""
-            data += self._close_item()
-            data += self._open_item(item["type"], choice, item | {"call_id": call.id})
-        if new_text and self._items[-1]["type"] in _STREAMED_CALL_FIELDS:
-            field, event_name = _STREAMED_CALL_FIELDS[self._items[-1]["type"]]
-            self._items[-1][field] += new_text
-            data += self._encode_item_event(f"{event_name}.delta", delta=new_text)
+    def _add_call(self, choice: Choice, call: CallDelta) -> bytes:
+        """Open an item for a tool call, and send its arguments."""
+        item = self._tools.build_call_item(call.name, call.arguments) | {"call_id": call.id}
+        kind = item["type"]
+        data = self._close_item()
+        if kind not in _STREAMED_CALL_FIELDS:
+            return data + self._open_item(kind, choice, item)
+        # The item opens with this field empty, and the text follows as a delta.
+        field, event_name = _STREAMED_CALL_FIELDS[kind]
+        data += self._open_item(kind, choice, item | {field: ""})
+        self._items[-1][field] = item[field]
+        if item[field]:
+            data += self._encode_item_event(f"{event_name}.delta", delta=item[field])
         return data
 
     def format_keep_alive(self, choice: Choice) -> bytes:

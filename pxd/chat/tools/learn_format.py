@@ -345,10 +345,11 @@ class FormatLearner:
         tools = [replace(tool, parameters={"properties": types}) for tool in _TOOLS]
         parser = OutputParser(tool_format, tools)
         # End the output at the first EOS after the last call's name, and keep any earlier one.
-        _, text, deltas = parser.finish(
+        parsed = parser.finish(
             content[:last_name_offset] + self._truncate_at_eos(content[last_name_offset:])
         )
-        actual = [(call.name, json.loads(call.arguments)) for call in deltas]
+        text = parsed.content
+        actual = [(call.name, json.loads(call.arguments)) for call in parsed.calls]
         expected = [(tool.name, call) for tool, call in zip(_TOOLS, calls, strict=False)]
         if actual != expected or text.strip() not in ("", TEXT, REASONING):
             raise ValueError(f"{content!r} is read as {actual!r} and {text!r}")

@@ -22,8 +22,7 @@ ANSWER = [
     Delta("", 2, reasoning="I must look."),
     Delta("Let me ", 1),
     Delta("see.", 1),
-    Delta("", 5, calls=(CallDelta(0, '{"city":', "call_a", "weather"),)),
-    Delta("", 5, calls=(CallDelta(0, '"Paris"}'),)),
+    Delta("", 10, calls=(CallDelta(0, PARIS, "call_a", "weather"),)),
     Delta("", 5, calls=(CallDelta(1, "{}", "call_b", "weather"),)),
     Delta("", 0, "stop"),
 ]
@@ -182,7 +181,7 @@ def test_ollama_chat_returns_thinking_text_and_tool_calls(server: LiveServer, st
     parts = list(answer) if stream else [answer]
     assert "".join(part.message.content or "" for part in parts) == "Let me see."
     assert "".join(part.message.thinking or "" for part in parts) == "I must look."
-    calls = [call.function.arguments for call in parts[-1].message.tool_calls]
+    calls = [call.function.arguments for part in parts for call in part.message.tool_calls or ()]
     assert calls == [{"city": "Paris"}, {}]
     [(_, prompt, _)] = server.daemon.ingress.calls
     [call] = prompt[1].calls

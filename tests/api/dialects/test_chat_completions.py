@@ -112,7 +112,8 @@ def test_reasoning_is_streamed_before_the_content(
     assert deltas == [
         {"role": "assistant", "content": ""},
         {"reasoning_content": "Two and "},
-        {"reasoning_content": "two.", "content": "Four"},
+        {"reasoning_content": "two."},
+        {"content": "Four"},
         {"content": "."},
         {},
     ]

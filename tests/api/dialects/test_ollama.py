@@ -52,12 +52,12 @@ def test_empty_prompt_or_messages_only_loads_the_model(server: LiveServer) -> No
         client.generate("other")
 
 
-def test_final_stream_chunk_has_both_text_and_done_reason(server: LiveServer) -> None:
+def test_the_line_with_done_follows_all_text(server: LiveServer) -> None:
     server.daemon.ingress.scripts.append([Delta("a", 1), Delta("b", 1, "length")])
     messages = [{"role": "user", "content": "one"}]
     parts = list(ollama.Client(server.url).chat("demo", messages=messages, stream=True))
-    assert [part.message.content for part in parts] == ["a", "b"]
-    assert parts[-1].done_reason == "length"
+    lines = [(part.message.content, part.done, part.done_reason) for part in parts]
+    assert lines == [("a", False, None), ("b", False, None), ("", True, "length")]
 
 
 def test_list_ps_and_show_report_the_served_model(server: LiveServer) -> None:

@@ -47,8 +47,9 @@ def read(fixture: Fixture, family: Family, step: int) -> ParseResult:
     ]
     answer = OutputText(known, (), [len(VOCABULARY.pieces)], tools)
     tokens = [NAMES[bytes([byte])] for byte in fixture.raw_output.encode()]
-    deltas = [answer.add(tokens[at : at + step], (), None) for at in range(0, len(tokens), step)]
-    deltas.append(answer.add((), (), "length" if "truncated" in fixture.tags else "stop"))
+    groups = [tokens[at : at + step] for at in range(0, len(tokens), step)]
+    deltas = [delta for group in groups for delta in answer.add(group, (), None)]
+    deltas.extend(answer.add((), (), "length" if "truncated" in fixture.tags else "stop"))
     return ParseResult(
         content="".join(delta.text for delta in deltas) or None,
         reasoning_content="".join(delta.reasoning for delta in deltas) or None,

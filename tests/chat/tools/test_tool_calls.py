@@ -179,11 +179,12 @@ def test_each_familys_tool_calls_parse_whole_and_streamed(
 
 def test_model_generated_tool_call_id_is_kept() -> None:
     calls = OutputParser(format_of("kimi"), TOOLS)
-    _, said, [delta] = calls.add(
+    parsed = calls.add(
         "<|tool_calls_section_begin|><|tool_call_begin|>functions.get_time:7"
         "<|tool_call_argument_begin|>{}<|tool_call_end|><|tool_calls_section_end|>"
     )
-    assert (said, delta.id, delta.name) == ("", "functions.get_time:7", "get_time")
+    [delta] = parsed.calls
+    assert (parsed.content, delta.id, delta.name) == ("", "functions.get_time:7", "get_time")
 
 
 @pytest.mark.parametrize(

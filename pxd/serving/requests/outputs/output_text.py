@@ -3,16 +3,17 @@
 Text passes through the detokenizer, the stop matchers and the output parser, in this order. Each
 may hold back text that is still ambiguous, and is flushed when the output finishes.
 
-Returned text is final, and the whole text must not depend on how the tokens were divided among
-calls (`tests/serving/requests/outputs/test_output_text.py`).
+Returned text is final. Neither the whole text nor the order of reasoning, content and tool calls
+may depend on how the tokens were divided among calls (`tests/api/dialects/test_stream_events.py`).
 """
 
+import math
 from bisect import bisect_right
 from collections import deque
 from collections.abc import Sequence
 from operator import attrgetter
 
-from pxd.chat.output_parser import ParsedOutput
+from pxd.chat.output_parser import OutputPart, ParsedOutput
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs, Tool
 from pxd.serving.requests.outputs.stop_strings import AnswerStopMatcher, StopMatcher
@@ -60,14 +61,16 @@ class OutputText:
 
     def add(
         self, tokens: Sequence[int], logprobs: Sequence[Logprobs], finish: Finish | None
-    ) -> Delta:
-        """Return the delta for `tokens`. `logprobs` has one entry for each, or is empty.
+    ) -> list[Delta]:
+        """Return the deltas for `tokens`. `logprobs` has one entry for each token, or is empty.
 
-        The delta finishes with "stop", whatever `finish` is, if a stop string was found.
+        There is one delta, unless the order within it would be wrong, as for text after a call.
+        The last one has the counts and the ids. It finishes with "stop", whatever `finish` is, if
+        a stop string was found.
         """
         text = ""
         stopped = False
-        parts: list[ParsedOutput] = []
+        parsed: list[ParsedOutput] = []
         for index, token in enumerate(tokens):
             piece = self._detokenizer.add([token])
             if logprobs:
@@ -87,10 +90,10 @@ class OutputText:
                 break
             # Elsewhere it does not matter which token has caused what, and one parse is cheaper.
             if self._one_call or not self._parser.is_in_content:
-                parts.append(self._parser.add(text))
+                parsed.append(self._parser.add(text))
                 self._emitted_chars += len(text)
                 text = ""
-                if self._one_call and parts[-1].calls:
+                if self._one_call and parsed[-1].calls:
                     tokens = tokens[: index + 1]
                     finish = None
                     break
@@ -104,28 +107,39 @@ class OutputText:
             rest = self._parser.add(text)
         else:
             rest = self._parser.finish(text, cut=stopped or finish == "length")
-        num_reasoning_tokens = sum(1 for part in parts if part.reasoning)
+        num_reasoning_tokens = sum(1 for output in parsed if output.reasoning)
         if rest.reasoning:
-            num_reasoning_tokens += len(tokens) - len(parts)
-        parts.append(rest)
-        calls = tuple(call for part in parts for call in part.calls)
-        if self._one_call and calls:
-            calls = calls[:1]
+            num_reasoning_tokens += len(tokens) - len(parsed)
+        parts = [part for output in (*parsed, rest) for part in output.parts]
+        if self._one_call and any(part.call for part in parts):
+            first_call = next(index for index, part in enumerate(parts) if part.call)
+            parts = parts[: first_call + 1]
             finish_reason = "stop"
-        ready_logprobs = self._pop_logprobs(is_all_emitted)
+        *earlier, last = _split_at_reversals(parts)
+        deltas = [
+            Delta(
+                text=output.content,
+                tokens=0,
+                logprobs=self._pop_logprobs(before=output.parts[-1].end),
+                reasoning=output.reasoning,
+                calls=output.calls,
+            )
+            for output in earlier
+        ]
+        ready_logprobs = self._pop_logprobs(flush=is_all_emitted)
         self._pending_ids.extend(tokens)
-        ready_ids = self._pop_ids(flush=finish_reason is not None)
-        return Delta(
-            text="".join(part.content for part in parts),
+        last_delta = Delta(
+            text=last.content,
             tokens=len(tokens),
             finish=finish_reason,
             logprobs=ready_logprobs,
-            reasoning="".join(part.reasoning for part in parts),
+            reasoning=last.reasoning,
             reasoning_tokens=num_reasoning_tokens,
-            calls=calls,
+            calls=last.calls,
             stopped_by=self._matched_stop,
-            token_ids=ready_ids,
+            token_ids=self._pop_ids(flush=finish_reason is not None),
         )
+        return [*deltas, last_delta]
 
     @property
     def _matched_stop(self) -> str:
@@ -141,13 +155,18 @@ class OutputText:
             is_last |= stopped
         return piece, bool(self._matched_stop)
 
-    def _pop_logprobs(self, flush: bool) -> tuple[TokenLogprobs, ...]:
+    def _pop_logprobs(
+        self, *, before: float = math.inf, flush: bool = False
+    ) -> tuple[TokenLogprobs, ...]:
         """Take the log probabilities of the tokens in the emitted content, and drop those of
-        tokens that are known to be elsewhere. `flush` says that no text follows."""
+        tokens that are known to be elsewhere. Only tokens that begin `before` that character
+        count. `flush` says that no text follows."""
         parser = self._parser
         ready = []
         while self._pending_logprobs:
             span, logprobs = self._pending_logprobs[0]
+            if span.start >= before:
+                break
             index = bisect_right(parser.content_spans, span.start, key=attrgetter("stop"))
             is_content = any(
                 content.start < span.stop for content in parser.content_spans[index : index + 1]
@@ -166,6 +185,19 @@ class OutputText:
         num_held = 0 if flush else len(self._pending_logprobs)
         num_ready = len(self._pending_ids) - num_held
         return tuple(self._pending_ids.popleft() for _ in range(num_ready))
+
+
+def _split_at_reversals(parts: Sequence[OutputPart]) -> list[ParsedOutput]:
+    """Divide `parts` into at least one run, each in a delta's order: reasoning, content, calls."""
+    runs: list[list[OutputPart]] = [[]]
+    last_rank = 0
+    for part in parts:
+        rank = 2 if part.call else 1 if part.content else 0
+        if rank < last_rank:
+            runs.append([])
+        runs[-1].append(part)
+        last_rank = rank
+    return [ParsedOutput(run) for run in runs]
 
 
 def decode_logprobs(vocabulary: Vocabulary, token: int, logprobs: Logprobs) -> TokenLogprobs:

@@ -62,11 +62,11 @@ class StreamOutput:
         """How many tokens heads have sent, including scored prompt tokens."""
         return len(self.tokens) - self._prepared.output_start
 
-    def add(self, output: Output, arrived: float) -> tuple[Delta, bool]:
+    def add(self, output: Output, arrived: float) -> tuple[list[Delta], bool]:
         """Append the new tokens of `output` to the request.
 
         Returns:
-            The delta for the client, and whether the reasoning budget has cut the output. After a
+            The deltas for the client, and whether the reasoning budget has cut the output. After a
             cut the head continues from other tokens than ours, so the attempt must be dropped.
         """
         # Skip tokens that arrive a second time, and those beyond the limit. With 5 tokens so far,
@@ -101,8 +101,8 @@ class StreamOutput:
         # cache is full, and another pipeline may hold more.
         if finish == "length" and self.num_generated < self.max_generated:
             finish = None
-        delta = self.make_delta(tokens[num_scored:], logprobs[num_scored:], finish, arrived)
-        return delta, bool(end_of_reasoning)
+        deltas = self.make_deltas(tokens[num_scored:], logprobs[num_scored:], finish, arrived)
+        return deltas, bool(end_of_reasoning)
 
     def _truncate_forced_tokens(
         self, tokens: tuple[int, ...], num_generated: int
@@ -117,16 +117,17 @@ class StreamOutput:
                 return tokens[:index], "stop"
         return tokens, "length"
 
-    def make_delta(
+    def make_deltas(
         self,
         tokens: Sequence[int],
         logprobs: Sequence[Logprobs],
         finish: Finish | None,
         arrived: float,
-    ) -> Delta:
-        delta = self._output_text.add(tokens, logprobs, finish)
-        self._timer.record_output(delta.tokens, delta.finish, self.cached_tokens, arrived)
-        return delta
+    ) -> list[Delta]:
+        deltas = self._output_text.add(tokens, logprobs, finish)
+        last = deltas[-1]
+        self._timer.record_output(last.tokens, last.finish, self.cached_tokens, arrived)
+        return deltas
 
     def _store_prompt_logprobs(
         self, output: Output, tokens: Sequence[int], logprobs: Sequence[Logprobs]

@@ -93,7 +93,7 @@ def test_delta_text_and_logprobs_cover_exactly_the_text_before_stop(
     for begin, end in pairwise([0, *cuts] if len(cuts) == 1 else cuts):
         scores = [Logprobs(-float(place)) for place in range(begin, end)]
         finish = "length" if end == len(tokens) else None
-        deltas.append(answer.add(tokens[begin:end], scores, finish))
+        deltas.extend(answer.add(tokens[begin:end], scores, finish))
         if deltas[-1].finish is not None:
             break
     expected, stopped = naive(text, stops)
@@ -114,7 +114,7 @@ def test_delta_text_and_logprobs_cover_exactly_the_text_before_stop(
 
 def test_tokens_behind_a_stop_string_are_not_counted() -> None:
     tokens = [NAMES[bytes([byte])] for byte in b"abaaa"]
-    delta = OutputText(VOCABULARY, ["b"], ()).add(tokens, (), None)
+    [delta] = OutputText(VOCABULARY, ["b"], ()).add(tokens, (), None)
     assert (delta.text, delta.tokens) == ("a", 2)
 
 
@@ -122,7 +122,7 @@ def test_output_text_separates_tool_calls_from_content() -> None:
     text = 'So.\n<tool_call>{"name": "f", "arguments": {"a": 1}}</tool_call>'
     tokens = [NAMES[bytes([byte])] for byte in text.encode()]
     answer = OutputText(VOCABULARY, (), (), [Tool("f")])
-    deltas = [answer.add([token], (), None) for token in tokens] + [answer.add((), (), "stop")]
+    deltas = run_in_pieces(answer, tokens, 1)
     assert "".join(delta.text for delta in deltas) == "So."
     [call] = [call for delta in deltas for call in delta.calls]
     assert (call.index, call.name, call.arguments) == (0, "f", '{"a": 1}')
@@ -165,7 +165,7 @@ def test_only_the_models_own_stop_strings_end_reasoning(prompt, output, stop, ex
     deltas = []
     for start in range(0, len(tokens), size):
         finish = "length" if start + size >= len(tokens) else None
-        deltas.append(answer.add(tokens[start : start + size], (), finish))
+        deltas.extend(answer.add(tokens[start : start + size], (), finish))
         if deltas[-1].finish:
             break
     reasoning = "".join(delta.reasoning for delta in deltas)
@@ -187,7 +187,7 @@ def test_only_a_continued_message_keeps_its_first_space(last, expected):
     vocabulary = _adapt_vocabulary(
         "m", replace(THINKER, strips_leading_space=True), Generation(), chat
     )
-    delta = OutputText(vocabulary, (), ()).add(tokenize(" capital"), (), "stop")
+    [delta] = OutputText(vocabulary, (), ()).add(tokenize(" capital"), (), "stop")
     assert (delta.reasoning, delta.text) == expected
 
 
@@ -196,7 +196,7 @@ def run_in_pieces(answer, tokens, size):
     for start in range(0, len(tokens), size):
         piece = tokens[start : start + size]
         finish = "stop" if start + size >= len(tokens) else None
-        deltas.append(answer.add(piece, [Logprobs(-1.0)] * len(piece), finish))
+        deltas.extend(answer.add(piece, [Logprobs(-1.0)] * len(piece), finish))
         if deltas[-1].finish:
             break
     return deltas
