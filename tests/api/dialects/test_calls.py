@@ -188,8 +188,9 @@ def test_ollama_chat_returns_thinking_text_and_tool_calls(server: LiveServer, st
     assert json.loads(call.arguments) == {"city": "Paris"}
     server.daemon.ingress.scripts.append(list(ANSWER))
     body = {"model": "demo", "messages": chat, "tools": tools, "stream": stream}
-    last_line = json.loads(httpx.post(f"{server.url}/api/chat", json=body).text.splitlines()[-1])
-    assert [call["function"]["index"] for call in last_line["message"]["tool_calls"]] == [0, 1]
+    lines = map(json.loads, httpx.post(f"{server.url}/api/chat", json=body).text.splitlines())
+    sent = [call for line in lines for call in line["message"].get("tool_calls", ())]
+    assert [call["function"]["index"] for call in sent] == [0, 1]
 
 
 @pytest.mark.parametrize(
