@@ -15,8 +15,10 @@ MODULES = sorted((ROOT / "pxd").rglob("*.py"))
 LAYERS = (
     "__init__ version docs",
     "bounds model_options request_options wire framing server_events "
-    "settings identity patches units text atomic_write",
-    "cluster planning scheduler",
+    "settings identity patches units text atomic_write token_bucket",
+    "scheduler",
+    "pipeline",
+    "cluster planning",
     "control",
     "machine api_types",
     "models chat p2p",
@@ -36,7 +38,7 @@ LAYER = {name: level for level, names in enumerate(LAYERS) for name in names.spl
 SERVER_SIDE = {"api", "web"}
 """The CLI reaches these over HTTP. What it shares with them is in `api_types` and `views`."""
 
-PURE_PACKAGES = {"cluster", "planning", "scheduler", "control"}
+PURE_PACKAGES = {"cluster", "planning", "scheduler", "pipeline", "control"}
 PURE_THIRD_PARTY = {"msgspec", "numpy"}
 IMPURE_STDLIB = {
     "asyncio",
@@ -173,6 +175,8 @@ def test_module_obeys_layering_and_purity_import_rules(path: Path) -> None:
         ("pxd.models.x", "def f():\n    from mlx_lm import load"),
         ("pxd.scheduler.x", "if TYPE_CHECKING:\n    import trio"),
         ("pxd.scheduler.x", "import time"),
+        ("pxd.pipeline.x", "import trio"),
+        ("pxd.pipeline.x", "from pxd.cluster.plans import PipelinePlan"),
         ("pxd.cluster.x", "from random import Random"),
         ("pxd.planning.x", "import numpy\nimport httpx"),
         ("pxd.daemon.node", "import pxd.cli.main"),
@@ -194,7 +198,7 @@ def test_import_checker_flags_forbidden_imports(module: str, source: str) -> Non
     ("module", "source"),
     [
         ("pxd.cluster.x", "import math\nimport msgspec\nfrom pxd.wire import Count"),
-        ("pxd.scheduler.x", "import numpy as np\nfrom pxd.cluster.plans import Plan"),
+        ("pxd.planning.x", "import numpy as np\nfrom pxd.cluster.plans import Plan"),
         (
             "pxd.p2p.x",
             "import trio, libp2p\nfrom pxd.cluster.membership.membership import Membership",
@@ -315,7 +319,7 @@ def test_patches_in_detects_library_monkeypatching(source: str) -> None:
     assert len(patches_in(source)) == 1
 
 
-@pytest.mark.parametrize("place", ["daemon", "serving", "control"])
+@pytest.mark.parametrize("place", ["daemon", "serving", "control", "pipeline"])
 def test_classes_have_at_most_28_attributes(place: str) -> None:
     paths = [path for path in MODULES if path.is_relative_to(ROOT / "pxd" / place)]
     for each in (

@@ -22,6 +22,7 @@ from pxd.bounds import (
 )
 from pxd.cluster.cache import Cache
 from pxd.cluster.engine_failure import EngineFailure
+from pxd.pipeline.pipeline_speed import PipelineSpeeds
 from pxd.scheduler.capabilities import Capabilities
 from pxd.wire import Verdict
 
@@ -183,24 +184,6 @@ class StageReport(msgspec.Struct, frozen=True, kw_only=True):
         return replace(
             self, progress=0.0, num_fitting_slots=None, num_held_blocks=0, speeds=StageSpeeds()
         )
-
-
-class PipelineSpeeds(msgspec.Struct, frozen=True):
-    """The speeds of a whole pipeline, as its head measures them. 0 means not measured yet."""
-
-    token_s: Measure = 0.0
-    """Seconds per token for a single request, at a context of about `token_context` tokens."""
-    token_context: Count = 0
-    concurrent_token_s: Measure = 0.0
-    """Seconds per token for each of `concurrent_requests` that decode at once."""
-    concurrent_requests: Count = 0
-    ttft_s: Measure = 0.0
-    """Seconds to the first token of a single request with a prompt of `ttft_tokens`."""
-    ttft_tokens: Count = 0
-    tokens_per_s: Measure = 0.0
-    """The throughput of all requests together, while the pipeline works."""
-    tokens_per_step: Measure = 0.0
-    """The tokens that a decode step of a single request yields."""
 
 
 SelfTestState = Literal["pending", "deferred", "passed", "failed"]

@@ -18,7 +18,7 @@ ON_THE_WAY = (
     *(
         "serving/pipeline/head*.py",
         "serving/pipeline/request_table.py",
-        "serving/pipeline/submission.py",
+        "pipeline/submission.py",
     ),
     *(
         "chat/tokenization/tokenizer*.py",

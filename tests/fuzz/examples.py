@@ -6,7 +6,7 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
-from pxd.serving.pipeline.submission import Submission
+from pxd.pipeline.submission import Submission
 
 _DEPENDENT = {(Submission, "images"): [[0, 1, b"\x01" * 32]]}
 """Fields that must fit other fields, which their types cannot say."""

@@ -1,6 +1,6 @@
 """Fails a scheduler's steps with the verdict that a stage would give."""
 
-from pxd.serving.pipeline.blame import Evidence, judge
+from pxd.pipeline.blame import Evidence, judge
 from pxd.wire import Nack
 
 

@@ -13,6 +13,9 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+from pxd.pipeline.step_limits import compute_step_limits
+from pxd.pipeline.timings import PipelineTimings
+from pxd.pipeline.write_budget import WriteBudget
 from pxd.planning.machines import MACHINES
 from pxd.planning.speed import ATTENTION_FLOPS_FACTOR, PCIE_BYTES_PER_S, PREFILL_WEIGHT_READS
 from pxd.scheduler.batch import PlannedStep
@@ -20,9 +23,6 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.scheduler import Scheduler
 from pxd.serving.pipeline.offload_pacer import IDLE_AFTER_S, WHOLE_IDLE_AFTER_S, OffloadPacer
-from pxd.serving.pipeline.step_limits import compute_step_limits
-from pxd.serving.pipeline.timings import PipelineTimings
-from pxd.serving.pipeline.write_budget import WriteBudget
 from pxd.units import GIB
 from pxd.wire import Row, SampledToken
 from tests.scheduler.configs import scheduler_config

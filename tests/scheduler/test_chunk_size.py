@@ -5,6 +5,8 @@ from typing import Any
 
 import pytest
 
+from pxd.pipeline.step_limits import compute_step_limits
+from pxd.pipeline.timings import PipelineTimings
 from pxd.request_options import Generate, Score, Task
 from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes
 from pxd.scheduler.chunk_size import MAX_STEP_S, PassCost
@@ -12,8 +14,6 @@ from pxd.scheduler.chunked_prefill import choose_prefill_work
 from pxd.scheduler.requests import Sequence
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
-from pxd.serving.pipeline.step_limits import compute_step_limits
-from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.wire import SampledToken
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.pipeline import request

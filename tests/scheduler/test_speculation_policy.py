@@ -8,12 +8,12 @@ from statistics import mode
 
 import pytest
 
+from pxd.pipeline.timings import PipelineTimings
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
 from pxd.scheduler.speculation_policy import DraftPrices
-from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.units import cdiv
 from pxd.wire import MAX_DRAFT_TOKENS, MAX_MTP_ROWS, MAX_MTP_TOKENS, Drafts, SampledToken
 from tests.scheduler.configs import scheduler_config

@@ -28,13 +28,13 @@ from pxd.api.daemon import Daemon
 from pxd.api.http.http_connection import MAX_CONNECTIONS, ConnectionUsage
 from pxd.api_types.inference import BACKGROUND_HEADER
 from pxd.cluster.api_keys import ApiKey
-from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.machine.process.open_files import scale_connection_limit
+from pxd.pipeline.quota import Quota
 from pxd.scheduler.background import name_quota_holder
 from pxd.serving.cluster_state.changes import acting_key
-from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests.generation import InvalidRequest, Overloaded, Tenant
 from pxd.settings import is_loopback
+from pxd.token_bucket import TokenBucket
 
 MAX_MEMORY = 192 << 20
 """Bytes that the running requests of all callers may hold. One caller gets half at most."""

@@ -12,8 +12,8 @@ from starlette.requests import Request
 from pxd.api.access.known_hosts import parse_ip_address
 from pxd.api.access.proxies import forwarded_clients
 from pxd.cluster.api_keys import ApiKey
-from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.serving.operations.api_keys import ApiKeys
+from pxd.token_bucket import TokenBucket
 from pxd.views.formats import sanitize
 
 log = logging.getLogger(__name__)

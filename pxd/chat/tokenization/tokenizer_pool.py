@@ -20,9 +20,9 @@ import psutil
 import trio
 
 from pxd.chat.tokenization.chat_worker import FRAME_LIMITS, Job, JobResult, reply_decoder
-from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.framing import WireError, encode, read_frame
 from pxd.machine.process.worker_socket import socket_pair
+from pxd.token_bucket import TokenBucket
 
 JobKind = Literal["short", "long", "grammar", "image"]
 Fork = Callable[[socket.socket], Awaitable[psutil.Process]]

@@ -15,8 +15,8 @@ from pxd.cluster.membership.dissemination import RECORD_BURST, RECORD_RATE
 from pxd.cluster.membership.member_list import MemberTable
 from pxd.cluster.membership.messages import Claim, SignedRecord
 from pxd.cluster.membership.signing import Signer, decode_record, verify_claim, verify_record
-from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.records import NodeRecord
+from pxd.token_bucket import TokenBucket
 
 IgnoredReason = Literal["forged", "full", "flood"]
 

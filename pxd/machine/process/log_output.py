@@ -13,9 +13,9 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 
-from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.machine.process.log_file import MAX_BYTES, LogFileHandler
 from pxd.settings import LAUNCHD_LABEL, LogLevel
+from pxd.token_bucket import TokenBucket
 
 BURST = 100.0
 REQUEST_LOGGER = "pxd.requests"

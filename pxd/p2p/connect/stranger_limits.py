@@ -15,8 +15,8 @@ from typing import NamedTuple
 import trio
 from cachetools import FIFOCache
 
-from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.p2p.address.multiaddrs import strip_zone
+from pxd.token_bucket import TokenBucket
 
 CAPACITY = 4096
 """How many addresses have a bucket, among strangers and among members each."""

@@ -16,8 +16,8 @@ import trio
 from cachetools import FIFOCache
 
 from pxd import framing, wire
-from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
+from pxd.token_bucket import TokenBucket
 
 ROUND_BYTES = (64 << 10, 256 << 10, 1 << 20, 3 << 20)
 """Bytes per round. Together they are the maximum that one measurement sends."""

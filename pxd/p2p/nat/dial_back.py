@@ -15,7 +15,6 @@ import msgspec
 import trio
 from cachetools import FIFOCache
 
-from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.p2p.address.announced import MAX_ANNOUNCED, resolve_data_port
 from pxd.p2p.address.multiaddrs import Address, parse_peer_addresses, strip_zone
 from pxd.p2p.address.own_addresses import LocalAddress, local_addresses
@@ -23,6 +22,7 @@ from pxd.p2p.address.path_ranking import rank_addresses
 from pxd.p2p.network import CallFailed, Method
 from pxd.p2p.transport.noise import Libp2pIdentity, TcpStream
 from pxd.p2p.transport.tcp import find_root_cause
+from pxd.token_bucket import TokenBucket
 
 log = logging.getLogger(__name__)
 

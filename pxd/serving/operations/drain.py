@@ -15,13 +15,13 @@ import trio
 
 from pxd.api_types.operations import DrainCost, DrainResult, DrainSeconds
 from pxd.bounds import Timestamp
-from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.records import DrainMode
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.drain_cost import estimate_drain_cost, take_snapshot
 from pxd.serving.operations.find_node import NodeCallError, find_member
 from pxd.serving.pipeline.stage_host import StageHost
+from pxd.token_bucket import TokenBucket
 
 log = logging.getLogger(__name__)
 

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import trio
 
-from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.machine.process.log_file import LogChunk, LogQuery, read_log
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.find_node import NodeCallError, find_member
+from pxd.token_bucket import TokenBucket
 
 ASK_TIMEOUT_S = 10.0
 # How often members may make this node read from its disk.

@@ -17,7 +17,6 @@ import trio
 
 from pxd.api_types.stored import RemovedCopy, RemovedModel
 from pxd.bounds import Count, Name
-from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.model_names import is_same_source, normalize_model_name, suggest_names
@@ -29,6 +28,7 @@ from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.operations.find_node import find_member
 from pxd.settings import DEMO_MODEL
 from pxd.store.core.names import resolve_alias
+from pxd.token_bucket import TokenBucket
 
 UNLOAD_TIMEOUT_S = 90.0
 """How long to wait for running requests to end."""

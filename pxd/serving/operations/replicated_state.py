@@ -35,7 +35,6 @@ from pxd.bounds import MAX_COUNT, Count
 from pxd.cluster import replicated
 from pxd.cluster.api_keys import ApiKey, ApiKeyList, ApiKeyTable
 from pxd.cluster.bans import Ban, BanList, BanTable
-from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.model_settings import SettingsTable
 from pxd.identity import ClusterId, IdentityError, Key, Keyring, Ticket
@@ -60,6 +59,7 @@ from pxd.serving.operations.access_files import (
 )
 from pxd.serving.operations.key_change import KeyChange, store_keyring
 from pxd.settings import DataFiles
+from pxd.token_bucket import TokenBucket
 
 log = logging.getLogger(__name__)
 

@@ -6,10 +6,10 @@ import msgspec
 import trio
 
 from pxd.api_types.trace import ClusterReading, LogPosition, NodeReading, StepChunk
-from pxd.cluster.membership.token_bucket import TokenBucket
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.pipeline.step_log import StepLog
+from pxd.token_bucket import TokenBucket
 
 ASK_TIMEOUT_S = 2.0
 """The other nodes' logs fill up while one node is silent, so the wait for it is short."""

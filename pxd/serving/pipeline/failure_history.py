@@ -39,6 +39,7 @@ from pxd.cluster.records import Device
 from pxd.cluster.reports import FastPath
 from pxd.executors.client.fallbacks import Fallbacks
 from pxd.executors.protocol import ProbeResult
+from pxd.pipeline.blame import STABLE_AFTER_S
 from pxd.serving.cluster_state.fault_log import RETENTION_S
 from pxd.serving.pipeline import failure_events as events
 from pxd.serving.pipeline.failure_events import Load
@@ -48,8 +49,6 @@ MAX_FAILURES = 5
 for minutes."""
 PAUSES_S = (0.2, 2.0, 5.0, 10.0, 60.0, 300.0, 900.0, 3600.0)
 """The pause at each count. The last one repeats."""
-STABLE_AFTER_S = 600.0
-"""Being ready for this long ends a series of the machine's failures."""
 MIN_FREED_SHARE = 1 / 32
 """The share of a device's memory that must become free to end a quarantine for lack of memory.
 Other programs' use varies by less than that all the time."""

@@ -11,10 +11,10 @@ from pxd.cluster.reports import (
     OVERLOADED_S,
     HeadReport,
     KvUsage,
-    PipelineSpeeds,
     RequestCounts,
     SelfTestState,
 )
+from pxd.pipeline.pipeline_speed import PipelineSpeeds
 from pxd.scheduler.kv_offload import LONG_CONVERSATION_BLOCKS
 from pxd.scheduler.scheduler import Scheduler
 

@@ -6,19 +6,24 @@ images, are not counted.
 """
 
 import sys
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from pxd.cluster.plan_memory import bytes_reserved_by_models, usable_bytes
 from pxd.cluster.plans import ModelPlan, StagePlan
+from pxd.cluster.records import Device
 from pxd.executors.protocol import (
     CacheTarget,
 )
+from pxd.pipeline.write_budget import BASE_SPACE_BYTES
 from pxd.planning.cost.llama_cpp_cache import bare_layer_sizes
 from pxd.planning.cost.llama_cpp_pool import max_num_checkpoints
 from pxd.planning.model import make_device_id
 from pxd.planning.working_memory import pinned_output_bytes, working_bytes_on
 from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.pipeline.stage_context import Assignment, StageContext
+from pxd.settings import Settings
+from pxd.units import GIB
 
 
 class MemoryLimits(NamedTuple):
@@ -103,3 +108,13 @@ def _get_unreserved_ram_bytes(host: StageContext) -> int:
     if limit_gib is None:
         return sys.maxsize
     return max(0, int(limit_gib * 2**30) - sum(gpu.offer for gpu in record.devices))
+
+
+def choose_offload_bytes(settings: Settings, devices: Sequence[Device]) -> int:
+    """Return the disk space for KV. By default it holds any conversation that the GPUs can hold,
+    or without a GPU the RAM."""
+    if settings.kv_offload is not None:
+        return int(settings.kv_offload * GIB)
+    gpus = [device for device in devices if device.kind != "cpu"]
+    memory = sum(device.memory_limit or device.memory for device in gpus or devices[:1])
+    return max(BASE_SPACE_BYTES, memory)

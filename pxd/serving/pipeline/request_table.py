@@ -7,6 +7,8 @@ from msgspec.structs import replace
 
 from pxd.bounds import MIN_BACKGROUND_PRIORITY
 from pxd.p2p.network import CallFailed
+from pxd.pipeline.quota import Quota
+from pxd.pipeline.submission import MAX_ENGINE_FAILURES, SELF_TEST_CLIENT, Submission
 from pxd.request_options import scored_tokens
 from pxd.scheduler.background import name_quota_holder
 from pxd.scheduler.isolation import MIN_TOKENS_PER_ATTEMPT
@@ -14,8 +16,6 @@ from pxd.scheduler.requests import EngineRequest, Generated
 from pxd.scheduler.scheduler import Scheduler
 from pxd.serving.pipeline.head_metrics import HeadMetrics
 from pxd.serving.pipeline.outbox import Outbox
-from pxd.serving.pipeline.quota import Quota
-from pxd.serving.pipeline.submission import MAX_ENGINE_FAILURES, SELF_TEST_CLIENT, Submission
 from pxd.wire import (
     Failure,
     Output,

@@ -14,7 +14,7 @@ from collections.abc import Callable, Mapping
 import trio
 
 from pxd.cluster.plans import PipelinePlan
-from pxd.serving.pipeline.quota import Quota
+from pxd.pipeline.quota import Quota
 from pxd.serving.requests.attempt_progress import AttemptProgress
 from pxd.wire import Failure, Output
 

@@ -16,11 +16,12 @@ import trio
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan
 from pxd.p2p.network import CallFailed, Network, NetworkError
+from pxd.pipeline.quota import Quota
+from pxd.pipeline.submission import Submission
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.metrics import Metrics
+from pxd.serving.pipeline.head_host import SUBMIT
 from pxd.serving.pipeline.image_files import PIECE_BYTES, READ_IMAGE, ImagePiece, ImageRead
-from pxd.serving.pipeline.quota import Quota
-from pxd.serving.pipeline.submission import SUBMIT, Submission
 from pxd.serving.requests.attempt import RequestAttempt
 from pxd.serving.requests.lost_answers import LostAnswerLog
 from pxd.serving.requests.routing.candidates import pick_pipeline

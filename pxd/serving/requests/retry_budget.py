@@ -5,8 +5,8 @@ costs everybody a load and the prefix cache. So all failures of engines share on
 Failures of the network cost little, and have a larger one.
 """
 
+from pxd.pipeline.submission import MAX_ENGINE_FAILURES
 from pxd.scheduler.isolation import MIN_TOKENS_PER_ATTEMPT
-from pxd.serving.pipeline.submission import MAX_ENGINE_FAILURES
 from pxd.serving.requests.attempt import RequestAttempt
 from pxd.serving.requests.generation import EngineFailed, GenerationFailed
 from pxd.views.engine_failures import suggest_details

@@ -8,7 +8,7 @@ from collections import defaultdict
 
 import trio
 
-from pxd.cluster.membership.token_bucket import TokenBucket
+from pxd.token_bucket import TokenBucket
 
 TIME_FRACTION = 0.1
 BURST_S = 0.5

@@ -13,6 +13,7 @@ from unittest.mock import patch
 
 import msgspec
 
+from pxd.pipeline.write_budget import WriteBudget
 from pxd.request_options import SamplingParams
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.capabilities import Capabilities
@@ -21,7 +22,6 @@ from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import SchedulerConfig, StepLimits
 from pxd.serving.pipeline.offload_pacer import OffloadPacer
-from pxd.serving.pipeline.write_budget import WriteBudget
 from pxd.wire import BlockCopy, Drafts, SampledToken
 from tests.checks.checkpoints.texts import END, Ask, Event, length
 

@@ -16,12 +16,12 @@ import pytest
 import trio
 import trio.testing
 
-from pxd.executors.client.watchdog import StepWatchdog
 from pxd.executors.client.worker_process import WorkerExecutor, open_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError, LoadSpec
 from pxd.machine.process import scratch
 from pxd.machine.process.child_process import worker_environment
 from pxd.models.image_inputs import ImageArray, ImageInputs
+from pxd.pipeline.step_watchdog import StepWatchdog
 from pxd.wire import BlockCopy, Nack, Row, Sampled, SampledToken, Step, Tensor
 from tests.executors.client.fake_executor import BODY, SPEC, WORKER, fake_executor, make_step
 from tests.executors.steps import run_step

@@ -13,11 +13,11 @@ import pytest
 import trio
 
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
-from pxd.executors.client.watchdog import StepWatchdog
 from pxd.executors.client.worker_process import open_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError, LoadSpec, ModelRefused
 from pxd.executors.worker.messages import Checked
 from pxd.models import DEMO_DIRECTORY
+from pxd.pipeline.step_watchdog import StepWatchdog
 from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.slot_pool import label_block

@@ -5,7 +5,7 @@ import trio
 from trio.testing import MockClock
 
 from pxd.executors.protocol import LoadSpec, StageInfo
-from pxd.serving.pipeline.step_limits import MAX_PREFILL_S
+from pxd.pipeline.step_limits import MAX_PREFILL_S
 from pxd.serving.requests.generation import Generation, Tenant
 from pxd.serving.requests.notice import WaitNotice
 from pxd.wire import Buffer, Nack, Sampled, Step

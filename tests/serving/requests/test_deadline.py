@@ -11,8 +11,8 @@ from trio.testing import MockClock
 
 from pxd.cluster.causes import Cause
 from pxd.executors.worker.step_errors import DiskFull
+from pxd.pipeline.submission import Submission
 from pxd.serving.pipeline.head import Head
-from pxd.serving.pipeline.submission import Submission
 from pxd.serving.requests.generation import DeadlineExceeded, Generation, NotReady, Sampling
 from pxd.wire import Output
 from tests.serving.harness import ServingCluster

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.pipeline.quota import Quota
 from pxd.serving.pipeline import request_table
-from pxd.serving.pipeline.quota import Quota
 from pxd.serving.pipeline.request_table import MIN_QUOTA_TOKENS
 from pxd.serving.requests import dispatch
 from pxd.serving.requests.generation import Generation, GenerationFailed, Overloaded, Sampling

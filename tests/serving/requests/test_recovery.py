@@ -13,11 +13,12 @@ from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import LostAnswers
 from pxd.executors.protocol import ExecutorError
 from pxd.executors.worker.step_checks import sample_positions
+from pxd.pipeline.submission import MAX_ENGINE_FAILURES, Submission
 from pxd.request_options import SamplingParams
 from pxd.scheduler.sampling import ConstraintError, GrammarFailed
 from pxd.serving.pipeline import outbox
 from pxd.serving.pipeline.failure_history import MAX_FAILURES
-from pxd.serving.pipeline.submission import MAX_ENGINE_FAILURES, SUBMIT, Submission
+from pxd.serving.pipeline.head_host import SUBMIT
 from pxd.serving.requests.generation import (
     EngineFailed,
     Generation,

@@ -2,9 +2,9 @@
 
 from collections.abc import Sequence
 
+from pxd.pipeline.quota import Quota
 from pxd.request_options import scored_tokens
 from pxd.serving.metrics import RequestTimer
-from pxd.serving.pipeline.quota import Quota
 from pxd.serving.requests.attempt import estimate_output_bytes
 from pxd.serving.requests.generation import (
     Delta,

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.executors.client.watchdog import MAX_TIMEOUT_S, MIN_TIMEOUT_S, TIMEOUT_FACTOR, StepWatchdog
+from pxd.pipeline.step_watchdog import MAX_TIMEOUT_S, MIN_TIMEOUT_S, TIMEOUT_FACTOR, StepWatchdog
 
 steps = st.lists(st.tuples(st.integers(0, 1 << 20), st.floats(0, 1000)), max_size=30)
 

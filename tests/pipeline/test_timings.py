@@ -10,11 +10,11 @@ import pytest
 
 from pxd.cluster.records import MAX_LINKS, NodeRecord
 from pxd.cluster.reports import StageReport
+from pxd.pipeline.running_median import RunningMedian
+from pxd.pipeline.timings import MAX_STALLED_S, STALLED_FACTOR, STALLED_S, PipelineTimings
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.requests import Generated
-from pxd.serving.pipeline.running_median import RunningMedian
 from pxd.serving.pipeline.stage_timings import StageTimings
-from pxd.serving.pipeline.timings import MAX_STALLED_S, STALLED_FACTOR, STALLED_S, PipelineTimings
 from pxd.wire import Row
 
 DECODE = (Row(1, 7, 1, 1),)

@@ -7,12 +7,12 @@ limited to a time, which the measured speed converts into work; see `pxd.schedul
 
 from bisect import bisect_right
 
+from pxd.pipeline.timings import PipelineTimings
 from pxd.scheduler.chunk_size import MAX_STEP_S
 from pxd.scheduler.run_ahead import is_worth_running_ahead
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import MIN_TENANT_DECODES, OffloadMode, StepLimits
 from pxd.scheduler.speculation_policy import DraftPrices
-from pxd.serving.pipeline.timings import PipelineTimings
 from pxd.wire import MAX_DRAFT_TOKENS, MAX_MTP_TOKENS
 
 MAX_PREFILL_S = 0.5

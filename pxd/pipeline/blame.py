@@ -20,17 +20,13 @@ import math
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from pxd.cluster.engine_failure import FailureKind
-from pxd.serving.pipeline.failure_history import STABLE_AFTER_S
 from pxd.wire import MAX_CULPRITS, Nack, NackCode, Row, Step, Verdict
 
+STABLE_AFTER_S = 600.0
+"""Working for this long ends a series of a machine's failures."""
 MAX_PROMPTS = 4096
 """No engine runs so many requests, but a faulty head might never release any."""
-FAILURE_KINDS: dict[NackCode, FailureKind] = {
-    "executor-failed": "error",
-    "not-finite": "not-finite",
-    "out-of-memory": "out-of-memory",
-}
+ENGINE_FAILURES: tuple[NackCode, ...] = ("executor-failed", "not-finite", "out-of-memory")
 """The codes with which a step fails in the engine, rather than being refused by it."""
 
 
@@ -74,7 +70,7 @@ def judge(evidence: Evidence, now: float) -> Ruling:
     step = evidence.step
     nack = evidence.nack
     image_id = evidence.image_id
-    is_refusal = nack is not None and nack.code not in FAILURE_KINDS
+    is_refusal = nack is not None and nack.code not in ENGINE_FAILURES
     rows = step.rows if step else ()
     culprits = _find_culprits(step, nack) if step else set()
     is_consequence = is_refusal or not culprits.isdisjoint(evidence.earlier_culprits)

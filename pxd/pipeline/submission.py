@@ -1,4 +1,4 @@
-"""Defines the call with which an ingress submits a request to a head.
+"""Defines the request that an ingress submits to a head.
 
 The ingress is the node that the client talks to, and the head schedules a pipeline. After a
 failure, the ingress submits the prompt and the output so far as one sequence of `tokens`.
@@ -18,7 +18,6 @@ from pxd.bounds import (
     Timeout,
     TokenId,
 )
-from pxd.p2p.network import Method
 from pxd.request_options import MAX_EOS_TOKENS, Generate, SamplingParams, Task, scored_tokens
 from pxd.wire import ImageSpans, are_spans_ordered
 
@@ -74,6 +73,3 @@ class Submission(msgspec.Struct, frozen=True, kw_only=True):
         # Unlike bytes, integers have the same hash in every process.
         images = tuple(int.from_bytes(span.digest) for span in self.images)
         return 1 + hash((tokens[: len(tokens) - num_output], images)) % (MAX_COUNT - 1)
-
-
-SUBMIT: Method[Submission, None] = Method("head.submit", Submission, type(None))

@@ -10,7 +10,9 @@ from dataclasses import dataclass
 from statistics import fmean, median_low
 from typing import NamedTuple
 
-from pxd.cluster.reports import PipelineSpeeds
+import msgspec
+
+from pxd.bounds import Count, Measure
 
 STEPS_PER_SAMPLE = 16
 """A sample of the time per token is the mean over this many steps."""
@@ -22,6 +24,24 @@ MIN_PROMPT_TOKENS = 32
 """The min uncached tokens of a prompt that measures the time to first token (TTFT)."""
 MAX_CACHED_FRACTION = 0.25
 """The max cached share of such a prompt."""
+
+
+class PipelineSpeeds(msgspec.Struct, frozen=True):
+    """The speeds of a whole pipeline, as its head measures them. 0 means not measured yet."""
+
+    token_s: Measure = 0.0
+    """Seconds per token for a single request, at a context of about `token_context` tokens."""
+    token_context: Count = 0
+    concurrent_token_s: Measure = 0.0
+    """Seconds per token for each of `concurrent_requests` that decode at once."""
+    concurrent_requests: Count = 0
+    ttft_s: Measure = 0.0
+    """Seconds to the first token of a single request with a prompt of `ttft_tokens`."""
+    ttft_tokens: Count = 0
+    tokens_per_s: Measure = 0.0
+    """The throughput of all requests together, while the pipeline works."""
+    tokens_per_step: Measure = 0.0
+    """The tokens that a decode step of a single request yields."""
 
 
 class TokenTime(NamedTuple):

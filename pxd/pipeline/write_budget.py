@@ -1,10 +1,6 @@
-"""Limits the disk space and the SSD wear of KV offloading on a node."""
+"""Limits the SSD wear of KV offloading on a node."""
 
-from collections.abc import Sequence
-
-from pxd.cluster.membership.token_bucket import TokenBucket
-from pxd.cluster.records import Device
-from pxd.settings import Settings
+from pxd.token_bucket import TokenBucket
 from pxd.units import GIB
 
 BASE_SPACE_BYTES = 8 * GIB
@@ -20,16 +16,6 @@ EVICTION_RESERVE = 7 / 8
 """The share of a day's bytes that is only for blocks which would otherwise be lost. So by default,
 other saves slow down once a node has written 64 GiB in a short time."""
 DAY_S = 24 * 3600
-
-
-def choose_offload_bytes(settings: Settings, devices: Sequence[Device]) -> int:
-    """Return the disk space for KV. By default it holds any conversation that the GPUs can hold,
-    or without a GPU the RAM."""
-    if settings.kv_offload is not None:
-        return int(settings.kv_offload * GIB)
-    gpus = [device for device in devices if device.kind != "cpu"]
-    memory = sum(device.memory_limit or device.memory for device in gpus or devices[:1])
-    return max(BASE_SPACE_BYTES, memory)
 
 
 class WriteBudget:

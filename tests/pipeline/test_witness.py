@@ -1,7 +1,7 @@
 """A prompt's success counts against its machine only if it repeats what had failed."""
 
+from pxd.pipeline.blame import Witness
 from pxd.request_options import SamplingParams
-from pxd.serving.pipeline.blame import Witness
 from pxd.wire import NewRequest, Row, Step, Tensor
 
 

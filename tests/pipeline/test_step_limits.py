@@ -2,10 +2,10 @@
 
 import pytest
 
+from pxd.pipeline.step_limits import compute_step_limits
+from pxd.pipeline.timings import PipelineTimings
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.speculation_policy import DraftPrices
-from pxd.serving.pipeline.step_limits import compute_step_limits
-from pxd.serving.pipeline.timings import PipelineTimings
 from tests.scheduler.eager_head import Head
 
 

@@ -5,9 +5,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from pxd.pipeline.blame import STABLE_AFTER_S, Witness
 from pxd.request_options import SamplingParams
-from pxd.serving.pipeline.blame import Witness
-from pxd.serving.pipeline.failure_history import STABLE_AFTER_S
 from pxd.serving.requests.generation import EngineFailed
 from pxd.serving.requests.retry_budget import RetryBudget
 from pxd.wire import Failure, NewRequest, Row, Step, Tensor, Verdict

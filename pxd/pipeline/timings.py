@@ -12,13 +12,12 @@ import math
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from pxd.executors.client.watchdog import StepWatchdog
+from pxd.pipeline.pipeline_speed import PipelineSpeed
+from pxd.pipeline.running_median import RunningMedian, make_decode_median
+from pxd.pipeline.step_watchdog import StepWatchdog
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.requests import Generated
 from pxd.scheduler.speculation_policy import Decodes, DraftPrices, SpeculationPolicy
-from pxd.serving.pipeline.pipeline_speed import PipelineSpeed
-from pxd.serving.pipeline.running_median import RunningMedian, make_decode_median
-from pxd.serving.pipeline.stage_timings import is_single_decode
 from pxd.wire import Row
 
 MIN_PREFILL_TOKENS = 32
@@ -30,6 +29,11 @@ STALLED_FACTOR = 5.0
 """A step is stalled if it takes `STALLED_FACTOR` times longer than earlier ones, within these
 limits. Confirming that an executor is frozen takes half a minute or more; until then requests are
 better off elsewhere."""
+
+
+def is_single_decode(rows: Sequence[Row]) -> bool:
+    """Whether a step only decodes the next token of one request."""
+    return len(rows) == 1 and rows[0].num_tokens == 1 and rows[0].num_samples == 1
 
 
 class _SentStep(NamedTuple):
