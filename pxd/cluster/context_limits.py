@@ -71,7 +71,7 @@ def listed_context(model: ModelPlan, plan: Plan | None, members: Members) -> int
     agent would cut its history short for good."""
     context = context_limits(model, members).advertised
     preferred = plan.preferred.get(model.name) if plan else None
-    return max(context, preferred.context, preferred.listed_context) if preferred else context
+    return max(context, preferred.longest_context) if preferred else context
 
 
 def _select_lasting_pipelines(

@@ -21,6 +21,7 @@ from pxd.cluster.records import (
     FormerState,
     NodeRecord,
 )
+from pxd.planning.model import encoder_task_from_capabilities
 
 _STATE_PRECEDENCE: dict[FormerState, int] = {"unseen": 0, "dead": 1, "left": 2, "forgotten": 3}
 
@@ -34,7 +35,9 @@ def make_former_member(
     device = record.devices[0] if record.devices else None
     device_label = f"{device.kind}: {device.name}".removesuffix(": ")[:64] if device else ""
     models = (
-        FormerModel(model.name, model.is_whole) for model in record.models if model.layer_ranges
+        FormerModel(model.name, model.is_whole, encoder_task_from_capabilities(model.capabilities))
+        for model in record.models
+        if model.layer_ranges
     )
     return FormerMember(
         id=record.id,

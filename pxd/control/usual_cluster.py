@@ -20,6 +20,12 @@ class UsualCluster(NamedTuple):
     present: Sequence[NodeRecord] = ()
     """Those that take part in plans now, with what they offer now."""
 
+    @property
+    def absent_bytes(self) -> int:
+        """The memory of the machines that are offline or drained."""
+        present = {node.id for node in self.present}
+        return sum(node.memory for node in self.nodes if node.id not in present)
+
     def describe_awaited(self, inputs: PlanInputs, plan: ClusterPlan) -> str:
         """Name the machines whose memory a plan for `nodes` lacks now; empty if the model fits."""
         devices = {node.id: node.devices for node in self.present}

@@ -226,7 +226,8 @@ class FakeLoader:
             raise UnknownModel(f"The model {asked!r} is not served by this cluster")
         yield ModelLease(asked)  # type: ignore[arg-type]
 
-    async def find(self, asked: Any, *_: object, **__: object) -> Any:
+    async def find(self, asked: Any, *_: object, permitted=(), **__: object) -> Any:
+        asked = asked or next(iter(permitted), None)
         if asked == "unheard-of":
             raise UnknownModel(f"there is no model {asked!r} here")
         return asked

@@ -11,24 +11,29 @@ from pxd.api_types.status import ClusterStatus
 from pxd.models.catalog import match_model_name
 
 
-def resolve_permitted_model(request: Request, daemon: Daemon, requested: str | None) -> str | None:
+async def resolve_permitted_model(
+    request: Request, daemon: Daemon, requested: str | None, capability: str = "completion"
+) -> str | None:
     """Resolve the requested model name or alias, and check that the caller's key may use it.
 
-    If no model is requested, a restricted key gets the first of its models that the cluster has.
+    If no model is requested, a restricted key gets its default model for `capability`.
     Raises `ApiError` (403) if the key is for other models.
     """
     if requested:
         requested = daemon.model_settings.resolve(requested)
-    key = get_caller(request).key
+    caller = get_caller(request)
+    key = caller.key
     # A key that lists no models may use all.
     if key is None or not key.models:
         return requested
     status = daemon.status()
     sources = _map_names_to_sources(status)
     allowed = _match_models(key.models, sources)
-    allowed.sort(key=lambda name: name in status.offline_models)
-    matches = _match_models([requested], sources) if requested else allowed
-    model = matches[0] if matches else None
+    if not requested and allowed:
+        return await daemon.loader.find(
+            None, capability, may_load=caller.may_load, permitted=allowed
+        )
+    model = match_model_name(requested, sources) if requested else None
     if model is None and requested in key.models:
         # The key allows this model, but the cluster lacks it. A later error explains that.
         return requested

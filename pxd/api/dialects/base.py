@@ -24,6 +24,7 @@ from pxd.serving.requests.generation import (
     Prompt,
     TokenLogprobs,
 )
+from pxd.serving.requests.inputs.embedding import get_requested_task
 from pxd.serving.requests.recovery import RequestStream
 from pxd.serving.usage.files import Counts
 from pxd.text import encode_json_line
@@ -36,7 +37,7 @@ class ApiRequest(msgspec.Struct, frozen=True, kw_only=True):
     """A parsed inference request, the same for all dialects."""
 
     model: str | None
-    """None selects the model that has been served longest."""
+    """None selects the default model."""
     prompts: tuple[Prompt, ...]
     """Each is completed independently. Without any, the model is only loaded or unloaded."""
     generation: Generation
@@ -53,6 +54,13 @@ class ApiRequest(msgspec.Struct, frozen=True, kw_only=True):
     """How many seconds the model is to stay loaded afterwards; None for the default."""
     supports_unload: bool = False
     """Whether the route can also unload a model, as Ollama's do."""
+
+    @property
+    def capability(self) -> str:
+        """What all prompts need of the model; empty if the request only loads or unloads it."""
+        if not self.prompts:
+            return ""
+        return get_requested_task(self.prompts[0], self.generation) or "completion"
 
     @property
     def is_unload(self) -> bool:

@@ -27,7 +27,6 @@ from pxd.serving.requests.generation import (
     GenerationFailed,
     RequestError,
 )
-from pxd.serving.requests.inputs.embedding import get_requested_task
 from pxd.serving.requests.model_hold import Backlog, ModelLease
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.recovery import RequestStream
@@ -123,10 +122,7 @@ class ChoiceRunner:
         loader = self._daemon.loader
         usage = self._daemon.operations.usage
         usage.require_budget(caller.key)
-        capability = ""  # A request without prompts only loads the model, and needs none.
-        if request.prompts:
-            # All prompts of a request need the same capability.
-            capability = get_requested_task(request.prompts[0], request.generation) or "completion"
+        capability = request.capability
         may_load = caller.may_load
         async with AsyncExitStack() as stack:
             name = await loader.find(

@@ -106,7 +106,9 @@ class InferenceEndpoint:
         # The body is paid for, but not the data that it refers to, such as a stored conversation.
         caller.charge_memory(parsed.referenced_bytes)
         await caller.charge_cpu(parsed.referenced_bytes * CPU_S_PER_BYTE)
-        model = resolve_permitted_model(request, self._daemon, parsed.model)
+        model = await resolve_permitted_model(
+            request, self._daemon, parsed.model, parsed.capability
+        )
         # Only a chat can have images, and a chat is always its request's only prompt.
         chat = as_chat(parsed.prompts[0]) if parsed.prompts else ()
         if list_images(chat):

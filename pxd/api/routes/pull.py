@@ -52,7 +52,7 @@ class PullAndDelete:
     async def pull(self, request: Request) -> Response:
         body = await self._authorize_and_parse(request)
         name = normalize_model_name(self._daemon.model_settings.resolve(body.model or body.name))
-        resolve_permitted_model(request, self._daemon, name)
+        await resolve_permitted_model(request, self._daemon, name)
         hub_only = not get_caller(request).is_owner
         if hub_only:
             name = resolve_public_name(self._daemon, name)

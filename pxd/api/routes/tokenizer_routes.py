@@ -117,7 +117,7 @@ class TokenizerRoutes:
         """Return the full name of a model that the caller may use. Raises as inference does."""
         daemon = self._daemon
         may_load = get_caller(request).may_load
-        requested = resolve_permitted_model(request, daemon, requested)
+        requested = await resolve_permitted_model(request, daemon, requested)
         model = await daemon.loader.find(requested, may_load=may_load)
         is_last_resort = model == DEMO_MODEL and not daemon.ingress.cluster.get_model_plan(model)
         if requested is None and is_last_resort and not is_chat:

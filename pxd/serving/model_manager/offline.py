@@ -6,7 +6,7 @@ machines that have left, as `former_members` in its record.
 
 from typing import NamedTuple
 
-from pxd.cluster.records import FormerMember
+from pxd.cluster.records import FormerMember, FormerModel
 from pxd.serving.cluster_state.view import Cluster
 from pxd.settings import DEMO_MODEL
 from pxd.store.stored import stored_models
@@ -23,10 +23,16 @@ class MissingMachines(NamedTuple):
     """When the last of them was lost or first missed, in seconds since the epoch."""
 
 
+def list_former_models(cluster: Cluster) -> list[FormerModel]:
+    """List the copies of models on offline machines, also those not seen since this start."""
+    machines = (*cluster.record.former_members, *cluster.absent)
+    return [model for machine in machines for model in machine.models]
+
+
 def offline_models(cluster: Cluster) -> dict[str, str]:
     """Return the sources, by name, of the models whose files are on offline machines."""
     known = cluster.model_settings.sources
-    names = [model.name for member in cluster.record.former_members for model in member.models]
+    names = [model.name for model in list_former_models(cluster)]
     # Right after a power cut, the others are no former members yet.
     preferred = cluster.plan.preferred if cluster.plan else {}
     names += (

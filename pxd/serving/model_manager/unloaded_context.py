@@ -75,7 +75,7 @@ class UnloadedContexts:
         planned_for = (model.revision, self._cluster.options_of(model.name))
         if preferred is None or (preferred.revision, preferred.options) != planned_for:
             return 0
-        return max(preferred.context, preferred.listed_context)
+        return preferred.longest_context
 
     async def _predict(self, model: StoredModel, idle: Snapshot) -> int:
         """Return a model's context beside the pinned ones; 0 if there is nothing to plan."""

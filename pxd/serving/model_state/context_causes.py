@@ -3,16 +3,16 @@
 import shlex
 from typing import Literal
 
-from pxd.cluster.context_limits import context_limits, find_clipped_bottlenecks, listed_context
+from pxd.cluster.context_limits import context_limits, find_clipped_bottlenecks
 from pxd.cluster.pipeline_status import Members
-from pxd.cluster.plan_memory import BytesByDevice, planned_context
+from pxd.cluster.plan_memory import BytesByDevice
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.control.allocated_context import context_limit
 from pxd.control.inputs import inputs_from_members, members_supporting, with_memory_taken
-from pxd.control.lapses import find_absent_machines
 from pxd.planning.context import can_hold_model
 from pxd.planning.model import AGENT_CONTEXT
-from pxd.views.causes import explain_absent, explain_degraded, suggest_higher_memory_limit
+from pxd.serving.model_state.usual_model import explain_shortfall, lacks_usual_context
+from pxd.views.causes import suggest_higher_memory_limit
 from pxd.views.formats import format_size
 from pxd.views.messages import with_lines
 from pxd.views.shortage import format_plan_command
@@ -31,41 +31,12 @@ def lacks_served_context(model: ModelPlan, plan: Plan | None) -> bool:
     return plan is not None and "context" in plan.lacks_of(model.name)
 
 
-def lacks_machine(model: ModelPlan, plan: Plan | None, members: Members) -> bool:
-    """Whether a machine on which the model has served is away, for however long."""
-    preferred = plan.preferred.get(model.name) if plan else None
-    machines = {**preferred.machines, **preferred.lost_machines} if preferred else {}
-    return bool(find_absent_machines(machines, members))
-
-
-def _find_lost_machines(model: ModelPlan, plan: Plan | None, members: Members) -> tuple[str, ...]:
-    """Name the machines of an earlier placement that stayed away too long, and still do."""
-    preferred = plan.preferred.get(model.name) if plan else None
-    return find_absent_machines(preferred.lost_machines, members) if preferred else ()
-
-
-def may_regain_context(model: ModelPlan, plan: Plan | None, members: Members, tokens: int) -> bool:
-    """Whether a prompt that is too long now may fit once a machine or its memory is back."""
-    if tokens >= model.max_context:
-        return False
-    if _find_lost_machines(model, plan, members):
-        return True  # The context that it had with them is no longer known.
-    is_degraded = lacks_served_context(model, plan) or lacks_machine(model, plan, members)
-    if is_degraded and tokens < listed_context(model, plan, members):
-        return True
-    clipped = find_clipped_bottlenecks(model, members, context_limits(model, members).advertised)
-    return bool(clipped) and tokens < planned_context(model)
-
-
 def explain_too_long(model: ModelPlan, plan: Plan | None, members: Members) -> str:
     """Like `explain_context`, for a prompt that exceeds it. This names an absent machine."""
-    if lacks_served_context(model, plan):
-        return explain_degraded(model.name, plan, members)
-    if absent := _find_lost_machines(model, plan, members):
-        return with_lines(
-            explain_absent(absent, members, "less memory is available"),
-            explain_context(model, plan, members),
-        )
+    if lacks_usual_context(model, plan, members) and (
+        shortfall := explain_shortfall(model, plan, members)
+    ):
+        return shortfall
     return explain_context(model, plan, members)
 
 

@@ -12,7 +12,7 @@ A model can be known in several ways at once:
 """
 
 import shlex
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 
 import trio
 
@@ -22,8 +22,9 @@ from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import NodeRecord
 from pxd.models.catalog import match_model_name
 from pxd.models.name_advice import unknown_model_advice
+from pxd.planning.model import EncoderTask, encoder_task_from_capabilities
 from pxd.serving.cluster_state.view import Cluster
-from pxd.serving.model_manager.offline import offline_models
+from pxd.serving.model_manager.offline import list_former_models, offline_models
 from pxd.serving.requests.generation import CannotLoad, NotReady, UnknownModel
 from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL
 from pxd.store.stored import stored_models
@@ -40,11 +41,12 @@ def find_model(
     capability: str = "completion",
     *,
     may_load: bool = True,
+    permitted: Sequence[str] = (),
 ) -> str:
     """Return the full name of the model that a client calls `requested_name`.
 
-    None asks for the default model with `capability`. `may_load` says whether the client may load
-    models. Both only affect that default: a named model is not checked against them here.
+    None asks for the default model with `capability`. `may_load` and `permitted` are as in
+    `default_model`. They only affect that default: a named model is not checked against them.
 
     Raises:
         UnknownModel: No complete model has that name, or the name is ambiguous.
@@ -54,7 +56,7 @@ def find_model(
     if cluster.plan is None:
         raise NotReady("the cluster has no plan yet; it is still forming")
     if requested_name is None:
-        requested_name = default_model(cluster, capability, may_load=may_load)
+        requested_name = default_model(cluster, capability, may_load=may_load, permitted=permitted)
         if not requested_name:
             is_preparing = is_preparing_model(cluster)
             raise _preparing_error() if is_preparing else _no_default_error(capability)
@@ -118,68 +120,85 @@ def _find_cause_of_missing_files(cluster: Cluster) -> ErrorCause:
 
 
 def default_model(
-    cluster: Cluster, capability: str = "completion", *, may_load: bool = True
+    cluster: Cluster,
+    capability: str = "completion",
+    *,
+    may_load: bool = True,
+    permitted: Sequence[str] = (),
 ) -> str:
     """Return the model for requests that name none; empty if there is none yet.
 
-    It is the first of these that has `capability`:
-    1. The model with the alias `default`, even if it cannot be used now. No other stands in for it.
-    2. The pinned models.
-    3. The others that are planned or, with `may_load`, complete on disk, the most recently used
-       first. For a chat with `may_load`, `demo` comes last, even after the model that was used
-       last and is offline.
+    It is the same whichever machines are up, so no other model stands in for one that is offline.
+
+    Args:
+        may_load: Whether the client may load models.
+        permitted: The only models that the client may use, if it has such a limit. Unless the
+            default is among them, it gets the first that can serve it.
     """
-    records = cluster.live_records()
-    uses = cluster.model_uses()
-    stored = {model.name: model for model in stored_models(records, cluster.model_settings)}
-    planned = cluster.plan.models if cluster.plan else ()
-    capabilities = {name: model.capabilities for name, model in stored.items()}
-    # `encoder` is the one task of an encoder model, and empty for other models.
-    capabilities |= {model.name: [model.encoder] for model in planned if model.encoder}
-    pinned = _list_pinned_models(cluster, planned)
-    usable = {*pinned, *(model.name for model in planned if model.state != "stopped")}
-    fully_stored: set[str] = set()
-    if may_load:
-        usable.add(DEMO_MODEL)
-        fully_stored = {name for name, model in stored.items() if model.complete}
+    ranked = _rank_models(cluster, may_load=may_load)
+    tasks = _find_tasks(cluster)
+    wanted = encoder_task_from_capabilities([capability])
 
-    names_by_preference = pinned
+    def list_capable(names: Sequence[str]) -> list[str]:
+        # A model whose task is unknown is taken for a chat model. Those give embeddings, too.
+        capable = [name for name in names if tasks.get(name, "") == wanted]
+        if wanted == "embedding":
+            capable += [name for name in names if not tasks.get(name)]
+        return capable
+
+    default = next(iter(list_capable(ranked)), "")
+    if not permitted or default in permitted:
+        return default
+    usable = [name for name in permitted if name in ranked]
+    # If none of them will do, the first gets an error that says why.
+    return next(iter(list_capable(usable) or list_capable(permitted) or permitted))
+
+
+def _rank_models(cluster: Cluster, *, may_load: bool) -> list[str]:
+    """List the models that can be the default, the best first:
+
+    1. The one with the alias `default`.
+    2. The pinned ones.
+    3. The others that are planned or, with `may_load`, pulled, the most recently used first.
+    4. `demo`.
+    """
     table = cluster.model_settings
+    stored = stored_models(cluster.live_records(), table)
+    planned = cluster.plan.models if cluster.plan else ()
+    ranked = _list_pinned_models(cluster, planned)
+    others = {model.name for model in planned if model.state != "stopped"}
+    if may_load:
+        others |= {model.name for model in stored if model.complete}
+        others |= {DEMO_MODEL, *offline_models(cluster)}
     chosen = table.alias_targets.get(table.find_alias(DEFAULT_ALIAS) or "", "")
-    if chosen in table.sources or chosen in usable or chosen in stored:
-        names_by_preference = [chosen, *pinned]
-        usable.add(chosen)
+    if chosen in {*table.sources, *ranked, *others, *(model.name for model in stored)}:
+        ranked.insert(0, chosen)
     # While the owner's model is being prepared, requests wait for it instead of taking another.
-    if not is_preparing_model(cluster):
-        others = _sort_by_recent_use(usable | fully_stored, uses)
-        if capability == "completion" and may_load:
-            last_used = cluster.last_used.name
-            others = [last_used, *others]
-            offline = offline_models(cluster).keys() & {last_used}
-            usable |= offline
-            others.sort(key=lambda name: (name == DEMO_MODEL, name in offline))
-        names_by_preference += others
+    if is_preparing_model(cluster):
+        return ranked
+    last_used = cluster.last_used.name
+    by_use = _sort_by_recent_use(others, cluster.model_uses())
+    return ranked + sorted(by_use, key=lambda name: (name == DEMO_MODEL, name != last_used))
 
-    for name in names_by_preference:
-        # A model with unknown capabilities is taken for a chat model.
-        if capability not in (capabilities.get(name) or ["completion"]):
-            continue
-        if name in usable or name in fully_stored:
-            return name
-    if capability == "embedding":
-        return default_model(cluster, may_load=may_load)  # Chat models give embeddings, too.
-    return ""
+
+def _find_tasks(cluster: Cluster) -> dict[str, EncoderTask]:
+    """Return the one task of each model that is an encoder, wherever its files are."""
+    stored = stored_models(cluster.live_records(), cluster.model_settings)
+    known = [
+        *((model.name, model.task) for model in list_former_models(cluster)),
+        *((model.name, encoder_task_from_capabilities(model.capabilities)) for model in stored),
+        *((model.name, model.encoder) for model in (cluster.plan.models if cluster.plan else ())),
+    ]
+    return {name: task for name, task in known if task}
 
 
 def _list_pinned_models(cluster: Cluster, planned: Collection[ModelPlan]) -> list[str]:
-    """List the pinned models, and those that serve until their pinned replacement is on disk.
-
-    Models that have a pipeline come first.
-    """
-    resident = [model for model in planned if model.is_pinned]
-    with_pipelines = [model.name for model in resident if model.all_pipelines]
-    without_pipelines = [model.name for model in resident if not model.all_pipelines]
-    return [*with_pipelines, *without_pipelines, *cluster.choice.names]
+    """List the pinned models, after those that serve until their replacement is on disk."""
+    pinned = cluster.choice.names
+    if any(model.name in pinned and model.all_pipelines for model in planned):
+        return list(pinned)
+    outgoing = [model.name for model in planned if model.is_pinned and model.name not in pinned]
+    return [*outgoing, *pinned]
 
 
 def _sort_by_recent_use(names: Collection[str], uses: Mapping[str, ModelUse]) -> list[str]:

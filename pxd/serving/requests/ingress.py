@@ -34,7 +34,6 @@ from pxd.chat.tokenization.tokenizer_process import (
     TokenizerStopped,
 )
 from pxd.cluster.causes import Cause
-from pxd.cluster.context_limits import listed_context
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.models.errors import ModelError
 from pxd.p2p.network import Network
@@ -43,10 +42,11 @@ from pxd.scheduler.background import name_quota_holder
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.metrics import Metrics
 from pxd.serving.model_manager.tokenizers import Tokenizers
-from pxd.serving.model_state.context_causes import (
-    explain_too_long,
-    lacks_machine,
-    may_regain_context,
+from pxd.serving.model_state.context_causes import explain_too_long
+from pxd.serving.model_state.usual_model import (
+    find_cause_of_overflow,
+    lacks_usual_images,
+    usual_context,
 )
 from pxd.serving.model_state.vision_support import explain_no_images, format_no_images_error
 from pxd.serving.request_label import RequestLabel
@@ -235,11 +235,6 @@ class ChatIngress:
         except NotReady:
             return ""
         planned = self.cluster.get_model_plan(name)
-        plan = self.cluster.plan
-        if planned and planned.why_no_images and plan and plan.has_served_images(name):
-            return ""  # The request waits for them to come back.
-        if planned and self._may_regain_images(planned):
-            return ""  # `_omit_unsupported_images` refuses it, and says that this may pass.
         if planned and planned.spec.is_known:
             return self._explain_no_image_support(planned)
         if self.cluster.model_settings.for_model(name).options.vision == "off":
@@ -252,6 +247,8 @@ class ChatIngress:
         return ""
 
     def _explain_no_image_support(self, model: ModelPlan) -> str:
+        if lacks_usual_images(model, self.cluster.plan):
+            return ""  # The request waits for them to come back.
         why = explain_no_images(model, self.cluster.members)
         return format_no_images_error(model.name, why) if why else ""
 
@@ -264,18 +261,7 @@ class ChatIngress:
         if not list_images(messages):
             return prompt
         refusal = self._explain_no_image_support(model)
-        try:
-            return omit_all_images(messages, refusal) if refusal else prompt
-        except InvalidRequest as error:
-            if self._may_regain_images(model):
-                error.cause = "temporary"
-            raise
-
-    def _may_regain_images(self, model: ModelPlan) -> bool:
-        """Whether the vision encoder lacks the memory of a machine that is away."""
-        why = model.why_no_images
-        lacks_memory = why is not None and why.code == "vision-no-memory"
-        return lacks_memory and lacks_machine(model, self.cluster.plan, self.cluster.members)
+        return omit_all_images(messages, refusal) if refusal else prompt
 
     async def _prepare_request(
         self,
@@ -336,10 +322,9 @@ class ChatIngress:
         generation: Generation,
         tenant: str,
     ) -> tuple[EncodedPrompt, Task]:
-        """Tokenize a prompt within the context that the cluster has. Raises `RequestError`."""
+        """Tokenize a prompt within the model's usual context. Raises `RequestError`."""
         plan = self.cluster.plan
-        # Nothing may be listed while the model has no pipeline.
-        context = listed_context(model, plan, self.cluster.members) or model.max_context
+        context = usual_context(model, plan, self.cluster.members)
         explain_limit = partial(explain_too_long, model, plan, self.cluster.members)
         limit_in_errors = context
         if generation.embeds:
@@ -357,11 +342,10 @@ class ChatIngress:
                 else:
                     encoded, task = await encode(prompt, context)
         except ContextExceeded as error:
-            is_cluster_limit = limit_in_errors == context
-            if is_cluster_limit and may_regain_context(
-                model, plan, self.cluster.members, error.tokens
-            ):
-                error.cause = "temporary"
+            if limit_in_errors == context:
+                error.cause = find_cause_of_overflow(
+                    model, plan, self.cluster.members, error.tokens
+                )
             raise
         if generation.score_prompt and len(encoded.tokens) > MAX_PROMPT_LOGPROBS:
             raise InvalidRequest(

@@ -17,7 +17,7 @@ trio's clock.
 import math
 import shlex
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Iterable
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 
@@ -229,6 +229,7 @@ class ModelLoader:
         capability: str = "completion",
         *,
         may_load: bool = True,
+        permitted: Sequence[str] = (),
         deadline: float = math.inf,
     ) -> str:
         """Return a model's full name, as `find_model` does, but wait while that raises `NotReady`.
@@ -242,7 +243,13 @@ class ModelLoader:
             while True:
                 changed = self._cluster.changed.event
                 try:
-                    return find_model(self._cluster, requested_name, capability, may_load=may_load)
+                    return find_model(
+                        self._cluster,
+                        requested_name,
+                        capability,
+                        may_load=may_load,
+                        permitted=permitted,
+                    )
                 except NotReady as error:
                     last_error = error
                 await changed.wait()

@@ -7,7 +7,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from pxd.chat.tokenization.tokenizer_process import TokenizerStopped
 from pxd.cluster.plans import Cause, PreferredPlacement
 from pxd.models.errors import ModelError
-from pxd.serving.requests.generation import RequestError
+from pxd.serving.requests.generation import Generation, Message, RequestError
 from pxd.serving.requests.inputs.encode_prompt import translate_tokenizer_errors
 from tests.serving.harness import ServingCluster
 from tests.serving.prompts import ask
@@ -43,6 +43,29 @@ async def test_a_prompt_waits_only_if_it_fitted_with_the_absent_machine(
         with pytest.raises(RequestError) as refusal:
             await ask(cluster.nodes["ingress"], "x" * length)
         assert refusal.value.cause == cause
+
+
+@pytest.mark.parametrize("is_given_up", [False, True], ids=["degraded", "after-an-hour"])
+async def test_a_chat_is_not_truncated_for_an_absent_machine(is_given_up, clock):
+    cluster = ServingCluster("a", "b", "ingress")
+    cluster.nodes["a"].kv_tokens = 64
+    async with cluster.running():
+        plan = cluster.make_plan("a")
+        [model] = plan.models
+        preferred = prefer(model, "b")
+        if is_given_up:
+            preferred = replace(prefer(model, "a"), context=64, lost=preferred)
+        plan = replace(plan, preferred={model.name: preferred})
+        for node in cluster.nodes.values():
+            node.take(plan)
+        await cluster.ready(plan)
+        await cluster.kill("b")
+        ingress = cluster.nodes["ingress"].ingress
+        chat = (Message("user", "x" * 100), Message("assistant", "y"), Message("user", "z"))
+        with pytest.raises(RequestError) as refusal:
+            await ingress.generate("sums", chat, Generation(max_tokens=2, drops_oldest=True))
+        assert refusal.value.cause == "temporary"
+        assert (await ask(cluster.nodes["ingress"], "z", 2))[1] == "length"
 
 
 @pytest.mark.parametrize(("has_new_settings", "cause"), [(False, "temporary"), (True, "permanent")])

@@ -26,7 +26,7 @@ from pxd.cli.commands.batch.results_file import ResultsFile, open_results
 from pxd.cli.options import CommandError, UsageError, print_wrapped, warn
 from pxd.cli.progress import ProgressCallback, open_spinner
 from pxd.machine.process.open_files import raise_limit
-from pxd.views.formats import format_duration, format_rate, pluralize, sanitize
+from pxd.views.formats import format_duration, format_list, format_rate, pluralize, sanitize
 from pxd.views.messages import first_line, with_lines
 
 EXIT_WITH_FAILURES = 3
@@ -176,6 +176,8 @@ def _report(ledger: Ledger, output: Path) -> None:
     num_succeeded = ledger.num_done - ledger.num_failed
     counts = f"{num_succeeded:,} succeeded, {ledger.num_failed:,} failed"
     print_wrapped(f"{sanitize(str(output))} is complete: {counts}.")
+    if models := sorted(set(filter(None, ledger.served_names.values()))):
+        print_wrapped(f"Answered by {sanitize(format_list(models))}.")
     if num_cut_off := ledger.num_cut_off:
         answers = "1 answer was" if num_cut_off == 1 else f"{num_cut_off:,} answers were"
         print_wrapped(f"{answers} cut off by `max_tokens`, or by the end of the context.")
