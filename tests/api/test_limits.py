@@ -17,7 +17,8 @@ ON_THE_WAY = (
     *("api/**/*.py", "serving/requests/**/*.py", "wire.py", "bounds.py", "*_options.py"),
     *(
         "serving/pipeline/head*.py",
-        "serving/pipeline/request_table.py",
+        "pipeline/head*.py",
+        "pipeline/request_table.py",
         "pipeline/submission.py",
     ),
     *(

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 from unittest.mock import patch
 
+from pxd.pipeline.offload_pacer import IDLE_AFTER_S, WHOLE_IDLE_AFTER_S, OffloadPacer
 from pxd.pipeline.step_limits import compute_step_limits
 from pxd.pipeline.timings import PipelineTimings
 from pxd.pipeline.write_budget import WriteBudget
@@ -22,7 +23,6 @@ from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.scheduler import Scheduler
-from pxd.serving.pipeline.offload_pacer import IDLE_AFTER_S, WHOLE_IDLE_AFTER_S, OffloadPacer
 from pxd.units import GIB
 from pxd.wire import Row, SampledToken
 from tests.scheduler.configs import scheduler_config
@@ -247,16 +247,16 @@ class Replay:
 
     def _end(self, request_id: int) -> None:
         self.turns[request_id].ended_at = self.now
-        self._pacer.mark_busy(self.scheduler)
+        self._pacer.mark_busy(self.scheduler, self.now)
         for delay_s in (IDLE_AFTER_S, WHOLE_IDLE_AFTER_S):
             self._at(self.now + delay_s, self._schedule)
         self._resume(self._clients.pop(request_id))
 
     def _schedule(self) -> None:
         if self._clients:
-            self._pacer.mark_busy(self.scheduler)
+            self._pacer.mark_busy(self.scheduler, self.now)
         while True:
-            stores = self._pacer.choose_blocks_to_store(self.scheduler)
+            stores = self._pacer.choose_blocks_to_store(self.scheduler, self.now)
             limits = compute_step_limits(
                 self._timings, self.scheduler, speculate="off", stores=stores
             )

@@ -6,6 +6,7 @@ The scheduler itself counts nothing, so that measuring cannot change what it dec
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from pxd.pipeline.head_context import HeadObserver
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.requests import Generated
 from pxd.serving.metrics import Metrics
@@ -20,7 +21,7 @@ class _Request:
     was_scheduled: bool = False
 
 
-class HeadMetrics:
+class HeadMetrics(HeadObserver):
     """Observes the requests of one head. Times are in seconds, on any one clock."""
 
     def __init__(self, metrics: Metrics, model: str, step_log: StepLog) -> None:
@@ -37,11 +38,10 @@ class HeadMetrics:
         self._num_draft_tokens: dict[int, int] = {}
         """For each request whose draft is being verified."""
 
-    def add(self, request_id: int, num_scored: int, now: float) -> None:
-        """Observe a request that has just been queued. Requests that were not added are ignored."""
+    def on_queued(self, request_id: int, num_scored: int, now: float) -> None:
         self._requests[request_id] = _Request(now, num_scored)
 
-    def remove(self, request_id: int) -> None:
+    def on_removed(self, request_id: int) -> None:
         self._requests.pop(request_id, None)
         self._prefill_started_at.pop(request_id, None)
         self._num_draft_tokens.pop(request_id, None)

@@ -14,6 +14,8 @@ from pxd.cluster.reports import (
     RequestCounts,
     SelfTestState,
 )
+from pxd.pipeline.head_state import HeadState
+from pxd.pipeline.offload_pacer import OffloadPacer
 from pxd.pipeline.pipeline_speed import PipelineSpeeds
 from pxd.scheduler.kv_offload import LONG_CONVERSATION_BLOCKS
 from pxd.scheduler.scheduler import Scheduler
@@ -40,7 +42,7 @@ class HeadReporter:
         self.speeds = replace(self.speeds, **measured)
 
 
-def count_held_tokens(scheduler: Scheduler) -> int:
+def _count_held_tokens(scheduler: Scheduler) -> int:
     """Return the length of the longest conversation that the pipeline would lose."""
     if scheduler.kv_cache.offload.num_restored >= LONG_CONVERSATION_BLOCKS:
         # After a restart, a conversation is only on disk, and its length is unknown.
@@ -48,13 +50,16 @@ def count_held_tokens(scheduler: Scheduler) -> int:
     return scheduler.held_tokens
 
 
-def add_load(
-    report: HeadReport, scheduler: Scheduler, num_tests: int, backlog_s: float
+def add_session(
+    report: HeadReport, state: HeadState, pacer: OffloadPacer, now: float
 ) -> HeadReport:
-    """Add the requests, apart from `num_tests` of the self-test, and the use of the KV cache.
-
-    `backlog_s` is how long requests have been waiting for capacity; negative if none have.
-    """
+    """Add the requests, apart from those of the self-test, and the use of the KV cache."""
+    scheduler = state.scheduler
+    report = replace(report, held_tokens=_count_held_tokens(scheduler))
+    if state.is_paused:
+        return report
+    num_tests = sum(request.is_self_test for request in state.requests.values())
+    backlog_s = now - state.backlog_since
     pool = scheduler.kv_cache.pool
     # The self-test begins on an idle pipeline, so its requests are the first to run.
     num_running_tests = min(num_tests, scheduler.num_running)
@@ -68,4 +73,7 @@ def add_load(
         # A queue behind the self-test is no reason for a replica.
         queued=has_backlog and not num_tests,
         kv=KvUsage(pool.capacity, pool.num_free, pool.num_evictable),
+        stalled=state.timings.is_stalled(now),
+        offloading=pacer.is_pending,
+        offload_paused=pacer.is_paused(scheduler, now),
     )

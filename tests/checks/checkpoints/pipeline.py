@@ -13,6 +13,7 @@ from unittest.mock import patch
 
 import msgspec
 
+from pxd.pipeline.offload_pacer import OffloadPacer
 from pxd.pipeline.write_budget import WriteBudget
 from pxd.request_options import SamplingParams
 from pxd.scheduler.batch import PlannedStep
@@ -21,7 +22,6 @@ from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import SchedulerConfig, StepLimits
-from pxd.serving.pipeline.offload_pacer import OffloadPacer
 from pxd.wire import BlockCopy, Drafts, SampledToken
 from tests.checks.checkpoints.texts import END, Ask, Event, length
 
@@ -105,7 +105,6 @@ class CountingPipeline:
     def play(self, events: Iterable[tuple[float, Event]]) -> dict[str, float]:
         """Run each event after its pause, then unload. Return the columns of the check's table."""
         with (
-            patch("trio.current_time", lambda: self._now),
             patch("pxd.scheduler.step_filler.MAX_DRAFT_TOKENS", NUM_DRAFTS),
             patch("pxd.scheduler.speculation.MAX_MTP_TOKENS", NUM_DRAFTS),
             patch("pxd.scheduler.speculation.MAX_MTP_ROWS", MAX_DRAFTING),
@@ -200,16 +199,16 @@ class CountingPipeline:
         for _ in range(100_000):
             step = None
             if is_busy := bool(scheduler.request_ids):
-                self._pacer.mark_busy(scheduler)
+                self._pacer.mark_busy(scheduler, self._now)
             if (is_busy or self._now <= until) and len(in_flight) < self.home.stages:
-                stores = self._pacer.choose_blocks_to_store(scheduler)
+                stores = self._pacer.choose_blocks_to_store(scheduler, self._now)
                 step = scheduler.schedule(StepLimits(max_draft_tokens=NUM_DRAFTS, stores=stores))
             if step:
                 in_flight.append(step)
             elif in_flight:
                 self.execute(in_flight.popleft())
                 if is_busy:
-                    self._pacer.mark_busy(scheduler)
+                    self._pacer.mark_busy(scheduler, self._now)
             else:
                 return
         raise AssertionError("the scheduler never rests")

@@ -80,8 +80,6 @@ async def test_copy_done_from_device_without_a_stage_is_ignored(clock: MockClock
     async with ServingCluster("a", "b").running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))
         [head] = cluster.nodes["a"].heads._heads.values()
-        frame = CopyDone(
-            pipeline=head.pipeline.id, session=head._sender.window.session, event=0, device=3
-        )
+        frame = CopyDone(pipeline=head.pipeline.id, session=head.state.session, event=0, device=3)
         await cluster.nodes["b"].network.send("a", frame)
         assert (await ask(cluster.nodes["b"], "hello"))[0] == expected("hello", 20, 2)

@@ -7,9 +7,9 @@ from trio.testing import MockClock
 
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.executors.protocol import ExecutorDied, LoadSpec, StageInfo
+from pxd.pipeline import request_table
 from pxd.scheduler.capabilities import Capabilities
 from pxd.serving.pipeline import head as head_module
-from pxd.serving.pipeline import request_table
 from pxd.serving.requests.find_model import find_model
 from pxd.serving.requests.generation import (
     Generation,

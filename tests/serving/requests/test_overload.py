@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.pipeline import request_table
 from pxd.pipeline.quota import Quota
-from pxd.serving.pipeline import request_table
-from pxd.serving.pipeline.request_table import MIN_QUOTA_TOKENS
+from pxd.pipeline.request_table import MIN_QUOTA_TOKENS
 from pxd.serving.requests import dispatch
 from pxd.serving.requests.generation import Generation, GenerationFailed, Overloaded, Sampling
 from tests.serving.harness import ServingCluster

@@ -1,12 +1,12 @@
-"""Keeps the requests of a pipeline's head, and sends their outputs to their ingresses."""
+"""Keeps the requests of a session, and gathers their outputs for their ingresses."""
 
 from collections import deque
-from collections.abc import Callable
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from pxd.bounds import MIN_BACKGROUND_PRIORITY
-from pxd.p2p.network import CallFailed
+from pxd.pipeline.head_context import HeadContext
 from pxd.pipeline.quota import Quota
 from pxd.pipeline.submission import MAX_ENGINE_FAILURES, SELF_TEST_CLIENT, Submission
 from pxd.request_options import scored_tokens
@@ -14,15 +14,7 @@ from pxd.scheduler.background import name_quota_holder
 from pxd.scheduler.isolation import MIN_TOKENS_PER_ATTEMPT
 from pxd.scheduler.requests import EngineRequest, Generated
 from pxd.scheduler.scheduler import Scheduler
-from pxd.serving.pipeline.head_metrics import HeadMetrics
-from pxd.serving.pipeline.outbox import Outbox
-from pxd.wire import (
-    Failure,
-    Output,
-    Verdict,
-)
-
-MAX_FAILED_PROMPTS = 256
+from pxd.wire import Failure, Output, Verdict
 
 NUM_URGENT_TOKENS = 4
 """So many of an answer's first tokens leave at once. Some, such as <think>, have no text."""
@@ -31,6 +23,21 @@ TOKEN_QUOTA = 1 << 23
 """The max tokens of all requests together, as submitted. A token takes about 36 bytes."""
 MIN_QUOTA_TOKENS = 1 << 10
 """The min tokens that a request counts for."""
+
+
+class Refused(Exception):
+    """A head does not take a request. `code` is not-ready, duplicate, overloaded or never-fits."""
+
+    def __init__(self, code: str, message: str) -> None:
+        super().__init__(message)
+        self.code = code
+
+
+class Delivery(NamedTuple):
+    ingress: str
+    output: Output
+    may_wait: bool = False
+    """Whether it lies in the middle of an answer, and may be merged with later tokens."""
 
 
 class ActiveRequest:
@@ -63,42 +70,37 @@ class ActiveRequest:
 
 
 class RequestTable:
-    """The requests that a head has accepted. `on_removed` is called whenever one leaves."""
+    """The requests that a head has accepted. Every one leaves through `remove`."""
 
-    def __init__(
-        self, outbox: Outbox, metrics: HeadMetrics, on_removed: Callable[[], None]
-    ) -> None:
-        self._outbox = outbox
-        self._metrics = metrics
-        self._on_removed = on_removed
+    def __init__(self, context: HeadContext) -> None:
+        self._context = context
+        self._failed_prompt_ids = context.failed_prompt_ids
         self.requests: dict[int, ActiveRequest] = {}
         """By request id."""
         self.ids: dict[tuple[str, str], int] = {}
         """By ingress and attempt id."""
         self._quota = Quota(TOKEN_QUOTA)
-        self._failed_prompt_ids: deque[int] = deque(maxlen=MAX_FAILED_PROMPTS)
-        """One for each attempt that an engine has failed in. The next attempt is a suspect, even
-        if it is a new request with the same prompt."""
+        self._outputs: list[Delivery] = []
 
-    def reserve(self, ingress: str, submission: Submission) -> ActiveRequest:
-        """Take a request's quota, before `add` or `release`. Raises `CallFailed`."""
+    def add(self, ingress: str, submission: Submission) -> tuple[int, ActiveRequest]:
+        """Take a request's quota, and give it an id. Raises `Refused`."""
         active_request = ActiveRequest(ingress, submission, self._failed_prompt_ids)
         if not self._quota.acquire(active_request.quota_holder, active_request.num_quota_tokens):
-            raise CallFailed("overloaded", "this pipeline has too many requests")
-        return active_request
-
-    def release(self, active_request: ActiveRequest) -> None:
-        self._quota.release(active_request.quota_holder, active_request.num_quota_tokens)
-
-    def add(self, request_id: int, active_request: ActiveRequest) -> None:
+            raise Refused("overloaded", "this pipeline has too many requests")
+        request_id = next(self._context.request_ids)
         self.requests[request_id] = active_request
-        self.ids[active_request.ingress, active_request.attempt_id] = request_id
+        self.ids[ingress, submission.attempt_id] = request_id
+        return request_id, active_request
+
+    def take_outputs(self) -> list[Delivery]:
+        outputs, self._outputs = self._outputs, []
+        return outputs
 
     def is_self_test(self, request_id: int) -> bool:
         return request_id in self.requests and self.requests[request_id].is_self_test
 
     def deliver(self, result: Generated) -> None:
-        """Send a request's new tokens, or its failure, to its ingress."""
+        """Queue a request's new tokens, or its failure, for its ingress."""
         active_request = self.requests.get(result.request_id)
         if active_request is None:
             return
@@ -106,19 +108,17 @@ class RequestTable:
             self.fail(result.request_id, result.failure)
             return
         is_early = active_request.num_output_tokens < active_request.first_held_index
-        self._outbox.put(
-            active_request.ingress,
-            Output(
-                attempt_id=active_request.attempt_id,
-                index=active_request.num_output_tokens,
-                tokens=result.tokens,
-                logprobs=result.logprobs,
-                finish=result.finish,
-                num_cached_tokens=result.num_cached_tokens,
-                vector=result.vector,
-            ),
-            may_wait=not (is_early or result.finish),
+        output = Output(
+            attempt_id=active_request.attempt_id,
+            index=active_request.num_output_tokens,
+            tokens=result.tokens,
+            logprobs=result.logprobs,
+            finish=result.finish,
+            num_cached_tokens=result.num_cached_tokens,
+            vector=result.vector,
         )
+        may_wait = not (is_early or result.finish)
+        self._outputs.append(Delivery(active_request.ingress, output, may_wait))
         active_request.num_output_tokens += len(result.tokens)
         if result.finish is not None:
             active_request.cleared_at = 0  # However short it was, it has completed.
@@ -132,7 +132,7 @@ class RequestTable:
                 index=active_request.num_output_tokens,
                 failure=failure,
             )
-            self._outbox.put(active_request.ingress, output)
+            self._outputs.append(Delivery(active_request.ingress, output))
 
     def fail_culprit(self, request_id: int, failure: Failure, verdict: Verdict) -> None:
         """Fail one of a verdict's culprits, whose prompt then comes back as a suspect."""
@@ -153,25 +153,24 @@ class RequestTable:
             if active_request.num_output_tokens >= active_request.cleared_at:
                 while active_request.prompt_id in self._failed_prompt_ids:
                     self._failed_prompt_ids.remove(active_request.prompt_id)
-            self._metrics.remove(request_id)
-            self.release(active_request)
-            self._on_removed()
+            self._quota.release(active_request.quota_holder, active_request.num_quota_tokens)
+            self._context.observer.on_removed(request_id)
         return active_request
 
-    def send_heartbeats(self, scheduler: Scheduler | None, only_if_prefill_advanced: bool) -> None:
-        for request_id, active_request in list(self.requests.items()):
-            prefilled = scheduler.num_prefilled_tokens(request_id) if scheduler else 0
+    def send_heartbeats(self, scheduler: Scheduler, only_if_prefill_advanced: bool) -> None:
+        for request_id, active_request in self.requests.items():
+            prefilled = scheduler.num_prefilled_tokens(request_id)
             if only_if_prefill_advanced and prefilled <= active_request.num_prefilled_tokens:
                 continue
             active_request.num_prefilled_tokens = prefilled
-            image = scheduler.awaited_image(request_id) if scheduler else 0
+            image = scheduler.awaited_image(request_id)
             output = Output(
                 attempt_id=active_request.attempt_id,
                 index=active_request.num_output_tokens,
                 awaited_image_number=image,
                 num_prefilled_tokens=prefilled,
             )
-            self._outbox.put(active_request.ingress, output)
+            self._outputs.append(Delivery(active_request.ingress, output))
 
 
 def to_engine_request(

@@ -16,9 +16,9 @@ This module has no I/O and no clock.
 
 import math
 from collections.abc import Sequence
+from typing import Protocol
 
 from pxd.scheduler.memory_pressure import MemoryPressure
-from pxd.serving.pipeline.request_table import ActiveRequest
 from pxd.wire import Verdict
 
 CRASH_WINDOW_S = 600.0
@@ -29,6 +29,12 @@ CONCURRENCY_LIMIT_S = 3600.0
 and a cause that has passed costs throughput for this long."""
 
 
+class Culprit(Protocol):
+    is_self_test: bool
+    is_last_attempt: bool
+    num_engine_failures: int
+
+
 class CrashLimits:
     """The limits of one pipeline. They outlast its sessions."""
 
@@ -37,7 +43,7 @@ class CrashLimits:
         self._shared_death_at = -math.inf
         self._max_rows = 0
 
-    def record(self, verdict: Verdict, culprits: Sequence[ActiveRequest], now: float) -> None:
+    def record(self, verdict: Verdict, culprits: Sequence[Culprit], now: float) -> None:
         """Note the verdict on a death. `culprits` are those of its culprits that still run."""
         # A death in the self-test counts as a failed load, which changes the next load instead.
         if all(culprit.is_self_test for culprit in culprits):

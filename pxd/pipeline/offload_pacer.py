@@ -4,7 +4,7 @@ Offloading copies KV blocks to disk, so that a conversation need not be prefille
 are evicted. The head, which schedules a pipeline's steps, calls `choose_blocks_to_store` before
 each step.
 
-Writes are charged to `StageHost.offload_budget`, which all heads of this node share.
+Writes are charged to a `WriteBudget`, which all heads of a node share. Times are in seconds.
 
 An unload, a rebuild or an orderly shutdown writes the full blocks of all cached conversations, even
 short ones, except for a model with state. So a restart after `pxd stop` finds them, and one after a
@@ -12,8 +12,6 @@ kill finds only what was written before.
 """
 
 import math
-
-import trio
 
 from pxd.pipeline.write_budget import WriteBudget
 from pxd.scheduler.scheduler import Scheduler
@@ -54,26 +52,25 @@ class OffloadPacer:
     def _is_ending(self) -> bool:
         return self.is_model_unloading or self.is_cache_ending
 
-    def mark_busy(self, scheduler: Scheduler | None) -> None:
-        self._busy_at = trio.current_time()
+    def mark_busy(self, scheduler: Scheduler, now: float) -> None:
+        self._busy_at = now
         self._update_idle_at(scheduler)
 
-    def _update_idle_at(self, scheduler: Scheduler | None) -> None:
-        is_whole = scheduler is not None and (
+    def _update_idle_at(self, scheduler: Scheduler) -> None:
+        is_whole = (
             scheduler.config.capabilities.whole_checkpoints
             or scheduler.kv_cache.offload.is_rewriting
         )
         self.idle_at = self._busy_at + (WHOLE_IDLE_AFTER_S if is_whole else IDLE_AFTER_S)
 
-    def is_paused(self, scheduler: Scheduler) -> bool:
+    def is_paused(self, scheduler: Scheduler, now: float) -> bool:
         """Whether the budget keeps a pipeline from writing even what it evicts."""
         is_enabled = scheduler.kv_cache.offload.slots.capacity > 0
-        return is_enabled and not self._budget.allows_writes(trio.current_time())
+        return is_enabled and not self._budget.allows_writes(now)
 
-    def choose_blocks_to_store(self, scheduler: Scheduler) -> OffloadMode:
+    def choose_blocks_to_store(self, scheduler: Scheduler, now: float) -> OffloadMode:
         """Charge the latest writes to the budget, and return what the next step may write."""
         offload = scheduler.kv_cache.offload
-        now = trio.current_time()
         is_enabled = bool(offload.slots.capacity)
         if not is_enabled:
             return "nothing"
@@ -91,13 +88,12 @@ class OffloadPacer:
         self._update_idle_at(scheduler)
         return "all" if now >= self.idle_at else "evicted"
 
-    def update_pending(self, scheduler: Scheduler | None) -> bool:
-        """Note in `is_pending` whether blocks have yet to be written; return if that has changed.
+    def update_pending(self, scheduler: Scheduler | None, now: float) -> None:
+        """Note in `is_pending` whether blocks have yet to be written.
 
         Unloading the model, leaving the cluster and rebuilding a KV cache each wait for these
         writes, as long as they make progress. `scheduler` is None while the pipeline is not ready.
         """
-        now = trio.current_time()
         offload = scheduler.kv_cache.offload if scheduler else None
         # Without budget they will not be written, so nobody should wait for them.
         has_work = scheduler is not None and scheduler.has_unstored_blocks
@@ -107,6 +103,4 @@ class OffloadPacer:
         if progress != self._progress:
             self._progress = progress
             self.stuck_at = now + STUCK_S if is_awaited else math.inf
-        was_pending = self.is_pending
         self.is_pending = is_pending and now < self.stuck_at
-        return self.is_pending != was_pending
