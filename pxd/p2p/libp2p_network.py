@@ -364,22 +364,12 @@ class Libp2pNetwork:
     async def send(self, peer: str, frame: wire.Frame, body: wire.Buffer = b"") -> None:
         if isinstance(body, memoryview):
             body = body.cast("B")
-        header = framing.encode(frame, len(body))
         if peer == self.peer_id:
             await self._inbox.send_to_self(frame, body)
-        else:
-            await self._channels.send(await self._dialer.ensure_session(peer), header, body)
-            self.sent_bytes[peer] += len(header) + len(body)
-
-    def try_send(self, peer: str, frame: wire.Frame, body: wire.Buffer = b"") -> bool:
-        session = self._sessions.get(peer)
-        if session is None or not session.is_alive:
-            return False
-        body = memoryview(body).cast("B")
+            return
         header = framing.encode(frame, len(body))
-        is_sent = self._channels.try_send(session, header, body)
-        self.sent_bytes[peer] += is_sent * (len(header) + len(body))
-        return is_sent
+        await self._channels.send(await self._dialer.ensure_session(peer), header, body)
+        self.sent_bytes[peer] += len(header) + len(body)
 
     async def _serve_peer(self, connection: Connection) -> None:
         """Serve a peer that has proved the key, until the connection ends."""

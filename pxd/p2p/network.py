@@ -122,12 +122,6 @@ class Network(Protocol):
         itself goes to the handler of `on_frame`.
         """
 
-    def try_send(self, peer: str, frame: Frame, body: Buffer = b"") -> bool:
-        """Send a frame without a task switch, if that is easy. Return False to ask for `send`.
-
-        A frame that is accepted and then lost is reported through `on_frames_lost`.
-        """
-
     def on_frames_lost(self, handler: Callable[[str], None]) -> None:
         """Call `handler(peer)` if frames sent to a peer may be lost, because the channel broke."""
 

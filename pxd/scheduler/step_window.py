@@ -242,12 +242,6 @@ class StageWindow:
             return self._unsent_reports.popleft(), b""
         return self._unsent_results.popleft() if self._unsent_results else None
 
-    @property
-    def only_frame(self) -> Outgoing | None:
-        """What `next_frame` would return, if that is a result and nothing else is left to send."""
-        is_alone = len(self._unsent_results) == 1 and not (self._refusal or self._unsent_reports)
-        return self._unsent_results[0] if is_alone else None
-
     def end_session(self) -> Step | None:
         """Refuse the session from now on, because the executor no longer has its KV.
 

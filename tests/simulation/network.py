@@ -261,9 +261,6 @@ class Network:
         encoded = framing.encode(frame, len(body)), bytes(body)
         connection.send(connection.remote.frames.send_nowait, encoded)
 
-    def try_send(self, peer: str, frame: wire.Frame, body: wire.Buffer = b"") -> bool:
-        return False  # Only `send` takes the link's time.
-
     def on_frame(self, handler: Call, wants_body: Call) -> None:
         self.handle_frame = handler
         self.wants_body = wants_body

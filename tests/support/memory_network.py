@@ -253,16 +253,6 @@ class MemoryNetwork:
             link.frames = None
             raise PeerUnreachable(f"the data channel to {peer} broke") from error
 
-    def try_send(self, peer: str, frame: wire.Frame, body: wire.Buffer = b"") -> bool:
-        link = self._links.get(peer)
-        if peer == self.peer_id or link is None or link.frames is None:
-            return False
-        try:
-            link.frames.send_nowait((framing.encode(frame, len(body)), bytes(body)))
-        except (trio.WouldBlock, trio.BrokenResourceError, trio.ClosedResourceError):
-            return False
-        return True
-
     def _notify(self, peer: str, up: bool) -> None:
         for handler in self._peer_handlers:
             handler(peer, up)

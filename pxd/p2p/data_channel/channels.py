@@ -115,7 +115,6 @@ class DataChannels:
         self._allows_direct = direct
         self._outbox = FrameOutbox(start_soon, self._open, sessions.notify_frames_lost)
         self.send = self._outbox.send
-        self.try_send = self._outbox.try_send
         self._expected: dict[bytes, Session] = {}
         """The callers that may connect, by the auth token that they will send."""
         self._pending = PendingConnections()

@@ -11,14 +11,13 @@ being drained, is reported once through `on_frames_lost`
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from weakref import WeakKeyDictionary
 
 import trio
 
 from pxd import wire
 from pxd.p2p.connect.sessions import Session
-from pxd.p2p.data_channel.tls import FrameStream, Libp2pFrames, TlsStream
+from pxd.p2p.data_channel.tls import FrameStream, Libp2pFrames
 from pxd.p2p.network import NetworkError, PeerUnreachable, StartSoon
 from pxd.p2p.transport.yamux import StreamClosed
 
@@ -90,23 +89,6 @@ class FrameOutbox:
             raise PeerUnreachable(message) from error
         finally:
             channel.send_lock.release()
-
-    def try_send(self, session: Session, header: bytes, body: wire.Buffer) -> bool:
-        """Send a short frame at once if a direct channel is in use, but free; else return False."""
-        channel = self._channels.get(session)
-        if channel is None or channel.send_lock.locked() or channel.is_idle:
-            return False
-        stream = channel.stream
-        if not isinstance(stream, TlsStream) or not stream.try_write(header, body):
-            return False
-        channel.last_used_at = trio.current_time()
-        if stream.has_unsent:
-            self._start_soon(self._send_rest, session)
-        return True
-
-    async def _send_rest(self, session: Session) -> None:
-        with suppress(PeerUnreachable):  # `send` has reported the loss.
-            await self.send(session, b"", b"")
 
     def _drop_broken_stream(self, peer: str, channel: _Channel) -> None:
         if channel.stream:

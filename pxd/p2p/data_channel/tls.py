@@ -10,7 +10,6 @@ import socket
 import ssl
 import tempfile
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Protocol, cast
 
 import trio
@@ -26,8 +25,6 @@ CHUNK_BYTES = 256 * 1024
 """How many bytes are encrypted, or read from the socket, at a time."""
 MAX_RECORD_BYTES = 16 * 1024
 """The maximum bytes in a TLS record. Parts that fit into one are encrypted together."""
-MAX_EAGER_BYTES = 64 * 1024
-"""Enough for the hidden states of one token. Beside a longer frame, a task switch does not show."""
 
 
 @functools.cache
@@ -127,27 +124,6 @@ class TlsStream:
                 pass
             raise
 
-    @property
-    def has_unsent(self) -> bool:
-        """Whether encrypted bytes wait for the next `write`, which may have no parts."""
-        return bool(self._unsent or self._outgoing.pending)
-
-    def try_write(self, header: Buffer, body: Buffer) -> bool:
-        """Take a short frame and send what the socket accepts, or do nothing and return False."""
-        connection = self._transport.socket
-        if self.has_unsent or len(header) + len(body) > MAX_EAGER_BYTES:
-            return False
-        try:
-            if tcp.has_heavy_loss(connection):
-                return False
-            self._tls.write(b"".join((header, body)))
-        except OSError:  # This includes `ssl.SSLError`. `write` meets it again.
-            return False
-        self._unsent = memoryview(self._outgoing.read())
-        with suppress(OSError):  # Likewise, if the socket is full or broken.
-            self._unsent = self._unsent[os.write(connection.fileno(), self._unsent) :]
-        return True
-
     def _encrypt_in_chunks(self, parts: tuple[Buffer, ...]) -> Iterator[None]:
         """Encrypt `parts` into the outgoing buffer, yielding after each chunk."""
         if sum(map(len, parts)) <= MAX_RECORD_BYTES:
@@ -201,7 +177,7 @@ class TlsStream:
     async def _flush(self) -> None:
         """Send all encrypted bytes. If this is cancelled, the next call continues where it
         stopped."""
-        while self.has_unsent:
+        while self._unsent or self._outgoing.pending:
             if not self._unsent:
                 self._unsent = memoryview(self._outgoing.read())
             try:

@@ -2,7 +2,6 @@
 
 import contextlib
 import logging
-import os
 import ssl
 
 import msgspec
@@ -114,22 +113,6 @@ async def test_small_frames_wait_for_a_slow_reader_and_none_is_lost(
     at_b.gate.set()
     frames = await at_b.wait_for(total)
     assert [frame.step for _, frame, _ in frames if isinstance(frame, wire.Step)] == [*range(total)]
-
-
-async def test_try_send_fills_the_socket_and_then_its_last_frame_still_arrives(
-    nodes: Nodes,
-) -> None:
-    a = await nodes.start()
-    b = await nodes.start(a)
-    at_b = Collector(b)
-    assert not a.try_send(b.peer_id, step(0, 0))  # No channel is open yet.
-    await a.send(b.peer_id, step(0, 0))
-    assert not a.try_send(b.peer_id, step(1, 1 << 20), bytes(2 << 20))
-    bodies = [b""]
-    while a.try_send(b.peer_id, step(len(bodies), 25_000), body := os.urandom(50_000)):
-        bodies.append(body)
-    assert len(bodies) > 1
-    assert [body for _, _, body in await at_b.wait_for(len(bodies))] == bodies
 
 
 async def test_slow_reader_backpressure_does_not_block_other_peers_or_rpc(
