@@ -220,6 +220,17 @@ def test_there_is_no_import_cycle() -> None:
     assert find_cycle(edges, "pxd.serving.", 3) == [], "between the subpackages of serving/"
 
 
+def test_pipeline_imports_at_most_12000_lines() -> None:
+    """That is all that somebody who changes a step has to read."""
+    sources = {module_name(path): path.read_text() for path in MODULES}
+    edges = import_graph(sources)
+    reached = {module for module in sources if package_of(module) == "pipeline"}
+    while more := {target for importer, target in edges if importer in reached} - reached:
+        reached |= more
+    assert "pxd.scheduler.kv_cache" in reached
+    assert sum(sources[module].count("\n") for module in reached) <= 12_000
+
+
 def test_find_cycle_detects_module_and_package_import_cycles() -> None:
     sources = {
         "pxd.a.one": "from pxd.b.one import name",

@@ -12,6 +12,7 @@ from tests.support.walks import PACKAGE, fetch, join, load_on_demand, modules_en
 
 WALKS = {
     ("serving", "The path of a request"): request,
+    ("pipeline", "The path of a token"): request,
     ("control", "The reconciliation loop"): load_on_demand,
     ("p2p", "A node that joins"): join,
     ("store", "Fetching"): fetch,

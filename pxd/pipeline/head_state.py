@@ -350,7 +350,10 @@ class HeadState:
     def _apply_verdict(self, failure: Failure, verdict: Verdict, now: float) -> None:
         """Fail the culprits of an engine's loss, and avoid such steps for a while."""
         culprits = {n: self.requests[n] for n in verdict.culprits if n in self.requests}
-        self._context.crash_limits.record(verdict, list(culprits.values()), now)
+        # A death in the self-test counts as a failed load, which changes the next load instead.
+        if clients := [culprit for culprit in culprits.values() if not culprit.is_self_test]:
+            is_last_attempt = clients[0].is_last_attempt
+            self._context.crash_limits.obey(verdict, now, is_last_attempt=is_last_attempt)
         job = self.scheduler.image_cache.job if verdict.includes_image else None
         for request_id in (*culprits, *([job.request.request_id] if job else [])):
             self.scheduler.cancel(request_id)

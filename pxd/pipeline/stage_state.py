@@ -133,7 +133,7 @@ class StageState:
         step, result = self._results.popleft()
         if isinstance(result, Nack):
             return Judged(step, result, self._witness.rule(step, result, now))
-        self._witness.note_success(step, now)
+        self._witness.note_success(step, now, result.tokens if isinstance(result, Sampled) else ())
         return Judged(step, result, None)
 
     def forward(self, result: Result) -> None:
@@ -159,9 +159,9 @@ class StageState:
         """Rule on the loss of the engine, which may have been in a step or in an image."""
         for step, result in self._results:
             if isinstance(result, Nack):  # What has failed after it is only its consequence.
-                return self._witness.rule(step, result, now, image_id)
+                return self._witness.rule(step, result, now, image_id, is_engine_lost=True)
         running = self._running[0][0] if was_in_step and self._running else None
-        return self._witness.rule(running, None, now, image_id)
+        return self._witness.rule(running, None, now, image_id, is_engine_lost=True)
 
     def end_session(self, code: NackCode, reason: str, verdict: Verdict) -> Addressed | None:
         """Forget the steps of an engine that has ended, and return the frame that tells the head.

@@ -8,8 +8,8 @@ replaces with the request's last sample. If that sample has ended the request, i
 A split model's first stage never sees a sample. So its head holds the step, and fills it in the
 moment that the tokens arrive, before any other work (`placeholders.py`).
 
-Nothing is guessed, so nothing is ever undone, and the output stays the same. Wherever the next step
-could depend on the outcome of the one in flight in another way, the scheduler waits for that.
+No token is guessed, so no step is ever undone, and the output stays the same. Wherever the next
+step could depend on the outcome of the one in flight in another way, the scheduler waits for that.
 """
 
 from collections.abc import Collection

@@ -5,11 +5,11 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from pxd.pipeline.blame import STABLE_AFTER_S, Witness
+from pxd.pipeline.blame import MIN_GOOD_STEPS, STABLE_AFTER_S, Witness
 from pxd.request_options import SamplingParams
 from pxd.serving.requests.generation import EngineFailed
 from pxd.serving.requests.retry_budget import RetryBudget
-from pxd.wire import Failure, NewRequest, Row, Step, Tensor, Verdict
+from pxd.wire import Failure, NewRequest, Row, SampledToken, Step, Tensor, Verdict
 from tests.serving.pipeline.frail_executor import nack
 
 
@@ -102,6 +102,57 @@ def test_request_with_two_failed_steps_in_flight_gets_one_verdict(request_id, cu
     witness.rule(LONE, nack(LONE, "executor-failed", ""), 0)
     later = step((request_id, 51, 1, 1), number=2, num_acked_steps=1)
     assert witness.rule(later, nack(later, "executor-failed", ""), 0).verdict.culprits == culprits
+
+
+@pytest.mark.parametrize(
+    ("num_good_steps", "delay", "is_lost", "blamed"),
+    [
+        (0, 0, True, "batch"),
+        (MIN_GOOD_STEPS - 1, 0, True, "batch"),
+        (MIN_GOOD_STEPS, 0, True, "machine"),
+        (0, STABLE_AFTER_S, True, None),
+        (0, 0, False, "machine"),
+    ],
+)
+def test_second_shared_crash_is_the_fault_of_the_batch_unless_its_size_has_worked(
+    num_good_steps, delay, is_lost, blamed
+):
+    witness = Witness()
+    for _ in range(MIN_GOOD_STEPS):
+        witness.note_success(SHARED, 0)
+    assert witness.rule(SHARED, None, 0, is_engine_lost=True).verdict == Verdict((1, 2))
+    for alone in ((1, 51, 1, 1), (2, 0, 9, 0)):
+        witness.note_success(step(alone), 0)
+    for _ in range(num_good_steps):
+        witness.note_success(SHARED, 0)
+    verdict = witness.rule(SHARED, None, delay, is_engine_lost=is_lost).verdict
+    assert verdict == Verdict(
+        (1, 2), is_batch_fault=blamed == "batch", is_machine_fault=blamed == "machine"
+    )
+
+
+@pytest.mark.parametrize(("has_completed", "is_machine_fault"), [(True, True), (False, False)])
+def test_shared_crash_is_not_the_machines_while_a_culprit_has_only_been_given_up(
+    has_completed, is_machine_fault
+):
+    witness = Witness()
+    for _ in range(MIN_GOOD_STEPS):
+        witness.note_success(SHARED, 0)
+    witness.rule(SHARED, None, 0)
+    witness.note_success(step((1, 51, 1, 1), releases=(2,), has_completed=has_completed), 0)
+    assert witness.rule(LONE, None, 0).verdict.is_machine_fault == is_machine_fault
+
+
+@pytest.mark.parametrize(
+    ("token", "verdict"), [(9, Verdict((1,), is_alone=True)), (8, Verdict((1, 2)))]
+)
+def test_row_that_the_engine_has_skipped_is_no_culprit(token, verdict):
+    before = step((1, 49, 1, 1), (2, 7, 1, 1))
+    before = replace(before, new_requests=[replace(new, eos=(9,)) for new in before.new_requests])
+    witness = Witness()
+    witness.note_success(before, 0, [SampledToken(1, 50, 5), SampledToken(2, 8, token)])
+    ahead = replace(step((1, 50, 1, 1), (2, 8, 1, 1), number=2, is_ahead=True), new_requests=())
+    assert witness.rule(ahead, None, 0).verdict == verdict
 
 
 def test_verdict_against_the_machine_gives_a_request_an_attempt_back():

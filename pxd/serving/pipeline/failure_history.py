@@ -3,7 +3,7 @@
 `FailureHistory` is a state machine without I/O or a clock. Times are in seconds. It keeps two
 counts, and `MAX_FAILURES` in either one quarantines the model on this node:
 
-- The *machine's failures*: failed loads, and the verdicts against it (see `blame.py`). They
+- The *machine's failures*: failed loads, and the verdicts against it (`pxd.pipeline.blame`). They
   count while they are consecutive, since a large model takes minutes to load, and a limit per
   minute would never be reached. Each makes the pause longer, as in Kubernetes' CrashLoopBackOff.
 - The *failed prompts*: the different prompts that have failed alone since a request has completed.

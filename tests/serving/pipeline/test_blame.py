@@ -246,6 +246,40 @@ async def test_machine_that_keeps_failing_in_good_prompts_is_replaced(
         assert (cluster.order, len(node.executors)) == (["b"], 1 + MAX_FAILURES)
 
 
+class Hot(Poisoned):
+    """Crashes in the first step after `period_s` of work."""
+
+    period_s, crash_at = 0, None
+
+    async def step(self, step, body):
+        self.crash_at = self.crash_at or trio.current_time() + self.period_s
+        if step and step.rows and trio.current_time() >= self.crash_at:
+            return await self.fail(step, [row.request_id for row in step.rows])
+        return await super().step(step, body)
+
+
+@pytest.mark.parametrize("num_users", extended_except([1, 2, 8, 16], 8))
+async def test_machine_that_overheats_under_load_is_replaced_and_keeps_its_batches(
+    clock: MockClock, num_users: int
+) -> None:
+    async with ServingCluster("a", "b").running() as cluster:
+        cluster.order, node = ["a"], cluster.nodes["a"]
+        node.executor_type = type("Faulty", (Hot,), {"trouble": "crash", "period_s": 30})
+        node.can_rollback, node.kv_tokens = False, 1 << 15
+        await cluster.ready(cluster.publish("a"))
+        node.nursery.start_soon(replace_when_quarantined, cluster, node, "b")
+
+        async def keep_asking(number: int) -> None:
+            while cluster.order == ["a"]:
+                await answer_innocently(node, f"question {number:x}", 100, [])
+                assert not any(head.max_running_after_crashes for head in node.view.record.heads)
+
+        async with trio.open_nursery() as nursery:
+            for number in range(num_users):
+                nursery.start_soon(keep_asking, number)
+        assert len(node.executors) == 1 + MAX_FAILURES
+
+
 @pytest.mark.parametrize("seed", extended_except(range(40), 0, 1, 2))
 async def test_innocent_requests_outlast_bad_prompts_and_a_flaky_machine(
     clock: MockClock, seed: int, monkeypatch: pytest.MonkeyPatch
