@@ -7,9 +7,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 import trio
-from h11 import IDLE, SEND_BODY, Request
+from h11 import DONE, IDLE, SEND_BODY, Request
 from hypercorn.config import Config
 from hypercorn.events import Closed, Event, RawData, Updated
+from hypercorn.protocol.events import Event as StreamEvent
+from hypercorn.protocol.events import StreamClosed
 from hypercorn.protocol.h11 import H11Protocol
 from hypercorn.trio.task_group import TaskGroup
 from hypercorn.trio.tcp_server import TCPServer
@@ -47,6 +49,22 @@ class _Http11(H11Protocol):
     async def _check_protocol(self, event: Request) -> None:
         """Always use HTTP/1.1, whatever the client proposes: none of our clients needs HTTP/2."""
 
+    async def stream_send(self, event: StreamEvent) -> None:
+        """Close the connection if the app ends before both request and response are complete.
+
+        hypercorn would leave it open without a timeout, and the client would wait for the rest.
+        """
+        if isinstance(event, StreamClosed) and not self._is_reusable():
+            await self._close_stream()
+            await self.can_read.set()
+            await self.send(Closed())
+        else:
+            await super().stream_send(event)
+
+    def _is_reusable(self) -> bool:
+        is_complete = self.connection.our_state is DONE and self.connection.their_state is DONE
+        return is_complete and self.stream is not None  # A client that hangs up ends the stream.
+
 
 def _wrap_in_tls(
     stream: trio.SocketStream, tls: ssl.SSLContext
@@ -56,7 +74,7 @@ def _wrap_in_tls(
 
 
 class HttpConnection(TCPServer):
-    """One client connection. Overrides private methods of hypercorn 0.18, which is pinned."""
+    """One client connection. Overrides private methods of hypercorn, which is pinned."""
 
     stream: trio.SocketStream | trio.SSLStream[trio.SocketStream]  # type: ignore[assignment]
 

@@ -12,13 +12,14 @@ import ssl
 import sys
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from functools import partial
 
 import trio
 from hypercorn.app_wrappers import ASGIWrapper
 from hypercorn.config import Config
 from hypercorn.trio.worker_context import WorkerContext
-from starlette.types import ASGIApp
+from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from pxd.api.http.http_connection import MAX_CONNECTIONS, HttpConnection
 from pxd.machine.process.open_files import scale_connection_limit
@@ -106,10 +107,28 @@ def _build_config() -> Config:
     return config
 
 
+def _report_disconnects_by_receive(app: ASGIApp) -> ASGIApp:
+    """Give `app` the rules of ASGI 2.3, where `send` does nothing once the client has left.
+
+    From 2.4 on, `send` raises instead, and Starlette no longer watches `receive`. A silent stream,
+    such as that of a stalled download, would then outlive its client.
+    """
+
+    async def wrapped_app(scope: Scope, receive: Receive, send: Send) -> None:
+        async def send_if_connected(message: Message) -> None:
+            with suppress(OSError):
+                await send(message)
+
+        scope["asgi"]["spec_version"] = "2.3"
+        await app(scope, receive, send_if_connected)
+
+    return wrapped_app
+
+
 class _Server:
     def __init__(self, app: ASGIApp, tls: ssl.SSLContext | None) -> None:
         self._tls = tls
-        self._app = ASGIWrapper(app)  # type: ignore[arg-type]
+        self._app = ASGIWrapper(_report_disconnects_by_receive(app))  # type: ignore[arg-type]
         self._hypercorn_config = _build_config()
         self._connections: set[HttpConnection] = set()
 

@@ -16,6 +16,7 @@ import pytest
 import trio
 import trio.testing
 from msgspec.structs import replace
+from starlette.responses import StreamingResponse
 
 import pxd.api.http.http_connection
 import pxd.api.http.request_body
@@ -169,6 +170,38 @@ async def test_an_app_that_does_not_read_does_not_hang_the_connection(
                 go.set()
             assert b"enough" in b"".join([piece async for piece in stream])
     nursery.cancel_scope.cancel()
+
+
+async def test_a_response_that_the_app_abandons_ends_the_connection(nursery: trio.Nursery) -> None:
+    async def app(scope, receive, send) -> None:
+        await send({"type": "http.response.start", "status": 200, "headers": []})
+        await send({"type": "http.response.body", "body": b"half", "more_body": True})
+
+    url = await nursery.start(serve, app, "127.0.0.1", 0)
+    with trio.fail_after(DEADLINE_S):
+        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+            await stream.send_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+            assert b"".join([piece async for piece in stream]).endswith(b"half\r\n")
+
+
+async def test_a_silent_stream_ends_when_its_client_leaves(nursery: trio.Nursery) -> None:
+    has_ended = trio.Event()
+
+    async def stall():
+        yield b"first"
+        await trio.sleep_forever()
+
+    async def app(scope, receive, send) -> None:
+        await StreamingResponse(stall())(scope, receive, send)
+        await send({"type": "http.response.body", "body": b"late"})
+        has_ended.set()
+
+    url = await nursery.start(serve, app, "127.0.0.1", 0)
+    with trio.fail_after(DEADLINE_S):
+        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+            await stream.send_all(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+            await stream.receive_some()
+        await has_ended.wait()
 
 
 @pytest.mark.parametrize("chunk", [b"10000\r\n" + b"x" * 65536 + b"\r\n", b"1\r\nx\r\n" * 10_000])
