@@ -155,11 +155,12 @@ def defer_libp2p_imports() -> None:
 
 
 def replace_unused_libp2p_dependencies() -> None:
-    """Let libp2p be imported without coincurve and miniupnpc, which pxd does not install.
+    """Let libp2p be imported without coincurve, fastecdsa and miniupnpc, which pxd lacks.
 
-    They are for secp256k1 keys and UPnP. Every node has an Ed25519 key, so others are refused.
+    They are for secp256k1 keys, the secio transport and UPnP. pxd connects only through Noise, and
+    every node has an Ed25519 key, so others are refused.
 
-    Remove this when both have wheels for pxd's Python, or libp2p makes them optional.
+    Remove this when they have wheels for pxd's Python, or libp2p makes them optional.
     """
 
     def refuse_key(*_: object) -> NoReturn:
@@ -167,7 +168,10 @@ def replace_unused_libp2p_dependencies() -> None:
 
     coincurve = ModuleType("coincurve")
     vars(coincurve).update(PublicKey=refuse_key, PrivateKey=refuse_key)
-    for module in (coincurve, ModuleType("miniupnpc")):
+    # Only secio imports fastecdsa, and libp2p needs no more of that module than these names.
+    secio = ModuleType("libp2p.security.secio.transport")
+    vars(secio).update(ID="/secio/1.0.0", Transport=None)
+    for module in (coincurve, secio, ModuleType("miniupnpc")):
         sys.modules.setdefault(module.__name__, module)
 
 

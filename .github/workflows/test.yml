@@ -17,7 +17,7 @@ jobs:
       fail-fast: false
       matrix:
         system: [ubuntu-24.04, macos-15]
-        python: ["3.13", "3.14"] # SGLang's environment has 3.13.
+        python: ["3.13", "3.15"] # SGLang's environment has 3.13.
     runs-on: ${{ matrix.system }}
     # On macOS, tests cannot fork their daemons from one that has imported the libraries.
     timeout-minutes: 150

@@ -27,7 +27,12 @@ from pxd.executors.client.executor_choice import add_preferred_executor
 from pxd.executors.client.gpu_visibility import device_environment, environment_for_device
 from pxd.executors.client.joined_gpus import join_gpus
 from pxd.executors.client.ready_executors import ReadyExecutors
-from pxd.executors.client.unusable_gpu import FULL_GPU_HINT, UNUSED_GPU
+from pxd.executors.client.unusable_gpu import (
+    FULL_GPU_HINT,
+    GGUF_ONLY_GPU,
+    UNUSED_GPU,
+    describe_gguf_only_gpu,
+)
 from pxd.executors.client.worker_process import WorkerExecutor, open_executor
 from pxd.executors.kv_cache import offload_files
 from pxd.executors.protocol import ExecutorError
@@ -57,6 +62,7 @@ class _NodeResources(NamedTuple):
     unused_gpu_reasons: list[str]
     num_gpus: int
     """How many had a working driver before the devices were measured."""
+    gguf_only_notice: str
 
 
 async def run(
@@ -162,6 +168,7 @@ class _Daemon:
                 node = Node(self._settings, node_identity, platform, tasks)
                 self._node = node
                 node.cluster.report_problem(UNUSED_GPU, "; ".join(resources.unused_gpu_reasons))
+                node.cluster.report_problem(GGUF_ONLY_GPU, resources.gguf_only_notice)
                 if resources.unused_gpu_reasons:
                     tasks.start_soon(_restart_for_late_gpu, node, self._settings, resources)
                 tasks.start_soon(keep_awake, node.is_busy)
@@ -196,7 +203,14 @@ async def _start_up(settings: Settings, nursery: trio.Nursery) -> _NodeResources
     memory.release()
     nursery.start_soon(_trim_memory_regularly)
     nursery.start_soon(_expire_offloaded_kv, settings.files)
-    return _NodeResources(node_identity, devices, executors, unused_gpu_reasons, num_gpus)
+    notice = await trio.to_thread.run_sync(_find_gguf_only_notice, devices, settings)
+    return _NodeResources(node_identity, devices, executors, unused_gpu_reasons, num_gpus, notice)
+
+
+def _find_gguf_only_notice(devices: tuple[Device, ...], settings: Settings) -> str:
+    gpus = [device for device in devices if device.gpu is not None]
+    is_gguf_only = gpus and not any(gpu.can_run_format(gguf=False) for gpu in gpus)
+    return describe_gguf_only_gpu() if is_gguf_only and settings.executor == "auto" else ""
 
 
 async def _expire_offloaded_kv(files: DataFiles) -> None:

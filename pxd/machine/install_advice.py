@@ -11,8 +11,8 @@ import sys
 from pathlib import Path
 
 _ROOT = Path(__file__).resolve().parents[2]
-_UV_OPTIONS = r"--overrides <(echo 'fastecdsa>=4,<5') --excludes <(printf 'coincurve\nminiupnpc')"
-"""With these, libp2p needs no compiler."""
+_UV_OPTIONS = r"--excludes <(printf '%s\n' coincurve fastecdsa lru-dict miniupnpc)"
+"""Without these packages, which pxd does not use, libp2p needs no compiler."""
 _EXTRAS = {"torch": "torch", "llama-cpp": "llama-cpp-python", "vlm": "mlx-vlm"}
 """The distribution that shows that an extra is installed."""
 

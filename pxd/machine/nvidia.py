@@ -9,10 +9,14 @@ import os
 import re
 from typing import NamedTuple
 
-from pxd.machine.hardware import run_command
+from pxd.machine.hardware import nvidia_capabilities, nvidia_driver, run_command
 
 MIG_PREFIX = "MIG-"
 UUID_PREFIXES = ("GPU-", MIG_PREFIX)
+_CUDA_13_DRIVER = 580
+_TURING = 7.5
+_BLACKWELL = 10.0
+"""The compute capabilities at which these architectures begin."""
 _LISTED = re.compile(
     r"^\s*(?:GPU \d+:|MIG (?P<slices>\d+c\.)?(?P<profile>\S+)).*\(UUID: (?P<uuid>[^)\s]+)\)", re.M
 )
@@ -81,3 +85,20 @@ def is_exclusive(uuid: str) -> bool:
         return False
     query = ("--query-gpu=compute_mode", "--format=csv,noheader")
     return run_command("nvidia-smi", f"--id={uuid}", *query).startswith("Exclusive")
+
+
+def explain_no_cuda_13() -> str:
+    """Return why the cards need CUDA 12, for which PyTorch has no build; empty if they do not.
+
+    `choose_torch` in scripts/install has the same rule.
+    """
+    capabilities = nvidia_capabilities()
+    if not capabilities:
+        return ""
+    # llama.cpp's wheel for CUDA 12 lacks Blackwell, so such a card goes before an old one.
+    if min(capabilities) < _TURING and max(capabilities) < _BLACKWELL:
+        return "PyTorch no longer supports GPUs before Turing (RTX 20)"
+    driver = nvidia_driver().partition(".")[0]
+    if driver.isdecimal() and int(driver) < _CUDA_13_DRIVER:
+        return f"PyTorch now needs NVIDIA driver {_CUDA_13_DRIVER} or later, not {driver}"
+    return ""

@@ -55,7 +55,7 @@ def main(
 
 def _check(home: Path, model: Path) -> None:
     def count_releases() -> int:
-        return len(list(home.rglob("bin/python3.14")))
+        return len(list(home.rglob("bin/python3.15")))
 
     assert "incomplete" in _run(home, "head -c 50000000 new >half; ! sh half version 2>&1")
     _run(home, "install old bin/pxd")

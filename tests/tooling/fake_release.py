@@ -7,10 +7,10 @@ RELEASE = Path(__file__).parents[2] / "scripts/release"
 STAND_INS = {
     "micromamba": """
 while [ "$1" != --prefix ]; do shift; done
-mkdir -p "$CONDA_PKGS_DIRS" "$2/bin" "$2/lib/python3.14/site-packages"
+mkdir -p "$CONDA_PKGS_DIRS" "$2/bin" "$2/lib/python3.15/site-packages"
 touch "$2/lib/libgomp.so.1"
-ln -s python3.14 "$2/bin/python"
-cat >"$2/bin/python3.14" <<'END'
+ln -s python3.15 "$2/bin/python"
+cat >"$2/bin/python3.15" <<'END'
 #!/bin/sh
 case $* in
 *__version__*) echo 0.1.0.dev1+gabcdef0 ;;
@@ -21,7 +21,7 @@ case $* in
 esac
 END
 printf '#!/bin/sh\\n' >"$2/bin/uv"
-chmod +x "$2/bin/uv" "$2/bin/python3.14"
+chmod +x "$2/bin/uv" "$2/bin/python3.15"
 """,
     # Root unpacks for the whole machine.
     "id": "echo 1000",

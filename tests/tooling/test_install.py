@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 from packaging.specifiers import SpecifierSet
 
+from pxd.machine import nvidia
 from tests.tooling.fake_commands import write_commands
 
 INSTALL = Path(__file__).parents[2] / "scripts/install"
@@ -130,19 +131,20 @@ def test_a_first_install_replaces_no_foreign_file(name: str, tmp_path: Path) -> 
         (("580.95.05", "8.9"), ["cu130 torch"], "scripts/install sglang"),
         (("590.44", "12.1"), ["cu130 torch"], "scripts/install sglang"),
         (("580.95.05", "7.5"), ["cu130 torch"], ""),
-        (("580.95.05", "6.1"), ["cu126 torch"], ""),
-        (("580.95.05", "8.6", "7.0"), ["cu126 torch"], "scripts/install sglang"),
+        (("580.95.05", "6.1"), ["cpu torch"], "no longer supports GPUs before Turing"),
+        (("535.230.02", "6.1"), ["cpu torch"], "Only GGUF models run on the GPU"),
+        (("580.95.05", "8.6", "7.0"), ["cpu torch"], "GPUs before Turing"),
         (("580.95.05", "12.0", "6.1"), ["cu130 torch"], "older than Turing are not used"),
-        (("570.133.07", "12.0"), ["cu130 torch"], "580 or later, not 570. Models run on the CPU"),
-        (("550.54", "8.6"), ["cu126 torch"], ""),
-        (("515.65", "8.6"), ["cu126 torch"], "525 or later, not 515"),
+        (("570.133.07", "12.0"), ["cpu torch"], "580 or later, not 570"),
+        (("550.54", "8.6"), ["cpu torch"], "580 or later, not 550"),
+        (("515.65", "8.6"), ["cpu torch"], "525 or later, not 515"),
         (("470.256", "3.7"), ["cpu torch"], "too old"),
         (("",), ["cpu torch"], "nvidia-smi fails"),
         ((), ["cpu torch"], ""),
     ],
 )
 def test_install_picks_torch_build_by_driver_and_compute_capability(
-    tmp_path: Path, gpus: tuple[str, ...], setups: list[str], words: str
+    tmp_path: Path, gpus: tuple[str, ...], setups: list[str], words: str, monkeypatch
 ) -> None:
     machine = Linux(tmp_path)
     if gpus:
@@ -151,12 +153,17 @@ def test_install_picks_torch_build_by_driver_and_compute_capability(
     assert found == setups
     assert words in output
     assert ("! " in output) == bool(words)
+    if gpus[1:]:
+        # llama.cpp's installer and the daemon must draw the line where the script does.
+        monkeypatch.setattr(nvidia, "nvidia_driver", lambda: gpus[0])
+        monkeypatch.setattr(nvidia, "nvidia_capabilities", lambda: [*map(float, gpus[1:])])
+        assert bool(nvidia.explain_no_cuda_13()) == (setups == ["cpu torch"])
 
 
 def test_update_keeps_extras_and_matches_cuda_build_to_driver(tmp_path: Path) -> None:
     machine = Linux(tmp_path)
     machine.has("550.54", "8.9")
-    assert machine.install("vlm")[0] == ["cu126 vlm torch"]
+    assert machine.install("vlm")[0] == ["cpu vlm torch"]
     machine.has("580.95", "8.9")
     assert machine.install("sglang")[0] == ["cu130 vlm torch", "sglang"]
     machine.has("")

@@ -6,6 +6,7 @@ import platform
 import re
 import shutil
 import subprocess
+import sys
 import tarfile
 import threading
 from collections.abc import Iterator
@@ -173,6 +174,35 @@ def test_cuda_archive_requires_minimum_glibc_and_driver(
     monkeypatch.setattr(script.hardware, "nvidia_driver", lambda: driver)
     with pytest.raises(script.Unavailable, match=reason) if reason else nullcontext():
         assert len(script.find_archives("cu130")) == 2
+
+
+@pytest.mark.parametrize("is_pypi_up", [True, False])
+def test_pascal_card_on_an_old_system_gets_the_cuda_12_wheel_with_nvidias_libraries(
+    is_pypi_up: bool, site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    smi = "case $1 in *compute_cap) echo 6.1 ;; *) echo 535.230.02 ;; esac"
+    uv = f'echo "$*" >>{tmp_path}/calls; case $* in *cublas*) exit {int(not is_pypi_up)} ;; esac'
+    write_commands(tmp_path / "bin", {"nvidia-smi": smi, "uv": uv})
+    monkeypatch.setenv("PATH", os.fspath(tmp_path / "bin"))
+    monkeypatch.setenv("XDG_CACHE_HOME", os.fspath(tmp_path))
+    monkeypatch.setattr(sys, "platform", "linux")
+    monkeypatch.setattr(platform, "libc_ver", lambda: ("glibc", "2.35"))
+    monkeypatch.setattr(script, "detect_gpu_vendor", lambda: "NVIDIA")
+    monkeypatch.setattr(script, "UV", str(tmp_path / "bin/uv"))
+    monkeypatch.setattr(script, "INDEX", f"{site.url}/index")
+    monkeypatch.setattr(script, "PYPI", f"{site.url}/pypi")
+    monkeypatch.setattr(script, "probe", lambda *_, **__: None)
+    site.publish_archive("cuda", tmp_path / "bin")  # The driver is too old for it.
+    empty_zip = "PK\x05\x06" + 18 * "\0"
+    for backend in ("cu125", "cu130", "cpu"):
+        site.publish(f"index/{backend}", [WHEEL], empty_zip)
+
+    assert script.main([]) == (0 if is_pypi_up else 1)
+    calls = (tmp_path / "calls").read_text()
+    assert f"--constraint {script.PINS} nvidia-cuda-runtime-cu12 nvidia-cublas-cu12" in calls
+    installed = re.findall(rf"--reinstall .*/{RELEASE}-(\w+)-", calls)
+    assert installed == (["cu125"] if is_pypi_up else [])
+    assert all(f"\n{name}==" in script.PINS.read_text() for name in script.CUDA_12_LIBRARIES)
 
 
 def test_cpu_fallback_explains_why_gpu_archive_wheel_and_build_failed(

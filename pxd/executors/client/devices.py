@@ -214,6 +214,8 @@ async def _measure_both_formats(
 
     if gpus is None:
         devices, reasons = await _measure_all_for_safetensors(settings)
+        if gguf_has_gpu and devices[0].kind == "cpu" and nvidia.explain_no_cuda_13():
+            reasons = []  # Another measurement would not help, so this one may be stored.
         prefix = "for safetensors, " if gguf_has_gpu else ""
         problems += [prefix + reason for reason in reasons]
     else:

@@ -92,7 +92,7 @@ def resolve_worker_python(kind: str) -> tuple[str, dict[str, str]]:
 
 
 def _add_cuda_library_path(variables: dict[str, str]) -> None:
-    """Let llama.cpp find the CUDA libraries that come with PyTorch; its own wheels have none."""
+    """Let llama.cpp find the CUDA libraries in NVIDIA's wheels; its own wheels have none."""
     pattern = "lib/python3*/site-packages/nvidia/cu*/lib"
     directories = sorted(map(str, Path(sys.prefix).glob(pattern)))
     if not directories:

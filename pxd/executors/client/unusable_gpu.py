@@ -8,12 +8,18 @@ from importlib import metadata
 from pxd.executors.client.environments import is_in_this_environment
 from pxd.executors.protocol import GpuUnusable
 from pxd.executors.worker.step_errors import mentions_out_of_memory
-from pxd.machine import hardware
-from pxd.machine.install_advice import how_to_add, is_from_installer, is_from_wheel
+from pxd.machine import hardware, nvidia
+from pxd.machine.install_advice import (
+    get_bundled_backend,
+    how_to_add,
+    is_from_installer,
+    is_from_wheel,
+)
 
 GPU_REQUIRED_VAR = "PXD_NEEDS_GPU"
 """The daemon sets this variable for workers that must not compute on the CPU."""
 UNUSED_GPU = "unused GPU"
+GGUF_ONLY_GPU = "GGUF-only GPU"
 LOST_GPU = "lost GPU"
 """Sources of a node's problems: what it found when it started, and what a stage found later."""
 FULL_GPU_HINT = "pxd takes it up once other programs have freed its memory"
@@ -63,6 +69,8 @@ def explain_unused_gpu(vendor: str, failure: str = "") -> tuple[str, str]:
     if vendor == "NVIDIA" and not hardware.nvidia_driver():
         why = "`nvidia-smi` cannot reach it"
         return why, f"restart the machine or install its driver, then {install}"
+    if vendor == "NVIDIA" and (why := nvidia.explain_no_cuda_13()):
+        return why, f"to run GGUF models on it, {how_to_add('llama.cpp')}"
     release = metadata.version("torch") if is_in_this_environment("torch") else ""
     # PyTorch is a build for GPUs, and still cannot use this one.
     if release and not release.endswith("+cpu"):
@@ -74,6 +82,17 @@ def explain_unused_gpu(vendor: str, failure: str = "") -> tuple[str, str]:
     if vendor == "AMD" and shutil.which("rocm_agent_enumerator") is None:
         return why, f"install ROCm, if it supports this GPU, then {install}"
     return why, f"to get PyTorch for it, {install}"
+
+
+def describe_gguf_only_gpu() -> str:
+    """Return a notice if the NVIDIA GPUs or their driver are too old for PyTorch; else empty."""
+    why = nvidia.explain_no_cuda_13()
+    if not why or get_bundled_backend():  # A single file has no PyTorch anyway.
+        return ""
+    return (
+        f"only GGUF models run on the GPU, and safetensors on the CPU: {why}. "
+        "To hide this warning, run `pxd config executor llama.cpp`"
+    )
 
 
 def explain_no_bundled_gpu(backend: str) -> str:

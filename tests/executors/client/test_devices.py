@@ -11,6 +11,7 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.cluster.records import Device, device_labels
+from pxd.daemon.run_daemon import _find_gguf_only_notice
 from pxd.executors.backends import Backend
 from pxd.executors.client import devices, executor_choice
 from pxd.executors.client.devices import (
@@ -26,7 +27,7 @@ from pxd.executors.client.joined_gpus import join_gpus
 from pxd.executors.client.unusable_gpu import FULL_GPU_HINT, GPU_REQUIRED_VAR
 from pxd.executors.loading import device_speed
 from pxd.executors.protocol import ExecutorDied, GpuUnusable, LoadSpec
-from pxd.machine import hardware
+from pxd.machine import hardware, nvidia
 from pxd.machine.memory_budget import GPU_MARGIN, assign_memory_offers
 from pxd.models import DEMO_DIRECTORY
 from pxd.settings import Settings, StartupError, parse_devices
@@ -187,6 +188,22 @@ async def test_llama_cpp_has_the_devices_that_its_build_can_use(
     )
     assert not box.warnings
     assert all(device.gguf_overhead == 7 for device in offered if device.kind == "cpu")
+
+
+async def test_a_gpu_that_is_too_old_for_pytorch_runs_gguf_and_is_measured_once(
+    box: Box, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(nvidia, "nvidia_capabilities", lambda: [6.1])
+    box.kinds, box.gpus = ("torch", "llama.cpp"), {}
+    await measure_devices(box.settings(), box.warnings.append)
+    assert "before Turing (RTX 20); to run GGUF models on it" in box.warnings.pop()
+
+    box.llama_gpus["0"] = Device(kind="cuda", memory=8 * GIB)
+    measured = await measure_devices(box.settings(), box.warnings.append)
+    assert [device.executors for device in measured] == [("llama.cpp",), ("llama.cpp", "torch")]
+    assert (load_cached_devices(box.settings()), box.warnings) == (measured, [])
+    assert "before Turing" in _find_gguf_only_notice(measured, box.settings())
+    assert not _find_gguf_only_notice(measured, box.settings(executor="llama.cpp"))
 
 
 async def test_a_cpu_without_pytorch_has_the_speed_of_llama_cpp(box: Box) -> None:
