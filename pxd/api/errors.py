@@ -10,7 +10,7 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, ExceptionHandler, Message, Receive, Scope, Send
 
-from pxd.api_types.inference import CAUSE_HEADER, ErrorCause, infer_cause
+from pxd.api_types.inference import CAUSE_HEADER, RENEWAL_HEADER, ErrorCause, infer_cause
 from pxd.cluster.model_choice import ChoiceError
 from pxd.serving.operations.find_node import NodeCallError
 from pxd.serving.operations.replicated_state import AccessError
@@ -145,10 +145,10 @@ def _convert(error: RequestError, *, is_guest: bool) -> ApiError:
         case CannotLoad():
             return ApiError(503, message, type=SERVER_ERROR, code="cannot_load", headers=headers)
         case BudgetExceeded():
-            # Some versions of the SDKs would sleep for all those hours, without a word.
-            headers["x-should-retry"] = "false"
+            # After a 429, or with `Retry-After`, coding agents wait for hours without a word.
+            headers = {"x-should-retry": "false", RENEWAL_HEADER: str(error.renews_in_s)}
             quota = "insufficient_quota"
-            return ApiError(429, message, type=quota, code=quota, headers=headers)
+            return ApiError(402, message, type=quota, code=quota, headers=headers)
         case Overloaded():
             return ApiError(429, message, type=OVERLOADED_ERROR, code="overloaded", headers=headers)
         case NotReady():

@@ -9,6 +9,9 @@ MAX_BODY = 64 << 20
 MAX_TEXT_BYTES = 16 << 20
 """The maximum raw size of a body, not counting images."""
 
+RENEWAL_HEADER = "x-pxd-budget-renews-in"
+"""The seconds until a key that has spent its budget may go on."""
+
 CAUSE_HEADER = "x-pxd-cause"
 """Every error response has its `ErrorCause` in this header."""
 ErrorCause = Literal["request", "model", "temporary", "permanent", "unknown"]
@@ -31,4 +34,4 @@ def infer_cause(status: int) -> ErrorCause:
         return "unknown"
     if status in (403, 404):
         return "model"
-    return "permanent" if status in (401, 405) else "request"
+    return "permanent" if status in (401, 402, 405) else "request"

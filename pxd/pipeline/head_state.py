@@ -137,9 +137,9 @@ class HeadState:
         return request_id
 
     def cancel(self, ingress: str, attempt_id: str) -> None:
-        """End a request without any further output. An unknown request is ignored."""
+        """End a request without any further tokens. An unknown request is ignored."""
         if (request_id := self._table.ids.get((ingress, attempt_id))) is not None:
-            self._table.remove(request_id)
+            self._table.cancel(request_id)
             self.scheduler.cancel(request_id)
             self._due_at = AT_ONCE
 

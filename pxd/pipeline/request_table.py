@@ -12,7 +12,7 @@ from pxd.pipeline.submission import MAX_ENGINE_FAILURES, SELF_TEST_CLIENT, Submi
 from pxd.request_options import scored_tokens
 from pxd.scheduler.background import name_quota_holder
 from pxd.scheduler.isolation import MIN_TOKENS_PER_ATTEMPT
-from pxd.scheduler.requests import EngineRequest, Generated
+from pxd.scheduler.requests import EngineRequest, Generated, SentRange
 from pxd.scheduler.scheduler import Scheduler
 from pxd.wire import Failure, Output, Verdict
 
@@ -63,6 +63,8 @@ class ActiveRequest:
         self.num_output_tokens = submission.generated
         """The index of the next token within the output."""
         self.first_held_index = submission.generated + NUM_URGENT_TOKENS
+        self.sent = SentRange()
+        """What was computed of its prompt, which its key pays for."""
         self.num_prefilled_tokens = 0
         """The number of prefilled tokens in the last heartbeat."""
         num_tokens = len(submission.tokens) + len(scored_tokens(submission.task))
@@ -131,8 +133,16 @@ class RequestTable:
                 attempt_id=active_request.attempt_id,
                 index=active_request.num_output_tokens,
                 failure=failure,
+                computed=(active_request.sent.start, active_request.sent.end),
             )
             self._outputs.append(Delivery(active_request.ingress, output))
+
+    def cancel(self, request_id: int) -> None:
+        """Remove a request. Without any output, its ingress has yet to learn what was computed."""
+        if self.requests[request_id].num_output_tokens:
+            self.remove(request_id)
+        else:
+            self.fail(request_id, Failure("cancelled", "its client has left"))
 
     def fail_culprit(self, request_id: int, failure: Failure, verdict: Verdict) -> None:
         """Fail one of a verdict's culprits, whose prompt then comes back as a suspect."""
@@ -169,6 +179,7 @@ class RequestTable:
                 index=active_request.num_output_tokens,
                 awaited_image_number=image,
                 num_prefilled_tokens=prefilled,
+                computed=(active_request.sent.start, active_request.sent.end),
             )
             self._outputs.append(Delivery(active_request.ingress, output))
 
@@ -195,4 +206,5 @@ def to_engine_request(
         images=submission.images,
         prompt_id=active_request.prompt_id,
         num_engine_failures=active_request.num_engine_failures,
+        sent=active_request.sent,
     )

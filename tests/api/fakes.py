@@ -75,6 +75,7 @@ from pxd.serving.requests.generation import (
 )
 from pxd.serving.requests.model_hold import ModelLease
 from pxd.serving.requests.notice import WaitNotice
+from pxd.serving.requests.prompt_use import PromptUse
 from pxd.serving.status.planner_inputs import Planning
 from pxd.serving.usage.cluster_usage import ClusterUsage
 from pxd.settings import Settings
@@ -99,9 +100,9 @@ class FakeAnswer:
         self.label = RequestLabel()
         self.model = model
         self.prompt_tokens = prompt_tokens
-        self.cached_tokens = 0
+        self.prompt_use = PromptUse()
         self.cached = 0
-        """What `cached_tokens` becomes with the first token."""
+        """The prompt's cached tokens, which are known with the first token."""
         self.prompt = ""
         self.prompt_logprobs = ()
         self.embedding = (0.6, 0.8)
@@ -123,7 +124,6 @@ class FakeAnswer:
 
     async def __aiter__(self) -> AsyncIterator[Delta]:
         for step in self._script:
-            self.cached_tokens = self.cached
             if isinstance(step, trio.Event):
                 self.waiting.set()
                 await step.wait()
@@ -134,6 +134,8 @@ class FakeAnswer:
             elif isinstance(step, Exception):
                 raise step
             else:
+                self.prompt_use.num_cached = self.cached
+                self.prompt_use.num_read = self.prompt_tokens
                 yield step
         self.finished = True
 

@@ -41,19 +41,19 @@ def test_budget_holds_across_machines_restarts_and_a_forgotten_machine(tmp_path:
             spent += usage["total_tokens"] - usage["prompt_tokens_details"]["cached_tokens"]
         read_json(anna, "key", "set", "ci", "--tokens-per-day", str(spent))
         refusal = ask(carl, key)
-        assert refusal.status_code == 429
-        assert 0 < int(refusal.headers["retry-after"]) <= 86400
+        assert refusal.status_code == 402
+        assert 0 < int(refusal.headers["x-pxd-budget-renews-in"]) <= 86400
         events = [event["text"] for event in read_json(carl, "events")["events"]]
         assert f"anna changed the key ci to tokens-per-day {spent}" in events
 
         read_json(carl, "stop", "--now")
         carl.start()
-        assert ask(carl, key).status_code == 429
+        assert ask(carl, key).status_code == 402
         ben.end()
         shutil.rmtree(ben.data_dir)
         wait_for(lambda: anna.pxd("forget", "ben").returncode == 0, "ben is forgotten")
         for daemon in (anna, carl):
-            assert ask(daemon, key).status_code == 429
+            assert ask(daemon, key).status_code == 402
         report = read_json(anna, "key", "usage")
         assert sum(row["requests"] for row in report["usage"]) == 2
         assert report["budgets"][0]["spent_today"] == spent

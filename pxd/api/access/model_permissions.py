@@ -9,6 +9,7 @@ from pxd.api.daemon import Daemon
 from pxd.api.errors import ApiError
 from pxd.api_types.status import ClusterStatus
 from pxd.models.catalog import match_model_name
+from pxd.serving.requests.generation import LoadForbidden
 
 
 async def resolve_permitted_model(
@@ -46,6 +47,12 @@ async def resolve_permitted_model(
             code="model_not_allowed",
         )
     return model
+
+
+def require_usable(request: Request, daemon: Daemon, model: str) -> None:
+    """Keep a key that may not load models from starting an unloaded model's tokenizer."""
+    if not get_caller(request).may_load and model not in usable_models(request, daemon.status()):
+        raise LoadForbidden(f"{model} is not loaded, and this API key may use only loaded models")
 
 
 def usable_models(request: Request, status: ClusterStatus) -> set[str]:

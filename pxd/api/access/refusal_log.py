@@ -32,7 +32,7 @@ class RefusalLog:
         self, request: Request, status: int, key: ApiKey | None, secrets: Iterable[str]
     ) -> None:
         """`key` is the caller's valid key, and `secrets` are what it has offered as one."""
-        if not (status == 401 or (key is not None and status in (403, 429))):
+        if not (status == 401 or (key is not None and status in (402, 403, 429))):
             return
         now = trio.current_time()
         if not self._rate_limit.has(now):

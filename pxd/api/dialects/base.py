@@ -7,6 +7,7 @@ is new since the last one. The formatter turns choices and deltas into the diale
 
 import time
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
@@ -25,6 +26,7 @@ from pxd.serving.requests.generation import (
     TokenLogprobs,
 )
 from pxd.serving.requests.inputs.embedding import get_requested_task
+from pxd.serving.requests.prompt_use import PromptUse
 from pxd.serving.requests.recovery import RequestStream
 from pxd.serving.usage.files import Counts
 from pxd.text import encode_json_line
@@ -82,8 +84,7 @@ class Choice:
         self.token_ids: list[int] = []
         """The output's token ids, if a non-streaming response returns them."""
         self.prompt_tokens = 0
-        self.cached_tokens = 0
-        """Prompt tokens that hit the prefix cache."""
+        self.prompt_use = PromptUse()
         self.prompt_logprobs: Sequence[TokenLogprobs] = ()
         self.embedding: Sequence[float] = ()
         """The prompt's embedding, if it was requested."""
@@ -113,11 +114,15 @@ class Choice:
         """When the first delta came, by `time.monotonic_ns`."""
         self._recoveries = 0
 
+    @property
+    def cached_tokens(self) -> int:
+        """Prompt tokens that hit the prefix cache."""
+        return self.prompt_use.num_cached
+
     def add(self, delta: Delta, source: RequestStream) -> None:
         """Add the next delta, except its log probabilities, and what `source` knows by now."""
         if self.first_token_ns is None:
             self.first_token_ns = time.monotonic_ns()
-        self.cached_tokens = source.cached_tokens
         self.embedding = source.embedding
         self.prompt_logprobs = source.prompt_logprobs
         self.recovered = source.recoveries > self._recoveries
@@ -135,19 +140,19 @@ class Choice:
 
 
 def count_usage(choices: Sequence[Choice], n: int) -> Counts:
-    """Return what a request has used so far, which is nothing before its first output.
+    """Return what choices have used so far, which is nothing until a prompt is being read.
 
-    Each prompt counts once, although it has `n` choices. They are adjacent.
+    A prompt has `n` adjacent choices. Each of its tokens counts once, and is cached only if none of
+    them has computed it.
     """
-    # The choice that began first stands for its prompt, so that no count ever falls.
-    begun = (choice for choice in choices if choice.first_token_ns is not None)
-    first: dict[int, Choice] = {}
-    for choice in sorted(begun, key=lambda choice: choice.first_token_ns or 0):
-        first.setdefault(choice.index // n, choice)
+    by_prompt: defaultdict[int, list[PromptUse]] = defaultdict(list)
+    for choice in choices:
+        if choice.prompt_use.num_read:
+            by_prompt[choice.index // n].append(choice.prompt_use)
     return Counts(
-        requests=1 if first else 0,
-        input_tokens=sum(choice.prompt_tokens for choice in first.values()),
-        cached_tokens=sum(choice.cached_tokens for choice in first.values()),
+        requests=1 if by_prompt else 0,
+        input_tokens=sum(max(use.num_read for use in uses) for uses in by_prompt.values()),
+        cached_tokens=sum(min(use.num_cached for use in uses) for uses in by_prompt.values()),
         output_tokens=sum(choice.output_tokens for choice in choices),
     )
 

@@ -16,7 +16,8 @@ import trio
 
 from pxd.api.access.callers import CPU_S_PER_REQUEST, Caller
 from pxd.api.daemon import Daemon
-from pxd.api.dialects.base import ApiRequest, Choice, ResponseFormatter, count_usage
+from pxd.api.dialects.base import ApiRequest, Choice, ResponseFormatter
+from pxd.api.routes.request_usage import RequestUsage
 from pxd.api_types.usage import RequestView
 from pxd.serving.operations.running_requests import RequestState
 from pxd.serving.request_label import RequestLabel, make_request_id
@@ -30,7 +31,6 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.model_hold import Backlog, ModelLease
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.recovery import RequestStream
-from pxd.serving.usage.files import Counts
 from pxd.views.messages import first_line
 
 # The memory that a log probability, and an embedding element or token id, hold until they are sent.
@@ -74,6 +74,7 @@ class ChoiceRunner:
         self._may_send_deltas = trio.Event()
         """Holds back all output, and with it the HTTP status, until the prompts are accepted."""
         self._failure: RequestError | None = None
+        self._usage = RequestUsage(request, counts_output=not formatter.is_echo_only)
         self._book_usage: Callable[[], None] = lambda: None
 
     async def run(
@@ -121,7 +122,7 @@ class ChoiceRunner:
         caller = self._caller
         loader = self._daemon.loader
         usage = self._daemon.operations.usage
-        usage.require_budget(caller.key)
+        self._require_budget()  # Before it loads a model.
         capability = request.capability
         may_load = caller.may_load
         async with AsyncExitStack() as stack:
@@ -145,17 +146,14 @@ class ChoiceRunner:
             # The limiter is held only while waiting for the model. The lease outlives it.
             async with self._acquire_all(caller.get_load_limiter(request.model)):
                 lease = await stack.enter_async_context(model_use)
-            with usage.ledger.meter(caller.key, name, self._measure_usage) as self._book_usage:
-                await self._run_all(lease, on_delta)
+            with usage.ledger.meter(caller.key, name, self._usage.measure) as self._book_usage:
+                try:
+                    await self._run_all(lease, on_delta)
+                finally:
+                    self._usage.close()
 
-    def _measure_usage(self) -> Counts:
-        """Return the counts that the response reports."""
-        counts = count_usage(self.choices, self._request.n)
-        if self._request.generation.embeds:
-            return Counts(counts.requests, counts.input_tokens)
-        if self.formatter.is_echo_only:
-            return msgspec.structs.replace(counts, output_tokens=0)
-        return counts
+    def _require_budget(self) -> None:
+        self._daemon.operations.usage.require_budget(self._caller.key)
 
     def _describe(self) -> RequestState:
         """Return the request's line in `pxd requests`."""
@@ -170,7 +168,7 @@ class ChoiceRunner:
             model=self._backlog.model,
             age_s=round(trio.current_time() - self._arrived_at, 3),
             input_tokens=sum(choice.prompt_tokens for choice in self.choices[:: self._request.n]),
-            output_tokens=self._measure_usage().output_tokens,
+            output_tokens=self._usage.measure().output_tokens,
             state="waiting" if reason else "running",
             reason=reason,
             is_background=self._caller.is_background,
@@ -214,18 +212,17 @@ class ChoiceRunner:
         self._backlog.key_limit = 0 if self._has_free_slot() else self._caller.key_limit
         queued_at = trio.current_time() if self._backlog.key_limit else None
         try:
-            async with (
-                self._acquire_all(*self._sequence_limiters),
-                await self._submit(choice, lease, queued_at) as stream,
-            ):
-                self._record_start(choice, lease, stream)
-                task_status.started()
-                await self._may_send_deltas.wait()
-                async for delta in stream:
-                    self._record_delta(choice, delta, stream)
-                    await on_delta(choice, delta)
-                if choice is self.choices[-1]:
-                    self._book_usage()  # Before the key's next request gets this slot.
+            async with self._acquire_all(*self._sequence_limiters):
+                try:
+                    async with await self._submit(choice, lease, queued_at) as stream:
+                        self._record_start(choice, lease, stream)
+                        task_status.started()
+                        await self._may_send_deltas.wait()
+                        async for delta in stream:
+                            self._record_delta(choice, delta, stream)
+                            await on_delta(choice, delta)
+                finally:
+                    self._record_end(choice)
             if not choice.finish_reason:
                 raise GenerationFailed("the output ended unexpectedly")
         except RequestError as error:
@@ -265,10 +262,7 @@ class ChoiceRunner:
         request = self._request
         prompt_index, sample_index = divmod(choice.index, request.n)
         key = self._caller.key
-        # The budget may have run out while this choice waited. Embeddings have no output, so the
-        # size of the body bounds their cost, and what is paid for need not be thrown away.
-        if choice.index == 0 or not request.generation.embeds:
-            self._daemon.operations.usage.require_budget(key)
+        self._require_budget()  # It may have run out while this choice waited.
         choice.key_max_tokens = key.max_tokens if key else 0
         generation = msgspec.structs.replace(
             request.generation, sample_index=sample_index, key_max_tokens=choice.key_max_tokens
@@ -295,6 +289,8 @@ class ChoiceRunner:
         self._backlog.count -= 1
         choice.model = stream.model
         choice.prompt_tokens = stream.prompt_tokens
+        choice.prompt_use = stream.prompt_use
+        self._usage.on_start(choice)
         choice.sampling = stream.sampling
         choice.drops_oldest = stream.drops_oldest
         choice.may_reason = stream.may_reason
@@ -307,6 +303,12 @@ class ChoiceRunner:
             self._caller.charge_memory(ELEMENT_BYTES * choice.prompt_tokens)
         if self._request.generation.score_prompt:
             self._charge_for_logprobs(choice.prompt_tokens)
+
+    def _record_end(self, choice: Choice) -> None:
+        """Book a choice against a budget, before the key's next one gets its slot."""
+        self._usage.on_end(choice)
+        if (key := self._caller.key) and key.tokens_per_day:
+            self._book_usage()
 
     def _record_delta(self, choice: Choice, delta: Delta, stream: RequestStream) -> None:
         """Add a delta to its choice, and charge for what is kept until the response ends."""

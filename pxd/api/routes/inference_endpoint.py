@@ -19,7 +19,7 @@ from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
 
 from pxd.api.access.callers import CPU_S_PER_BYTE, Caller, get_caller
-from pxd.api.access.model_permissions import resolve_permitted_model, usable_models
+from pxd.api.access.model_permissions import require_usable, resolve_permitted_model, usable_models
 from pxd.api.daemon import Daemon
 from pxd.api.dialects.base import (
     MAX_CHOICES,
@@ -52,7 +52,6 @@ from pxd.serving.requests.inputs.omitted_images import (
     list_new_images,
     omit_all_images,
 )
-from pxd.serving.requests.notice import WaitNotice
 from pxd.views.messages import with_lines
 
 CHOICE_BYTES = 512
@@ -116,22 +115,24 @@ class InferenceEndpoint:
             parsed = msgspec.structs.replace(parsed, prompts=(chat,))
 
         if formatter.only_counts_tokens:
-            return await self._count_tokens(caller, model, parsed, formatter)
+            return await self._count_tokens(request, model, parsed, formatter)
         if parsed.is_unload:
             return await self._unload(caller, model, formatter)
         return self._generate(request, model, parsed, formatter)
 
     async def _count_tokens(
-        self, caller: Caller, model: str | None, parsed: ApiRequest, formatter: ResponseFormatter
+        self, request: Request, model: str | None, parsed: ApiRequest, formatter: ResponseFormatter
     ) -> Response:
-        """Respond with the length of the prompt. This loads the model, if necessary."""
+        """Respond with the length of the prompt. That loads no model, and costs no budget."""
         [prompt] = parsed.prompts
         daemon = self._daemon
-        async with daemon.loader.use(model, WaitNotice(), may_load=caller.may_load) as lease:
-            choice = Choice(index=0, model=lease.model)
-            choice.prompt_tokens = await daemon.ingress.count_tokens(
-                lease.model, prompt, parsed.generation, caller.tenant()
-            )
+        caller = get_caller(request)
+        name = await daemon.loader.find(model, may_load=caller.may_load)
+        require_usable(request, daemon, name)
+        choice = Choice(index=0, model=name)
+        choice.prompt_tokens = await daemon.ingress.count_tokens(
+            name, prompt, parsed.generation, caller.tenant()
+        )
         return json_response(formatter.format_response([choice]))
 
     async def _unload(

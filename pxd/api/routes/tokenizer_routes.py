@@ -5,7 +5,7 @@ They need only a model's tokenizer, so they load no model. A response has the fi
 
 import math
 from collections.abc import AsyncIterator, Callable
-from contextlib import AsyncExitStack, asynccontextmanager
+from contextlib import asynccontextmanager
 
 import trio
 from cachetools import TTLCache
@@ -13,7 +13,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from pxd.api.access.callers import get_caller
-from pxd.api.access.model_permissions import resolve_permitted_model, usable_models
+from pxd.api.access.model_permissions import require_usable, resolve_permitted_model
 from pxd.api.access.rules import UPLOAD, RuledRoute
 from pxd.api.daemon import Daemon
 from pxd.api.errors import json_response
@@ -29,8 +29,7 @@ from pxd.bounds import MAX_CONTEXT
 from pxd.chat.tokenization.chat_worker import Detokenize, NameTokens, RenderChat
 from pxd.chat.tokenization.tokenizer import PromptTooLong
 from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
-from pxd.models.errors import ModelError
-from pxd.serving.requests.generation import InvalidRequest, LoadForbidden, NotReady, as_chat
+from pxd.serving.requests.generation import InvalidRequest, as_chat
 from pxd.serving.requests.inputs.encode_prompt import check_token_ids, translate_tokenizer_errors
 from pxd.serving.requests.inputs.sampling_defaults import apply_model_settings
 from pxd.settings import DEMO_MODEL
@@ -123,22 +122,13 @@ class TokenizerRoutes:
         if requested is None and is_last_resort and not is_chat:
             # llama-server's clients name no model, also if the cluster has only one that embeds.
             model = await daemon.loader.find(None, "embedding", may_load=may_load)
-        if not may_load and model not in usable_models(request, daemon.status()):
-            raise LoadForbidden(
-                f"{model} is not loaded, and this API key may use only loaded models"
-            )
+        require_usable(request, daemon, model)
         return model
 
     @asynccontextmanager
     async def _use_tokenizer(self, model: str, field: str) -> AsyncIterator[TokenizerProcess]:
         """Yield the model's tokenizer, and turn its errors into those of a request's `field`."""
-        async with AsyncExitStack() as stack:
-            try:
-                tokenizer = await stack.enter_async_context(
-                    self._daemon.ingress.tokenizers.use(model)
-                )
-            except ModelError as error:
-                raise NotReady(f"the tokenizer of {model} is not available: {error}") from error
+        async with self._daemon.ingress.use_tokenizer(model) as tokenizer:
             with translate_tokenizer_errors(field, MAX_CONTEXT):
                 try:
                     yield tokenizer

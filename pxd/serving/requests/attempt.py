@@ -69,6 +69,10 @@ class RequestAttempt:
         self.progress = AttemptProgress(self.started_at)
         self.on_end: Callable[[], None] = lambda: None
         """Called once the head has nothing left to compute, before the client has read it all."""
+        self.on_output: Callable[[Output], None] = lambda _: None
+        """Sees each output as it arrives, even one that the client will never read."""
+        self.prefill_ended = trio.Event()
+        """Set once the head has sent a token, or the attempt has ended."""
         self.image_files: Mapping[bytes, bytes] = {}
         """The request's images by digest, for its head to fetch."""
         self._buffer_quota = buffer_quota
@@ -80,6 +84,9 @@ class RequestAttempt:
     def put(self, output: Output) -> None:
         """Queue an output for `get`. If the client reads slowly and others need the buffer, the
         attempt fails and its queue is dropped."""
+        self.on_output(output)
+        if output.tokens or output.finish or output.failure:
+            self.prefill_ended.set()
         if self.is_closed:
             return
         if output.awaited_image_number:
@@ -105,6 +112,7 @@ class RequestAttempt:
 
     def fail(self, failure: Failure) -> None:
         """End the attempt with an error, after the outputs that are already queued."""
+        self.prefill_ended.set()
         if not self.is_closed:
             self.is_closed = True
             self.submit_scope.cancel()

@@ -32,6 +32,9 @@ from pxd.wire import Cancel, Failure, Output
 log = logging.getLogger(__name__)
 
 SUBMIT_TIMEOUT_S = 10.0
+LAST_REPORT_TIMEOUT_S = 2.0
+"""How long a cancelled request waits to hear what was computed. Otherwise its last heartbeat
+counts."""
 MAX_ORPHAN_CANCELLATIONS = 64
 """The max concurrent cancellations of requests that no attempt waits for."""
 MAX_BUFFERED_BYTES = 64 << 20
@@ -99,6 +102,14 @@ class Dispatch:
         self.attempts.pop(attempt.id, None)
         if cancel:
             self._nursery.start_soon(self._cancel, attempt.head, attempt.id)
+
+    async def stop_prefill(self, attempt: RequestAttempt) -> None:
+        """Cancel an attempt that has no token yet, and wait for its head's last report. This works
+        in a cancelled task too. The attempt still has to be closed."""
+        attempt.close()
+        with trio.move_on_after(LAST_REPORT_TIMEOUT_S, shield=True):
+            await self._cancel(attempt.head, attempt.id)
+            await attempt.prefill_ended.wait()
 
     async def submit(self, attempt: RequestAttempt, submission: Submission) -> bool:
         """Submit a request; return whether the head accepted it before the attempt was lost.

@@ -16,7 +16,8 @@ model's files say about its tokens and defaults.
 """
 
 import logging
-import math
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
 import msgspec
@@ -206,24 +207,35 @@ class ChatIngress:
     async def count_tokens(
         self, model: str | None, prompt: Prompt, generation: Generation, tenant: Tenant = NO_KEY
     ) -> int:
-        """Count a prompt's tokens, even if they exceed the context. Raises as `generate` does."""
-        hold = self.loader.create_hold(await self.loader.find(model))
-        try:
-            planned = await self._wait_for_model(hold, WaitNotice(), math.inf)
-        finally:
-            hold.release()
-        tokenizer = await self._get_tokenizer(planned)
-        settings = self.cluster.model_settings.for_model(planned.name)
+        """Count a prompt's tokens, even if they exceed the context. This loads no model.
+
+        Raises `UnknownModel`, `InvalidRequest` and `NotReady`.
+        """
+        name = await self.loader.find(model)
+        settings = self.cluster.model_settings.for_model(name)
         prompt, generation = apply_model_settings(prompt, generation, settings)
-        text = as_chat_or_text(self._omit_unsupported_images(planned, prompt))
+        if (planned := self.cluster.get_model_plan(name)) and planned.spec.is_known:
+            prompt = self._omit_unsupported_images(planned, prompt)
+        text = as_chat_or_text(prompt)
         if text is None:
             return len(as_token_ids(prompt))
-        with translate_tokenizer_errors(get_prompt_field(prompt, generation), MAX_TOKENS):
-            options = generation.template_options
-            tools = generation.tools
-            return await retry_without_refused_images(
-                lambda rest: tokenizer.count(rest, options, tools, tenant=tenant.id), text
-            )
+        async with self.use_tokenizer(name) as tokenizer:
+            with translate_tokenizer_errors(get_prompt_field(prompt, generation), MAX_TOKENS):
+                options = generation.template_options
+                tools = generation.tools
+                return await retry_without_refused_images(
+                    lambda rest: tokenizer.count(rest, options, tools, tenant=tenant.id), text
+                )
+
+    @asynccontextmanager
+    async def use_tokenizer(self, name: str) -> AsyncIterator[TokenizerProcess]:
+        """Yield the tokenizer of a model that need not be loaded. Raises `NotReady`."""
+        async with AsyncExitStack() as stack:
+            try:
+                tokenizer = await stack.enter_async_context(self.tokenizers.use(name))
+            except ModelError as error:
+                raise NotReady(f"the tokenizer of {name} is not available: {error}") from error
+            yield tokenizer
 
     def image_refusal(self, requested_name: str | None, *, may_load: bool) -> str:
         """Return why a model, loaded or on disk, does not support images.

@@ -15,47 +15,44 @@ MAX_COPIED_ROWS = 200_000
 
 
 class Spending:
-    """Sums the charged tokens of each key, by day, so that a request's check is one lookup.
+    """Sums the charged tokens of each key on one `day`, so that a request's check is one lookup.
 
     It may be told of a row any number of times, and of its versions in any order.
     """
 
     def __init__(self) -> None:
-        self._rows: dict[str, dict[int, int]] = {}
-        """By day: the charged tokens of each row, by a hash of its sheet, key and model."""
-        self._totals: dict[str, Counter[str]] = {}
-        """By day and key id."""
+        self.day = ""
+        self._rows: dict[int, int] = {}
+        """The charged tokens of each row, by a hash of its sheet, key and model."""
+        self._totals = Counter[str]()
+        """By key id."""
 
-    def clear(self) -> None:
+    def begin(self, day: str) -> None:
+        """Forget all counts. The caller then passes the sheets of `day` to `observe`."""
+        self.day = day
         self._rows.clear()
         self._totals.clear()
 
-    def observe(self, name: str, rows: Iterable[SheetRow], now: float, *, is_own: bool) -> None:
-        """Count rows of the sheet `name`, unless its day has passed."""
-        today = format_day(now)
-        day = day_of(name)
-        if day < today:
+    def observe(self, name: str, rows: Iterable[SheetRow], *, is_own: bool) -> None:
+        """Count rows of the sheet `name`, if it is of `day`."""
+        if day_of(name) != self.day:
             return
-        for past in [known for known in self._rows if known < today]:
-            del self._rows[past], self._totals[past]
-        charged = self._rows.setdefault(day, {})
-        totals = self._totals.setdefault(day, Counter())
+        charged = self._rows
         for row in rows:
             row_id = hash((name, row.key_id, row.key, row.model))
             added = row.counts.charged_tokens - charged.get(row_id, 0)
             if added > 0 and (is_own or row_id in charged or len(charged) < MAX_COPIED_ROWS):
                 charged[row_id] = row.counts.charged_tokens
-                totals[row.key_id] += added
+                self._totals[row.key_id] += added
 
-    def spent_today(self, key: ApiKey, now: float) -> int:
-        totals = self._totals.get(format_day(now))
-        return totals[key.id] if totals else 0
+    def spent_by(self, key: ApiKey) -> int:
+        return self._totals[key.id]
 
     def require_budget(self, key: ApiKey | None, now: float) -> None:
         """Raise `BudgetExceeded` if the key has used up today's tokens."""
         if key is None or not key.tokens_per_day:
             return
-        if self.spent_today(key, now) < key.tokens_per_day:
+        if self.spent_by(key) < key.tokens_per_day:
             return
         renews_at = find_next_day(now)
         wait_s = math.ceil(renews_at - now)

@@ -1,7 +1,7 @@
 """Sums the usage that all members have counted, for `pxd key usage` and the page."""
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterable, Mapping
+from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Annotated, Literal, Protocol
@@ -15,7 +15,7 @@ from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.p2p.network import CallFailed, CallTimeout, Method, Network
 from pxd.serving.cluster_state.ask_members import ask_members, name_machines
 from pxd.serving.cluster_state.view import Cluster
-from pxd.serving.usage.budgets import find_next_day
+from pxd.serving.usage.budgets import Spending, find_next_day
 from pxd.serving.usage.copies import SheetCopies
 from pxd.serving.usage.exchange import SheetExchange
 from pxd.serving.usage.files import (
@@ -27,7 +27,7 @@ from pxd.serving.usage.files import (
     SheetPage,
     day_of,
     format_day,
-    read_readable,
+    read_days,
 )
 from pxd.serving.usage.ledger import UsageLedger
 from pxd.views.formats import format_list
@@ -81,16 +81,24 @@ class ClusterUsage:
 
     def _load_spending(self) -> None:
         """Read today's sheets. This blocks, as no request may be admitted before it ends."""
-        now = self._cluster.now()
+        today = format_day(self._cluster.now())
         spending = self.ledger.spending
-        spending.clear()
-        for directory in (self._directory, self._directory / COPIES):
-            for name, sheet in read_readable(directory, format_day(now)):
-                spending.observe(name, sheet.rows, now, is_own=directory == self._directory)
+        spending.begin(today)
+        own = [*read_days(self._directory, today, today), *self.ledger.freeze_unsaved().items()]
+        copies = [*read_days(self._directory / COPIES, today, today), *self._copies.unsaved.items()]
+        for is_own, sheets in ((True, own), (False, copies)):
+            for name, sheet in _keep_readable(sheets):
+                spending.observe(name, sheet.rows, is_own=is_own)
+
+    def _get_spending(self) -> Spending:
+        """Return today's sums. They follow the clock both ways, as it may have been corrected."""
+        if self.ledger.spending.day != format_day(self._cluster.now()):
+            self._load_spending()
+        return self.ledger.spending
 
     def require_budget(self, key: ApiKey | None) -> None:
         """Raise `BudgetExceeded` if the key has used up today's tokens, on all members together."""
-        self.ledger.spending.require_budget(key, self._cluster.now())
+        self._get_spending().require_budget(key, self._cluster.now())
 
     def _list_budgets(self) -> list[KeyBudget]:
         now = self._cluster.now()
@@ -99,7 +107,7 @@ class ClusterUsage:
                 key=key.name,
                 key_id=key.id,
                 tokens_per_day=key.tokens_per_day or None,
-                spent_today=self.ledger.spending.spent_today(key, now),
+                spent_today=self._get_spending().spent_by(key),
                 renews_at=find_next_day(now),
                 max_tokens=key.max_tokens or None,
             )
@@ -134,7 +142,8 @@ class ClusterUsage:
         names = name_machines(cluster)
         warnings = []
         async with self._copies.lock:
-            sheets = await self._copies.read_since(since)
+            copies = await self._copies.read_since(since)
+        sheets = _keep_readable(copies)
         missing = [_add_counted_until(node, sheets) for node in missing]
         for node, node_answers in answers.items():
             name = names.get(node, node)
@@ -148,6 +157,12 @@ class ClusterUsage:
                 warnings.append(
                     f"{name} cannot save its latest counts ({error}), so a restart would lose them"
                 )
+        if lost := _list_lost([*copies, *sheets]):
+            paths = format_list(f"usage/{COPIES}/{file}" for file in lost)
+            warnings.append(
+                f"{cluster.record.name} cannot read {paths} in its data directory (damaged, or "
+                "from a newer pxd), so the counts of a machine that is gone may be missing"
+            )
         key_states = _find_key_states(self._keys.api_keys, now)
         rows = await trio.to_thread.run_sync(sum_sheets, sheets, key_states)
         return UsageReport(
@@ -164,10 +179,13 @@ class ClusterUsage:
         cluster = self._cluster
         now = cluster.now()
         since = _find_recent_since(now)
-        sheets = [*self.ledger.freeze_unsaved().items()]
-        sheets += await trio.to_thread.run_sync(read_readable, self._directory, since)
+        unsaved = self.ledger.freeze_unsaved()
+        found = await trio.to_thread.run_sync(read_days, self._directory, since)
+        found += unsaved.items()
         async with self._copies.lock:
-            sheets += await self._copies.read_since(since)
+            found += await self._copies.read_since(since)
+        sheets = _keep_readable(found)
+        warning = f"{cluster.record.name} cannot read some of its files, so counts may be missing"
         own = ((name, sheet.only_key(key.id)) for name, sheet in sheets)
         key_states = _find_key_states(self._keys.api_keys, now)
         rows = await trio.to_thread.run_sync(sum_sheets, own, key_states)
@@ -181,7 +199,7 @@ class ClusterUsage:
             usage=rows,
             recent_since=since,
             missing=missing,
-            warnings=[],
+            warnings=[warning] if _list_lost(found) else [],
             budgets=[budget for budget in self._list_budgets() if budget.key_id == key.id],
         )
 
@@ -206,6 +224,15 @@ class ClusterUsage:
                 return UsageAnswer(await self.ledger.read(query.after), save_error)
         except OSError as error:
             raise CallFailed("storage", f"cannot read its usage: {error.strerror}") from error
+
+
+def _keep_readable(sheets: Iterable[tuple[str, Sheet | None]]) -> list[tuple[str, Sheet]]:
+    return [(name, sheet) for name, sheet in sheets if sheet]
+
+
+def _list_lost(sheets: Sequence[tuple[str, Sheet | None]]) -> list[str]:
+    """Name the sheets of which no version is readable."""
+    return sorted({name for name, _ in sheets} - {name for name, sheet in sheets if sheet})
 
 
 def _find_recent_since(now: float) -> str:

@@ -85,9 +85,9 @@ class SheetCopies:
 
         return await trio.to_thread.run_sync(read)
 
-    async def read_since(self, day: str) -> list[tuple[str, Sheet]]:
-        """Return the copies from that day on. A sheet may occur in two versions."""
-        saved = await trio.to_thread.run_sync(files.read_readable, self._directory, day)
+    async def read_since(self, day: str) -> list[tuple[str, Sheet | None]]:
+        """Return the copies from that day on, as `read_days` does. One may have two versions."""
+        saved = await trio.to_thread.run_sync(files.read_days, self._directory, day)
         return [*saved, *((name, sheet) for name, sheet in self.unsaved.items() if name > day)]
 
     async def save(self) -> None:

@@ -172,7 +172,7 @@ class SheetExchange:
         now = self._cluster.now()
         is_timely = day_of(name) <= format_day(now + DAY_S)
         if is_timely and peer in self._list_peers():
-            self._ledger.spending.observe(name, sheet.rows, now, is_own=False)
+            self._ledger.spending.observe(name, sheet.rows, is_own=False)
             self._copies.add(name, sheet)
             self._rows_arrived.set()
 

@@ -173,10 +173,10 @@ def read_sheet(directory: Path, name: str) -> Sheet | None:
         return None
 
 
-def read_readable(directory: Path, since: str) -> list[tuple[str, Sheet]]:
-    """Return the readable sheets from the day `since` on, each with its name."""
-    names = (name for name in list_sheets(directory) if name > since)
-    return [(name, sheet) for name in names if (sheet := read_sheet(directory, name))]
+def read_days(directory: Path, first: str, last: str = "9999") -> list[tuple[str, Sheet | None]]:
+    """Return the sheets of the days from `first` to `last` with their names; None if unreadable."""
+    names = (name for name in list_sheets(directory) if first <= day_of(name) <= last)
+    return [(name, read_sheet(directory, name)) for name in names]
 
 
 def read_sheets(directory: Path, after: str) -> SheetPage:

@@ -136,7 +136,7 @@ class UsageLedger:
             sheet.try_add(meter.account, added)
         sheet.counted_at = int(self._clock())
         row = SheetRow(*meter.account, sheet.counts[meter.account])
-        self.spending.observe(sheet.name, [row], sheet.counted_at, is_own=True)
+        self.spending.observe(sheet.name, [row], is_own=True)
         self._unsaved[sheet.name] = sheet
         self._changes.setdefault(sheet, set()).add(meter.account)
         self._has_changes.set()

@@ -37,7 +37,7 @@ def script_requests(directory: Path) -> None:
 
     async def end_recorded(stream: RequestStream, *arguments: Any) -> None:
         if (kind := kinds.pop(stream.id, "")) and day.is_on:
-            day.record(Request(kind, stream.prompt_tokens, stream.cached_tokens))
+            day.record(Request(kind, stream.prompt_tokens, stream.prompt_use.num_cached))
         await end(stream, *arguments)
 
     setattr(RequestStream, "__init__", begin_scripted)  # noqa: B010

@@ -305,8 +305,40 @@ async def test_budget_holds_on_all_members_until_midnight_also_after_a_restart(
     await copying.start("a")
     with pytest.raises(BudgetExceeded) as refusal:
         copying.usage["a"].require_budget(key)
-    copying.now += refusal.value.retry_after - 1
+    copying.now += refusal.value.renews_in_s - 1
     with pytest.raises(BudgetExceeded):
         copying.usage["a"].require_budget(key)
     copying.now += 1
     copying.usage["a"].require_budget(key)
+
+
+@pytest.mark.parametrize("days", [1, -1, 400])
+@pytest.mark.parametrize("restarts", [False, True])
+async def test_budget_survives_a_clock_that_is_wrong_for_a_while(copying, days, restarts, clock):
+    key = replace(make_key("ci"), tokens_per_day=2 * ONE.charged_tokens)
+    copying.request("a", key)
+    copying.request("b", key)
+    await trio.sleep(1)
+    copying.now += days * 86400
+    if restarts:
+        await copying.stop("a")
+        await copying.start("a")
+    copying.usage["a"].require_budget(key)
+    copying.request("a")
+    copying.now -= days * 86400
+    with pytest.raises(BudgetExceeded):
+        copying.usage["a"].require_budget(key)
+
+
+async def test_damaged_copy_is_reported_once_no_member_has_its_sheet(copying, clock):
+    key = make_key("ci")
+    copying.request("b", key)
+    await trio.sleep(120)
+    [copy] = (copying.root / "a/copies").iterdir()
+    copy.write_bytes(b"\0" * 100)
+    assert (await copying.usage["a"].report()).warnings == []
+    await copying.stop("b")
+    copy.write_bytes(b"\0" * 100)
+    [warning] = (await copying.usage["a"].report()).warnings
+    assert f"usage/copies/{copy.name}" in warning
+    assert (await copying.usage["a"].report_of_key(key)).warnings

@@ -9,7 +9,7 @@ from typing import NamedTuple
 import httpx
 import msgspec
 
-from pxd.api_types.inference import BACKGROUND_HEADER, CAUSE_HEADER, infer_cause
+from pxd.api_types.inference import BACKGROUND_HEADER, CAUSE_HEADER, RENEWAL_HEADER, infer_cause
 from pxd.api_types.status import ClusterStatus
 from pxd.bounds import DECODE_ERRORS
 from pxd.cli.commands.batch.requests_file import BatchRequest
@@ -130,7 +130,7 @@ def _read_outcome(request: BatchRequest, response: httpx.Response) -> Outcome:
     cause = "" if status < 400 else response.headers.get(CAUSE_HEADER) or infer_cause(status)
     # A server's error in another format is that of a proxy, which has lost the node.
     if cause == "temporary" or (status >= 500 and not error):
-        header = response.headers.get("retry-after", "")
+        header = response.headers.get(RENEWAL_HEADER) or response.headers.get("retry-after", "")
         raise Unavailable(message, status, float(header) if header.isdecimal() else 0.0)
     if status == 401:
         raise CommandError(with_lines(first_line(message), "Set PXD_API_KEY to a valid key"))

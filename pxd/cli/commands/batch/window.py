@@ -61,10 +61,11 @@ class SendWindow:
         self._num_refusals += 1
         if now < self.paused_until:
             return  # It was sent before the refusal that has begun this pause.
-        if not is_429 and self._num_refusals < min(self.size, num_queued):
+        # A long wait, as for a key's daily budget, holds for all requests.
+        is_long_wait = retry_after_s > MAX_RETRY_AFTER_S
+        if not (is_429 or is_long_wait) and self._num_refusals < min(self.size, num_queued):
             return
-        # A smaller window is no remedy for a long wait, as for a key's daily budget.
-        if is_429 and retry_after_s <= MAX_RETRY_AFTER_S:
+        if is_429 and not is_long_wait:
             self._allowed = max(self.size / 2, 1)
         else:
             self._wanted = MIN_WINDOW

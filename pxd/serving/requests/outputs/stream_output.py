@@ -15,6 +15,7 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.outputs.output_text import OutputText, decode_logprobs
 from pxd.serving.requests.outputs.reasoning_budget import ReasoningBudget
 from pxd.serving.requests.prepared_request import PreparedRequest
+from pxd.serving.requests.prompt_use import PromptUse
 from pxd.wire import Finish, Logprobs, Output
 
 
@@ -32,8 +33,7 @@ class StreamOutput:
         self._timer = timer
         self._quota = quota
         self.buffer_tenant = buffer_tenant
-        self.cached_tokens = 0
-        """How many prompt tokens came from the prefix cache; known with the first output token."""
+        self.prompt_use = PromptUse()
         self.prompt_logprobs: list[TokenLogprobs] = []
         """One entry per prompt token, if requested; complete with the first output token."""
         if generation.score_prompt:
@@ -62,6 +62,9 @@ class StreamOutput:
         """How many tokens heads have sent, including scored prompt tokens."""
         return len(self.tokens) - self._prepared.output_start
 
+    def record_prompt_use(self, output: Output) -> None:
+        self.prompt_use.record(output, len(self._prepared.tokens), self._prepared.output_start)
+
     def add(self, output: Output, arrived: float) -> tuple[list[Delta], bool]:
         """Append the new tokens of `output` to the request.
 
@@ -80,8 +83,6 @@ class StreamOutput:
         num_scored = max(len(scored_tokens(self._prepared.task)) - self.num_generated, 0)
         if num_scored and tokens:
             self._store_prompt_logprobs(output, tokens[:num_scored], logprobs[:num_scored])
-        if not self.num_generated:
-            self.cached_tokens = min(output.num_cached_tokens, len(self._prepared.tokens))
         if output.vector:
             dimensions = self._prepared.generation.dimensions
             self.embedding = self._prepared.vocabulary.embedding.finish(output.vector, dimensions)
@@ -126,7 +127,7 @@ class StreamOutput:
     ) -> list[Delta]:
         deltas = self._output_text.add(tokens, logprobs, finish)
         last = deltas[-1]
-        self._timer.record_output(last.tokens, last.finish, self.cached_tokens, arrived)
+        self._timer.record_output(last.tokens, last.finish, self.prompt_use.num_cached, arrived)
         return deltas
 
     def _store_prompt_logprobs(

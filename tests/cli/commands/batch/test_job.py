@@ -107,7 +107,7 @@ def test_refused_request_gets_an_error_line_that_later_runs_keep(
         whole(502, "a proxy's page"),
         refusal(400, header=TEMPORARY),
         refusal(502, header=f"x-should-retry: false\r\n{TEMPORARY}"),
-        refusal(429, header="retry-after: 50000\r\nx-should-retry: false\r\n"),
+        refusal(402, header="x-pxd-budget-renews-in: 50000\r\nx-pxd-cause: temporary\r\n"),
     ],
     ids=["closed", "cut-off", "429", "503", "proxy", "laptop", "quarantine", "budget"],
 )
