@@ -34,6 +34,9 @@ _LANGUAGES = {
 since a table of numbers with a pound sign is just as valid in most of them."""
 _NOT_UTF_8 = re.compile(rb"[\0\x02-\x06]|\x1b\$")
 """Binary data, UTF-16 and ISO 2022 have these, and can still be valid as UTF-8."""
+_VALID_PER_FAULT = 8
+"""No other encoding has so many of UTF-8's multibyte characters for each fault."""
+_LINE_WITH_FAULTS_IN_A_ROW = re.compile("^.*\ufffd\ufffd.*", re.MULTILINE)
 _SEPARATORS_TO_TABS = bytes.maketrans(b"\x01\x1c\x1d\x1e\x1f", b"\t" * 5)
 """Logs and exports have these between their fields, and chardet would take them for binary."""
 
@@ -82,17 +85,35 @@ def decode_user_text(data: bytes, languages: Iterable[str] = (), encoding: str =
     return UserText(text, "" if is_certain else guess)
 
 
+def _recognize_utf_8(data: bytes) -> str:
+    """Return "utf-8" for intact UTF-8, `UTF_8` if it has stray bytes, and otherwise nothing."""
+    valid = data.decode(errors="ignore")
+    num_invalid = len(data) - len(valid.encode())
+    num_controls = _NOT_UTF_8.subn(b"", data)[1]
+    num_valid = _count_non_ascii(valid)
+    is_overwhelming = num_valid > _VALID_PER_FAULT * (num_invalid + num_controls)
+    if num_controls and not is_overwhelming:
+        return ""
+    if not num_invalid:
+        return "utf-8"
+    if is_overwhelming:
+        return UTF_8
+    # East Asian code pages have valid pairs by chance, but among faults in a row.
+    replaced = data.decode(errors="replace").strip("\ufffd")
+    num_telling = _count_non_ascii(
+        _LINE_WITH_FAULTS_IN_A_ROW.sub("", replaced).replace("\ufffd", "")
+    )
+    return UTF_8 if num_telling > num_invalid else ""
+
+
+def _count_non_ascii(text: str) -> int:
+    return len(text) - len(text.encode("ascii", "ignore"))
+
+
 def _guess_encoding(data: bytes, languages: Iterable[str]) -> str:
     # chardet would prefer any code page that takes all bytes to UTF-8 with a single fault.
-    if not _NOT_UTF_8.search(data):
-        valid = data.decode(errors="ignore")
-        num_invalid = len(data) - len(valid.encode())
-        if not num_invalid:
-            return "utf-8"
-        # Chinese code pages have valid pairs by chance, but also faults in a row.
-        are_stray = "\ufffd\ufffd" not in data.decode(errors="replace").strip("\ufffd")
-        if are_stray and len(valid) - len(valid.encode("ascii", "ignore")) > num_invalid:
-            return UTF_8
+    if encoding := _recognize_utf_8(data):
+        return encoding
     # Imported here, so that commands start faster.
     import chardet
 

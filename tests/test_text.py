@@ -83,6 +83,21 @@ def test_utf8_with_a_stray_byte_keeps_its_other_lines_and_names_the_first_fault(
         decode_user_text(data + b"caf\xe9\n", encoding="utf-8")
 
 
+@pytest.mark.parametrize("line", ["请检查三月份的发票。\n", "März: 5 €\n", "Größe "])
+@pytest.mark.parametrize(
+    "stray", ["Grüße\n".encode("latin-1"), "请检查\n".encode()[1:], b"\xff\xfe\xfd", b"\0\xe9\x02"]
+)
+def test_a_long_text_with_stray_bytes_in_a_row_stays_utf8(line, stray):
+    data = line.encode() * 50
+    read = decode_user_text(data + stray + data, ["en_US"])
+    assert read.text == line * 50 + stray.decode(errors="replace") + line * 50
+
+
+def test_a_few_intact_lines_outweigh_one_with_stray_bytes():
+    data = b"ok\n" * 500 + "März\n".encode() * 3 + "Grüße\n".encode("latin-1")
+    assert decode_user_text(data).text.count("März") == 3
+
+
 @pytest.mark.parametrize(
     "data",
     [
