@@ -9,7 +9,7 @@ import json
 import ssl
 from collections.abc import Generator, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Self
 from urllib.parse import quote, urlsplit
 
 import msgspec
@@ -21,6 +21,7 @@ from pxd.cli.options import CommandError
 from pxd.cli.user_input import read_api_key, read_users_api_key
 from pxd.server_events import DONE, EventParser, Field
 from pxd.settings import is_loopback
+from pxd.views.messages import with_lines
 
 TIMEOUT_S = 10.0
 # The slowest operations are a kick with a key rotation (three broadcasts of up to 5 s each), and
@@ -79,6 +80,18 @@ def build_auth_headers(daemon: DaemonAddress) -> dict[str, str]:
     if key := daemon.api_key or read_api_key():
         headers["Authorization"] = f"Bearer {key}"
     return headers
+
+
+def _refuse_plain_http(daemon: DaemonAddress) -> None:
+    """Keep an admin key off the network. A node would refuse it, but only after it was sent."""
+    parts = urlsplit(daemon.url)
+    if not daemon.token and parts.scheme != "https" and not is_loopback(parts.hostname or ""):
+        raise NoDaemon(
+            with_lines(
+                f"this command needs an admin key, which is not sent to {daemon.url} unencrypted",
+                "Use an https:// address, or an SSH tunnel; see `pxd help sharing`",
+            )
+        )
 
 
 def tls_context(daemon: DaemonAddress) -> ssl.SSLContext:
@@ -203,6 +216,20 @@ class Client:
     def status(self) -> ClusterStatus:
         return self.get("/cluster/status", ClusterStatus)
 
+    def for_managing(self) -> Self:
+        """Raise `NoDaemon` now if `control` would. A command that reads anything before it calls
+        `control` needs this, since that read would send the key."""
+        _refuse_plain_http(self._find_controlled_daemon())
+        return self
+
+    def _find_controlled_daemon(self) -> DaemonAddress:
+        try:
+            return find_daemon_with_token(self._node, self._data_dir)
+        except NoDaemon:
+            if not read_users_api_key():
+                raise
+            return find_daemon(self._node, self._data_dir)
+
     def control[ResponseT](
         self,
         path: str,
@@ -210,15 +237,13 @@ class Client:
         body: object = None,
         *,
         no_timeout: bool = False,
+        needs_admin: bool = True,
     ) -> ResponseT:
         """Call `/cluster/{path}` with the control token, or else with the API key, and decode the
-        response as `response_type`."""
-        try:
-            daemon = find_daemon_with_token(self._node, self._data_dir)
-        except NoDaemon:
-            if not read_users_api_key():
-                raise
-            daemon = find_daemon(self._node, self._data_dir)
+        response as `response_type`. Without `needs_admin`, the route takes any key."""
+        daemon = self._find_controlled_daemon()
+        if needs_admin:
+            _refuse_plain_http(daemon)
         timeout = None if no_timeout else CONTROL_TIMEOUT_S
         with _send_request(daemon, f"/cluster/{path}", body, timeout) as response:
             return _decode_json(response.read(MAX_RESPONSE_BYTES), response_type, daemon.url)

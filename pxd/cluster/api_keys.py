@@ -1,12 +1,12 @@
 """Holds the cluster's API keys, in a table that the members exchange and merge.
 
-A key's limits can change, and the latest change wins. A revocation wins over any change, and is
-final. The table keeps the `MAX_API_KEYS` newest keys, revoked or not. If revoked keys were evicted
-first, a member that had been away could bring one back as valid.
+A key's limits can change, and for each of them the latest change wins. A revocation wins over any
+change, and is final. The table keeps the `MAX_API_KEYS` newest keys, revoked or not. If revoked
+keys were evicted first, a member that had been away could bring one back as valid.
 """
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from functools import cached_property
 from typing import Annotated, Literal
 
@@ -22,6 +22,19 @@ SECRET_PREFIX = "pxd-"
 """Begins the secret of every key."""
 LAUNCH_PREFIX = "launch@"
 """Begins the name of the key that a machine keeps for `pxd launch`."""
+
+KEY_LIMITS = {
+    "role": "role",
+    "expires": "expires",
+    "models": "models",
+    "parallel": "parallel",
+    "tokens_per_day": "tokens-per-day",
+    "max_tokens": "max-tokens",
+    "no_load": "no-load",
+    "shares_cache": "share-cache",
+}
+"""The fields of `ApiKey` that can change, each with its option of `pxd key`. `ApiKey.stamps` is
+stored in this order."""
 
 Role = Literal["user", "metrics", "admin"]
 KeyName = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
@@ -58,6 +71,8 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
     max_tokens: Count = 0
     """The most output tokens of one completion; 0 for no limit."""
     role: Role = "user"
+    stamps: Annotated[tuple[Count, ...], msgspec.Meta(max_length=len(KEY_LIMITS))] = ()
+    """When each of the `KEY_LIMITS` was last set. Empty if that is `changed` for all."""
 
     @property
     def id(self) -> str:
@@ -72,6 +87,21 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
         """
         return self.shares_cache and not self.name.startswith(LAUNCH_PREFIX)
 
+    def with_limits(self, stamp: int, limits: Mapping[str, object]) -> "ApiKey":
+        """Return the key with some of its `KEY_LIMITS` set at the time `stamp`."""
+        stamps = self._get_stamps() | dict.fromkeys(limits, stamp)
+        return self._with_fields(limits, stamps)
+
+    def _get_stamps(self) -> dict[str, int]:
+        stamps = dict.fromkeys(KEY_LIMITS, self.changed)
+        return stamps | dict(zip(KEY_LIMITS, self.stamps, strict=False))
+
+    def _with_fields(self, fields: Mapping[str, object], stamps: Mapping[str, int]) -> "ApiKey":
+        times = tuple(stamps[name] for name in KEY_LIMITS)
+        # Equal keys need one form, since members compare digests.
+        differing = times if len(set(times)) > 1 else ()
+        return msgspec.structs.replace(self, **fields, changed=max(times), stamps=differing)
+
     # The rest implements `replicated.Entry`, which merging needs.
 
     @property
@@ -80,7 +110,7 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
 
     @property
     def stamp(self) -> int:
-        return max(self.created, self.changed)
+        return max(self.created, self.changed, *self.stamps)
 
     @property
     def retention_priority(self) -> tuple[bool, int]:
@@ -88,9 +118,17 @@ class ApiKey(msgspec.Struct, frozen=True, array_like=True, order=True):
         return True, self.created
 
     def merge(self, other: "ApiKey") -> "ApiKey":
-        revoked = self.revoked or other.revoked
-        copies = (msgspec.structs.replace(key, revoked=revoked) for key in (self, other))
-        return max(copies, key=lambda key: (key.changed, key))
+        if self == other:
+            return self
+        versions = [(key, key._get_stamps()) for key in (self, other)]
+        fields: dict[str, object] = {"revoked": self.revoked or other.revoked}
+        stamps = {}
+        for name in KEY_LIMITS:
+            # The value breaks ties alike on all nodes.
+            writes = ((times[name], getattr(key, name)) for key, times in versions)
+            stamps[name], fields[name] = max(writes)
+        origin = max(self, other, key=lambda key: (key.created, key.name, key.by))
+        return origin._with_fields(fields, stamps)
 
 
 ApiKeyList = Annotated[tuple[ApiKey, ...], msgspec.Meta(max_length=MAX_API_KEYS)]

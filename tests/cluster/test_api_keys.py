@@ -3,6 +3,8 @@
 from itertools import permutations
 
 import msgspec
+from hypothesis import given
+from hypothesis import strategies as st
 
 from pxd.cluster.api_keys import MAX_API_KEYS, ApiKey, ApiKeyTable, hash_secret
 from pxd.cluster.replicated import next_stamp
@@ -37,6 +39,35 @@ def test_latest_limits_win_in_any_merge_order_and_undo_no_revocation() -> None:
             table = table.merge([each])
         assert table.entries == (revoked(versions[2]),)
     assert ApiKeyTable().merge(versions, max_stamp=6).entries == (versions[1],)
+
+
+VALUES = {
+    "expires": [0, 50],
+    "models": [(), ("a",)],
+    "parallel": [0, 4],
+    "tokens_per_day": [0, 500],
+    "no_load": [False, True],
+}
+changes = st.fixed_dictionaries({}, optional={k: st.sampled_from(v) for k, v in VALUES.items()})
+members = st.integers(0, 2)
+
+
+@given(st.lists(st.tuples(members, changes | members), max_size=12), st.sampled_from([0, 5]))
+def test_each_limit_ends_at_its_latest_change_however_members_meet(history, changed) -> None:
+    first = key(1, parallel=9, changed=changed)  # An older pxd has only that one stamp.
+    copies = [first] * 3
+    expected = {}
+    for stamp, (member, event) in enumerate(history, start=10):
+        if isinstance(event, dict):
+            copies[member] = copies[member].with_limits(stamp, event)
+            expected |= event
+        else:
+            copies[member] = copies[member].merge(copies[event])
+    [merged] = {a.merge(b).merge(c) for a, b, c in permutations(copies)}
+    assert merged == msgspec.structs.replace(
+        first, **expected, changed=merged.changed, stamps=merged.stamps
+    )
+    assert msgspec.json.decode(msgspec.json.encode(merged), type=ApiKey) == merged
 
 
 def test_revoked_key_evicted_from_a_full_table_is_not_merged_back() -> None:

@@ -1,5 +1,7 @@
 """Enforces what an API key's role allows, and where a key with the role `admin` works."""
 
+import shlex
+
 from starlette.requests import Request
 
 from pxd.api.access.control_token import has_local_host_header, is_local_connection
@@ -29,6 +31,11 @@ def require_role(request: Request, key: ApiKey, allowed: frozenset[Role]) -> Non
                 "If others can listen on this network, have the key revoked",
             )
         )
+    if key.role == "admin" and key.models:
+        # Two changes can merge into such a key. It would have power over every model.
+        problem = f"the admin key {name} has --models, which cannot limit what it manages"
+        remedy = f"Its owner can lift that limit: `pxd key set {shlex.quote(name)} --models all`"
+        raise forbidden(with_lines(problem, remedy))
     if key.role in allowed:
         return
     if not allowed:

@@ -4,7 +4,7 @@ All of them need the control token, or a browser that is signed in. A browser ca
 another sign-in nor allow a model's code: either would outlast the end of a stolen sign-in.
 
 An admin key may use those with the rule `MANAGE` or `CONFIGURE`, within `_check_admins_body` and
-the handlers' `by_admin`. Any key may read its own usage.
+the handlers' `by_admin`. Any key may read its own usage and role.
 """
 
 import shlex
@@ -19,12 +19,13 @@ from starlette.responses import Response
 
 from pxd.api.access.callers import get_caller
 from pxd.api.access.public_names import refuse_paths, resolve_public_name
-from pxd.api.access.rules import ACCOUNT, CONFIGURE, CONTROL, MANAGE, Rule, RuledRoute
+from pxd.api.access.rules import ACCOUNT, CONFIGURE, CONTROL, MANAGE, PROBE, Rule, RuledRoute
 from pxd.api.access.sharing import BaseUrl
 from pxd.api.access.sign_in import SignIn
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NO_STORE_HEADERS, ApiError, forbidden, json_response
 from pxd.api.http.request_body import read_json_body
+from pxd.api.routes import admin_acts
 from pxd.api_types.operations import (
     DrainCost,
     DrainSeconds,
@@ -35,6 +36,7 @@ from pxd.api_types.operations import (
 )
 from pxd.api_types.search import MAX_SEARCH_RESULTS
 from pxd.api_types.status import StopResult
+from pxd.api_types.stored import PulledModelView
 from pxd.api_types.trace import LogPosition
 from pxd.bounds import DECODE_ERRORS, Count, Identifier
 from pxd.cluster.api_keys import KeyModels, KeyName, Role
@@ -43,6 +45,7 @@ from pxd.cluster.model_settings import MAX_ALIASES
 from pxd.identity import IdentityError, Ticket
 from pxd.machine.process.log_file import LogQuery
 from pxd.serving.operations.drain import Drain
+from pxd.settings import DEMO_MODEL
 from pxd.views.drain import explain_refused_drain
 from pxd.views.messages import with_lines
 from pxd.views.paths import hide_paths_in
@@ -191,9 +194,15 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             lambda body: daemon.operations.member_access.rotate(body.grace),
         ),
         _get("requests", lambda: daemon.operations.requests.list_all(), MANAGE),
-        _manage("requests/cancel", CancelBody, handlers.cancel_requests, act="cancel requests"),
+        _manage(
+            "requests/cancel",
+            CancelBody,
+            handlers.cancel_requests,
+            act=admin_acts.describe_cancellation,
+        ),
         _get("api-keys", handlers.list_keys, MANAGE),
         RuledRoute("/cluster/api-keys/usage", handlers.report_usage, ACCOUNT),
+        RuledRoute("/cluster/api-keys/role", _report_role, PROBE),
         _manage(
             "api-keys/create",
             CreateKeyBody,
@@ -223,13 +232,13 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         ),
         _post("forget", NodeBody, lambda body: daemon.operations.former_members.forget(body.node)),
         _post("pardon", NodeBody, lambda body: daemon.operations.member_access.unban(body.node)),
-        _manage("drain", DrainBody, handlers.drain, act="drain a machine"),
+        _manage("drain", DrainBody, handlers.drain, act=admin_acts.describe_drain),
         _manage("drain/cost", DrainBody, handlers.estimate_drain_cost),
         _manage(
             "resume",
             ResumeBody,
             lambda body: daemon.operations.drains.set(body.node, Drain(False)),
-            act="resume a machine",
+            act=admin_acts.describe_drain,
         ),
         _manage(
             "models/use",
@@ -239,7 +248,12 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             needs_token=lambda body: bool(body.trust_remote_code),
         ),
         _manage("models/unpin", ModelBody, handlers.unpin_model),
-        _manage("models/stop", ModelBody, partial(handlers.unpin_model, unload=True), act="unload"),
+        _manage(
+            "models/stop",
+            ModelBody,
+            partial(handlers.unpin_model, unload=True),
+            act=admin_acts.describe_unload,
+        ),
         _manage(
             "models/show",
             ModelBody,
@@ -250,14 +264,23 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             "models/add",
             NamedBody,
             handlers.add_model,
-            admin_handler=partial(handlers.add_model, by_admin=True),
-            act="pull",
+            admin_handler=handlers.add_model_as_admin,
         ),
         _manage(
             "models/search", SearchBody, lambda body: daemon.search_models(body.words, body.limit)
         ),
-        _manage("models/cancel", ModelBody, handlers.cancel_pull, act="stop pulling"),
-        _manage("models/remove", RemoveBody, handlers.remove_model, act="remove"),
+        _manage(
+            "models/cancel",
+            ModelBody,
+            handlers.cancel_pull,
+            act=lambda pull: f"stopped pulling {pull.name}",
+        ),
+        _manage(
+            "models/remove",
+            RemoveBody,
+            handlers.remove_model,
+            admin_handler=partial(handlers.remove_model, by_admin=True),
+        ),
     ]
 
 
@@ -380,7 +403,7 @@ class _Handlers:
             trust_code=body.trust_remote_code,
         )
 
-    async def add_model(self, body: NamedBody, *, by_admin: bool = False) -> object:
+    async def add_model(self, body: NamedBody, *, by_admin: bool = False) -> PulledModelView:
         return await self._daemon.models.pull(
             self._resolve_source(body.model, by_admin=by_admin),
             body.name,
@@ -388,6 +411,21 @@ class _Handlers:
             must_fit=body.must_fit,
             hub_only=by_admin,
         )
+
+    async def add_model_as_admin(self, body: NamedBody) -> object:
+        """Pull a model, and note that in the events unless this node had pulled that version."""
+        before = self._list_pulls()
+        pull = await self.add_model(body, by_admin=True)
+        if pull.name not in before or before[pull.name] != self._list_pulls().get(pull.name):
+            self._daemon.replicated_state.announce(f"pulled {pull.name}")
+        return pull
+
+    def _list_pulls(self) -> dict[str, str]:
+        """Return the latest revision of each model that this node has pulled, or is pulling."""
+        table = self._daemon.model_settings.table
+        revisions = {entry.name: entry.next or entry.current for entry in table.names}
+        pulled = (DEMO_MODEL, *(pull.name for pull in self._daemon.status().added))
+        return {name: revisions.get(name, "") for name in pulled}
 
     async def cancel_pull(self, body: ModelBody) -> object:
         models = self._daemon.models
@@ -430,12 +468,14 @@ class _Handlers:
             body.node, Drain(True, body.force, body.seconds)
         )
 
-    async def remove_model(self, body: RemoveBody) -> object:
+    async def remove_model(self, body: RemoveBody, *, by_admin: bool = False) -> object:
         remover = self._daemon.operations.remover
         if body.node is None:
             removed = await remover.remove(body.model)
         else:
             removed = await remover.free_copy(body.model, body.node)
+        if by_admin and (act := admin_acts.describe_model_removal(removed)):
+            self._daemon.replicated_state.announce(act)
         return msgspec.structs.asdict(removed) | {"message": " ".join(describe_removal(removed))}
 
     async def stop_node(self, body: StopBody) -> object:
@@ -445,6 +485,12 @@ class _Handlers:
 
     async def restart_node(self, body: RestartBody) -> object:
         return await self._daemon.operations.restarter.restart(body.node, now=body.now)
+
+
+async def _report_role(request: Request) -> Response:
+    """Tell a caller the role of its key. Without one, it may do what a user may."""
+    key = get_caller(request).key
+    return _respond(request, {"role": key.role if key else "user"})
 
 
 def _get(path: str, handler: Callable[[], Awaitable[object]], rule: Rule = CONTROL) -> RuledRoute:
@@ -464,26 +510,27 @@ def _post[BodyT](
     rule: Rule = CONTROL,
     needs_token: Callable[[BodyT], bool] = lambda _: False,
     admin_handler: Callable[[BodyT], Awaitable[object]] | None = None,
-    act: str = "",
+    act: Callable[[Any], str] = lambda _: "",
 ) -> RuledRoute:
     """Make a POST route that decodes its body as `kind` and passes it to the handler.
 
     `needs_token` says for which bodies a browser's sign-in is not enough. `admin_handler` replaces
-    the handler for an admin key, and `act` says in the events what that key has asked for.
+    the handler for an admin key, and `act` words its result for the events; see `admin_acts`.
     """
 
     async def respond(request: Request) -> Response:
         body = parse_body(await read_json_body(request) or b"{}", kind)
         handle = handler
-        if not get_caller(request).is_owner:
+        is_admin = not get_caller(request).is_owner
+        if is_admin:
             _check_admins_body(body)
             handle = admin_handler or handler
-            if act:
-                what = f"{act} {body.model}" if isinstance(body, ModelBody) else act
-                request.app.state.daemon.replicated_state.announce(f"asked to {what}")
         if needs_token(body):
             request.app.state.sign_in.require_token(request)
-        return _respond(request, await handle(body), status)
+        result = await handle(body)
+        if is_admin and (text := act(result)):
+            request.app.state.daemon.replicated_state.announce(text)
+        return _respond(request, result, status)
 
     return RuledRoute(f"/cluster/{path}", respond, rule, "POST")
 

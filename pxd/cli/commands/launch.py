@@ -44,7 +44,7 @@ from pxd.views.agents import (
     list_agent_models,
 )
 from pxd.views.formats import format_list, sanitize_multiline
-from pxd.views.messages import sanitize_message
+from pxd.views.messages import sanitize_message, with_lines
 from pxd.views.tables import Column, build_table
 
 HELP = build_help(
@@ -104,6 +104,8 @@ def launch(
     key = read_users_api_key() or _request_api_key(node, data_dir)
     client = Client(node, data_dir, key)
     daemon = find_daemon(node, data_dir)
+    if read_users_api_key():
+        _require_user_role(client)
     model_id = _choose_model(client, model)
     loaded = _find_loaded(client, model_id)
     if loaded is None and will_start:
@@ -232,6 +234,15 @@ def _request_api_key(node: str | None, data_dir: Path | None) -> str:
         return Client(node, data_dir).control("api-keys/launch", dict[str, str], {})["key"]
     except NoDaemon:
         return derive_cache_secret(find_daemon(node, data_dir).url, data_dir)
+
+
+def _require_user_role(client: Client) -> None:
+    """Keep a key that cannot run models away from an agent, whose commands could read it."""
+    role = client.get("/cluster/api-keys/role", dict[str, str]).get("role")
+    if role != "user":
+        problem = f"the key in PXD_API_KEY has the role {role}, so it cannot run models"
+        remedy = "Unset PXD_API_KEY, or set it to a key from `pxd key create NAME`"
+        raise CommandError(with_lines(problem, remedy))
 
 
 def _choose_model(client: Client, requested: str | None) -> str:

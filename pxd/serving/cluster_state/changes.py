@@ -12,7 +12,7 @@ from typing import Annotated
 import msgspec
 
 from pxd.bounds import Identifier, Name, Timestamp
-from pxd.cluster.api_keys import ApiKey, ApiKeyTable
+from pxd.cluster.api_keys import KEY_LIMITS, ApiKey, ApiKeyTable
 from pxd.cluster.model_settings import SettingsTable
 
 MAX_SHARED_CHANGES = 100
@@ -34,17 +34,6 @@ class Change(msgspec.Struct, frozen=True, order=True):
 
 ChangeList = Annotated[tuple[Change, ...], msgspec.Meta(max_length=MAX_SHARED_CHANGES)]
 
-_KEY_LIMITS = {
-    "role": "role",
-    "expires": "expires",
-    "models": "models",
-    "parallel": "parallel",
-    "tokens_per_day": "tokens-per-day",
-    "max_tokens": "max-tokens",
-    "no_load": "no-load",
-    "shares_cache": "share-cache",
-}
-"""The option of `pxd key` for each field of `ApiKey`."""
 _UNLIMITED = ApiKey(revoked=False, created=0, hash=b"", name="", by="")
 _FREE_TEXT_SETTINGS = ("system", "stop")
 
@@ -63,8 +52,8 @@ def describe_key_changes(before: ApiKeyTable, after: ApiKeyTable) -> Iterator[st
 
 
 def _list_changed_limits(old: ApiKey, new: ApiKey) -> str:
-    changed = (field for field in _KEY_LIMITS if getattr(old, field) != getattr(new, field))
-    return ", ".join(f"{_KEY_LIMITS[field]} {_format_limit(new, field)}" for field in changed)
+    changed = (field for field in KEY_LIMITS if getattr(old, field) != getattr(new, field))
+    return ", ".join(f"{KEY_LIMITS[field]} {_format_limit(new, field)}" for field in changed)
 
 
 def _format_limit(key: ApiKey, field: str) -> str:

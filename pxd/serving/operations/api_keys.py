@@ -23,6 +23,7 @@ from pxd.api_types.operations import (
 from pxd.api_types.usage import UsageReport, UsageRow
 from pxd.atomic_write import write_atomically
 from pxd.cluster.api_keys import (
+    KEY_LIMITS,
     LAUNCH_PREFIX,
     MAX_API_KEYS,
     SECRET_PREFIX,
@@ -34,6 +35,7 @@ from pxd.cluster.replicated import next_stamp
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.operations.replicated_state import AccessError, ReplicatedState
 from pxd.serving.requests.generation import KeyRevoked
+from pxd.views.formats import format_list
 from pxd.views.messages import with_lines
 from pxd.views.usage import sum_tokens
 
@@ -107,8 +109,8 @@ class ApiKeys:
         and 0, the key sets no limits of its own. `by_admin` says that an admin key asks for it.
 
         Raises:
-            AccessError: The name is blank, taken or reserved, the table is full, or the key cannot
-                be stored.
+            AccessError: The name is blank, taken or reserved, a limit means nothing for the role,
+                the table is full, or the key cannot be stored.
         """
         name = name.strip()
         if not name:
@@ -145,6 +147,7 @@ class ApiKeys:
             tokens_per_day=tokens_per_day,
             max_tokens=max_tokens,
         )
+        _check_limits_apply(key, KEY_LIMITS)
         confirmations = await self._replicated_state.change_api_keys(key)
         return NewApiKey(name=name, key=secret, confirmations=confirmations)
 
@@ -180,6 +183,7 @@ class ApiKeys:
         now = self._cluster.now()
         fields = msgspec.structs.asdict(change)
         limits = {name: value for name, value in fields.items() if value is not msgspec.UNSET}
+        del limits["name"]
         if limits.get("shares_cache"):
             _check_may_share_cache(change.name)
         if "expires_in" in limits:
@@ -190,7 +194,10 @@ class ApiKeys:
             remedy = "Give it the role admin there, or make a new key with `pxd key create`"
             raise AccessError("forbidden", with_lines(problem, remedy))
         stamp = next_stamp(now, keys)
-        keys = [msgspec.structs.replace(key, changed=stamp, **limits) for key in keys]
+        keys = [key.with_limits(stamp, limits) for key in keys]
+        for key in keys:
+            # Its owner might count on a limit that a new admin key brings along.
+            _check_limits_apply(key, KEY_LIMITS if change.role == "admin" else limits)
         key = keys[-1]
         return ChangedApiKey(
             name=key.name,
@@ -251,6 +258,16 @@ class ApiKeys:
 def _compute_expiry(now: float, expires_in: float | None) -> int:
     """Return `ApiKey.expires`. None means never."""
     return 0 if expires_in is None else int(now + expires_in)
+
+
+def _check_limits_apply(key: ApiKey, fields: Iterable[str]) -> None:
+    """Refuse those of `fields` that are set, but limit only the use of models."""
+    useless = [name for name in fields if name not in ("role", "expires") and getattr(key, name)]
+    if useless and key.role != "user":
+        options = format_list((f"--{KEY_LIMITS[name]}" for name in useless), len(KEY_LIMITS))
+        problem = f"a key with the role {key.role} runs no models, so it cannot have {options}"
+        remedy = "Make a separate key for that role. Only --expires limits it"
+        raise AccessError("bad_limit", with_lines(problem, remedy))
 
 
 def _check_admin_may_change(

@@ -5,10 +5,12 @@ import re
 import httpx
 import pytest
 import trio
+from msgspec.structs import replace
 from starlette.responses import Response
 
 from pxd.api.app import create_app
-from pxd.cluster.api_keys import ApiKey, ApiKeyTable
+from pxd.api_types.stored import PulledModelView
+from pxd.cluster.api_keys import KEY_LIMITS, ApiKey, ApiKeyTable
 from pxd.cluster.bans import Ban
 from pxd.serving.usage.files import Counts
 from pxd.web.routes import STATIC, page_routes
@@ -18,7 +20,8 @@ ROLES = ("user", "metrics", "admin")
 TABLE = {
     "keyless user metrics admin owner": """
         /health /docs /docs/{topic} /page/enter /page/katex/{name:path}""",
-    "user metrics admin owner": "/healthz /readyz /metrics /cluster/api-keys/usage",
+    "user metrics admin owner": """
+        /healthz /readyz /metrics /cluster/api-keys/usage /cluster/api-keys/role""",
     "user admin owner": """
         / /v1/models /v1/models/{id:path} /api/version /api/tags /api/ps /api/show /api/copy
         /api/create /cluster/status /cluster/events /cluster/planning /page/whole /page/cluster
@@ -169,10 +172,66 @@ async def test_key_from_an_admin_key_is_as_suspect_as_a_changed_one(node: Node) 
     assert [key.name for key in entries if key.changed] == ["new"]
 
 
-async def test_events_say_what_an_admin_key_has_asked_for(node: Node) -> None:
-    for caller in ("owner", "admin"):
-        await node.ask(caller, "/cluster/models/remove", {"model": "tiny"})
-    assert node.daemon.replicated_state.announced == ["asked to remove tiny"]
+async def test_events_name_what_an_admin_key_has_changed_and_nothing_else(node: Node) -> None:
+    await node.ask("owner", "/cluster/models/remove", {"model": "other"})
+    node.daemon.cluster = replace(
+        node.daemon.cluster, added=[PulledModelView(name="acme/old", state="here")]
+    )
+    commands = [
+        ("resume", {"node": "ben"}, ""),
+        ("drain", {"node": "ben", "force": True}, "drained ben by force"),
+        ("drain", {"node": "ben", "force": True}, ""),
+        ("drain", {"node": "nobody"}, ""),
+        ("resume", {"node": "ben"}, "resumed ben"),
+        ("requests/cancel", {"key": "user"}, ""),
+        ("requests/cancel", {"id": "none"}, ""),
+        ("models/stop", {"model": "unloaded"}, ""),
+        ("models/stop", {"model": "demo"}, "unloaded demo"),
+        ("models/add", {"model": "acme/old"}, ""),
+        ("models/add", {"model": "acme/nonsense"}, ""),
+        ("models/add", {"model": "acme/new"}, "pulled acme/new"),
+        ("models/remove", {"model": "needed"}, ""),
+        ("models/remove", {"model": "tiny"}, "removed tiny"),
+    ]
+    for path, body, _ in commands:
+        await node.ask("admin", f"/cluster/{path}", body)
+    assert node.daemon.replicated_state.announced == [text for *_, text in commands if text]
+
+
+LIMITS = {
+    "models": ["demo"],
+    "parallel": 2,
+    "tokens_per_day": 9,
+    "max_tokens": 9,
+    "no_load": True,
+    "shares_cache": True,
+}
+
+
+@pytest.mark.parametrize("field", LIMITS)
+async def test_a_limit_that_means_nothing_for_a_role_is_refused_by_name(node: Node, field) -> None:
+    limit = {field: LIMITS[field]}
+    (await node.ask("owner", "/cluster/api-keys/set", {"name": "user", **limit})).raise_for_status()
+    before = node.daemon.replicated_state.api_keys
+    for verb, body in (
+        ("create", {"name": "new", "role": "admin", **limit}),
+        ("create", {"name": "new", "role": "metrics", **limit}),
+        ("set", {"name": "admin", **limit}),
+        ("set", {"name": "user", "role": "admin"}),
+    ):
+        response = await node.ask("owner", f"/cluster/api-keys/{verb}", body)
+        assert response.status_code == 400
+        assert f"--{KEY_LIMITS[field]}" in response.json()["error"]["message"]
+    assert node.daemon.replicated_state.api_keys == before
+
+
+async def test_a_stored_admin_key_with_models_works_only_once_they_are_lifted(node: Node) -> None:
+    [key] = node.daemon.api_keys.find_by_name("admin")
+    limited = key.with_limits(key.stamp + 1, {"models": ("demo",)})
+    await node.daemon.replicated_state.change_api_keys(limited)
+    assert (await node.ask("admin", "/cluster/api-keys")).status_code == 403
+    await node.ask("owner", "/cluster/api-keys/set", {"name": "admin", "models": []})
+    assert (await node.ask("admin", "/cluster/api-keys")).status_code == 200
 
 
 async def test_a_key_gets_the_admin_role_only_where_it_was_made(node: Node) -> None:
@@ -189,8 +248,11 @@ def test_kick_revokes_the_admin_keys_that_were_made_there() -> None:
 
 
 async def test_key_reads_only_its_own_usage_and_budget(node: Node) -> None:
-    for role in ROLES:
-        await node.ask("owner", "/cluster/api-keys/set", {"name": role, "tokens_per_day": 9})
+    table = node.daemon.replicated_state
+    limited = (
+        key.with_limits(key.stamp + 1, {"tokens_per_day": 9}) for key in table.api_keys.entries
+    )
+    await table.change_api_keys(*limited)
     for key in (*node.daemon.replicated_state.api_keys.entries, None):
         with node.daemon.usage.ledger.meter(key, "demo", lambda: Counts(1, 2, 0, 3)):
             pass

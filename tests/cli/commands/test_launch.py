@@ -143,3 +143,14 @@ def test_share_off_fails_if_the_http_option_keeps_the_port_open(default_instance
         refused = pxd("share", "--off")
     assert refused.exit_code == 1
     assert "`--http 0.0.0.0:8470` keeps it open" in refused.stderr
+
+
+@pytest.mark.parametrize("role", ["admin", "metrics"])
+@pytest.mark.parametrize("is_owner", [False, True])
+def test_launch_refuses_a_key_that_cannot_run_models(node, monkeypatch, role, is_owner):
+    key = json.loads(pxd("key", "create", "ops", "--role", role, "--json").stdout)["key"]
+    monkeypatch.setenv("PXD_API_KEY", key)
+    result = pxd("launch", "codex", "--print", *(() if is_owner else ("--node", node.url)))
+    assert result.exit_code == 1
+    assert f"the role {role}" in result.output
+    assert key not in result.output

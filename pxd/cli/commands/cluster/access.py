@@ -133,7 +133,7 @@ def kick(
         raise UsageError("specify either a machine or --list")
     if [undo, list_bans, rotate].count(True) > 1:
         raise UsageError("use only one of --undo, --list and --rotate")
-    client = Client(node, data_dir)
+    client = Client(node, data_dir).for_managing()
     if list_bans:
         bans = client.control("bans", dict[str, list[dict[str, str]]])
         print_result(bans, _format_bans(bans["bans"]), as_json=as_json)

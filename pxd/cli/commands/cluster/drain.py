@@ -81,7 +81,7 @@ def drain(
     seconds = None if duration is None else parse_duration_option(duration, "--for")
     if seconds is not None and not 0 < seconds <= MAX_DRAIN_S:
         raise UsageError("--for must be greater than 0 and at most a year")
-    client = Client(node, data_dir)
+    client = Client(node, data_dir).for_managing()
     body = {"node": node_name, "force": force, "seconds": seconds}
     drained_before = {node.id for node in client.status().nodes if node.drained}
     if not as_json:

@@ -42,7 +42,7 @@ def share(
         raise UsageError("use only one of --off, --url and --status")
     if url == "":
         raise UsageError("--url is empty; to remove the URL, use `pxd share --off`")
-    client = Client(node, data_dir)
+    client = Client(node, data_dir).for_managing()
     if only_show:
         status = client.control("sharing", SharingStatus)
     elif off:

@@ -30,7 +30,9 @@ HELP = build_help(
 
 
 def usage(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> None:
-    report = Client(node, data_dir).control("api-keys/usage", UsageReport, no_timeout=True)
+    report = Client(node, data_dir).control(
+        "api-keys/usage", UsageReport, no_timeout=True, needs_admin=False
+    )
     if as_json:
         print_json(report)
     else:

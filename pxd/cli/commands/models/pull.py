@@ -71,7 +71,7 @@ def pull(
         raise UsageError("--name needs --adapter; `pxd set MODEL --alias NAME` adds a second name")
     source = resolve_model_source(name, adapter)
     body: dict[str, object] = {"model": source, "name": merged_name}
-    client = start_if_needed(node, data_dir)
+    client = start_if_needed(node, data_dir).for_managing()
     if cancel:
         result = client.control("models/cancel", PulledModelView, {"model": body["model"]})
         print_result(result, f"Cancelled the pull of {sanitize(result.name)}.", as_json=as_json)
@@ -149,7 +149,7 @@ def rm(
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    client = Client(node, data_dir)
+    client = Client(node, data_dir).for_managing()
     results = [_remove(client, name, machine, as_json=as_json) for name in names]
     if any(copy.error for result in results for copy in result.copies):
         raise typer.Exit(1)

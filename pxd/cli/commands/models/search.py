@@ -39,7 +39,7 @@ def search(
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    client = start_if_needed(node, data_dir)
+    client = start_if_needed(node, data_dir).for_managing()
     if not terms:
         recommend(client, show_all=show_all, as_json=as_json)
         return

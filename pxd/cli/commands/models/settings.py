@@ -132,7 +132,7 @@ def set_settings(
     values = dict.fromkeys(_parse_unset_option(unset or [])) | values
     if not (values or alias or unalias):
         raise UsageError("nothing to set; `pxd set --help` lists the settings")
-    client = Client(node, data_dir)
+    client = Client(node, data_dir).for_managing()
     body = {"model": absolutize_if_path(name), "settings": values}
     body |= {"add_aliases": alias or [], "remove_aliases": unalias or []}
     # Checking a context can take a while for a large model.
@@ -209,7 +209,7 @@ def show_model(
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
-    client = Client(node, data_dir)
+    client = Client(node, data_dir).for_managing()
     name = name or client.status().default_model
     if not name:
         raise UsageError(
