@@ -5,6 +5,8 @@
 The archive has anna's home, and what her commands printed in `secrets.json`. ben has joined her and
 stopped. She has rotated the cluster key, made keys, shared the API, pulled a model from the hub and
 one from a folder, and pinned the first. The hub fails in the middle of her switch to `acme/next`.
+Since 68087550, ben has also run a job, whose usage she has copied, and an admin key has changed a
+key that has a budget.
 """
 
 import argparse
@@ -16,6 +18,7 @@ import tarfile
 import tempfile
 from pathlib import Path
 
+import httpx
 import pytest
 
 from pxd.models import DEMO_DIRECTORY
@@ -87,6 +90,13 @@ def publish_models(hub: Hub, root: Path, *, with_gguf: bool) -> None:
         hub.publish(f"acme/{name}-GGUF", directory)
 
 
+def run_job(daemon: OldDaemon, home: Path) -> None:
+    body = {"model": "demo", "prompt": "What is 8 + 9?", "max_tokens": 2}
+    line = {"custom_id": 7, "url": "/v1/completions", "body": body}
+    (home / "requests.jsonl").write_text(json.dumps(line) + "\n")
+    daemon.run("batch", str(home / "requests.jsonl"), "-o", str(home / "results.jsonl"))
+
+
 def use_daemon(anna: OldDaemon, home: Path, *, with_gguf: bool) -> dict[str, str]:
     """Run anna's commands, and return her secrets."""
     secrets = {"home": str(home), "id": anna.id}
@@ -95,6 +105,11 @@ def use_daemon(anna: OldDaemon, home: Path, *, with_gguf: bool) -> dict[str, str
     for name in ("laura", "guest"):
         secrets[name] = json.loads(anna.run("key", "create", name, "--json"))["key"]
     anna.run("key", "revoke", "guest")
+    for name, *options in (("ci", "--max-tokens", "3"), ("ops", "--role", "admin")):
+        secrets[name] = json.loads(anna.run("key", "create", name, *options, "--json"))["key"]
+    change = {"name": "ci", "tokens_per_day": 5000}
+    headers = {"x-api-key": secrets["ops"]}
+    httpx.post(f"{anna.url}/cluster/api-keys/set", json=change, headers=headers).raise_for_status()
     anna.run("config", "keep-alive", "1800")
     anna.run("pull", str(make_model(home / "own", seed=1)))
     anna.run("pull", "acme/tiny")
@@ -128,6 +143,8 @@ def make_archive(commit: str, root: Path, *, with_gguf: bool) -> Path:
             ben = OldDaemon(root, "ben", "--memory=0", join=anna.ticket(), environment=environment)
             try:
                 wait_for(lambda: len(ben.status()["nodes"]) == 2, "ben has joined")
+                run_job(ben, home)
+                wait_for(lambda: any(home.glob("anna/usage/copies/*.json")), "anna has his usage")
                 ben.run("stop")
             finally:
                 ben.end()

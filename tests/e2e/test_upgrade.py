@@ -117,8 +117,13 @@ def check_access_and_settings(anna: Daemon, secrets: dict[str, str]) -> None:
 # The first of these did not record whether a switch had ended, so its old pin counts as unpinned.
 @pytest.mark.parametrize(
     ("commit", "outgoing"),
-    [("23af90bf", []), ("6ccc7e46", ["acme/tiny"]), ("e93a67d5", ["acme/tiny"])],
-    ids=["23af90bf", "6ccc7e46", "e93a67d5"],
+    [
+        ("23af90bf", []),
+        ("6ccc7e46", ["acme/tiny"]),
+        ("e93a67d5", ["acme/tiny"]),
+        ("68087550", ["acme/tiny"]),
+    ],
+    ids=["23af90bf", "6ccc7e46", "e93a67d5", "68087550"],
 )
 def test_old_data_dir_keeps_rotated_key_sharing_and_switch(
     tmp_path: Path, commit: str, outgoing: list[str]
@@ -131,6 +136,31 @@ def test_old_data_dir_keeps_rotated_key_sharing_and_switch(
         assert complete(anna, secrets["launch"]).status_code == 200
         assert secrets["launch"] in anna.pxd("launch", "codex", "--json", "-m", "gpt-4o").stdout
         check_access_and_settings(anna, secrets)
+
+
+def test_old_data_dir_keeps_limits_roles_usage_changes_and_a_job(tmp_path: Path) -> None:
+    unpack_home("68087550", tmp_path)
+    results = (tmp_path / "results.jsonl").read_bytes()
+    with start_offline(tmp_path) as anna:
+
+        def read(*command: str):
+            return json.loads(anna.pxd(*command, "--json").stdout)
+
+        assert anna.url
+        read("key", "set", "ci", "--parallel", "2")
+        keys = {key["name"]: key for key in read("key", "list")}
+        assert [keys["ci"][name] for name in ("tokens_per_day", "max_tokens")] == [5000, 3]
+        assert keys["ops"]["role"] == "admin"
+        [row] = read("key", "usage")["usage"]
+        counted = json.loads(results)["response"]["body"]["usage"]
+        assert (row["model"], row["input_tokens"]) == ("demo", counted["prompt_tokens"])
+        changes = [event for event in read("events")["events"] if event["kind"] == "changed"]
+        assert any("ops" in event["text"] and "5000" in event["text"] for event in changes)
+        job = anna.pxd(
+            "batch", str(tmp_path / "requests.jsonl"), "-o", str(tmp_path / "results.jsonl")
+        )
+        assert "1 succeeded, 0 failed. Answered by demo." in " ".join(job.stdout.split())
+    assert (tmp_path / "results.jsonl").read_bytes() == results
 
 
 def test_models_of_the_first_store_are_imported_once_or_named(tmp_path: Path) -> None:
