@@ -91,7 +91,7 @@ def describe_gguf_only_gpu() -> str:
         return ""
     return (
         f"only GGUF models run on the GPU, and safetensors on the CPU: {why}. "
-        "To hide this warning, run `pxd config executor llama.cpp`"
+        "`pxd config executor llama.cpp` limits this machine to GGUF, and hides this warning"
     )
 
 
