@@ -26,11 +26,9 @@ from pxd.executors.backends import Backend
 from pxd.executors.protocol import (
     CacheSize,
     LoadSpec,
-    MemoryReport,
     ModelDescription,
     StageInfo,
 )
-from pxd.executors.worker.replies import run_step
 from pxd.model_options import DEFAULT_VARIANT, ModelOptions, ModelVariant
 from pxd.planning.capacity import StageSizes
 from pxd.planning.working_memory import working_bytes
@@ -39,7 +37,6 @@ from pxd.serving.leader.loop import Leader as LeaderLoop
 from pxd.serving.model_manager.specs import combine_costs
 from pxd.serving.requests.generation import ContextExceeded, Generation, Sampling
 from pxd.serving.status.view import model_views
-from pxd.wire import Buffer, Nack, Sampled, Step
 from tests.serving.conftest import inline_clock
 from tests.serving.harness import VOCABULARY, ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.views import choose, configure
@@ -59,24 +56,14 @@ class RealExecutor(ArithmeticExecutor):
 
     def __init__(self, node: ServingNode, models: "Models") -> None:
         super().__init__(node)
-        self._models, self._engine = models, Backend(models.kind).engine()
+        self._models, self.engine = models, Backend(models.kind).engine()
 
     async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
         path = self._models.directory / Path(spec.path).name
-        return self._engine.load(msgspec.structs.replace(spec, path=str(path)), lambda _: None)
+        return self.engine.load(msgspec.structs.replace(spec, path=str(path)), lambda _: None)
 
     async def resize(self, kv_bytes: int, attention_bytes: int = 0) -> CacheSize:
-        return self._engine.resize(kv_bytes, attention_bytes)
-
-    def skip_to(self, layer: int) -> None:
-        self._engine.skip_to(layer)
-
-    async def memory(self) -> MemoryReport:
-        return self._engine.memory()
-
-    async def step(self, step: Step, body: Buffer) -> Sampled | Nack | tuple[Step, Buffer]:
-        result, hidden = run_step(self._engine, step, body)
-        return (result, bytes(hidden)) if isinstance(result, Step) else result
+        return self.engine.resize(kv_bytes, attention_bytes)
 
 
 class Models:

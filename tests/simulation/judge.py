@@ -602,7 +602,7 @@ class Judge(logging.Handler):
             is_settled
             and is_slow
             and any(request.client == "agent" for request in self.requests)
-            and all(stage.tables and stage in stage.machine.executors for stage in stages)
+            and all(stage.has_requests and stage in stage.machine.executors for stage in stages)
         ):
             self.fault("stays-much-slower", ", ".join(self._list_places()))
         for machine in self._lan.values():
@@ -753,7 +753,7 @@ class Judge(logging.Handler):
             executor
             for machine in self._lan.values()
             for executor in machine.executors
-            if executor.tables
+            if executor.has_requests
         ]
         checks = {
             "context-not-back": after.context < context,

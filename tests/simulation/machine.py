@@ -28,6 +28,7 @@ from tests.simulation.kernel import Call, Process
 from tests.simulation.models import Tokenizer
 from tests.simulation.network import Network
 from tests.simulation.scenario import Event
+from tests.support.arithmetic import Disk
 
 if TYPE_CHECKING:
     from tests.simulation.household import Household
@@ -66,7 +67,7 @@ class Machine:
         """What is wrong with the engines of each model here."""
         self.version = 1
         self.works_until = self.worked_s = 0.0
-        self.kv_on_disk: dict[tuple, dict[int, tuple]] = defaultdict(dict)
+        self.kv_on_disk: dict[tuple, Disk] = defaultdict(Disk)
         self._clear()
 
         files = self.settings.files

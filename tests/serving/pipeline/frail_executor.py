@@ -26,13 +26,15 @@ class Frail(ArithmeticExecutor):
 
     async def step(self, step: Step, body: Buffer) -> Sampled | Nack | tuple[Step, Buffer]:
         await self.release(step.releases)
-        known = {*self.caches, *(new_request.request_id for new_request in step.new_requests)}
+        known = {
+            *self.engine.requests,
+            *(new_request.request_id for new_request in step.new_requests),
+        }
         if any(row.request_id not in known for row in step.rows):
             return nack(step, "unknown-request", "never heard of it")
         code = self.code_for(step)
         if code is None:
             return await super().step(step, body)
         self.failed += 1
-        for row in step.rows:
-            self.caches.pop(row.request_id, None)
+        await self.release(tuple(row.request_id for row in step.rows))
         return nack(step, code, "why")

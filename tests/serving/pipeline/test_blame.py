@@ -62,9 +62,6 @@ class Poisoned(Frail):
         if not culprits:
             if step.rows:
                 self.watchdog.record(start, STEP_S)
-            if any(len(self.caches.get(row.request_id, ())) < row.position for row in step.rows):
-                await self.release(step.releases)
-                return nack(step, "bad-step", "it has missed a step")
             return await super().step(step, body)
         return await self.fail(step, culprits)
 
@@ -83,6 +80,11 @@ class Poisoned(Frail):
         return nack(step, "executor-failed", "why")
 
 
+@pytest.fixture(autouse=True)
+def _run_ahead_of_slow_steps_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("pxd.scheduler.run_ahead.MIN_GAIN", 0)
+
+
 async def start(cluster: ServingCluster, rng: random.Random, trouble: str) -> ServingNode:
     """Load a pipeline of random length, and return the node whose engine will fail."""
     cluster.order = NAMES[: rng.randint(1, 3)]
@@ -92,6 +94,7 @@ async def start(cluster: ServingCluster, rng: random.Random, trouble: str) -> Se
     for node in cluster.nodes.values():
         node.can_rollback = False  # The answers repeat themselves, so drafts would shorten them.
         node.delay = rng.choice([0, 0.01, 0.05])
+        node.is_gpu = True
     await cluster.ready(cluster.publish(*cluster.order))
     await ask(victim, "a first request")
     await trio.sleep(HEAD_START_S)
@@ -296,6 +299,7 @@ async def test_innocent_requests_outlast_bad_prompts_and_a_flaky_machine(
         for node in nodes:
             node.can_rollback = False
             node.delay = rng.choice([0, 0.01, 0.05])
+            node.is_gpu = seed % 2 == 0
             node.executor_type = type("Healthy", (Poisoned,), options)
         options = options | {"trouble": rng.choice(TROUBLES), "period": rng.choice([20, 35, 60])}
         flaky.executor_type = type("Flaky", (Overheats,), options)

@@ -55,13 +55,13 @@ async def test_second_failed_health_check_quarantines_and_reports_the_node(
         for count in (1, 2):
             assert not member.record.quarantined
             await ask(cluster.nodes["a"], "hello")
-            session = cluster.nodes["c"].executors[0]._session
+            session = cluster.nodes["c"].executors[0].engine._session
             node.executors[-1].fault = "a different result"
             await trio.sleep(CHECK_EVERY_S + 5)
             assert len(node.executors) == 2, (
                 "the second failure ends in a quarantine, not a restart"
             )
-            assert count == 2 or cluster.nodes["c"].executors[0]._session != session
+            assert count == 2 or cluster.nodes["c"].executors[0].engine._session != session
             metrics = cluster.nodes["a"].plane.metrics().decode()
             assert (
                 f'pxd_faults{{kind="health-check",model_name="sums",node="b"}} {count}' in metrics

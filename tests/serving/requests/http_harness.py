@@ -80,16 +80,6 @@ class ScriptedExecutor(ArithmeticExecutor):
     async def load(self, spec: LoadSpec, progress: object) -> StageInfo:
         return with_capabilities(await super().load(spec, progress), prefix_cache=True)
 
-    def open(self, step: Step) -> None:
-        super().open(step)
-        # What the model samples does not depend on it.
-        self.caches.update(
-            (new_request.request_id, [0.0] * new_request.num_cached_tokens)
-            for new_request in step.new_requests
-        )
-        for restore in step.restores:
-            self.caches[restore.request_id] = [0.0] * restore.position
-
     def choose(self, request: int, place: int) -> int:
         """The answer's token at a place."""
         tokens = self.script.tokens

@@ -13,10 +13,9 @@ from trio.testing import MockClock
 
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.backends import Backend
-from pxd.executors.protocol import LoadSpec, MemoryReport, StageInfo
-from pxd.executors.worker.step_checks import sample_positions
+from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.requests.generation import Message
-from pxd.wire import Buffer, Sampled, SampledToken, Step
+from pxd.wire import Buffer, Step
 from tests.executors.pipeline import Pipeline
 from tests.scheduler.configs import with_capabilities
 from tests.serving import harness
@@ -62,24 +61,11 @@ class EngineExecutor(ArithmeticExecutor):
         spec = replace(spec, path=str(self.path), start=0, end=1, kv_bytes=0)
         return with_capabilities(self.engine.load(spec, lambda _: None), kv_tokens=KV_TOKENS)
 
-    async def release(self, requests: tuple[int, ...]) -> None:
-        self.engine.release(requests)
-
-    async def memory(self) -> MemoryReport:
-        return MemoryReport(requests=0)
-
-    async def step(self, step: Step, body: Buffer) -> Sampled:
-        await self.node.gate.wait()
+    async def step(self, step: Step, body: Buffer):
         if step.rows:
             self.seen.positions.append(sum(row.num_tokens for row in step.rows))
             self.seen.rows.append(len(step.rows))
-        drawn = self.engine.step(step, body)
-        tokens = tuple(
-            SampledToken(request, position, token)  # type: ignore[arg-type]
-            for (request, position), token in zip(sample_positions(step.rows), drawn, strict=True)
-            if token is not None
-        )
-        return Sampled(pipeline=step.pipeline, session=step.session, step=step.step, tokens=tokens)
+        return await super().step(step, body)
 
 
 class LongModels(FakeModels):
