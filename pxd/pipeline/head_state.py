@@ -37,6 +37,7 @@ from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.image_cache import ImageJob
 from pxd.scheduler.requests import Generated
 from pxd.scheduler.scheduler import NeverFits, Scheduler
+from pxd.scheduler.scheduler_config import StepLimits
 from pxd.scheduler.step_window import STEP_DEADLINE_S, Downstream, Outcome
 from pxd.scheduler.waiting_queue import QueueFull
 from pxd.wire import CopyDone, Failure, FramesLost, Nack, OffloadedBlocks, Sampled, ToHead, Verdict
@@ -262,11 +263,13 @@ class HeadState:
     def _plan_step(self, now: float) -> PlannedStep | None:
         if not (self.is_serving and self._sender.can_send(now)):
             return None
+        return self.scheduler.schedule(self._choose_limits(now))
+
+    def _choose_limits(self, now: float) -> StepLimits:
         stores = self._context.offload_pacer.choose_blocks_to_store(self.scheduler, now)
-        limits = compute_step_limits(
+        return compute_step_limits(
             self.timings, self.scheduler, speculate=self._context.speculate, stores=stores
         )
-        return self.scheduler.schedule(limits)
 
     def _on_step_sent(self, step: PlannedStep, now: float) -> None:
         if self.scheduler.lacks_capacity:

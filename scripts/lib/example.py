@@ -5,6 +5,7 @@ A cluster runs the same loop, with each engine in a process of its own; see pxd/
 
 import argparse
 import os
+from collections import deque
 
 from transformers import AutoTokenizer
 
@@ -14,14 +15,18 @@ from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.executors.worker.replies import run_step
 from pxd.machine.process.scratch import private_temporary_directory
 from pxd.models import DEMO_DIRECTORY
+from pxd.pipeline.head_context import HeadContext
+from pxd.pipeline.head_state import HeadState
+from pxd.pipeline.submission import Submission
 from pxd.request_options import SamplingParams
 from pxd.scheduler.capabilities import Capabilities
-from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import SchedulerConfig
 from pxd.wire import Nack
 
 LAYERS = [(0, 4), (4, 8)]
+NOW = 0.0
+"""The head has no clock of its own. Here time stands still, so nothing ever times out."""
 QUESTIONS = ["What is 8 + 9?", "What is 17 + 25?"]
 
 parser = argparse.ArgumentParser(prog="scripts/example")
@@ -48,27 +53,36 @@ for backend, (start, end) in zip(backends, LAYERS, strict=True):
         raise SystemExit(f"{backend} cannot load layers [{start}, {end}): {error}") from error
     print(f"layers [{start}, {end}) run on {backend}")
 
-# One scheduler chooses the batches and the KV blocks for all stages.
-scheduler = Scheduler(SchedulerConfig(capabilities=Capabilities.combine(capabilities)))
+# One head, with one scheduler, chooses the batches and the KV blocks for all stages.
+config = SchedulerConfig(capabilities=Capabilities.combine(capabilities), stages=len(stages))
+head = HeadState(HeadContext("example"), Scheduler(config), session=1, now=NOW)
 tokenizer = AutoTokenizer.from_pretrained(DEMO_DIRECTORY)
-greedy, eos = SamplingParams(temperature=0), frozenset([tokenizer.eos_token_id])
-for request_id, question in enumerate(QUESTIONS):
+for question in QUESTIONS:
     chat = [{"role": "user", "content": question}]
-    prompt = tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_dict=False)
-    scheduler.add(
-        EngineRequest(request_id=request_id, tokens=prompt, max_new=16, sampling=greedy, eos=eos)
+    submission = Submission(
+        pipeline="example",
+        attempt_id=question,
+        tokens=tokenizer.apply_chat_template(chat, add_generation_prompt=True, return_dict=False),
+        generated=0,
+        max_new=16,
+        sampling=SamplingParams(temperature=0),
+        eos=(tokenizer.eos_token_id,),
     )
+    head.submit("ingress", submission, NOW)
 
-outputs: list[list[int]] = [[] for _ in QUESTIONS]
-while step := scheduler.schedule():
-    print(f"step {step.number}: tokens per row {[row.num_tokens for row in step.rows]}")
-    frame, body = step.to_frame(pipeline="example", session=1)  # `body` has token ids,
+in_flight = deque(head.tick(NOW))
+while in_flight:
+    frame, body = in_flight.popleft()  # `body` has token ids,
+    print(f"step {frame.step}: tokens per row {[row.num_tokens for row in frame.rows]}")
     for stage in stages:
         frame, body = run_step(stage, frame, body)  # then hidden states, and at last nothing.
         if isinstance(frame, Nack):
-            raise SystemExit(f"step {step.number} failed: {frame.reason}")
-    for result in scheduler.step_done(step.number, frame.tokens):
-        outputs[result.request_id] += result.tokens
+            raise SystemExit(f"step {frame.step} failed: {frame.reason}")
+    if held_step := head.on_frame(len(stages) - 1, frame, NOW):
+        in_flight.append(held_step)
+    in_flight += head.tick(NOW)
 
-for question, output in zip(QUESTIONS, outputs, strict=True):
-    print(question, "->", tokenizer.decode(output, skip_special_tokens=True))
+outputs = [delivery.output for delivery in head.take_outputs()]
+for question in QUESTIONS:
+    tokens = [token for each in outputs if each.attempt_id == question for token in each.tokens]
+    print(question, "->", tokenizer.decode(tokens, skip_special_tokens=True))

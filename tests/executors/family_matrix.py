@@ -24,7 +24,8 @@ from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for, round_down_to_blocks
 from pxd.scheduler.state_checkpoints import LONG_TURN, TAIL_TOKENS
 from tests.e2e.daemons import DEADLINE_S, cluster
 from tests.executors.families import FAMILIES, FURTHER, LAYERS, Reference
-from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
+from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.pipeline.driven_head import Answer
 from tests.support.torch_models import MLX_VLM_ONLY
 
 KINDS = ("mlx", "torch")
@@ -51,7 +52,7 @@ def load(path: Path, kind: str, stages: int) -> ScheduledPipeline:
     )
 
 
-def difference(reference: Reference, prompt: Sequence[int], output: Output) -> float:
+def difference(reference: Reference, prompt: Sequence[int], output: Answer) -> float:
     """The max difference from transformers, over the likeliest tokens at each position."""
     wanted = reference.logprobs(prompt, output.tokens)
     errors = [np.abs(np.sort(wanted)[:, -1] - output.logprobs)]
@@ -69,7 +70,7 @@ def cases(
     if pipeline.state_blocks and checkpoint >= LONG_TURN:
         checkpoint = round_down_to_blocks(checkpoint)  # as in `CheckpointManager.plan_saves`
 
-    def run(*prompts: list[int], drafts: int = 0) -> tuple[list[Output], float]:
+    def run(*prompts: list[int], drafts: int = 0) -> tuple[list[Answer], float]:
         outputs = pipeline.run(prompts, count, drafts=drafts)
         pairs = zip(prompts, outputs, strict=True)
         return outputs, float(np.max([difference(reference, *pair) for pair in pairs]))

@@ -12,7 +12,8 @@ from unittest.mock import patch
 import pytest
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
+from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.pipeline.driven_head import Answer
 
 MESSAGE_END = 1
 NUM_CHATS = 3
@@ -25,7 +26,7 @@ class History:
     def __init__(
         self,
         pipeline: ScheduledPipeline,
-        uncached: Callable[[list[int], int], Output],
+        uncached: Callable[[list[int], int], Answer],
         seed: int,
         tolerance: float = 0.0,
     ) -> None:
@@ -95,7 +96,7 @@ class History:
         def cancel_once() -> None:
             if len(pipeline.steps) == cancel_at and pipeline.scheduler.request_ids:
                 cancelled.append(dice.choice(pipeline.scheduler.request_ids))
-                pipeline.scheduler.cancel(cancelled[0])
+                pipeline.head.drop(cancelled[0])
 
         can_draft = all(info.capabilities.can_rollback for info in pipeline.infos)
         with self._break_saves() as fault:
@@ -115,7 +116,7 @@ class History:
             )
         self._has_failed = fault is not None and fault.called
         if not may_fail:
-            assert sum(not output.has_finished for output in outputs) <= len(cancelled)
+            assert sum(not output.finish for output in outputs) <= len(cancelled)
         texts = [prompt + output.tokens for prompt, output in zip(prompts, expected, strict=True)]
         for index, output in enumerate(outputs):
             prompt = prompts[index]
@@ -126,7 +127,7 @@ class History:
             self._num_partial_hits += output.cached % BLOCK_TOKENS > 0
         self._texts[salt] += [*texts, *(prompts[i] + out.tokens for i, out in enumerate(outputs))]
 
-    def _compare(self, output: Output, expected: Output) -> None:
+    def _compare(self, output: Answer, expected: Answer) -> None:
         for index, token in enumerate(output.tokens):
             logprobs = dict(expected.top[index])
             for candidate, logprob in output.top[index][:3]:

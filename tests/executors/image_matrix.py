@@ -24,7 +24,8 @@ from pxd.executors.batch_images import BatchImages
 from pxd.executors.protocol import ExecutorError
 from pxd.models.vision import read_vision
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
+from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.pipeline.driven_head import Answer
 from tests.support.vision_models import (
     FAMILIES,
     VisionPrompt,
@@ -64,7 +65,7 @@ class ImageReference:
         content: list[str | bytes] = ["See ", images[0], "x" * (1 + padding), images[1]]
         return reference_prompt(self.path, [*content, question])
 
-    def difference(self, prompt: VisionPrompt, output: Output) -> float:
+    def difference(self, prompt: VisionPrompt, output: Answer) -> float:
         """The max difference from transformers, over the likeliest tokens at each position."""
         key = id(prompt), *output.tokens
         if key not in self._known:
@@ -94,7 +95,7 @@ def load(path: Path, kinds: Sequence[str], **spec: Any) -> ScheduledPipeline:
 
 def run(
     reference: ImageReference, pipeline: ScheduledPipeline, *prompts: VisionPrompt, drafts: int = 0
-) -> tuple[list[Output], float]:
+) -> tuple[list[Answer], float]:
     """The outputs of all `prompts` at once, and their max difference."""
     images = [[(span, each.inputs[span.digest]) for span in each.spans] for each in prompts]
     tokens = [each.tokens for each in prompts]

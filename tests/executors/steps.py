@@ -1,12 +1,10 @@
-"""Steps as tests run them: on a worker process whose result is waited for, and from a scheduler."""
+"""Runs a step on a worker process, and waits for its result."""
 
 import trio
 
 from pxd.executors.client.worker_process import WorkerExecutor
-from pxd.executors.protocol import StepOutput, StepResult
-from pxd.executors.worker.step_checks import sample_positions
-from pxd.scheduler.batch import PlannedStep
-from pxd.wire import Buffer, Nack, Sampled, SampledToken, Step
+from pxd.executors.protocol import StepResult
+from pxd.wire import Buffer, Nack, Sampled, Step
 
 
 async def run_step(
@@ -26,17 +24,3 @@ async def run_step(
     if isinstance(result, Exception):
         raise result
     return result
-
-
-def wire_step(planned: PlannedStep, session: int) -> tuple[Step, bytes]:
-    """A scheduler's step as the first stage of pipeline "p" gets it."""
-    return planned.to_frame("p", session)
-
-
-def sampled_tokens(planned: PlannedStep, sampled: StepOutput) -> list[SampledToken]:
-    """What the last stage drew in a step, as the scheduler takes it."""
-    return [
-        SampledToken(request, position, token)  # type: ignore[arg-type]
-        for (request, position), token in zip(sample_positions(planned.rows), sampled, strict=True)
-        if token is not None
-    ]

@@ -2,9 +2,7 @@
 
 import pytest
 
-from pxd.pipeline.step_limits import compute_step_limits
-from pxd.pipeline.timings import PipelineTimings
-from pxd.scheduler.chunk_size import PassCost
+from pxd.scheduler.scheduler_config import StepLimits
 from pxd.scheduler.speculation_policy import DraftPrices
 from tests.scheduler.eager_head import Head
 
@@ -20,13 +18,11 @@ from tests.scheduler.eager_head import Head
 def test_a_chat_is_in_every_step_beside_as_many_rows_of_a_script_as_are_cheap(row_s, num_rows):
     prices = DraftPrices(step_s=tuple(0.0041 + row_s * rows for rows in range(32)))
     head = Head(blocks=200)
+    head.timings.prices = prices
     for number in range(65):
-        head.add(number, [number + 10], 50, tenant="script" if number else "chat")
+        head.ask(number, [number + 10], 50, tenant="script" if number else "chat")
     head.turn()
-    timings = PipelineTimings(PassCost(), prices)
-    head.scheduler.limits = compute_step_limits(
-        timings, head.scheduler, speculate="off", stores="all"
-    )
+    head.choose_limits = lambda own: StepLimits(max_tenant_decodes=own.max_tenant_decodes)
     for _ in range(3):
         head.turn()
     for _ in range(5):
@@ -35,4 +31,4 @@ def test_a_chat_is_in_every_step_beside_as_many_rows_of_a_script_as_are_cheap(ro
         request_ids = [row.request_id for row in step.rows]
         assert 0 in request_ids
         assert len(request_ids) == 1 + num_rows
-    assert all(head.outputs.values())
+    assert all(head.answers[number].tokens for number in range(65))

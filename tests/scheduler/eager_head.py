@@ -1,9 +1,10 @@
-"""A head for tests of steps that are sent ahead."""
+"""The real head on a model of one stage, for tests of steps that are sent ahead."""
 
 from collections import Counter, deque
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import PLACEHOLDER
+from tests.pipeline.driven_head import DrivenHead
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.pipeline import (
     EOS,
@@ -15,44 +16,44 @@ from tests.scheduler.pipeline import (
 )
 
 
-class Head:
-    """Keeps as many steps in flight as it may, and resubmits what a failure has ended."""
+class Head(DrivenHead):
+    """Each step takes a second."""
 
     def __init__(self, *, runs_ahead=True, blocks=64, **config):
         config = scheduler_config(
             kv_tokens=blocks * BLOCK_TOKENS, shares_blocks=True, runs_ahead=runs_ahead, **config
         )
-        self.scheduler = LimitedScheduler(config, Oracle)
+        super().__init__(LimitedScheduler(config, Oracle), lambda _: self.scheduler.limits)
         self.pipeline = FillingPipeline(SharingPipeline(blocks))
         self.in_flight = deque()
-        self.prompts, self.outputs, self.finishes = {}, {}, {}
+        self.prompts = {}
         self.counts = Counter()
+        self.begin()
 
-    def add(self, number, tokens, max_new, ends_after=None, **more):
-        self.prompts[number], self.outputs[number] = list(tokens), []
+    def ask(self, number, tokens, max_new, ends_after=None, **more):
+        self.prompts[number] = list(tokens)
         if ends_after is not None:
             self.pipeline.ends[number] = len(tokens) + ends_after
-        self.scheduler.add(request(number, tokens, max_new, eos=frozenset({EOS}), **more))
+        self.add(request(number, tokens, max_new, eos=frozenset({EOS}), **more))
 
     def send(self):
-        while step := self.scheduler.schedule():
-            self.in_flight.append((step, self.pipeline.run(step)))
+        self.advance()
+        while self.sent:
+            step, frame, _ = self.sent.popleft()
+            self.in_flight.append((frame, self.pipeline.run(step)))
             self.counts["ahead"] += PLACEHOLDER in step.tokens
             self.counts["drafts"] += any(row.num_samples > 1 for row in step.rows)
             self.counts["announced"] += len(step.new_requests)
 
     def turn(self):
         self.send()
-        step, sampled = self.in_flight.popleft()
-        for result in self.scheduler.step_done(step.number, sampled, seconds=1.0):
-            self.outputs[result.request_id] += result.tokens
-            if result.finish:
-                self.finishes[result.request_id] = result.finish
+        frame, sampled = self.in_flight.popleft()
+        self.now += 1
+        self.complete(frame.step, sampled)
 
-    def fail(self):
+    def fail_steps(self):
         """The oldest step fails through nobody's fault, and the engine refuses the next."""
         self.send()
         while self.in_flight and self.in_flight[0][0].rows:
-            step, _ = self.in_flight.popleft()
-            lost = [row.request_id for row in step.rows]
-            assert not self.scheduler.step_failed(step.number, lost)
+            frame, _ = self.in_flight.popleft()
+            assert not self.fail(frame, [row.request_id for row in frame.rows], has_culprits=False)

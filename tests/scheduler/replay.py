@@ -1,4 +1,4 @@
-"""Runs a head's scheduler, step limits and pacing in virtual time, on priced stages.
+"""Runs the real head in virtual time, on priced stages.
 
 A pass costs about what the simulated card charges. The head is told the planner's cruder price.
 """
@@ -11,11 +11,8 @@ from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
-from unittest.mock import patch
 
 from pxd.pipeline.offload_pacer import IDLE_AFTER_S, WHOLE_IDLE_AFTER_S, OffloadPacer
-from pxd.pipeline.step_limits import compute_step_limits
-from pxd.pipeline.timings import PipelineTimings
 from pxd.pipeline.write_budget import WriteBudget
 from pxd.planning.machines import MACHINES
 from pxd.planning.speed import ATTENTION_FLOPS_FACTOR, PCIE_BYTES_PER_S, PREFILL_WEIGHT_READS
@@ -25,6 +22,7 @@ from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.scheduler import Scheduler
 from pxd.units import GIB
 from pxd.wire import Row, SampledToken
+from tests.pipeline.driven_head import DrivenHead
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.pipeline import request
 
@@ -175,10 +173,8 @@ class Replay:
             pass_cost=home.pass_cost(),
         )
         self.scheduler = Scheduler(config)
-        for stage in range(home.stages):
-            self.scheduler.kv_cache.offload.restore_slots(stage, {})
-        self._timings = PipelineTimings(config.pass_cost)
-        self._pacer = OffloadPacer(WriteBudget(home.disk_gib * GIB))
+        pacer = OffloadPacer(WriteBudget(home.disk_gib * GIB))
+        self._head = DrivenHead(self.scheduler, speculate="off", offload_pacer=pacer).begin()
         self._events: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._ids = itertools.count()
         self._free_at: defaultdict[tuple[str, int], float] = defaultdict(float)
@@ -191,12 +187,15 @@ class Replay:
         """Return once all clients have ended, and all is written."""
         for client in clients:
             self._at(self.now, self._resume, client)
-        with patch("trio.current_time", lambda: self.now):
-            while self._events:
-                when, _, action, arguments = heapq.heappop(self._events)
-                self._advance_to(when)
-                action(*arguments)
-                self._schedule()
+        while self._events:
+            when, _, action, arguments = heapq.heappop(self._events)
+            self._advance_to(when)
+            action(*arguments)
+            self._head.advance()
+            while self._head.sent:
+                step = self._head.sent.popleft().planned
+                self._track_checkpoints(step)
+                self._send(step)
         cache = self.scheduler.kv_cache
         assert not self._clients, "the scheduler is stuck"
         assert cache.pool.num_used == cache.checkpoint_pool.num_used == 0, "blocks have leaked"
@@ -208,7 +207,7 @@ class Replay:
             if tokens > self.home.tokens or len(active) > self.home.requests:
                 for request_id in self.scheduler.waiting_ids:
                     self.turns[request_id].queued_s += when - self.now
-        self.now = when
+        self.now = self._head.now = when
 
     def _at(self, when: float, action: Callable[..., None], *arguments: Any) -> None:
         if when < math.inf:
@@ -228,7 +227,7 @@ class Replay:
         self._clients[request_id] = client
         turn.started_at = self.now
         turn.num_prompt_tokens = len(turn.tokens)
-        self.scheduler.add(
+        self._head.add(
             request(
                 request_id,
                 turn.tokens,
@@ -242,30 +241,15 @@ class Replay:
         self._at(self.now + turn.cancel_after_s, self._cancel, request_id)
 
     def _cancel(self, request_id: int) -> None:
-        if self.scheduler.cancel(request_id):
+        if request_id in self._clients:
+            self._head.drop(request_id)
             self._end(request_id)
 
     def _end(self, request_id: int) -> None:
         self.turns[request_id].ended_at = self.now
-        self._pacer.mark_busy(self.scheduler, self.now)
         for delay_s in (IDLE_AFTER_S, WHOLE_IDLE_AFTER_S):
-            self._at(self.now + delay_s, self._schedule)
+            self._at(self.now + delay_s, self._head.advance)
         self._resume(self._clients.pop(request_id))
-
-    def _schedule(self) -> None:
-        if self._clients:
-            self._pacer.mark_busy(self.scheduler, self.now)
-        while True:
-            stores = self._pacer.choose_blocks_to_store(self.scheduler, self.now)
-            limits = compute_step_limits(
-                self._timings, self.scheduler, speculate="off", stores=stores
-            )
-            step = self.scheduler.schedule(limits)
-            if step is None:
-                return
-            self._timings.on_step_sent(step.number, step.rows, self.now)
-            self._track_checkpoints(step)
-            self._send(step)
 
     def _track_checkpoints(self, step: PlannedStep) -> None:
         if step.store and not step.store.is_refresh:
@@ -298,7 +282,7 @@ class Replay:
                 # Copies start with their step, and run beside its pass.
                 copy_s = num_bytes / DISK_BYTES_PER_S
                 copied_at = self._occupy(("disk", stage), done_at - stage_s, copy_s)
-                self._at(copied_at, self.scheduler.copy_done, copy.event, stage)
+                self._at(copied_at, self._head.finish_copy, copy.event, stage)
         self._at(done_at, self._receive, step)
 
     def _receive(self, step: PlannedStep) -> None:
@@ -307,12 +291,9 @@ class Replay:
             SampledToken(row.request_id, row.position + row.num_tokens, OUTPUT_TOKEN)
             for row in rows
         ]
-        seconds = self._timings.get_step_seconds(step.number, self.now)
-        results = self.scheduler.step_done(step.number, sampled, seconds)
-        running = self.scheduler.num_running
-        self._timings.on_step_returned(step.number, results, self.now, running=running)
-        for result in results:
-            self.turns[result.request_id].tokens += result.tokens
-            self.turns[result.request_id].token_times.append(self.now)
-            if result.finish:
-                self._end(result.request_id)
+        for output in self._head.complete(step.number, sampled):
+            request_id = int(output.attempt_id)
+            self.turns[request_id].tokens += output.tokens
+            self.turns[request_id].token_times.append(self.now)
+            if output.finish:
+                self._end(request_id)

@@ -7,12 +7,10 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.bounds import BACKGROUND_PRIORITY
-from pxd.scheduler.batch import PlannedStep
 from pxd.wire import BlockCopy
 from tests.checks.checkpoints.pipeline import HOMES, CountingPipeline, Home
 from tests.checks.checkpoints.texts import Ask, length
 from tests.checks.checkpoints.workloads import build_events
-from tests.scheduler.failed_steps import fail_step
 from tests.support.markers import extended_except
 
 pytestmark = pytest.mark.slow
@@ -26,20 +24,21 @@ class FaultyPipeline(CountingPipeline):
         self._dice = dice
         self._unreported: deque[BlockCopy] = deque()
 
-    def execute(self, step: PlannedStep) -> None:
+    def execute(self, sent) -> None:
+        step = sent.planned
         scheduler = self.scheduler
         dice = self._dice
         if (step.rows or step.saves) and not (step.store or step.load) and dice.random() < 0.02:
-            fail_step(scheduler, step.number)
+            self.head.fail(sent.frame)
             return
-        super().execute(step)
+        super().execute(sent)
         if dice.random() < 0.03 and not self.home.whole:
             capabilities = scheduler.config.capabilities
             scheduler.resize(replace(capabilities, host_checkpoints=dice.randint(1, 8)))
         if dice.random() < 0.02:
             scheduler.kv_cache.offload.set_room(dice.choice([0, 150, 5000]))
         if dice.random() < 0.02 and scheduler.request_ids:
-            scheduler.cancel(dice.choice(scheduler.request_ids))
+            self.head.drop(dice.choice(scheduler.request_ids))
         while self._unreported and dice.random() < 0.3:
             self._report_oldest()
 
@@ -49,7 +48,7 @@ class FaultyPipeline(CountingPipeline):
     def _report_oldest(self) -> None:
         copy = self._unreported.popleft()
         failed = [self._dice.choice(copy.slots)] if self._dice.random() < 0.1 else []
-        self.scheduler.copy_done(copy.event, 0, failed)
+        self.head.finish_copy(copy.event, 0, failed)
 
     def run(self, until: float) -> None:
         super().run(until)

@@ -27,7 +27,7 @@ def run_history(seed, *, runs_ahead):
     failures = {dice.randrange(200) for _ in range(dice.choice([0, 4]))}
     for turn in range(10_000):
         if (number := arrivals.pop(turn, None)) is not None:
-            head.add(
+            head.ask(
                 number,
                 [*range(100, dice.choice([100, 170])), *[number + 10] * dice.randint(1, 70)],
                 dice.randint(1, 150),
@@ -35,13 +35,13 @@ def run_history(seed, *, runs_ahead):
                 tenant=dice.choice("ab"),
                 priority=dice.choice([0, 0, 0, BACKGROUND_PRIORITY]),
             )
-        for number, output in head.outputs.items():
-            if len(output) >= cancel_after[number]:  # as a stop string does
-                head.scheduler.cancel(number)
-                del output[cancel_after[number] :]
-                head.finishes[number] = "cancelled"
+        for number, each in head.answers.items():
+            if len(each.tokens) >= cancel_after[number]:  # as a stop string does
+                head.drop(number)
+                del each.tokens[cancel_after[number] :]
+                each.finish = "cancelled"
         if turn in failures:
-            head.fail()
+            head.fail_steps()
         head.send()
         if head.in_flight:
             head.turn()
@@ -56,12 +56,14 @@ def test_outputs_are_the_same_under_cancellation_preemption_drafts_and_failures(
     counts = Counter()
     for seed in range(40):
         ahead, plain = (run_history(seed, runs_ahead=is_on) for is_on in (True, False))
-        assert (ahead.outputs, ahead.finishes) == (plain.outputs, plain.finishes), seed
-        for number, output in ahead.outputs.items():
+        for number, each in ahead.answers.items():
+            output, other = each.tokens, plain.answers.pop(number)
+            assert (output, each.finish) == (other.tokens, other.finish), seed
             assert output[:8] == answer(ahead.prompts[number], len(output[:8]))
+        assert not plain.answers
         assert not plain.counts["ahead"]
         counts += ahead.counts
-        counts["requests"] += len(ahead.outputs)
+        counts["requests"] += len(ahead.answers)
     assert counts["ahead"] > 2000
     assert counts["drafts"] > 100
     assert counts["announced"] > counts["requests"] + 20  # so some were preempted
@@ -69,7 +71,7 @@ def test_outputs_are_the_same_under_cancellation_preemption_drafts_and_failures(
 
 def test_the_engine_always_has_its_next_step_but_none_beyond_max_tokens():
     head = Head()
-    head.add(0, [1], 200)
+    head.ask(0, [1], 200)
     depths = []
     while head.scheduler.request_ids:
         head.send()
@@ -82,19 +84,19 @@ def test_the_engine_always_has_its_next_step_but_none_beyond_max_tokens():
 def test_a_guest_still_displaces_a_request_that_always_has_a_step_in_flight(priority):
     head = Head(max_running=3)
     for number in range(3):
-        head.add(number, [number + 10], 500, tenant="script", priority=priority)
+        head.ask(number, [number + 10], 500, tenant="script", priority=priority)
     for _ in range(5):
         head.turn()
-    head.add(9, [1], 500, tenant="guest")
+    head.ask(9, [1], 500, tenant="guest")
     for _ in range(4):
         head.turn()
-    assert head.outputs[9]
+    assert head.answers[9].tokens
 
 
 def test_a_long_queue_of_one_tenant_does_not_stop_steps_ahead():
     head = Head(max_running=2)
     for number in range(9):
-        head.add(number, [number + 10], 50, priority=BACKGROUND_PRIORITY)
+        head.ask(number, [number + 10], 50, priority=BACKGROUND_PRIORITY)
     for _ in range(30):
         head.turn()
     assert head.counts["ahead"] >= 28

@@ -1,4 +1,4 @@
-"""What the planner promises of a pipeline, against the scheduler on it, in virtual time."""
+"""What the planner promises of a pipeline, against the head on it, in virtual time."""
 
 import heapq
 from collections.abc import Sequence
@@ -12,8 +12,9 @@ from pxd.planning.problem import Problem
 from pxd.planning.result import PlanInputs, RequestMix
 from pxd.planning.workload import WorkloadTimer
 from pxd.scheduler.batch import PlannedStep
-from pxd.scheduler.scheduler import Scheduler
+from pxd.scheduler.scheduler import NO_LIMITS, Scheduler
 from pxd.wire import SampledToken
+from tests.pipeline.driven_head import DrivenHead
 from tests.planning.clusters import SETTINGS
 from tests.scheduler.configs import scheduler_config
 from tests.scheduler.pipeline import Pipeline, request
@@ -58,29 +59,23 @@ def tokens_per_s(problem: Problem, order: Sequence[int], ends: Sequence[int], co
     scheduler = Scheduler(
         scheduler_config(kv_tokens=100_000, max_in_flight=len(order), prefix_cache=False)
     )
-    model = Pipeline()
+    head, model = DrivenHead(scheduler, lambda _: NO_LIMITS).begin(), Pipeline()
     for number in range(count):
-        scheduler.add(request(number, range(PROMPT), OUTPUT))
+        head.add(request(number, range(PROMPT), OUTPUT))
+    head.advance()
     free = [0.0] * len(order)
     arrivals: list[tuple[float, int, list[SampledToken]]] = []
     told: list[float] = []
-    now, decoding = 0.0, set[int]()
     while True:
-        while (step := scheduler.schedule()) is not None:
-            heapq.heappush(
-                arrivals,
-                (
-                    _arrival(problem, order, ends, hops, free, now, step),
-                    step.number,
-                    model.run(step),
-                ),
-            )
-        now, number, tokens = heapq.heappop(arrivals)
-        results = scheduler.step_done(number, tokens)
-        decoding.update(result.request_id for result in results)
-        if len(decoding) == count:
-            told += [now] * len(results)
-        if any(result.finish for result in results):
+        while head.sent:
+            step = head.sent.popleft().planned
+            arrival = _arrival(problem, order, ends, hops, free, head.now, step)
+            heapq.heappush(arrivals, (arrival, step.number, model.run(step)))
+        head.now, number, tokens = heapq.heappop(arrivals)
+        outputs = head.complete(number, tokens)
+        if len(head.answers) == count:
+            told += [head.now] * len(outputs)
+        if any(output.finish for output in outputs):
             return len(told) / (told[-1] - told[0])
 
 

@@ -26,9 +26,8 @@ from tests.support.vision_models import make_vision_model
 
 
 class RemotePipeline(ScheduledPipeline):
-    def _encode(self, job: ImageJob, inputs: ImageInputs) -> None:
-        first: Any = self.engines[0]
-        self.scheduler.image_cache.finish_job(first.encode_image(job.key, inputs, job.keep))
+    def _encode(self, job: ImageJob, inputs: ImageInputs) -> int:
+        return self.engines[0].encode_image(job.key, inputs, job.keep)
 
 
 @contextmanager

@@ -72,7 +72,7 @@ class Direct:
 
     def __init__(self, stages: Stages) -> None:
         self.stages = stages
-        stages.session += 1
+        stages.begin_session()
         self.numbers, self.blocks = itertools.count(), itertools.count()
         self.allocated: dict[int, int] = {}
 
@@ -151,7 +151,7 @@ def test_a_hidden_state_that_is_a_little_off_changes_the_logits(case: Case) -> N
         tensor, hidden = first.step(step, body)
         body = (np.frombuffer(hidden, "<f4") * np.float32(factor)).tobytes()
         step = msgspec.structs.replace(step, tensor=tensor)
-        (sampled,) = Stages(rest, 0).step(step, body)
+        (sampled,) = Stages(rest, ()).step(step, body)
         scores.append(sampled.logprobs.top)
     assert scores[0] == scores[1] != scores[2]
 
@@ -216,7 +216,7 @@ def test_hidden_states_that_are_not_finite_are_reported_by_request(case: Case) -
         new_requests=(NewRequest(1, GREEDY), NewRequest(2, GREEDY)),
         new_blocks=(NewBlocks(1, (0,)), NewBlocks(2, (1,))),
     )
-    case.stages.session += 1
+    case.stages.begin_session()
     step = msgspec.structs.replace(step, session=case.stages.session)
     with pytest.raises(StepRejected) as caught:
         last.step(step, numbers.tobytes())

@@ -1,11 +1,11 @@
-"""The real `Scheduler` and `OffloadPacer` on stages that only count, and check what they restore.
+"""The real head on stages that only count, and check what they restore.
 
 To save time, a drafter that is always right yields a block of tokens in each step, and copies end
 with their step. `tests/scheduler/replay.py` models time more closely, and is far slower.
 """
 
 import bisect
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Hashable, Iterable
 from pathlib import Path
 from types import SimpleNamespace
@@ -24,6 +24,7 @@ from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import SchedulerConfig, StepLimits
 from pxd.wire import BlockCopy, Drafts, SampledToken
 from tests.checks.checkpoints.texts import END, Ask, Event, length
+from tests.pipeline.driven_head import DrivenHead, Sent
 
 NUM_DRAFTS = 63
 MAX_DRAFTING = 255
@@ -155,8 +156,13 @@ class CountingPipeline:
             pass_cost=PassCost(*home.pass_cost),
         )
         self.scheduler = Scheduler(config, lambda: SimpleNamespace(propose=lambda *_: []))
-        self.scheduler.kv_cache.offload.restore_slots(0, dict(self._slot_hashes))
         self._pacer = OffloadPacer(self._budget)
+        self.head = DrivenHead(
+            self.scheduler,
+            lambda own: StepLimits(max_draft_tokens=NUM_DRAFTS, stores=own.stores),
+            now=self._now,
+            offload_pacer=self._pacer,
+        ).begin(self._slot_hashes)
         self._memory: dict[int, Prefix | None] = {}
 
     def _unload(self) -> None:
@@ -187,33 +193,27 @@ class CountingPipeline:
                 tenant=ask.key,
                 cache_salt=ask.key.encode(),
             )
-            self.scheduler.add(request)
+            self.head.now = self._now
+            self.head.add(request)
             self.turns.append(turn)
         self.run(until=0)
         assert not self.scheduler.request_ids, "the scheduler is stuck"
 
     def run(self, until: float) -> None:
         """Run all requests, and other steps `until` that time."""
-        scheduler = self.scheduler
-        in_flight: deque[PlannedStep] = deque()
+        head = self.head
         for _ in range(100_000):
-            step = None
-            if is_busy := bool(scheduler.request_ids):
-                self._pacer.mark_busy(scheduler, self._now)
-            if (is_busy or self._now <= until) and len(in_flight) < self.home.stages:
-                stores = self._pacer.choose_blocks_to_store(scheduler, self._now)
-                step = scheduler.schedule(StepLimits(max_draft_tokens=NUM_DRAFTS, stores=stores))
-            if step:
-                in_flight.append(step)
-            elif in_flight:
-                self.execute(in_flight.popleft())
-                if is_busy:
-                    self._pacer.mark_busy(scheduler, self._now)
-            else:
+            head.now = self._now
+            head.max_in_flight = self.home.stages * (bool(head.requests) or self._now <= until)
+            head.advance()
+            if not head.sent:
                 return
+            head.max_in_flight = 0  # until the step's copies are reported too
+            self.execute(head.sent.popleft())
         raise AssertionError("the scheduler never rests")
 
-    def execute(self, step: PlannedStep) -> None:
+    def execute(self, sent: Sent) -> None:
+        step = sent.planned
         num_disk_blocks = self._copy_blocks(step)
         seconds = 0.0
         if not step.rows:  # Otherwise the disk works beside the pass.
@@ -236,16 +236,16 @@ class CountingPipeline:
                 drafts_end = int(min(end + 1 + NUM_DRAFTS, turn.ask.cancel_at))
                 drafts = Drafts(tuple(turn.tokens[end + 1 : drafts_end]), 0)
                 sampled.append(SampledToken(row.request_id, end, turn.tokens[end], drafts=drafts))
-        self._now += seconds
-        self.scheduler.step_done(step.number, sampled, seconds)
+        self.head.now = self._now = self._now + seconds
+        self.head.complete(step.number, sampled)
         for copy in filter(None, (step.store, step.load)):
             self.report(copy)
         for row in step.rows:
             if row.position + row.num_tokens >= self.turns[row.request_id].ask.cancel_at:
-                self.scheduler.cancel(row.request_id)
+                self.head.drop(row.request_id)
 
     def report(self, copy: BlockCopy) -> None:
-        self.scheduler.copy_done(copy.event, 0)
+        self.head.finish_copy(copy.event)
 
     def _copy_blocks(self, step: PlannedStep) -> int:
         """Follow the checkpoints through blocks and slots. Return the blocks from and to disk."""

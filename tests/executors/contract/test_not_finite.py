@@ -43,6 +43,6 @@ def test_neighbour_of_a_request_with_nan_finishes_from_its_cache(
 
     monkeypatch.setattr(engine, "check_finite", check_finite)
     agent, failed = pipeline.run([AGENT, guest], 16, arrivals=(0, 3), may_fail=True)
-    assert (agent.tokens, failed.has_finished) == (expected.tokens, False)
+    assert (agent.tokens, failed.failure.code) == (expected.tokens, "not-finite")
     [failed_at] = failed_steps
     assert sum(len(step.tokens) for step in pipeline.steps[failed_at:]) < BLOCK_TOKENS

@@ -18,7 +18,6 @@ from pxd.model_options import ModelVariant
 from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.requests import EngineRequest
-from pxd.scheduler.scheduler import Scheduler
 from pxd.wire import (
     BlockCopy,
     CopyDone,
@@ -26,12 +25,11 @@ from pxd.wire import (
     NewRequest,
     OffloadedBlocks,
     Row,
-    SampledToken,
     Step,
     Tensor,
 )
-from tests.executors.worker.load_harness import LAYERS, Engines, answer_alone, make_requests
-from tests.scheduler.configs import scheduler_config
+from tests.executors.scheduled import ScheduledPipeline
+from tests.executors.worker.load_harness import LAYERS, answer_alone, load, make_requests
 from tests.support.tiny_models import VOCABULARY, make_tiny_model
 
 REQUESTS = 24
@@ -57,12 +55,11 @@ def requests() -> list[EngineRequest]:
 
 @pytest.fixture(scope="module")
 def alone(model: Path, requests: list[EngineRequest]) -> dict[int, list[int]]:
-    engines = Engines(model, ())
-    return {request.request_id: answer_alone(engines, request) for request in requests}
+    return answer_alone(model, requests)
 
 
-def open_engines(model: Path, cuts: tuple[int, ...], directory: Path, kind: str = "mlx") -> Engines:
-    return Engines(model, cuts, kind, offload_bytes=32 << 20, offload_directory=str(directory))
+def open_engines(model, cuts, directory, kind="mlx", **spec) -> ScheduledPipeline:
+    return load(model, cuts, kind, offload_bytes=32 << 20, offload_directory=str(directory), **spec)
 
 
 CASES = [
@@ -73,61 +70,8 @@ CASES = [
 ]
 
 
-class Served:
-    """A scheduler over engines. What the stages report arrives when it arrives."""
-
-    def __init__(self, engines: Engines, **options: Any) -> None:
-        self.engines = engines
-        self.scheduler = Scheduler(
-            scheduler_config(
-                stages=len(engines.stages),
-                offload_slots=engines.info.capabilities.offload_slots,
-                shares_blocks=engines.info.capabilities.shares_blocks,
-                **options,
-            )
-        )
-        self.answers: dict[int, list[int]] = {}
-        self.flying: deque[tuple[int, list[SampledToken]]] = deque()
-        self.loads = 0
-        engines.session += 1
-        self.scheduler.announce_session()
-        self.settle()
-        # As the head does: nothing is stored or found before all stages have listed their slots.
-        while self.scheduler.kv_cache.offload.is_awaiting_slot_reports:
-            self.take_reports(wait=True)
-
-    def take_reports(self, *, wait: bool = False) -> None:
-        while wait or not self.engines.copied.empty():
-            stage, word = self.engines.copied.get(timeout=TIMEOUT_S)
-            wait = False
-            if word.session != self.engines.session:
-                continue
-            if isinstance(word, OffloadedBlocks):
-                self.scheduler.kv_cache.offload.restore_slots(stage, word.blocks)
-            else:
-                self.scheduler.copy_done(word.event, stage, word.failed)
-
-    def turn(self, *, send: bool = True) -> bool:
-        """Send a step or take one's results; False if there is nothing to do."""
-        self.take_reports()
-        step = self.scheduler.schedule() if send else None
-        if step is not None:
-            self.loads += len(step.load.blocks) if step.load else 0
-            self.flying.append((step.number, self.engines.run(step)))
-        elif self.flying:
-            for result in self.scheduler.step_done(*self.flying.popleft()):
-                self.answers.setdefault(result.request_id, []).extend(result.tokens)
-        elif self.scheduler.kv_cache.offload.is_copying:
-            self.take_reports(wait=True)
-        else:
-            return False
-        return True
-
-    def settle(self) -> None:
-        while self.turn():
-            pass
-        assert not self.scheduler.request_ids
-        assert self.scheduler.kv_cache.pool.num_used == 0
+def count_loads(pipeline: ScheduledPipeline) -> int:
+    return sum(len(step.load.blocks) for step in pipeline.steps if step.load)
 
 
 @pytest.mark.parametrize(("kind", "cuts"), [case for case in CASES if case[0] in KINDS])
@@ -140,67 +84,65 @@ def test_concurrent_requests_with_offloading_match_their_solo_outputs(
     cuts: tuple[int, ...],
 ) -> None:
     rng = random.Random(len(cuts))
-    served = Served(
-        open_engines(model, cuts, tmp_path, kind),
-        kv_tokens=10 * BLOCK_TOKENS,
-        max_in_flight=len(cuts) + 1,
-        prefill_chunk=90,
-    )
+    pipeline = open_engines(model, cuts, tmp_path, kind)
+    pipeline.start(kv_tokens=10 * BLOCK_TOKENS, prefill_chunk=90)
     arrivals = deque(requests)
-    while arrivals or served.scheduler.request_ids:
-        if arrivals and rng.random() < 0.4:
-            served.scheduler.add(arrivals.popleft())
-        served.turn(send=rng.random() < 0.7)
-    served.settle()
-    assert served.answers == alone
-    assert served.loads > 0
+    while arrivals or pipeline.head.requests:
+        if arrivals and rng.random() < 0.6:
+            pipeline.head.add(arrivals.popleft())
+        pipeline.turn(send=rng.random() < 0.7)
+        while not pipeline.reports.empty():  # Copies also end while steps are in flight.
+            pipeline._take_report()
+    pipeline.settle()
+    assert {number: answer.tokens for number, answer in pipeline.head.answers.items()} == alone
+    assert count_loads(pipeline) > 0
 
 
 def tokens_of(rng: random.Random, count: int) -> list[int]:
     return [rng.randrange(VOCABULARY) for _ in range(count)]
 
 
-def served_twice(served: Served, meanwhile: Callable[[], None] = lambda: None) -> list[list[int]]:
-    """One request, then others that take its blocks, `meanwhile`, and the same one again."""
+def ask(pipeline: ScheduledPipeline, number: int, tokens: list[int]) -> None:
+    pipeline.head.add(EngineRequest(request_id=number, tokens=tokens, max_new=10, sampling=GREEDY))
+
+
+def check_asked_twice(
+    pipeline: ScheduledPipeline, meanwhile: Callable[[], None] = lambda: None
+) -> int:
+    """One request, then another that takes its blocks, `meanwhile`, and the first again, which must
+    get the same output. Returns how many blocks were loaded."""
+    pipeline.start(kv_tokens=7 * BLOCK_TOKENS)
     rng = random.Random(3)
     prompt = tokens_of(rng, 3 * BLOCK_TOKENS + 5)
-    capacity = served.scheduler.kv_cache.pool.capacity * BLOCK_TOKENS
     for number in range(3):
         if number == 2:
             meanwhile()
-        tokens = tokens_of(rng, capacity - 10) if number == 1 else prompt
-        served.scheduler.add(
-            EngineRequest(request_id=number, tokens=tokens, max_new=10, sampling=GREEDY)
-        )
-        served.settle()
-    return [served.answers[0], served.answers[2]]
+        ask(pipeline, number, tokens_of(rng, 7 * BLOCK_TOKENS - 10) if number == 1 else prompt)
+        pipeline.settle()
+    assert pipeline.head.answers[0].tokens == pipeline.head.answers[2].tokens
+    return count_loads(pipeline)
 
 
 @each_kind
 def test_a_hit_is_loaded_from_a_file_that_only_this_user_can_read(
     model: Path, tmp_path: Path, kind: str
 ) -> None:
-    served = Served(open_engines(model, (), tmp_path / "kv", kind), kv_tokens=7 * BLOCK_TOKENS)
-    first, second = served_twice(served)
-    assert first == second
-    assert served.loads == 3
+    pipeline = open_engines(model, (), tmp_path / "kv", kind)
+    assert check_asked_twice(pipeline) == 3
     assert {file.stat().st_mode & 0o777 for file in tmp_path.glob("kv/*/*")} == {0o600}
 
 
 @each_kind
 def test_a_stage_that_skips_layers_can_offload(model: Path, tmp_path: Path, kind: str) -> None:
-    engines = open_engines(model, (2,), tmp_path, kind)
-    longer = Backend(kind).engine(lambda word: engines.copied.put((0, word)))
+    pipeline = open_engines(model, (2,), tmp_path, kind)
+    longer = Backend(kind).engine(lambda word: pipeline.reports.put((0, word)))
     spec = LoadSpec(
         path=str(model), start=0, end=4, offload_bytes=32 << 20, offload_directory=str(tmp_path)
     )
     longer.load(spec, lambda _: None)
-    engines.stages[0] = longer
-    engines.stages[1].skip_to(4)
-    served = Served(engines, kv_tokens=7 * BLOCK_TOKENS)
-    first, second = served_twice(served)
-    assert first == second
-    assert served.loads == 3
+    pipeline.engines[0] = longer
+    pipeline.engines[1].skip_to(4)
+    assert check_asked_twice(pipeline) == 3
 
 
 @pytest.mark.parametrize("damage", ["cut off", "changed", "deleted"])
@@ -216,22 +158,17 @@ def test_damaged_or_deleted_offload_files_are_recomputed(
             elif damage == "deleted":
                 file.unlink()
 
-    served = Served(open_engines(model, (), tmp_path), kv_tokens=7 * BLOCK_TOKENS)
-    first, second = served_twice(served, harm)
-    assert first == second
-    assert served.loads == 3
+    pipeline = open_engines(model, (), tmp_path)
+    assert check_asked_twice(pipeline, harm) == 3
     assert sum(bool(file.read_bytes().strip(b"\0")) for file in tmp_path.glob("*/*")) == 3
 
 
 def test_model_variants_do_not_share_offload_files(model: Path, tmp_path: Path) -> None:
     for variant in (ModelVariant(), ModelVariant(scaled_context=256)):
-        offloading: Any = {"offload_bytes": 1 << 24, "offload_directory": str(tmp_path)}
-        served = Served(Engines(model, (), "mlx", variant=variant, **offloading), kv_tokens=256)
-        served.scheduler.add(
-            EngineRequest(request_id=0, tokens=[1] * 70, max_new=1, sampling=GREEDY)
-        )
-        served.settle()
-        assert served.loads == 0
+        pipeline = open_engines(model, (), tmp_path, variant=variant)
+        pipeline.start(kv_tokens=256)
+        pipeline.run([[1] * 70], 1)
+        assert count_loads(pipeline) == 0
     assert len([*tmp_path.glob("*/*")]) == 2
 
 
@@ -239,10 +176,9 @@ def test_model_variants_do_not_share_offload_files(model: Path, tmp_path: Path) 
 def test_request_completes_despite_offload_read_or_write_errors(
     model: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str
 ) -> None:
-    served = Served(open_engines(model, (), tmp_path), kv_tokens=7 * BLOCK_TOKENS)
+    pipeline = open_engines(model, (), tmp_path)
     monkeypatch.setattr(SlotFiles, call, lambda *_: 1 / 0)
-    first, second = served_twice(served)
-    assert first == second
+    check_asked_twice(pipeline)
 
 
 def test_offloading_is_off_with_an_unusable_directory_or_tiny_budget(
@@ -279,9 +215,9 @@ def empty_step(number: int = 0, **more: Any) -> Step:
 def test_block_copies_with_invalid_blocks_or_slots_are_reported_as_failed(
     model: Path, tmp_path: Path, kind: str
 ) -> None:
-    engines = open_engines(model, (), tmp_path, kind)
-    [engine] = engines.stages
-    slots = engines.info.capabilities.offload_slots
+    pipeline = open_engines(model, (), tmp_path, kind)
+    [engine] = pipeline.engines
+    slots = pipeline.infos[0].capabilities.offload_slots
     engine.step(
         empty_step(
             store=BlockCopy(5, (99,), (0,), NAMES[:1]), load=BlockCopy(6, (98,), (0,), NAMES[:1])
@@ -304,7 +240,7 @@ def test_block_copies_with_invalid_blocks_or_slots_are_reported_as_failed(
     )
     engine.step(filled, tokens.tobytes())
     engine.step(empty_step(4, store=BlockCopy(9, (0, 1), (slots, 1), NAMES)), b"")
-    words = [engines.copied.get(timeout=TIMEOUT_S)[1] for _ in range(6)]
+    words = [pipeline.reports.get(timeout=TIMEOUT_S)[1] for _ in range(6)]
     assert words == [
         OffloadedBlocks(pipeline="p", session=1, blocks={}),
         CopyDone(pipeline="p", session=1, event=5, failed=(0,)),
@@ -320,65 +256,45 @@ def test_cancel_during_an_offload_load_leaks_no_blocks(
     model: Path, tmp_path: Path, kind: str
 ) -> None:
     """Before the first of its blocks is there, so that it has no arrays yet."""
-    served = Served(open_engines(model, (2,), tmp_path, kind), kv_tokens=7 * BLOCK_TOKENS)
+    pipeline = open_engines(model, (2,), tmp_path, kind)
 
     def leave() -> None:
-        rng = random.Random(3)
-        prompt = tokens_of(rng, 3 * BLOCK_TOKENS + 5)
-        served.scheduler.add(
-            EngineRequest(request_id=9, tokens=prompt, max_new=10, sampling=GREEDY)
-        )
-        step = served.scheduler.schedule()
-        assert step is not None
-        assert step.load is not None
-        served.engines.run(step)
-        assert served.scheduler.cancel(9)
-        served.scheduler.step_done(step.number, [])
-        served.scheduler.add(
-            EngineRequest(request_id=8, tokens=[1, 2], max_new=10, sampling=GREEDY)
-        )
-        served.settle()
+        ask(pipeline, 9, tokens_of(random.Random(3), 3 * BLOCK_TOKENS + 5))
+        pipeline.turn()
+        assert pipeline.steps[-1].load
+        pipeline.head.drop(9)
+        ask(pipeline, 8, [1, 2])
+        pipeline.settle()
 
-    first, second = served_twice(served, leave)
-    assert first == second
-    assert served.loads == 3
+    assert check_asked_twice(pipeline, leave) == 3 + 3
 
 
 @each_kind
 def test_loaded_blocks_are_hit_after_a_cancel_just_after_the_load(
     model: Path, tmp_path: Path, kind: str
 ) -> None:
-    served = Served(open_engines(model, (2,), tmp_path, kind), kv_tokens=7 * BLOCK_TOKENS)
+    pipeline = open_engines(model, (2,), tmp_path, kind)
 
     def leave() -> None:
-        prompt = tokens_of(random.Random(3), 3 * BLOCK_TOKENS + 5)
-        served.scheduler.add(
-            EngineRequest(request_id=9, tokens=prompt, max_new=10, sampling=GREEDY)
-        )
-        served.turn()
-        while served.turn(send=False):
+        ask(pipeline, 9, tokens_of(random.Random(3), 3 * BLOCK_TOKENS + 5))
+        pipeline.turn()
+        while pipeline.turn(send=False):
             pass
-        assert served.loads == 3
-        assert served.scheduler.cancel(9)
+        assert (count_loads(pipeline), list(pipeline.head.requests)) == (3, [9])
+        pipeline.head.drop(9)
 
-    first, second = served_twice(served, leave)
-    assert first == second
-    assert served.loads == 3
+    assert check_asked_twice(pipeline, leave) == 3
 
 
 @each_kind
 def test_new_session_loads_blocks_offloaded_by_the_previous_one(
     model: Path, tmp_path: Path, kind: str
 ) -> None:
-    engines = open_engines(model, (2,), tmp_path, kind)
+    pipeline = open_engines(model, (2,), tmp_path, kind)
     prompt = tokens_of(random.Random(3), 5 * BLOCK_TOKENS + 5)
     answers = []
     for loads in (0, 5):
-        served = Served(engines, kv_tokens=20 * BLOCK_TOKENS)
-        served.scheduler.add(
-            EngineRequest(request_id=1, tokens=prompt, max_new=10, sampling=GREEDY)
-        )
-        served.settle()
-        assert served.loads == loads
-        answers.append(served.answers[1])
-    assert answers[0] == answers[1]
+        pipeline.start(kv_tokens=20 * BLOCK_TOKENS)
+        answers += pipeline.run([prompt], 10, sampling=GREEDY)
+        assert count_loads(pipeline) == loads
+    assert answers[0].tokens == answers[1].tokens

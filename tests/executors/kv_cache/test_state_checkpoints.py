@@ -13,7 +13,8 @@ from pxd.executors.worker.draft_rollback import Replay
 from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS, FIRST_CHECKPOINT_BLOCK
 from pxd.wire import NewBlocks, NewRequest, Row, StateCheckpoint, Step, Tensor
-from tests.executors.scheduled import Guesser, Output, ScheduledPipeline
+from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.pipeline.driven_head import Answer
 from tests.support.tiny_models import make_tiny_model
 
 pytestmark = pytest.mark.slow
@@ -45,12 +46,12 @@ def pipeline(request: Any, tmp_path_factory: pytest.TempPathFactory) -> Schedule
     return ScheduledPipeline.load(path, MODELS[request.param], kinds, **offloading)
 
 
-def uncached(pipeline: ScheduledPipeline, prompt: Sequence[int], count: int) -> Output:
+def uncached(pipeline: ScheduledPipeline, prompt: Sequence[int], count: int) -> Answer:
     pipeline.start(prefix_cache=False)
     return pipeline.run([prompt], count)[0]
 
 
-def assert_same(got: Output, wanted: Output) -> None:
+def assert_same(got: Answer, wanted: Answer) -> None:
     assert got.tokens == wanted.tokens
     assert got.logprobs == pytest.approx(wanted.logprobs, abs=2e-3)
 

@@ -13,7 +13,8 @@ from pxd.executors.llama_cpp.model import LlamaModel
 from pxd.executors.loading.threads import ThreadCount
 from pxd.planning.model import Layout
 from tests.executors.llama_cpp.tiny import VOCAB_SIZE
-from tests.executors.scheduled import Output, ScheduledPipeline
+from tests.executors.scheduled import ScheduledPipeline
+from tests.pipeline.driven_head import Answer
 
 END = 1
 
@@ -50,7 +51,7 @@ class Reference:
         self._context = LlamaContext(model, size, ContextOptions(kv_bits))
         self._context.set_threads(1)
 
-    def check(self, prompt: Sequence[int], output: Output) -> None:
+    def check(self, prompt: Sequence[int], output: Answer) -> None:
         text = np.array([*prompt, *output.tokens[:-1]], np.int32)
         positions = np.arange(len(text), dtype=np.int32)
         self._context.remove(0)

@@ -110,7 +110,7 @@ def test_random_draft_schedules_match_plain_llama_cpp_logprobs(
         if dice.random() < 0.05:
             dice.choice(pipeline.engines).probe()
         if dice.random() < 0.01 and (requests := pipeline.scheduler.request_ids):
-            pipeline.scheduler.cancel(dice.choice(requests))
+            pipeline.head.drop(dice.choice(requests))
 
     prompts = [message(dice.randrange(1 << 30), dice.randint(70, 150)) for _ in range(8)]
     for turn in range(3):

@@ -12,6 +12,8 @@ from tests.support.markers import extended_except
 
 pytest.importorskip("llama_cpp")
 
+from msgspec.structs import replace
+
 from pxd.executors.backends import Backend
 from pxd.executors.llama_cpp.context import (
     LlamaContext,
@@ -28,7 +30,7 @@ from tests.executors.llama_cpp.answers import END, Reference, message, offloadin
 from tests.executors.llama_cpp.tiny import EXPERTS, WIDTH, tiny_gguf
 from tests.executors.scheduled import GREEDY, Guesser, ScheduledPipeline
 from tests.models.gguf_files import directory_of
-from tests.scheduler.failed_steps import fail_step
+from tests.pipeline.driven_head import Sent
 from tests.simulated_card.card import SimulatedCard
 
 pytestmark = pytest.mark.slow
@@ -182,7 +184,7 @@ def test_next_turn_hits_cached_output_of_a_finished_or_cancelled_request(
     def cancel_the_longest() -> None:
         for row in pipeline.steps[-1].rows:
             if row.position >= 260:
-                pipeline.scheduler.cancel(row.request_id)
+                pipeline.head.drop(row.request_id)
 
     prompts = [message(1, 120), message(2, 190)]
     outputs = pipeline.run(prompts, 80, drafts=drafts, after_step=cancel_the_longest)
@@ -314,17 +316,25 @@ def test_late_release_does_not_cache_its_kv_in_another_requests_block(tmp_path: 
     path = directory_of(tiny_gguf("llama", 2, tmp_path), tmp_path)
     pipeline = ScheduledPipeline.load(path, (0, 2), KIND)
     pipeline.start()
-    scheduler = pipeline.scheduler
-    scheduler.add(EngineRequest(request_id=1000, tokens=message(0, 30), max_new=5, sampling=GREEDY))
-    failed = scheduler.schedule()
-    pipeline._execute(failed)
-    fail_step(scheduler, failed.number)
+    head = pipeline.head
+
+    def plan(number: int, tokens: list[int], max_new: int) -> Sent:
+        head.add(EngineRequest(request_id=number, tokens=tokens, max_new=max_new, sampling=GREEDY))
+        head.max_in_flight = 1
+        head.advance()
+        head.max_in_flight = 0
+        return head.sent.popleft()
+
+    failed = plan(1000, message(0, 30), 5)
+    pipeline._run_step(*failed)
+    head.fail(failed.frame)
     prompt = message(1, 30)
-    scheduler.add(EngineRequest(request_id=1001, tokens=prompt, max_new=1, sampling=GREEDY))
-    step = scheduler.schedule()
-    assert step.new_blocks[0].blocks == failed.new_blocks[0].blocks
-    step.releases.remove(1000)
-    scheduler.step_done(step.number, pipeline._execute(step))
+    step, frame, body = plan(1001, prompt, 1)
+    assert (frame.releases, frame.new_blocks[0].blocks) == (
+        (1000,),
+        failed.frame.new_blocks[0].blocks,
+    )
+    head.advance(pipeline._run_step(step, replace(frame, releases=()), body))
     pipeline.engines[0].release([1000])
     [output] = pipeline.run([prompt], 5)
     assert output.cached == len(prompt) - 1

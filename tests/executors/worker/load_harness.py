@@ -1,55 +1,24 @@
 """Engines and requests for tests under load, and the answer that each request gets alone."""
 
-import itertools
 import operator
-import queue
 import random
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-import msgspec
-
-from pxd.executors.backends import Backend
-from pxd.executors.protocol import LoadSpec
-from pxd.executors.worker.engine import Engine
 from pxd.request_options import SamplingParams
-from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.requests import EngineRequest
-from pxd.scheduler.scheduler import Scheduler
-from pxd.wire import CopyDone, OffloadedBlocks, SampledToken
-from tests.executors.steps import sampled_tokens, wire_step
-from tests.scheduler.configs import scheduler_config
+from pxd.scheduler.scheduler_config import StepLimits
+from pxd.wire import MAX_DRAFT_TOKENS
+from tests.executors.scheduled import ScheduledPipeline
 from tests.support.tiny_models import VOCABULARY
 
 LAYERS = 6
 REQUESTS = 20
 
 
-class Engines:
-    """Stages in order; hidden states travel as bytes. `copied` has (stage, report) of copies."""
-
-    def __init__(self, path: Path, cuts: Sequence[int], kind: str = "mlx", **options: Any) -> None:
-        self.stages: list[Engine] = []
-        self.copied: queue.SimpleQueue[tuple[int, CopyDone | OffloadedBlocks]] = queue.SimpleQueue()
-        for start, end in itertools.pairwise([0, *cuts, LAYERS]):
-            number = len(self.stages)
-            backend = Backend(kind)
-            self.stages.append(backend.engine(lambda word, n=number: self.copied.put((n, word))))
-            spec = LoadSpec(path=str(path), start=start, end=end, **options)
-            self.info = self.stages[-1].load(spec, lambda _: None)
-        self.session = 0
-
-    def run(self, planned: PlannedStep) -> list[SampledToken]:
-        step, body = wire_step(planned, self.session)
-        output: Any = ()
-        for stage in self.stages:
-            output = stage.step(step, body)
-            if stage is not self.stages[-1]:
-                tensor, body = output
-                body = bytes(body)
-                step = msgspec.structs.replace(step, tensor=tensor)
-        return sampled_tokens(planned, output)
+def load(path: Path, cuts: Sequence[int], kind: str = "mlx", **spec: Any) -> ScheduledPipeline:
+    return ScheduledPipeline.load(path, (0, *cuts, LAYERS), (kind,), **spec)
 
 
 def make_requests(rng: random.Random) -> list[EngineRequest]:
@@ -76,15 +45,25 @@ def make_requests(rng: random.Random) -> list[EngineRequest]:
     return requests
 
 
-def answer_alone(engines: Engines, request: EngineRequest) -> list[int]:
-    engines.session += 1
-    scheduler = Scheduler(scheduler_config(kv_tokens=4096))
-    scheduler.add(request)
-    tokens: list[int] = []
-    while (step := scheduler.schedule()) is not None:
-        for result in scheduler.step_done(step.number, engines.run(step)):
-            tokens += result.tokens
-    return tokens
+def serve(
+    pipeline: ScheduledPipeline,
+    requests: Sequence[EngineRequest],
+    proposer: Any = None,
+    **config: Any,
+) -> dict[int, list[int]]:
+    """Return the outputs of requests that arrive together, in a new session."""
+    pipeline.start(lambda: proposer, **config)
+    pipeline.limits = StepLimits(max_draft_tokens=MAX_DRAFT_TOKENS if proposer else 0)
+    for request in requests:
+        pipeline.head.add(request)
+    pipeline.settle()
+    return {each.request_id: pipeline.head.answers[each.request_id].tokens for each in requests}
+
+
+def answer_alone(path: Path, requests: Sequence[EngineRequest]) -> dict[int, list[int]]:
+    """Return what each request gets alone, from the model in one piece."""
+    whole = load(path, ())
+    return {each.request_id: serve(whole, [each])[each.request_id] for each in requests}
 
 
 class Knowing:

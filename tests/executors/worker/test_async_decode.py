@@ -81,21 +81,19 @@ def test_unsplit_model_queues_the_next_token_before_syncing(
         assert wait.queued > 20 * LAYERS
 
 
-def eventful_run(pipeline: ScheduledPipeline) -> list[Any]:
+def eventful_run(pipeline: ScheduledPipeline) -> dict[int, Any]:
     """Every result of a session in which requests come, end, speculate and are preempted."""
     pipeline.start(lambda: Guesser(TEXT), kv_tokens=(3 + pipeline.state_blocks) * BLOCK_TOKENS)
-    scheduler, [engine], results = pipeline.scheduler, pipeline.engines, []
+    scheduler, [engine], head = pipeline.scheduler, pipeline.engines, pipeline.head
 
     def add(number: int, prompt: Sequence[int], count: int, **sampling: Any) -> None:
         params = SamplingParams(logprobs=2, seed=number, **sampling)
-        scheduler.add(
-            EngineRequest(request_id=number, tokens=prompt, max_new=count, sampling=params)
-        )
+        head.add(EngineRequest(request_id=number, tokens=prompt, max_new=count, sampling=params))
 
     def run(steps: int, drafts: int = 0) -> None:
+        pipeline.limits = StepLimits(max_draft_tokens=drafts, may_run_ahead=False)
         for _ in range(steps):
-            if step := scheduler.schedule(StepLimits(max_draft_tokens=drafts)):
-                results.extend(scheduler.step_done(step.number, pipeline._execute(step)))
+            pipeline.turn()
 
     add(1, TEXT[:3], 100, temperature=0)
     for _ in range(3):  # before the window is full, when it is, and after
@@ -110,17 +108,13 @@ def eventful_run(pipeline: ScheduledPipeline) -> list[Any]:
     run(3)
     add(3, TEXT[:5], 100, temperature=1, top_p=0.3)
     run(10)
-    scheduler.cancel(1)
+    head.drop(1)
     run(4)
     scheduler._requests.preempt(scheduler._running[3])
     run(5)
-    add(
-        4,
-        [*TEXT[:56], *(token for each in results if each.request_id == 2 for token in each.tokens)],
-        3,
-    )
+    add(4, [*TEXT[:56], *head.answers[2].tokens], 3)
     run(7)
-    return results
+    return head.answers
 
 
 def test_async_decode_output_is_bit_identical_to_plain_decoding(
@@ -139,7 +133,7 @@ def test_async_decode_output_is_bit_identical_to_plain_decoding(
     assert len(started) > 20
     monkeypatch.setattr(whole.engines[0], "_async_decoder", None)
     assert found == eventful_run(whole)
-    assert {each.request_id for each in found} == {1, 2, 3, 4}
+    assert found.keys() == {1, 2, 3, 4}
 
 
 def test_async_decode_backs_off_after_mispredicted_tokens(whole: ScheduledPipeline) -> None:

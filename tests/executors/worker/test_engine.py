@@ -22,7 +22,6 @@ from pxd.executors.worker.step_checks import check_finite
 from pxd.executors.worker.step_errors import NotFinite
 from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from pxd.scheduler.scheduler import Scheduler
 from pxd.wire import (
     BlockCopy,
     Buffer,
@@ -36,8 +35,7 @@ from pxd.wire import (
     Step,
     Tensor,
 )
-from tests.executors.steps import sampled_tokens, wire_step
-from tests.scheduler.configs import scheduler_config
+from tests.executors.scheduled import ScheduledPipeline
 from tests.scheduler.pipeline import request as new_request
 
 VOCABULARY, CONTEXT, BLOCKS = 50, 3 * BLOCK_TOKENS, 6
@@ -214,32 +212,16 @@ def test_prefix_hit_blocks_are_reused_in_place_or_copied() -> None:
 
 def test_two_requests_hold_the_blocks_of_a_long_prefix_once() -> None:
     driven, prefix = Driven(), [1] * (2 * BLOCK_TOKENS)
-    info = driven.info
-    scheduler = Scheduler(
-        scheduler_config(
-            kv_tokens=info.capabilities.kv_tokens, shares_blocks=info.capabilities.shares_blocks
-        )
-    )
-    answers: dict[int, list[int]] = {1: [], 2: []}
-
-    def run() -> bool:
-        planned = scheduler.schedule()
-        if planned is None:
-            return False
-        sampled = driven.engine.step(*wire_step(planned, session=0))
-        for result in scheduler.step_done(planned.number, sampled_tokens(planned, sampled)):
-            answers[result.request_id] += result.tokens
-        return True
-
+    pipeline = ScheduledPipeline([driven.engine], [driven.info])
+    pipeline.start()
     for number, last in ((1, 3), (2, 4)):
-        scheduler.add(new_request(number, [*prefix, last], 4))
-        run(), run()
+        pipeline.head.add(new_request(number, [*prefix, last], 4))
+        pipeline.turn(), pipeline.turn()
     assert (driven.engine.memory().requests, driven.engine.memory().held) == (2, 2 + 1 + 1)
     # When the one who computed the prefix has ended, the other goes on with it.
-    scheduler.cancel(1)
-    while run():
-        pass
-    assert answers[2] == [132 % 50, 164 % 50, 178 % 50, 206 % 50]
+    pipeline.head.drop(1)
+    pipeline.settle()
+    assert pipeline.head.answers[2].tokens == [132 % 50, 164 % 50, 178 % 50, 206 % 50]
 
 
 def test_row_beyond_the_context_length_is_rejected() -> None:
