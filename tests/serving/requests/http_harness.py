@@ -87,12 +87,15 @@ class ScriptedExecutor(ArithmeticExecutor):
 
     async def step(self, step: Step, body: Buffer) -> Sampled | Nack | tuple[Step, Buffer]:
         result = await super().step(step, body)
-        assert isinstance(result, Sampled)
+        assert isinstance(result, Sampled), result
         script = self.script
         script.new_requests += step.new_requests
         script.computed += sum(row.num_tokens for row in step.rows)
         tokens = []
         for item in result.tokens:
+            if item.position <= self.engine.requests[item.request_id].num_scored:
+                tokens.append(item)
+                continue
             if tokens and step.token_ids and tokens[-1].token != step.token_ids[len(tokens)]:
                 # A draft token is rejected. Only a step's single row has any.
                 script.computed -= len(result.tokens) - len(tokens)
