@@ -3,6 +3,9 @@
 A GPU idles meanwhile. For a few dozen tokens, plain Python is several times faster than the hundred
 array operations of `pxd.executors.sampling.sampler`. `pxd.scheduler.sampling` defines the result.
 
+With 152,000 logits, a lone token would otherwise take 0.2 to 0.4 ms longer from its candidates, and
+up to 10 ms longer from all logits. A fast card needs about 4 ms for the whole token.
+
 Scores are (logit - largest logit) / temperature.
 """
 
