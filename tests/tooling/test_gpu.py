@@ -136,7 +136,10 @@ def test_benchmark_has_each_row_on_simulated_cards(server):
     assert re.search(r"planned: the context +40,960", done.stdout)
 
 
-@pytest.mark.parametrize("mistake", [["lone:hot"], ["race"], ["--model=no"], ["--servers=pxd@no"]])
+@pytest.mark.parametrize(
+    "mistake",
+    [["lone:hot"], ["race"], ["--model=no"], ["--servers=pxd@no"], ["decode"], ["--link=no"]],
+)
 def test_benchmark_refuses_a_mistake_before_it_looks_for_a_gpu(mistake):
     done = run(*BENCH, *mistake)
     assert done.returncode == 2

@@ -5,7 +5,7 @@ import sys
 
 import typer
 
-from tests.checks.bench import batch, card, gpu, llama, mlx_server, planning
+from tests.checks.bench import batch, gpu, llama, mlx_server, planning
 
 EXAMPLES = """
 Examples
@@ -22,9 +22,7 @@ Examples
 
   scripts/bench gpu                an NVIDIA GPU, beside llama-server, RPC and SGLang
 
-  scripts/bench card               agents and a guest on a priced card, beside llama-server
-
-  scripts/bench card --machines m4-16,m4-16,m4-16   a split on priced cards, beside RPC
+  scripts/bench gpu --card rtx-5090 --model qwen3.6:35b guest decode   on a priced card
 
   scripts/bench mlx DIR            one node on MLX, beside mlx_lm.server
 """
@@ -34,7 +32,6 @@ app.command()(planning.plan)
 app.command()(llama.llama)
 app.command()(batch.batch)
 app.command()(gpu.gpu)
-app.command()(card.card)
 app.command()(mlx_server.mlx)
 
 

@@ -2,12 +2,14 @@
 
 import json
 import random
+import shlex
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import psutil
 import trio
@@ -19,11 +21,16 @@ from pxd.bench.warm_up import WarmServer, warm_up
 from pxd.cluster.records import LLAMA_CPP
 from pxd.executors.client.environments import resolve_worker_python
 from pxd.models.formats.gguf import read_header
+from pxd.store.importers.file_names import find_draft_files
+from pxd.wire import MAX_MTP_TOKENS
+from tests.checks import netns
 from tests.checks.bench.bench import say
+from tests.checks.bench.delay import Link, Switch
 from tests.checks.bench.llama import RPC_SERVERS, find_program
 from tests.checks.gpu import daemons
 from tests.checks.gpu.daemons import Daemon
 from tests.checks.gpu.device import Gpu
+from tests.checks.households.computer import stream_events
 from tests.support.errors import BenchError
 from tests.support.processes import Program, free_port, is_healthy, is_listening
 
@@ -32,9 +39,12 @@ TOKENS_PER_USER = 512
 START_TIMEOUT_S = 900
 
 
-class Server(NamedTuple):
+@dataclass
+class Server:
     """A server that has answered its first requests."""
 
+    url: str
+    file: Path
     api: ChatServer
     sizer: PromptSizer
     load_s: float
@@ -42,9 +52,29 @@ class Server(NamedTuple):
     programs: Sequence[Program]
     daemon: Daemon | None
     """The first of pxd's; None for a peer."""
+    _keys: dict[str, str] = field(default_factory=dict)
+
+    @property
+    def model(self) -> str:
+        return self.file.name.removesuffix(".gguf")
 
     def processes(self) -> list[psutil.Process]:
         return [process for program in self.programs for process in program.family()]
+
+    def key(self, name: str) -> str:
+        """Return an API key. Only pxd tells them apart, and remembers those of earlier starts."""
+        if self.daemon and name not in self._keys:
+            created = self.daemon.run("key", "create", f"{name}-{time.time_ns():x}", "--json")
+            self._keys[name] = json.loads(created)["key"]
+        return self._keys.get(name, "none")
+
+    def stream_chat(self, body: dict[str, Any], key: str) -> Iterator[dict[str, Any]]:
+        body = body | {"stream_options": {"include_usage": True}}
+        return self.stream("/v1/chat/completions", body, key)
+
+    def stream(self, path: str, body: dict[str, Any], key: str) -> Iterator[dict[str, Any]]:
+        """Yield the server-sent events of a request."""
+        return stream_events(f"{self.url}{path}", body, key)
 
 
 class Column(NamedTuple):
@@ -75,6 +105,13 @@ class Setup(NamedTuple):
     directory: Path
     programs: Path | None
     """Where llama.cpp's programs are, if not on the PATH."""
+    kv_bits: int = 0
+    """0 leaves the choice to each server."""
+    llama_options: str = ""
+    link: Link | None = None
+    """What lies between the two machines of a split; None for the loopback."""
+    hosts: Sequence[netns.Machine] = ()
+    """Those two, while they exist."""
 
     @property
     def is_gguf(self) -> bool:
@@ -90,12 +127,17 @@ class Setup(NamedTuple):
 
 @contextmanager
 def serve(setup: Setup, name: str, num_users: int) -> Iterator[Server]:
-    """Start a server that is tuned for this many users, or for one agent if that is 0.
+    """Start a server that is tuned for this many users, or for agents if that is 0.
 
     Raises `BenchError`.
     """
     started = time.monotonic()
     with ExitStack() as stack:
+        if setup.link and Column.parse(name).kind in ("pxd2", "rpc"):
+            hosts = stack.enter_context(netns.lan(["first", "second"]))
+            stack.enter_context(Switch(setup.link)).connect(hosts)
+            stack.enter_context(hosts[0].entered())
+            setup = setup._replace(hosts=hosts)
         start = {"llama-server": _start_llama, "rpc": _start_rpc, "sglang": _start_sglang}.get(name)
         url, programs, daemon = (start or partial(_start_pxd, name))(setup, num_users, stack)
         try:
@@ -104,7 +146,7 @@ def serve(setup: Setup, name: str, num_users: int) -> Iterator[Server]:
             sizer = _refine_sizer(warm)
         except RequestFailed as error:
             raise BenchError(f"{error}\n{programs[0].tail()}") from error
-        yield Server(warm.server, sizer, load_s, setup.gpu, programs, daemon)
+        yield Server(url, setup.model, warm.server, sizer, load_s, setup.gpu, programs, daemon)
 
 
 def _refine_sizer(warm: WarmServer) -> PromptSizer:
@@ -131,6 +173,8 @@ def _start_pxd(name: str, setup: Setup, num_users: int, stack: ExitStack) -> _St
     # The crowd's start finds the model imported and checked, as a restart does.
     directory = setup.directory / name.replace("/", "-")
     settings = ["--parallel", str(num_users)] if num_users else ["--unset", "parallel"]
+    if setup.kv_bits:
+        settings += ["--kv-bits", str(setup.kv_bits)]
     nodes = stack.enter_context(
         daemons.serve(
             directory,
@@ -139,6 +183,7 @@ def _start_pxd(name: str, setup: Setup, num_users: int, stack: ExitStack) -> _St
             options,
             settings,
             Path(checkout) if checkout else None,
+            setup.hosts,
         )
     )
     return _Started(nodes[0].url, [node.program for node in nodes], nodes[0])
@@ -178,9 +223,12 @@ def _start_llama(
         options += " --device CUDA0"  # A build without CUDA then fails, instead of using the CPU.
     if setup.gpu.is_simulated:
         options += " --threads 1"
+    if setup.kv_bits == 8:
+        options += " -ctk q8_0 -ctv q8_0"
+    options += f" {_draft_options(setup.model)} {setup.llama_options}"
     path = find_program(setup.programs, ["llama-server"])
     url = f"http://127.0.0.1:{(port := free_port())}"
-    command = [path, "-m", setup.model, "--port", port, *options.split(), *split]
+    command = [path, "-m", setup.model, "--port", port, *shlex.split(options), *split]
     program = _start_program(
         setup, stack, command, _llama_environment(setup, path, is_part=bool(split))
     )
@@ -188,14 +236,26 @@ def _start_llama(
     return _Started(url, [program])
 
 
+def _draft_options(file: Path) -> str:
+    """Return the options with which llama-server uses the drafter that pxd does."""
+    length = f"--spec-draft-n-max {MAX_MTP_TOKENS} --spec-draft-p-min 0"
+    if draft_files := find_draft_files(file):
+        return f"-md {shlex.quote(str(draft_files[0]))} {length}"
+    has_head = read_header(file).setting("nextn_predict_layers")
+    return f"--spec-type draft-mtp {length}" if has_head else ""
+
+
 def _start_rpc(setup: Setup, num_users: int, stack: ExitStack) -> _Started:
     path = find_program(setup.programs, RPC_SERVERS)
     port = free_port()
-    command = [path, "--host", "127.0.0.1", "--port", port, "--device", "CUDA0"]
-    remote = _start_program(setup, stack, command, _llama_environment(setup, path, is_part=True))
-    remote.wait_for(partial(is_listening, "127.0.0.1", port), "starting")
+    host = setup.hosts[1].ip if setup.hosts else "127.0.0.1"
+    command = [path, "--host", host, "--port", port, "--device", "CUDA0"]
+    environment = _llama_environment(setup, path, is_part=True)
+    with setup.hosts[1].entered() if setup.hosts else nullcontext():
+        remote = _start_program(setup, stack, command, environment)
+    remote.wait_for(partial(is_listening, host, port), "starting")
     # The local device has the last layers, so that no logits cross the link.
-    split = ["--rpc", f"127.0.0.1:{port}", "--device", "RPC0,CUDA0", "-ts", "1,1"]
+    split = ["--rpc", f"{host}:{port}", "--device", "RPC0,CUDA0", "-ts", "1,1"]
     url, programs, _ = _start_llama(setup, num_users, stack, split)
     return _Started(url, [*programs, remote])
 

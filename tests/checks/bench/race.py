@@ -1,4 +1,4 @@
-"""The harness of `scripts/bench gpu` and `card`: servers take turns at scenarios, for one table."""
+"""The harness of `scripts/bench gpu`: servers take turns at scenarios, for one table."""
 
 import subprocess
 from collections import defaultdict

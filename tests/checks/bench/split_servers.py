@@ -19,13 +19,13 @@ from pxd.models.formats.gguf import read_header
 from pxd.units import cdiv
 from scripts.lib.split_report import COPIES
 from tests.checks import netns
-from tests.checks.bench.card_servers import RPC_PORT
 from tests.checks.bench.delay import Link, Switch
 from tests.checks.fault_injection.testbed import HTTP_PORT
 from tests.support.daemon_process import PXD, DaemonProcess
 from tests.support.errors import BenchError
 from tests.support.processes import Program, is_healthy, is_listening
 
+RPC_PORT = 50052
 API_URL = f"http://127.0.0.1:{HTTP_PORT}/v1"
 LOAD_TIMEOUT_S = 3600.0
 SLOT_TOKENS = 512

@@ -12,6 +12,7 @@ import msgspec
 
 from pxd.api_types.status import ClusterStatus
 from tests.checks.gpu.device import Gpu
+from tests.checks.netns import Machine
 from tests.support.daemon_process import ON_LOOPBACK, PXD, DaemonProcess
 from tests.support.errors import BenchError
 
@@ -22,20 +23,30 @@ class Daemon:
     """One `pxd start`. Its methods raise `BenchError`."""
 
     def __init__(
-        self, data_dir: Path, gpu: Gpu, options: Sequence[str], ticket: str, checkout: Path | None
+        self,
+        data_dir: Path,
+        gpu: Gpu,
+        options: Sequence[str],
+        ticket: str,
+        checkout: Path | None,
+        host: Machine | None = None,
     ) -> None:
-        """`checkout` has another version of pxd to run."""
+        """`checkout` has another version of pxd to run, and `host` is a network namespace."""
         self._data_dir = data_dir
         self._environment = gpu.environment()
         search_path = [checkout, self._environment.get("PYTHONPATH"), os.environ.get("PYTHONPATH")]
         self._environment["PYTHONPATH"] = os.pathsep.join(map(str, filter(None, search_path)))
         self._pxd = [PXD[0], "-P", *PXD[1:]]  # The current directory must not hide `checkout`.
+        address = ON_LOOPBACK
+        if host:
+            self._pxd = host.command(*self._pxd)
+            address = ("--no-mdns", "--listen", f"{host.ip}:0", "--http", "127.0.0.1:0")
         data_dir.parent.mkdir(parents=True, exist_ok=True)
         self.program = DaemonProcess(
             data_dir.name,
             data_dir,
             data_dir.with_name(f"{data_dir.name}.log"),
-            [*options, *ON_LOOPBACK, "--leave-timeout", "0"],
+            [*options, *address, "--leave-timeout", "0"],
             pxd=self._pxd,
             join=ticket,
             environment=self._environment,
@@ -73,6 +84,7 @@ def serve(
     node_options: Sequence[Sequence[str]],
     settings: Sequence[str] = (),
     checkout: Path | None = None,
+    hosts: Sequence[Machine] = (),
 ) -> Iterator[list[Daemon]]:
     """Start a daemon for each entry of `node_options`, and pin the model with `pxd set`'s
     `settings`. What an earlier start has left in `directory` is used."""
@@ -80,7 +92,8 @@ def serve(
         daemons: list[Daemon] = []
         for index, options in enumerate(node_options):
             ticket = daemons[0].run("ticket") if daemons else ""
-            daemons.append(Daemon(directory / f"node{index}", gpu, options, ticket, checkout))
+            host = hosts[index] if hosts else None
+            daemons.append(Daemon(directory / f"node{index}", gpu, options, ticket, checkout, host))
             stack.callback(daemons[-1].program.stop)
         with ThreadPoolExecutor() as pool:
             list(pool.map(lambda daemon: daemon.run("pull", str(model)), daemons))

@@ -5,7 +5,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, nullcontext
 from pathlib import Path
 from statistics import fmean
 
@@ -15,9 +15,11 @@ from pxd.executors.client.unusable_gpu import GPU_REQUIRED_VAR
 from pxd.machine import hardware
 from pxd.planning.machines import CPU, find_machine
 from scripts.packaging.install_llama_cpp import Unavailable
-from tests.simulated_card.card import CardSpeed, SimulatedCard
+from tests.simulated_card.card import CardSpeed, Pass, SimulatedCard
 
 SAMPLE_MS = 100
+NO_DRAFTS = 0.001
+"""Like random weights, a simulated card then repeats no words."""
 NO_GPU = "This machine has no NVIDIA GPU with a working driver, so nothing was run."
 
 
@@ -51,6 +53,12 @@ class NvidiaGpu:
         rows = self._ask("--query-compute-apps=pid,used_memory")
         return sum(int(mib) << 20 for pid, mib in rows if pid in pids and mib.isdigit())
 
+    def passes(self, start: float, end: float) -> list[Pass]:
+        """Only a simulated card lists them."""
+        return []
+
+    hurried = staticmethod(nullcontext)
+
     @contextmanager
     def watch_busy_share(self) -> Iterator[Callable[[], float]]:
         """Yield a function that gives, after the block, the share of it in which a kernel ran."""
@@ -80,21 +88,23 @@ class SimulatedGpu:
         self._spec = find_machine(name)
         self._directory = directory
         self._computes = computes
-        self._cards: list[SimulatedCard] = []
+        self.cards: list[SimulatedCard] = []
+        self.draft_chance = NO_DRAFTS
+        """That a draft token is right if those before it are, on new cards."""
         self.title = f"a simulated {self._spec.name}, which is not a GPU"
 
     def environment(self, *, for_pxd: bool = True) -> dict[str, str]:
         """Return the variables that give a new process a new card. Raises `Unavailable`."""
         card = SimulatedCard(
-            self._directory / f"card{len(self._cards)}",
+            self._directory / f"card{len(self.cards)}",
             self.free_bytes() >> 20,
             computes=self._computes,
             speed=CardSpeed(self._spec.tflops, self._spec.bandwidth, CPU.bandwidth),
             reads_weights=self._computes,
         )
         if not self._computes:
-            card.accept_drafts(0.001)  # Like random weights, it then repeats no words.
-        self._cards.append(card)
+            card.accept_drafts(self.draft_chance)
+        self.cards.append(card)
         variables = card.environment() if for_pxd else card.llama_server_environment()
         return variables | {"CARD_NAME": "CUDA0"}
 
@@ -102,7 +112,20 @@ class SimulatedGpu:
         return int(self._spec.memory_gib * 2**30)
 
     def used_bytes(self, processes: Sequence[psutil.Process]) -> int:
-        return sum(card.held_bytes(0) for card in self._cards)
+        return sum(card.held_bytes(0) for card in self.cards)
+
+    def passes(self, start: float, end: float) -> list[Pass]:
+        """Return the passes of the card that was busiest between two `time.monotonic()`."""
+        by_card = (card.passes(start, end) for card in self.cards)
+        return max(by_card, key=lambda passes: sum(one.seconds for one in passes))
+
+    @contextmanager
+    def hurried(self) -> Iterator[None]:
+        """Let passes take no time, for what is not measured."""
+        with ExitStack() as stack:
+            for card in self.cards:
+                stack.enter_context(card.hurried())
+            yield
 
     @contextmanager
     def watch_busy_share(self) -> Iterator[Callable[[], float]]:
@@ -111,7 +134,7 @@ class SimulatedGpu:
         seconds = 0.0
         yield lambda: seconds / (end - start)
         end = time.monotonic()
-        seconds = sum(one.seconds for card in self._cards for one in card.passes(start, end))
+        seconds = sum(one.seconds for card in self.cards for one in card.passes(start, end))
 
 
 Gpu = NvidiaGpu | SimulatedGpu

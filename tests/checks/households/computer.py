@@ -12,8 +12,8 @@ import subprocess
 import sys
 import time
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 from unittest.mock import patch
@@ -212,7 +212,9 @@ class Computer:
 
     def get(self, path: str) -> Any:
         """Call the daemon's HTTP API as its owner."""
-        with self._request(path, {"X-Pxd-Control": self._read_daemon_file()["token"]}) as response:
+        headers = {"X-Pxd-Control": self._read_daemon_file()["token"]}
+        url = f"http://127.0.0.1:{HTTP_PORT}{path}"
+        with _request(url, headers, None, self.host.entered) as response:
             return json.loads(response.read())
 
     def stream_chat(self, body: dict[str, Any], key: str) -> Iterator[dict[str, Any]]:
@@ -222,37 +224,7 @@ class Computer:
 
     def stream(self, path: str, body: dict[str, Any], key: str) -> Iterator[dict[str, Any]]:
         """Yield the server-sent events of a request."""
-        deadline = time.monotonic() + DEADLINE_S
-        headers = {"Authorization": f"Bearer {key}"}
-        with self._request(path, headers, body | {"stream": True}) as response:
-            for line in response.iter_lines():
-                if time.monotonic() > deadline:  # Keep-alive comments defeat httpx's timeout.
-                    raise Failure(f"an answer takes more than {DEADLINE_S:g} s")
-                if line.startswith("data: {"):
-                    chunk = json.loads(line.removeprefix("data:"))
-                    if "error" in chunk:
-                        raise Refusal(f"a stream ends with {chunk['error']}")
-                    yield chunk
-
-    @contextmanager
-    def _request(
-        self, path: str, headers: dict[str, str], body: object = None
-    ) -> Iterator[httpx.Response]:
-        request = httpx.stream(
-            "GET" if body is None else "POST",
-            f"http://127.0.0.1:{HTTP_PORT}{path}",
-            json=body,
-            headers=headers,
-            timeout=DEADLINE_S,
-            trust_env=False,
-            verify=False,  # Loading certificates takes longer than most calls.
-        )
-        with ExitStack() as stack:
-            with self.host.entered():
-                response = stack.enter_context(request)
-            if response.is_error:
-                raise Refusal(f"the API answers {response.status_code}: {response.read().decode()}")
-            yield response
+        return stream_events(f"http://127.0.0.1:{HTTP_PORT}{path}", body, key, self.host.entered)
 
     def status(self) -> ClusterStatus:
         return msgspec.convert(self.get("/cluster/status"), ClusterStatus)
@@ -306,6 +278,44 @@ class Computer:
         sizes |= {"MemTotal": total_kib, "MemFree": free_kib, "MemAvailable": free_kib}
         lines = [f"{name}: {kib} kB\n" for name, kib in sizes.items()]
         (self._home / "meminfo").write_text("".join(lines))
+
+
+def stream_events(
+    url: str, body: dict[str, Any], key: str, enter_network: Callable = nullcontext
+) -> Iterator[dict[str, Any]]:
+    """Yield the server-sent events of a request. Raises `Failure`."""
+    deadline = time.monotonic() + DEADLINE_S
+    headers = {"Authorization": f"Bearer {key}"}
+    with _request(url, headers, body | {"stream": True}, enter_network) as response:
+        for line in response.iter_lines():
+            if time.monotonic() > deadline:  # Keep-alive comments defeat httpx's timeout.
+                raise Failure(f"an answer takes more than {DEADLINE_S:g} s")
+            if line.startswith("data: {"):
+                chunk = json.loads(line.removeprefix("data:"))
+                if "error" in chunk:
+                    raise Refusal(f"a stream ends with {chunk['error']}")
+                yield chunk
+
+
+@contextmanager
+def _request(
+    url: str, headers: dict[str, str], body: object, enter_network: Callable
+) -> Iterator[httpx.Response]:
+    request = httpx.stream(
+        "GET" if body is None else "POST",
+        url,
+        json=body,
+        headers=headers,
+        timeout=DEADLINE_S,
+        trust_env=False,
+        verify=False,  # Loading certificates takes longer than most calls.
+    )
+    with ExitStack() as stack:
+        with enter_network():
+            response = stack.enter_context(request)
+        if response.is_error:
+            raise Refusal(f"the API answers {response.status_code}: {response.read().decode()}")
+        yield response
 
 
 def _make_record(name: str, hardware: Hardware, executor: ExecutorChoice) -> NodeRecord:

@@ -9,7 +9,7 @@ from typing import Any
 
 from pxd.models.formats.gguf import read_header
 from pxd.planning.workload import TURN_INPUT_TOKENS
-from tests.checks.bench.card_servers import MODEL, Server
+from tests.checks.bench.gpu_servers import Server
 from tests.checks.households.computer import Failure
 from tests.checks.households.people import Turn
 from tests.simulated_card.shapes import WORDS, random_text
@@ -88,7 +88,7 @@ class Agent:
         self._words = {kind: generate_words(kind, files) for kind in QUOTES}
         task = " ".join(["I", *files])
         self._quotable = split_tokens(task)
-        self._body = _build_request(task, num_tokens // 2)
+        self._body = _build_request(task, num_tokens // 2) | {"model": server.model}
 
     def take_turn(self, kind: str, num_tokens: int) -> tuple[Turn, int]:
         """Have about `num_tokens` written, and add a tool's result. Also return their number."""
@@ -111,13 +111,12 @@ class Agent:
         marks = mark_quotes(self._quotable, output)
         chances = [QUOTED_CHANCE if is_quoted else OTHER_CHANCE for is_quoted in marks]
         are_drafted = [self._rng.random() < chance for chance in chances]
-        for computer in self._server.computers:
-            computer.card.play_answer([self._ids[token] for token in output], are_drafted)
+        for card in self._server.gpu.cards:
+            card.play_answer([self._ids[token] for token in output], are_drafted)
 
     def _send(self) -> Turn:
         turn = Turn(time.monotonic())
-        computer = self._server.computers[0]
-        for event in computer.stream("/v1/messages", self._body, self._server.keys["agent"]):
+        for event in self._server.stream("/v1/messages", self._body, self._server.key("agent")):
             if delta := event.get("delta"):
                 turn.text += delta.get("thinking") or delta.get("partial_json") or ""
                 turn.token_times.append(time.monotonic())
@@ -146,7 +145,6 @@ def _build_request(task: str, num_system_tokens: int) -> dict[str, Any]:
         tools.append({"name": f"tool{index}", "description": description, "input_schema": schema})
     system = {"type": "text", "text": random_text(third), "cache_control": {"type": "ephemeral"}}
     return {
-        "model": MODEL,
         "max_tokens": 16_000,
         "thinking": {"type": "adaptive"},
         "output_config": {"effort": "medium"},

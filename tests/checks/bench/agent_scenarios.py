@@ -1,4 +1,4 @@
-"""What coding agents and a guest ask of a server on priced cards. Each scenario yields its rows."""
+"""The rows of `scripts/bench gpu` for coding agents, their guests and their drafts."""
 
 import itertools
 import random
@@ -7,84 +7,29 @@ from concurrent.futures import ThreadPoolExecutor
 from statistics import mean, median
 
 from pxd.planning.workload import PROMPT_TOKENS, TURN_INPUT_TOKENS, TURN_OUTPUT_TOKENS
-from pxd.scheduler.blocks import BLOCK_TOKENS
-from tests.checks.bench.card_agent import QUOTES, Agent
-from tests.checks.bench.card_servers import KEYS, MODEL, Server
+from tests.checks.bench.gpu_servers import Server
+from tests.checks.bench.played_agent import QUOTES, Agent
 from tests.checks.bench.race import Rows
 from tests.checks.households.computer import card_seconds
 from tests.checks.households.people import LONG_ANSWER_TOKENS, Chat, Turn, read_beside_answer
-from tests.simulated_card.card import Pass
 
+KEYS = ("agent", "guest")
 NUM_TURNS = 3
-NUM_TIMED_TURNS = 8
 NUM_ANSWERS = 2
 SHORT_ANSWER_TOKENS = 250
 """The usual length of an agent's answer."""
 
 
-def _open_chat(server: Server, key: str = "agent", system_tokens: int = 20) -> Chat:
-    return Chat(server.computers[0], server.keys[key], MODEL, system_tokens)
-
-
-def _passes_until_answer(server: Server, turn: Turn) -> list[Pass]:
-    return server.passes(turn.start, turn.first_token_at)
-
-
-def _format_seconds(passes: list[Pass]) -> str:
-    return f"{card_seconds(passes):.2f}"
-
-
-def _format_sizes(passes: list[Pass]) -> str:
-    sizes = [one.tokens for one in passes if one.tokens > 1]
-    return " ".join(map(str, sizes)) if len(sizes) < 6 else f"{len(sizes)} of {median(sizes):.0f}"
-
-
-def prompt(server: Server, tokens: int = PROMPT_TOKENS) -> Rows:
-    """A cold prompt, and ordinary turns. A turn's price depends on where in a block it ends."""
-    chat = _open_chat(server, system_tokens=tokens // 2)
-    cold = _passes_until_answer(server, chat.send(tokens // 2, TURN_OUTPUT_TOKENS))
-    yield f"a cold prompt of {tokens:,} tokens", _format_seconds(cold)
-    yield "  the prompt's passes", _format_sizes(cold)
-    turns = []
-    for extra_tokens in range(0, BLOCK_TOKENS, BLOCK_TOKENS // NUM_TIMED_TURNS):
-        turn = chat.send(TURN_INPUT_TOKENS + extra_tokens, TURN_OUTPUT_TOKENS)
-        turns.append(_passes_until_answer(server, turn))
-    slowest = max(turns, key=card_seconds)
-    yield "the first token of an ordinary turn", f"{mean(map(card_seconds, turns)):.2f}"
-    yield f"  the slowest of those {len(turns)}", _format_seconds(slowest)
-    yield "  that turn's passes", _format_sizes(slowest)
-
-
-def session(server: Server, tokens: int = PROMPT_TOKENS, output_tokens: int = 100) -> Rows:
-    """On the clock: a cold prompt, and then turns and decoding over each link."""
-    _open_chat(server).send(300, 8)  # so that the server has timings
-    chat = _open_chat(server, system_tokens=tokens // 2)
-    cold = chat.send(tokens // 2, 1)
-    passes = _passes_until_answer(server, cold)
-    yield f"a cold prompt of {tokens:,} tokens, s", _seconds_to_first_token(cold)
-    yield "  on the busiest card", _format_seconds(passes)
-    yield "  its passes", _format_sizes(passes)
-    for link in server.links or [""]:
-        if link:
-            server.use_link(link)
-        where = f" on {link}" if link else ""
-        # A turn's price depends on where in a block it ends.
-        extras = (index * BLOCK_TOKENS // NUM_TURNS for index in range(NUM_TURNS))
-        turns = [chat.send(TURN_INPUT_TOKENS + extra, 8) for extra in extras]
-        yield f"a turn's first token{where}, s", mean(map(_seconds_to_first_token, turns))
-        yield (
-            f"  the last turn's passes{where}",
-            _format_sizes(_passes_until_answer(server, turns[-1])),
-        )
-        answer = chat.send(20, output_tokens)
-        yield f"a decoded token{where}, ms", _ms_per_token(answer, output_tokens)
-        yield from _describe_passes(server, [(answer, output_tokens)], where)
+def _open_chat(server: Server, key: str = "agent", system_tokens: int = 20, seed: int = 0) -> Chat:
+    chat = Chat(server, server.key(key), server.model, system_tokens, system_seed=seed)
+    chat.options["ignore_eos"] = not server.gpu.is_simulated  # A simulated card samples none.
+    return chat
 
 
 def decode(server: Server, tokens: int = PROMPT_TOKENS, output_tokens: int = 1000) -> Rows:
-    """On the clock: an agent thinks and edits, and quotes its long context as real ones do."""
+    """An agent thinks and edits, and quotes its long context as real ones do."""
     agent = Agent(server, tokens)
-    with server.hurried():
+    with server.gpu.hurried():
         agent.take_turn("thinking", 0)
     agent.take_turn("thinking", 200)  # The server's timings recover from the hurry.
     for kind in QUOTES:
@@ -100,11 +45,11 @@ def cache(server: Server, num_chats: int = 3, tokens: int = PROMPT_TOKENS) -> Ro
         for length in (100, tokens):
             turn = _open_chat(server).send(length, 24)
             # Passes without tokens are the drafter's.
-            passes = [one for one in server.passes(turn.start, turn.end) if one.tokens]
+            passes = [one for one in server.gpu.passes(turn.start, turn.end) if one.tokens]
             pass_ms = 1000 * median(one.seconds for one in passes[-5:])
             yield f"a pass at {length:,} tokens, {state} pool, the card's ms", f"{pass_ms:.1f}"
 
-    with server.hurried():
+    with server.gpu.hurried():
         yield from time_chats("empty")
         for _ in range(num_chats):
             _open_chat(server).send(tokens, 2)
@@ -114,7 +59,7 @@ def cache(server: Server, num_chats: int = 3, tokens: int = PROMPT_TOKENS) -> Ro
 def _describe_passes(server: Server, answers: list[tuple[Turn, int]], where: str) -> Rows:
     """Count the card's passes for answers of these lengths, in the same way for all servers."""
     spans = [(turn.first_token_at, turn.token_times[-1]) for turn, _ in answers]
-    passes = [one for span in spans for one in server.passes(*span)]
+    passes = [one for span in spans for one in server.gpu.passes(*span)]
     sizes = [one.tokens for one in passes if one.tokens]
     if sizes:
         num_decoded = sum(num_tokens - 1 for _, num_tokens in answers)
@@ -139,14 +84,12 @@ def guest(server: Server, tokens: int = 4000) -> Rows:
     """An agent reads a file: alone, beside an answer for its own key, and beside a guest's.
     Then it writes, alone and beside that guest."""
     _open_chat(server).send(tokens, 40)  # so that the server has timings
-    passes = _passes_until_answer(server, _open_chat(server).send(tokens, 1))
-    yield f"{tokens:,} tokens alone", _format_seconds(passes)
+    yield f"{tokens:,} tokens alone, s", _seconds_to_first_token(_open_chat(server).send(tokens, 1))
     turn, _ = _read_beside_answer(server, tokens, "agent")
-    yield "  beside an answer for the same key", _format_seconds(_passes_until_answer(server, turn))
+    yield "  beside an answer for the same key, s", _seconds_to_first_token(turn)
     turn, pause_s = _read_beside_answer(server, tokens, "guest")
-    yield "  beside a guest's answer", _format_seconds(_passes_until_answer(server, turn))
-    yield "  the same on the clock", _seconds_to_first_token(turn)
-    yield "  that guest's longest pause, on the clock", pause_s
+    yield "  beside a guest's answer, s", _seconds_to_first_token(turn)
+    yield "  that guest's longest pause, s", pause_s
     chat = _open_long_chat(server)
     yield from _take_short_turns(chat, "alone")
     visitor = _open_chat(server, "guest")
@@ -161,7 +104,7 @@ def guest(server: Server, tokens: int = 4000) -> Rows:
 
 def _open_long_chat(server: Server) -> Chat:
     chat = _open_chat(server, system_tokens=PROMPT_TOKENS // 2)
-    with server.hurried():
+    with server.gpu.hurried():
         chat.send(PROMPT_TOKENS // 2, 1)
     for _ in range(2):
         chat.send(TURN_INPUT_TOKENS, 40)  # The server's timings recover from the hurry.
@@ -186,7 +129,7 @@ def agents(server: Server, count: int = 4, tokens: int = PROMPT_TOKENS, num_keys
     keys = itertools.cycle(KEYS[:num_keys])
     system_tokens = min(4000, tokens // 2)
     chats = [_open_chat(server, next(keys), system_tokens) for _ in range(count)]
-    with server.hurried():
+    with server.gpu.hurried():
         for chat in chats:
             chat.send(tokens - system_tokens, 2)
     for _ in range(3):
@@ -201,21 +144,22 @@ def agents(server: Server, count: int = 4, tokens: int = PROMPT_TOKENS, num_keys
     with ThreadPoolExecutor(count) as pool:
         list(pool.map(work, range(count)))
     end = time.monotonic()
-    title = f"{count} agents of {tokens:,} tokens, {count * NUM_TURNS} turns"
-    passes = server.passes(start, end)
-    yield title, _format_seconds(passes)
-    yield "  tokens computed", f"{sum(one.tokens for one in passes):,}"
-    yield "  on the clock", end - start
+    yield f"{count} agents of {tokens:,} tokens, {count * NUM_TURNS} turns, s", end - start
+    yield from _describe_work(server, start, end)
+
+
+def _describe_work(server: Server, start: float, end: float) -> Rows:
+    if passes := server.gpu.passes(start, end):
+        yield "  on the busiest card, s", f"{card_seconds(passes):.2f}"
+        yield "  tokens computed", f"{sum(one.tokens for one in passes):,}"
 
 
 def subagents(server: Server, count: int = 3, prefix_tokens: int = 10_000) -> Rows:
-    """On the clock: an agent starts subagents with a common prefix, and goes on when they end."""
+    """An agent starts subagents with a common prefix, and goes on when they end."""
     parent = _open_long_chat(server)
 
     def work(index: int) -> list[Turn]:
-        chat = Chat(
-            server.computers[0], server.keys["agent"], MODEL, prefix_tokens, system_seed=1 << 20
-        )
+        chat = _open_chat(server, "agent", prefix_tokens, seed=1 << 20)
         rng = random.Random(index)
         turns = []
         for mean_input in (400, 1500, 1500):
@@ -232,13 +176,13 @@ def subagents(server: Server, count: int = 3, prefix_tokens: int = 10_000) -> Ro
     yield "  a subagent's first token, s", mean(map(_seconds_to_first_token, first_turns))
     later_waits = map(_seconds_to_first_token, itertools.chain(*later_turns))
     yield "  a later turn's first token, s", mean(later_waits)
-    yield "  tokens computed", f"{sum(one.tokens for one in server.passes(start, end)):,}"
+    yield from _describe_work(server, start, end)
 
 
 def decoders(server: Server, max_count: int = 4, tokens: int = 2000) -> Rows:
-    """On the clock: two agents whose prompts are cached write at once, and then twice as many."""
+    """Two agents whose prompts are cached write at once, and then twice as many."""
     chats = [_open_chat(server) for _ in range(max_count)]
-    with server.hurried():
+    with server.gpu.hurried():
         for index, chat in enumerate(chats):
             chat.send(tokens + 37 * index, 1)  # Equal positions would get equal drafts.
     count = 1
@@ -250,7 +194,8 @@ def decoders(server: Server, max_count: int = 4, tokens: int = 2000) -> Rows:
             list(pool.map(lambda chat: chat.send(10, SHORT_ANSWER_TOKENS), chats[:count]))
         end = time.monotonic()
         num_tokens = count * SHORT_ANSWER_TOKENS
-        num_passes = sum(1 for one in server.passes(start, end) if one.tokens)
+        num_passes = sum(1 for one in server.gpu.passes(start, end) if one.tokens)
         yield f"{count} answers at once, s", end - start
         yield f"  tokens/s of all {count}", f"{num_tokens / (end - start):.1f}"
-        yield f"  tokens per pass of all {count}", f"{num_tokens / num_passes:.2f}"
+        if num_passes:
+            yield f"  tokens per pass of all {count}", f"{num_tokens / num_passes:.2f}"
