@@ -232,6 +232,7 @@ def serve_users(tenants: list[str], stages: int, seconds: float) -> Counter[int]
     return answers
 
 
+@pytest.mark.slow
 def test_batching_prefills_in_waves_raises_throughput_and_stays_fair(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

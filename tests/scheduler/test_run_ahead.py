@@ -52,6 +52,7 @@ def run_history(seed, *, runs_ahead):
     return head
 
 
+@pytest.mark.slow
 def test_outputs_are_the_same_under_cancellation_preemption_drafts_and_failures():
     counts = Counter()
     for seed in range(40):

@@ -455,6 +455,7 @@ def test_when_blocks_run_out_the_newest_request_is_preempted_and_still_finishes(
     assert answers == {n: answer(tokens, 4 * BLOCK_TOKENS) for n, tokens in prompts.items()}
 
 
+@pytest.mark.slow
 def test_10k_requests_including_a_100k_token_prompt_all_complete() -> None:
     scheduler, pipeline = make(kv_tokens=200_000), Pipeline()
     scheduler.add(request(0, range(100_000), 1))

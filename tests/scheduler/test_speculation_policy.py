@@ -287,6 +287,7 @@ def test_speculation_speeds_up_concurrent_requests(
     [(replace(GPU, batch=70), 0.95), (replace(GPU, batch=120), 0.95), (replace(GPU, each=30), 0.9)],
     ids=["a-little", "much", "a-pass-for-each-token"],
 )
+@pytest.mark.slow
 def test_batched_drafting_pauses_while_slower_than_plain_decoding(
     machine: Machine, min_speed: float, shares: tuple[float, ...], requests: int
 ) -> None:

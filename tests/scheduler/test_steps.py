@@ -75,6 +75,7 @@ def test_a_request_that_never_fits_is_refused_and_the_others_go_on(tmp_path: Pat
         ),
     ],
 )
+@pytest.mark.slow
 def test_steps_script_exits_2_on_invalid_scenario_file(
     tmp_path: Path, content: str, words: str
 ) -> None:

@@ -184,6 +184,7 @@ async def test_executor_spawn_error_marks_stage_failed_and_is_retried(clock: Moc
         assert (await ask(cluster.nodes["a"], "hello"))[0] == expected("hello", 20, 3)
 
 
+@pytest.mark.slow
 async def test_request_waits_for_executor_restart_after_long_idle_period(clock: MockClock) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         await cluster.ready(cluster.publish(*NAMES))
