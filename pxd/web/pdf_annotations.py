@@ -1,4 +1,4 @@
-"""Puts what people have added to a PDF's page into its text: values, typed text and comments.
+"""Reads what people have added to a PDF's page: values, typed text and comments.
 
 A viewer stores these in annotations, beside the page's own text (ISO 32000-2, 12.5 and 12.7).
 """
@@ -14,38 +14,26 @@ from pypdf.generic import (
     create_string_object,
 )
 
-from pxd.web.pdf_layout import TextRun
-from pxd.web.pdf_rows import lay_out, read_words, turn_upright
+from pxd.web.pdf_layout import reorder
+from pxd.web.pdf_words import Word, turn_upright
 
 FONT_SIZE = 10.0
 """Values are taken to have this size, in points."""
 
-_COMMENT = "[Comment: "
-_SIGNED = "[Signed]"
-_REMARKS = (_COMMENT, _SIGNED)
 _HIDDEN_ANNOTATION = 1 << 1 | 1 << 5
 _PASSWORD_FIELD = 1 << 13
 _PUSH_BUTTON = 1 << 16
 
 
-def add_annotations(page: PageObject, printed: str) -> str:
-    """Return a page's `printed` text, with what people have added in brackets."""
-    annotations = list(filter(_is_shown, map(_resolve, _get(page, "/Annots") or ())))
+def read_annotations(page: PageObject, *, has_labels: bool) -> list[Word]:
+    """Return what people have added, in brackets. A page `has_labels` if it has printed text."""
+    annotations = filter(_is_shown, map(_resolve, _get(page, "/Annots") or ()))
     upright = turn_upright(page)
-    marks = [
+    return [
         _place(text, annotation, upright)
         for annotation in annotations
-        if (text := _describe(annotation, has_labels=bool(printed.strip())))
+        if (text := _describe(annotation, has_labels=has_labels))
     ]
-    if not marks:
-        return printed
-    words, rotated = read_words(page)
-    rows = lay_out([*words, *marks])
-    if any(not mark.text.startswith(_REMARKS) for mark in marks):
-        return "\n".join([*rows, rotated])
-    # Rows would interleave the columns of an article, so only those with remarks follow it.
-    remarked = (row.strip() for row in rows if any(remark in row for remark in _REMARKS))
-    return "\n".join([printed, *remarked])
 
 
 def _is_shown(annotation: Any) -> bool:
@@ -62,9 +50,9 @@ def _describe(annotation: DictionaryObject, *, has_labels: bool) -> str:
     kind = _get(annotation, "/Subtype")
     if kind != "/Widget":
         text = _as_text(_get(annotation, "/Contents"))
-        return text and f"{'[' if kind == '/FreeText' else _COMMENT}{text}]"
+        return text and (f"[{text}]" if kind == "/FreeText" else f"[Comment: {text}]")
     if _get_inherited(annotation, "/FT") == "/Sig":
-        return _SIGNED if _get_inherited(annotation, "/V") else ""
+        return "[Signed]" if _get_inherited(annotation, "/V") else ""
     value = _read_value(annotation, has_labels=has_labels)
     name = _as_text(_get_inherited(annotation, "/T"))
     title = _as_text(_get_inherited(annotation, "/TU")) or name
@@ -73,7 +61,7 @@ def _describe(annotation: DictionaryObject, *, has_labels: bool) -> str:
     return value and (f"[{title}: {value}]" if is_titled else f"[{value}]")
 
 
-def _place(text: str, annotation: DictionaryObject, upright: Transformation) -> TextRun:
+def _place(text: str, annotation: DictionaryObject, upright: Transformation) -> Word:
     """Put a text where the first line of its annotation's rectangle is."""
     numbers = [float(_resolve(number)) for number in _get(annotation, "/Rect") or ()]
     corners = (numbers[:2], numbers[2:]) if len(numbers) == 4 else ([0.0, 0.0],) * 2
@@ -81,7 +69,7 @@ def _place(text: str, annotation: DictionaryObject, upright: Transformation) -> 
     baseline = max((bottom + top) / 2, top - FONT_SIZE) - FONT_SIZE / 3
     width = min(right - left, FONT_SIZE / 2 * len(text))
     # A line break would part a value from its label and its column.
-    return TextRun(text.replace("\n", " ¶ "), left, baseline, FONT_SIZE, width, is_value=True)
+    return Word(reorder(text.replace("\n", " ¶ ")), left, baseline, FONT_SIZE, width, is_value=True)
 
 
 def _read_value(widget: DictionaryObject, *, has_labels: bool) -> str:

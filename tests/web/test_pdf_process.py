@@ -12,7 +12,9 @@ from pypdf import PdfWriter
 from pypdf.generic import ArrayObject, ContentStream, DictionaryObject, NameObject
 
 from pxd.web import pdf_process
+from pxd.web.pdf_layout import lay_out
 from pxd.web.pdf_process import MAX_WORKERS, PdfError, PdfExtractor, PdfText
+from pxd.web.pdf_words import Word
 from pxd.web.pdf_worker import extract_text
 
 HELLO = b"BT /F 12 Tf (Hello) Tj ET"
@@ -169,7 +171,7 @@ def test_signature_leaves_an_article_in_its_order() -> None:
     lines = [f"this is line {number} of the contract" for number in range(20)]
     article = [(70 + 250 * (n // 10), 700 - 14 * (n % 10), line) for n, line in enumerate(lines)]
     signature = b"<</Subtype /Widget /FT /Sig /V <</Name (A)>> /Rect [70 99 200 120]>>"
-    assert read_lines(draw(*article), signature) == [*lines, "[Signed]"]
+    assert read_lines(draw(*article), signature) == [*lines[:10], "[Signed]", *lines[10:]]
 
 
 def test_fields_on_a_scan_have_their_names_and_the_page_counts_as_unread() -> None:
@@ -177,10 +179,10 @@ def test_fields_on_a_scan_have_their_names_and_the_page_counts_as_unread() -> No
     assert read == PdfText("[Page 1]\n(no text)\n[f1: Ann]\n\n", 1, 1)
 
 
-def test_comment_follows_the_text_with_the_row_that_it_is_on() -> None:
+def test_comment_stands_in_the_row_that_it_is_on() -> None:
     comment = b"<</Subtype /Text /Contents (Too high) /Rect [120 695 140 715]>>"
     lines = read_lines(draw((70, 700, "Rent 800"), (70, 680, "Food 90")), comment)
-    assert lines == ["Rent 800", "Food 90", "Rent 800 [Comment: Too high]"]
+    assert lines == ["Rent 800 [Comment: Too high]", "Food 90"]
 
 
 @pytest.mark.slow
@@ -228,6 +230,69 @@ def test_article_is_read_column_by_column(shift: int) -> None:
         for number, line in enumerate(lines)
     ]
     assert read_lines(draw(*article)) == lines
+
+
+def test_article_keeps_its_order_between_a_title_and_a_footer() -> None:
+    lines = [f"this is line {number} of the article" for number in range(18)]
+    article = [(70 + 170 * (n // 6), 700 - 14 * (n % 6), line) for n, line in enumerate(lines)]
+    title = (70, 730, "A title that is so long that it spans all three of the columns below it")
+    assert read_lines(draw(title, *article, (70, 90, "Page 1"))) == [title[2], *lines, "Page 1"]
+
+
+def test_justified_line_is_no_table() -> None:
+    words = b"BT /F 12 Tf 70 700 Td 15 Tw (only a few long words) Tj ET"
+    assert read_lines(words) == ["only a few long words"]
+
+
+def test_ticks_that_are_drawn_after_their_line_stay_with_their_answers() -> None:
+    content = draw((70, 700, "Smoker"), (212, 700, "Yes"), (247, 700, "No"))
+    [line] = read_lines(content + draw((200, 700, "O"), (236, 700, "X")))
+    assert re.split(" {3,}", line) == ["Smoker", "O Yes X No"]
+
+
+@pytest.mark.parametrize("num_lines", [3, 8])
+def test_table_with_wrapped_cells_keeps_its_columns(num_lines: int) -> None:
+    headings = {"Medicine": 20, "Morning": 220, "Noon": 290, "Evening": 350, "Remarks": 420}
+    cells = [(x, 780, heading) for heading, x in headings.items()]
+    doses = {"1": "Noon", "2": "Evening", "3": "Morning"}
+    for row, (dose, heading) in enumerate(doses.items()):
+        ys = [760 - 14 * (row * (num_lines + 1) + line) for line in range(num_lines)]
+        cells += [(20, y, "tablets as the clinic said") for y in ys]
+        cells += [(headings[heading], ys[num_lines // 2], dose)]
+        cells += [(420, y, "take them with a large meal") for y in ys]
+    header, *lines = read_lines(draw(*cells))
+    assert len(lines) == 3 * num_lines
+    for dose, heading in doses.items():
+        assert [line.index(dose) for line in lines if dose in line] == [header.index(heading)]
+
+
+def test_number_does_not_join_the_next_cell() -> None:
+    assert read_lines(draw((90, 700, "3"), (99, 700, "kg"))) == ["3 kg"]
+
+
+def test_word_that_is_drawn_twice_to_look_bold_is_read_once() -> None:
+    assert read_lines(draw((70, 700, "Total due"), (70.3, 700, "Total due"))) == ["Total due"]
+
+
+@pytest.mark.parametrize(
+    ("printed", "expected"),
+    [
+        ("םויה Google Maps םע 12.50 ריחמה", "המחיר 12.50 עם Google Maps היום"),
+        ("He said םלוע םולש to all of us", "He said שלום עולם to all of us"),
+        ("(ללוכ) ריחמ", "מחיר (כולל)"),
+        (")ללוכ( ריחמ", "מחיר (כולל)"),
+    ],
+    ids=["numbers and Latin", "within English", "brackets by look", "brackets by meaning"],
+)
+def test_text_from_right_to_left_is_in_the_order_of_reading(printed: str, expected: str) -> None:
+    words = [Word(text, 40.0 * n, 700, 12, 36) for n, text in enumerate(printed.split())]
+    assert lay_out(words, []) == [expected]
+
+
+def test_table_from_right_to_left_mirrors_rows_of_only_numbers_too() -> None:
+    cells = [("הבוח", 200, 700), ("תוכז", 100, 700), ("800", 200, 680), ("120", 100, 680)]
+    lines = lay_out([Word(text, x, y, 12, 30) for text, x, y in cells], [])
+    assert [line.split() for line in lines] == [["חובה", "זכות"], ["800", "120"]]
 
 
 def test_exponent_does_not_join_its_base() -> None:
