@@ -47,12 +47,13 @@ async def test_every_route_enforces_its_auth_body_limit_and_timeout(
         assert trio.current_time() - began == pytest.approx(rule.timeout_s, abs=5)
 
 
-def test_cluster_routes_are_owner_only_except_status_planning_events() -> None:
+def test_cluster_routes_are_owner_only_except_those_that_any_client_may_read() -> None:
     paths = {route.path for route in ROUTES if route.rule.who != "owner"}
     assert {path for path in paths if path.startswith("/cluster/")} == {
         "/cluster/status",
         "/cluster/planning",
         "/cluster/events",
+        "/cluster/api-keys/role",
     }
 
 

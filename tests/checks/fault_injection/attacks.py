@@ -23,7 +23,8 @@ READ = (
     *("/", "/health", "/healthz", "/readyz", "/metrics", "/v1/models", "/v1/models/demo"),
     *("/api/version", "/api/tags", "/api/ps", "/cluster/status", "/cluster/planning"),
     *("/page/cluster", "/page/whole", "/page/enter", "/page/chat.js", "/page/doctor"),
-    *("/cluster/events", "/cluster/ticket", "/docs?q=model", "/docs", "/docs/api"),
+    *("/cluster/events", "/cluster/api-keys/role", "/cluster/ticket"),
+    *("/docs?q=model", "/docs", "/docs/api"),
     "/page/katex/katex.min.css",
 )
 WRITE = (
