@@ -45,6 +45,7 @@ from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.obstacles import Obstacles
 from pxd.settings import Settings
 from pxd.store.stored import stored_models
+from pxd.views.formats import format_duration
 from pxd.views.messages import first_line, with_lines
 
 FIND_TIMEOUT_S = 30.0
@@ -318,7 +319,11 @@ class ModelLoader:
             if obstacle.starts_load or hold.state != "released":
                 hold.set("waiting", tokens)  # First, since only an awaited model has progress.
             progress = None if obstacle.awaits_turn else self.progress.poll_for_request(name)
-            report_wait(obstacle.text, progress)
+            text = obstacle.text
+            if give_up_at < math.inf:
+                limit = format_duration(max(1, round(min(give_up_at, deadline) - began)))
+                text = with_lines(text, f"The request waits up to {limit}")
+            report_wait(text, progress)
             next_report_at = now + PROGRESS_EVERY_S if progress else math.inf
             with trio.move_on_at(min(give_up_at, deadline, stalled_at, next_report_at)):
                 await changed.wait()

@@ -29,6 +29,7 @@ from pxd.serving.requests.generation import (
     Sampling,
 )
 from pxd.serving.requests.lost_answers import SHOWN_S
+from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.obstacles import OUTAGE_S
 from pxd.wire import Buffer, Cancel, Nack, Output, Sampled, Step
 from tests.serving import harness
@@ -386,6 +387,23 @@ async def test_outage_mid_stream_raises_generation_failed_after_timeout(clock: M
         assert expected("far", 30, 1).startswith(text)
         assert isinstance(error, GenerationFailed)
         assert seconds == pytest.approx(OUTAGE_S, abs=3)
+
+
+async def test_wait_for_a_killed_node_names_its_limit_and_its_cause_once(clock: MockClock) -> None:
+    async with ServingCluster("a", "c").running() as cluster:
+        await cluster.ready(cluster.publish("a"))
+        cluster.send_tokens_singly()
+        notice, said = WaitNotice(), []
+        notice.changed.notify = lambda: said.append(notice.text)
+        generation = Generation(max_tokens=30, sampling=Sampling(temperature=0))
+        begin = cluster.nodes["c"].ingress.generate(None, prompt("far"), generation, notice=notice)
+        async with await begin as answer:
+            await anext(aiter(answer))
+            await cluster.kill("a")
+            with pytest.raises(GenerationFailed) as failure:
+                [delta async for delta in answer]
+        assert any("The request waits up to 2 min" in text for text in said)
+        assert str(failure.value).count("a is offline") == 1
 
 
 async def test_request_resumes_if_new_pipeline_appears_within_outage_timeout(
