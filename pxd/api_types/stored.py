@@ -69,7 +69,8 @@ class PulledModelView(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class DownloadView(msgspec.Struct, frozen=True, kw_only=True):
-    """A download from the hub to `node` (peer id), in bytes. The speed is None at first."""
+    """A download from the hub to `node` (peer id), in bytes. The speed is None at first, and
+    the total is 0 while the model is looked up and checked."""
 
     node: str
     model: str

@@ -79,7 +79,7 @@ class ModelOnDisk(msgspec.Struct, frozen=True, array_like=True, order=True):
 
 
 class HubDownload(msgspec.Struct, frozen=True, array_like=True):
-    """A running download from the hub. Sizes are in bytes."""
+    """A running download from the hub. Sizes are in bytes, and 0 during its first check."""
 
     model: Name
     repository: Name

@@ -5,7 +5,7 @@ import os
 import shlex
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, nullcontext
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal
@@ -89,7 +89,11 @@ class Pulls:
     @contextmanager
     def cancellable(self, command: str, requested: str) -> Iterator[None]:
         """Let `cancel_lookups` end the block with a `ModelError`."""
-        with trio.CancelScope() as scope:
+        is_new = requested != DEMO_MODEL and self.find(requested) is None
+        shown = (
+            self._store.show_lookup(shortest_unique_name(requested)) if is_new else nullcontext()
+        )
+        with shown, trio.CancelScope() as scope:
             self._lookups[scope] = (command, requested)
             try:
                 yield
@@ -465,7 +469,7 @@ class Pulls:
 
     async def cancel(self, requested: str) -> str:
         """Give up a download or an update, and return the model's name."""
-        was_looking = self.cancel_lookups("pull", requested)
+        was_looking = self.cancel_lookups("pull", requested) | self.cancel_lookups("pin", requested)
         name = self.find(requested) or requested
         old = self._cluster.model_settings.entry_of(name)
         if old and old.next:
@@ -482,6 +486,12 @@ class Pulls:
             )
         await self._sync.scan()
         return name
+
+    def retry(self, name: str) -> None:
+        """End the pauses between the failed tries of a model's downloads."""
+        for want in self._sync.attempts:
+            if want.model == name:
+                self._store.retry_now(want.revision)
 
     def _is_downloading(self, entry: ModelEntry) -> bool:
         copy = self._disk.copies.get(entry.current)

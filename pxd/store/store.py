@@ -11,6 +11,7 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
+from pxd.bounds import MAX_NAME
 from pxd.cluster.model_entry import ModelEntry, Phase
 from pxd.cluster.models_on_disk import MAX_COPY_PROBLEM, HubDownload
 from pxd.cluster.plans import ModelPlan, StagePlan
@@ -76,6 +77,7 @@ class Store:
         )
         self.checker = Checker(cluster, self.disk, self.sources, self.sync)
         self._activities: dict[object, str] = {}
+        self._lookups: list[str] = []
         self._num_faults: dict[Blob, int] = {}
         self._layers_before: list[Want] = []
         self._bad_downloads: set[str] = set()
@@ -111,6 +113,17 @@ class Store:
             yield update
         finally:
             del self._activities[update]
+
+    @contextmanager
+    def show_lookup(self, name: str) -> Iterator[None]:
+        """List a new model among the node's downloads while it is looked up and checked, so that
+        any machine can show it, and cancel that."""
+        self._lookups.append(name)
+        self.sync.wake()
+        try:
+            yield
+        finally:
+            self._lookups.remove(name)
 
     async def run(
         self,
@@ -399,8 +412,12 @@ class Store:
                 repository = attempts[want].repository
                 error = str(attempts[want].error or "")[:MAX_COPY_PROBLEM]
                 downloads.append(HubDownload(want.model, repository, done, total, speed, error))
+            errors = {want.model: attempt.error for want, attempt in attempts.items()}
+            for name in sorted({*self._lookups} - wants.keys())[: MAX_DOWNLOADS - len(downloads)]:
+                error = str(errors.get(name) or "")[:MAX_COPY_PROBLEM]
+                downloads.append(HubDownload(name[:MAX_NAME], "", 0, 0, None, error))
             if tuple(downloads) != self._cluster.record.downloads:
                 self._cluster.update(downloads=tuple(downloads))
-            if not attempts:
+            if not (attempts or downloads):
                 await self.sync.scanned.wait()
             await trio.sleep(1.0)

@@ -84,7 +84,10 @@ class ListedModel(msgspec.Struct, frozen=True):
         """Why it cannot be loaded, or what is being done to fetch it; else empty."""
         if self.downloads and self.state != "failed":
             errors = (download.error for download in self.downloads if download.error)
-            return next((f"retrying: {error}" for error in errors), "")
+            is_sized = any(download.total for download in self.downloads)
+            return next(
+                (f"retrying: {error}" for error in errors), "" if is_sized else "checking it"
+            )
         if self.planned and self.planned.state in ("failed", "waiting", "no_memory", "interrupted"):
             return self.planned.reason
         added = self.added
@@ -207,6 +210,8 @@ def format_free_disk(node: NodeView) -> str:
 
 def format_download(download: DownloadView) -> str:
     """Format a download as "1.2 of 4.0 GiB, 102 MiB/s, 28 s left"."""
+    if not download.total:
+        return "checking it"
     text = format_size_fraction(download.done, download.total)
     speed = download.bytes_per_s
     if speed is None:

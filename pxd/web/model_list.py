@@ -7,7 +7,7 @@ from pxd.cluster.models_on_disk import ModelDetails
 from pxd.settings import DEMO_MODEL
 from pxd.views import stored
 from pxd.views.formats import format_parameter_count, sanitize
-from pxd.views.messages import sanitize_message, with_lines
+from pxd.views.messages import sanitize_message
 from pxd.views.status_rows import reason_without_progress
 from pxd.views.status_text import format_context
 
@@ -82,7 +82,8 @@ def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> Model
         "no_memory": "failed",
         "on_disk": "idle",
     }
-    can_remove = not is_pinned and model.name != DEMO_MODEL
+    has_files = bool(model.stored.copies) or any(download.total for download in model.downloads)
+    can_remove = not is_pinned and model.name != DEMO_MODEL and (has_files or not model.downloads)
     has_failed = model.state == "failed"
     is_stuck = has_failed or any(download.error for download in model.downloads)
     is_fetching = model.state in ("downloading", "fetching")
@@ -93,10 +94,9 @@ def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> Model
     elif model.added and model.added.state != "here":
         retry_route = "models/add"
         cancel_route = "models/cancel"
-    note = _explain_state(status, model)
-    if is_stuck and model.downloads and not retry_route:
-        machine = names.get(model.downloads[0].node, "another machine")
-        note = with_lines(note, f"Retry or cancel it on {machine}, or remove the model")
+    elif model.downloads:  # It is another machine's, or still has its first check.
+        retry_route = "models/retry"
+        cancel_route = "models/cancel"
     progress = Progress() if has_failed else status.progress.get(model.name, Progress())
     return ModelListItem(
         name=model.name,
@@ -104,7 +104,7 @@ def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> Model
         css_class=css_classes.get(model.state, ""),
         facts=" · ".join(_list_facts(status, model)),
         copies=" · ".join(stored.format_copy(names, copy) for copy in model.stored.copies),
-        note=sanitize_message(note),
+        note=sanitize_message(_explain_state(status, model)),
         progress=progress,
         can_pin=not is_pinned and not is_fetching,
         can_unpin=is_pinned,

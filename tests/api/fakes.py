@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import trio
@@ -14,6 +15,7 @@ from msgspec.structs import replace
 from pxd.api.access.sharing import Sharing
 from pxd.api.app import create_app
 from pxd.api.http.server import serve
+from pxd.api_types.events import Event
 from pxd.api_types.operations import (
     Confirmations,
     DrainCost,
@@ -532,6 +534,8 @@ class FakeDaemon:
         self.models = FakePulls()
         self.remover = FakeRemover()
         self.operations = self
+        self.changes: tuple[Event, ...] = ()
+        self.events = SimpleNamespace(current=lambda: (*self.cluster.events, *self.changes))
         self.control_token = TOKEN
         self.ingress = FakeIngress()
         self.loader = FakeLoader()

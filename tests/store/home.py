@@ -28,6 +28,7 @@ from pxd.models.shards import read_tensor_spans
 from pxd.planning.model import Layout
 from pxd.serving.model_manager.helper_processes import HelperProcesses
 from pxd.serving.model_manager.manager import ModelManager
+from pxd.serving.operations.downloads import Downloads
 from pxd.serving.operations.remove_model import ModelRemover
 from pxd.settings import DataFiles
 from pxd.store.disk import space, writes
@@ -130,6 +131,7 @@ class Machine:
         )
         self.store = self.manager.store
         kv_offload = self.files.kv_offload
+        self.downloads = Downloads(self.network, cluster, self.manager.pulls)
         self.remover = ModelRemover(self.network, cluster, self.manager, unload, kv_offload)
         self.network.on_frame(on_frame)
 

@@ -394,6 +394,44 @@ async def test_cancel_during_the_lookup_ends_the_pull(clock: MockClock, home: Ho
     assert not home.anna.manager.pulls.find(MODEL)
 
 
+@pytest.mark.parametrize("command", ["pull", "pin"])
+async def test_another_machine_sees_and_cancels_a_first_check(
+    clock: MockClock, home: Home, command: str
+) -> None:
+    async def describe(*_: object) -> None:
+        await trio.sleep(2)
+        assert [download.model for download in home.anna.cluster.record.downloads] == [MODEL]
+        await home.ben.downloads.cancel(MODEL)
+        await trio.sleep_forever()
+
+    home.upload()
+    home.anna.describe.side_effect = describe
+    asked = home.anna.pull() if command == "pull" else home.anna.manager.choose(MODEL, [])
+    with pytest.raises((ChoiceError, ModelError), match="cancelled"):
+        await asked
+    await trio.sleep(5)
+    assert not home.anna.cluster.record.downloads
+
+
+async def test_another_machine_retries_and_cancels_a_failing_download(
+    clock: MockClock, home: Home
+) -> None:
+    home.upload()
+    await home.anna.manager.pull(MODEL)
+    home.hub.fails_after = 0
+    await trio.sleep(100)
+    [attempt] = home.anna.store.sync.attempts.values()
+    assert attempt.num_failures > 2
+    await home.ben.downloads.retry(MODEL)
+    assert attempt.num_failures <= 1
+    await trio.sleep(5)
+    await home.ben.downloads.cancel(MODEL)
+    await trio.sleep(5)
+    assert not home.ben.manager.pulls.find(MODEL)
+    with pytest.raises(ChoiceError, match="no machine is downloading"):
+        await home.ben.downloads.retry(MODEL)
+
+
 async def test_cancel_is_refused_for_a_pulled_model_whose_folder_is_missing(
     clock: MockClock, home: Home
 ) -> None:

@@ -25,7 +25,7 @@ from pxd.api.access.sign_in import SignIn
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NO_STORE_HEADERS, ApiError, forbidden, json_response
 from pxd.api.http.request_body import read_json_body
-from pxd.api.routes import admin_acts
+from pxd.api.routes import command_events
 from pxd.api_types.operations import (
     DrainCost,
     DrainSeconds,
@@ -198,7 +198,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             "requests/cancel",
             CancelBody,
             handlers.cancel_requests,
-            act=admin_acts.describe_cancellation,
+            act=command_events.describe_cancellation,
         ),
         _get("api-keys", handlers.list_keys, MANAGE),
         RuledRoute("/cluster/api-keys/usage", handlers.report_usage, ACCOUNT),
@@ -232,13 +232,13 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         ),
         _post("forget", NodeBody, lambda body: daemon.operations.former_members.forget(body.node)),
         _post("pardon", NodeBody, lambda body: daemon.operations.member_access.unban(body.node)),
-        _manage("drain", DrainBody, handlers.drain, act=admin_acts.describe_drain),
+        _manage("drain", DrainBody, handlers.drain, act=command_events.describe_drain),
         _manage("drain/cost", DrainBody, handlers.estimate_drain_cost),
         _manage(
             "resume",
             ResumeBody,
             lambda body: daemon.operations.drains.set(body.node, Drain(False)),
-            act=admin_acts.describe_drain,
+            act=command_events.describe_drain,
         ),
         _manage(
             "models/use",
@@ -252,7 +252,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             "models/stop",
             ModelBody,
             partial(handlers.unpin_model, unload=True),
-            act=admin_acts.describe_unload,
+            act=command_events.describe_unload,
         ),
         _manage(
             "models/show",
@@ -264,7 +264,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             "models/add",
             NamedBody,
             handlers.add_model,
-            admin_handler=handlers.add_model_as_admin,
+            admin_handler=partial(handlers.add_model, by_admin=True),
         ),
         _manage(
             "models/search", SearchBody, lambda body: daemon.search_models(body.words, body.limit)
@@ -275,12 +275,8 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             handlers.cancel_pull,
             act=lambda pull: f"stopped pulling {pull.name}",
         ),
-        _manage(
-            "models/remove",
-            RemoveBody,
-            handlers.remove_model,
-            admin_handler=partial(handlers.remove_model, by_admin=True),
-        ),
+        _manage("models/retry", ModelBody, handlers.retry_download),
+        _manage("models/remove", RemoveBody, handlers.remove_model),
     ]
 
 
@@ -404,18 +400,15 @@ class _Handlers:
         )
 
     async def add_model(self, body: NamedBody, *, by_admin: bool = False) -> PulledModelView:
-        return await self._daemon.models.pull(
+        """Pull a model, and note that in the events unless this node had pulled that version."""
+        before = self._list_pulls()
+        pull = await self._daemon.models.pull(
             self._resolve_source(body.model, by_admin=by_admin),
             body.name,
             replace=body.replace,
             must_fit=body.must_fit,
             hub_only=by_admin,
         )
-
-    async def add_model_as_admin(self, body: NamedBody) -> object:
-        """Pull a model, and note that in the events unless this node had pulled that version."""
-        before = self._list_pulls()
-        pull = await self.add_model(body, by_admin=True)
         if pull.name not in before or before[pull.name] != self._list_pulls().get(pull.name):
             self._daemon.replicated_state.announce(f"pulled {pull.name}")
         return pull
@@ -428,8 +421,12 @@ class _Handlers:
         return {name: revisions.get(name, "") for name in pulled}
 
     async def cancel_pull(self, body: ModelBody) -> object:
-        models = self._daemon.models
-        return models.view_pull(await models.pulls.cancel(self._resolve_alias(body.model)))
+        name = await self._daemon.operations.downloads.cancel(self._resolve_alias(body.model))
+        return self._daemon.models.view_pull(name)
+
+    async def retry_download(self, body: ModelBody) -> object:
+        await self._daemon.operations.downloads.retry(self._resolve_alias(body.model))
+        return {}
 
     async def unpin_model(self, body: ModelBody, *, unload: bool = False) -> object:
         """Remove a model's pin. Without `unload`, it stays as if a request had asked for it."""
@@ -468,13 +465,13 @@ class _Handlers:
             body.node, Drain(True, body.force, body.seconds)
         )
 
-    async def remove_model(self, body: RemoveBody, *, by_admin: bool = False) -> object:
+    async def remove_model(self, body: RemoveBody) -> object:
         remover = self._daemon.operations.remover
         if body.node is None:
             removed = await remover.remove(body.model)
         else:
             removed = await remover.free_copy(body.model, body.node)
-        if by_admin and (act := admin_acts.describe_model_removal(removed)):
+        if act := command_events.describe_model_removal(removed):
             self._daemon.replicated_state.announce(act)
         return msgspec.structs.asdict(removed) | {"message": " ".join(describe_removal(removed))}
 
@@ -515,20 +512,19 @@ def _post[BodyT](
     """Make a POST route that decodes its body as `kind` and passes it to the handler.
 
     `needs_token` says for which bodies a browser's sign-in is not enough. `admin_handler` replaces
-    the handler for an admin key, and `act` words its result for the events; see `admin_acts`.
+    the handler for an admin key, and `act` words its result for the events; see `command_events`.
     """
 
     async def respond(request: Request) -> Response:
         body = parse_body(await read_json_body(request) or b"{}", kind)
         handle = handler
-        is_admin = not get_caller(request).is_owner
-        if is_admin:
+        if not get_caller(request).is_owner:
             _check_admins_body(body)
             handle = admin_handler or handler
         if needs_token(body):
             request.app.state.sign_in.require_token(request)
         result = await handle(body)
-        if is_admin and (text := act(result)):
+        if text := act(result):
             request.app.state.daemon.replicated_state.announce(text)
         return _respond(request, result, status)
 

@@ -4,6 +4,7 @@ from typing import NamedTuple
 
 import trio
 
+from pxd.serving.operations.downloads import Downloads
 from pxd.serving.operations.drain import Drains
 from pxd.serving.operations.former_members import FormerMembers
 from pxd.serving.operations.logs import NodeLogs
@@ -21,6 +22,7 @@ class Operations(NamedTuple):
     served_models: ServedModels
     """Which models are pinned."""
     remover: ModelRemover
+    downloads: Downloads
     drains: Drains
     """Which nodes are drained and take no part in plans."""
     former_members: FormerMembers

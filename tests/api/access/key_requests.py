@@ -12,9 +12,9 @@ OWNER = {"X-Pxd-Control": TOKEN}
 CHAT = {"messages": [{"role": "user", "content": "one two"}]}
 
 
-def make(server: LiveServer, name: str, *models: str, parallel: int = 0) -> str:
+def make(server: LiveServer, name: str, *models: str, parallel: int = 0, **limits) -> str:
     keys = server.daemon.api_keys
-    return trio.run(partial(keys.create, name, None, models, parallel)).key
+    return trio.run(partial(keys.create, name, None, models, parallel, **limits)).key
 
 
 def chat(server: LiveServer, key: str, **more: str) -> httpx.Response:

@@ -36,7 +36,8 @@ TABLE = {
         /cluster/api-keys/create /cluster/api-keys/set /cluster/api-keys/revoke /cluster/drain
         /cluster/drain/cost /cluster/resume /cluster/models/use /cluster/models/unpin
         /cluster/models/stop /cluster/models/show /cluster/models/set /cluster/models/add
-        /cluster/models/search /cluster/models/cancel /cluster/models/remove""",
+        /cluster/models/search /cluster/models/cancel /cluster/models/remove
+        /cluster/models/retry""",
     "owner": """
         /cluster/doctor /cluster/engine-failures /cluster/ticket /cluster/started /cluster/invite
         /cluster/invited /cluster/join /cluster/bans /cluster/sign-in /cluster/stop /cluster/restart
@@ -172,8 +173,10 @@ async def test_key_from_an_admin_key_is_as_suspect_as_a_changed_one(node: Node) 
     assert [key.name for key in entries if key.changed] == ["new"]
 
 
-async def test_events_name_what_an_admin_key_has_changed_and_nothing_else(node: Node) -> None:
-    await node.ask("owner", "/cluster/models/remove", {"model": "other"})
+@pytest.mark.parametrize("who", ["owner", "admin"])
+async def test_events_name_what_a_command_has_changed_and_nothing_else(
+    node: Node, who: str
+) -> None:
     node.daemon.cluster = replace(
         node.daemon.cluster, added=[PulledModelView(name="acme/old", state="here")]
     )
@@ -194,7 +197,7 @@ async def test_events_name_what_an_admin_key_has_changed_and_nothing_else(node: 
         ("models/remove", {"model": "tiny"}, "removed tiny"),
     ]
     for path, body, _ in commands:
-        await node.ask("admin", f"/cluster/{path}", body)
+        await node.ask(who, f"/cluster/{path}", body)
     assert node.daemon.replicated_state.announced == [text for *_, text in commands if text]
 
 

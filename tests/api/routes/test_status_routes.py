@@ -207,13 +207,14 @@ CONTROL_ROUTES = [
     ("POST", "/cluster/models/unpin"),
     ("POST", "/cluster/models/add"),
     ("POST", "/cluster/models/cancel"),
+    ("POST", "/cluster/models/retry"),
     ("POST", "/cluster/models/remove"),
     ("POST", "/cluster/models/search"),
 ]
 
 
 def test_control_routes_list_covers_every_non_public_cluster_route() -> None:
-    public = {"/cluster/status", "/cluster/planning", "/cluster/events"}
+    public = {"/cluster/status", "/cluster/planning", "/cluster/events", "/cluster/api-keys/role"}
     paths = {route.path for route in create_app(FakeDaemon(), page_routes).routes}
     control = {path for path in paths - public if path.startswith("/cluster/")}
     assert control == {path for _, path in CONTROL_ROUTES}

@@ -1,4 +1,4 @@
-"""Words what an admin key's command has changed, where no replicated state shows that.
+"""Words what a command has changed, where no replicated state shows that.
 
 Each function takes a command's result. It returns the rest of a sentence that begins with the
 author, or nothing if nothing has changed: such commands must not push real changes out of the log.
