@@ -1,13 +1,16 @@
 """Caches the dashboard's HTML, so that many open pages cost little more than one."""
 
 import math
+from typing import NamedTuple
 
 import msgspec
 import trio
 from jinja2 import Environment
 
 from pxd.api.daemon import Daemon
+from pxd.api_types.events import Event
 from pxd.api_types.status import ClusterStatus
+from pxd.views.events import select_recent_events
 from pxd.views.paths import hide_paths_in
 from pxd.web.dashboard import build_dashboard
 
@@ -15,6 +18,16 @@ POLL_INTERVAL_S = 1.0
 """The status is checked for changes at most this often."""
 REBUILD_INTERVAL_S = 30.0
 """The dashboard is rebuilt at least this often: estimates can change while the status does not."""
+MAX_CHANGES = 40
+
+
+class Viewer(NamedTuple):
+    """All that decides which version of the dashboard somebody gets."""
+
+    is_guest: bool
+    may_see_paths: bool
+    may_see_changes: bool
+    """Changes name the API keys and their limits, so the status leaves them out."""
 
 
 class DashboardCache:
@@ -23,20 +36,27 @@ class DashboardCache:
         self._templates = templates
         self._lock = trio.Lock()
         self._status: ClusterStatus | None = None
-        self._html: dict[tuple[str, bool, bool], str] = {}
+        self._changes: tuple[Event, ...] = ()
+        self._html: dict[tuple[str, Viewer], str] = {}
         """By the arguments of `render`."""
         self._cache_key: object = None
         self._polled_at = -math.inf
 
-    async def render(self, template: str, *, is_guest: bool, may_see_paths: bool) -> str:
+    async def render(self, template: str, viewer: Viewer) -> str:
         """Render a template with the current dashboard, or return the cached HTML."""
         async with self._lock:
             await self._rebuild_if_stale()
-            key = (template, is_guest, may_see_paths)
+            key = (template, viewer)
             if key not in self._html:
-                assert self._status is not None
-                status = self._status if may_see_paths else hide_paths_in(self._status)
-                values = {"dashboard": build_dashboard(status), "is_guest": is_guest}
+                status = self._status
+                assert status is not None
+                if viewer.may_see_changes:
+                    events = sorted([*status.events, *self._changes], key=lambda event: event.at)
+                    status = msgspec.structs.replace(status, events=events)
+                dashboard = build_dashboard(
+                    status if viewer.may_see_paths else hide_paths_in(status)
+                )
+                values = {"dashboard": dashboard, "viewer": viewer, "is_guest": viewer.is_guest}
                 self._html[key] = self._templates.get_template(template).render(values)
             return self._html[key]
 
@@ -45,9 +65,12 @@ class DashboardCache:
         if now < self._polled_at + POLL_INTERVAL_S:
             return
         period = now // REBUILD_INTERVAL_S
-        cache_key = (period, _strip_volatile_fields(self._daemon.status()))
+        events = self._daemon.events.current()
+        changes = select_recent_events(events, notable=0, routine=0, changes=MAX_CHANGES)
+        cache_key = (period, changes, _strip_volatile_fields(self._daemon.status()))
         if cache_key != self._cache_key:
             self._status = await self._daemon.status_with_speeds()
+            self._changes = changes
             self._cache_key = cache_key
             self._html.clear()
         self._polled_at = now

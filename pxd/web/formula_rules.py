@@ -54,8 +54,8 @@ def match_formula(text: str, start: int, end: int) -> re.Match[str] | None:
     latex = match[match.lastgroup]
     if _is_prose(latex) or latex.startswith((")", ",", ";")) or latex.isspace():
         return None
-    # Only a formula begins so, and it may touch a word, as in H$_2$O.
-    is_certain = latex.startswith(("\\", "^", "_")) and not latex[-1].isspace()
+    # Only a formula begins so, and it may touch a word, as in H$_2$O or $30^\circ$C.
+    is_certain = re.match(r"[\\^_]|-?[\d.]+\^", latex) and not latex[-1].isspace()
     if match.lastgroup == "dollars" or is_certain:
         return match
     follows_word = text[start - 1 : start].isascii() and text[start - 1 : start].isalnum()

@@ -43,7 +43,7 @@ from pxd.api_types.inference import MAX_BODY
 from pxd.api_types.operations import NewApiKey
 from pxd.api_types.search import SearchResult
 from pxd.api_types.usage import RECENT_DAYS
-from pxd.bounds import DECODE_ERRORS
+from pxd.bounds import DECODE_ERRORS, MAX_COUNT
 from pxd.chat.images.image_limits import MAX_FILE_BYTES, MAX_PIXELS
 from pxd.cluster.api_keys import MAX_KEY_MODELS
 from pxd.cluster.model_settings import FIELDS
@@ -67,7 +67,7 @@ from pxd.views.model_settings import (
 )
 from pxd.views.sharing import describe_sharing
 from pxd.web.agents import AgentsQuery, build_agent_cards, list_offered_models
-from pxd.web.dashboard_cache import DashboardCache
+from pxd.web.dashboard_cache import DashboardCache, Viewer
 from pxd.web.guides import Guides
 from pxd.web.markdown_process import MarkdownRenderer
 from pxd.web.pdf_process import MAX_PDF_BYTES, MAX_TEXT_BYTES, PdfError, PdfExtractor
@@ -184,6 +184,7 @@ def _load_templates(settings: Settings) -> Environment:
         "is_guest": False,
         "add_slash": ADD_SLASH_SCRIPT,
         "max_key_models": MAX_KEY_MODELS,
+        "max_count": MAX_COUNT,
         "attachment_limits": ATTACHMENT_LIMITS,
     }
     return templates
@@ -256,9 +257,9 @@ class Page:
         return await self._serve_dashboard(request, "cluster.html")
 
     async def _serve_dashboard(self, request: Request, template: str) -> Response:
-        html = await self._dashboard.render(
-            template, is_guest=request.state.is_guest, may_see_paths=request.state.may_see_paths
-        )
+        state = request.state
+        viewer = Viewer(state.is_guest, state.may_see_paths, get_caller(request).may_manage)
+        html = await self._dashboard.render(template, viewer)
         return _respond_with_etag(request, html.encode(), "text/html")
 
     async def search(self, request: Request) -> Response:

@@ -458,15 +458,24 @@ def test_text_and_pdf_attachments_are_inlined_and_unreadable_ones_refused(
     expect(page.locator("#prompt")).to_have_value("What is this?")
 
     page.locator("#files").set_input_files([tmp_path / "notes.md", tmp_path / "lease.pdf"])
+    extracted = page.get_by_label("Text of lease.pdf")
+    expect(extracted).to_have_value("[Page 1]\nThe rent is 740 €.\n\n")
+    expect(page.locator("#ask .tray")).to_contain_text("no drawings, such as drawn ticks")
+    check_for_all(page)
+    extracted.fill("[Page 1]\nThe rent is 750 €.")
     chat(page, "Translate")
     page.reload()
+    with page.expect_popup() as opened:
+        page.locator(".user .file").last.click()
+    expect(opened.value.locator("body")).to_contain_text("750 €")
+    opened.value.close()
     expect(page.locator(".user .file")).to_contain_text(["notes.md", "only the text is read"])
     expect(page.locator(".user")).not_to_contain_text("Grüße")
     check_for_all(page)
     chat(page, "Thanks")
     assert last_prompt(daemon.ingress)[0] == (
         "notes.md:\n````\nGrüße\n```\n````\n\n"
-        "lease.pdf:\n```\n[Page 1]\nThe rent is 740 €.\n```\n\nTranslate"
+        "lease.pdf:\n```\n[Page 1]\nThe rent is 750 €.\n```\n\nTranslate"
     )
 
 

@@ -218,3 +218,17 @@ def test_file_in_a_code_page_shows_its_letters_and_can_be_read_in_another(
     chat(page, "Compare")
     [sent] = last_prompt(server.daemon.ingress)
     assert sent == f"old.csv:\n```\n{content}```\n\nnew.csv:\n```\n2;Köln\n```\n\nCompare"
+
+
+@pytest.mark.usefixtures("server")
+def test_edit_that_is_not_sent_keeps_the_title(page: Page) -> None:
+    chat(page, "First words")
+    error = {"error": {"message": "no"}}
+    page.route("**/chat/completions", lambda route: route.fulfill(status=400, json=error))
+    page.get_by_role("button", name="Edit").click()
+    page.get_by_label("Edit your message").fill("Other words")
+    page.locator(".edit").get_by_role("button", name="Send").click()
+    expect(page.locator("#refusal")).to_contain_text("Not sent")
+    expect(page.locator("#chats")).to_have_text("First words")
+    page.reload()
+    expect(page.locator("#chats")).to_have_text("First words")

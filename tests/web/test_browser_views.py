@@ -21,7 +21,7 @@ from pxd.api_types.stored import (
 )
 from tests.api.access import key_requests
 from tests.api.fakes import PEERS, TOKEN, FakeDaemon, LiveServer, live_server
-from tests.web.user import chat, sign_in
+from tests.web.user import chat, check_for_all, sign_in
 
 pytestmark = pytest.mark.slow
 
@@ -236,12 +236,45 @@ def test_budget_is_set_with_a_key_and_changed_later(page: Page, server: LiveServ
     page.get_by_label("Max tokens per response").fill("50")
     page.keyboard.press("Enter")
     expect(page.locator(".budget")).to_contain_text("2,000 tokens per day, 50 output tokens")
-    page.get_by_label("Key to change").fill("ci")
-    page.get_by_label("New daily budget").fill("0")
+    dialog = page.get_by_role("dialog")
+    page.get_by_role("button", name="Edit ci").click()
+    dialog.get_by_role("button", name="Save").click()
+    expect(page.locator("#toast")).to_have_text("Nothing has changed.")
+    page.get_by_role("button", name="Edit ci").click()
+    check_for_all(page)
+    budget = dialog.get_by_label("Tokens per day")
+    expect(budget).to_have_value("2000")
+    budget.fill("1" + "0" * 30)
+    assert not budget.evaluate("field => field.checkValidity()")
+    budget.fill("")
     page.keyboard.press("Enter")
     expect(page.locator(".budget")).to_have_text("ci may use 50 output tokens per response.")
     page.get_by_label("Name", exact=True).fill("scraper")
-    page.locator("select[name=role]").select_option("metrics")
+    page.get_by_label("Tokens per day").fill("5")
+    page.locator("#keys select[name=role]").select_option("metrics")
     page.get_by_role("button", name="Create a key").click()
     expect(page.locator("#new-key")).to_contain_text("API key for scraper")
-    expect(page.locator("[data-key=scraper]")).to_contain_text("none (metrics)")
+    expect(page.locator("[data-key=scraper] [data-label=Role]")).to_have_text("metrics")
+    page.get_by_role("button", name="Edit ci").click()
+    dialog.get_by_label("Role").select_option("admin")
+    expect(dialog.get_by_label("Max tokens per response")).to_be_hidden()
+    dialog.get_by_role("button", name="Save").click()
+    expect(page.locator("[data-key=ci] [data-label=Role]")).to_have_text("admin")
+    expect(page.locator(".budget")).to_have_count(0)
+
+
+@pytest.mark.parametrize(("role", "words"), [("metrics", "read the metrics"), ("admin", "manages")])
+def test_key_that_cannot_chat_is_explained_and_gives_way(page: Page, role: str, words: str) -> None:
+    with live_server(FakeDaemon(http="0.0.0.0:0")) as server:
+        link = f"{server.url}/#key={key_requests.make(server, 'other', role=role)}"
+        page.goto(link)
+        expect(page.get_by_text(words).filter(visible=True)).to_have_count(1)
+        expect(page.locator("#prompt")).to_be_hidden()
+        with page.expect_event("load"):
+            page.locator("[data-sign-out]:visible").first.click()
+        assert page.evaluate("localStorage.getItem('pxd.api-key')") is None
+        page.goto(link)
+        expect(page.get_by_text(words).filter(visible=True)).to_have_count(1)
+        page.goto(f"{server.url}/#key={key_requests.make(server, 'laura')}")
+        expect(page.locator("#prompt")).to_be_visible()
+        page.close()

@@ -162,6 +162,7 @@ def test_markdown_that_is_meant_still_works(text: str, expected: str) -> None:
         ("1. So: \\[\na\n- b\n\\]", ["a - b"]),
         ("> $$\n> a\n> - b\n> $$", ["a - b"]),
         ("\\begin{align}\na\n- b\n\\end{align}", [r"\begin{align} a - b \end{align}"]),
+        (r"It is $30^\circ$C, or $5 and $6", [r"30^\circ"]),
         (r"$\$5 + x$ and the $n$th, H$_2$O and $ y $", [r"\$5 + x", "n", "_2", "y"]),
         (r"\(\delta\), \(\sin x\) and \[x\]", [r"\delta", r"\sin x", "x"]),
     ],

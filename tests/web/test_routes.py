@@ -10,6 +10,7 @@ import httpx
 import msgspec
 import pytest
 
+from pxd.api_types.events import Event
 from pxd.api_types.status import ClusterStatus
 from pxd.views.agents import AGENTS, AgentTarget
 from pxd.web.routes import STATIC, TEMPLATES
@@ -42,6 +43,17 @@ def test_root_returns_html_to_browsers_and_json_to_other_clients(client: httpx.C
         assert client.get("/", headers={"accept": accept}).json() == {"status": "ok"}
     head = client.head("/", headers=BROWSER)
     assert (head.status_code, head.headers["content-type"]) == (200, "application/json")
+
+
+def test_only_the_owner_sees_who_changed_what() -> None:
+    daemon = FakeDaemon()
+    change = Event(at=1e9, kind="changed", nodes={"id": "anna"}, key="ops", reason="drained ben")
+    daemon.changes = (change,)
+    with client_of(daemon) as client:
+        for _ in range(2):  # Each gets its own copy from the cache.
+            owners = client.get("/page/cluster", headers={"X-Pxd-Control": TOKEN}).text
+            assert "the key ops, through anna, drained ben" in owners
+            assert "drained ben" not in client.get("/page/cluster").text
 
 
 def test_page_responses_have_strict_csp_and_security_headers(client: httpx.Client) -> None:

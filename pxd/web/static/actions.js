@@ -12,6 +12,8 @@ const KINDS = { number: Number, flag: Boolean, list: commaSeparated }
 
 const shown = new WeakMap()
 
+export const valueOf = (field, text = field.value) => (KINDS[field.dataset.kind] ?? String)(text)
+
 export function commaSeparated(text) {
   return text.split(',').map(item => item.trim()).filter(Boolean)
 }
@@ -47,9 +49,9 @@ export async function busy(button, act) {
 }
 
 async function send(form) {
-  const fields = [...form.elements].filter(each => each.name && each.value)
+  const fields = [...form.elements].filter(each => each.name && each.value && !each.disabled)
   const result = await (await request(`/cluster/${form.dataset.post}`, Object.fromEntries(
-    fields.map(({ name, value, dataset }) => [name, (KINDS[dataset.kind] ?? String)(value)])))).json()
+    fields.map(field => [field.name, valueOf(field)])))).json()
   if (form.dataset.show) {
     const target = document.getElementById(form.dataset.show)
     target.innerHTML = await (await request(`/page/${form.dataset.show}`, result)).text()

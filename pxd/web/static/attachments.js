@@ -4,19 +4,27 @@ import { addBlob, blobOf } from './blob_store.js'
 import { find, make } from './dom.js'
 import { LIMITS, accepted, dataUrl, fitted } from './image_formats.js'
 import { attachmentsOf } from './store.js'
-import { encodingChoice, readTextFile, textWithFiles } from './text_files.js'
+import { encodingChoice, extractedText, isPdf, readTextFile, textWithFiles } from './text_files.js'
 
+const SAVE_AFTER_MS = 1000 // A correction is stored after such a pause in typing.
 const urls = new Map() // By the attachment's id.
 const trays = new WeakMap() // By form.
 
+// Always plain text, so that opening an attached HTML file runs nothing.
+const textBlob = text => new Blob([text], { type: 'text/plain;charset=utf-8' })
+
+function urlOf({ id }, blob) {
+  if (!urls.has(id)) urls.set(id, URL.createObjectURL(blob))
+  return urls.get(id)
+}
+
 // An image's thumbnail, or a file's name. It links to what the model gets.
 export function preview(attachment) {
-  const { id, name, note } = attachment, item = make('li')
+  const { name, note } = attachment, item = make('li')
   const onload = () => item.dispatchEvent(new Event('grown', { bubbles: true }))
   blobOf(attachment).then(blob => {
     if (!blob) return item.prepend(make('span', { className: 'gone' }, `${name} is no longer stored`))
-    if (!urls.has(id)) urls.set(id, URL.createObjectURL(blob))
-    const href = urls.get(id)
+    const href = urlOf(attachment, blob)
     const content = note ? [make('b', {}, name), make('small', {}, note)] : [make('img', { src: href, alt: name, onload })]
     item.prepend(make('a', { href, target: '_blank', title: name, className: note ? 'file' : '' }, ...content))
     onload()
@@ -31,6 +39,7 @@ export class Tray {
   #reading = Promise.resolve()
   #list = make('ul', { className: 'attachments tray', ariaLabel: 'Attachments' })
   #errors = make('div', { className: 'refusal', role: 'alert' })
+  #corrections = new Map() // The texts that are not stored yet, by attachment.
   #form
 
   constructor(form) {
@@ -51,18 +60,19 @@ export class Tray {
         this.#show('images', await addBlob(await accepted(file), name), waiting)
       }).catch(error => this.#errors.append(make('p', {}, `${name} is not attached. ${error.message}`))).finally(() => waiting.remove())
     }
-    find('textarea', this.#form).focus()
+    find(':scope > textarea', this.#form).focus()
   }
 
   // Wait for the files that are still being read. Returns false if one of those is refused.
   async finishReading() {
     const known = this.#errors.lastChild
+    this.#storeCorrections()
     await this.#reading
     return this.#errors.lastChild === known
   }
 
   put(message) {
-    for (const kind of ['images', 'files']) for (const attachment of message[kind] ?? []) this.#show(kind, attachment)
+    for (const kind of ['images', 'files']) for (const attachment of message[kind] ?? []) this.#show(kind, { ...attachment })
   }
 
   take() {
@@ -75,8 +85,7 @@ export class Tray {
 
   // `replaced` is the same file's attachment in another encoding.
   async #showText(file, name, read, before, replaced) {
-    // Always plain text, so that opening an attached HTML file runs nothing.
-    const attachment = { ...await addBlob(new Blob([read.text], { type: 'text/plain;charset=utf-8' }), name), note: read.note }
+    const attachment = { ...await addBlob(textBlob(read.text), name), note: read.note }
     if (!before.isConnected) return // It was removed meanwhile.
     const others = this.files, item = this.#show('files', attachment, before)
     const choose = encoding => {
@@ -95,13 +104,39 @@ export class Tray {
     const item = preview(attachment)
     const onclick = () => {
       item.remove()
+      this.#corrections.delete(attachment)
       this.#set({ [kind]: this[kind].filter(other => other !== attachment) })
-      find('textarea', this.#form).focus()
+      find(':scope > textarea', this.#form).focus()
     }
     item.append(make('button', { type: 'button', ariaLabel: `Remove ${attachment.name}`, title: 'Remove', onclick }, '×'))
+    if (isPdf(attachment)) this.#showExtracted(attachment, item)
     this.#list.insertBefore(item, before)
     this.#set({ [kind]: [...this[kind], attachment] })
     return item
+  }
+
+  async #showExtracted(attachment, item) {
+    const text = await (await blobOf(attachment))?.text()
+    let saving
+    if (text !== undefined) item.append(extractedText(attachment.name, text, ({ target }) => {
+      this.#corrections.set(attachment, target)
+      clearTimeout(saving)
+      saving = setTimeout(() => this.#storeCorrections(), SAVE_AFTER_MS)
+    }))
+  }
+
+  // A corrected text gets a blob of its own, since an earlier version of the message may have the old one.
+  #storeCorrections() {
+    for (const [attachment, field] of this.#corrections) this.#reading = this.#reading.then(async () => {
+      const blob = textBlob(field.value)
+      Object.assign(attachment, await addBlob(blob, attachment.name))
+      find('a', field.closest('li')).href = urlOf(attachment, blob)
+      this.#set({})
+    }).catch(error => {
+      this.#corrections.set(attachment, field) // The message must not be sent with the old text.
+      this.#errors.append(make('p', {}, `The correction of ${attachment.name} is not saved. ${error.message}`))
+    })
+    this.#corrections.clear()
   }
 
   #set(lists) {

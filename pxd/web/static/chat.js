@@ -277,7 +277,7 @@ function greet() {
   const ideas = { demo: ['What is 17 + 25?', 'What is 90 - 34?'], '': [] }[models.value] ?? IDEAS
   if (find('#ideas').childElementCount !== ideas.length)
     find('#ideas').replaceChildren(...ideas.map(idea =>
-      make('button', { type: 'button', onclick: () => refuses(tray.images) || sendNew(idea) }, idea)))
+      make('button', { type: 'button', onclick: async () => await tray.finishReading() && !refuses(tray.images) && sendNew(idea) }, idea)))
 }
 
 function show() {
@@ -451,11 +451,17 @@ function sendNew(text) {
 const titleOf = message => (message.text || attachmentsOf(message)[0].name).replace(/\s+/g, ' ').slice(0, 80)
 
 function say(message, parent, giveBack) {
-  const [first] = path(chat)
+  const [first] = path(chat), { title } = chat
+  const isRenamed = first && !parent && title === titleOf(first)
   if (!first) chat.title = titleOf(message)
-  else if (!parent && chat.title === titleOf(first)) update(chat, { title: titleOf(message) })
+  if (isRenamed) update(chat, { title: titleOf(message) })
+  const takeBack = () => {
+    if (isRenamed && chat.title === titleOf(message)) update(chat, { title })
+    list()
+    giveBack()
+  }
   const shownBefore = chat.last
-  generate(add(chat, parent, { role: 'user', ...message }), { shownBefore, giveBack })
+  generate(add(chat, parent, { role: 'user', ...message }), { shownBefore, giveBack: takeBack })
 }
 
 // Generate a reply to `question`. It goes on if another conversation is opened.

@@ -21,12 +21,14 @@ function keepOnly(name, secret) {
 const statusWith = async (headers, url) => (await fetch(BASE + url, { headers })).status
 
 // Any site can link here, and whoever knows the key of a chat can test guesses at it. So a link's key replaces only
-// a key that no longer works, and a link's sign-in counts only if the node confirms it.
+// a key that cannot chat, and a link's sign-in counts only if the node confirms it.
 async function mayKeep(name, secret) {
   if (!/^[\w-]{1,256}$/.test(secret)) return false
   if (name === OWNER) return await statusWith({ 'X-Pxd-Page': secret }, '/cluster/sharing') === 200
   if (isSignedIn()) return false
-  return apiKey() === null || await statusWith({ 'X-Api-Key': apiKey() }, '/v1/models') === 401
+  if (apiKey() === null) return true
+  const response = await fetch(`${BASE}/cluster/api-keys/role`, { headers: { 'X-Api-Key': apiKey() } })
+  return response.ok ? (await response.json()).role !== 'user' : [401, 403].includes(response.status)
 }
 
 // Take the secret of a link out of the address bar. Returns whether it was kept.
@@ -61,11 +63,13 @@ export async function signOut() {
 }
 
 export function askForKey(why) {
+  showRole()
   const form = document.getElementById('sign-in')
   if (why) form.querySelector('[role=status]').textContent = why
   if (!form.hidden) return
   form.hidden = false
   form.elements.key.focus()
+  form.querySelector('[data-sign-out]').onclick = signOut
   form.onsubmit = event => {
     event.preventDefault()
     // People also paste the key's whole link.

@@ -4,10 +4,11 @@ import { watchActions } from './actions.js'
 import { showAgents } from './agents.js'
 import { openChats } from './chat.js'
 import { watchCluster } from './cluster.js'
-import { currentView, find, toast } from './dom.js'
+import { currentView, toast } from './dom.js'
 import { openMenu } from './frame.js'
+import { watchKeySettings } from './key_settings.js'
 import { showKeys } from './keys.js'
-import { isSignedIn, linkTaken, request, showRole, signOut } from './node.js'
+import { apiKey, askForKey, isSignedIn, linkTaken, request, showRole, signOut } from './node.js'
 import { watchModelSettings } from './model_settings.js'
 import { showModels } from './models.js'
 
@@ -22,13 +23,21 @@ function showView() {
   if (view === 'agents') showAgents()
 }
 
+async function showKeysRole() {
+  const { role } = await (await request('/cluster/api-keys/role')).json()
+  if (role === 'metrics') askForKey('This key has the role metrics, so it may only read the metrics, the health checks and its own usage.')
+  document.body.classList.toggle('no-chat', role !== 'user')
+}
+
 await linkTaken
 addEventListener('hashchange', showView)
 showRole()
 showView()
 watchActions()
 watchModelSettings()
-find('#sign-out').addEventListener('click', () => signOut().catch(error => toast(error.message)))
+watchKeySettings()
+for (const button of document.querySelectorAll('[data-sign-out]')) button.onclick = () => signOut().catch(error => toast(error.message))
+if (apiKey()) showKeysRole().catch(error => toast(error.message))
 if (isSignedIn()) request('/cluster/bans').catch(() => {}) // Finds out whether the session has expired.
 openChats()
 watchCluster()

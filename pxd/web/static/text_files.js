@@ -6,6 +6,9 @@ import { LIMITS, dataUrl } from './image_formats.js'
 import { request } from './node.js'
 
 const SAMPLE_LINES = 3
+const PDF_NOTE = 'only the text is read'
+
+export const isPdf = ({ note }) => Boolean(note?.includes(PDF_NOTE))
 
 async function toBase64(blob) {
   return (await dataUrl(blob)).split(',')[1] ?? ''
@@ -15,7 +18,7 @@ async function readPdf(file) {
   if (file.size > LIMITS.pdf) throw new Error(`The PDF is larger than ${LIMITS.pdf >> 20} MiB.\nAttach only the pages that you need.`)
   const pdf = await (await request('/page/pdf', { pdf: await toBase64(file) })).json()
   const unread = pdf.num_pages_without_text ? ` (${pdf.num_pages_without_text} without text)` : ''
-  return { text: pdf.text, note: `${count(pdf.num_pages, 'page')}${unread} · only the text is read` }
+  return { text: pdf.text, note: `${count(pdf.num_pages, 'page')}${unread} · ${PDF_NOTE}, and no drawings, such as drawn ticks` }
 }
 
 // Returns the file's `text` and a `note` to show with it, or null if it is neither a PDF nor text. Throws the reason for a refusal.
@@ -33,7 +36,7 @@ export async function readTextFile(file, encoding = '') {
     throw error
   }
   const notice = encoding ? `read as ${encoding}` : decoded.notice
-  const note = [count(decoded.text.trimEnd().split('\n').length, 'line'), notice].filter(Boolean).join(' · ')
+  const note = [decoded.text.trim() ? count(decoded.text.trimEnd().split('\n').length, 'line') : 'empty', notice].filter(Boolean).join(' · ')
   return { text: decoded.text, note, encodings: notice && decoded.encodings }
 }
 
@@ -47,6 +50,12 @@ export function encodingChoice(name, { text, encodings }, choose) {
   }
   return make('div', { className: 'encoding' }, make('pre', {}, sample.join('\n')),
     make('select', { ariaLabel: `Encoding of ${name}`, onchange }, make('option', { value: '', disabled: true, selected: true }, 'Wrong letters? Choose an encoding'), ...options))
+}
+
+// No extraction is right for every PDF, so the user sees what the model will get.
+export function extractedText(name, text, oninput) {
+  const field = make('textarea', { value: text, rows: 8, wrap: 'off', spellcheck: false, ariaLabel: `Text of ${name}`, oninput })
+  return make('div', { className: 'extracted' }, make('small', {}, 'The model gets this text. You can correct it here.'), field)
 }
 
 async function asCodeBlock(file) {
