@@ -17,8 +17,7 @@ from pypdf.generic import (
 from pxd.web.pdf_layout import reorder
 from pxd.web.pdf_words import Word, turn_upright
 
-FONT_SIZE = 10.0
-"""Values are taken to have this size, in points."""
+FONT_SIZE = 10.0  # Values are taken to have this size, in points.
 
 _HIDDEN_ANNOTATION = 1 << 1 | 1 << 5
 _PASSWORD_FIELD = 1 << 13
@@ -29,11 +28,8 @@ def read_annotations(page: PageObject, *, has_labels: bool) -> list[Word]:
     """Return what people have added, in brackets. A page `has_labels` if it has printed text."""
     annotations = filter(_is_shown, map(_resolve, _get(page, "/Annots") or ()))
     upright = turn_upright(page)
-    return [
-        _place(text, annotation, upright)
-        for annotation in annotations
-        if (text := _describe(annotation, has_labels=has_labels))
-    ]
+    texts = ((_describe(one, has_labels=has_labels), one) for one in annotations)
+    return [_place(text, annotation, upright) for text, annotation in texts if text]
 
 
 def _is_shown(annotation: Any) -> bool:

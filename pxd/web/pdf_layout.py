@@ -13,13 +13,14 @@ from statistics import median
 from pxd.web.pdf_words import RIGHT_TO_LEFT, Word
 
 MAX_COLUMN = 400
+MAX_JUMPS = 300  # Each takes a pass over the page's words.
 MIN_PROSE_WORDS = 4
 # All of these are multiples of the font's size.
 _ROW_HEIGHT = 0.6
 _WORD_GAP = 0.12
 _CELL_GAP = 0.9
 _CHARACTER_WIDTH = 0.45
-_MIN_COLUMN_HEIGHT = 3.5
+_MIN_COLUMN_HEIGHT = 2
 _MAX_INDENT = 3
 
 # Chinese and Japanese have no spaces, so every four letters there count as a word.
@@ -27,18 +28,17 @@ _WORD = re.compile(r"[\u2e80-\u9fff]{4}|[^\W\d\u2e80-\u9fff]{2,}")
 _BACKWARD = f"[{RIGHT_TO_LEFT}]"
 _FORWARD = rf"[^\W\d_{RIGHT_TO_LEFT}]"
 _BACKWARD_RUN = re.compile(rf"{_BACKWARD}(?:(?:[\W\d_]|{_BACKWARD})*{_BACKWARD})?")
-_FORWARD_RUN = re.compile(
-    rf"\d*{_FORWARD}(?:[^{RIGHT_TO_LEFT}]*[^\W{RIGHT_TO_LEFT}])?|\d+(?:[-.,:/\u066b\u066c]\d+)*%?"
-)
-_MIRRORED = str.maketrans("()[]", ")(][")
+_NUMBER = r"\d+(?:[-.,:/\u066b\u066c]\d+)*%?"
+_FORWARD_RUN = re.compile(rf"\d*{_FORWARD}(?:[^{RIGHT_TO_LEFT}]*[^\W{RIGHT_TO_LEFT}])?|{_NUMBER}")
 
 
 def lay_out(words: Sequence[Word], added: Sequence[Word]) -> list[str]:
     """Return a page's lines. `words` are in the order of drawing, and `added` in any."""
     blocks = _split_into_blocks(words)
+    samples = [(word, block) for block in blocks for word in block[:: len(words) // 200 + 1]]
     for word in added:
-        nearest = min(words, key=lambda w: abs(w.x - word.x) + abs(w.y - word.y), default=None)
-        next((block for block in blocks if nearest in block), blocks[0]).append(word)
+        distances = [abs(other.x - word.x) + abs(other.y - word.y) for other, _ in samples]
+        (samples[distances.index(min(distances))][1] if samples else blocks[0]).append(word)
     everything = [*words, *added]
     step = _CHARACTER_WIDTH * (median([word.size for word in everything] or [0]) or 1)
     lines = []
@@ -47,23 +47,21 @@ def lay_out(words: Sequence[Word], added: Sequence[Word]) -> list[str]:
         margin = min(-word.end if is_backward else word.x for word in everything)
         rows = [_join_cells(row) for row in _group_rows(block)]
         text = "\n".join(_align(row, margin, step, is_backward=is_backward) for row in rows)
-        is_table = any(len(row) > 1 for row in rows)
-        lines += (text if is_table else textwrap.dedent(text)).split("\n")
+        lines += (text if max(map(len, rows)) > 1 else textwrap.dedent(text)).split("\n")
     return lines
 
 
 def _split_into_blocks(words: Sequence[Word]) -> list[list[Word]]:
     """Cut the page before and after each column that continues another."""
-    jumps = [
-        index
-        for index, (last, word) in enumerate(pairwise(words), 1)
-        if word.y - last.y > _MIN_COLUMN_HEIGHT * min(last.size, word.size)
-    ]
-    cuts = [0]
-    for start, jump, end in zip([0, *jumps], jumps, [*jumps[1:], len(words)], strict=False):
-        if length := _measure_next_column(words[start:jump], words[jump:end]):
-            cuts += [jump, jump + length]
-    return [list(words[start:end]) for start, end in pairwise([*cuts, len(words)])]
+    pairs = enumerate(pairwise(words), 1)
+    jumps = [n for n, (last, word) in pairs if word.y - last.y > _MIN_COLUMN_HEIGHT * word.size]
+    blocks: list[list[Word]] = []
+    start = 0
+    for jump in jumps[:MAX_JUMPS]:
+        if jump > start and (length := _measure_next_column(words[start:jump], words[jump:])):
+            blocks += [list(words[start:jump]), *_split_into_blocks(words[jump : jump + length])]
+            start = jump + length
+    return [*blocks, list(words[start:])]
 
 
 def _measure_next_column(before: Sequence[Word], after: Sequence[Word]) -> int:
@@ -80,10 +78,11 @@ def _measure_next_column(before: Sequence[Word], after: Sequence[Word]) -> int:
     beside = list(_group_rows([word for word in column if word.y > rows[-1][0].y - size]))
     if not (_is_prose(rows) and _is_prose(beside)):
         return 0
-    # In a table, other cells would stand between the two.
+    # In a table, other cells would stand between the two, or a wide gap for empty ones.
     gaps = [min(map(gap, row)) for row in beside]
     between = [gap(cell) for row in rows for cell in _join_cells(row)]
-    return len(column) if max(median(gaps) - min(gaps), *between) < _MAX_INDENT * size else 0
+    is_flush = max(median(gaps) - min(gaps), *between) < _MAX_INDENT * size
+    return len(column) if is_flush and min(gaps) < end - start else 0
 
 
 def _is_prose(rows: Sequence[Sequence[Word]]) -> bool:
@@ -96,31 +95,37 @@ def _group_rows(words: Sequence[Word]) -> Iterator[list[Word]]:
     rows: list[list[Word]] = []
     for word in sorted(words, key=lambda word: -word.y):
         # A row's highest word may be an exponent, so its middle one gives the baseline.
-        if not rows or rows[-1][len(rows[-1]) // 2].y - word.y > _ROW_HEIGHT * word.size:
+        middle = rows[-1][len(rows[-1]) // 2] if rows else None
+        if not middle or middle.y - word.y > _ROW_HEIGHT * min(word.size, 2 * middle.size):
             rows.append([])
         rows[-1].append(word)
-    return (sorted(row, key=lambda word: word.x) for row in rows)
+    for row in rows:
+        row.sort(key=lambda word: word.x)
+        # A watermark, or a cell that is drawn over another's overflow, gets a line of its own.
+        pairs = (pair for pair in pairwise(row) if pair[0].is_covered_by(pair[1]))
+        above = {max(pair, key=lambda word: (word.size, word.number)): pair for pair in pairs}
+        yield [word for word in row if word not in above]
+        # Some programs make a word bold by drawing it again.
+        if others := [word for word, (one, other) in above.items() if one.text != other.text]:
+            yield others
 
 
 def _join_cells(row: Sequence[Word]) -> list[Word]:
     """Join the words of a row that are close together."""
     gaps = [(word.x - last.end) / (word.size or 1) for last, word in pairwise(row)]
-    # Justified prose may have gaps as wide as a table's, but they are all equal.
+    # Justified prose may have gaps as wide as a table's, but they are equal, and have spaces.
     spaces = [gap for gap in gaps if gap > _WORD_GAP] or [0]
-    is_justified = max(spaces) < min(_MAX_INDENT, min(spaces) + _WORD_GAP)
-    is_justified &= len(spaces) > 2 and sum(word.text.isalpha() for word in row) > len(row) / 2
+    is_even = len(spaces) > 1 and max(spaces) < min(_MAX_INDENT, min(spaces) + _WORD_GAP)
     cells = [row[0]]
     for (last, word), gap in zip(pairwise(row), gaps, strict=True):
-        if gap > _CELL_GAP and not is_justified:
+        if gap > _CELL_GAP and not (is_even and last.has_space):
             cells.append(word)
             continue
-        if word.text == last.text and word.x - last.x < word.width / 4:
-            continue  # Some programs make a word bold by drawing it again.
         space = " " if gap > _WORD_GAP else ""
         if word.is_value or last.is_value:
             space = "  " if gap > _CELL_GAP / 2 else " "  # A box belongs to the nearer label.
-        cell = cells[-1]
-        cells[-1] = cell._replace(text=cell.text + space + word.text, width=word.end - cell.x)
+        cell = cells.pop()
+        cells.append(cell._replace(text=cell.text + space + word.text, width=word.end - cell.x))
     return cells
 
 
@@ -149,4 +154,5 @@ def _reverse(text: str) -> str:
     """Reverse text that runs from right to left, but not its numbers and Latin words."""
     text = _FORWARD_RUN.sub(lambda run: run[0][::-1], text)[::-1]
     # Some programs name a bracket by its look, and others by its meaning.
-    return text.translate(_MIRRORED) if re.match(r"[^(\[]*[)\]]", text) else text
+    are_turned = re.match(r"[^(\[]*[)\]]", text)
+    return text.translate(str.maketrans("()[]", ")(][")) if are_turned else text

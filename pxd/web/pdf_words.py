@@ -7,6 +7,7 @@ own. pypdf's layout mode knows where each piece begins and ends, but has no publ
 import re
 import unicodedata
 from dataclasses import replace
+from functools import partial
 from itertools import groupby
 from typing import NamedTuple
 
@@ -19,6 +20,7 @@ from pypdf.generic import StreamObject
 RIGHT_TO_LEFT = "\u0590-\u065f\u066d-\u06ef\u06fa-\u08ff\ufb1d-\ufdff\ufe70-\ufefc"
 """For a character class: Hebrew, Arabic and their relatives, without the Arabic digits."""
 
+_APART = {"_": "line", "☐": "box", "□": "box"}
 _RIGHT_TO_LEFT_GLYPH = re.compile(f"[{RIGHT_TO_LEFT}]+")
 _EXPONENT = re.compile(r"[-+\N{MINUS SIGN}0-9]+")
 _RAISED = "⁰¹²³⁴⁵⁶⁷⁸⁹⁺⁻⁻"
@@ -26,16 +28,21 @@ _SUPERSCRIPTS = str.maketrans("0123456789+-\N{MINUS SIGN}", _RAISED)
 
 
 class Word(NamedTuple):
-    """A word or a part of one, with its characters from left to right. The start of its baseline
-    and its sizes are in points."""
+    """A word or a part of one, from left to right. Its baseline's start and sizes are in points."""
 
     text: str
     x: float
     y: float
     size: float
     width: float
-    is_value: bool = False
-    """Whether somebody has added it to the page, as a form's value or a comment."""
+    is_value: bool = False  # whether somebody has added it, as a form's value or a comment
+    has_space: bool = False  # whether a space was drawn after it
+    number: int = 0  # in the order of drawing
+
+    def is_covered_by(self, later: "Word") -> bool:
+        """Whether a word further right begins within this one. Accents and values belong there."""
+        is_exempt = any(w.is_value or len(w.text.strip("_.")) < 2 for w in (self, later))
+        return not is_exempt and self.end - later.x > min(self.size, later.size) / 3
 
     @property
     def end(self) -> float:
@@ -53,17 +60,14 @@ class _WordAssembler(LayoutTextAssembler):
     def show_text(self, *, run: TextRun | None) -> None:
         if run is None:
             return
-        state = self.state
+        names = "character_spacing", "word_spacing", "horizontal_scaling"
+        measure = partial(run.font.get_advance, **{n: getattr(self.state, n) for n in names})
         texts = run.codes if run.is_text else run.font.get_unicode_characters(run.codes)
-        for _, group in groupby(zip(run.codes, texts, strict=True), _classify):
+        # A line to write on, and a printed box, are words of their own.
+        pairs = zip(run.codes, texts, strict=True)
+        for _, group in groupby(pairs, lambda pair: pair[1].isspace() or _APART.get(pair[1])):
             codes, glyphs = zip(*group, strict=True)
-            advance = run.font.get_advance(
-                "".join(codes),
-                font_size=run.font_size,
-                character_spacing=state.character_spacing,
-                word_spacing=state.word_spacing,
-                horizontal_scaling=state.horizontal_scaling,
-            )
+            advance = measure("".join(codes), font_size=run.font_size)
             # The letters of a ligature come in the order of reading.
             text = "".join(g[::-1] if _RIGHT_TO_LEFT_GLYPH.fullmatch(g) else g for g in glyphs)
             super().show_text(run=replace(run, codes=text, is_text=True, advance=advance))
@@ -74,12 +78,6 @@ class _WordAssembler(LayoutTextAssembler):
         return assembler
 
 
-def _classify(glyph: tuple[str, str]) -> str:
-    """A line to write on, and a printed box, are words of their own."""
-    text = glyph[1]
-    return text if text.isspace() or text in ("_", "☐", "□") else "letter"
-
-
 def read_words(page: PageObject) -> tuple[list[Word], str]:
     """Return the upright words in the order of drawing, and the text in other directions."""
     assembler = _WordAssembler(form_matrix=list(turn_upright(page).ctm))
@@ -88,9 +86,11 @@ def read_words(page: PageObject) -> tuple[list[Word], str]:
         interpret_content(page, assembler, context, "/Contents")
     words: list[Word] = []
     for shown in assembler.tj_ops:
-        if shown.text.strip() and not shown.rotated:
-            width = shown.displaced_tx - shown.tx
-            _append(words, Word(shown.text, shown.tx, shown.ty, abs(shown.font_height), width))
+        if shown.text.isspace() and words:
+            words[-1] = words[-1]._replace(has_space=True)
+        elif shown.text.strip() and not shown.rotated:
+            place = shown.tx, shown.ty, abs(shown.font_height), shown.displaced_tx - shown.tx
+            _append(words, Word(shown.text, *place, number=len(words)))
     has_rotated = any(shown.rotated for shown in assembler.tj_ops)
     others = [angle for angle in (0, 90, 180, 270) if angle != page.rotation % 360]
     return words, page.extract_text(orientations=tuple(others)) if has_rotated else ""
@@ -100,8 +100,7 @@ def _append(words: list[Word], word: Word) -> None:
     """Add a word, with what it means beside the one that was drawn before it."""
     last = words[-1] if words else word
     if words and all(unicodedata.category(character) == "Mn" for character in word.text):
-        # An accent lies above or below its letter, so its position would put it elsewhere.
-        words[-1] = last._replace(text=last.text + word.text)
+        words[-1] = last._replace(text=last.text + word.text)  # An accent lies above its letter.
         return
     is_raised = word.size < 0.9 * last.size and 0.15 < (word.y - last.y) / last.size < 0.8
     # Some programs draw each digit by itself.

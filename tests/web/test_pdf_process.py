@@ -239,6 +239,38 @@ def test_article_keeps_its_order_between_a_title_and_a_footer() -> None:
     assert read_lines(draw(title, *article, (70, 90, "Page 1"))) == [title[2], *lines, "Page 1"]
 
 
+@pytest.mark.parametrize("num_lines", [3, 10])
+def test_article_keeps_its_order_beside_a_plot_and_a_late_tick(num_lines: int) -> None:
+    left = [(70, 700 - 14 * n, f"this is line {n} on the left") for n in range(num_lines)]
+    right = [(250, 700 - 14 * n, f"this is line {n} on the right") for n in range(num_lines)]
+    extra = [(58, 630, "X"), (260, 660, "0"), (260, 700, "50"), (260, 740, "100")]
+    if num_lines > 3:
+        right = [(x, y - 60, text) for x, y, text in right]
+    lines = read_lines(draw(*left, *extra * (num_lines > 3), *right))
+    assert [line.split()[-1] for line in lines if "line" in line] == (
+        ["left"] * num_lines + ["right"] * num_lines
+    )
+
+
+def test_headings_with_equal_gaps_keep_their_columns() -> None:
+    headings = [
+        (x, 700, text) for x, text in ((70, "Name"), (130, "Mon"), (181, "Tue"), (229, "Wed"))
+    ]
+    header, row = read_lines(draw(*headings, (70, 686, "Anna"), (181, 686, "x")))
+    assert row.index("x") == header.index("Tue")
+
+
+def test_text_that_is_drawn_over_other_text_gets_a_line_of_its_own() -> None:
+    content = draw((70, 700, "Invoice 2024 17 for order 4711"), (143, 700, "300"))
+    content += draw((90, 660, "DRAFT"), size=72) + draw((70, 660, "this is the second line"))
+    assert [line.strip() for line in read_lines(content)] == [
+        "Invoice 2024 17 for order 4711",
+        "300",
+        "this is the second line",
+        "DRAFT",
+    ]
+
+
 def test_justified_line_is_no_table() -> None:
     words = b"BT /F 12 Tf 70 700 Td 15 Tw (only a few long words) Tj ET"
     assert read_lines(words) == ["only a few long words"]
@@ -254,15 +286,15 @@ def test_ticks_that_are_drawn_after_their_line_stay_with_their_answers() -> None
 def test_table_with_wrapped_cells_keeps_its_columns(num_lines: int) -> None:
     headings = {"Medicine": 20, "Morning": 220, "Noon": 290, "Evening": 350, "Remarks": 420}
     cells = [(x, 780, heading) for heading, x in headings.items()]
-    doses = {"1": "Noon", "2": "Evening", "3": "Morning"}
+    doses = {"1": "Noon", "2": "Evening", "3": "Morning", "": "Noon"}
     for row, (dose, heading) in enumerate(doses.items()):
         ys = [760 - 14 * (row * (num_lines + 1) + line) for line in range(num_lines)]
         cells += [(20, y, "tablets as the clinic said") for y in ys]
         cells += [(headings[heading], ys[num_lines // 2], dose)]
         cells += [(420, y, "take them with a large meal") for y in ys]
     header, *lines = read_lines(draw(*cells))
-    assert len(lines) == 3 * num_lines
-    for dose, heading in doses.items():
+    assert len(lines) == 4 * num_lines
+    for dose, heading in list(doses.items())[:3]:
         assert [line.index(dose) for line in lines if dose in line] == [header.index(heading)]
 
 
