@@ -82,19 +82,18 @@ class Pulls:
         self._sync = store.sync
         self._merge = merge
         self._check = check
-        self._lookups: dict[trio.CancelScope, tuple[str, str]] = {}
-        """The command and the requested name of each pull or pin. It outlives its client."""
+        self._lookups: dict[trio.CancelScope, tuple[str, tuple[str, ...]]] = {}
+        """The command and the model's names of each pull or pin. It outlives its client."""
         self.resolver = SourceResolver(cluster, store.disk.hasher, self._check_import)
 
     @contextmanager
     def cancellable(self, command: str, requested: str) -> Iterator[None]:
         """Let `cancel_lookups` end the block with a `ModelError`."""
-        is_new = requested != DEMO_MODEL and self.find(requested) is None
-        shown = (
-            self._store.show_lookup(shortest_unique_name(requested)) if is_new else nullcontext()
-        )
+        name = choose_name(requested, requested, "", self._cluster.model_settings)
+        is_known = requested == DEMO_MODEL or self.find(requested) or any(split_adapter(requested))
+        shown = nullcontext() if is_known else self._store.show_lookup(name)
         with shown, trio.CancelScope() as scope:
-            self._lookups[scope] = (command, requested)
+            self._lookups[scope] = (command, (requested, shortest_unique_name(requested), name))
             try:
                 yield
             finally:
@@ -106,8 +105,8 @@ class Pulls:
         """End such commands for `name`, or for any model. Return whether there were some."""
         scopes = [
             scope
-            for scope, (running, requested) in self._lookups.items()
-            if running == command and name in (None, requested, shortest_unique_name(requested))
+            for scope, (running, names) in self._lookups.items()
+            if running == command and name in (None, *names)
         ]
         for scope in scopes:
             scope.cancel()

@@ -96,7 +96,7 @@ def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> Model
         cancel_route = "models/cancel"
     elif model.downloads:  # It is another machine's, or still has its first check.
         retry_route = "models/retry"
-        cancel_route = "models/cancel"
+        cancel_route = "models/stop" if can_stop else "models/cancel"
     progress = Progress() if has_failed else status.progress.get(model.name, Progress())
     return ModelListItem(
         name=model.name,
