@@ -245,7 +245,7 @@ async def test_retry_lost_gpus_clears_lost_flag_once_measure_device_succeeds(
         lost_gpus.mark_gpu_lost(view, 0, "error 999")
         for is_lost in (True, False):
             with trio.move_on_after(1.5 * lost_gpus.RETRY_S):
-                await lost_gpus.retry_lost_gpus(view)
+                await lost_gpus.retry_lost_gpus(view, view.record.devices)
             assert view.record.devices[0].lost == bool(view.record.problem) == is_lost
 
 

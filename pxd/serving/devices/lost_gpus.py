@@ -1,6 +1,7 @@
 """Takes a GPU that executors no longer find out of plans, and offers it again once it works."""
 
 import logging
+from collections.abc import Sequence
 
 import trio
 from msgspec.structs import replace
@@ -42,12 +43,13 @@ def _publish(cluster: Cluster, index: int, problem: str) -> None:
     cluster.report_problem(f"{LOST_GPU} {index}", problem)
 
 
-async def retry_lost_gpus(cluster: Cluster) -> None:
-    """Test this node's lost GPUs at intervals, until cancelled."""
+async def retry_lost_gpus(cluster: Cluster, measured: Sequence[Device]) -> None:
+    """Test this node's lost GPUs at intervals, until cancelled. Only the `measured` devices have
+    the UUIDs that select them."""
     while True:
         await trio.sleep(RETRY_S)
         for index, device in enumerate(cluster.record.devices):
-            if device.lost and await _probe_gpu(device):
+            if device.lost and await _probe_gpu(measured[index]):
                 mark_gpu_working(cluster, index)
 
 
@@ -59,7 +61,6 @@ async def _probe_gpu(gpu: Device) -> bool:
             *gpu.executors_for_format(gguf=True),
             *gpu.executors_for_format(gguf=False)[-1:],
         ):
-            # It asks `nvidia-smi`, which may hang beside a lost GPU.
             environment = await trio.to_thread.run_sync(environment_for_device, gpu)
             await measure_device(kind=kind, environment=environment)
     except (ExecutorError, ExecutorDied) as error:
