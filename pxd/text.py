@@ -36,7 +36,7 @@ _NOT_UTF_8 = re.compile(rb"[\0\x02-\x06]|\x1b\$")
 """Binary data, UTF-16 and ISO 2022 have these, and can still be valid as UTF-8."""
 _VALID_PER_FAULT = 8
 """No other encoding has so many of UTF-8's multibyte characters for each fault."""
-_LINE_WITH_FAULTS_IN_A_ROW = re.compile("^.*\ufffd\ufffd.*", re.MULTILINE)
+_AROUND_FAULTS_IN_A_ROW = re.compile(".{0,40}\ufffd\ufffd.{0,40}")
 _SEPARATORS_TO_TABS = bytes.maketrans(b"\x01\x1c\x1d\x1e\x1f", b"\t" * 5)
 """Logs and exports have these between their fields, and chardet would take them for binary."""
 
@@ -100,9 +100,7 @@ def _recognize_utf_8(data: bytes) -> str:
         return UTF_8
     # East Asian code pages have valid pairs by chance, but among faults in a row.
     replaced = data.decode(errors="replace").strip("\ufffd")
-    num_telling = _count_non_ascii(
-        _LINE_WITH_FAULTS_IN_A_ROW.sub("", replaced).replace("\ufffd", "")
-    )
+    num_telling = _count_non_ascii(_AROUND_FAULTS_IN_A_ROW.sub("", replaced).replace("\ufffd", ""))
     return UTF_8 if num_telling > num_invalid else ""
 
 

@@ -93,8 +93,9 @@ def test_a_long_text_with_stray_bytes_in_a_row_stays_utf8(line, stray):
     assert read.text == line * 50 + stray.decode(errors="replace") + line * 50
 
 
-def test_a_few_intact_lines_outweigh_one_with_stray_bytes():
-    data = b"ok\n" * 500 + "März\n".encode() * 3 + "Grüße\n".encode("latin-1")
+@pytest.mark.parametrize("separator", [b"\n", b","])
+def test_a_few_intact_words_outweigh_one_with_stray_bytes(separator):
+    data = separator.join(["März".encode()] * 3 + [b"ok"] * 500 + ["Grüße".encode("latin-1")])
     assert decode_user_text(data).text.count("März") == 3
 
 
