@@ -117,7 +117,12 @@ def test_admin_key_manages_over_tls_and_is_refused_over_http(tmp_path: Path) -> 
                 assert "no api key may" in result.stderr.lower()
             plain = "--node", f"http://{mini.ip}:8470"
             result = run_remotely(laptop, home, key, "key", "create", "tom", *plain)
-            assert "works only over TLS" in result.stderr
+            assert "unencrypted" in result.stderr
+            assert "refused the API key" not in ben.log
+            # Another client does send it.
+            request = f"httpx.get('{plain[1]}/cluster/api-keys', headers={{'x-api-key': '{key}'}})"
+            program = laptop.command(sys.executable, "-c", f"import httpx; print({request}.text)")
+            assert "works only over TLS" in subprocess.check_output(program, text=True)
             assert f"refused the API key ops from {laptop.ip}" in ben.log
             assert key not in anna.log + ben.log
         finally:

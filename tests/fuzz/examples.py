@@ -6,9 +6,10 @@ from typing import Any
 import msgspec
 from msgspec import inspect
 
+from pxd.cluster.plans import PreferredPlacement
 from pxd.pipeline.submission import Submission
 
-_DEPENDENT = {(Submission, "images"): [[0, 1, b"\x01" * 32]]}
+_DEPENDENT = {(Submission, "images"): [[0, 1, b"\x01" * 32]], (PreferredPlacement, "lost"): None}
 """Fields that must fit other fields, which their types cannot say."""
 
 

@@ -445,7 +445,7 @@ class _Handlers:
         if not unload:
             return result
         daemon.loader.stop(name)
-        was_loaded = any(model.name == name for model in status.models)
+        was_loaded = name in {model.name for model in status.models if model.state != "stopping"}
         return msgspec.structs.replace(result, changed=result.changed or was_loaded)
 
     async def configure_model(self, body: SettingsBody) -> object:

@@ -169,7 +169,10 @@ def _rank_models(cluster: Cluster, *, may_load: bool) -> list[str]:
     others = {model.name for model in planned if model.state != "stopped"}
     if may_load:
         others |= {model.name for model in stored if model.complete}
-        others |= {DEMO_MODEL, *offline_models(cluster)}
+        # A part of a model that has never run would not be the default while it is online either.
+        whole = {model.name for model in list_former_models(cluster) if model.is_whole}
+        whole.update(cluster.plan.preferred if cluster.plan else ())
+        others |= {DEMO_MODEL, *whole.intersection(offline_models(cluster))}
     chosen = table.alias_targets.get(table.find_alias(DEFAULT_ALIAS) or "", "")
     if chosen in {*table.sources, *ranked, *others, *(model.name for model in stored)}:
         ranked.insert(0, chosen)

@@ -125,6 +125,14 @@ def test_the_default_model_is_the_same_whichever_machines_are_up(offline, kind, 
     )
 
 
+async def test_half_a_model_on_an_offline_machine_is_no_default():
+    cluster = spread_models(offline={"chat-a"})
+    [machine] = cluster.record.former_members
+    half = replace(machine.models[0], is_whole=False)
+    cluster.update(former_members=(replace(machine, models=(half,)),))
+    assert find_model(cluster, None) == "chat-b"
+
+
 async def test_a_key_without_the_default_gets_its_first_model_that_can_serve_the_request():
     cluster = spread_models()
     assert find_model(cluster, None, permitted=["e5", "chat-b"]) == "chat-b"
