@@ -66,6 +66,7 @@ class DrivenHead(HeadState):
 
     def drop(self, request_id):
         self.cancel("client", str(request_id))
+        self.take_outputs()  # The client has left, and reads nothing more.
 
     def advance(self, frame=None, stage=0):
         """Handle a stage's frame, if there is one, and all that is due. Return the new outputs."""
