@@ -157,16 +157,21 @@ class _GoodSteps:
 
     def __init__(self) -> None:
         self._count_by_rows = Counter[int]()
-        self._max_tokens = 0
+        self._max_tokens_by_rows = Counter[int]()
 
     def add(self, rows: Sequence[Row]) -> None:
         self._count_by_rows[len(rows)] += 1
-        self._max_tokens = max(self._max_tokens, sum(row.num_tokens for row in rows))
+        most = self._max_tokens_by_rows
+        most[len(rows)] = max(most[len(rows)], sum(row.num_tokens for row in rows))
 
     def cover(self, rows: Sequence[Row]) -> bool:
         """Whether they show that a step of these rows is not too large."""
-        count = sum(n for num_rows, n in self._count_by_rows.items() if num_rows >= len(rows))
-        return count >= MIN_GOOD_STEPS and sum(row.num_tokens for row in rows) <= self._max_tokens
+        # A lone prefill, however long, says nothing about one that shares its step.
+        sizes = [num_rows for num_rows in self._count_by_rows if num_rows >= len(rows)]
+        if sum(self._count_by_rows[size] for size in sizes) < MIN_GOOD_STEPS:
+            return False
+        num_tokens = sum(row.num_tokens for row in rows)
+        return any(self._max_tokens_by_rows[size] >= num_tokens for size in sizes)
 
 
 class Witness:

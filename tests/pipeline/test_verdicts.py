@@ -131,6 +131,18 @@ def test_second_shared_crash_is_the_fault_of_the_batch_unless_its_size_has_worke
     )
 
 
+def test_shared_decodes_and_lone_prefills_do_not_vouch_for_a_step_with_both():
+    decodes, prefill = ((1, 50, 1, 1), (2, 60, 1, 1)), (3, 0, 512, 0)
+    mixed = step(decodes[0], prefill)
+    witness = Witness()
+    for blames_batch in (False, True):
+        for _ in range(MIN_GOOD_STEPS):
+            witness.note_success(step(*decodes), 0)
+            witness.note_success(step(prefill), 0)
+        verdict = witness.rule(mixed, None, 0, is_engine_lost=True).verdict
+        assert verdict == Verdict((1, 3), is_batch_fault=blames_batch)
+
+
 @pytest.mark.parametrize(("has_completed", "is_machine_fault"), [(True, True), (False, False)])
 def test_shared_crash_is_not_the_machines_while_a_culprit_has_only_been_given_up(
     has_completed, is_machine_fault
