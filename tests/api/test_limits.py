@@ -57,6 +57,7 @@ UNNOTICED = {
     *("SUBMIT_TIMEOUT_S", "REFUSAL_TIMEOUT_S"),
     # They limit what a node does and remembers after requests have ended.
     *("MAX_ORPHAN_CANCELLATIONS", "MAX_IDLE_DEMANDS", "MAX_FAILED_PROMPTS", "MAX_CULPRITS"),
+    "LAST_REPORT_TIMEOUT_S",
     # Another way gives the same result.
     *("_MAX_ENUMERATED", "_MAX_COMPARED_CHARS", "MAX_CHARGE_S"),
     *("MAX_SHORT_JOB_BYTES", "MAX_NOTICE", "_MAX_ERROR", "MAX_REASON", "MAX_RETAINED_BYTES"),

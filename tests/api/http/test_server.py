@@ -95,7 +95,8 @@ def test_a_client_that_reads_nothing_is_dropped(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(pxd.api.http.http_connection, "SEND_TIMEOUT_S", 0.3)
-    server.daemon.ingress.scripts.append([Delta("x" * 1_000_000, 1)] * 40)
+    # The answer must not end, as the server may take all of its text before it sends any.
+    server.daemon.ingress.scripts.append([*[Delta("x" * 1_000_000, 1)] * 40, trio.Event()])
     with connect(server) as connection:
         connection.sendall(request_bytes(True))
         deadline = time.monotonic() + DEADLINE_S
