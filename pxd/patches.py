@@ -5,13 +5,16 @@ pxd does not need. `CHECKED_ON` lists the library versions with which they were 
 fail on any other version, and if a patched attribute no longer exists.
 """
 
+__lazy_modules__ = ["importlib.metadata", "tempfile"]
+
 import os
 import sys
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import reduce
 from importlib import import_module
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.metadata import version
 from importlib.util import cache_from_source, find_spec, module_from_spec
 from pathlib import Path
@@ -152,6 +155,15 @@ def defer_libp2p_imports() -> None:
     """
     defer_package_init("libp2p")
     defer_package_init("libp2p.transport")
+    defer_package_init("libp2p.security")
+
+
+def defer_hypercorn_imports() -> None:
+    """Defer the libraries for HTTP/2 and WebSockets, which pxd does not serve.
+
+    Remove this when hypercorn imports them lazily.
+    """
+    defer_imports("hypercorn", "h2", "priority", "wsproto")
 
 
 def replace_unused_libp2p_dependencies() -> None:
@@ -225,6 +237,49 @@ def defer_package_init(package: str, **names: object) -> None:
     sys.modules[package] = module
 
 
+class _LazyImports:
+    """Gives the modules of a library the `__lazy_modules__` that it could have declared itself."""
+
+    def __init__(self, importer: str, imported: tuple[str, ...]) -> None:
+        self._importer = f"{importer}."
+        self._imported = tuple(f"{name}." for name in imported)
+
+    def __contains__(self, name: str) -> bool:
+        return f"{name}.".startswith(self._imported)
+
+    def find_spec(
+        self, fullname: str, path: Sequence[str] | None, _target: ModuleType | None = None, /
+    ) -> ModuleSpec | None:
+        if not f"{fullname}.".startswith(self._importer):
+            return None
+        spec = PathFinder.find_spec(fullname, path)
+        if spec is not None and isinstance(spec.loader, SourceFileLoader):
+            module = ModuleType(fullname)
+            vars(module)["__lazy_modules__"] = self
+            vars(spec.loader)["create_module"] = lambda _: module
+        return spec
+
+
+def defer_imports(importer: str, *imported: str) -> None:
+    """Have a package or module, which is not imported yet, import these only on first use.
+
+    Each name includes its submodules. Before Python 3.15, this has no effect.
+    """
+    sys.meta_path.insert(0, _LazyImports(importer, imported))
+
+
+def pose_as_command(command: list[str]) -> str:
+    """Prepare a forked process to run `python -m MODULE ARGUMENTS`, and return the module."""
+    module, *arguments = command[command.index("-m") + 1 :]
+    sys.argv[1:] = arguments
+    sys.orig_argv = command
+    # runpy warns of a module that is imported already.
+    sys.modules.pop(f"{module}.__main__", None)
+    if not hasattr(sys.modules.get(module), "__path__"):
+        sys.modules.pop(module, None)
+    return module
+
+
 def cache_transformers_index() -> None:
     """Speed up `import transformers` by caching its list of models on disk.
 
@@ -237,6 +292,9 @@ def cache_transformers_index() -> None:
     spec = find_spec("transformers")
     if "transformers" in sys.modules or spec is None or spec.origin is None:
         return
+    # pxd gives transformers only local files, and the hub's client takes 0.3 s to import.
+    defer_imports("transformers", "huggingface_hub", "httpx2", "transformers.utils.hub")
+    defer_imports("tqdm.asyncio", "asyncio")
     # Use an empty package for now: the real `__init__` would read the files before the patch.
     package: Any = module_from_spec(spec)
     release = version("transformers")

@@ -305,7 +305,7 @@ class Settings(msgspec.Struct, frozen=True, kw_only=True):
         ExecutorChoice,
         Option(
             "Engine for safetensors models. auto picks mlx on a Mac, sglang on NVIDIA GPUs if "
-            "it supports the model, and otherwise the faster of mlx and torch. GGUF always runs "
+            "it supports the model, and otherwise torch, or mlx without it. GGUF always runs "
             "on llama.cpp; choosing llama.cpp limits the machine to GGUF.",
             "ENGINE",
         ),

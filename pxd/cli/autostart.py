@@ -1,5 +1,13 @@
 """Starts a local node in the background, for commands that need one."""
 
+__lazy_modules__ = [
+    "pxd.cli.commands.node.config_file",
+    "pxd.cli.commands.node.service_managers",
+    "pxd.cli.commands.node.start_options",
+    "pxd.cli.commands.node.welcome",
+    "pxd.cli.detach",
+]
+
 import os
 import sys
 import time

@@ -1,10 +1,14 @@
 """Runs a daemon in the background, where it outlives its terminal."""
 
+__lazy_modules__ = ["pxd.api_types.status"]
+
 import os
+import select
 import subprocess
 import time
 from contextlib import suppress
 from pathlib import Path
+from typing import BinaryIO
 
 import typer
 
@@ -14,6 +18,7 @@ from pxd.cli.commands.node import welcome
 from pxd.cli.find_daemon import NotRunning, read_daemon_file
 from pxd.cli.http_client import Client
 from pxd.cli.options import fail
+from pxd.machine.process.notify import READY_PIPE_VAR
 from pxd.settings import DataFiles, Settings
 
 POLL_S = 0.2
@@ -41,27 +46,42 @@ def start_detached(settings: Settings, command: list[str]) -> None:
         fail(str(error))
     ticket_env = {"PXD_JOIN": settings.join} if settings.join else {}
     settings.files.log.touch(0o600)
-    with settings.files.log.open("a+b") as log, progress.open_spinner() as show_progress:
+    reader, writer = os.pipe()
+    with settings.files.log.open("a+b") as log, open(reader, "rb", buffering=0) as ready_pipe:
         log_offset = log.tell()
-        daemon = subprocess.Popen(
-            command,
-            env=os.environ | ticket_env,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.DEVNULL,
-            stderr=log,
-            start_new_session=True,
-        )
+        with open(writer, "wb"):
+            daemon = subprocess.Popen(
+                command,
+                env=os.environ | ticket_env | {READY_PIPE_VAR: str(writer)},
+                pass_fds=[writer],
+                stdin=subprocess.DEVNULL,
+                stdout=subprocess.DEVNULL,
+                stderr=log,
+                start_new_session=True,
+            )
         try:
-            show_progress("starting pxd")
-            while not _is_up(settings.data_dir, daemon.pid):
-                if daemon.poll() is not None:
-                    log.seek(log_offset)
-                    last_line = log.read().decode(errors="replace").strip().rpartition("\n")[2]
-                    fail(f"{last_line.removeprefix('pxd: ')} (from {settings.files.log})")
-                time.sleep(POLL_S)
+            has_started = _wait_until_up(settings.data_dir, daemon, ready_pipe)
         except KeyboardInterrupt:
             daemon.terminate()
             raise typer.Exit(130) from None
+        if not has_started:
+            log.seek(log_offset)
+            last_line = log.read().decode(errors="replace").strip().rpartition("\n")[2]
+            fail(f"{last_line.removeprefix('pxd: ')} (from {settings.files.log})")
+
+
+def _wait_until_up(data_dir: Path, daemon: "subprocess.Popen[bytes]", ready_pipe: BinaryIO) -> bool:
+    """Return True once the daemon has published its address, or False if it has ended."""
+    with progress.open_spinner() as show_progress:
+        show_progress("starting pxd")
+        # The pipe closes when the daemon is up or has ended. Only its file tells which.
+        pipes = [ready_pipe]
+        while not _is_up(data_dir, daemon.pid):
+            if daemon.poll() is not None:
+                return False
+            if select.select(pipes, [], [], POLL_S)[0]:
+                pipes = []
+    return True
 
 
 def wait_for_starting_node(data_dir: Path) -> bool:

@@ -3,6 +3,8 @@
 It uses `http.client`, since importing httpx would make `pxd status` take half as long again.
 """
 
+__lazy_modules__ = ["pxd.api_types.status"]
+
 import contextlib
 import http.client
 import json

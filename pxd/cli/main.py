@@ -1,9 +1,21 @@
-"""Defines the `pxd` command. Subcommands delay most imports until they run."""
+"""Defines the `pxd` command. It imports only the subcommand that runs."""
 
+__lazy_modules__ = [
+    "pxd.cli.commands",
+    "pxd.cli.commands.batch",
+    "pxd.cli.commands.bench",
+    "pxd.cli.commands.chat",
+    "pxd.cli.commands.cluster",
+    "pxd.cli.commands.models",
+    "pxd.cli.commands.node",
+    "pxd.cli.commands.node.ticket_input",
+]
+
+import gc
 import io
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Any
 
 import typer
@@ -31,6 +43,7 @@ from pxd.cli.commands.node import config, installation, logs, restart, service, 
 from pxd.cli.commands.node.ticket_input import CommandWithJoin
 from pxd.cli.ollama_compat import reject_unsupported, translate_arguments
 from pxd.cli.options import CommandError, PlainHelp, build_help, fail
+from pxd.cli.patches import defer_pydantic
 from pxd.patches import hide_torch
 from pxd.settings import NoHome
 from pxd.views.messages import sanitize_message
@@ -40,69 +53,135 @@ def version() -> None:
     print(f"pxd {pxd.__version__}")
 
 
-COMMANDS: dict[str, list[tuple[str, Callable[..., None], str, str]]] = {
-    "Models": [
-        ("run", chat.run, "Chat with a model.", chat.HELP),
-        ("launch", launch.launch, "Start a coding agent.", launch.HELP),
-        ("batch", batch.batch, "Run a file of requests.", batch.HELP),
-        ("search", search.search, "Find models that fit your machines.", search.HELP),
-        ("pull", pull.pull, "Download a model.", pull.HELP),
-        ("list", listing.list_models, "List the models on disk.", listing.LIST_HELP),
-        ("ps", listing.ps, "List the loaded models.", listing.PS_HELP),
-        ("show", settings.show_model, "Show a model's details and settings.", settings.SHOW_HELP),
-        ("set", settings.set_settings, "Change a model's settings.", settings.SET_HELP),
-        ("pin", pin.pin, "Load a model and keep it loaded.", pin.HELP),
-        ("unpin", pin.unpin, "Let a pinned model unload when idle.", pin.UNPIN_HELP),
-        ("rm", pull.rm, "Remove models from all machines.", pull.RM_HELP),
-    ],
-    "This machine": [
-        ("start", start.start, "Start pxd.", start.HELP),
-        ("stop", stop.stop, "Stop pxd, or unload a model.", stop.HELP),
-        ("restart", restart.restart, "Restart pxd.", restart.HELP),
-        ("config", config.config, "Show or save options for `pxd start`.", config.HELP),
-        ("service", service.app, "Run pxd as a system service.", ""),
-        ("update", installation.update, "Update pxd.", installation.UPDATE_HELP),
-        ("uninstall", installation.uninstall, "Uninstall pxd.", installation.UNINSTALL_HELP),
-        ("version", version, "Show the version.", ""),
-        ("help", help.show_help, "Read the guides.", help.HELP),
-    ],
-    "Cluster": [
-        ("invite", invite.invite, "Show a code for another machine to join with.", invite.HELP),
-        ("join", join.join, "Join a cluster with a code.", join.HELP),
-        ("ticket", access.ticket, "Print a reusable ticket for joining.", access.TICKET_HELP),
-        ("drain", drain.drain, "Move all models off a machine.", drain.HELP),
-        ("resume", drain.resume, "Put a drained machine back in service.", drain.RESUME_HELP),
-        ("forget", forget.forget, "Remove an offline machine from the status.", forget.HELP),
-        ("kick", access.kick, "Ban a machine from the cluster.", access.KICK_HELP),
-        ("cluster-key", access.cluster_key, "Rotate the cluster key.", ""),
-        ("plan", plan.plan, "Preview how a model would be split across machines.", plan.HELP),
-    ],
-    "Sharing": [
-        ("share", share.share, "Open the API and the web page to your network.", share.HELP),
-        ("key", api_keys.key, "Manage API keys, and see their usage.", ""),
-    ],
-    "Monitoring": [
-        ("status", status.status, "Show the cluster's machines and models.", status.HELP),
-        ("requests", requests.list_requests, "List the running requests.", requests.HELP),
-        ("cancel", requests.cancel, "End a running request.", requests.CANCEL_HELP),
-        ("open", open_page.open_page, "Open the web page in a browser.", open_page.HELP),
-        ("events", events.events, "Show recent cluster events.", events.HELP),
-        ("logs", logs.logs, "Show a machine's log.", logs.HELP),
-        ("doctor", doctor.doctor, "Diagnose problems and suggest fixes.", doctor.HELP),
-        ("bench", bench.bench, "Measure throughput and latency.", bench.HELP),
-    ],
+Definition = Callable[[], tuple[Callable[..., None], str]]
+"""Returns a command's function or group, and its full help. Only a call imports its module."""
+
+COMMANDS: dict[str, dict[str, tuple[str, Definition]]] = {
+    "Models": {
+        "run": ("Chat with a model.", lambda: (chat.run, chat.HELP)),
+        "launch": ("Start a coding agent.", lambda: (launch.launch, launch.HELP)),
+        "batch": ("Run a file of requests.", lambda: (batch.batch, batch.HELP)),
+        "search": ("Find models that fit your machines.", lambda: (search.search, search.HELP)),
+        "pull": ("Download a model.", lambda: (pull.pull, pull.HELP)),
+        "list": ("List the models on disk.", lambda: (listing.list_models, listing.LIST_HELP)),
+        "ps": ("List the loaded models.", lambda: (listing.ps, listing.PS_HELP)),
+        "show": (
+            "Show a model's details and settings.",
+            lambda: (settings.show_model, settings.SHOW_HELP),
+        ),
+        "set": ("Change a model's settings.", lambda: (settings.set_settings, settings.SET_HELP)),
+        "pin": ("Load a model and keep it loaded.", lambda: (pin.pin, pin.HELP)),
+        "unpin": ("Let a pinned model unload when idle.", lambda: (pin.unpin, pin.UNPIN_HELP)),
+        "rm": ("Remove models from all machines.", lambda: (pull.rm, pull.RM_HELP)),
+    },
+    "This machine": {
+        "start": ("Start pxd.", lambda: (start.start, start.HELP)),
+        "stop": ("Stop pxd, or unload a model.", lambda: (stop.stop, stop.HELP)),
+        "restart": ("Restart pxd.", lambda: (restart.restart, restart.HELP)),
+        "config": ("Show or save options for `pxd start`.", lambda: (config.config, config.HELP)),
+        "service": ("Run pxd as a system service.", lambda: (service.app, "")),
+        "update": ("Update pxd.", lambda: (installation.update, installation.UPDATE_HELP)),
+        "uninstall": (
+            "Uninstall pxd.",
+            lambda: (installation.uninstall, installation.UNINSTALL_HELP),
+        ),
+        "version": ("Show the version.", lambda: (version, "")),
+        "help": ("Read the guides.", lambda: (help.show_help, help.HELP)),
+    },
+    "Cluster": {
+        "invite": (
+            "Show a code for another machine to join with.",
+            lambda: (invite.invite, invite.HELP),
+        ),
+        "join": ("Join a cluster with a code.", lambda: (join.join, join.HELP)),
+        "ticket": (
+            "Print a reusable ticket for joining.",
+            lambda: (access.ticket, access.TICKET_HELP),
+        ),
+        "drain": ("Move all models off a machine.", lambda: (drain.drain, drain.HELP)),
+        "resume": (
+            "Put a drained machine back in service.",
+            lambda: (drain.resume, drain.RESUME_HELP),
+        ),
+        "forget": (
+            "Remove an offline machine from the status.",
+            lambda: (forget.forget, forget.HELP),
+        ),
+        "kick": ("Ban a machine from the cluster.", lambda: (access.kick, access.KICK_HELP)),
+        "cluster-key": ("Rotate the cluster key.", lambda: (access.cluster_key, "")),
+        "plan": (
+            "Preview how a model would be split across machines.",
+            lambda: (plan.plan, plan.HELP),
+        ),
+    },
+    "Sharing": {
+        "share": (
+            "Open the API and the web page to your network.",
+            lambda: (share.share, share.HELP),
+        ),
+        "key": ("Manage API keys, and see their usage.", lambda: (api_keys.key, "")),
+    },
+    "Monitoring": {
+        "status": ("Show the cluster's machines and models.", lambda: (status.status, status.HELP)),
+        "requests": ("List the running requests.", lambda: (requests.list_requests, requests.HELP)),
+        "cancel": ("End a running request.", lambda: (requests.cancel, requests.CANCEL_HELP)),
+        "open": ("Open the web page in a browser.", lambda: (open_page.open_page, open_page.HELP)),
+        "events": ("Show recent cluster events.", lambda: (events.events, events.HELP)),
+        "logs": ("Show a machine's log.", lambda: (logs.logs, logs.HELP)),
+        "doctor": ("Diagnose problems and suggest fixes.", lambda: (doctor.doctor, doctor.HELP)),
+        "bench": ("Measure throughput and latency.", lambda: (bench.bench, bench.HELP)),
+    },
 }
-"""The commands in each section of `pxd --help`: (name, function or group, summary, full help)."""
+"""The commands in each section of `pxd --help`: their summaries and definitions by name."""
+
+
+class _LazyCommands(Mapping[str, Any]):
+    """Builds each command on first use. Building all takes longer than most commands run."""
+
+    def __init__(self) -> None:
+        self._entries = {
+            name: entry for section in COMMANDS.values() for name, entry in section.items()
+        }
+        self._built: dict[str, Any] = {}
+
+    def __getitem__(self, name: str) -> Any:
+        if name not in self._built:
+            self._built[name] = _build_command(name, *self._entries[name])
+        return self._built[name]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._entries)
+
+    def __len__(self) -> int:
+        return len(self._entries)
+
+
+def _build_command(name: str, summary: str, define: Definition) -> Any:
+    command, text = define()
+    parent = typer.Typer(rich_markup_mode=None, pretty_exceptions_enable=False)
+    if isinstance(command, typer.Typer):
+        parent.add_typer(command, name=name, help=summary)
+    else:
+        extras: dict[str, Any] = {"cls": CommandWithJoin if name == "start" else PlainHelp}
+        if name == "config":  # Values may be negative.
+            extras["context_settings"] = {"ignore_unknown_options": True}
+        parent.command(name, help=text or summary, short_help=summary, **extras)(command)
+    return typer.main.get_group(parent).commands[name]
 
 
 class _RootGroup(TyperGroup):
     """Adds sections to the help, accepts Ollama's spellings, and prints errors as one line."""
 
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        self.commands = _LazyCommands()  # type: ignore[assignment]
+
     def format_commands(self, ctx: Any, formatter: Any) -> None:  # noqa: ARG002
         width = max(map(len, self.commands))
         for title, commands in COMMANDS.items():
             with formatter.section(title):
-                formatter.write_dl([(name.ljust(width), text) for name, _, text, _ in commands])
+                rows = [(name.ljust(width), summary) for name, (summary, _) in commands.items()]
+                formatter.write_dl(rows)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         if not ctx.resilient_parsing:
@@ -155,25 +234,6 @@ def _declare_global_options(
     pass
 
 
-_TYPER_OVERRIDES: dict[str, dict[str, Any]] = {
-    "start": {"cls": CommandWithJoin},
-    "config": {"context_settings": {"ignore_unknown_options": True}},  # Values may be negative.
-}
-
-
-def _register_commands() -> None:
-    for section in COMMANDS.values():
-        for name, command, summary, text in section:
-            if isinstance(command, typer.Typer):
-                app.add_typer(command, name=name, help=summary)
-            else:
-                extras: dict[str, Any] = {"cls": PlainHelp} | _TYPER_OVERRIDES.get(name, {})
-                app.command(name, help=text or summary, short_help=summary, **extras)(command)
-
-
-_register_commands()
-
-
 def main() -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
@@ -181,6 +241,7 @@ def main() -> None:
             stream.reconfigure(errors="replace")
     # The daemon needs only tokenizers; models run in processes of their own.
     hide_torch()
+    defer_pydantic()
     arguments = sys.argv[1:]
     if arguments[:1] == ["start"]:
         from pxd.cli.commands.node.config_file import drop_retired_arguments
@@ -191,6 +252,7 @@ def main() -> None:
     try:
         app(arguments, prog_name="pxd")
     finally:
+        gc.freeze()  # Python would search all modules for garbage before it exits.
         try:
             print(end="", flush=True)
         except BrokenPipeError:

@@ -1,5 +1,13 @@
 """Waits until the cluster has done what a command asked for, and shows the progress."""
 
+__lazy_modules__ = [
+    "pxd.api_types.status",
+    "pxd.cluster.reports",
+    "pxd.views.tables",
+    "rich.console",
+    "rich.text",
+]
+
 import contextlib
 import math
 import re
@@ -44,8 +52,8 @@ _NUMBERS = re.compile(r"[\d.]+")
 BAR_COLUMNS = 16
 NOTE_COLUMNS = 26
 
-ProgressCallback = Callable[[str | Progress], None]
-PendingCheck = Callable[[ClusterStatus], str | Progress | None]
+type ProgressCallback = Callable[[str | Progress], None]
+type PendingCheck = Callable[[ClusterStatus], str | Progress | None]
 """Returns what is still pending in a status, or None if nothing is. May raise `CannotProceed`."""
 
 

@@ -4,6 +4,8 @@ A node stands inside a private network, which a client must not reach through it
 URL, also that of a redirect, is resolved once, and the connection goes to the checked address.
 """
 
+__lazy_modules__ = ["httpx"]
+
 import socket
 import ssl
 from collections.abc import Callable, Collection

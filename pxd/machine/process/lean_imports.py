@@ -1,6 +1,7 @@
 """Imports large libraries faster."""
 
 import gc
+import os
 import sys
 from importlib import import_module
 from types import ModuleType
@@ -19,3 +20,17 @@ def import_quickly(name: str) -> ModuleType:
     finally:
         gc.freeze()
         gc.enable()
+
+
+def import_numpy_without_threads() -> None:
+    """Keep OpenBLAS from starting a thread for each core, which spins for a tenth of a second.
+
+    Child processes still get their threads.
+    """
+    is_chosen = "OPENBLAS_NUM_THREADS" in os.environ
+    os.environ.setdefault("OPENBLAS_NUM_THREADS", "1")
+    try:
+        import_quickly("numpy")
+    finally:
+        if not is_chosen:
+            del os.environ["OPENBLAS_NUM_THREADS"]

@@ -4,6 +4,7 @@ import contextlib
 import logging
 import os
 import socket
+import stat
 import time
 from collections.abc import Iterator
 from pathlib import Path
@@ -14,6 +15,22 @@ from pxd.atomic_write import write_atomically
 from pxd.settings import SERVICE_ADDRESS, DataFiles
 
 log = logging.getLogger(__name__)
+
+READY_PIPE_VAR = "PXD_READY_PIPE"
+"""Names a descriptor on which the command that has started this daemon waits."""
+
+
+def has_starter() -> bool:
+    """Whether a command waits for this daemon to publish its address."""
+    return READY_PIPE_VAR in os.environ
+
+
+def _notify_starter() -> None:
+    """Wake the command that waits for this daemon's start, if there is one."""
+    if (descriptor := os.environ.pop(READY_PIPE_VAR, "")).isdecimal():
+        with contextlib.suppress(OSError):  # A wrapper may not have passed it on.
+            if stat.S_ISFIFO(os.fstat(int(descriptor)).st_mode):
+                os.close(int(descriptor))
 
 
 def notify_systemd(state: str) -> bool:
@@ -46,6 +63,7 @@ def publish_daemon_address(files: DataFiles, url: str, token: str) -> Iterator[N
         unfinished_file.write_bytes(msgspec.json.encode({"http": url}))
         unfinished_file.chmod(0o644)
         unfinished_file.replace(address_file)
+    _notify_starter()
     try:
         yield
     finally:

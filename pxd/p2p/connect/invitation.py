@@ -10,6 +10,8 @@ The code's first digits are public. A member checks only codes with its own pref
 another member does not count as a wrong guess. The other digits are the secret.
 """
 
+__lazy_modules__ = ["spake2", "spake2.ed25519_basic"]
+
 import hmac
 import logging
 import math

@@ -1,5 +1,7 @@
 """`pxd run`: chat with a model from any node."""
 
+__lazy_modules__ = ["pxd.cli.commands.models.pull", "pxd.views.tables", "rich.console"]
+
 import json
 import math
 import os
@@ -7,6 +9,7 @@ import sys
 from collections.abc import Sequence
 from typing import Annotated, Any
 
+import msgspec
 import typer
 from rich.console import Console
 
@@ -165,9 +168,23 @@ def _parse_response_format(text: str) -> dict[str, object]:
         raise UsageError(f"--format must be `json` or a JSON schema: {error}") from error
 
 
+class _StoredModel(msgspec.Struct):
+    name: str
+    source: str = ""
+    complete: bool = False
+
+
+class _ModelNames(msgspec.Struct):
+    """A part of `ClusterStatus`, whose types take longer to import than a short response takes."""
+
+    stored: list[_StoredModel] = []
+    aliases: dict[str, str] = {}
+    offline_models: dict[str, str] = {}
+
+
 def _find_offline_model(client: Client, name: str) -> str | None:
     """Return the full name of the model called `name`, if only offline machines have it."""
-    status = client.status()
+    status = client.get("/cluster/status", _ModelNames)
     if not status.offline_models:
         return None
     # The catalog is slow to import, and most runs do not need it.

@@ -1,5 +1,7 @@
 """Streams one completion to stdout as plain text, with a spinner on stderr during waits."""
 
+__lazy_modules__ = ["pxd.api_types.status", "rich.cells"]
+
 import shutil
 import sys
 from contextlib import ExitStack, closing

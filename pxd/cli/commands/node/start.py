@@ -4,6 +4,8 @@ The command line and the environment override config.toml, which overrides the d
 options are defined in `start_options.py`.
 """
 
+__lazy_modules__ = ["pxd.api_types.status", "pxd.cli.detach"]
+
 import inspect
 import os
 import sys
@@ -40,6 +42,7 @@ from pxd.cli.detach import run_detached, wait_for_starting_node
 from pxd.cli.find_daemon import configured_data_dir
 from pxd.cli.options import build_help, fail
 from pxd.machine.process import log_output, open_files, self_restart
+from pxd.machine.process.lean_imports import import_numpy_without_threads, import_quickly
 from pxd.settings import (
     Settings,
     StartupError,
@@ -140,6 +143,8 @@ def _run_in_foreground(settings: Settings, start_command: str) -> None:
     ensure_usable_home(settings.data_dir)
     open_files.raise_limit()
     log_output.set_up(settings.log_level)
+    import_numpy_without_threads()
+    import_quickly("pxd.daemon.run_daemon")
     import trio
 
     from pxd.daemon import run_daemon

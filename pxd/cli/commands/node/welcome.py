@@ -1,5 +1,7 @@
 """Prints what a user needs to know when a node starts or joins."""
 
+__lazy_modules__ = ["pxd.api_types.status"]
+
 import shlex
 import sys
 import textwrap
