@@ -66,7 +66,7 @@ EXECUTOR_KINDS = {
         title="llama.cpp",
         distribution="llama-cpp-python",
         needs_torch=False,
-        # Describing a model loads tokenizer libraries, which would waste memory in a stage.
+        # The process that describes a model sees no GPU.
         needs_process_per_model=True,
         can_skip_layers=False,
         can_offload_experts=True,

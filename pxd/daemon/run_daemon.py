@@ -38,8 +38,10 @@ from pxd.executors.kv_cache import offload_files
 from pxd.executors.protocol import ExecutorError
 from pxd.machine import hardware
 from pxd.machine.process import log_output, memory, scratch
+from pxd.machine.process.child_process import llama_cpp_environment
 from pxd.machine.process.lean_imports import import_quickly
 from pxd.machine.process.signals import stop_on_signal
+from pxd.machine.process.zygote_client import run_zygote
 from pxd.settings import DataFiles, Settings, StartupError
 
 if TYPE_CHECKING:
@@ -151,6 +153,7 @@ class _Daemon:
 
     async def _run_node(self, resources: _NodeResources) -> None:
         from pxd.daemon import startup
+        from pxd.daemon.late_measurement import LateMeasurement
         from pxd.daemon.node import Node
         from pxd.daemon.node_platform import make_local_platform
         from pxd.serving.devices.keep_awake import keep_awake
@@ -171,6 +174,13 @@ class _Daemon:
                 node.cluster.report_problem(GGUF_ONLY_GPU, resources.gguf_only_notice)
                 if resources.unused_gpu_reasons:
                     tasks.start_soon(_restart_for_late_gpu, node, self._settings, resources)
+                if any(device.is_provisional for device in resources.devices):
+                    is_busy = node.data_plane.stages.is_busy
+                    late = LateMeasurement(
+                        self._settings, node.cluster, resources.executors, is_busy
+                    )
+                    resources.executors.before_safetensors = late.request
+                    tasks.start_soon(late.run)
                 tasks.start_soon(keep_awake, node.is_busy)
                 await node.run(self._on_started)
             if node.after_stop != "new-identity":
@@ -186,7 +196,14 @@ async def _start_up(settings: Settings, nursery: trio.Nursery) -> _NodeResources
     stored = () if settings.is_endpoint else load_cached_devices(settings)
     devices = _apply_executor_choice(stored, settings)
     are_devices_known = bool(devices) or settings.is_endpoint
+    # On a single core, the zygote's imports would delay these. They can use the time in which the
+    # cluster settles.
+    has_spare_core = (os.process_cpu_count() or 1) > 1
+    if has_spare_core:
+        await _start_zygote(settings, nursery)
     await trio.to_thread.run_sync(import_quickly, "pxd.daemon.node")
+    if not has_spare_core:
+        await _start_zygote(settings, nursery)
     from pxd.daemon import startup
 
     node_identity = startup.load_identity(settings)
@@ -205,6 +222,11 @@ async def _start_up(settings: Settings, nursery: trio.Nursery) -> _NodeResources
     nursery.start_soon(_expire_offloaded_kv, settings.files)
     notice = await trio.to_thread.run_sync(_find_gguf_only_notice, devices, settings)
     return _NodeResources(node_identity, devices, executors, unused_gpu_reasons, num_gpus, notice)
+
+
+async def _start_zygote(settings: Settings, nursery: trio.Nursery) -> None:
+    if settings.memory is None:  # Plans may use all that `--memory` allows.
+        await nursery.start(run_zygote, "pxd.executors.zygote", llama_cpp_environment())
 
 
 def _find_gguf_only_notice(devices: tuple[Device, ...], settings: Settings) -> str:

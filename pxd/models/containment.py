@@ -16,6 +16,8 @@ from pxd.models.errors import ModelError
 
 BOOKKEEPING_DIR = ".pxd"
 """Marks a model directory: a directory of links that pxd has made."""
+Inodes = list[tuple[int, int]]
+"""The (file system, inode) of each of a model's files."""
 
 _READ_PATTERNS = ("*", "*/config.json", "*/model.safetensors", "additional_chat_templates/*")
 """All that pxd and its libraries may open in a model's directory."""
@@ -57,6 +59,12 @@ def model_paths(directory: Path) -> list[Path]:
     targets = ((path, _realpath(path)) for path in _list_readable_paths(directory))
     linked_blobs = {target for path, target in targets if _is_blob(path, target, root)}
     return [root, blobs, *sorted(target for target in linked_blobs if target.parent != blobs)]
+
+
+def read_inodes(directory: Path) -> Inodes:
+    """Identify a model's files by inode, as a sandbox does. Replaced files count as new."""
+    stats = (path.stat() for path in model_paths(directory) if os.path.exists(path))
+    return [(stat.st_dev, stat.st_ino) for stat in stats]
 
 
 def is_model_directory(directory: Path) -> bool:

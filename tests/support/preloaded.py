@@ -1,35 +1,32 @@
 """Forks the tests' child processes from a server that has imported their libraries.
 
 A worker spends one second on importing MLX and transformers, and five on PyTorch. After `install`,
-`subprocess` has a server fork the commands of `FORKED` instead. The result is a child of the caller
-like any other, with its command line, descriptors, directory and environment.
+`subprocess` has a server fork the commands of `FORKED` instead. Such a server is a zygote like
+pxd's, but with the tensor libraries. It also forks that one, whose workers inherit them.
 
 Libraries read variables when they are imported, so a command with other variables than the server's
 starts cold. So does every command on macOS, where a process cannot adopt another.
 """
 
-import ctypes
-import faulthandler
-import fcntl
 import gc
-import json
 import os
-import runpy
 import socket
 import subprocess
 import sys
 import threading
 from collections.abc import Mapping
 from importlib import import_module, reload
-from pathlib import Path
 from typing import Any
 
-from pxd.machine.process.child_process import worker_environment
+from pxd.executors.zygote import PRELOADED
+from pxd.machine.process import zygote
+from pxd.machine.process.child_process import llama_cpp_environment, worker_environment
 from pxd.patches import cache_transformers_index, hide_torch
 
 FORKED = {
     "pxd.executors.worker torch": "torch",
     "pxd.executors.worker mlx": "mlx",
+    "pxd.executors.zygote": "mlx",
     "pxd.chat.tokenization.chat_worker": "mlx",
     "tests.e2e.reference": "mlx",
     "tests.executors.client.fake_worker": "mlx",
@@ -47,12 +44,13 @@ COLD = {"START_COLD": "1"}
 """In the environment of a command, or of pytest, it makes all that they start begin cold."""
 
 _PRELOADED = {
-    "mlx": ("pxd.chat.tokenization.chat_worker", "mlx_lm.models.llama", "mlx_lm.models.qwen3"),
+    "mlx": (*PRELOADED, "mlx_lm.models.llama", "mlx_lm.models.qwen3"),
     "torch": ("transformers.models.llama.modeling_llama",),
     "daemon": (
         "mlx_lm.models.qwen3",
-        "pxd.chat.tokenization.chat_worker",
+        *PRELOADED,
         "pxd.cli.main",
+        "pxd.cli.commands.node.start",
         "pxd.daemon.node",
     ),
 }
@@ -61,11 +59,10 @@ SERVER = "PXD_TEST_SERVER"
 """Tells a daemon the descriptor of its server."""
 
 _HARMLESS = ("PXD_", "PYTEST_", "HF_DEACTIVATE_", "TORCHINDUCTOR_", "TRANSFORMERS_NO_ADVISORY_")
-_HARMLESS += ("CUDA_VISIBLE_", "HIP_VISIBLE_", "GGML_", "HF_HOME", "HF_HUB_CACHE")
+_HARMLESS += ("CUDA_VISIBLE_", "HIP_VISIBLE_", "GGML_", "HF_HOME", "HF_HUB_CACHE", "USE_HUB_")
 """Variables that no import reads, those of the hub, whose constants are made anew, and those that
 libraries set in the process of the tests."""
-_SET_CHILD_SUBREAPER = 36  # from linux/prctl.h
-_MAX_REQUEST = 1 << 17
+_DIRECTORY = "PXD_TEST_DIRECTORY"
 _ROOM_FOR_COMMAND = "-" * 4096
 
 _fork_exec = subprocess._fork_exec  # type: ignore[attr-defined]
@@ -77,7 +74,8 @@ def install(server: socket.socket | None = None) -> None:
     if sys.platform != "linux" or COLD.items() <= os.environ.items():
         return
     environment = worker_environment()
-    usual = {*environment.items(), *os.environ.items()}
+    for_tokenizers = llama_cpp_environment()
+    usual = {*environment.items(), *for_tokenizers.items(), *os.environ.items()}
     servers = {"mlx": server} if server else {}
     lock = threading.Lock()
 
@@ -93,11 +91,17 @@ def install(server: socket.socket | None = None) -> None:
         stdin, _, _, stdout, _, stderr, _, errors = pipes
         descriptors = {number: number for number in (0, 1, 2, *kept) if number != errors}
         descriptors |= {n: pipe for n, pipe in enumerate((stdin, stdout, stderr)) if pipe != -1}
-        request = [command, given, os.path.abspath(directory or "."), [*descriptors]]
+        given[_DIRECTORY] = os.path.abspath(directory or ".")
         with lock:
             if kind not in servers:
-                servers[kind] = _start_server(kind, environment)
-            return _adopt(servers[kind], json.dumps(request).encode(), [*descriptors.values()])
+                servers[kind] = _start_server(
+                    kind, environment if kind == "torch" else for_tokenizers
+                )
+            with zygote.adopting_orphans():
+                zygote.send_request(servers[kind], command, given, descriptors)
+                if pid := int(servers[kind].recv(zygote.MAX_REPLY_BYTES) or 0):
+                    return pid
+        raise OSError("the server of tests/support/preloaded.py has ended; see its output")
 
     subprocess._fork_exec = fork_exec  # type: ignore[attr-defined]
 
@@ -124,19 +128,6 @@ def _start_server(kind: str, environment: Mapping[str, str]) -> socket.socket:
     return ours
 
 
-def _adopt(server: socket.socket, request: bytes, descriptors: list[int]) -> int:
-    """The server forks twice and ends the process in between, so that the orphan becomes ours."""
-    prctl = ctypes.CDLL(None).prctl
-    prctl(_SET_CHILD_SUBREAPER, ctypes.c_ulong(1))
-    try:
-        socket.send_fds(server, [request], descriptors)
-        if not (pid := server.recv(16)):
-            raise OSError("the server of tests/support/preloaded.py has ended; see its output")
-        return int(pid)
-    finally:
-        prctl(_SET_CHILD_SUBREAPER, ctypes.c_ulong(0))
-
-
 def _preload(kind: str) -> None:
     """Import in the order of a worker, whose patches depend on it."""
     from pxd.executors.backends import Backend
@@ -160,55 +151,13 @@ def _preload(kind: str) -> None:
 
 def _serve(connection: socket.socket) -> list[str]:
     """Returns in each new process, with its command. Exits once the client is gone."""
-    while True:
-        request, received, _, _ = socket.recv_fds(connection, _MAX_REQUEST, 64)
-        if not request:
-            os._exit(0)
-        command, *surroundings = json.loads(request)
-        ours, theirs = socket.socketpair()
-        if (between := os.fork()) == 0:
-            if os.fork():
-                os._exit(0)
-            connection.close()
-            ours.close()
-            with theirs:
-                _show_command(command)
-                theirs.send(str(os.getpid()).encode())
-                theirs.recv(1)  # A worker ends when its parent changes, so wait for the last one.
-            _move_into(*surroundings, received)
-            return command
-        for descriptor in (theirs.detach(), *received):
-            os.close(descriptor)
-        with ours:
-            os.waitpid(between, 0)
-            connection.send(ours.recv(16))
-
-
-def _show_command(command: list[str]) -> None:
-    """Tests find workers by their command lines."""
-    start, end = map(int, Path("/proc/self/stat").read_text().rpartition(")")[2].split()[45:47])
-    line = os.fsencode("\0".join(command))[: end - start - 1]
-    ctypes.memmove(start, line.ljust(end - start, b"\0"), end - start)
-
-
-def _move_into(
-    environment: dict[str, str], directory: str, numbers: list[int], received: list[int]
-) -> None:
-    """Give the descriptors that were `received` the `numbers` that they have in the client."""
-    # First out of the way: the number that one needs may be that of another.
-    moved = [fcntl.fcntl(each, fcntl.F_DUPFD, max(*numbers, *received) + 1) for each in received]
-    for descriptor in received:
-        os.close(descriptor)
-    for descriptor, number in zip(moved, numbers, strict=True):
-        os.dup2(descriptor, number)
-        os.close(descriptor)
+    command = zygote.serve(connection)
     # The old objects remember whether their files could seek.
     sys.stdout = os.fdopen(1, "w", closefd=False)
     sys.stderr = os.fdopen(2, "w", buffering=1, errors="backslashreplace", closefd=False)
-    os.environ.clear()
-    os.environ.update(environment)
     reload(sys.modules["huggingface_hub.constants"])
-    os.chdir(directory)
+    os.chdir(os.environ.pop(_DIRECTORY))
+    return command
 
 
 def _run(command: list[str]) -> None:
@@ -224,13 +173,7 @@ def _run(command: list[str]) -> None:
             break
         ours.close()
         command = _serve(theirs)
-    module, *arguments = command[command.index("-m") + 1 :]
-    sys.argv[1:], sys.orig_argv = arguments, command
-    if "faulthandler" in command:
-        faulthandler.enable()
-    sys.modules.pop(module, None)
-    sys.modules.pop(f"{module}.__main__", None)
-    runpy.run_module(module, run_name="__main__", alter_sys=True)
+    zygote.run_command(command)
 
 
 if __name__ == "__main__":

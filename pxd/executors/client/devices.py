@@ -4,7 +4,8 @@ Each executor process sees only its own device, so no executor needs to know of 
 measured separately from the executors for safetensors, since its build may support other GPUs.
 
 `measure_devices` starts a short-lived process for each device and format, and merges the two lists
-into one. The result is cached until the hardware, drivers or libraries change.
+into one. The result is cached until the hardware, drivers or libraries change. Without a GPU, the
+list cannot depend on the engine for safetensors, so `complete_measurement` may measure that later.
 
 Throughout, `gpu` is an index among the GPUs that the daemon sees, and None means the CPU. If a
 device requested with `--devices` is unusable, the start fails. Without that option,
@@ -13,6 +14,7 @@ all devices are tried, and an unusable one only adds a warning to the `problems`
 
 import logging
 import math
+import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
 
@@ -27,6 +29,7 @@ from pxd.executors.client.executor_choice import (
     choose_executor,
     installed_kinds,
     installed_versions,
+    list_candidates,
 )
 from pxd.executors.client.gpu_visibility import (
     are_all_gpus_hidden,
@@ -47,6 +50,7 @@ from pxd.executors.client.worker_process import MEASURE_TIMEOUT_S, measure_devic
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 from pxd.machine import hardware, nvidia
 from pxd.machine.install_advice import get_bundled_backend
+from pxd.machine.process.sandbox import has_gpu_device
 from pxd.settings import ExecutorChoice, Settings, StartupError, parse_devices
 
 log = logging.getLogger(__name__)
@@ -56,6 +60,8 @@ FREE_MEMORY_TIMEOUT_S = 30.0
 MIN_FREE_TO_MEASURE = 1 << 30
 MIN_INTEGRATED_GAIN = 2.0
 """An integrated GPU takes the CPU's memory, so it must be this many times faster to be used."""
+PROVISIONAL_OVERHEAD = 512 << 20
+"""More than a process of PyTorch or MLX takes on a CPU."""
 
 
 class _Measured(msgspec.Struct, frozen=True):
@@ -105,7 +111,8 @@ async def measure_devices(
 ) -> tuple[Device, ...]:
     """Measure the node's devices, GPUs first, and store the result for `load_cached_devices`.
 
-    This uses llama.cpp and one executor for safetensors. Raises `StartupError` if no engine works.
+    This uses llama.cpp and, unless the result is provisional, one executor for safetensors. Raises
+    `StartupError` if no engine works.
 
     `warn` is told of each device that is gone or unusable. Then nothing is stored, so that the next
     start tries it again.
@@ -125,6 +132,28 @@ async def measure_devices(
     if not problems:
         _write_cache(settings, devices)
     return devices
+
+
+async def complete_measurement(settings: Settings, provisional: Device) -> Device:
+    """Measure a provisional CPU with its engine for safetensors, and store the result.
+
+    If no such engine works, the CPU runs only GGUF, and the next start tries again.
+    """
+    for_gguf = replace(
+        provisional,
+        executors=(LLAMA_CPP,),
+        overhead=provisional.gguf_overhead,
+        offer=0,
+        is_provisional=False,
+    )
+    try:
+        cpu = _add_llama_cpp(await _measure(settings, None, []), [for_gguf])
+    except ExecutorError as error:
+        log.warning("this machine runs only GGUF, as no engine for safetensors works: %s", error)
+        return for_gguf
+    if stored := load_cached_devices(settings):
+        _write_cache(settings, (cpu,) * len(stored))
+    return cpu
 
 
 async def query_free_memory(devices: Sequence[Device]) -> tuple[Device, ...]:
@@ -212,6 +241,14 @@ async def _measure_both_formats(
         )
         return devices_for_gguf, problems or warnings
 
+    has_only_cpu = bool(gguf_devices) and not gguf_has_gpu and not gpus
+    if has_only_cpu and not problems and _can_measure_later(settings, may_use_gpus=gpus is None):
+        kinds = (LLAMA_CPP, list_candidates()[0])
+        cpu = replace(
+            gguf_devices[0], executors=kinds, overhead=PROVISIONAL_OVERHEAD, is_provisional=True
+        )
+        return (cpu,) * num_cpus, []
+
     if gpus is None:
         devices, reasons = await _measure_all_for_safetensors(settings)
         if gguf_has_gpu and devices[0].kind == "cpu" and nvidia.explain_no_cuda_13():
@@ -232,6 +269,15 @@ async def _measure_both_formats(
         problems.append(_describe_cpu_fallback(why))
     merged = [_add_llama_cpp(device, gguf_devices) for device in devices]
     return (*gguf_only, *merged), problems
+
+
+def _can_measure_later(settings: Settings, *, may_use_gpus: bool) -> bool:
+    """Whether the engine for safetensors would find only the CPU, and would fit beside models."""
+    if settings.executor != "auto" or settings.memory is not None or sys.platform == "darwin":
+        return False
+    may_find_gpu = may_use_gpus and not are_all_gpus_hidden()
+    has_gpu = may_find_gpu and (detect_gpu_vendor() or has_gpu_device())
+    return not has_gpu and bool(list_candidates())
 
 
 def _describe_cpu_fallback(why: str) -> str:

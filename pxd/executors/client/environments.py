@@ -5,6 +5,7 @@ transformers than pxd, so `scripts/setup` gives it an environment beside that: `
 """
 
 import os
+import re
 import sys
 from importlib import metadata
 from pathlib import Path
@@ -32,7 +33,9 @@ def _find_version(name: str, prefix: Path | None = None) -> str | None:
     # Read the metadata, because `hide_torch` hides modules from a search.
     path = sys.path if prefix is None else [*map(str, prefix.glob("lib/python3*/site-packages"))]
     for distribution in metadata.distributions(name=package, path=path):
-        return distribution.version
+        # `distribution.version` would parse the whole description, for 10 ms.
+        header = re.search(r"^Version: (\S+)", distribution.read_text("METADATA") or "", re.M)
+        return header[1] if header else distribution.version
     return None
 
 
@@ -67,12 +70,14 @@ def resolve_worker_python(kind: str) -> tuple[str, dict[str, str]]:
     Raises `ExecutorError` if they would run another version of pxd, whose messages may differ.
     """
     # Not at the top: workers need no trio, which takes a tenth of a second to import.
-    from pxd.machine.process.child_process import PACKAGE_ROOT, worker_environment
+    from pxd.machine.process.child_process import (
+        PACKAGE_ROOT,
+        llama_cpp_environment,
+        worker_environment,
+    )
 
-    variables = worker_environment()
+    variables = llama_cpp_environment() if kind == LLAMA_CPP else worker_environment()
     prefix = _find_separate_environment(kind)
-    if kind == LLAMA_CPP:
-        _add_cuda_library_path(variables)
     if prefix is None:
         return sys.executable, variables
     is_source_checkout = (PACKAGE_ROOT / "pyproject.toml").exists()
@@ -89,14 +94,3 @@ def resolve_worker_python(kind: str) -> tuple[str, dict[str, str]]:
     if (prefix / "cuda").is_dir():
         variables["CUDA_HOME"] = str(prefix / "cuda")
     return str(prefix / "bin/python"), variables
-
-
-def _add_cuda_library_path(variables: dict[str, str]) -> None:
-    """Let llama.cpp find the CUDA libraries in NVIDIA's wheels; its own wheels have none."""
-    pattern = "lib/python3*/site-packages/nvidia/cu*/lib"
-    directories = sorted(map(str, Path(sys.prefix).glob(pattern)))
-    if not directories:
-        return
-    if library_path := variables.get("LD_LIBRARY_PATH"):
-        directories.insert(0, library_path)
-    variables["LD_LIBRARY_PATH"] = os.pathsep.join(directories)

@@ -1,17 +1,15 @@
 """Chooses the kinds of executor with which a node runs safetensors.
 
-A Mac uses MLX. Elsewhere MLX and PyTorch are measured: a GPU beats a CPU, then one that takes
-images beats one that does not, then the faster beats the slower. On a CPU, PyTorch wins: for a
-model of 100 million weights in bfloat16 it took a twentieth of MLX's processor time for prefill and
-half of it per decoded token. For the smallest models, such as the bundled one, a token takes about
-the same with either.
+A Mac uses MLX. Elsewhere MLX uses no GPU, so it only stands in for a missing or broken PyTorch.
+PyTorch also wins on a CPU: for a model of 100 million weights in bfloat16 it took a twentieth of
+MLX's processor time for prefill, and half of it per decoded token.
 
 NVIDIA GPUs also get SGLang, if it is installed. `fallbacks.py` decides when a model cannot use it.
 """
 
 import os
 import sys
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from hashlib import sha256
 from importlib import metadata
 from zlib import crc32
@@ -19,7 +17,7 @@ from zlib import crc32
 from msgspec.structs import replace
 
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
-from pxd.cluster.records import LLAMA_CPP, Device
+from pxd.cluster.records import Device
 from pxd.executors.client.environments import (
     describe_versions,
     get_pypi_name,
@@ -81,52 +79,31 @@ def add_preferred_executor(wanted: ExecutorChoice, device: Device) -> Device:
     return device
 
 
+def list_candidates() -> tuple[str, ...]:
+    """Return the installed kinds that `auto` may choose for safetensors, the best one first."""
+    installed = installed_kinds()
+    if sys.platform == "darwin" and "mlx" in installed:
+        return ("mlx",)
+    # `add_preferred_executor` adds SGLang afterwards.
+    return tuple(kind for kind in ("torch", "mlx") if kind in installed)
+
+
 async def choose_executor(
     wanted: ExecutorChoice = "auto",
     *,
     timeout: float = MEASURE_TIMEOUT_S,
     environment: Mapping[str, str] = {},
 ) -> Device:
-    """Measure a device with the best kind of executor, which is then its only one.
+    """Measure a device with the best kind of executor that works, which is then its only one.
 
     Each kind that is measured has `timeout` seconds. Raises `ExecutorError` where none works.
     """
-    kinds = installed_kinds()
-    if wanted != "auto":
-        if wanted not in kinds and not is_installed(wanted):
-            raise ExecutorError(f"the {wanted} engine is not installed; {how_to_add(wanted)}")
-        kinds = (wanted,)
-    elif sys.platform == "darwin" and "mlx" in kinds:
-        kinds = ("mlx",)
-    else:
-        # llama.cpp is measured separately, and `add_preferred_executor` adds SGLang afterwards.
-        kinds = tuple(
-            kind for kind in kinds if kind != LLAMA_CPP and not EXECUTOR_KINDS[kind].preferred_on
-        )
-    return await measure_best_executor(kinds, timeout, environment)
-
-
-async def measure_best_executor(
-    kinds: Iterable[str], timeout: float, environment: Mapping[str, str] = {}
-) -> Device:
-    """Measure the device with each of `kinds`, and return the best. Raises `ExecutorError`."""
-    devices = []
+    if wanted != "auto" and wanted not in installed_kinds() and not is_installed(wanted):
+        raise ExecutorError(f"the {wanted} engine is not installed; {how_to_add(wanted)}")
     failures = []
-    for kind in kinds:
+    for kind in list_candidates() if wanted == "auto" else (wanted,):
         try:
-            devices.append(
-                await measure_device(kind=kind, timeout=timeout, environment=environment)
-            )
+            return await measure_device(kind=kind, timeout=timeout, environment=environment)
         except (ExecutorError, ExecutorDied) as error:
             failures.append(f"{kind}: {error}")
-    if not devices:
-        raise ExecutorError(
-            "; ".join(failures) or f"none of {', '.join(EXECUTOR_KINDS)} is installed"
-        )
-    return max(devices, key=_preference_key)
-
-
-def _preference_key(device: Device) -> tuple[bool, bool, float]:
-    """Return the sort key of a measurement: a GPU first, then image support, then speed."""
-    takes_images = not any(map(find_missing_vision_package, device.executors))
-    return device.kind != "cpu", takes_images, device.tflops * device.bandwidth
+    raise ExecutorError("; ".join(failures) or f"none of {', '.join(EXECUTOR_KINDS)} is installed")

@@ -13,8 +13,9 @@ Invariants (`tests/executors/client/test_ready_executors.py`):
 import logging
 import os
 from collections import Counter
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, nullcontext, suppress
+from functools import partial
 from hashlib import sha256
 from pathlib import Path
 
@@ -25,12 +26,13 @@ from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP, Device
 from pxd.executors.client.environments import describe_versions
 from pxd.executors.client.merge_descriptions import merge_descriptions
+from pxd.executors.client.template_check import check_template_once, describe_and_check
 from pxd.executors.client.unusable_gpu import INSTALL_LLAMA_CPP_HINT
 from pxd.executors.client.worker_process import WorkerExecutor
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription, ModelRefused
 from pxd.machine import hardware, nvidia
-from pxd.model_options import DEFAULT_VARIANT, ModelVariant
-from pxd.models.containment import model_paths
+from pxd.model_options import DEFAULT_VARIANT, ModelVariant, ToolSupport
+from pxd.models.containment import Inodes, read_inodes
 from pxd.models.errors import ModelError
 from pxd.models.file_patterns import metadata_files
 from pxd.models.gguf.directory import DRAFT_FILE, is_gguf
@@ -46,14 +48,6 @@ HANDOVER_S = 10.0
 """How long a stage waits for another one to leave a card that takes only one process."""
 NO_LLAMA_CPP = f"GGUF needs llama.cpp; {INSTALL_LLAMA_CPP_HINT}, then run `pxd restart`"
 ONLY_GGUF = "it runs only GGUF; for safetensors, start it without `--executor` and `--devices`"
-Inodes = list[tuple[int, int]]
-"""The (file system, inode) of each of a model's files."""
-
-
-def _read_inodes(model: Path) -> Inodes:
-    """Identify a model's files by inode, as the sandbox does. Replaced files count as new."""
-    stats = (path.stat() for path in model_paths(model) if os.path.exists(path))
-    return [(stat.st_dev, stat.st_ino) for stat in stats]
 
 
 def _digest_files(model: Path) -> str:
@@ -71,6 +65,8 @@ def _digest_files(model: Path) -> str:
 
 BorrowMemory = Callable[[], AbstractAsyncContextManager[None]]
 """Makes room for a process that describes a model beside stages, if memory is limited."""
+CheckTemplate = Callable[[Path], Awaitable[ToolSupport]]
+"""Tries the tokenizer and chat template in a model's directory. Raises `ModelError`."""
 
 
 class ReadyExecutors:
@@ -103,13 +99,11 @@ class ReadyExecutors:
         self._is_memory_limited = limited
         self._num_stages = Counter[int]()  # by device
         self._stage_ended = trio.Event()
-        self._devices = devices
         self._open_new = open_new
         self._descriptions_directory = descriptions_directory
-        # The device and the kind of the spare process. A device's last kind is its fallback, which
-        # runs the most models. Without any kind, no spare is kept.
-        kinds = self._find_kinds_for_format(gguf=False)
-        self._spare_kind, self._spare_device = next(reversed(kinds.items()), ("", 0))
+        self.set_devices(devices)
+        self.before_safetensors: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        """Is awaited before a model in that format is described, and may call `set_devices`."""
         self._nursery = nursery
         self._offload_directory = offload_directory
         self._spare: WorkerExecutor | None = None
@@ -121,7 +115,16 @@ class ReadyExecutors:
         self._cached_refusals: dict[tuple[str, str], str] = {}
         """Why the preferred kind refuses some files, which saves a process the next time."""
         self._gguf_outcomes: dict[str, dict[str, bytes]] = {}
-        """A GGUF model's cuts and template test, by file digest, for all variants."""
+        """A GGUF model's cuts, by file digest, for all variants."""
+        self._tool_support: dict[str, ToolSupport] = {}
+        """The results of template checks, likewise."""
+
+    def set_devices(self, devices: Sequence[Device]) -> None:
+        self._devices = devices
+        # The device and the kind of the spare process. A device's last kind is its fallback, which
+        # runs the most models. Without any kind, no spare is kept.
+        kinds = self._find_kinds_for_format(gguf=False)
+        self._spare_kind, self._spare_device = next(reversed(kinds.items()), ("", 0))
 
     def _find_kinds_for_format(self, gguf: bool) -> dict[str, int]:
         """Return the kinds for a format, the preferred one first, each with its first device."""
@@ -173,7 +176,7 @@ class ReadyExecutors:
 
         Raises `ExecutorError`, `ModelError`, or `ExecutorDied` if no process can be started.
         """
-        files = await trio.to_thread.run_sync(_read_inodes, path)
+        files = await trio.to_thread.run_sync(read_inodes, path)
         async with self._occupy(device):
             executor = await self._take_spare_or_start(kind, device, files)
             self._respawn_scope.cancel()
@@ -233,8 +236,9 @@ class ReadyExecutors:
         variant: ModelVariant = DEFAULT_VARIANT,
         *,
         borrow_memory: BorrowMemory = nullcontext,
+        check_template: CheckTemplate = check_template_once,
     ) -> ModelDescription:
-        """Describe the model in the directory `path`, and try its tokenizer and chat template. Its
+        """Describe the model in the directory `path`, and meanwhile run `check_template`. Its
         weights need not be complete. The result is cached for the same files.
 
         Raises `ExecutorError` if it cannot be served here or takes too long, `ExecutorDied`, and
@@ -243,6 +247,8 @@ class ReadyExecutors:
         if not self._devices:
             raise ExecutorError(NO_EXECUTOR)
         gguf = await trio.to_thread.run_sync(is_gguf, path)
+        if not gguf:
+            await self.before_safetensors()
         kinds = self._find_kinds_for_format(gguf)
         if not kinds and any(device.other_gpus for device in self._devices):
             raise ExecutorError("SGLang does not run GGUF")
@@ -257,7 +263,7 @@ class ReadyExecutors:
                 continue
             try:
                 description = await self._describe_cached(
-                    kind, device, path, files_digest, variant, borrow_memory
+                    kind, device, path, files_digest, variant, borrow_memory, check_template
                 )
                 by_executor[kind] = description
                 if kind == LLAMA_CPP:
@@ -281,6 +287,7 @@ class ReadyExecutors:
         files_digest: str,
         variant: ModelVariant,
         borrow_memory: BorrowMemory,
+        check_template: CheckTemplate,
     ) -> ModelDescription:
         """Describe a model with one kind of executor, or return the description cached on disk."""
         digest = sha256(f"{kind} {variant.make_id(files_digest)}".encode()).hexdigest()
@@ -289,7 +296,11 @@ class ReadyExecutors:
         if description := hardware.load_cached(cache_file, key, ModelDescription):
             return description
         async with borrow_memory() if self._lacks_memory_for_spare else nullcontext():
-            description = await self._describe_in_worker(kind, device, path, files_digest, variant)
+            description = await describe_and_check(
+                path,
+                partial(self._describe_in_worker, kind, device, path, files_digest, variant),
+                partial(self._check_template, check_template, path, files_digest),
+            )
         try:
             cache_file.parent.mkdir(exist_ok=True)
             hardware.save_cached(cache_file, key, description)
@@ -297,12 +308,17 @@ class ReadyExecutors:
             log.warning("%s is described again at the next start: %s", path, error)
         return description
 
+    async def _check_template(self, check: CheckTemplate, path: Path, digest: str) -> ToolSupport:
+        if digest not in self._tool_support:
+            self._tool_support[digest] = await check(path)
+        return self._tool_support[digest]
+
     async def _describe_in_worker(
         self, kind: str, device: int, path: Path, files_digest: str, variant: ModelVariant
     ) -> ModelDescription:
         """Have a worker describe a model, and keep that worker as the spare if possible."""
         description: ModelDescription | None = None
-        inodes = await trio.to_thread.run_sync(_read_inodes, path)
+        inodes = await trio.to_thread.run_sync(read_inodes, path)
         cached = self._gguf_outcomes.get(files_digest, {}) if kind == LLAMA_CPP else None
         # A process takes hundreds of MB of each GPU that it starts, which may be full.
         executor = await self._take_spare_or_start(kind, None if kind == LLAMA_CPP else device)

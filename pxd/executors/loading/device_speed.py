@@ -8,6 +8,8 @@ from pxd.executors.protocol import NoMemory
 
 BUDGET_S = 0.6
 """The time for each of the two measurements. Sizes double, from first to last, until it is up."""
+ENOUGH_CPU_S = 0.02
+"""A product that takes a CPU this long keeps all its cores busy, so a larger one is no faster."""
 FIRST_SIDE = 256  # of the square matrices that measure FLOP/s
 LAST_SIDE = 8192
 FIRST_BYTES = 32 << 20  # of the weights that measure bandwidth
@@ -90,8 +92,9 @@ def _measure_best_rate(runs: Iterator[tuple[float, Callable[[], None]]], *, on_c
         if not on_cpu:
             # A GPU may compile a kernel for each size. This warm-up takes none of the budget.
             end += time_call(run)
-        best = max(best, work / min(timer(run), timer(run)))
-        if time.perf_counter() > end:
+        seconds = min(timer(run), timer(run))
+        best = max(best, work / seconds)
+        if time.perf_counter() > end or (on_cpu and seconds > ENOUGH_CPU_S):
             break
     return best
 

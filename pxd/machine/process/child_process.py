@@ -10,11 +10,12 @@ import re
 import signal
 import socket
 import subprocess
+import sys
 from collections import deque
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Self
+from typing import Protocol, Self
 
 import psutil
 import trio
@@ -53,10 +54,27 @@ _SIGNAL_HINTS: dict[int, str] = {
 }
 
 
+class Process(Protocol):
+    """What `ChildProcess` needs of a `trio.Process`."""
+
+    @property
+    def pid(self) -> int: ...
+
+    @property
+    def stdout(self) -> trio.abc.ReceiveStream | None: ...
+
+    @property
+    def returncode(self) -> int | None: ...
+
+    async def wait(self) -> int: ...
+
+    def kill(self) -> None: ...
+
+
 class ChildProcess:
     """Runs a child process. Its owner must run `read_output`, and await `reap` at the end."""
 
-    def __init__(self, process: trio.Process, connection: socket.socket, label: str) -> None:
+    def __init__(self, process: Process, connection: socket.socket, label: str) -> None:
         self.pid = process.pid
         # `socket` and `stream` are the same connection: the plain socket, and trio's wrapper.
         self.socket = connection
@@ -291,4 +309,18 @@ def worker_environment() -> dict[str, str]:
     except OSError as error:
         # Most workers need no temporary files, and must still start when the disk is full.
         log.debug("workers get no private temporary directory: %s", error)
+    return environment
+
+
+def llama_cpp_environment() -> dict[str, str]:
+    """Return `worker_environment` for a process that may load llama.cpp, as a tokenizer may.
+
+    It then finds the CUDA libraries in NVIDIA's wheels; its own wheels have none.
+    """
+    environment = worker_environment()
+    pattern = "lib/python3*/site-packages/nvidia/cu*/lib"
+    if directories := sorted(map(str, Path(sys.prefix).glob(pattern))):
+        if library_path := environment.get("LD_LIBRARY_PATH"):
+            directories.insert(0, library_path)
+        environment["LD_LIBRARY_PATH"] = os.pathsep.join(directories)
     return environment

@@ -148,13 +148,18 @@ def _is_public_file(path: Path) -> bool:
     return os.path.isfile(path) and bool(path.stat().st_mode & stat.S_IROTH)
 
 
+def has_gpu_device() -> bool:
+    """Whether a driver is there through which CUDA or ROCm could compute."""
+    return any(map(os.path.exists, _GPU_DEVICES))
+
+
 def _list_gpu_and_cache_paths() -> Iterator[Path]:
     """Yield the devices, shared memory and kernel caches to which an executor may write."""
     home = Path(os.path.expanduser("~"))
     caches = Path(os.environ.get("XDG_CACHE_HOME") or home / ".cache")
     yield Path("/dev/shm")
     yield from (Path(os.environ[name]) for name in _CACHE_VARIABLES if os.environ.get(name))
-    if any(map(os.path.exists, _GPU_DEVICES)):
+    if has_gpu_device():
         # Drivers create devices on demand, and name their threads through /proc.
         yield from (Path("/dev"), Path("/proc"))
         yield from (home / name for name in _GPU_CACHES_IN_HOME)

@@ -1,8 +1,11 @@
 """With this directory in PYTHONPATH, executors run a model whose third layer differs from the
 file's: the weights of its first norm are a quarter larger."""
 
+import os
 import sys
 
+if "pxd.executors.zygote" in sys.orig_argv:
+    os._exit(0)  # Its forks would skip this file. Without it, workers start as new processes.
 if "pxd.executors.worker" in sys.orig_argv:
     import shutil
     import tempfile

@@ -23,6 +23,8 @@ def break_flash_attention() -> None:
     LlamaContext.decode = faulty
 
 
+if "pxd.executors.zygote" in sys.orig_argv:
+    os._exit(0)  # Its forks would skip this file. Without it, workers start as new processes.
 if "pxd.executors.worker" in sys.orig_argv:
     if os.environ["INJECTED_FAULT"] == "trial" and "mlx" in sys.orig_argv:
         abort_in_trial()

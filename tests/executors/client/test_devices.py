@@ -474,3 +474,38 @@ async def test_device_cache_is_invalidated_when_render_nodes_disappear(
     assert await measure_devices(box.settings()) == load_cached_devices(box.settings())
     render_nodes.clear()
     assert not load_cached_devices(box.settings())
+
+
+@pytest.fixture
+def cpu_box(box: Box, monkeypatch: pytest.MonkeyPatch) -> Box:
+    box.maker, box.gpus, box.kinds = "", {}, ("mlx", "torch", "llama.cpp")
+    monkeypatch.setattr(devices, "has_gpu_device", lambda: False)
+    return box
+
+
+async def test_late_measurement_gives_what_a_full_start_would(cpu_box: Box) -> None:
+    settings = cpu_box.settings()
+    [provisional] = await measure_devices(settings)
+    assert provisional.is_provisional
+    assert (provisional.executors, provisional.tflops) == (("llama.cpp", "torch"), 1)
+    assert load_cached_devices(settings) == (provisional,)
+    completed = await devices.complete_measurement(settings, provisional)
+    assert load_cached_devices(settings) == (completed,)
+    assert await measure_devices(cpu_box.settings(memory=8)) == (completed,)
+
+
+async def test_cpu_whose_late_measurement_fails_runs_gguf_and_tries_again(cpu_box: Box) -> None:
+    settings = cpu_box.settings()
+    [provisional] = await measure_devices(settings)
+    cpu_box.kinds = ("llama.cpp",)
+    assert (await devices.complete_measurement(settings, provisional)).executors == ("llama.cpp",)
+    assert load_cached_devices(settings) == (provisional,)
+
+
+async def test_gpu_that_only_pytorch_can_use_is_found_at_the_start(cpu_box: Box) -> None:
+    cpu_box.maker, cpu_box.gpus = "NVIDIA", {"0": 24}
+    found = await measure_devices(cpu_box.settings())
+    assert [(device.kind, device.is_provisional) for device in found] == [
+        ("cuda", False),
+        ("cpu", False),
+    ]

@@ -1,7 +1,6 @@
-"""Which kind of executor a node runs, by what is installed and how fast it is."""
+"""Which kind of executor a node runs, by what is installed and works."""
 
 import sys
-from unittest.mock import patch
 
 import pytest
 
@@ -11,57 +10,47 @@ from pxd.executors.client import executor_choice
 from pxd.executors.client.executor_choice import (
     choose_executor,
     installed_kinds,
-    measure_best_executor,
 )
 from pxd.executors.protocol import ExecutorDied, ExecutorError
 
 
-def device(executor: str, kind: str = "cpu", speed: float = 1.0) -> Device:
-    return Device(kind=kind, tflops=speed, bandwidth=speed, executors=(executor,))
+def device(executor: str) -> Device:
+    return Device(executors=(executor,))
 
 
-async def best(*found: Device | Exception) -> Device:
-    async def measure(*, kind: str, **_: object) -> Device:
-        one = found[int(kind)]
-        if isinstance(one, Exception):
-            raise one
-        return one
-
-    with patch.object(executor_choice, "measure_device", measure):
-        return await measure_best_executor([str(number) for number in range(len(found))], 1.0)
+def test_doctor_names_the_package_that_images_need(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(executor_choice, "is_in_this_environment", lambda name: name != "mlx-vlm")
+    [finding] = executor_check.check_images(device("mlx"))
+    assert "mlx-vlm" in finding.text
+    assert executor_check.check_images(device("torch")) == []
 
 
-async def test_measure_best_executor_prefers_gpu_then_speed() -> None:
-    slow_gpu = device("torch", "cuda", 0.1)
-    assert await best(device("mlx"), slow_gpu) == slow_gpu
-    assert await best(device("mlx"), device("torch", speed=2.0)) == device("torch", speed=2.0)
-    assert await best(device("mlx"), device("torch")) == device("mlx")
-
-
-async def test_measure_best_executor_prefers_image_support_to_speed(
+async def test_choose_executor_skips_failures_and_raises_if_all_fail(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(executor_choice, "is_in_this_environment", lambda name: name != "mlx-vlm")
-    mlx, torch = device("mlx", speed=2.0), device("torch")
-    assert await best(mlx, torch) == torch
-    [finding] = executor_check.check_images(mlx)
-    assert "mlx-vlm" in finding.text
-    assert executor_check.check_images(torch) == []
+    failures: dict[str, Exception] = {"torch": ExecutorDied("killed")}
 
+    async def measure(*, kind: str, **_: object) -> Device:
+        if kind in failures:
+            raise failures[kind]
+        return device(kind)
 
-async def test_measure_best_executor_skips_failures_and_raises_if_all_fail() -> None:
-    assert await best(ExecutorError("no"), device("torch")) == device("torch")
-    assert await best(device("mlx"), ExecutorDied("killed")) == device("mlx")
-    with pytest.raises(ExecutorError, match="0: no; 1: killed"):
-        await best(ExecutorError("no"), ExecutorDied("killed"))
+    monkeypatch.setattr(executor_choice, "measure_device", measure)
+    monkeypatch.setattr(executor_choice, "installed_kinds", lambda: ("mlx", "torch"))
+    monkeypatch.setattr(executor_choice.sys, "platform", "linux")
+    assert await choose_executor() == device("mlx")
+    failures["mlx"] = ExecutorError("no")
+    with pytest.raises(ExecutorError, match="torch: killed; mlx: no"):
+        await choose_executor()
+    monkeypatch.setattr(executor_choice, "installed_kinds", tuple)
     with pytest.raises(ExecutorError, match=r"none of mlx, torch, .* is"):
-        await best()
+        await choose_executor()
 
 
 @pytest.mark.parametrize(
     ("platform", "wanted", "measured"),
     [
-        ("linux", "auto", ["mlx", "torch"]),
+        ("linux", "auto", ["torch"]),
         ("darwin", "auto", ["mlx"]),
         ("linux", "torch", ["torch"]),
         ("linux", "sglang", ["sglang"]),

@@ -107,7 +107,7 @@ async def test_an_executor_is_confined_to_its_first_model(tmp_path: Path) -> Non
     "start",
     [
         "from pxd.chat.tokenization.chat_worker import *; "
-        f"TokenizerWorker(LoadTokenizer({str(DEMO_DIRECTORY)!r}))",
+        f"enter_sandbox(LoadTokenizer({str(DEMO_DIRECTORY)!r}))",
         "from pxd.executors.worker.merge_worker import *; "
         f"enter_sandbox(MergeJob({str(DEMO_DIRECTORY)!r}, 'copy', {str(DEMO_DIRECTORY)!r}))",
     ],

@@ -69,3 +69,39 @@ async def test_tokenizers_of_the_latest_unloaded_models_stay_if_memory_allows(
         cluster.changed.notify()
         await wait_all_tasks_blocked()
     assert {name for name in processes if not processes[name].stop.called} == set(kept)
+
+
+@pytest.mark.parametrize(
+    ("change", "num_built"), [("none", 1), ("new-file", 2), ("memory-limit", 2), ("too-late", 2)]
+)
+async def test_the_process_that_checked_a_template_serves_the_model(
+    nursery: trio.Nursery,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    change: str,
+    num_built: int,
+) -> None:
+    async def run(task_status: trio.TaskStatus) -> None:
+        task_status.started()
+
+    built = []
+
+    def build(_name: str, path: Path, **_: object) -> Mock:
+        built.append(Mock(run=run, path=path, check_template=AsyncMock()))
+        return built[-1]
+
+    if change == "too-late":
+        monkeypatch.setattr("pxd.serving.model_manager.tokenizers.KEEP_AFTER_CHECK_S", 0)
+    (tmp_path / ".pxd").mkdir()
+    cluster = view("a")
+    cluster.update(memory_setting_bytes=1 << 30 if change == "memory-limit" else 0)
+    tokenizers = Tokenizers(
+        cluster, Mock(metadata=AsyncMock(return_value=tmp_path)), build, nursery
+    )
+    await tokenizers.check_template(tmp_path)
+    if change == "new-file":  # The first process's sandbox does not allow it.
+        (tmp_path / "mmproj.gguf").symlink_to(__file__)
+    await wait_all_tasks_blocked()
+    assert await tokenizers.tokenizer("m") is built[-1]
+    await tokenizers.check_template(tmp_path)
+    assert [process.stop.called for process in built] == [True] * (num_built - 1) + [False]

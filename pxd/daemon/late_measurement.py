@@ -1,0 +1,92 @@
+"""Measures the engine for safetensors once a model needs it, if the start has left that out.
+
+Until then the node's CPU is provisional (`Device.is_provisional`). The measurement takes all cores
+for some seconds, so it runs only while no stage works, and yields to one that begins to.
+"""
+
+import logging
+from collections.abc import Callable
+
+import trio
+from msgspec.structs import replace
+
+from pxd.cluster.records import Device
+from pxd.executors.client.devices import complete_measurement
+from pxd.executors.client.executor_choice import add_preferred_executor, software_fingerprint
+from pxd.executors.client.ready_executors import ReadyExecutors
+from pxd.serving.cluster_state.view import Cluster
+from pxd.settings import DEMO_MODEL, Settings
+
+log = logging.getLogger(__name__)
+
+POLL_S = 0.1
+
+
+class LateMeasurement:
+    """Replaces a node's provisional devices. `are_stages_busy` says whether requests run here."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        cluster: Cluster,
+        executors: ReadyExecutors,
+        are_stages_busy: Callable[[], bool],
+    ) -> None:
+        self._settings = settings
+        self._cluster = cluster
+        self._executors = executors
+        self._are_stages_busy = are_stages_busy
+        self._is_requested = False
+        self._is_done = False
+
+    async def request(self) -> None:
+        """Have the engine measured, and wait for that unless it has to wait for a stage."""
+        if not self._is_requested:
+            self._is_requested = True
+            self._cluster.changed.notify()
+        while not self._is_done and not self._is_busy():
+            with trio.move_on_after(POLL_S):
+                await self._cluster.changed.event.wait()
+
+    async def run(self) -> None:
+        while not self._is_requested and not self._has_cluster_safetensors():
+            await self._cluster.changed.event.wait()
+        while not self._is_done:
+            while self._is_busy():
+                await trio.sleep(10 * POLL_S)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._cancel_when_busy, nursery.cancel_scope)
+                self._publish(await complete_measurement(self._settings, self._provisional_cpu))
+                nursery.cancel_scope.cancel()
+
+    @property
+    def _provisional_cpu(self) -> Device:
+        return self._cluster.record.devices[0]
+
+    def _has_cluster_safetensors(self) -> bool:
+        """Whether a plan may give this node a stage in that format, so that its speed matters."""
+        copies = (copy for record in self._cluster.live_records() for copy in record.models)
+        return any(
+            copy.name != DEMO_MODEL and copy.details.format not in ("", "gguf") for copy in copies
+        )
+
+    def _is_busy(self) -> bool:
+        is_loading = any(stage.load_step == "load" for stage in self._cluster.record.stages)
+        return is_loading or self._are_stages_busy()
+
+    async def _cancel_when_busy(self, scope: trio.CancelScope) -> None:
+        while not self._is_busy():
+            await trio.sleep(POLL_S)
+        scope.cancel()
+
+    def _publish(self, measured: Device) -> None:
+        cpu = add_preferred_executor(self._settings.executor, measured)
+        devices = tuple(
+            replace(cpu, offer=device.offer, is_shared=device.is_shared)
+            for device in self._cluster.record.devices
+        )
+        self._executors.set_devices(devices)
+        self._is_done = True
+        self._cluster.update(
+            devices=devices, software=software_fingerprint(self._settings, devices)
+        )

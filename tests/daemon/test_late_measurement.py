@@ -1,0 +1,93 @@
+"""When a node measures the engine for safetensors that its start has left out."""
+
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+import trio
+from msgspec.structs import replace
+from trio.testing import MockClock
+
+from pxd.cluster.models_on_disk import ModelDetails, ModelOnDisk
+from pxd.cluster.records import Device
+from pxd.daemon import late_measurement
+from pxd.daemon.late_measurement import LateMeasurement
+from pxd.settings import Settings
+from tests.serving.views import view
+
+PROVISIONAL = Device(executors=("llama.cpp", "torch"), offer=9, tflops=1, is_provisional=True)
+MEASURED = Device(executors=("llama.cpp", "mlx"), tflops=2)
+MEASURE_S = 4
+
+
+class Machine:
+    def __init__(self, directory: Path) -> None:
+        self.cluster = view("a")
+        self.cluster.update(devices=(PROVISIONAL,))
+        self.is_busy = False
+        self.is_measuring = False
+        self.executors = Mock()
+        settings = Settings(data_dir=directory, name="a")
+        self.late = LateMeasurement(settings, self.cluster, self.executors, lambda: self.is_busy)
+
+    async def measure(self, *_: object) -> Device:
+        self.is_measuring = True
+        try:
+            await trio.sleep(MEASURE_S)
+        finally:
+            self.is_measuring = False
+        return MEASURED
+
+    @property
+    def is_measured(self) -> bool:
+        return self.cluster.record.devices == (replace(MEASURED, offer=9),)
+
+    def store(self, file_format: str) -> None:
+        self.cluster.update(models=(ModelOnDisk("m", details=ModelDetails(format=file_format)),))
+        self.cluster.changed.notify()
+
+
+@pytest.fixture
+async def machine(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nursery: trio.Nursery
+) -> Machine:
+    machine = Machine(tmp_path)
+    monkeypatch.setattr(late_measurement, "complete_measurement", machine.measure)
+    nursery.start_soon(machine.late.run)
+    return machine
+
+
+async def test_only_a_model_in_safetensors_causes_the_measurement(
+    machine: Machine, autojump_clock: MockClock
+) -> None:
+    machine.store("gguf")
+    await trio.sleep(3600)
+    assert not machine.is_measured
+    machine.store("safetensors")
+    await trio.sleep(2 * MEASURE_S)
+    assert machine.is_measured
+
+
+async def test_description_on_an_idle_node_waits_for_the_measurement(
+    machine: Machine, autojump_clock: MockClock
+) -> None:
+    await machine.late.request()
+    assert machine.is_measured
+    assert machine.cluster.record.software.startswith("llama.cpp+mlx ")
+    machine.executors.set_devices.assert_called_once_with(machine.cluster.record.devices)
+
+
+async def test_measurement_yields_to_requests_and_delays_no_description(
+    machine: Machine, autojump_clock: MockClock
+) -> None:
+    machine.store("safetensors")
+    await trio.sleep(1)
+    assert machine.is_measuring
+    machine.is_busy = True
+    await machine.late.request()
+    for _ in range(100):
+        await trio.sleep(0.5)
+        assert not machine.is_measuring
+    machine.is_busy = False
+    await trio.sleep(2 * MEASURE_S)
+    assert machine.is_measured
