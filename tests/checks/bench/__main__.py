@@ -5,7 +5,7 @@ import sys
 
 import typer
 
-from tests.checks.bench import batch, gpu, llama, mlx_server, planning
+from tests.checks.bench import batch, gpu, llama, mlx_server, planning, starts
 
 EXAMPLES = """
 Examples
@@ -15,6 +15,8 @@ Examples
   scripts/bench llama FILE         pxd beside llama.cpp's server, with a GGUF file
 
   scripts/bench llama --split MODEL   a session and a crowd across a link, beside RPC
+
+  scripts/bench starts FILE        starts and loads, beside Ollama
 
   scripts/bench batch FILE         `pxd batch` beside `pxd bench`, and a chat beside a job
 
@@ -30,6 +32,7 @@ Examples
 app = typer.Typer(add_completion=False, rich_markup_mode=None, no_args_is_help=True)
 app.command()(planning.plan)
 app.command()(llama.llama)
+app.command()(starts.starts)
 app.command()(batch.batch)
 app.command()(gpu.gpu)
 app.command()(mlx_server.mlx)
