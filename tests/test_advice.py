@@ -14,7 +14,7 @@ NAME = re.compile(r"name|model|source|path|machine|asked|absent|better|partial|\
 
 def find_unquoted(source):
     """Yield the f-strings' fields that put a name or a path into a command as it is."""
-    for node in ast.walk(ast.parse(source)):
+    for node in ast.walk(ast.parse(source)) if "pxd " in source else ():
         if not isinstance(node, ast.JoinedStr):
             continue
         before = ""

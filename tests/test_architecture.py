@@ -1,6 +1,7 @@
 """Enforces the import rules: layers, no cycles, a pure core, tensor libraries in executors only."""
 
 import ast
+import re
 import sys
 from collections.abc import Iterator, Mapping
 from functools import cache
@@ -247,8 +248,9 @@ def test_tests_and_scripts_do_not_import_test_modules() -> None:
     """What several tests or scripts share belongs in a helper module."""
     offenders = []
     for path in [*ROOT.glob("tests/**/*.py"), *ROOT.glob("scripts/**/*.py")]:
-        module = module_name(path)
-        for name in imported(path.read_text(), module):
+        module, source = module_name(path), path.read_text()
+        # Parsing all tests would take seconds, and few name a test that they do not define.
+        for name in imported(source, module) if re.search(r"(?<!def )\btest_", source) else ():
             if name.startswith("tests.") and ".test_" in name:
                 offenders.append(f"{module} imports {name}")
     assert offenders == []

@@ -58,7 +58,7 @@ def stream_text(daemon: Daemon, question: str, **options: Any) -> Iterator[str]:
         yield chunk.choices[0].delta.content or ""
 
 
-@pytest.fixture(scope="module", params=["llama.cpp", "mlx"])
+@pytest.fixture(scope="module", params=[pytest.param("llama.cpp", marks=pytest.mark.slow), "mlx"])
 def demo(request: pytest.FixtureRequest) -> str:
     return request.getfixturevalue("demo_gguf") if request.param == "llama.cpp" else "demo"
 
@@ -271,6 +271,7 @@ def holder(daemons: list[Daemon], stage: dict[str, Any]) -> Daemon:
     return next(daemon for daemon in daemons if daemon.id == stage["node"])
 
 
+@pytest.mark.slow
 def test_stream_survives_a_killed_node_whose_executors_then_exit(
     three: list[Daemon], tmp_path: Path
 ) -> None:

@@ -11,6 +11,8 @@ from tests.executors.contract.loading import in_format_of
 from tests.executors.scheduled import ScheduledPipeline
 from tests.support.tiny_models import make_tiny_model
 
+pytestmark = pytest.mark.slow
+
 AGENT = [5 + index * 7 % 200 for index in range(2 * BLOCK_TOKENS + 9)]
 
 

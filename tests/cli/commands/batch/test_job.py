@@ -35,6 +35,8 @@ from tests.cli.tools import command
 from tests.e2e.daemons import wait_for
 from tests.support.processes import free_port
 
+pytestmark = pytest.mark.slow  # Jobs wait for their retries in real time.
+
 OK = whole(200, {"model": "m"})
 TEMPORARY = "x-pxd-cause: temporary\r\n"
 
