@@ -34,6 +34,8 @@ _LANGUAGES = {
 since a table of numbers with a pound sign is just as valid in most of them."""
 _NOT_UTF_8 = re.compile(rb"[\0\x02-\x06]|\x1b\$")
 """Binary data, UTF-16 and ISO 2022 have these, and can still be valid as UTF-8."""
+_HOLE = re.compile(rb"\0+")
+_MIN_BYTES_PER_HOLE = 16
 _VALID_PER_FAULT = 8
 """No other encoding has so many of UTF-8's multibyte characters for each fault."""
 _AROUND_FAULTS_IN_A_ROW = re.compile(".{0,40}\ufffd\ufffd.{0,40}")
@@ -74,7 +76,11 @@ def decode_user_text(data: bytes, languages: Iterable[str] = (), encoding: str =
 
     `languages` are the user's, such as "pl-PL" or "zh_TW". Nothing is guessed with an `encoding`.
     """
-    guess = "" if encoding else _guess_encoding(data, languages)
+    if not encoding and _is_text_with_holes(data):
+        data = _HOLE.sub(b"\xff", data)  # Each is replaced and reported, as an invalid byte is.
+        guess = UTF_8
+    else:
+        guess = "" if encoding else _guess_encoding(data, languages)
     try:
         text = data.decode(encoding or guess, "replace" if guess == UTF_8 else "strict")
     except UnicodeDecodeError as error:
@@ -83,6 +89,14 @@ def decode_user_text(data: bytes, languages: Iterable[str] = (), encoding: str =
     is_certain = guess != UTF_8 and guess.lower().startswith("utf")
     text = text.removeprefix(BYTE_ORDER_MARK).replace("\r\n", "\n")
     return UserText(text, "" if is_certain else guess)
+
+
+def _is_text_with_holes(data: bytes) -> bool:
+    """Whether UTF-8 has a few runs of zeros, as a crash leaves them in a log. Binary data and
+    UTF-16 have those all over, or are not valid without them."""
+    rest, num_holes = _HOLE.subn(b"", data)
+    has_few = 0 < num_holes * _MIN_BYTES_PER_HOLE <= len(rest)
+    return has_few and bool(_recognize_utf_8(rest)) and not _recognize_utf_8(data)
 
 
 def _recognize_utf_8(data: bytes) -> str:

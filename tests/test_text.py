@@ -93,6 +93,14 @@ def test_a_long_text_with_stray_bytes_in_a_row_stays_utf8(line, stray):
     assert read.text == line * 50 + stray.decode(errors="replace") + line * 50
 
 
+@pytest.mark.parametrize("hole", [1, 4, 4096])
+def test_a_log_with_a_hole_from_a_crash_is_read_with_a_notice(hole):
+    line = "\x1b[31mERROR\x1b[0m the disk is full\n"
+    read = decode_user_text(line.encode() * 2 + bytes(hole) + line.encode())
+    assert read.text == f"{line}{line}\ufffd{line}"
+    assert read.notice.endswith("first in line 3")
+
+
 @pytest.mark.parametrize("separator", [b"\n", b","])
 def test_a_few_intact_words_outweigh_one_with_stray_bytes(separator):
     data = separator.join(["März".encode()] * 3 + [b"ok"] * 500 + ["Grüße".encode("latin-1")])

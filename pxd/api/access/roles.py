@@ -41,7 +41,10 @@ def require_role(request: Request, key: ApiKey, allowed: frozenset[Role]) -> Non
     if not allowed:
         remedy = "No API key may do this. Run it on that machine, as the user who started pxd"
     else:
-        remedy = f"This needs a key with the role {'user' if 'user' in allowed else 'admin'}"
+        remedy = with_lines(
+            f"This needs a key with the role {'user' if 'user' in allowed else 'admin'}",
+            "Or run it on that machine, as the user who started pxd and without PXD_API_KEY",
+        )
     problem = f"the API key {name} has the role {key.role}, so it may only {_RIGHTS[key.role]}"
     raise forbidden(with_lines(problem, remedy))
 

@@ -10,7 +10,7 @@ from pxd.cluster.records import FormerMember, FormerModel
 from pxd.serving.cluster_state.view import Cluster
 from pxd.settings import DEMO_MODEL
 from pxd.store.stored import stored_models
-from pxd.views.causes import explain_absent, suggest_shorter_context
+from pxd.views.causes import explain_absent, explain_lack, suggest_shorter_context
 from pxd.views.messages import with_lines
 from pxd.views.stored import explain_missing_disks
 
@@ -84,7 +84,7 @@ def find_missing_machines(cluster: Cluster, name: str) -> MissingMachines | None
         # Not every machine that has the files has served it.
         served_by = status.cause.machines if status.cause else ()
         names = served_by or tuple(sorted(member.name for member in holders))
-        problem = f"there is not enough memory for {name}"
+        problem = explain_lack(status.cause, name)
         advice = suggest_shorter_context(status.cause, name)
     else:
         return None

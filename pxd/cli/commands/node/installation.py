@@ -20,7 +20,7 @@ from pxd.machine.install_advice import build_reinstall_command, is_from_installe
 from pxd.machine.path_access import explain_unreadable
 from pxd.settings import SERVICE_DATA_DIR, DataFiles, data_dir_option, expand_home
 from pxd.store.disk.space import used_bytes
-from pxd.views.formats import format_size
+from pxd.views.formats import format_size, sanitize
 from pxd.views.messages import with_lines
 
 UPDATE_HELP = build_help(
@@ -34,6 +34,8 @@ UNINSTALL_HELP = build_help(
     ("pxd uninstall", ""),
     ("pxd uninstall --keep", "keep keys and models"),
 )
+CHANGELOG = ".github/CHANGELOG.md"
+MAX_NEW_COMMITS = 10
 
 
 def _find_install_dir() -> Path:
@@ -69,6 +71,25 @@ def _check_source_owner(source: Path) -> None:
                 )
 
 
+def _pull_source(source: str) -> None:
+    """Update a Git checkout, and say what is new."""
+    git = ["git", "-C", source, "-c", "log.showSignature=false"]
+
+    def read(*arguments: str) -> str:
+        return subprocess.run(
+            [*git, *arguments], stdout=subprocess.PIPE, text=True, errors="replace"
+        ).stdout
+
+    before = read("rev-parse", "HEAD").strip()
+    if subprocess.run([*git, "pull", "--ff-only", "--quiet"]).returncode:
+        fail(f"`git pull` failed in {source}, where pxd was installed from; see the error above")
+    if subjects := read("log", "--format=%s", f"{before}..HEAD").splitlines():
+        print(f"New commits: {len(subjects)}. The latest:")
+        print("\n".join(f"  {sanitize(subject)}" for subject in subjects[:MAX_NEW_COMMITS]))
+        # The installer replaces this process, which would lose buffered output.
+        print(f"Changes and upgrade steps: {Path(source, CHANGELOG)}", flush=True)
+
+
 def update() -> None:
     if SINGLE_FILE:
         fail(f"replace {SINGLE_FILE} with the new file, then run `pxd restart`")
@@ -90,10 +111,7 @@ def update() -> None:
         _check_source_owner(path)
     if Path(source, ".git").exists():
         script = Path(source, "scripts/install")
-        if subprocess.run(["git", "-C", source, "pull", "--ff-only"]).returncode:
-            fail(
-                f"`git pull` failed in {source}, where pxd was installed from; see the error above"
-            )
+        _pull_source(source)
     os.execve(
         "/bin/sh", ["sh", str(script)], {**os.environ, "PXD_SOURCE": source, "PXD_IF_CHANGED": "1"}
     )
