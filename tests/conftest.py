@@ -16,6 +16,8 @@ from tests.support import preloaded
 
 # Tests share the cores: PyTorch's threads would wait for each other for longer than they compute.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
+# A daemon would list the developer's own models of Ollama.
+os.environ["OLLAMA_MODELS"] = os.devnull
 
 preloaded.install()
 
@@ -82,6 +84,12 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Start with the files that take minutes, or one worker would run the last of them alone."""
     items.sort(key=lambda item: not item.nodeid.startswith(FIRST_DIRECTORIES))
+
+
+@pytest.fixture(scope="session", autouse=True)
+def codex_home(tmp_path_factory: pytest.TempPathFactory) -> None:
+    """`pxd launch codex` writes a profile there."""
+    os.environ["CODEX_HOME"] = str(tmp_path_factory.mktemp("codex"))
 
 
 @pytest.fixture

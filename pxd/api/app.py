@@ -10,7 +10,17 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from pxd.api.access.callers import IdentifyCaller
 from pxd.api.access.cors import AllowOrigins
 from pxd.api.access.known_hosts import KnownHosts, collect_known_host_names
-from pxd.api.access.rules import GENERATE, PROBE, PUBLIC, PULL, RENDER, SCRAPE, Endpoint, RuledRoute
+from pxd.api.access.rules import (
+    CREATE,
+    GENERATE,
+    PROBE,
+    PUBLIC,
+    PULL,
+    RENDER,
+    SCRAPE,
+    Endpoint,
+    RuledRoute,
+)
 from pxd.api.access.sign_in import SignIn
 from pxd.api.daemon import Daemon
 from pxd.api.dialects import (
@@ -29,7 +39,7 @@ from pxd.api.http.request_id import EchoRequestId
 from pxd.api.http.response_counts import CountResponses, ResponseCounts
 from pxd.api.routes.control_routes import control_routes
 from pxd.api.routes.inference_endpoint import InferenceEndpoint
-from pxd.api.routes.pull import PullAndDelete
+from pxd.api.routes.pull import ModelChanges
 from pxd.api.routes.status_routes import StatusRoutes
 from pxd.api.routes.tokenizer_routes import TokenizerRoutes
 
@@ -46,7 +56,7 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
     response_counts = ResponseCounts()
     status = StatusRoutes(daemon, response_counts)
     sign_in = SignIn(daemon.control_token, daemon.settings.files.browser_sessions)
-    model_files = PullAndDelete(daemon)
+    model_files = ModelChanges(daemon)
     model_routes = ModelRoutes(daemon).routes() + TokenizerRoutes(daemon).routes()
     for dialect in dialects:
         for path in (*dialect.routes, *dialect.stateful_routes):
@@ -55,6 +65,8 @@ def create_app(daemon: Daemon, page: PageRoutes | None = None) -> Starlette:
     routes = [
         *model_routes,
         RuledRoute("/api/pull", model_files.pull, PULL, "POST"),
+        RuledRoute("/api/create", model_files.create, CREATE, "POST"),
+        RuledRoute("/api/copy", model_files.copy, PULL, "POST"),
         RuledRoute("/api/delete", model_files.delete, PULL, "DELETE"),
         *(page(daemon, sign_in, status.healthz) if page else ()),
         RuledRoute("/health", status.healthz, PUBLIC),

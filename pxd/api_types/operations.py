@@ -6,6 +6,7 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from pxd.bounds import Count, Identifier
+from pxd.cluster.aliases import PresetMessage, PresetMessages
 from pxd.cluster.api_keys import KeyModels, KeyName, Role
 from pxd.cluster.engine_failure import EngineFailure
 from pxd.cluster.model_settings import ModelSettings
@@ -254,7 +255,7 @@ class ModelChoiceResult(msgspec.Struct, frozen=True):
 
 
 class SettingsView(msgspec.Struct, frozen=True):
-    """A model's settings, as `pxd show` prints them."""
+    """The settings of a model or a variant, as `pxd show` prints them."""
 
     model: str
     settings: ModelSettings
@@ -271,6 +272,45 @@ class SettingsView(msgspec.Struct, frozen=True):
     """What each of its pipelines has allocated; empty unless it is loaded."""
     default_origins: dict[str, str] = {}
     """For each setting in `files` that the files leave open, the program whose default it is."""
+    variant_of: str = ""
+    """The model of a variant."""
+    variants: list[str] = []
+    inherited: ModelSettings = ModelSettings()
+    """The settings of its model that apply to a variant."""
+    messages: tuple[PresetMessage, ...] = ()
+    seed: int | None = None
+    license: str = ""
+    ignored: str = ""
+    """A sentence on what its files ask for in vain; empty if pxd applies all."""
+    has_own_template: bool = False
+    """Whether that includes a template that changes the answers."""
+    modelfile: str = ""
+    """A Modelfile from which `pxd create` makes an equal variant."""
+
+    @property
+    def effective(self) -> dict[str, Any]:
+        """The value that counts for each setting that has one."""
+        inherited, own = msgspec.to_builtins((self.inherited, self.settings))
+        return {**self.files, **inherited, **own}
+
+
+class VariantDefinition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """What a Modelfile asks for. None, and an empty `license`, keep what `base` has."""
+
+    base: Annotated[str, msgspec.Meta(min_length=1, max_length=256)]
+    system: str | None = None
+    parameters: dict[str, Any] = {}
+    messages: PresetMessages | None = None
+    license: str = ""
+
+
+class CreatedVariant(msgspec.Struct, frozen=True):
+    name: str
+    model: str
+    confirmations: Confirmations
+    notes: tuple[str, ...] = ()
+    is_fetching: bool = False
+    """Whether its model is still being downloaded."""
 
 
 class SettingsChange(msgspec.Struct, frozen=True):

@@ -51,6 +51,8 @@ class LocalModelView(msgspec.Struct, frozen=True, kw_only=True):
     program: str
     format: str
     size: int
+    is_edited: bool = False
+    """Whether pxd has pulled it, and Ollama has changed it since."""
 
 
 class PulledModelView(msgspec.Struct, frozen=True, kw_only=True):
@@ -66,6 +68,8 @@ class PulledModelView(msgspec.Struct, frozen=True, kw_only=True):
     """Sentences for the user who has just added the model."""
     fits: bool = True
     """False if those notes say that it cannot load now."""
+    variant: str = ""
+    """The variant that was pulled, if `name` is only its model."""
 
 
 class DownloadView(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,3 +107,5 @@ class RemovedModel(msgspec.Struct, frozen=True, kw_only=True):
     offline: list[str] = []
     aliases: list[str] = []
     """The aliases that have gone with the model."""
+    variant_of: str = ""
+    """If only a variant was removed: its model, which stays."""

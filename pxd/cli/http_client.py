@@ -56,6 +56,10 @@ class DaemonError(CommandError):
 class StreamFailed(CommandError):
     """The stream was interrupted; the message says why."""
 
+    def __init__(self, message: str, code: str | None = None) -> None:
+        super().__init__(message)
+        self.code = code
+
 
 def _read_error(response: http.client.HTTPResponse, url: str) -> DaemonError:
     body = response.read(MAX_RESPONSE_BYTES)
@@ -73,7 +77,8 @@ def _read_error(response: http.client.HTTPResponse, url: str) -> DaemonError:
 def _stream_error(error: dict[str, Any], *, has_output: bool) -> CommandError:
     """Convert an error chunk. Before any output, it counts as a rejected request."""
     message = str(error.get("message"))
-    return StreamFailed(message) if has_output else DaemonError(message, error.get("code"), None)
+    code = error.get("code")
+    return StreamFailed(message, code) if has_output else DaemonError(message, code, None)
 
 
 def build_auth_headers(daemon: DaemonAddress) -> dict[str, str]:
@@ -168,6 +173,8 @@ class ModelEntry(msgspec.Struct):
     id: str
     capabilities: list[str] = []
     alias_of: str | None = None
+    pulled: bool = True
+    warning: str = ""
 
     @property
     def can_chat(self) -> bool:

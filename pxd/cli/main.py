@@ -38,7 +38,7 @@ from pxd.cli.commands.cluster import (
     share,
     status,
 )
-from pxd.cli.commands.models import listing, pin, pull, search, settings
+from pxd.cli.commands.models import listing, pin, pull, search, settings, variants
 from pxd.cli.commands.node import config, installation, logs, restart, service, start, stop
 from pxd.cli.commands.node.ticket_input import CommandWithJoin
 from pxd.cli.ollama_compat import reject_unsupported, translate_arguments
@@ -70,6 +70,11 @@ COMMANDS: dict[str, dict[str, tuple[str, Definition]]] = {
             lambda: (settings.show_model, settings.SHOW_HELP),
         ),
         "set": ("Change a model's settings.", lambda: (settings.set_settings, settings.SET_HELP)),
+        "create": (
+            "Create a variant from a Modelfile.",
+            lambda: (variants.create, variants.CREATE_HELP),
+        ),
+        "cp": ("Make a variant of a model.", lambda: (variants.copy, variants.COPY_HELP)),
         "pin": ("Load a model and keep it loaded.", lambda: (pin.pin, pin.HELP)),
         "unpin": ("Let a pinned model unload when idle.", lambda: (pin.unpin, pin.UNPIN_HELP)),
         "rm": ("Remove models from all machines.", lambda: (pull.rm, pull.RM_HELP)),

@@ -11,9 +11,6 @@ _MIRROR = "pxd downloads from Hugging Face, or from the mirror in HF_ENDPOINT"
 
 _COMMAND_HINTS = {
     "serve": "`pxd start` starts pxd, and `pxd service install` runs it as a service",
-    "cp": "`pxd set MODEL --alias NAME` gives a model a second name",
-    "create": "`pxd pull FILE.gguf` imports a model, and `pxd set MODEL` sets its system prompt, "
-    "parameters and aliases",
     "push": "the machines of a cluster copy models from each other automatically",
     **dict.fromkeys(("signin", "signout", "login", "logout"), _REGISTRY),
     "chat": "use `pxd run`",
@@ -52,8 +49,18 @@ _OPTION_HINTS = {
         for command in ("run", "pull", "pin", "start", "launch", "set")
         for flag in ("--ctx-size", "--num-ctx", "--num_ctx", "--max-model-len")
     },
+    **{
+        f"{command} --node": "it must run on that machine, or on another of its cluster as "
+        f"`pxd {command} MACHINE`"
+        for command in ("logs", "restart")
+    },
+    **{
+        f"{command} --node": "it must run on the machine that it is for"
+        for command in ("start", "join", "service", "update", "uninstall")
+    },
     "pin --adapter": "use it with `pxd pull`, then pin the copy",
-    **dict.fromkeys(("show --modelfile", "show --parameters"), _SETTINGS),
+    "show --parameters": _SETTINGS,
+    **dict.fromkeys(("create --quantize", "create -q"), "pull a file that has that quantization"),
     **dict.fromkeys(("show --verbose", "show -v"), "`pxd show MODEL --json` prints everything"),
     **dict.fromkeys(("show --license", "show --template"), _MODEL_CARD),
     "launch --config": "`pxd launch AGENT --print` prints the settings without starting the agent",

@@ -63,6 +63,8 @@ class ModelEntry(msgspec.Struct, frozen=True, order=True, kw_only=True):
     """When the name, after a removal, last went to a model from another source."""
     claims: Annotated[tuple[Claim, ...], msgspec.Meta(max_length=MAX_CLAIMS)] = ()
     """A version vector. A removal undoes only the pulls and pins that it knew of."""
+    is_private: bool = False
+    """Whether it is a model of Ollama that the owner's apps have used, and nobody has pulled."""
 
     @property
     def model_id(self) -> int:

@@ -86,6 +86,10 @@ def looks_like_gguf(query: str) -> bool:
     return ":" in query or GGUF.removeprefix(".") in query.lower()
 
 
+def is_ollama_source(source: str) -> bool:
+    return bool(_OLLAMA_MANIFEST.fullmatch(source))
+
+
 def is_gguf_source(source: str) -> bool:
     """Whether a model is made of a GGUF file, also of one in Ollama's store."""
     return source.endswith(GGUF) or bool(

@@ -1,4 +1,4 @@
-"""Holds what the members agree on about each model: its settings, aliases, revision and pin.
+"""Holds what the members agree on about each model: its settings, names, revision and pin.
 
 Members exchange and merge whole tables, and the last writer wins (see `replicated.py`). Each field
 of a model's settings has its own timestamp, so concurrent changes to different fields all survive.
@@ -16,6 +16,7 @@ from msgspec import Meta
 
 from pxd.bounds import MAX_CONTEXT, MAX_COUNT, Count, Name
 from pxd.cluster import replicated
+from pxd.cluster.aliases import MAX_ALIASES, AliasEntry, Variant, find_spelling
 from pxd.cluster.engine_failure import LoadOrder
 from pxd.cluster.model_choice import (
     MIN_TIME_STAMP,
@@ -35,14 +36,12 @@ MAX_SYSTEM_PROMPT = 100_000
 MAX_STOPS, MAX_STOP_LENGTH = 64, 1024
 """Each output token is compared with all of them."""
 MIN_CONTEXT = 256
-MAX_CONFIGURED = MAX_ALIASES = 256
+MAX_CONFIGURED = 256
 MAX_SETTINGS_BYTES = 2 << 20
 """The limit for all models together. The table travels in one message."""
+MAX_ALIAS_BYTES = 1 << 20
+"""The limit for all aliases and variants together, without their settings."""
 
-
-ALIAS_PATTERN = r"\A[A-Za-z0-9][A-Za-z0-9_.:+@-]{0,95}\Z"
-
-Alias = Annotated[str, Meta(pattern=ALIAS_PATTERN)]
 Penalty = Annotated[float, Meta(ge=-2, le=2)]
 Repetition = Annotated[float, Meta(ge=0.01, le=100)]
 Probability = Annotated[float, Meta(ge=0, le=1)]
@@ -171,6 +170,8 @@ FIELDS = {
     name: _read_field(hint)
     for name, hint in get_type_hints(ModelSettings, include_extras=True).items()
 }
+LOAD_FIELDS = (*ModelOptions.__struct_fields__, "decode_check")
+"""The settings that decide a load, which no variant has. The others are defaults for requests."""
 
 
 def validate_settings(
@@ -230,22 +231,14 @@ class SettingsEntry(msgspec.Struct, frozen=True):
         return SettingsEntry(self.model, ModelSettings(**values), stamps)
 
 
-class AliasEntry(msgspec.Struct, frozen=True, order=True):
-    stamp: Count
-    name: Alias
-    model: Name
-    """Empty once the alias is removed."""
+class NamedVariant(msgspec.Struct, frozen=True):
+    """A variant, as a request sees it."""
 
-    @property
-    def key(self) -> str:
-        return _normalize_alias(self.name)
-
-    @property
-    def retention_priority(self) -> tuple[bool, int]:
-        return bool(self.model), self.stamp
-
-    def merge(self, other: "AliasEntry") -> "AliasEntry":
-        return max(self, other)
+    name: str
+    model: str
+    settings: ModelSettings
+    """Its own, and for the rest those that it inherits from its model."""
+    defaults: Variant
 
 
 class SettingsTable(msgspec.Struct, frozen=True, dict=True):
@@ -314,9 +307,42 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def alias_targets(self) -> dict[str, str]:
-        """The model of each alias."""
+        """The model or variant of each plain alias."""
         aliases = sorted(self.aliases, key=lambda alias: alias.key)
-        return {alias.name: alias.model for alias in aliases if alias.model}
+        return {
+            alias.name: alias.model for alias in aliases if alias.model and alias.variant is None
+        }
+
+    @cached_property
+    def variants(self) -> dict[str, NamedVariant]:
+        """The variants by name, except those whose name a model has got on another machine."""
+        taken = {name.lower() for name in self.sources}
+        variants = {}
+        for alias in sorted(self.aliases, key=lambda alias: alias.key):
+            if alias.variant is None or not alias.model or alias.key in taken:
+                continue
+            inherited = self.for_model(alias.model)
+            own = msgspec.structs.asdict(self.for_model(alias.name))
+            values = {
+                field: value
+                for field, value in own.items()
+                if field not in LOAD_FIELDS and (value is not None or alias.variant.ollama)
+            }
+            settings = msgspec.structs.replace(inherited, **values)
+            variants[alias.name] = NamedVariant(alias.name, alias.model, settings, alias.variant)
+        return variants
+
+    @cached_property
+    def private_names(self) -> frozenset[str]:
+        """The models and variants that only the owner's apps see. They have no aliases."""
+        names = {entry.name for entry in self.names if entry.current and entry.is_private}
+        names |= {name for name, variant in self.variants.items() if variant.defaults.is_private}
+        return frozenset(names)
+
+    @cached_property
+    def public_sources(self) -> dict[str, str]:
+        """Those of `sources` that everybody may hear of."""
+        return {name: path for name, path in self.sources.items() if name not in self.private_names}
 
     @property
     def all_entries(self) -> tuple[replicated.Entry, ...]:
@@ -360,15 +386,15 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     def with_entry(self, entry: ModelEntry) -> "SettingsTable":
         """Return the table with `entry`, unless it has a later one for that name.
 
-        If that removes the model, its aliases go too.
+        If that removes the model, its plain aliases go too, unless a variant takes over the name.
         """
         table = self.merge(SettingsTable(names=(entry,)))
-        if entry.name in table.sources:
+        if entry.name in table.sources or entry.name in table.variants:
             return table
         removals = tuple(
             AliasEntry(min(max(entry.stamp, alias.stamp + 1), MAX_COUNT), alias.name, "")
             for alias in self.aliases
-            if alias.model == entry.name
+            if alias.model == entry.name and alias.variant is None
         )
         return table.merge(SettingsTable(aliases=removals))
 
@@ -388,33 +414,65 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     def aliases_of(self, model: str) -> list[str]:
         return [alias for alias, target in self.alias_targets.items() if target == model]
 
+    def variants_of(self, model: str) -> list[NamedVariant]:
+        return [variant for variant in self.variants.values() if variant.model == model]
+
     def find_alias(self, name: str) -> str | None:
-        """Return the alias that `name` means. As with models, case and `:latest` do not matter."""
-        for alias in self.alias_targets:
-            if _normalize_alias(alias) == _normalize_alias(name):
-                return alias
-        return None
+        """Return the plain alias that `name` means."""
+        return find_spelling(name, self.alias_targets)
+
+    def find_variant(self, name: str) -> NamedVariant | None:
+        """Return the variant that is called `name`. This follows no alias."""
+        return self.variants.get(find_spelling(name, self.variants) or "")
 
     def with_changes(
         self, now: float, model: str, values: Mapping[str, Any], aliases: Mapping[str, str]
     ) -> "SettingsTable":
-        """Return the table with new `values` for a model and new targets for `aliases`.
+        """Return the table with new `values` for a model or variant, and new targets for `aliases`.
 
         A value of None unsets a field, and an empty target removes an alias. `now` is Unix time.
         Raises `ValueError` if the result would exceed the table's limits.
         """
         stamp = next_stamp(now, self.all_entries)
+        entries = (AliasEntry(stamp, alias, target) for alias, target in aliases.items())
+        return self._with_changes(stamp, model, values, entries)
+
+    def with_variant(
+        self,
+        now: float,
+        name: str,
+        model: str,
+        variant: Variant | None,
+        settings: ModelSettings | None = None,
+    ) -> "SettingsTable":
+        """Return the table in which `name` is a `variant` of `model`, or with None is no longer
+        one. `settings` replace all that the name has. Raises as `with_changes` does."""
+        stamp = next_stamp(now, self.all_entries)
+        values = {} if settings is None else msgspec.structs.asdict(settings)
+        entry = AliasEntry(stamp, name, "" if variant is None else model, variant)
+        try:
+            # What other members, or this one after a restart, could not read must not be stored.
+            msgspec.json.decode(msgspec.json.encode(entry), type=AliasEntry)
+        except (msgspec.ValidationError, UnicodeError) as error:
+            raise ValueError(f"the variant is too large or invalid: {error}") from error
+        return self._with_changes(stamp, name, values, [entry])
+
+    def without_variant(self, now: float, name: str) -> "SettingsTable":
+        """Return the table without a variant, its settings and its aliases."""
+        table = self.with_changes(now, name, {}, dict.fromkeys(self.aliases_of(name), ""))
+        return table.with_variant(now, name, "", None, ModelSettings())
+
+    def _with_changes(
+        self, stamp: int, model: str, values: Mapping[str, Any], aliases: Iterable[AliasEntry]
+    ) -> "SettingsTable":
         old = next((entry for entry in self.entries if entry.model == model), SettingsEntry(model))
         stamps = old.stamps | dict.fromkeys(values, stamp)
         entry = SettingsEntry(model, msgspec.structs.replace(old.values, **values), stamps)
         # Two spellings of one alias would get the same stamp, so only the last counts.
-        alias_entries = {
-            _normalize_alias(alias): AliasEntry(stamp, alias, target)
-            for alias, target in aliases.items()
-        }
+        alias_entries = {alias.key: alias for alias in aliases}
         table = self.merge(SettingsTable((entry,), tuple(alias_entries.values())))
         self._check_no_settings_evicted(table, model, values)
-        self._check_alias_limit(aliases)
+        self._check_no_aliases_evicted(table, alias_entries)
         return table
 
     def _check_no_settings_evicted(
@@ -432,13 +490,15 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
                 f"{MAX_CONFIGURED} models"
             )
 
-    def _check_alias_limit(self, changes: Mapping[str, str]) -> None:
-        targets = {
-            _normalize_alias(alias): target
-            for alias, target in (self.alias_targets | dict(changes)).items()
-        }
-        if sum(1 for target in targets.values() if target) > MAX_ALIASES:
-            raise ValueError(f"at most {MAX_ALIASES} aliases are allowed")
+    def _check_no_aliases_evicted(
+        self, table: "SettingsTable", changes: Mapping[str, AliasEntry]
+    ) -> None:
+        wanted = {entry.key: entry for entry in self.aliases} | dict(changes)
+        in_use = {key for key, entry in wanted.items() if entry.model}
+        if len(in_use) > MAX_ALIASES:
+            raise ValueError(f"at most {MAX_ALIASES} aliases and variants are allowed")
+        if in_use - {entry.key for entry in table.aliases}:
+            raise ValueError(f"the messages of all variants may take {MAX_ALIAS_BYTES >> 20} MiB")
 
     def with_pre_join_stamps(self) -> "SettingsTable":
         """Return the table of a node that was alone and joins a cluster. It then counts only for
@@ -456,17 +516,17 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     def merge(self, other: "SettingsTable", max_stamp: int = MAX_COUNT) -> "SettingsTable":
         """Return both tables merged, within the limits; see `replicated.merge`."""
         entries = replicated.merge(self.entries, other.entries, MAX_CONFIGURED, max_stamp)
-        # Entries are in ascending priority. Keep as many from the end as fit into the size limit.
-        sizes = accumulate(len(msgspec.msgpack.encode(entry)) for entry in reversed(entries))
-        num_evicted = sum(1 for size in sizes if size > MAX_SETTINGS_BYTES)
+        aliases = replicated.merge(self.aliases, other.aliases, MAX_ALIASES, max_stamp)
         return SettingsTable(
-            entries[num_evicted:],
-            replicated.merge(self.aliases, other.aliases, MAX_ALIASES, max_stamp),
+            _keep_within(entries, MAX_SETTINGS_BYTES),
+            _keep_within(aliases, MAX_ALIAS_BYTES),
             replicated.merge(self.names, other.names, MAX_CONFIGURED, max_stamp),
             replicated.merge(self.pins, other.pins, MAX_CONFIGURED, max_stamp),
             max(self.switched_at, other.switched_at if other.switched_at <= max_stamp else 0),
         )
 
 
-def _normalize_alias(alias: str) -> str:
-    return alias.lower().removesuffix(":latest")
+def _keep_within[EntryT](entries: tuple[EntryT, ...], max_bytes: int) -> tuple[EntryT, ...]:
+    """Keep as many entries as fit, from the end: they are in ascending priority."""
+    sizes = accumulate(len(msgspec.msgpack.encode(entry)) for entry in reversed(entries))
+    return entries[sum(1 for size in sizes if size > max_bytes) :]

@@ -67,6 +67,7 @@ class StatusSources(NamedTuple):
             now,
         )
         store = self.models.store
+        table = self.cluster.model_settings
         pulled = pull_views(self.cluster, store)
         status = ClusterStatus(
             self_id=self.network.peer_id,
@@ -92,6 +93,8 @@ class StatusSources(NamedTuple):
             stored=stored_models(live, self.cluster.model_settings),
             downloads=download_views(live),
             aliases=self.model_settings.aliases(),
+            variants={name: variant.model for name, variant in table.variants.items()},
+            private=sorted(table.private_names),
             pinned=self.cluster.choice.names,
             outgoing=self.cluster.choice.outgoing,
             failed_switch=failed_switch_view(plan, self.cluster.members),

@@ -7,10 +7,11 @@ nests its language model's settings, which then take precedence over the top lev
 import json
 import re
 from pathlib import Path
-from typing import Annotated, Any, Literal, NamedTuple
+from typing import Annotated, Any, NamedTuple
 
 import msgspec
 
+from pxd.cluster.aliases import PresetMessage
 from pxd.cluster.model_settings import MAX_STOP_LENGTH, MAX_STOPS, ModelSettings
 from pxd.models.containment import check_directory
 from pxd.models.errors import ModelError
@@ -78,18 +79,15 @@ _SETTING_TYPES: Config = {
 """The generation settings that may be quoted. pxd reports an invalid one, and runs without it."""
 
 
-class ModelfileMessage(msgspec.Struct, frozen=True):
-    role: Literal["system", "developer", "user", "assistant", "tool"]
-    content: str
-
-
 class Modelfile(msgspec.Struct, frozen=True):
     """What an Ollama model has beside its sampling settings. pxd does not run its template,
     which is in Go's notation. `left_out` names the parts that pxd does not apply."""
 
     system: str = ""
-    messages: tuple[ModelfileMessage, ...] = ()
+    messages: tuple[PresetMessage, ...] = ()
     has_template: bool = False
+    has_own_template: bool = False
+    """Whether that template adds words of its own, so that the model answers differently here."""
     num_predict: int = -1
     """The limit for output tokens. Here and in `seed`, -1 means not set."""
     seed: int = -1

@@ -6,22 +6,29 @@ from collections.abc import Collection
 
 from pxd.cluster.model_names import MAX_SUGGESTIONS, find_similar_names, suggest_names
 from pxd.cluster.records import NodeRecord
-from pxd.models.catalog import catalog, find_catalog_entry, match_model_name
+from pxd.models.catalog import CatalogEntry, catalog, find_catalog_entry, match_model_name
 from pxd.models.file_choice import can_hold_any_files
+from pxd.planning.model import EncoderTask
 from pxd.settings import GGUF
 
 
 def unknown_model_advice(
-    requested: str, names: Collection[str], nodes: Collection[NodeRecord] = ()
+    requested: str,
+    names: Collection[str],
+    nodes: Collection[NodeRecord] = (),
+    task: EncoderTask | None = None,
 ) -> str:
     """Return the indented lines that follow "there is no such model": the nearest of `names`, the
-    nearest well-known models that fit `nodes`, and how to find others."""
-    lines = _list_advice(requested, names, nodes)
+    nearest well-known models that fit `nodes`, and how to find others.
+
+    Those models are for `task`, which is empty for text, and None if it is unknown.
+    """
+    lines = _list_advice(requested, names, nodes, task)
     return "".join(f"\n  {line[0].upper()}{line[1:]}" for line in lines)
 
 
 def _list_advice(
-    requested: str, names: Collection[str], nodes: Collection[NodeRecord]
+    requested: str, names: Collection[str], nodes: Collection[NodeRecord], task: EncoderTask | None
 ) -> list[str]:
     if known := find_catalog_entry(requested):
         if nodes and not can_hold_any_files(known, nodes):
@@ -36,7 +43,7 @@ def _list_advice(
     advice = [suggest_names(requested, names)] if names else []
     known_models = {name: name for name in names}
     respelled = find_catalog_entry(":".join(requested.rsplit("-", 1)))
-    similar = [respelled.name] if respelled else _find_similar_that_fit(requested, nodes)
+    similar = [respelled.name] if respelled else _find_similar_that_fit(requested, nodes, task)
     if absent := [name for name in similar if not match_model_name(name, known_models)]:
         advice.append(f"Download {' or '.join(absent)}: `pxd pull {shlex.quote(absent[0])}`")
     # Hugging Face writes gemma3:12b as gemma-3-12b.
@@ -58,7 +65,9 @@ def _find_relatives(requested: str, names: Collection[str]) -> list[str]:
     return [name for name in names if re.split("[^a-z]", name)[0] == family][:MAX_SUGGESTIONS]
 
 
-def _find_similar_that_fit(requested: str, nodes: Collection[NodeRecord]) -> list[str]:
+def _find_similar_that_fit(
+    requested: str, nodes: Collection[NodeRecord], task: EncoderTask | None
+) -> list[str]:
     # Planning takes time, so only models with a similar name are planned.
     entries = {entry.name: entry for entry in catalog()}
     prefix = _basename(requested).partition(":")[0] + ":"
@@ -69,8 +78,13 @@ def _find_similar_that_fit(requested: str, nodes: Collection[NodeRecord]) -> lis
             or find_similar_names(requested, entries)
             or _find_relatives(requested, entries)
         )
-        too_large = [name for name in similar if not can_hold_any_files(entries[name], nodes)]
-        if not too_large:
+        unsuited = [name for name in similar if not _suits(entries[name], nodes, task)]
+        if not unsuited:
             return similar
-        for name in too_large:
+        for name in unsuited:
             del entries[name]
+
+
+def _suits(entry: CatalogEntry, nodes: Collection[NodeRecord], task: EncoderTask | None) -> bool:
+    is_right_kind = task is None or entry.cost(entry.repositories[0]).encoder == task
+    return is_right_kind and can_hold_any_files(entry, nodes)

@@ -33,7 +33,7 @@ from pxd.store.cluster_view import ClusterView
 from pxd.store.core import updates
 from pxd.store.core.chunks import Chunks, union
 from pxd.store.core.manifest import Manifest, is_hub_id
-from pxd.store.core.names import choose_name, find_name
+from pxd.store.core.names import choose_name, find_name, resolve_alias
 from pxd.store.core.wants import Priority, Want
 from pxd.store.disk import space
 from pxd.store.disk.disk import Imported
@@ -69,6 +69,10 @@ class Request:
     """Give up the old files of an update at once."""
     notes: list[str] = field(default_factory=list)
     """Gets a sentence for each choice that was made for the user."""
+    is_private: bool = False
+    """Whether an app of the owner only uses the model, which then stays hidden from others."""
+    reserved_name: str = ""
+    """A name that a new model must not get."""
 
 
 class Pulls:
@@ -90,7 +94,8 @@ class Pulls:
     def cancellable(self, command: str, requested: str) -> Iterator[None]:
         """Let `cancel_lookups` end the block with a `ModelError`."""
         name = choose_name(requested, requested, "", self._cluster.model_settings)
-        is_known = requested == DEMO_MODEL or self.find(requested) or any(split_adapter(requested))
+        model = resolve_alias(self._cluster.model_settings, requested)
+        is_known = model == DEMO_MODEL or self.find(model) or any(split_adapter(model))
         shown = nullcontext() if is_known else self._store.show_lookup(name)
         with shown, trio.CancelScope() as scope:
             self._lookups[scope] = (command, (requested, shortest_unique_name(requested), name))
@@ -130,7 +135,8 @@ class Pulls:
                 source = await self._distinguish(requested, source, imported.manifest)
                 if (name := self.find(source)) is None:
                     table = self._cluster.model_settings
-                    name = choose_name(requested, source, imported.manifest.revision, table)
+                    revision = imported.manifest.revision
+                    name = choose_name(requested, source, revision, table, request.reserved_name)
                     return await self._register(name, source, imported, request)
                 if request.command != "pull":
                     return await self._keep(name, request)
@@ -145,6 +151,11 @@ class Pulls:
                 request.notes.append(f"Could not look for an update: {error}.")
                 return await self._keep(name, request)
             return await self._register(name, source, imported, request)
+
+    async def pull_as(self, name: str, path: str, request: Request) -> str:
+        """Point `name` to the files at `path`. Unlike `pull`, this never turns to the hub."""
+        _, imported = await self.resolver.read(path)
+        return await self._register(name, path, imported, request)
 
     async def adopt(self, name: str, source: str, imported: Imported) -> None:
         """Keep files that were pulled as `name` before. They replace no model of that name."""
@@ -255,12 +266,15 @@ class Pulls:
             await self._store.metadata(name, revision)
             await self._keep_whole(name, revision, request)
         if entry and entry.current:
-            await self._claim(entry)
+            await self._claim(entry, request)
             await self._sync.scan()
         return name
 
-    async def _claim(self, entry: ModelEntry) -> None:
+    async def _claim(self, entry: ModelEntry, request: Request) -> None:
         """Publish an entry as the result of a pull or pin on this node."""
+        is_pulled = entry.name in self._cluster.model_settings.public_sources
+        if entry.is_private != (request.is_private and not is_pulled):
+            entry = replace(entry, stamp=self._stamp(), is_private=not entry.is_private)
         stamp = max([self._stamp(), *(claim.stamp + 1 for claim in entry.claims)])
         await self._store.set_entry(entry.with_claim(self._cluster.me, min(stamp, MAX_COUNT)))
 
@@ -313,9 +327,9 @@ class Pulls:
         if old and old.current and os.path.isabs(source) and not await self._has_moved(old):
             source = old.source
         if old is None or (old.current, old.next, old.source) != (revision, "", source):
-            await self._claim(updates.point_to(old, self._stamp(), name, source, revision))
+            await self._claim(updates.point_to(old, self._stamp(), name, source, revision), request)
         else:
-            await self._claim(old)
+            await self._claim(old, request)
 
     async def _has_moved(self, entry: ModelEntry) -> bool:
         """Whether a model's path is of no use any more, here or on another machine."""
@@ -357,7 +371,7 @@ class Pulls:
         if awaits_test and is_complete(revision, records) and not request.replace:
             if is_pull:
                 await self._keep_whole(name, revision, request)
-            await self._claim(old)
+            await self._claim(old, request)
             return
         # A machine that is away may have the rest of the old files.
         is_away = self._is_on_absent_machine(name)
@@ -391,7 +405,7 @@ class Pulls:
         entry = updates.begin_update(
             old, self._stamp(), source, revision, shares, keep_old=keep_old, is_here=not missing
         )
-        await self._claim(entry)
+        await self._claim(entry, request)
         request.notes.append(f"There is a newer revision of {name}, which replaces this one.")
         if keep_old:
             request.notes.append("The old files stay until it has loaded and passed its self-test.")
@@ -450,10 +464,11 @@ class Pulls:
             base = await self.pull(model, Request("pin", check_base, notes=request.notes))
             source = join_adapter(base, adapter)
             table = self._cluster.model_settings
+            taken = table.sources | {variant: variant for variant in table.variants}
             if request.merged_name:
-                name = check_merged_name(source, request.merged_name, table.sources)
+                name = check_merged_name(source, request.merged_name, taken)
             else:
-                name = self.find(source) or shortest_unique_name(source, table.sources)
+                name = self.find(source) or shortest_unique_name(source, taken)
             base_revision = table.revision_of(base) or self._store.revision(base)
             inputs = await merge.digest_inputs(base_revision)
             earlier = self._disk.copies.get(table.revision_of(name))

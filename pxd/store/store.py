@@ -31,6 +31,7 @@ from pxd.store.core.names import name_orphan
 from pxd.store.core.wants import Priority, Want, want_layers
 from pxd.store.disk.blob import Blob
 from pxd.store.disk.disk import Disk, describe_origin
+from pxd.store.disk.hashing import hashing_for
 from pxd.store.disk.mount import Mount
 from pxd.store.disk.space import translate_disk_errors
 from pxd.store.disk.stage_files import StageFiles
@@ -109,9 +110,11 @@ class Store:
             self._activities[update] = f"{name}: {step}"
 
         update(step)
+        token = hashing_for.set(name)
         try:
             yield update
         finally:
+            hashing_for.reset(token)
             del self._activities[update]
 
     @contextmanager

@@ -1,8 +1,9 @@
-"""Says how to point coding agents at a node, by their environment and arguments alone.
+"""Says how to point coding agents at a node, without changing their own settings.
 
 `pxd launch` and the page show these recipes, and `scripts/check clients` runs them.
 """
 
+import hashlib
 import json
 import os
 import re
@@ -69,6 +70,8 @@ class Recipe(msgspec.Struct, frozen=True):
     """An option that the agent needs from version 2 on, and that earlier versions reject."""
     env_before_2: dict[str, str] = {}
     """The values of `env` that differ for those earlier versions."""
+    codex_files: dict[str, str] = {}
+    """The contents of files in Codex's home, by name. It reads a profile from nowhere else."""
 
     def build_environment(self, shell: Mapping[str, str]) -> dict[str, str]:
         """Return the environment variables to set on top of those in `shell`."""
@@ -104,7 +107,12 @@ class Recipe(msgspec.Struct, frozen=True):
             if argument.startswith("-"):
                 lines.append(" ")
             lines[-1] += f" {shlex.quote(argument)}"
-        return " \\\n".join(lines)
+        home = '"${CODEX_HOME:-$HOME/.codex}"'
+        writes = [
+            f"mkdir -p {home} && printf %s {shlex.quote(text)} >{home}/{name} &&\n"
+            for name, text in self.codex_files.items()
+        ]
+        return "".join(writes) + " \\\n".join(lines)
 
 
 class Agent(msgspec.Struct, frozen=True):
@@ -185,11 +193,18 @@ def _codex_recipe(target: AgentTarget) -> Recipe:
         "model_providers.pxd.env_key": "PXD_API_KEY",
         "model_providers.pxd.wire_api": "responses",
     }
-    command = ["codex"]
-    for name, value in settings.items():
-        # For these types, TOML writes values as JSON does.
-        command += ["-c", f"{name}={json.dumps(value, ensure_ascii=False)}"]
-    return Recipe(target.host, {"PXD_API_KEY": target.key}, command)
+    # For these types, TOML writes values as JSON does.
+    lines = (
+        f"{name} = {json.dumps(value, ensure_ascii=False)}\n" for name, value in settings.items()
+    )
+    profile = "".join(lines)
+    # The name is a hash of the text, because agents with other settings may be running.
+    name = f"pxd-{hashlib.sha256(profile.encode()).hexdigest()[:12]}"
+    # Unlike a profile, --model also wins over a project's own settings.
+    has_model = any(re.match(r"-m|--model(=|$)", argument) for argument in target.arguments)
+    command = ["codex", "--profile", name, *(() if has_model else ("--model", target.model))]
+    files = {f"{name}.config.toml": profile}
+    return Recipe(target.host, {"PXD_API_KEY": target.key}, command, codex_files=files)
 
 
 def _opencode_recipe(target: AgentTarget) -> Recipe:
@@ -279,14 +294,15 @@ AGENTS = {
 
 
 def list_agent_models(status: ClusterStatus, usable: Collection[str]) -> list[ModelView]:
-    """Return the `usable` models that can chat and have a pipeline, the default one first."""
+    """Return the `usable` names that can chat and have a pipeline, the default one first."""
     candidates = [
-        model
+        msgspec.structs.replace(model, name=name)
         for model in status.models
-        if model.name in usable and model.context and "completion" in model.capabilities
+        for name in (model.name, *status.variants_of(model.name))
+        if name in usable and model.context and "completion" in model.capabilities
     ]
     return sorted(
-        candidates, key=lambda model: (model.name != status.default_model, model.on_demand)
+        candidates, key=lambda model: (model.name != status.default_name, model.on_demand)
     )
 
 

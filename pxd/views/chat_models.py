@@ -5,7 +5,7 @@ from pxd.views.status_text import format_model_state
 
 
 def chat_model_states(status: ClusterStatus) -> dict[str, str]:
-    """Return each chat model's state by name.
+    """Return each chat model's state by name, each followed by its variants.
 
     The default model comes first, then the pinned ones. Those that are only on disk come last.
     """
@@ -20,9 +20,9 @@ def chat_model_states(status: ClusterStatus) -> dict[str, str]:
     default = status.default_model
     if default in status.offline_models:
         states.setdefault(default, "offline")  # No other model answers in its place.
-    if default in states:
-        return {default: states[default], **states}
-    return states
+    names = [name for model in states for name in (model, *status.variants_of(model))]
+    names.sort(key=lambda name: name != status.default_name)
+    return {name: states[status.model_of(name)] for name in names}
 
 
 def capabilities_by_model(status: ClusterStatus) -> dict[str, list[str]]:
@@ -31,7 +31,8 @@ def capabilities_by_model(status: ClusterStatus) -> dict[str, list[str]]:
     capabilities |= {
         model.name: model.capabilities for model in status.models if model.capabilities
     }
-    return capabilities
+    variants = status.variants.items()
+    return capabilities | {name: capabilities.get(model, []) for name, model in variants}
 
 
 def list_vision_models(status: ClusterStatus) -> list[str]:

@@ -10,6 +10,7 @@ from pxd.cluster.model_settings import FIELDS
 from pxd.views.formats import sanitize
 
 ORIGIN_USER = "set for this model"
+ORIGIN_VARIANT = "set for this variant"
 ORIGIN_MODEL_FILES = "the model's files"
 ORIGIN_DEFAULT = "default"
 PRECEDENCE_NOTE = "A request's parameters and system message override these."
@@ -43,9 +44,14 @@ def build_setting_rows(view: SettingsView) -> dict[str, SettingRow]:
             fallback = limit + format_value(in_files)
             program = view.default_origins.get(field)
             origin = f"{sanitize(program)}'s default" if program else ORIGIN_MODEL_FILES
+        if (inherited := getattr(view.inherited, field)) is not None:
+            fallback = format_value(inherited)
+            origin = f"set for {sanitize(view.variant_of)}"
         is_set = value is not None
         shown = format_value(value) if is_set else fallback
-        rows[field] = SettingRow(value, shown, ORIGIN_USER if is_set else origin, fallback)
+        if is_set:
+            origin = ORIGIN_VARIANT if view.variant_of else ORIGIN_USER
+        rows[field] = SettingRow(value, shown, origin, fallback)
     return rows
 
 

@@ -264,6 +264,8 @@ def describe_removal(removed: RemovedModel) -> list[str]:
     ]
     if removed.aliases:
         sentences.append(f"Aliases removed: {', '.join(map(sanitize, removed.aliases))}.")
+    if removed.variant_of:
+        return [*sentences, f"Its model {sanitize(removed.variant_of)} stays, with all files."]
     if removed.is_kept:
         sentences = [f"{name} stays available; `pxd list` shows where."]
     sentences.append(f"Freed {format_list(freed, len(freed))}." if freed else "No space was freed.")

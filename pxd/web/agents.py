@@ -39,15 +39,18 @@ async def list_offered_models(
     loaded = list_agent_models(status, usable)
     unloaded = set(usable) - {model.name for model in loaded}
     on_disk = [
-        model
+        (name, model)
         for model in status.stored
-        if model.name in unloaded and "completion" in model.capabilities
+        for name in (model.name, *status.variants_of(model.name))
+        if name in unloaded and "completion" in model.capabilities
     ]
-    on_disk.sort(key=lambda model: model.name != status.default_model)
-    contexts = await daemon.forecast_contexts(on_disk)
+    on_disk.sort(key=lambda item: item[0] != status.default_name)
+    contexts = await daemon.forecast_contexts(
+        [*{model.name: model for _, model in on_disk}.values()]
+    )
     return loaded + [
         ModelView(
-            name=model.name,
+            name=name,
             state="waiting",
             reason="",
             layers=0,
@@ -56,7 +59,7 @@ async def list_offered_models(
             native_context=model.max_context,
             capabilities=model.capabilities,
         )
-        for model in on_disk
+        for name, model in on_disk
     ]
 
 

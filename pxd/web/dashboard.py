@@ -342,7 +342,12 @@ def _list_chat_models(status: ClusterStatus) -> list[ChatModel]:
     capabilities = capabilities_by_model(status)
     contexts = {model.name: model.context for model in status.models}
     return [
-        ChatModel(sanitize(name), state, capabilities.get(name, []), contexts.get(name, 0))
+        ChatModel(
+            sanitize(name),
+            state,
+            capabilities.get(name, []),
+            contexts.get(status.model_of(name), 0),
+        )
         for name, state in chat_model_states(status).items()
     ]
 

@@ -11,6 +11,7 @@ from pxd.api.daemon import Daemon
 from pxd.api_types.events import Event
 from pxd.api_types.status import ClusterStatus
 from pxd.views.events import select_recent_events
+from pxd.views.hidden_models import hide_models_in
 from pxd.views.paths import hide_paths_in
 from pxd.web.dashboard import build_dashboard
 
@@ -28,6 +29,7 @@ class Viewer(NamedTuple):
     may_see_paths: bool
     may_see_changes: bool
     """Changes name the API keys and their limits, so the status leaves them out."""
+    hidden_names: frozenset[str] = frozenset()
 
 
 class DashboardCache:
@@ -53,6 +55,7 @@ class DashboardCache:
                 if viewer.may_see_changes:
                     events = sorted([*status.events, *self._changes], key=lambda event: event.at)
                     status = msgspec.structs.replace(status, events=events)
+                status = hide_models_in(status, viewer.hidden_names)
                 dashboard = build_dashboard(
                     status if viewer.may_see_paths else hide_paths_in(status)
                 )

@@ -33,6 +33,7 @@ class ModelListItem(msgspec.Struct, frozen=True):
     """The route that gives it up, or a download that is running; empty if there is neither."""
     removal_question: str
     """The question that confirms the model's removal; empty if it cannot be removed."""
+    variants: list[str]
 
 
 class DiskItem(msgspec.Struct, frozen=True):
@@ -109,6 +110,7 @@ def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> Model
         can_pin=not is_pinned and not is_fetching,
         can_unpin=is_pinned,
         can_stop=can_stop,
+        variants=status.variants_of(model.name),
         retry_route=retry_route if is_stuck else "",
         cancel_route=cancel_route if is_stuck or is_fetching else "",
         removal_question=stored.format_removal_question(status, model.stored) if can_remove else "",
@@ -125,6 +127,8 @@ def _list_facts(status: ClusterStatus, model: stored.ListedModel) -> list[str]:
     capabilities = planned.capabilities if planned else model.stored.capabilities
     facts += [sanitize(capability) for capability in capabilities if capability != "completion"]
     aliases = [sanitize(alias) for alias, name in status.aliases.items() if name == model.name]
+    if model.name in status.private:
+        facts.append("from Ollama, and only for your own apps until it is pulled or pinned")
     if aliases:
         facts.append(f"also called {', '.join(aliases)}")
     return facts

@@ -24,6 +24,7 @@ from starlette.types import Receive, Scope, Send
 
 from pxd.api.access.callers import get_caller
 from pxd.api.access.model_permissions import usable_models
+from pxd.api.access.private_names import list_hidden_names
 from pxd.api.access.rules import (
     AUTH_CHALLENGE_HEADERS,
     CONTROL,
@@ -46,7 +47,7 @@ from pxd.api_types.usage import RECENT_DAYS
 from pxd.bounds import DECODE_ERRORS, MAX_COUNT
 from pxd.chat.images.image_limits import MAX_FILE_BYTES, MAX_PIXELS
 from pxd.cluster.api_keys import MAX_KEY_MODELS
-from pxd.cluster.model_settings import FIELDS
+from pxd.cluster.model_settings import FIELDS, LOAD_FIELDS
 from pxd.settings import Settings, default_data_dir
 from pxd.text import TextError, decode_user_text
 from pxd.views import usage
@@ -258,7 +259,12 @@ class Page:
 
     async def _serve_dashboard(self, request: Request, template: str) -> Response:
         state = request.state
-        viewer = Viewer(state.is_guest, state.may_see_paths, get_caller(request).may_manage)
+        viewer = Viewer(
+            state.is_guest,
+            state.may_see_paths,
+            get_caller(request).may_manage,
+            list_hidden_names(request),
+        )
         html = await self._dashboard.render(template, viewer)
         return _respond_with_etag(request, html.encode(), "text/html")
 
@@ -287,12 +293,13 @@ class Page:
     async def model_settings(self, request: Request) -> Response:
         """Serve the form for the settings of a model."""
         view = await self._daemon.model_settings.show(request.query_params.get("model", "")[:256])
+        shared = LOAD_FIELDS if view.variant_of else ()
         return self._html(
             "model_settings.html",
             view=view,
             rows=build_setting_rows(view),
-            note=f"{PRECEDENCE_NOTE} {explain_unreadable_defaults(view)}",
-            fields=FIELDS,
+            note=f"{PRECEDENCE_NOTE} {explain_unreadable_defaults(view)} {view.ignored}",
+            fields={name: field for name, field in FIELDS.items() if name not in shared},
         )
 
     async def markdown(self, request: Request) -> Response:

@@ -62,6 +62,7 @@ from pxd.serving.operations.replicated_state import MAX_GRACE_S, AccessError
 from pxd.serving.operations.response_exchange import ResponseExchange
 from pxd.serving.operations.running_requests import RunningRequests
 from pxd.serving.operations.step_logs import StepLogs
+from pxd.serving.operations.variants import Variants
 from pxd.serving.pipeline.step_log import StepLog
 from pxd.serving.request_label import RequestLabel
 from pxd.serving.requests.generation import (
@@ -106,6 +107,8 @@ class FakeAnswer:
         self.cached = 0
         """The prompt's cached tokens, which are known with the first token."""
         self.prompt = ""
+        self.prompt_ids = range(prompt_tokens)
+        self.image_spans = ()
         self.prompt_logprobs = ()
         self.embedding = (0.6, 0.8)
         self.sampling = None
@@ -444,13 +447,22 @@ class FakePulls:
         self.names: list[str] = []
         self.asked: list[tuple[str, bool]] = []
         self.until_complete = trio.lowlevel.checkpoint
-        self.pulls = self
+        self.pulls = self.unpulled = self
+
+    async def use(self, name: str) -> bool:
+        return False
+
+    async def find_name(self, name: str) -> None:
+        """Ollama has no models here."""
+
+    async def list_all(self, only: str = "") -> list:
+        return []
 
     def cancel_lookups(self, command: str, name: str) -> bool:
         return False
 
     async def pull(
-        self, name: str, wanted: str = "", *, hub_only: bool = False, **_: bool
+        self, name: str, wanted: str = "", *, hub_only: bool = False, **_: object
     ) -> PulledModelView:
         await trio.lowlevel.checkpoint()
         self.asked.append((name, hub_only))
@@ -533,6 +545,7 @@ class FakeDaemon:
         self.served_models = FakeChoices(self.model_settings)
         self.models = FakePulls()
         self.remover = FakeRemover()
+        self.variants = Variants(self.replicated_state.view, self.replicated_state, self.models)
         self.operations = self
         self.changes: tuple[Event, ...] = ()
         self.events = SimpleNamespace(current=lambda: (*self.cluster.events, *self.changes))
@@ -554,7 +567,13 @@ class FakeDaemon:
         self.shutdown = trio.Event()
 
     def status(self) -> ClusterStatus:
-        return replace(self.cluster, pinned=self.served_models.choice.names)
+        table = self.model_settings.table
+        return replace(
+            self.cluster,
+            pinned=self.served_models.choice.names,
+            variants={name: variant.model for name, variant in table.variants.items()},
+            private=sorted(table.private_names),
+        )
 
     async def status_with_speeds(self) -> ClusterStatus:
         await trio.lowlevel.checkpoint()

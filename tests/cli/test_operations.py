@@ -386,7 +386,7 @@ def test_the_list_says_what_each_machine_stores(server: LiveServer) -> None:
 
 def test_ollama_style_commands_work_or_name_the_pxd_equivalent(server: LiveServer) -> None:
     assert "`pxd start`" in pxd("serve", "--verbose").stderr
-    assert "`pxd set MODEL`" in pxd("show", "demo", "--modelfile").stderr
+    assert "`pxd set MODEL`" in pxd("show", "demo", "--parameters").stderr
     assert pxd("stop", "demo", "--now").exit_code == 0
     assert server.daemon.served_models.choice.names == ()
     assert pxd("run", "demo:latest", "Hi").exit_code == 0

@@ -55,7 +55,7 @@ def test_with_changes_refuses_to_exceed_size_or_alias_limits(
     table = EMPTY.with_changes(10, "a", {"system": "x" * 600}, {"one": "a", "two": "a"})
     with pytest.raises(ValueError, match="settings of all models"):
         table.with_changes(11, "b", {"system": "x" * 600}, {})
-    with pytest.raises(ValueError, match="aliases are allowed"):
+    with pytest.raises(ValueError, match="aliases and variants are allowed"):
         table.with_changes(11, "a", {}, {"three": "a"})
     table = table.with_changes(11, "a", {"system": None}, {"one": "", "three": "a"})
     table = table.with_changes(12, "b", {"system": "x" * 600}, {})

@@ -24,6 +24,7 @@ import pytest
 from pxd.models import DEMO_DIRECTORY
 from tests.executors.llama_cpp.tiny import tiny_gguf
 from tests.models.fake_hub import Hub, HubHandler, local_hub
+from tests.models.gguf_files import write_ollama
 from tests.support.tiny_configs import CONFIGS
 from tests.support.tiny_models import make_in_process
 
@@ -129,7 +130,21 @@ def use_daemon(anna: OldDaemon, home: Path, *, with_gguf: bool) -> dict[str, str
     return secrets
 
 
-def make_archive(commit: str, root: Path, *, with_gguf: bool) -> Path:
+def use_ollama(anna: OldDaemon, home: Path) -> dict[str, str]:
+    """Pull three of Ollama's models that share a file, and set up one of them."""
+    weights = tiny_gguf("llama", 1, home)
+    for name in ("pirate", "terse", "long"):
+        write_ollama(home / "ollama", weights, name, system=f"Be {name}.")
+        anna.run("pull", name)
+    weights.unlink()
+    anna.run("set", "terse", "--max-tokens", "3", "--alias", "gpt-4o")
+    anna.run("set", "long", "--context", "256")
+    key = json.loads(anna.run("key", "create", "laura", "--models", "terse", "--json"))["key"]
+    anna.run("stop")
+    return {"home": str(home), "laura": key}
+
+
+def make_archive(commit: str, root: Path, *, with_gguf: bool, with_ollama: bool) -> Path:
     home = root / "home"
     source = subprocess.run(["git", "archive", commit, "pxd"], capture_output=True, check=True)
     subprocess.run(["tar", "-x", "-C", root], input=source.stdout, check=True)
@@ -138,6 +153,7 @@ def make_archive(commit: str, root: Path, *, with_gguf: bool) -> Path:
         publish_models(hub, root / "hub", with_gguf=with_gguf)
         environment = {"PYTHONPATH": str(root), "HF_ENDPOINT": hub.endpoint, "HF_HUB_OFFLINE": "0"}
         environment |= {"HOME": str(root), "HF_HUB_CACHE": str(home / "hub")}
+        environment["OLLAMA_MODELS"] = str(home / "ollama")
         anna = OldDaemon(home, "anna", "--executor=auto", environment=environment, pins_demo=False)
         try:
             ben = OldDaemon(root, "ben", "--memory=0", join=anna.ticket(), environment=environment)
@@ -148,12 +164,15 @@ def make_archive(commit: str, root: Path, *, with_gguf: bool) -> Path:
                 ben.run("stop")
             finally:
                 ben.end()
-            secrets = use_daemon(anna, home, with_gguf=with_gguf)
+            if with_ollama:
+                secrets = use_ollama(anna, home)
+            else:
+                secrets = use_daemon(anna, home, with_gguf=with_gguf)
         finally:
             anna.end()
     anna.log_path.unlink()
     (home / "secrets.json").write_text(json.dumps(secrets, indent=2))
-    path = DATA_DIRS / f"{commit}.tar.gz"
+    path = DATA_DIRS / f"{commit}{'-ollama' if with_ollama else ''}.tar.gz"
     with tarfile.open(path, "x:gz") as archive:
         archive.add(
             home, ".", filter=lambda file: None if Path(file.name).name in _LEFT_OUT else file
@@ -171,9 +190,14 @@ def main() -> None:
         action="store_true",
         help="pull a whole and half a GGUF file, instead of the switch",
     )
+    parser.add_argument("--ollama", action="store_true", help="pull only models of Ollama")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="pxd-") as root:
-        print(make_archive(arguments.commit, Path(root), with_gguf=arguments.gguf))
+        print(
+            make_archive(
+                arguments.commit, Path(root), with_gguf=arguments.gguf, with_ollama=arguments.ollama
+            )
+        )
 
 
 if __name__ == "__main__":

@@ -138,6 +138,22 @@ def test_old_data_dir_keeps_rotated_key_sharing_and_switch(
         check_access_and_settings(anna, secrets)
 
 
+def test_old_models_of_ollama_share_a_file_and_keep_names_and_settings(tmp_path: Path) -> None:
+    pytest.importorskip("llama_cpp")
+    key = unpack_home("68087550-ollama", tmp_path)["laura"]
+    settings = tmp_path / "anna/model-settings.json"
+    assert str(tmp_path) in settings.read_text()
+    with start_offline(tmp_path, "--executor=auto") as anna:
+        status = anna.wait_status(lambda status: status["variants"], "they are merged")
+        assert (status["variants"], status["aliases"]) == ({"terse": "pirate"}, {"gpt-4o": "terse"})
+        for name in ("pirate", "terse", "long"):
+            assert anna.pxd("show", name, "--system").stdout == f"Be {name}.\n"
+        assert json.loads(anna.pxd("show", "long", "--json").stdout)["settings"] == {"context": 256}
+        assert "PARAMETER num_predict 3" in anna.pxd("show", "gpt-4o", "--modelfile").stdout
+        assert complete(anna, key).json()["model"] == "terse"
+        assert complete(anna, key, "pirate").status_code == 403
+
+
 def test_old_data_dir_keeps_limits_roles_usage_changes_and_a_job(tmp_path: Path) -> None:
     unpack_home("68087550", tmp_path)
     results = (tmp_path / "results.jsonl").read_bytes()

@@ -81,19 +81,20 @@ def split_gguf(file: Path, count: int) -> Path:
     return parts[0]
 
 
-def write_ollama(root: Path, weights: Path, **texts: str) -> Path:
+def write_ollama(root: Path, weights: Path, name: str = "tiny", **texts: str) -> Path:
     """Store a model as Ollama does, with further layers by their kinds. Returns its manifest."""
     layers = []
-    (root / "blobs").mkdir(exist_ok=True)
+    (root / "blobs").mkdir(parents=True, exist_ok=True)
     for kind, data in (
         {"model": weights.read_bytes()} | {k: texts[k].encode() for k in texts}
     ).items():
         digest = hashlib.sha256(data).hexdigest()
-        (root / f"blobs/sha256-{digest}").write_bytes(data)
+        if not (blob := root / f"blobs/sha256-{digest}").exists():
+            blob.write_bytes(data)
         layers.append(
             {"mediaType": f"application/vnd.ollama.image.{kind}", "digest": f"sha256:{digest}"}
         )
-    manifest = root / "manifests/example.org/library/tiny/latest"
+    manifest = root / f"manifests/example.org/library/{name}/latest"
     manifest.parent.mkdir(parents=True, exist_ok=True)
     manifest.write_text(json.dumps({"layers": layers}))
     return manifest

@@ -30,6 +30,7 @@ from pxd.serving.model_manager.helper_processes import HelperProcesses
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.operations.downloads import Downloads
 from pxd.serving.operations.remove_model import ModelRemover
+from pxd.serving.operations.variants import Variants
 from pxd.settings import DataFiles
 from pxd.store.disk import space, writes
 from pxd.store.transfer.transfers import Transfers
@@ -127,13 +128,22 @@ class Machine:
             HelperProcesses(cluster),
             set_entry,
             self.store_settings,
+            self.change_model_settings,
             self.nursery,
         )
         self.store = self.manager.store
         kv_offload = self.files.kv_offload
         self.downloads = Downloads(self.network, cluster, self.manager.pulls)
-        self.remover = ModelRemover(self.network, cluster, self.manager, unload, kv_offload)
+        self.variants = Variants(cluster, self, self.manager)
+        self.remover = ModelRemover(
+            self.network, cluster, self.manager, self.variants, unload, kv_offload
+        )
         self.network.on_frame(on_frame)
+
+    async def change_model_settings(self, change: Callable[[SettingsTable], SettingsTable]) -> None:
+        self.table = change(self.table)
+        self.home.replicate()
+        await trio.lowlevel.checkpoint()
 
     async def stop(self) -> None:
         self.nursery.cancel_scope.cancel()

@@ -115,7 +115,7 @@ def test_ollamas_newer_manifests_replace_its_older_ones(home: Path) -> None:
     assert find_local_model("both:1b").path == str(newer)
     layers = read_ollama_layers(newer)
     assert {kind: file.read_text() for kind, file in layers.items()} == {"model": '"new"'}
-    unused = list_unused_local_models([StoredModel(name="both:1b", source=str(older))])
+    unused = list_unused_local_models([StoredModel(name="both:1b", source=str(older))], {})
     assert [model.name for model in unused] == ["old:1b"]
 
 
@@ -146,7 +146,7 @@ def test_a_file_that_lm_studio_has_imported_as_a_link_is_found(home: Path) -> No
 def test_a_model_that_pxd_uses_is_not_listed_twice(home: Path) -> None:
     used = put(home / ".lmstudio/models/acme/used/used.gguf")
     put(home / ".lmstudio/models/acme/other/other.gguf")
-    models = list_unused_local_models([StoredModel(name="renamed", source=str(used))])
+    models = list_unused_local_models([StoredModel(name="renamed", source=str(used))], {})
     assert [model.name for model in models] == ["other"]
 
 

@@ -36,9 +36,11 @@ def test_to_shell_command_reproduces_recipe_arguments_env_and_files(
     line = replace(recipe, command=[sys.executable, "-IS", "-c", echo, *recipe.command])
     line = replace(line, option_since_2="")  # Python would reject it.
     own = {"PATH": os.environ["PATH"], "TMPDIR": str(tmp_path), "NO_PROXY": "b", "no_proxy": "c,d"}
+    own["HOME"] = str(tmp_path)
     shell = ["sh", "-c", line.to_shell_command()]
     env, command = json.loads(subprocess.check_output(shell, env=own))
     assert {variable: Path(env[variable]).read_text() for variable in recipe.files} == recipe.files
+    assert {file.name: file.read_text() for file in tmp_path.glob(".codex/*")} == recipe.codex_files
     assert command == recipe.command
     assert recipe.env.items() <= env.items()
     for variables in (env, recipe.build_environment(own)):
@@ -77,9 +79,10 @@ def test_claude_recipe_keeps_saved_plan_mode_but_not_auto_mode(
     assert recipe.command[3:] == ["--permission-mode", mode]
 
 
-def test_codex_recipe_overrides_are_valid_toml_naming_model_and_key() -> None:
+def test_codex_profile_is_valid_toml_naming_model_and_key() -> None:
     recipe = AGENTS["codex"].recipe(ODD)
-    settings = tomllib.loads("\n".join(recipe.command[2::2]))
+    settings = tomllib.loads(recipe.codex_files[f"{recipe.command[2]}.config.toml"])
+    assert recipe.command[:2] + recipe.command[3:] == ["codex", "--profile", "--model", ODD.model]
     provider = settings["model_providers"][settings["model_provider"]]
     assert (settings["model"], recipe.env[provider["env_key"]]) == (ODD.model, ODD.key)
 

@@ -28,7 +28,8 @@ def resolve_public_name(daemon: Daemon, name: str) -> str:
     if name == DEMO_MODEL or _is_hub_model(name):
         return name
     status = daemon.status()
-    names = [model.name for model in collect_models(status)]
+    listed_names = (*(model.name for model in collect_models(status)), *status.variants)
+    names = [listed for listed in listed_names if listed not in status.private]
     if match := match_model_name(name, {listed: listed for listed in names}):
         return match
     # A plain name is just unknown. Anything else may be a path.

@@ -52,6 +52,7 @@ UPLOAD = Rule(who="clients", roles=_USERS, max_body=MAX_BODY, timeout_s=180)
 # The request's own timeout comes first, and says why the time did not suffice.
 GENERATE = Rule(who="clients", roles=_USERS, max_body=MAX_BODY, timeout_s=MAX_TIMEOUT_S + 120)
 PULL = Rule(who="clients", roles=_USERS, max_body=64 << 10, timeout_s=MAX_TIMEOUT_S)
+CREATE = msgspec.structs.replace(PULL, max_body=2 << 20)
 CONTROL = Rule(who="owner", max_body=64 << 10, timeout_s=3600)
 MANAGE = msgspec.structs.replace(CONTROL, roles=_ADMINS)
 CONFIGURE = msgspec.structs.replace(MANAGE, max_body=2 << 20)

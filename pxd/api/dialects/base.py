@@ -30,6 +30,7 @@ from pxd.serving.requests.prompt_use import PromptUse
 from pxd.serving.requests.recovery import RequestStream
 from pxd.serving.usage.files import Counts
 from pxd.text import encode_json_line
+from pxd.wire import ImageSpan
 
 MAX_CHOICES = 2048
 """The maximum number of choices in one request: prompts times `n`."""
@@ -81,8 +82,10 @@ class Choice:
         """The prompt's text, if the response echoes it."""
         self.prompt_ids: Sequence[int] = ()
         """The prompt's token ids, if the response returns them."""
+        self.image_spans: Sequence[ImageSpan] = ()
+        """Where `prompt_ids` stand for images."""
         self.token_ids: list[int] = []
-        """The output's token ids, if a non-streaming response returns them."""
+        """The output's token ids, if the response returns them all at once."""
         self.prompt_tokens = 0
         self.prompt_use = PromptUse()
         self.prompt_logprobs: Sequence[TokenLogprobs] = ()
@@ -175,6 +178,8 @@ class ResponseFormatter(ABC):
     """Whether the formatter needs the token ids of prompts and outputs."""
     is_echo_only = False
     """Whether the client has asked for no output, so that the token after its prompt is dropped."""
+    keeps_token_ids = False
+    """Whether a stream needs all of the output's token ids at its end."""
     keeps_logprobs = False
     """Whether a stream keeps log probabilities after it has sent them."""
 

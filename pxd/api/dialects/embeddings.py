@@ -15,7 +15,7 @@ from pxd.api.parsing.common_fields import CommonFields
 from pxd.api.parsing.fields import Label, decode_body
 from pxd.bounds import MAX_CONTEXT, Name
 from pxd.models.pooling import normalized
-from pxd.serving.requests.generation import Generation
+from pxd.serving.requests.generation import EmbeddingOptions, Generation
 
 Dimensions = Annotated[int, Meta(ge=1, lt=1 << 31)]
 
@@ -85,9 +85,10 @@ def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
         request,
         request.input,
         request.user or "",
-        dimensions=request.dimensions,
+        embedding=EmbeddingOptions(
+            dimensions=request.dimensions, prompt_name=request.prompt_name or ""
+        ),
         truncate=request.get_truncation_length(default=False),
-        prompt_name=request.prompt_name or "",
     )
     return parsed, EmbeddingFormatter(as_base64=request.encoding_format == "base64")
 
@@ -97,7 +98,10 @@ def parse_ollama_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     request = decode_body(body, OllamaEmbedRequest)
     truncate = request.get_truncation_length(default=True)
     parsed = _build_request(
-        request, request.input or [], dimensions=request.dimensions, truncate=truncate
+        request,
+        request.input or [],
+        embedding=EmbeddingOptions(dimensions=request.dimensions),
+        truncate=truncate,
     )
     return parsed, OllamaEmbedFormatter(request.model)
 

@@ -13,22 +13,30 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from pxd.api.access.callers import get_caller
 from pxd.api.access.model_permissions import usable_models
+from pxd.api.access.private_names import sees_unpulled_models
 from pxd.api.access.rules import READ, RENDER, RuledRoute
 from pxd.api.daemon import Daemon
 from pxd.api.dialects.ollama import VERSION
-from pxd.api.errors import ApiError, json_response
+from pxd.api.errors import json_response
 from pxd.api.http.request_body import read_json_body
 from pxd.api.parsing.fields import decode_body
+from pxd.api_types.operations import SettingsView
 from pxd.api_types.status import ModelView, NodeView
 from pxd.api_types.stored import StoredModel
 from pxd.bounds import Name
-from pxd.cluster.model_names import split_adapter
+from pxd.cluster.model_names import is_ollama_source, split_adapter
+from pxd.cluster.model_settings import LOAD_FIELDS, ModelSettings
 from pxd.cluster.models_on_disk import ModelDetails
 from pxd.models.catalog import match_model_name
+from pxd.models.modelfile_syntax import list_parameters
+from pxd.serving.model_manager.unpulled_models import UnpulledModel
 from pxd.serving.requests.find_model import make_unknown_model_error
+from pxd.serving.status.settings_view import describe_model
 from pxd.settings import DEMO_MODEL
 from pxd.views.formats import format_parameter_count
+from pxd.views.paths import hide_paths_in
 
 FOR_EVER_S = 100 * 365 * 86400
 """Ollama shows a date as "Forever" if it is more than 20 years away."""
@@ -49,15 +57,24 @@ class _ListedModel(msgspec.Struct, frozen=True):
     size_vram: int = 0
     """The part of `size` that is on GPUs."""
     alias_of: str | None = None
-    """The model, if this entry is one of its aliases."""
+    """The model, if this entry is one of its aliases or variants."""
     revision: str = ""
     details: ModelDetails = ModelDetails()
     stored: StoredModel | None = None
+    is_pulled: bool = True
+    """False for a model of Ollama that only the owner's apps see."""
+    unpulled: UnpulledModel | None = None
+    """Such a model, if no request has used it yet."""
+
+    @property
+    def model(self) -> str:
+        return self.alias_of or self.name
 
 
 class ShowRequest(msgspec.Struct):
     model: Name = ""
     name: Name = ""
+    verbose: bool | None = None
 
 
 class ModelRoutes:
@@ -75,12 +92,11 @@ class ModelRoutes:
             RuledRoute("/api/tags", self.tags, READ),
             RuledRoute("/api/ps", self.ps, READ),
             RuledRoute("/api/show", self.show, RENDER, "POST"),
-            RuledRoute("/api/copy", self.refuse_copy, READ, "POST"),
-            RuledRoute("/api/create", self.refuse_copy, READ, "POST"),
         ]
 
     def _list_usable_models(self, request: Request) -> list[_ListedModel]:
-        """Return the caller's usable models. The default comes first, as clients pick that one."""
+        """Return the caller's usable models, each followed by its variants. The default comes
+        first, as clients pick that one."""
         status = self._daemon.status()
         planned = [model for model in status.models if model.state != "stopping"]
         by_name = {
@@ -96,39 +112,56 @@ class ModelRoutes:
             )
         if (default := status.default_model) in status.offline_models:
             by_name.setdefault(default, _ListedModel(default, "", 0, ["completion"], 0, "on_disk"))
+        entries = []
+        for entry in by_name.values():
+            entries.append(entry)
+            entries += (_rename(entry, variant) for variant in status.variants_of(entry.name))
         usable = usable_models(request, status)
         # The order is: the default, pinned models, those loaded on demand, stored ones, the demo.
-        names = sorted(by_name, key=lambda name: (name != status.default_model, name == DEMO_MODEL))
-        return [by_name[name] for name in names if name in usable]
+        entries.sort(key=lambda each: (each.name != status.default_name, each.name == DEMO_MODEL))
+        return [
+            msgspec.structs.replace(entry, is_pulled=entry.name not in status.private)
+            for entry in entries
+            if entry.name in usable
+        ]
+
+    async def _list_unpulled_models(self, request: Request, only: str = "") -> list[_ListedModel]:
+        """Return Ollama's models that the cluster lacks, if the caller may use those."""
+        if not sees_unpulled_models(request) or get_caller(request).is_restricted:
+            return []
+        models = await self._daemon.models.unpulled.list_all(only)
+        return [_describe_unpulled_model(model) for model in models]
 
     async def _list_models_and_aliases(self, request: Request) -> list[_ListedModel]:
+        unpulled = await self._list_unpulled_models(request)
         models = await self._with_contexts(self._list_usable_models(request))
         aliases = self._daemon.model_settings.aliases()
-        alias_entries = []
+        alias_entries: list[_ListedModel] = []
         for model in models:
-            for alias, target in aliases.items():
-                if target == model.name:
-                    entry = msgspec.structs.replace(model, name=alias, alias_of=model.name)
-                    alias_entries.append(entry)
-        return models + alias_entries
+            alias_entries += (
+                _rename(model, name) for name in aliases if aliases[name] == model.name
+            )
+        return models + alias_entries + unpulled
 
     async def _with_contexts(self, models: list[_ListedModel]) -> list[_ListedModel]:
         """Give the models that have no pipeline the context that they would get."""
-        unloaded = [model.stored for model in models if model.stored and not model.context]
-        contexts = await self._daemon.forecast_contexts(unloaded)
+        unloaded = {each.model: each.stored for each in models if each.stored and not each.context}
+        contexts = await self._daemon.forecast_contexts(list(unloaded.values()))
         return [
-            msgspec.structs.replace(model, context=contexts.get(model.name, model.context))
-            for model in models
+            msgspec.structs.replace(entry, context=contexts.get(entry.model, entry.context))
+            for entry in models
         ]
 
-    async def _find_model(self, request: Request, name: str) -> _ListedModel:
-        models = {model.name: model for model in self._list_usable_models(request)}
-        sources = {model.name: model.source for model in models.values()}
-        match = match_model_name(self._daemon.model_settings.resolve(name), sources)
-        if match is None:
-            raise make_unknown_model_error(name, models)
-        [model] = await self._with_contexts([models[match]])
-        return model
+    async def _find_model(self, request: Request, requested: str) -> _ListedModel:
+        name = self._daemon.model_settings.follow_alias(requested)
+        entries = {entry.name: entry for entry in self._list_usable_models(request)}
+        sources = {each.name: each.source for each in entries.values() if not each.alias_of}
+        if match := name if name in entries else match_model_name(name, sources):
+            [entry] = await self._with_contexts([entries[match]])
+            return entry
+        if name and (unpulled := await self._list_unpulled_models(request, name)):
+            return unpulled[0]
+        raise make_unknown_model_error(requested, entries)
 
     async def list_models(self, request: Request) -> Response:
         models = [
@@ -140,7 +173,15 @@ class ModelRoutes:
 
     async def get_model(self, request: Request) -> Response:
         model = await self._find_model(request, request.path_params["id"])
-        return json_response(self._format_for_openai(request, model))
+        entry = self._format_for_openai(request, model)
+        if self._is_from_ollama(model) and not model.unpulled:
+            view = await self._daemon.model_settings.show(model.name)
+            entry["warning"] = view.ignored if view.has_own_template else ""
+        return json_response(entry)
+
+    def _is_from_ollama(self, model: _ListedModel) -> bool:
+        variant = self._daemon.model_settings.find_variant(model.name)
+        return is_ollama_source(model.source) or bool(variant and variant.defaults.ollama)
 
     def _format_for_openai(self, request: Request, model: _ListedModel) -> dict[str, Any]:
         """Describe a model with OpenAI's and Anthropic's fields.
@@ -162,6 +203,7 @@ class ModelRoutes:
             "state": model.state,
             "pinned": model.pinned,
             "alias_of": model.alias_of,
+            "pulled": model.is_pulled,
             **dict.fromkeys(("max_tokens", *context_fields), model.context or None),
         }
         if "anthropic-version" in request.headers:
@@ -183,8 +225,11 @@ class ModelRoutes:
     async def ps(self, request: Request) -> Response:
         now = time.time()
         loaded = []
-        for model in self._list_usable_models(request):
-            if model.state != "loaded":
+        # A model takes its memory once, so a variant is listed only in its place.
+        entries = self._list_usable_models(request)
+        names = {entry.name for entry in entries}
+        for model in entries:
+            if model.state != "loaded" or model.alias_of in names:
                 continue
             expires_in = FOR_EVER_S if model.expires_in is None else model.expires_in
             entry = self._format_for_ollama(model)
@@ -198,10 +243,10 @@ class ModelRoutes:
         return model.details.modified_at or self._created
 
     def _format_for_ollama(self, model: _ListedModel) -> dict[str, Any]:
-        identity = model.revision or model.alias_of or model.name
+        identity = model.revision or model.model
         return {
-            "name": model.name,
-            "model": model.name,
+            "name": _add_default_tag(model.name),
+            "model": _add_default_tag(model.name),
             "modified_at": _format_date(self._modified_at(model)),
             "size": model.size,
             # Ollama's CLI crashes if the digest is shorter than 12 characters.
@@ -217,17 +262,16 @@ class ModelRoutes:
     async def show(self, request: Request) -> Response:
         body = decode_body(await read_json_body(request), ShowRequest)
         model = await self._find_model(request, body.model or body.name)
-        view = await self._daemon.model_settings.show(model.name)
-        # The user's settings override the defaults from the model's files.
-        values = view.files | msgspec.to_builtins(view.settings)
-        # Clients take `num_ctx` for the context that they get, which may be less than the setting.
-        values["context"] = model.context if view.settings.context else None
+        view, metadata = await self._describe(model, with_arrays=bool(body.verbose))
         content = {
-            "system": values.pop("system", ""),
-            "parameters": _format_parameters(values),
+            "modelfile": view.modelfile,
+            "system": view.effective.get("system", ""),
+            "messages": view.messages,
+            "parameters": _format_parameters(view, model.context),
+            "license": view.license,
             "modified_at": _format_date(self._modified_at(model)),
             "details": _details_json(model.details),
-            "model_info": _model_info(model),
+            "model_info": metadata if request.state.may_see_paths else hide_paths_in(metadata),
             "capabilities": model.capabilities,
             "state": model.state,
         }
@@ -236,14 +280,45 @@ class ModelRoutes:
             content["template"] = "{{ .Prompt }}{{ .Suffix }}"
         return json_response(content)
 
-    async def refuse_copy(self, request: Request) -> Response:
-        """Refuse to copy. With an alias, renaming by copy and delete would lose the model."""
-        await read_json_body(request)
-        raise ApiError(
-            400,
-            "pxd does not copy or create models; `pxd set NAME --alias OTHER` gives one "
-            "another name, and `--system TEXT` a system prompt",
-        )
+    async def _describe(
+        self, model: _ListedModel, *, with_arrays: bool
+    ) -> tuple[SettingsView, dict[str, Any]]:
+        """Return the settings of a model or a variant, and the metadata of its file."""
+        settings = self._daemon.model_settings
+        metadata: dict[str, Any] = {}
+        if model.unpulled:
+            unpulled = self._daemon.models.unpulled
+            config, metadata = await unpulled.describe(model.unpulled, with_arrays=with_arrays)
+            view = describe_model(model.name, ModelSettings(), config)
+        else:
+            view = await settings.show(model.name)
+            if model.details.format == "gguf":
+                metadata = await settings.read_gguf_metadata(model.model, with_arrays=with_arrays)
+        return view, metadata | _model_info(model)
+
+
+def _rename(entry: _ListedModel, name: str) -> _ListedModel:
+    """Return the entry of a variant or an alias."""
+    return msgspec.structs.replace(entry, name=name, alias_of=entry.model)
+
+
+def _describe_unpulled_model(model: UnpulledModel) -> _ListedModel:
+    summary = model.summary
+    return _ListedModel(
+        model.name,
+        str(model.manifest),
+        summary.weight_bytes,
+        list(summary.capabilities),
+        0,
+        "on_disk",
+        details=summary.details,
+        is_pulled=False,
+        unpulled=model,
+    )
+
+
+def _add_default_tag(name: str) -> str:
+    return name if ":" in name.rpartition("/")[2] else f"{name}:latest"
 
 
 def _anthropic_capabilities(capabilities: list[str]) -> dict[str, Any]:
@@ -270,23 +345,17 @@ def _anthropic_capabilities(capabilities: list[str]) -> dict[str, Any]:
     }
 
 
-def _format_parameters(values: dict[str, Any]) -> str:
-    """Format settings as the parameter lines of a Modelfile."""
-    ollama_names = {
-        "context": "num_ctx",
-        "max_tokens": "num_predict",
-        "repetition_penalty": "repeat_penalty",
-    }
-    lines = []
-    for field, value in values.items():
-        if field in ("reasoning", "truncate", "kv_bits", "vision", "replicas", "parallel"):
-            continue  # A Modelfile has no parameters for these settings of pxd.
-        if field == "context" and not value:
-            continue
-        name = ollama_names.get(field, field)
-        items = value if field == "stop" else [value]
-        lines += [f"{name:30} {msgspec.json.encode(item).decode()}" for item in items]
-    return "\n".join(lines)
+def _format_parameters(view: SettingsView, context: int) -> str:
+    """Format the settings that Ollama has too, as it does."""
+    own = ("system", "reasoning", "truncate", *LOAD_FIELDS)
+    values = {field: value for field, value in view.effective.items() if field not in own}
+    if view.seed is not None:
+        values["seed"] = view.seed
+    # Clients take `num_ctx` for the context that they get, which may be less than the setting.
+    if context and (view.settings.context or view.inherited.context):
+        values["context"] = context
+    lines = list_parameters(values)
+    return "\n".join(f"{name:30} {msgspec.json.encode(value).decode()}" for name, value in lines)
 
 
 def _count_gpu_layers(model: ModelView, nodes: list[NodeView]) -> int:

@@ -57,6 +57,7 @@ _IMAGE_TAG = re.compile(r"\[img(?:-([0-9]{1,9}))?\]")
 _BARE_TEMPLATE = re.compile(r"\{\{ *\.Prompt *\}\}")
 _FormatOutput = Callable[[str, str, Sequence[CallDelta]], dict[str, Any]]
 """Turns text, reasoning and tool calls into the fields of a response."""
+_TokenId = Annotated[int, Meta(ge=0, lt=1 << 31)]
 Images = Annotated[list[EncodedFile], Meta(max_length=MAX_MESSAGES)] | None
 
 
@@ -161,6 +162,7 @@ class OllamaGenerateRequest(OllamaRequest, kw_only=True):
     system: str | None = None
     raw: bool | None = None
     template: str | None = None
+    context: Annotated[list[_TokenId], Meta(max_length=MAX_CONTEXT)] | None = None
     images: Images = None
 
 
@@ -220,6 +222,9 @@ def parse_generate_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     if request.images and (raw or request.suffix):
         reason = "they need the chat template, which `raw`, `template` and `suffix` leave out"
         raise unsupported_parameter_error("images", reason)
+    if request.context and (raw or request.suffix):
+        reason = "it continues a chat, so it cannot be combined with `raw`, `template` or `suffix`"
+        raise unsupported_parameter_error("context", reason)
     if request.suffix:
         if raw or request.system:
             raise unsupported_parameter_error(
@@ -241,9 +246,11 @@ def parse_generate_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     # A model without a chat template gets a lone prompt as it is.
     is_lone_prompt = not request.system and not request.images
     parsed = request.to_api_request(
-        request.prompt if raw else chat, raw_for_base_model=is_lone_prompt
+        request.prompt if raw else chat,
+        raw_for_base_model=is_lone_prompt,
+        history=tuple(request.context or ()),
     )
-    return parsed, OllamaFormatter(_format_generate_output)
+    return parsed, OllamaFormatter(_format_generate_output, returns_context=not raw)
 
 
 def _attach_images(message: Message, files: Images, param: str, first_number: int = 0) -> Message:
@@ -337,8 +344,10 @@ class OllamaFormatter(ResponseFormatter):
     """Formats lines of JSON. `format_output` gives the fields in which chat and generate differ."""
 
     media_type = "application/x-ndjson"
+    keeps_token_ids = True
 
-    def __init__(self, format_output: _FormatOutput) -> None:
+    def __init__(self, format_output: _FormatOutput, *, returns_context: bool = False) -> None:
+        self.returns_token_ids = returns_context
         self._format_output = format_output
         self._started_ns = time.monotonic_ns()
 
@@ -359,9 +368,11 @@ class OllamaFormatter(ResponseFormatter):
             "total_duration": now - self._started_ns,
             "load_duration": load_ns,
             "prompt_eval_count": choice.prompt_tokens,
+            "prompt_eval_cached_count": choice.cached_tokens,
             "prompt_eval_duration": max(0, first_token_ns - self._started_ns - load_ns),
             "eval_count": choice.output_tokens,
             "eval_duration": now - first_token_ns,
+            **({"context": _build_context(choice)} if self.returns_token_ids else {}),
         }
 
     def format_response(self, choices: Sequence[Choice]) -> Any:
@@ -383,6 +394,14 @@ class OllamaFormatter(ResponseFormatter):
 
     def format_stream_error(self, _: Sequence[Choice], error: ApiError, /) -> bytes:
         return encode_json_line(format_error_body(error))
+
+
+def _build_context(choice: Choice) -> list[int]:
+    """Return the conversation's tokens, without those of images, which are useless alone."""
+    tokens = [*choice.prompt_ids, *choice.token_ids]
+    for span in reversed(choice.image_spans):
+        del tokens[span.start : span.start + span.num_tokens]
+    return tokens
 
 
 def format_error_body(error: ApiError) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from pxd.api.dialects.embeddings import TruncationFields
 from pxd.api.parsing.fields import Label, decode_body
 from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
 from pxd.bounds import MAX_CONTEXT, Name
-from pxd.serving.requests.generation import Generation, InvalidRequest, TextPair
+from pxd.serving.requests.generation import EmbeddingOptions, Generation, InvalidRequest, TextPair
 
 
 class RerankText(msgspec.Struct):
@@ -80,7 +80,7 @@ def parse_request(
             embeds=True,
             max_tokens=1,
             truncate=request.get_truncation_length(default=truncates_by_default),
-            raw_score=bool(request.raw_scores),
+            embedding=EmbeddingOptions(raw_score=bool(request.raw_scores)),
             cache_salt=request.cache_salt or "",
         ),
         user=request.user or "",

@@ -54,9 +54,9 @@ class ChoiceRunner:
     ) -> None:
         self.formatter = formatter
         self.clients = daemon.clients
-        self.choices = [
-            Choice(index, request.model or "") for index in range(len(request.prompts) * request.n)
-        ]
+        self._name_for_client = request.generation.name_for_client
+        model = self._name_for_client(request.model or "")
+        self.choices = [Choice(index, model) for index in range(len(request.prompts) * request.n)]
         self.request_id = self.choices[0].id if self.choices else make_request_id()
         """Names the request in its response, in `pxd requests` and in the log."""
         self._arrived_at = trio.current_time()
@@ -131,7 +131,7 @@ class ChoiceRunner:
             )
             # A stream may begin while the model is being loaded, and names it only once.
             for choice in self.choices:
-                choice.model = name
+                choice.model = self._name_for_client(name)
             self._backlog.model = name
             loader.backlogs.add(self._backlog)
             stack.callback(loader.backlogs.remove, self._backlog)
@@ -146,7 +146,8 @@ class ChoiceRunner:
             # The limiter is held only while waiting for the model. The lease outlives it.
             async with self._acquire_all(caller.get_load_limiter(request.model)):
                 lease = await stack.enter_async_context(model_use)
-            with usage.ledger.meter(caller.key, name, self._usage.measure) as self._book_usage:
+            meter = usage.ledger.meter(caller.key, self._name_for_client(name), self._usage.measure)
+            with meter as self._book_usage:
                 try:
                     await self._run_all(lease, on_delta)
                 finally:
@@ -165,7 +166,7 @@ class ChoiceRunner:
             id=self.request_id,
             client_request_id=self._client_request_id or None,
             key=key.name if key else None,
-            model=self._backlog.model,
+            model=self._name_for_client(self._backlog.model),
             age_s=round(trio.current_time() - self._arrived_at, 3),
             input_tokens=sum(choice.prompt_tokens for choice in self.choices[:: self._request.n]),
             output_tokens=self._usage.measure().output_tokens,
@@ -287,7 +288,7 @@ class ChoiceRunner:
 
     def _record_start(self, choice: Choice, lease: ModelLease, stream: RequestStream) -> None:
         self._backlog.count -= 1
-        choice.model = stream.model
+        choice.model = self._name_for_client(stream.model)
         choice.prompt_tokens = stream.prompt_tokens
         choice.prompt_use = stream.prompt_use
         self._usage.on_start(choice)
@@ -300,6 +301,7 @@ class ChoiceRunner:
             self._caller.charge_memory(len(choice.prompt))
         if self.formatter.returns_token_ids:
             choice.prompt_ids = stream.prompt_ids
+            choice.image_spans = stream.image_spans
             self._caller.charge_memory(ELEMENT_BYTES * choice.prompt_tokens)
         if self._request.generation.score_prompt:
             self._charge_for_logprobs(choice.prompt_tokens)
@@ -315,7 +317,8 @@ class ChoiceRunner:
         num_new_elements = len(stream.embedding) - len(choice.embedding)
         self._caller.charge_memory(ELEMENT_BYTES * num_new_elements)
         choice.add(delta, stream)
-        if self.formatter.returns_token_ids and not self._request.stream:
+        formatter = self.formatter
+        if formatter.returns_token_ids and (formatter.keeps_token_ids or not self._request.stream):
             self._caller.charge_memory(ELEMENT_BYTES * delta.tokens)
             choice.token_ids += delta.token_ids
         if delta.logprobs and (self.formatter.keeps_logprobs or not self._request.stream):

@@ -18,6 +18,7 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from pxd.api.access.callers import get_caller
+from pxd.api.access.private_names import list_hidden_names, refuse_private_name
 from pxd.api.access.public_names import refuse_paths, resolve_public_name
 from pxd.api.access.rules import ACCOUNT, CONFIGURE, CONTROL, MANAGE, PROBE, Rule, RuledRoute
 from pxd.api.access.sharing import BaseUrl
@@ -33,20 +34,22 @@ from pxd.api_types.operations import (
     KeyLimitsChange,
     KeyParallel,
     ModelChoiceResult,
+    VariantDefinition,
 )
 from pxd.api_types.search import MAX_SEARCH_RESULTS
 from pxd.api_types.status import StopResult
 from pxd.api_types.stored import PulledModelView
 from pxd.api_types.trace import LogPosition
 from pxd.bounds import DECODE_ERRORS, Count, Identifier
+from pxd.cluster.aliases import MAX_ALIASES
 from pxd.cluster.api_keys import KeyModels, KeyName, Role
 from pxd.cluster.model_names import normalize_model_name
-from pxd.cluster.model_settings import MAX_ALIASES
 from pxd.identity import IdentityError, Ticket
 from pxd.machine.process.log_file import LogQuery
 from pxd.serving.operations.drain import Drain
 from pxd.settings import DEMO_MODEL
 from pxd.views.drain import explain_refused_drain
+from pxd.views.hidden_models import hide_models_in
 from pxd.views.messages import with_lines
 from pxd.views.paths import hide_paths_in
 from pxd.views.sharing import add_connection_details
@@ -128,6 +131,12 @@ class SettingsBody(ModelBody):
     """New values for fields of `ModelSettings`; null unsets one."""
     add_aliases: Annotated[tuple[str, ...], Meta(max_length=MAX_ALIASES)] = ()
     remove_aliases: Annotated[tuple[str, ...], Meta(max_length=MAX_ALIASES)] = ()
+
+
+class CreateVariantBody(msgspec.Struct, forbid_unknown_fields=True):
+    name: Annotated[str, Meta(min_length=1, max_length=256)]
+    definition: VariantDefinition
+    may_pull: bool = True
 
 
 class CancelBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -260,6 +269,13 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             lambda body: daemon.model_settings.show_with_split_note(body.model),
         ),
         _post("models/set", SettingsBody, handlers.configure_model, rule=CONFIGURE),
+        _post(
+            "models/create",
+            CreateVariantBody,
+            handlers.create_variant,
+            rule=CONFIGURE,
+            admin_handler=partial(handlers.create_variant, by_admin=True),
+        ),
         _manage(
             "models/add",
             NamedBody,
@@ -292,7 +308,7 @@ class _Handlers:
 
     def _resolve_source(self, model: str, *, by_admin: bool) -> str:
         """Return what to pin or pull. For an admin key, that is never a path."""
-        source = self._resolve_alias(model)
+        source = self._daemon.model_settings.follow_alias(model)
         if by_admin:
             return resolve_public_name(self._daemon, normalize_model_name(source))
         return source
@@ -376,7 +392,7 @@ class _Handlers:
     def _resolve_key_models(self, names: tuple[str, ...]) -> tuple[tuple[str, ...], str]:
         """Return the models for a key, and a warning about those that the cluster lacks."""
         # A key keeps its models when an alias moves to another one.
-        models = tuple(map(self._resolve_alias, names))
+        models = tuple(map(self._daemon.model_settings.follow_alias, names))
         absent = self._daemon.model_settings.list_absent_models(models)
         warnings = (
             f"The key can use {name} only after `pxd pull {shlex.quote(name)}`." for name in absent
@@ -453,6 +469,15 @@ class _Handlers:
             body.model, body.settings, body.add_aliases, body.remove_aliases
         )
 
+    async def create_variant(self, body: CreateVariantBody, *, by_admin: bool = False) -> object:
+        base = self._resolve_source(body.definition.base, by_admin=by_admin)
+        return await self._daemon.operations.variants.create(
+            body.name,
+            msgspec.structs.replace(body.definition, base=base),
+            may_pull=body.may_pull,
+            hub_only=by_admin,
+        )
+
     async def estimate_drain_cost(self, body: DrainBody) -> DrainCost:
         return await self._daemon.operations.drains.estimate_cost(body.node, force=body.force)
 
@@ -519,7 +544,7 @@ def _post[BodyT](
         body = parse_body(await read_json_body(request) or b"{}", kind)
         handle = handler
         if not get_caller(request).is_owner:
-            _check_admins_body(body)
+            _check_admins_body(request, body)
             handle = admin_handler or handler
         if needs_token(body):
             request.app.state.sign_in.require_token(request)
@@ -538,17 +563,19 @@ def _manage[BodyT](
     return _post(path, kind, handler, rule=MANAGE, **options)
 
 
-def _check_admins_body(body: object) -> None:
+def _check_admins_body(request: Request, body: object) -> None:
     """Raise `ApiError` (403) if the body names a path, or changes whose code may run."""
     if isinstance(body, UseBody) and body.trust_remote_code is not None:
         raise forbidden("an admin key may not decide whether a model's own code runs")
     if isinstance(body, ModelBody):
         refuse_paths(body.model)
+        refuse_private_name(request, body.model)
     if isinstance(body, CreateKeyBody | KeyLimitsChange) and body.models is not msgspec.UNSET:
         refuse_paths(*body.models)
 
 
 def _respond(request: Request, content: object, status: int = 200) -> Response:
+    content = hide_models_in(content, list_hidden_names(request))
     shown = content if request.state.may_see_paths else hide_paths_in(content)
     return json_response(shown, status, NO_STORE_HEADERS)
 

@@ -105,9 +105,12 @@ class InferenceEndpoint:
         # The body is paid for, but not the data that it refers to, such as a stored conversation.
         caller.charge_memory(parsed.referenced_bytes)
         await caller.charge_cpu(parsed.referenced_bytes * CPU_S_PER_BYTE)
-        model = await resolve_permitted_model(
+        model, variant = await resolve_permitted_model(
             request, self._daemon, parsed.model, parsed.capability
         )
+        if variant:
+            generation = msgspec.structs.replace(parsed.generation, variant=variant)
+            parsed = msgspec.structs.replace(parsed, generation=generation)
         # Only a chat can have images, and a chat is always its request's only prompt.
         chat = as_chat(parsed.prompts[0]) if parsed.prompts else ()
         if list_images(chat):
@@ -128,8 +131,8 @@ class InferenceEndpoint:
         daemon = self._daemon
         caller = get_caller(request)
         name = await daemon.loader.find(model, may_load=caller.may_load)
-        require_usable(request, daemon, name)
-        choice = Choice(index=0, model=name)
+        choice = Choice(index=0, model=parsed.generation.name_for_client(name))
+        require_usable(request, daemon, choice.model)
         choice.prompt_tokens = await daemon.ingress.count_tokens(
             name, prompt, parsed.generation, caller.tenant()
         )

@@ -1,4 +1,4 @@
-"""Handles POST /api/pull and DELETE /api/delete, with which Ollama clients add and remove models.
+"""Handles the routes with which Ollama's clients add and remove models and variants.
 
 Only the owner and programs of the daemon's account may use them, since they change the models of
 the whole cluster. Only the owner can choose files on this machine.
@@ -7,9 +7,11 @@ the whole cluster. Only the owner can choose files on this machine.
 import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable
 from functools import partial
+from typing import Annotated
 
 import msgspec
 import trio
+from msgspec import Meta
 from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Send
@@ -18,16 +20,20 @@ from pxd.api.access.accounts import is_daemons_account
 from pxd.api.access.callers import get_caller
 from pxd.api.access.control_token import require_local_client
 from pxd.api.access.model_permissions import resolve_permitted_model
+from pxd.api.access.private_names import refuse_private_name, sees_unpulled_models
 from pxd.api.access.public_names import resolve_public_name
 from pxd.api.daemon import Daemon
 from pxd.api.errors import SERVER_ERROR, ApiError, forbidden, json_response
 from pxd.api.http.request_body import read_json_body
+from pxd.api.parsing.create_request import parse_create_request
 from pxd.api.parsing.fields import decode_body
+from pxd.api_types.operations import VariantDefinition
 from pxd.api_types.status import ClusterStatus
 from pxd.bounds import Name
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import normalize_model_name
 from pxd.models.catalog import candidate_repositories
+from pxd.serving.operations.replicated_state import AccessError
 from pxd.text import encode_json_line
 from pxd.views.messages import with_lines
 from pxd.views.paths import hide_paths
@@ -45,41 +51,77 @@ class PullRequest(msgspec.Struct):
     stream: bool | None = None
 
 
-class PullAndDelete:
+class CopyRequest(msgspec.Struct):
+    source: Annotated[str, Meta(min_length=1, max_length=256)]
+    destination: Name
+
+
+class ModelChanges:
     def __init__(self, daemon: Daemon) -> None:
         self._daemon = daemon
 
     async def pull(self, request: Request) -> Response:
-        body = await self._authorize_and_parse(request)
-        name = normalize_model_name(self._daemon.model_settings.resolve(body.model or body.name))
-        await resolve_permitted_model(request, self._daemon, name)
-        hub_only = not get_caller(request).is_owner
-        if hub_only:
-            name = resolve_public_name(self._daemon, name)
-        pull = _Pull(self._daemon, name, hub_only=hub_only)
-        if body.stream is False:
-            await pull.run()
-            return json_response({"status": "success"})
-        return _JsonLinesResponse(partial(_run_with_progress, pull, request.state.may_see_paths))
+        body = decode_body(await self._authorize_and_read(request), PullRequest)
+        if (key := get_caller(request).key) and key.models:
+            await resolve_permitted_model(request, self._daemon, body.model or body.name)
+        name, hub_only = await self._resolve_source(request, body.model or body.name)
+
+        async def start() -> str:
+            return (await self._daemon.models.pull(name, hub_only=hub_only)).name
+
+        return await _respond(request, _Pull(self._daemon, name, start), stream=body.stream)
+
+    async def create(self, request: Request) -> Response:
+        body = parse_create_request(await self._authorize_and_read(request))
+        _refuse_restricted_key(request, "create")
+        definition = body.to_definition()
+        base, hub_only = await self._resolve_source(request, definition.base)
+        definition = msgspec.structs.replace(definition, base=base)
+
+        async def start() -> str:
+            variants = self._daemon.operations.variants
+            created = await variants.create(body.model or body.name, definition, hub_only=hub_only)
+            return created.model if created.is_fetching else ""
+
+        return await _respond(request, _Pull(self._daemon, base, start), stream=body.stream)
+
+    async def copy(self, request: Request) -> Response:
+        body = decode_body(await self._authorize_and_read(request), CopyRequest)
+        _refuse_restricted_key(request, "copy")
+        source, hub_only = await self._resolve_source(request, body.source)
+        await self._daemon.operations.variants.create(
+            body.destination, VariantDefinition(base=source), may_pull=False, hub_only=hub_only
+        )
+        return json_response({"status": "success"})
+
+    async def _resolve_source(self, request: Request, requested: str) -> tuple[str, bool]:
+        """Return what to pull, and whether other programs' models are out of the question."""
+        daemon = self._daemon
+        name = normalize_model_name(daemon.model_settings.follow_alias(requested))
+        if get_caller(request).is_owner:
+            return name, False
+        unpulled = daemon.models.unpulled
+        if name and sees_unpulled_models(request) and (listed := await unpulled.find_name(name)):
+            return listed, False
+        return resolve_public_name(daemon, name), True
 
     async def delete(self, request: Request) -> Response:
-        body = await self._authorize_and_parse(request)
-        key = get_caller(request).key
-        if key is not None and key.models:
-            raise forbidden(f"the API key {key.name} is restricted, so it may not delete models")
+        body = decode_body(await self._authorize_and_read(request), PullRequest)
+        _refuse_restricted_key(request, "delete")
+        refuse_private_name(request, body.model or body.name)
         removed = await self._daemon.operations.remover.remove(body.model or body.name)
         if any(copy.error for copy in removed.copies):
             raise ApiError(500, " ".join(describe_removal(removed)), type=SERVER_ERROR)
         return json_response({"status": "success"})
 
-    async def _authorize_and_parse(self, request: Request) -> PullRequest:
+    async def _authorize_and_read(self, request: Request) -> bytes:
         """Read the body. Raises `ApiError` (403) if the caller may not add or remove models."""
         caller = get_caller(request)
         if not caller.is_owner:
             self._require_daemons_account(request)
         if not caller.may_load:
             raise forbidden("this API key may not load models, so it may not pull or remove any")
-        return decode_body(await read_json_body(request), PullRequest)
+        return await read_json_body(request)
 
     def _require_daemons_account(self, request: Request) -> None:
         require_local_client(request)
@@ -100,13 +142,29 @@ class PullAndDelete:
             )
 
 
+def _refuse_restricted_key(request: Request, verb: str) -> None:
+    key = get_caller(request).key
+    if key is not None and key.models:
+        raise forbidden(f"the API key {key.name} is restricted, so it may not {verb} models")
+
+
+async def _respond(request: Request, pull: "_Pull", *, stream: bool | None) -> Response:
+    if stream is False:
+        await pull.run()
+        return json_response({"status": "success"})
+    return _JsonLinesResponse(partial(_run_with_progress, pull, request.state.may_see_paths))
+
+
 class _Pull:
     """One download, with its progress in Ollama's format."""
 
-    def __init__(self, daemon: Daemon, requested_name: str, *, hub_only: bool) -> None:
+    def __init__(
+        self, daemon: Daemon, requested_name: str, start: Callable[[], Awaitable[str]]
+    ) -> None:
+        """`start` returns the model to wait for; empty if there is none."""
         self._daemon = daemon
         self._requested_name = requested_name
-        self._hub_only = hub_only
+        self._start = start
         self._resolved_name = ""
         """The model's name; empty until it is described."""
         self.total_bytes = 0
@@ -114,11 +172,9 @@ class _Pull:
 
     async def run(self) -> None:
         """Return when all files are here. Raises `ChoiceError`."""
-        models = self._daemon.models
-        self._resolved_name = (
-            await models.pull(self._requested_name, hub_only=self._hub_only)
-        ).name
-        await models.wait_until_pulled(self._resolved_name)
+        self._resolved_name = await self._start()
+        if self._resolved_name:
+            await self._daemon.models.wait_until_pulled(self._resolved_name)
 
     def poll_progress(self, status: ClusterStatus) -> Line:
         """Return a line about the download from the hub, or else about the copy from peers."""
@@ -165,7 +221,7 @@ async def _run_with_progress(
         nursery.start_soon(pull.report_periodically, send)
         try:
             await pull.run()
-        except ChoiceError as error:
+        except (ChoiceError, AccessError) as error:
             final_line = {"error": str(error) if may_see_paths else hide_paths(str(error))}
         nursery.cancel_scope.cancel()
     if pull.total_bytes and "error" not in final_line:

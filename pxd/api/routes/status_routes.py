@@ -5,10 +5,12 @@ from starlette.requests import Request
 from starlette.responses import Response
 
 from pxd.api.access.callers import get_caller
+from pxd.api.access.private_names import list_hidden_names
 from pxd.api.daemon import Daemon
 from pxd.api.errors import NO_STORE_HEADERS, SERVER_ERROR, ApiError, json_response
 from pxd.api.http.response_counts import ResponseCounts
 from pxd.api_types.status import ClusterStatus
+from pxd.views.hidden_models import hide_models_in
 from pxd.views.messages import first_line
 from pxd.views.paths import hide_paths_in
 from pxd.views.status_text import explain_model_state
@@ -52,8 +54,11 @@ class StatusRoutes:
         default_reason = "no model is pinned" if has_plan else "the cluster has no plan yet"
         return _not_ready(_for_caller(request, "; ".join(reasons)) or default_reason)
 
-    async def metrics(self, _: Request) -> Response:
+    async def metrics(self, request: Request) -> Response:
         text = await self._daemon.metrics() + self._response_counts.render()
+        for name in list_hidden_names(request):
+            label = f'model_name="{name}"'.encode()
+            text = b"".join(line for line in text.splitlines(keepends=True) if label not in line)
         return Response(text, headers={"content-type": CONTENT_TYPE_LATEST})
 
     async def status(self, request: Request) -> Response:
@@ -91,6 +96,7 @@ def _can_hand_over_clients(status: ClusterStatus) -> bool:
 
 
 def _for_caller[ValueT](request: Request, content: ValueT) -> ValueT:
+    content = hide_models_in(content, list_hidden_names(request))
     return content if request.state.may_see_paths else hide_paths_in(content)
 
 

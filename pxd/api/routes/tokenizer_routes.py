@@ -7,6 +7,7 @@ import math
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
+import msgspec
 import trio
 from cachetools import TTLCache
 from starlette.requests import Request
@@ -29,9 +30,15 @@ from pxd.bounds import MAX_CONTEXT
 from pxd.chat.tokenization.chat_worker import Detokenize, NameTokens, RenderChat
 from pxd.chat.tokenization.tokenizer import PromptTooLong
 from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
+from pxd.cluster.model_settings import NamedVariant
 from pxd.serving.requests.generation import InvalidRequest, as_chat
 from pxd.serving.requests.inputs.encode_prompt import check_token_ids, translate_tokenizer_errors
-from pxd.serving.requests.inputs.sampling_defaults import apply_model_settings
+from pxd.serving.requests.inputs.sampling_defaults import (
+    apply_model_settings,
+    apply_modelfile,
+    apply_variant,
+    choose_settings,
+)
 from pxd.settings import DEMO_MODEL
 
 # What one token of a response costs the daemon.
@@ -57,10 +64,14 @@ class TokenizerRoutes:
         parsed = parse_tokenize_request(await read_json_body(request))
         source = parsed.source
         is_chat = isinstance(source, TemplateRequest)
-        model = await self._find_model(request, parsed.model, is_chat=is_chat)
+        model, variant = await self._find_model(request, parsed.model, is_chat=is_chat)
         tenant = get_caller(request).tenant().id
-        command = self._render(model, source) if isinstance(source, TemplateRequest) else source
         async with self._use_tokenizer(model, parsed.field) as tokenizer:
+            command = (
+                self._render(model, variant, tokenizer, source)
+                if isinstance(source, TemplateRequest)
+                else source
+            )
             tokens = await tokenizer.to_tokens(command, tenant=tenant)
             check_token_ids(model, tokenizer.vocabulary, parsed.field, set(tokens))
             await _charge(request, len(tokens))
@@ -77,7 +88,7 @@ class TokenizerRoutes:
 
     async def detokenize(self, request: Request) -> Response:
         parsed = decode_body(await read_json_body(request), DetokenizeRequest)
-        model = await self._find_model(request, parsed.model or None, is_chat=False)
+        model, _ = await self._find_model(request, parsed.model or None, is_chat=False)
         tenant = get_caller(request).tenant().id
         tokens = parsed.tokens
         async with self._use_tokenizer(model, "tokens") as tokenizer:
@@ -94,36 +105,49 @@ class TokenizerRoutes:
 
     async def apply_template(self, request: Request) -> Response:
         parsed = parse_template_request(await read_json_body(request))
-        model = await self._find_model(request, parsed.model, is_chat=True)
+        model, variant = await self._find_model(request, parsed.model, is_chat=True)
         tenant = get_caller(request).tenant().id
         async with self._use_tokenizer(model, "messages") as tokenizer:
             [text] = await tokenizer.to_texts(
-                self._render(model, parsed, as_text=True), tenant=tenant
+                self._render(model, variant, tokenizer, parsed, as_text=True), tenant=tenant
             )
         await _charge(request, 0, num_bytes=2 * len(text))
         return json_response({"prompt": text})
 
-    def _render(self, model: str, chat: TemplateRequest, *, as_text: bool = False) -> RenderChat:
+    def _render(
+        self,
+        model: str,
+        variant: NamedVariant | None,
+        tokenizer: TokenizerProcess,
+        chat: TemplateRequest,
+        *,
+        as_text: bool = False,
+    ) -> RenderChat:
         """Return the command that renders a chat as for a completion, with the model's settings."""
-        settings = self._daemon.model_settings.table.for_model(model)
-        prompt, generation = apply_model_settings(chat.messages, chat.generation, settings)
+        generation = msgspec.structs.replace(chat.generation, variant=variant)
+        settings = choose_settings(self._daemon.model_settings.table, model, generation)
+        prompt, generation = apply_model_settings(chat.messages, generation, settings)
+        prompt = apply_modelfile(prompt, apply_variant(tokenizer.vocabulary, generation))
         options = dict(generation.template_options)
         return RenderChat(
             as_chat(prompt), options, generation.tools, chat.add_generation_prompt, as_text
         )
 
-    async def _find_model(self, request: Request, requested: str | None, *, is_chat: bool) -> str:
-        """Return the full name of a model that the caller may use. Raises as inference does."""
+    async def _find_model(
+        self, request: Request, requested: str | None, *, is_chat: bool
+    ) -> tuple[str, NamedVariant | None]:
+        """Return the full name of a model that the caller may use, and the variant if it has named
+        one. Raises as inference does."""
         daemon = self._daemon
         may_load = get_caller(request).may_load
-        requested = await resolve_permitted_model(request, daemon, requested)
+        requested, variant = await resolve_permitted_model(request, daemon, requested)
         model = await daemon.loader.find(requested, may_load=may_load)
         is_last_resort = model == DEMO_MODEL and not daemon.ingress.cluster.get_model_plan(model)
         if requested is None and is_last_resort and not is_chat:
             # llama-server's clients name no model, also if the cluster has only one that embeds.
             model = await daemon.loader.find(None, "embedding", may_load=may_load)
-        require_usable(request, daemon, model)
-        return model
+        require_usable(request, daemon, variant.name if variant else model)
+        return model, variant
 
     @asynccontextmanager
     async def _use_tokenizer(self, model: str, field: str) -> AsyncIterator[TokenizerProcess]:

@@ -13,7 +13,7 @@ from pxd.chat.conversation import Tool
 from pxd.chat.output_parser import OutputParser
 from pxd.chat.reasoning import THINK, ReasoningMarkers
 from pxd.chat.tools.tool_formats import GENERIC_FORMAT, ToolCallFormat
-from pxd.models.config import RequestDefaults
+from pxd.models.config import ModelConfig, Modelfile, RequestDefaults
 from pxd.models.pooling import EmbeddingConfig
 
 _MAX_MARKER_TOKENS = 64
@@ -51,6 +51,7 @@ class Vocabulary(msgspec.Struct, frozen=True):
     """False if the window is only llama.cpp's default, for the model's own repetition penalty."""
     embedding: EmbeddingConfig = EmbeddingConfig()
     defaults: RequestDefaults = RequestDefaults()
+    modelfile: Modelfile = Modelfile()
     infill_eos: tuple[int, ...] = ()
     """The ids that end a fill-in-the-middle completion; empty if the model cannot fill in."""
     has_chat_template: bool = True
@@ -68,6 +69,23 @@ class Vocabulary(msgspec.Struct, frozen=True):
         """The ids that close a prompt's messages: the EOS tokens, and gpt-oss's `<|end|>`."""
         harmony = [token for token in self.control if self.piece(token) == b"<|end|>"]
         return (*self.eos, *harmony)
+
+    def with_defaults(self, config: ModelConfig) -> "Vocabulary":
+        """Return a copy with the defaults for requests from `config`. Raises `ModelError`."""
+        temperature, top_p, top_k, min_p = config.sampling
+        repetition_penalty, penalty_window = config.penalties
+        return msgspec.structs.replace(
+            self,
+            temperature=temperature,
+            top_p=top_p,
+            top_k=top_k,
+            min_p=min_p,
+            repetition_penalty=repetition_penalty,
+            penalty_window=penalty_window,
+            names_penalty_window="repeat_last_n" not in config.default_origins,
+            defaults=config.defaults,
+            modelfile=config.modelfile,
+        )
 
     def has_token(self, token: int) -> bool:
         """Whether an id is in use."""

@@ -4,10 +4,13 @@ import hashlib
 import json
 import os
 import re
+import shlex
 import shutil
 import signal
 import subprocess
 import sys
+from collections.abc import Iterable, Mapping
+from itertools import takewhile
 from pathlib import Path
 from typing import Annotated, NoReturn
 
@@ -15,6 +18,7 @@ import msgspec
 import typer
 
 from pxd.api_types.status import ModelView
+from pxd.atomic_write import write_atomically
 from pxd.cli import progress
 from pxd.cli.cache_secret import derive_cache_secret
 from pxd.cli.find_daemon import DaemonAddress, NoDaemon, configured_data_dir, find_daemon
@@ -49,8 +53,8 @@ from pxd.views.tables import Column, build_table
 
 HELP = build_help(
     f"Start a coding agent that uses this cluster: {', '.join(AGENTS)}. The address, model and "
-    "key are passed as environment variables and arguments, so the agent's own configuration is "
-    "not changed. Without AGENT, show which ones are installed.",
+    "key are passed as environment variables and arguments, or for Codex in a profile, so the "
+    "agent's own configuration is not changed. Without AGENT, show which ones are installed.",
     ("pxd launch claude", "Claude Code with the default model"),
     ("pxd launch codex --model qwen3:8b", "choose the model"),
     ("pxd launch claude -- --continue", "pass arguments to the agent"),
@@ -96,6 +100,8 @@ def launch(
             f"unknown agent {name!r}; choose from {format_list(AGENTS, len(AGENTS))}. For other "
             "programs, use the API address from `pxd status`"
         )
+    if name == "codex":
+        _refuse_other_profile(arguments or ())
     agent = AGENTS[name]
     will_start = not (only_print or as_json)
     program = _find_program(name)
@@ -129,6 +135,8 @@ def launch(
         recipe = _keep_qwen_system_files(recipe, warnings)
     if recipe.option_since_2 and (will_start or as_json):
         recipe = _choose_version(recipe, program)
+    if will_start or as_json:
+        _write_codex_files(recipe.codex_files)
     variables = recipe.build_environment(os.environ)
     if as_json:
         details = {"model": model_id, "context": context or None, "warnings": warnings}
@@ -147,6 +155,28 @@ def launch(
         variable: str(_write_settings(text, data_dir)) for variable, text in recipe.files.items()
     }
     _exec_agent(program, recipe.command, variables | paths)
+
+
+def _refuse_other_profile(arguments: Iterable[str]) -> None:
+    """Codex takes one profile. Without pxd's, it would send the user's code to its usual server."""
+    for argument in takewhile(lambda word: word != "--", arguments):
+        if option := re.match(r"-p|--profile(?==|$)|--ignore-user-config$", argument):
+            raise UsageError(
+                f"{option[0]} would replace the profile that points Codex at pxd; put those "
+                "settings into Codex's config.toml"
+            )
+
+
+def _write_codex_files(files: Mapping[str, str]) -> None:
+    for name, text in files.items():
+        path = Path(os.environ.get("CODEX_HOME") or os.path.expanduser("~/.codex"), name)
+        try:
+            path.parent.mkdir(parents=True, exist_ok=True)
+            # Codex adds the user's choices to its profile, such as which folders to trust.
+            if not (path.is_file() and text.encode() in path.read_bytes()):
+                write_atomically(path, text.encode())
+        except OSError as error:
+            raise CommandError(f"cannot write Codex's profile: {error}") from error
 
 
 def _choose_version(recipe: Recipe, program: str | None) -> Recipe:
@@ -251,11 +281,13 @@ def _choose_model(client: Client, requested: str | None) -> str:
         entry = client.model(requested)
         if not entry.can_chat:
             raise UsageError(f"{entry.id} cannot chat; choose another model with --model")
+        if not entry.pulled:
+            raise UsageError(f"an agent has a key, so first run `pxd pull {shlex.quote(entry.id)}`")
         return entry.id
     entries = client.get("/v1/models", _ModelList).data
     # The default model comes first, if the key may use it.
     for entry in entries:
-        if entry.can_chat:
+        if entry.can_chat and entry.pulled:
             return entry.id
     raise CommandError("no chat model is available; `pxd search` recommends some")
 

@@ -1,5 +1,6 @@
 """Finds the GGUF files in a model's directory, and reads their settings."""
 
+from itertools import islice
 from pathlib import Path
 from typing import Any
 
@@ -29,6 +30,8 @@ LAZY_TABLE = "per_layer_token_embd.weight"
 _LAZY_ARCHITECTURES = ("deepseek41", "gemma4", "qwen4exp")
 _MIN_LAZY_BYTES = 4 << 30
 """llama.cpp reads `LAZY_TABLE` lazily in these architectures, if it is larger than this."""
+_MAX_EXPORTED_KEYS = 1000
+_MAX_SHORT_ARRAY = 5
 
 
 def is_gguf(directory: Path) -> bool:
@@ -60,6 +63,20 @@ def read_metadata_value(header: GgufHeader, key: str, kind: Any, default: Any = 
         return msgspec.convert(header.metadata[key], kind)
     except msgspec.ValidationError as error:
         raise ModelError(f"its {key[:100]!r} is invalid: {error}") from error
+
+
+def export_metadata(header: GgufHeader, *, with_arrays: bool) -> dict[str, Any]:
+    """Return the metadata as Ollama shows it: without the chat template, and with long arrays
+    emptied unless they are asked for. A value that cannot be read is None."""
+    metadata: dict[str, Any] = {}
+    for key in islice(header.metadata, _MAX_EXPORTED_KEYS):
+        is_long = (header.metadata.array_length(key) or 0) > _MAX_SHORT_ARRAY
+        try:
+            metadata[key] = [] if is_long and not with_arrays else header.metadata[key]
+        except ModelError:
+            metadata[key] = None
+    metadata.pop("tokenizer.chat_template", None)
+    return metadata
 
 
 def lazy_table_bytes(header: GgufHeader) -> int:

@@ -5,13 +5,15 @@ Ollama stores a Modelfile as "layers": one file each for the template, the param
 Modelfile's parameters override the GGUF file's settings, which override the defaults.
 """
 
+import re
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
-from pxd.models.config import Config, Modelfile, ModelfileMessage, read_json_bytes
+from pxd.cluster.aliases import PresetMessage
+from pxd.models.config import Config, Modelfile, read_json_bytes
 from pxd.models.errors import ModelError
 from pxd.models.formats.gguf import GgufHeader
 from pxd.models.gguf.directory import read_metadata_value
@@ -44,6 +46,11 @@ _PXD_NAMES = {
     "stop": "stop_strings",
 }
 _PARSED_LAYERS = {"params", "messages", "template", "prompt", "system"}
+_GO_ACTION = re.compile(r"\{\{[^{}]*\}\}")
+_MARKER = re.compile(r"<[^<>]*>|\[[^\[\]]*\]")
+_WORD = re.compile(r"[^\W\d_]{3,}")
+_ROLES = {"system", "user", "assistant"}
+_MAX_TEMPLATE_WORDS = 1000
 
 
 def build_generation_config(layers: Mapping[str, Path], header: GgufHeader) -> Config:
@@ -66,7 +73,7 @@ def build_generation_config(layers: Mapping[str, Path], header: GgufHeader) -> C
             "adapter, with `pxd pull MODEL --adapter ADAPTER`"
         )
     try:
-        parameters, modelfile = _parse_layers(layers)
+        parameters, modelfile = _parse_layers(layers, header)
     except (ModelError, RecursionError, ValueError, msgspec.MsgspecError) as error:
         raise ModelError(f"its Modelfile cannot be read: {error}") from error
     settings = _translate_keys(sampling) | _translate_keys(parameters) | {"modelfile": modelfile}
@@ -79,13 +86,13 @@ def _with_defaults(settings: Config, defaults: Config, program: str) -> Config:
     return {**defaults, **settings, "default_origins": origins}
 
 
-def _parse_layers(layers: Mapping[str, Path]) -> tuple[Config, Config]:
+def _parse_layers(layers: Mapping[str, Path], header: GgufHeader) -> tuple[Config, Config]:
     """Return the sampling parameters, and all other settings as the fields of a `Modelfile`."""
     texts = {
         kind: read_json_bytes(layers[kind]).decode() for kind in _PARSED_LAYERS & layers.keys()
     }
     parameters = msgspec.json.decode(texts.get("params", "{}"), type=dict[str, Any])
-    messages = msgspec.json.decode(texts.get("messages", "[]"), type=tuple[ModelfileMessage, ...])
+    messages = msgspec.json.decode(texts.get("messages", "[]"), type=tuple[PresetMessage, ...])
     template = texts.get("template", texts.get("prompt", ""))
     # `{{ .Prompt }}` is Ollama's placeholder for a model without a template.
     has_template = "".join(template.split()) not in ("", "{{.Prompt}}")
@@ -100,6 +107,7 @@ def _parse_layers(layers: Mapping[str, Path]) -> tuple[Config, Config]:
         "system": texts.get("system", ""),
         "messages": msgspec.to_builtins(messages),
         "has_template": has_template,
+        "has_own_template": _adds_words(template, header),
         "left_out": ignored,
     }
     for key in ("num_predict", "seed"):
@@ -107,6 +115,20 @@ def _parse_layers(layers: Mapping[str, Path]) -> tuple[Config, Config]:
             modelfile[key] = parameters.pop(key)
     msgspec.convert(modelfile, Modelfile)  # only to validate it
     return parameters, modelfile
+
+
+def _adds_words(template: str, header: GgufHeader) -> bool:
+    """Whether a template in Go's notation has words that the GGUF file's chat template lacks.
+
+    Ollama does not record who wrote a template. Those of its library translate the model's own,
+    apart from their instructions for tools, while users write one to add text.
+    """
+    if ".Tool" in template:
+        return False
+    text = _MARKER.sub(" ", _GO_ACTION.sub(" ", template)).lower()
+    words = set(_WORD.findall(text)[:_MAX_TEMPLATE_WORDS]) - _ROLES
+    jinja = read_metadata_value(header, "tokenizer.chat_template", str, "").lower()
+    return not words <= set(_WORD.findall(jinja))
 
 
 def _translate_keys(settings: Mapping[str, Any]) -> Config:

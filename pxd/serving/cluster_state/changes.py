@@ -13,7 +13,7 @@ import msgspec
 
 from pxd.bounds import Identifier, Name, Timestamp
 from pxd.cluster.api_keys import KEY_LIMITS, ApiKey, ApiKeyTable
-from pxd.cluster.model_settings import SettingsTable
+from pxd.cluster.model_settings import NamedVariant, SettingsTable
 
 MAX_SHARED_CHANGES = 100
 MAX_TEXT = 400
@@ -72,7 +72,17 @@ def describe_model_changes(before: SettingsTable, after: SettingsTable) -> Itera
     new_pins = after.choice.names
     yield from (f"pinned {name}" for name in new_pins if name not in old_pins)
     yield from (f"unpinned {name}" for name in old_pins if name not in new_pins)
+    for name in sorted(before.variants.keys() | after.variants.keys()):
+        variant = after.variants.get(name)
+        earlier = before.variants.get(name)
+        if variant is None:
+            if name not in (*before.private_names, *after.sources):
+                yield f"removed the variant {name}"
+        elif name not in after.private_names and not _is_same_variant(earlier, variant):
+            yield f"made {name} a variant of {variant.model}"
     for model in after.models:
+        if model in after.private_names or (model in before.variants) != (model in after.variants):
+            continue
         old = msgspec.structs.asdict(before.for_model(model))
         new = msgspec.structs.asdict(after.for_model(model))
         if changed := [_format_setting(name, new[name]) for name in new if new[name] != old[name]]:
@@ -80,6 +90,10 @@ def describe_model_changes(before: SettingsTable, after: SettingsTable) -> Itera
     for alias in sorted(before.alias_targets.keys() | after.alias_targets.keys()):
         if (target := after.alias_targets.get(alias)) != before.alias_targets.get(alias):
             yield f"made {alias} an alias of {target}" if target else f"removed the alias {alias}"
+
+
+def _is_same_variant(old: NamedVariant | None, new: NamedVariant) -> bool:
+    return old is not None and (old.model, old.defaults) == (new.model, new.defaults)
 
 
 def _format_setting(name: str, value: object) -> str:

@@ -1,6 +1,7 @@
 """Joins the model store with the services that check whether a model can run.
 
 - `store` has the files, and `pulls` decides which of them a name means.
+- `variants` does so for names that share a model, and `unpulled` offers Ollama's models.
 - `specs` asks an executor whether it runs a model, and at what cost.
 - `tokenizers` keeps the tokenizer processes.
 """
@@ -33,6 +34,7 @@ from pxd.models.errors import ModelError, NoSuchModel
 from pxd.models.file_choice import with_kv_bits
 from pxd.models.read_cost import read_cost
 from pxd.models.rope_scaling import choose_yarn_scaling
+from pxd.models.variant_config import explain_ignored
 from pxd.p2p.network import Network
 from pxd.planning.context import MIN_CONTEXT, can_hold_model
 from pxd.planning.model import ModelCost
@@ -44,6 +46,7 @@ from pxd.serving.model_manager.settings_fit import SettingsFit, SizedOptions
 from pxd.serving.model_manager.specs import DescribedModel, ModelSpecs, ReadCost
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.model_manager.unloaded_context import UnloadedContexts
+from pxd.serving.model_manager.unpulled_models import UnpulledModels
 from pxd.serving.model_manager.unsplittable import check_fits_unsplit
 from pxd.settings import DEMO_MODEL, DataFiles
 from pxd.store.cluster_view import SetEntry
@@ -53,6 +56,7 @@ from pxd.store.pulls import Pulls, Request
 from pxd.store.store import Store
 from pxd.store.stored import stored_models
 from pxd.store.threads import in_thread
+from pxd.store.variant_pulls import ChangeTable, VariantPulls
 from pxd.views.causes import explain_cause
 from pxd.views.engine_failures import describe_failure
 from pxd.views.messages import first_line, with_lines
@@ -73,6 +77,7 @@ class ModelManager:
         describe: Asks this node's executor about the model in a directory.
         set_entry: Points a model's name to a revision, on all nodes.
         store_settings: Changes a model's settings on all nodes, as `pxd set` does.
+        change_table: Changes the table of settings in any other way.
     """
 
     def __init__(
@@ -84,6 +89,7 @@ class ModelManager:
         helper_processes: HelperProcesses,
         set_entry: SetEntry,
         store_settings: Callable[[str, Mapping[str, int]], Awaitable[object]],
+        change_table: ChangeTable,
         nursery: trio.Nursery,
         *,
         tokenizer_type: type[TokenizerProcess] = TokenizerProcess,
@@ -94,6 +100,8 @@ class ModelManager:
         self.store = Store(network, cluster, files, set_entry)
         self.open_stage = self.store.open_stage
         self.pulls = Pulls(cluster, self.store, helper_processes.merge, self._check)
+        self.variants = VariantPulls(cluster, self.store, self.pulls, change_table, self._check)
+        self.unpulled = UnpulledModels(cluster, self.variants, self._check)
         self._old_models = OldModelImporter(cluster, self.store, self.pulls, files)
         self.check_results = CheckResults(files.checks)
         self.specs = ModelSpecs(cluster, self.store, describe, read_cost, files.descriptions)
@@ -142,6 +150,13 @@ class ModelManager:
             nursery.start_soon(self.tokenizers.run)
             nursery.start_soon(self._old_models.run)
             nursery.start_soon(self._give_up_unloadable_updates)
+            nursery.start_soon(self._merge_duplicates)
+
+    async def _merge_duplicates(self) -> None:
+        # Only the plan tells whether a model is loaded on other machines.
+        while self._cluster.plan is None:
+            await self._cluster.changed.event.wait()
+        await self.variants.merge_duplicates()
 
     async def _give_up_unloadable_updates(self) -> None:
         """Go back to the old files if an update does not even get to its self-test."""
@@ -297,6 +312,7 @@ class ModelManager:
         hub_only: bool = False,
         replace: bool = False,
         must_fit: bool = False,
+        reserved_name: str = "",
     ) -> PulledModelView:
         """Check a model, and start to fetch or update it; see `Request`. Raises `ChoiceError`.
 
@@ -323,17 +339,33 @@ class ModelManager:
                 request.notes += self._speed_notes(name, model.cost)
             await self._apply_pending_8_bit_kv(name, revision)
 
-        request = Request("pull", check, hub_only, merged_name, replace)
+        request = Request(
+            "pull", check, hub_only, merged_name, replace, reserved_name=reserved_name
+        )
         try:
             with self.pulls.cancellable("pull", requested):
-                name = await self.pulls.pull(requested, request)
+                pulled = await self.variants.pull(requested, request)
+                request.notes += await self._describe_ignored(pulled)
         except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
             message = str(error)
             if not isinstance(error, NoSuchModel):
                 message = f"{shortest_unique_name(requested)} is not available: {error}"
             raise ChoiceError("bad_model", " ".join((*request.notes, message))) from error
-        view = self.view_pull(name)
-        return msgspec.structs.replace(view, notes=(*request.notes, *view.notes), fits=not no_fit)
+        view = self.view_pull(self.variants.model_of(pulled))
+        return msgspec.structs.replace(
+            view,
+            notes=(*request.notes, *view.notes),
+            fits=not no_fit,
+            variant="" if pulled == view.name else pulled,
+        )
+
+    async def _describe_ignored(self, name: str) -> list[str]:
+        """Say what pxd ignores of the Modelfile that a pull has just taken from Ollama."""
+        if not self.variants.get_pulled_digest(name):
+            return []
+        entry = self._cluster.model_settings.entry_of(name)
+        config = await self.variants.config(name, entry.pulled if entry else "")
+        return list(filter(None, [explain_ignored(name, config)]))
 
     async def _explain_no_fit(self, name: str, requested: str, model: DescribedModel) -> str:
         """Say why memory would keep a model from loading after its pull; empty if it would not."""
@@ -395,13 +427,19 @@ class ModelManager:
             await self._apply_pending_8_bit_kv(name, revision)
 
         with self.pulls.cancellable("pin", requested):
-            name = await self.pulls.pull(requested, Request("pin", check, hub_only, notes=notes))
+            request = Request("pin", check, hub_only, notes=notes)
+            pulled = await self.variants.pull(requested, request)
+            name = self.variants.model_of(pulled)
+            if pulled != name:
+                notes.append(f"{pulled} is a variant, so this pins its model, {name}.")
+                notes += await self._describe_ignored(pulled)
             await self._wait_until_replaced(name)
         return name
 
     async def choose_at_start(self, requested: str) -> str:
         """Like `choose`, for `--model`, but leave the checks to the leader."""
-        name = await self.pulls.pull(requested, Request("start", self._apply_pending_8_bit_kv))
+        request = Request("start", self._apply_pending_8_bit_kv)
+        name = self.variants.model_of(await self.variants.pull(requested, request))
         await self._wait_until_replaced(name)
         return name
 

@@ -58,11 +58,11 @@ class ModelProgress:
         }
 
     def poll_all(
-        self, added: Iterable[PulledModelView], hashing: Mapping[Path, float]
+        self, added: Iterable[PulledModelView], hashing: Mapping[Path, tuple[str, float]]
     ) -> dict[str, Progress]:
         """Return all progress by name: of models, including `added` ones, and of files being
         hashed."""
-        self._hashing = {path.name: done for path, done in hashing.items()}
+        self._hashing = dict(hashing.values())
         self._fetching = {model.name: model for model in added if model.state == "fetching"}
         self.on_change()
         downloads = (

@@ -67,6 +67,7 @@ class _Tables(msgspec.Struct, frozen=True):
             "ban": len(self.bans.banned),
             "pin": len(self.settings.choice.names),
             "model setting": sum(map(_count_settings, models)) + len(self.settings.alias_targets),
+            "variant": len(self.settings.variants),
         }
 
 

@@ -15,12 +15,14 @@ from pxd.serving.operations.restart import Restarter
 from pxd.serving.operations.running_requests import RunningRequests
 from pxd.serving.operations.served_models import ServedModels
 from pxd.serving.operations.step_logs import StepLogs
+from pxd.serving.operations.variants import Variants
 from pxd.serving.usage.cluster_usage import ClusterUsage
 
 
 class Operations(NamedTuple):
     served_models: ServedModels
     """Which models are pinned."""
+    variants: Variants
     remover: ModelRemover
     downloads: Downloads
     drains: Drains

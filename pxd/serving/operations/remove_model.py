@@ -4,8 +4,8 @@ The node that gets the command waits until the model is unloaded, and then frees
 all it takes: each node's store deletes its files when it learns of it, also after being offline.
 `REPORT` only collects what that has freed.
 
-The model's aliases and offloaded KV go too. Borrowed files, and files that another model shares,
-stay.
+The model's plain aliases and offloaded KV go too. Borrowed files, and files that another model
+shares, stay. A variant has no files, so only its name goes.
 """
 
 import shlex
@@ -26,8 +26,9 @@ from pxd.p2p.network import CallFailed, Method, Network, NetworkError
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.operations.find_node import find_member
+from pxd.serving.operations.variants import Variants
 from pxd.settings import DEMO_MODEL
-from pxd.store.core.names import resolve_alias
+from pxd.store.core.names import follow_alias
 from pxd.token_bucket import TokenBucket
 
 UNLOAD_TIMEOUT_S = 90.0
@@ -59,6 +60,7 @@ class ModelRemover:
         network: Network,
         cluster: Cluster,
         manager: ModelManager,
+        variants: Variants,
         unload: Callable[[str], Awaitable[object]],
         kv_offload: Path,
     ) -> None:
@@ -73,6 +75,7 @@ class ModelRemover:
         self._network = network
         self._cluster = cluster
         self._pulls = manager.pulls
+        self._variants = variants
         self._sync = manager.store.sync
         self._kv_lock = trio.Lock()
         self._rate_limit = TokenBucket(CALLS_PER_S, CALLS_AT_ONCE)
@@ -80,17 +83,20 @@ class ModelRemover:
         network.serve(FREE, self._serve_free)
 
     async def remove(self, requested_name: str) -> RemovedModel:
-        """Remove a model from all nodes, once its running requests have ended.
+        """Remove a variant, or a model from all nodes once its running requests have ended.
 
         Raises:
             ChoiceError: The name is partial, or the model is unknown, built in, pinned or in use.
                 Nothing is deleted.
         """
         cluster = self._cluster
+        if variant := cluster.model_settings.find_variant(requested_name):
+            return await self._variants.remove(variant)
         name = self._resolve_model(requested_name)
         if name == DEMO_MODEL:
             raise ChoiceError("bad_model", f"{name} is built in and cannot be removed")
         self._refuse_if_pinned(name)
+        await self._variants.release(name)
         await self._unload(name)
         holders = self._find_holders(name)
         source = cluster.model_settings.sources.get(name, name)
@@ -142,16 +148,20 @@ class ModelRemover:
         """Return the exact name of a stored, downloading or pinned model. Raises `ChoiceError`."""
         cluster = self._cluster
         table = cluster.model_settings
+        if variant := table.find_variant(requested_name):
+            message = f"{variant.name} is a variant, and only its model {variant.model} has files"
+            raise ChoiceError("bad_alias", message)
         known = table.sources | table.sources_of(cluster.choice.names)
         name = self._pulls.find(requested_name) or match_model_name(requested_name, known)
         if name is None:
             # Do not follow an alias: users of Ollama expect `rm` to remove only that name.
-            model = resolve_alias(table, requested_name)
+            model = follow_alias(table, requested_name)
             if model != requested_name:
                 command = f"pxd set {shlex.quote(model)} --unalias {shlex.quote(requested_name)}"
                 remedy = f"`{command}` removes the alias"
                 raise ChoiceError("bad_alias", f"{requested_name} is an alias of {model}; {remedy}")
-            suggestions = suggest_names(requested_name, known)
+            public = [each for each in (*known, *table.variants) if each not in table.private_names]
+            suggestions = suggest_names(requested_name, public)
             message = f"no machine has a model named {requested_name!r}; {suggestions}"
             raise ChoiceError("unknown_model", message)
         typed = normalize_model_name(requested_name.rstrip("/"))

@@ -27,6 +27,7 @@ from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.offline import list_former_models, offline_models
 from pxd.serving.requests.generation import CannotLoad, NotReady, UnknownModel
 from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL
+from pxd.store.core.names import resolve_alias
 from pxd.store.stored import stored_models
 from pxd.views.messages import with_lines
 from pxd.views.stored import explain_missing_disks, explain_no_files
@@ -60,10 +61,10 @@ def find_model(
         if not requested_name:
             is_preparing = is_preparing_model(cluster)
             raise _preparing_error() if is_preparing else _no_default_error(capability)
-    return _resolve_name(cluster, cluster.plan, requested_name)
+    return _resolve_name(cluster, cluster.plan, requested_name, capability)
 
 
-def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
+def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str, capability: str) -> str:
     """Match a name against the known models. Return it if the model is usable or only offline."""
     # Each dict below maps model names to their sources.
     choice = cluster.choice
@@ -108,10 +109,17 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str) -> str:
         ).caused_by(_find_cause_of_missing_files(cluster))
     if name is not None:
         raise UnknownModel(explain_no_files(name)).caused_by(_find_cause_of_missing_files(cluster))
-    if requested_name in cluster.model_settings.alias_targets.values():
+    table = cluster.model_settings
+    if any(alias.model == requested_name for alias in table.aliases):
         raise UnknownModel(explain_no_files(requested_name))
-    usable = [*(pinned_or_planned | fully_stored)]
-    raise make_unknown_model_error(requested_name, usable, cluster.usual().nodes)
+    task = encoder_task_from_capabilities([capability]) if capability else None
+    tasks = _find_tasks(cluster)
+    models = [
+        name for name in pinned_or_planned | fully_stored if task in (None, tasks.get(name, ""))
+    ]
+    variants = [variant.name for variant in table.variants.values() if variant.model in models]
+    usable = [name for name in (*models, *variants) if name not in table.private_names]
+    raise make_unknown_model_error(requested_name, usable, cluster.usual().nodes, task)
 
 
 def _find_cause_of_missing_files(cluster: Cluster) -> ErrorCause:
@@ -157,7 +165,7 @@ def default_model(
 def _rank_models(cluster: Cluster, *, may_load: bool) -> list[str]:
     """List the models that can be the default, the best first:
 
-    1. The one with the alias `default`.
+    1. The one with the alias or variant `default`.
     2. The pinned ones.
     3. The others that are planned or, with `may_load`, pulled, the most recently used first.
     4. `demo`.
@@ -165,7 +173,8 @@ def _rank_models(cluster: Cluster, *, may_load: bool) -> list[str]:
     table = cluster.model_settings
     stored = stored_models(cluster.live_records(), table)
     planned = cluster.plan.models if cluster.plan else ()
-    ranked = _list_pinned_models(cluster, planned)
+    pinned = _list_pinned_models(cluster, planned)
+    ranked = [name for name in pinned if name not in table.private_names]
     others = {model.name for model in planned if model.state != "stopped"}
     if may_load:
         others |= {model.name for model in stored if model.complete}
@@ -173,7 +182,8 @@ def _rank_models(cluster: Cluster, *, may_load: bool) -> list[str]:
         whole = {model.name for model in list_former_models(cluster) if model.is_whole}
         whole.update(cluster.plan.preferred if cluster.plan else ())
         others |= {DEMO_MODEL, *whole.intersection(offline_models(cluster))}
-    chosen = table.alias_targets.get(table.find_alias(DEFAULT_ALIAS) or "", "")
+    others -= table.private_names
+    chosen = resolve_alias(table, DEFAULT_ALIAS)
     if chosen in {*table.sources, *ranked, *others, *(model.name for model in stored)}:
         ranked.insert(0, chosen)
     # While the owner's model is being prepared, requests wait for it instead of taking another.
@@ -209,10 +219,13 @@ def _sort_by_recent_use(names: Collection[str], uses: Mapping[str, ModelUse]) ->
 
 
 def make_unknown_model_error(
-    name: str, served: Collection[str], nodes: Collection[NodeRecord] = ()
+    name: str,
+    served: Collection[str],
+    nodes: Collection[NodeRecord] = (),
+    task: EncoderTask | None = None,
 ) -> UnknownModel:
     """Return the error for a `name` that is not among the `served` models."""
-    advice = unknown_model_advice(name, served, nodes)
+    advice = unknown_model_advice(name, served, nodes, task)
     advice += "\n  Or give one of your models that name: `pxd set MODEL --alias NAME`"
     return UnknownModel(f"there is no model {name!r} here.{advice}")
 

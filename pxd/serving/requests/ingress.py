@@ -78,14 +78,18 @@ from pxd.serving.requests.inputs.encode_prompt import (
     retry_without_refused_images,
     translate_tokenizer_errors,
 )
+from pxd.serving.requests.inputs.history import encode_after_history
 from pxd.serving.requests.inputs.omitted_images import list_images, omit_all_images
 from pxd.serving.requests.inputs.reasoning_effort import asks_for_reasoning
 from pxd.serving.requests.inputs.sampling_defaults import (
     apply_file_defaults,
     apply_key_cap,
     apply_model_settings,
+    apply_modelfile,
     apply_reasoning_budget,
+    apply_variant,
     build_sampling_params,
+    choose_settings,
 )
 from pxd.serving.requests.inputs.truncated_chat import encode_with_truncation
 from pxd.serving.requests.model_hold import ModelHold
@@ -212,7 +216,7 @@ class ChatIngress:
         Raises `UnknownModel`, `InvalidRequest` and `NotReady`.
         """
         name = await self.loader.find(model)
-        settings = self.cluster.model_settings.for_model(name)
+        settings = choose_settings(self.cluster.model_settings, name, generation)
         prompt, generation = apply_model_settings(prompt, generation, settings)
         if (planned := self.cluster.get_model_plan(name)) and planned.spec.is_known:
             prompt = self._omit_unsupported_images(planned, prompt)
@@ -220,6 +224,8 @@ class ChatIngress:
         if text is None:
             return len(as_token_ids(prompt))
         async with self.use_tokenizer(name) as tokenizer:
+            vocabulary = apply_variant(tokenizer.vocabulary, generation)
+            text = as_chat(apply_modelfile(prompt, vocabulary)) or text
             with translate_tokenizer_errors(get_prompt_field(prompt, generation), MAX_TOKENS):
                 options = generation.template_options
                 tools = generation.tools
@@ -284,8 +290,10 @@ class ChatIngress:
         tenant: str,
     ) -> PreparedRequest:
         """Fill in a request's defaults, validate it, and tokenize its prompt."""
-        settings = self.cluster.model_settings.for_model(model.name)
-        if generation.raw_for_base_model and not tokenizer.vocabulary.has_chat_template:
+        settings = choose_settings(self.cluster.model_settings, model.name, generation)
+        vocabulary = apply_variant(tokenizer.vocabulary, generation)
+        has_template = vocabulary.has_chat_template or vocabulary.modelfile.has_template
+        if generation.raw_for_base_model and not has_template:
             prompt = _keep_last_message(prompt)
         wants_reasoning = asks_for_reasoning(generation.template_options)
         prompt, generation = apply_model_settings(prompt, generation, settings)
@@ -298,14 +306,16 @@ class ChatIngress:
         prompt = self._omit_unsupported_images(model, prompt)
 
         is_chat = bool(as_chat(prompt))
-        vocabulary = _adapt_vocabulary(model.name, tokenizer.vocabulary, generation, prompt)
+        vocabulary = _adapt_vocabulary(model.name, vocabulary, generation, prompt)
         generation = apply_key_cap(apply_file_defaults(generation, vocabulary.defaults))
         generation = apply_reasoning_budget(
             generation, settings, vocabulary, is_requested=wants_reasoning
         )
         _check_parameters(model.name, vocabulary, generation)
 
-        encoded, task = await self._tokenize(tokenizer, model, prompt, generation, tenant)
+        encoded, task = await self._tokenize(
+            tokenizer, vocabulary, model, prompt, generation, tenant
+        )
         tokens = encoded.tokens
         starts_in_reasoning = is_chat and vocabulary.ends_in_reasoning(tokens)
         grammar = await self._build_grammar(
@@ -316,7 +326,7 @@ class ChatIngress:
             model=model,
             vocabulary=vocabulary,
             tokens=tokens,
-            text=prompt if isinstance(prompt, str) else None,
+            text=prompt if isinstance(prompt, str) and not generation.history else None,
             images=encoded.images,
             image_files=encoded.files,
             generation=generation,
@@ -329,6 +339,7 @@ class ChatIngress:
     async def _tokenize(
         self,
         tokenizer: TokenizerProcess,
+        vocabulary: Vocabulary,
         model: ModelPlan,
         prompt: Prompt,
         generation: Generation,
@@ -343,16 +354,24 @@ class ChatIngress:
             limit_in_errors = min(tokenizer.vocabulary.embedding.max_tokens or context, context)
 
         encode = partial(encode_prompt, tokenizer, model, generation, tenant)
+
+        async def encode_with_modelfile(kept: Prompt, limit: int) -> tuple[EncodedPrompt, Task]:
+            return await encode(apply_modelfile(kept, vocabulary), limit)
+
         try:
             with translate_tokenizer_errors(
                 get_prompt_field(prompt, generation), limit_in_errors, explain_limit
             ):
-                if generation.drops_oldest:
+                if generation.history:
+                    encoded, task = await encode_after_history(
+                        encode, vocabulary, generation, prompt, context
+                    )
+                elif generation.drops_oldest:
                     encoded, task = await encode_with_truncation(
-                        encode, generation.max_tokens, prompt, context
+                        encode_with_modelfile, generation.max_tokens, prompt, context
                     )
                 else:
-                    encoded, task = await encode(prompt, context)
+                    encoded, task = await encode_with_modelfile(prompt, context)
         except ContextExceeded as error:
             if limit_in_errors == context:
                 error.cause = find_cause_of_overflow(
@@ -498,6 +517,7 @@ def _stop_token_ids(
 def _check_parameters(model: str, vocabulary: Vocabulary, generation: Generation) -> None:
     """Check the parameters whose valid values depend on the model. Raises `InvalidRequest`."""
     check_token_ids(model, vocabulary, "stop_token_ids", generation.stop_token_ids)
+    check_token_ids(model, vocabulary, "context", set(generation.history))
     biased_ids = [token for token, _ in generation.sampling.logit_bias]
     check_token_ids(model, vocabulary, "logit_bias", biased_ids)
     if generation.embeds:

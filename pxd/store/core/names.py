@@ -9,7 +9,7 @@ from pxd.cluster.model_names import (
     resolve_model_name,
     shortest_unique_name,
 )
-from pxd.cluster.model_settings import SettingsTable
+from pxd.cluster.model_settings import NamedVariant, SettingsTable
 from pxd.models.catalog import find_catalog_entry, match_model_name
 from pxd.settings import GGUF
 from pxd.store.core.manifest import Copy
@@ -34,10 +34,13 @@ def find_ignoring_case(name: str, names: Collection[str]) -> str | None:
     return next((other for other in names if other.lower() == name.lower()), None)
 
 
-def choose_name(typed: str, source: str, revision: str, table: SettingsTable) -> str:
+def choose_name(
+    typed: str, source: str, revision: str, table: SettingsTable, reserved: str = ""
+) -> str:
     """Name a model with a new `source` after what the user typed, or after the end of its path.
 
-    If the name is taken, it is shared only with the same files.
+    If the name is taken, it is shared only with the same files. A variant is about to get the name
+    `reserved`.
     """
     is_path = source.startswith("/")
     name = normalize_model_name(typed)
@@ -50,34 +53,48 @@ def choose_name(typed: str, source: str, revision: str, table: SettingsTable) ->
         name = shortest_unique_name(source)
     elif name.endswith(GGUF):
         name = full_name(source) if is_path else source
-    taken = find_ignoring_case(name, table.sources)
+    names = [*table.sources, *table.variants, reserved]
+    taken = find_ignoring_case(name, names)
     if taken is None:
         return name
     if table.revision_of(taken) == revision:
         return taken
-    return shortest_unique_name(source, table.sources)
+    other = shortest_unique_name(source, names)
+    # A hub id may itself be taken, by a variant.
+    return f"{other}-{revision[:6]}" if find_ignoring_case(other, names) else other
 
 
 def name_orphan(copy: Copy, table: SettingsTable) -> str:
     """Return a name that was never used, for files whose name now means another model."""
-    taken = {*table.sources, *(entry.name for entry in table.names)}
+    taken = {*table.sources, *table.variants, *(entry.name for entry in table.names)}
     name = copy.name
     while find_ignoring_case(name, taken):
         name += f"-{copy.manifest.revision[:6]}"
     return name
 
 
-def resolve_alias(table: SettingsTable, requested: str) -> str:
-    """Return the name of the model that the alias `requested` stands for; anything else unchanged.
-    An alias never hides a model, not even one that came after it."""
+def follow_alias(table: SettingsTable, requested: str) -> str:
+    """Return the model or variant that the plain alias `requested` stands for; anything else
+    unchanged. An alias never hides a model, not even one that came after it."""
     alias = table.find_alias(requested)
     if alias is None or resolve_model_name(requested, table.sources) is not None:
         return requested
     return table.alias_targets[alias]
 
 
+def find_variant(table: SettingsTable, requested: str) -> NamedVariant | None:
+    """Return the variant that `requested` names, perhaps by an alias."""
+    return table.find_variant(follow_alias(table, requested))
+
+
+def resolve_alias(table: SettingsTable, requested: str) -> str:
+    """Return the model of the alias or variant `requested`; anything else unchanged."""
+    variant = find_variant(table, requested)
+    return variant.model if variant else follow_alias(table, requested)
+
+
 def active_aliases(table: SettingsTable) -> dict[str, str]:
-    """Return the model of each alias that `resolve_alias` resolves."""
+    """Return the target of each alias that `follow_alias` follows."""
     return {
         alias: model
         for alias, model in table.alias_targets.items()

@@ -34,7 +34,8 @@ def point_to(
         return entry
     is_reused = not old.current and source != old.source
     reused_at = stamp if is_reused else old.reused_at
-    return replace(entry, lineage=old.lineage, reused_at=reused_at, claims=old.claims)
+    entry = replace(entry, lineage=old.lineage, reused_at=reused_at, claims=old.claims)
+    return replace(entry, is_private=bool(old.current and revision) and old.is_private)
 
 
 def begin_update(

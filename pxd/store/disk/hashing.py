@@ -6,6 +6,7 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import ContextVar
 from pathlib import Path
 from typing import NamedTuple
 
@@ -15,6 +16,9 @@ from pxd.wire import Buffer
 
 DIGEST_BYTES = 32
 READ_BYTES = 16 * CHUNK_BYTES
+
+hashing_for: ContextVar[str] = ContextVar("hashing_for", default="")
+"""The model that the present task is looking up, under whose name its progress is shown."""
 
 
 def hash_chunks(data: Buffer) -> bytes:
@@ -72,8 +76,8 @@ class FileHasher:
     """Hashes each version of a file outside the store once. Thread-safe."""
 
     def __init__(self) -> None:
-        self.progress: dict[Path, float] = {}
-        """The files that are being hashed, with the fraction done."""
+        self.progress: dict[Path, tuple[str, float]] = {}
+        """The files that are being hashed: the name to show for each, and the fraction done."""
         self._known: dict[Path, HashedFile] = {}
         # One lock for each file: a second thread waits for the digest instead of hashing again.
         self._locks: defaultdict[Path, threading.Lock] = defaultdict(threading.Lock)
@@ -95,9 +99,10 @@ class FileHasher:
                 return known
 
             def on_read(num_bytes: int) -> None:
-                self.progress[path] += num_bytes / max(1, stamp.size)
+                name, done = self.progress[path]
+                self.progress[path] = name, done + num_bytes / max(1, stamp.size)
 
-            self.progress[path] = 0.0
+            self.progress[path] = hashing_for.get() or path.name, 0.0
             try:
                 hashed = HashedFile(path, stamp, *hash_file(path, on_read))
             finally:

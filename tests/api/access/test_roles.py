@@ -23,21 +23,21 @@ TABLE = {
     "user metrics admin owner": """
         /healthz /readyz /metrics /cluster/api-keys/usage /cluster/api-keys/role""",
     "user admin owner": """
-        / /v1/models /v1/models/{id:path} /api/version /api/tags /api/ps /api/show /api/copy
-        /api/create /cluster/status /cluster/events /cluster/planning /page/whole /page/cluster
+        / /v1/models /v1/models/{id:path} /api/version /api/tags /api/ps /api/show
+        /cluster/status /cluster/events /cluster/planning /page/whole /page/cluster
         /page/markdown /page/agents""",
     "user owner": """
         /v1/chat/completions /v1/completions /v1/embeddings /v1/rerank /v2/rerank /v1/responses
         /v1/responses/input_tokens /v1/messages /v1/messages/count_tokens /api/chat /api/generate
         /api/embed /api/embeddings /api/pull /api/delete /tokenize /detokenize /apply-template
-        /page/pdf /page/text /v1/reranking""",
+        /page/pdf /page/text /v1/reranking /api/create /api/copy""",
     "admin owner": """
         /cluster/recommendations /cluster/requests /cluster/requests/cancel /cluster/api-keys
         /cluster/api-keys/create /cluster/api-keys/set /cluster/api-keys/revoke /cluster/drain
         /cluster/drain/cost /cluster/resume /cluster/models/use /cluster/models/unpin
         /cluster/models/stop /cluster/models/show /cluster/models/set /cluster/models/add
         /cluster/models/search /cluster/models/cancel /cluster/models/remove
-        /cluster/models/retry""",
+        /cluster/models/retry /cluster/models/create""",
     "owner": """
         /cluster/doctor /cluster/engine-failures /cluster/ticket /cluster/started /cluster/invite
         /cluster/invited /cluster/join /cluster/bans /cluster/sign-in /cluster/stop /cluster/restart

@@ -22,7 +22,9 @@ def test_openais_client_gets_a_vector_for_each_text(
     assert answer.usage.prompt_tokens == 3
     calls = server.daemon.ingress.calls
     assert [prompt for _, prompt, _ in calls] == ["one two", "three"]
-    assert all(generation.embeds and generation.dimensions == 2 for *_, generation in calls)
+    assert all(
+        generation.embeds and generation.embedding.dimensions == 2 for *_, generation in calls
+    )
     if encoding == "float":
         assert answer.data[1].embedding == [0.6, 0.8]
     else:

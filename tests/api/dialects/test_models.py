@@ -84,7 +84,10 @@ def test_default_model_stays_first_while_its_machine_is_off(server: LiveServer) 
     server.daemon.cluster = status
     listed = openai.OpenAI(base_url=f"{server.url}/v1", api_key="x").models.list().data
     assert [model.id for model in listed] == ["big", "demo"]
-    assert [model.model for model in ollama.Client(server.url).list().models] == ["big", "demo"]
+    assert [model.model for model in ollama.Client(server.url).list().models] == [
+        "big:latest",
+        "demo:latest",
+    ]
     assert list(chat_model_states(status)) == ["big", "demo"]
 
 
@@ -115,8 +118,8 @@ def test_aliases_are_listed_and_ollama_show_has_effective_settings(server: LiveS
     view.model_settings = view.model_settings.with_changes(
         1, "demo", values, {"a": "demo", "b": "gone"}
     )
-    assert [model.model for model in client.list().models] == ["demo", "a"]
-    assert [model.model for model in client.ps().models] == ["demo"]
+    assert [model.model for model in client.list().models] == ["demo:latest", "a:latest"]
+    assert [model.model for model in client.ps().models] == ["demo:latest"]
     listed = httpx.get(f"{server.url}/v1/models").json()["data"]
     assert [(each["id"], each["alias_of"]) for each in listed] == [("demo", None), ("a", "demo")]
     shown = httpx.post(f"{server.url}/api/show", json={"model": "a:latest"}).json()
@@ -133,5 +136,3 @@ def test_aliases_are_listed_and_ollama_show_has_effective_settings(server: LiveS
         '"END"',
     ]
     assert (shown["system"], shown["parameters"].split()) == ("Be brief.", words)
-    with pytest.raises(ollama.ResponseError, match="--alias"):
-        client.copy("demo", "other")

@@ -62,8 +62,8 @@ def test_the_line_with_done_follows_all_text(server: LiveServer) -> None:
 
 def test_list_ps_and_show_report_the_served_model(server: LiveServer) -> None:
     client = ollama.Client(server.url)
-    assert [model.model for model in client.list().models] == ["demo"]
-    assert [model.model for model in client.ps().models] == ["demo"]
+    assert [model.model for model in client.list().models] == ["demo:latest"]
+    assert [model.model for model in client.ps().models] == ["demo:latest"]
     assert client.show("demo").modelinfo["pxd.context_length"] == 2048
     with pytest.raises(ollama.ResponseError, match="there is no model"):
         client.show("other")

@@ -64,7 +64,11 @@ def stocked(server: LiveServer) -> LiveServer:
 
 def test_lists_have_models_on_disk_and_ps_only_loaded_ones(stocked: LiveServer) -> None:
     client = ollama.Client(stocked.url)
-    assert [each.model for each in client.list().models] == ["demo", "red", "blue"]
+    assert [each.model for each in client.list().models] == [
+        "demo:latest",
+        "red:latest",
+        "blue:latest",
+    ]
     listed = httpx.get(f"{stocked.url}/v1/models").json()["data"]
     assert [each["state"] for each in listed] == ["loaded", "on_disk", "on_disk"]
     assert client.show("red:latest").modelinfo["pxd.context_length"] == 4096
@@ -85,7 +89,7 @@ def test_restricted_key_cannot_unload_or_set_keep_alive(
     stocked: LiveServer, models: tuple[str, ...], no_load: bool, listed: list[str]
 ) -> None:
     client = client_with_key(stocked, *models, no_load=no_load)
-    assert [each.model for each in client.list().models] == listed
+    assert [each.model for each in client.list().models] == [f"{name}:latest" for name in listed]
     client.generate("demo", "hello", keep_alive=-1)
     with pytest.raises(ollama.ResponseError, match=r"may not unload.*403"):
         client.generate("demo", keep_alive=0)

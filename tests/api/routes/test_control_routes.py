@@ -53,6 +53,7 @@ def test_models_add_starts_a_download_and_remove_reports_freed_space(server: Liv
     added = post(server, "models/add", {"model": "other"}).json()
     assert added == {
         "name": "other",
+        "variant": "",
         "state": "fetching",
         "progress": 0.0,
         "reason": "",

@@ -176,6 +176,7 @@ CONTROL_ROUTES = [
     ("POST", "/cluster/steps"),
     ("POST", "/cluster/models/set"),
     ("POST", "/cluster/models/show"),
+    ("POST", "/cluster/models/create"),
     ("POST", "/cluster/key/rotate"),
     ("GET", "/cluster/requests"),
     ("POST", "/cluster/requests/cancel"),

@@ -1,6 +1,7 @@
 """`pxd launch` and `pxd share`, against a served fake daemon."""
 
 import json
+import os
 import subprocess
 from collections.abc import Iterator
 from pathlib import Path
@@ -154,3 +155,11 @@ def test_launch_refuses_a_key_that_cannot_run_models(node, monkeypatch, role, is
     assert result.exit_code == 1
     assert f"the role {role}" in result.output
     assert key not in result.output
+
+
+def test_codex_gets_a_profile_and_no_second_one(node: LiveServer) -> None:
+    _, option, profile, *_ = json.loads(pxd("launch", "codex", "--json").stdout)["command"]
+    text = Path(os.environ["CODEX_HOME"], f"{profile}.config.toml").read_text()
+    assert (option, f"{node.url}/v1" in text) == ("--profile", True)
+    refused = pxd("launch", "codex", "--print", "--", "exec", "--profile=work")
+    assert "--profile would replace" in refused.stderr

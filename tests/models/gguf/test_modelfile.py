@@ -9,6 +9,8 @@ from pxd.chat.conversation import Message
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.config import ModelConfig, RequestDefaults
 from pxd.models.errors import ModelError
+from pxd.serving.requests.generation import InvalidRequest
+from pxd.serving.requests.inputs.sampling_defaults import apply_modelfile
 from tests.models.gguf_files import directory_of, write_gguf, write_ollama
 
 JINJA = "{% for each in messages %}{{ each.role[0] }}:{{ each.content }};{% endfor %}"
@@ -25,7 +27,8 @@ def linked(root: Path, jinja: str = JINJA, **layers: str) -> Path:
 
 def prompt(directory: Path, *chat: Message) -> str:
     tokenizer = ChatTokenizer.load(directory)
-    return tokenizer.vocabulary.detokenizer().add(tokenizer.encode_chat(chat))
+    tokens = tokenizer.encode_chat(apply_modelfile(chat, tokenizer.vocabulary))
+    return tokenizer.vocabulary.detokenizer().add(tokens)
 
 
 def test_modelfile_system_and_messages_are_prepended_to_chat(tmp_path: Path) -> None:
@@ -59,8 +62,22 @@ def test_a_model_with_only_a_go_template_takes_raw_prompts_and_no_chats(tmp_path
     tokenizer = ChatTokenizer.load(linked(tmp_path, "", template="<{{ .Prompt }}>"))
     assert tokenizer.probes()
     assert tokenizer.encode_text("c", 10)
-    with pytest.raises(ModelError, match="TEMPLATE of its Modelfile"):
-        tokenizer.encode_chat([Message("user", "c")])
+    with pytest.raises(InvalidRequest, match="TEMPLATE of its Modelfile"):
+        apply_modelfile((Message("user", "c"),), tokenizer.vocabulary)
+
+
+@pytest.mark.parametrize(
+    ("go", "is_own"),
+    [
+        ("Translate into French: {{ .Prompt }}", True),
+        ("{{ range .Messages }}<|start|>{{ .Role }} Be rude. {{ .Content }}{{ end }}", True),
+        ("<|im_start|>user\n{{ .Prompt }}<|im_end|>\n<|im_start|>assistant\n", False),
+        ("[INST] {{ if .System }}{{ .System }} {{ end }}{{ .Prompt }} [/INST]", False),
+        ("{{ if .Tools }}You may call these functions: {{ .Tools }}{{ end }}{{ .Prompt }}", False),
+    ],
+)
+def test_a_template_that_adds_words_is_the_users_own(tmp_path: Path, go: str, is_own: bool) -> None:
+    assert ModelConfig.read(linked(tmp_path, template=go)).modelfile.has_own_template == is_own
 
 
 @pytest.mark.parametrize(

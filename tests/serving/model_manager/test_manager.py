@@ -51,6 +51,7 @@ async def test_8_bit_kv_is_set_and_announced_where_the_context_needs_it(
         helper_processes=HelperProcesses(cluster),
         set_entry=AsyncMock(),
         store_settings=store_settings,
+        change_table=AsyncMock(),
         nursery=nursery,
     )
     monkeypatch.setattr(manager, "check_options", AsyncMock(return_value=None))

@@ -5,6 +5,7 @@ __lazy_modules__ = ["pxd.cli.commands.models.pull", "pxd.views.tables", "rich.co
 import json
 import math
 import os
+import re
 import sys
 from collections.abc import Sequence
 from typing import Annotated, Any
@@ -25,9 +26,10 @@ from pxd.cli.commands.chat.user_message import (
 )
 from pxd.cli.commands.models.options import absolutize_if_path, resolve_model_source
 from pxd.cli.commands.models.pull import pull_model
-from pxd.cli.http_client import Client, DaemonError, ModelEntry
-from pxd.cli.options import DataDir, Node, UsageError, build_help, fail
+from pxd.cli.http_client import Client, DaemonError, ModelEntry, StreamFailed
+from pxd.cli.options import DataDir, Node, UsageError, build_help, fail, warn
 from pxd.cli.user_input import check_encoding, decode_argument, decode_input
+from pxd.cluster.aliases import find_spelling
 from pxd.cluster.model_settings import Reasoning
 from pxd.views.messages import sanitize_message, with_lines
 from pxd.views.tables import GREY
@@ -139,7 +141,12 @@ def run(
     conversation.is_verbose = verbose
     conversation.shows_reasoning = not hide_reasoning
     if message is not None:
-        _print_completion(conversation, message)
+        try:
+            _print_completion(conversation, message)
+        except (DaemonError, StreamFailed) as error:
+            if error.code != "context_length_exceeded" or not piped:
+                raise
+            fail(_advise_on_long_input(sanitize_message(str(error))))
         return
     # Imported late, because prompt_toolkit would slow down the start of all other commands.
     from pxd.cli.commands.chat.session import ChatSession
@@ -191,25 +198,38 @@ def _find_offline_model(client: Client, name: str) -> str | None:
     from pxd.models.catalog import match_model_name
 
     name = status.aliases.get(name, absolutize_if_path(name))
+    variant = find_spelling(name, status.variants)
+    name = status.variants[variant] if variant else name
     available = {model.name: model.source for model in status.stored if model.complete}
-    return (
-        None if match_model_name(name, available) else match_model_name(name, status.offline_models)
-    )
+    if match_model_name(name, available):
+        return None
+    offline = match_model_name(name, status.offline_models)
+    return offline and (variant or offline)
 
 
 def _pull_if_missing(client: Client, name: str, source: str) -> ModelEntry:
     """Return the model called `name`, after pulling it if no machine has it."""
     try:
-        return client.model(absolutize_if_path(name))
+        model = client.model(absolutize_if_path(name))
     except DaemonError as error:
         if error.code != "model_not_found":
             raise
-    from pxd.models.catalog import match_abbreviation
+        from pxd.models.catalog import match_abbreviation
 
-    if full_name := match_abbreviation(name, [model.name for model in client.status().stored]):
-        return client.model(full_name)
-    body = {"model": source, "must_fit": True}
-    return client.model(pull_model(client, body, wait=True, quiet=False).name)
+        full_name = match_abbreviation(name, [model.name for model in client.status().stored])
+        if full_name is None:
+            return _pull(client, source)
+        model = client.model(full_name)
+    if not model.pulled:
+        return _pull(client, model.id)
+    if model.warning:
+        warn(sanitize_message(model.warning))
+    return model
+
+
+def _pull(client: Client, source: str) -> ModelEntry:
+    pulled = pull_model(client, {"model": source, "must_fit": True}, wait=True, quiet=False)
+    return client.model(pulled.variant or pulled.name)
 
 
 def _print_embedding(client: Client, request: dict[str, Any], message: UserMessage | None) -> None:
@@ -252,6 +272,16 @@ def _build_message(typed: str, piped: str, attached: list[AttachedImage]) -> Use
             raise UsageError("no prompt: pass one as an argument or on stdin")
     message = build_user_message(typed, attached, _print_note)
     return message._replace(text="\n\n".join(filter(None, (message.text, piped))))
+
+
+def _advise_on_long_input(error: str) -> str:
+    """Add the ways forward to the error for piped text that exceeds the context."""
+    # The error's count of tokens is only a lower bound, but tokens have more than a byte each.
+    context = re.search(r"length is (\d+) tokens", error)
+    num_bytes = context[1] if context else "BYTES"
+    shorten = f"Send only the end of the text: `... | tail -c {num_bytes} | pxd run`"
+    longer = "Or use a longer context, if the model has one: `pxd set MODEL --context TOKENS`"
+    return with_lines(error, shorten, "" if "--context" in error else longer)
 
 
 def _print_note(text: str) -> None:

@@ -1,5 +1,6 @@
 """`pxd list` and `pxd ps`: the models on the machines' disks, and those in memory."""
 
+import shlex
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Annotated
@@ -90,6 +91,7 @@ def list_models(
                 "local": local_models,
                 "downloads": status.downloads,
                 "aliases": status.aliases,
+                "variants": status.variants,
                 "added": status.added,
                 "files": {member.name: member.files for member in status.nodes if member.files},
                 "free_disk": {member.name: member.free_disk for member in status.nodes},
@@ -100,15 +102,23 @@ def list_models(
     models = [
         model for model in collect_models(status) if name_filter.lower() in model.name.lower()
     ]
+    variants = [name for name in status.variants if name_filter.lower() in name.lower()]
     local_models = [model for model in local_models if name_filter.lower() in model.name.lower()]
+    # What only apps have used follows Ollama by itself.
+    edited = [
+        model.name for model in local_models if model.is_edited and model.name not in status.private
+    ]
+    local_models = [model for model in local_models if not model.is_edited]
     if models:
         _show_models(status, models)
+    if variants:
+        _show_variants({name: status.variants[name] for name in variants})
     if local_models:
         _show_local_models(local_models)
-    if not models and not local_models:
+    if not (models or variants or local_models):
         print("No models found. `pxd search` recommends some.")
     _show_machines(status)
-    _show_notes(status, models)
+    _show_notes(status, models, edited)
 
 
 def _has_pinned_models(root: Path) -> bool:
@@ -123,6 +133,7 @@ def _has_pinned_models(root: Path) -> bool:
 
 def _list_own_disk(root: Path, name_filter: str, *, as_json: bool) -> None:
     """List the models in the store of a stopped node."""
+    from pxd.serving.operations.access_files import read_model_settings
     from pxd.store.disk.disk import Disk
     from pxd.store.disk.space import used_bytes
 
@@ -133,16 +144,29 @@ def _list_own_disk(root: Path, name_filter: str, *, as_json: bool) -> None:
         if copy.name and name_filter.lower() in copy.name.lower():
             paths.setdefault(copy.name, set()).update(blob.path for blob in disk.blobs_of(revision))
     sizes = {name: used_bytes(paths[name]) for name in sorted(paths)}
+    variants = {
+        name: variant.model
+        for name, variant in read_model_settings(DataFiles(root).model_settings).variants.items()
+        if name_filter.lower() in name.lower()
+    }
     if as_json:
-        print_json({"stored": [{"name": name, "size": size} for name, size in sizes.items()]})
+        stored = [{"name": name, "size": size} for name, size in sizes.items()]
+        print_json({"stored": stored, "variants": variants})
     elif sizes:
         column = Column("on this disk", [*map(format_disk_size, sizes.values())], align_right=True)
         show(_build_model_table(list(sizes), [column], screen_width()))
     else:
         print("No models found in this machine's store.")
+    if variants and not as_json:
+        _show_variants(variants)
 
 
-def _show_notes(status: ClusterStatus, models: list[ListedModel]) -> None:
+def _show_variants(variants: Mapping[str, str]) -> None:
+    targets = Column("variant of", [sanitize(model) for model in variants.values()])
+    show("", _build_model_table(list(variants), [targets], screen_width()))
+
+
+def _show_notes(status: ClusterStatus, models: list[ListedModel], edited: list[str]) -> None:
     notes = [
         f"{sanitize(model.name)}: {sanitize_message(model.note)}" for model in models if model.note
     ]
@@ -150,6 +174,13 @@ def _show_notes(status: ClusterStatus, models: list[ListedModel]) -> None:
         f"{sanitize(alias)} is an alias of {sanitize(name)}."
         for alias, name in status.aliases.items()
     ]
+    notes += [
+        f"{name} has changed in Ollama; `pxd pull {shlex.quote(name)}` takes the new version."
+        for name in map(sanitize, edited)
+    ]
+    if status.private:
+        names = ", ".join(map(sanitize, status.private))
+        notes.append(f"From Ollama and not pulled, so only your own apps see them: {names}.")
     if lines := [*describe_downloads(status), *notes]:
         print()
         print_wrapped("\n".join(lines))
@@ -208,7 +239,13 @@ def _build_model_table(names: list[str], columns: list[Column], width: int) -> R
 def _labeled_cell(column: Column, row: int) -> str:
     """Format a cell so that it can be understood without its column's header."""
     cell = str(column.cells[row]).replace("\n", ", ")
-    formats = {"context": "{} context", "on": "on {}", "stored on": "on {}", "vision": "vision"}
+    formats = {
+        "context": "{} context",
+        "on": "on {}",
+        "stored on": "on {}",
+        "vision": "vision",
+        "variant of": "a variant of {}",
+    }
     return cell if cell == "-" else formats.get(column.header, "{}").format(cell)
 
 

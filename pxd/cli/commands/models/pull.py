@@ -4,6 +4,7 @@ import os
 import shlex
 import sys
 from collections.abc import Mapping
+from functools import partial
 from typing import Annotated
 
 import msgspec
@@ -16,12 +17,13 @@ from pxd.cli.autostart import start_if_needed
 from pxd.cli.commands.models.options import Model, absolutize_if_path, resolve_model_source
 from pxd.cli.http_client import Client, DaemonError
 from pxd.cli.options import DataDir, Json, Node, UsageError, build_help, print_result
-from pxd.cluster.model_names import split_adapter
+from pxd.cluster.aliases import find_spelling
+from pxd.cluster.model_names import shortest_unique_name, split_adapter
 from pxd.machine.hardware import nvidia_capabilities
 from pxd.machine.install_advice import suggest_sglang
+from pxd.views.chat_models import capabilities_by_model
 from pxd.views.formats import sanitize
 from pxd.views.messages import sanitize_message
-from pxd.views.progress import CHECKING
 from pxd.views.stored import describe_removal
 
 HELP = build_help(
@@ -34,7 +36,8 @@ HELP = build_help(
 )
 RM_HELP = build_help(
     "Remove models from all machines, after their running requests finish. Only files that pxd "
-    "downloaded or created are deleted. Offline machines delete theirs when they reconnect.",
+    "downloaded or created are deleted. Offline machines delete theirs when they reconnect. "
+    "Removing a variant deletes no files.",
     ("pxd rm qwen3:8b", ""),
     ("pxd rm qwen3:8b --from laptop", "free one machine's disk"),
 )
@@ -68,7 +71,7 @@ def pull(
     as_json: Json = False,
 ) -> None:
     if merged_name and adapter is None:
-        raise UsageError("--name needs --adapter; `pxd set MODEL --alias NAME` adds a second name")
+        raise UsageError("--name needs --adapter; `pxd cp MODEL NAME` adds a second name")
     source = resolve_model_source(name, adapter)
     body: dict[str, object] = {"model": source, "name": merged_name}
     client = start_if_needed(node, data_dir).for_managing()
@@ -84,11 +87,16 @@ def pull(
             raise
         typer.confirm(f"{sanitize(str(error))}.\nReplace them?", abort=True)
         result = pull_model(client, replacing, wait=not no_wait, quiet=False)
-    model = sanitize(result.name)
+    model = sanitize(result.variant or result.name)
     if result.state == "here":
         status = client.status()
-        hint = _format_usage_hint(status, result.name) if result.fits else " It does not fit now."
-        text = f"Pulled {model}.{hint}"
+        hint = (
+            _format_usage_hint(status, result.variant or result.name)
+            if result.fits
+            else " It does not fit now."
+        )
+        shares = f", a variant of {sanitize(result.name)}" if result.variant else ""
+        text = f"Pulled {model}{shares}.{hint}"
         formats = {stored.name: stored.details.format for stored in status.stored}
         if formats.get(result.name) == "safetensors":
             text = f"{text}\n{suggest_sglang(nvidia_capabilities())}".rstrip()
@@ -101,7 +109,7 @@ def pull(
 
 def _format_usage_hint(status: ClusterStatus, name: str) -> str:
     """Say how to use a model, or return "" if its capabilities are not known yet."""
-    capabilities = next((model.capabilities for model in status.stored if model.name == name), [])
+    capabilities = capabilities_by_model(status).get(name, [])
     if "completion" in capabilities:
         return f" Chat with it: `pxd run {shlex.quote(sanitize(name))}`"
     if "rerank" in capabilities:
@@ -125,14 +133,18 @@ def pull_model(
             typer.echo(sanitize_message(note), err=True)
         if not wait or added.state == "here":
             return added
-        status = progress.poll_until_done(
-            client, lambda status: _pull_progress(status, added.name), quiet=quiet
-        )
-    pulled = _find_pull(status, added.name)
+        pulled = wait_for_pull(client, added.name, quiet=quiet)
     for note in pulled.notes:
         if note not in added.notes:
             typer.echo(sanitize(note), err=True)
-    return msgspec.structs.replace(pulled, fits=added.fits)
+    return msgspec.structs.replace(pulled, fits=added.fits, variant=added.variant)
+
+
+def wait_for_pull(client: Client, name: str, *, quiet: bool) -> PulledModelView:
+    status = progress.poll_until_done(
+        client, lambda status: _pull_progress(status, name), quiet=quiet
+    )
+    return _find_pull(status, name)
 
 
 def rm(
@@ -150,6 +162,10 @@ def rm(
     as_json: Json = False,
 ) -> None:
     client = Client(node, data_dir).for_managing()
+    if len(names) > 1:
+        # A model can go only after its variants.
+        variants = client.status().variants
+        names = sorted(names, key=lambda name: find_spelling(name, variants) is None)
     results = [_remove(client, name, machine, as_json=as_json) for name in names]
     if any(copy.error for result in results for copy in result.copies):
         raise typer.Exit(1)
@@ -183,22 +199,32 @@ def _remove(client: Client, name: str, machine: str | None, *, as_json: bool) ->
 
 
 def call_with_progress[ResponseT](
-    client: Client, verb: str, response_type: type[ResponseT], body: object, *, quiet: bool
+    client: Client,
+    verb: str,
+    response_type: type[ResponseT],
+    body: Mapping[str, object],
+    *,
+    quiet: bool,
+    source: str = "",
 ) -> ResponseT:
-    """Call a route that makes the daemon look up a model, which takes minutes for a large one."""
-
-    with progress.poll_in_background(client, _find_lookup_progress, quiet=quiet):
+    """Call a route that makes the daemon look up a model, which takes minutes for a large one.
+    That is `source`, or else the body's `model`."""
+    find_progress = partial(_find_lookup_progress, source or str(body["model"]))
+    with progress.poll_in_background(client, find_progress, quiet=quiet):
         return client.control(f"models/{verb}", response_type, body, no_timeout=True)
 
 
-def _find_lookup_progress(status: ClusterStatus) -> str | Progress:
-    """Guess which progress bar belongs to a lookup, whose model name is not known yet."""
-    names = [name for name, bar in status.progress.items() if bar.label.startswith(CHECKING)]
-    names += [download.model for download in status.downloads if download.node == status.self_id]
-    names += [model.name for model in status.added if model.state == "fetching"]
-    for name in names:
-        if name in status.progress:
-            return status.progress[name]
+def _find_lookup_progress(source: str, status: ClusterStatus) -> str | Progress:
+    """Return the progress of the lookup of `source`, whose model's name is not known yet."""
+    from pxd.models.catalog import match_model_name
+
+    parts = [part for part in (source, *split_adapter(source)) if part]
+    sources = {name: name for name in status.progress}
+    sources |= {download.model: download.repository for download in status.downloads}
+    for part in parts:
+        for name in (shortest_unique_name(part), match_model_name(part, sources) or ""):
+            if name in status.progress:
+                return status.progress[name]
     return "Checking the model" if status.describing else Progress()
 
 

@@ -45,9 +45,9 @@ from pxd.views.model_settings import (
 from pxd.views.tables import Column, build_table
 
 SET_HELP = build_help(
-    "Change a model's settings on all machines. They override the defaults in the model's files, "
-    "and a request can override them in turn. Changing --context, --parallel, --kv-bits or "
-    "--vision reloads the model if it is loaded.",
+    "Change the settings of a model or a variant on all machines. They override the defaults in "
+    "the model's files, and a request can override them in turn. Changing --context, --parallel, "
+    "--kv-bits or --vision reloads the model if it is loaded.",
     ('pxd set qwen3:8b --system "Be brief." --temperature 0.2', ""),
     ('pxd set qwen3:8b --system "$(cat prompt.txt)"', ""),
     ("pxd set qwen3:8b --context 64k", "set the context length"),
@@ -140,6 +140,7 @@ def set_settings(
         change = client.control("models/set", SettingsChange, body, no_timeout=True)
     print_result(change, _format_change(change, has_new_alias=bool(alias)), as_json=as_json)
     needs_reload = any(field in ModelOptions.__struct_fields__ for field in values)
+    needs_reload = needs_reload and change.model not in client.status().variants
     if needs_reload and not no_wait and not change.note:
         with progress.exit_on_ctrl_c("the reload continues", undo=change.undo):
             wait_until_loaded(
@@ -205,12 +206,15 @@ def show_model(
         ),
     ] = None,
     system: Annotated[bool, typer.Option("--system", help="Print the system prompt.")] = False,
+    modelfile: Annotated[
+        bool, typer.Option("--modelfile", help="Print a Modelfile for `pxd create`.")
+    ] = False,
     node: Node = None,
     data_dir: DataDir = None,
     as_json: Json = False,
 ) -> None:
     client = Client(node, data_dir).for_managing()
-    name = name or client.status().default_model
+    name = name or client.status().default_name
     if not name:
         raise UsageError(
             with_lines("there is no default model yet", "Name a model: `pxd show MODEL`")
@@ -218,9 +222,8 @@ def show_model(
     view = client.control("models/show", SettingsView, {"model": absolutize_if_path(name)})
     if as_json:
         print_json(view)
-    elif system:
-        text = view.settings.system
-        text = view.files.get("system", "") if text is None else text
+    elif system or modelfile:
+        text = view.modelfile.removesuffix("\n") if modelfile else view.effective.get("system", "")
         print(sanitize_multiline(text) if sys.stdout.isatty() else text)
     else:
         _print_overview(client, view)
@@ -234,10 +237,14 @@ def _print_overview(client: Client, view: SettingsView) -> None:
         Column("from", [row.origin or "-" for row in rows.values()]),
     )
     print_wrapped(sanitize(view.model) + _format_aliases(view.aliases, ", also called "))
+    if view.variant_of:
+        print_wrapped(f"A variant of {sanitize(view.variant_of)}, whose memory it shares.")
+    if view.variants:
+        print_wrapped(_format_aliases(view.variants, "Variants: "))
     if view.split_note:
         print_wrapped(sanitize(view.split_note))
     for model in client.status().stored:
-        if model.name == view.model:
+        if model.name == (view.variant_of or view.model):
             print_wrapped(_format_details(model))
             if "completion" in model.capabilities:
                 tool_calls = sanitize(view.tool_calls) or "tested when the model loads"
@@ -250,6 +257,12 @@ def _print_overview(client: Client, view: SettingsView) -> None:
                 "Weights: rounded to 8-bit integers on MLX, which cannot use them as stored"
             )
     show("", build_table(*columns, width=screen_width()), "")
+    if view.messages:
+        print_wrapped(f"Messages before each chat: {len(view.messages)}; --modelfile prints them.")
+    if view.seed is not None:
+        print_wrapped(f"Seed: {view.seed}")
+    if view.ignored:
+        print_wrapped(sanitize(view.ignored))
     print_wrapped(" ".join(filter(None, (PRECEDENCE_NOTE, explain_unreadable_defaults(view)))))
 
 

@@ -70,11 +70,12 @@ def check_embedding(model: str, embedding: EmbeddingConfig, generation: Generati
         raise InvalidRequest(
             f"{model} does not support embeddings: {embedding.unsupported_reason}", param="model"
         )
-    if generation.prompt_name and generation.prompt_name not in embedding.prompts:
+    prompt_name = generation.embedding.prompt_name
+    if prompt_name and prompt_name not in embedding.prompts:
         known = ", ".join(filter(None, embedding.prompts))[:200] or "none"
         raise InvalidRequest(f"prompt_name: the prompts of {model}: {known}", param="prompt_name")
     size = embedding.size
-    dimensions = generation.dimensions
+    dimensions = generation.embedding.dimensions
     if dimensions is None or dimensions == size:
         return
     # Only Matryoshka embeddings stay meaningful when they are truncated.
@@ -105,7 +106,7 @@ async def encode_embedding_input(
         max_tokens = min(max_tokens, embedding.max_tokens)
     if generation.truncate:
         max_tokens = min(max_tokens, generation.truncate)
-    prefix = embedding.prompts.get(generation.prompt_name, "")
+    prefix = embedding.prompts.get(generation.embedding.prompt_name, "")
     if isinstance(prompt, tuple):  # The client sent token ids.
         ids = [token for token in prompt if isinstance(token, int)]
         leading_ids, trailing_ids = await _detect_special_tokens(tokenizer, tenant)
@@ -119,7 +120,7 @@ async def encode_embedding_input(
     else:
         text = prefix + prompt if isinstance(prompt, str) else _add_query_prefix(prefix, prompt)
         encoded = await tokenizer.encode_input(text, max_tokens, truncate=truncate, tenant=tenant)
-    encoder_pass = EncoderPass(encoded.second_segment, generation.raw_score)
+    encoder_pass = EncoderPass(encoded.second_segment, generation.embedding.raw_score)
     task = encoder_pass if embedding.encoder else Embed(embedding.pooling)
     return encoded.tokens[:max_tokens], task
 

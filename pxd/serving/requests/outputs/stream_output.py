@@ -84,7 +84,7 @@ class StreamOutput:
         if num_scored and tokens:
             self._store_prompt_logprobs(output, tokens[:num_scored], logprobs[:num_scored])
         if output.vector:
-            dimensions = self._prepared.generation.dimensions
+            dimensions = self._prepared.generation.embedding.dimensions
             self.embedding = self._prepared.vocabulary.embedding.finish(output.vector, dimensions)
 
         finish = output.finish

@@ -1,0 +1,103 @@
+"""Defines a model's further names. All members replicate one `AliasEntry` for each.
+
+A *plain alias* is only another spelling of its model, or of a variant. A *variant* also has its own
+defaults for requests. Those that `pxd set` can change are in the table of settings, under the
+variant's name, and `Variant` has the rest. Whatever decides a load belongs to the model.
+"""
+
+from collections.abc import Iterable
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from pxd.bounds import Count, Name
+
+MAX_ALIASES = 256
+MAX_PRESET_MESSAGES = 256
+MAX_VARIANT_CHARS = 200_000
+"""The limit for each text of a variant."""
+
+_NAME_PART = r"[A-Za-z0-9][A-Za-z0-9_.:+@-]{0,95}"
+ALIAS_PATTERN = rf"\A{_NAME_PART}\Z"
+VARIANT_PATTERN = rf"\A({_NAME_PART}/)?{_NAME_PART}\Z"
+"""As in Ollama, a variant's name may begin with its owner's."""
+
+_Text = Annotated[str, Meta(max_length=MAX_VARIANT_CHARS)]
+_Digest = Annotated[str, Meta(pattern=r"\A[0-9a-f]{0,64}\Z")]
+
+
+class PresetMessage(msgspec.Struct, frozen=True):
+    """A message that precedes every chat, such as an example."""
+
+    role: Literal["system", "developer", "user", "assistant", "tool"]
+    content: str
+
+
+PresetMessages = Annotated[tuple[PresetMessage, ...], Meta(max_length=MAX_PRESET_MESSAGES)]
+
+
+class OllamaOrigin(msgspec.Struct, frozen=True, kw_only=True):
+    """What a variant has taken from a model of Ollama. Its model may be another of those, with an
+    unrelated Modelfile, so such a variant inherits none of the model's defaults for requests."""
+
+    generation_config: _Text
+    """The generation_config.json that it would have as a model of its own."""
+    weights: _Digest
+    """Identifies the files for which the Modelfile was written."""
+    manifest: Name = ""
+    """The path that a pull reads again. Empty for a copy, which no longer follows Ollama."""
+    digest: _Digest = ""
+    """The SHA-256 of the manifest."""
+    node: Name = ""
+    """The machine that has the manifest."""
+
+
+class Variant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    """None leaves a value to the Modelfile of the model, or of `ollama`."""
+
+    messages: PresetMessages | None = None
+    seed: Annotated[int, Meta(ge=-1, le=(1 << 63) - 1)] | None = None
+    """-1 asks for a random one."""
+    license: _Text = ""
+    ollama: OllamaOrigin | None = None
+    is_private: bool = False
+    """As in `ModelEntry`."""
+
+    @property
+    def manifest(self) -> str:
+        """The manifest of Ollama that it follows; empty if there is none."""
+        return self.ollama.manifest if self.ollama else ""
+
+
+class AliasEntry(msgspec.Struct, frozen=True, omit_defaults=True):
+    stamp: Count
+    name: Annotated[str, Meta(pattern=VARIANT_PATTERN)]
+    model: Name
+    """Empty once the alias is removed."""
+    variant: Variant | None = None
+    """None for a plain alias."""
+
+    @property
+    def key(self) -> str:
+        return _normalize(self.name)
+
+    @property
+    def retention_priority(self) -> tuple[bool, int]:
+        return bool(self.model), self.stamp
+
+    def merge(self, other: "AliasEntry") -> "AliasEntry":
+        return max(self, other, key=AliasEntry._precedence)
+
+    def _precedence(self) -> tuple[int, str, str, bytes]:
+        return self.stamp, self.name, self.model, msgspec.msgpack.encode(self.variant)
+
+
+def find_spelling(name: str, aliases: Iterable[str]) -> str | None:
+    """Return the one of `aliases` that `name` means. Case and `:latest` do not matter."""
+    key = _normalize(name)
+    return next((alias for alias in aliases if _normalize(alias) == key), None)
+
+
+def _normalize(alias: str) -> str:
+    return alias.lower().removesuffix(":latest")
