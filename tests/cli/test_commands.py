@@ -369,6 +369,7 @@ def test_client_commands_import_no_heavy_packages(
     imported = set(result.stdout.splitlines()[-1].split()[1:])
     assert "typer" in imported
     assert not imported & HEAVY
+    assert "pydantic" not in imported
 
 
 @pytest.mark.parametrize("is_slow", [True, False], ids=["slow-cpu", "fast-mac"])

@@ -10,7 +10,6 @@ import sys
 from collections.abc import Sequence
 from typing import Annotated, Any
 
-import msgspec
 import typer
 from rich.console import Console
 
@@ -119,13 +118,14 @@ def run(
     system = system and decode_argument(system, "--system", encoding)
     start_if_needed(node, data_dir)
     client = make_private_client(node, data_dir)
-    offline_model = _find_offline_model(client, name) if name else None
+    pulled = _find_pulled_model(client, name) if name else None
+    offline_model = _find_offline_model(client, name) if name and not pulled else None
     if offline_model:
         # Do not download it again. The node waits for the machine that has it, or names it.
         options["model"] = offline_model
     elif name and source:
         try:
-            model = _pull_if_missing(client, name, source)
+            model = pulled or _pull_if_missing(client, name, source)
         except DaemonError as error:
             if prompt and name.isalpha():
                 remedy = 'If this is a prompt, quote it: `pxd run "PROMPT"`'
@@ -175,23 +175,18 @@ def _parse_response_format(text: str) -> dict[str, object]:
         raise UsageError(f"--format must be `json` or a JSON schema: {error}") from error
 
 
-class _StoredModel(msgspec.Struct):
-    name: str
-    source: str = ""
-    complete: bool = False
-
-
-class _ModelNames(msgspec.Struct):
-    """A part of `ClusterStatus`, whose types take longer to import than a short response takes."""
-
-    stored: list[_StoredModel] = []
-    aliases: dict[str, str] = {}
-    offline_models: dict[str, str] = {}
+def _find_pulled_model(client: Client, name: str) -> ModelEntry | None:
+    """Return the model called `name` in the usual case, which needs no status of the cluster."""
+    try:
+        model = client.model(absolutize_if_path(name))
+    except DaemonError:
+        return None  # `_pull_if_missing` asks again, unless the model is offline.
+    return model if model.pulled and not model.warning else None
 
 
 def _find_offline_model(client: Client, name: str) -> str | None:
     """Return the full name of the model called `name`, if only offline machines have it."""
-    status = client.get("/cluster/status", _ModelNames)
+    status = client.status()
     if not status.offline_models:
         return None
     # The catalog is slow to import, and most runs do not need it.
