@@ -32,6 +32,11 @@ async def encode_after_history(
     history = list(generation.history)
     if history[-1] in vocabulary.eos:
         history.pop()  # The template closes the turn.
+    # Shorten or refuse it before it is decoded, which takes far more memory than its ids.
+    while len(history) >= context:
+        if not generation.drops_oldest:
+            raise PromptTooLong(len(history))
+        _drop_older_half(history)
     prompt = apply_modelfile(prompt, vocabulary, is_first=False)
     while True:
         encoded, task = await encode(_after_stand_in(prompt, history, vocabulary), context)
@@ -41,12 +46,16 @@ async def encode_after_history(
         reserve = min(generation.max_tokens or context, context // 4)
         if not generation.drops_oldest or len(tokens) + reserve <= context or len(history) <= 1:
             break
-        del history[1 : len(history) // 2 + 1]  # The first token may be BOS.
+        _drop_older_half(history)
     if len(tokens) >= context:
         raise PromptTooLong(len(tokens))
     shift = len(history) - start
     images = (msgspec.structs.replace(span, start=span.start + shift) for span in encoded.images)
     return EncodedPrompt(tokens, tuple(images), encoded.files), task
+
+
+def _drop_older_half(history: list[int]) -> None:
+    del history[1 : len(history) // 2 + 1]  # The first token may be BOS.
 
 
 def _after_stand_in(prompt: Prompt, history: Sequence[int], vocabulary: Vocabulary) -> Prompt:
