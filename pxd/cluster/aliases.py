@@ -12,6 +12,7 @@ import msgspec
 from msgspec import Meta
 
 from pxd.bounds import Count, Name
+from pxd.cluster.model_names import normalize_model_name
 
 MAX_ALIASES = 256
 MAX_PRESET_MESSAGES = 256
@@ -94,8 +95,8 @@ class AliasEntry(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def find_spelling(name: str, aliases: Iterable[str]) -> str | None:
-    """Return the one of `aliases` that `name` means. Case and `:latest` do not matter."""
-    key = _normalize(name)
+    """Return the one of `aliases` that `name` means. Case, `hf.co/` and `:latest` do not matter."""
+    key = _normalize(normalize_model_name(name))
     return next((alias for alias in aliases if _normalize(alias) == key), None)
 
 

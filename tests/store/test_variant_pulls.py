@@ -8,6 +8,7 @@ from trio.testing import MockClock
 
 from pxd.api_types.operations import VariantDefinition
 from pxd.cluster.model_choice import ChoiceError
+from pxd.serving.requests.find_model import default_model
 from pxd.store.pulls import Request
 from tests.models.gguf_files import write_gguf, write_ollama
 
@@ -147,3 +148,23 @@ async def test_create_leaves_a_files_name_to_the_variant(clock: MockClock, home:
     assert (created.name, created.model) == ("tutor", "files/tutor")
     with pytest.raises(ChoiceError, match="is the name of a model"):
         await home.anna.variants.create("files/tutor", VariantDefinition(base="demo"))
+
+
+async def test_a_variant_answers_to_ollamas_name_for_the_hub(clock: MockClock, home: Home):
+    add_to_ollama(home, "pirate", system="Arr.")
+    manifest = home.root / "ollama/manifests/hf.co/acme/Tiny-GGUF/Q4_K_M"
+    manifest.parent.mkdir(parents=True)
+    add_to_ollama(home, "bare").rename(manifest)
+    name = "hf.co/acme/Tiny-GGUF:Q4_K_M"
+    await home.anna.pull("pirate")
+    assert await home.anna.manager.unpulled.use(name)
+    assert home.anna.table.find_variant(name).model == "pirate"
+    assert (await home.anna.remover.remove(name)).variant_of == "pirate"
+
+
+async def test_an_unpulled_model_is_never_the_default(clock: MockClock, home: Home):
+    add_to_ollama(home, "default", system="Arr.")
+    await home.anna.manager.unpulled.use("default")
+    assert default_model(home.anna.cluster) != "default"
+    await home.anna.pull("default")
+    assert default_model(home.anna.cluster) == "default"

@@ -10,6 +10,7 @@ from pxd.api_types.operations import CreatedVariant, VariantDefinition
 from pxd.api_types.stored import RemovedModel
 from pxd.cluster.aliases import VARIANT_PATTERN, Variant
 from pxd.cluster.model_choice import ChoiceError
+from pxd.cluster.model_names import normalize_model_name
 from pxd.cluster.model_settings import (
     LOAD_FIELDS,
     ModelSettings,
@@ -98,7 +99,7 @@ class Variants:
 
     def _check_name(self, requested_name: str) -> str:
         """Return the spelling under which a variant is stored."""
-        name = requested_name.removesuffix(":latest")
+        name = normalize_model_name(requested_name)
         if variant := self._table.find_variant(name):
             return variant.name
         if not re.match(VARIANT_PATTERN, name):

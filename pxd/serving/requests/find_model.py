@@ -17,6 +17,7 @@ from collections.abc import Collection, Mapping, Sequence
 import trio
 
 from pxd.api_types.inference import ErrorCause
+from pxd.cluster.aliases import find_spelling
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import NodeRecord
@@ -184,7 +185,9 @@ def _rank_models(cluster: Cluster, *, may_load: bool) -> list[str]:
         others |= {DEMO_MODEL, *whole.intersection(offline_models(cluster))}
     others -= table.private_names
     chosen = resolve_alias(table, DEFAULT_ALIAS)
-    if chosen in {*table.sources, *ranked, *others, *(model.name for model in stored)}:
+    known = {*table.sources, *ranked, *others, *(model.name for model in stored)}
+    # One of Ollama's models may be called `default`, and nobody may have pulled it.
+    if chosen in known and not find_spelling(DEFAULT_ALIAS, table.private_names):
         ranked.insert(0, chosen)
     # While the owner's model is being prepared, requests wait for it instead of taking another.
     if is_preparing_model(cluster):
