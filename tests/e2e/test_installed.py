@@ -84,9 +84,8 @@ def test_the_documented_command_installs_a_pxd_that_splits_a_model(
     if kind == "wheel":
         run("uv", "build", "--wheel", "--out-dir", tmp_path, cwd=root / "source")
         [source] = map(str, tmp_path.glob("pxd-*.whl"))
-    command, update = re.findall(r"^uv tool install .*", docs.read("hardware"), re.M)
-    for line in (command, update):
-        run("bash", "-c", line.replace("git+URL", source), cwd=tmp_path)
+    [command] = re.findall(r"^uv tool install .*", docs.read("hardware"), re.M)
+    run("bash", "-c", command.replace("git+URL", source), cwd=tmp_path)
 
     [packages] = root.glob("tools/pxd/lib/*/site-packages")
     installed = {package.name: package for package in distributions(path=[str(packages)])}
@@ -100,6 +99,12 @@ def test_the_documented_command_installs_a_pxd_that_splits_a_model(
             each.name for each in required if each.marker and each.marker.evaluate(environment)
         }
         assert ("mlx" in names, "torch" in names) == (True, needs_torch)
+
+    advice = subprocess.run(
+        [tmp_path / "bin/pxd", "update"], capture_output=True, text=True, timeout=DEADLINE_S
+    )
+    [update] = re.findall(r"uv tool install .*'", advice.stdout + advice.stderr)
+    run("bash", "-c", update, cwd=tmp_path)
 
     monkeypatch.setattr(Daemon, "launcher", [str(tmp_path / "bin/pxd")])
     with cluster(tmp_path, ["anna", "ben"], "--max-layers", "4") as [anna, _]:
