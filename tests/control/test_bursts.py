@@ -68,6 +68,16 @@ async def test_first_plan_after_a_start_is_not_debounced(clock: MockClock) -> No
         assert await seconds_until_planned(leader) < 0.1 * QUIET_S
 
 
+async def test_pinned_model_is_planned_at_once(clock: MockClock) -> None:
+    leader = Leader(Models(description), a=16)
+    leader.choose()
+    async with leading(leader):
+        await trio.sleep(10)
+        leader.choose("sums")
+        await trio.sleep(0.5 * QUIET_S)
+        assert serving(leader) == [["a"]]
+
+
 async def test_continuous_joins_do_not_postpone_planning_forever(clock: MockClock) -> None:
     leader = Leader(Models(description), a=2)
     async with leading(leader):
