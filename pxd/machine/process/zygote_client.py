@@ -105,7 +105,7 @@ class _Zygote:
             except OSError as error:
                 log.info("the %s starts without the zygote: %s", label, error)
                 self.failed.set()
-                return None
+        return None
 
     async def _fork(
         self, command: Sequence[str], label: str, environment: Mapping[str, str]
