@@ -7,7 +7,6 @@ own. pypdf's layout mode knows where each piece begins and ends, but has no publ
 import re
 import unicodedata
 from dataclasses import replace
-from functools import partial
 from itertools import groupby
 from typing import NamedTuple
 
@@ -61,13 +60,13 @@ class _WordAssembler(LayoutTextAssembler):
         if run is None:
             return
         names = "character_spacing", "word_spacing", "horizontal_scaling"
-        measure = partial(run.font.get_advance, **{n: getattr(self.state, n) for n in names})
+        spacing = {name: getattr(self.state, name) for name in names}
         texts = run.codes if run.is_text else run.font.get_unicode_characters(run.codes)
         # A line to write on, and a printed box, are words of their own.
         pairs = zip(run.codes, texts, strict=True)
         for _, group in groupby(pairs, lambda pair: pair[1].isspace() or _APART.get(pair[1])):
             codes, glyphs = zip(*group, strict=True)
-            advance = measure("".join(codes), font_size=run.font_size)
+            advance = run.font.get_advance("".join(codes), font_size=run.font_size, **spacing)
             # The letters of a ligature come in the order of reading.
             text = "".join(g[::-1] if _RIGHT_TO_LEFT_GLYPH.fullmatch(g) else g for g in glyphs)
             super().show_text(run=replace(run, codes=text, is_text=True, advance=advance))
