@@ -84,7 +84,11 @@ def _cache_key(settings: Settings) -> str:
 def load_cached_devices(settings: Settings) -> tuple[Device, ...]:
     """Return the devices that an earlier start measured; empty if they must be measured."""
     stored = hardware.load_cached(settings.files.hardware, _cache_key(settings), _Measured)
-    return stored.devices if stored else ()
+    devices = stored.devices if stored else ()
+    # Plans may use all that `--memory` allows, which leaves no room for a later measurement.
+    if settings.memory is not None and any(device.is_provisional for device in devices):
+        return ()
+    return devices
 
 
 def store_speeds(settings: Settings, devices: tuple[Device, ...]) -> None:

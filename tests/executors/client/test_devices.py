@@ -494,6 +494,15 @@ async def test_late_measurement_gives_what_a_full_start_would(cpu_box: Box) -> N
     assert await measure_devices(cpu_box.settings(memory=8)) == (completed,)
 
 
+async def test_start_with_a_memory_limit_takes_no_provisional_cpu_from_the_cache(
+    cpu_box: Box,
+) -> None:
+    await measure_devices(cpu_box.settings())
+    limited = cpu_box.settings(memory=1)
+    assert not load_cached_devices(limited)
+    assert await measure_devices(limited) == load_cached_devices(limited)
+
+
 async def test_cpu_whose_late_measurement_fails_runs_gguf_and_tries_again(cpu_box: Box) -> None:
     settings = cpu_box.settings()
     [provisional] = await measure_devices(settings)
