@@ -109,6 +109,24 @@ async def test_unsupported_model_lists_each_nodes_reason_until_a_capable_one_joi
         assert leader.used == {"c"}
 
 
+async def test_node_that_loses_an_engine_while_describing_refuses_only_for_itself(
+    clock: MockClock,
+) -> None:
+    def lose_engine() -> ModelDescription:
+        leader.record("a", software="only GGUF")
+        raise ExecutorError("it runs only GGUF")
+
+    leader = Mixed(Models(lose_engine), a=16)
+    async with trio.open_nursery() as leader.nursery:
+        await leader.nursery.start(leader.network.run)
+        await leader.join("b", 16, Models(description))
+        leader.record("a", software=leader.cluster.members["b"].record.software)
+        await leader.run_for(100)
+        assert leader.used == {"b"}
+        assert leader.lacks == ["a cannot run it: it runs only GGUF"]
+        leader.nursery.cancel_scope.cancel()
+
+
 async def test_layer_split_is_one_that_both_nodes_executors_support(clock: MockClock) -> None:
     async with mixed(8, cutting(2, 3), b=cutting(2, 4)) as leader:
         assert (leader.used, leader.cuts) == ({"a", "b"}, {2})

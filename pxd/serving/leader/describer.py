@@ -188,6 +188,15 @@ class Describer:
 
         An `ExecutorError` becomes a `refused` spec. Other errors of `ModelSpecs.spec` propagate.
         """
+        software = self._cluster.record.software
+        spec = await self._run_executor(query)
+        # A late measurement may find an engine broken. The answer would then be wrong for the other
+        # nodes that have the former software.
+        if self._cluster.record.software != software:
+            raise ModelError("its engines have changed meanwhile")
+        return spec
+
+    async def _run_executor(self, query: SpecQuery) -> ModelSpec:
         try:
             spec = await self._models.spec(query.model, query.options, query.revision)
         except ExecutorError as error:
