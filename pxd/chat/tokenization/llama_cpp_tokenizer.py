@@ -106,6 +106,9 @@ def _load_vocab_only(file: Path) -> int:
 
     parameters = _llama.llama_model_default_params()
     parameters.vocab_only = True
+    # By default, llama.cpp asks each GPU for its free memory, and CUDA's context then takes some.
+    no_devices = (ctypes.c_void_p * 1)()
+    parameters.devices = ctypes.addressof(no_devices)
     # Save the log callback and restore it afterwards: an executor's process has its own.
     previous = _llama.llama_log_callback()
     data = ctypes.c_void_p()
