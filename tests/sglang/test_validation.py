@@ -108,7 +108,7 @@ def replay_does_nothing() -> None:
 
 
 def largest_graph_does_nothing() -> None:
-    GRAPH_BATCH_SIZES.append(8)  # Validation's three prompts fit the one before.
+    GRAPH_BATCH_SIZES.extend([8, 16])  # Validation decodes five rows at most.
     replay = as_gpu.Graph.replay
     graphs = []  # SGLang captures the largest first.
     torch.cuda.CUDAGraph = lambda: graphs.append(as_gpu.Graph()) or graphs[-1]
