@@ -110,7 +110,8 @@ def test_no_step_pins_memory(card, tmp_path):
     pipeline = start(directory_of(with_head(tmp_path, "qwen35"), tmp_path), WHOLE)
     card.new_events()
     first, *rest = PROMPTS[0]
-    pipeline.run([[first]], 2, sampling=SamplingParams(logprobs=1), task=Score(tuple(rest)))
+    scoring = {"sampling": SamplingParams(logprobs=1), "task": Score(tuple(rest))}
+    pipeline.run([[first]], len(rest) + 2, **scoring)
     assert "pinned" not in {event.name for event in card.new_events()}
 
 
