@@ -5,6 +5,7 @@
 The counts are the same on Metal, where the host waits for all that was started together.
 """
 
+import ctypes
 import io
 import sys
 from collections.abc import Callable, Iterator
@@ -68,10 +69,23 @@ def _watched(owner: Any, name: str, note: Callable[[list[mx.array]], None]) -> A
 
 
 @contextmanager
+def _mutable(kind: type) -> Iterator[None]:
+    """Let the methods of an extension's type be replaced, which MLX forbids from Python 3.15."""
+    flags = ctypes.c_ulong.from_address(id(kind) + 21 * ctypes.sizeof(ctypes.c_void_p))
+    assert flags.value == kind.__flags__, "`tp_flags` has moved"
+    immutable = flags.value & 1 << 8  # Py_TPFLAGS_IMMUTABLETYPE
+    flags.value &= ~immutable
+    try:
+        yield
+    finally:
+        flags.value |= immutable
+
+
+@contextmanager
 def counting_waits() -> Iterator[list[Wait]]:
     """Yields the list to which waits are added meanwhile."""
     queue = _Queue()
-    with ExitStack() as stack:
+    with _mutable(mx.array), ExitStack() as stack:
         stack.enter_context(_watched(mx, "async_eval", queue.start))
         for owner, name in _READS:
             stack.enter_context(_watched(owner, name, queue.read))
