@@ -61,6 +61,15 @@ class _Http11(H11Protocol):
         else:
             await super().stream_send(event)
 
+    async def _maybe_recycle(self) -> None:
+        """Take the next request only once the app has ended.
+
+        hypercorn also tries at the end of a request's body. After an early response, such as an
+        error, the app's end would then close a connection that the client takes to be open.
+        """
+        if self.stream is None:
+            await super()._maybe_recycle()
+
     def _is_reusable(self) -> bool:
         is_complete = self.connection.our_state is DONE and self.connection.their_state is DONE
         return is_complete and self.stream is not None  # A client that hangs up ends the stream.

@@ -106,6 +106,16 @@ def test_a_client_that_reads_nothing_is_dropped(
         assert server.daemon.ingress.answers[0].cancelled
 
 
+def test_a_connection_outlasts_responses_that_precede_their_requests_bodies(
+    server: LiveServer,
+) -> None:
+    with connect(server) as connection:
+        for _ in range(30):  # The order of the server's tasks is random.
+            connection.sendall(b"POST /no HTTP/1.1\r\nHost: localhost\r\nContent-Length: 2\r\n\r\n")
+            read_until(connection, b"}")
+            connection.sendall(b"{}")
+
+
 def test_a_connection_serves_many_requests(server: LiveServer) -> None:
     with connect(server) as connection:
         for _ in range(3):
