@@ -299,6 +299,8 @@ async def test_running_compiler_defers_the_load_timeout(
 
     with trio.fail_after(DEADLINE_S):
         async with fake_executor(reply_timeout=1.0) as executor, trio.open_nursery() as nursery:
+            with patch.object(executor, "_get_timeout_s", return_value=DEADLINE_S):  # It starts.
+                await executor.load(LoadSpec(path="/", start=0, end=1), lambda _: None)
             nursery.start_soon(load)
             compiled_s = 0.0
             while compiled_s < 1.25:
