@@ -168,4 +168,7 @@ def test_update_of_a_package_prints_the_guides_command_with_its_url(
         assert part.endswith(" 'pxd[torch] @ git+https://example.com/pxd.git'")
     options = command.partition(" 'pxd[")[0]
     guide = (Path(__file__).parents[4] / "pxd/docs/hardware.md").read_text()
-    assert options.split(" install ")[1].removeprefix("--python ")[4:] in guide
+    if installer == "uv":
+        assert options.split(" --reinstall-package pxd ")[1] in guide
+    else:
+        assert options.endswith(" -m pip install --force-reinstall --no-deps")
