@@ -163,6 +163,8 @@ class CountingPipeline:
             now=self._now,
             offload_pacer=self._pacer,
         ).begin(self._slot_hashes)
+        # Such long drafts only shorten the run, and the policy has no prices for them.
+        self.head.timings.speculation.step_done = lambda *_: None
         self._memory: dict[int, Prefix | None] = {}
 
     def _unload(self) -> None:
