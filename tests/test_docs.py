@@ -88,7 +88,8 @@ def test_the_guides_name_models_and_routes_that_exist() -> None:
 
 
 RUNNABLE = {"list", "ps", "show", "set", "pin", "unpin", "status", "events", "key", "plan", "run"}
-NEEDS_MORE = {"64k", "Qwen/Qwen3-8B", "Qwen/Qwen3.8-27B-FP8", "all-minilm", "--node"}
+RUNNABLE |= {"cp"}
+NEEDS_MORE = {"64k", "Qwen/Qwen3-8B", "Qwen/Qwen3.8-27B-FP8", "all-minilm", "--node", "reviewer"}
 """A larger model, other files, a download or another machine."""
 
 
