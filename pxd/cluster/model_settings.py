@@ -341,7 +341,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
 
     @cached_property
     def public_sources(self) -> dict[str, str]:
-        """Those of `sources` that everybody may hear of."""
+        """The sources of the models that API keys and other accounts may see, by name."""
         return {name: path for name, path in self.sources.items() if name not in self.private_names}
 
     @property

@@ -95,7 +95,8 @@ class RequestTable:
         return request_id, active_request
 
     def take_outputs(self) -> list[Delivery]:
-        outputs, self._outputs = self._outputs, []
+        outputs = self._outputs
+        self._outputs = []
         return outputs
 
     def is_self_test(self, request_id: int) -> bool:

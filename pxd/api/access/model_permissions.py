@@ -132,11 +132,11 @@ def _list_capabilities(request: Request, status: ClusterStatus) -> dict[str, Seq
 def _unknown_model_error(
     name: str, usable: Mapping[str, Sequence[str]], capability: str
 ) -> UnknownModel:
-    task = encoder_task_from_capabilities([capability]) if capability else None
-    names = [
-        each for each in usable if task in (None, encoder_task_from_capabilities(usable[each]))
-    ]
-    return make_unknown_model_error(name, names, task=task)
+    if not capability:
+        return make_unknown_model_error(name, list(usable), task=None)
+    task = encoder_task_from_capabilities([capability])
+    capable = [model for model in usable if encoder_task_from_capabilities(usable[model]) == task]
+    return make_unknown_model_error(name, capable, task=task)
 
 
 def require_usable(request: Request, daemon: Daemon, name: str) -> None:

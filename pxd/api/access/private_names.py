@@ -23,7 +23,10 @@ def list_hidden_names(request: Request) -> frozenset[str]:
     daemon: Daemon = request.app.state.daemon
     table = daemon.model_settings.table
     private = table.private_names
-    return private - {each.model for each in table.variants.values() if each.name not in private}
+    public_variants = [
+        variant for variant in table.variants.values() if variant.name not in private
+    ]
+    return private - {variant.model for variant in public_variants}
 
 
 def refuse_private_name(request: Request, name: str) -> None:

@@ -145,7 +145,9 @@ class ModelRoutes:
 
     async def _with_contexts(self, models: list[_ListedModel]) -> list[_ListedModel]:
         """Give the models that have no pipeline the context that they would get."""
-        unloaded = {each.model: each.stored for each in models if each.stored and not each.context}
+        unloaded = {
+            entry.model: entry.stored for entry in models if entry.stored and not entry.context
+        }
         contexts = await self._daemon.forecast_contexts(list(unloaded.values()))
         return [
             msgspec.structs.replace(entry, context=contexts.get(entry.model, entry.context))
@@ -155,7 +157,7 @@ class ModelRoutes:
     async def _find_model(self, request: Request, requested: str) -> _ListedModel:
         name = self._daemon.model_settings.follow_alias(requested)
         entries = {entry.name: entry for entry in self._list_usable_models(request)}
-        sources = {each.name: each.source for each in entries.values() if not each.alias_of}
+        sources = {entry.name: entry.source for entry in entries.values() if not entry.alias_of}
         if match := name if name in entries else match_model_name(name, sources):
             [entry] = await self._with_contexts([entries[match]])
             return entry

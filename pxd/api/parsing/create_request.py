@@ -56,11 +56,12 @@ class CreateRequest(msgspec.Struct, rename={"base": "from"}):
         if any(message.images or message.tool_calls or message.thinking for message in messages):
             raise unsupported_parameter_error("messages", "those of a variant have only text")
         licenses = [self.license] if isinstance(self.license, str) else self.license or ()
+        presets = tuple(PresetMessage(message.role, message.content) for message in messages)
         return VariantDefinition(
             base=self.base,
             system=self.system or None,
             parameters=self.parameters or {},
-            messages=tuple(PresetMessage(each.role, each.content) for each in messages) or None,
+            messages=presets or None,
             license="\n".join(licenses),
         )
 

@@ -121,7 +121,7 @@ class SettingsManager:
         return msgspec.structs.replace(
             view,
             aliases=self.aliases_of(view.model),
-            variants=[each.name for each in self.table.variants_of(view.model)],
+            variants=[variant.name for variant in self.table.variants_of(view.model)],
             unread=problem,
             tool_calls=self._model_manager.specs.tool_support(name).summary,
             layouts=describe_loaded_layouts(model, self._cluster.members) if model else [],
