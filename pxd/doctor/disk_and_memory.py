@@ -9,6 +9,7 @@ import psutil
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
 from pxd.machine import hardware
+from pxd.machine.process.memory import measure_family_bytes
 from pxd.settings import DataFiles
 from pxd.views import formats
 
@@ -44,7 +45,7 @@ def measure(files: DataFiles) -> DiskAndMemory:
         total=hardware.memory_total(),
         available=hardware.memory_available(),
         swapped=psutil.swap_memory().used,
-        pxd_resident=_own_memory(),
+        pxd_resident=measure_family_bytes(),
     )
 
 
@@ -54,21 +55,6 @@ def _free_bytes(path: Path) -> int:
         with suppress(OSError):
             return int(psutil.disk_usage(str(parent)).free)
     return 0
-
-
-def _own_memory() -> int:
-    """Return the resident bytes of this process and its descendants."""
-    total = 0
-    this_process = psutil.Process()
-    for process in (this_process, *this_process.children(recursive=True)):
-        with suppress(psutil.Error):  # It may have just ended.
-            # Skip forked workers, which have their parent's command line and share its memory.
-            if (
-                process == this_process
-                or process.cmdline() != psutil.Process(process.ppid()).cmdline()
-            ):
-                total += process.memory_info().rss
-    return total
 
 
 def check_disk(machine: DiskAndMemory | None) -> list[Finding]:
