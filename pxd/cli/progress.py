@@ -31,6 +31,9 @@ from pxd.views.messages import as_one_line, with_lines
 from pxd.views.tables import BLUE, GREY, draw_bar
 
 POLL_INTERVAL_S = 0.5
+MIN_POLL_INTERVAL_S = 0.03
+POLL_DELAY = 0.05
+"""A command polls more often at first, so that it ends at most this share of its time late."""
 SPINNER_DELAY_S = 1.0
 """Shorter waits show nothing, since nobody could read it."""
 
@@ -132,6 +135,7 @@ def poll_until_done(client: Client, pending: PendingCheck, *, quiet: bool) -> Cl
     Shows the progress unless `quiet`. Ends the command if the wait stays blocked, or if the daemon
     goes away.
     """
+    began = time.monotonic()
     blocked_since = None
     with open_spinner(quiet=quiet) as show_progress:
         while True:
@@ -148,7 +152,8 @@ def poll_until_done(client: Client, pending: PendingCheck, *, quiet: bool) -> Cl
             if not text:
                 return status
             show_progress(text)
-            time.sleep(POLL_INTERVAL_S)
+            interval_s = max(MIN_POLL_INTERVAL_S, POLL_DELAY * (time.monotonic() - began))
+            time.sleep(min(interval_s, POLL_INTERVAL_S))
 
 
 def list_peer_names(status: ClusterStatus) -> list[str]:
