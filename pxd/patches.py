@@ -156,6 +156,18 @@ def defer_libp2p_imports() -> None:
     defer_package_init("libp2p")
     defer_package_init("libp2p.transport")
     defer_package_init("libp2p.security")
+    # Only a type alias needs this class. `from ... import` looks for a `__path__`, too.
+    defer_package_init("libp2p.transport.quic.stream", QUICStream=object, __path__=[])
+    defer_imports("libp2p.crypto.rsa", "Crypto")
+    defer_imports("libp2p.tools.anyio_service", "anyio")
+
+
+def defer_typer_imports() -> None:
+    """Defer the modules that Typer needs only for help, completion and tracebacks.
+
+    Remove this when Typer imports them lazily.
+    """
+    defer_imports("typer", "difflib", "platform", "shutil", "subprocess", "traceback")
 
 
 def defer_hypercorn_imports() -> None:

@@ -3,6 +3,8 @@
 A node that needs no API key gives each secret that it is sent a cache of its own.
 """
 
+__lazy_modules__ = ["pxd.cluster.api_keys"]
+
 import hmac
 import secrets
 from pathlib import Path

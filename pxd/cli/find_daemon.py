@@ -1,6 +1,7 @@
 """Finds the daemon that a command talks to."""
 
 import os
+import sys
 from contextlib import suppress
 from pathlib import Path
 from stat import S_ISREG
@@ -61,6 +62,12 @@ class DaemonAddress(msgspec.Struct, frozen=True):
 
 def is_process_running(pid: int) -> bool:
     """Whether a process of that id exists and has not ended."""
+    if sys.platform == "linux":  # Importing psutil would take a tenth of a short command's time.
+        try:
+            status = Path(f"/proc/{pid}/stat").read_bytes()
+        except (FileNotFoundError, ProcessLookupError):
+            return False
+        return not status.rpartition(b")")[2].startswith(b" Z")
     import psutil
 
     try:

@@ -44,6 +44,7 @@ from pxd.cli.commands.node.ticket_input import CommandWithJoin
 from pxd.cli.ollama_compat import reject_unsupported, translate_arguments
 from pxd.cli.options import CommandError, PlainHelp, build_help, fail
 from pxd.cli.patches import defer_pydantic
+from pxd.machine.process.lean_imports import importing_quickly
 from pxd.patches import hide_torch
 from pxd.settings import NoHome
 from pxd.views.messages import sanitize_message
@@ -162,7 +163,8 @@ class _LazyCommands(Mapping[str, Any]):
 
 
 def _build_command(name: str, summary: str, define: Definition) -> Any:
-    command, text = define()
+    with importing_quickly():
+        command, text = define()
     parent = typer.Typer(rich_markup_mode=None, pretty_exceptions_enable=False)
     if isinstance(command, typer.Typer):
         parent.add_typer(command, name=name, help=summary)

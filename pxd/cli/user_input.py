@@ -1,5 +1,7 @@
 """Reads text and API keys from stdin, arguments and the environment."""
 
+__lazy_modules__ = ["pxd.cluster.api_keys"]
+
 import os
 import re
 

@@ -1,5 +1,7 @@
 """Puts events into words, for `pxd events`, `pxd status`, the page and the log."""
 
+__lazy_modules__ = ["pxd.views.tables", "rich.table"]
+
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import UTC, datetime

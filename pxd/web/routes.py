@@ -6,6 +6,8 @@ another node can do no harm even if it got into the page as HTML.
 Only browsers get the page at `/`. Other clients get the response of `/health` there.
 """
 
+__lazy_modules__ = ["segno"]
+
 import base64
 import hashlib
 import os

@@ -3,23 +3,31 @@
 import gc
 import os
 import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
 from importlib import import_module
 from types import ModuleType
 
 
-def import_quickly(name: str) -> ModuleType:
-    """Import a module with the garbage collector paused, which saves a tenth of the time.
+@contextmanager
+def importing_quickly() -> Iterator[None]:
+    """Pause the garbage collector within a block of imports, which saves a tenth of their time.
 
     All objects that exist afterwards are frozen, so later collections skip them.
     """
-    if name in sys.modules:
-        return import_module(name)
     gc.disable()
     try:
-        return import_module(name)
+        yield
     finally:
         gc.freeze()
         gc.enable()
+
+
+def import_quickly(name: str) -> ModuleType:
+    if name in sys.modules:
+        return import_module(name)
+    with importing_quickly():
+        return import_module(name)
 
 
 def import_numpy_without_threads() -> None:

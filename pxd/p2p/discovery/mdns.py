@@ -9,6 +9,8 @@ which the status lists as `foreign`.
 The zeroconf library blocks and has its own threads. `_run_zeroconf` bridges them to trio.
 """
 
+__lazy_modules__ = ["zeroconf"]
+
 import concurrent.futures
 import hmac
 import ipaddress
