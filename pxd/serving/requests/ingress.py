@@ -125,7 +125,7 @@ class ChatIngress:
         self.tokenizers = tokenizers
         self.cluster = cluster
         self.dispatch = Dispatch(network, cluster, nursery, metrics)
-        self.loader = ModelLoader(cluster, settings)
+        self.loader = ModelLoader(cluster, settings, tokenizers.expect)
         self._nursery = nursery
 
     async def run(self) -> None:

@@ -90,7 +90,11 @@ class ModelLoader:
     The owner calls `on_change` whenever the plan or a record has changed.
     """
 
-    def __init__(self, cluster: Cluster, settings: Settings) -> None:
+    def __init__(
+        self, cluster: Cluster, settings: Settings, expect: Callable[[str], None] = lambda _: None
+    ) -> None:
+        """`expect` is told the names that requests ask for before there is a plan."""
+        self._expect = expect
         self._cluster = cluster
         self._settings = settings
         self._requests: dict[str, _ModelRequests] = {}
@@ -238,6 +242,8 @@ class ModelLoader:
         The wait ends at the client's `deadline` with `DeadlineExceeded`. Without a deadline, it
         ends after `FIND_TIMEOUT_S` with `NotReady`.
         """
+        if self._cluster.plan is None and requested_name and may_load:
+            self._expect(requested_name)
         has_deadline = deadline < math.inf
         give_up_at = deadline if has_deadline else trio.current_time() + FIND_TIMEOUT_S
         with trio.move_on_at(give_up_at):

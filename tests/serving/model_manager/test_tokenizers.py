@@ -8,6 +8,8 @@ from trio.testing import wait_all_tasks_blocked
 from pxd.cluster.models_on_disk import ModelOnDisk
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.serving.model_manager.tokenizers import Tokenizers
+from pxd.serving.requests.model_loader import ModelLoader
+from pxd.settings import Settings
 from tests.serving.views import choose, view
 from tests.support.specs import spec
 
@@ -105,3 +107,23 @@ async def test_the_process_that_checked_a_template_serves_the_model(
     assert await tokenizers.tokenizer("m") is built[-1]
     await tokenizers.check_template(tmp_path)
     assert [process.stop.called for process in built] == [True] * (num_built - 1) + [False]
+
+
+async def test_a_request_that_waits_for_the_first_plan_starts_its_tokenizer(
+    nursery: trio.Nursery, tmp_path: Path
+) -> None:
+    is_started = trio.Event()
+
+    async def run(task_status: trio.TaskStatus) -> None:
+        task_status.started()
+        is_started.set()
+
+    cluster = view("a")
+    store = Mock(metadata=AsyncMock(return_value=tmp_path), revision={"here": "r", "no": ""}.get)
+    tokenizers = Tokenizers(cluster, store, Mock(return_value=Mock(run=run)), nursery)
+    loader = ModelLoader(cluster, Settings(data_dir=tmp_path, name="a"), tokenizers.expect)
+    for name in ("no", "here"):
+        nursery.start_soon(loader.find, name)
+    with trio.fail_after(30):
+        await is_started.wait()
+    assert {call.args[0] for call in store.metadata.call_args_list} == {"here"}
