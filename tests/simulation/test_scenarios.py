@@ -49,6 +49,11 @@ def test_old_pin_answers_until_its_replacement_is_on_disk() -> None:
 
 
 @pytest.mark.slow
+def test_machines_load_their_last_stages_before_there_is_a_plan() -> None:
+    play(0, 1, 2, 3, module="tests.simulation.cold_start")
+
+
+@pytest.mark.slow
 def test_16_concurrent_users_on_four_stages_exceed_20_tokens_per_s() -> None:
     cluster = "--machines 4*m4-16 --model qwen3.6:27b --replicas 1 --parallel 16"
     users = "--users 16 --prompt 100 --output 40 --warm-s 20 --measured-s 40"

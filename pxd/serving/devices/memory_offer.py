@@ -6,22 +6,20 @@ Sizes are in bytes.
 
 import logging
 import math
-import sys
 from collections.abc import Sequence
-from contextlib import suppress
 
-import psutil
 import trio
 from msgspec.structs import replace
 
 from pxd.cluster.engine_failure import MEMORY_FAILURES
 from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_pipelines, is_overcommitted
-from pxd.cluster.plans import spares_as_pipelines
+from pxd.cluster.plans import EARLY_PREFIX, spares_as_pipelines
 from pxd.cluster.records import Device, device_labels
 from pxd.cluster.reports import StageReport
 from pxd.executors.client.devices import query_free_memory
 from pxd.machine import hardware
 from pxd.machine.memory_budget import GPU_MARGIN, Ram, assign_memory_offers
+from pxd.machine.process.memory import measure_family_bytes
 from pxd.planning.model import make_device_id
 from pxd.serving.cluster_state.view import Cluster
 from pxd.settings import Settings
@@ -164,7 +162,11 @@ class MemoryOffers:
         return any(stage.lacks_memory for stage in self._cluster.record.stages)
 
     def _is_allocating(self) -> bool:
-        return any(stage.load_step == "load" for stage in self._cluster.record.stages)
+        """Whether a stage is taking memory, or has some that no plan accounts for."""
+        return any(
+            stage.load_step == "load" or stage.pipeline.startswith(EARLY_PREFIX)
+            for stage in self._cluster.record.stages
+        )
 
     def _has_stage_in(self, *states: str) -> bool:
         return any(stage.state in states for stage in self._cluster.record.stages)
@@ -213,12 +215,4 @@ def _measure_usable_ram(gpu_weight_bytes: int) -> int:
 
     The weights on a GPU that shares the RAM may count as neither resident nor available.
     """
-    daemon = psutil.Process()
-    resident = 0
-    for process in (daemon, *daemon.children(recursive=True)):
-        with suppress(psutil.Error):  # It may have ended.
-            memory = process.memory_info()
-            resident += memory.rss
-            if sys.platform == "linux":
-                resident -= memory.shared  # Mapped files count as available already.
-    return hardware.memory_available() + max(resident, gpu_weight_bytes)
+    return hardware.memory_available() + max(measure_family_bytes(), gpu_weight_bytes)
