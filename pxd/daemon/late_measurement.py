@@ -1,7 +1,8 @@
 """Measures the engine for safetensors once a model needs it, if the start has left that out.
 
 Until then the node's CPU is provisional (`Device.is_provisional`). The measurement takes all cores
-for some seconds, so it runs only while no stage works, and yields to one that begins to.
+for some seconds, so it runs only while no stage works, and yields to one that begins to. It also
+waits for free memory, since it must not push out the weights of a model that barely fits.
 """
 
 import logging
@@ -10,8 +11,9 @@ from collections.abc import Callable
 import trio
 from msgspec.structs import replace
 
+from pxd.cluster.plan_memory import bytes_reserved_by_models, usable_bytes
 from pxd.cluster.records import Device
-from pxd.executors.client.devices import complete_measurement
+from pxd.executors.client.devices import PROVISIONAL_OVERHEAD, complete_measurement
 from pxd.executors.client.executor_choice import add_preferred_executor, software_fingerprint
 from pxd.executors.client.ready_executors import ReadyExecutors
 from pxd.serving.cluster_state.view import Cluster
@@ -37,14 +39,15 @@ class LateMeasurement:
         self._executors = executors
         self._are_stages_busy = are_stages_busy
         self._is_requested = False
+        self._is_measuring = False
         self._is_done = False
 
     async def request(self) -> None:
-        """Have the engine measured, and wait for that unless it has to wait for a stage."""
+        """Have the engine measured, and wait for that unless it cannot begin yet."""
         if not self._is_requested:
             self._is_requested = True
             self._cluster.changed.notify()
-        while not self._is_done and not self._is_busy():
+        while not self._is_done and (self._is_measuring or self._can_begin()):
             with trio.move_on_after(POLL_S):
                 await self._cluster.changed.event.wait()
 
@@ -52,12 +55,14 @@ class LateMeasurement:
         while not self._is_requested and not self._has_cluster_safetensors():
             await self._cluster.changed.event.wait()
         while not self._is_done:
-            while self._is_busy():
+            while not self._can_begin():
                 await trio.sleep(10 * POLL_S)
+            self._is_measuring = True
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._cancel_when_busy, nursery.cancel_scope)
                 self._publish(await complete_measurement(self._settings, self._provisional_cpu))
                 nursery.cancel_scope.cancel()
+            self._is_measuring = False
 
     @property
     def _provisional_cpu(self) -> Device:
@@ -69,6 +74,17 @@ class LateMeasurement:
         return any(
             copy.name != DEMO_MODEL and copy.details.format not in ("", "gguf") for copy in copies
         )
+
+    def _can_begin(self) -> bool:
+        return self._has_room() and not self._is_busy()
+
+    def _has_room(self) -> bool:
+        """Ask the plan, since the system counts the mapped weights of a stage as available."""
+        plan = self._cluster.plan
+        reserved = bytes_reserved_by_models(plan.models if plan else ())
+        usable = usable_bytes([self._cluster.record])
+        reserved_here = sum(reserved[device] for device in usable)
+        return not reserved_here or usable.total() - reserved_here >= PROVISIONAL_OVERHEAD
 
     def _is_busy(self) -> bool:
         is_loading = any(stage.load_step == "load" for stage in self._cluster.record.stages)

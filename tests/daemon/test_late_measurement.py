@@ -1,7 +1,7 @@
 """When a node measures the engine for safetensors that its start has left out."""
 
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 import trio
@@ -13,6 +13,8 @@ from pxd.cluster.records import Device
 from pxd.daemon import late_measurement
 from pxd.daemon.late_measurement import LateMeasurement
 from pxd.settings import Settings
+from tests.control.leader import Leader, Models, description
+from tests.serving.conftest import inline_clock
 from tests.serving.views import view
 
 PROVISIONAL = Device(executors=("llama.cpp", "torch"), offer=9, tflops=1, is_provisional=True)
@@ -91,3 +93,32 @@ async def test_measurement_yields_to_requests_and_delays_no_description(
     machine.is_busy = False
     await trio.sleep(2 * MEASURE_S)
     assert machine.is_measured
+
+
+@pytest.fixture
+def clock(monkeypatch: pytest.MonkeyPatch) -> MockClock:
+    return inline_clock(monkeypatch)
+
+
+@pytest.mark.parametrize(("layer_mib", "is_measured"), [(100, True), (220, False)])
+async def test_measurement_leaves_the_memory_to_a_model_that_barely_fits(
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    nursery: trio.Nursery,
+    clock: MockClock,
+    layer_mib: int,
+    is_measured: bool,
+) -> None:
+    leader = Leader(Models(lambda: description(6, layer_mib << 20)), a=2)
+    await leader.run_for(60)
+    assert leader.model().pipelines
+    measure = AsyncMock(return_value=MEASURED)
+    monkeypatch.setattr(late_measurement, "complete_measurement", measure)
+    late = LateMeasurement(Settings(data_dir=tmp_path, name="a"), leader.view, Mock(), lambda: False)
+    nursery.start_soon(late.run)
+    await late.request()
+    await trio.sleep(60)
+    assert measure.called == is_measured
+    leader.choose()
+    await leader.run_for(60)
+    assert measure.called
