@@ -22,6 +22,7 @@ class ColdStart(Forecasts):
         places = sorted(executor.place for executor in self._list_executors())
         offers = self._list_offers()
 
+        self.judge.on_begin(Event(self.world.now, "quit", self._desk.name, 0))
         early = self._restart_all()
         assert sorted(executor.place for executor in early) == places
         self._measure()
@@ -43,12 +44,9 @@ class ColdStart(Forecasts):
     def _restart_all(self) -> list[Executor]:
         """Return the executors that have begun before any machine has a plan."""
         machines = self._family.values()
-        event = Event(self.world.now, "quit", self._desk.name, 30)
-        self.judge.on_begin(event)
         for machine in machines:
             for pause_s in self._shut_down(machine) if machine.is_up else ():
                 self.world.run(pause_s)
-        self.judge.on_end(event)
         self.world.run(30)
         for machine in machines:
             machine.start()
