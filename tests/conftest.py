@@ -5,6 +5,7 @@ import gc
 import os
 import signal
 import threading
+from pathlib import Path
 
 import httpx
 import pytest
@@ -76,8 +77,20 @@ FIRST_DIRECTORIES = (
 )
 
 
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Spare the quick tests the imports of slow files, which take half of the collection."""
+    if not config.option.markexpr.startswith("not slow and") or collection_path.is_dir():
+        return None
+    name = os.path.relpath(collection_path, config.rootpath)
+    return _is_in_slow_directory(name) or None
+
+
+def _is_in_slow_directory(name: str) -> bool:
+    return name.startswith(SLOW_DIRECTORIES) and not name.startswith(QUICK_PATHS)
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if item.nodeid.startswith(SLOW_DIRECTORIES) and not item.nodeid.startswith(QUICK_PATHS):
+    if _is_in_slow_directory(item.nodeid):
         item.add_marker(pytest.mark.slow)
 
 

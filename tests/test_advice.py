@@ -4,6 +4,8 @@ import ast
 import re
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parent.parent
 OPEN_COMMAND = re.compile(
     r"(?:`|^|&& )pxd (?:forget|logs|pin|plan|pull|resume|rm|run|set|stop|unpin) (?:[^`]* )?$"
@@ -28,6 +30,7 @@ def find_unquoted(source):
             before += "WORD"
 
 
+@pytest.mark.slow
 def test_names_in_advised_commands_are_quoted():
     assert len([*find_unquoted('f"`pxd set {model} --unalias {name}` for {name}"')]) == 2
     unquoted = [

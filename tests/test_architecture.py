@@ -244,6 +244,7 @@ def test_find_cycle_detects_module_and_package_import_cycles() -> None:
     assert set(find_cycle(import_graph(sources), "pxd", None)) == set(sources)
 
 
+@pytest.mark.slow
 def test_tests_and_scripts_do_not_import_test_modules() -> None:
     """What several tests or scripts share belongs in a helper module."""
     offenders = []
@@ -310,6 +311,7 @@ def patches_in(source: str) -> list[str]:
     return [*means, *(place for place in places if not place.startswith(MEANT_TO_BE_SET))]
 
 
+@pytest.mark.slow
 def test_no_library_is_patched_outside_a_patches_file() -> None:
     others = (path for path in MODULES if path.name != "patches.py")
     assert {module_name(p): places for p in others if (places := patches_in(p.read_text()))} == {}
@@ -346,6 +348,7 @@ def test_classes_have_at_most_28_attributes(place: str) -> None:
         )
 
 
+@pytest.mark.slow
 def test_every_private_method_is_called() -> None:
     """One that is not has usually overridden a method that is gone, and now has no effect."""
     nodes = [node for path in MODULES for node in nodes_of(path.read_text())]

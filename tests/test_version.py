@@ -54,6 +54,7 @@ def test_checkout_version_comes_from_git_head_not_installed_metadata(checkout: P
     assert version_in(checkout) == f"{RELEASE}.dev20260203040506+g{sha}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("tagged", [False, True])
 def test_a_shallow_clone_and_an_archive_agree_with_the_checkout(
     checkout: Path, tmp_path: Path, tagged: bool

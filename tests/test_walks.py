@@ -39,6 +39,7 @@ async def connect() -> set[str]:
     return entered
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("package", "title"), WALKS)
 def test_the_code_enters_every_module_that_a_walkthrough_names(package: str, title: str) -> None:
     entered = walk(WALKS[package, title])

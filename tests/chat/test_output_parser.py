@@ -139,6 +139,7 @@ def test_tool_call_with_a_duplicate_argument_stays_text(family: str) -> None:
     assert parse(family, output) == ("", output, [])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("family", FAMILIES)
 def test_truncated_call_is_not_repaired(family: str) -> None:
     meant = MEANT | {"text": f"a{format_of(family).tags.end} b"}

@@ -25,6 +25,7 @@ def allows(schema: dict[str, Any], value: Any) -> bool:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("schema", "right", "wrong"),
     [

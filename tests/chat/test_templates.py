@@ -183,6 +183,7 @@ def test_note_between_call_and_result_moves_behind_the_result() -> None:
     assert normalize_chat([asked, called, note])[2:] == [note]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["qwen3_6", "gemma4", "mistral3"])
 def test_appended_message_keeps_the_earlier_prompt_of_real_templates(name: str) -> None:
     path = Path(__file__).parents[1] / f"support/vision_templates/{name}.jinja"
@@ -195,6 +196,7 @@ TAGGED_CALLS = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source", "before"),
     [

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from typing import Any
 
+import pytest
 import typer
 from typer._coercion import build_runtime_param
 
@@ -29,6 +30,7 @@ def convert(converter: Any, value: object, param: Any, context: Any) -> str:
         return f"{type(error).__name__}: {error}"
 
 
+@pytest.mark.slow
 def test_every_parameter_gets_the_value_or_error_that_typer_gives() -> None:
     for command in list_commands(typer.main.get_command(app)):
         context = command.context_class(command)

@@ -31,6 +31,7 @@ async def settled_context(leader: Leader) -> int:
     return leader.model().pipelines[0].stages[0].context
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kind", "default"), [("cpu", 65_536), ("metal", 65_536), ("cuda", CONTEXT)]
 )
@@ -43,6 +44,7 @@ async def test_context_defaults_to_64k_on_cpu_and_metal_unless_more_is_set(
     assert await settled_context(leader) == 200_000
 
 
+@pytest.mark.slow
 async def test_reduced_context_is_restored_only_when_a_request_needs_it(clock: MockClock) -> None:
     leader = leader_on("cuda")
     await settled_context(leader)
@@ -56,6 +58,7 @@ async def test_reduced_context_is_restored_only_when_a_request_needs_it(clock: M
     assert await settled_context(leader) == CONTEXT
 
 
+@pytest.mark.slow
 async def test_growing_conversation_enlarges_the_context_in_one_large_step(
     clock: MockClock,
 ) -> None:
@@ -72,6 +75,7 @@ async def test_growing_conversation_enlarges_the_context_in_one_large_step(
     assert contexts.pop() > shared
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("gib", "fits"), [(20, False), (23, False), (28, True)])
 async def test_pinned_model_keeps_its_allocated_kv_cache_when_another_loads(
     clock: MockClock, gib: int, fits: bool

@@ -3,6 +3,7 @@
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -119,6 +120,7 @@ async def test_node_death_is_debounced_while_another_pipeline_serves(clock: Mock
         assert await seconds_until_planned(leader) >= QUIET_S
 
 
+@pytest.mark.slow
 async def test_replanning_into_two_pipelines_waits_until_the_only_one_has_loaded(
     clock: MockClock,
 ) -> None:

@@ -229,6 +229,7 @@ async def test_status_says_if_only_one_request_runs_at_a_time(clock: MockClock) 
         assert expected in leader.lacks
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("returns", [True, False], ids=["updated", "never-back"])
 async def test_replica_of_restarting_node_moves_to_idle_node_only_after_timeout(
     clock: MockClock, returns: bool

@@ -23,6 +23,7 @@ async def force(cluster: ServingCluster, name: str) -> None:
     assert all(executor.scope.cancel_called for executor in cluster.nodes[name].executors)
 
 
+@pytest.mark.slow
 async def test_running_request_fails_over_from_a_force_drained_node(clock: MockClock) -> None:
     async with ServingCluster("a", "b", "c").running() as cluster:
         await cluster.ready(cluster.publish("a", "b"))

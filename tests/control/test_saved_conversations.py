@@ -35,6 +35,7 @@ class TightHousehold(Household):
         await trio.sleep(10)
 
 
+@pytest.mark.slow
 async def test_idle_model_makes_room_for_a_long_conversation_after_every_break(
     clock: MockClock,
 ) -> None:

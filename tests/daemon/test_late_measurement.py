@@ -114,7 +114,9 @@ async def test_measurement_leaves_the_memory_to_a_model_that_barely_fits(
     assert leader.model().pipelines
     measure = AsyncMock(return_value=MEASURED)
     monkeypatch.setattr(late_measurement, "complete_measurement", measure)
-    late = LateMeasurement(Settings(data_dir=tmp_path, name="a"), leader.view, Mock(), lambda: False)
+    late = LateMeasurement(
+        Settings(data_dir=tmp_path, name="a"), leader.view, Mock(), lambda: False
+    )
     nursery.start_soon(late.run)
     await late.request()
     await trio.sleep(60)

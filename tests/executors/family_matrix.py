@@ -24,7 +24,7 @@ from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for, round_down_to_blocks
 from pxd.scheduler.state_checkpoints import LONG_TURN, TAIL_TOKENS
 from tests.e2e.daemons import DEADLINE_S, cluster
 from tests.executors.families import FAMILIES, FURTHER, LAYERS, Reference
-from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.executors.scheduled import Proposer, ScheduledPipeline
 from tests.pipeline.driven_head import Answer
 from tests.support.torch_models import MLX_VLM_ONLY
 
@@ -76,7 +76,7 @@ def cases(
         return outputs, float(np.max([difference(reference, *pair) for pair in pairs]))
 
     known: list[int] = []
-    pipeline.start(lambda: Guesser(known), prefill_chunk=700)
+    pipeline.start(lambda: Proposer(known), prefill_chunk=700)
     (first,), error = run(prompt)
     yield "alone", error
 

@@ -12,7 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.executors.scheduled import Proposer, ScheduledPipeline
 from tests.pipeline.driven_head import Answer
 
 MESSAGE_END = 1
@@ -56,7 +56,7 @@ class History:
         stages = [info.capabilities for info in self._pipeline.infos]
         offered = [stage.num_checkpoints for stage in stages if stage.has_state]
         self._pipeline.start(
-            lambda: Guesser(self._drafted),
+            lambda: Proposer(self._drafted),
             kv_tokens=dice.choice([768, 2048]),
             host_checkpoints=min([dice.choice([1, 2, 4, 16, 16]), *offered]),
             prefill_chunk=dice.choice([50, 2048]),

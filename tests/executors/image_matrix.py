@@ -24,7 +24,7 @@ from pxd.executors.batch_images import BatchImages
 from pxd.executors.protocol import ExecutorError
 from pxd.models.vision import read_vision
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.executors.scheduled import Proposer, ScheduledPipeline
 from tests.pipeline.driven_head import Answer
 from tests.support.vision_models import (
     FAMILIES,
@@ -107,7 +107,7 @@ def cases(reference: ImageReference, pipeline: ScheduledPipeline) -> Iterator[tu
     """Each case's name and difference. Raises `AssertionError` if the case did not come about."""
     prompt, known = reference.prompt, list[int]()
     first_image, second_image = prompt.spans
-    pipeline.start(lambda: Guesser(known), prefill_chunk=CHUNK)
+    pipeline.start(lambda: Proposer(known), prefill_chunk=CHUNK)
     (first,), error = run(reference, pipeline, prompt)
     ends = {row.position + row.num_tokens for step in pipeline.steps for row in step.rows}
     inside = any(span.start < end < span.end for span in prompt.spans for end in ends)

@@ -137,6 +137,7 @@ ALL, NO_SGLANG = ("llama.cpp", "sglang", "torch"), ("llama.cpp", "torch")
 DENSE, EXPERTS, HUGE = "qwen3.8:27b", "qwen3.6:35b", "deepseek-v4:flash"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("name", "nodes", "expected"),
     [
@@ -196,6 +197,7 @@ def test_match_model_name_finds_pulled_model_no_longer_in_catalog() -> None:
     assert match_model_name("kimi-k2:latest", pulled) == "kimi-k2"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("requested", ["deepseek-r1:70b", "qwen3.5", "glm-5", "llama3", "gemma"])
 def test_unknown_model_advice_suggests_only_models_that_fit(requested: str) -> None:
     def offered(gib: int) -> list[CatalogEntry]:

@@ -53,6 +53,7 @@ def test_read_cost_scales_estimate_to_index_total_if_shard_is_missing(tmp_path: 
     assert cost.kv_bytes_per_token == whole.kv_bytes_per_token
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stored", ["bfloat16", "float32"])
 def test_a_configuration_in_float32_counts_four_bytes_a_weight(tmp_path: Path, stored: str) -> None:
     directory = make_tiny_model("llama", tmp_path, dtype=stored)

@@ -32,6 +32,7 @@ def demo_with(directory: Path, files: dict[str, Any]) -> Path:
     return directory
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "files",
     [

@@ -150,6 +150,7 @@ FORGERIES: dict[str, Forgery] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forgery", FORGERIES.values(), ids=FORGERIES)
 async def test_forged_record_of_another_member_is_ignored(three: Trio, forgery: Forgery) -> None:
     forged = forgery(three.at_b.record, three.bad.peer_id)
@@ -166,6 +167,7 @@ async def test_forged_record_of_another_member_is_ignored(three: Trio, forgery: 
     )
 
 
+@pytest.mark.slow
 async def test_replayed_old_record_does_not_overwrite_newer_one(three: Trio) -> None:
     old = sign_record(three.at_b.record, signer(2))
     three.at_b.update(reserved_bytes=5)
@@ -183,6 +185,7 @@ async def test_forged_claim_that_another_member_left_is_ignored(three: Trio) -> 
     assert three.at_a.members[three.b].state == "left"
 
 
+@pytest.mark.slow
 async def test_gossiped_max_count_term_is_not_adopted(three: Trio) -> None:
     """With a step for each change of its own record, it would do nothing else for hours."""
     await eventually(lambda: three.at_a.leader is not None)

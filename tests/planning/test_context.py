@@ -70,6 +70,7 @@ def test_slower_node_is_added_only_to_reach_agent_or_requested_context(
     assert plan(*both, context=DENSE.context).context == DENSE.context
 
 
+@pytest.mark.slow
 @given(st.lists(st.floats(1, 6), min_size=1, max_size=4), st.integers(1025, 131_072))
 def test_a_requested_context_is_met_or_the_reason_says_what_would_fit(
     sizes: list[float], context: int

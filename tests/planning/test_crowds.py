@@ -166,6 +166,7 @@ def test_six_gpus_form_two_replicas_of_three_stages(replicas: int | None) -> Non
     assert [len(pipeline.stages) for pipeline in plan.pipelines] == [3, 3]
 
 
+@pytest.mark.slow
 def test_high_load_adds_replica_of_dense_model_on_pcs_with_much_ram() -> None:
     inputs = make_inputs("llama3.3:70b", 6 * ["rtx-5090"])
     [first] = forecast(inputs).pipelines
@@ -173,6 +174,7 @@ def test_high_load_adds_replica_of_dense_model_on_pcs_with_much_ram() -> None:
     assert len(replan(choose_replan_context(crowded)).pipelines) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("rtt_s", [0.006, 0.05])
 def test_stages_are_grouped_by_site_to_minimize_cross_site_hops(rtt_s: float) -> None:
     inputs = make_inputs("kimi-k2.5", 8 * ["m4-max-128"])
@@ -197,6 +199,7 @@ def test_replan_fits_drafter_on_last_stage_without_offloading_experts() -> None:
         assert not any(stage.host_layers for stage in pipeline.stages)
 
 
+@pytest.mark.slow
 def test_replan_under_load_keeps_existing_pipelines_despite_one_slow_head() -> None:
     inputs = make_inputs("deepseek-v4:flash", 14 * ["rtx-4090"])
     previous = tuple(pipeline.placement for pipeline in forecast(inputs, 2).pipelines)

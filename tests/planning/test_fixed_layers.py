@@ -94,6 +94,7 @@ def test_shortage_explains_why_fixed_ranges_cannot_serve(anna: DeviceOffer, why:
 RANGES = st.lists(st.integers(0, 8), min_size=2, max_size=2, unique=True).map(sorted).map(tuple)
 
 
+@pytest.mark.slow
 @settings(max_examples=100)
 @given(st.lists(st.tuples(st.integers(3, 8), RANGES), min_size=1, max_size=6))
 def test_plan_uses_exact_ranges_and_exists_iff_fitting_ranges_cover_model(

@@ -1,6 +1,7 @@
 """Inputs come from other nodes: whatever passes their bounds, a plan can be made from it."""
 
 import numpy as np
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -67,6 +68,7 @@ def all_inputs(draw: st.DrawFn) -> PlanInputs:
     )
 
 
+@pytest.mark.slow
 @given(all_inputs())
 def test_replan_returns_pipelines_or_shortage_for_extreme_inputs(inputs: PlanInputs) -> None:
     assert inputs.model.is_consistent

@@ -46,6 +46,7 @@ class Clocked:
         return tokens
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("in_flight", [1, 3])
 @pytest.mark.parametrize("tenant", ["", "guest"], ids=["same-key", "other-key"])
 def test_chat_keeps_most_of_its_speed_and_the_job_advances(in_flight: int, tenant: str) -> None:

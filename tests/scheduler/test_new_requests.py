@@ -2,6 +2,8 @@
 
 from collections import Counter
 
+import pytest
+
 from pxd import framing, request_options, wire
 from pxd.bounds import MAX_CONTEXT
 from pxd.request_options import Embed, Generate, History, SamplingParams
@@ -61,6 +63,7 @@ def test_history_of_resumed_request_separates_prompt_from_output() -> None:
     assert {number: len(answer) for number, answer in answers.items()} == {0: 128, 1: 130}
 
 
+@pytest.mark.slow
 def test_new_requests_per_step_are_limited_by_frame_header_size() -> None:
     size = 20_000
     config = scheduler_config(kv_tokens=128 * size, prefill_chunk=16)

@@ -93,6 +93,7 @@ def test_checkpoint_is_offloaded_only_if_it_fits_on_disk_with_its_prefix(
     assert pipeline.ask(prompt) == num_saved
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["dense", "hybrid", "whole"])
 def test_growing_conversation_is_saved_periodically_not_every_turn(kind: str) -> None:
     pipeline = Pipeline(4096, is_whole=kind == "whole", has_state=kind != "dense")
@@ -109,6 +110,7 @@ def test_growing_conversation_is_saved_periodically_not_every_turn(kind: str) ->
     assert pipeline.ask(message(1, 500)) == 450
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_whole", [False, True], ids=["paged", "whole"])
 def test_save_spanning_several_turns_completes_and_keeps_previous_copy(
     is_whole: bool, monkeypatch: pytest.MonkeyPatch
@@ -131,6 +133,7 @@ def test_save_spanning_several_turns_completes_and_keeps_previous_copy(
     assert saved[-1] >= 70
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("room", "num_checkpoints"), [(4096, 2), (700, 8)], ids=["pool", "disk"])
 def test_save_with_small_pool_or_disk_completes_without_blocking_requests(
     room: int, num_checkpoints: int
@@ -230,6 +233,7 @@ def test_short_chat_is_offloaded_to_disk_with_whole_cache_checkpoints() -> None:
     assert pipeline.ask(message(1, 10)) == 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_whole", [False, True], ids=["paged", "whole"])
 @pytest.mark.parametrize("chat_blocks", [20, 50])
 def test_chats_do_not_push_an_agent_off_a_small_disk(chat_blocks: int, is_whole: bool) -> None:

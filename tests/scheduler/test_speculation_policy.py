@@ -220,6 +220,7 @@ def test_drafting_on_cpu_resumes_after_low_acceptance_request() -> None:
     assert run.draft_lengths[-100:].count(0) < 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "machine",
     [replace(GPU, each=30), replace(GPU, any=80), replace(GPU, mtp=40)],

@@ -33,6 +33,7 @@ def lines() -> dict[tuple[str, int], dict[str, Any]]:
     return {(line["scenario"], line["step"]): line for line in found}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario["name"])
 def test_steps_script_output_matches_reference_step_tables(
     lines: dict[Any, Any], scenario: dict[str, Any]
@@ -43,6 +44,7 @@ def test_steps_script_output_matches_reference_step_tables(
         assert {key: line[key] for key in expected} == expected
 
 
+@pytest.mark.slow
 def test_a_request_that_never_fits_is_refused_and_the_others_go_on(tmp_path: Path) -> None:
     scenario = {
         "name": "s",

@@ -139,6 +139,7 @@ async def test_preemptions_equal_those_of_the_scheduler(
     assert samples["vllm:request_prefill_time_seconds_count", ""] == 3
 
 
+@pytest.mark.slow
 async def test_draft_counts_equal_those_of_the_scheduler(monkeypatch: pytest.MonkeyPatch) -> None:
     drafts: list[tuple[int, int]] = []
     verify = Speculator.verify
@@ -209,6 +210,7 @@ async def test_busy_seconds_do_not_fall_when_a_stage_is_replaced(clock: MockCloc
         assert busy_s == pytest.approx(9 * PACE)
 
 
+@pytest.mark.slow
 async def test_aborts_and_recoveries_appear_in_metrics_and_request_log(
     clock: MockClock, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -9,6 +9,7 @@ from trio.testing import MockClock
 from tests.store.home import MODEL, Home
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event", ["restart-midway", "rm-of-shared-files", "backup-after-rm"])
 async def test_model_copied_into_store_by_hand_is_not_garbage_collected(
     clock: MockClock, home: Home, event: str

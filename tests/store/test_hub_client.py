@@ -89,6 +89,7 @@ def test_downloads_go_through_a_socks_proxy(hub, socks, monkeypatch, variable, s
     assert set(socks.ports) == {hub.server_port}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("unusable", UNUSABLE)
 @pytest.mark.parametrize(
     "variables",

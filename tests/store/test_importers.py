@@ -112,6 +112,7 @@ async def test_short_name_with_missing_gguf_lists_tags_without_switching_format(
     assert home.table.sources["qwen3:8b"] == "unsloth/Qwen3-8B-GGUF:UD-Q4_K_XL"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_damaged", [False, True])
 async def test_pull_reuses_local_ollama_model_unless_it_is_damaged(
     clock: MockClock, home: Home, is_damaged: bool

@@ -19,6 +19,7 @@ from tests.store.home import HALVES, LAYERS, MODEL, Home, intact_layers
 OTHER = "acme/other"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("slow_layers", [1, LAYERS], ids=["smaller", "as-large"])
 async def test_a_slow_download_holds_up_no_other(
     clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch, slow_layers: int
@@ -48,6 +49,7 @@ async def test_models_that_share_a_file_download_it_once(clock: MockClock, home:
     assert home.hub.sent < 1.5 * file.stat().st_size
 
 
+@pytest.mark.slow
 async def test_restart_lists_all_models_but_builds_model_directories_lazily(
     clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -67,6 +69,7 @@ async def test_restart_lists_all_models_but_builds_model_directories_lazily(
     assert [call.args[0] for call in read_layout.call_args_list] == [directory]
 
 
+@pytest.mark.slow
 async def test_a_disk_that_hangs_holds_up_only_its_own_model(
     home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -25,6 +25,7 @@ def pretend_mounted(monkeypatch: pytest.MonkeyPatch, mount_point: Path) -> None:
     monkeypatch.setattr("psutil.disk_partitions", Mock(return_value=disks))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("when", ["running", "stopped"])
 @pytest.mark.parametrize("mount_point", ["big", "big/pxd-models", "pxd-models"])
 async def test_unmounted_disk_is_reported_and_models_load_after_remount(

@@ -35,6 +35,7 @@ def test_mtp_tensors_from_separate_repository_go_to_last_stage(
     assert files.mtp_tensors.isdisjoint(files.tensors_for(0, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["absent", "no weights", "damaged", "other size", "whole model"])
 def test_missing_damaged_or_mismatched_mtp_head_is_skipped(
     repositories: dict[str, Path], monkeypatch: pytest.MonkeyPatch, fault: str

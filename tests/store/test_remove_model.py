@@ -17,6 +17,7 @@ from tests.serving.views import choose
 from tests.store.home import HALVES, LAYER_BYTES, MODEL, Home, Machine
 
 
+@pytest.mark.slow
 async def test_all_nodes_delete_their_copies_even_those_that_were_offline(
     clock: MockClock, home: Home
 ) -> None:
@@ -91,6 +92,7 @@ async def test_request_during_removal_does_not_renew_keep_alive(
     assert anna.model_uses()[MODEL].keep_alive == 0
 
 
+@pytest.mark.slow
 async def test_one_machines_copy_is_freed_but_never_the_last(clock: MockClock, home: Home) -> None:
     home.upload()
     await home.anna.pull()
@@ -120,6 +122,7 @@ async def test_concurrent_free_copy_on_two_nodes_keeps_one_whole_copy(
     assert any(machine.copy().is_whole for machine in home.online)
 
 
+@pytest.mark.slow
 async def test_free_copy_frees_layers_duplicated_in_hub_cache_unless_in_use(
     clock: MockClock, home: Home
 ) -> None:

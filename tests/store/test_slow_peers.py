@@ -8,6 +8,7 @@ from pxd.store.core.chunks import CHUNK_BYTES
 from tests.store.home import LAYER_BYTES, LAYERS, Home
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("chunk_s", "is_hub_down", "uses_hub"),
     [

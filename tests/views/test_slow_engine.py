@@ -10,6 +10,7 @@ from pxd.views.slow_engine import explain_slow_engine
 from tests.store.home import MODEL, open_home
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("kind", "executor"), [("cpu", "mlx"), ("cpu", "torch"), ("metal", "mlx")])
 async def test_pin_and_pull_warn_only_of_mlx_on_a_cpu(
     tmp_path: Path, kind: str, executor: str

@@ -51,6 +51,7 @@ def test_pages_without_text_are_reported(password: str | None) -> None:
     assert extract_text(make_pdf(HELLO, b"", password=password)) == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("pdf", "reason"),
     [

@@ -123,6 +123,7 @@ def test_launch_key_of_an_earlier_version_is_private(server: LiveServer) -> None
     assert "cannot share its cache" in create_key(server, "launch@x", shares_cache=True).text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", [path for path in ROUTES if path not in ONLY_TOKENIZE])
 def test_every_route_honors_cache_salt(server: LiveServer, path: str) -> None:
     for fields in ({}, {"cache_salt": "laura"}, {"cache_salt": "ben"}, {"cache_salt": "laura"}):

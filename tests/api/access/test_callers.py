@@ -139,6 +139,7 @@ async def test_burst_is_capped_by_max_load_waiters_and_max_keyless_sequences(
         go_on.set()
 
 
+@pytest.mark.slow
 async def test_cpu_quota_throttles_only_the_flooding_key(
     autojump_clock: trio.testing.MockClock,
 ) -> None:
@@ -190,6 +191,7 @@ def test_small_body_with_huge_decoded_size_gets_413(server: LiveServer) -> None:
     assert httpx.post(url, json=CHAT | {"x": "[]," * 300_000}).status_code == 200
 
 
+@pytest.mark.slow
 def test_body_with_many_slow_to_parse_numbers_gets_413(server: LiveServer) -> None:
     url = f"{server.url}/v1/chat/completions"
     for slow in ([1e-320] * 30_000, [10**4000] * 1000):

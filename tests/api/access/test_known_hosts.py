@@ -8,6 +8,7 @@ from tests.api.access.key_requests import make
 from tests.api.fakes import FakeDaemon, live_server
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("host", "status"),
     [

@@ -86,6 +86,7 @@ async def node(nursery: trio.Nursery, tmp_path) -> Node:
     return node
 
 
+@pytest.mark.slow
 async def test_every_route_with_every_role(node: Node, autojump_clock) -> None:
     expected = {path: who for who, paths in TABLE.items() for path in paths.split()}
     expected |= {f"/page/{file.name}": expected["/health"] for file in STATIC.glob("*.*")}

@@ -17,6 +17,7 @@ OPEN |= {f"/page/{file.name}" for file in STATIC.iterdir()}
 OWNER = {"X-Pxd-Control": TOKEN}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("index", range(len(ROUTES)), ids=lambda index: ROUTES[index].path)
 async def test_every_route_enforces_its_auth_body_limit_and_timeout(
     index: int, autojump_clock: trio.testing.MockClock

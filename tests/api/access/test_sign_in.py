@@ -36,6 +36,7 @@ def test_sign_in_link_works_once_and_reuse_revokes_the_session(server: LiveServe
         other.close()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "headers",
     [

@@ -106,6 +106,7 @@ RESPONSES_INPUT = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stream", [False, True])
 def test_responses_api_returns_reasoning_text_and_function_calls(
     asked: LiveServer, client: openai.OpenAI, stream: bool

@@ -205,6 +205,7 @@ def test_null_or_missing_fields_use_generation_defaults(server: LiveServer) -> N
     assert server.daemon.ingress.calls[0][2] == Generation()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("fields", "expected"),
     [
@@ -334,6 +335,7 @@ def test_output_ending_without_finish_reason_is_a_server_error(
         client.chat.completions.create(model="demo", messages=HELLO)
 
 
+@pytest.mark.slow
 def test_the_client_retries_by_itself_until_the_cluster_is_ready(server: LiveServer) -> None:
     server.daemon.ingress.refusals.append(NotReady("loading", retry_after=1))
     with openai.OpenAI(base_url=f"{server.url}/v1", api_key="none", max_retries=1) as client:

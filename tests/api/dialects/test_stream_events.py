@@ -111,6 +111,7 @@ scripts = st.lists(
 groupings = st.lists(st.integers(0, 400), max_size=6) | st.just(range(400))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", APIS)
 @settings(deadline=None)
 @given(scripts, groupings, st.sampled_from(["stop", "length"]))

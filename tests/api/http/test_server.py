@@ -91,6 +91,7 @@ def test_disconnect_mid_body_never_reaches_the_ingress(server: LiveServer) -> No
     assert server.daemon.ingress.calls == []
 
 
+@pytest.mark.slow
 def test_a_client_that_reads_nothing_is_dropped(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -106,6 +107,7 @@ def test_a_client_that_reads_nothing_is_dropped(
         assert server.daemon.ingress.answers[0].cancelled
 
 
+@pytest.mark.slow
 def test_a_connection_outlasts_responses_that_precede_their_requests_bodies(
     server: LiveServer,
 ) -> None:
@@ -125,6 +127,7 @@ def test_a_connection_serves_many_requests(server: LiveServer) -> None:
             assert b"200" in read_until(connection, b"[DONE]\n\n\r\n0\r\n\r\n").splitlines()[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stream", [False, True])
 def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch, stream: bool) -> None:
     monkeypatch.setattr(pxd.api.http.server, "IDLE_TIMEOUT_S", 1.0)
@@ -134,6 +137,7 @@ def test_an_idle_connection_is_closed(monkeypatch: pytest.MonkeyPatch, stream: b
         assert read_to_end(silent) == b""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ["/v1/chat/completions", "/v1/nothing", "/healthz"])
 @pytest.mark.parametrize("declared", [True, False])
 def test_oversized_body_gets_413_unless_routing_fails_first(
@@ -215,6 +219,7 @@ async def test_a_silent_stream_ends_when_its_client_leaves(nursery: trio.Nursery
         await has_ended.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("chunk", [b"10000\r\n" + b"x" * 65536 + b"\r\n", b"1\r\nx\r\n" * 10_000])
 def test_a_request_that_sends_forever_is_ended(
     server: LiveServer, monkeypatch: pytest.MonkeyPatch, chunk: bytes

@@ -58,6 +58,7 @@ RESULTS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stream", [False, True])
 def test_responses_api_round_trips_every_client_tool_type(
     server: LiveServer, client: openai.OpenAI, stream: bool

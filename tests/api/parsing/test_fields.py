@@ -268,6 +268,7 @@ FIELDS = [
 ]
 
 
+@pytest.mark.slow
 @given(st.dictionaries(st.sampled_from(FIELDS), JSON))
 def test_any_json_is_either_understood_or_refused(fields: dict[str, Any]) -> None:
     try:

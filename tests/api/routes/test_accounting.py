@@ -40,6 +40,7 @@ def read_counts(response: dict) -> tuple[int, int, int]:
     return usage["prompt_tokens"], cached, usage.get("completion_tokens", 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "body"),
     [
@@ -111,6 +112,7 @@ def call_sdk(api: str, url: str, *, stream: bool) -> object:
     return list(create(stream=stream))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stream", [False, True], ids=["buffered", "streamed"])
 @pytest.mark.parametrize("api", ["chat", "responses", "anthropic", "ollama"])
 def test_cancelled_client_is_told_why_and_does_not_retry(
@@ -161,6 +163,7 @@ def test_page_shows_usage_with_names_as_text(server: LiveServer) -> None:
     assert 'data-label="Output">3<' in usage
 
 
+@pytest.mark.slow
 def test_cancelling_a_key_ends_its_running_and_waiting_requests_only(server: LiveServer) -> None:
     laura, tom = make(server, "laura", parallel=1), make(server, "tom")
     gate = trio.Event()

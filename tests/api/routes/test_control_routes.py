@@ -65,6 +65,7 @@ def test_models_add_starts_a_download_and_remove_reports_freed_space(server: Liv
     assert removed["message"].startswith("other is removed. Freed 3.0 GiB on ben.")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "body", "status", "code"),
     [

@@ -221,6 +221,7 @@ def test_control_routes_list_covers_every_non_public_cluster_route() -> None:
     assert control == {path for _, path in CONTROL_ROUTES}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "headers",
     [

@@ -158,6 +158,7 @@ def test_bad_options_are_refused(arguments: str) -> None:
     assert (done.exit_code, done.stdout) == (2, "")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "pages",
     [

@@ -26,6 +26,7 @@ def node(default_instance: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Li
         yield server
 
 
+@pytest.mark.slow
 def test_launch_passes_arguments_and_a_key_that_works_after_pxd_share(
     node: LiveServer, tmp_path: Path
 ) -> None:
@@ -55,6 +56,7 @@ def test_launch_passes_arguments_and_a_key_that_works_after_pxd_share(
     assert "not shared" in pxd("share", "--off").stdout
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("variable", ["", "none", "ollama"])
 def test_launch_and_run_keep_a_private_cache_on_each_foreign_node(
     node: LiveServer, monkeypatch: pytest.MonkeyPatch, variable: str
@@ -76,6 +78,7 @@ def test_launch_and_run_keep_a_private_cache_on_each_foreign_node(
     assert of_run == of_agent != keyless
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "arguments"),
     [("1.19.5", "run\n"), ("opencode v2.1.5", "--standalone run policies\n")],

@@ -408,6 +408,7 @@ def test_machines_option_lists_the_hardware_catalog() -> None:
     assert machines[0].keys() >= {"name", "tflops", "memory_gib", "bandwidth", "source"}
 
 
+@pytest.mark.slow
 def test_ascii_pipe_gets_ascii_output_and_no_color(tmp_path: Path) -> None:
     path = tmp_path / "cluster.json"
     path.write_text('{"nodes": [{"id": "a", "machine": "m1-8"}]}')

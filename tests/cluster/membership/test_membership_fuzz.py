@@ -1,6 +1,7 @@
 """Whatever a member says, nothing breaks, and all that is said in return is sound and bounded."""
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -70,6 +71,7 @@ steps = st.lists(
 decoder = msgspec.msgpack.Decoder(GossipMessage)
 
 
+@pytest.mark.slow
 @settings(deadline=None)
 @given(steps)
 def test_arbitrary_gossip_never_crashes_and_replies_are_valid_and_bounded(

@@ -15,7 +15,7 @@ from pxd.scheduler.requests import build_sampling_history
 from pxd.wire import MAX_DRAFT_TOKENS, MAX_SAMPLES, NewRequest, Row, Step, Tensor
 from tests.executors.contract.loading import in_format_of, needs_safetensors
 from tests.executors.pipeline import GREEDY, Pipeline, allocated, new_engine
-from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.executors.scheduled import Proposer, ScheduledPipeline
 from tests.support.tiny_models import make_tiny_model
 
 LAYERS = 6
@@ -198,6 +198,6 @@ def test_only_accepted_tokens_count_for_penalties(
     sampling = SamplingParams(temperature=temperature, seed=3, frequency_penalty=2, top_k=4)
     pipeline.start()
     [plain] = pipeline.run([PROMPT], 50, sampling=sampling)
-    pipeline.start(lambda: Guesser([*PROMPT, *plain.tokens]))
+    pipeline.start(lambda: Proposer([*PROMPT, *plain.tokens]))
     assert pipeline.run([PROMPT], 50, drafts=5, sampling=sampling)[0].tokens == plain.tokens
     assert sum(bool(step.rows) for step in pipeline.steps) < 25

@@ -12,7 +12,7 @@ from pxd.executors.backends import Backend
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.model_options import ModelVariant
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.executors.scheduled import Proposer, ScheduledPipeline
 
 torch = pytest.importorskip("torch")
 
@@ -54,7 +54,7 @@ def test_8_bit_kv_keeps_logprobs_across_hits_batches_drafts_and_offload(
     plain.start()
     (wanted,) = plain.run([TEXT], 8)
     pipeline = load(variant=EIGHT)
-    pipeline.start(lambda: Guesser(TEXT + wanted.tokens))
+    pipeline.start(lambda: Proposer(TEXT + wanted.tokens))
     (first,) = pipeline.run([TEXT], 8)
     assert first.tokens == wanted.tokens
     assert 1e-4 < np.abs(np.subtract(first.logprobs, wanted.logprobs)).max() < 0.05

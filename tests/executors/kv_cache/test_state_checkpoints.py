@@ -13,7 +13,7 @@ from pxd.executors.worker.draft_rollback import Replay
 from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS, FIRST_CHECKPOINT_BLOCK
 from pxd.wire import NewBlocks, NewRequest, Row, StateCheckpoint, Step, Tensor
-from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.executors.scheduled import Proposer, ScheduledPipeline
 from tests.pipeline.driven_head import Answer
 from tests.support.tiny_models import make_tiny_model
 
@@ -129,7 +129,7 @@ def test_branching_turns_keep_few_blocks_and_the_longer_prefix_still_hits(
 
 def test_rejected_draft_tokens_are_rolled_back(pipeline: ScheduledPipeline) -> None:
     wanted = uncached(pipeline, TEXT[:30], 12)
-    pipeline.start(lambda: Guesser(TEXT[:30] + wanted.tokens), offload_slots=0)
+    pipeline.start(lambda: Proposer(TEXT[:30] + wanted.tokens), offload_slots=0)
     assert_same(pipeline.run([TEXT[:30]], 12, drafts=4)[0], wanted)
     rows = [row for step in pipeline.steps for row in step.rows]
     assert sum(row.num_tokens for row in rows) > 30 + 12, "no draft token was rejected"
@@ -143,7 +143,7 @@ def test_next_turn_hits_a_checkpoint_inside_the_previous_output(
     prompts = [TEXT[:124], TEXT[200:340]][:num_requests]
     text = prompts[0] + uncached(pipeline, prompts[0], 76).tokens
     wanted = uncached(pipeline, text, 3)
-    pipeline.start(lambda: Guesser(text), offload_slots=0)
+    pipeline.start(lambda: Proposer(text), offload_slots=0)
     pipeline.run(prompts, 76, drafts=drafts)
     shortened, got = pipeline.run([text[:-2], text], 3)
     assert (shortened.cached, got.cached) == (192, len(text) - 1)

@@ -11,7 +11,7 @@ import pytest
 
 from pxd.executors.backends import Backend
 from pxd.scheduler.cache_sizes import CacheSizes
-from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.executors.scheduled import Proposer, ScheduledPipeline
 
 pytest.importorskip("torch")
 
@@ -48,7 +48,7 @@ def max_held(path: Path, kind: str, tokens: int, long: int) -> tuple[int, int]:
     planned = sizes.bytes_for(tokens)
     pipeline = ScheduledPipeline.load(path, (0, model.layers), [kind], kv_bytes=planned)
     assert pipeline.infos[0].capabilities.kv_tokens >= tokens
-    pipeline.start(lambda: Guesser([5] * 99))
+    pipeline.start(lambda: Proposer([5] * 99))
     pipeline.run([[1]], 2)
     gc.collect()
     held: Callable[[], int] = partial(

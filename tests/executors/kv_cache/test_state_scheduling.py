@@ -19,7 +19,7 @@ from pxd.executors.worker.engine import Engine
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import Buffer, Step
 from tests.executors.histories import History
-from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.executors.scheduled import Proposer, ScheduledPipeline
 from tests.support.markers import extended_except
 
 VOCABULARY, EOS, STATE_BLOCKS, BLOCK_BYTES = 128, 0, 3, 8 * BLOCK_TOKENS
@@ -190,7 +190,9 @@ def test_running_requests_take_no_blocks_for_their_state(tmp_path: Path) -> None
 @pytest.mark.parametrize("states", [1, 2])
 def test_draft_snapshot_counts_against_max_running(tmp_path: Path, states: int) -> None:
     pipeline, prompt = pipeline_of(tmp_path, 40), message(0, 9)
-    pipeline.start(lambda: Guesser(prompt + answer(prompt, 9)), max_running=states, max_in_flight=3)
+    pipeline.start(
+        lambda: Proposer(prompt + answer(prompt, 9)), max_running=states, max_in_flight=3
+    )
     (engine,), held = pipeline.engines, []
     forward = engine.runner.forward
 
@@ -219,7 +221,7 @@ def test_outputs_are_right_with_little_memory(tmp_path: Path, seed: int) -> None
     pipeline = pipeline_of(tmp_path, dice.randint(14, 40), slots=dice.choice([0, 12, 30, 200]))
     texts = [message(0, 300) + message(number, 300) for number in range(1, 4)]
     pipeline.start(
-        lambda: Guesser(texts[0] * 2),
+        lambda: Proposer(texts[0] * 2),
         max_in_flight=dice.randint(1, 3),
         prefill_chunk=dice.choice([50, 200, 2048]),
         shares_blocks=dice.random() < 0.5,

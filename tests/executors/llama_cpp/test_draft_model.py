@@ -30,7 +30,7 @@ from tests.executors.llama_cpp.tiny_drafters import (
     TARGETS,
     write_with_drafter,
 )
-from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.executors.scheduled import Proposer, ScheduledPipeline
 from tests.models.gguf_files import directory_of
 from tests.support.markers import extended_except
 
@@ -89,7 +89,7 @@ def test_deepseek_v4_keeps_its_prefix_cache_with_drafts(tmp_path: Path, num_draf
     pipeline = load(file)
     assert pipeline.infos[0].capabilities.can_rollback
     [plain] = pipeline.run([PROMPT], 40)
-    pipeline.start(lambda: Guesser(PROMPT + plain.tokens))
+    pipeline.start(lambda: Proposer(PROMPT + plain.tokens))
     [drafted] = pipeline.run([PROMPT], 40, drafts=num_drafts)
     assert drafted.tokens == plain.tokens
     assert len(pipeline.steps) < 30

@@ -28,7 +28,7 @@ from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.requests import EngineRequest
 from tests.executors.llama_cpp.answers import END, Reference, message, offloading
 from tests.executors.llama_cpp.tiny import EXPERTS, WIDTH, tiny_gguf
-from tests.executors.scheduled import GREEDY, Guesser, ScheduledPipeline
+from tests.executors.scheduled import GREEDY, Proposer, ScheduledPipeline
 from tests.models.gguf_files import directory_of
 from tests.pipeline.driven_head import Sent
 from tests.simulated_card.card import SimulatedCard
@@ -122,7 +122,7 @@ def test_answers_are_right_with_prefix_hits_drafts_offloading_and_rebuilds(
         target = CacheTarget(1 << 26, context)
         pipeline.infos = [engine.rebuild(target) for engine in pipeline.engines]
         pipeline.start(
-            lambda: Guesser(texts[0] * 2),
+            lambda: Proposer(texts[0] * 2),
             prefill_chunk=dice.choice([100, 2048]),
             host_checkpoints=checkpoints if pipeline.state_blocks else 0,
         )
@@ -179,7 +179,7 @@ def test_next_turn_hits_cached_output_of_a_finished_or_cancelled_request(
     reference = Reference(path)
     pipeline = ScheduledPipeline.load(path, bounds_of(path, num_stages), KIND, context=1024)
     drafts = 3 if pipeline.infos[0].capabilities.can_rollback else 0
-    pipeline.start(lambda: Guesser(message(9, 300)))
+    pipeline.start(lambda: Proposer(message(9, 300)))
 
     def cancel_the_longest() -> None:
         for row in pipeline.steps[-1].rows:
@@ -363,7 +363,7 @@ def test_rejected_drafts_are_replayed_only_without_native_rollback(
     prompt, calls, decode = message(0, 40), [], LlamaContext.decode
     [plain] = pipeline.run([prompt], 30)
     monkeypatch.setattr(LlamaContext, "decode", lambda *a, **k: calls.append(1) or decode(*a, **k))
-    pipeline.start(lambda: Guesser(prompt + plain.tokens))
+    pipeline.start(lambda: Proposer(prompt + plain.tokens))
     [drafted] = pipeline.run([prompt], 30, drafts=3)
     assert drafted.tokens == plain.tokens
     steps = sum(bool(step.rows) for step in pipeline.steps)
@@ -371,7 +371,7 @@ def test_rejected_drafts_are_replayed_only_without_native_rollback(
     assert (len(calls) > steps) == replays
 
 
-class MixedGuesser(Guesser):
+class MixedProposer(Proposer):
     """Makes drafts within the snapshots, and beyond them."""
 
     def propose(self, tokens: Sequence[int], max_tokens: int) -> list[int]:
@@ -398,7 +398,7 @@ def test_long_drafts_change_no_token_and_allocate_no_gpu_memory(
         [plain] = pipeline.run([prompt], 50)
         held_bytes = card.held_bytes(0)
         card.new_events()
-        pipeline.start(lambda: MixedGuesser(prompt + plain.tokens), prefix_cache=False)
+        pipeline.start(lambda: MixedProposer(prompt + plain.tokens), prefix_cache=False)
         [drafted] = pipeline.run([prompt], 50, drafts=9)
         assert card.held_bytes(0) == held_bytes
     assert {4, 10} <= {row.num_tokens for step in pipeline.steps for row in step.rows}

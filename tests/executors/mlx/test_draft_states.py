@@ -7,7 +7,7 @@ import pytest
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.wire import MAX_DRAFT_TOKENS
-from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.executors.scheduled import Proposer, ScheduledPipeline
 from tests.support.tiny_models import make_tiny_model
 
 pytest.importorskip("mlx.core")
@@ -34,7 +34,7 @@ def test_a_stage_replays_drafts_only_if_it_reports_no_snapshots(
     [plain] = pipeline.run([PROMPT], NUM_TOKENS)
 
     for num_drafts in (2, 7):
-        pipeline.start(lambda: Guesser(PROMPT + plain.tokens))
+        pipeline.start(lambda: Proposer(PROMPT + plain.tokens))
         with mock.patch.object(runners[-1], "forward", wraps=runners[-1].forward) as forward:
             [drafted] = pipeline.run([PROMPT], NUM_TOKENS, drafts=num_drafts)
         assert drafted.tokens == plain.tokens
@@ -52,7 +52,7 @@ def test_a_health_check_between_steps_loses_no_accepted_draft(
     pipeline = ScheduledPipeline.load(model, (0, 6), ["mlx"])
     pipeline.start()
     [plain] = pipeline.run([PROMPT], NUM_TOKENS)
-    pipeline.start(lambda: Guesser(PROMPT + plain.tokens))
+    pipeline.start(lambda: Proposer(PROMPT + plain.tokens))
     [drafted] = pipeline.run([PROMPT], NUM_TOKENS, drafts=4, after_step=pipeline.engines[0].probe)
     assert drafted.logprobs == pytest.approx(plain.logprobs, abs=1e-4)
 

@@ -32,7 +32,7 @@ from pxd.serving.model_manager.specs import combine_costs
 from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT
 from tests.executors.families import FAMILIES, LAYERS, Family, Reference
 from tests.executors.mlx.mlx_mtp import HEAD_FILE, OUTPUT_TOKENS, PROMPT, PROMPTS
-from tests.executors.scheduled import GREEDY, Guesser, ScheduledPipeline
+from tests.executors.scheduled import GREEDY, Proposer, ScheduledPipeline
 from tests.models.files import keep_part
 
 WHOLE, SPLIT = (0, LAYERS), (0, 2, 4, LAYERS)
@@ -60,7 +60,7 @@ def models(tmp_path_factory: pytest.TempPathFactory) -> Models:
 
 def start(path: Path, bounds: Sequence[int], **spec: Any) -> ScheduledPipeline:
     pipeline = ScheduledPipeline.load(path, bounds, **spec)
-    pipeline.start(lambda: Guesser([]))
+    pipeline.start(lambda: Proposer([]))
     return pipeline
 
 
@@ -92,7 +92,7 @@ def test_mtp_drafting_keeps_greedy_and_seeded_output(
     for sampling in (GREEDY, SamplingParams(temperature=1.5, seed=7)):
         outputs = []
         for drafts in (0, MAX_MTP_TOKENS):
-            pipeline.start(lambda: Guesser([]))
+            pipeline.start(lambda: Proposer([]))
             [first] = pipeline.run([PROMPT], 12, drafts=drafts, sampling=sampling)
             turn = PROMPT + first.tokens + PROMPT[:5]
             [second] = pipeline.run([turn], 12, drafts=drafts, sampling=sampling)
@@ -167,5 +167,5 @@ def test_separate_mtp_head_file_works_on_a_partially_fetched_last_stage(
     copy = keep_part(plain, tmp_path / "part", describe_files(plain).tensors_for(3, None))
     last = ScheduledPipeline.load(copy, (3, LAYERS))
     pipeline = ScheduledPipeline([*pipeline.engines, *last.engines], [*pipeline.infos, *last.infos])
-    pipeline.start(lambda: Guesser([]))
+    pipeline.start(lambda: Proposer([]))
     check_drafts(pipeline, model, "repository")

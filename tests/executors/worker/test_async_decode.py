@@ -19,7 +19,7 @@ from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler_config import StepLimits
 from tests.executors.mlx.mlx_counts import as_on_a_gpu, counting_waits
 from tests.executors.pipeline import GREEDY, Pipeline
-from tests.executors.scheduled import Guesser, ScheduledPipeline
+from tests.executors.scheduled import Proposer, ScheduledPipeline
 from tests.support.tiny_models import make_in_process
 
 pytestmark = pytest.mark.slow
@@ -83,7 +83,7 @@ def test_unsplit_model_queues_the_next_token_before_syncing(
 
 def eventful_run(pipeline: ScheduledPipeline) -> dict[int, Any]:
     """Every result of a session in which requests come, end, speculate and are preempted."""
-    pipeline.start(lambda: Guesser(TEXT), kv_tokens=(3 + pipeline.state_blocks) * BLOCK_TOKENS)
+    pipeline.start(lambda: Proposer(TEXT), kv_tokens=(3 + pipeline.state_blocks) * BLOCK_TOKENS)
     scheduler, [engine], head = pipeline.scheduler, pipeline.engines, pipeline.head
 
     def add(number: int, prompt: Sequence[int], count: int, **sampling: Any) -> None:

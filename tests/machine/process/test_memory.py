@@ -24,6 +24,7 @@ print(measure_family_bytes() - alone)
 """
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells a process's share")
 def test_forks_add_only_their_own_pages():
     added = int(subprocess.check_output([sys.executable, "-c", FORKS], timeout=60))

@@ -52,6 +52,7 @@ def test_unpack_bits_recovers_packed_codes_at_each_bit_width(bits: int) -> None:
     assert np.array_equal(unpack_bits(stream, bits), codes.numpy())
 
 
+@pytest.mark.slow
 @each_format
 def test_numpy_and_mlx_dequantize_each_format_to_the_expected_weight(form: Format) -> None:
     tensors, meant = quantize(form)

@@ -60,6 +60,7 @@ def copied(model: Path, adapter: Path, target: Path) -> Path:
     return target
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("keys", [None, ["self_attn.q_proj", "model.embed_tokens"]])
 def test_merged_weights_match_mlx_lm_fuse(tmp_path: Path, keys: list[str] | None) -> None:
     adapter = write_mlx(tmp_path / "a", DEMO_DIRECTORY, keys=keys)

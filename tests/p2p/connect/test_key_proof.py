@@ -125,6 +125,7 @@ async def test_dialer_rejects_listener_with_reflected_or_bogus_mac(ends: Ends) -
         assert outcomes[0] == "wrong-key"
 
 
+@pytest.mark.slow
 async def test_listener_rejects_its_own_mac_reflected_by_dialer(ends: Ends) -> None:
     """The attacker has the listener prove in one exchange and uses that in another one."""
     b, hello = prover(KEY, "b"), key_proof.Hello.fresh(bytes(16)).encode()
@@ -203,6 +204,7 @@ async def test_a_banned_peer_is_not_dialled(ends: Ends) -> None:
     assert len(ends.pipe_a.sent) == sent
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("version", "reason"), [(1, "older"), (999, "newer")])
 async def test_protocol_version_mismatch_is_rejected_as_older_or_newer(
     ends: Ends, version: int, reason: str
@@ -296,6 +298,7 @@ async def test_a_recorded_proof_cannot_be_replayed(ends: Ends) -> None:
     assert await exchange(ends, replay, listen) == [b"wrongkey", "wrong-key"]
 
 
+@pytest.mark.slow
 async def test_random_bytes_from_peer_raise_only_proof_failed(ends: Ends) -> None:
     a, b = prover(KEY, "a"), prover(KEY, "b", OTHER_KEY)
     rng = random.Random(11)

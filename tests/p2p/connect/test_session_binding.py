@@ -181,6 +181,7 @@ async def test_the_same_proof_in_another_session_of_the_same_two_peers_is_refuse
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stage", ["multistream", "noise", "proof"])
 async def test_slowloris_connection_is_closed_at_admission_timeout(
     nodes: Nodes, stage: str, monkeypatch: pytest.MonkeyPatch

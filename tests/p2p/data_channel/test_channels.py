@@ -85,6 +85,7 @@ async def test_frames_to_oneself_are_handled_in_order_even_when_the_handler_send
     assert [number for number in seen if number >= 1000] == [*range(1000, 1100)]
 
 
+@pytest.mark.slow
 async def test_small_frames_wait_for_a_slow_reader_and_none_is_lost(
     nodes: Nodes, nursery: trio.Nursery
 ) -> None:
@@ -115,6 +116,7 @@ async def test_small_frames_wait_for_a_slow_reader_and_none_is_lost(
     assert [frame.step for _, frame, _ in frames if isinstance(frame, wire.Step)] == [*range(total)]
 
 
+@pytest.mark.slow
 async def test_slow_reader_backpressure_does_not_block_other_peers_or_rpc(
     nodes: Nodes, nursery: trio.Nursery
 ) -> None:
@@ -141,6 +143,7 @@ async def test_slow_reader_backpressure_does_not_block_other_peers_or_rpc(
     assert [f.step for _, f, _ in frames if isinstance(f, wire.Step)] == [*range(100)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("direct", [True, False], ids=["tls", "libp2p"])
 async def test_cancelled_sends_never_corrupt_the_channel(nodes: Nodes, direct: bool) -> None:
     a = await nodes.start(direct=direct)

@@ -66,6 +66,7 @@ async def test_the_next_address_is_tried_if_one_leads_to_another_node(
     assert await find_ticket(code) == (TICKET, [])
 
 
+@pytest.mark.slow
 async def test_find_ticket_stops_after_max_wrong_guesses_across_impostors(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -78,6 +79,7 @@ async def test_find_ticket_stops_after_max_wrong_guesses_across_impostors(
     assert sum(len(guess.status().wrong) for guess in attempts) == MAX_WRONG_GUESSES
 
 
+@pytest.mark.slow
 async def test_find_ticket_error_explains_each_cause_of_failure(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

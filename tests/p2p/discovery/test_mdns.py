@@ -76,6 +76,7 @@ def multicast_problem() -> str:
     return ""
 
 
+@pytest.mark.slow
 async def test_nodes_on_one_network_find_each_other(
     nodes: Nodes, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -116,6 +117,7 @@ def test_open_multicast_prefers_ipv4_without_dual_stack(
     assert [(each["ip_version"], each["interfaces"]) for each in opened] == [(version, used)]
 
 
+@pytest.mark.slow
 async def test_multicast_failure_is_logged_and_node_keeps_running(
     nodes: Nodes, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -13,6 +13,7 @@ from tests.p2p.nat.star import Star, link
 from tests.p2p.nodes import ECHO, Text, eventually
 
 
+@pytest.mark.slow
 async def test_repeated_or_unexpected_punch_request_is_rejected_as_not_due(
     star: Star, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -37,6 +38,7 @@ async def test_repeated_or_unexpected_punch_request_is_rejected_as_not_due(
     assert a.relayed() == {b.peer_id}
 
 
+@pytest.mark.slow
 async def test_observed_rpc_returns_caller_ip_or_empty_when_relayed(star: Star) -> None:
     a, b = await star.joined()
     with trio.fail_after(5):

@@ -160,6 +160,7 @@ def test_shortest_path_is_independent_of_host_order(
     assert shortest_path(shuffled, LAYERS, cost) == shortest_path(hosts, LAYERS, cost)
 
 
+@pytest.mark.slow
 def test_shortest_path_finds_best_chain_among_999_nodes() -> None:
     """Three groups of 333 equal nodes but one each: 37 million chains, one of them best."""
     hosts = [Hosted(f"n{i:03}", i % 3, i % 3 + 1, 0.001) for i in range(999)]

@@ -123,6 +123,7 @@ def test_search_bounded_matches_exhaustive_search_in_90_percent_of_cases() -> No
     assert min(ratios) > 0.8
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("nodes", [100, 1000])
 def test_allocate_dp_beats_greedy_on_large_heterogeneous_clusters(nodes: int) -> None:
     rng = random.Random(nodes)

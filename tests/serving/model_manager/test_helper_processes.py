@@ -104,6 +104,7 @@ async def test_borrow_memory_proceeds_if_kv_caches_do_not_shrink_in_time(
     assert cluster.record.copy_bytes == 0
 
 
+@pytest.mark.slow
 async def test_merge_raises_disk_full_before_writing_weights(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

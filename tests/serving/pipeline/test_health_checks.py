@@ -25,6 +25,7 @@ class Failing(Frail):
         return "executor-failed" if step.rows and self.fails else None
 
 
+@pytest.mark.slow
 async def test_failing_steps_restart_only_an_executor_that_fails_its_check(
     clock: MockClock,
 ) -> None:
@@ -75,6 +76,7 @@ async def test_second_failed_health_check_quarantines_and_reports_the_node(
         assert not member.record.faults
 
 
+@pytest.mark.slow
 async def test_changed_probe_result_after_fault_restart_causes_quarantine(clock: MockClock) -> None:
     async with ServingCluster("a").running() as cluster:
         node, member = cluster.nodes["a"], cluster.members["a"]

@@ -43,6 +43,7 @@ def slow_cluster() -> ServingCluster:
     return cluster
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stages", [1, 3])
 async def test_short_request_has_low_latency_during_long_prefill(
     stages: int, clock: MockClock
@@ -101,6 +102,7 @@ async def test_pipelined_prefill_chunks_hide_link_latency(clock: MockClock) -> N
         assert trio.current_time() - began < 1.15 * LONG_S
 
 
+@pytest.mark.slow
 async def test_wait_notice_shows_prefill_progress_until_first_token(clock: MockClock) -> None:
     cluster, notice, shown = slow_cluster(), WaitNotice(), []
     notice.changed.notify = lambda: shown.append(notice.progress)  # type: ignore[method-assign]
@@ -131,6 +133,7 @@ async def test_request_survives_node_death_during_long_prefill(clock: MockClock)
         assert (await ask(cluster.nodes["a"], LONG, 5))[0] == expected(LONG, 5, 2)
 
 
+@pytest.mark.slow
 async def test_tenant_saturating_pipeline_barely_delays_another_tenant(clock: MockClock) -> None:
     async def seconds(tenant: str, text: str, tokens: int) -> float:
         began, generation = trio.current_time(), Generation(max_tokens=tokens, ignore_eos=True)

@@ -63,6 +63,7 @@ async def test_queued_outputs_are_merged_per_request(nursery: trio.Nursery) -> N
     ]
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 3), st.booleans()), max_size=50))
 def test_tokens_are_delivered_once_and_in_order_at_any_read_rate(
     events: list[tuple[str, int, bool]],

@@ -186,6 +186,7 @@ async def test_shrinking_below_running_prompt_raises_context_exceeded(clock: Moc
             await ask(cluster.nodes["a"], "x" * 300)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("state", ["idle", "without a head", "spare", "stuck"])
 async def test_new_stage_loads_only_after_kv_cache_shrinks_or_times_out(
     state: str, clock: MockClock

@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 
+import pytest
 import trio
 from trio.testing import MockClock
 
@@ -56,12 +57,14 @@ async def test_speculation_reduces_pipeline_passes_over_slow_links(clock: MockCl
     assert passes < LENGTH / 4
 
 
+@pytest.mark.slow
 async def test_with_speculation_off_nothing_is_proposed(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         passes = await passes_of_an_answer(cluster, "ab", speculate="off", delay=0.05)
     assert passes >= LENGTH
 
 
+@pytest.mark.slow
 async def test_one_stage_without_rollback_disables_speculation(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         cluster.nodes["b"].can_rollback = False
@@ -77,6 +80,7 @@ class Stumbling(ArithmeticExecutor):
         return total if total % 7 == 0 else CYCLE[len(values) % len(CYCLE)]
 
 
+@pytest.mark.slow
 async def test_rejected_draft_tokens_change_no_output(clock: MockClock) -> None:
     async with ServingCluster("a", "b").running() as cluster:
         for node in cluster.nodes.values():

@@ -61,6 +61,7 @@ async def say(client: Client, text: str, messages: list[dict[str, Any]]) -> dict
     return response.json()
 
 
+@pytest.mark.slow
 async def test_tool_call_turns_hit_prefix_cache_and_compute_only_new_tokens(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -91,6 +92,7 @@ async def test_tool_call_turns_hit_prefix_cache_and_compute_only_new_tokens(
     assert known > 1000
 
 
+@pytest.mark.slow
 async def test_hybrid_model_hits_prefix_cache_when_template_drops_reasoning(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

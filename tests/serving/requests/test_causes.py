@@ -45,6 +45,7 @@ async def test_a_prompt_waits_only_if_it_fitted_with_the_absent_machine(
         assert refusal.value.cause == cause
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_given_up", [False, True], ids=["degraded", "after-an-hour"])
 async def test_a_chat_is_not_truncated_for_an_absent_machine(is_given_up, clock):
     cluster = ServingCluster("a", "b", "ingress")

@@ -175,6 +175,7 @@ async def test_overloaded_replica_spills_over_to_another_without_delay(
                 each.gate.set()
 
 
+@pytest.mark.slow
 async def test_circuit_breaker_skips_failing_replica_until_pause_ends(clock: MockClock) -> None:
     async with ServingCluster("a", "b", "c").running() as cluster:
         await replicas(cluster, "a", "b")
@@ -272,6 +273,7 @@ class DelayedRecords:
             self.cluster.on_change()
 
 
+@pytest.mark.slow
 async def test_executor_death_reported_twice_does_not_fail_the_request(clock: MockClock) -> None:
     """Its record comes after its NACK: meanwhile the head begins again and fails again."""
     async with ServingCluster("a", "b").running() as cluster, trio.open_nursery() as nursery:
@@ -315,6 +317,7 @@ class Fragile(ArithmeticExecutor):
         return await super().step(step, body)
 
 
+@pytest.mark.slow
 async def test_request_that_keeps_crashing_the_executor_fails_while_others_finish(
     clock: MockClock,
 ) -> None:

@@ -34,6 +34,7 @@ async def test_character_cut_by_max_tokens_becomes_replacement_character(
     assert (answer.text, answer.finish) == ("ab\N{REPLACEMENT CHARACTER}", "length")
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     ("text", "stop", "seen"),
@@ -60,6 +61,7 @@ async def test_stop_string_is_excluded_from_text_and_logprobs(
     assert len(told) == len(seen.encode()) or text == "one two"
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     ("stops", "seen"),
@@ -133,6 +135,7 @@ async def test_stop_tokens_end_the_answer() -> None:
     assert (answer.text, answer.finish) == ("one two ", "stop")
 
 
+@pytest.mark.slow
 @BOTH
 async def test_resumed_request_keeps_text_logprobs_and_penalty_history(stream: bool) -> None:
     """And neither text nor log probabilities come twice or get lost."""
@@ -197,6 +200,7 @@ async def test_a_default_temperature_is_for_models_without_their_own(
     assert client.script.new_requests[0].sampling.temperature == expected
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("own", "fields", "expected"),
     [
@@ -301,6 +305,7 @@ async def test_ignore_eos_emits_eos_as_text_until_max_tokens() -> None:
     assert (answer.text, answer.finish) == ("ab" + 3 * end, "length")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("is_named", "fields", "window"),
     [
@@ -358,6 +363,7 @@ ROUTES = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ROUTES)
 async def test_streams_survive_a_reader_that_cuts_at_unicode_line_ends(path):
     async with serving("a\u2028b\u2029c\x85d") as client:
@@ -367,6 +373,7 @@ async def test_streams_survive_a_reader_that_cuts_at_unicode_line_ends(path):
     assert all(escape in response.text for escape in (r"\u2028", r"\u2029", r"\u0085"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "content", [{}, {"content": None}, {"content": []}, {"content": [{"type": "text"}]}]
 )
@@ -380,6 +387,7 @@ async def test_a_users_message_without_content_is_refused(path, content):
     assert f"{field}[0].content" in response.text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("path", ROUTES)
 async def test_fields_of_transformers_and_llama_cpp_are_honored_or_refused(path):
     is_openai = path in ("/v1/chat/completions", "/v1/completions", "/v1/responses")

@@ -31,6 +31,7 @@ TOOLS = [
 FORM = {"type": "json_schema", "json_schema": {"name": "place", "schema": PLACE}}
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(
     "fields",

@@ -49,6 +49,7 @@ async def test_a_request_that_ends_in_its_prompt_pays_for_the_time_it_took(ingre
         assert seconds / PACE_S <= computed(stream) < stream.prompt_tokens
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fails_after_s", [1.5, 6.4], ids=["in-the-prompt", "in-the-output"])
 async def test_a_failover_charges_nothing_twice(fails_after_s, clock):
     cluster = ServingCluster("a", "b", "ingress")

@@ -63,6 +63,7 @@ async def test_a_step_that_always_fails_ends_its_request(clock: MockClock) -> No
         await cluster.until(lambda: cluster.nodes["c"].executors[0].caches == {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("interval", [2, 5, 20], ids=lambda steps: f"every-{steps}-steps")
 async def test_a_stage_that_keeps_failing_ends_the_request_or_is_replaced(
     clock: MockClock, interval: int
@@ -167,6 +168,7 @@ async def test_a_constraint_error_is_not_tried_again(
         assert (await ask(cluster.nodes["a"], "hello"))[0] == expected("hello", 20, 3)
 
 
+@pytest.mark.slow
 async def test_executor_spawn_error_marks_stage_failed_and_is_retried(clock: MockClock) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         node = cluster.nodes["b"]
@@ -195,6 +197,7 @@ async def test_request_waits_for_executor_restart_after_long_idle_period(clock: 
         assert (await ask(cluster.nodes["a"], "hello"))[0] == expected("hello", 20, 3)
 
 
+@pytest.mark.slow
 async def test_a_long_prefill_is_not_taken_for_a_stall(
     clock: MockClock, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -276,6 +279,7 @@ async def test_model_eviction_fails_running_request_with_a_reason(clock: MockClo
         assert "no longer has this pipeline" in cluster.members["a"].record.lost_answers.reason
 
 
+@pytest.mark.slow
 async def test_an_answer_waits_until_its_model_is_loaded_on_demand_again(clock: MockClock) -> None:
     async with ServingCluster(*NAMES).running() as cluster:
         model = replace(cluster.make_plan(*NAMES).models[0], on_demand=True)
@@ -368,6 +372,7 @@ async def test_request_arriving_during_outage_waits_for_new_pipeline(
         assert (await ask(cluster.nodes["c"], "new", 5))[0] == expected("new", 5, 1)
 
 
+@pytest.mark.slow
 async def test_disconnect_during_recovery_appears_in_lost_answers_until_expiry(
     clock: MockClock,
 ) -> None:

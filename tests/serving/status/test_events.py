@@ -288,6 +288,7 @@ def test_routine_and_flapping_events_do_not_evict_an_offline_event() -> None:
     assert format_event(kept[2], {}) == "ben went offline"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("content", [b"", b"\xff{", b'{"events":[{"at":1e300,"kind":"died"}]}'])
 async def test_event_log_survives_corrupt_file_and_full_disk(
     content: bytes, tmp_path: Path, autojump_clock: MockClock, monkeypatch: pytest.MonkeyPatch

@@ -98,6 +98,7 @@ def test_input_that_was_saved_again_and_extended_continues(
     assert len(server.daemon.ingress.calls) == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("num_kept", "padding"),
     [(3, b""), (200, b""), (-1, b""), (0, b"\0" * 50), (200, b"\0" * 50)],
@@ -251,6 +252,7 @@ def test_pipe_is_read_as_input(job: JobFiles, server: LiveServer) -> None:
     assert job.results().keys() == {"a", "b"}
 
 
+@pytest.mark.slow
 def test_full_disk_leaves_whole_lines_and_the_job_continues(
     job: JobFiles, server: LiveServer
 ) -> None:

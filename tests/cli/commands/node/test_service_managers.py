@@ -130,6 +130,7 @@ def test_systemd_install_writes_no_unit_if_systemd_is_not_running(script: Script
     assert not manager.definition.exists()
 
 
+@pytest.mark.slow
 def test_launchd_install_bootstraps_a_system_job_and_uninstall_removes_it(
     script: Script, tmp_path: Path
 ) -> None:

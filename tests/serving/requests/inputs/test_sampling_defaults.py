@@ -78,6 +78,7 @@ async def test_request_can_disable_max_tokens_stop_and_penalty_settings() -> Non
         assert answer["response"] == "one two"
 
 
+@pytest.mark.slow
 async def test_a_resumed_answer_keeps_the_settings_with_which_it_began() -> None:
     async with serving("one two three", dies_at=1) as client:
         view, ingress = client.node.view, client.node.ingress

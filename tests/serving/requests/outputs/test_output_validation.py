@@ -10,6 +10,7 @@ STRICT = {"tools": [{"function": {"name": "f", "parameters": SET, "strict": True
 CALL = '<tool_call>{"name": "f", "arguments": %s}</tool_call>'
 
 
+@pytest.mark.slow
 @BOTH
 @pytest.mark.parametrize(("fields", "text"), [(FORM, "%s"), (STRICT, CALL)])
 async def test_output_violating_unique_items_returns_an_error(

@@ -22,6 +22,7 @@ def text_of(tokens: list[int]) -> str:
     return demo().vocabulary.detokenizer().add(tokens)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("path", "fields"),
     [
@@ -43,6 +44,7 @@ async def test_exhausted_budget_ends_reasoning_and_content_follows(
     assert '"Yes."' in text
 
 
+@pytest.mark.slow
 async def test_guided_choice_applies_after_budget_cuts_continued_reasoning(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -94,6 +94,7 @@ def test_router_prefers_pipeline_with_cached_prefix() -> None:
         assert choose(router, pool(), prefix=first, session=session) == "q"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("session", ["", "same", "own-{}"])
 @pytest.mark.parametrize("start", ["cold", "warm", "one-by-one"])
 def test_agents_with_one_system_prompt_are_spread_and_then_stay(start: str, session: str) -> None:
