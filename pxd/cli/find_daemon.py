@@ -1,7 +1,6 @@
 """Finds the daemon that a command talks to."""
 
 import os
-import sys
 from contextlib import suppress
 from pathlib import Path
 from stat import S_ISREG
@@ -62,7 +61,7 @@ class DaemonAddress(msgspec.Struct, frozen=True):
 
 def is_process_running(pid: int) -> bool:
     """Whether a process of that id exists and has not ended."""
-    if sys.platform == "linux":  # Importing psutil would take a tenth of a short command's time.
+    if os.path.exists("/proc/self/stat"):  # Importing psutil takes a tenth of a command's time.
         try:
             status = Path(f"/proc/{pid}/stat").read_bytes()
         except (FileNotFoundError, ProcessLookupError):

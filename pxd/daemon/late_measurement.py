@@ -12,6 +12,7 @@ import trio
 from msgspec.structs import replace
 
 from pxd.cluster.plan_memory import bytes_reserved_by_models, usable_bytes
+from pxd.cluster.plans import EARLY_PREFIX
 from pxd.cluster.records import Device
 from pxd.executors.client.devices import PROVISIONAL_OVERHEAD, complete_measurement
 from pxd.executors.client.executor_choice import add_preferred_executor, software_fingerprint
@@ -39,15 +40,14 @@ class LateMeasurement:
         self._executors = executors
         self._are_stages_busy = are_stages_busy
         self._is_requested = False
-        self._is_measuring = False
         self._is_done = False
 
     async def request(self) -> None:
-        """Have the engine measured, and wait for that unless it cannot begin yet."""
+        """Have the engine measured, and wait for that unless it has to wait for a stage."""
         if not self._is_requested:
             self._is_requested = True
             self._cluster.changed.notify()
-        while not self._is_done and (self._is_measuring or self._can_begin()):
+        while not self._is_done and self._may_run():
             with trio.move_on_after(POLL_S):
                 await self._cluster.changed.event.wait()
 
@@ -55,14 +55,12 @@ class LateMeasurement:
         while not self._is_requested and not self._has_cluster_safetensors():
             await self._cluster.changed.event.wait()
         while not self._is_done:
-            while not self._can_begin():
+            while not self._may_run():
                 await trio.sleep(10 * POLL_S)
-            self._is_measuring = True
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._cancel_when_busy, nursery.cancel_scope)
+                nursery.start_soon(self._cancel_when_disturbing, nursery.cancel_scope)
                 self._publish(await complete_measurement(self._settings, self._provisional_cpu))
                 nursery.cancel_scope.cancel()
-            self._is_measuring = False
 
     @property
     def _provisional_cpu(self) -> Device:
@@ -75,11 +73,13 @@ class LateMeasurement:
             copy.name != DEMO_MODEL and copy.details.format not in ("", "gguf") for copy in copies
         )
 
-    def _can_begin(self) -> bool:
+    def _may_run(self) -> bool:
         return self._has_room() and not self._is_busy()
 
     def _has_room(self) -> bool:
         """Ask the plan, since the system counts the mapped weights of a stage as available."""
+        if any(stage.pipeline.startswith(EARLY_PREFIX) for stage in self._cluster.record.stages):
+            return False
         plan = self._cluster.plan
         reserved = bytes_reserved_by_models(plan.models if plan else ())
         usable = usable_bytes([self._cluster.record])
@@ -90,8 +90,8 @@ class LateMeasurement:
         is_loading = any(stage.load_step == "load" for stage in self._cluster.record.stages)
         return is_loading or self._are_stages_busy()
 
-    async def _cancel_when_busy(self, scope: trio.CancelScope) -> None:
-        while not self._is_busy():
+    async def _cancel_when_disturbing(self, scope: trio.CancelScope) -> None:
+        while self._may_run():
             await trio.sleep(POLL_S)
         scope.cancel()
 

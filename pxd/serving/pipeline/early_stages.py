@@ -12,6 +12,7 @@ from msgspec.structs import replace
 import pxd
 from pxd.cluster.plan_memory import is_overcommitted
 from pxd.cluster.plans import EARLY_PREFIX, Epoch, ModelPlan, Plan, spares_as_pipelines
+from pxd.cluster.records import NodeRecord
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.check_results import CheckResults, make_cache_key
 from pxd.serving.pipeline.stage_context import Assignment
@@ -44,10 +45,23 @@ def list_usual_stages(plan: Plan, node: str, known: tuple[ModelPlan, ...]) -> tu
 
 def is_undecided(plan: Plan | None, node: str, name: str) -> bool:
     """Whether the leader has yet to say if `node` has a part in a model."""
-    if plan is None or node not in plan.members:
+    if plan is None:
         return True
-    model = plan.model(name)
-    return model is not None and model.cause is not None and model.cause.code == "describing"
+    if (model := plan.model(name)) is None:
+        return False
+    if node not in plan.members:  # It has just returned, and may be awaited.
+        return bool(model.suspended) or not model.pipelines
+    return model.cause is not None and model.cause.code == "describing"
+
+
+def _is_on_disk(model: ModelPlan, record: NodeRecord) -> bool:
+    """Whether its spares need no download, which an outdated pin must not start."""
+    copies = (copy for copy in record.models if copy.revision == model.spec.revision)
+    ranges = [layers for copy in copies for layers in copy.layer_ranges]
+    return all(
+        any(start <= stage.start and stage.end <= end for start, end in ranges)
+        for stage in model.spares
+    )
 
 
 class EarlyStages:
@@ -57,14 +71,15 @@ class EarlyStages:
         self._cluster = cluster
         self._cache = cache
         self._usual: tuple[ModelPlan, ...] = ()
-        self._early: list[ModelPlan] = []
+        self.models: list[ModelPlan] = []
+        """The models whose spares are early stages now."""
 
     @property
     def _key(self) -> str:
         record = self._cluster.record
-        devices = [device.name for device in record.devices]
+        engines = record.software, [(device.name, device.executors) for device in record.devices]
         limits = record.max_layers, record.fixed_layers
-        return make_cache_key("last stages", pxd.__version__, record.id, devices, limits)
+        return make_cache_key("last stages", pxd.__version__, record.id, engines, limits)
 
     async def restore(self) -> bool:
         """Read the last stages, and choose those that the settings still ask for, if they fit.
@@ -77,21 +92,22 @@ class EarlyStages:
             if model.name in cluster.choice.names
             and model.options == cluster.options_of(model.name)
             and model.spec.revision == cluster.model_settings.revision_of(model.name)
+            and _is_on_disk(model, cluster.record)
         ]
         plan = Plan(Epoch(0, cluster.me, 0), tuple(wanted))
         if not cluster.record.drain and not is_overcommitted(plan, cluster.record):
-            self._early = wanted
-        return bool(self._early)
+            self.models = wanted
+        return bool(self.models)
 
     def list_assignments(self, plan: Plan | None, *, has_stages: bool) -> list[Assignment]:
         """Return the early stages that stay under a plan. If it `has_stages` for this node, none
         does, since it does not count their memory."""
         me = self._cluster.me
-        staying = (model for model in self._early if is_undecided(plan, me, model.name))
-        self._early = [] if has_stages else list(staying)
+        staying = (model for model in self.models if is_undecided(plan, me, model.name))
+        self.models = [] if has_stages else list(staying)
         return [
             Assignment(model, replace(spare, id=EARLY_PREFIX + spare.id), spare.stages[0])
-            for model in self._early
+            for model in self.models
             for spare in spares_as_pipelines(model)
         ]
 

@@ -92,7 +92,6 @@ def get_bytes_to_double_checkpoints(
 
 def _get_unreserved_ram_bytes(host: StageContext) -> int:
     """Return the host memory that this node may use beyond what the plan has reserved."""
-    plan = host.cluster.plan
     record = host.cluster.record
     host_ids = [
         make_device_id(record.id, index)
@@ -102,7 +101,7 @@ def _get_unreserved_ram_bytes(host: StageContext) -> int:
     # Plans account for host memory only on devices that use it. With discrete GPUs alone, it is
     # what their offers leave of `--memory`.
     if host_ids:
-        unplanned = usable_bytes([record]) - bytes_reserved_by_models(plan.models if plan else ())
+        unplanned = usable_bytes([record]) - bytes_reserved_by_models(host.list_reserving_models())
         return sum(unplanned[host_id] for host_id in host_ids)
     limit_gib = host.settings.memory
     if limit_gib is None:
