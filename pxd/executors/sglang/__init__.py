@@ -10,7 +10,7 @@ FP8, AWQ and MXFP4, images on tiny models, and two ranks that communicate throug
 These parts have never run:
 
 - the models' code for CUDA, and the GPU kernels of experts, recurrent layers and M-RoPE;
-- FlashInfer, FlashAttention 3 and TensorRT-LLM, which SGLang prefers on a GPU;
+- FlashInfer, FlashAttention 3 and 4, and TensorRT-LLM, which SGLang prefers on a GPU;
 - a real capture of CUDA graphs, kernel compilation, and the sandbox beside a GPU;
 - kernels for quantized weights such as Marlin, AWQ experts, GPTQ, compressed-tensors and ModelOpt;
 - a vision encoder with real weights, or on a GPU;

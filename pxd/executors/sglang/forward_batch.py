@@ -77,7 +77,7 @@ def build_forward_batch(
         lora_ids=[None] * num_seqs,
     )
     # The constructor leaves these two steps to its caller.
-    sglang_runner.kv_index_translator.own_plan(batch).bind(batch, sglang_runner.kv_index_translator)
+    sglang_runner.runner_ids.own_plan(batch).bind(batch, sglang_runner.runner_ids)
     batch._init_num_token_non_padded(device=input_ids.device, is_draft_worker=False)
     if len(tensors.rope_positions):
         # With images, each token has three positions: time, height and width.
@@ -86,7 +86,6 @@ def build_forward_batch(
         # Text has the same position in time, height and width.
         batch.mrope_positions = tensors.positions.repeat(3, 1)
     if images is not None and images.embeddings is not None and len(model_pass.image_tokens):
-        # Not `input_embeds`, which SGLang rounds to bf16 whatever the model's dtype is.
         embeddings = torch.from_numpy(images.embeddings[0, model_pass.embedding_rows])
         batch.replace_embeds = embeddings.to(input_ids.device, sglang_runner.dtype)
         batch.replace_positions = tensors.image_tokens
@@ -114,6 +113,6 @@ def _write_request_table(pool: Any, tensors: PassTensors) -> torch.Tensor:
     # The context may end within a page.
     width = min(slots.shape[1], table.shape[1])
     table[1 : num_seqs + 1, :width] = slots[:, :width]
-    if len(tensors.state_slots) and hasattr(pool, "mamba_pool"):
+    if len(tensors.state_slots) and pool.holds_state_slots:
         pool.req_index_to_mamba_index_mapping[1 : num_seqs + 1] = tensors.state_slots
     return torch.arange(1, num_seqs + 1, device=table.device)

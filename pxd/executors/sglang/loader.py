@@ -31,7 +31,6 @@ from pxd.executors.sglang.runner import SglangRunner
 from pxd.executors.sglang.stage_directory import populate_stage_directory
 from pxd.executors.sglang.validation import REFERENCE_CHECK, compute_reference, validate_stage
 from pxd.executors.sglang.weights import check_headers
-from pxd.executors.sglang.window_rings import add_window_settings
 from pxd.executors.torch import skeleton
 from pxd.executors.torch.device import free_memory, is_integrated
 from pxd.executors.torch.vision_encoder import TorchVisionEncoder
@@ -55,10 +54,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
     if vision is not None and vision.mrope:
         config = add_mrope_settings(config, source, vision)
     text_config = skeleton.read_config(source).get_text_config()
-    ring_tokens = 0
-    if ARCHITECTURES[config["model_type"]].has_rings:
-        config = add_window_settings(config, text_config)
-        ring_tokens = text_config.sliding_window
+    has_rings = ARCHITECTURES[config["model_type"]].has_rings
     layers = slice(spec.start, spec.end)
     sizes = CacheSizes(
         sum(description.kv_bytes_per_token[layers])
@@ -117,7 +113,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
             graph_sizes=graph_sizes,
             reference=reference,
             vision=vision,
-            ring_tokens=ring_tokens,
+            ring_tokens=text_config.sliding_window if has_rings else 0,
             num_ranks=spec.num_gpus,
         )
         # SGLang compiles kernels in parallel jobs. They must leave room for any weights in host

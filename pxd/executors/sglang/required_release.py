@@ -7,7 +7,7 @@ from importlib import metadata
 
 from pxd.executors.protocol import ExecutorError
 
-VERSION = "0.5.23"
+VERSION = "1.0.2"
 
 _ADVICE = f"install the release that pxd supports: pip install 'sglang=={VERSION}'"
 

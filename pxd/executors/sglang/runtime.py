@@ -37,7 +37,8 @@ ATTENTION_BACKENDS = {"cuda": None, "cpu": "torch_native"}
 """SGLang's attention backend by device. With None, SGLang picks the best for the GPU and model."""
 
 MEM_FRACTION_STATIC = 0.95
-"""The share of memory for weights and KV. SGLang requires it, though pxd sizes the pools."""
+"""The share of memory for weights and KV, though pxd sizes the pools. Without it, SGLang may wait
+until it has captured graphs before it gives them memory."""
 MIN_STATE_SLOTS = 3
 """Validation runs this many requests together."""
 SPARE_STATES = 3
@@ -168,13 +169,14 @@ def open_runner(spec: SglangStageSpec, all_reduce: SglangAllReduce) -> Any:
     initialize_moe_config()
     fp8_utils.initialize_fp8_gemm_config()
     fp4_utils.initialize_fp4_gemm_config()
-    unquant.initialize_bf16_gemm_config()
     group = PipelineGroupStub(parallel_state.get_pp_group(), pp_rank, len(layer_partition))
     _permanent_patches.enter_context(parallel_state.patch_pipeline_parallel_group(group))
     if spec.num_ranks > 1:
         _permanent_patches.enter_context(override_tp_rank(spec.rank, spec.num_ranks, all_reduce))
     config = ModelConfig.from_server_args(server_args)
     bootstrap.init_layer_runtime(model_config=config)
+    unquant.initialize_bf16_gemm_config(config.hf_config.architectures)
+    _choose_kernels(config)
     with (
         _fill_new_tensors_with_nan(),
         patches.disable_vocab_sharding() if spec.num_ranks > 1 else nullcontext(),
@@ -196,6 +198,18 @@ def open_runner(spec: SglangStageSpec, all_reduce: SglangAllReduce) -> Any:
         runner.model.lm_head = PPMissingLayer()
         group.is_last_rank = False
     return runner
+
+
+def _choose_kernels(model_config: Any) -> None:
+    """Have SGLang choose the kernels of experts and recurrent layers, and keep its choice in force
+    outside the runner's own methods, too, as for `capture_graphs`."""
+    from sglang.srt.configs import model_execution
+    from sglang.srt.runtime_context import install_model_execution_configs
+
+    role = model_execution.ModelRole.TARGET
+    choices = model_execution.resolve_model_execution_configs({role: model_config})
+    install_model_execution_configs(choices)
+    _permanent_patches.enter_context(model_execution.model_role_scope(role))
 
 
 def _set_environment(spec: SglangStageSpec, layer_partition: list[int]) -> None:
@@ -267,7 +281,10 @@ def choose_capacity(spec: SglangStageSpec, min_free_bytes: int) -> tuple[int, in
 
 def allocate_pools(runner: Any, num_blocks: int, max_requests: int, ring_tokens: int) -> None:
     """Have SGLang allocate KV and state, and set up attention without graphs."""
-    from sglang.srt.model_executor.pool_configurator import MemoryPoolConfig
+    from sglang.srt.mem_cache.kv_cache_configurator import (
+        MemoryPoolConfig,
+        allocate_runner_memory_pool,
+    )
     from sglang.srt.runtime_context import attention_backends, get_schedule
 
     if runner.page_size != BLOCK_TOKENS:
@@ -285,8 +302,7 @@ def allocate_pools(runner: Any, num_blocks: int, max_requests: int, ring_tokens:
         get_schedule().override(max_mamba_cache_size=num_states),
         patches.override_pool_sizes(pools),
     ):
-        runner.alloc_memory_pool()
-    patches.allow_pool_without_attention(runner.token_to_kv_pool)
+        runner.bind_memory_pool(allocate_runner_memory_pool(runner))
     # `attention_backends` returns those for (prefill, decode).
     if runner.sliding_window_size and attention_backends()[1] == "triton":
         # Triton would decode with a window that is one token short. Prompts use their own mask.
@@ -294,7 +310,8 @@ def allocate_pools(runner: Any, num_blocks: int, max_requests: int, ring_tokens:
         # window will be too long: https://github.com/sgl-project/sglang/pull/32087
         runner.sliding_window_size += 1
     runner.init_attention_backends()
-    runner.init_cuda_graphs(capture_decode_cuda_graph=False)
+    with patches.skip_pipeline_warmup():
+        runner.init_cuda_graphs(capture_decode_cuda_graph=False)
 
 
 def supports_cuda_graphs(runner: Any) -> bool:

@@ -27,28 +27,6 @@ from pxd.executors.batch_images import BatchImages
 from pxd.executors.sglang.passes import SglangPass
 from pxd.executors.torch.attention import AttentionParams
 from pxd.executors.torch.attention_kernels import attention
-from pxd.models.config import Config
-
-
-def add_window_settings(config: Config, text_config: Any) -> Config:
-    """Return `config` with the two shapes of attention under the names that SGLang reads.
-
-    `text_config` is transformers' configuration, where the plain names describe the layers with
-    windows. In SGLang, they describe those with full attention.
-    """
-    sliding, full = (
-        text_config.per_layer_config[text_config.layer_types.index(kind)]
-        for kind in ("sliding_attention", "full_attention")
-    )
-    return config | {
-        "per_layer_config": None,
-        "head_dim": full.head_dim,
-        "v_head_dim": full.head_dim,
-        "num_key_value_heads": full.num_key_value_heads,
-        "swa_head_dim": sliding.head_dim,
-        "swa_v_head_dim": sliding.head_dim,
-        "swa_num_key_value_heads": sliding.num_key_value_heads,
-    }
 
 
 class _ImageRun(NamedTuple):

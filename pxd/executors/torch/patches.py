@@ -8,7 +8,7 @@ from typing import Any
 
 from pxd.patches import TRANSFORMERS, Patch, defer_package_init
 
-CHECKED_ON = {"torch": ("2.14.1", "2.16.0"), "transformers": TRANSFORMERS}
+CHECKED_ON = {"torch": ("2.15.0", "2.16.0"), "transformers": TRANSFORMERS}
 PRIVATE_NAMES = (
     "torch:ops.aten._scaled_dot_product_flash_attention_for_cpu",
     "torch.fx.experimental._config:meta_nonzero_assume_all_nonzero",

@@ -280,7 +280,7 @@ def test_describe_refuses_unsupported_architectures_and_weight_formats(
 
 @pytest.mark.parametrize(
     ("version", "words"),
-    [(None, "not installed"), ("0.5.22", r"0\.5\.22 is installed"), ("0.5.23", "")],
+    [(None, "not installed"), ("0.5.23", r"0\.5\.23 is installed"), ("1.0.2", "")],
 )
 def test_check_version_rejects_a_missing_or_different_sglang_release(
     monkeypatch: pytest.MonkeyPatch, version: str | None, words: str
@@ -294,7 +294,7 @@ def test_check_version_rejects_a_missing_or_different_sglang_release(
     if not words:
         required_release.check_version()
         return
-    with pytest.raises(ExecutorError, match=rf"{words}; .*sglang==0\.5\.23"):
+    with pytest.raises(ExecutorError, match=rf"{words}; .*sglang==1\.0\.2"):
         required_release.check_version()
     with pytest.raises(ExecutorError, match=words):
         import_sglang()
