@@ -1,26 +1,42 @@
 import ctypes
 import mmap
+import subprocess
 import sys
 
-import psutil
 import pytest
 
 pytest.importorskip("llama_cpp")
 
-from pxd.executors.llama_cpp.library import ggml
-from pxd.executors.llama_cpp.prefault import PIECE_BYTES, prefault, prefault_buffers
+from pxd.executors.llama_cpp.prefault import PIECE_BYTES, prefault
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux can do this")
 
+ALLOCATE = """
+from pxd.executors.llama_cpp.library import declare, ggml
+from pxd.executors.llama_cpp.prefault import prefaulting_weights
+from pxd.machine.process.memory import resident_bytes
+from ctypes import c_uint8, c_void_p, string_at
 
-def test_a_large_buffer_is_resident_before_its_first_use():
-    prefault_buffers()
-    size = 4 * PIECE_BYTES + 5
-    before = psutil.Process().memory_info().rss
-    buffer = ggml.ggml_backend_buft_alloc_buffer(ggml.ggml_backend_cpu_buffer_type(), size)
-    added = psutil.Process().memory_info().rss - before
-    ggml.ggml_backend_buffer_free(buffer)
-    assert added >= 0.9 * size
+def allocate():
+    return ggml.ggml_backend_buft_alloc_buffer(ggml.ggml_backend_cpu_buffer_type(), (64 << 20) + 5)
+
+before = resident_bytes()
+with prefaulting_weights():
+    allocate()
+print(resident_bytes() - before)
+other = allocate()
+print(resident_bytes() - before)
+for value in b"ab":
+    declare("ggml_backend_buffer_clear", None, c_void_p, c_uint8)(other, value)
+    assert string_at(ggml.ggml_backend_buffer_get_base(other) + (64 << 20), 1)[0] == value
+print(resident_bytes() - before)
+"""
+
+
+def test_weights_are_resident_at_once_and_other_buffers_once_they_are_cleared():
+    # In this process, malloc might return memory that is resident already.
+    output = subprocess.check_output([sys.executable, "-c", ALLOCATE], timeout=120)
+    assert [round(int(added) / (64 << 20)) for added in output.split()] == [1, 1, 2]
 
 
 def test_an_unaligned_range_keeps_its_bytes_and_its_neighbours():
