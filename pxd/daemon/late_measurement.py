@@ -12,7 +12,6 @@ import trio
 from msgspec.structs import replace
 
 from pxd.cluster.plan_memory import bytes_reserved_by_models, usable_bytes
-from pxd.cluster.plans import EARLY_PREFIX
 from pxd.cluster.records import Device
 from pxd.executors.client.devices import PROVISIONAL_OVERHEAD, complete_measurement
 from pxd.executors.client.executor_choice import add_preferred_executor, software_fingerprint
@@ -78,7 +77,7 @@ class LateMeasurement:
 
     def _has_room(self) -> bool:
         """Ask the plan, since the system counts the mapped weights of a stage as available."""
-        if any(stage.pipeline.startswith(EARLY_PREFIX) for stage in self._cluster.record.stages):
+        if self._cluster.record.has_early_stages:
             return False
         plan = self._cluster.plan
         reserved = bytes_reserved_by_models(plan.models if plan else ())
@@ -87,8 +86,7 @@ class LateMeasurement:
         return not reserved_here or usable.total() - reserved_here >= PROVISIONAL_OVERHEAD
 
     def _is_busy(self) -> bool:
-        is_loading = any(stage.load_step == "load" for stage in self._cluster.record.stages)
-        return is_loading or self._are_stages_busy()
+        return self._cluster.record.is_loading_weights or self._are_stages_busy()
 
     async def _cancel_when_disturbing(self, scope: trio.CancelScope) -> None:
         while self._may_run():

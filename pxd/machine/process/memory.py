@@ -37,12 +37,13 @@ _UNCHANGED_LIBRARY = re.compile(
 no anonymous or swapped pages it equals the file, so dropping its pages loses nothing."""
 _OWN_SHARE = re.compile(rb"^Pss_Anon: +(\d+) kB$", re.MULTILINE)
 MAX_WALKED_BYTES = 512 << 20
-"""Linux finds a process's share of its pages by visiting all of them, in 10 ms for this size."""
+"""Linux finds a process's share of its pages by visiting all of them, so large ones are spared."""
 
 
-def resident_bytes() -> int:
-    """Return the bytes that this process has in memory; on Linux without mapped files."""
-    info = psutil.Process().memory_info()
+def resident_bytes(process: psutil.Process | None = None) -> int:
+    """Return the bytes that a process, or this one, has in memory; on Linux without mapped
+    files."""
+    info = (process or psutil.Process()).memory_info()
     return int(info.rss - getattr(info, "shared", 0))
 
 
@@ -55,11 +56,10 @@ def measure_family_bytes() -> int:
     total = 0
     for process in (this_process, *this_process.children(recursive=True)):
         with suppress(psutil.Error, OSError):  # It may have just ended.
-            info = process.memory_info()
             rollup = Path(f"/proc/{process.pid}/smaps_rollup")
-            is_walked = info.rss <= MAX_WALKED_BYTES and rollup.exists()
+            is_walked = process.memory_info().rss <= MAX_WALKED_BYTES and rollup.exists()
             share = _OWN_SHARE.search(rollup.read_bytes()) if is_walked else None
-            total += int(share[1]) << 10 if share else info.rss - getattr(info, "shared", 0)
+            total += int(share[1]) << 10 if share else resident_bytes(process)
     return total
 
 

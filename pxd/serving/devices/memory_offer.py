@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from pxd.cluster.engine_failure import MEMORY_FAILURES
 from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_pipelines, is_overcommitted
-from pxd.cluster.plans import EARLY_PREFIX, spares_as_pipelines
+from pxd.cluster.plans import spares_as_pipelines
 from pxd.cluster.records import Device, device_labels
 from pxd.cluster.reports import StageReport
 from pxd.executors.client.devices import query_free_memory
@@ -163,10 +163,8 @@ class MemoryOffers:
 
     def _is_allocating(self) -> bool:
         """Whether a stage is taking memory, or has some that no plan accounts for."""
-        return any(
-            stage.load_step == "load" or stage.pipeline.startswith(EARLY_PREFIX)
-            for stage in self._cluster.record.stages
-        )
+        record = self._cluster.record
+        return record.is_loading_weights or record.has_early_stages
 
     def _has_stage_in(self, *states: str) -> bool:
         return any(stage.state in states for stage in self._cluster.record.stages)
