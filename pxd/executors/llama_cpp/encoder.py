@@ -36,7 +36,7 @@ class LlamaEncoder:
         flash = use_fast_path("flash-attention")
         self._options = ContextOptions(pooling=_POOLINGS[pooling], flash_attention=flash)
         self._reranks = pooling == "rerank"
-        self._threads = ThreadCount(count_cores()).starting_at_half()
+        self._threads = ThreadCount(count_cores())
         self._context = self._new_context(CALL_TOKENS)
 
     def _new_context(self, tokens: int) -> LlamaContext:

@@ -21,11 +21,15 @@ MAX_BACKOFF = 256
 
 
 class ThreadCount:
-    """Starts with one thread, doubles the count while there is no contention, and halves it when
-    contention lasts."""
+    """Starts with all threads, halves the count when contention lasts, and doubles it again once
+    there is none.
+
+    A cautious start would slow the first prompt on every quiet machine, and spare a busy one
+    little: only an attempt shows that more threads are too many.
+    """
 
     def __init__(self, max_threads: int) -> None:
-        self.num_threads = 1
+        self.num_threads = max_threads
         self._max_threads = max_threads
         self._backoff = 1  # how many quiet windows it takes to double the count
         self._num_quiet_windows = 0  # quiet windows in a row
@@ -35,12 +39,6 @@ class ThreadCount:
         self._last_wait_s = 0.0
         self.is_fixed = False  # true within `fixed`
 
-    def starting_at_half(self) -> "ThreadCount":
-        """A new count that begins with half of all threads, which a busy machine can spare."""
-        count = ThreadCount(self._max_threads)
-        count.num_threads = max(1, self._max_threads // 2)
-        return count
-
     @contextmanager
     def fixed(self) -> Iterator[None]:
         """Use half of all threads within this context, and learn nothing.
@@ -49,7 +47,7 @@ class ThreadCount:
         idle must not slow its next step.
         """
         previous = self.num_threads
-        self.num_threads = self.starting_at_half().num_threads
+        self.num_threads = max(1, self._max_threads // 2)
         self.is_fixed = True
         try:
             yield

@@ -25,13 +25,13 @@ def counts(max_threads: int, *windows: float) -> list[int]:
 @pytest.mark.parametrize(
     ("windows", "wanted"),
     [
-        ([CALM] * 4, [2, 4, 8, 8]),
-        ([BUSY, CALM, CALM, BUSY, BUSY, BUSY], [1, 2, 4, 4, 2, 1]),
-        ([*[CALM] * 3, BUSY, CALM, BUSY, CALM], [2, 4, 8, 8, 8, 8, 8]),
+        ([CALM] * 2, [8, 8]),
+        ([BUSY] * 5, [8, 4, 2, 1, 1]),
+        ([BUSY, CALM, BUSY, CALM], [8, 8, 8, 8]),
         # Each time that more were too many, it waits twice as long.
         (
-            [CALM, BUSY, BUSY, CALM, CALM, BUSY, BUSY, *[CALM] * 4],
-            [2, 2, 1, 1, 2, 2, 1, 1, 1, 1, 2],
+            [BUSY, BUSY, CALM, CALM, BUSY, BUSY, *[CALM] * 4],
+            [8, 4, 4, 8, 8, 4, 4, 4, 4, 8],
         ),
     ],
 )
@@ -58,7 +58,6 @@ def test_a_health_check_on_a_busy_machine_does_not_slow_the_next_step(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     count, used = ThreadCount(8), list[int]()
-    count.num_threads = 8
     clock = itertools.count(10)
     monkeypatch.setattr(threads, "read_run_queue_wait_s", lambda: 10 * BUSY * next(clock))
     monkeypatch.setattr(time, "process_time", lambda: next(clock))
