@@ -9,7 +9,7 @@ import mmap
 import sys
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from ctypes import CFUNCTYPE, c_size_t, c_uint8, c_void_p
 
 from pxd.executors.llama_cpp.library import abort_on_error, count_cores, ggml
@@ -30,31 +30,38 @@ ggml.ggml_backend_buffer_free(_sample)
 _is_loading_weights = False
 
 
-def prefault(address: int, size: int) -> None:
-    """Make a range of this process's memory resident, without changing it."""
+def prefault(address: int, size: int, fill: int | None = None) -> None:
+    """Make a range of this process's memory resident, and set its bytes to `fill` if given."""
     end = address + size
 
-    def populate(start: int) -> None:
+    def populate(page: int) -> None:
+        piece_end = min(page + PIECE_BYTES, end)
         # Linux before 5.14 refuses this, and then provides each page at its first use.
-        length = c_size_t(min(PIECE_BYTES, end - start))
-        _libc.madvise(c_void_p(start), length, _MADV_POPULATE_WRITE)
+        _libc.madvise(c_void_p(page), c_size_t(piece_end - page), _MADV_POPULATE_WRITE)
+        if fill is not None:
+            start = max(page, address)
+            ctypes.memset(start, fill, piece_end - start)
 
     with ThreadPoolExecutor(min(count_cores(), MAX_THREADS), "prefault") as threads:
         list(threads.map(populate, range(address - address % mmap.PAGESIZE, end, PIECE_BYTES)))
 
 
-def _prefault_buffer(buffer: int) -> None:
+def _prefault_buffer(buffer: int, fill: int | None = None) -> bool:
+    """Return False if no thread can be started."""
     size = BackendBuffer.from_address(buffer).size
-    with suppress(RuntimeError):  # No thread can be started, so pages come one by one.
-        prefault(ggml.ggml_backend_buffer_get_base(buffer), size)
+    try:
+        prefault(ggml.ggml_backend_buffer_get_base(buffer), size, fill)
+    except RuntimeError:
+        return False
+    return True
 
 
 @_Clear  # type: ignore[untyped-decorator]
 @abort_on_error()
 def _clear_first(buffer: int, value: int) -> None:
-    _prefault_buffer(buffer)
     BackendBuffer.from_address(buffer).clear = ctypes.cast(_clear_lazily, c_void_p)
-    _clear_lazily(buffer, value)
+    if not _prefault_buffer(buffer, fill=value):
+        _clear_lazily(buffer, value)
 
 
 @_Allocate  # type: ignore[untyped-decorator]

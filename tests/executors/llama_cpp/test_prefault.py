@@ -44,3 +44,9 @@ def test_an_unaligned_range_keeps_its_bytes_and_its_neighbours():
     memory[:8] = memory[-8:] = b"neighbor"
     prefault(ctypes.addressof(ctypes.c_char.from_buffer(memory)) + 4, len(memory) - 8)
     assert memory[:] == b"neighbor" + bytes(len(memory) - 16) + b"neighbor"
+
+
+def test_a_fill_sets_exactly_its_range():
+    memory = mmap.mmap(-1, 2 * PIECE_BYTES, mmap.MAP_PRIVATE)
+    prefault(ctypes.addressof(ctypes.c_char.from_buffer(memory)) + 4, len(memory) - 8, fill=7)
+    assert memory[:] == bytes(4) + b"\7" * (len(memory) - 8) + bytes(4)
