@@ -2,7 +2,9 @@
 
 import json
 import os
+import shlex
 import signal
+import subprocess
 import sys
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,6 +14,7 @@ import typer
 
 from pxd.cli import detach
 from pxd.cli.autostart import start_if_needed
+from pxd.cli.commands.node.start_options import build_start_command
 from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import read_daemon_file
 from pxd.identity import lock_data_dir
@@ -82,3 +85,14 @@ def test_start_detach_with_a_running_node_fails_only_with_new_options(
     with lock_data_dir(files.lock):
         result = pxd("start", "--detach", "--data-dir", str(tmp_path), *options)
     assert result.exit_code == (1 if options else 0), result.output
+
+
+def test_a_node_starts_from_a_python_without_a_script_beside_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    python = tmp_path / "python"
+    python.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} "$@"\n')
+    python.chmod(0o755)
+    monkeypatch.setattr(sys, "executable", str(python))
+    command = [*build_start_command(tmp_path), "--help"]
+    assert "pxd start" in subprocess.check_output(command, text=True, timeout=60)
