@@ -1,10 +1,14 @@
-"""Lets a node that starts load its last stages of the pinned models before there is a plan.
+"""Lets a node that starts load its last stages before there is a plan: those of the pinned models,
+and those of a model that it runs alone, once a request waits for that.
 
 A cluster settles for up to six seconds before it has a leader, whose plan is then nearly always the
 last one. An *early* stage is a spare that no plan lists: it gets no steps, and a plan either adopts
 it as it would any loaded layers, or ends it. While one exists, the node's offers stay as they were
 at its start, so it cannot influence that plan.
 """
+
+import math
+from collections.abc import Collection
 
 import msgspec
 from msgspec.structs import replace
@@ -17,6 +21,11 @@ from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.check_results import CheckResults, make_cache_key
 from pxd.serving.pipeline.stage_context import Assignment
 
+MAX_UNPINNED = 8
+"""How many models on demand keep their last stages."""
+DEMAND_S = 5.0
+"""How long after the first plan the leader may take to hear of a request, and to plan its model."""
+
 
 class _LastStages(msgspec.Struct, frozen=True):
     models: tuple[ModelPlan, ...] = ()
@@ -24,23 +33,23 @@ class _LastStages(msgspec.Struct, frozen=True):
 
 
 def list_usual_stages(plan: Plan, node: str, known: tuple[ModelPlan, ...]) -> tuple[ModelPlan, ...]:
-    """Return the pinned models with the stages that `node` usually has.
+    """Return the models with the stages that `node` usually has, the latest first.
 
-    Machines stop one after the other, so a model keeps its `known` stages while it lacks one.
+    Machines stop one after the other, so a model keeps its `known` stages while it lacks one. A
+    split model on demand has none, since its other machines would not hear of a request in time.
     """
     usual = []
-    for model in (model for model in plan.models if model.is_pinned):
-        if not model.pipelines or plan.lacks_of(model.name):
+    for model in plan.models:
+        stages = [stage for pipeline in model.pipelines for stage in pipeline.stages]
+        own = tuple(stage for stage in stages if stage.node == node)
+        if not stages or plan.lacks_of(model.name):
             usual += [earlier for earlier in known if earlier.name == model.name]
-        elif stages := [
-            stage for pipeline in model.pipelines for stage in pipeline.stages if stage.node == node
-        ]:
+        elif own and (model.is_pinned or len(own) == len(stages)):
             usual.append(
-                replace(
-                    model, spares=tuple(stages), pipelines=(), retiring=(), suspended=(), standby=()
-                )
+                replace(model, spares=own, pipelines=(), retiring=(), suspended=(), standby=())
             )
-    return tuple(usual)
+    unloaded = [model for model in known if not model.is_pinned and not plan.model(model.name)]
+    return (*usual, *unloaded[:MAX_UNPINNED])
 
 
 def is_undecided(plan: Plan | None, node: str, name: str) -> bool:
@@ -71,6 +80,8 @@ class EarlyStages:
         self._cluster = cluster
         self._cache = cache
         self._usual: tuple[ModelPlan, ...] = ()
+        self._requested: set[str] = set()
+        self._requests_end_at = math.inf
         self.models: list[ModelPlan] = []
         """The models whose spares are early stages now."""
 
@@ -82,29 +93,58 @@ class EarlyStages:
         return make_cache_key("last stages", pxd.__version__, record.id, engines, limits)
 
     async def restore(self) -> bool:
-        """Read the last stages, and choose those that the settings still ask for, if they fit.
-        Return whether there are any."""
-        cluster = self._cluster
+        """Read the last stages, and return whether any of them begin."""
         self._usual = (await self._cache.get(self._key, _LastStages) or _LastStages()).models
-        wanted = [
+        has_pinned = self._begin(self._cluster.choice.names)
+        return self._begin(self._requested) or has_pinned
+
+    def expect(self, name: str) -> bool:
+        """Note that a request waits for the first plan. Return whether stages begin for it."""
+        if len(self._requested) < MAX_UNPINNED:
+            self._requested.add(name)
+        return self._begin(self._requested)
+
+    def _begin(self, names: Collection[str]) -> bool:
+        """Add the last stages of these models, if the settings still ask for them and they fit."""
+        cluster = self._cluster
+        added = [
             model
             for model in self._usual
-            if model.name in cluster.choice.names
+            if model.name in names
+            and model not in self.models
+            and model.is_pinned == cluster.is_pinned(model.name)
             and model.options == cluster.options_of(model.name)
             and model.spec.revision == cluster.model_settings.revision_of(model.name)
             and _is_on_disk(model, cluster.record)
         ]
-        plan = Plan(Epoch(0, cluster.me, 0), tuple(wanted))
-        if not cluster.record.drain and not is_overcommitted(plan, cluster.record):
-            self.models = wanted
-        return bool(self.models)
+        plan = Plan(Epoch(0, cluster.me, 0), (*self.models, *added))
+        if not added or cluster.record.drain or is_overcommitted(plan, cluster.record):
+            return False
+        self.models += added
+        return True
 
-    def list_assignments(self, plan: Plan | None, *, has_stages: bool) -> list[Assignment]:
-        """Return the early stages that stay under a plan. If it `has_stages` for this node, none
-        does, since it does not count their memory."""
+    @property
+    def deadline(self) -> float:
+        """When `update` has to be called again, even without a new plan."""
+        return self._requests_end_at if self._requested and self.models else math.inf
+
+    def update(self, plan: Plan | None, now: float, *, must_end: bool) -> None:
+        """End the stages on which a plan has decided. All `must_end` once it has any stage for
+        this node, since it does not count their memory."""
+        if plan is not None:
+            self._requests_end_at = min(self._requests_end_at, now + DEMAND_S)
+            self._requested -= {model.name for model in plan.models}
+        if now >= self._requests_end_at:
+            self._requested.clear()
         me = self._cluster.me
-        staying = (model for model in self.models if is_undecided(plan, me, model.name))
-        self.models = [] if has_stages else list(staying)
+        self.models = [
+            model
+            for model in self.models
+            if not must_end
+            and (model.name in self._requested or is_undecided(plan, me, model.name))
+        ]
+
+    def list_assignments(self) -> list[Assignment]:
         return [
             Assignment(model, replace(spare, id=EARLY_PREFIX + spare.id), spare.stages[0])
             for model in self.models
@@ -120,4 +160,7 @@ class EarlyStages:
 
 def _summarize(models: tuple[ModelPlan, ...]) -> object:
     """Leave out the planner's inputs, whose measurements change with every plan."""
-    return [(model.name, model.variant_id, model.options, model.spares) for model in models]
+    return [
+        (model.name, model.is_pinned, model.variant_id, model.options, model.spares)
+        for model in models
+    ]

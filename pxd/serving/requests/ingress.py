@@ -16,7 +16,7 @@ model's files say about its tokens and defaults.
 """
 
 import logging
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
@@ -121,11 +121,12 @@ class ChatIngress:
         nursery: trio.Nursery,
         metrics: Metrics,
         settings: Settings,
+        expect_model: Callable[[str], None],
     ) -> None:
         self.tokenizers = tokenizers
         self.cluster = cluster
         self.dispatch = Dispatch(network, cluster, nursery, metrics)
-        self.loader = ModelLoader(cluster, settings, tokenizers.expect)
+        self.loader = ModelLoader(cluster, settings, expect_model)
         self._nursery = nursery
 
     async def run(self) -> None:
