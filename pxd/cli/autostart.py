@@ -77,4 +77,7 @@ def start_local_node(data_dir: Path | None, ticket: str | None) -> None:
     root = expand_home(data_dir or configured_data_dir()).absolute()
     settings = build_settings(**read_config(root) | {"data_dir": root, "join": ticket})
     # Saved options stay off the command line, where they would hide later changes from a restart.
-    start_detached(settings, build_start_command(root))
+    program, *arguments = build_start_command(root)
+    # `pip install --user` puts no script beside Python.
+    launcher = [program] if os.path.exists(program) else [sys.executable, "-P", "-m", "pxd"]
+    start_detached(settings, [*launcher, *arguments])

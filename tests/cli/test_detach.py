@@ -12,9 +12,8 @@ from types import SimpleNamespace
 import pytest
 import typer
 
-from pxd.cli import detach
+from pxd.cli import autostart, detach
 from pxd.cli.autostart import start_if_needed
-from pxd.cli.commands.node.start_options import build_start_command
 from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import read_daemon_file
 from pxd.identity import lock_data_dir
@@ -94,5 +93,7 @@ def test_a_node_starts_from_a_python_without_a_script_beside_it(
     python.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} "$@"\n')
     python.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(python))
-    command = [*build_start_command(tmp_path), "--help"]
-    assert "pxd start" in subprocess.check_output(command, text=True, timeout=60)
+    commands = []
+    monkeypatch.setattr(autostart, "start_detached", lambda _, command: commands.append(command))
+    autostart.start_local_node(tmp_path, ticket=None)
+    assert "pxd start" in subprocess.check_output([*commands[0], "--help"], text=True, timeout=60)

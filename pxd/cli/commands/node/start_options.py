@@ -6,7 +6,6 @@ Each field of `Settings` is annotated with an `Option`, from which its Typer opt
 
 import inspect
 import os
-import shutil
 import sys
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
@@ -208,7 +207,6 @@ def find_explicit_options(context: typer.Context, options: Iterable[str]) -> set
 
 def build_start_command(data_dir: Path) -> list[str]:
     """Return the command that starts a node with its saved options. Pass a ticket in PXD_JOIN."""
-    # These paths stay valid after an update. `pip install --user` puts no script beside Python.
-    script = SINGLE_FILE or shutil.which("pxd", path=Path(sys.executable).parent)
-    command = [script, "start"] if script else [sys.executable, "-P", "-m", "pxd", "start"]
+    # Both paths stay valid after an update.
+    command = [SINGLE_FILE or str(Path(sys.executable).with_name("pxd")), "start"]
     return [*command, f"--data-dir={data_dir}"] if data_dir_option(data_dir) else command
