@@ -62,9 +62,13 @@ class ColdStart(Forecasts):
         assert "choices" in json.loads(replies[0])
         assert self._list_executors() == early, "the plan has not adopted them"
 
-        # This request wants no answer, so no plan ever mentions the model.
         self._restart_all(wait_s=0)
         self._begin_call("POST", "/api/generate", {"model": MAIN, "keep_alive": 0})
+        assert not self._wait_without_plan(0.2), "that asks to unload it"
+
+        # This request gives up, so no plan ever mentions the model.
+        self._restart_all(wait_s=0)
+        self._begin_call("POST", "/v1/chat/completions", chat | {"timeout": 0.1})
         assert self._wait_without_plan(0.2)
         self.world.run(DEMAND_S + 2)
         assert not self._list_executors()

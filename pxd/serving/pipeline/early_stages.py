@@ -23,8 +23,8 @@ from pxd.serving.pipeline.stage_context import Assignment
 
 MAX_UNPINNED = 8
 """How many models on demand keep their last stages."""
-DEMAND_S = 5.0
-"""How long after the first plan the leader may take to hear of a request, and to plan its model."""
+DEMAND_S = 12.0
+"""How long a cluster may take to settle, to hear of a request, and to plan its model."""
 
 
 class _LastStages(msgspec.Struct, frozen=True):
@@ -52,10 +52,8 @@ def list_usual_stages(plan: Plan, node: str, known: tuple[ModelPlan, ...]) -> tu
     return (*usual, *unloaded[:MAX_UNPINNED])
 
 
-def is_undecided(plan: Plan | None, node: str, name: str) -> bool:
+def is_undecided(plan: Plan, node: str, name: str) -> bool:
     """Whether the leader has yet to say if `node` has a part in a model."""
-    if plan is None:
-        return True
     if (model := plan.model(name)) is None:
         return False
     if node not in plan.members:  # It has just returned, and may be awaited.
@@ -80,8 +78,10 @@ class EarlyStages:
         self._cluster = cluster
         self._cache = cache
         self._usual: tuple[ModelPlan, ...] = ()
-        self._requested: set[str] = set()
-        self._requests_end_at = math.inf
+        self._requested = ""
+        """The model on demand that may begin early, until a plan mentions it."""
+        self.deadline = math.inf
+        """When `update` gives up on that model."""
         self.models: list[ModelPlan] = []
         """The models whose spares are early stages now."""
 
@@ -95,54 +95,49 @@ class EarlyStages:
     async def restore(self) -> bool:
         """Read the last stages, and return whether any of them begin."""
         self._usual = (await self._cache.get(self._key, _LastStages) or _LastStages()).models
-        has_pinned = self._begin(self._cluster.choice.names)
-        return self._begin(self._requested) or has_pinned
+        return self._begin(self._cluster.choice.names or (self._requested,))
 
-    def expect(self, name: str) -> bool:
+    def expect(self, name: str, now: float) -> bool:
         """Note that a request waits for the first plan. Return whether stages begin for it."""
-        if len(self._requested) < MAX_UNPINNED:
-            self._requested.add(name)
-        return self._begin(self._requested)
+        # The first plan would have only the pinned models, whose stages end all early ones.
+        if self._requested or self._cluster.choice.names:
+            return False
+        self._requested = name
+        self.deadline = now + DEMAND_S
+        return self._begin((name,))
 
     def _begin(self, names: Collection[str]) -> bool:
-        """Add the last stages of these models, if the settings still ask for them and they fit."""
+        """Choose these models' last stages, if the settings still ask for them and they fit."""
         cluster = self._cluster
-        added = [
+        wanted = [
             model
             for model in self._usual
             if model.name in names
-            and model not in self.models
             and model.is_pinned == cluster.is_pinned(model.name)
             and model.options == cluster.options_of(model.name)
             and model.spec.revision == cluster.model_settings.revision_of(model.name)
             and _is_on_disk(model, cluster.record)
         ]
-        plan = Plan(Epoch(0, cluster.me, 0), (*self.models, *added))
-        if not added or cluster.record.drain or is_overcommitted(plan, cluster.record):
-            return False
-        self.models += added
-        return True
-
-    @property
-    def deadline(self) -> float:
-        """When `update` has to be called again, even without a new plan."""
-        return self._requests_end_at if self._requested and self.models else math.inf
+        plan = Plan(Epoch(0, cluster.me, 0), tuple(wanted))
+        if not cluster.record.drain and not is_overcommitted(plan, cluster.record):
+            self.models = wanted
+        return bool(self.models)
 
     def update(self, plan: Plan | None, now: float, *, must_end: bool) -> None:
         """End the stages on which a plan has decided. All `must_end` once it has any stage for
         this node, since it does not count their memory."""
-        if plan is not None:
-            self._requests_end_at = min(self._requests_end_at, now + DEMAND_S)
-            self._requested -= {model.name for model in plan.models}
-        if now >= self._requests_end_at:
-            self._requested.clear()
-        me = self._cluster.me
-        self.models = [
-            model
-            for model in self.models
-            if not must_end
-            and (model.name in self._requested or is_undecided(plan, me, model.name))
-        ]
+        if now >= self.deadline or (plan and plan.model(self._requested)):
+            self._requested = ""
+            self.deadline = math.inf
+
+        def stays(model: ModelPlan) -> bool:
+            if model.name == self._requested:
+                return True
+            if plan is None:
+                return model.is_pinned
+            return is_undecided(plan, self._cluster.me, model.name)
+
+        self.models = [] if must_end else list(filter(stays, self.models))
 
     def list_assignments(self) -> list[Assignment]:
         return [

@@ -121,12 +121,12 @@ class ChatIngress:
         nursery: trio.Nursery,
         metrics: Metrics,
         settings: Settings,
-        expect_model: Callable[[str], None],
+        expect_load: Callable[[str], None],
     ) -> None:
         self.tokenizers = tokenizers
         self.cluster = cluster
         self.dispatch = Dispatch(network, cluster, nursery, metrics)
-        self.loader = ModelLoader(cluster, settings, expect_model)
+        self.loader = ModelLoader(cluster, settings, tokenizers.expect, expect_load)
         self._nursery = nursery
 
     async def run(self) -> None:
