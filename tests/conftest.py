@@ -59,18 +59,22 @@ settings.load_profile("pxd")
 
 SLOW_DIRECTORIES = (
     "tests/e2e/",
+    "tests/backends/",
     "tests/executors/",
+    "tests/worker/",
     "tests/fuzz/",
     "tests/tooling/",
 )
 QUICK_PATHS = (
     "tests/e2e/test_cluster.py",
-    "tests/executors/contract/",
+    "tests/backends/contract/",
     "tests/tooling/test_example.py",
 )
 FIRST_DIRECTORIES = (
     "tests/e2e/",
+    "tests/backends/",
     "tests/executors/",
+    "tests/worker/",
     "tests/simulation/",
     "tests/tooling/",
     "tests/web/",

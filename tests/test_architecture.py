@@ -1,4 +1,4 @@
-"""Enforces the import rules: layers, no cycles, a pure core, tensor libraries in executors only."""
+"""Enforces the import rules: layers, no cycles, a pure core, tensor libraries in backends only."""
 
 import ast
 import re
@@ -26,7 +26,9 @@ LAYERS = (
     "views",
     "store",
     "executors",
+    "worker backends",
     "serving",
+    "admin",
     "doctor bench",
     "api",
     "web",
@@ -109,8 +111,8 @@ def violations(source: str, module: str) -> list[str]:
         if top == "pxd":
             if not may_import(package, package_of(name)):
                 found.append(f"{module} must not import {name}")
-        elif top in TENSOR_LIBRARIES and package != "executors":
-            found.append(f"{module} imports {name}, a tensor library, outside executors/")
+        elif top in TENSOR_LIBRARIES and package != "backends":
+            found.append(f"{module} imports {name}, a tensor library, outside backends/")
         elif (package in PURE_PACKAGES or module.startswith("pxd.store.core")) and not is_pure(top):
             found.append(f"{module} is in a pure package and imports {name}")
     return found
@@ -204,7 +206,7 @@ def test_import_checker_flags_forbidden_imports(module: str, source: str) -> Non
             "pxd.p2p.x",
             "import trio, libp2p\nfrom pxd.cluster.membership.membership import Membership",
         ),
-        ("pxd.executors.mlx.x", "import mlx.core as mx\nfrom pxd import wire"),
+        ("pxd.backends.mlx.x", "import mlx.core as mx\nfrom pxd import wire"),
         ("pxd.machine.hardware", "from pxd import __version__\nimport time"),
         ("pxd.daemon.node", "from pxd.api.http import server\nfrom pxd.serving import head"),
         ("pxd.cli.x", "from pxd.daemon.node import Node\nfrom pxd.views.status import Overview"),
@@ -334,7 +336,7 @@ def test_patches_in_detects_library_monkeypatching(source: str) -> None:
     assert len(patches_in(source)) == 1
 
 
-@pytest.mark.parametrize("place", ["daemon", "serving", "control", "pipeline"])
+@pytest.mark.parametrize("place", ["daemon", "serving", "admin", "control", "pipeline"])
 def test_classes_have_at_most_28_attributes(place: str) -> None:
     paths = [path for path in MODULES if path.is_relative_to(ROOT / "pxd" / place)]
     for each in (

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from pxd import identity
+from pxd.admin.operations.key_change import KeyChange
 from pxd.identity import IdentityError, Keyring, NodeState, Ticket
-from pxd.serving.operations.key_change import KeyChange
 from pxd.settings import DataFiles, parse_endpoint
 
 ADDRESS = "/ip4/192.168.1.5/tcp/8471/p2p/12D3KooWQYV9dGMFoRzNStwpXztXaBUjtPqi6aU76ZgUriHhKust"

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.executors.client.environments import is_in_this_environment
+from pxd.executors.environments import is_in_this_environment
 from pxd.patches import Patch, defer_package_init
 from tests.support.patched_names import check
 
@@ -29,7 +29,7 @@ for lazy in (transformers, models):
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("package", "needs"),
-    [("pxd", "transformers"), ("pxd.executors.mlx", "mlx_vlm"), ("pxd.executors.torch", "torch")],
+    [("pxd", "transformers"), ("pxd.backends.mlx", "mlx_vlm"), ("pxd.backends.torch", "torch")],
 )
 def test_every_patched_name_exists(package: str, needs: str) -> None:
     if not is_in_this_environment(needs):

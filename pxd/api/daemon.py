@@ -3,6 +3,13 @@
 from collections.abc import Sequence
 from typing import Protocol
 
+from pxd.admin.operations.api_keys import ApiKeys
+from pxd.admin.operations.leave import ActiveRequests
+from pxd.admin.operations.model_settings import SettingsManager
+from pxd.admin.operations.operations import Operations
+from pxd.admin.operations.replicated_state import ReplicatedState
+from pxd.admin.status.event_log import EventLog
+from pxd.admin.status.planner_inputs import Planning
 from pxd.api.access.sharing import Sharing
 from pxd.api_types.operations import EngineFailureReport
 from pxd.api_types.search import Recommendation, SearchResult
@@ -11,15 +18,8 @@ from pxd.api_types.stored import LocalModelView, StoredModel
 from pxd.doctor.findings import DoctorReport
 from pxd.identity import InvitationStatus, Ticket
 from pxd.serving.model_manager.manager import ModelManager
-from pxd.serving.operations.api_keys import ApiKeys
-from pxd.serving.operations.leave import ActiveRequests
-from pxd.serving.operations.model_settings import SettingsManager
-from pxd.serving.operations.operations import Operations
-from pxd.serving.operations.replicated_state import ReplicatedState
 from pxd.serving.requests.ingress import ChatIngress
 from pxd.serving.requests.model_loader import ModelLoader
-from pxd.serving.status.event_log import EventLog
-from pxd.serving.status.planner_inputs import Planning
 from pxd.settings import Settings
 
 

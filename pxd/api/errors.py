@@ -10,10 +10,10 @@ from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import ASGIApp, ExceptionHandler, Message, Receive, Scope, Send
 
+from pxd.admin.operations.find_node import NodeCallError
+from pxd.admin.operations.replicated_state import AccessError
 from pxd.api_types.inference import CAUSE_HEADER, RENEWAL_HEADER, ErrorCause, infer_cause
 from pxd.cluster.model_choice import ChoiceError
-from pxd.serving.operations.find_node import NodeCallError
-from pxd.serving.operations.replicated_state import AccessError
 from pxd.serving.requests.generation import (
     BudgetExceeded,
     CannotLoad,

@@ -12,7 +12,7 @@ Two more kinds of marker appear below. A *lead* is what some models write before
 *trigger*, here "<tool_call>", tells that a text has ended and calls begin.
 
 When editing, keep in mind that llguidance's lexer is greedy and never backtracks, so it matters
-which text forms one lexeme. `pxd.executors.sampling.structured_output` enforces the result.
+which text forms one lexeme. `pxd.worker.sampling.structured_output` enforces the result.
 
 `OutputParser` must be able to read every call that a grammar allows.
 `tests/chat/test_grammars.py` checks that, and matches right and wrong outputs byte by byte.

@@ -22,7 +22,7 @@ class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
     distribution: str = ""  # on PyPI, if that is not the kind's name
     preferred_on: tuple[str, ...] = ()
     """The kinds of device on which it is tried first. The node's main executor still measures the
-    device, and runs what this one cannot. See `pxd/executors/client/fallbacks.py`."""
+    device, and runs what this one cannot. See `pxd/executors/fallbacks.py`."""
     uses_cpu_beside_gpus: bool = False  # whether a node with GPUs offers its CPU by default
     needs_torch: bool = True
     needs_process_per_model: bool = False
@@ -38,21 +38,21 @@ class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
 
 EXECUTOR_KINDS = {
     "mlx": ExecutorKind(
-        package="pxd.executors.mlx",
+        package="pxd.backends.mlx",
         title="MLX",
         needs_torch=False,
         vision_dependency="mlx-vlm",
         encoders=("bert", "roberta", "xlm-roberta", "camembert", "modernbert"),
     ),
     "torch": ExecutorKind(
-        package="pxd.executors.torch",
+        package="pxd.backends.torch",
         title="PyTorch",
         uses_cpu_beside_gpus=True,
         dequantizes_weights=True,
         encoders=ENCODER_FAMILIES,
     ),
     "sglang": ExecutorKind(
-        package="pxd.executors.sglang",
+        package="pxd.backends.sglang",
         title="SGLang",
         preferred_on=("cuda",),
         needs_process_per_model=True,
@@ -62,7 +62,7 @@ EXECUTOR_KINDS = {
         gpu_overhead=1 << 30,
     ),
     LLAMA_CPP: ExecutorKind(
-        package="pxd.executors.llama_cpp",
+        package="pxd.backends.llama_cpp",
         title="llama.cpp",
         distribution="llama-cpp-python",
         needs_torch=False,

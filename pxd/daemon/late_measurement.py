@@ -13,9 +13,9 @@ from msgspec.structs import replace
 
 from pxd.cluster.plan_memory import bytes_reserved_by_models, usable_bytes
 from pxd.cluster.records import Device
-from pxd.executors.client.devices import PROVISIONAL_OVERHEAD, complete_measurement
-from pxd.executors.client.executor_choice import add_preferred_executor, software_fingerprint
-from pxd.executors.client.ready_executors import ReadyExecutors
+from pxd.executors.devices import PROVISIONAL_OVERHEAD, complete_measurement
+from pxd.executors.executor_choice import add_preferred_executor, software_fingerprint
+from pxd.executors.ready_executors import ReadyExecutors
 from pxd.serving.cluster_state.view import Cluster
 from pxd.settings import DEMO_MODEL, Settings
 

@@ -8,13 +8,14 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+from pxd.admin.operations.restart import dry_run_start
 from pxd.api.http.server import serve
 from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
 from pxd.cluster.records import Device
 from pxd.daemon.startup import StoredIdentity
-from pxd.executors.client.devices import store_speeds
-from pxd.executors.client.executor_choice import software_fingerprint
-from pxd.executors.client.ready_executors import ReadyExecutors
+from pxd.executors.devices import store_speeds
+from pxd.executors.executor_choice import software_fingerprint
+from pxd.executors.ready_executors import ReadyExecutors
 from pxd.machine.memory_budget import assign_memory_offers
 from pxd.models.read_cost import read_cost
 from pxd.p2p.address.announced import parse_announced
@@ -22,7 +23,6 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.p2p.transport.listeners import choose_endpoint
 from pxd.serving.devices.memory_offer import MemoryReader
 from pxd.serving.model_manager.specs import ReadCost
-from pxd.serving.operations.restart import dry_run_start
 from pxd.settings import DEFAULT_LISTEN, Settings
 
 

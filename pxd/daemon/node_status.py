@@ -5,6 +5,18 @@ from typing import NamedTuple
 import trio
 
 import pxd
+from pxd.admin.operations.leave import GracefulShutdown
+from pxd.admin.operations.model_settings import SettingsManager
+from pxd.admin.status.event_log import EventLog
+from pxd.admin.status.former_members import with_former_members
+from pxd.admin.status.hints import explain_rejection, get_connection_hints, with_other_protocols
+from pxd.admin.status.view import (
+    failed_switch_view,
+    model_views,
+    node_views,
+    unplanned_views,
+    with_offline_reasons,
+)
 from pxd.api_types.status import ClusterStatus
 from pxd.p2p.gossip import Gossip
 from pxd.p2p.libp2p_network import Libp2pNetwork
@@ -12,20 +24,8 @@ from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.offline import lost_models, offline_models
 from pxd.serving.model_state.context_watcher import ContextWatcher
-from pxd.serving.operations.leave import GracefulShutdown
-from pxd.serving.operations.model_settings import SettingsManager
 from pxd.serving.requests.find_model import default_model
 from pxd.serving.requests.model_loader import ModelLoader
-from pxd.serving.status.event_log import EventLog
-from pxd.serving.status.former_members import with_former_members
-from pxd.serving.status.hints import explain_rejection, get_connection_hints, with_other_protocols
-from pxd.serving.status.view import (
-    failed_switch_view,
-    model_views,
-    node_views,
-    unplanned_views,
-    with_offline_reasons,
-)
 from pxd.store.pull_status import download_views, pull_views
 from pxd.store.stored import stored_models
 from pxd.views.events import select_recent_events

@@ -17,25 +17,25 @@ import trio
 import pxd
 from pxd import identity
 from pxd.cluster.records import Device
-from pxd.executors.client.devices import (
+from pxd.executors import offload_files
+from pxd.executors.devices import (
     is_unused_gpu_free,
     load_cached_devices,
     measure_devices,
     query_free_memory,
 )
-from pxd.executors.client.executor_choice import add_preferred_executor
-from pxd.executors.client.gpu_visibility import device_environment, environment_for_device
-from pxd.executors.client.joined_gpus import join_gpus
-from pxd.executors.client.ready_executors import ReadyExecutors
-from pxd.executors.client.unusable_gpu import (
+from pxd.executors.executor_choice import add_preferred_executor
+from pxd.executors.gpu_visibility import device_environment, environment_for_device
+from pxd.executors.joined_gpus import join_gpus
+from pxd.executors.protocol import ExecutorError
+from pxd.executors.ready_executors import ReadyExecutors
+from pxd.executors.unusable_gpu import (
     FULL_GPU_HINT,
     GGUF_ONLY_GPU,
     UNUSED_GPU,
     describe_gguf_only_gpu,
 )
-from pxd.executors.client.worker_process import WorkerExecutor, open_executor
-from pxd.executors.kv_cache import offload_files
-from pxd.executors.protocol import ExecutorError
+from pxd.executors.worker_process import WorkerExecutor, open_executor
 from pxd.machine import hardware
 from pxd.machine.process import log_output, memory, scratch
 from pxd.machine.process.child_process import llama_cpp_environment
@@ -226,7 +226,7 @@ async def _start_up(settings: Settings, nursery: trio.Nursery) -> _NodeResources
 
 async def _start_zygote(settings: Settings, nursery: trio.Nursery) -> None:
     if settings.memory is None:  # Plans may use all that `--memory` allows.
-        await nursery.start(run_zygote, "pxd.executors.zygote", llama_cpp_environment())
+        await nursery.start(run_zygote, "pxd.worker.zygote", llama_cpp_environment())
 
 
 def _find_gguf_only_notice(devices: tuple[Device, ...], settings: Settings) -> str:

@@ -6,18 +6,18 @@ import ssl
 import msgspec
 
 from pxd import identity
-from pxd.cluster.api_keys import ApiKeyTable
-from pxd.cluster.bans import BanTable
-from pxd.cluster.model_choice import ModelChoice, list_changed_pins
-from pxd.cluster.model_settings import SettingsTable
-from pxd.p2p.transport.noise import peer_id_of
-from pxd.serving.operations.access_files import (
+from pxd.admin.operations.access_files import (
     read_api_keys,
     read_bans,
     read_model_settings,
     write_model_settings,
 )
-from pxd.serving.operations.key_change import KeyChange, has_been_alone
+from pxd.admin.operations.key_change import KeyChange, has_been_alone
+from pxd.cluster.api_keys import ApiKeyTable
+from pxd.cluster.bans import BanTable
+from pxd.cluster.model_choice import ModelChoice, list_changed_pins
+from pxd.cluster.model_settings import SettingsTable
+from pxd.p2p.transport.noise import peer_id_of
 from pxd.settings import Settings, StartupError
 from pxd.store.importers.old_layout import note_old_models
 

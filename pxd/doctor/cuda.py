@@ -4,7 +4,7 @@ from pathlib import Path
 
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
-from pxd.executors.client.unusable_gpu import NO_UVM_DEVICE, NO_UVM_DEVICE_HINT
+from pxd.executors.unusable_gpu import NO_UVM_DEVICE, NO_UVM_DEVICE_HINT
 from pxd.machine import hardware
 
 

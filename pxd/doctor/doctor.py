@@ -47,10 +47,10 @@ from pxd.doctor.findings import DoctorReport, Finding
 from pxd.doctor.firewall_rules import Port
 from pxd.doctor.sandbox_check import check_sandbox
 from pxd.doctor.vulkan import check_vulkan
-from pxd.executors.client.devices import measure_for_gguf, measure_primary_device
-from pxd.executors.client.executor_choice import add_preferred_executor
-from pxd.executors.client.unusable_gpu import LOST_GPU, UNUSED_GPU
+from pxd.executors.devices import measure_for_gguf, measure_primary_device
+from pxd.executors.executor_choice import add_preferred_executor
 from pxd.executors.protocol import ExecutorDied, ExecutorError
+from pxd.executors.unusable_gpu import LOST_GPU, UNUSED_GPU
 from pxd.machine import hardware
 from pxd.p2p.address.local_network_privacy import is_local_network_denied
 from pxd.p2p.libp2p_network import Libp2pNetwork

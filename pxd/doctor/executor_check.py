@@ -11,10 +11,10 @@ from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP, Device, NodeRecord, device_labels
 from pxd.doctor import findings
 from pxd.doctor.findings import Finding
-from pxd.executors.client.environments import is_installed, resolve_worker_python
-from pxd.executors.client.executor_choice import find_missing_vision_package
-from pxd.executors.client.unusable_gpu import INSTALL_LLAMA_CPP_HINT, explain_unused_gpu
+from pxd.executors.environments import is_installed, resolve_worker_python
+from pxd.executors.executor_choice import find_missing_vision_package
 from pxd.executors.protocol import ExecutorError
+from pxd.executors.unusable_gpu import INSTALL_LLAMA_CPP_HINT, explain_unused_gpu
 from pxd.machine.install_advice import how_to_add
 from pxd.units import format_layer_range
 from pxd.views.engine_failures import describe_failure

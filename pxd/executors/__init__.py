@@ -1,2 +1,3 @@
-"""Runs the stages of a model, each in a worker process. The `Engine` and the sampler are shared;
-llama.cpp, MLX, SGLang and PyTorch each provide a `ModelRunner`."""
+"""The daemon's side of an executor: chooses devices and backends, and starts, calls and watches the
+worker processes. It also defines what both sides share: their messages, and the KV files on disk.
+"""

@@ -1,4 +1,4 @@
-"""Defines sampling: a request's state, and a NumPy reference for `pxd.executors.sampling.sampler`.
+"""Defines sampling: a request's state, and a NumPy reference for `pxd.worker.sampling.sampler`.
 
 Logits are processed in vLLM's order: the grammar's mask; suppressed tokens; logit bias; repetition
 penalty (divides positive logits and multiplies the others, as in CTRL, Keskar et al. 2019; counts
@@ -184,7 +184,7 @@ class SamplingState:
             or params.repetition_penalty < 1
         )
         self.suits_candidates = not raises_logits and self.pooler is None
-        """Whether the likeliest tokens usually suffice; see `executors/sampling/candidates.py`."""
+        """Whether the likeliest tokens usually suffice; see `worker/sampling/candidates.py`."""
 
     @property
     def counts(self) -> TokenCounts:

@@ -2,7 +2,7 @@
 
 PyTorch must describe the real configuration and find a cut in it. It and MLX must load a small
 model of that configuration, with random weights under the repository's kind of tensor names.
-Of the makers' quantisations, only MXFP4 is loaded; tests/executors/loading/test_formats.py has the
+Of the makers' quantisations, only MXFP4 is loaded; tests/worker/loading/test_formats.py has the
 others.
 SGLang need not be installed: it only has to accept the configuration, and tests/sglang loads them.
 
@@ -30,8 +30,6 @@ from huggingface_hub import get_safetensors_metadata, hf_hub_download
 from safetensors.numpy import load_file, save_file
 
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
-from pxd.executors.backends import Backend
-from pxd.executors.loading.model_files import open_files
 from pxd.executors.protocol import ExecutorError, LoadSpec
 from pxd.model_options import DEFAULT_VARIANT
 from pxd.models import catalog
@@ -44,6 +42,8 @@ from pxd.store.importers.file_names import all_part_paths
 from pxd.store.importers.hub_gguf import GgufRepository
 from pxd.store.importers.hub_repository import Repository
 from pxd.store.transfer import hub_client
+from pxd.worker.backend import Backend
+from pxd.worker.loading.model_files import open_files
 
 Config = dict[str, Any]
 
@@ -183,8 +183,8 @@ def _write(config: Config, quantization: Config, directory: Path) -> None:
 
 
 def _describe_for_sglang(path: Path) -> None:
-    from pxd.executors.sglang.architectures import read_config
-    from pxd.executors.sglang.describe import describe_supported_model
+    from pxd.backends.sglang.architectures import read_config
+    from pxd.backends.sglang.describe import describe_supported_model
 
     checkpoint = open_files(path, DEFAULT_VARIANT)
     read_config(path, checkpoint, DEFAULT_VARIANT)
@@ -211,9 +211,7 @@ def _refusal(kind: str, directory: Path) -> str:
     return ""
 
 
-@patch(
-    "pxd.executors.loading.model_files.describe_files", partial(describe_files, allow_partial=True)
-)
+@patch("pxd.worker.loading.model_files.describe_files", partial(describe_files, allow_partial=True))
 def _try_all(kind: str, root: Path) -> None:
     """Leave a file called `kind` with each model that this executor runs."""
     for directory in sorted(root.glob("*/*")):

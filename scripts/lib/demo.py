@@ -27,7 +27,7 @@ from rich.markup import escape
 from rich.text import Text
 
 from pxd.control.inputs import stage_overhead
-from pxd.executors.client.executor_choice import choose_executor, installed_kinds
+from pxd.executors.executor_choice import choose_executor, installed_kinds
 from pxd.executors.protocol import ExecutorError
 from pxd.machine.memory_budget import DAEMON_BYTES
 from pxd.models import DEMO_DIRECTORY

@@ -9,6 +9,7 @@ import typer
 from msgspec.structs import replace
 
 from pxd import docs
+from pxd.admin.status.recommendations import recommend
 from pxd.cli.commands.node.start_options import HIDDEN_OPTIONS
 from pxd.cli.main import app
 from pxd.cli.options import help_row
@@ -18,7 +19,6 @@ from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.file_choice import choose_files, plan_files
 from pxd.planning.machines import CPU, find_machine
-from pxd.serving.status.recommendations import recommend
 from pxd.views.formats import format_estimate
 from scripts.lib.service_files import build_service_files
 from scripts.lib.split_report import draw_chart, format_tables, read_runs

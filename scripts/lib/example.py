@@ -9,10 +9,8 @@ from collections import deque
 
 from transformers import AutoTokenizer
 
-from pxd.executors.backends import Backend
-from pxd.executors.client.environments import is_in_this_environment
+from pxd.executors.environments import is_in_this_environment
 from pxd.executors.protocol import ExecutorError, LoadSpec
-from pxd.executors.worker.replies import run_step
 from pxd.machine.process.scratch import private_temporary_directory
 from pxd.models import DEMO_DIRECTORY
 from pxd.pipeline.head_context import HeadContext
@@ -23,6 +21,8 @@ from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.scheduler import Scheduler
 from pxd.scheduler.scheduler_config import SchedulerConfig
 from pxd.wire import Nack
+from pxd.worker.backend import Backend
+from pxd.worker.replies import run_step
 
 LAYERS = [(0, 4), (4, 8)]
 NOW = 0.0

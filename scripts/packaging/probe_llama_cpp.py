@@ -15,19 +15,19 @@ from tempfile import TemporaryDirectory
 import numpy as np
 from llama_cpp import mtmd_cpp
 
+from pxd.backends.llama_cpp import alone
+from pxd.backends.llama_cpp.context import Batch, ContextOptions, ContextSize, LlamaContext
+from pxd.backends.llama_cpp.graph_cut import join_rows
+from pxd.backends.llama_cpp.internals import SYMBOLS
+from pxd.backends.llama_cpp.library import LIBRARY_DIRECTORY, find_gpus, llama
+from pxd.backends.llama_cpp.measure import measure
+from pxd.backends.llama_cpp.memory import find_paged_kv
+from pxd.backends.llama_cpp.model import Embedding, LlamaModel
+from pxd.backends.llama_cpp.splits import find_graph_part
+from pxd.backends.llama_cpp.stage_header import keep_own_tensors
 from pxd.cluster.records import LLAMA_CPP
 from pxd.doctor.full.models import DEPTHS, KNOWN_LOGPROBS, KNOWN_PROMPT, write_tiny_model
-from pxd.executors.client.unusable_gpu import is_gpu_required
-from pxd.executors.llama_cpp import alone
-from pxd.executors.llama_cpp.context import Batch, ContextOptions, ContextSize, LlamaContext
-from pxd.executors.llama_cpp.graph_cut import join_rows
-from pxd.executors.llama_cpp.internals import SYMBOLS
-from pxd.executors.llama_cpp.library import LIBRARY_DIRECTORY, find_gpus, llama
-from pxd.executors.llama_cpp.measure import measure
-from pxd.executors.llama_cpp.memory import find_paged_kv
-from pxd.executors.llama_cpp.model import Embedding, LlamaModel
-from pxd.executors.llama_cpp.splits import find_graph_part
-from pxd.executors.llama_cpp.stage_header import keep_own_tensors
+from pxd.executors.unusable_gpu import is_gpu_required
 from pxd.models.formats.gguf import read_header
 from pxd.settings import DEMO_MODEL
 

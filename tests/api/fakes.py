@@ -12,6 +12,19 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
+from pxd.admin.operations.api_keys import ApiKeys
+from pxd.admin.operations.drain import Drain
+from pxd.admin.operations.find_node import NodeCallError
+from pxd.admin.operations.leave import ActiveRequests
+from pxd.admin.operations.member_access import DEFAULT_GRACE_S
+from pxd.admin.operations.model_settings import SettingsManager
+from pxd.admin.operations.replicated_state import MAX_GRACE_S, AccessError
+from pxd.admin.operations.response_exchange import ResponseExchange
+from pxd.admin.operations.running_requests import RunningRequests
+from pxd.admin.operations.step_logs import StepLogs
+from pxd.admin.operations.variants import Variants
+from pxd.admin.status.planner_inputs import Planning
+from pxd.admin.usage.cluster_usage import ClusterUsage
 from pxd.api.access.sharing import Sharing
 from pxd.api.app import create_app
 from pxd.api.http.server import serve
@@ -52,17 +65,6 @@ from pxd.model_options import ModelOptions, ToolSupport
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
 from pxd.serving.cluster_state.view import ChangeSignal
-from pxd.serving.operations.api_keys import ApiKeys
-from pxd.serving.operations.drain import Drain
-from pxd.serving.operations.find_node import NodeCallError
-from pxd.serving.operations.leave import ActiveRequests
-from pxd.serving.operations.member_access import DEFAULT_GRACE_S
-from pxd.serving.operations.model_settings import SettingsManager
-from pxd.serving.operations.replicated_state import MAX_GRACE_S, AccessError
-from pxd.serving.operations.response_exchange import ResponseExchange
-from pxd.serving.operations.running_requests import RunningRequests
-from pxd.serving.operations.step_logs import StepLogs
-from pxd.serving.operations.variants import Variants
 from pxd.serving.pipeline.step_log import StepLog
 from pxd.serving.request_label import RequestLabel
 from pxd.serving.requests.generation import (
@@ -79,8 +81,6 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.model_hold import ModelLease
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.prompt_use import PromptUse
-from pxd.serving.status.planner_inputs import Planning
-from pxd.serving.usage.cluster_usage import ClusterUsage
 from pxd.settings import Settings
 from pxd.web.routes import page_routes
 from tests.serving.views import view

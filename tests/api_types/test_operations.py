@@ -2,8 +2,8 @@
 
 import pytest
 
+from pxd.admin.operations.find_node import resolve_node
 from pxd.api_types.operations import NodeRef
-from pxd.serving.operations.find_node import resolve_node
 
 ANNA, BEN, TWIN = (f"12D3KooW{letter * 44}" for letter in "ABC")
 KNOWN = {ANNA: "anna", BEN: "ben", TWIN: "ben"}

@@ -5,9 +5,9 @@ from functools import cache
 from typing import Any
 
 from pxd.chat.tokenization.detokenizer import Vocabulary
-from pxd.executors.sampling.structured_output import GrammarMask
 from pxd.request_options import SamplingParams
 from pxd.wire import NewRequest
+from pxd.worker.sampling.structured_output import GrammarMask
 from tests.serving.requests.http_harness import masks_for
 
 END = "<|return|>"

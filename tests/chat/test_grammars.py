@@ -20,11 +20,11 @@ from pxd.chat.grammars import (
 )
 from pxd.chat.reasoning import KNOWN_MARKERS
 from pxd.chat.tokenization.detokenizer import Vocabulary
-from pxd.executors.sampling.structured_output import GrammarMask
 from pxd.request_options import MAX_GRAMMAR, History, SamplingParams
 from pxd.scheduler.sampling import ConstraintError
 from pxd.serving.requests.outputs.output_text import OutputText
 from pxd.wire import NewRequest
+from pxd.worker.sampling.structured_output import GrammarMask
 from tests.chat.grammar_matching import PIECES, fits, masks, vocabulary
 from tests.chat.made_up_templates import TEMPLATES, chat_tokenizer, format_of
 from tests.support.markers import extended_except

@@ -7,13 +7,13 @@ from pathlib import Path
 import numpy as np
 from tokenizers import Tokenizer
 
-from pxd.executors.backends import Backend
 from pxd.executors.protocol import LoadSpec
-from pxd.executors.runner import ForwardBatch
 from pxd.model_options import KvBits, ModelVariant
 from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import blocks_for
 from pxd.wire import NewBlocks, NewRequest, Row, Step, Tensor
+from pxd.worker.backend import Backend
+from pxd.worker.runner import ForwardBatch
 
 CHUNK = 256
 TEXT = Path(__file__).resolve().parents[2] / "pxd/docs/api.md"

@@ -27,9 +27,9 @@ import psutil
 import typer
 from msgspec.structs import replace
 
+from pxd.admin.status.planner_inputs import Planning
 from pxd.planning.context import can_hold_model, make_plan_settings
 from pxd.planning.result import PlanInputs
-from pxd.serving.status.planner_inputs import Planning
 from tests.checks.bench.nodes import PXD, Cluster, Node
 from tests.support.errors import BenchError
 

@@ -18,17 +18,17 @@ from unittest.mock import patch
 import numpy as np
 import pytest
 
-from pxd.executors.llama_cpp import loader
-from pxd.executors.llama_cpp.library import declare, find_gpus, ggml
+from pxd.backends.llama_cpp import loader
+from pxd.backends.llama_cpp.library import declare, find_gpus, ggml
 from pxd.executors.protocol import LoadSpec
 from pxd.model_options import ModelVariant
 from pxd.planning.model import Layout
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.state_checkpoints import TAIL_TOKENS
-from tests.executors.llama_cpp.answers import load_for_restores
-from tests.executors.llama_cpp.plain import record_logits
-from tests.executors.llama_cpp.tiny import tiny_gguf
-from tests.executors.pipeline import Pipeline, new_engine
+from tests.backends.llama_cpp.answers import load_for_restores
+from tests.backends.llama_cpp.plain import record_logits
+from tests.backends.llama_cpp.tiny import tiny_gguf
+from tests.backends.pipeline import Pipeline, new_engine
 from tests.models.model_directory import make_model_directory
 
 FAMILIES = (

@@ -21,7 +21,7 @@ SHADER_CACHE = CACHE / "shaders"
 BACKEND = CACHE / "libggml-vulkan.so"
 PACKAGES = ("mesa-lavapipe", "shaderc", "libvulkan-headers", "libvulkan-loader", "spirv-headers")
 CARD_TESTS = (
-    *("tests/executors/contract", "tests/executors/llama_cpp/test_kv_cache.py"),
+    *("tests/backends/contract", "tests/backends/llama_cpp/test_kv_cache.py"),
     *("-k", "(llama.cpp and card) or on-card or on_the_card"),
 )
 SHADERS_HEADER = "ggml-vulkan-shaders.hpp"

@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from rich.text import Text
 
 import pxd as package
+from pxd.admin.status.recommendations import recommend
 from pxd.api_types.search import Recommendation
 from pxd.api_types.status import EssentialNode
 from pxd.api_types.stored import LocalModelView
@@ -25,7 +26,7 @@ from pxd.cli.main import app
 from pxd.cluster.records import ShutdownWait
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.planning.machines import CPU, find_machine
-from pxd.serving.status.recommendations import recommend
+from tests.admin.status.machines import machine
 from tests.api.fakes import (
     DEADLINE_S,
     TICKET,
@@ -35,7 +36,6 @@ from tests.api.fakes import (
     node,
     serving_status,
 )
-from tests.serving.status.machines import machine
 from tests.serving.views import Member
 
 from .tools import command, pxd, run, write_daemon_file

@@ -9,6 +9,7 @@ from unittest.mock import Mock
 import msgspec
 import pytest
 
+from pxd.admin.operations.drain import Drain
 from pxd.api_types.operations import ModelDrainCost
 from pxd.api_types.status import ClusterStatus, ModelView, SpareView
 from pxd.api_types.stored import DownloadView, PulledModelView, StoredCopy, StoredModel
@@ -19,7 +20,6 @@ from pxd.cluster.model_choice import ModelChoice
 from pxd.cluster.model_names import join_adapter
 from pxd.model_options import ModelOptions
 from pxd.models.catalog import candidate_repositories
-from pxd.serving.operations.drain import Drain
 from tests.api.fakes import PEERS, LiveServer, node, pipeline, serving_status, stage
 
 from .tools import pxd, write_daemon_file

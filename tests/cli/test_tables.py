@@ -14,6 +14,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from pxd.admin.status.events import EventHistory
 from pxd.api_types.events import Event
 from pxd.api_types.operations import ApiKeyView
 from pxd.api_types.search import Recommendation
@@ -29,7 +30,6 @@ from pxd.cli.commands.models.listing import _list_own_disk
 from pxd.cli.http_client import Client
 from pxd.cli.output import show
 from pxd.planning.machines import MACHINES
-from pxd.serving.status.events import EventHistory
 from pxd.store.disk.disk import Disk
 from pxd.views.agents import AGENTS
 from tests.api.fakes import FakeDaemon, LiveServer, pipeline, serving_status

@@ -8,14 +8,14 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from pxd.admin.status.planner_inputs import Planning
+from pxd.admin.status.view import model_views
 from pxd.cli.commands.plan_inputs import query_for_known_model
 from pxd.cluster.causes import Cause
 from pxd.executors.protocol import ExecutorError, ModelDescription
 from pxd.models.errors import ModelError
 from pxd.serving.leader.describer import Describer
 from pxd.serving.leader.loop import Leader as LeaderLoop
-from pxd.serving.status.planner_inputs import Planning
-from pxd.serving.status.view import model_views
 from tests.control.leader import Leader, Models, description, nodes
 from tests.scheduler.configs import with_capabilities
 from tests.serving.views import view

@@ -8,6 +8,8 @@ from msgspec.structs import replace
 from rich.console import Console
 from trio.testing import MockClock
 
+from pxd.admin.status.planner_inputs import Planning
+from pxd.admin.status.view import model_views, node_views, with_speeds
 from pxd.api_types.status import ClusterStatus
 from pxd.cli.commands.plan_inputs import apply_byte_budget, query_for_known_model, query_from_file
 from pxd.cluster.engine_failure import LoadOrder
@@ -24,8 +26,6 @@ from pxd.model_options import MAX_REPLICAS, ModelOptions
 from pxd.models.catalog import catalog
 from pxd.planning.planner import plan_cluster
 from pxd.planning.result import ReplanInputs
-from pxd.serving.status.planner_inputs import Planning
-from pxd.serving.status.view import model_views, node_views, with_speeds
 from pxd.views.plan import PlanView
 from pxd.views.plan_report import PlanQuery, make_report, to_json
 from pxd.views.status import Overview

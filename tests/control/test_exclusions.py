@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.admin.status.view import model_views, node_views
 from pxd.api_types.status import ClusterStatus
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.records import ModelDemand
-from pxd.serving.status.view import model_views, node_views
 from pxd.views.causes import explain_cause
 from pxd.views.status_rows import StatusRows
 from tests.control.leader import Leader, Models, description, nodes

@@ -6,10 +6,10 @@ import pytest
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.admin.status.limitations import list_limitations
 from pxd.cluster.plan_memory import bytes_reserved_by_models, pipeline_kv_capacity
 from pxd.cluster.records import Device
 from pxd.planning.model import ExecutorRefusal, Sharding
-from pxd.serving.status.limitations import list_limitations
 from tests.control.leader import GIB, Leader, Models, description
 
 PAIR = Device(

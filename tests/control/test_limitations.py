@@ -2,9 +2,9 @@ import pytest
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.admin.status.limitations import list_limitations
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.planning.machines import find_machine
-from pxd.serving.status.limitations import list_limitations
 from tests.control.leader import Leader, Models, description
 
 

@@ -5,9 +5,9 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.admin.status.view import _explain_exclusion_by_fixed_layers, model_views, with_speeds
 from pxd.api_types.status import ModelView
 from pxd.cluster.records import Device, ModelDemand
-from pxd.serving.status.view import _explain_exclusion_by_fixed_layers, model_views, with_speeds
 from pxd.views.causes import explain_cause
 from tests.control.leader import GIB, Leader, Models, description
 

@@ -4,6 +4,7 @@ import pytest
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.admin.operations.served_models import ServedModels
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.models_on_disk import ModelOnDisk
 from pxd.cluster.plan_memory import planned_context
@@ -17,7 +18,6 @@ from pxd.planning import replan
 from pxd.planning.context import MAX_RAM_CONTEXT, with_exact_context
 from pxd.planning.machines import find_machine
 from pxd.planning.result import PlanInputs
-from pxd.serving.operations.served_models import ServedModels
 from tests.control.leader import Leader, Models, description
 
 pytestmark = pytest.mark.slow

@@ -3,12 +3,12 @@
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.admin.status.view import model_views
 from pxd.cluster.causes import Cause
 from pxd.cluster.models_on_disk import ModelOnDisk
 from pxd.control.moves import LASTING_S
 from pxd.planning.model import VisionCost
 from pxd.serving.leader.loop import Leader as LeaderLoop
-from pxd.serving.status.view import model_views
 from tests.control.leader import GIB, Leader, Models, description
 
 

@@ -10,8 +10,8 @@ from pxd.cluster.records import Device
 from pxd.daemon.node import Node
 from pxd.daemon.node_platform import make_local_platform
 from pxd.daemon.startup import load_identity
-from pxd.executors.client.ready_executors import ReadyExecutors
-from pxd.executors.client.worker_process import open_executor
+from pxd.executors.ready_executors import ReadyExecutors
+from pxd.executors.worker_process import open_executor
 from pxd.settings import Settings
 
 

@@ -22,7 +22,7 @@ from pxd.doctor import (
 )
 from pxd.doctor.disk_and_memory import DiskAndMemory
 from pxd.doctor.facts import Peer
-from pxd.executors.client import unusable_gpu
+from pxd.executors import unusable_gpu
 from pxd.machine import hardware
 from pxd.p2p.connect.refusals import Refusal
 from pxd.p2p.measure.clock_offset import ClockOffset

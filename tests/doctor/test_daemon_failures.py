@@ -13,7 +13,7 @@ OUTPUT = (
     "ValueError: cannot embed [9707, 11, 847, ...,  374, 220, 16]",
     "/home/carol/my builds/ggml/src/ggml-cuda/fattn.cu:1288: fatal error",
     "cannot open /home/carol/secret/plans.gguf",
-    'File "/home/carol/pxd/executors/llama_cpp/context.py", line 201 in decode',
+    'File "/home/carol/pxd/backends/llama_cpp/context.py", line 201 in decode',
 )
 CRASH = EngineFailureReport(
     at=time.time() - 120,

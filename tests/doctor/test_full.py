@@ -10,6 +10,7 @@ import httpx
 import numpy as np
 import pytest
 
+from pxd.admin.operations.access_files import write_model_settings
 from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.model_settings import SettingsTable
 from pxd.doctor.findings import Finding
@@ -21,7 +22,6 @@ from pxd.doctor.full.report import examine_fully
 from pxd.doctor.full.requests import CheckClient
 from pxd.models.errors import ModelError
 from pxd.scheduler.sampling import gumbel_noise
-from pxd.serving.operations.access_files import write_model_settings
 from pxd.settings import DataFiles
 
 

@@ -22,7 +22,7 @@ import httpx
 import pytest
 
 from pxd.models import DEMO_DIRECTORY
-from tests.executors.llama_cpp.tiny import tiny_gguf
+from tests.backends.llama_cpp.tiny import tiny_gguf
 from tests.models.fake_hub import Hub, HubHandler, local_hub
 from tests.models.gguf_files import write_ollama
 from tests.support.tiny_configs import CONFIGS

@@ -4,7 +4,7 @@
 
 One JSON list per model with an object per question: its tokens, and the text that they decode to.
 (Its own streaming text shows ids beyond the tokenizer's vocabulary as exclamation marks.) The
-configuration is read as pxd reads it; `tests/executors/contract/test_transformers.py` checks that.
+configuration is read as pxd reads it; `tests/backends/contract/test_transformers.py` checks that.
 """
 
 import json
@@ -21,7 +21,7 @@ cache_transformers_index()
 import mlx_lm  # noqa: E402
 from mlx_lm.utils import load_tokenizer  # noqa: E402
 
-from pxd.executors.mlx.loader import load_stage  # noqa: E402
+from pxd.backends.mlx.loader import load_stage  # noqa: E402
 from pxd.models.describe import describe_files  # noqa: E402
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 import psutil
 import pytest
 
-from pxd.executors.worker.async_decode import FAST_PATH
 from pxd.identity import Ticket
+from pxd.worker.async_decode import FAST_PATH
 from tests.support.netns import needs_netns, network, why_not
 from tests.support.processes import wait_ended, with_argument
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.executors.llama_cpp.tiny import tiny_gguf
+from tests.backends.llama_cpp.tiny import tiny_gguf
 from tests.support.markers import extended_except
 
 from .daemons import Daemon, serving_on

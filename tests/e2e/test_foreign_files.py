@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.executors.kv_cache.offload_files import SlotFiles
+from pxd.executors.offload_files import SlotFiles
 from pxd.settings import DataFiles
 from tests.checks.fault_injection.served_model import write_demo_gguf
 from tests.cli.tools import WITH_PREFIX

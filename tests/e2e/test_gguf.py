@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.executors.llama_cpp.tiny import tiny_gguf
+from tests.backends.llama_cpp.tiny import tiny_gguf
 from tests.models.gguf_files import split_gguf
 
 from .daemons import Daemon, serving_on, wait_for

@@ -13,8 +13,8 @@ import psutil
 import pytest
 
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from tests.executors.llama_cpp.tiny import tiny_gguf
-from tests.executors.llama_cpp.tiny_drafters import LAYERS, write_with_drafter
+from tests.backends.llama_cpp.tiny import tiny_gguf
+from tests.backends.llama_cpp.tiny_drafters import LAYERS, write_with_drafter
 from tests.support.markers import extended_except
 from tests.support.netns import lan, needs_netns
 from tests.support.tiny_models import make_tiny_model

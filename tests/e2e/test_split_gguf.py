@@ -8,7 +8,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from tests.executors.llama_cpp.tiny import tiny_gguf
+from tests.backends.llama_cpp.tiny import tiny_gguf
 
 from .daemons import DEADLINE_S, Daemon, pipelines, serving_on
 

@@ -15,9 +15,12 @@ import msgspec
 import trio
 
 from pxd import framing, identity, wire
+from pxd.admin.operations.access_files import read_bans
+from pxd.admin.operations.replicated_state import AccessState
 from pxd.api.errors import ApiError
 from pxd.api.routes.control_routes import KickBody, NodeBody, RotateBody, parse_body
 from pxd.api_types.status import ClusterStatus
+from pxd.backends.mlx.tensors import from_wire
 from pxd.bounds import DECODE_ERRORS, max_count
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.cli import http_client
@@ -39,9 +42,7 @@ from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, NodeRecord
 from pxd.cluster.replicated import next_stamp
 from pxd.doctor.findings import DoctorReport
-from pxd.executors.mlx.tensors import from_wire
 from pxd.executors.protocol import StepRejected
-from pxd.executors.worker.step_checks import check_hidden_states
 from pxd.identity import IdentityError, Keyring, NodeState
 from pxd.machine import hardware
 from pxd.models.config import ModelConfig
@@ -49,9 +50,8 @@ from pxd.models.errors import ModelError
 from pxd.p2p.connect.key_proof import Admission, Hello, KeyProof, ProofFailed, ProofTranscript, Role
 from pxd.p2p.transport.multistream import accept_protocol, select_protocol
 from pxd.p2p.transport.yamux import StreamClosed
-from pxd.serving.operations.access_files import read_bans
-from pxd.serving.operations.replicated_state import AccessState
 from pxd.serving.requests.generation import Message
+from pxd.worker.step_checks import check_hidden_states
 from tests.chat.template_tokenizers import THINKING_TEMPLATE, tokenizer_with
 from tests.fuzz.examples import encoded, example
 from tests.fuzz.target import KEY, PEER, Bytes, Target, drive, in_file

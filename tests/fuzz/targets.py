@@ -25,7 +25,7 @@ from pxd.api.dialects import (
 )
 from pxd.api.parsing.common_fields import CommonFields
 from pxd.api.parsing.fields import decode_body
-from pxd.executors.worker.messages import Command, WorkerReply, command_decoder, reply_decoder
+from pxd.executors.messages import Command, WorkerReply, command_decoder, reply_decoder
 from pxd.identity import IdentityError, Ticket
 from pxd.models.errors import ModelError
 from pxd.models.formats.safetensors import read_header

@@ -5,7 +5,7 @@ from typing import Any
 import pytest
 
 from pxd.cluster.records import Device, Downgrade, NodeRecord
-from pxd.executors.client.joined_gpus import join_gpus
+from pxd.executors.joined_gpus import join_gpus
 from pxd.models.catalog import (
     CatalogEntry,
     Repository,

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from pxd.cluster.records import LLAMA_CPP
-from pxd.executors.client.worker_process import open_executor
+from pxd.executors.worker_process import open_executor
 from pxd.model_options import ModelVariant
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.file_choice import with_kv_bits

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from pxd.executors.mlx.describe import describe
+from pxd.backends.mlx.describe import describe
 from pxd.models.describe import describe_files
 from pxd.models.errors import ModelError
 from pxd.models.formats.safetensors import read_header

@@ -6,8 +6,7 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from pxd.executors.kv_cache.block_tables import BlockTables, move_keys
-from pxd.executors.mlx.cache.block_mirror import BlockMirror
+from pxd.backends.mlx.cache.block_mirror import BlockMirror
 from pxd.request_options import SamplingParams, scored_tokens
 from pxd.scheduler.batch import PlannedStep
 from pxd.scheduler.blocks import BLOCK_TOKENS
@@ -17,6 +16,7 @@ from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import NO_LIMITS, Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
 from pxd.wire import PLACEHOLDER, ImageSpan, SampledToken
+from pxd.worker.kv_cache.block_tables import BlockTables, move_keys
 
 GREEDY = SamplingParams(temperature=0)
 EOS = 7

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from pxd.executors.mlx.cache.block_mirror import BlockMirror, BlockRun, MirrorError
+from pxd.backends.mlx.cache.block_mirror import BlockMirror, BlockRun, MirrorError
 from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS, BlockHashes, BlockPool
 from pxd.wire import NewBlocks, NewRequest

@@ -18,11 +18,11 @@ import msgspec
 import pytest
 import trio
 
+from pxd.admin.status.view import model_views
 from pxd.api_types.status import ModelView
 from pxd.cluster.model_spec import ModelSpec
 from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device
-from pxd.executors.backends import Backend
 from pxd.executors.protocol import (
     CacheSize,
     LoadSpec,
@@ -36,7 +36,7 @@ from pxd.serving.leader.describer import Describer
 from pxd.serving.leader.loop import Leader as LeaderLoop
 from pxd.serving.model_manager.specs import combine_costs
 from pxd.serving.requests.generation import ContextExceeded, Generation, Sampling
-from pxd.serving.status.view import model_views
+from pxd.worker.backend import Backend
 from tests.serving.conftest import inline_clock
 from tests.serving.harness import VOCABULARY, ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.views import choose, configure

@@ -8,6 +8,7 @@ import trio
 from msgspec.structs import replace
 from trio.testing import MockClock
 
+from pxd.admin.status.view import _list_problems
 from pxd.cluster.causes import Cause
 from pxd.cluster.engine_failure import EngineFailure
 from pxd.cluster.model_choice import MIN_TIME_STAMP
@@ -18,7 +19,7 @@ from pxd.cluster.plans import Plan
 from pxd.cluster.records import Device, Downgrade
 from pxd.cluster.reports import FastPath, StageReport
 from pxd.control.inputs import inputs_from_members
-from pxd.executors.client.merge_descriptions import merge_descriptions
+from pxd.executors.merge_descriptions import merge_descriptions
 from pxd.executors.protocol import (
     ExecutorDied,
     ExecutorError,
@@ -33,7 +34,6 @@ from pxd.planning.result import ReplanInputs
 from pxd.serving.devices import lost_gpus
 from pxd.serving.model_manager.specs import combine_costs
 from pxd.serving.pipeline.failure_handler import RETRY_UNCOUNTED_S
-from pxd.serving.status.view import _list_problems
 from tests.control.leader import GIB, Leader, Models, description
 from tests.serving.harness import ArithmeticExecutor, ServingCluster, ServingNode
 

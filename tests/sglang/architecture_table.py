@@ -23,18 +23,18 @@ from typing import NamedTuple
 import numpy as np
 from transformers.models.auto import modeling_auto
 
-from pxd.executors import sglang as executor_package
-from pxd.executors.loading.model_files import open_files
+from pxd.backends import sglang as executor_package
+from pxd.backends.sglang.architectures import ARCHITECTURES, USE_GGUF
+from pxd.backends.sglang.describe import describe_supported_model
+from pxd.backends.sglang.required_release import VERSION
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.sglang.architectures import ARCHITECTURES, USE_GGUF
-from pxd.executors.sglang.describe import describe_supported_model
-from pxd.executors.sglang.required_release import VERSION
 from pxd.models.families.record import SglangModel
 from pxd.models.families.table import family_of
 from pxd.scheduler.blocks import BLOCK_TOKENS
-from tests.executors.families import LAYERS, Family, Reference
-from tests.executors.family_matrix import TOLERANCE, cases
-from tests.executors.scheduled import ScheduledPipeline
+from pxd.worker.loading.model_files import open_files
+from tests.backends.families import LAYERS, Family, Reference
+from tests.backends.family_matrix import TOLERANCE, cases
+from tests.backends.scheduled import ScheduledPipeline
 from tests.sglang.family_cases import loaded, make_reference
 from tests.sglang.tiny_architectures import THRESHOLD, get_tiny_models, has_window
 

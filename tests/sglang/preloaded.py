@@ -3,15 +3,15 @@
 import gc
 import importlib
 
-from pxd.executors.sglang.architectures import import_sglang
+from pxd.backends.sglang.architectures import import_sglang
 from pxd.patches import cache_transformers_index
 
 gc.disable()
 cache_transformers_index()
 import_sglang()
 for name in (
-    "pxd.executors.sglang.loader",
-    "pxd.executors.worker.__main__",
+    "pxd.backends.sglang.loader",
+    "pxd.worker.__main__",
     "sglang.srt.layers.attention.triton_backend",
     "sglang.srt.model_executor.runner.decode_cuda_graph_runner",
     "sglang.srt.models.llama",

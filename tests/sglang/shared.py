@@ -26,7 +26,7 @@ def close_all() -> None:
 
 
 class SharedEngine:
-    """See `pxd.executors.worker.engine.Engine`."""
+    """See `pxd.worker.engine.Engine`."""
 
     def __init__(self, kind: str = "sglang") -> None:
         self._kind = kind

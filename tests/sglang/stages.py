@@ -13,9 +13,9 @@ from transformers import AutoModelForCausalLM
 from pxd.executors.protocol import LoadSpec
 from pxd.scheduler.requests import EngineRequest
 from pxd.wire import Buffer, Step
-from tests.executors.scheduled import ScheduledPipeline
-from tests.executors.worker.load_harness import serve
+from tests.backends.scheduled import ScheduledPipeline
 from tests.sglang.remote import opened
+from tests.worker.load_harness import serve
 
 LAYERS = 6
 KV_BYTES = 2 << 20

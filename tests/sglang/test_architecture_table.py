@@ -2,7 +2,7 @@
 
 import pytest
 
-from pxd.executors.sglang.architectures import ARCHITECTURES
+from pxd.backends.sglang.architectures import ARCHITECTURES
 from pxd.models.families.record import SglangModel
 from tests.sglang.architecture_table import HEADER, TABLE, find_architectures, main, read_rows
 

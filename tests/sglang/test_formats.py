@@ -16,17 +16,17 @@ from safetensors.torch import load_file
 from torch.nn import functional as F
 
 from pxd.executors.protocol import ExecutorError, LoadSpec
-from tests.executors import family_matrix
-from tests.executors.families import Family, Reference
-from tests.executors.loading.quantized_models import _coded, stored_as
-from tests.executors.rewritten import Tensors, save_changed
-from tests.executors.stored_formats import FORMATS
+from tests.backends import family_matrix
+from tests.backends.families import Family, Reference
+from tests.backends.rewritten import Tensors, save_changed
+from tests.backends.stored_formats import FORMATS
 from tests.sglang.as_gpu import as_gpu, kernel
 from tests.sglang.family_cases import loaded
 from tests.sglang.remote import Prepare, RemoteEngine
 from tests.sglang.stages import KV_BYTES
 from tests.support.tiny_configs import CONFIGS
 from tests.support.torch_models import make_torch_model
+from tests.worker.loading.quantized_models import _coded, stored_as
 
 E2M1 = torch.tensor([0, 0.5, 1, 1.5, 2, 3, 4, 6, -0.0, -0.5, -1, -1.5, -2, -3, -4, -6])
 FP8 = {"quant_method": "fp8", "activation_scheme": "dynamic", "weight_block_size": [128, 128]}

@@ -10,15 +10,15 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from pxd.backends.sglang.describe import describe
 from pxd.executors.protocol import LoadSpec, ModelRefused
-from pxd.executors.sglang.describe import describe
 from pxd.model_options import ModelVariant
 from pxd.models.families.record import VisionTraits
 from pxd.models.families.table import FAMILIES
 from pxd.models.image_inputs import ImageInputs
 from pxd.scheduler.image_cache import ImageJob
-from tests.executors.image_matrix import TOLERANCE, ImageReference, cases
-from tests.executors.scheduled import ScheduledPipeline
+from tests.backends.image_matrix import TOLERANCE, ImageReference, cases
+from tests.backends.scheduled import ScheduledPipeline
 from tests.sglang.as_gpu import as_gpu
 from tests.sglang.family_cases import KV_BYTES, WITH_GRAPHS
 from tests.sglang.remote import RemoteEngine

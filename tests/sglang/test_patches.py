@@ -5,6 +5,6 @@ import pytest
 from tests.support.patched_names import check
 
 
-@pytest.mark.parametrize("package", ["pxd", "pxd.executors.torch", "pxd.executors.sglang"])
+@pytest.mark.parametrize("package", ["pxd", "pxd.backends.torch", "pxd.backends.sglang"])
 def test_every_patched_name_exists(package: str) -> None:
     check(f"{package}.patches")

@@ -10,15 +10,15 @@ import httpx
 import psutil
 import pytest
 
+from pxd.backends.sglang.describe import describe
+from pxd.backends.sglang.tensor_parallel import SglangAllReduce
 from pxd.executors.protocol import ExecutorError, LoadSpec
-from pxd.executors.sglang.describe import describe
-from pxd.executors.sglang.tensor_parallel import SglangAllReduce
 from pxd.planning.capacity import StageSizes
 from pxd.planning.model import ModelCost
 from pxd.scheduler.blocks import BLOCK_TOKENS
+from tests.backends.families import FAMILIES, LAYERS, Family
+from tests.backends.family_matrix import TOLERANCE, cases, difference, text
 from tests.e2e.daemons import DEADLINE_S, Daemon, serving_on
-from tests.executors.families import FAMILIES, LAYERS, Family
-from tests.executors.family_matrix import TOLERANCE, cases, difference, text
 from tests.sglang.family_cases import KV_BYTES, loaded, make_reference
 from tests.sglang.remote import opened
 from tests.sglang.tiny_architectures import TINY_MODELS, get_tiny_models
@@ -95,7 +95,7 @@ def test_load_fails_on_broken_all_reduce_or_indivisible_gpu_count(
 
 
 def find_ranks(daemon: Daemon) -> list[psutil.Process]:
-    [second] = with_argument(daemon.children(), "pxd.executors.sglang.rank_runner")
+    [second] = with_argument(daemon.children(), "pxd.backends.sglang.rank_runner")
     return [second.parent(), second]
 
 

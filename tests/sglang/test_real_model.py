@@ -7,8 +7,8 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
+from tests.backends.family_matrix import TOLERANCE
 from tests.e2e.daemons import Daemon, serving_on
-from tests.executors.family_matrix import TOLERANCE
 
 REPOSITORY = "HuggingFaceTB/SmolLM2-135M-Instruct"
 QUESTIONS = ("Why is the sky blue?", "Write a Python function that reverses a string.")

@@ -21,11 +21,11 @@ from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import blocks_for
 from pxd.scheduler.requests import EngineRequest
 from pxd.wire import NewBlocks, NewRequest, Row, Step, Tensor
-from tests.executors.worker.load_harness import Knowing
 from tests.sglang.remote import RemoteEngine, opened
 from tests.sglang.stages import KV_BYTES, LAYERS, Reference, Stages, pipeline
 from tests.support.tiny_models import VOCABULARY
 from tests.support.torch_models import make_torch_model
+from tests.worker.load_harness import Knowing
 
 PROMPT = list(range(30, 50))
 GREEDY = SamplingParams(temperature=0)

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 import torch
 
+from pxd.backends.sglang.graph_sizes import GRAPH_BATCH_SIZES
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo
-from pxd.executors.sglang.graph_sizes import GRAPH_BATCH_SIZES
 from pxd.model_options import ModelVariant
-from tests.executors.pipeline import Pipeline
+from tests.backends.pipeline import Pipeline
 from tests.sglang import as_gpu
 from tests.sglang.remote import Prepare, RemoteEngine
 from tests.sglang.stages import KV_BYTES, Reference

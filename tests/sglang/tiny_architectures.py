@@ -5,7 +5,7 @@ So every window and scaling threshold here is `THRESHOLD`: as in real models, th
 validation's prompts. Settings also avoid their defaults, which would hide that SGLang ignores them.
 """
 
-from tests.executors.families import FAMILIES, FURTHER, Family
+from tests.backends.families import FAMILIES, FURTHER, Family
 from tests.support.tiny_configs import CONFIGS, FULL, SLIDING
 
 THRESHOLD = 96

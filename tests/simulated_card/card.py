@@ -150,7 +150,7 @@ class SimulatedCard:
     def plugged_in(self) -> Iterator[None]:
         """Let llama.cpp in this process, and in new child processes, use the card."""
         # The bindings must load their libraries first, or the process would get two copies.
-        import pxd.executors.llama_cpp.library  # noqa: F401
+        import pxd.backends.llama_cpp.library  # noqa: F401
 
         library = ctypes.CDLL(str(self._library))
         library.card_plug_in.restype = ctypes.c_bool

@@ -24,7 +24,7 @@ from pxd.models.formats.gguf import (
     encode_value,
 )
 from scripts.packaging.llama_cpp_source import llama_cpp_source
-from tests.executors.llama_cpp.tiny import (
+from tests.backends.llama_cpp.tiny import (
     BYTES,
     DEEPSEEK4,
     FLASH_NEXT,

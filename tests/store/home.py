@@ -18,6 +18,9 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from pxd.admin.operations.downloads import Downloads
+from pxd.admin.operations.remove_model import ModelRemover
+from pxd.admin.operations.variants import Variants
 from pxd.cluster.former_members import make_former_member
 from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.model_settings import SettingsTable
@@ -28,9 +31,6 @@ from pxd.models.shards import read_tensor_spans
 from pxd.planning.model import Layout
 from pxd.serving.model_manager.helper_processes import HelperProcesses
 from pxd.serving.model_manager.manager import ModelManager
-from pxd.serving.operations.downloads import Downloads
-from pxd.serving.operations.remove_model import ModelRemover
-from pxd.serving.operations.variants import Variants
 from pxd.settings import DataFiles
 from pxd.store.disk import space, writes
 from pxd.store.transfer.transfers import Transfers

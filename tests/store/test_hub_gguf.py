@@ -10,7 +10,7 @@ from pxd.models.catalog import candidate_repositories, find_draft_file
 from pxd.models.errors import NoSuchModel
 from pxd.models.gguf.directory import DRAFT_FILE, MMPROJ
 from pxd.store.importers.hub import import_hub
-from tests.executors.llama_cpp import tiny
+from tests.backends.llama_cpp import tiny
 from tests.models.fake_hub import local_hub
 from tests.models.gguf_files import HIDDEN, split_gguf, write_gguf
 

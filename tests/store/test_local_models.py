@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 from huggingface_hub import constants
 
+from pxd.admin.status.local_models import list_unused_local_models
 from pxd.api_types.stored import StoredModel
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.errors import ModelError
-from pxd.serving.status.local_models import list_unused_local_models
 from pxd.store.importers.file_names import read_ollama_layers, resolve_gguf_path
 from pxd.store.importers.local_models import LocalModel, find_local_model, local_models
 from tests.cli.tools import pxd

@@ -6,11 +6,11 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from pxd.admin.operations.remove_model import UNLOAD_TIMEOUT_S
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.records import ModelDemand
 from pxd.cluster.reports import StageReport
-from pxd.executors.kv_cache.offload_files import SlotFiles
-from pxd.serving.operations.remove_model import UNLOAD_TIMEOUT_S
+from pxd.executors.offload_files import SlotFiles
 from pxd.views.stored import describe_removal
 from tests.models.files import write_random
 from tests.serving.views import choose

@@ -9,18 +9,18 @@ from unittest.mock import patch
 import numpy as np
 from msgspec.structs import replace
 
-from pxd.executors.kv_cache.offload import KVOffloader
-from pxd.executors.kv_cache.offload_thread import OffloadThread
-from pxd.executors.kv_cache.paged import PagedKVCache
 from pxd.executors.protocol import LoadSpec
-from pxd.executors.runner import ForwardOutput, RunnerConfig
-from pxd.executors.sampling.numpy_ops import NumpyOps
-from pxd.executors.worker.engine import Engine
-from pxd.executors.worker.replies import run_step
 from pxd.request_options import SamplingParams
 from pxd.scheduler.blocks import BLOCK_TOKENS, FIRST_CHECKPOINT_BLOCK
 from pxd.scheduler.slot_pool import label_block
 from pxd.wire import MAX_OFFLOADED_BLOCKS, Step, Tensor
+from pxd.worker.engine import Engine
+from pxd.worker.kv_cache.offload import KVOffloader
+from pxd.worker.kv_cache.offload_thread import OffloadThread
+from pxd.worker.kv_cache.paged import PagedKVCache
+from pxd.worker.replies import run_step
+from pxd.worker.runner import ForwardOutput, RunnerConfig
+from pxd.worker.sampling.numpy_ops import NumpyOps
 
 GREEDY = SamplingParams(temperature=0)
 
@@ -154,7 +154,7 @@ class ArithmeticEngine(Engine):
         self.copies = deque()
         if disk is not None:
             thread = _QueuedCopies(self.copies, disk, report)
-            with patch("pxd.executors.kv_cache.offload.OffloadThread", lambda *_: thread):
+            with patch("pxd.worker.kv_cache.offload.OffloadThread", lambda *_: thread):
                 cache = runner.kv_cache
                 self._offloader = KVOffloader(cache, self._checkpoints, disk, report, self.requests)
 

@@ -32,7 +32,7 @@ def main(module: str) -> None:
             patches.import_vision_package(package)
         patches.import_drafters()
     elif ".sglang." in module:
-        import_module("pxd.executors.sglang.architectures").import_sglang()
+        import_module("pxd.backends.sglang.architectures").import_sglang()
     declared = [*map(Patch, getattr(patches, "PRIVATE_NAMES", ()))]
     for value in vars(patches).values():
         members = value.values() if isinstance(value, dict) else [value]

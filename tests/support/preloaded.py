@@ -18,19 +18,19 @@ from collections.abc import Mapping
 from importlib import import_module, reload
 from typing import Any
 
-from pxd.executors.zygote import PRELOADED
 from pxd.machine.process import zygote
 from pxd.machine.process.child_process import llama_cpp_environment, worker_environment
 from pxd.patches import cache_transformers_index, hide_torch
+from pxd.worker.zygote import PRELOADED
 
 FORKED = {
-    "pxd.executors.worker torch": "torch",
-    "pxd.executors.worker mlx": "mlx",
-    "pxd.executors.zygote": "mlx",
+    "pxd.worker torch": "torch",
+    "pxd.worker mlx": "mlx",
+    "pxd.worker.zygote": "mlx",
     "pxd.chat.tokenization.chat_worker": "mlx",
     "tests.e2e.reference": "mlx",
-    "tests.executors.client.fake_worker": "mlx",
-    "tests.executors.toy.group_worker": "mlx",
+    "tests.executors.fake_worker": "mlx",
+    "tests.backends.toy.group_worker": "mlx",
     "tests.support.tiny_models": "mlx",
     "tests.support.without_torch": "mlx",
 }
@@ -130,7 +130,7 @@ def _start_server(kind: str, environment: Mapping[str, str]) -> socket.socket:
 
 def _preload(kind: str) -> None:
     """Import in the order of a worker, whose patches depend on it."""
-    from pxd.executors.backends import Backend
+    from pxd.worker.backend import Backend
 
     gc.disable()
     if kind != "torch":
@@ -139,7 +139,7 @@ def _preload(kind: str) -> None:
     for module, name in (("loader", "load_runner"), ("describe", "describe")):
         Backend("torch" if kind == "torch" else "mlx")._import_from(module, name)
     for module in (
-        "pxd.executors.worker.__main__",
+        "pxd.worker.__main__",
         "pxd.chat.tokenization.tokenizer",
         *_PRELOADED[kind],
     ):

@@ -68,7 +68,7 @@ def with_argument(processes: Iterable[psutil.Process], argument: str) -> list[ps
 
 def executors_among(processes: Iterable[psutil.Process]) -> list[psutil.Process]:
     """Leaves out the daemon's other children, such as tokenizer processes."""
-    return with_argument(processes, "pxd.executors.worker")
+    return with_argument(processes, "pxd.worker")
 
 
 class Program:

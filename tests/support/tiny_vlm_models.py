@@ -294,7 +294,7 @@ CHANGES: dict[str, Config] = {
 
 
 def _import_package(name: str) -> Any:
-    from pxd.executors.mlx import patches
+    from pxd.backends.mlx import patches
 
     patches.postpone_vlm()
     from mlx_vlm.utils import MODEL_REMAPPING

@@ -102,7 +102,7 @@ def test_servers_take_turns_and_the_table_compares_times_and_rates(capsys):
 @pytest.mark.parametrize("name", ["dense", "moe", "hybrid"])
 def test_random_models_have_logits_that_depend_on_earlier_tokens(name, tmp_path):
     pytest.importorskip("llama_cpp")
-    from tests.executors.llama_cpp.plain import PlainLlama
+    from tests.backends.llama_cpp.plain import PlainLlama
 
     file = write_model(name, "llama.cpp", tmp_path)
     first, second = (PlainLlama(file).decode([token, 500, 600]) for token in (300, 400))

@@ -9,10 +9,10 @@ from collections.abc import Iterable
 import trio
 from starlette.requests import Request
 
+from pxd.admin.operations.api_keys import ApiKeys
 from pxd.api.access.known_hosts import parse_ip_address
 from pxd.api.access.proxies import forwarded_clients
 from pxd.cluster.api_keys import ApiKey
-from pxd.serving.operations.api_keys import ApiKeys
 from pxd.token_bucket import TokenBucket
 from pxd.views.formats import sanitize
 

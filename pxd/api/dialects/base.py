@@ -13,9 +13,10 @@ from typing import Any, Protocol
 
 import msgspec
 
+from pxd.admin.operations.response_exchange import StoredItems
+from pxd.admin.usage.files import Counts
 from pxd.api.errors import ApiError
 from pxd.request_options import SamplingParams
-from pxd.serving.operations.response_exchange import StoredItems
 from pxd.serving.request_label import make_request_id
 from pxd.serving.requests.generation import (
     CallDelta,
@@ -28,7 +29,6 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.inputs.embedding import get_requested_task
 from pxd.serving.requests.prompt_use import PromptUse
 from pxd.serving.requests.recovery import RequestStream
-from pxd.serving.usage.files import Counts
 from pxd.text import encode_json_line
 from pxd.wire import ImageSpan
 

@@ -13,6 +13,7 @@ import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
 
+from pxd.admin.status.settings_view import describe_model
 from pxd.api.access.callers import get_caller
 from pxd.api.access.model_permissions import usable_models
 from pxd.api.access.private_names import sees_unpulled_models
@@ -33,7 +34,6 @@ from pxd.models.catalog import match_model_name
 from pxd.models.modelfile_syntax import list_parameters
 from pxd.serving.model_manager.unpulled_models import UnpulledModel
 from pxd.serving.requests.find_model import make_unknown_model_error
-from pxd.serving.status.settings_view import describe_model
 from pxd.settings import DEMO_MODEL
 from pxd.views.formats import format_parameter_count
 from pxd.views.paths import hide_paths_in

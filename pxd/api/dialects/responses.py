@@ -1,7 +1,7 @@
 """Serves POST /v1/responses: OpenAI's Responses API, which Codex requires.
 
 This node remembers the latest conversations, for `previous_response_id` and `item_reference`. Other
-nodes fetch them from it (`pxd.serving.operations.response_exchange`).
+nodes fetch them from it (`pxd.admin.operations.response_exchange`).
 
 In this API a conversation is a flat list of items: messages, reasoning, tool calls and their
 outputs. `ResponsesParser` resolves references to stored items and merges items into chat messages.
@@ -15,6 +15,7 @@ from typing import Any
 
 import msgspec
 
+from pxd.admin.operations.response_exchange import StoredItems
 from pxd.api.dialects.base import (
     ApiDialect,
     ApiRequest,
@@ -39,7 +40,6 @@ from pxd.api.parsing.fields import decode_body, decode_json
 from pxd.api.parsing.message_content import (
     MAX_MESSAGES,
 )
-from pxd.serving.operations.response_exchange import StoredItems
 from pxd.serving.requests.generation import (
     Generation,
     InvalidRequest,

@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 import trio
 from starlette.types import Receive
 
-from pxd.serving.operations.leave import ActiveRequests
+from pxd.admin.operations.leave import ActiveRequests
 from pxd.serving.requests.generation import (
     RequestError,
 )

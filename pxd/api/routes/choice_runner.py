@@ -14,12 +14,12 @@ from contextlib import AsyncExitStack, asynccontextmanager
 import msgspec
 import trio
 
+from pxd.admin.operations.running_requests import RequestState
 from pxd.api.access.callers import CPU_S_PER_REQUEST, Caller
 from pxd.api.daemon import Daemon
 from pxd.api.dialects.base import ApiRequest, Choice, ResponseFormatter
 from pxd.api.routes.request_usage import RequestUsage
 from pxd.api_types.usage import RequestView
-from pxd.serving.operations.running_requests import RequestState
 from pxd.serving.request_label import RequestLabel, make_request_id
 from pxd.serving.requests.generation import (
     ContextExceeded,

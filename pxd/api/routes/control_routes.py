@@ -17,6 +17,7 @@ from msgspec import Meta
 from starlette.requests import Request
 from starlette.responses import Response
 
+from pxd.admin.operations.drain import Drain
 from pxd.api.access.callers import get_caller
 from pxd.api.access.private_names import list_hidden_names, refuse_private_name
 from pxd.api.access.public_names import refuse_paths, resolve_public_name
@@ -46,7 +47,6 @@ from pxd.cluster.api_keys import KeyModels, KeyName, Role
 from pxd.cluster.model_names import normalize_model_name
 from pxd.identity import IdentityError, Ticket
 from pxd.machine.process.log_file import LogQuery
-from pxd.serving.operations.drain import Drain
 from pxd.settings import DEMO_MODEL
 from pxd.views.drain import explain_refused_drain
 from pxd.views.hidden_models import hide_models_in

@@ -16,6 +16,7 @@ from starlette.requests import Request
 from starlette.responses import Response, StreamingResponse
 from starlette.types import Send
 
+from pxd.admin.operations.replicated_state import AccessError
 from pxd.api.access.accounts import is_daemons_account
 from pxd.api.access.callers import get_caller
 from pxd.api.access.control_token import require_local_client
@@ -33,7 +34,6 @@ from pxd.bounds import Name
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import normalize_model_name
 from pxd.models.catalog import candidate_repositories
-from pxd.serving.operations.replicated_state import AccessError
 from pxd.text import encode_json_line
 from pxd.views.messages import with_lines
 from pxd.views.paths import hide_paths

@@ -4,8 +4,8 @@ from collections import Counter
 
 from msgspec.structs import replace
 
+from pxd.admin.usage.files import Counts
 from pxd.api.dialects.base import ApiRequest, Choice, count_usage
-from pxd.serving.usage.files import Counts
 
 
 class RequestUsage:

@@ -21,6 +21,7 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
+from pxd.admin.status.planner_inputs import Planning
 from pxd.bounds import MAX_DEVICES
 from pxd.cli import progress
 from pxd.cli.http_client import Client
@@ -48,7 +49,6 @@ from pxd.planning.context import can_hold_model, make_plan_settings
 from pxd.planning.model import CLASSIC_RATIOS, ModelCost
 from pxd.planning.replan import replan
 from pxd.planning.result import ClusterPlan
-from pxd.serving.status.planner_inputs import Planning
 from pxd.text import TextError, decode_utf8
 from pxd.views.causes import NO_ENCODER, explain_cause
 from pxd.views.formats import disambiguate_names, format_size

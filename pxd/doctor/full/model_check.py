@@ -38,7 +38,7 @@ from pxd.doctor.full.private_cluster import (
     private_cluster,
 )
 from pxd.doctor.full.requests import CheckClient, tokens_per_s
-from pxd.executors.client.environments import resolve_worker_python
+from pxd.executors.environments import resolve_worker_python
 from pxd.executors.protocol import ExecutorError
 from pxd.models.shards import read_indexed_files
 from pxd.store.importers.file_names import resolve_gguf_path

@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
+from pxd.admin.operations.access_files import read_model_settings
 from pxd.cluster.records import LLAMA_CPP
 from pxd.doctor.full.to_gguf import gguf_vocabulary, write_gguf
 from pxd.models import DEMO_DIRECTORY
@@ -23,7 +24,6 @@ from pxd.models.errors import ModelError
 from pxd.models.formats.dtypes import to_bfloat16, to_float32
 from pxd.models.formats.mapped_file import map_tensors
 from pxd.models.gguf.directory import is_gguf, weight_files
-from pxd.serving.operations.access_files import read_model_settings
 from pxd.settings import DEMO_MODEL, GGUF, DataFiles
 from pxd.store.disk.disk import Disk
 from pxd.store.importers.local_models import find_local_model

@@ -110,7 +110,7 @@ class PrivateNode:
         executors = []
         for child in self._process.children():
             with suppress(psutil.NoSuchProcess):
-                if "pxd.executors.worker" in child.cmdline():
+                if "pxd.worker" in child.cmdline():
                     executors.append(child)
         return executors
 

@@ -22,7 +22,7 @@ from pxd.doctor.full.daemon_failures import describe_daemon_failures
 from pxd.doctor.full.model_check import ModelCheck
 from pxd.doctor.full.models import DEPTHS, CheckedModel, write_tiny_model
 from pxd.doctor.full.redact import redact, redact_model_name
-from pxd.executors.client.environments import describe_versions, is_installed
+from pxd.executors.environments import describe_versions, is_installed
 from pxd.machine import hardware
 from pxd.views.formats import GIB, format_size, pluralize, shorten_device_name
 

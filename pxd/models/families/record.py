@@ -28,7 +28,7 @@ class SglangModel(NamedTuple):
 
 class VisionTraits(msgspec.Struct, frozen=True, kw_only=True):
     """How a family takes images. A new one also needs its sizes in `planning/cost/vision.py`, and
-    its code in `executors/mlx/vision/vision_models.py`."""
+    its code in `backends/mlx/vision/vision_models.py`."""
 
     mrope_section: tuple[int, ...] = ()
     """transformers' default: the frequencies for time, row and column. Empty without M-RoPE."""

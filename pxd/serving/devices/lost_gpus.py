@@ -7,10 +7,10 @@ import trio
 from msgspec.structs import replace
 
 from pxd.cluster.records import Device
-from pxd.executors.client.gpu_visibility import environment_for_device
-from pxd.executors.client.unusable_gpu import CPU_ONLY_HINT, LOST_GPU
-from pxd.executors.client.worker_process import measure_device
+from pxd.executors.gpu_visibility import environment_for_device
 from pxd.executors.protocol import ExecutorDied, ExecutorError
+from pxd.executors.unusable_gpu import CPU_ONLY_HINT, LOST_GPU
+from pxd.executors.worker_process import measure_device
 from pxd.serving.cluster_state.view import Cluster
 
 log = logging.getLogger(__name__)

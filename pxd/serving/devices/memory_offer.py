@@ -16,7 +16,7 @@ from pxd.cluster.plan_memory import BytesByDevice, bytes_reserved_by_pipelines, 
 from pxd.cluster.plans import spares_as_pipelines
 from pxd.cluster.records import Device, device_labels
 from pxd.cluster.reports import StageReport
-from pxd.executors.client.devices import query_free_memory
+from pxd.executors.devices import query_free_memory
 from pxd.machine import hardware
 from pxd.machine.memory_budget import GPU_MARGIN, Ram, assign_memory_offers
 from pxd.machine.process.memory import measure_family_bytes

@@ -17,8 +17,8 @@ from pxd.cluster.causes import Support
 from pxd.cluster.model_spec import ModelSpec
 from pxd.control.inputs import nodes_by_software
 from pxd.control.snapshot import SpecQuery
-from pxd.executors.client.worker_process import MAX_DESCRIBE_S
 from pxd.executors.protocol import ExecutorDied, ExecutorError
+from pxd.executors.worker_process import MAX_DESCRIBE_S
 from pxd.models.errors import ModelError
 from pxd.p2p.network import CallFailed, Method, Network, NetworkError, PeerUnreachable
 from pxd.serving.cluster_state.view import Cluster

@@ -6,10 +6,10 @@ import trio
 from msgspec.structs import replace
 
 from pxd.cluster.records import LLAMA_CPP
-from pxd.executors.client.executor_choice import installed_kinds
-from pxd.executors.client.gpu_visibility import device_environment
-from pxd.executors.client.worker_process import open_executor
+from pxd.executors.executor_choice import installed_kinds
+from pxd.executors.gpu_visibility import device_environment
 from pxd.executors.protocol import ExecutorDied, ExecutorError, ModelDescription
+from pxd.executors.worker_process import open_executor
 from pxd.model_options import ModelVariant
 from pxd.models.errors import ModelError
 from pxd.models.read_cost import read_cost

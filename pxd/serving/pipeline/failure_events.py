@@ -5,7 +5,7 @@ from typing import NamedTuple
 
 from pxd.cluster.engine_failure import EngineFailure, LoadOrder
 from pxd.cluster.reports import FailureCause
-from pxd.executors.client.fallbacks import Selection
+from pxd.executors.fallbacks import Selection
 from pxd.executors.protocol import ProbeResult
 
 

@@ -37,7 +37,7 @@ from pxd.cluster.engine_failure import MEMORY_FAILURES, EngineFailure, FailureKi
 from pxd.cluster.plans import ModelPlan, StagePlan
 from pxd.cluster.records import Device
 from pxd.cluster.reports import FastPath
-from pxd.executors.client.fallbacks import Fallbacks
+from pxd.executors.fallbacks import Fallbacks
 from pxd.executors.protocol import ProbeResult
 from pxd.pipeline.blame import STABLE_AFTER_S
 from pxd.serving.cluster_state.fault_log import RETENTION_S

@@ -8,11 +8,11 @@ import trio
 from msgspec.structs import replace
 from starlette.responses import Response
 
+from pxd.admin.usage.files import Counts
 from pxd.api.app import create_app
 from pxd.api_types.stored import PulledModelView
 from pxd.cluster.api_keys import KEY_LIMITS, ApiKey, ApiKeyTable
 from pxd.cluster.bans import Ban
-from pxd.serving.usage.files import Counts
 from pxd.web.routes import STATIC, page_routes
 from tests.api.fakes import TOKEN, FakeDaemon
 

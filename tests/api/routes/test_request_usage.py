@@ -3,10 +3,10 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
+from pxd.admin.usage.files import Counts
 from pxd.api.dialects.base import ApiRequest, Choice, count_usage
 from pxd.api.routes.request_usage import RequestUsage
 from pxd.serving.requests.generation import Generation
-from pxd.serving.usage.files import Counts
 
 LENGTH = 10
 

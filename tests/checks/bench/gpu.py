@@ -11,7 +11,7 @@ from typing import Annotated
 import typer
 
 from pxd.cluster.records import LLAMA_CPP
-from pxd.executors.client.environments import describe_versions, is_installed
+from pxd.executors.environments import describe_versions, is_installed
 from pxd.models.catalog import find_catalog_entry
 from pxd.settings import FAST_PATHS
 from tests.checks import netns

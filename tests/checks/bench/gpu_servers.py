@@ -19,7 +19,7 @@ from pxd.bench.prompts import WORDS, PromptSizer, prompt_text, random_words
 from pxd.bench.timed_request import BenchRequest, time_request, user_message
 from pxd.bench.warm_up import WarmServer, warm_up
 from pxd.cluster.records import LLAMA_CPP
-from pxd.executors.client.environments import resolve_worker_python
+from pxd.executors.environments import resolve_worker_python
 from pxd.models.formats.gguf import read_header
 from pxd.store.importers.file_names import find_draft_files
 from pxd.wire import MAX_MTP_TOKENS

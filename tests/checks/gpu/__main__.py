@@ -20,7 +20,7 @@ from rich.text import Text
 
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import LLAMA_CPP
-from pxd.executors.client.environments import describe_versions, is_installed, resolve_worker_python
+from pxd.executors.environments import describe_versions, is_installed, resolve_worker_python
 from tests.checks.bench.bench import say
 from tests.checks.gpu.device import Gpu, open_gpu
 from tests.checks.gpu.parts import NODE_GIB, OUTCOME_FILE, PARTS, Outcome

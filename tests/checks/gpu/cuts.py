@@ -10,7 +10,7 @@ from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
-from pxd.executors.checks.validate import median_relative_error
+from pxd.worker.checks.validate import median_relative_error
 
 TOLERANCE = 0.01
 """Of the logits, relative to their spread."""
@@ -19,9 +19,9 @@ TOLERANCE = 0.01
 def measure_split(generator: Path, architecture: str) -> float | None:
     """Return how far three stages are from the whole model; None if there is nothing to split."""
     # These start llama.cpp's backends, which only the process of a model should do.
-    from pxd.executors.backends import Backend
-    from tests.executors.llama_cpp.architecture_table import generate, sharpen
-    from tests.executors.llama_cpp.plain import batch_logits
+    from pxd.worker.backend import Backend
+    from tests.backends.llama_cpp.architecture_table import generate, sharpen
+    from tests.backends.llama_cpp.plain import batch_logits
     from tests.models.model_directory import make_model_directory
 
     with TemporaryDirectory() as scratch:
@@ -49,7 +49,7 @@ def _measure_apart(generator: Path, architecture: str) -> float | BaseException 
 def check_cuts(directory: Path, num_jobs: int, step: int) -> tuple[bool, str]:
     """Check every `step`th architecture that runs on a CPU. Return whether all passed, and a
     summary. Raises `Unavailable` if llama.cpp's source cannot be had."""
-    from tests.executors.llama_cpp.architecture_table import build_generator, list_running
+    from tests.backends.llama_cpp.architecture_table import build_generator, list_running
 
     generator = build_generator(directory)
     names = list_running()[::step]

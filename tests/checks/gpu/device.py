@@ -11,7 +11,7 @@ from statistics import fmean
 
 import psutil
 
-from pxd.executors.client.unusable_gpu import GPU_REQUIRED_VAR
+from pxd.executors.unusable_gpu import GPU_REQUIRED_VAR
 from pxd.machine import hardware
 from pxd.planning.machines import CPU, find_machine
 from scripts.packaging.install_llama_cpp import Unavailable

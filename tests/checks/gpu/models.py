@@ -5,7 +5,7 @@ from pathlib import Path
 from typing import Any
 
 from pxd.cluster.records import LLAMA_CPP
-from pxd.executors.client.environments import resolve_worker_python
+from pxd.executors.environments import resolve_worker_python
 from pxd.models.catalog import find_catalog_entry
 from tests.checks.gpu.random_gguf import fill_with_noise
 from tests.simulated_card.shapes import write_qwen

@@ -21,7 +21,7 @@ from pxd.doctor.findings import DoctorReport, Finding
 from pxd.doctor.full.model_check import MAX_ERROR, MAX_TINY_GGUF_ERROR, ModelCheck
 from pxd.doctor.full.models import CheckedModel
 from pxd.doctor.full.requests import CheckClient
-from pxd.executors.client.environments import resolve_worker_python
+from pxd.executors.environments import resolve_worker_python
 from scripts.packaging.install_llama_cpp import Unavailable
 from tests.checks.bench.client import Client
 from tests.checks.gpu import daemons
@@ -85,7 +85,7 @@ def run_contract(job: Job) -> Outcome:
     python, environment = resolve_worker_python(job.kind)
     # CUDA does not survive the forks that make other tests' workers start sooner.
     environment |= {gpu_under_test.ENV_VAR: job.kind} | preloaded.COLD
-    command = [python, "-m", "pytest", "tests/executors/contract", "-m", ""]
+    command = [python, "-m", "pytest", "tests/backends/contract", "-m", ""]
     command += ["-q", "--tb=short", "-p", "no:cacheprovider", f"--basetemp={job.directory / 'tmp'}"]
     command += ["-n", str(count_jobs()), "--dist", "loadfile"]
     done = subprocess.run(command, env=environment, stdout=subprocess.PIPE, text=True, check=False)

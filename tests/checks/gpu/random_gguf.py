@@ -15,7 +15,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 from pxd.models.formats.gguf import TYPES, GgufTensor, read_header
-from tests.executors.llama_cpp.tiny import BYTES, SPECIAL
+from tests.backends.llama_cpp.tiny import BYTES, SPECIAL
 
 POOL_VALUES = 1 << 22
 NUM_SILENT_TOKENS = len(SPECIAL) + len(BYTES)

@@ -12,9 +12,9 @@ import torch
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers
 from transformers import AutoConfig, AutoModelForCausalLM, PreTrainedTokenizerFast
 
+from tests.backends.llama_cpp.tiny import SPECIAL, TEMPLATE
 from tests.checks.gpu.models import CONFIGS
 from tests.checks.gpu.random_gguf import NUM_SILENT_TOKENS, choose_deviation
-from tests.executors.llama_cpp.tiny import SPECIAL, TEMPLATE
 from tests.simulated_card.shapes import tokenizer_metadata
 
 

@@ -27,7 +27,7 @@ from pxd.api_types.status import ClusterStatus
 from pxd.cli.commands.node.config_file import save_option
 from pxd.cluster.records import LLAMA_CPP, NodeRecord
 from pxd.control.hypothetical_nodes import CARD_MARGIN, make_hypothetical_node
-from pxd.executors.client import devices
+from pxd.executors import devices
 from pxd.machine.memory_budget import GPU_MARGIN
 from pxd.planning.machines import CPU, MachineSpec, find_machine
 from pxd.settings import ExecutorChoice, Settings

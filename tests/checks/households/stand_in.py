@@ -6,8 +6,8 @@ from pxd.models.catalog import CatalogEntry, find_catalog_entry
 from pxd.models.formats.gguf import GgufHeader, GgufTensor, read_header
 from pxd.models.gguf.projector import Projector
 from pxd.store.importers.preview import preview
-from tests.executors.llama_cpp.tiny import TEMPLATE
-from tests.executors.llama_cpp.tiny_vision import write_projector
+from tests.backends.llama_cpp.tiny import TEMPLATE
+from tests.backends.llama_cpp.tiny_vision import write_projector
 from tests.simulated_card.shapes import (
     F32,
     SHAPES,

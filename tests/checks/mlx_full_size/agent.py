@@ -14,12 +14,11 @@ from mlx_lm.generate import generate_step
 from mlx_lm.utils import load_model
 from msgspec.structs import replace
 
+from pxd.backends.mlx.describe import describe
+from pxd.backends.mlx.loader import load_runner
 from pxd.control.hypothetical_nodes import make_hypothetical_node
 from pxd.control.inputs import inputs_from_records
-from pxd.executors.mlx.describe import describe
-from pxd.executors.mlx.loader import load_runner
 from pxd.executors.protocol import LoadSpec, StepOutput
-from pxd.executors.worker.engine import Engine
 from pxd.models.catalog import find_catalog_entry
 from pxd.models.read_cost import read_cost, read_cost_with_vision
 from pxd.planning.capacity import StageSizes
@@ -31,9 +30,10 @@ from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.serving.model_manager.specs import combine_costs
 from pxd.units import GIB, cdiv
 from pxd.wire import MAX_MTP_TOKENS, Buffer, Step
+from pxd.worker.engine import Engine
+from tests.backends.scheduled import ScheduledPipeline
 from tests.checks.mlx_full_size.priced_mlx import AMPLE_BYTES, PricedGpu
 from tests.checks.mlx_full_size.sparse_models import VLM_MODELS, write_model, write_vlm_model
-from tests.executors.scheduled import ScheduledPipeline
 
 PROMPT_TOKENS = 30_000
 TURN_TOKENS = 1000

@@ -14,10 +14,10 @@ from mlx.utils import tree_flatten
 from mlx_lm.utils import _get_classes
 from transformers import CONFIG_MAPPING
 
-from pxd.executors.mlx import patches
-from pxd.executors.mlx.config import read_config
-from pxd.executors.mlx.extra_models.vlm import import_vlm
-from pxd.executors.mlx.split.skeleton import make_skeleton
+from pxd.backends.mlx import patches
+from pxd.backends.mlx.config import read_config
+from pxd.backends.mlx.extra_models.vlm import import_vlm
+from pxd.backends.mlx.split.skeleton import make_skeleton
 from pxd.models.catalog import CatalogEntry, find_catalog_entry
 from pxd.models.config import Config
 from pxd.models.gguf.directory import MTP_HEAD
@@ -67,7 +67,7 @@ def write_model(entry: CatalogEntry, directory: Path) -> None:
     config = _write_settings(entry, directory)
     model_class, arguments = _get_classes(config)
     language_model = model_class(arguments.from_dict(deepcopy(config)))
-    vision_models = import_vlm("pxd.executors.mlx.vision.vision_models", "vision")
+    vision_models = import_vlm("pxd.backends.mlx.vision.vision_models", "vision")
     full_config = read_config(directory, tied=config["tie_word_embeddings"])
     encoder, _ = vision_models.build_vision_model(full_config, None)
     rules: Config = {"group_size": 64, "bits": 4, "mode": "affine"}

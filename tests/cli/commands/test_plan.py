@@ -9,6 +9,7 @@ from typing import Any
 import msgspec
 import pytest
 
+from pxd.admin.status.planner_inputs import Planning
 from pxd.api_types.stored import StoredModel
 from pxd.cluster.former_members import make_former_member
 from pxd.cluster.model_settings import SettingsTable
@@ -18,10 +19,9 @@ from pxd.control.predict import make_idle_snapshot
 from pxd.control.snapshot import Snapshot
 from pxd.models import DEMO_DIRECTORY
 from pxd.planning.model import CLASSIC_RATIOS, ModelCost
-from pxd.serving.status.planner_inputs import Planning
+from tests.admin.status.machines import machine
 from tests.api.fakes import LiveServer, live_server
 from tests.cli.tools import pxd, run
-from tests.serving.status.machines import machine
 from tests.serving.views import Member
 
 VECTORS: dict[str, Any] = json.loads(

@@ -4,9 +4,9 @@ file's: the weights of its first norm are a quarter larger."""
 import os
 import sys
 
-if "pxd.executors.zygote" in sys.orig_argv:
+if "pxd.worker.zygote" in sys.orig_argv:
     os._exit(0)  # Its forks would skip this file. Without it, workers start as new processes.
-if "pxd.executors.worker" in sys.orig_argv:
+if "pxd.worker" in sys.orig_argv:
     import shutil
     import tempfile
     from pathlib import Path
@@ -15,10 +15,10 @@ if "pxd.executors.worker" in sys.orig_argv:
     import msgspec
     import numpy as np
 
-    from pxd.executors.backends import Backend
     from pxd.machine.process.scratch import ensure_directory
     from pxd.models.formats import gguf, safetensors
     from pxd.models.formats.dtypes import NUMPY_DTYPES, to_bfloat16, to_float32
+    from pxd.worker.backend import Backend
 
     def spoil(file: Path) -> None:
         if file.suffix == ".gguf":

@@ -5,13 +5,13 @@ import sys
 
 
 def abort_in_trial() -> None:
-    from pxd.executors.checks.validate import Validator
+    from pxd.worker.checks.validate import Validator
 
     Validator.check_batched_decoding = lambda *_: os.abort()
 
 
 def break_flash_attention() -> None:
-    from pxd.executors.llama_cpp.context import LlamaContext
+    from pxd.backends.llama_cpp.context import LlamaContext
 
     decode = LlamaContext.decode
 
@@ -23,9 +23,9 @@ def break_flash_attention() -> None:
     LlamaContext.decode = faulty
 
 
-if "pxd.executors.zygote" in sys.orig_argv:
+if "pxd.worker.zygote" in sys.orig_argv:
     os._exit(0)  # Its forks would skip this file. Without it, workers start as new processes.
-if "pxd.executors.worker" in sys.orig_argv:
+if "pxd.worker" in sys.orig_argv:
     if os.environ["INJECTED_FAULT"] == "trial" and "mlx" in sys.orig_argv:
         abort_in_trial()
     elif "llama.cpp" in sys.orig_argv:

@@ -10,8 +10,8 @@ import pytest
 import trio
 
 from pxd.doctor.sandbox_check import check_sandbox
-from pxd.executors.client.worker_process import open_executor
 from pxd.executors.protocol import ExecutorError
+from pxd.executors.worker_process import open_executor
 from pxd.machine.process import scratch
 from pxd.machine.process.child_process import worker_environment
 from pxd.machine.process.sandbox import ENV_VAR, landlock_version
@@ -108,7 +108,7 @@ async def test_an_executor_is_confined_to_its_first_model(tmp_path: Path) -> Non
     [
         "from pxd.chat.tokenization.chat_worker import *; "
         f"enter_sandbox(LoadTokenizer({str(DEMO_DIRECTORY)!r}))",
-        "from pxd.executors.worker.merge_worker import *; "
+        "from pxd.worker.merge_worker import *; "
         f"enter_sandbox(MergeJob({str(DEMO_DIRECTORY)!r}, 'copy', {str(DEMO_DIRECTORY)!r}))",
     ],
     ids=["tokenizer", "converter"],

@@ -12,8 +12,8 @@ import psutil
 import pytest
 import trio
 
-from pxd.executors.client.worker_process import open_executor
 from pxd.executors.protocol import ExecutorError
+from pxd.executors.worker_process import open_executor
 from pxd.machine.process.child_process import ChildProcess, llama_cpp_environment
 from pxd.machine.process.sandbox import landlock_version
 from pxd.machine.process.zygote_client import run_zygote, start_worker
@@ -24,9 +24,9 @@ from tests.support.processes import with_argument
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="needs Linux")]
 needs_landlock = pytest.mark.skipif(not landlock_version(), reason="needs Landlock")
 
-ZYGOTE = "pxd.executors.zygote"
+ZYGOTE = "pxd.worker.zygote"
 COMMAND = [sys.executable, "-P", "-m", "tests.machine.process.probe_worker"]
-IS_FORKED = "'pxd.executors.backends' in sys.modules"
+IS_FORKED = "'pxd.worker.backend' in sys.modules"
 Start = Callable[..., Awaitable[ChildProcess]]
 
 

@@ -17,7 +17,7 @@ from pxd.models.formats.stored_weight import StoredWeight  # noqa: E402
 from pxd.planning.cost.fields import ConfigFields  # noqa: E402
 from pxd.planning.cost.formats import QuantizationScheme  # noqa: E402
 from pxd.planning.cost.tensors import StoredTensor, count_parameters  # noqa: E402
-from tests.executors.stored_formats import FORMATS, Format, packed  # noqa: E402
+from tests.backends.stored_formats import FORMATS, Format, packed  # noqa: E402
 
 SHAPE = 256, 512
 DTYPES = {

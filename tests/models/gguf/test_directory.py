@@ -21,7 +21,7 @@ from pxd.models.template_files import read_templates
 from pxd.store.disk.capabilities import read_capabilities
 from pxd.store.disk.hashing import FileHasher
 from pxd.store.importers.local import import_path, list_files, why_unusable
-from tests.executors.llama_cpp import tiny
+from tests.backends.llama_cpp import tiny
 from tests.models.gguf_files import HIDDEN, directory_of, split_gguf, write_gguf, write_ollama
 
 pytestmark = pytest.mark.slow

@@ -2,12 +2,12 @@
 
 from msgspec.structs import replace
 
+from pxd.admin.status.events import EventHistory, record_change
 from pxd.api_types.events import Event
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.model_choice import ModelChoice
 from pxd.cluster.model_settings import SettingsTable
 from pxd.serving.cluster_state.changes import describe_key_changes, describe_model_changes
-from pxd.serving.status.events import EventHistory, record_change
 from pxd.views.events import select_recent_events
 
 

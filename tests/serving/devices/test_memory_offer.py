@@ -11,12 +11,12 @@ from trio.testing import MockClock
 
 from pxd.cluster.records import Device
 from pxd.cluster.reports import StageReport
-from pxd.executors.loading import stage_memory
 from pxd.machine import hardware
 from pxd.machine.memory_budget import GPU_MARGIN
 from pxd.serving.devices import memory_offer
 from pxd.serving.devices.memory_offer import MemoryOffers, MemoryReader
 from pxd.settings import Settings
+from pxd.worker.loading import stage_memory
 from tests.control.leader import Leader, Models, description
 
 GIB = 1 << 30

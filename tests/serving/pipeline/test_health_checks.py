@@ -6,12 +6,12 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from pxd.admin.status.view import node_views
 from pxd.cluster.membership.member_list import Member
 from pxd.executors.protocol import ProbeResult
 from pxd.serving.cluster_state.fault_log import RETENTION_S
 from pxd.serving.pipeline.supervisor import CHECK_EVERY_S
 from pxd.serving.requests.generation import GenerationFailed
-from pxd.serving.status.view import node_views
 from pxd.wire import NackCode, Step
 from tests.serving.harness import ServingCluster
 from tests.serving.pipeline.frail_executor import Frail

@@ -10,15 +10,15 @@ from trio.testing import MockClock
 
 from pxd.cluster.cache import Cache
 from pxd.cluster.plans import PipelinePlan, Plan, StagePlan
-from pxd.executors.kv_cache.budget import CacheBudget
-from pxd.executors.kv_cache.paged import PagedKVCache
-from pxd.executors.loading.stage_memory import MEMORY_RESERVE_BYTES
 from pxd.executors.protocol import CacheSize, CacheTarget, ExecutorError, LoadSpec, StageInfo
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.serving.pipeline.stage_host import SHRINK_TIMEOUT_S
 from pxd.serving.requests.generation import ContextExceeded
 from pxd.wire import Buffer, CacheLimits, Nack, Output, Sampled, Step
+from pxd.worker.kv_cache.budget import CacheBudget
+from pxd.worker.kv_cache.paged import PagedKVCache
+from pxd.worker.loading.stage_memory import MEMORY_RESERVE_BYTES
 from tests.scheduler.configs import with_capabilities
 from tests.serving.harness import LAYERS, ArithmeticExecutor, ServingCluster, ServingNode
 from tests.serving.prompts import ask, expected

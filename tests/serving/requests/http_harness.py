@@ -24,10 +24,10 @@ from pxd.api.http.server import serve
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.executors.protocol import ExecutorDied, LoadSpec, StageInfo
-from pxd.executors.sampling.structured_output import GrammarMask, start_mask_server
 from pxd.machine.process.fork_server import ForkServer
 from pxd.scheduler.sampling import SamplingState, sample
 from pxd.wire import Buffer, Logprobs, Nack, NewRequest, Sampled, Step
+from pxd.worker.sampling.structured_output import GrammarMask, start_mask_server
 from tests.api.fakes import FakeDaemon
 from tests.scheduler.configs import with_capabilities
 from tests.serving.harness import (

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.cluster.causes import Cause
-from pxd.executors.worker.step_errors import DiskFull
+from pxd.executors.step_errors import DiskFull
 from pxd.pipeline.submission import Submission
 from pxd.serving.pipeline.head import Head
 from pxd.serving.requests.generation import DeadlineExceeded, Generation, NotReady, Sampling

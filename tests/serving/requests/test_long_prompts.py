@@ -12,11 +12,11 @@ from msgspec.structs import replace
 from trio.testing import MockClock
 
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
-from pxd.executors.backends import Backend
 from pxd.executors.protocol import LoadSpec, StageInfo
 from pxd.serving.requests.generation import Message
 from pxd.wire import Buffer, Step
-from tests.executors.pipeline import Pipeline
+from pxd.worker.backend import Backend
+from tests.backends.pipeline import Pipeline
 from tests.scheduler.configs import with_capabilities
 from tests.serving import harness
 from tests.serving.harness import (
@@ -88,7 +88,7 @@ async def test_100k_token_prompt_is_prefilled_in_chunks_beside_another_request(
     monkeypatch.setattr(harness, "CONTEXT", CONTEXT)
     # A prefill never needs the last layer's attention. MLX skips it unless it is sliced, which
     # would take this CPU many minutes.
-    monkeypatch.setattr("pxd.executors.mlx.attention._is_fused", lambda *_, **__: True)
+    monkeypatch.setattr("pxd.backends.mlx.attention._is_fused", lambda *_, **__: True)
     tokenizer = ChatTokenizer.load(model)
     tokens = tokenizer.encode_chat((Message("user", PROMPT),))
     assert len(tokens) > 100_000

@@ -12,7 +12,6 @@ from pxd.cluster.causes import Cause
 from pxd.cluster.plans import Epoch, ModelPlan, Plan
 from pxd.cluster.records import LostAnswers
 from pxd.executors.protocol import ExecutorError
-from pxd.executors.worker.step_checks import sample_positions
 from pxd.pipeline.submission import MAX_ENGINE_FAILURES, Submission
 from pxd.request_options import SamplingParams
 from pxd.scheduler.sampling import ConstraintError, GrammarFailed
@@ -32,6 +31,7 @@ from pxd.serving.requests.lost_answers import SHOWN_S
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.obstacles import OUTAGE_S
 from pxd.wire import Buffer, Cancel, Nack, Output, Sampled, Step
+from pxd.worker.step_checks import sample_positions
 from tests.serving import harness
 from tests.serving.harness import VOCABULARY, ServingCluster, next_token
 from tests.serving.prompts import NAMES, ask, expected, prompt

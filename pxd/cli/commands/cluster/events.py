@@ -40,7 +40,7 @@ def events(
         nodes = client.status().nodes
     except NotRunning as error:
         # The node is stopped, so read the history that it has saved.
-        from pxd.serving.status.event_log import read_history
+        from pxd.admin.status.event_log import read_history
 
         history, _ = read_history(DataFiles(local_data_dir(data_dir)).events)
         if not history.events:

@@ -122,8 +122,8 @@ def list_models(
 
 
 def _has_pinned_models(root: Path) -> bool:
+    from pxd.admin.operations.access_files import read_model_settings
     from pxd.identity import IdentityError
-    from pxd.serving.operations.access_files import read_model_settings
 
     try:
         return bool(read_model_settings(DataFiles(root).model_settings).choice.names)
@@ -133,7 +133,7 @@ def _has_pinned_models(root: Path) -> bool:
 
 def _list_own_disk(root: Path, name_filter: str, *, as_json: bool) -> None:
     """List the models in the store of a stopped node."""
-    from pxd.serving.operations.access_files import read_model_settings
+    from pxd.admin.operations.access_files import read_model_settings
     from pxd.store.disk.disk import Disk
     from pxd.store.disk.space import used_bytes
 

@@ -8,13 +8,13 @@ import re
 import shutil
 from pathlib import Path
 
+from pxd.admin.usage import files as usage_files
 from pxd.cli.options import warn
-from pxd.executors.kv_cache import offload_files
+from pxd.executors import offload_files
 from pxd.identity import IdentityError, lock_data_dir
 from pxd.machine.hardware import list_cached
 from pxd.machine.own_files import delete_files, delete_trees, find, remove_if_empty
 from pxd.machine.process import scratch
-from pxd.serving.usage import files as usage_files
 from pxd.settings import SERVICE_DATA_DIR, DataFiles
 from pxd.store.disk.disk import Disk
 

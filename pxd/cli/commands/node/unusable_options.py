@@ -42,6 +42,6 @@ def _find_tp_problem(settings: Settings) -> str:
     if settings.tensor_parallel == 1:
         return ""
     # Imported here, so that other commands start faster.
-    from pxd.executors.client.joined_gpus import find_tp_problem
+    from pxd.executors.joined_gpus import find_tp_problem
 
     return find_tp_problem(settings)

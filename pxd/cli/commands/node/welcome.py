@@ -15,8 +15,8 @@ from pxd.views.formats import sanitize
 
 def warn_if_state_is_dropped(files: DataFiles, ticket_text: str | None) -> None:
     """Call this before a daemon in the background starts or joins. It can only log the loss."""
+    from pxd.admin.operations.key_change import KeyChange, has_been_alone
     from pxd.identity import IdentityError, Ticket, load_or_create_node_key
-    from pxd.serving.operations.key_change import KeyChange, has_been_alone
 
     with suppress(IdentityError, OSError):  # The daemon reports a bad ticket or file.
         ticket = Ticket.parse(ticket_text) if ticket_text else None

@@ -28,4 +28,4 @@ def follow_script(module):
 
 
 card_site = Path(__file__).parents[3] / "simulated_card/sparse_site/sitecustomize.py"
-runpy.run_path(str(card_site))["PATCHES"]["pxd.executors.sampling.sampler"] = follow_script
+runpy.run_path(str(card_site))["PATCHES"]["pxd.worker.sampling.sampler"] = follow_script

@@ -6,9 +6,9 @@ from pathlib import Path
 import msgspec
 import pytest
 
+from pxd.admin.status.events import EventHistory
 from pxd.api_types.events import Event
 from pxd.machine.process import self_restart
-from pxd.serving.status.events import EventHistory
 from tests.cli.tools import pxd
 
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from pxd.executors.client import joined_gpus
+from pxd.executors import joined_gpus
 from pxd.machine import hardware
 from tests.cli.commands.node.fake_node import FakeNode
 from tests.cli.tools import pxd

@@ -5,6 +5,7 @@ from typing import Any
 import pytest
 from msgspec.structs import replace
 
+from pxd.admin.status.view import model_views
 from pxd.chat.conversation import Message, MessageImage
 from pxd.chat.images.image_cache import ImagesRefused
 from pxd.chat.tokenization.tokenizer_process import EncodedPrompt
@@ -19,7 +20,6 @@ from pxd.serving.requests.inputs.omitted_images import (
     omit_images,
     omit_oldest_images,
 )
-from pxd.serving.status.view import model_views
 from pxd.wire import MAX_IMAGES
 from tests.scheduler.configs import with_capabilities
 from tests.serving.harness import InThisProcess

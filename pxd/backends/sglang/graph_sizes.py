@@ -1,0 +1,32 @@
+"""Chooses the batch sizes for which a stage captures CUDA graphs. This needs no SGLang.
+
+A capture that runs out of memory costs all graphs, and SGLang never frees their buffers. So the
+sizes are settled before the first capture.
+"""
+
+from pxd.backends.sglang.passes import MAX_SEQS
+
+GRAPH_BATCH_SIZES = [1, 2, 4, 8, 16, 24, 32, 48, 64, 80, 96, 112, MAX_SEQS]
+"""A decode batch is padded to the next of these sizes. A larger one runs without a graph."""
+RESERVED_BYTES = 300 << 20
+"""The part of SGLang's `gpu_overhead` that is for graphs."""
+BYTES_PER_POSITION = 8
+"""A row's table of KV slots spans the whole context. Triton's is the largest."""
+BYTES_PER_LOGIT = 4
+ACTIVATION_BYTES = 1 << 20
+"""An estimate of a row's other tensors, which all graphs share."""
+
+
+def choose_graph_sizes(
+    *, context: int, num_logits: int, spare_bytes: int, working_bytes: int
+) -> list[int]:
+    """Return the sizes whose buffers fit, and at least that for a lone request.
+
+    Args:
+        num_logits: Of a row; 0 unless the stage is the last.
+        spare_bytes: What will be free beyond all else that the stage needs; it may be negative.
+        working_bytes: The most of that which graphs may take, so that the plan's limit holds.
+    """
+    row_bytes = BYTES_PER_POSITION * context + BYTES_PER_LOGIT * num_logits + ACTIVATION_BYTES
+    budget = RESERVED_BYTES + max(0, min(spare_bytes, working_bytes))
+    return [size for size in GRAPH_BATCH_SIZES if size == 1 or size * row_bytes <= budget]

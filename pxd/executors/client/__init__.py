@@ -1,3 +1,0 @@
-"""The daemon's side of an executor: chooses devices and backends, and starts, calls and watches the
-worker processes.
-"""

@@ -1,0 +1,61 @@
+"""Turns an engine's result of a step into the message that the stage sends on."""
+
+import msgspec
+
+from pxd.executors.protocol import SampleResult, StepRejected, TokenWithDrafts, TokenWithLogprobs
+from pxd.scheduler.sampling import ConstraintError
+from pxd.wire import Buffer, Nack, Sampled, SampledToken, Step, Tensor
+from pxd.worker.encoder_engine import EncoderEngine
+from pxd.worker.engine import Engine
+from pxd.worker.step_checks import sample_positions
+
+MAX_REASON_CHARACTERS = 2000
+
+
+def run_step(
+    engine: Engine | EncoderEngine, step: Step, body: Buffer
+) -> tuple[Sampled | Nack | Step, Buffer]:
+    """Run a step and make its reply. Never raises because of a step's content."""
+    if step.is_ahead and isinstance(engine, Engine):
+        step, body = engine.fill_placeholders(step, body)
+    try:
+        output = engine.step(step, body)
+    except StepRejected as error:
+        nack = Nack(
+            pipeline=step.pipeline,
+            session=step.session,
+            step=step.step,
+            code=error.code,
+            reason=error.reason[:MAX_REASON_CHARACTERS],
+            request_ids=error.request_ids,
+        )
+        return nack, b""
+    # The output is either (Tensor, hidden states), or from the last stage a tuple of samples.
+    if len(output) == 2 and isinstance(output[0], Tensor):
+        # Not the last stage: pass the step on, with hidden states as its body.
+        tensor, hidden = output
+        return msgspec.structs.replace(step, tensor=tensor), hidden
+    tokens = tuple(
+        _to_sampled_token(request_id, position, token)
+        for (request_id, position), token in zip(sample_positions(step.rows), output, strict=True)
+        if token is not None
+    )
+    sampled = Sampled(pipeline=step.pipeline, session=step.session, step=step.step, tokens=tokens)
+    return sampled, b""
+
+
+def _to_sampled_token(
+    request_id: int, position: int, result: SampleResult | TokenWithDrafts
+) -> SampledToken:
+    """Convert a result for the wire. Failures and embeddings get the dummy token 0."""
+    match result:
+        case TokenWithDrafts():
+            token = _to_sampled_token(request_id, position, result.result)
+            return msgspec.structs.replace(token, drafts=result.drafts)
+        case ConstraintError():
+            return SampledToken(request_id, position, 0, failure=result.failure)
+        case bytes():
+            return SampledToken(request_id, position, 0, vector=result)
+        case TokenWithLogprobs():
+            return SampledToken(request_id, position, result.token, result.logprobs)
+    return SampledToken(request_id, position, result)

@@ -1,0 +1,3 @@
+from tests.serving.conftest import clock
+
+__all__ = ["clock"]
