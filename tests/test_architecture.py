@@ -26,7 +26,8 @@ LAYERS = (
     "views",
     "store",
     "executors",
-    "worker backends",
+    "worker",
+    "backends",
     "serving",
     "admin",
     "doctor bench",
@@ -40,6 +41,8 @@ LAYERS = (
 LAYER = {name: level for level, names in enumerate(LAYERS) for name in names.split()}
 SERVER_SIDE = {"api", "web"}
 """The CLI reaches these over HTTP. What it shares with them is in `api_types` and `views`."""
+WORKER_SIDE = {"worker", "backends"}
+"""These run only in an executor's process. The daemon reaches them through `executors`."""
 
 PURE_PACKAGES = {"cluster", "planning", "scheduler", "pipeline", "control"}
 PURE_THIRD_PARTY = {"msgspec", "numpy"}
@@ -95,6 +98,8 @@ def package_of(name: str) -> str:
 
 def may_import(importer: str, target: str) -> bool:
     if importer == "cli" and target in SERVER_SIDE:
+        return False
+    if target in WORKER_SIDE and importer not in WORKER_SIDE:
         return False
     # Unknown targets are names in `pxd` itself, such as `pxd.__version__`.
     return LAYER.get(target, 0) <= LAYER[importer]
@@ -190,6 +195,11 @@ def test_module_obeys_layering_and_purity_import_rules(path: Path) -> None:
             (f"pxd.{package}.x", "from pxd.executors import protocol")
             for package in ("models", "chat", "machine")
         ),
+        ("pxd.serving.x", "from pxd.backends.mlx import loader"),
+        ("pxd.daemon.x", "def f():\n    from pxd.worker.engine import Engine"),
+        ("pxd.worker.x", "from pxd.backends.torch import patches"),
+        ("pxd.worker.x", "import torch"),
+        ("pxd.serving.x", "from pxd.admin.status import view"),
         ("pxd.attic.x", ""),
     ],
 )
@@ -220,7 +230,8 @@ def test_there_is_no_import_cycle() -> None:
     edges = import_graph({module_name(path): path.read_text() for path in MODULES})
     assert find_cycle(edges, "pxd", None) == [], "between modules"
     assert find_cycle(edges, "pxd", 2) == [], "between packages"
-    assert find_cycle(edges, "pxd.serving.", 3) == [], "between the subpackages of serving/"
+    for package in ("serving", "admin"):
+        assert find_cycle(edges, f"pxd.{package}.", 3) == [], f"between the parts of {package}/"
 
 
 def test_pipeline_imports_at_most_12000_lines() -> None:

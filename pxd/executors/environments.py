@@ -20,6 +20,12 @@ _INSTALLED_MARKER = ".pxd-installed"
 """The file that `scripts/setup` writes last."""
 
 
+def check_kind(kind: str) -> None:
+    """Check that `kind` names a kind of executor. Raises `ExecutorError`."""
+    if kind not in EXECUTOR_KINDS:
+        raise ExecutorError(f"unknown engine {kind!r}; choose from {', '.join(EXECUTOR_KINDS)}")
+
+
 def get_pypi_name(name: str) -> str:
     """Return the PyPI name of a kind of executor. Any other name is returned unchanged."""
     if name not in EXECUTOR_KINDS:

@@ -36,7 +36,7 @@ import trio
 
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import Device
-from pxd.executors.environments import resolve_worker_python
+from pxd.executors.environments import check_kind, resolve_worker_python
 from pxd.executors.gpu_visibility import find_selected_uuid
 from pxd.executors.messages import (
     Check,
@@ -91,7 +91,6 @@ from pxd.model_options import DEFAULT_VARIANT, ModelVariant
 from pxd.models.image_inputs import ImageInputs
 from pxd.pipeline.step_watchdog import StepWatchdog
 from pxd.wire import Buffer, CopyDone, OffloadedBlocks, Sampled, Step
-from pxd.worker.backend import check_kind
 
 log = logging.getLogger(__name__)
 

@@ -8,9 +8,9 @@ for embeddings or reranking, which generates no text.
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, cast
 
-from pxd.backends.torch.patches import skip_compiler_import
 from pxd.cluster.executor_kinds import EXECUTOR_KINDS
 from pxd.cluster.records import Device
+from pxd.executors.environments import check_kind
 from pxd.executors.protocol import ExecutorError, LoadSpec, ModelDescription, ModelRefused, Progress
 from pxd.machine.install_advice import how_to_add
 from pxd.machine.process.lean_imports import import_quickly
@@ -19,7 +19,7 @@ from pxd.patches import unhide_torch
 from pxd.worker.kv_cache.offload_thread import OffloadReporter
 
 if TYPE_CHECKING:
-    # Imported lazily, since the daemon needs no engine.
+    # Imported lazily, since a worker that describes or measures needs no engine.
     from pxd.worker.encoder_engine import EncoderEngine
     from pxd.worker.engine import Engine
 
@@ -92,13 +92,7 @@ class Backend:
         try:
             if self.kind == "torch":
                 import_quickly("torch")
-                skip_compiler_import()
+                import_quickly("pxd.backends.torch.patches").skip_compiler_import()
             return getattr(import_quickly(f"{EXECUTOR_KINDS[self.kind].package}.{module}"), name)
         except (ImportError, ValueError, OSError) as error:
             raise ExecutorError(f"the {self.kind} engine cannot be used here: {error}") from error
-
-
-def check_kind(kind: str) -> None:
-    """Check that `kind` names a kind of executor. Raises `ExecutorError`."""
-    if kind not in EXECUTOR_KINDS:
-        raise ExecutorError(f"unknown engine {kind!r}; choose from {', '.join(EXECUTOR_KINDS)}")

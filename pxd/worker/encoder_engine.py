@@ -15,6 +15,7 @@ from typing import NamedTuple, Protocol
 import numpy as np
 from numpy.typing import NDArray
 
+from pxd.executors.baseline import PROBE_TOKENS
 from pxd.executors.offload_files import SlotFiles
 from pxd.executors.protocol import (
     CacheSize,
@@ -35,7 +36,6 @@ from pxd.scheduler.blocks import round_up_to_blocks
 from pxd.scheduler.capabilities import Capabilities
 from pxd.scheduler.sampling import Pooler
 from pxd.wire import MAX_VECTORS, Buffer, Step, Tensor
-from pxd.worker.checks.probe import PROBE_TOKENS
 from pxd.worker.loading.encoder_files import Floats, describe_encoder, read_dense
 from pxd.worker.loading.model_files import open_stage_files, wrap_library_errors
 from pxd.worker.step_checks import check_max_len, check_tokens, unique_request_ids

@@ -23,7 +23,7 @@ ROOT = Path(__file__).parents[2]
 RECORDED = Path(__file__).with_suffix(".txt")
 
 _DEFINES_MESSAGES = re.compile(r'\bMethod\(|msgpack\.(Decoder|decode)\(|struct\.Struct\(|"/pxd/')
-_LOCAL = re.compile(r"pxd\.(chat|models|web|machine|executors)\.")
+_LOCAL = re.compile(r"pxd\.(chat|models|web|machine|executors|worker|backends)\.")
 """Modules that read only files, or talk only to the node's own child processes."""
 
 

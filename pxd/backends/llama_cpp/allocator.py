@@ -21,6 +21,7 @@ from pxd.backends.llama_cpp.model import LlamaModel
 from pxd.backends.llama_cpp.shared_cells import MAX_BRANCHES
 from pxd.backends.llama_cpp.sizes import max_batch, pad_cells, simulate_context_bytes
 from pxd.cluster.cache import Cache
+from pxd.executors.baseline import PROBE_TOKENS
 from pxd.executors.protocol import CacheTarget
 from pxd.planning.cost.llama_cpp_cache import LayerSizes
 from pxd.planning.layout import full_gguf_layout
@@ -30,7 +31,6 @@ from pxd.scheduler.cache_sizes import CacheSizes
 from pxd.scheduler.capabilities import Capabilities
 from pxd.wire import MAX_DRAFT_TOKENS, MAX_MTP_ROWS
 from pxd.worker.checks.cached_results import run_once
-from pxd.worker.checks.probe import PROBE_TOKENS
 from pxd.worker.loading.stage_memory import (
     DEFAULT_KV_TOKENS,
     MEMORY_RESERVE_BYTES,

@@ -5,7 +5,7 @@
 3. Rewrite each weights file with the same header, a slice of rows at a time.
 
 Weights are rounded like `mlx_lm.fuse` and PEFT's `merge_and_unload` do, unless that would round the
-adapter's changes away. This runs in `pxd.worker.merge_worker`.
+adapter's changes away. This runs in `pxd.backends.merge_worker`.
 """
 
 import math

@@ -17,7 +17,7 @@ import msgspec
 from pxd.bounds import Count
 
 # -P keeps the daemon's working directory out of the module search path.
-WORKER_COMMAND = (sys.executable, "-P", "-m", "pxd.worker.merge_worker")
+WORKER_COMMAND = (sys.executable, "-P", "-m", "pxd.backends.merge_worker")
 MAX_ERROR_LENGTH = 1000
 
 

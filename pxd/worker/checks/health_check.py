@@ -11,8 +11,8 @@ import logging
 from typing import TYPE_CHECKING
 
 import numpy as np
-from numpy.typing import NDArray
 
+from pxd.executors.baseline import matches_baseline
 from pxd.executors.messages import Checked
 from pxd.executors.protocol import (
     ExecutorError,
@@ -23,20 +23,15 @@ from pxd.executors.protocol import (
 )
 from pxd.executors.step_errors import classify_step_error
 from pxd.wire import Tensor
-from pxd.worker.checks.probe import PROBE_TOKENS
 
 if TYPE_CHECKING:
-    # Only for annotations, since the daemon needs no engine.
+    # Only for annotations, since a worker that describes or measures needs no engine.
     from pxd.worker.encoder_engine import EncoderEngine
     from pxd.worker.engine import Engine
 
 log = logging.getLogger(__name__)
 
 MAX_FAULT_CHARACTERS = 1000
-# The same shapes give the same bits on a CPU. GPU kernels may add in another order each time.
-HIDDEN_TOLERANCE = 0.02
-"""The max error of a hidden state, as a share of its norm."""
-LOGPROB_TOLERANCE = 0.2
 
 
 class HealthCheck:
@@ -74,7 +69,7 @@ class HealthCheck:
         """Return a reproducible result of the probe; None if results cannot be compared."""
         try:
             first = _run_probe(self._engine)
-            if earlier is not None and _is_close(first, earlier):
+            if earlier is not None and matches_baseline(first, earlier):
                 return first
             second = _run_probe(self._engine)
         except StepRejected as error:
@@ -84,7 +79,7 @@ class HealthCheck:
                 raise ExecutorError(f"it cannot compute: {error.reason}") from error
             log.warning("health checks do not compare results: %s", error.reason)
             return None
-        if not _is_close(first, second):
+        if not matches_baseline(first, second):
             log.warning("health checks do not compare results: this device is not deterministic")
             self.is_excused = True
             return None
@@ -121,30 +116,6 @@ class HealthCheck:
             if matches_baseline(result, baseline)
             else "a test computation gave a different result"
         )
-
-
-def matches_baseline(result: ProbeResult | None, baseline: ProbeResult | None) -> bool:
-    """Whether `result` equals `baseline` up to rounding. Without a baseline, anything agrees."""
-    return baseline is None or (result is not None and _is_close(result, baseline))
-
-
-def _is_close(result: ProbeResult, expected: ProbeResult) -> bool:
-    """Compare the top logprobs of a last stage, or the hidden states of any other."""
-    if result.logprobs is not None and expected.logprobs is not None:
-        top = dict(result.logprobs.top)
-        expected_top = dict(expected.logprobs.top)
-        # Tokens that are almost equally likely may swap ranks, also at the end of the list.
-        lowest = min(top.values())
-        gaps = (abs(top.get(token, lowest) - logprob) for token, logprob in expected_top.items())
-        return result.token in expected_top and max(gaps) <= LOGPROB_TOLERANCE
-    expected_hidden = _read_hidden(expected)
-    errors = np.linalg.norm(_read_hidden(result) - expected_hidden, axis=1)
-    norms = np.linalg.norm(expected_hidden, axis=1)
-    return bool((errors <= HIDDEN_TOLERANCE * norms).all())
-
-
-def _read_hidden(result: ProbeResult) -> NDArray[np.float64]:
-    return np.frombuffer(result.hidden, "<f4").astype(np.float64).reshape(len(PROBE_TOKENS), -1)
 
 
 def _run_probe(engine: "Engine | EncoderEngine") -> ProbeResult:

@@ -4,11 +4,9 @@ from collections.abc import Sequence
 
 import numpy as np
 
+from pxd.executors.baseline import PROBE_TOKENS
 from pxd.request_options import MAX_LOGPROBS, SamplingParams
 from pxd.wire import DType, NewBlocks, NewRequest, Row, Step, Tensor
-
-PROBE_TOKENS = (5, 17)
-"""Token ids that are low enough for any vocabulary."""
 
 
 def build_probe_step(dtype: DType, width: int, block: int) -> tuple[Step, bytes]:

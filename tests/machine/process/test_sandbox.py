@@ -108,7 +108,7 @@ async def test_an_executor_is_confined_to_its_first_model(tmp_path: Path) -> Non
     [
         "from pxd.chat.tokenization.chat_worker import *; "
         f"enter_sandbox(LoadTokenizer({str(DEMO_DIRECTORY)!r}))",
-        "from pxd.worker.merge_worker import *; "
+        "from pxd.backends.merge_worker import *; "
         f"enter_sandbox(MergeJob({str(DEMO_DIRECTORY)!r}, 'copy', {str(DEMO_DIRECTORY)!r}))",
     ],
     ids=["tokenizer", "converter"],

@@ -12,11 +12,11 @@ import numpy as np
 import pytest
 from mlx.utils import tree_flatten, tree_unflatten
 
+from pxd.backends.merge_worker import sample_mlx_weights
 from pxd.models import DEMO_DIRECTORY
 from pxd.models.errors import ModelError
 from pxd.models.lora.merge_adapter import merge
 from pxd.models.template_files import read_templates
-from pxd.worker.merge_worker import sample_mlx_weights
 from tests.models.adapters import RANK, write_mlx, write_peft
 from tests.support.tiny_models import make_in_process
 
