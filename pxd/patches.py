@@ -162,14 +162,6 @@ def defer_libp2p_imports() -> None:
     defer_imports("libp2p.tools.anyio_service", "anyio")
 
 
-def defer_typer_imports() -> None:
-    """Defer the modules that Typer needs only for help, completion and tracebacks.
-
-    Remove this when Typer imports them lazily.
-    """
-    defer_imports("typer", "difflib", "platform", "shutil", "subprocess", "traceback")
-
-
 def defer_hypercorn_imports() -> None:
     """Defer the libraries for HTTP/2 and WebSockets, which pxd does not serve.
 

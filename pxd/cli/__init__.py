@@ -4,7 +4,5 @@
 """
 
 from pxd.machine.process.lean_imports import import_quickly
-from pxd.patches import defer_typer_imports
 
-defer_typer_imports()
 import_quickly("typer")

@@ -97,19 +97,13 @@ class Forecasts(Household):
         return msgspec.json.decode(self._call("GET", path), type=reply_type)
 
     def _call(self, method: str, path: str, body: object = None) -> bytes:
-        replies = self._begin_call(method, path, body)
-        self.world.run(600, lambda: replies)
-        return replies[0]
-
-    def _begin_call(self, method: str, path: str, body: object) -> list[bytes]:
-        """Return a list that gets the reply."""
-
         async def run() -> None:
             replies.append(await self._desk.post(path, body, method=method))
 
         replies = []
         self._desk.spawn(run)
-        return replies
+        self.world.run(600, lambda: replies)
+        return replies[0]
 
 
 def play(seed: int, root: Path) -> None:

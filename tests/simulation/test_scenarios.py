@@ -50,7 +50,7 @@ def test_old_pin_answers_until_its_replacement_is_on_disk() -> None:
 
 @pytest.mark.slow
 def test_machines_load_their_last_stages_before_there_is_a_plan() -> None:
-    play(0, 1, 2, 3, 4, 9, module="tests.simulation.cold_start")
+    play(0, 1, 2, 3, module="tests.simulation.cold_start")
 
 
 @pytest.mark.slow

@@ -127,7 +127,7 @@ class ChoiceRunner:
         may_load = caller.may_load
         async with AsyncExitStack() as stack:
             name = await loader.find(
-                request.model, capability, may_load=may_load, deadline=self._deadline, will_use=True
+                request.model, capability, may_load=may_load, deadline=self._deadline
             )
             # A stream may begin while the model is being loaded, and names it only once.
             for choice in self.choices:

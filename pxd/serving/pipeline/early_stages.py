@@ -1,14 +1,10 @@
-"""Lets a node that starts load its last stages before there is a plan: those of the pinned models,
-and those of a model that it runs alone, once a request waits for that.
+"""Lets a node that starts load its last stages of the pinned models before there is a plan.
 
 A cluster settles for up to six seconds before it has a leader, whose plan is then nearly always the
 last one. An *early* stage is a spare that no plan lists: it gets no steps, and a plan either adopts
 it as it would any loaded layers, or ends it. While one exists, the node's offers stay as they were
 at its start, so it cannot influence that plan.
 """
-
-import math
-from collections.abc import Collection
 
 import msgspec
 from msgspec.structs import replace
@@ -21,11 +17,6 @@ from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.check_results import CheckResults, make_cache_key
 from pxd.serving.pipeline.stage_context import Assignment
 
-MAX_UNPINNED = 8
-"""How many models on demand keep their last stages."""
-DEMAND_S = 12.0
-"""How long a cluster may take to settle, to hear of a request, and to plan its model."""
-
 
 class _LastStages(msgspec.Struct, frozen=True):
     models: tuple[ModelPlan, ...] = ()
@@ -33,27 +24,29 @@ class _LastStages(msgspec.Struct, frozen=True):
 
 
 def list_usual_stages(plan: Plan, node: str, known: tuple[ModelPlan, ...]) -> tuple[ModelPlan, ...]:
-    """Return the models with the stages that `node` usually has, the latest first.
+    """Return the pinned models with the stages that `node` usually has.
 
-    Machines stop one after the other, so a model keeps its `known` stages while it lacks one. A
-    split model on demand has none, since its other machines would not hear of a request in time.
+    Machines stop one after the other, so a model keeps its `known` stages while it lacks one.
     """
     usual = []
-    for model in plan.models:
-        stages = [stage for pipeline in model.pipelines for stage in pipeline.stages]
-        own = tuple(stage for stage in stages if stage.node == node)
-        if not stages or plan.lacks_of(model.name):
+    for model in (model for model in plan.models if model.is_pinned):
+        if not model.pipelines or plan.lacks_of(model.name):
             usual += [earlier for earlier in known if earlier.name == model.name]
-        elif own and (model.is_pinned or len(own) == len(stages)):
+        elif stages := [
+            stage for pipeline in model.pipelines for stage in pipeline.stages if stage.node == node
+        ]:
             usual.append(
-                replace(model, spares=own, pipelines=(), retiring=(), suspended=(), standby=())
+                replace(
+                    model, spares=tuple(stages), pipelines=(), retiring=(), suspended=(), standby=()
+                )
             )
-    unloaded = [model for model in known if not model.is_pinned and not plan.model(model.name)]
-    return (*usual, *unloaded[:MAX_UNPINNED])
+    return tuple(usual)
 
 
-def is_undecided(plan: Plan, node: str, name: str) -> bool:
+def is_undecided(plan: Plan | None, node: str, name: str) -> bool:
     """Whether the leader has yet to say if `node` has a part in a model."""
+    if plan is None:
+        return True
     if (model := plan.model(name)) is None:
         return False
     if node not in plan.members:  # It has just returned, and may be awaited.
@@ -78,10 +71,6 @@ class EarlyStages:
         self._cluster = cluster
         self._cache = cache
         self._usual: tuple[ModelPlan, ...] = ()
-        self._requested = ""
-        """The model on demand that may begin early, until a plan mentions it."""
-        self.deadline = math.inf
-        """When `update` gives up on that model."""
         self.models: list[ModelPlan] = []
         """The models whose spares are early stages now."""
 
@@ -93,27 +82,14 @@ class EarlyStages:
         return make_cache_key("last stages", pxd.__version__, record.id, engines, limits)
 
     async def restore(self) -> bool:
-        """Read the last stages, and return whether any of them begin."""
-        self._usual = (await self._cache.get(self._key, _LastStages) or _LastStages()).models
-        return self._begin(self._cluster.choice.names or (self._requested,))
-
-    def expect(self, name: str, now: float) -> bool:
-        """Note that a request waits for the first plan. Return whether stages begin for it."""
-        # The first plan would have only the pinned models, whose stages end all early ones.
-        if self._requested or self._cluster.choice.names:
-            return False
-        self._requested = name
-        self.deadline = now + DEMAND_S
-        return self._begin((name,))
-
-    def _begin(self, names: Collection[str]) -> bool:
-        """Choose these models' last stages, if the settings still ask for them and they fit."""
+        """Read the last stages, and choose those that the settings still ask for, if they fit.
+        Return whether there are any."""
         cluster = self._cluster
+        self._usual = (await self._cache.get(self._key, _LastStages) or _LastStages()).models
         wanted = [
             model
             for model in self._usual
-            if model.name in names
-            and model.is_pinned == cluster.is_pinned(model.name)
+            if model.name in cluster.choice.names
             and model.options == cluster.options_of(model.name)
             and model.spec.revision == cluster.model_settings.revision_of(model.name)
             and _is_on_disk(model, cluster.record)
@@ -123,23 +99,12 @@ class EarlyStages:
             self.models = wanted
         return bool(self.models)
 
-    def update(self, plan: Plan | None, now: float, *, must_end: bool) -> None:
-        """End the stages on which a plan has decided. All `must_end` once it has any stage for
-        this node, since it does not count their memory."""
-        if now >= self.deadline or (plan and plan.model(self._requested)):
-            self._requested = ""
-            self.deadline = math.inf
-
-        def stays(model: ModelPlan) -> bool:
-            if model.name == self._requested:
-                return True
-            if plan is None:
-                return model.is_pinned
-            return is_undecided(plan, self._cluster.me, model.name)
-
-        self.models = [] if must_end else list(filter(stays, self.models))
-
-    def list_assignments(self) -> list[Assignment]:
+    def list_assignments(self, plan: Plan | None, *, has_stages: bool) -> list[Assignment]:
+        """Return the early stages that stay under a plan. If it `has_stages` for this node, none
+        does, since it does not count their memory."""
+        me = self._cluster.me
+        staying = (model for model in self.models if is_undecided(plan, me, model.name))
+        self.models = [] if has_stages else list(staying)
         return [
             Assignment(model, replace(spare, id=EARLY_PREFIX + spare.id), spare.stages[0])
             for model in self.models
@@ -155,7 +120,4 @@ class EarlyStages:
 
 def _summarize(models: tuple[ModelPlan, ...]) -> object:
     """Leave out the planner's inputs, whose measurements change with every plan."""
-    return [
-        (model.name, model.is_pinned, model.variant_id, model.options, model.spares)
-        for model in models
-    ]
+    return [(model.name, model.variant_id, model.options, model.spares) for model in models]

@@ -16,7 +16,7 @@ model's files say about its tokens and defaults.
 """
 
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 from functools import partial
 
@@ -121,12 +121,11 @@ class ChatIngress:
         nursery: trio.Nursery,
         metrics: Metrics,
         settings: Settings,
-        expect_load: Callable[[str], None],
     ) -> None:
         self.tokenizers = tokenizers
         self.cluster = cluster
         self.dispatch = Dispatch(network, cluster, nursery, metrics)
-        self.loader = ModelLoader(cluster, settings, tokenizers.expect, expect_load)
+        self.loader = ModelLoader(cluster, settings, tokenizers.expect)
         self._nursery = nursery
 
     async def run(self) -> None:

@@ -91,16 +91,10 @@ class ModelLoader:
     """
 
     def __init__(
-        self,
-        cluster: Cluster,
-        settings: Settings,
-        expect: Callable[[str], None] = lambda _: None,
-        expect_load: Callable[[str], None] = lambda _: None,
+        self, cluster: Cluster, settings: Settings, expect: Callable[[str], None] = lambda _: None
     ) -> None:
-        """`expect` is told the names that requests ask for before there is a plan, and
-        `expect_load` those that are then to be loaded."""
+        """`expect` is told the names that requests ask for before there is a plan."""
         self._expect = expect
-        self._expect_load = expect_load
         self._cluster = cluster
         self._settings = settings
         self._requests: dict[str, _ModelRequests] = {}
@@ -182,9 +176,7 @@ class ModelLoader:
         """
         cluster = self._cluster
         began = trio.current_time()
-        name = await self.find(
-            requested_name, capability, may_load=may_load, deadline=deadline, will_use=True
-        )
+        name = await self.find(requested_name, capability, may_load=may_load, deadline=deadline)
         is_pinned = cluster.is_pinned(name)
         if not is_pinned:
             self._check_on_demand(name, capability, may_load=may_load)
@@ -244,18 +236,14 @@ class ModelLoader:
         may_load: bool = True,
         permitted: Sequence[str] = (),
         deadline: float = math.inf,
-        will_use: bool = False,
     ) -> str:
         """Return a model's full name, as `find_model` does, but wait while that raises `NotReady`.
 
         The wait ends at the client's `deadline` with `DeadlineExceeded`. Without a deadline, it
-        ends after `FIND_TIMEOUT_S` with `NotReady`. If the caller `will_use` the model, its load
-        may begin during the wait.
+        ends after `FIND_TIMEOUT_S` with `NotReady`.
         """
         if self._cluster.plan is None and requested_name and may_load:
             self._expect(requested_name)
-            if will_use:
-                self._expect_load(requested_name)
         has_deadline = deadline < math.inf
         give_up_at = deadline if has_deadline else trio.current_time() + FIND_TIMEOUT_S
         with trio.move_on_at(give_up_at):
