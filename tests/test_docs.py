@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 import typer
+from msgspec.structs import replace
 from typer.testing import CliRunner
 
 from pxd import docs
@@ -14,7 +15,8 @@ from pxd.api.app import create_app
 from pxd.cli.commands.guide_view import render_guide
 from pxd.cli.commands.node.config_file import find_config_option, validate_option
 from pxd.cli.main import app
-from pxd.models.catalog import catalog
+from pxd.cluster.records import NodeRecord
+from pxd.models.catalog import catalog, expand_quantized_name, find_catalog_entry
 from scripts.lib import docs as generator
 from scripts.lib.split_report import count_losses, draw_chart, read_runs
 from tests.api.fakes import FakeDaemon
@@ -128,6 +130,38 @@ USUAL_SETUPS = [title for title in SETUPS if re.search("(M4 Pro|RTX 4090), 24 GB
 @pytest.mark.parametrize("title", extended_except(SETUPS, *USUAL_SETUPS))
 def test_hardware_guide_model_table_matches_generator(title: str) -> None:
     assert generator.hardware_row(SETUPS[title]) in docs.read("hardware").splitlines(), OUTDATED
+
+
+def pair_of(machine: str) -> list[NodeRecord]:
+    return [replace(generator.node(machine), id=name) for name in ("anna", "ben")]
+
+
+@pytest.mark.parametrize(
+    ("machine", "expected"),
+    [
+        ("m4-pro-48", "Yes (256k)"),
+        # Three bits fit such a Mac too, but not with a coding agent's context.
+        ("m4-pro-24", "With `qwen3.6:35b-ud-q2_k_xl` (64k)"),
+        ("m4-16", "No"),
+    ],
+)
+def test_failover_column_names_the_files_that_one_machine_can_run(
+    machine: str, expected: str
+) -> None:
+    assert generator.describe_failover(["qwen3.6:35b"], pair_of(machine)) == expected
+
+
+def test_failover_column_names_another_model_if_no_files_of_the_first_fit() -> None:
+    cell = generator.describe_failover(["qwen3.6:35b", "qwen3.5:9b"], pair_of("m4-16"))
+    assert cell.startswith("With `qwen3.5:9b` (")
+
+
+def test_tagged_names_in_the_hardware_guide_mean_files_of_the_catalog() -> None:
+    names = re.findall(r"With `([^`]+)`", docs.read("hardware"))
+    tagged = [name for name in names if find_catalog_entry(name) is None]
+    files = {repository.id for entry in catalog() for repository in entry.gguf}
+    assert tagged
+    assert set(map(expand_quantized_name, tagged)) <= files
 
 
 def test_every_guide_is_indexed_and_not_named_like_a_command() -> None:

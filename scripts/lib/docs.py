@@ -1,7 +1,7 @@
 """Writes the generated parts of the guides, and `systemd/`. Tests check that they are current."""
 
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from itertools import combinations
 from typing import Any, NamedTuple
 
@@ -16,9 +16,11 @@ from pxd.cli.options import help_row
 from pxd.cluster.membership.member_list import Member
 from pxd.cluster.records import NodeRecord
 from pxd.control.hypothetical_nodes import make_hypothetical_node
-from pxd.models.catalog import find_catalog_entry
+from pxd.model_options import KvBits
+from pxd.models.catalog import CatalogEntry, Repository, find_catalog_entry
 from pxd.models.file_choice import choose_files, plan_files
 from pxd.planning.machines import CPU, find_machine
+from pxd.planning.model import AGENT_CONTEXT
 from pxd.views.formats import format_estimate
 from scripts.lib.service_files import build_service_files
 from scripts.lib.split_report import draw_chart, format_tables, read_runs
@@ -64,20 +66,56 @@ SETUPS = (
 )
 
 
-def describe_failover(model: str, records: list[NodeRecord]) -> str:
-    """Say whether the model's files still run after the loss of any one machine."""
+class Files(NamedTuple):
+    """One download of a model, under the name that `pxd pin` takes for it."""
+
+    name: str
+    entry: CatalogEntry
+    repository: Repository
+    kv_bits: KvBits
+
+
+def list_files(models: Sequence[str], records: Sequence[NodeRecord]) -> Iterator[Files]:
+    """Yield for each model the files that pxd chooses, and then its GGUF files, largest first."""
+    for model in models:
+        entry = find_catalog_entry(model)
+        assert entry is not None
+        choice = choose_files(entry, records)
+        yield Files(model, entry, choice.repository, choice.kv_bits)
+        for repository in entry.gguf:
+            tag = repository.id.partition(":")[2].lower()
+            # Only a pull of the plain short name chooses a KV cache of 8 bits.
+            yield Files(f"{model}-{tag}", entry, repository, kv_bits=16)
+
+
+def context_after_failover(files: Files, records: Sequence[NodeRecord]) -> int:
+    """Return the context that is left after the worst loss of one machine.
+
+    It is 0 if the rest cannot hold the model, or only with a slow stage on a CPU beside its GPUs.
+    """
+    choices = (
+        plan_files(files.entry, files.repository, rest, files.kv_bits)
+        for rest in combinations(records, len(records) - 1)
+    )
+    return min(
+        choice.plan.context if choice.plan.pipelines and not choice.needs_cpu_stage else 0
+        for choice in choices
+    )
+
+
+def describe_failover(models: Sequence[str], records: Sequence[NodeRecord]) -> str:
+    """Say whether the first of `models` survives the loss of any one machine. If it does not, name
+    the best files that do so with a coding agent's context."""
     if len(records) == 1:
         return "-"
-    entry = find_catalog_entry(model)
-    assert entry is not None
-    choice = choose_files(entry, records)
-    plans = [
-        plan_files(entry, choice.repository, rest, choice.kv_bits).plan
-        for rest in combinations(records, len(records) - 1)
-    ]
-    if not all(plan.pipelines for plan in plans):
-        return "No"
-    return f"Yes ({min(plan.context for plan in plans) >> 10}k)"
+    candidates = list_files(models, records)
+    if context := context_after_failover(next(candidates), records):
+        return f"Yes ({context >> 10}k)"
+    for files in candidates:
+        context = context_after_failover(files, records)
+        if context >= AGENT_CONTEXT:
+            return f"With `{files.name}` ({context >> 10}k)"
+    return "No"
 
 
 def hardware_row(setup: Setup) -> str:
@@ -85,14 +123,16 @@ def hardware_row(setup: Setup) -> str:
         str(index): Member(replace(record, id=str(index)), "alive", 0.0, 0)
         for index, record in enumerate(setup.machines)
     }
-    first, *others = (each for each in recommend(members) if not (each.encoder or each.missing))
+    records = [member.record for member in members.values()]
+    models = [each for each in recommend(members) if not (each.encoder or each.missing)]
+    first, *others = models
     cells = (
         setup.title,
         f"`{first.name}`",
         f"{first.size / 1e9:.0f} GB, {first.quantization}",
         f"{first.context >> 10}k" + (", 8-bit KV" if first.kv_bits == 8 else ""),
         f"{format_estimate(first.prompt_tokens_per_s)} / {format_estimate(first.tokens_per_s)}",
-        describe_failover(first.name, [member.record for member in members.values()]),
+        describe_failover([each.name for each in models], records),
         ", ".join(f"`{each.name}` ({each.context >> 10}k)" for each in others[:2]),
     )
     return f"| {' | '.join(cells)} |"
