@@ -8,11 +8,15 @@ code for which a member hands out a ticket.
 
 import base64
 import contextlib
+import errno
 import fcntl
 import hashlib
 import os
+import pwd
 import secrets
+import shlex
 import socket
+import time
 from pathlib import Path
 from typing import Annotated, BinaryIO, Literal, TypedDict
 
@@ -20,12 +24,15 @@ import msgspec
 
 from pxd.atomic_write import write_atomically
 from pxd.bounds import DECODE_ERRORS, Count
+from pxd.settings import DataFiles
 from pxd.text import strip_saved
 
 KEY_BYTES = 32
 _NEW_KEY = "pxd then makes a new key"
 TICKET_PREFIX = "pxd1"
 CLUSTER_BYTES = 8
+_PROBES_TIMEOUT_S = 10.0
+"""A command holds the lock for an instant, unless it is suspended just then."""
 
 Key = Annotated[bytes, msgspec.Meta(min_length=KEY_BYTES, max_length=KEY_BYTES)]
 ClusterId = Annotated[bytes, msgspec.Meta(max_length=CLUSTER_BYTES)]
@@ -226,10 +233,51 @@ def prepare_data_dir(root: Path) -> None:
 
 
 def _unusable_dir_error(root: Path, error: OSError) -> IdentityError:
-    return IdentityError(
+    return IdentityError(explain_unusable_dir(root, error))
+
+
+def explain_unusable_dir(root: Path, error: OSError) -> str:
+    """Say why a file in the data directory cannot be read or written, and what to do."""
+    is_refused = isinstance(error, PermissionError) and error.filename
+    if is_refused and (foreign := _explain_owner(root, Path(error.filename))):
+        return foreign
+    is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+    return (
         f"cannot use the data directory {root}: {error.strerror or error}; "
-        "choose another one with --data-dir"
+        f"{'free some space, or ' if is_full else ''}choose another one with --data-dir"
     )
+
+
+def explain_foreign_files(files: DataFiles) -> str:
+    """Name one of pxd's files that only another account can read; "" if there is none.
+
+    A node must not start then, as it would take some of them for damaged, and replace them.
+    """
+    for path in vars(files).values():
+        is_closed = os.path.exists(path) and not os.access(path, os.R_OK)
+        if is_closed and (foreign := _explain_owner(files.root, path)):
+            return foreign
+    return ""
+
+
+def _explain_owner(root: Path, path: Path) -> str:
+    """Name the other account that has `path`, or the folder that it would be in; else ""."""
+    path = next(each for each in (path, *path.parents) if os.path.exists(each))
+    owner = path.stat().st_uid
+    if owner == os.getuid() or not path.is_relative_to(root):
+        return ""
+    command = shlex.join(["sudo", "chown", "-R", _name_account(os.getuid()), f"{root}/"])
+    return (
+        f"{path} belongs to the account {_name_account(owner)}; run pxd as that user. If a start "
+        f"with sudo has left the files there, take them back: `{command}`"
+    )
+
+
+def _name_account(uid: int) -> str:
+    try:
+        return pwd.getpwuid(uid).pw_name
+    except KeyError:
+        return str(uid)
 
 
 def lock_data_dir(path: Path) -> BinaryIO:
@@ -238,28 +286,48 @@ def lock_data_dir(path: Path) -> BinaryIO:
     Raises `IdentityError` if another daemon holds it: two daemons must not share an identity.
     """
     file = _open_lock(path)
-    try:
-        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
-    except BlockingIOError as error:
-        file.close()
-        raise IdentityError(
-            explain_foreign_lock(path)
-            or f"pxd is already running with the data directory {path.parent}; see `pxd status`, "
-            "stop it with `pxd stop`, or start a second one with its own --data-dir DIR"
-        ) from error
+    deadline = time.monotonic() + _PROBES_TIMEOUT_S
+    while not _try_lock(file, fcntl.LOCK_EX):
+        if is_locked(path) or time.monotonic() > deadline:
+            file.close()
+            raise IdentityError(explain_held_lock(path))
+        time.sleep(0.01)  # A command is only looking whether pxd runs.
     with contextlib.suppress(OSError):  # The disk may be full or read-only.
         os.pwrite(file.fileno(), f"{socket.gethostname()}\n".encode(), 0)
     return file
+
+
+def is_locked(path: Path) -> bool:
+    """Whether a daemon holds the lock. The system frees it however the daemon ends, so this alone
+    says whether pxd runs. Raises `OSError` if the file cannot be read."""
+    try:
+        with path.open("rb") as file:
+            # Only daemons lock it exclusively, so one command does not take another for a daemon.
+            return not _try_lock(file, fcntl.LOCK_SH)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
+
+
+def _try_lock(file: BinaryIO, kind: int) -> bool:
+    try:
+        fcntl.flock(file, kind | fcntl.LOCK_NB)
+    except BlockingIOError:
+        return False
+    return True
+
+
+def explain_held_lock(path: Path) -> str:
+    return explain_foreign_lock(path) or (
+        f"pxd is already running with the data directory {path.parent}; see `pxd status`, "
+        "stop it with `pxd stop`, or start a second one with its own --data-dir DIR"
+    )
 
 
 def explain_foreign_lock(path: Path) -> str:
     """Return an error if a machine of another name holds the lock, as in a shared home; else ""."""
     with contextlib.suppress(OSError), path.open("rb") as file:
         host = file.readline(256).decode(errors="replace").strip()
-        try:
-            if host.isprintable() and host not in ("", socket.gethostname()):
-                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
+        if host.isprintable() and host not in ("", socket.gethostname()) and is_locked(path):
             return (
                 f"pxd on {host} is using the data directory {path.parent}, and machines cannot "
                 "share one; run this command there, or set PXD_DATA_DIR to a directory on this "

@@ -90,6 +90,18 @@ def expand_home(path: Path) -> Path:
         raise NoHome(f"cannot expand {path}; use the full path") from error
 
 
+def absolute_path(path: Path) -> Path:
+    """Return a path that stays valid without the working directory. Raises `NoHome`.
+
+    Only the part up to the last `..` is resolved, since a link after it may be pointed elsewhere.
+    """
+    path = expand_home(path).absolute()
+    for prefix in (path, *path.parents):
+        if prefix.name == "..":
+            return prefix.resolve() / path.relative_to(prefix)
+    return path
+
+
 def ensure_usable_home(data_dir: Path) -> None:
     """Set `HOME` to `data_dir` if this user has no usable home, so that libraries can cache files.
 
@@ -403,7 +415,7 @@ class DataFiles:
         self.events = root / "events.json"
         self.usage = root / "usage"
         # `daemon_fallback` stands in for `daemon.json` if the data directory accepts no new files.
-        digest = hashlib.sha256(os.fsencode(root.absolute())).hexdigest()[:16]
+        digest = hashlib.sha256(os.fsencode(absolute_path(root))).hexdigest()[:16]
         runtime = Path(os.environ.get("XDG_RUNTIME_DIR") or tempfile.gettempdir())
         self.daemon_fallback = runtime / f"pxd-{os.getuid()}-{digest}.json"
         self.store = Path(models_dir or root, "pxd-models")

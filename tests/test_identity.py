@@ -1,3 +1,5 @@
+import errno
+import fcntl
 import os
 import stat
 import subprocess
@@ -179,6 +181,23 @@ def test_one_daemon_per_data_directory(tmp_path: Path) -> None:
         assert second.returncode == 1
         assert "already running" in second.stderr
     assert subprocess.run([sys.executable, "-c", code]).returncode == 0
+
+
+def test_a_command_that_looks_at_the_lock_is_no_daemon(tmp_path, monkeypatch):
+    path = tmp_path / "daemon.lock"
+    with path.open("w") as looking:
+        fcntl.flock(looking, fcntl.LOCK_SH)
+        assert not identity.is_locked(path)
+        monkeypatch.setattr("time.sleep", lambda _: looking.close())
+        with identity.lock_data_dir(path):
+            assert identity.is_locked(path)
+
+
+def test_only_a_full_disk_gets_the_advice_to_free_space(tmp_path):
+    for number in (errno.ENOSPC, errno.EACCES, errno.EROFS):
+        error = OSError(number, os.strerror(number), str(tmp_path / "node.key"))
+        advice = identity.explain_unusable_dir(tmp_path, error)
+        assert ("free some space" in advice) == (number == errno.ENOSPC)
 
 
 def test_prepare_data_dir_rejects_unusable_path_and_creates_private_dir(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ from pxd.cli.find_daemon import (
 )
 from pxd.cli.http_client import Client
 from pxd.cli.options import fail
-from pxd.settings import DataFiles, data_dir_option, expand_home
+from pxd.settings import DataFiles, absolute_path, data_dir_option
 
 
 def start_if_needed(node: str | None, data_dir: Path | None) -> Client:
@@ -39,10 +39,9 @@ def start_if_needed(node: str | None, data_dir: Path | None) -> Client:
     except NotRunning as error:
         if not wait_for_starting_node(error.data_dir):
             warn_if_state_is_dropped(DataFiles(error.data_dir), None)
-            if not start_service(data_dir):
-                start_local_node(data_dir, ticket=None)
-            stop = f"pxd stop{data_dir_option(error.data_dir)}"
-            print(f"Started pxd in the background. `{stop}` stops it.", file=sys.stderr)
+            if start_service(data_dir) or start_local_node(data_dir, ticket=None):
+                stop = f"pxd stop{data_dir_option(error.data_dir)}"
+                print(f"Started pxd in the background. `{stop}` stops it.", file=sys.stderr)
     return Client(node, data_dir)
 
 
@@ -72,12 +71,12 @@ def wait_for_service(manager: ServiceManager, data_dir: Path) -> None:
     fail(f"pxd did not start; see `{manager.log_command}`")
 
 
-def start_local_node(data_dir: Path | None, ticket: str | None) -> None:
-    """Start a node in the background, with the options that `pxd config` keeps."""
-    root = expand_home(data_dir or configured_data_dir()).absolute()
+def start_local_node(data_dir: Path | None, ticket: str | None) -> bool:
+    """Start a node in the background, with the options that `pxd config` keeps.
+
+    Returns False if another command has just started it, and so without the ticket.
+    """
+    root = absolute_path(data_dir or configured_data_dir())
     settings = build_settings(**read_config(root) | {"data_dir": root, "join": ticket})
     # Saved options stay off the command line, where they would hide later changes from a restart.
-    program, *arguments = build_start_command(root)
-    # `pip install --user` puts no script beside Python.
-    launcher = [program] if os.path.exists(program) else [sys.executable, "-P", "-m", "pxd"]
-    start_detached(settings, [*launcher, *arguments])
+    return start_detached(settings, build_start_command(root))

@@ -12,7 +12,7 @@ import msgspec
 from pxd.bounds import DECODE_ERRORS
 from pxd.cli.options import CommandError
 from pxd.cli.user_input import read_users_api_key
-from pxd.identity import explain_foreign_lock
+from pxd.identity import explain_foreign_lock, explain_unusable_dir, is_locked
 from pxd.settings import (
     DEFAULT_HTTP,
     SERVICE_ADDRESS,
@@ -201,36 +201,36 @@ def read_daemon_file(data_dir: Path) -> DaemonAddress:
     """Read the address that a running daemon has published.
 
     Raises:
-        NotRunning: The file does not exist, or its process has exited.
+        NotRunning: No daemon holds the lock, or it has no address, as while it starts.
         NoDaemon: The file is unreadable or corrupt, or belongs to another machine.
     """
     files = DataFiles(data_dir)
     # A daemon that cannot write to its data directory uses a temporary file instead.
     path = files.daemon_fallback if _is_owned_by_user(files.daemon_fallback) else files.daemon
-    start = f"pxd start{data_dir_option(data_dir)}"
+    option = data_dir_option(data_dir)
     try:
+        if not is_locked(files.lock):
+            raise _explain_stopped(data_dir, has_crashed=os.path.exists(path))
         daemon = msgspec.json.decode(path.read_bytes(), type=DaemonAddress)
     except FileNotFoundError:
-        where = f"with the data directory {data_dir}" if data_dir_option(data_dir) else "here"
-        raise NotRunning(f"pxd is not running {where}", f"Start it: `{start}`", data_dir) from None
+        remedy = f"Try again in a moment, or see `pxd logs{option}`"
+        raise NotRunning("pxd is starting or stopping", remedy, data_dir) from None
     except OSError as error:
-        raise NoDaemon(
-            f"cannot read {path}: {error.strerror or error}; run this as the user who started "
-            "pxd, or choose another one with --data-dir"
-        ) from error
+        raise NoDaemon(explain_unusable_dir(data_dir, error)) from error
     except DECODE_ERRORS as error:
         raise NoDaemon(
-            f"this version of pxd cannot read {path}; restart pxd with `{start}`"
+            f"this version of pxd cannot read {path}; restart pxd with `pxd start{option}`"
         ) from error
     # A laptop's name may change with the network, while its daemon keeps running.
     if (foreign := explain_foreign_lock(files.lock)) and not _has_open(daemon.pid, files.lock):
         raise RunsElsewhere(foreign)
-    if daemon.pid is None or not is_process_running(daemon.pid):
-        raise NotRunning(
-            f"pxd in {data_dir} (process {daemon.pid}) exited unexpectedly",
-            with_lines(
-                f"See why: `pxd logs{data_dir_option(data_dir)}`", f"Start it again: `{start}`"
-            ),
-            data_dir,
-        )
     return msgspec.structs.replace(daemon, url=normalize_node_url(daemon.url))
+
+
+def _explain_stopped(data_dir: Path, *, has_crashed: bool) -> NotRunning:
+    option = data_dir_option(data_dir)
+    if has_crashed:
+        remedy = with_lines(f"See why: `pxd logs{option}`", f"Start it again: `pxd start{option}`")
+        return NotRunning(f"pxd in {data_dir} exited unexpectedly", remedy, data_dir)
+    where = f"with the data directory {data_dir}" if option else "here"
+    return NotRunning(f"pxd is not running {where}", f"Start it: `pxd start{option}`", data_dir)

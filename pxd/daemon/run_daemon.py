@@ -40,6 +40,7 @@ from pxd.machine import hardware
 from pxd.machine.process import log_output, memory, scratch
 from pxd.machine.process.child_process import llama_cpp_environment
 from pxd.machine.process.lean_imports import import_quickly
+from pxd.machine.process.notify import delete_daemon_address
 from pxd.machine.process.signals import stop_on_signal
 from pxd.machine.process.zygote_client import run_zygote
 from pxd.settings import DataFiles, Settings, StartupError
@@ -111,6 +112,7 @@ async def _run(
     settings: Settings, started: Callable[["StartupInfo"], None], start_command: str
 ) -> bool:
     with identity.lock_data_dir(settings.files.lock):
+        delete_daemon_address(settings.files)
         if settings.models_dir:
             _check_models_dir(settings)
         log_output.add_log_file(settings.files.log)

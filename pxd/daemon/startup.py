@@ -50,11 +50,8 @@ def load_identity(settings: Settings) -> StoredIdentity:
     try:
         return _load_identity(settings)
     except OSError as error:
-        reason = error.strerror or error
-        raise identity.IdentityError(
-            f"cannot store this machine's identity in {settings.data_dir}: {reason}; free some "
-            "space, or choose another directory with --data-dir DIR"
-        ) from error
+        reason = identity.explain_unusable_dir(settings.data_dir, error)
+        raise identity.IdentityError(reason) from error
 
 
 def regenerate_identity(settings: Settings) -> StoredIdentity:

@@ -23,6 +23,7 @@ def _installed_by(user: str, home: str) -> Iterator[list[str]]:
         patch("os.getuid", return_value=0 if is_root else 1000),
         patch("sys.executable", f"{install_dir}/env/bin/python"),
         patch("grp.getgrnam"),
+        patch("os.path.exists", lambda path: path == f"{install_dir}/env/bin/pxd"),
     ):
         data_dir = SERVICE_DATA_DIR if is_root else default_data_dir()
         yield build_start_command(data_dir)

@@ -80,8 +80,9 @@ def test_list_and_open_start_a_node(
     monkeypatch: pytest.MonkeyPatch,
     arguments: list[str],
 ) -> None:
-    def start_detached(*_: object) -> None:
+    def start_detached(*_: object) -> bool:
         write_daemon_file(default_instance, server.url)
+        return True
 
     monkeypatch.setattr("pxd.cli.autostart.start_detached", start_detached)
     result = pxd(*arguments)
@@ -201,13 +202,15 @@ def test_unreadable_daemon_file_says_to_run_as_its_owner(
     default_instance: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(self: Path) -> bytes:
-        raise PermissionError(13, "Permission denied")
+        raise PermissionError(13, "Permission denied", str(self))
 
     write_daemon_file(default_instance, "http://127.0.0.1:1")
     monkeypatch.setattr(Path, "read_bytes", refuse)
+    monkeypatch.setattr("os.getuid", lambda: default_instance.stat().st_uid + 1)
     result = pxd("ticket")
     assert result.exit_code == 1
-    assert "Permission denied; run this as the user who started pxd" in result.stderr
+    assert "daemon.json belongs to the account" in result.stderr
+    assert "run pxd as that user" in result.stderr
 
 
 def test_ticket_without_a_daemon_says_how_to_start_one() -> None:

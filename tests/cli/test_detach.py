@@ -14,16 +14,18 @@ import typer
 
 from pxd.cli import autostart, detach
 from pxd.cli.autostart import start_if_needed
+from pxd.cli.commands.node.start_options import build_start_command
 from pxd.cli.detach import run_detached
 from pxd.cli.find_daemon import read_daemon_file
 from pxd.identity import lock_data_dir
 from pxd.settings import DataFiles, Settings
 from tests.api.fakes import TICKET, TOKEN, LiveServer
-from tests.cli.tools import pxd
+from tests.cli.tools import pxd, write_daemon_file
 
 DAEMON = """
-import json, os, signal, sys
+import fcntl, json, os, signal, sys
 root, url, token = sys.argv[1:]
+fcntl.flock(os.open(root + "/daemon.lock", os.O_CREAT), fcntl.LOCK_EX)
 content = {"pid": os.getpid(), "http": url, "token": token}
 with open(root + "/new", "w") as file:
     json.dump(content, file)
@@ -73,6 +75,18 @@ def test_a_command_waits_for_a_node_that_is_starting(
     assert not files.log.exists(), "no second node was started"
 
 
+def test_a_command_whose_daemon_loses_the_race_uses_the_winner(
+    server, tmp_path, monkeypatch, capsys
+):
+    def build_losing_command(root):
+        write_daemon_file(root, server.url)
+        return ["false"]
+
+    monkeypatch.setattr(autostart, "build_start_command", build_losing_command)
+    assert start_if_needed(None, tmp_path).status().nodes
+    assert "Started" not in capsys.readouterr().err
+
+
 @pytest.mark.parametrize("options", [[], ["--memory", "8"]], ids=["plain", "new-option"])
 def test_start_detach_with_a_running_node_fails_only_with_new_options(
     options: list[str], server: LiveServer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
@@ -93,7 +107,5 @@ def test_a_node_starts_from_a_python_without_a_script_beside_it(
     python.write_text(f'#!/bin/sh\nexec {shlex.quote(sys.executable)} "$@"\n')
     python.chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(python))
-    commands = []
-    monkeypatch.setattr(autostart, "start_detached", lambda _, command: commands.append(command))
-    autostart.start_local_node(tmp_path, ticket=None)
-    assert "pxd start" in subprocess.check_output([*commands[0], "--help"], text=True, timeout=60)
+    command = build_start_command(tmp_path)
+    assert "pxd start" in subprocess.check_output([*command, "--help"], text=True, timeout=60)

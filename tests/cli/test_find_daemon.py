@@ -18,7 +18,7 @@ from pxd.cli.find_daemon import (
 from pxd.identity import IdentityError, lock_data_dir
 from pxd.machine.process.notify import publish_daemon_address
 from pxd.settings import DataFiles, default_data_dir
-from tests.cli.tools import ended_pid, write_daemon_file
+from tests.cli.tools import release_lock, write_daemon_file
 
 
 @pytest.mark.parametrize(
@@ -59,14 +59,19 @@ def test_missing_daemon_file_raises_not_running(default_instance: Path) -> None:
         find_daemon(None, None)
 
 
-def test_dead_pid_in_daemon_file_reports_an_unexpected_exit(default_instance: Path) -> None:
-    write_daemon_file(default_instance, "http://127.0.0.1:1", ended_pid())
+@pytest.mark.parametrize("content", [None, ""], ids=["living-process", "empty"])
+def test_without_the_lock_any_daemon_file_reports_an_unexpected_exit(default_instance, content):
+    write_daemon_file(default_instance, "http://127.0.0.1:1", os.getpid())
+    release_lock(default_instance)
+    if content is not None:
+        (default_instance / "daemon.json").write_text(content)
     with pytest.raises(NotRunning, match="exited unexpectedly"):
         find_daemon(None, None)
 
 
 @pytest.mark.parametrize("content", ["", "{}", '{"pid": "x", "http": 5, "started": 0}', "\x00"])
 def test_corrupt_daemon_file_raises_no_daemon(default_instance: Path, content: str) -> None:
+    write_daemon_file(default_instance, "http://127.0.0.1:1")
     (default_instance / "daemon.json").write_text(content)
     with pytest.raises(NoDaemon, match=r"cannot read .*json; restart"):
         find_daemon(None, None)
@@ -86,7 +91,10 @@ def test_find_daemon_falls_back_to_system_service_whose_token_needs_sudo(
     monkeypatch.setattr("pxd.cli.find_daemon.SERVICE_DATA_DIR", tmp_path / "hidden")
     with pytest.raises(NotRunning):
         find_daemon(None, None)
-    with publish_daemon_address(service, "http://127.0.0.1:1", "secret"):
+    with (
+        lock_data_dir(service.lock),
+        publish_daemon_address(service, "http://127.0.0.1:1", "secret"),
+    ):
         assert find_daemon(None, None) == DaemonAddress("http://127.0.0.1:1")
         assert (tmp_path / "daemon.json").stat().st_mode & 0o777 == 0o644
         with pytest.raises(NoDaemon, match="sudo"):

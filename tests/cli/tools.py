@@ -12,7 +12,8 @@ from typer import testing
 from typer.testing import CliRunner, Result
 
 from pxd.cli.main import app
-from tests.api.fakes import DEADLINE_S, TOKEN
+from pxd.identity import lock_data_dir
+from tests.api.fakes import TOKEN
 
 # It would build all commands from their signatures at every call.
 testing._get_command = cache(testing._get_command)
@@ -28,6 +29,8 @@ main()
 """
 WITH_PREFIX = (sys.executable, "-c", _RUN_WITH_PREFIX)
 """Runs pxd as if a user had installed it in the next argument. It cannot find a system service."""
+
+HELD_LOCKS = {}
 
 
 def pxd(*arguments: str, stdin: str | bytes | None = None) -> Result:
@@ -50,13 +53,14 @@ def run(*arguments: str, **environment: str) -> "subprocess.CompletedProcess[str
 
 
 def write_daemon_file(root: Path, url: str, pid: int | None = None, token: str = TOKEN) -> None:
+    """Pose as a daemon, which holds the lock until `release_lock` or the end of the test."""
     root.mkdir(parents=True, exist_ok=True)
+    if root not in HELD_LOCKS:
+        HELD_LOCKS[root] = lock_data_dir(root / "daemon.lock")
     content = {"pid": pid or os.getpid(), "http": url, "started": time.time(), "token": token}
     (root / "daemon.json").write_text(json.dumps(content))
 
 
-def ended_pid() -> int:
-    """The id of a process that is gone."""
-    process = subprocess.Popen([sys.executable, "-c", ""])
-    process.wait(DEADLINE_S)
-    return process.pid
+def release_lock(root: Path) -> None:
+    """Leave the daemon's file behind, as a kill does."""
+    HELD_LOCKS.pop(root).close()

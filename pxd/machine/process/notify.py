@@ -55,7 +55,7 @@ def publish_daemon_address(files: DataFiles, url: str, token: str) -> Iterator[N
     writable.
     """
     content = {"pid": os.getpid(), "http": url, "started": time.time(), "token": token}
-    written_path = _write_daemon_file(files, msgspec.json.encode(content))
+    _write_daemon_file(files, msgspec.json.encode(content))
     if runtime_directory := os.environ.get("RUNTIME_DIRECTORY"):
         # systemd sets this for a system-wide service. Other users get the URL, but not the token.
         address_file = Path(runtime_directory) / SERVICE_ADDRESS.name
@@ -67,20 +67,22 @@ def publish_daemon_address(files: DataFiles, url: str, token: str) -> Iterator[N
     try:
         yield
     finally:
-        if written_path:
-            with contextlib.suppress(OSError):  # A leftover file names a process that has ended.
-                written_path.unlink()
+        delete_daemon_address(files)
 
 
-def _write_daemon_file(files: DataFiles, data: bytes) -> Path | None:
-    """Write `data` to the first location that is writable, and return that path."""
-    with contextlib.suppress(OSError):  # left by a killed process, or another user's
-        files.daemon_fallback.unlink()
+def delete_daemon_address(files: DataFiles) -> None:
+    """Also call this on taking the lock, or commands would trust what a killed daemon has left."""
+    for path in (files.daemon, files.daemon_fallback):
+        with contextlib.suppress(OSError):  # It is missing, read-only, or another user's.
+            path.unlink()
+
+
+def _write_daemon_file(files: DataFiles, data: bytes) -> None:
+    """Write `data` to the first location that is writable."""
     for path in (files.daemon, files.daemon_fallback):
         try:
             write_atomically(path, data)
         except OSError as error:
             log.warning("cannot write %s, where other pxd commands look for this: %s", path, error)
         else:
-            return path
-    return None
+            return

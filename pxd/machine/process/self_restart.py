@@ -7,9 +7,11 @@ in the background, and under systemd or launchd, which notice nothing.
 import atexit
 import os
 import sys
+from collections.abc import Iterable
+from pathlib import Path
 from typing import NoReturn
 
-from pxd.settings import StartupError
+from pxd.settings import StartupError, absolute_path
 
 RESTART_MODE_VAR = "PXD_RESTART"
 """The environment variable that tells `pxd start` that it is part of a restart. Its value is "run"
@@ -17,6 +19,20 @@ for the restart itself, or `DRY_RUN`."""
 DRY_RUN = "check"
 """The value of `RESTART_MODE_VAR` for a dry run. It fails if no node could start, and otherwise
 prints the saved options that are overridden."""
+
+
+def anchor_command(path_options: Iterable[str]) -> None:
+    """Make the command line valid in any directory. Call this in the one where it was typed.
+
+    `path_options` repeat the options that had relative paths, with absolute ones. The last wins.
+    """
+    script = sys.argv[0]
+    index = len(sys.orig_argv) - len(sys.argv)
+    if sys.orig_argv[index] == script:  # Otherwise, Python was run with -m or -c.
+        sys.orig_argv[index] = str(absolute_path(Path(script)))
+    for option in path_options:
+        sys.argv.append(option)
+        sys.orig_argv.append(option)
 
 
 def build_command() -> list[str]:

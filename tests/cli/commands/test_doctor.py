@@ -12,7 +12,7 @@ from pxd.cli import http_client
 from pxd.cli.commands import doctor
 from pxd.doctor.findings import DoctorReport, Finding, problem, warning
 from tests.api.fakes import LiveServer, report
-from tests.cli.tools import ended_pid, pxd, run, write_daemon_file
+from tests.cli.tools import pxd, release_lock, run, write_daemon_file
 
 BLOCKED = problem(
     "reach",
@@ -120,7 +120,8 @@ def test_without_a_daemon_checks_locally_and_suggests_pxd_start(
 def test_dead_daemon_is_reported_as_exited_unexpectedly(
     alone: list[tuple[Path, Finding, bool]], tmp_path: Path
 ) -> None:
-    write_daemon_file(tmp_path / "anna", "http://127.0.0.1:1", ended_pid())
+    write_daemon_file(tmp_path / "anna", "http://127.0.0.1:1")
+    release_lock(tmp_path / "anna")
     assert pxd("doctor", "--data-dir", str(tmp_path / "anna")).exit_code == 1
     [(directory, first, _)] = alone
     assert directory == tmp_path / "anna"

@@ -77,10 +77,8 @@ def join(
     warn_if_state_is_dropped(DataFiles(root), ticket)
     if memory is not None:
         save_option(root, "memory", memory)
-    if is_running or start_service(data_dir):
+    if is_running or start_service(data_dir) or not start_local_node(data_dir, ticket):
         client.control("join", dict[str, str], {"ticket": ticket})
-    else:
-        start_local_node(data_dir, ticket)
     progress.wait_for_peers(client)
     if memory is not None:
         print(f"Saved the memory limit. `pxd config memory --unset{dir_option}` removes it.")

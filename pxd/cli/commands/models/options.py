@@ -12,7 +12,7 @@ from pxd.cli.options import UsageError
 from pxd.cluster.model_names import join_adapter, normalize_model_name
 from pxd.cluster.model_settings import MIN_CONTEXT
 from pxd.machine.path_access import explain_unreadable
-from pxd.settings import DEMO_MODEL, GGUF, expand_home
+from pxd.settings import DEMO_MODEL, GGUF, absolute_path, expand_home
 
 Model = Annotated[
     str,
@@ -58,10 +58,10 @@ def resolve_model_path(value: str) -> str:
                 names = ", ".join(file.name for file in files[:8])
                 raise ValueError(f"{value!r} contains several models; choose one: {names}")
             # Do not resolve it: in the hub's cache, it is a link to a file named by its hash.
-            return str(files[0].absolute())
+            return str(absolute_path(files[0]))
         return str(path.resolve())
     if value.endswith(GGUF) and path.is_file():
-        return str(path.absolute())
+        return str(absolute_path(path))
     # With a colon, as in OWNER/REPO:FILE.gguf, it is a file on the hub.
     names_local_file = value.endswith(GGUF) and ":" not in normalize_model_name(value)
     if not value or value.startswith((".", "~", "/")) or names_local_file:

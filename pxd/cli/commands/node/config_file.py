@@ -19,8 +19,10 @@ from pxd.cli.commands.node.start_options import (
 from pxd.cli.commands.node.unusable_options import check_tp
 from pxd.cli.options import CommandError, UsageError
 from pxd.cluster.model_settings import ModelSettings
+from pxd.identity import explain_foreign_files
 from pxd.settings import (
     DataFiles,
+    absolute_path,
     expand_home,
 )
 from pxd.text import decode_utf8
@@ -98,6 +100,8 @@ def read_config(data_dir: Path) -> dict[str, Any]:
 
     Every command that starts a node or changes its options begins here.
     """
+    if foreign := explain_foreign_files(DataFiles(data_dir)):
+        raise CommandError(foreign)
     check_format(data_dir)
     saved = _drop_retired(read_saved_values(data_dir))
     try:
@@ -145,7 +149,7 @@ def read_saved_values(data_dir: Path) -> dict[str, object]:
         raise UsageError(f"{path}: {error}") from error
     for name in _PATH_OPTIONS:
         if isinstance(value := values.get(name), str) and value:
-            values[name] = str(path.parent.absolute() / expand_home(Path(value)))
+            values[name] = str(absolute_path(data_dir) / expand_home(Path(value)))
     return values
 
 

@@ -10,6 +10,7 @@ from typing import Any
 
 import typer
 
+import pxd
 from pxd.cli import progress
 from pxd.cli.autostart import wait_for_service
 from pxd.cli.commands.models.pin import pin
@@ -45,7 +46,13 @@ from pxd.cli.http_client import Client
 from pxd.cli.options import CommandError, build_help, fail, print_wrapped, warn
 from pxd.machine.folder_privacy import find_guarded_folder, how_to_allow
 from pxd.machine.install_advice import is_from_wheel
-from pxd.settings import SERVICE_ADDRESS, SERVICE_DATA_DIR, Settings, default_data_dir, expand_home
+from pxd.settings import (
+    SERVICE_ADDRESS,
+    SERVICE_DATA_DIR,
+    Settings,
+    absolute_path,
+    default_data_dir,
+)
 
 INSTALL_HELP = build_help(
     "Install and start a service that runs pxd at boot. With sudo, it is a system-wide "
@@ -80,7 +87,7 @@ def install(context: typer.Context, **options: Any) -> None:
         check_tp(settings)
     command = build_start_command(data_dir)
     if _is_system_wide():
-        _check_readable_by_all(command[0])
+        _check_readable_by_all(pxd.__file__ if command[0] == sys.executable else command[0])
     elif os.getuid() == 0 and "SUDO_UID" in os.environ and not data_dir.exists():
         fail(f"the service could not use {data_dir} if root created it; run this without `sudo`")
     if settings.join:
@@ -135,7 +142,7 @@ def _choose_data_dir(unit_options: dict[str, Any]) -> Path:
     if _is_system_wide():
         return SERVICE_DATA_DIR
     chosen = os.environ.get("PXD_DATA_DIR") or unit_options.get("data_dir") or default_data_dir()
-    return expand_home(Path(chosen)).absolute()
+    return absolute_path(Path(chosen))
 
 
 def _read_unit_options(context: typer.Context, manager: ServiceManager) -> dict[str, Any]:

@@ -24,6 +24,7 @@ from pxd.cli.commands.node.start_command import format_start_command
 from pxd.cli.commands.node.start_options import (
     CONTEXT_PARAMETER,
     HELP_ALL_PARAMETER,
+    PATH_OPTIONS,
     build_settings,
     build_typer_parameters,
     find_explicit_options,
@@ -41,8 +42,11 @@ from pxd.cli.commands.node.unusable_options import (
 from pxd.cli.detach import run_detached, wait_for_starting_node
 from pxd.cli.find_daemon import configured_data_dir
 from pxd.cli.options import build_help, fail
+from pxd.identity import IdentityError, explain_held_lock
 from pxd.machine.process import log_output, open_files, self_restart
+from pxd.machine.process.background_stream import write_output_in_background
 from pxd.machine.process.lean_imports import import_numpy_without_threads, import_quickly
+from pxd.machine.process.working_directory import leave_working_directory
 from pxd.settings import (
     Settings,
     StartupError,
@@ -85,16 +89,20 @@ def start(context: typer.Context, *, detach: _Detach = False, **options: Any) ->
         return
     is_plain_detach = detach and not _has_new_options(context, explicit)
     if is_plain_detach and wait_for_starting_node(settings.data_dir):
-        status_command = f"pxd status{data_dir_option(settings.data_dir)}"
-        print(f"pxd is already running. `{status_command}` shows the cluster.")
+        _print_already_running(settings)
         return
     if settings.join:
         move_ticket_to_environment(settings.join)  # May restart this command from the top.
     settings = ignore_unusable_tp(settings)
     if detach:
         welcome.warn_if_state_is_dropped(settings.files, settings.join)
-        run_detached(settings, [part for part in sys.orig_argv if part not in ("--detach", "-d")])
+        command = [part for part in sys.orig_argv if part not in ("--detach", "-d")]
+        if not run_detached(settings, command):
+            if not is_plain_detach:
+                fail(explain_held_lock(settings.files.lock))
+            _print_already_running(settings)
     else:
+        self_restart.anchor_command(_format_changed_paths(settings, options, explicit))
         _run_in_foreground(settings, format_start_command(context, settings, explicit))
 
 
@@ -103,6 +111,22 @@ _DETACH = inspect.signature(start).parameters["detach"]
 start.__signature__ = inspect.Signature(  # type: ignore[attr-defined]
     [CONTEXT_PARAMETER, _DETACH, *build_typer_parameters(), HELP_ALL_PARAMETER]
 )
+
+
+def _print_already_running(settings: Settings) -> None:
+    status_command = f"pxd status{data_dir_option(settings.data_dir)}"
+    print(f"pxd is already running. `{status_command}` shows the cluster.")
+
+
+def _format_changed_paths(
+    settings: Settings, options: dict[str, Any], explicit: Container[str]
+) -> list[str]:
+    """Return the options that were given with a relative path, with the absolute one."""
+    return [
+        f"--{name.replace('_', '-')}={getattr(settings, name)}"
+        for name in PATH_OPTIONS
+        if name in explicit and options[name] != getattr(settings, name)
+    ]
 
 
 def _has_new_options(context: typer.Context, explicit: set[str]) -> bool:
@@ -141,6 +165,8 @@ def _run_in_foreground(settings: Settings, start_command: str) -> None:
     # Executors inherit the environment, and do not need the ticket.
     os.environ.pop(JOIN_ENV, None)
     ensure_usable_home(settings.data_dir)
+    leave_working_directory()
+    write_output_in_background()
     open_files.raise_limit()
     log_output.set_up(settings.log_level)
     import_numpy_without_threads()
@@ -148,7 +174,6 @@ def _run_in_foreground(settings: Settings, start_command: str) -> None:
     import trio
 
     from pxd.daemon import run_daemon
-    from pxd.identity import IdentityError
 
     try:
         started = partial(_on_started, settings)

@@ -6,13 +6,12 @@ from collections.abc import Container
 
 import typer
 
-from pxd.cli.commands.node.start_options import get_flag, iter_setting_options
+from pxd.cli.commands.node.start_options import PATH_OPTIONS, get_flag, iter_setting_options
 from pxd.cli.commands.node.unusable_options import is_service
 from pxd.settings import SERVICE_DATA_DIR, Settings, data_dir_option
 
 _REMEMBERED = "join", "model"
 """The cluster remembers these, and may have another key or other pins by then."""
-_PATHS = "models_dir", "tls_cert", "tls_key"
 
 
 def format_start_command(
@@ -38,5 +37,5 @@ def format_start_command(
             on, _, off = flag.partition("/")  # as in --mdns/--no-mdns
             words.append(on if getattr(settings, name) else off)
         else:
-            words += flag, getattr(settings, name) if name in _PATHS else typed[name]
+            words += flag, getattr(settings, name) if name in PATH_OPTIONS else typed[name]
     return shlex.join(words) + data_dir_option(settings.data_dir)

@@ -23,10 +23,10 @@ from pxd.settings import (
     DEFAULT_LISTEN,
     Option,
     Settings,
+    absolute_path,
     complete_endpoint,
     data_dir_option,
     default_name,
-    expand_home,
     parse_devices,
     parse_fast_paths,
 )
@@ -43,6 +43,7 @@ _COMMON_OPTIONS = {
 """The options that `--help` shows."""
 HIDDEN_OPTIONS = {"priority", "max_layers"}
 """Options for tests. Only `--help-all` lists them, and they may change."""
+PATH_OPTIONS = ("data_dir", "models_dir", "tls_cert", "tls_key")
 
 
 CONTEXT_PARAMETER = inspect.Parameter(
@@ -154,7 +155,7 @@ def _parse_node_name(value: str) -> str:
 
 
 def _absolute_path(value: str) -> str:
-    return str(expand_home(Path(value)).absolute())
+    return str(absolute_path(Path(value)))
 
 
 def build_settings(**options: Any) -> Settings:
@@ -170,7 +171,7 @@ def build_settings(**options: Any) -> Settings:
     if options.get("tls_key") and not options.get("tls_cert"):
         raise UsageError("--tls-key needs --tls-cert")
     options |= {
-        "data_dir": expand_home(options.get("data_dir") or configured_data_dir()).absolute(),
+        "data_dir": absolute_path(options.get("data_dir") or configured_data_dir()),
         "name": _parse_option("--name", _parse_node_name, options.get("name")) or default_name(),
         "model": _parse_option("--model", resolve_model_path, options.get("model")),
         "models_dir": _parse_option("--models-dir", _absolute_path, options.get("models_dir")),
@@ -207,6 +208,10 @@ def find_explicit_options(context: typer.Context, options: Iterable[str]) -> set
 
 def build_start_command(data_dir: Path) -> list[str]:
     """Return the command that starts a node with its saved options. Pass a ticket in PXD_JOIN."""
-    # Both paths stay valid after an update.
-    command = [SINGLE_FILE or str(Path(sys.executable).with_name("pxd")), "start"]
+    # These paths stay valid after an update.
+    program = SINGLE_FILE or str(Path(sys.executable).with_name("pxd"))
+    # `pip install --user` puts no script beside Python.
+    has_program = SINGLE_FILE or os.path.exists(program)
+    launcher = [program] if has_program else [sys.executable, "-P", "-m", "pxd"]
+    command = [*launcher, "start"]
     return [*command, f"--data-dir={data_dir}"] if data_dir_option(data_dir) else command

@@ -12,6 +12,10 @@ def node(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeNode]:
     import pxd.daemon
 
     fake = FakeNode()
+    # A start changes these for its whole process.
+    monkeypatch.chdir(".")
+    monkeypatch.setattr(sys, "argv", sys.argv[:])
+    monkeypatch.setattr(sys, "orig_argv", sys.orig_argv[:])
     monkeypatch.setitem(sys.modules, "pxd.daemon.run_daemon", fake)
     monkeypatch.setattr(pxd.daemon, "run_daemon", fake, raising=False)
     root = logging.getLogger()

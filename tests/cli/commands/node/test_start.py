@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from pxd.cli.commands.models.options import resolve_model_path
 from pxd.cli.commands.node.start_options import build_settings
 from pxd.identity import IdentityError, Ticket
-from pxd.machine.process import log_output
+from pxd.machine.process import log_output, self_restart
 from pxd.settings import Settings, StartupError, ensure_usable_home
 from tests.cli.commands.node.fake_node import FakeNode
 from tests.cli.tools import pxd, run
@@ -26,6 +26,7 @@ TICKET = str(Ticket(bytes(range(32)), ("/ip4/192.0.2.1/tcp/8471",)))
 def test_every_option_becomes_a_setting(
     node: FakeNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    monkeypatch.chdir(tmp_path)
     result = pxd(
         *("start", "--model", str(tmp_path), "--join", TICKET, "--data-dir", str(tmp_path)),
         *("--http", "127.0.0.1:0", "--listen", "[::]:9000", "--name", "ben", "--memory", "7.5"),
@@ -58,8 +59,8 @@ def test_every_option_becomes_a_setting(
         known_hosts="pxd",
         cors="*",
         fetch_images=True,
-        tls_cert=str(Path("cert.pem").absolute()),
-        tls_key=str(Path("key.pem").absolute()),
+        tls_cert=str(tmp_path / "cert.pem"),
+        tls_key=str(tmp_path / "key.pem"),
     )
 
 
@@ -234,6 +235,43 @@ def test_a_relative_data_dir_becomes_absolute(
 ) -> None:
     monkeypatch.chdir(tmp_path)
     assert build_settings(data_dir=Path("here")).data_dir == tmp_path / "here"
+
+
+def test_relative_paths_keep_their_meaning_in_a_restart_without_the_folder(
+    node, tmp_path, monkeypatch
+):
+    folder = tmp_path / "branch"
+    folder.mkdir()
+    (tmp_path / "live.pem").symlink_to("january.pem")
+    monkeypatch.chdir(folder)
+    monkeypatch.setenv("HF_HOME", "../hub")
+    monkeypatch.setenv("PXD_MODELS_DIR", "../models")
+    arguments = ["start", "--data-dir", "../data", "--tls-cert=../live.pem"]
+    sys.argv = ["../bin/pxd", *arguments]
+    sys.orig_argv = ["python", *sys.argv]
+    assert pxd(*arguments).exit_code == 0
+    first = node.settings
+    assert (first.data_dir, first.tls_cert) == (tmp_path / "data", str(tmp_path / "live.pem"))
+    assert (os.getcwd(), os.environ["HF_HOME"]) == ("/", str(tmp_path / "hub"))
+    folder.rmdir()
+    command = self_restart.build_command()
+    assert command[1] == str(tmp_path / "bin/pxd")
+    assert pxd(*command[2:]).exit_code == 0
+    assert node.settings == first
+    assert self_restart.build_command() == command, "it does not grow"
+
+
+@pytest.mark.parametrize("name", ["state.json", "events.json", "config.toml", "usage"])
+def test_files_of_another_account_are_named(node, default_instance, monkeypatch, name):
+    closed = default_instance / name
+    closed.touch()
+    access = os.access
+    monkeypatch.setattr(os, "getuid", lambda: closed.stat().st_uid + 1)
+    monkeypatch.setattr(os, "access", lambda path, mode: path != closed and access(path, mode))
+    result = pxd("start")
+    assert (result.exit_code, node.settings) == (1, None)
+    assert f"{closed} belongs to the account" in result.stderr
+    assert "sudo chown -R" in result.stderr
 
 
 def record(message: str, *arguments: object) -> logging.LogRecord:
