@@ -163,6 +163,7 @@ class HeadState:
         """Handle the oldest queued frame and all timers, and yield the frames for the first stage.
 
         Send each as it comes, so that the stages already work while the head keeps its books.
+        Always iterate to the end: a tick that is abandoned loses the tokens that it has taken.
         """
         self._ticked_at = now
         self._due_at = AT_ONCE if len(self._frames) > 1 else math.inf
@@ -338,6 +339,21 @@ class HeadState:
                 reason = f"the KV cache has shrunk to {self.scheduler.kv_cache.capacity} tokens"
                 self._table.fail(request_id, Failure("never-fits", reason))
             self._due_at = AT_ONCE
+
+    def set_offload_room(self, num_slots: int) -> None:
+        """Take how many blocks the fullest of the stages' disks can hold."""
+        self.scheduler.kv_cache.offload.set_room(num_slots)
+
+    def expect_cache_end(self, *, is_ending: bool) -> None:
+        """Note whether the KV cache is about to be lost, in which case it is offloaded at once."""
+        pacer = self._context.offload_pacer
+        if is_ending or pacer.is_cache_ending:
+            self._due_at = AT_ONCE
+        pacer.is_cache_ending = is_ending
+
+    def list_queued_attempts(self) -> list[str]:
+        """Return the ids of the attempts that wait for the scheduler to admit them."""
+        return [self.requests[request_id].attempt_id for request_id in self.scheduler.waiting_ids]
 
     def close(self, failure: Failure, now: float, verdict: Verdict | None = None) -> None:
         """End the session, and with it all that the stages have cached. Only `take_outputs` may

@@ -30,16 +30,13 @@ STUCK_S = 10.0
 class OffloadPacer:
     """Lets a busy pipeline write only the blocks that it is about to evict, and an idle one all.
 
-    A pipeline that is about to end does not wait to be idle. The head announces that by setting
-    `is_model_unloading` or `is_cache_ending`. Nor does one wait whose disk is far behind a
-    conversation (`OffloadManager.is_behind`).
+    A pipeline whose cache is about to end does not wait to be idle. Nor does one whose disk is far
+    behind a conversation (`OffloadManager.is_behind`).
     """
 
     def __init__(self, budget: WriteBudget) -> None:
         self._budget = budget
-        self.is_model_unloading = False
         self.is_cache_ending = False
-        """Whether one of the pipeline's nodes is leaving, or is about to rebuild its cache."""
         self._busy_at = -math.inf
         self.idle_at = -math.inf
         """When the pipeline will count as idle, unless a request comes."""
@@ -47,10 +44,6 @@ class OffloadPacer:
         """When the writing will count as stuck, unless it makes progress."""
         self._progress: object = None
         self.is_pending = False
-
-    @property
-    def _is_ending(self) -> bool:
-        return self.is_model_unloading or self.is_cache_ending
 
     def mark_busy(self, scheduler: Scheduler, now: float) -> None:
         self._busy_at = now
@@ -78,7 +71,7 @@ class OffloadPacer:
         self._budget.charge(now, num_bytes)
         if not self._budget.allows_writes(now):
             return "nothing"
-        if self._is_ending:
+        if self.is_cache_ending:
             return "all-now"
         if not self._budget.allows_idle_writes(now):
             offload.overdue.clear()  # Or a turn would wait for them before it replaces them.
@@ -98,7 +91,7 @@ class OffloadPacer:
         # Without budget they will not be written, so nobody should wait for them.
         has_work = scheduler is not None and scheduler.has_unstored_blocks
         is_pending = has_work and self._budget.allows_writes(now)
-        is_awaited = is_pending and self._is_ending
+        is_awaited = is_pending and self.is_cache_ending
         progress = is_awaited, offload and offload.oldest_event
         if progress != self._progress:
             self._progress = progress

@@ -13,6 +13,7 @@ The state outlasts the stage's engines. Times are in seconds.
 import logging
 import math
 from collections import deque
+from collections.abc import Callable
 from typing import NamedTuple
 
 from msgspec.structs import replace
@@ -60,13 +61,6 @@ class Addressed(NamedTuple):
     body: Buffer = b""
 
 
-class Judged(NamedTuple):
-    step: Step
-    result: Result
-    ruling: Ruling | None
-    """None unless the result is a `Nack`."""
-
-
 def make_nack(step: Step, code: NackCode, reason: str) -> Nack:
     reason = reason[:MAX_REASON]
     return Nack(
@@ -75,14 +69,18 @@ def make_nack(step: Step, code: NackCode, reason: str) -> Nack:
 
 
 class StageState:
-    """A step passes `receive`, the engine, `on_result`, `next_result`, `forward` and `next_frame`.
+    """A step passes `receive`, the engine, `on_result` and `next_frame`.
 
     The head is told whenever frames may have been lost here, and when the session is.
     """
 
-    def __init__(self, machine: str, route: Route) -> None:
-        """`machine` is this node's name, for the reasons that people read."""
+    def __init__(
+        self, machine: str, route: Route, on_step_failed: Callable[[Nack, Ruling], str]
+    ) -> None:
+        """`machine` is this node's name, for the reasons that people read. `on_step_failed` gets
+        each failure that the engine has survived, and returns the reason to tell the head."""
         self._machine = machine
+        self._on_step_failed = on_step_failed
         self.route = route
         """It may change. The session stays until another begins, as its pipeline may return."""
         self._window = StageWindow()
@@ -114,34 +112,34 @@ class StageState:
         """The step that the engine answers next, and when it has arrived."""
         return self._running[0]
 
-    def on_result(self, result: Result) -> bool:
+    def on_result(self, result: Result, now: float) -> bool:
         """Take the result of the `oldest_step`. Returns whether the engine needs a health check,
         after which either `on_engine_healthy` or `end_session` follows."""
         step, _ = self._running.popleft()
         self._results.append((step, result))
         needs_check = isinstance(result, Nack) and may_break_engine(result)
         self._is_holding |= needs_check
+        self._forward_results(now)
         return needs_check
 
-    def on_engine_healthy(self) -> None:
+    def on_engine_healthy(self, now: float) -> None:
         self._is_holding = False
+        self._forward_results(now)
 
-    def next_result(self, now: float) -> Judged | None:
-        """Remove and return the oldest result that is not held, for the node to act on."""
-        if self._is_holding or not self._results:
-            return None
-        step, result = self._results.popleft()
-        if isinstance(result, Nack):
-            return Judged(step, result, self._witness.rule(step, result, now))
-        self._witness.note_success(step, now, result.tokens if isinstance(result, Sampled) else ())
-        return Judged(step, result, None)
-
-    def forward(self, result: Result) -> None:
-        """Queue what `next_result` has returned. The node may have reworded a `Nack`."""
-        if isinstance(result, tuple):
-            self._window.add_result(*result)
-        else:
-            self._window.add_result(result)
+    def _forward_results(self, now: float) -> None:
+        """Judge the results, unless they are held, and queue them for `next_frame`."""
+        while self._results and not self._is_holding:
+            step, result = self._results.popleft()
+            if isinstance(result, Nack):
+                ruling = self._witness.rule(step, result, now)
+                reason = self._on_step_failed(result, ruling)[:MAX_REASON]
+                self._window.add_result(replace(result, reason=reason, verdict=ruling.verdict))
+            elif isinstance(result, Sampled):
+                self._witness.note_success(step, now, result.tokens)
+                self._window.add_result(result)
+            else:
+                self._witness.note_success(step, now)
+                self._window.add_result(*result)
 
     def next_frame(self) -> Addressed | None:
         """Remove and return the frame to send next."""

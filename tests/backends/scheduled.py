@@ -85,7 +85,8 @@ class ScheduledPipeline:
         self.session = next(self._numbers)
         self.limits = StepLimits()
         self.head = DrivenHead(self.scheduler, lambda _: self.limits, session=self.session)
-        self._stages = [StageState("m", Route("p", "head", "next")) for _ in self.engines]
+        route = Route("p", "head", "next")
+        self._stages = [StageState("m", route, lambda nack, _: nack.reason) for _ in self.engines]
         self.steps: list[PlannedStep] = []
         self.turn()
         while self.scheduler.kv_cache.offload.is_awaiting_slot_reports:
@@ -190,10 +191,8 @@ class ScheduledPipeline:
         self.steps.append(planned)
         for stage, engine in zip(self._stages, self.engines, strict=True):
             assert stage.receive(frame, 0)
-            stage.on_result(answer_step(engine, frame, body))
-            stage.on_engine_healthy()
-            _, result, ruling = stage.next_result(0)
-            stage.forward(replace(result, verdict=ruling.verdict) if ruling else result)
+            stage.on_result(answer_step(engine, frame, body), 0)
+            stage.on_engine_healthy(0)
             _, frame, body = stage.next_frame()
             if not isinstance(frame, Step):
                 break

@@ -168,7 +168,7 @@ class CountingPipeline:
         self._memory: dict[int, Prefix | None] = {}
 
     def _unload(self) -> None:
-        self._pacer.is_model_unloading = True
+        self.head.expect_cache_end(is_ending=True)
         self.run(until=self._now + 3600)
         cache = self.scheduler.kv_cache
         assert cache.pool.num_used == cache.checkpoint_pool.num_used == 0, "blocks have leaked"
