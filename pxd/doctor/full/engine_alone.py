@@ -111,7 +111,7 @@ def main(kind: str, model: str, directory: str) -> None:
         Path(directory, COMPLETIONS).read_bytes(), type=list[Completion]
     )
     package = ENGINES[kind].package
-    score: Score = import_module(f"pxd.executors.{package}.alone").load(Path(model))
+    score: Score = import_module(f"pxd.backends.{package}.alone").load(Path(model))
     # A long prompt is read only once if the whole and the split model have continued it alike.
     indices_by_tokens = defaultdict(list)
     comparisons: dict[int, Comparison] = {}
