@@ -17,6 +17,8 @@ import math
 import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
+from functools import partial
+from itertools import count
 
 import msgspec
 import trio
@@ -46,6 +48,7 @@ from pxd.executors.unusable_gpu import (
     explain_no_bundled_gpu,
     explain_unused_gpu,
     is_gpu_full,
+    is_gpu_too_old,
 )
 from pxd.executors.worker_process import MEASURE_TIMEOUT_S, measure_device, open_executor
 from pxd.machine import hardware, nvidia
@@ -261,18 +264,18 @@ async def _measure_both_formats(
         problems += [prefix + reason for reason in reasons]
     else:
         try:
-            devices = await _measure_requested(settings, gpus, num_cpus)
+            devices = await _measure_requested(settings, gpus, num_cpus, unusable_for_gguf)
         except ExecutorError:
             if unusable_for_gguf or not gpus or settings.executor != "auto":
                 raise
             # llama.cpp can use all the named GPUs, so they serve GGUF only.
-            devices = await _measure_requested(settings, (), num_cpus)
+            devices = await _measure_requested(settings, (), num_cpus, set())
     gguf_only = _find_gguf_only_gpus(settings, devices, gguf_devices, are_requested=bool(requested))
     if expects_gpu and not gguf_only and not problems:
         why = "only an integrated GPU was found, which is too slow; any other GPU needs its driver"
         problems.append(_describe_cpu_fallback(why))
     merged = [_add_llama_cpp(device, gguf_devices) for device in devices]
-    return (*gguf_only, *merged), problems
+    return tuple(sorted((*merged, *gguf_only), key=lambda device: device.gpu is None)), problems
 
 
 def _can_measure_later(settings: Settings, *, may_use_gpus: bool) -> bool:
@@ -321,10 +324,10 @@ def _find_gguf_only_gpus(
     *,
     are_requested: bool,
 ) -> list[Device]:
-    """Return llama.cpp's GPUs that are worth using, if the safetensors `devices` include none."""
-    if any(device.kind != "cpu" for device in devices):
+    """Return llama.cpp's GPUs that are worth using, and not among the safetensors `devices`."""
+    if used := {device.gpu for device in devices if device.kind != "cpu"}:
         # Vulkan may number GPUs differently from PyTorch, so one could be offered twice.
-        return []
+        return [gpu for gpu in gguf_devices if gpu.kind == "cuda" and gpu.gpu not in used]
     cpus = [device for device in (*devices, *gguf_devices) if device.kind == "cpu"]
     cpu_tflops = max((cpu.tflops for cpu in cpus), default=0)
     # With an explicit `--executor`, no integrated GPU is added unless it is named.
@@ -371,8 +374,9 @@ async def measure_for_gguf(
     candidates = range(MAX_DEVICES - 1) if gpus is None else gpus
     for gpu in candidates:
         device = await measure(gpu)
-        if gpus is None and gpu not in full_gpus and (device is None or device.gpu is None):
-            break  # The GPU failed, or there is none with this index.
+        is_past_last = device.gpu is None if device else gpu + 1 >= _count_visible_gpus()
+        if gpus is None and gpu not in full_gpus and is_past_last:
+            break
     if with_cpu and "cpu" not in measured:
         await measure(None)
     cpu = measured.pop("cpu", None)
@@ -382,6 +386,12 @@ async def measure_for_gguf(
     if cpu and with_cpu:
         devices.append(cpu)
     return devices, problems
+
+
+def _count_visible_gpus() -> int:
+    """Count the GPUs that the driver lists and the user allows. Vulkan's driver lists none."""
+    allowed = read_allowed_gpus()
+    return min(len(hardware.find_gpus()[1] if allowed is None else allowed), MAX_DEVICES - 1)
 
 
 def _is_same_hardware(device: Device, other: Device) -> bool:
@@ -432,24 +442,27 @@ def _describe_lost_gpus(settings: Settings, devices: Sequence[Device]) -> list[s
 async def measure_primary_device(
     wanted: ExecutorChoice, timeout: float = MEASURE_TIMEOUT_S
 ) -> tuple[Device, str]:
-    """Measure the first GPU, or else the CPU, with the best kind of executor.
+    """Measure the first GPU that is new enough, or else the CPU, with the best kind of executor.
 
     Also returns a warning if the machine has a GPU that is not used. Raises `ExecutorError`.
     """
     # `vendor` is empty if no GPU is expected to work. A single file uses GPUs only for GGUF.
     vendor = "" if are_all_gpus_hidden() or get_bundled_backend() else detect_gpu_vendor()
-    environment = device_environment(0, required=bool(vendor))
+    measure = partial(choose_executor, wanted, timeout=timeout)
     failure = ""
-    try:
-        device = await choose_executor(wanted, timeout=timeout, environment=environment)
-    except ExecutorError as error:
-        if not vendor:
-            raise
-        environment = device_environment(None)
-        failure = str(error)
-        device = await choose_executor(wanted, timeout=timeout, environment=environment)
+    for gpu in count():
+        try:
+            device = await measure(environment=device_environment(gpu, required=bool(vendor)))
+        except ExecutorError as error:
+            if not vendor:
+                raise
+            if is_gpu_too_old(str(error)) and gpu + 1 < _count_visible_gpus():
+                continue
+            failure = str(error)
+            device = await measure(environment=device_environment(None))
+        break
     if device.kind in GPU_KINDS:
-        return replace(device, gpu=0), ""
+        return replace(device, gpu=gpu), ""
     if not vendor:
         return device, ""
     why, remedy = explain_unused_gpu(vendor, failure)
@@ -475,9 +488,10 @@ async def _measure(
 
 
 async def _measure_requested(
-    settings: Settings, gpus: tuple[int, ...], num_cpus: int
+    settings: Settings, gpus: tuple[int, ...], num_cpus: int, unusable_for_gguf: set[int]
 ) -> list[Device]:
-    """Measure the devices that `--devices` names. Raises `ExecutorError` if any is unusable."""
+    """Measure the devices that `--devices` names, but for old GPUs that llama.cpp can use. Raises
+    `ExecutorError` if any other is unusable."""
     devices: list[Device] = []
     for gpu in gpus:
         try:
@@ -485,6 +499,8 @@ async def _measure_requested(
             if devices[-1].gpu is None:
                 raise ExecutorError(f"it finds only {devices[-1].kind}")
         except ExecutorError as error:
+            if is_gpu_too_old(str(error)) and gpu not in unusable_for_gguf:
+                continue
             raise ExecutorError(
                 f"there is no GPU {gpu} that can be used ({error}); GPUs count from 0, among those "
                 "that CUDA_VISIBLE_DEVICES lists"
@@ -502,13 +518,9 @@ async def _measure_all_for_safetensors(settings: Settings) -> tuple[list[Device]
     first, unused = await measure_primary_device(settings.executor)
     devices = [first]
     problems = [unused] if unused else []
-    has_discrete_gpu = first.gpu is not None and first.has_own_memory
-    if not has_discrete_gpu:
+    if first.gpu is None or not first.has_own_memory:
         return devices, problems
-    allowed = read_allowed_gpus()
-    visible = hardware.find_gpus()[1] if allowed is None else allowed
-    num_gpus = min(len(visible), MAX_DEVICES - 1)
-    remaining: list[int | None] = list(range(1, num_gpus))
+    remaining: list[int | None] = list(range(first.gpu + 1, _count_visible_gpus()))
     if EXECUTOR_KINDS[first.executors[0]].uses_cpu_beside_gpus:
         remaining.append(None)
     for gpu in remaining:
@@ -516,6 +528,8 @@ async def _measure_all_for_safetensors(settings: Settings) -> tuple[list[Device]
             # A container may hide GPUs that the driver lists.
             device = await _measure(settings, gpu, devices, required=False)
         except (ExecutorError, ExecutorDied) as error:
+            if is_gpu_too_old(str(error)):
+                continue  # It runs GGUF files, and no later start would find it otherwise.
             what = "the CPU" if gpu is None else f"GPU {gpu}"
             why = str(error)[:MAX_ERROR_CHARACTERS]
             is_full = gpu is not None and is_gpu_full(str(error))

@@ -57,6 +57,11 @@ def is_gpu_full(failure: str) -> bool:
     return mentions_out_of_memory(failure) or "no memory left" in failure
 
 
+def is_gpu_too_old(failure: str) -> bool:
+    """Whether measuring a GPU has failed because PyTorch has no kernels for it."""
+    return nvidia.TOO_OLD in failure
+
+
 def explain_unused_gpu(vendor: str, failure: str = "") -> tuple[str, str]:
     """Return why the GPU of `vendor` is idle, and the remedy. `failure` is the executors' error."""
     if is_gpu_full(failure):

@@ -14,9 +14,10 @@ from pxd.machine.hardware import nvidia_capabilities, nvidia_driver, run_command
 MIG_PREFIX = "MIG-"
 UUID_PREFIXES = ("GPU-", MIG_PREFIX)
 _CUDA_13_DRIVER = 580
-_TURING = 7.5
+TURING = 7.5
 _BLACKWELL = 10.0
 """The compute capabilities at which these architectures begin."""
+TOO_OLD = "PyTorch no longer supports GPUs before Turing (RTX 20)"
 _LISTED = re.compile(
     r"^\s*(?:GPU \d+:|MIG (?P<slices>\d+c\.)?(?P<profile>\S+)).*\(UUID: (?P<uuid>[^)\s]+)\)", re.M
 )
@@ -88,17 +89,24 @@ def is_exclusive(uuid: str) -> bool:
 
 
 def explain_no_cuda_13() -> str:
-    """Return why the cards need CUDA 12, for which PyTorch has no build; empty if they do not.
+    """Return why no card runs CUDA 13, which PyTorch needs; empty if one does.
 
     `choose_torch` in scripts/install has the same rule.
     """
     capabilities = nvidia_capabilities()
     if not capabilities:
         return ""
-    # llama.cpp's wheel for CUDA 12 lacks Blackwell, so such a card goes before an old one.
-    if min(capabilities) < _TURING and max(capabilities) < _BLACKWELL:
-        return "PyTorch no longer supports GPUs before Turing (RTX 20)"
+    if max(capabilities) < TURING:
+        return TOO_OLD
     driver = nvidia_driver().partition(".")[0]
     if driver.isdecimal() and int(driver) < _CUDA_13_DRIVER:
         return f"PyTorch now needs NVIDIA driver {_CUDA_13_DRIVER} or later, not {driver}"
     return ""
+
+
+def needs_cuda_12() -> bool:
+    """Whether llama.cpp needs its build for CUDA 12 to use every card."""
+    capabilities = nvidia_capabilities() or [TURING]
+    # That build's wheel lacks Blackwell, so such a card goes before an old one.
+    has_old_card = min(capabilities) < TURING and max(capabilities) < _BLACKWELL
+    return has_old_card or bool(explain_no_cuda_13())

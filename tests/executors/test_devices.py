@@ -47,6 +47,7 @@ class Box:
         self.kinds: tuple[str, ...] = ("mlx", "torch", "sglang")
         self.llama_gpus: dict[str, Device] = {}
         self.full_gpus: set[str] = set()
+        self.old_gpus: set[str] = set()
 
     async def measure(self, *, kind: str, environment: Mapping[str, str], **_: object) -> Device:
         if environment["CUDA_VISIBLE_DEVICES"] in self.full_gpus and kind != "mlx":
@@ -56,6 +57,8 @@ class Box:
             device = self.llama_gpus.get(environment["GGML_VK_VISIBLE_DEVICES"], cpu)
             return replace(device, executors=(kind,))
         size = self.gpus.get(environment["CUDA_VISIBLE_DEVICES"])
+        if environment["CUDA_VISIBLE_DEVICES"] in self.old_gpus and kind != "mlx":
+            raise GpuUnusable(nvidia.TOO_OLD)
         if size == 0:
             raise ExecutorDied("no kernel image")
         if size is None or kind == "mlx":
@@ -204,6 +207,34 @@ async def test_a_gpu_that_is_too_old_for_pytorch_runs_gguf_and_is_measured_once(
     assert (load_cached_devices(box.settings()), box.warnings) == (measured, [])
     assert "before Turing" in _find_gguf_only_notice(measured, box.settings())
     assert not _find_gguf_only_notice(measured, box.settings(executor="llama.cpp"))
+
+
+@pytest.mark.parametrize("requested", [{}, {"devices": "cuda:0,cuda:1,cpu"}], ids=str)
+@pytest.mark.parametrize(("old", "new"), [("0", "1"), ("1", "0")])
+async def test_an_old_gpu_runs_gguf_and_leaves_pytorch_to_the_new_one(box, old, new, requested):
+    box.kinds, box.old_gpus = ("torch", "llama.cpp"), {old}
+    box.llama_gpus = {number: gpu("cuda", gib) for number, gib in box.gpus.items()}
+    settings = box.settings(**requested)
+    found = await measure_devices(settings, box.warnings.append)
+    assert [*zip(device_labels(found), (device.executors for device in found), strict=True)] == [
+        (f"cuda:{new}", ("llama.cpp", "torch")),
+        (f"cuda:{old}", ("llama.cpp",)),
+        ("cpu", ("llama.cpp", "torch")),
+    ]
+    assert (box.warnings, load_cached_devices(settings)) == ([], found)
+
+
+async def test_a_gpu_on_which_llama_cpp_fails_hides_no_later_one(box, monkeypatch) -> None:
+    async def measure(*, environment, **options):
+        if environment["CUDA_VISIBLE_DEVICES"] == "0":
+            raise ExecutorDied("no kernel image")
+        return await box.measure(environment=environment, **options)
+
+    box.kinds, box.llama_gpus = ("llama.cpp",), {"1": gpu("cuda", 12)}
+    monkeypatch.setattr(devices, "measure_device", measure)
+    found, [problem] = await devices.measure_for_gguf()
+    assert [*device_labels(found)] == ["cuda:1", "cpu"]
+    assert "fails on GPU 0" in problem
 
 
 async def test_a_cpu_without_pytorch_has_the_speed_of_llama_cpp(box: Box) -> None:

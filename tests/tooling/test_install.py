@@ -133,8 +133,9 @@ def test_a_first_install_replaces_no_foreign_file(name: str, tmp_path: Path) -> 
         (("580.95.05", "7.5"), ["cu130 torch"], ""),
         (("580.95.05", "6.1"), ["cpu torch"], "no longer supports GPUs before Turing"),
         (("535.230.02", "6.1"), ["cpu torch"], "Only GGUF models run on the GPU"),
-        (("580.95.05", "8.6", "7.0"), ["cpu torch"], "GPUs before Turing"),
-        (("580.95.05", "12.0", "6.1"), ["cu130 torch"], "older than Turing are not used"),
+        (("580.95.05", "8.6", "7.0"), ["cu130 torch"], "run only GGUF models"),
+        (("580.95.05", "7.0", "6.1"), ["cpu torch"], "GPUs before Turing"),
+        (("580.95.05", "12.0", "6.1"), ["cu130 torch"], "run only GGUF models"),
         (("570.133.07", "12.0"), ["cpu torch"], "580 or later, not 570"),
         (("550.54", "8.6"), ["cpu torch"], "580 or later, not 550"),
         (("515.65", "8.6"), ["cpu torch"], "525 or later, not 515"),
@@ -158,6 +159,8 @@ def test_install_picks_torch_build_by_driver_and_compute_capability(
         monkeypatch.setattr(nvidia, "nvidia_driver", lambda: gpus[0])
         monkeypatch.setattr(nvidia, "nvidia_capabilities", lambda: [*map(float, gpus[1:])])
         assert bool(nvidia.explain_no_cuda_13()) == (setups == ["cpu torch"])
+        has_old_card = min(gpus[1:], key=float) in ("6.1", "7.0") and "12.0" not in gpus
+        assert nvidia.needs_cuda_12() == (has_old_card or setups == ["cpu torch"])
 
 
 def test_update_keeps_extras_and_matches_cuda_build_to_driver(tmp_path: Path) -> None:

@@ -3,14 +3,19 @@
 import torch
 
 from pxd.executors.unusable_gpu import fail_if_gpu_required, is_gpu_required
-from pxd.machine import hardware
+from pxd.executors.protocol import GpuUnusable
+from pxd.machine import hardware, nvidia
 from pxd.worker.loading.stage_memory import available_host_memory
 
 
 def choose_device() -> torch.device:
     """Return an NVIDIA or AMD GPU if there is one (PyTorch calls both cuda), otherwise the CPU.
-    Raises `GpuUnusable` if the daemon counts on a GPU."""
+    Raises `GpuUnusable` if the daemon counts on a GPU, or if the GPU is too old."""
     if torch.cuda.is_available():
+        # PyTorch would accept such a card, and fail at its first kernel.
+        major, minor = torch.cuda.get_device_capability(0)
+        if torch.version.hip is None and major + minor / 10 < nvidia.TURING:
+            raise GpuUnusable(nvidia.TOO_OLD)
         return torch.device("cuda", 0)
     if is_gpu_required():
         try:
