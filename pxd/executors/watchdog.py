@@ -1,6 +1,8 @@
 """Decides when a worker that loads or encodes an image counts as hung."""
 
+import operator
 from contextlib import suppress
+from typing import NamedTuple
 
 import psutil
 
@@ -21,6 +23,16 @@ def image_timeout_s(tokens: int) -> float:
     return min(MIN_IMAGE_S + IMAGE_TOKEN_S * tokens, MAX_IMAGE_S)
 
 
+class _Counts(NamedTuple):
+    """A process's bytes. No one count will do: memory may be full, and FUSE uses no disk."""
+
+    resident: int = 0
+    """This shows only that it is alive, since llama.cpp faults its buffers in before it reads."""
+    mapped: int = 0
+    from_disk: int = 0
+    from_files: int = 0
+
+
 class LoadWatch:
     """Sees from outside that a load still reads. An engine may report nothing meanwhile: on Linux,
     llama.cpp reads a mapped file within one system call."""
@@ -30,7 +42,7 @@ class LoadWatch:
         self._weight_bytes = weight_bytes
         self._progress = progress
         self._at_start = self._measure()
-        self._num_read = 0
+        self._touched = 0
         self._done = 0.0
         self._done_before_engine: float | None = None
 
@@ -41,22 +53,24 @@ class LoadWatch:
             self._done_before_engine = self._done
         self._progress(done + (1 - done) * self._done_before_engine)
 
-    def _measure(self) -> list[int]:
-        """Return two counts of bytes. Memory may be full, and FUSE's reads count as no I/O."""
-        counts = []
-        with suppress(psutil.Error, OSError, AttributeError):  # macOS has no `io_counters`.
+    def _measure(self) -> _Counts:
+        with suppress(psutil.Error, OSError):
             process = psutil.Process(self._pid)
-            counts.append(process.memory_info().rss)
-            counts.append(process.io_counters().read_bytes)
-        return counts
+            memory = process.memory_info()
+            if not psutil.LINUX:
+                return _Counts(resident=memory.rss, mapped=memory.rss)
+            io = process.io_counters()
+            return _Counts(memory.rss, memory.shared, io.read_bytes, io.read_chars)
+        return _Counts()
 
     def poll_progress(self) -> bool:
-        """Return whether the worker has read more, and if so, report about how far it is."""
-        counts = zip(self._measure(), self._at_start, strict=False)
-        num_read = max((now - start for now, start in counts), default=0)
-        if not self._num_read + MIN_READ_BYTES <= num_read <= MAX_REREADS * self._weight_bytes:
+        """Return whether the worker has got further, and if so, report about how far it is."""
+        growth = _Counts(*map(operator.sub, self._measure(), self._at_start))
+        num_touched = max(growth)
+        if not self._touched + MIN_READ_BYTES <= num_touched <= MAX_REREADS * self._weight_bytes:
             return False
-        self._num_read = num_read
-        self._done = 0.9 * min(num_read / self._weight_bytes, 1)
+        self._touched = num_touched
+        num_read = max(growth.mapped, growth.from_disk, growth.from_files)
+        self._done = max(self._done, 0.9 * min(num_read / self._weight_bytes, 1))
         self._progress(self._done)
         return True

@@ -63,11 +63,13 @@ class FakeEngine:
             subprocess.run(
                 [spec.path, "-c", 'until [ -e "$0.done" ]; do :; done; read _'], stdin=os.pipe()[0]
             )
-        if spec.path == "/slow-disk":
+        if spec.path in ("/slow-disk", "/prefault"):
             weights = []
-            for _ in range(20):
-                weights.append(b"w" * (spec.weight_bytes // 20))
-                time.sleep(0.15)
+            size = spec.weight_bytes // 20
+            with open("/dev/zero", "rb") as file:
+                for _ in range(20):
+                    weights.append(file.read(size) if spec.path == "/slow-disk" else b"w" * size)
+                    time.sleep(0.15)
             time.sleep(600)
         if spec.path == "/vision":
             config = RunnerConfig(True, True, 1, 4, encode_image=self.encode_image)

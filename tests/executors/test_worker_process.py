@@ -312,8 +312,9 @@ async def test_running_compiler_defers_the_load_timeout(
 
 
 @pytest.mark.slow
-async def test_silent_load_times_out_only_after_disk_reads_stop() -> None:
-    spec = LoadSpec(path="/slow-disk", start=0, end=1, weight_bytes=200 << 20)
+@pytest.mark.parametrize("path", ["/slow-disk", "/prefault"])
+async def test_silent_load_lives_while_it_works_and_its_bar_counts_only_reads(path: str) -> None:
+    spec = LoadSpec(path=path, start=0, end=1, weight_bytes=200 << 20)
     fractions: list[float] = []
     with trio.fail_after(DEADLINE_S):
         async with fake_executor(reply_timeout=2.0) as executor:
@@ -321,7 +322,9 @@ async def test_silent_load_times_out_only_after_disk_reads_stop() -> None:
                 await executor.load(LoadSpec(path="/", start=0, end=1), lambda _: None)
             with pytest.raises(ExecutorDied, match="no reply for 2 s"):
                 await executor.load(spec, fractions.append)
-    assert fractions[-1] > 0.8
+    assert len(fractions) > 1
+    is_only_resident = path == "/prefault" and sys.platform == "linux"
+    assert fractions[-1] < 0.1 if is_only_resident else fractions[-1] > 0.8
 
 
 async def test_a_step_that_takes_far_longer_than_others_is_a_hang() -> None:
