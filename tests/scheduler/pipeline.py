@@ -15,7 +15,7 @@ from pxd.scheduler.placeholders import fill_placeholders
 from pxd.scheduler.requests import EngineRequest
 from pxd.scheduler.scheduler import NO_LIMITS, Scheduler
 from pxd.scheduler.scheduler_config import StepLimits
-from pxd.wire import PLACEHOLDER, ImageSpan, SampledToken
+from pxd.wire import PLACEHOLDER, ImageSpan, Logprobs, SampledToken
 from pxd.worker.kv_cache.block_tables import BlockTables, move_keys
 
 GREEDY = SamplingParams(temperature=0)
@@ -55,10 +55,17 @@ def answer(tokens: list[int] | range, count: int) -> list[int]:
     return known[len(list(tokens)) :]
 
 
-def drawn(known: list[int], given: tuple[int, ...], *, ends: bool) -> int:
+def score(tokens: Sequence[int]) -> Logprobs:
+    """The last token's logprob, which depends on all of them."""
+    return Logprobs(-next_token(list(tokens)), ())
+
+
+def sample(number: int, known: list[int], given: tuple[int, ...], *, ends: bool) -> SampledToken:
+    token = EOS if ends else next_token(known)
     if len(known) <= len(given):
-        return given[len(known) - 1]
-    return EOS if ends else next_token(known)
+        token = given[len(known) - 1]
+    logprobs = score([*known, token]) if given else None
+    return SampledToken(number, len(known), token, logprobs=logprobs)
 
 
 class Oracle:
@@ -148,8 +155,8 @@ class Pipeline:
             assert row.num_samples <= row.num_tokens
             for place in range(len(known) - row.num_samples + 1, len(known) + 1):
                 ends = self.ends.get(row.request_id) == place
-                token = drawn(known[:place], self.given[row.request_id], ends=ends)
-                sampled.append(SampledToken(row.request_id, place, token))
+                given = self.given[row.request_id]
+                sampled.append(sample(row.request_id, known[:place], given, ends=ends))
             if row.num_samples > 1:
                 self.num_draft_tokens[row.request_id] = row.num_samples - 1
         return sampled
@@ -219,8 +226,8 @@ class SharingPipeline:
             known = self.known(row.request_id)
             for place in range(len(known) - row.num_samples + 1, len(known) + 1):
                 ends = self.ends.get(row.request_id) == place
-                token = drawn(known[:place], self.given[row.request_id], ends=ends)
-                sampled.append(SampledToken(row.request_id, place, token))
+                given = self.given[row.request_id]
+                sampled.append(sample(row.request_id, known[:place], given, ends=ends))
             if row.num_samples > 1:
                 self.num_draft_tokens[row.request_id] = row.num_samples - 1
         return sampled

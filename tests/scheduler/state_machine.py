@@ -29,6 +29,7 @@ from tests.scheduler.pipeline import (
     answer,
     image,
     request,
+    score,
     seen,
 )
 
@@ -121,7 +122,7 @@ class SchedulerMachine(RuleBasedStateMachine):
             number,
             tokens[: len(tokens) - len(given)],
             new + len(given),
-            sampling=SamplingParams(temperature=0),
+            sampling=SamplingParams(temperature=0, logprobs=0 if scored else None),
             task=Score(given) if scored else Generate(),
             eos=frozenset({EOS}),
             priority=priority,
@@ -197,7 +198,12 @@ class SchedulerMachine(RuleBasedStateMachine):
                 continue
             for result in self.scheduler.step_done(number, sampled, seconds=1.0):
                 assert result.request_id not in self.ended
-                self.answers[result.request_id] += result.tokens
+                earlier = self.answers[result.request_id]
+                if self.given[result.request_id]:
+                    known = [self.prompts[result.request_id][0][0], *earlier, *result.tokens]
+                    ends = range(len(earlier) + 2, len(known) + 1)
+                    assert [*result.logprobs] == [score(known[:end]) for end in ends]
+                earlier += result.tokens
                 if result.finish:
                     self.ended[result.request_id] = result.finish
 

@@ -2,8 +2,8 @@
 
 import torch
 
-from pxd.executors.unusable_gpu import fail_if_gpu_required, is_gpu_required
 from pxd.executors.protocol import GpuUnusable
+from pxd.executors.unusable_gpu import fail_if_gpu_required, is_gpu_required
 from pxd.machine import hardware, nvidia
 from pxd.worker.loading.stage_memory import available_host_memory
 
