@@ -11,6 +11,7 @@ The head runs lazily: `add` queues tokens, which it reads once `MAX_MTP_BATCH` h
 draft is wanted.
 """
 
+import math
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -24,6 +25,8 @@ from pxd.scheduler.sampling import SamplingState
 from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT, NewRequest, Row
 from pxd.worker.runner import BlockHead, DraftCache, MtpHead, MtpRow
 from pxd.worker.sampling.array_ops import Array
+from pxd.worker.sampling.candidates import Candidates
+from pxd.worker.sampling.host_sampling import sample_among
 from pxd.worker.sampling.sampler import Sampler
 
 MAX_MTP_BATCH = 128
@@ -144,12 +147,13 @@ class MtpDrafter(Drafter):
         for offset in range(1, count + 1):
             logits, hidden = self._head(rows)
             for index, context in enumerate(contexts):
-                own = slice(index, index + 1)
                 params = requests[index].params
-                token = context.sampler.sample(logits[own], params, context.next_position + offset)
+                token = context.sampler.sample(
+                    logits, index, params, context.next_position + offset
+                )
                 drafts[index].append(token)
                 position = context.num_cached + offset
-                rows[index] = MtpRow([token], hidden[own], position, context.sequence)
+                rows[index] = MtpRow([token], hidden[index : index + 1], position, context.sequence)
         return drafts
 
 
@@ -183,8 +187,10 @@ class BlockDrafter(Drafter):
         block = self._head.draft(request.token, context.num_cached, context.sequence)
         if isinstance(block, list):
             return block
-        rows = enumerate(block[:, None], context.next_position + 1)
-        return [context.sampler.sample(logits, request.params, index) for index, logits in rows]
+        return [
+            context.sampler.sample(block, row, request.params, context.next_position + 1 + row)
+            for row in range(len(block.totals if isinstance(block, Candidates) else block))
+        ]
 
 
 def open_drafter(head: MtpHead | BlockHead | None, sampler: Sampler) -> Drafter | None:
@@ -200,12 +206,18 @@ class _DraftSampler:
         self._sampler = sampler
         self._state: SamplingState | None = None
 
-    def sample(self, logits: Array, params: SamplingParams, position: int) -> int:
-        """Sample from `logits` ``(1, vocab)``."""
+    def sample(
+        self, logits: Array | Candidates, row: int, params: SamplingParams, position: int
+    ) -> int:
+        """Sample from a row of `logits`. A draft need not be exact, so candidates always do."""
         params = _strip_history_params(params)
         if self._state is None or self._state.params != params:
             self._state = self._sampler.open(NewRequest(0, params))  # The id is a dummy.
-        [token] = self._sampler.sample(logits, [self._state], positions=[position], request_ids=[0])
+        if isinstance(logits, Candidates):
+            if math.isnan(logits.totals[row]):
+                raise ArithmeticError("its drafter's logits are not finite")
+            return sample_among(logits.tokens[row], logits.logits[row], self._state, position)
+        [token] = self._sampler.sample(logits[row : row + 1], [self._state], [position], [0])
         assert isinstance(token, int)
         return token
 

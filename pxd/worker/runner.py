@@ -330,9 +330,9 @@ class DraftCache(Protocol):
 class MtpHead(DraftCache, Protocol):
     """A drafter that makes one token for each sequence in a pass."""
 
-    def __call__(self, rows: Sequence[MtpRow]) -> tuple[Array, NDArray[np.float32]]:
-        """Return the logits ``(rows, vocab)`` after each row's last token, and the hidden states
-        ``(rows, hidden)`` to feed back. The next call may overwrite the logits."""
+    def __call__(self, rows: Sequence[MtpRow]) -> tuple[Array | Candidates, NDArray[np.float32]]:
+        """Return the logits ``(rows, vocab)`` after each row's last token, or their candidates,
+        and the hidden states ``(rows, hidden)`` to feed back. The next call may overwrite them."""
 
 
 class BlockHead(DraftCache, Protocol):
@@ -341,8 +341,11 @@ class BlockHead(DraftCache, Protocol):
     def read(self, hidden: NDArray[np.float32], position: int, sequence: int) -> None:
         """Add tokens to its KV cache, given their `ForwardOutput.mtp_hidden`."""
 
-    def draft(self, token: int, position: int, sequence: int) -> NDArray[np.float32] | list[int]:
-        """Return the logits ``(drafts, vocab)`` of the tokens after `token`, or its own choice."""
+    def draft(
+        self, token: int, position: int, sequence: int
+    ) -> NDArray[np.float32] | Candidates | list[int]:
+        """Return the logits ``(drafts, vocab)`` of the tokens after `token`, their candidates, or
+        its own choice."""
 
 
 class RunnerConfig(NamedTuple):

@@ -13,7 +13,7 @@ import ctypes
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass, replace
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 import numpy as np
@@ -249,7 +249,7 @@ class LlamaContext:
                 batch = replace(batch, outputs=np.zeros_like(batch.outputs))
             return self._cutter.read(self._run_stage(self._cutter, batch), batch.out)
         self._run_to_logits(batch)
-        logits = self._read_logits(batch)
+        logits = self._read_logits(batch.outputs.tobytes().count(1))
         return logits.copy() if copy else logits
 
     def decode_for_sampling(self, batch: Batch) -> Floats | DeviceLogits:
@@ -257,12 +257,22 @@ class LlamaContext:
         outputs = batch.outputs.tobytes()
         if self._finder is None or not any(outputs):
             return self.decode(batch, copy=False)
-        self._finder.begin(self.pointer, outputs.count(1), outputs + batch.sequences.tobytes())
+        shape = outputs + batch.sequences.tobytes()
+        return self._run_for_sampling(partial(self._run_to_logits, batch), outputs.count(1), shape)
+
+    def _run_for_sampling(
+        self, run: Callable[[], None], num_rows: int, shape: bytes
+    ) -> Floats | DeviceLogits:
+        """Return the logits of the pass that `run` makes; see `CandidateFinder.begin`."""
+        if self._finder is None:
+            run()
+            return self._read_logits(num_rows)
+        self._finder.begin(self.pointer, num_rows, shape)
         try:
-            self._run_to_logits(batch)
+            run()
         finally:
             are_on_device = self._finder.end()
-        return self._finder.read() if are_on_device else self._read_logits(batch)
+        return self._finder.read() if are_on_device else self._read_logits(num_rows)
 
     def _run_to_logits(self, batch: Batch) -> None:
         if self._cutter is None:
@@ -270,9 +280,8 @@ class LlamaContext:
         else:
             self._run_stage(self._cutter, batch)
 
-    def _read_logits(self, batch: Batch) -> Floats:
-        num_outputs = batch.outputs.tobytes().count(1)
-        return self._read_output(llama.llama_get_logits, num_outputs, self.model.vocab_size)
+    def _read_logits(self, num_rows: int) -> Floats:
+        return self._read_output(llama.llama_get_logits, num_rows, self.model.vocab_size)
 
     def decode_dummy_token(self, sequence: int) -> None:
         """Run a meaningless token at the start of an empty sequence."""

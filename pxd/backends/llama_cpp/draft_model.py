@@ -27,6 +27,7 @@ from pxd.wire import MAX_MTP_TOKENS, MTP_CONTEXT
 from pxd.worker.checks.fast_paths import is_fast_path_allowed, record_fast_path, try_fast_path
 from pxd.worker.mtp import MAX_MTP_BATCH
 from pxd.worker.runner import MtpRow
+from pxd.worker.sampling.candidates import Candidates, DeviceLogits
 
 _LARGE_HEADS = ("glm5-next",)
 """Their built-in MTP head takes gigabytes. It is loaded like a draft file, so that it can yield."""
@@ -41,6 +42,9 @@ class LlamaBlockHead(LlamaContext):
         size = ContextSize(
             MTP_CONTEXT, self.max_sequences, batch=MAX_MTP_BATCH, outputs=MAX_MTP_TOKENS + 1
         )
+        self._num_candidates: int = llama.llama_model_dflash_selector_top_k(model.pointer)
+        if self._num_candidates:  # DFlash2 selects its own.
+            options = options._replace(finds_candidates=False)
         super().__init__(model, size, options)
         setting = partial(read_metadata_value, header)
         # A block is the last token and then masks. Each mask's row drafts its own position, but
@@ -50,17 +54,18 @@ class LlamaBlockHead(LlamaContext):
         num_rows = min(setting(".block_size", int, 16), self._first_row + MAX_MTP_TOKENS)
         self._masks = [setting("tokenizer.ggml.mask_token_id", int)] * (num_rows - 1)
         self._has_causal_blocks = setting(".attention.causal", bool, False)
-        self._num_candidates: int = llama.llama_model_dflash_selector_top_k(model.pointer)
         if self._num_candidates:
             self.keep_all_rows()
 
     def read(self, hidden: Floats, position: int, sequence: int) -> None:
         self._decode_at(position, sequence, hidden, wants_logits=False)
 
-    def draft(self, token: int, position: int, sequence: int) -> Floats | list[int]:
+    def draft(self, token: int, position: int, sequence: int) -> Floats | Candidates | list[int]:
         block = np.array([token, *self._masks], np.int32)
         width = self._num_candidates
         logits = self._decode_at(position, sequence, block, wants_logits=not width)
+        if isinstance(logits, DeviceLogits):
+            return logits.candidates.take(range(self._first_row, len(block)))
         if not width:
             return logits[self._first_row :]
         # A row of DFlash2 has its candidates, then their scores after each of the previous row's.
@@ -68,19 +73,20 @@ class LlamaBlockHead(LlamaContext):
         choice = 0
         for row in self.mtp_hidden(len(block))[1:]:
             scores = row[width : width + width * width].reshape(width, width)
-            choice = int(_check_finite(scores[choice]).argmax())
+            check_finite(scores[choice])
+            choice = int(scores[choice].argmax())
             tokens.append(int(row[choice]) % self.model.vocab_size)
         return tokens
 
     def _decode_at(
         self, position: int, sequence: int, inputs: np.ndarray, *, wants_logits: bool
-    ) -> Floats:
+    ) -> Floats | DeviceLogits:
         self.remove(sequence, position)
         positions = np.arange(position, position + len(inputs), dtype=np.int32)
         sequences = np.full_like(positions, sequence)
         outputs = np.full(len(inputs), wants_logits)
         batch = Batch(inputs, positions, sequences, outputs, causal=self._has_causal_blocks)
-        return self.decode(batch)
+        return self.decode_for_sampling(batch)
 
 
 DraftHead = LlamaMtpHead | LlamaBlockHead
@@ -184,6 +190,7 @@ class DraftModel:
             return LlamaMtpHead(model, self._options)
         options = ContextOptions(
             flash_attention=self._options.flash_attention,
+            finds_candidates=self._options.finds_candidates,
             lender=context.pointer if context else None,
         )
         return LlamaBlockHead(model, options, header)
@@ -194,13 +201,14 @@ def _test_first_pass(context: LlamaContext, head: DraftHead) -> None:
     context.decode_dummy_token(0)
     hidden = context.mtp_hidden(1)
     if isinstance(head, LlamaMtpHead):
-        _check_finite(head([MtpRow([0], hidden)])[0])
+        check_finite(head([MtpRow([0], hidden)])[0])
     else:
         head.read(hidden, position=0, sequence=0)
-        _check_finite(np.asarray(head.draft(0, position=1, sequence=0)))
+        check_finite(head.draft(0, position=1, sequence=0))
 
 
-def _check_finite(logits: Floats) -> Floats:
-    if not np.isfinite(logits.max()):  # A reduced vocabulary leaves -inf for the other tokens.
+def check_finite(logits: Floats | Candidates | list[int]) -> None:
+    """Raise `ArithmeticError` for NaN or infinity. A reduced vocabulary leaves -inf."""
+    values = logits.totals if isinstance(logits, Candidates) else logits
+    if not np.isfinite(np.max(values)):
         raise ArithmeticError("its drafter's logits are not finite")
-    return logits

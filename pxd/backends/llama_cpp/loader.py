@@ -15,7 +15,7 @@ import numpy as np
 
 from pxd.backends.llama_cpp.allocator import ContextAllocator
 from pxd.backends.llama_cpp.context import ContextOptions
-from pxd.backends.llama_cpp.draft_model import DraftModel
+from pxd.backends.llama_cpp.draft_model import DraftModel, check_finite
 from pxd.backends.llama_cpp.library import find_gpus, free_memory, has_dedicated_vram, llama
 from pxd.backends.llama_cpp.model import (
     Embedding,
@@ -109,6 +109,9 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     measure = partial(measure_layers, simulated, loaded, options, layers)
     layer_sizes = run_once("layer sizes", LayerSizes, measure)
     device_bytes = _check_memory(own, host_layers)
+    # With unified memory, the host reads logits as fast as the device does.
+    if is_last and has_dedicated_vram() and simulated.vocab_size >= MIN_VOCAB_SIZE:
+        options = options._replace(finds_candidates=use_fast_path("device-top-k"))
     has_mtp = False
     # If all layers keep their experts in RAM, so does the MTP head.
     has_mtp_on_host = spec.host_layers == len(layers)
@@ -149,13 +152,7 @@ def load_runner(spec: LoadSpec, progress: Progress) -> LlamaRunner:
     # Plans count the embedding table on the card, but llama.cpp leaves it on the host.
     # The exception is a tied table that also serves as this stage's lm_head.
     has_table_on_host = has_dedicated_vram() and spec.start == 0 and not (files.tied and is_last)
-    # With unified memory, the host reads logits as fast as the device does.
-    can_find_candidates = is_last and has_dedicated_vram() and model.vocab_size >= MIN_VOCAB_SIZE
-    options = options._replace(
-        part=part,
-        feeds_mtp=mtp_head is not None,
-        finds_candidates=can_find_candidates and use_fast_path("device-top-k"),
-    )
+    options = options._replace(part=part, feeds_mtp=mtp_head is not None)
     allocator = ContextAllocator(
         model,
         simulated,
@@ -244,7 +241,6 @@ def _open_mtp_head(
         nonlocal mtp_head
         mtp_head = LlamaMtpHead(model, options, None if has_embeddings else Embedding(header))
         logits, _ = mtp_head([MtpRow([0], np.zeros((1, model.output_size), np.float32))])
-        if not np.isfinite(logits).all():
-            raise ArithmeticError("its logits are not finite")
+        check_finite(logits)
 
     return mtp_head if try_fast_path("mtp", run) else None

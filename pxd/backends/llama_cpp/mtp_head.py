@@ -7,6 +7,7 @@ context has a sequence for each request that it drafts for.
 
 import ctypes
 from collections.abc import Sequence
+from functools import partial
 
 import numpy as np
 
@@ -20,6 +21,7 @@ from pxd.scheduler.cache_sizes import HOUSEHOLD_REQUESTS
 from pxd.wire import MAX_MTP_ROWS, MTP_CONTEXT
 from pxd.worker.mtp import MAX_MTP_BATCH
 from pxd.worker.runner import MtpRow
+from pxd.worker.sampling.candidates import Candidates, DeviceLogits
 
 ARCHITECTURES = (
     "qwen35",
@@ -32,6 +34,7 @@ ARCHITECTURES = (
     "deepseek32",
 )
 """The architectures whose MTP head is tested. Some others chain heads, or cannot roll back."""
+_DECODE = llama.LLAMA_PROCESS_TYPE_DECODE
 
 
 def head_tensors(header: GgufHeader) -> dict[str, GgufTensor]:
@@ -78,20 +81,20 @@ class LlamaMtpHead(LlamaContext):
         llama.llama_set_embeddings_nextn(self.pointer, True, self._is_masked)
         self._embedding = embedding
 
-    def __call__(self, rows: Sequence[MtpRow]) -> tuple[Floats, Floats]:
+    def __call__(self, rows: Sequence[MtpRow]) -> tuple[Floats | Candidates, Floats]:
         # `llama_decode` cannot take a hidden state beside an embedding.
         batch = llama.llama_batch_ext_init(self.pointer)
         try:
             last_indices = [self._add_row(batch, row) for row in rows]
-            self._compute(
-                lambda: llama.llama_process(self.pointer, llama.LLAMA_PROCESS_TYPE_DECODE, batch)
-            )
+            start = partial(llama.llama_process, self.pointer, _DECODE, batch)
+            shape = bytes([*last_indices, *(row.sequence for row in rows)])
+            logits = self._run_for_sampling(partial(self._compute, start), len(rows), shape)
         finally:
             llama.llama_batch_ext_free(batch)
-        logits = self._read_output(llama.llama_get_logits, len(rows), self.model.vocab_size)
-        if self._is_masked:
-            return logits, self.mtp_hidden(len(rows))
-        return logits, self.mtp_hidden(last_indices[-1] + 1)[last_indices]
+        hidden = self.mtp_hidden(len(rows) if self._is_masked else last_indices[-1] + 1)
+        if len(hidden) > len(rows):
+            hidden = hidden[last_indices]
+        return logits.candidates if isinstance(logits, DeviceLogits) else logits, hidden
 
     def _add_row(self, batch: int, row: MtpRow) -> int:
         """Copy a row into a `llama_batch_ext`, and return the index of its last token there."""

@@ -122,6 +122,16 @@ def try_sample_from_top(
     return wide if narrow == wide else None
 
 
+def sample_among(
+    tokens: NDArray[np.int32], logits: NDArray[np.float32], state: SamplingState, position: int
+) -> int:
+    """Sample as if the vocabulary had only `tokens`, whose largest logit must be finite."""
+    order = np.lexsort((tokens, -logits))[: 1 if state.is_greedy else state.top_k or None]
+    ranked = list(zip((-logits[order]).tolist(), tokens[order].tolist(), strict=True))
+    token = None if state.is_greedy else _sample_ranked(ranked, len(ranked), None, state, position)
+    return ranked[0][1] if token is None else token
+
+
 def _sample_ranked(
     ranked: list[tuple[float, int]],
     k: int,

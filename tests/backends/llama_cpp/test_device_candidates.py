@@ -1,5 +1,7 @@
 """A card that finds candidates gives the tokens of a host that reads all logits."""
 
+import operator
+
 import pytest
 
 pytest.importorskip("llama_cpp")
@@ -10,6 +12,7 @@ from pxd.backends.llama_cpp.library import llama
 from pxd.cluster.reports import FastPath
 from pxd.request_options import SamplingParams, Score
 from pxd.worker.checks import fast_paths
+from pxd.worker.mtp import MtpDrafter
 from tests.backends.llama_cpp.answers import message
 from tests.backends.llama_cpp.tiny_mtp import SPLIT, WHOLE, start, with_head
 from tests.models.gguf_files import directory_of
@@ -57,6 +60,37 @@ def test_no_logits_leave_the_card_for_a_top_k(card, tmp_path, monkeypatch):
     assert answer(pipeline, SETTINGS["top-k"]) == expected
     assert not rows
     assert not copied.any()
+
+
+@pytest.mark.parametrize("sampling", SETTINGS)
+def test_drafts_read_no_row_and_are_mostly_those_of_the_host(card, tmp_path, monkeypatch, sampling):
+    pipeline = start(directory_of(with_head(tmp_path, "qwen35"), tmp_path), WHOLE)
+    head = pipeline.engines[0].runner.config.mtp_head
+    drafts = []
+    draft = MtpDrafter.draft
+    monkeypatch.setattr(
+        MtpDrafter, "draft", lambda *args: drafts.append(draft(*args)) or drafts[-1]
+    )
+
+    def first_drafts():
+        """Return those after each prompt, which earlier drafts have no part in."""
+        drafts.clear()
+        for prompt in PROMPTS:
+            pipeline.start()
+            pipeline.run([prompt], 1, drafts=3, sampling=SETTINGS[sampling])
+        return [token for [tokens] in drafts for token in tokens]
+
+    answer(pipeline, SETTINGS[sampling], drafts=3)  # The first results are checked.
+    with monkeypatch.context() as patch:
+        patch.setattr(head, "_read_logits", None)
+        patch.setattr(head._finder, "_read_rows", None)
+        on_device = first_drafts()
+    head._finder = None
+    on_host = first_drafts()
+    assert len(on_device) == len(on_host) == 3 * len(PROMPTS)
+    # Without a top-k, a token beyond the candidates may win on the host.
+    min_equal = len(on_host) // 2 if sampling in ("top-p", "unfiltered") else len(on_host)
+    assert sum(map(operator.eq, on_device, on_host)) >= min_equal
 
 
 def test_a_wrong_top_k_is_noticed_and_never_used(card, tmp_path, monkeypatch, caplog):

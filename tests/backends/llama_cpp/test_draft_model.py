@@ -65,6 +65,14 @@ def test_drafts_are_those_of_llama_server(tmp_path: Path, kind: str, bounds: Seq
     assert drafts[:NUM_DRAFTS] == json.loads(SERVER_DRAFTS.read_text())[kind]
 
 
+@pytest.mark.usefixtures("card")
+@pytest.mark.parametrize("kind", extended_except(list(TARGETS), "mtp", "dspark"))
+def test_drafts_from_a_cards_candidates_are_those_of_llama_server(
+    tmp_path: Path, kind: str
+) -> None:
+    test_drafts_are_those_of_llama_server(tmp_path, kind, WHOLE)
+
+
 @whole_and_split
 @pytest.mark.parametrize("kind", extended_except(list(TARGETS), "dflash"))
 def test_drafts_keep_output_with_prefix_hits_and_concurrent_requests(

@@ -144,7 +144,8 @@ def test_missing_or_nan_mtp_head_is_disabled_and_the_model_still_serves(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fault: str
 ) -> None:
     if fault == "missing":
-        monkeypatch.delitem(MTP, "nextn.eh_proj")
+        # Undoing a `delitem` would reorder the tensors, and so change later tests' weights.
+        monkeypatch.setitem(MTP, "nextn.eh_proj", ())
     file = with_head(tmp_path, "qwen35")
     if fault == "not-finite":
         with file.open("r+b") as opened:

@@ -167,7 +167,8 @@ def _start_pxd(name: str, setup: Setup, num_users: int, stack: ExitStack) -> _St
     options = [common]
     if kind == "pxd2":
         layers = setup.count_layers()
-        common += ["--memory", f"{0.45 * setup.gpu.free_bytes() / 2**30:.1f}GB"]
+        if not setup.gpu.is_simulated:  # Each daemon has a simulated card of its own.
+            common += ["--memory", f"{0.45 * setup.gpu.free_bytes() / 2**30:.1f}GB"]
         halves = (f"1-{layers // 2}", f"{layers // 2 + 1}-{layers}")
         options = [[*common, "--layers", half] for half in halves]
     # The crowd's start finds the model imported and checked, as a restart does.
