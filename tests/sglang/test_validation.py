@@ -1,14 +1,17 @@
 """Validation at load finds what a GPU could get wrong; each fault here is made on purpose."""
 
+import os
 from collections.abc import Callable
 from contextlib import closing
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 import torch
 
+from pxd.backends.sglang import patches, runtime
 from pxd.backends.sglang.graph_sizes import GRAPH_BATCH_SIZES
 from pxd.executors.protocol import ExecutorError, LoadSpec, StageInfo
 from pxd.model_options import ModelVariant
@@ -61,6 +64,65 @@ def test_a_wrong_kernel_is_refused(
         pytest.raises(ExecutorError, match=words),
     ):
         load(engine, path, 1, 3)
+
+
+def qwen3_5_may_take_its_shortcut_for_cuda() -> None:
+    from sglang.srt.models import qwen3_5
+
+    decide = qwen3_5.Qwen3_5ForCausalLM._uses_plain_eager_layers
+
+    def decide_as_on_cuda(*arguments: Any) -> bool:
+        with patch.object(qwen3_5, "_is_cuda", True):
+            return decide(*arguments)
+
+    qwen3_5.Qwen3_5ForCausalLM._uses_plain_eager_layers = decide_as_on_cuda
+
+
+def without_the_remedy() -> None:
+    patches.disable_fixed_layer_list = lambda _: None
+
+
+def test_a_whole_dense_qwen3_5_runs_all_layers_after_its_validation(tmp_path: Path) -> None:
+    path = make_torch_model("qwen3_5", tmp_path / "model")
+    reference = Reference(path)
+    num_layers = len(reference.model.model.layers)
+    prepare = as_gpu.as_gpu, qwen3_5_may_take_its_shortcut_for_cuda
+    with closing(RemoteEngine(prepare=prepare)) as engine:
+        load(engine, path, 0, num_layers)
+        pipeline = Pipeline([engine])
+        pipeline.prefill(1, PROMPT)
+        [token] = pipeline.step([(1, len(PROMPT) - 1, PROMPT[-1:], 1)])
+    assert [token] == reference.answer(PROMPT, 1)
+    # Once this load works, the patch can go.
+    with (
+        closing(RemoteEngine(prepare=(*prepare, without_the_remedy))) as engine,
+        pytest.raises(ExecutorError, match="no attribute 'tensors'"),
+    ):
+        load(engine, path, 0, num_layers)
+
+
+def write_tuning_key(file: Path) -> None:
+    allocate_pools = runtime.allocate_pools
+
+    def allocate_and_write(*arguments: Any) -> None:
+        from sglang.srt.model_executor.runner import flashinfer_autotune
+
+        allocate_pools(*arguments)
+        os.write(descriptor, flashinfer_autotune._autotune_cache_key(dtype="any").encode() + b" ")
+
+    descriptor = os.open(file, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
+    runtime.allocate_pools = allocate_and_write
+
+
+def test_each_load_of_a_model_finds_the_same_tuning(tmp_path: Path) -> None:
+    path = make_torch_model("llama", tmp_path / "model", num_hidden_layers=2)
+    for _ in range(2):
+        with closing(
+            RemoteEngine(prepare=[partial(write_tuning_key, tmp_path / "keys")])
+        ) as engine:
+            load(engine, path, 0, 2)
+    first, second = (tmp_path / "keys").read_text().split()
+    assert first == second
 
 
 def without_rows(right: Callable[..., Any]) -> Callable[..., Any]:

@@ -19,3 +19,21 @@ These parts have never run:
 One difference is known: SGLang's GPU kernels for Gemma 4's experts use the exact GELU, which
 transformers approximates.
 """
+
+import os
+
+LAUNCHER_VARIABLES = {
+    # PyTorch's newer NCCL backend takes 400 MiB of the GPU for each of SGLang's five groups.
+    "TORCH_DIST_USE_NCCL2": "0",
+    "NCCL_CUMEM_ENABLE": "0",
+    "NCCL_NVLS_ENABLE": "0",
+    "CUDA_DEVICE_MAX_CONNECTIONS": "8",
+    "TRTLLM_ENABLE_PDL": "1",
+    "CUTE_DSL_LOG_LEVEL": "30",
+    "CUTE_DSL_LOG_TO_CONSOLE": "1",
+    "FLASHINFER_LOGGING_LEVEL": "warning",
+}
+"""What SGLang's launcher sets for its workers. PyTorch reads the first when it is imported."""
+
+for _name, _value in LAUNCHER_VARIABLES.items():
+    os.environ.setdefault(_name, _value)

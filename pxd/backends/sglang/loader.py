@@ -13,7 +13,7 @@ import torch
 from pxd.backends.sglang import runtime
 from pxd.backends.sglang.architectures import ARCHITECTURES, read_config
 from pxd.backends.sglang.describe import describe_supported_model
-from pxd.backends.sglang.graph_sizes import choose_graph_sizes
+from pxd.backends.sglang.graph_sizes import choose_graph_sizes, estimate_attention_bytes
 from pxd.backends.sglang.images import add_mrope_settings, get_supported_vision
 from pxd.backends.sglang.rank_runner import RankRunner
 from pxd.backends.sglang.ranks import Ranks
@@ -81,9 +81,14 @@ def load_runner(spec: LoadSpec, progress: Progress) -> ModelRunner:
         check_weights_fit(cdiv(weight_bytes, spec.num_gpus), free_bytes, LOW_MEMORY_ADVICE)
         min_working_bytes = spec.min_working_bytes + encoding_bytes
         needed_bytes = cdiv(weight_bytes + spec.kv_bytes, spec.num_gpus) + min_working_bytes
+        multiprocessors = runtime.count_triton_multiprocessors(device.type)
+        attention_bytes = estimate_attention_bytes(
+            text_config, description.context, multiprocessors
+        )
         graph_sizes = choose_graph_sizes(
             context=description.context,
-            num_logits=text_config.vocab_size if spec.end == model_files.layers else 0,
+            num_logits=text_config.vocab_size,
+            attention_bytes=cdiv(attention_bytes, spec.num_gpus),
             spare_bytes=free_bytes - needed_bytes - EXECUTOR_KINDS["sglang"].gpu_overhead,
             working_bytes=spec.min_working_bytes,
         )

@@ -24,6 +24,7 @@ _POOL_SIZES = Patch(
     "sglang.srt.mem_cache.kv_cache_configurator:KVCacheConfigurator._resolve_memory_pool_config"
 )
 _WARM_UP = Patch("sglang.srt.model_executor.runner.base_runner:BaseRunner._warmup_pp_kernels")
+_TUNING_KEY = Patch("sglang.srt.model_executor.runner.flashinfer_autotune:_autotune_cache_key")
 _READ_WEIGHTS = Patch("sglang.srt.model_loader.loader:DefaultModelLoader._get_all_weights")
 _EMBEDDING = Patch("sglang.srt.layers.vocab_parallel_embedding:VocabParallelEmbedding.__init__")
 _LOGITS = Patch("sglang.srt.layers.logits_processor:LogitsProcessor.__init__")
@@ -89,6 +90,32 @@ def ignore_ids_beside_embeddings(body: Any) -> None:
         return args if embeddings is None else (None, positions, batch, embeddings, *others)
 
     body.register_forward_pre_hook(drop_ids)
+
+
+def disable_fixed_layer_list(body: Any) -> None:
+    """Keep a dense Qwen3.5 on one GPU from its shortcut for prompts. That always runs the layers of
+    its first pass, which validation ends early, and returns no input for a next stage.
+
+    Remove this when the shortcut honors `end_layer` and `is_last_rank`.
+    """
+    body._plain_eager_layers = False
+
+
+def key_tuning_by(source: str) -> AbstractContextManager[None]:
+    """Within the context, have FlashInfer's tuning saved under the model's own directory. SGLang
+    would use the temporary one that it loads from, and so tune again at every load.
+
+    Remove this when SGLang's key depends only on the model's configuration.
+    """
+    from sglang.srt.runtime_context import get_model
+
+    make_key = _TUNING_KEY.current()
+
+    def make_lasting_key(**options: Any) -> Any:
+        with get_model().override(model_path=source):
+            return make_key(**options)
+
+    return _TUNING_KEY.applied(make_lasting_key)
 
 
 def transform_loaded_weights(

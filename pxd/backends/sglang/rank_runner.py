@@ -64,6 +64,7 @@ class RankRunner:
             check_all_loaded(self.sglang.model)
         if spec.model_type == "gemma4_text":
             patches.ignore_ids_beside_embeddings(self.sglang.model.model)
+        patches.disable_fixed_layer_list(self.sglang.model.model)
         self._device = torch.device(self.sglang.device)
         self._is_first = spec.start == 0
         self._is_last = self._spec.is_last

@@ -16,6 +16,7 @@ import tempfile
 import warnings
 from collections.abc import Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from importlib.util import find_spec
 from typing import Any, NamedTuple
 
 import msgspec
@@ -35,6 +36,9 @@ from pxd.worker.loading.stage_memory import LOW_MEMORY_ADVICE, cache_capacity
 
 ATTENTION_BACKENDS = {"cuda": None, "cpu": "torch_native"}
 """SGLang's attention backend by device. With None, SGLang picks the best for the GPU and model."""
+_HOPPER = 9
+_BLACKWELL = 10
+"""The major compute capabilities of those data center GPUs."""
 
 MEM_FRACTION_STATIC = 0.95
 """The share of memory for weights and KV, though pxd sizes the pools. Without it, SGLang may wait
@@ -177,6 +181,7 @@ def open_runner(spec: SglangStageSpec, all_reduce: SglangAllReduce) -> Any:
     bootstrap.init_layer_runtime(model_config=config)
     unquant.initialize_bf16_gemm_config(config.hf_config.architectures)
     _choose_kernels(config)
+    _permanent_patches.enter_context(patches.key_tuning_by(spec.source))
     with (
         _fill_new_tensors_with_nan(),
         patches.disable_vocab_sharding() if spec.num_ranks > 1 else nullcontext(),
@@ -248,7 +253,7 @@ def _make_server_args(spec: SglangStageSpec, device: str, pp_size: int) -> Any:
         max_running_requests=MAX_SEQS,
         mem_fraction_static=MEM_FRACTION_STATIC,
         mamba_ssm_dtype="float32",
-        attention_backend="triton" if spec.ring_tokens else ATTENTION_BACKENDS[device],
+        attention_backend="triton" if spec.ring_tokens else _choose_attention_backend(device),
         sampling_backend="pytorch",
         # pxd does its own batching, prefix caching and tokenizing.
         disable_radix_cache=True,
@@ -262,6 +267,21 @@ def _make_server_args(spec: SglangStageSpec, device: str, pp_size: int) -> Any:
         log_level="warning",
         random_seed=0,
     )
+
+
+def _choose_attention_backend(device: str) -> str | None:
+    # On Hopper, SGLang picks FlashAttention 3, which it has only for x86, and so not on a GH200.
+    is_hopper = device == "cuda" and torch.cuda.get_device_capability()[0] == _HOPPER
+    return "triton" if is_hopper and not find_spec("sgl_fa3") else ATTENTION_BACKENDS[device]
+
+
+def count_triton_multiprocessors(device: str) -> int:
+    """Return the GPU's multiprocessors if Triton decodes latent attention (MLA) on it; else 0."""
+    if device != "cuda":
+        return 0
+    card = torch.cuda.get_device_properties(0)
+    has_own_kernel = card.major in (_HOPPER, _BLACKWELL) and not _choose_attention_backend(device)
+    return 0 if has_own_kernel else int(card.multi_processor_count)
 
 
 def choose_capacity(spec: SglangStageSpec, min_free_bytes: int) -> tuple[int, int]:

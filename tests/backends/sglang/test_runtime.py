@@ -1,5 +1,8 @@
 """What SGLang is told of a pipeline, and how a checkpoint's gaps are noticed; without SGLang."""
 
+import os
+import subprocess
+import sys
 from types import SimpleNamespace
 
 import pytest
@@ -8,7 +11,7 @@ pytest.importorskip("torch")
 
 import torch
 
-from pxd.backends.sglang import runtime
+from pxd.backends.sglang import LAUNCHER_VARIABLES, runtime
 from pxd.backends.sglang.runtime import (
     CPU_ENGINE_ENV,
     PipelineGroupStub,
@@ -49,6 +52,36 @@ def test_choose_device_requires_cuda_unless_the_cpu_engine_is_enabled(
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
     monkeypatch.setattr(runtime.torch.version, "hip", None)
     assert choose_device() == "cuda"
+
+
+@pytest.mark.parametrize(
+    ("major", "has_fa3", "backend", "multiprocessors"),
+    [(9, True, None, 0), (9, False, "triton", 132), (10, False, None, 0), (12, True, None, 132)],
+)
+def test_a_hopper_without_flash_attention_3_gets_triton(
+    monkeypatch, major, has_fa3, backend, multiprocessors
+):
+    card = SimpleNamespace(major=major, multi_processor_count=132)
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda: (major, 0))
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: card)
+    monkeypatch.setattr(runtime, "find_spec", lambda _: has_fa3)
+    assert runtime._choose_attention_backend("cuda") == backend
+    assert runtime.count_triton_multiprocessors("cuda") == multiprocessors
+
+
+def test_a_worker_has_the_launchers_variables_before_it_imports_pytorch():
+    code = """
+import os, sys
+def watch(event, arguments):
+    if event == "import" and arguments[0] == "torch":
+        print(os.environ.get("TORCH_DIST_USE_NCCL2"), flush=True)
+        os._exit(0)
+sys.addaudithook(watch)
+from pxd.worker.__main__ import Backend
+Backend("sglang").engine()
+"""
+    variables = {name: os.environ[name] for name in os.environ.keys() - LAUNCHER_VARIABLES.keys()}
+    assert subprocess.check_output([sys.executable, "-c", code], env=variables) == b"0\n"
 
 
 def model_of(**parameters: torch.Tensor) -> torch.nn.Module:

@@ -10,8 +10,11 @@ pytest.importorskip("torch")
 import torch
 
 from pxd.backends.torch.attention import AttentionParams
+from pxd.backends.torch.device import choose_device
 from pxd.backends.torch.kv_cache import KVShape, TorchKVCache
 from pxd.backends.torch.paged_attention import PagedAttention
+from pxd.executors.protocol import GpuUnusable
+from pxd.executors.unusable_gpu import is_gpu_too_old
 from pxd.scheduler.blocks import BLOCK_TOKENS, blocks_for
 from pxd.wire import Row
 from pxd.worker.runner import ForwardBatch
@@ -76,3 +79,11 @@ def test_moe_and_recurrent_models_match_cpu_on_simulated_cuda(
     wanted = scores(path, ["torch"], [])
     with pretend_cuda():
         assert scores(path, ["torch"], []) == pytest.approx(wanted, abs=2e-3)
+
+
+@pytest.mark.usefixtures("cuda")
+def test_a_card_before_turing_is_refused_by_name(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: (6, 1))
+    with pytest.raises(GpuUnusable) as refusal:
+        choose_device()
+    assert is_gpu_too_old(str(refusal.value))
