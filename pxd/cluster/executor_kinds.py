@@ -22,7 +22,7 @@ class ExecutorKind(msgspec.Struct, frozen=True, kw_only=True):
     distribution: str = ""  # on PyPI, if that is not the kind's name
     preferred_on: tuple[str, ...] = ()
     """The kinds of device on which it is tried first. The node's main executor still measures the
-    device, and runs what this one cannot. See `pxd/executors/fallbacks.py`."""
+    device, and runs what this one cannot. See `pxd/stages/fallbacks.py`."""
     uses_cpu_beside_gpus: bool = False  # whether a node with GPUs offers its CPU by default
     needs_torch: bool = True
     needs_process_per_model: bool = False

@@ -4,7 +4,7 @@ A Mac uses MLX. Elsewhere MLX uses no GPU, so it only stands in for a missing or
 PyTorch also wins on a CPU: for a model of 100 million weights in bfloat16 it took a twentieth of
 MLX's processor time for prefill, and half of it per decoded token.
 
-NVIDIA GPUs also get SGLang, if it is installed. `fallbacks.py` decides when a model cannot use it.
+NVIDIA GPUs also get SGLang, if it is installed; see also `pxd/stages/fallbacks.py`.
 """
 
 import os

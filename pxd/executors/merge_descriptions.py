@@ -2,7 +2,7 @@
 
 llama.cpp runs GGUF. For safetensors a device has at most two executors: a preferred one, such as
 SGLang, and one that runs more. The preferred one runs every stage, unless it has failed (see
-`fallbacks.py`) or has refused the model. `ModelCost.refusals` tells all nodes of that.
+`stages/fallbacks.py`) or has refused the model. `ModelCost.refusals` tells all nodes of that.
 """
 
 from collections.abc import Mapping

@@ -14,7 +14,7 @@ from pxd.pipeline.running_median import RunningMedian
 from pxd.pipeline.timings import MAX_STALLED_S, STALLED_FACTOR, STALLED_S, PipelineTimings
 from pxd.scheduler.chunk_size import PassCost
 from pxd.scheduler.requests import Generated
-from pxd.serving.pipeline.stage_timings import StageTimings
+from pxd.stages.stage_timings import StageTimings
 from pxd.wire import Row
 
 DECODE = (Row(1, 7, 1, 1),)

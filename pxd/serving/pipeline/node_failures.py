@@ -8,11 +8,11 @@ from pxd.cluster.plan_memory import bytes_reserved_by_models
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import MAX_DOWNGRADES, MAX_QUARANTINED, Downgrade, Quarantine
 from pxd.cluster.reports import FastPath, StageReport
-from pxd.executors.fallbacks import Fallbacks
 from pxd.planning.model import make_device_id
 from pxd.serving.cluster_state.view import Cluster
-from pxd.serving.pipeline import failure_events as events
-from pxd.serving.pipeline.failure_history import Decision, FailureHistory, identify_variant
+from pxd.stages import failure_events as events
+from pxd.stages.failure_history import Decision, FailureHistory, identify_variant
+from pxd.stages.fallbacks import Fallbacks
 
 
 class NodeFailures:

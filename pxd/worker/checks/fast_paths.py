@@ -2,7 +2,7 @@
 
 Most need hardware that pxd's tests do not have, so they are validated when the stage loads. A
 validation may crash the process. So the daemon is told beforehand which paths to suspect, and
-disables them for the next attempt; see `client/fallbacks.py`.
+disables them for the next attempt; see `stages/fallbacks.py`.
 
 The state is global, because a worker process holds one stage.
 """

@@ -12,8 +12,8 @@ from trio.testing import MockClock
 from pxd.executors.protocol import ExecutorDied
 from pxd.pipeline.submission import MAX_ENGINE_FAILURES
 from pxd.scheduler.isolation import HEAD_START_S
-from pxd.serving.pipeline.failure_history import MAX_FAILURES
 from pxd.serving.requests.generation import EngineFailed, Generation, RequestError, Sampling, Tenant
+from pxd.stages.failure_history import MAX_FAILURES
 from tests.serving.harness import ServingCluster, ServingNode
 from tests.serving.pipeline.frail_executor import Frail, nack
 from tests.serving.prompts import NAMES, ask, expected, prompt

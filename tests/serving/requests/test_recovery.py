@@ -16,7 +16,6 @@ from pxd.pipeline.submission import MAX_ENGINE_FAILURES, Submission
 from pxd.request_options import SamplingParams
 from pxd.scheduler.sampling import ConstraintError, GrammarFailed
 from pxd.serving.pipeline import outbox
-from pxd.serving.pipeline.failure_history import MAX_FAILURES
 from pxd.serving.pipeline.head_host import SUBMIT
 from pxd.serving.requests.generation import (
     EngineFailed,
@@ -30,6 +29,7 @@ from pxd.serving.requests.generation import (
 from pxd.serving.requests.lost_answers import SHOWN_S
 from pxd.serving.requests.notice import WaitNotice
 from pxd.serving.requests.obstacles import OUTAGE_S
+from pxd.stages.failure_history import MAX_FAILURES
 from pxd.wire import Buffer, Cancel, Nack, Output, Sampled, Step
 from pxd.worker.step_checks import sample_positions
 from tests.serving import harness

@@ -7,14 +7,14 @@ from msgspec.structs import replace
 
 from pxd.cluster.engine_failure import EngineFailure, LoadOrder
 from pxd.cluster.records import Device
-from pxd.serving.pipeline import failure_events as events
-from pxd.serving.pipeline.failure_history import (
+from pxd.settings import FAST_PATHS
+from pxd.stages import failure_events as events
+from pxd.stages.failure_history import (
     MAX_FAILURES,
     STABLE_AFTER_S,
     FailureHistory,
     identify_variant,
 )
-from pxd.settings import FAST_PATHS
 from tests.serving.harness import ServingCluster
 
 CRASH = EngineFailure("crashed", "ben", "sglang", 0, 6, "it was killed by SIGABRT")

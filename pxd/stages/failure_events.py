@@ -5,8 +5,8 @@ from typing import NamedTuple
 
 from pxd.cluster.engine_failure import EngineFailure, LoadOrder
 from pxd.cluster.reports import FailureCause
-from pxd.executors.fallbacks import Selection
 from pxd.executors.protocol import ProbeResult
+from pxd.stages.fallbacks import Selection
 
 
 class Load(NamedTuple):

@@ -21,7 +21,7 @@ during a switch of models. `pxd resume`, a new pin, and other files or options c
 A lack of memory leads to no fallback. The fallbacks are undone when none is left and at a
 quarantine, except for the fast paths that broke their own validation.
 
-Invariants (`tests/serving/pipeline/test_failure_history.py`):
+Invariants (`tests/stages/test_failure_history.py`):
 
 - No prompt that always fails causes a quarantine by itself, and none changes how the model loads.
 - Loads that keep failing end in a quarantine, but not before the last resort has been tried.
@@ -37,12 +37,12 @@ from pxd.cluster.engine_failure import MEMORY_FAILURES, EngineFailure, FailureKi
 from pxd.cluster.plans import ModelPlan, StagePlan
 from pxd.cluster.records import Device
 from pxd.cluster.reports import FastPath
-from pxd.executors.fallbacks import Fallbacks
 from pxd.executors.protocol import ProbeResult
 from pxd.pipeline.blame import STABLE_AFTER_S
 from pxd.serving.cluster_state.fault_log import RETENTION_S
-from pxd.serving.pipeline import failure_events as events
-from pxd.serving.pipeline.failure_events import Load
+from pxd.stages import failure_events as events
+from pxd.stages.failure_events import Load
+from pxd.stages.fallbacks import Fallbacks
 
 MAX_FAILURES = 5
 """More would leave room for further fallbacks, but every load may keep a household without a model
