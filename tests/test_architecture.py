@@ -26,6 +26,7 @@ LAYERS = (
     "views",
     "store",
     "executors",
+    "stages",
     "worker",
     "backends",
     "serving",
@@ -44,7 +45,9 @@ SERVER_SIDE = {"api", "web"}
 WORKER_SIDE = {"worker", "backends"}
 """These run only in an executor's process. The daemon reaches them through `executors`."""
 
-PURE_PACKAGES = {"cluster", "planning", "scheduler", "pipeline", "control"}
+PURE_PACKAGES = {"cluster", "planning", "scheduler", "pipeline", "control", "stages"}
+PURE_MODULES = ("pxd.store.core", "pxd.executors.protocol", "pxd.executors.baseline")
+"""The pure parts of other packages. Above `control`, a pure package may import only these."""
 PURE_THIRD_PARTY = {"msgspec", "numpy"}
 IMPURE_STDLIB = {
     "asyncio",
@@ -116,9 +119,11 @@ def violations(source: str, module: str) -> list[str]:
         if top == "pxd":
             if not may_import(package, package_of(name)):
                 found.append(f"{module} must not import {name}")
+            elif package in PURE_PACKAGES and not is_pure_in_pxd(name):
+                found.append(f"{module} is in a pure package and imports {name}")
         elif top in TENSOR_LIBRARIES and package != "backends":
             found.append(f"{module} imports {name}, a tensor library, outside backends/")
-        elif (package in PURE_PACKAGES or module.startswith("pxd.store.core")) and not is_pure(top):
+        elif (package in PURE_PACKAGES or module.startswith(PURE_MODULES)) and not is_pure(top):
             found.append(f"{module} is in a pure package and imports {name}")
     return found
 
@@ -157,6 +162,11 @@ def is_pure(top: str) -> bool:
     return in_stdlib or top in PURE_THIRD_PARTY
 
 
+def is_pure_in_pxd(name: str) -> bool:
+    is_below = LAYER.get(package_of(name), 0) <= LAYER["control"]
+    return is_below or package_of(name) in PURE_PACKAGES or name.startswith(PURE_MODULES)
+
+
 def module_name(path: Path) -> str:
     parts = path.relative_to(ROOT).with_suffix("").parts
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
@@ -184,6 +194,8 @@ def test_module_obeys_layering_and_purity_import_rules(path: Path) -> None:
         ("pxd.scheduler.x", "if TYPE_CHECKING:\n    import trio"),
         ("pxd.scheduler.x", "import time"),
         ("pxd.pipeline.x", "import trio"),
+        ("pxd.stages.x", "import trio"),
+        ("pxd.stages.x", "from pxd.executors.worker_process import WorkerExecutor"),
         ("pxd.pipeline.x", "from pxd.cluster.plans import PipelinePlan"),
         ("pxd.cluster.x", "from random import Random"),
         ("pxd.planning.x", "import numpy\nimport httpx"),
@@ -347,7 +359,7 @@ def test_patches_in_detects_library_monkeypatching(source: str) -> None:
     assert len(patches_in(source)) == 1
 
 
-@pytest.mark.parametrize("place", ["daemon", "serving", "admin", "control", "pipeline"])
+@pytest.mark.parametrize("place", ["daemon", "serving", "admin", "control", "pipeline", "stages"])
 def test_classes_have_at_most_28_attributes(place: str) -> None:
     paths = [path for path in MODULES if path.is_relative_to(ROOT / "pxd" / place)]
     for each in (

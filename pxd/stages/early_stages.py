@@ -6,25 +6,19 @@ it as it would any loaded layers, or ends it. While one exists, the node's offer
 at its start, so it cannot influence that plan.
 """
 
-import msgspec
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
-import pxd
+from pxd.cluster.model_settings import SettingsTable
 from pxd.cluster.plan_memory import is_overcommitted
 from pxd.cluster.plans import EARLY_PREFIX, Epoch, ModelPlan, Plan, spares_as_pipelines
 from pxd.cluster.records import NodeRecord
-from pxd.serving.cluster_state.view import Cluster
-from pxd.serving.model_manager.check_results import CheckResults, make_cache_key
-from pxd.serving.pipeline.stage_context import Assignment
-
-
-class _LastStages(msgspec.Struct, frozen=True):
-    models: tuple[ModelPlan, ...] = ()
-    """Each has this node's stages as its only spares, and no pipelines."""
+from pxd.stages.assignment import Assignment
 
 
 def list_usual_stages(plan: Plan, node: str, known: tuple[ModelPlan, ...]) -> tuple[ModelPlan, ...]:
-    """Return the pinned models with the stages that `node` usually has.
+    """Return the pinned models with the stages that `node` usually has, as their only spares.
 
     Machines stop one after the other, so a model keeps its `known` stages while it lacks one.
     """
@@ -64,60 +58,30 @@ def _is_on_disk(model: ModelPlan, record: NodeRecord) -> bool:
     )
 
 
-class EarlyStages:
-    """Keeps this node's usual stages in a cache on its disk."""
-
-    def __init__(self, cluster: Cluster, cache: CheckResults) -> None:
-        self._cluster = cluster
-        self._cache = cache
-        self._usual: tuple[ModelPlan, ...] = ()
-        self.models: list[ModelPlan] = []
-        """The models whose spares are early stages now."""
-
-    @property
-    def _key(self) -> str:
-        record = self._cluster.record
-        engines = record.software, [(device.name, device.executors) for device in record.devices]
-        limits = record.max_layers, record.fixed_layers
-        return make_cache_key("last stages", pxd.__version__, record.id, engines, limits)
-
-    async def restore(self) -> bool:
-        """Read the last stages, and choose those that the settings still ask for, if they fit.
-        Return whether there are any."""
-        cluster = self._cluster
-        self._usual = (await self._cache.get(self._key, _LastStages) or _LastStages()).models
-        wanted = [
-            model
-            for model in self._usual
-            if model.name in cluster.choice.names
-            and model.options == cluster.options_of(model.name)
-            and model.spec.revision == cluster.model_settings.revision_of(model.name)
-            and _is_on_disk(model, cluster.record)
-        ]
-        plan = Plan(Epoch(0, cluster.me, 0), tuple(wanted))
-        if not cluster.record.drain and not is_overcommitted(plan, cluster.record):
-            self.models = wanted
-        return bool(self.models)
-
-    def list_assignments(self, plan: Plan | None, *, has_stages: bool) -> list[Assignment]:
-        """Return the early stages that stay under a plan. If it `has_stages` for this node, none
-        does, since it does not count their memory."""
-        me = self._cluster.me
-        staying = (model for model in self.models if is_undecided(plan, me, model.name))
-        self.models = [] if has_stages else list(staying)
-        return [
-            Assignment(model, replace(spare, id=EARLY_PREFIX + spare.id), spare.stages[0])
-            for model in self.models
-            for spare in spares_as_pipelines(model)
-        ]
-
-    async def remember(self, plan: Plan) -> None:
-        usual = list_usual_stages(plan, self._cluster.me, self._usual)
-        if _summarize(usual) != _summarize(self._usual):
-            await self._cache.put(self._key, _LastStages(usual))
-        self._usual = usual
+def choose_early_models(
+    usual: Iterable[ModelPlan], settings: SettingsTable, record: NodeRecord
+) -> list[ModelPlan]:
+    """Return the `usual` models that the settings still ask for, if all of those fit."""
+    wanted = [
+        model
+        for model in usual
+        if model.name in settings.choice.names
+        and model.options == settings.for_model(model.name).options
+        and model.spec.revision == settings.revision_of(model.name)
+        and _is_on_disk(model, record)
+    ]
+    plan = Plan(Epoch(0, record.id, 0), tuple(wanted))
+    return [] if record.drain or is_overcommitted(plan, record) else wanted
 
 
-def _summarize(models: tuple[ModelPlan, ...]) -> object:
+def list_early_assignments(models: Iterable[ModelPlan]) -> list[Assignment]:
+    return [
+        Assignment(model, replace(spare, id=EARLY_PREFIX + spare.id), spare.stages[0])
+        for model in models
+        for spare in spares_as_pipelines(model)
+    ]
+
+
+def summarize_stages(models: Iterable[ModelPlan]) -> object:
     """Leave out the planner's inputs, whose measurements change with every plan."""
     return [(model.name, model.variant_id, model.options, model.spares) for model in models]

@@ -39,7 +39,6 @@ from pxd.cluster.records import Device
 from pxd.cluster.reports import FastPath
 from pxd.executors.protocol import ProbeResult
 from pxd.pipeline.blame import STABLE_AFTER_S
-from pxd.serving.cluster_state.fault_log import RETENTION_S
 from pxd.stages import failure_events as events
 from pxd.stages.failure_events import Load
 from pxd.stages.fallbacks import Fallbacks
@@ -52,6 +51,8 @@ PAUSES_S = (0.2, 2.0, 5.0, 10.0, 60.0, 300.0, 900.0, 3600.0)
 MIN_FREED_SHARE = 1 / 32
 """The share of a device's memory that must become free to end a quarantine for lack of memory.
 Other programs' use varies by less than that all the time."""
+CHECK_MEMORY_S = 3600.0
+"""A health check that fails this soon after another counts as a repetition."""
 _REPEATABLE: tuple[FailureKind, ...] = ("refused", "not-finite", "decode-mismatch")
 """The same load would only fail in the same way."""
 
@@ -228,7 +229,7 @@ class FailureHistory:
     def _is_check_repeated(self, now: float) -> bool:
         """Note a failed health check. A device that computes wrongly gives wrong answers until the
         next check finds it, so it gets only one restart, even if it then works for a while."""
-        is_repeated = now < self._failed_check_at + RETENTION_S
+        is_repeated = now < self._failed_check_at + CHECK_MEMORY_S
         self._has_failed_check = True
         self._failed_check_at = now
         return is_repeated

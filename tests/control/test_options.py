@@ -4,7 +4,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.plan_acceptance import find_plan_error
 from pxd.model_options import ModelVariant
-from pxd.serving.pipeline.stage_context import make_weights_key
+from pxd.stages.assignment import make_weights_key
 from tests.control.leader import Leader, Models, description
 
 

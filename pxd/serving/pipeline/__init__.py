@@ -1,6 +1,5 @@
 """Runs this node's part of each pipeline.
 
 `head.py` and `stage.py` are the shells of the state machines in `pxd/pipeline/`, and
-`supervisor.py` keeps a stage's executor process alive. `head_host.py` and `stage_host.py` start and
-stop these as plans change.
+`stage_host.py` and `supervisor.py` of those in `pxd/stages/`. `head_host.py` keeps the heads.
 """

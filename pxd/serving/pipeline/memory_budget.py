@@ -21,8 +21,9 @@ from pxd.planning.cost.llama_cpp_pool import max_num_checkpoints
 from pxd.planning.model import make_device_id
 from pxd.planning.working_memory import pinned_output_bytes, working_bytes_on
 from pxd.scheduler.capabilities import Capabilities
-from pxd.serving.pipeline.stage_context import Assignment, StageContext
+from pxd.serving.pipeline.stage_context import StageContext
 from pxd.settings import Settings
+from pxd.stages.assignment import Assignment
 from pxd.units import GIB
 
 

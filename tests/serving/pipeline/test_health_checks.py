@@ -10,8 +10,8 @@ from pxd.admin.status.view import node_views
 from pxd.cluster.membership.member_list import Member
 from pxd.executors.protocol import ProbeResult
 from pxd.serving.cluster_state.fault_log import RETENTION_S
-from pxd.serving.pipeline.supervisor import CHECK_EVERY_S
 from pxd.serving.requests.generation import GenerationFailed
+from pxd.stages.stage_life import CHECK_EVERY_S
 from pxd.wire import NackCode, Step
 from tests.serving.harness import ServingCluster
 from tests.serving.pipeline.frail_executor import Frail

@@ -13,8 +13,8 @@ from pxd.cluster.plans import PipelinePlan, Plan, StagePlan
 from pxd.executors.protocol import CacheSize, CacheTarget, ExecutorError, LoadSpec, StageInfo
 from pxd.scheduler.blocks import BLOCK_TOKENS
 from pxd.scheduler.cache_sizes import CacheSizes
-from pxd.serving.pipeline.stage_host import SHRINK_TIMEOUT_S
 from pxd.serving.requests.generation import ContextExceeded
+from pxd.stages.stage_life import SHRINK_TIMEOUT_S
 from pxd.wire import Buffer, CacheLimits, Nack, Output, Sampled, Step
 from pxd.worker.kv_cache.budget import CacheBudget
 from pxd.worker.kv_cache.paged import PagedKVCache
