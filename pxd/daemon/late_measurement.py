@@ -22,6 +22,9 @@ from pxd.settings import DEMO_MODEL, Settings
 log = logging.getLogger(__name__)
 
 POLL_S = 0.1
+MIN_QUIET_S = 60.0
+"""How long the node must be free after a measurement has yielded. It doubles each time, so that an
+agent's pauses do not start and kill one again and again."""
 
 
 class LateMeasurement:
@@ -40,6 +43,8 @@ class LateMeasurement:
         self._are_stages_busy = are_stages_busy
         self._is_requested = False
         self._is_done = False
+        self._quiet_s = 0.0
+        self._resume_at = 0.0
 
     async def request(self) -> None:
         """Have the engine measured, and wait for that unless it has to wait for a stage."""
@@ -60,6 +65,8 @@ class LateMeasurement:
                 nursery.start_soon(self._cancel_when_disturbing, nursery.cancel_scope)
                 self._publish(await complete_measurement(self._settings, self._provisional_cpu))
                 nursery.cancel_scope.cancel()
+            self._quiet_s = max(2 * self._quiet_s, MIN_QUIET_S)
+            self._resume_at = trio.current_time() + self._quiet_s
 
     @property
     def _provisional_cpu(self) -> Device:
@@ -73,7 +80,10 @@ class LateMeasurement:
         )
 
     def _may_run(self) -> bool:
-        return self._has_room() and not self._is_busy()
+        is_busy = self._cluster.record.is_loading_weights or self._are_stages_busy()
+        if is_busy:
+            self._resume_at = trio.current_time() + self._quiet_s
+        return not is_busy and self._has_room() and trio.current_time() >= self._resume_at
 
     def _has_room(self) -> bool:
         """Ask the plan, since the system counts the mapped weights of a stage as available."""
@@ -84,9 +94,6 @@ class LateMeasurement:
         usable = usable_bytes([self._cluster.record])
         reserved_here = sum(reserved[device] for device in usable)
         return not reserved_here or usable.total() - reserved_here >= PROVISIONAL_OVERHEAD
-
-    def _is_busy(self) -> bool:
-        return self._cluster.record.is_loading_weights or self._are_stages_busy()
 
     async def _cancel_when_disturbing(self, scope: trio.CancelScope) -> None:
         while self._may_run():

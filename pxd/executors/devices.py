@@ -65,10 +65,14 @@ MIN_INTEGRATED_GAIN = 2.0
 """An integrated GPU takes the CPU's memory, so it must be this many times faster to be used."""
 PROVISIONAL_OVERHEAD = 512 << 20
 """More than a process of PyTorch or MLX takes on a CPU."""
+MAX_RETRIES = 3
+"""How many later starts repeat a measurement that the best engine has failed. It may only have been
+killed, or have timed out on a busy machine."""
 
 
 class _Measured(msgspec.Struct, frozen=True):
-    devices: tuple[Device, ...]
+    devices: tuple[Device, ...] = ()
+    num_failures: int = 0
 
 
 def _cache_key(settings: Settings) -> str:
@@ -86,12 +90,28 @@ def _cache_key(settings: Settings) -> str:
 
 def load_cached_devices(settings: Settings) -> tuple[Device, ...]:
     """Return the devices that an earlier start measured; empty if they must be measured."""
-    stored = hardware.load_cached(settings.files.hardware, _cache_key(settings), _Measured)
-    devices = stored.devices if stored else ()
+    stored = _read_cache(settings)
+    devices = stored.devices
     # Plans may use all that `--memory` allows, which leaves no room for a later measurement.
     if settings.memory is not None and any(device.is_provisional for device in devices):
         return ()
-    return devices
+    should_retry = stored.num_failures <= MAX_RETRIES and _lacks_best_engine(settings, devices)
+    return () if should_retry else devices
+
+
+def _lacks_best_engine(settings: Settings, devices: Sequence[Device]) -> bool:
+    """Whether the first choice for safetensors has failed, or has failed on a requested GPU."""
+    if settings.executor != "auto" or not devices or not (kinds := list_candidates()):
+        return False
+    has_best = [kinds[0] in device.executors for device in devices]
+    # Without `--devices`, an unused GPU gives a warning, and then nothing is stored.
+    misses_gpu = not has_best[0] and parse_devices(settings.devices) and detect_gpu_vendor()
+    return not any(has_best) or bool(misses_gpu)
+
+
+def _read_cache(settings: Settings) -> _Measured:
+    stored = hardware.load_cached(settings.files.hardware, _cache_key(settings), _Measured)
+    return stored or _Measured()
 
 
 def store_speeds(settings: Settings, devices: tuple[Device, ...]) -> None:
@@ -107,8 +127,10 @@ def store_speeds(settings: Settings, devices: tuple[Device, ...]) -> None:
 
 
 def _write_cache(settings: Settings, devices: tuple[Device, ...]) -> None:
+    num_failures = _read_cache(settings).num_failures + _lacks_best_engine(settings, devices)
+    measured = _Measured(devices, num_failures)
     try:
-        hardware.save_cached(settings.files.hardware, _cache_key(settings), _Measured(devices))
+        hardware.save_cached(settings.files.hardware, _cache_key(settings), measured)
     except OSError as error:
         log.warning("the speed of this machine cannot be saved for the next start: %s", error)
 

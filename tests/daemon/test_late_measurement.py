@@ -11,7 +11,7 @@ from trio.testing import MockClock
 from pxd.cluster.models_on_disk import ModelDetails, ModelOnDisk
 from pxd.cluster.records import Device
 from pxd.daemon import late_measurement
-from pxd.daemon.late_measurement import LateMeasurement
+from pxd.daemon.late_measurement import MIN_QUIET_S, LateMeasurement
 from pxd.settings import Settings
 from tests.control.leader import Leader, Models, description
 from tests.serving.conftest import inline_clock
@@ -28,12 +28,14 @@ class Machine:
         self.cluster.update(devices=(PROVISIONAL,))
         self.is_busy = False
         self.is_measuring = False
+        self.num_starts = 0
         self.executors = Mock()
         settings = Settings(data_dir=directory, name="a")
         self.late = LateMeasurement(settings, self.cluster, self.executors, lambda: self.is_busy)
 
     async def measure(self, *_: object) -> Device:
         self.is_measuring = True
+        self.num_starts += 1
         try:
             await trio.sleep(MEASURE_S)
         finally:
@@ -91,7 +93,23 @@ async def test_measurement_yields_to_requests_and_delays_no_description(
         await trio.sleep(0.5)
         assert not machine.is_measuring
     machine.is_busy = False
-    await trio.sleep(2 * MEASURE_S)
+    await trio.sleep(MIN_QUIET_S + 2 * MEASURE_S)
+    assert machine.is_measured
+
+
+@pytest.mark.parametrize(("pause_s", "max_starts"), [(3, 1), (MIN_QUIET_S + 3, 2)])
+async def test_pauses_between_requests_do_not_start_it_again_and_again(
+    machine: Machine, autojump_clock: MockClock, pause_s: float, max_starts: int
+) -> None:
+    machine.store("safetensors")
+    await trio.sleep(1)
+    for _ in range(8):
+        machine.is_busy = True
+        await trio.sleep(5)
+        machine.is_busy = False
+        await trio.sleep(pause_s)
+    assert 1 <= machine.num_starts <= max_starts
+    await trio.sleep(3 * MIN_QUIET_S)
     assert machine.is_measured
 
 

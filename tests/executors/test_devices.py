@@ -48,8 +48,11 @@ class Box:
         self.llama_gpus: dict[str, Device] = {}
         self.full_gpus: set[str] = set()
         self.old_gpus: set[str] = set()
+        self.killed_kind = ""
 
     async def measure(self, *, kind: str, environment: Mapping[str, str], **_: object) -> Device:
+        if kind == self.killed_kind:
+            raise ExecutorDied("it was killed by SIGKILL")
         if environment["CUDA_VISIBLE_DEVICES"] in self.full_gpus and kind != "mlx":
             raise ExecutorDied("CUDA error: out of memory")
         if kind == "llama.cpp":
@@ -540,6 +543,40 @@ async def test_cpu_whose_late_measurement_fails_runs_gguf_and_tries_again(cpu_bo
     cpu_box.kinds = ("llama.cpp",)
     assert (await devices.complete_measurement(settings, provisional)).executors == ("llama.cpp",)
     assert load_cached_devices(settings) == (provisional,)
+
+
+async def start_node(settings: Settings) -> tuple[bool, Device]:
+    """Return whether a start has had to measure, and its first device."""
+    cached = load_cached_devices(settings)
+    first, *_ = cached or await measure_devices(settings)
+    if first.is_provisional:
+        first = await devices.complete_measurement(settings, first)
+    store_speeds(settings, (first,))
+    return not cached, first
+
+
+@pytest.mark.parametrize("options", [{}, {"memory": 8}], ids=["late", "at the start"])
+@pytest.mark.parametrize("num_kills", [1, 3, 4])
+async def test_killed_measurement_is_repeated_at_three_later_starts(
+    cpu_box: Box, options: dict, num_kills: int
+) -> None:
+    settings = cpu_box.settings(**options)
+    starts = []
+    for number in range(6):
+        cpu_box.killed_kind = "torch" if number < num_kills else ""
+        starts.append(await start_node(settings))
+    assert sum(has_measured for has_measured, _ in starts) == min(num_kills + 1, 4)
+    assert starts[-1][1].executors == ("llama.cpp", "mlx" if num_kills == 4 else "torch")
+
+
+async def test_requested_gpu_is_measured_again_after_a_kill(cpu_box: Box) -> None:
+    cpu_box.maker, cpu_box.gpus = "NVIDIA", {"0": 24}
+    cpu_box.llama_gpus = {"0": Device(kind="cuda", memory=24 * GIB)}
+    settings = cpu_box.settings(devices="cuda:0")
+    cpu_box.killed_kind = "torch"
+    assert (await start_node(settings))[1].executors == ("llama.cpp",)
+    cpu_box.killed_kind = ""
+    assert (await start_node(settings))[1].executors == ("llama.cpp", "torch")
 
 
 async def test_gpu_that_only_pytorch_can_use_is_found_at_the_start(cpu_box: Box) -> None:
