@@ -237,7 +237,8 @@ class Judge(logging.Handler):
 
     def _is_context_promised(self) -> bool:
         is_early = self._world.now - self._began_at < LISTED_S - NOTICE_S
-        return bool(self._before) and is_early and not self._has_seen(("pin", "set", "visit"))
+        is_replanned = self._has_seen(("pin", "stop", "set", "visit"))
+        return bool(self._before) and is_early and not is_replanned
 
     # Loads, and tokens that are read again.
 

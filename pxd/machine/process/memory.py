@@ -11,6 +11,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import Any
 
 import psutil
 
@@ -40,10 +41,12 @@ MAX_WALKED_BYTES = 512 << 20
 """Linux finds a process's share of its pages by visiting all of them, so large ones are spared."""
 
 
-def resident_bytes(process: psutil.Process | None = None) -> int:
-    """Return the bytes that a process, or this one, has in memory; on Linux without mapped
-    files."""
-    info = (process or psutil.Process()).memory_info()
+def resident_bytes() -> int:
+    """Return the bytes that this process has in memory; on Linux without mapped files."""
+    return _count_unmapped(psutil.Process().memory_info())
+
+
+def _count_unmapped(info: Any) -> int:
     return int(info.rss - getattr(info, "shared", 0))
 
 
@@ -57,9 +60,10 @@ def measure_family_bytes() -> int:
     for process in (this_process, *this_process.children(recursive=True)):
         with suppress(psutil.Error, OSError):  # It may have just ended.
             rollup = Path(f"/proc/{process.pid}/smaps_rollup")
-            is_walked = process.memory_info().rss <= MAX_WALKED_BYTES and rollup.exists()
+            info = process.memory_info()
+            is_walked = info.rss <= MAX_WALKED_BYTES and rollup.exists()
             share = _OWN_SHARE.search(rollup.read_bytes()) if is_walked else None
-            total += int(share[1]) << 10 if share else resident_bytes(process)
+            total += int(share[1]) << 10 if share else _count_unmapped(info)
     return total
 
 

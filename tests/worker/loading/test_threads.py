@@ -33,6 +33,8 @@ def counts(max_threads: int, *windows: float) -> list[int]:
             [BUSY, BUSY, CALM, CALM, BUSY, BUSY, *[CALM] * 4],
             [8, 4, 4, 8, 8, 4, 4, 4, 4, 8],
         ),
+        # After three halvings, each doubling takes eight quiet windows.
+        ([*[BUSY] * 4, *[CALM] * 24], [8, 4, 2, *[1] * 8, *[2] * 8, *[4] * 8, 8]),
     ],
 )
 def test_thread_count_halves_under_contention_and_regrows_with_backoff(
