@@ -63,14 +63,11 @@ class LateMeasurement:
                 await trio.sleep(10 * POLL_S)
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._cancel_when_disturbing, nursery.cancel_scope)
-                self._publish(await complete_measurement(self._settings, self._provisional_cpu))
+                provisional = self._cluster.record.devices[0]
+                self._publish(await complete_measurement(self._settings, provisional))
                 nursery.cancel_scope.cancel()
             self._quiet_s = max(2 * self._quiet_s, MIN_QUIET_S)
             self._resume_at = trio.current_time() + self._quiet_s
-
-    @property
-    def _provisional_cpu(self) -> Device:
-        return self._cluster.record.devices[0]
 
     def _has_cluster_safetensors(self) -> bool:
         """Whether a plan may give this node a stage in that format, so that its speed matters."""

@@ -447,9 +447,8 @@ def _add_llama_cpp(device: Device, gguf_devices: Sequence[Device]) -> Device:
 def _describe_lost_gpus(settings: Settings, devices: Sequence[Device]) -> list[str]:
     """Return a warning if the last measurement had more GPUs, and the user has hidden none."""
     # Pass no cache key, since a lost GPU changes the key.
-    stored = hardware.load_cached(settings.files.hardware, None, _Measured)
-    stored_before = stored.devices if stored else ()
-    before = [device.name for device in stored_before if device.kind in GPU_KINDS]
+    stored = hardware.load_cached(settings.files.hardware, None, _Measured) or _Measured()
+    before = [device.name for device in stored.devices if device.kind in GPU_KINDS]
     now = [device.name for device in devices if device.kind in GPU_KINDS]
     if len(now) >= len(before) or read_allowed_gpus() is not None:
         return []

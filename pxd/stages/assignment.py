@@ -1,21 +1,11 @@
 """What a plan assigns to one stage, which is a range of a model's layers on one device."""
 
+from collections.abc import Hashable
+
 import msgspec
 
 from pxd.cluster.plans import ModelPlan, PipelinePlan, Plan, StagePlan, spares_as_pipelines
 from pxd.units import format_layer_range
-
-StageKey = tuple[str, int]
-"""A pipeline id and a device index."""
-WeightsKey = tuple[str, str, int, int]
-"""A stage's model name and variant id, its first layer, and the layer after its last."""
-LoadedKey = tuple[int, int, WeightsKey]
-"""What an executor has loaded: device, `host_layers` and weights. A stage can move to another
-pipeline without a reload if this stays the same."""
-
-
-def make_weights_key(model: ModelPlan, stage: StagePlan) -> WeightsKey:
-    return model.name, model.variant_id, stage.start, stage.end
 
 
 class Assignment(msgspec.Struct, frozen=True):
@@ -41,14 +31,10 @@ class Assignment(msgspec.Struct, frozen=True):
         return self.pipeline.stages[self.index - 1].end - self.stage.start
 
     @property
-    def key(self) -> StageKey:
-        return self.pipeline.id, self.stage.device
-
-    @property
-    def load_key(self) -> LoadedKey:
-        stage = self.stage
-        weights = make_weights_key(self.model, self.stage)
-        return stage.device, stage.host_layers, weights
+    def load_key(self) -> Hashable:
+        """What an executor loads. A stage can move to another pipeline if this stays the same."""
+        model, stage = self.model, self.stage
+        return model.name, model.variant_id, stage.device, stage.start, stage.end, stage.host_layers
 
     def __str__(self) -> str:
         return f"{self.model.name} {format_layer_range(self.stage.start, self.stage.end)}"

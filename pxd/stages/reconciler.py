@@ -19,11 +19,14 @@ from msgspec.structs import replace
 
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import NodeRecord
-from pxd.stages.assignment import Assignment, StageKey, list_assignments
+from pxd.stages.assignment import Assignment, list_assignments
 from pxd.stages.early_stages import is_undecided, list_early_assignments
 from pxd.stages.stage_life import StageLife
 
 log = logging.getLogger(__name__)
+
+StageKey = tuple[str, int]
+"""A pipeline id and a device index."""
 
 
 class Action(NamedTuple):
@@ -56,7 +59,8 @@ class StageReconciler:
 
     def reconcile(self, plan: Plan | None, record: NodeRecord, now: float) -> list[Action]:
         """Return what can be done now to follow `plan` on the node with this `record`."""
-        wanted = {assignment.key: assignment for assignment in self._list_wanted(plan, record)}
+        assignments = self._list_wanted(plan, record)
+        wanted = {(each.pipeline.id, each.stage.device): each for each in assignments}
         # First free memory, because the plan gives it to other stages.
         actions = self._reassign(wanted)
         for key, life in self.stages.items():
@@ -110,9 +114,8 @@ class StageReconciler:
 
     def _must_await_shrinking(self, now: float) -> bool:
         deadlines = [life.shrink_deadline for life in self.stages.values() if life.is_over_budget]
-        if deadlines and now < max(deadlines):
+        if now < max(deadlines, default=now):
             self.next_deadline = max(deadlines)
-            return True
-        if deadlines:
+        elif deadlines:
             log.warning("a KV cache has not shrunk in time; continuing anyway")
-        return False
+        return self.next_deadline < math.inf

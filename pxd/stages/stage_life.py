@@ -9,17 +9,31 @@ import math
 
 from msgspec.structs import replace
 
+from pxd.cluster.engine_failure import FailureKind
 from pxd.cluster.plans import EARLY_PREFIX, StagePlan
 from pxd.cluster.records import MAX_OFFLOAD_S
+from pxd.executors.baseline import matches_baseline
 from pxd.executors.protocol import ValidationResults
+from pxd.pipeline.blame import Ruling
 from pxd.stages.assignment import Assignment
-from pxd.stages.load_checks import FaultyStage
+from pxd.stages.failure_events import Load
+from pxd.stages.failure_history import FailureHistory
 
 SHRINK_TIMEOUT_S = MAX_OFFLOAD_S + 20.0
 """How long other stages wait for the memory of a KV cache that shrinks."""
 CHECK_EVERY_S = 60.0
 """The time between two health checks of a stage that is in use. There is also one at every load,
 and one after a failed step."""
+
+
+class FaultyStage(Exception):
+    """An engine that still runs has failed a check, or a step of the self-test."""
+
+    def __init__(self, kind: FailureKind, detail: str, ruling: Ruling | None = None) -> None:
+        super().__init__(detail)
+        self.kind: FailureKind = kind
+        self.ruling = ruling
+        """Set if the failure has been judged already."""
 
 
 class StageLife:
@@ -78,6 +92,7 @@ class StageLife:
         self._is_awaited = False
 
     def request_reload(self, why: str, *, corrupt: bool) -> None:
+        """The old process is `corrupt` if it may have computed wrong results."""
         self.reload_reason = why
         self.may_be_corrupt |= corrupt
 
@@ -107,3 +122,20 @@ class StageLife:
             # CUDA only repeats the step's error.
             is_echo = step_fault is not None and has_raised
             self.fault = step_fault if is_echo else FaultyStage("health-check", problem)
+
+
+def check_probe(
+    load: Load, found: ValidationResults, last: ValidationResults, history: FailureHistory
+) -> None:
+    """Raise `FaultyStage` if the probe has worked at an earlier load, and does not now."""
+    if not matches_baseline(found.baseline, history.get_required_baseline(load)):
+        detail = "a test computation gives a different result than before the restart"
+        raise FaultyStage("health-check", detail)
+    has_worked = last.baseline is not None or history.has_had_baseline(load)
+    if has_worked and found.baseline is None and not found.is_probe_excused:
+        raise FaultyStage("not-finite", "a test computation worked at an earlier load")
+
+
+def should_store(found: ValidationResults, reused: ValidationResults) -> bool:
+    """The baseline may differ by rounding, which is no reason to write the results again."""
+    return reused == ValidationResults() or replace(found, baseline=reused.baseline) != reused

@@ -4,7 +4,8 @@ A step is one forward pass, with a `Row` for each request. Times are in seconds,
 0 until it has enough samples.
 """
 
-from collections.abc import Sequence
+import math
+from collections.abc import Hashable, Mapping, Sequence
 from statistics import median
 
 from pxd.cluster.reports import StageSpeeds
@@ -28,6 +29,9 @@ RECOVERED_RATIO = 1.5
 MIN_WINDOW_S = 20.0
 MIN_WINDOW_STEPS = 16
 """How much work a stage does between two comparisons with its usual speed."""
+SLOW_FOR_S = 3600.0
+"""How long a node still counts as slow after the slow stage is gone. Otherwise the next plan would
+return the layers that the last one took away."""
 
 
 def _get_size_bucket(rows: Sequence[Row]) -> tuple[int, int]:
@@ -100,3 +104,29 @@ class StageTimings:
             self.slowdown = slowdown if slowdown >= threshold else 0.0
             self._window_ratios = []
             self._window_s = 0.0
+
+
+class Slowdown:
+    """Remembers a node's slowdown for `SLOW_FOR_S` after its slow stage is gone."""
+
+    def __init__(self) -> None:
+        self._factor = 0.0
+        self._until = -math.inf
+        self._slow_stages: set[Hashable] = set()
+
+    def update(self, factors: Mapping[Hashable, float], now: float) -> float:
+        """Return the node's slowdown factor, from the factors of its stages. 0 means normal.
+
+        A factor says how many times longer than usual steps take. `factors` has an entry for each
+        stage that is loaded now. `now` is in seconds.
+        """
+        slow = {stage for stage, factor in factors.items() if factor}
+        # Used only if no stage is slow now: one that was slow and is still loaded has recovered.
+        has_recovered = any(stage in factors for stage in self._slow_stages)
+        if slow:
+            self._factor = max(factors.values())
+            self._until = now + SLOW_FOR_S
+        elif has_recovered or now >= self._until:
+            self._factor = 0.0
+        self._slow_stages = slow
+        return self._factor

@@ -4,7 +4,7 @@ from trio.testing import MockClock
 
 from pxd.cluster.plan_acceptance import find_plan_error
 from pxd.model_options import ModelVariant
-from pxd.stages.assignment import make_weights_key
+from pxd.stages.assignment import Assignment
 from tests.control.leader import Leader, Models, description
 
 
@@ -17,7 +17,7 @@ async def asked(leader: Leader, **options: int) -> tuple[str, object]:
     model = leader.model()
     [pipeline] = model.all_pipelines
     assert not model.spares
-    return pipeline.id, make_weights_key(model, pipeline.stages[0])
+    return pipeline.id, Assignment(model, pipeline, pipeline.stages[0]).load_key
 
 
 async def test_only_options_that_change_the_results_load_a_model_again(clock: MockClock) -> None:

@@ -212,12 +212,12 @@ def test_memory_is_free_before_it_is_given_out_and_every_stage_loads_or_is_refus
     node.run(40, 0.2)
     assert node.reconciler.is_within_budget
     assert node.reconciler.next_deadline == math.inf
-    stages = {process.life.assignment.key: process for process in node.processes}
+    processes = {process.life: process for process in node.processes}
     wanted = node.list_wanted()
     assert len(node.processes) == len(wanted)
     node.run(40, 2.0)
     for assignment in wanted:
-        process = stages[assignment.key]
+        process = processes[node.reconciler.stages[assignment.pipeline.id, assignment.stage.device]]
         assert process.life.assignment.stage == assignment.stage
         is_refused = False
         while process.state != "ready" and not is_refused:

@@ -11,8 +11,7 @@ from pxd.executors.protocol import CacheTarget, ValidationResults
 from pxd.planning.model import NO_LAYOUT
 from pxd.stages.assignment import list_assignments
 from pxd.stages.cache_policy import GROW_POLL_S, CachePolicy
-from pxd.stages.load_checks import FaultyStage
-from pxd.stages.stage_life import CHECK_EVERY_S, StageLife
+from pxd.stages.stage_life import CHECK_EVERY_S, FaultyStage, StageLife
 from tests.serving.harness import ServingCluster
 
 [ASSIGNMENT] = list_assignments(ServingCluster("a").make_plan("a"), "a")

@@ -11,7 +11,6 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import Any
 
 import psutil
 
@@ -43,10 +42,7 @@ MAX_WALKED_BYTES = 512 << 20
 
 def resident_bytes() -> int:
     """Return the bytes that this process has in memory; on Linux without mapped files."""
-    return _count_unmapped(psutil.Process().memory_info())
-
-
-def _count_unmapped(info: Any) -> int:
+    info = psutil.Process().memory_info()
     return int(info.rss - getattr(info, "shared", 0))
 
 
@@ -63,7 +59,7 @@ def measure_family_bytes() -> int:
             info = process.memory_info()
             is_walked = info.rss <= MAX_WALKED_BYTES and rollup.exists()
             share = _OWN_SHARE.search(rollup.read_bytes()) if is_walked else None
-            total += int(share[1]) << 10 if share else _count_unmapped(info)
+            total += int(share[1]) << 10 if share else info.rss - getattr(info, "shared", 0)
     return total
 
 

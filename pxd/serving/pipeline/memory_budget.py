@@ -10,7 +10,6 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from pxd.cluster.plan_memory import bytes_reserved_by_models, usable_bytes
-from pxd.cluster.plans import ModelPlan, StagePlan
 from pxd.cluster.records import Device
 from pxd.executors.protocol import (
     CacheTarget,
@@ -48,18 +47,17 @@ def get_memory_limits(host: StageContext, assignment: Assignment) -> MemoryLimit
     return MemoryLimits(working_bytes_on(cost, device.kind, device.card_offer), max(0, usable))
 
 
-def get_kv_cache_target(host: StageContext, model: ModelPlan, stage: StagePlan) -> CacheTarget:
+def get_kv_cache_target(host: StageContext, assignment: Assignment) -> CacheTarget:
     """Return what the current plan asks of the stage's KV cache."""
-    plan = host.cluster.plan
-    if plan:
+    model, stage = assignment.model, assignment.stage
+    if plan := host.cluster.plan:
         # Options may change while the assignment stays.
         model = plan.model(model.name) or model
     # The stages share the spare RAM equally. The record may not list this one yet.
     num_stages = max(1, len(host.cluster.record.stages))
     host_bytes = _get_unreserved_ram_bytes(host) // num_stages
-    devices = host.cluster.record.devices
-    if stage.device < len(devices) and devices[stage.device].has_own_memory:
-        host_bytes -= pinned_output_bytes(model.spec.cost, devices[stage.device].card_offer)
+    if (device := host.get_device(stage)).has_own_memory:
+        host_bytes -= pinned_output_bytes(model.spec.cost, device.card_offer)
     return CacheTarget(
         kv_bytes=stage.kv_bytes,
         context=stage.context,
@@ -77,9 +75,7 @@ def get_bytes_to_double_checkpoints(
     Returns None if no amount does: the cache has enough, or its device has no memory of its own.
     """
     stage = assignment.stage
-    devices = host.cluster.record.devices
-    has_vram = stage.device < len(devices) and devices[stage.device].has_own_memory
-    if not has_vram or not built.host_checkpoints:
+    if not host.get_device(stage).has_own_memory or not built.host_checkpoints:
         return None
     sizes = bare_layer_sizes(assignment.model.spec.cost)
     layers = slice(stage.start, stage.end)

@@ -161,7 +161,7 @@ async def test_why_no_drafter_reports_a_drafter_that_failed_while_serving(
     pipeline.run([PROMPT[:20]], 5, drafts=3)
 
     reporter = Mock(report=Mock(fast_paths=info.fast_paths))
-    resizer = KvCacheResizer(Mock(), reporter, Mock())
+    resizer = KvCacheResizer(Mock(), reporter, Mock(), Mock())
     resizer.is_usage_stale = True
     # A step follows each report.
     reporter.update.side_effect = lambda **_: setattr(resizer, "is_usage_stale", True)
