@@ -5,6 +5,7 @@ import gc
 import os
 import signal
 import threading
+from collections import Counter
 from pathlib import Path
 
 import httpx
@@ -101,6 +102,20 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     """Start with the files that take minutes, or one worker would run the last of them alone."""
     items.sort(key=lambda item: not item.nodeid.startswith(FIRST_DIRECTORIES))
+
+
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """With `--durations`, also print the time of each folder, summed over the workers."""
+    if terminalreporter.config.option.durations is None:
+        return
+    seconds = Counter()
+    for report in (each for reports in terminalreporter.stats.values() for each in reports):
+        if isinstance(report, pytest.TestReport):
+            parts = Path(report.nodeid.partition("::")[0]).parent.parts
+            seconds["/".join(parts[: 3 if "backends" in parts else 2])] += report.duration
+    terminalreporter.section("time of each folder")
+    for folder, total in seconds.most_common():
+        terminalreporter.line(f"{total:7.0f} s  {folder}")
 
 
 @pytest.fixture(scope="session", autouse=True)

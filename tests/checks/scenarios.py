@@ -102,6 +102,15 @@ def _read_scenarios(names: list[str]) -> Iterator[tuple[str, Scenario]]:
                 yield f"seed {seed}", make_scenario(seed)
 
 
+def play_requested() -> None:
+    """Answer each name on the standard input with a line of JSON, which has its faults."""
+    replies = os.fdopen(os.dup(1), "w")
+    os.dup2(2, 1)  # Scenarios may print.
+    for line in sys.stdin:
+        [(_, scenario)] = _read_scenarios([line.strip()])
+        print(json.dumps(run(scenario).faults), file=replies, flush=True)
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(
         prog="scripts/check scenarios",

@@ -59,11 +59,13 @@ class Daemon:
         environment: Mapping[str, str] | None = None,
         pins_demo: bool = True,
         demo: str = "demo",
+        chooses_executor: bool = False,
     ) -> None:
         """`slower` than the first one by that factor, as far as the planner knows.
 
         On a `machine` of its own it uses the default ports and mDNS, else neither. The first of a
-        cluster `pins_demo`, unless it has a `--model`; `demo` may be a copy's path.
+        cluster `pins_demo`, unless it has a `--model`; `demo` may be a copy's path. One that
+        `chooses_executor` starts as a user's does: it measures, and reuses no other's results.
         """
         self.name = name
         self.machine = machine
@@ -71,12 +73,14 @@ class Daemon:
         self.data_dir = root / name
         self.log_path = root / f"{name}.log"
         # The reference completions come from MLX.
-        self._options = [*(() if machine else ON_LOOPBACK), "--executor", "mlx", *options]
+        executor = () if chooses_executor else ("--executor", "mlx")
+        self._options = [*(() if machine else ON_LOOPBACK), *executor, *options]
         self._program = machine.command(*self.launcher) if machine else self.launcher
         self._ticket = join
         self.data_dir.mkdir(parents=True, exist_ok=True)
-        (self.data_dir / "descriptions").symlink_to(self._descriptions.name)
-        if Daemon._hardware:
+        if executor:
+            (self.data_dir / "descriptions").symlink_to(self._descriptions.name)
+        if Daemon._hardware and executor:
             measured = json.loads(Daemon._hardware)
             for metric in ("tflops", "bandwidth"):
                 measured["value"]["devices"][0][metric] /= slower
@@ -123,7 +127,8 @@ class Daemon:
     @property
     def url(self) -> str:
         url = self._daemon.wait_for_url()
-        if not Daemon._hardware and "--devices" not in self._options:
+        is_usual = "--executor" in self._options and "--devices" not in self._options
+        if not Daemon._hardware and is_usual:
             Daemon._hardware = (self.data_dir / "hardware.json").read_bytes()
         return url
 

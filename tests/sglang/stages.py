@@ -6,13 +6,11 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import torch
 from transformers import AutoModelForCausalLM
 
 from pxd.executors.protocol import LoadSpec
 from pxd.scheduler.requests import EngineRequest
-from pxd.wire import Buffer, Step
 from tests.backends.scheduled import ScheduledPipeline
 from tests.sglang.remote import opened
 from tests.worker.load_harness import serve
@@ -22,20 +20,6 @@ KV_BYTES = 2 << 20
 
 
 class Stages(ScheduledPipeline):
-    """Also runs steps that no head has planned."""
-
-    def begin_session(self) -> None:
-        self.session = next(self._numbers)
-
-    def step(self, step: Step, body: Buffer) -> Any:
-        output: Any = ()
-        for engine in self.engines:
-            output = engine.step(step, body)
-            if engine is not self.engines[-1]:
-                tensor, body = output
-                step = msgspec.structs.replace(step, tensor=tensor)
-        return output
-
     def serve(self, requests: Sequence[EngineRequest], proposer: Any = None, **options: Any):
         """Each request's output. Up to two steps are in flight, or more with speculation."""
         return serve(self, requests, proposer, max_in_flight=6 if proposer else 2, **options)

@@ -5,29 +5,37 @@ import os
 import re
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 SCENARIOS = Path(__file__).parent / "scenarios"
+OPTIONS = {"cwd": SCENARIOS.parents[2], "env": os.environ | {"PYTHONHASHSEED": "0"}, "text": True}
 
 
 def play(*names: object, module: str = "tests.checks.scenarios") -> str:
     result = subprocess.run(
-        [sys.executable, "-m", module, *map(str, names)],
-        cwd=SCENARIOS.parents[2],
-        env=os.environ | {"PYTHONHASHSEED": "0"},
-        capture_output=True,
-        text=True,
-        check=False,
+        [sys.executable, "-m", module, *map(str, names)], capture_output=True, **OPTIONS
     )
     assert result.returncode == 0, result.stdout + result.stderr
     return result.stdout
 
 
+@pytest.fixture(scope="module")
+def player() -> Iterator[subprocess.Popen]:
+    """One process forks all saved scenarios, since its imports take as long as one of them."""
+    code = "from tests.checks.scenarios import play_requested; play_requested()"
+    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
+    with subprocess.Popen([sys.executable, "-c", code], **pipes, **OPTIONS) as process:
+        yield process
+
+
 @pytest.mark.slow
-def test_saved_scenarios_replay_without_invariant_violations() -> None:
-    play(*sorted(SCENARIOS.glob("*.json")))
+@pytest.mark.parametrize("path", sorted(SCENARIOS.glob("*.json")), ids=lambda path: path.stem)
+def test_saved_scenario_replays_without_faults(player: subprocess.Popen, path: Path) -> None:
+    print(path, file=player.stdin, flush=True)
+    assert json.loads(player.stdout.readline()) == {}
 
 
 @pytest.mark.slow

@@ -23,6 +23,13 @@ SGLANG_ON_GPU = (
     "round_trip_is_bit_exact",
 )
 """On a GPU, SGLang takes half a minute to load a stage. These tests share few stages."""
+SHARED_ENGINE = (
+    "invalid_step_is_rejected",
+    "step_before_load",
+    "too_many_samples",
+    "with_penalties_is_rejected",
+)
+"""`Engine` refuses these steps before it calls a backend, so the toy and MLX stand for all."""
 
 
 @pytest.fixture(scope="module", params=KINDS)
@@ -49,12 +56,22 @@ def pytest_itemcollected(item: pytest.Item) -> None:
         item.add_marker(pytest.mark.extended)
 
 
+def _repeats_shared_engine(item: pytest.Item) -> bool:
+    if gpu_under_test.KIND or not item.nodeid.startswith("tests/backends/contract/"):
+        return False
+    is_shared = any(name in item.name for name in SHARED_ENGINE)
+    return is_shared and item.callspec.params["kind"] not in ("toy", "mlx")
+
+
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """The stand-in for CUDA is eight times slower than a CPU. So it runs only the first case of
     each test, except for those that sample thousands of tokens. `-k cuda` asks for all."""
     if gpu_under_test.KIND == "sglang":
         items[:] = [item for item in items if any(name in item.name for name in SGLANG_ON_GPU)]
+    repeated = {item for item in items if _repeats_shared_engine(item)}
+    config.hook.pytest_deselected(items=[*repeated])
+    items[:] = [item for item in items if item not in repeated]
     if "cuda" in config.option.keyword:
         return
     on_cuda = [item for item in items if CUDA and CUDA[0] in item.name]

@@ -130,6 +130,26 @@ def test_one_percent_hidden_state_error_changes_the_logprobs(kind: str, model: P
     assert off > 1e-5
 
 
+def test_hidden_states_that_are_not_finite_are_reported_by_request(kind: str, model: Path) -> None:
+    last, _ = load(kind, model, 3, LAYERS)
+    hidden = np.ones((5, 64), "<f4")
+    hidden[4, 7] = np.nan
+    both = step(
+        0,
+        [Row(1, 0, 3, 1), Row(2, 0, 2, 1)],
+        Tensor("f32", hidden.shape),
+        new_requests=(NewRequest(1, GREEDY), NewRequest(2, GREEDY)),
+        new_blocks=(NewBlocks(1, (0,)), NewBlocks(2, (1,))),
+    )
+    with pytest.raises(StepRejected, match=r"2,?\) are not finite") as caught:
+        last.step(both, hidden.tobytes())
+    assert caught.value.code == "not-finite"
+    # llama.cpp computes attention over all requests' KV at once, which spreads a NaN.
+    assert kind == "llama.cpp" or caught.value.request_ids == (2,)
+    alone = step(0, [Row(3, 0, 3, 1)], Tensor("f32", (3, 64)), **opened(3, [2]))
+    assert len(last.step(msgspec.structs.replace(alone, session=2), hidden[:3].tobytes())) == 1
+
+
 def test_describe_and_load_report_layer_bytes_and_kv_capacity(kind: str, model: Path) -> None:
     described = Backend(kind).describe(model)
     checkpoint = describe_files(model)

@@ -149,6 +149,17 @@ def test_a_step_beyond_the_kv_budget_is_rejected(kind: str, model: Path) -> None
     assert engine.step(same_blocks, body) == ()
 
 
+def test_request_beyond_the_context_is_rejected_and_others_go_on(kind: str, model: Path) -> None:
+    pipeline = Pipeline.load(model, LAYERS, kinds=[kind])
+    wanted = pipeline.generate(PROMPT, 1)
+    pipeline.prefill(1, PROMPT)
+    context = Backend(kind).describe(model).context
+    with pytest.raises(StepRejected, match="longer than the model's context") as caught:
+        pipeline.step([(2, 0, [1] * (context + 1), False)])
+    assert (caught.value.code, caught.value.request_ids) == ("bad-step", (2,))
+    assert list(pipeline.step([(1, len(PROMPT) - 1, PROMPT[-1:], True)])) == wanted
+
+
 def test_step_before_load_is_rejected_as_not_ready(kind: str) -> None:
     tensor, body = tokens(1)
     step = make_step([Row(1, 0, 1, 1)], tensor, [1])

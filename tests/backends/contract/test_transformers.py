@@ -83,6 +83,25 @@ def test_greedy_outputs_are_those_of_transformers(
     assert pipeline.generate(PROMPT, TOKENS, chunk=128) == wanted
 
 
+def test_logprobs_are_those_of_transformers_at_any_chunk_boundary(
+    kind: str, saved: tuple[Path, list[int]]
+) -> None:
+    if kind == "llama.cpp" and COMPUTING_ENGINE != "cpu":
+        pytest.skip("on Vulkan, llama.cpp alone misses transformers' log probabilities")
+    path, prompt = saved[0], PROMPT[:20]
+    with torch.inference_mode():
+        logits = LlamaForCausalLM.from_pretrained(path)(torch.tensor([prompt])).logits
+    wanted = torch.log_softmax(logits[0, -1], dim=-1)
+    pipeline = Pipeline.load(in_format_of(kind, path), LAYERS, (2, 4), kinds=[kind])
+    for first in (0, 1, 7, 19):
+        scored = {first: SamplingParams(temperature=0, logprobs=5)}
+        if first:
+            pipeline.step([(first, 0, prompt[:first], False)], scored)
+        [sampled] = pipeline.step([(first, first, prompt[first:], True)], scored)
+        for token, logprob in sampled.logprobs.top:
+            assert logprob == pytest.approx(float(wanted[token]), abs=1e-3)
+
+
 @pytest.mark.parametrize("cuts", [(), (2, 4)], ids=["one stage", "three stages"])
 def test_prompts_are_scored_and_embedded_as_by_transformers(
     kind: str, saved: tuple[Path, list[int]], cuts: tuple[int, ...]
