@@ -42,8 +42,7 @@ class CachePolicy:
         self._had_room = False
 
     def on_resized(self, now: float, *, is_clipped: bool, is_shrinking: bool = False) -> None:
-        """Take the result of a load or a resize. A cache `is_clipped` if it is below its budget,
-        for lack of free memory. The resize is repeated until it has the right size."""
+        """Take the result of a load or a resize, which is repeated until the size is right."""
         self.is_shrinking = is_shrinking
         pause_s = SHRINK_POLL_S if is_shrinking else GROW_POLL_S if is_clipped else math.inf
         self.next_deadline = now + pause_s
