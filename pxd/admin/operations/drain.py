@@ -114,6 +114,8 @@ class Drains:
             raise NodeCallError(
                 "storage" if is_storage_error else "unreachable", message
             ) from error
+        if done.changed and not request.drained:
+            await self._wait_until_in_service(node.id)
         return DrainResult(
             node=node,
             drained=request.drained,
@@ -121,6 +123,14 @@ class Drains:
             forced=request.force,
             until=done.until or None,
         )
+
+    async def _wait_until_in_service(self, node: str) -> None:
+        """Wait for gossip to bring the node's new record, or the next request would be refused."""
+        with trio.move_on_after(ASK_TIMEOUT_S):
+            while member := self._cluster.members.get(node):
+                if not (member.record.is_drained or member.record.quarantined):
+                    return
+                await self._cluster.changed.event.wait()
 
     async def run(self) -> None:
         """Apply the drain that this node started with, and end expired drains, until cancelled."""

@@ -1,14 +1,17 @@
 """An error says whether waiting can help, which decides what a batch job does."""
 
 import pytest
+import trio
 from msgspec.structs import replace
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from pxd.chat.tokenization.tokenizer_process import TokenizerStopped
 from pxd.cluster.plans import Cause, PreferredPlacement
+from pxd.cluster.records import Quarantine
 from pxd.models.errors import ModelError
 from pxd.serving.requests.generation import Generation, Message, RequestError
 from pxd.serving.requests.inputs.encode_prompt import translate_tokenizer_errors
+from tests.control.leader import CRASH
 from tests.serving.harness import ServingCluster
 from tests.serving.prompts import ask
 
@@ -104,3 +107,33 @@ def test_a_stopped_tokenizer_is_not_blamed_on_the_request(error, cause):
     with pytest.raises(RequestError) as refusal, translate_tokenizer_errors("messages", 8):
         raise error
     assert refusal.value.cause == cause
+
+
+@pytest.mark.parametrize(
+    ("exclusion", "cause"),
+    [
+        ({"drain": "forced"}, Cause("drained", excluded=("a",))),
+        ({"quarantined": (Quarantine("sums", CRASH),)}, Cause("engine-failed", failures=(CRASH,))),
+    ],
+    ids=["drain", "quarantine"],
+)
+async def test_a_request_right_after_a_resume_waits_for_the_next_plan(exclusion, cause, clock):
+    async with ServingCluster("a", "ingress").running() as cluster, trio.open_nursery() as nursery:
+        ingress = cluster.nodes["ingress"]
+
+        def tell(**changes):
+            cluster.members["a"].record = replace(cluster.members["a"].record, **changes)
+            ingress.ingress.loader.on_change()
+
+        async def replan():
+            await trio.sleep(2)
+            cluster.publish("a")
+
+        plan = cluster.make_plan("a")
+        ingress.take(replace(plan, models=(replace(plan.models[0], pipelines=(), cause=cause),)))
+        tell(**exclusion)
+        with pytest.raises(RequestError, match="pxd resume"):
+            await ask(ingress, "x", 2)
+        tell(drain=None, quarantined=())
+        nursery.start_soon(replan)
+        assert (await ask(ingress, "x", 2))[1] == "length"
