@@ -4,6 +4,7 @@ An encoder is a model with bidirectional attention, such as BERT. It embeds or r
 """
 
 import math
+from contextlib import suppress
 from pathlib import Path
 
 from pxd.models.config import ModelConfig, read_json
@@ -11,7 +12,7 @@ from pxd.models.describe import ModelFiles
 from pxd.models.errors import ModelError
 from pxd.models.formats.safetensors import read_header
 from pxd.models.gguf.cost import read_gguf_cost
-from pxd.models.pooling import read_embedding_config
+from pxd.models.pooling import EmbeddingConfig, read_embedding_config
 from pxd.planning.cost.encoders import ENCODER_FAMILIES, encoder_cost, encoder_task, max_positions
 from pxd.planning.model import EncoderTask, ModelCost
 
@@ -53,14 +54,30 @@ def read_encoder_cost(directory: Path, model_files: ModelFiles) -> ModelCost:
         num_parameters = int(stored_bytes / config.element_bytes)
     num_parameters += sum(layer.in_features * layer.out_features for layer in embedding.dense)
     try:
-        context = min(
-            max_positions(config.raw), embedding.max_tokens or _read_tokenizer_limit(directory)
-        )
+        context = _read_encoder_context(directory, config, embedding)
         if context < MIN_CONTEXT:
             raise ValueError(f"it allows texts of only {context} tokens")
-        return encoder_cost(config.raw, num_parameters, int(context))
+        return encoder_cost(config.raw, num_parameters, context)
     except ValueError as error:
         raise ModelError(f"{directory / 'config.json'}: {error}") from error
+
+
+def read_input_limit(directory: Path, model_files: ModelFiles) -> int:
+    """Return the most tokens that a model takes without rope scaling; 0 if that is unknown. For
+    embeddings, this may be less than its positions. Raises `ModelError`."""
+    embedding = read_embedding_config(directory)
+    context = model_files.context or 0
+    if embedding.encoder and model_files.format != "gguf":
+        with suppress(ValueError):  # `read_encoder_cost` says what is wrong.
+            return _read_encoder_context(directory, ModelConfig.read(directory), embedding)
+    if embedding.task and embedding.max_tokens:
+        return min(context or embedding.max_tokens, embedding.max_tokens)
+    return context
+
+
+def _read_encoder_context(directory: Path, config: ModelConfig, embedding: EmbeddingConfig) -> int:
+    limit = embedding.max_tokens or _read_tokenizer_limit(directory)
+    return int(max(0, min(max_positions(config.raw), limit)))
 
 
 def _read_tokenizer_limit(directory: Path) -> float:

@@ -70,6 +70,12 @@ class _ListedModel(msgspec.Struct, frozen=True):
     def model(self) -> str:
         return self.alias_of or self.name
 
+    def with_context(self, context: int) -> "_ListedModel":
+        """An embedding model takes no more than its files say, however long its context is."""
+        if self.stored and "completion" not in self.capabilities:
+            context = min(context, self.stored.max_context or context)
+        return msgspec.structs.replace(self, context=context)
+
 
 class ShowRequest(msgspec.Struct):
     model: Name = ""
@@ -149,10 +155,7 @@ class ModelRoutes:
             entry.model: entry.stored for entry in models if entry.stored and not entry.context
         }
         contexts = await self._daemon.forecast_contexts(list(unloaded.values()))
-        return [
-            msgspec.structs.replace(entry, context=contexts.get(entry.model, entry.context))
-            for entry in models
-        ]
+        return [entry.with_context(contexts.get(entry.model, entry.context)) for entry in models]
 
     async def _find_model(self, request: Request, requested: str) -> _ListedModel:
         name = self._daemon.model_settings.follow_alias(requested)

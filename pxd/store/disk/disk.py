@@ -24,6 +24,7 @@ from pxd.bounds import DECODE_ERRORS, MAX_COUNT
 from pxd.cluster.models_on_disk import ModelOnDisk
 from pxd.machine import own_files
 from pxd.models.describe import INCOMPLETE_TENSORS, describe_files
+from pxd.models.encoders import read_input_limit
 from pxd.models.errors import ChecksumError, ModelError
 from pxd.settings import DataFiles
 from pxd.store.core.chunks import Chunks, runs_of
@@ -336,14 +337,16 @@ def summarize(directory: Path, revision: str) -> ModelOnDisk:
     """Read what lists show of a model. Raises `ModelError` and `OSError`."""
     model_files = describe_files(directory)
     capabilities: tuple[str, ...] = ()
+    context = model_files.context or 0
     with suppress(ModelError):  # Loading the model says what is wrong with it.
         capabilities = read_capabilities(directory)
+        context = read_input_limit(directory, model_files)
     return ModelOnDisk(
         name="",
         revision=revision,
         num_layers=model_files.layers,
         weight_bytes=min(model_files.total_bytes + model_files.vision_bytes, MAX_COUNT),
-        context=model_files.context or 0,
+        context=context,
         capabilities=capabilities,
         details=read_details(directory, model_files),
     )
