@@ -26,9 +26,7 @@ def explain_shortage(
     if shortage.one_node:
         lines.append("The model must fit on one machine, so only the largest machine counts")
     if model and shortage.fitting_requests:
-        lines.append(
-            f"Run fewer requests at once: `{command}--parallel {shortage.fitting_requests}`"
-        )
+        lines.append(suggest_fewer_requests(shortage, model))
     if model and shortage.requests:
         command += f"--parallel {shortage.requests} "  # A refused setting has not been saved.
     if shortage.fitting_context:
@@ -40,6 +38,11 @@ def explain_shortage(
         lines.append(f"Turn off image support to save {saved}: `{command}--no-vision`")
     problem = _explain_missing(shortage, names.get(shortage.node, shortage.node), layer_limit)
     return with_lines(problem, *lines)
+
+
+def suggest_fewer_requests(shortage: Shortage, model: str) -> str:
+    command = f"pxd set {shlex.quote(model)} --parallel {shortage.fitting_requests}"
+    return f"Run fewer requests at once: `{command}`"
 
 
 def itemize_shortage(shortage: Shortage) -> list[tuple[str, str]]:
@@ -131,7 +134,7 @@ def _itemize_need(shortage: Shortage) -> dict[str, Decimal]:
         "context (KV cache)": shortage.kv_bytes,
         "pxd and its engines": shortage.overhead_bytes,
     }
-    sizes["gaps too small for a layer"] = shortage.needed_bytes - sum(sizes.values())
+    sizes["lost to the split"] = shortage.needed_bytes - sum(sizes.values())
     parts = {purpose: Decimal(size / GIB).quantize(missing) for purpose, size in sizes.items()}
     largest = max(parts, key=lambda purpose: parts[purpose])
     parts[largest] += free + missing - sum(parts.values())

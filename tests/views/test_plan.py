@@ -148,7 +148,10 @@ def test_a_wide_screen_shows_machines_and_hops_too() -> None:
 
 
 def test_plan_view_shows_missing_memory_when_model_does_not_fit() -> None:
-    assert draw(short(), 80).splitlines()[3:-2] == [
+    report = short()
+    offers = tuple(replace(offer, memory=offer.memory // 3) for offer in OFFERS)
+    query = replace(report.query, inputs=replace(report.query.inputs, offers=offers))
+    assert draw(replace(report, query=query), 80).splitlines()[3:-2] == [
         "✗ the model does not fit: it needs 20.5 GiB more memory",
         "",
         "memory",
@@ -156,10 +159,14 @@ def test_plan_view_shows_missing_memory_when_model_does_not_fit() -> None:
         "  available     1.0 GiB",
         "  missing       20.5 GiB",
         "",
-        "  machine    memory  holds at most, without KV",
-        "  anna     24.0 GiB  ━━━────── 17 of 40 layers",
-        "  ben      48.0 GiB  ━━━━━━━── 35 of 40 layers",
-        "  carl     24.0 GiB  ━━━────── 17 of 40 layers",
+        "  machine        memory  the closest split",
+        "  ben          16.0 GiB  ━━─────── 11 of 40 layers",
+        "  anna          8.0 GiB  ──━────── 5 of 40 layers",
+        "  carl          8.0 GiB  ───━───── 5 of 40 layers",
+        "  no room for            ────━━━━━ 19 of 40 layers",
+        "",
+        "See what another machine would do: `--what-if MACHINE`",
+        "Find a model that fits: `pxd search`",
         "",
         "one more machine",
         "  h100  helps: it fits; 50 s for a session",

@@ -8,7 +8,12 @@ from pxd.cluster.pipeline_status import Members
 from pxd.cluster.plan_memory import BytesByDevice
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.control.allocated_context import context_limit
-from pxd.control.inputs import inputs_from_members, members_supporting, with_memory_taken
+from pxd.control.inputs import (
+    inputs_from_members,
+    members_supporting,
+    schedulable_nodes,
+    with_memory_taken,
+)
 from pxd.planning.context import can_hold_model
 from pxd.planning.model import AGENT_CONTEXT
 from pxd.serving.model_state.usual_model import explain_shortfall, lacks_usual_context
@@ -143,7 +148,8 @@ def _explain_memory_limit(
         lines.append(f"The `--context` setting asks for {model.options.context:,} tokens")
     if other_pinned:
         lines.append(f"Unload {' or '.join(sorted(other_pinned))}: `pxd stop MODEL`")
-    lines.append(suggest_higher_memory_limit(members) or "Add a machine: `pxd invite`")
+    higher_limit = suggest_higher_memory_limit(schedulable_nodes(members))
+    lines.append(higher_limit or "Add a machine: `pxd invite`")
     if model.cost and (saved := model.cost.vision_bytes):
         command = f"pxd set {shlex.quote(model.name)} --no-vision"
         lines.append(f"Turn off image support to save {format_size(saved)}: `{command}`")
