@@ -129,6 +129,8 @@ class ChatMessage(msgspec.Struct):
 
 class StreamOptions(msgspec.Struct):
     include_usage: bool | None = None
+    continuous_usage_stats: bool | None = None
+    """vLLM's field: each event has the usage of its choice so far."""
 
 
 class AllowedTools(msgspec.Struct):
@@ -178,7 +180,6 @@ def parse_request(body: bytes) -> tuple[ApiRequest, "ChatFormatter"]:
     tools, must_call = _apply_choice(history, request.tool_choice)
     _check_continuation(request)
     response_format = request.response_format
-    stream_options = request.stream_options
     generation = request.to_generation(
         max_tokens=request.max_completion_tokens,
         constraint=response_format.to_constraint("response_format") if response_format else None,
@@ -201,9 +202,7 @@ def parse_request(body: bytes) -> tuple[ApiRequest, "ChatFormatter"]:
     added_tools = (tool for message in request.messages for tool in message.tools or ())
     all_tools = (*(request.tools or ()), *added_tools)
     custom_tool_names = {tool.custom.name for tool in all_tools if tool.custom}
-    return parsed, ChatFormatter(
-        custom_tool_names, include_usage=bool(stream_options and stream_options.include_usage)
-    )
+    return parsed, ChatFormatter(custom_tool_names, request.stream_options or StreamOptions())
 
 
 def _check_continuation(request: ChatRequest) -> None:
@@ -295,21 +294,32 @@ def format_usage(choices: Sequence[Choice], n: int) -> dict[str, Any]:
     }
 
 
-def format_empty_chunk(envelope: dict[str, Any]) -> bytes:
+def format_running_usage(choice: Choice, *, has_output: bool = True) -> dict[str, int]:
+    """Return the `usage` of one choice so far, for `continuous_usage_stats`."""
+    output_tokens = choice.output_tokens if has_output else 0
+    return {
+        "prompt_tokens": choice.prompt_tokens,
+        "completion_tokens": output_tokens,
+        "total_tokens": choice.prompt_tokens + output_tokens,
+    }
+
+
+def format_empty_chunk(envelope: dict[str, Any], usage: dict[str, int] | None) -> bytes:
     """Return a keep-alive event for a client that has asked for usage.
 
     Benchmarks take the first chunk with a choice for the first token. Other clients may index
     `choices` blindly, but one that asks for usage has to expect an empty list.
     """
-    return encode_sse_event({**envelope, "choices": [], "usage": None})
+    return encode_sse_event({**envelope, "choices": [], "usage": usage})
 
 
 class ChatFormatter(ResponseFormatter):
     """Formats a chat completion. The envelope is the fields that every chunk repeats."""
 
-    def __init__(self, custom_tool_names: Container[str], *, include_usage: bool) -> None:
+    def __init__(self, custom_tool_names: Container[str], options: StreamOptions) -> None:
         self._custom_tool_names = custom_tool_names
-        self._include_usage = include_usage
+        self._options = options
+        self._choices: Sequence[Choice] = ()
         self._num_started_choices = 0
         self._envelope: dict[str, Any] = {}
 
@@ -330,6 +340,7 @@ class ChatFormatter(ResponseFormatter):
 
     def format_stream_start(self, choices: Sequence[Choice]) -> bytes:
         self._envelope = self._build_envelope(choices, "chat.completion.chunk")
+        self._choices = choices
         return b""
 
     def format_delta(self, choice: Choice, delta: Delta, /) -> bytes:
@@ -350,8 +361,9 @@ class ChatFormatter(ResponseFormatter):
         return {"reasoning_content": part.reasoning} if part.reasoning else {"content": part.text}
 
     def format_keep_alive(self, choice: Choice) -> bytes:
-        if self._include_usage and choice.first_token_ns is None:
-            return format_empty_chunk(self._envelope)
+        if self._options.include_usage and choice.first_token_ns is None:
+            usage = format_running_usage(choice) if self._options.continuous_usage_stats else None
+            return format_empty_chunk(self._envelope, usage)
         return self._start_choices_up_to(choice) or self._encode_chunk(
             choice.index, {"content": ""}
         )
@@ -381,13 +393,16 @@ class ChatFormatter(ResponseFormatter):
             "finish_reason": finish,
         }
         chunk = {**self._envelope, "choices": [choice]}
-        if self._include_usage:
+        if self._options.continuous_usage_stats:
+            is_opening = "role" in delta
+            chunk["usage"] = format_running_usage(self._choices[index], has_output=not is_opening)
+        elif self._options.include_usage:
             chunk["usage"] = None
         return encode_sse_event(chunk)
 
     def format_stream_end(self, choices: Sequence[Choice]) -> bytes:
         data = b""
-        if self._include_usage:
+        if self._options.include_usage:
             data = encode_sse_event(
                 {**self._envelope, "choices": [], "usage": format_usage(choices, len(choices))}
             )

@@ -17,7 +17,12 @@ from pxd.api.dialects.base import (
     ResponseFormatter,
     encode_sse_event,
 )
-from pxd.api.dialects.chat_completions import StreamOptions, format_empty_chunk, format_usage
+from pxd.api.dialects.chat_completions import (
+    StreamOptions,
+    format_empty_chunk,
+    format_running_usage,
+    format_usage,
+)
 from pxd.api.parsing.fields import Label, decode_body
 from pxd.api.parsing.sampling_params import SamplingFields
 from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
@@ -37,6 +42,7 @@ class CompletionRequest(SamplingFields, kw_only=True):
     n: Annotated[int, Meta(ge=1, le=MAX_CHOICES)] | None = None
     logprobs: Annotated[int, Meta(ge=0, le=MAX_LOGPROBS)] | None = None
     echo: bool | None = None
+    add_special_tokens: bool | None = None
     return_token_ids: bool | None = None
     stream: bool | None = None
     stream_options: StreamOptions | None = None
@@ -56,6 +62,8 @@ def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
         raise unsupported_parameter_error(
             "suffix", "it cannot be combined with `echo` or a prompt of token ids"
         )
+    if request.suffix and request.add_special_tokens is False:
+        raise unsupported_parameter_error("add_special_tokens", "`suffix` needs special tokens")
     # There is no default limit: OpenAI's 16 tokens would truncate outputs.
     is_echo_only = echo and 0 in (request.max_tokens, request.n_predict, request.max_new_tokens)
     if is_echo_only:  # One token is generated, and the formatter drops it.
@@ -66,8 +74,9 @@ def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
         logprobs=request.logprobs,
         suffix=request.suffix or "",
         score_prompt=echo and request.logprobs is not None,
+        add_special_tokens=request.add_special_tokens is not False,
     )
-    options = request.stream_options
+    options = request.stream_options or StreamOptions()
     parsed = ApiRequest(
         model=request.model or None,
         prompts=prompts,
@@ -77,10 +86,7 @@ def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
         user=request.user or "",
         keep_alive=request.keep_alive_s(),
     )
-    usage_wanted = bool(options and options.include_usage)
-    formatter = CompletionFormatter(
-        n=parsed.n, echo=echo, is_echo_only=is_echo_only, include_usage=usage_wanted
-    )
+    formatter = CompletionFormatter(options, n=parsed.n, echo=echo, is_echo_only=is_echo_only)
     formatter.returns_token_ids = bool(request.return_token_ids)
     return parsed, formatter
 
@@ -98,11 +104,11 @@ def split_prompts(texts: Texts, field: str) -> tuple[str | tuple[int, ...], ...]
 
 
 class CompletionFormatter(ResponseFormatter):
-    def __init__(self, *, n: int, echo: bool, is_echo_only: bool, include_usage: bool) -> None:
+    def __init__(self, options: StreamOptions, *, n: int, echo: bool, is_echo_only: bool) -> None:
         self._n = n
         self.echoes_prompt = echo
         self.is_echo_only = is_echo_only
-        self._include_usage = include_usage
+        self._options = options
         self._text_offsets: dict[int, int] = {}
         """How many characters were sent so far, by choice index."""
         self._envelope: dict[str, Any] = {}
@@ -169,20 +175,27 @@ class CompletionFormatter(ResponseFormatter):
         if choice.finish_reason:
             no_ids = self._token_id_fields(choice, (), is_first=False)
             entries.append(_format_choice(choice.index, "", (), choice.finish_reason) | no_ids)
-        return b"".join(
-            encode_sse_event({**self._envelope, "choices": [entry]}) for entry in entries
-        )
+        return b"".join(self._encode_chunk(choice, entry) for entry in entries)
+
+    def _encode_chunk(self, choice: Choice, entry: dict[str, Any]) -> bytes:
+        chunk = {**self._envelope, "choices": [entry]}
+        if usage := self._running_usage(choice):
+            chunk["usage"] = usage
+        return encode_sse_event(chunk)
+
+    def _running_usage(self, choice: Choice) -> dict[str, int] | None:
+        if not self._options.continuous_usage_stats:
+            return None
+        return format_running_usage(choice, has_output=not self.is_echo_only)
 
     def format_keep_alive(self, choice: Choice) -> bytes:
-        if self._include_usage and choice.first_token_ns is None:
-            return format_empty_chunk(self._envelope)
-        return encode_sse_event(
-            {**self._envelope, "choices": [_format_choice(choice.index, "", (), None)]}
-        )
+        if self._options.include_usage and choice.first_token_ns is None:
+            return format_empty_chunk(self._envelope, self._running_usage(choice))
+        return self._encode_chunk(choice, _format_choice(choice.index, "", (), None))
 
     def format_stream_end(self, choices: Sequence[Choice]) -> bytes:
         data = b""
-        if self._include_usage:
+        if self._options.include_usage:
             data = encode_sse_event(
                 {**self._envelope, "choices": [], "usage": self._usage(choices)}
             )

@@ -13,6 +13,7 @@ from pxd.api.dialects.base import ApiDialect, ApiRequest, Choice, ResponseFormat
 from pxd.api.dialects.completions import TextList, Texts, split_prompts
 from pxd.api.parsing.common_fields import CommonFields
 from pxd.api.parsing.fields import Label, decode_body
+from pxd.api.parsing.unsupported_fields import unsupported_parameter_error
 from pxd.bounds import MAX_CONTEXT, Name
 from pxd.models.pooling import normalized
 from pxd.serving.requests.generation import EmbeddingOptions, Generation
@@ -50,6 +51,7 @@ class EmbeddingRequest(TruncationFields, kw_only=True):
     encoding_format: Literal["float", "base64"] | None = None
     dimensions: Dimensions | None = None
     prompt_name: Name | None = None
+    add_special_tokens: bool | None = None
     user: Label | None = None
 
 
@@ -81,14 +83,17 @@ def dialect() -> ApiDialect:
 def parse_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     """Parse OpenAI's embedding request. Raises `InvalidRequest`."""
     request = decode_body(body, EmbeddingRequest)
+    if request.add_special_tokens is False:
+        raise unsupported_parameter_error("add_special_tokens", "pxd always adds them to a text")
     parsed = _build_request(
         request,
         request.input,
         request.user or "",
         embedding=EmbeddingOptions(
-            dimensions=request.dimensions, prompt_name=request.prompt_name or ""
+            dimensions=request.dimensions,
+            prompt_name=request.prompt_name or "",
+            truncate=request.get_truncation_length(default=False),
         ),
-        truncate=request.get_truncation_length(default=False),
     )
     return parsed, EmbeddingFormatter(as_base64=request.encoding_format == "base64")
 
@@ -100,8 +105,7 @@ def parse_ollama_request(body: bytes) -> tuple[ApiRequest, ResponseFormatter]:
     parsed = _build_request(
         request,
         request.input or [],
-        embedding=EmbeddingOptions(dimensions=request.dimensions),
-        truncate=truncate,
+        embedding=EmbeddingOptions(dimensions=request.dimensions, truncate=truncate),
     )
     return parsed, OllamaEmbedFormatter(request.model)
 

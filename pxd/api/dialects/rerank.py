@@ -79,8 +79,10 @@ def parse_request(
         generation=Generation(
             embeds=True,
             max_tokens=1,
-            truncate=request.get_truncation_length(default=truncates_by_default),
-            embedding=EmbeddingOptions(raw_score=bool(request.raw_scores)),
+            embedding=EmbeddingOptions(
+                raw_score=bool(request.raw_scores),
+                truncate=request.get_truncation_length(default=truncates_by_default),
+            ),
             cache_salt=request.cache_salt or "",
         ),
         user=request.user or "",

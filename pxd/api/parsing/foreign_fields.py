@@ -108,6 +108,8 @@ def _check_field(
         return
     if own_synonyms:
         advice = f"; use `{own_synonyms[0]}`, at the top of the request"
+    elif name == "prompt_logprobs":
+        advice = "; send `echo` and `logprobs` to /v1/completions"
     else:
         advice = "; send a system message" if name in _SYSTEM_PROMPTS else ""
     raise unsupported_parameter_error(param, f"this API has no such field{advice}")

@@ -21,6 +21,7 @@ class StructuredOutputs(msgspec.Struct, kw_only=True):
     json_object: bool | None = None
     structural_tag: Any = None
     whitespace_pattern: Any = None
+    disable_any_whitespace: Any = None
     disable_additional_properties: Any = None
 
 

@@ -15,7 +15,12 @@ UNSUPPORTED_IF_SET = frozenset(
         *("add_special_tokens", "allowed_token_ids", "bad_words", "chat_template", "documents"),
         *("cache_salt", "include_stop_str_in_output", "logits_processors"),
         *("prompt_embeds", "repetition_detection", "structural_tag", "use_beam_search"),
-        *("vllm_xargs", "watermarking"),
+        *("vllm_xargs", "watermarking", "skip_special_tokens", "chat_template_kwargs"),
+        *("logprob_token_ids", "return_tokens_as_token_ids", "return_prompt_text"),
+        *("return_token_offsets", "return_weight_versions", "routed_experts_prompt_start"),
+        *("media_io_kwargs", "mm_processor_kwargs", "kv_transfer_params", "ec_transfer_params"),
+        *("enable_response_messages", "previous_input_messages"),
+        *("instruction", "max_tokens_per_query"),
         # SGLang's and Parallax's
         *("custom_logit_processor", "custom_params", "input_ids", "lora_path", "no_stop_trim"),
         *("sampling_params", "session_params", "stop_regex", "task"),
@@ -30,6 +35,8 @@ UNSUPPORTED_IF_SET = frozenset(
 
 HARMLESS_VALUES: dict[str, tuple[Any, ...]] = {
     "best_of": (1,),
+    "embed_dtype": ("float32",),
+    "endianness": ("native", "little"),
     "function_call": ("auto", "none"),
     "include_reasoning": (True,),
     "length_penalty": (1,),
@@ -37,17 +44,18 @@ HARMLESS_VALUES: dict[str, tuple[Any, ...]] = {
     "min_new_tokens": (0,),
     "modalities": (["text"],),
     "n_probs": (0,),
+    "padding": ("do_not_pad", False),
     "reasoning_budget_tokens": (-1,),
     "reasoning_format": ("auto", "deepseek"),
     "separate_reasoning": (True,),
-    "skip_special_tokens": (True,),
-    "spaces_between_special_tokens": (True,),
+    "stream_interval": (1,),
     "thinking_budget": (-1,),
     "thinking_budget_tokens": (-1,),
     "thinking_token_budget": (-1,),
     "top_n_sigma": (0, -1),
     "truncate_prompt_tokens": (-1,),
     "typical_p": (1,),
+    "use_activation": (True,),
     "web_search_options": (),
 }
 """Fields that would change the output, unless they have one of these values."""

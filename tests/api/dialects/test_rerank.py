@@ -63,7 +63,7 @@ def test_texts_are_truncated_only_if_client_dialect_or_setting_say_so(server: Li
         texts = {"input": "a"} if "embed" in path else {"query": "q", "documents": ["a"]}
         httpx.post(server.url + path, json={"model": "demo", **texts, **more}).raise_for_status()
         _, prompt, generation = server.daemon.ingress.calls[-1]
-        return bool(apply_model_settings(prompt, generation, settings)[1].truncate)
+        return bool(apply_model_settings(prompt, generation, settings)[1].embedding.truncate)
 
     for path in ("/rerank", "/reranking", "/v1/embeddings"):
         assert (truncates(path), truncates(path, truncate=True)) == (False, True)

@@ -1,13 +1,24 @@
 """Fields that are sent to the wrong API."""
 
 import json
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from pxd.api.dialects import chat_completions, completions, messages, ollama, responses
+from pxd.api.dialects import (
+    chat_completions,
+    completions,
+    embeddings,
+    messages,
+    ollama,
+    rerank,
+    responses,
+)
 from pxd.api.parsing.foreign_fields import CONTAINERS, FOREIGN_FIELDS
 from pxd.api.parsing.unsupported_fields import HARMLESS_VALUES, UNSUPPORTED_IF_SET
+from pxd.chat.tokenization.tokenizer import PromptTooLong
 from pxd.serving.requests.generation import InvalidRequest
+from pxd.serving.requests.inputs.encode_prompt import encode_prompt
 
 CHAT = [{"role": "system", "content": "Be brief."}, {"role": "user", "content": "hi"}]
 APIS = {
@@ -38,6 +49,10 @@ def parse(api, fields):
         ("chat", {"format": "json"}, "format"),
         ("chat", {"prompt_logprobs": 0}, "prompt_logprobs"),
         ("chat", {"return_token_ids": True}, "return_token_ids"),
+        ("chat", {"return_tokens_as_token_ids": True}, "return_tokens_as_token_ids"),
+        ("chat", {"mm_processor_kwargs": {"max_pixels": 99}}, "mm_processor_kwargs"),
+        ("completions", {"logprob_token_ids": [5]}, "logprob_token_ids"),
+        ("messages", {"skip_special_tokens": True}, "skip_special_tokens"),
         ("chat", {"repeat_penalty": 1.1, "repetition_penalty": 1.2}, "repeat_penalty"),
         ("completions", {"max_completion_tokens": 5}, "max_completion_tokens"),
         ("completions", {"messages": CHAT}, "messages"),
@@ -87,3 +102,26 @@ def test_every_field_of_an_api_is_classified_for_the_others():
         *("safety_identifier", "store", "stream_options", "timeout", "user"),
     }
     assert names - shared - listed == changes_no_output
+
+
+@pytest.mark.parametrize(
+    ("dialect", "body", "fields"),
+    [
+        (embeddings, {"input": "a"}, {"embed_dtype": "float16", "endianness": "big"}),
+        (embeddings, {"input": "a"}, {"use_activation": False, "add_special_tokens": False}),
+        (rerank, {"query": "a", "documents": []}, {"instruction": "b", "max_tokens_per_query": 5}),
+    ],
+)
+def test_vllms_pooling_fields_are_refused_by_name(dialect, body, fields):
+    for name, value in fields.items():
+        with pytest.raises(InvalidRequest, match=f"^{name}: "):
+            dialect.parse_request(json.dumps(body | {name: value}).encode())
+
+
+async def test_a_completion_without_special_tokens_is_tokenized_without_them():
+    generation = parse("completions", {"add_special_tokens": False}).generation
+    tokenizer = Mock(to_tokens=AsyncMock(return_value=[5, 6]))
+    encoded, _ = await encode_prompt(tokenizer, Mock(), generation, "", "hi", 8)
+    assert (encoded.tokens, tokenizer.to_tokens.call_args.args[0].add_special) == ([5, 6], False)
+    with pytest.raises(PromptTooLong):
+        await encode_prompt(tokenizer, Mock(), generation, "", "hi", 1)

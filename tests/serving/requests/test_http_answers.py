@@ -414,3 +414,35 @@ async def test_input_tokens_counts_the_prompt_of_a_response_with_its_history():
         second = await client.post("/v1/responses", model="sums", **body)
     num_tokens = second.json()["usage"]["input_tokens"]
     assert counted.json() == {"object": "response.input_tokens", "input_tokens": num_tokens}
+
+
+@pytest.mark.parametrize("skips", [True, False])
+async def test_skip_special_tokens_keeps_control_tokens_out_of_the_text(skips):
+    vocabulary = demo().vocabulary
+    control = next(token for token in vocabulary.control if token not in vocabulary.eos)
+    text = f"one{vocabulary.piece(control).decode()}two"
+    async with serving(text) as client:
+        answer = await client.answer(stream=True, skip_special_tokens=skips)
+    assert answer.text == ("onetwo" if skips else text)
+
+
+@pytest.mark.parametrize(
+    ("path", "prompt"),
+    [
+        ("/v1/chat/completions", {"messages": [{"role": "user", "content": "go"}]}),
+        ("/v1/completions", {"prompt": "go"}),
+    ],
+)
+async def test_continuous_usage_counts_the_tokens_up_to_each_event(path, prompt):
+    options = {"include_usage": True, "continuous_usage_stats": True}
+    async with serving("12345678") as client:
+        response = await client.post(path, stream=True, stream_options=options, **prompt)
+    lines = (line for line in response.text.splitlines() if line.startswith("data: {"))
+    *events, last = (msgspec.json.decode(line.removeprefix("data: ")) for line in lines)
+    text = ""
+    for event in events:
+        [choice] = event["choices"]
+        text += choice.get("text") or choice.get("delta", {}).get("content", "")
+        assert event["usage"]["prompt_tokens"] == last["usage"]["prompt_tokens"]
+        assert 0 <= event["usage"]["completion_tokens"] - len(encode(text)) <= (text == "12345678")
+    assert events[-1]["usage"]["total_tokens"] == last["usage"]["total_tokens"]

@@ -99,13 +99,12 @@ async def encode_embedding_input(
     Raises `PromptTooLong`, and what `TokenizerProcess.encode` raises.
     """
     embedding = tokenizer.vocabulary.embedding
-    # `generation.truncate` is a length in tokens. With 0 or None, a text that is too long fails.
-    truncate = bool(generation.truncate)
+    truncate = bool(generation.embedding.truncate)
     # A decoder's context can be longer than the texts that its makers embed.
     if embedding.max_tokens:
         max_tokens = min(max_tokens, embedding.max_tokens)
-    if generation.truncate:
-        max_tokens = min(max_tokens, generation.truncate)
+    if generation.embedding.truncate:
+        max_tokens = min(max_tokens, generation.embedding.truncate)
     prefix = embedding.prompts.get(generation.embedding.prompt_name, "")
     if isinstance(prompt, tuple):  # The client sent token ids.
         ids = [token for token in prompt if isinstance(token, int)]

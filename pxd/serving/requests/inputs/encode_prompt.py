@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import contextmanager
 
 from pxd.chat.images.image_cache import ImagesRefused
+from pxd.chat.tokenization.chat_worker import Tokenize
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import OptionRefused, PromptTooLong
 from pxd.chat.tokenization.tokenizer_process import (
@@ -54,6 +55,11 @@ async def encode_prompt(
         )
     elif generation.suffix and isinstance(prompt, str):
         tokens = await tokenizer.encode_infill(prompt, generation.suffix, max_tokens, tenant=tenant)
+    elif isinstance(prompt, str) and not generation.add_special_tokens:
+        command = Tokenize([prompt], add_special=False, parse_special=True)
+        tokens = await tokenizer.to_tokens(command, tenant=tenant)
+        if len(tokens) > max_tokens:
+            raise PromptTooLong(len(tokens))
     elif (text := as_chat_or_text(prompt)) is not None:
         options = generation.template_options
         tools = generation.tools

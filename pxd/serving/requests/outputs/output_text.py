@@ -13,6 +13,8 @@ from collections import deque
 from collections.abc import Sequence
 from operator import attrgetter
 
+import msgspec
+
 from pxd.chat.output_parser import OutputPart, ParsedOutput
 from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.serving.requests.generation import Delta, ScoredPiece, TokenLogprobs, Tool
@@ -39,6 +41,7 @@ class OutputText:
         *,
         one_call: bool = False,
         min_tokens: int = 0,
+        skip_special_tokens: bool = False,
     ) -> None:
         """With `one_call`, the output ends after its first call. As in vLLM, a stop string counts
         only if it ends after the first `min_tokens` tokens."""
@@ -51,6 +54,16 @@ class OutputText:
         )
         self._parser = vocabulary.output_parser(prompt, tools)
         self._one_call = one_call
+        self._has_tools = bool(tools)
+        self._skipped: set[int] = set()
+        if skip_special_tokens:
+            # The parser and the stop matchers must still see their markers, which they remove.
+            tool_format = vocabulary.tool_format if tools else None
+            needed = (vocabulary.markers, tool_format, vocabulary.stops, list(stops))
+            markers = msgspec.json.encode(needed)
+            self._skipped = {
+                each for each in vocabulary.control if vocabulary.piece(each) not in markers
+            }
         self._num_protected_tokens_left = min_tokens
         # How many characters have entered the stop matchers, and how many they have passed on.
         self._decoded_chars = 0
@@ -72,7 +85,7 @@ class OutputText:
         stopped = False
         parsed: list[ParsedOutput] = []
         for index, token in enumerate(tokens):
-            piece = self._detokenizer.add([token])
+            piece = "" if self._should_skip(token) else self._detokenizer.add([token])
             if logprobs:
                 # A token that completes no character belongs to the next one.
                 span = range(self._decoded_chars, self._decoded_chars + max(len(piece), 1))
@@ -89,7 +102,7 @@ class OutputText:
                 tokens = tokens[: index + 1]
                 break
             # Elsewhere it does not matter which token has caused what, and one parse is cheaper.
-            if self._one_call or not self._parser.is_in_content:
+            if self._one_call or self._skipped or not self._parser.is_in_content:
                 parsed.append(self._parser.add(text))
                 self._emitted_chars += len(text)
                 text = ""
@@ -140,6 +153,10 @@ class OutputText:
             token_ids=self._pop_ids(flush=finish_reason is not None),
         )
         return [*deltas, last_delta]
+
+    def _should_skip(self, token: int) -> bool:
+        """Within a call, any control token may be a part of its syntax."""
+        return token in self._skipped and (self._parser.is_in_content or not self._has_tools)
 
     @property
     def _matched_stop(self) -> str:

@@ -52,6 +52,7 @@ class StreamOutput:
             generation.tools,
             one_call=generation.one_call,
             min_tokens=generation.min_tokens,
+            skip_special_tokens=generation.sampling.skip_special_tokens,
         )
         self._reasoning_budget = ReasoningBudget(
             vocabulary, prompt, generation.reasoning_budget, generation.tools

@@ -7,7 +7,7 @@ import pytest
 
 from pxd.chat.embedding_inputs import InputTokens
 from pxd.models.pooling import EmbeddingConfig
-from pxd.serving.requests.generation import Generation, InvalidRequest
+from pxd.serving.requests.generation import EmbeddingOptions, Generation, InvalidRequest
 from pxd.serving.requests.inputs.embedding import check_task, encode_embedding_input
 
 CLS, SEP = 101, 102
@@ -21,9 +21,8 @@ async def encoded(
 
     vocabulary = SimpleNamespace(embedding=EmbeddingConfig(max_tokens=max_seq_length))
     chat: Any = SimpleNamespace(vocabulary=vocabulary, encode_input=encode)
-    return (await encode_embedding_input(chat, ids, Generation(embeds=True, truncate=4), 512, ""))[
-        0
-    ]
+    generation = Generation(embeds=True, embedding=EmbeddingOptions(truncate=4))
+    return (await encode_embedding_input(chat, ids, generation, 512, ""))[0]
 
 
 async def test_truncating_token_id_input_keeps_cls_and_sep() -> None:

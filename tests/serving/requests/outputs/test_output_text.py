@@ -243,3 +243,11 @@ def test_counts_and_a_single_call_do_not_depend_on_how_many_tokens_arrive_at_onc
     assert "".join(delta.text for delta in deltas) == "So."
     assert sum(delta.reasoning_tokens for delta in deltas) == 3
     assert (sum(delta.tokens for delta in deltas), deltas[-1].finish) == (len(kept), "stop")
+
+
+def test_skipping_special_tokens_keeps_those_that_mark_reasoning_or_a_stop():
+    pieces = [b"<think>", b"</think>", b"<pad>", b"<user>", b"a", b"b"]
+    vocabulary = replace(VOCABULARY, pieces=pieces, control=(0, 1, 2, 3), markers=THINK)
+    output = OutputText(vocabulary, ["<user>"], [], skip_special_tokens=True)
+    [delta] = output.add([0, 4, 2, 1, 2, 5, 3, 4], [], None)
+    assert (delta.reasoning, delta.text, delta.finish) == ("a", "b", "stop")
