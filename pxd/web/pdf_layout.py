@@ -15,6 +15,7 @@ from pxd.web.pdf_words import RIGHT_TO_LEFT, Word
 MAX_COLUMN = 400
 MAX_JUMPS = 300  # Each takes a pass over the page's words.
 MIN_PROSE_WORDS = 4
+MIN_ARTICLE_LINES = 20
 # All of these are multiples of the font's size.
 _ROW_HEIGHT = 0.6
 _WORD_GAP = 0.12
@@ -76,13 +77,21 @@ def _measure_next_column(before: Sequence[Word], after: Sequence[Word]) -> int:
 
     column = list(takewhile(lambda word: gap(word) > 0, after))
     beside = list(_group_rows([word for word in column if word.y > rows[-1][0].y - size]))
-    if not (_is_prose(rows) and _is_prose(beside)):
+    is_tall = max(len(rows), len(beside)) >= MIN_ARTICLE_LINES
+    # A short column is an article's only if it begins in the middle of a sentence.
+    first = next((word.text for word in column if _WORD.match(word.text)), "")
+    is_continued = rows[-1][-1].text[-1] not in ".!?:。" and not first[:1].isupper()
+    if not (_is_prose(rows) and _is_prose(beside) and (is_tall or is_continued)):
         return 0
-    # In a table, other cells would stand between the two, or a wide gap for empty ones.
-    gaps = [min(map(gap, row)) for row in beside]
-    between = [gap(cell) for row in rows for cell in _join_cells(row)]
-    is_flush = max(median(gaps) - min(gaps), *between) < _MAX_INDENT * size
-    return len(column) if is_flush and min(gaps) < end - start else 0
+    gutter = min(map(gap, column))
+    # In a table, other cells stand in this column or before it, but were drawn with other rows.
+    # Near an article's edge, there may be a page's header or the names of authors.
+    for row in _group_rows([*before, *after[len(column) :]]):
+        is_near = not is_tall or rows[-1][0].y < row[0].y < after[0].y + _MAX_INDENT * size
+        low, high = (min(gutter, _MAX_INDENT * size), (end - start) / 2) if is_near else (gutter, 0)
+        if any(low - size / 2 < gap(cell) < gutter + high + size / 2 for cell in _join_cells(row)):
+            return 0
+    return len(column) if gutter < end - start else 0
 
 
 def _is_prose(rows: Sequence[Sequence[Word]]) -> bool:

@@ -16,6 +16,8 @@ from pypdf._text_extraction._interpreter import TextExtractionContext, TextRun, 
 from pypdf._text_extraction._layout_mode import LayoutTextAssembler
 from pypdf.generic import StreamObject
 
+from pxd.web.pdf_symbols import SYMBOLS
+
 RIGHT_TO_LEFT = "\u0590-\u065f\u066d-\u06ef\u06fa-\u08ff\ufb1d-\ufdff\ufe70-\ufefc"
 """For a character class: Hebrew, Arabic and their relatives, without the Arabic digits."""
 
@@ -62,8 +64,10 @@ class _WordAssembler(LayoutTextAssembler):
         names = "character_spacing", "word_spacing", "horizontal_scaling"
         spacing = {name: getattr(self.state, name) for name in names}
         texts = run.codes if run.is_text else run.font.get_unicode_characters(run.codes)
+        font = re.sub(r"#20|\W|_", "", run.font.name).lower()
+        symbols = next((table for name, table in SYMBOLS.items() if name in font), {})
         # A line to write on, and a printed box, are words of their own.
-        pairs = zip(run.codes, texts, strict=True)
+        pairs = zip(run.codes, (text.translate(symbols) for text in texts), strict=True)
         for _, group in groupby(pairs, lambda pair: pair[1].isspace() or _APART.get(pair[1])):
             codes, glyphs = zip(*group, strict=True)
             advance = run.font.get_advance("".join(codes), font_size=run.font_size, **spacing)

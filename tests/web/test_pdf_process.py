@@ -364,3 +364,42 @@ async def test_pdf_bombs_do_not_block_other_callers_or_leak_processes() -> None:
         assert "Hello" in (await extractor.extract(make_pdf(HELLO), "laura")).text
         nursery.cancel_scope.cancel()
     assert set(psutil.Process().children()) <= children
+
+
+@pytest.mark.parametrize("num_lines", [3, 8, 22])
+@pytest.mark.parametrize("heading_x", [250, 290, None], ids=["flush", "centered", "no-heading"])
+@pytest.mark.parametrize("line", ["Take it with a large meal.", "take it with a large meal"])
+def test_cells_of_sentences_stay_in_their_columns(num_lines, heading_x, line):
+    cells = [(70, 780, "Do"), (heading_x, 780, "Do not")] if heading_x else []
+    for row in range(1 if heading_x else 2):
+        ys = [760 - 14 * (row * (num_lines + 1) + number) for number in range(num_lines)]
+        cells += [(70, y, line) for y in ys]
+        cells += [(250, y, line.replace("meal", "beer")) for y in ys]
+    starts = {line.index("beer") for line in read_lines(draw(*cells)) if "beer" in line}
+    assert len(starts) == 1
+    assert starts.pop() > 2 * len(line)
+
+
+def test_full_page_of_an_article_is_read_by_column_below_its_header():
+    lines = [f"This is sentence {number} of the article." for number in range(60)]
+    article = [(70 + 220 * (n // 30), 700 - 14 * (n % 30), line) for n, line in enumerate(lines)]
+    header = (70, 730, "A journal"), (460, 730, "17")
+    assert read_lines(draw(*header, *article))[1:] == lines
+
+
+@pytest.mark.parametrize(
+    ("font", "codes", "expected"),
+    [
+        ("ZapfDingbats", "348", "✓✔✘"),
+        ("ABCDEF+Wingdings-Regular", r"\374\375\376\250", "✓☒☑☐"),
+        ("Wingdings 2", r"PR\243", "✓☑☐"),
+        ("Helvetica", "3P", "3P"),
+    ],
+)
+def test_ticks_of_symbol_fonts_become_ticks(font, codes, expected):
+    writer = PdfWriter(io.BytesIO(make_pdf(draw((70, 700, codes)))))
+    entries = writer.pages[0]["/Resources"]["/Font"]["/F"]
+    entries[NameObject("/BaseFont")] = NameObject(f"/{font}")
+    entries[NameObject("/Encoding")] = NameObject("/WinAnsiEncoding")
+    writer.write(file := io.BytesIO())
+    assert extract_text(file.getvalue()).text.splitlines()[1].replace(" ", "") == expected
