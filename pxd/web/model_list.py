@@ -29,8 +29,8 @@ class ModelListItem(msgspec.Struct, frozen=True):
     can_stop: bool
     retry_route: str
     """The route below /cluster/ that tries a stuck download or a failed load again, if any."""
-    cancel_route: str
-    """The route that gives it up, or a download that is running; empty if there is neither."""
+    can_cancel: bool
+    """Whether there is such a download or load, or a download that is running."""
     removal_question: str
     """The question that confirms the model's removal; empty if it cannot be removed."""
     variants: list[str]
@@ -88,16 +88,13 @@ def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> Model
     has_failed = model.state == "failed"
     is_stuck = has_failed or any(download.error for download in model.downloads)
     is_fetching = model.state in ("downloading", "fetching")
-    retry_route = cancel_route = ""
+    retry_route = ""
     if is_pinned and model.state != "serving":
         retry_route = "models/use"
-        cancel_route = "models/stop"
     elif model.added and model.added.state != "here":
         retry_route = "models/add"
-        cancel_route = "models/cancel"
     elif model.downloads:  # It is another machine's, or still has its first check.
         retry_route = "models/retry"
-        cancel_route = "models/stop" if can_stop else "models/cancel"
     progress = Progress() if has_failed else status.progress.get(model.name, Progress())
     return ModelListItem(
         name=model.name,
@@ -112,7 +109,7 @@ def _build_model_item(status: ClusterStatus, model: stored.ListedModel) -> Model
         can_stop=can_stop,
         variants=status.variants_of(model.name),
         retry_route=retry_route if is_stuck else "",
-        cancel_route=cancel_route if is_stuck or is_fetching else "",
+        can_cancel=bool(retry_route) and (is_stuck or is_fetching),
         removal_question=stored.format_removal_question(status, model.stored) if can_remove else "",
     )
 

@@ -31,6 +31,8 @@ from tests.api.access.key_requests import make
 from tests.api.fakes import TOKEN, FakeDaemon, live_server
 from tests.cli.tools import pxd, write_daemon_file
 from tests.e2e.daemons import DEADLINE_S, Daemon, cluster, own_stages, wait_for
+from tests.models.fake_hub import local_hub
+from tests.support.tiny_models import make_tiny_model
 from tests.web.user import chat, check_for_all, last_prompt, open_tab, send, sign_in
 
 EVIL = '<img src=x onerror="document.title=1"><script>document.title=1</script>'
@@ -110,6 +112,33 @@ def test_real_cluster_page_survives_node_kill_and_adds_model_node_and_key(
         finally:
             dora.end()
         page.close()
+
+
+def test_cancel_ends_the_download_of_a_model_that_is_pulled_and_pinned(page, tmp_path, monkeypatch):
+    with local_hub({"acme/tiny": make_tiny_model("llama", tmp_path / "tiny")}, monkeypatch) as hub:
+        weights = sum(file.stat().st_size for file in (tmp_path / "tiny").glob("*.safetensors"))
+        hub.fails_after = weights // 2
+        environment = {"HF_ENDPOINT": hub.endpoint, "HF_HOME": str(tmp_path / "hub")}
+        anna = Daemon(tmp_path, "anna", environment=environment, pins_demo=False)
+        try:
+            sign_in(
+                page, anna.url, json.loads((anna.data_dir / "daemon.json").read_text())["token"]
+            )
+            for command in ("pull", "pin"):
+                result = anna.pxd(command, "acme/tiny", "--no-wait")
+                assert result.returncode == 0, result.stderr
+            page.get_by_role("link", name="Models", exact=True).click()
+            expect(page.locator("#models li", has_text="acme/tiny")).to_contain_text("pinned")
+            page.get_by_role("button", name="Cancel acme/tiny").click()
+            expect(page.locator("#toast")).to_contain_text("is cancelled")
+            anna.wait_status(
+                lambda status: not (status["downloads"] or status["added"] or status["pinned"]),
+                "the download has ended",
+            )
+            expect(page.locator("#events")).to_contain_text("cancelled acme/tiny")
+            page.close()
+        finally:
+            anna.end()
 
 
 def ask_demo(daemon: Daemon, key: str) -> int:

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 pytest.importorskip("playwright")
 
@@ -232,3 +233,76 @@ def test_edit_that_is_not_sent_keeps_the_title(page: Page) -> None:
     expect(page.locator("#chats")).to_have_text("First words")
     page.reload()
     expect(page.locator("#chats")).to_have_text("First words")
+
+
+LIST_RECORDS = "Object.keys(localStorage).filter(key => /^pxd[.](chat|turn)/.test(key))"
+
+
+def test_delete_in_a_second_tab_removes_the_reply_that_the_first_writes(page, server):
+    resume = start_reply(page, server)
+    second = open_tab(page)
+    # As if the first tab had saved its reply again before it heard of the deletion.
+    second.evaluate("""() => {
+      const remove = localStorage.removeItem.bind(localStorage)
+      Storage.prototype.removeItem = key => key.startsWith('pxd.turn.') || remove(key)
+    }""")
+    second.locator("#delete").click()
+    expect(page.locator("#hello")).to_be_visible()
+    server.set(resume)
+    assert page.evaluate(LIST_RECORDS) == []
+    page.evaluate("localStorage.setItem('pxd.turn.gone.lold0000', '{}')")
+    page.reload()
+    expect(page.locator("#model")).to_have_value("demo")
+    assert page.evaluate(LIST_RECORDS) == []
+
+
+def test_conversation_stays_with_a_removed_default_until_the_user_chooses(page, server):
+    status = server.daemon.status
+    server.daemon.status = lambda: replace(
+        status(), variants={"poet": "demo"}, aliases={"default": "poet"}
+    )
+    expect(page.locator("#model")).to_have_value("poet")
+    reply = 'data: {"choices": [{"delta": {"content": "one"}}]}\n\ndata: [DONE]\n\n'
+    page.route("**/chat/completions", lambda route: route.fulfill(body=reply), times=1)
+    chat(page, "one")
+    server.daemon.status = status
+    expect(page.locator("#model-gone")).to_contain_text("poet is not available")
+    expect(page.locator("#model")).to_have_value("poet")
+    page.get_by_role("button", name="Use demo").click()
+    expect(page.locator("#model-gone")).to_be_empty()
+    chat(page, "two")
+
+
+@pytest.mark.usefixtures("server")
+def test_system_prompt_of_a_deleted_conversation_does_not_return(page):
+    page.locator("#tune").click()
+    page.get_by_label("System prompt").fill("Be brief.")
+    chat(page, "one")
+    page.locator("#delete").click()
+    page.reload()
+    expect(page.locator("#model")).to_have_value("demo")
+    expect(page.get_by_label("System prompt")).to_have_value("")
+
+
+def test_table_of_a_pdf_can_be_enlarged_and_a_correction_survives_a_reload(page, server):
+    cell = "<td width=200>{} it at the same time every evening, with a large glass of water."
+    printer = page.context.browser.new_page()
+    row = f"<tr>{cell.format('Take')}{cell.format('Never take')}"
+    printer.set_content(f"<table><tr><td>Do<td>Do not{row * 2}</table>")
+    file = {"name": "plan.pdf", "mimeType": "application/pdf", "buffer": printer.pdf()}
+    printer.close()
+    page.locator("input[type=file]").first.set_input_files(file)
+    box = page.get_by_label("Text of plan.pdf")
+    _, heading, *lines = box.input_value().splitlines()
+    assert [line.index("Never") for line in lines if "Never" in line] == [
+        heading.index("Do not")
+    ] * 2
+    small = box.bounding_box()["height"]
+    page.get_by_role("button", name="Enlarge").click()
+    assert box.bounding_box()["height"] > 2 * small
+    expect(box).to_be_in_viewport(ratio=0.9)
+    box.fill("corrected")
+    page.reload()
+    expect(box).to_have_value("corrected")
+    chat(page, "Check")
+    assert "corrected" in last_prompt(server.daemon.ingress)[0]

@@ -217,7 +217,7 @@ def test_settings_keep_a_space_as_stop_sequence_and_errors_name_the_field(
     page.route("**/models/set", lambda route: route.fulfill(status=400, json=error))
     page.get_by_role("button", name="Save").click()
     expect(page.locator("dialog [role=alert]")).to_have_text(
-        re.compile("Lower “Context.*”, or run `pxd set demo --context 4k`")
+        re.compile("Lower “Context.*”, or run pxd set demo --context 4k")
     )
 
 
@@ -259,6 +259,11 @@ def test_budget_is_set_with_a_key_and_changed_later(page: Page, server: LiveServ
     dialog.get_by_label("Role").select_option("admin")
     expect(dialog.get_by_label("Max tokens per response")).to_be_hidden()
     dialog.get_by_role("button", name="Save").click()
+    expect(dialog.get_by_role("alert")).to_contain_text("empty their fields")
+    dialog.get_by_label("Role").select_option("user")
+    dialog.get_by_label("Max tokens per response").fill("")
+    dialog.get_by_label("Role").select_option("admin")
+    dialog.get_by_role("button", name="Save").click()
     expect(page.locator("[data-key=ci] [data-label=Role]")).to_have_text("admin")
     expect(page.locator(".budget")).to_have_count(0)
 
@@ -278,3 +283,40 @@ def test_key_that_cannot_chat_is_explained_and_gives_way(page: Page, role: str, 
         page.goto(f"{server.url}/#key={key_requests.make(server, 'laura')}")
         expect(page.locator("#prompt")).to_be_visible()
         page.close()
+
+
+def test_change_of_role_keeps_the_limits_and_tells_the_guest(page, server, browser):
+    key = key_requests.make(server, "ci", "demo", tokens_per_day=2000)
+    open_view(page, "keys")
+
+    def change_role(role):
+        page.get_by_role("button", name="Edit ci").click()
+        page.get_by_role("dialog").get_by_label("Role").select_option(role)
+        page.get_by_role("dialog").get_by_role("button", name="Save").click()
+        expect(page.locator("[data-key=ci] [data-label=Role]")).to_have_text(role)
+
+    with browser.new_context() as others:
+        guest = others.new_page()
+        guest.goto(f"{server.url}/#key={key}")
+        expect(guest.locator("#model")).to_have_value("demo")
+        change_role("metrics")
+        expect(guest.locator("#sign-in")).to_contain_text("has the role metrics")
+        expect(guest.locator("#lost")).to_be_hidden()
+    change_role("user")
+    expect(page.locator(".budget")).to_contain_text("2,000 tokens per day")
+    assert key_requests.chat(server, key, model="other").status_code == 403
+
+
+def test_only_an_expired_session_signs_the_owner_out(page, server):
+    key_requests.make(server, "ci")
+    open_view(page, "keys")
+    error = {"error": {"message": "made on another machine", "code": "forbidden"}}
+    page.route("**/api-keys/set", lambda route: route.fulfill(status=403, json=error))
+    page.get_by_role("button", name="Edit ci").click()
+    page.get_by_role("dialog").get_by_label("Role").select_option("admin")
+    page.get_by_role("button", name="Save").click()
+    expect(page.get_by_role("dialog")).to_contain_text("made on another machine")
+    expect(page.locator("body")).to_have_class(re.compile("signed"))
+    page.context.clear_cookies()
+    page.get_by_role("button", name="Save").click()
+    expect(page.locator("body")).not_to_have_class(re.compile("signed"))

@@ -51,6 +51,11 @@ class Downloads:
         await self._send(others, DownloadCommand(name, cancel=True))
         return name
 
+    async def cancel_everywhere(self, name: str) -> None:
+        """Give up the pulls of all machines. One that downloads only for a plan has none."""
+        for node in {self._cluster.me, *self._find_downloaders(name)}:
+            await self._send([node], DownloadCommand(name, cancel=True), may_lack_pull=True)
+
     def _find_downloaders(self, name: str) -> list[str]:
         return [
             record.id
@@ -58,11 +63,15 @@ class Downloads:
             if any(download.model == name for download in record.downloads)
         ]
 
-    async def _send(self, nodes: list[str], command: DownloadCommand) -> None:
+    async def _send(
+        self, nodes: list[str], command: DownloadCommand, *, may_lack_pull: bool = False
+    ) -> None:
         for node in nodes:
             try:
                 await self._network.call(node, COMMAND, command, timeout=CALL_TIMEOUT_S)
             except NetworkError as error:
+                if may_lack_pull and isinstance(error, CallFailed) and error.code == "bad-model":
+                    continue
                 message = f"{self._cluster.name_of(node)} goes on as before: {error}"
                 raise NodeCallError("unreachable", message) from error
 

@@ -32,6 +32,8 @@ def describe_unload(result: ModelChoiceResult) -> str:
 
 
 def describe_model_removal(result: RemovedModel) -> str:
+    if result.variant_of:
+        return ""  # The change of the settings makes an event.
     if not result.is_kept:
         return f"removed {result.model}"
     machines = format_list(copy.name for copy in result.copies if copy.freed)

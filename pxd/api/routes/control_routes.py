@@ -232,14 +232,19 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
         ),
         _post("api-keys/launch", EmptyBody, handlers.get_launch_key),
         _get("sharing", handlers.get_sharing_status),
-        _post("sharing/on", ShareBody, lambda body: daemon.sharing.share(body.url)),
-        _post("sharing/off", EmptyBody, lambda _: daemon.sharing.stop()),
+        _post("sharing/on", ShareBody, lambda body: handlers.change_sharing(body.url)),
+        _post("sharing/off", EmptyBody, lambda _: handlers.change_sharing(None)),
         _post(
             "kick",
             KickBody,
             lambda body: daemon.operations.member_access.kick(body.node, revokes_keys=body.rotate),
         ),
-        _post("forget", NodeBody, lambda body: daemon.operations.former_members.forget(body.node)),
+        _post(
+            "forget",
+            NodeBody,
+            lambda body: daemon.operations.former_members.forget(body.node),
+            act=lambda node: f"forgot {node.name or node.id}",
+        ),
         _post("pardon", NodeBody, lambda body: daemon.operations.member_access.unban(body.node)),
         _manage("drain", DrainBody, handlers.drain, act=command_events.describe_drain),
         _manage("drain/cost", DrainBody, handlers.estimate_drain_cost),
@@ -291,6 +296,7 @@ def control_routes(daemon: Daemon, sign_in: SignIn) -> list[RuledRoute]:
             handlers.cancel_pull,
             act=lambda pull: f"stopped pulling {pull.name}",
         ),
+        _post("models/give-up", ModelBody, handlers.give_up_model, act="cancelled {}".format),
         _manage("models/retry", ModelBody, handlers.retry_download),
         _manage("models/remove", RemoveBody, handlers.remove_model),
     ]
@@ -440,6 +446,16 @@ class _Handlers:
         name = await self._daemon.operations.downloads.cancel(self._resolve_alias(body.model))
         return self._daemon.models.view_pull(name)
 
+    async def give_up_model(self, body: ModelBody) -> object:
+        """End all that keeps a model on its way, for the page's Cancel: its pin, its load, and its
+        pulls on any machine."""
+        name = self._resolve_alias(body.model)
+        status = self._daemon.status()
+        if any(model.name == name for model in (*status.models, *status.pending)):
+            await self.unpin_model(body, unload=True)
+        await self._daemon.operations.downloads.cancel_everywhere(name)
+        return name
+
     async def retry_download(self, body: ModelBody) -> object:
         await self._daemon.operations.downloads.retry(self._resolve_alias(body.model))
         return {}
@@ -499,6 +515,16 @@ class _Handlers:
         if act := command_events.describe_model_removal(removed):
             self._daemon.replicated_state.announce(act)
         return msgspec.structs.asdict(removed) | {"message": " ".join(describe_removal(removed))}
+
+    async def change_sharing(self, url: str | None) -> object:
+        """Share the API, at a proxy's `url` if that is not empty. None stops sharing."""
+        sharing = self._daemon.sharing
+        before = sharing.status()
+        after = await (sharing.stop() if url is None else sharing.share(url))
+        if after != before:
+            act = "stopped sharing the API" if url is None else "shared the API"
+            self._daemon.replicated_state.announce(act)
+        return after
 
     async def stop_node(self, body: StopBody) -> object:
         if body.for_good:

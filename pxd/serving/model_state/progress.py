@@ -171,7 +171,10 @@ class ModelProgress:
             amount += f" for {sanitize(self._cluster.name_of(node))}"
         if slowest.bytes_per_s == 0:
             amount += ", waiting for Hugging Face"
-        return _Phase("Downloading", done / slowest.total_bytes, amount)
+        # The bar begins again if a further machine sets it back. While one waits, no time is known.
+        is_waiting = any(each.error or not each.bytes_per_s for each in downloads.values())
+        step = f"{len(downloads)} {is_waiting}"
+        return _Phase("Downloading", done / slowest.total_bytes, amount, step)
 
 
 def _get_loaded_share(report: StageReport | None) -> float:

@@ -40,7 +40,8 @@ export async function busy(button, act) {
   try {
     await act()
   } catch (error) {
-    toast(error.message)
+    // The form has the choice that the last line names as a command.
+    toast(error.cause === 'drain_refused' ? error.message.replace(/`[^`]*`\.?$/, 'choose “now, even if a model stops”.') : error.message)
   }
   button.ariaBusy = null
   button.disabled = false

@@ -4,11 +4,13 @@ import { addBlob, blobOf } from './blob_store.js'
 import { find, make } from './dom.js'
 import { LIMITS, accepted, dataUrl, fitted } from './image_formats.js'
 import { attachmentsOf } from './store.js'
+import { discard, recall, remember } from './tab_state.js'
 import { encodingChoice, extractedText, isPdf, readTextFile, textWithFiles } from './text_files.js'
 
 const SAVE_AFTER_MS = 1000 // A correction is stored after such a pause in typing.
 const urls = new Map() // By the attachment's id.
 const trays = new WeakMap() // By form.
+const correctionName = ({ id }) => `correction.${id}`
 
 // Always plain text, so that opening an attached HTML file runs nothing.
 const textBlob = text => new Blob([text], { type: 'text/plain;charset=utf-8' })
@@ -105,6 +107,7 @@ export class Tray {
     const onclick = () => {
       item.remove()
       this.#corrections.delete(attachment)
+      discard(correctionName(attachment))
       this.#set({ [kind]: this[kind].filter(other => other !== attachment) })
       find(':scope > textarea', this.#form).focus()
     }
@@ -116,20 +119,28 @@ export class Tray {
   }
 
   async #showExtracted(attachment, item) {
-    const text = await (await blobOf(attachment))?.text()
+    const unstored = recall(correctionName(attachment))
+    const text = unstored ?? await (await blobOf(attachment))?.text()
+    if (text === undefined) return
     let saving
-    if (text !== undefined) item.append(extractedText(attachment.name, text, ({ target }) => {
+    const onCorrected = ({ target }) => {
       this.#corrections.set(attachment, target)
+      remember(correctionName(attachment), target.value) // Unlike a blob, this is written before a reload.
       clearTimeout(saving)
       saving = setTimeout(() => this.#storeCorrections(), SAVE_AFTER_MS)
-    }))
+    }
+    item.append(extractedText(attachment.name, text, onCorrected))
+    if (unstored !== null) onCorrected({ target: find('textarea', item) })
   }
 
   // A corrected text gets a blob of its own, since an earlier version of the message may have the old one.
   #storeCorrections() {
     for (const [attachment, field] of this.#corrections) this.#reading = this.#reading.then(async () => {
       const blob = textBlob(field.value)
-      Object.assign(attachment, await addBlob(blob, attachment.name))
+      const stored = await addBlob(blob, attachment.name)
+      discard(correctionName(attachment))
+      Object.assign(attachment, stored)
+      if (this.#corrections.has(attachment)) remember(correctionName(attachment), field.value)
       find('a', field.closest('li')).href = urlOf(attachment, blob)
       this.#set({})
     }).catch(error => {

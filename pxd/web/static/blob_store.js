@@ -9,6 +9,7 @@ const blobs = new Map() // Promises by id: those that this tab has seen.
 const transact = openStore('pxd.images', 'images')
 
 export const newId = () => Date.now().toString(36) + Math.random().toString(36).slice(2, 8)
+export const isOlderThan = (id, ms) => id < (Date.now() - ms).toString(36)
 
 export async function addBlob(blob, name) {
   const id = newId()

@@ -68,7 +68,7 @@ export function openChats() {
     if (event.key === 'Escape' && !event.isComposing && !isForOther) running.get(current())?.abort()
   }, { capture: true })
   for (const button of document.querySelectorAll('[data-new]')) button.addEventListener('click', () => {
-    goTo(begin(chat.model))
+    goTo(beginNext())
     prompt.focus()
   })
   document.addEventListener('click', ({ target }) => {
@@ -108,7 +108,7 @@ export function openChats() {
     deleted = [...find('#undo') ? deleted : [], chat]
     running.get(current())?.abort()
     forget(chat)
-    open(latest()[0] ?? begin(chat.model))
+    open(latest()[0] ?? beginNext())
     toast(`${count(deleted.length, 'conversation')} deleted.`, make('button', { type: 'button', id: 'undo', onclick: undoDeletions }, 'Undo'))
   })
   let top = 0
@@ -123,12 +123,14 @@ export function openChats() {
   document.addEventListener('cluster', offerModels)
   document.addEventListener('stored', () => {
     const isDeleted = chat.turns.size && chats.get(chat.id) !== chat
-    if (isDeleted) return open(chats.get(chat.id) ?? begin(chat.model))
+    if (isDeleted) return open(chats.get(chat.id) ?? beginNext())
     for (const turn of path(chat)) views.get(turn)?.grow()
     show()
   })
 }
 
+const isOffered = model => withVision.includes(model) || textOnly.includes(model)
+const beginNext = () => begin(isOffered(chat.model) ? chat.model : '')
 const current = () => allTurns(chat).find(turn => running.has(turn))
 
 const isWrittenElsewhere = turn => !running.has(turn) && Math.abs(Date.now() - turn.writingAt) < ABANDONED_AFTER_MS
@@ -139,7 +141,7 @@ function chatAt(address) {
   if (!address.startsWith('#chat/')) return
   const stored = chats.get(address.slice('#chat/'.length))
   if (!stored && address !== NEW_CHAT) toast('This browser does not have that conversation.')
-  return stored ?? begin(chat.model)
+  return stored ?? beginNext()
 }
 
 function showAddress() {
@@ -154,7 +156,6 @@ function showAddress() {
 function goTo(next) {
   location.hash = addressOf(next)
   open(next)
-  saveDraft()
 }
 
 async function undoDeletions() {
@@ -183,6 +184,7 @@ function open(next) {
   refusal.replaceChildren()
   openMenu(false)
   show()
+  saveDraft()
 }
 
 // The draft includes the choices for a conversation that is not stored yet.
@@ -207,8 +209,8 @@ function offerModels() {
   const offered = usable([...served.keys()], offerModels)
   withVision = offered.filter(name => served.get(name).capabilities.includes('vision'))
   textOnly = offered.filter(name => !withVision.includes(name))
-  // The order changes as models are loaded. A conversation must not move to another one by that.
-  const spoke = allTurns(chat).findLast(turn => offered.includes(turn.model))?.model
+  // Models come and go, and their order changes. Only the user moves a conversation to another one.
+  const spoke = allTurns(chat).findLast(turn => turn.model)?.model
   const chosen = chat.model || spoke || offered[0]
   const names = [...new Set([...offered, chosen].filter(Boolean))]
   const state = name => offered.includes(name) ? served.get(name).state : 'not available'
@@ -221,6 +223,7 @@ function offerModels() {
   find('[data-choose=camera]').hidden = textOnly.includes(chosen)
   thinking.parentElement.hidden = !canThink()
   greet()
+  warnOfModel(offered[0])
   warnOfImages()
   showContext()
 }
@@ -241,13 +244,22 @@ const cannotSee = () => `${models.value} cannot see images.`
 
 // Say so before a message is sent, and offer a model that can see.
 function warnOfImages() {
-  const notice = find('#no-vision'), [other] = withVision
   const inHistory = path(chat).some(turn => turn.images?.length)
   const applies = textOnly.includes(models.value) && (tray.images.length || inHistory)
+  offerOther(find('#no-vision'), applies && cannotSee(), withVision[0], 'Pull a vision model')
+}
+
+function warnOfModel(other) {
+  const isGone = models.value && !isOffered(models.value)
+  offerOther(find('#model-gone'), isGone && `${models.value} is not available.`, other, 'See the models')
+}
+
+// Show a `problem`, if there is one, with a button for the `other` model, or else a link with `linkText`.
+function offerOther(notice, problem, other, linkText) {
   const remedy = other
     ? make('button', { type: 'button', onclick: () => { useModel(other); prompt.focus() } }, `Use ${other}`)
-    : make('a', { href: OTHERS }, 'Pull a vision model')
-  const fresh = make('p', {}, ...(applies ? [cannotSee(), ' ', remedy] : []))
+    : make('a', { href: OTHERS }, linkText)
+  const fresh = make('p', {}, ...(problem ? [problem, ' ', remedy] : []))
   if (fresh.textContent !== notice.textContent) notice.replaceChildren(...fresh.childNodes)
 }
 

@@ -2,7 +2,7 @@
 
 import { load } from './actions.js'
 import { find, make, patch, toast } from './dom.js'
-import { request } from './node.js'
+import { apiKey, request } from './node.js'
 
 const EVERY_MS = 2000
 const SLOWER = 20 // At its real speed the animation would be too fast to see.
@@ -30,7 +30,8 @@ export async function watchCluster() {
       checkInvitation().catch(error => toast(error.message))
     } catch (error) {
       console.warn('the dashboard cannot be updated', error)
-      showLost()
+      if (error.cause === 'forbidden' && apiKey()) document.dispatchEvent(new Event('forbidden'))
+      else showLost()
     }
     clearTimeout(overdue)
   }

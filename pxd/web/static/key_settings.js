@@ -1,15 +1,14 @@
 // The dialog that edits an API key. <button data-edit-key="JSON"> opens it with an `ApiKeyView`.
 
 import { valueOf } from './actions.js'
-import { find, toast } from './dom.js'
+import { find, toast, withCode } from './dom.js'
 import { request } from './node.js'
 
 const dialog = find('#key-settings')
 let form, name = '', before = {}
 
-// A disabled field counts as empty, so that a key loses the limits that mean nothing for its new role.
-const values = () => Object.fromEntries([...form.elements].filter(field => field.name)
-  .map(field => [field.name, field.disabled ? '' : field.value]))
+// As with `pxd key set`, a key keeps its limits in another role, although their fields are then hidden.
+const values = () => Object.fromEntries([...form.elements].filter(field => field.name).map(field => [field.name, field.value]))
 
 function showLimitsOfRole({ elements }) {
   for (const field of elements) if ('limit' in field.dataset) field.disabled = elements.role.value !== 'user'
@@ -40,6 +39,8 @@ async function save() {
   document.dispatchEvent(new Event('posted'))
 }
 
+const explain = ({ message, cause }) => cause === 'bad_limit' ? `${message}\nTo remove the limits, choose the role user and empty their fields.` : message
+
 export function watchKeySettings() {
   document.addEventListener('click', ({ target }) => target.dataset.editKey && open(JSON.parse(target.dataset.editKey)))
   const creation = find('[data-post="api-keys/create"]')
@@ -52,7 +53,7 @@ export function watchKeySettings() {
     event.preventDefault()
     const { submitter } = event
     submitter.disabled = true
-    await save().catch(error => { find('[role=alert]', form).textContent = error.message })
+    await save().catch(error => find('[role=alert]', form).replaceChildren(...withCode(explain(error))))
     submitter.disabled = false
   })
 }

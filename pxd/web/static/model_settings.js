@@ -1,7 +1,7 @@
 // The dialog with a model's settings. <button data-settings="NAME"> opens it.
 
 import { commaSeparated } from './actions.js'
-import { find, make, toast } from './dom.js'
+import { find, make, toast, withCode } from './dom.js'
 import { request } from './node.js'
 
 const dialog = find('#model-settings')
@@ -57,7 +57,7 @@ export function watchModelSettings() {
     event.preventDefault()
     const { target: form, submitter } = event
     submitter.disabled = true
-    await save(form).catch(error => { find('[role=alert]', form).textContent = withLabels(error.message, form) })
+    await save(form).catch(error => find('[role=alert]', form).replaceChildren(...withCode(withLabels(error.message, form))))
     submitter.disabled = false
   })
 }

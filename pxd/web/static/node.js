@@ -94,8 +94,8 @@ export async function request(url, body, signal) {
     .catch(() => { throw new ConnectionLost() })
   if (response.ok) return response
   const result = await response.json().catch(() => null)
-  // The session has expired.
-  if (response.status === 403 && !url.startsWith('/v1/')) forget(OWNER)
+  // The node also refuses some things to its owner, so ask whether the session has expired.
+  if (response.status === 403 && isSignedIn() && await statusWith(headers, '/cluster/sharing').catch(() => 0) === 403) forget(OWNER)
   if (response.status === 401) {
     askForKey(apiKey() && 'This key does not work: it may have expired or been revoked.')
     for (const each of [OWNER, GUEST]) forget(each)

@@ -37,7 +37,9 @@ watchActions()
 watchModelSettings()
 watchKeySettings()
 for (const button of document.querySelectorAll('[data-sign-out]')) button.onclick = () => signOut().catch(error => toast(error.message))
-if (apiKey()) showKeysRole().catch(error => toast(error.message))
+const checkKey = () => apiKey() && showKeysRole().catch(error => toast(error.message))
+checkKey()
+document.addEventListener('forbidden', checkKey) // Its role may have changed.
 if (isSignedIn()) request('/cluster/bans').catch(() => {}) // Finds out whether the session has expired.
 openChats()
 watchCluster()

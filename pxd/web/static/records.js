@@ -19,9 +19,11 @@ otherTabs.onmessage = ({ data: [key, text] }) => {
   announce(key)
 }
 
+export let hasAllRecords = true
 try {
   for (const [key, text] of await transact('readonly', store => store.getAll())) if (!overflow.has(key)) overflow.set(key, text)
 } catch (error) {
+  hasAllRecords = false
   console.warn('IndexedDB cannot be read', error)
 }
 

@@ -6,12 +6,13 @@
 // Tabs cannot overwrite each other's messages: each turn has a record of its own, and only the
 // tab that made a turn changes it. The document's event `stored` says that another tab has written something.
 
-import { blobOf, forgetBlobs, keepBlobs, newId } from './blob_store.js'
+import { blobOf, forgetBlobs, isOlderThan, keepBlobs, newId } from './blob_store.js'
 import { dataUrl } from './image_formats.js'
-import { eraseRecord, readRecord, recordKeys, writeRecord } from './records.js'
+import { eraseRecord, hasAllRecords, readRecord, recordKeys, writeRecord } from './records.js'
 import { textWithFiles } from './text_files.js'
 
 const ROOT = -1
+const ORPHAN_AFTER_MS = 60000
 const chatKey = chat => `pxd.chat.${chat.id}`
 const turnKey = (chat, turn) => `pxd.turn.${chat.id}.${turn.id}`
 const seen = new Map() // The JSON of each key, as this tab last read or wrote it.
@@ -23,7 +24,9 @@ function load(key) {
   if (!kind || json === (seen.get(key) ?? null)) return
   if (json === null) {
     seen.delete(key)
-    return kind === 'chat' ? chats.delete(chatId) : chat?.turns.delete(turnId)
+    if (kind === 'turn') return chat?.turns.delete(turnId)
+    chats.delete(chatId)
+    return eraseTurns(chatId) // This tab may have saved a reply before it heard of the deletion.
   }
   if (kind === 'turn' && !chat) return
   try {
@@ -47,6 +50,7 @@ function refresh(keys = [...seen.keys(), ...recordKeys()]) {
 }
 
 refresh()
+if (hasAllRecords) eraseOrphans()
 // A conversation's turns may have come before it, by the other storage.
 document.addEventListener('record', ({ detail: key }) => refresh(key?.startsWith('pxd.turn.') ? [key] : undefined))
 // A suspended tab misses events.
@@ -61,6 +65,18 @@ function write(key, record) {
 function erase(key) {
   eraseRecord(key)
   seen.delete(key)
+}
+
+function eraseTurns(chatId) {
+  for (const key of recordKeys()) if (key.startsWith(`pxd.turn.${chatId}.`)) erase(key)
+}
+
+// Erase what a closing tab has saved of a deleted conversation. A new turn may have come before its conversation.
+function eraseOrphans() {
+  for (const key of recordKeys()) {
+    const [, chatId, turnId] = key.match(/^pxd\.turn\.([^.]+)\.(.*)/) ?? []
+    if (chatId && readRecord(chatKey({ id: chatId })) === null && isOlderThan(turnId, ORPHAN_AFTER_MS)) erase(key)
+  }
 }
 
 export function begin(model = '') {
@@ -81,6 +97,7 @@ export function update(chat, changes) {
 }
 
 export function keep(chat, turn) {
+  load(chatKey(chat)) // Another tab may have deleted it.
   if (chats.get(chat.id) === chat) write(turnKey(chat, turn), turn)
 }
 
@@ -106,7 +123,7 @@ export function retract(chat, turns, last) {
 export function forget(chat) {
   chats.delete(chat.id)
   erase(chatKey(chat))
-  for (const turn of chat.turns.values()) erase(turnKey(chat, turn))
+  eraseTurns(chat.id)
   forgetBlobs(allTurns(chat).flatMap(attachmentsOf))
 }
 

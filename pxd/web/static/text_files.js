@@ -55,7 +55,12 @@ export function encodingChoice(name, { text, encodings }, choose) {
 // No extraction is right for every PDF, so the user sees what the model will get.
 export function extractedText(name, text, oninput) {
   const field = make('textarea', { value: text, rows: 8, wrap: 'off', spellcheck: false, ariaLabel: `Text of ${name}`, oninput })
-  return make('div', { className: 'extracted' }, make('small', {}, 'The model gets this text. You can correct it here.'), field)
+  // Phones have no handle for resizing it.
+  const enlarge = make('button', { type: 'button', onclick: () => {
+    field.style.height = enlarge.textContent === 'Enlarge' ? '55vh' : ''
+    enlarge.textContent = field.style.height ? 'Shrink' : 'Enlarge'
+  } }, 'Enlarge')
+  return make('div', { className: 'extracted' }, make('small', {}, 'The model gets this text. You can correct it here.', ' ', enlarge), field)
 }
 
 async function asCodeBlock(file) {

@@ -44,7 +44,8 @@ TABLE = {
         /cluster/logs /cluster/steps /cluster/key/rotate /cluster/api-keys/launch /cluster/sharing
         /cluster/sharing/on /cluster/sharing/off /cluster/kick /cluster/forget /cluster/pardon
         /cluster/models/local /page/leave /page/doctor /page/invite /page/search /page/local-models
-        /page/recommendations /page/keys /page/new-key /page/model-settings""",
+        /page/recommendations /page/keys /page/new-key /page/model-settings
+        /cluster/models/give-up""",
 }
 """The callers that get past each route's rule, on a node that is shared."""
 

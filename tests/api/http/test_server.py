@@ -318,11 +318,11 @@ def test_leaving_node_refuses_new_requests_and_aborts_running_ones(
         assert clients.count == 1
         server.call(clients.refuse_new)
         late.sendall(request_bytes(stream))
-        refused = read_until(late, b"leaving the cluster")
+        refused = read_until(late, b"pxd is stopping")
         assert refused.startswith(b"HTTP/1.1 503")
         assert b"retry-after: 5" in refused
         server.call(clients.abort_running)
-        ended = read_until(connection, b"leaving the cluster")
+        ended = read_until(connection, b"pxd is stopping")
         assert ended.startswith(b"HTTP/1.1 200" if stream else b"HTTP/1.1 503")
         assert b"[DONE]" not in ended
         assert answer.cancelled
