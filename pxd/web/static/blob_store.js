@@ -9,7 +9,7 @@ const blobs = new Map() // Promises by id: those that this tab has seen.
 const transact = openStore('pxd.images', 'images')
 
 export const newId = () => Date.now().toString(36) + Math.random().toString(36).slice(2, 8)
-export const isOlderThan = (id, ms) => id < (Date.now() - ms).toString(36)
+export const idOfAge = ms => (Date.now() - ms).toString(36) // An id begins with its time.
 
 export async function addBlob(blob, name) {
   const id = newId()
@@ -43,8 +43,7 @@ export async function keepBlobs(attachments) {
 // Delete what was attached but never sent. A recent attachment may be in another tab's input box.
 export async function deleteUnusedBlobs(used) {
   const usedIds = new Set(used.map(({ id }) => id))
-  const cutoff = (Date.now() - UNUSED_MS).toString(36) // An id begins with its time.
-  const oldIds = await transact('readonly', store => store.getAllKeys(IDBKeyRange.upperBound(cutoff)))
+  const oldIds = await transact('readonly', store => store.getAllKeys(IDBKeyRange.upperBound(idOfAge(UNUSED_MS))))
   for (const id of oldIds) if (!usedIds.has(id)) await transact('readwrite', store => store.delete(id))
 }
 

@@ -254,7 +254,6 @@ function warnOfModel(other) {
   offerOther(find('#model-gone'), isGone && `${models.value} is not available.`, other, 'See the models')
 }
 
-// Show a `problem`, if there is one, with a button for the `other` model, or else a link with `linkText`.
 function offerOther(notice, problem, other, linkText) {
   const remedy = other
     ? make('button', { type: 'button', onclick: () => { useModel(other); prompt.focus() } }, `Use ${other}`)

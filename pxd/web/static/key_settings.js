@@ -7,7 +7,7 @@ import { request } from './node.js'
 const dialog = find('#key-settings')
 let form, name = '', before = {}
 
-// As with `pxd key set`, a key keeps its limits in another role, although their fields are then hidden.
+// Hidden fields count, so that a key keeps its limits in another role.
 const values = () => Object.fromEntries([...form.elements].filter(field => field.name).map(field => [field.name, field.value]))
 
 function showLimitsOfRole({ elements }) {

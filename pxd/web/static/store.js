@@ -6,7 +6,7 @@
 // Tabs cannot overwrite each other's messages: each turn has a record of its own, and only the
 // tab that made a turn changes it. The document's event `stored` says that another tab has written something.
 
-import { blobOf, forgetBlobs, isOlderThan, keepBlobs, newId } from './blob_store.js'
+import { blobOf, forgetBlobs, idOfAge, keepBlobs, newId } from './blob_store.js'
 import { dataUrl } from './image_formats.js'
 import { eraseRecord, hasAllRecords, readRecord, recordKeys, writeRecord } from './records.js'
 import { textWithFiles } from './text_files.js'
@@ -75,7 +75,7 @@ function eraseTurns(chatId) {
 function eraseOrphans() {
   for (const key of recordKeys()) {
     const [, chatId, turnId] = key.match(/^pxd\.turn\.([^.]+)\.(.*)/) ?? []
-    if (chatId && readRecord(chatKey({ id: chatId })) === null && isOlderThan(turnId, ORPHAN_AFTER_MS)) erase(key)
+    if (chatId && readRecord(chatKey({ id: chatId })) === null && turnId < idOfAge(ORPHAN_AFTER_MS)) erase(key)
   }
 }
 

@@ -60,7 +60,7 @@ export function extractedText(name, text, oninput) {
     field.style.height = enlarge.textContent === 'Enlarge' ? '55vh' : ''
     enlarge.textContent = field.style.height ? 'Shrink' : 'Enlarge'
   } }, 'Enlarge')
-  return make('div', { className: 'extracted' }, make('small', {}, 'The model gets this text. You can correct it here.', ' ', enlarge), field)
+  return make('div', { className: 'extracted' }, make('small', {}, 'The model gets this text. You can correct it here. ', enlarge), field)
 }
 
 async function asCodeBlock(file) {

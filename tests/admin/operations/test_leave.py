@@ -195,7 +195,7 @@ async def test_client_request_is_aborted_at_shutdown_timeout(clock: MockClock) -
     b = await serving(a=16, b=16)
     endless = Asking(b, 0)
     assert await asked(b, endless) == pytest.approx(LIMIT)
-    assert "leaving" in str(endless.told)
+    assert "stopping" in str(endless.told)
 
 
 async def test_last_node_aborts_client_requests_after_short_grace_period(clock: MockClock) -> None:

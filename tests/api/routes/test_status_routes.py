@@ -208,6 +208,7 @@ CONTROL_ROUTES = [
     ("POST", "/cluster/models/unpin"),
     ("POST", "/cluster/models/add"),
     ("POST", "/cluster/models/cancel"),
+    ("POST", "/cluster/models/give-up"),
     ("POST", "/cluster/models/retry"),
     ("POST", "/cluster/models/remove"),
     ("POST", "/cluster/models/search"),
