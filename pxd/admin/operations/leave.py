@@ -74,7 +74,7 @@ class ActiveRequests:
 
 
 def _leaving_error() -> NotReady:
-    return NotReady("pxd is stopping here; try again later, or on another machine", RETRY_AFTER_S)
+    return NotReady("pxd is stopping here; try again later, or use another machine", RETRY_AFTER_S)
 
 
 class GracefulShutdown:
