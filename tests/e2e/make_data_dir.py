@@ -28,7 +28,7 @@ from tests.models.gguf_files import write_ollama
 from tests.support.tiny_configs import CONFIGS
 from tests.support.tiny_models import make_in_process
 
-from .daemons import Daemon, serving_on, wait_for
+from .daemons import DEADLINE_S, Daemon, serving_on, wait_for
 
 DATA_DIRS = Path(__file__).with_name("data_dirs")
 GGUF = "acme/tiny-GGUF:Q8_0"
@@ -144,7 +144,37 @@ def use_ollama(anna: OldDaemon, home: Path) -> dict[str, str]:
     return {"home": str(home), "laura": key}
 
 
-def make_archive(commit: str, root: Path, *, with_gguf: bool, with_ollama: bool) -> Path:
+def use_variants(anna: OldDaemon, home: Path) -> dict[str, str]:
+    """Make every kind of variant, and note the prompt and the answer of each name."""
+    weights = tiny_gguf("llama", 1, home)
+    for name in ("pirate", "terse", "unpulled"):
+        write_ollama(home / "ollama", weights, name, system=f"Be {name}.")
+    weights.unlink()
+    anna.run("pull", "pirate")
+    anna.run("pull", "terse")
+    anna.run("set", "pirate", "--context", "256")
+    anna.run("set", "terse", "--max-tokens", "3", "--alias", "gpt-4o")
+    anna.run("cp", "terse", "copy")
+    bases = {"follower": "pirate", "tuned": tiny_gguf("llama", 2, home)}
+    for name, base in bases.items():
+        (home / "Modelfile").write_text(f"FROM {base}\nSYSTEM Be {name}.\nMESSAGE user Hello\n")
+        anna.run("create", name, "-f", str(home / "Modelfile"))
+    anna.run("pin", "terse")
+    names = ("pirate", "terse", "unpulled", "copy", "gpt-4o", *bases)
+    answers = {name: read_answer(anna, name) for name in names}
+    anna.run("stop")
+    return {"home": str(home), "answers": json.dumps(answers)}
+
+
+def read_answer(daemon: Daemon, model: str) -> list[int]:
+    """Return the tokens of a prompt and of its greedy answer."""
+    options = {"temperature": 0} | ({} if model in ("terse", "copy") else {"num_predict": 4})
+    body = {"model": model, "prompt": "Hi", "stream": False, "options": options}
+    response = httpx.post(f"{daemon.url}/api/generate", json=body, timeout=DEADLINE_S)
+    return response.raise_for_status().json()["context"]
+
+
+def make_archive(commit: str, root: Path, *, with_gguf: bool, kind: str) -> Path:
     home = root / "home"
     source = subprocess.run(["git", "archive", commit, "pxd"], capture_output=True, check=True)
     subprocess.run(["tar", "-x", "-C", root], input=source.stdout, check=True)
@@ -164,15 +194,15 @@ def make_archive(commit: str, root: Path, *, with_gguf: bool, with_ollama: bool)
                 ben.run("stop")
             finally:
                 ben.end()
-            if with_ollama:
-                secrets = use_ollama(anna, home)
+            if kind:
+                secrets = {"ollama": use_ollama, "variants": use_variants}[kind](anna, home)
             else:
                 secrets = use_daemon(anna, home, with_gguf=with_gguf)
         finally:
             anna.end()
     anna.log_path.unlink()
     (home / "secrets.json").write_text(json.dumps(secrets, indent=2))
-    path = DATA_DIRS / f"{commit}{'-ollama' if with_ollama else ''}.tar.gz"
+    path = DATA_DIRS / f"{commit}{f'-{kind}' if kind else ''}.tar.gz"
     with tarfile.open(path, "x:gz") as archive:
         archive.add(
             home, ".", filter=lambda file: None if Path(file.name).name in _LEFT_OUT else file
@@ -190,12 +220,13 @@ def main() -> None:
         action="store_true",
         help="pull a whole and half a GGUF file, instead of the switch",
     )
-    parser.add_argument("--ollama", action="store_true", help="pull only models of Ollama")
+    for kind, text in (("ollama", "pull only models of Ollama"), ("variants", "make variants")):
+        parser.add_argument(f"--{kind}", dest="kind", action="store_const", const=kind, help=text)
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="pxd-") as root:
         print(
             make_archive(
-                arguments.commit, Path(root), with_gguf=arguments.gguf, with_ollama=arguments.ollama
+                arguments.commit, Path(root), with_gguf=arguments.gguf, kind=arguments.kind
             )
         )
 
