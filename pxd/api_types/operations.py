@@ -252,6 +252,8 @@ class ModelChoiceResult(msgspec.Struct, frozen=True):
     """Whether `model` was stopped without having been pinned."""
     notes: tuple[str, ...] = ()
     """Sentences for the user about how `model` was found."""
+    load: str = ""
+    """The model whose load serves `model`."""
 
 
 class SettingsView(msgspec.Struct, frozen=True):
@@ -307,6 +309,7 @@ class VariantDefinition(msgspec.Struct, frozen=True, kw_only=True, forbid_unknow
 class CreatedVariant(msgspec.Struct, frozen=True):
     name: str
     model: str
+    """The same as `name` if that has weights of its own."""
     confirmations: Confirmations
     notes: tuple[str, ...] = ()
     is_fetching: bool = False

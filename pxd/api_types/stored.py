@@ -68,8 +68,8 @@ class PulledModelView(msgspec.Struct, frozen=True, kw_only=True):
     """Sentences for the user who has just added the model."""
     fits: bool = True
     """False if those notes say that it cannot load now."""
-    variant: str = ""
-    """The variant that was pulled, if `name` is only its model."""
+    variant_of: str = ""
+    """The model that has the files, if `name` is a variant."""
 
 
 class DownloadView(msgspec.Struct, frozen=True, kw_only=True):

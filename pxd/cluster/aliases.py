@@ -3,6 +3,8 @@
 A *plain alias* is only another spelling of its model, or of a variant. A *variant* also has its own
 defaults for requests. Those that `pxd set` can change are in the table of settings, under the
 variant's name, and `Variant` has the rest. Whatever decides a load belongs to the model.
+
+A model that `pxd create` has made keeps its `Variant` in an entry that points to the model itself.
 """
 
 from collections.abc import Iterable
@@ -39,15 +41,11 @@ PresetMessages = Annotated[tuple[PresetMessage, ...], Meta(max_length=MAX_PRESET
 
 
 class OllamaOrigin(msgspec.Struct, frozen=True, kw_only=True):
-    """What a variant has taken from a model of Ollama. Its model may be another of those, with an
-    unrelated Modelfile, so such a variant inherits none of the model's defaults for requests."""
+    """The defaults for requests of a GGUF model, in place of those of the files that serve it."""
 
     generation_config: _Text
-    """The generation_config.json that it would have as a model of its own."""
-    weights: _Digest
-    """Identifies the files for which the Modelfile was written."""
     manifest: Name = ""
-    """The path that a pull reads again. Empty for a copy, which no longer follows Ollama."""
+    """Where they are from. This and the next two are only in tables of `migrate_variants`."""
     digest: _Digest = ""
     """The SHA-256 of the manifest."""
     node: Name = ""
@@ -63,12 +61,16 @@ class Variant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     license: _Text = ""
     ollama: OllamaOrigin | None = None
     is_private: bool = False
-    """As in `ModelEntry`."""
+    """Only `migrate_variants` reads this."""
 
-    @property
-    def manifest(self) -> str:
-        """The manifest of Ollama that it follows; empty if there is none."""
-        return self.ollama.manifest if self.ollama else ""
+    def over(self, base: "Variant") -> "Variant":
+        """Return these defaults, with those of `base` for the rest."""
+        return Variant(
+            messages=base.messages if self.messages is None else self.messages,
+            seed=base.seed if self.seed is None else self.seed,
+            license=self.license or base.license,
+            ollama=self.ollama or base.ollama,
+        )
 
 
 class AliasEntry(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -8,6 +8,7 @@ import msgspec
 from msgspec.structs import replace
 
 from pxd.bounds import Count, Identifier, Name, Reason
+from pxd.cluster.model_names import CREATED, is_ollama_source
 
 MAX_SHARES = 256
 MAX_CLAIMS = 32
@@ -48,7 +49,7 @@ class ModelEntry(msgspec.Struct, frozen=True, order=True, kw_only=True):
     phase: Phase = Phase.DONE
     name: Name
     source: Name = ""
-    """The path or hub id that a pull looks at again."""
+    """The path or hub id that a pull looks at again; empty if `pxd create` has copied the files."""
     lineage: Count = 0
     """When the name was first pulled. Machines that were apart may have given one name to
     different models, and neither replaces the files of the other."""
@@ -65,6 +66,17 @@ class ModelEntry(msgspec.Struct, frozen=True, order=True, kw_only=True):
     """A version vector. A removal undoes only the pulls and pins that it knew of."""
     is_private: bool = False
     """Whether it is a model of Ollama that the owner's apps have used, and nobody has pulled."""
+    weights: Revision = ""
+    """The `Manifest.weights` of `pulled`; empty until a node has noted that."""
+
+    @property
+    def shown_source(self) -> str:
+        return self.source or CREATED + self.name
+
+    @property
+    def has_modelfile(self) -> bool:
+        """Whether it is from Ollama or `pxd create`, where many names have the same weights."""
+        return not self.source or is_ollama_source(self.source)
 
     @property
     def model_id(self) -> int:

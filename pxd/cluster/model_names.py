@@ -28,6 +28,8 @@ MIN_SIMILARITY = 0.65
 MAX_GAP_TO_BEST_MATCH = 0.5
 """How far a suggestion's score may be below the best one."""
 
+CREATED = "pxd create "
+"""With its name, this stands for the source of a model that has a copy of the user's files."""
 _ADAPTER_SEPARATOR = " with adapter "
 _HUB_CACHE_DIR = re.compile(r"/.*/models--(.+)/snapshots/[^/]+")
 """A directory in the cache of Hugging Face. Captures `OWNER--REPOSITORY`."""
@@ -179,9 +181,14 @@ def _match_ignoring_owner(query: str, models: Mapping[str, str]) -> list[str]:
         ]
     if "/" in owner:
         return []  # A path, not a hub id.
-    # "ben/tiny" finds a local "tiny", but never the hub's "anna/tiny".
+    # "ben/tiny" finds a local "tiny", but never the hub's "anna/tiny". Nor does it find a name that
+    # Ollama or `pxd create` has given, as those have an owner if they mean one.
     return [
-        name for name in same_basename if name.lower() == basename and not _hub_owner(models[name])
+        name
+        for name in same_basename
+        if name.lower() == basename
+        and not (_hub_owner(models[name]) or models[name].startswith(CREATED))
+        and (owner == "library" or not is_ollama_source(models[name]))
     ]
 
 
@@ -251,7 +258,7 @@ def _hub_owner(source: str) -> str:
     source = adapter or source
     parts = _split_name_parts(source)
     is_in_hub_cache = _HUB_CACHE_DIR.fullmatch(source) or _HUB_CACHE_GGUF.fullmatch(source)
-    if source.startswith("/") and not is_in_hub_cache:
+    if source.startswith(("/", CREATED)) and not is_in_hub_cache:
         return ""
     return parts[0].lower() if len(parts) == 2 else ""
 

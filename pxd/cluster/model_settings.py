@@ -23,8 +23,10 @@ from pxd.cluster.model_choice import (
     ModelChoice,
     PinEntry,
     apply_switches,
+    call_off_switch,
     derive_choice,
     list_changed_pins,
+    unpin_model,
 )
 from pxd.cluster.model_entry import ModelEntry
 from pxd.cluster.replicated import NEVER_SET_STAMP, PRE_JOIN_STAMP, next_stamp
@@ -119,6 +121,10 @@ class ModelSettings(
     def checks_decoding(self) -> bool:
         """Whether a stage whose decoding differs from its prefill must not serve."""
         return self.decode_check != "off"
+
+    @property
+    def load_values(self) -> dict[str, Any]:
+        return {field: getattr(self, field) for field in LOAD_FIELDS}
 
     @property
     def options(self) -> ModelOptions:
@@ -232,10 +238,11 @@ class SettingsEntry(msgspec.Struct, frozen=True):
 
 
 class NamedVariant(msgspec.Struct, frozen=True):
-    """A variant, as a request sees it."""
+    """A name with its defaults, as a request sees it."""
 
     name: str
     model: str
+    """Its model or, in a request, the model whose load serves it."""
     settings: ModelSettings
     """Its own, and for the rest those that it inherits from its model."""
     defaults: Variant
@@ -257,8 +264,52 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         return apply_switches(self.pins, self.switched_at)
 
     @cached_property
-    def choice(self) -> ModelChoice:
+    def pinned(self) -> ModelChoice:
+        """The names that people have pinned."""
         return derive_choice(self._current_pins)
+
+    @cached_property
+    def choice(self) -> ModelChoice:
+        """The models that are loaded for the `pinned` names: the first of those that share."""
+        loads: list[str] = []
+
+        def add_loads(names: Iterable[str]) -> tuple[str, ...]:
+            count = len(loads)
+            for name in names:
+                if set(loads).isdisjoint(self.list_sharing(name)):
+                    loads.append(self.model_of(name))
+            return tuple(loads[count:])
+
+        return ModelChoice(add_loads(self.pinned.names), add_loads(self.pinned.outgoing))
+
+    def model_of(self, name: str) -> str:
+        """Return the model of a variant, and any other name unchanged."""
+        return self.variants[name].model if name in self.variants else name
+
+    def list_twins(self, weights: str, *, has_modelfile: bool = True) -> list[str]:
+        """List the models with these weights, the oldest first. Two that were pulled from plain
+        files stay apart, as their owner wants two."""
+        entries = self._entries_by_weights.get(weights, ())
+        return [entry.name for entry in entries if has_modelfile or entry.has_modelfile]
+
+    @cached_property
+    def _entries_by_weights(self) -> dict[str, list[ModelEntry]]:
+        by_weights: dict[str, list[ModelEntry]] = {}
+        for entry in sorted(self.names, key=lambda entry: (entry.model_id, entry.name)):
+            if entry.weights and entry.current and entry.served == entry.pulled:
+                by_weights.setdefault(entry.weights, []).append(entry)
+        return by_weights
+
+    def list_sharing(self, name: str) -> list[str]:
+        """List the models whose load can serve a name, its own model first."""
+        model = self.model_of(name)
+        entry = self.entry_of(model)
+        if entry is None or entry.served != entry.pulled:
+            return [model]
+        wanted = self.for_model(model).load_values
+        twins = self.list_twins(entry.weights, has_modelfile=entry.has_modelfile)
+        others = (twin for twin in twins if self.for_model(twin).load_values == wanted)
+        return list(dict.fromkeys((model, *others)))
 
     def with_choice(
         self, now: float, choice: ModelChoice, named: str = "", *, only: bool = False
@@ -279,13 +330,15 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         the switch itself. A commit beats a rollback, since it shows that the model works somewhere,
         and every later command beats both.
         """
-        successor = self.choice.successor
-        names = successor, *self.choice.outgoing
+        pinned = self.pinned
+        successor = pinned.successor
+        names = successor, *pinned.outgoing
         current = self._current_pins
         began = max(MIN_TIME_STAMP, *(entry.stamp for entry in current if entry.key in names))
-        if successor not in choice.names:
-            pins = list_changed_pins(current, choice, min(began + 1, MAX_COUNT))
+        if self.choice.successor not in choice.names:
+            pins = list_changed_pins(current, call_off_switch(pinned), min(began + 1, MAX_COUNT))
             return self.merge(SettingsTable(pins=pins))
+        choice = ModelChoice(pinned.names)
         pins = list_changed_pins(current, choice, min(began + 2, MAX_COUNT), successor)
         since = {entry.key: entry.pinned_since for entry in current if entry.key in choice.names}
         # The commit is no new pin, which would end the quarantines that the switch has found.
@@ -326,18 +379,25 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
             values = {
                 field: value
                 for field, value in own.items()
-                if field not in LOAD_FIELDS and (value is not None or alias.variant.ollama)
+                if field not in LOAD_FIELDS and value is not None
             }
             settings = msgspec.structs.replace(inherited, **values)
-            variants[alias.name] = NamedVariant(alias.name, alias.model, settings, alias.variant)
+            defaults = alias.variant.over(self.defaults_of(alias.model))
+            variants[alias.name] = NamedVariant(alias.name, alias.model, settings, defaults)
         return variants
+
+    def defaults_of(self, name: str) -> Variant:
+        """Return what `pxd create` has given a name beside its settings, and nothing inherited."""
+        alias = next((each for each in self.aliases if each.name == name and each.model), None)
+        entry = self.entry_of(name)
+        if alias and entry and entry.current and not (entry.has_modelfile and alias.model == name):
+            return Variant()  # Another machine has given the name to a model.
+        return (alias and alias.variant) or Variant()
 
     @cached_property
     def private_names(self) -> frozenset[str]:
-        """The models and variants that only the owner's apps see. They have no aliases."""
-        names = {entry.name for entry in self.names if entry.current and entry.is_private}
-        names |= {name for name, variant in self.variants.items() if variant.defaults.is_private}
-        return frozenset(names)
+        """The models that only the owner's apps see. They have no aliases."""
+        return frozenset(entry.name for entry in self.names if entry.current and entry.is_private)
 
     @cached_property
     def public_sources(self) -> dict[str, str]:
@@ -351,7 +411,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     @cached_property
     def sources(self) -> dict[str, str]:
         """The path or hub id of each model that the cluster has, by its name."""
-        pulled = {entry.name: entry.source or entry.name for entry in self.names if entry.current}
+        pulled = {entry.name: entry.shown_source for entry in self.names if entry.current}
         return {DEMO_MODEL: DEMO_MODEL} | pulled
 
     def sources_of(self, names: Iterable[str]) -> dict[str, str]:
@@ -372,7 +432,8 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     def pin_stamp_of(self, model: str) -> int:
         """Return the stamp of the latest command that pinned a model; 0 unless it is pinned."""
         pinned = (entry for entry in self._current_pins if entry.state == "pinned")
-        return next((entry.pinned_since for entry in pinned if entry.key == model), 0)
+        stamps = (entry.pinned_since for entry in pinned if model in self.list_sharing(entry.key))
+        return max(stamps, default=0)
 
     def supersedes(self, model: str, order: LoadOrder) -> bool:
         """Whether a model has got other files or options since `order`, or was pinned again."""
@@ -386,15 +447,26 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
     def with_entry(self, entry: ModelEntry) -> "SettingsTable":
         """Return the table with `entry`, unless it has a later one for that name.
 
-        If that removes the model, its plain aliases go too, unless a variant takes over the name.
+        A new model takes the load settings of the oldest with its weights. A removed one takes its
+        variants and aliases along, unless a variant takes over the name.
         """
+        name = entry.name
         table = self.merge(SettingsTable(names=(entry,)))
-        if entry.name in table.sources or entry.name in table.variants:
+        twins = self.list_twins(entry.weights, has_modelfile=entry.has_modelfile)
+        if twins and name not in self.sources:
+            stamp = max(entry.stamp, next_stamp(0, self.entries))
+            stamps = dict.fromkeys(LOAD_FIELDS, stamp)
+            shared = ModelSettings(**self.for_model(twins[0]).load_values)
+            if shared.load_values != self.for_model(name).load_values:
+                table = table.merge(SettingsTable((SettingsEntry(name, shared, stamps),)))
+        if name in table.sources or (name in table.variants and table.model_of(name) != name):
             return table
+        for variant in table.variants_of(name):
+            table = table.without_variant(entry.stamp / 1000, variant.name)
         removals = tuple(
             AliasEntry(min(max(entry.stamp, alias.stamp + 1), MAX_COUNT), alias.name, "")
             for alias in self.aliases
-            if alias.model == entry.name and alias.variant is None
+            if alias.model == name and alias.variant is None
         )
         return table.merge(SettingsTable(aliases=removals))
 
@@ -431,11 +503,16 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         """Return the table with new `values` for a model or variant, and new targets for `aliases`.
 
         A value of None unsets a field, and an empty target removes an alias. `now` is Unix time.
-        Raises `ValueError` if the result would exceed the table's limits.
+        Load settings go to all models that share the load. Raises `ValueError` if the result would
+        exceed the table's limits.
         """
         stamp = next_stamp(now, self.all_entries)
         entries = (AliasEntry(stamp, alias, target) for alias, target in aliases.items())
-        return self._with_changes(stamp, model, values, entries)
+        table = self._with_changes(stamp, model, values, entries)
+        if shared := {field: values[field] for field in LOAD_FIELDS if field in values}:
+            for other in self.list_sharing(model)[1:]:
+                table = table._with_changes(stamp, other, shared, ())
+        return table
 
     def with_variant(
         self,
@@ -458,8 +535,10 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
         return self._with_changes(stamp, name, values, [entry])
 
     def without_variant(self, now: float, name: str) -> "SettingsTable":
-        """Return the table without a variant, its settings and its aliases."""
+        """Return the table without a variant, its settings, its aliases and its pin."""
         table = self.with_changes(now, name, {}, dict.fromkeys(self.aliases_of(name), ""))
+        if name in (*self.pinned.names, *self.pinned.outgoing):
+            table = table.with_choice(now, unpin_model(self.pinned, name), name)
         return table.with_variant(now, name, "", None, ModelSettings())
 
     def _with_changes(
@@ -510,7 +589,7 @@ class SettingsTable(msgspec.Struct, frozen=True, dict=True):
             msgspec.structs.replace(entry, stamp=PRE_JOIN_STAMP) for entry in self.aliases
         )
         names = tuple(msgspec.structs.replace(entry, stamp=PRE_JOIN_STAMP) for entry in self.names)
-        pins = list_changed_pins((), self.choice, PRE_JOIN_STAMP) if self.pins else ()
+        pins = list_changed_pins((), self.pinned, PRE_JOIN_STAMP) if self.pins else ()
         return SettingsTable(entries, aliases, names, pins)
 
     def merge(self, other: "SettingsTable", max_stamp: int = MAX_COUNT) -> "SettingsTable":

@@ -23,8 +23,9 @@ from pxd.p2p.libp2p_network import Libp2pNetwork
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.offline import lost_models, offline_models
+from pxd.serving.model_manager.shared_loads import find_load
 from pxd.serving.model_state.context_watcher import ContextWatcher
-from pxd.serving.requests.find_model import default_model
+from pxd.serving.requests.find_model import default_name
 from pxd.serving.requests.model_loader import ModelLoader
 from pxd.store.pull_status import download_views, pull_views
 from pxd.store.stored import stored_models
@@ -68,6 +69,8 @@ class StatusSources(NamedTuple):
         )
         store = self.models.store
         table = self.cluster.model_settings
+        default = default_name(self.cluster)
+        loads = {name: find_load(self.cluster, name) for name in table.sources}
         pulled = pull_views(self.cluster, store)
         status = ClusterStatus(
             self_id=self.network.peer_id,
@@ -94,16 +97,18 @@ class StatusSources(NamedTuple):
             downloads=download_views(live),
             aliases=self.model_settings.aliases(),
             variants={name: variant.model for name, variant in table.variants.items()},
+            shared_loads={name: load for name, load in loads.items() if load not in ("", name)},
             private=sorted(table.private_names),
-            pinned=self.cluster.choice.names,
-            outgoing=self.cluster.choice.outgoing,
+            pinned=table.pinned.names,
+            outgoing=table.pinned.outgoing,
             failed_switch=failed_switch_view(plan, self.cluster.members),
             added=pulled,
             progress=self.loader.progress.poll_all(pulled, store.disk.hasher.progress.copy()),
             pending=with_offline_reasons(unplanned_views(self.cluster), self.cluster),
             offline_models=offline_models(self.cluster),
             lost_models=lost_models(self.cluster),
-            default_model=default_model(self.cluster),
+            default_model=table.model_of(default),
+            default_variant=default if default in table.variants else "",
             events=list(select_recent_events(self.events.history.events, notable=40, routine=10)),
             describing=store.status_text,
         )

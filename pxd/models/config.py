@@ -12,7 +12,7 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 
 from pxd.cluster.aliases import PresetMessage
-from pxd.cluster.model_settings import MAX_STOP_LENGTH, MAX_STOPS, ModelSettings
+from pxd.cluster.model_settings import MAX_STOP_LENGTH, MAX_STOPS, ModelSettings, Penalty
 from pxd.models.containment import check_directory
 from pxd.models.errors import ModelError
 from pxd.models.formats.safetensors import check_json_size, reject_lfs_pointer
@@ -54,10 +54,10 @@ CONTEXT_LENGTH_KEYS = (
 _IGNORED_SETTINGS: Config = {
     "bad_words_ids": None, "begin_suppress_tokens": None, "dola_layers": None, "epsilon_cutoff": 0,
     "eta_cutoff": 0, "exponential_decay_length_penalty": None, "force_words_ids": None,
-    "forced_bos_token_id": None, "forced_eos_token_id": None, "frequency_penalty": 0,
+    "forced_bos_token_id": None, "forced_eos_token_id": None,
     "guidance_scale": 1, "max_new_tokens": None, "max_time": None, "min_length": 0,
     "min_new_tokens": 0, "mirostat": 0, "no_repeat_ngram_size": 0, "num_beams": 1, "num_ctx": None,
-    "penalty_alpha": 0, "presence_penalty": 0, "sequence": None, "sequence_bias": None,
+    "penalty_alpha": 0, "sequence": None, "sequence_bias": None,
     "suppress_tokens": None, "tfs_z": 1, "token_healing": False, "top_h": None, "typical_p": 1,
     "watermarking_config": None, "xtc_probability": 0,
 }  # fmt: skip
@@ -68,6 +68,8 @@ _TokenId = Annotated[int, msgspec.Meta(ge=0)]
 _SETTING_TYPES: Config = {
     "do_sample": bool,
     "eos_token_id": _TokenId | list[int | None],
+    "frequency_penalty": Penalty,
+    "presence_penalty": Penalty,
     "min_p": Annotated[float, msgspec.Meta(ge=0, le=1)],
     "repeat_last_n": Annotated[int, msgspec.Meta(ge=-1, lt=1 << 31)],
     "repetition_penalty": Annotated[float, msgspec.Meta(ge=0, le=100)],
@@ -341,6 +343,8 @@ class ModelConfig:
             min_p=min_p if "min_p" in keys else None,
             repetition_penalty=penalty if "repetition_penalty" in keys else None,
             repeat_last_n=window,
+            presence_penalty=self._generation.get("presence_penalty"),
+            frequency_penalty=self._generation.get("frequency_penalty"),
             max_tokens=defaults.max_tokens,
             stop=defaults.stop or None,
             context=self.context,

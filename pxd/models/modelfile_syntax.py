@@ -1,14 +1,16 @@
 """Reads and writes Modelfiles, in which Ollama's users define variants.
 
 Each instruction begins a line, and its value is the rest of that line. A value in quotes, or in
-triple quotes, goes on until a line ends with the same. There are no escapes. Functions raise
-`ValueError`, whose message names the instruction or parameter.
+triple quotes, goes on until a line ends with the same, or has only a comment after it. There are no
+escapes. Functions raise `ValueError`, whose message has a line for each refused instruction.
 """
 
 import re
+import shlex
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple, NoReturn
+from itertools import chain
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -33,15 +35,23 @@ _PARAMETERS = {
 """The setting for each parameter of a Modelfile."""
 _SWITCHED_OFF = {"mirostat": 0, "tfs_z": 1, "typical_p": 1}
 """Samplers that pxd lacks, each with the value at which it does nothing."""
+_WITHOUT_EFFECT = {
+    "DRAFT", "REQUIRES", "draft_num_predict", "f16_kv", "logits_all", "low_vram", "main_gpu",
+    "mirostat_eta", "mirostat_tau", "num_batch", "num_gpu", "num_keep", "num_thread", "numa",
+    "penalize_newline", "use_mlock", "use_mmap", "vocab_only",
+}  # fmt: skip
+"""The instructions and parameters that cannot change an answer here."""
 _OWN_TEMPLATE = "pxd uses the model's own chat template, and learns the rest from that"
 REFUSALS = {
     "TEMPLATE": "pxd uses the model's own chat template; put your instructions into SYSTEM",
     "ADAPTER": "merge it with `pxd pull MODEL --adapter ADAPTER`, and name that copy in FROM",
-    "DRAFT": "pxd finds a draft file beside the model's own",
-    "REQUIRES": "it names a version of Ollama",
     **dict.fromkeys(("RENDERER", "PARSER", "CAPABILITY"), _OWN_TEMPLATE),
 }
 _QUOTES = ('"""', '"')
+_OLLAMA_BLOB = re.compile(r".*/blobs/sha256-[0-9a-f]{64}")
+_NAME_IN_HEADER = re.compile(r"^# FROM (\S{1,200})$", re.MULTILINE)
+"""`ollama show --modelfile` writes the model's name only into a comment."""
+_MAX_REFUSALS = 20
 _FIRST_WORD = re.compile(r"[ \t]*([^ \t]*)[ \t]*(.*)", re.DOTALL)
 
 
@@ -49,25 +59,27 @@ class Parameters(NamedTuple):
     settings: dict[str, Any]
     """Valid values for fields of `ModelSettings`."""
     seed: int | None
-    context: Any
-    """What `num_ctx` asks for, if anything."""
+    context: int
+    """What `num_ctx` asks for; 0 without it."""
+    without_effect: list[str]
 
 
-def _refuse_instruction(instruction: str) -> NoReturn:
+def _explain_refusal(instruction: str) -> str:
     if reason := REFUSALS.get(instruction):
-        raise ValueError(f"{instruction} is not supported: {reason}")
-    raise ValueError(
+        return f"{instruction} is not supported: {reason}"
+    return (
         f"{instruction[:40]!r} is no instruction; use FROM, SYSTEM, MESSAGE, PARAMETER or LICENSE"
     )
 
 
 def parse_modelfile(text: str) -> VariantDefinition:
-    """Parse a Modelfile whose lines end with a line feed."""
+    """Parse and check a Modelfile whose lines end with a line feed."""
     bases = []
     system = None
     parameters: dict[str, Any] = {}
     messages = []
     licenses = []
+    refusals = []
     for instruction, name, value in _read_instructions(text):
         match instruction:
             case "FROM":
@@ -79,19 +91,34 @@ def parse_modelfile(text: str) -> VariantDefinition:
             case "MESSAGE" if name in ("system", "user", "assistant"):
                 messages.append({"role": name, "content": value})
             case "MESSAGE":
-                raise ValueError(f"MESSAGE {name[:40]}: the role is system, user or assistant")
+                refusals.append(f"MESSAGE {name[:40]}: the role is system, user or assistant")
             case "PARAMETER" if name == "stop":
                 parameters.setdefault(name, []).append(value)
             case "PARAMETER":
                 parameters[name] = _parse_number(value)
+            case _ if instruction in _WITHOUT_EFFECT:
+                parameters[instruction] = value  # The daemon says that it has no effect.
             case _:
-                _refuse_instruction(instruction)
-    if len(bases) != 1 or not bases[0]:
-        raise ValueError("it needs exactly one line `FROM MODEL`")
+                refusals.append(_explain_refusal(instruction))
     try:
+        translate_parameters(parameters)
         preset = msgspec.convert(messages, PresetMessages)
     except msgspec.ValidationError as error:
-        raise ValueError(f"MESSAGE: {error}") from error
+        refusals.append(f"MESSAGE: {error}")
+    except ValueError as error:
+        refusals.append(str(error))
+    model = bases[0][:200] if bases else ""
+    if len(bases) != 1 or not model:
+        refusals.append("it needs exactly one line `FROM NAME`")
+    if _OLLAMA_BLOB.fullmatch(model):
+        model = header[1] if (header := _NAME_IN_HEADER.search(text)) else "NAME"
+        refusals.append(
+            f"FROM names a file in Ollama's store: write `FROM {model}` instead, or take that "
+            "model as it is with `pxd pull MODEL`"
+        )
+    if refusals:
+        message = "\n  ".join(list(dict.fromkeys(refusals))[:_MAX_REFUSALS])
+        raise ValueError(message.replace("pull MODEL", f"pull {shlex.quote(model or 'MODEL')}"))
     return VariantDefinition(
         base=bases[0],
         system=system,
@@ -114,12 +141,31 @@ def _read_instructions(text: str) -> Iterator[tuple[str, str, str]]:
             name, value = _split_first_word(value)
         where = f"line {number}: {instruction[:40]}"
         quote = next((quote for quote in _QUOTES if value.startswith(quote)), "")
-        parts = [value.removeprefix(quote)]
-        while not parts[-1].rstrip().endswith(quote):
-            if (following := next(lines, None)) is None:
-                raise ValueError(f"{where} has no closing {quote} at the end of a line")
-            parts.append(following[1])
-        yield instruction, name, "\n".join(parts).rstrip().removesuffix(quote)
+        if quote:
+            following = (line for _, line in lines)
+            value = _read_quoted(value.removeprefix(quote), following, quote, where)
+        yield instruction, name, value if quote else value.rstrip()
+
+
+def _read_quoted(first_line: str, following: Iterator[str], quote: str, where: str) -> str:
+    """Return a value from after its opening quote, and take the lines that it spans."""
+    parts: list[str] = []
+    num_quotes = 0
+    for line in chain([first_line], following):
+        pieces = line.rstrip().split(quote)
+        is_closed = len(pieces) > 1 and not pieces[-1]
+        for index, piece in enumerate(pieces[1:], start=1):
+            num_quotes += 1
+            # Quotes within the value come in pairs, and may hold a "#".
+            is_comment = piece.lstrip().startswith("#") and not (is_closed and piece[0] == "#")
+            if is_comment and num_quotes % 2:
+                return "\n".join([*parts, quote.join(pieces[:index])])
+        if is_closed:
+            return "\n".join([*parts, quote.join(pieces[:-1])])
+        if num_quotes % 2 and not parts:
+            raise ValueError(f"{where} has text after its closing {quote}")
+        parts.append(line)
+    raise ValueError(f"{where} has no closing {quote} at the end of a line")
 
 
 def _split_first_word(text: str) -> tuple[str, str]:
@@ -138,26 +184,37 @@ def _parse_number(text: str) -> int | float | str:
 def translate_parameters(parameters: Mapping[str, Any]) -> Parameters:
     """Check the parameters of a Modelfile, and give them pxd's names."""
     given = {name: value for name, value in parameters.items() if value is not None}
-    context = given.pop("num_ctx", None)
+    context = given.pop("num_ctx", 0)
+    seed = None
+    refusals = []
     try:
         seed = msgspec.convert({"seed": given.pop("seed", None)}, Variant).seed
-    except msgspec.ValidationError as error:
-        raise ValueError("PARAMETER seed: expected an integer, or -1 for a random one") from error
+    except msgspec.ValidationError:
+        refusals.append("PARAMETER seed: expected an integer, or -1 for a random one")
+    if not (isinstance(context, int) and 0 <= context <= MAX_CONTEXT):
+        refusals.append("PARAMETER num_ctx: expected a number of tokens")
     if given.get("num_predict") in (0, -1, -2):  # Ollama's spellings of "no limit".
         given["num_predict"] = MAX_CONTEXT
+    if given.get("top_k") == -1:
+        given["top_k"] = 0
     if isinstance(given.get("stop"), str):
         given["stop"] = [given["stop"]]
-    values = {}
+    values: dict[str, Any] = {}
     for name, value in given.items():
         if name in _PARAMETERS:
-            values[_PARAMETERS[name]] = value
-        elif _SWITCHED_OFF.get(name) != value:
-            known = ", ".join((*_PARAMETERS, "seed"))
-            raise ValueError(f"PARAMETER {name[:40]} is not supported; a variant has {known}")
-    checked = validate_settings(
-        values, lambda field: f"PARAMETER {_OLLAMA_NAMES.get(field, field)}"
-    )
-    return Parameters(checked, seed, context)
+            try:
+                values |= validate_settings({_PARAMETERS[name]: value}, _label_parameter)
+            except ValueError as error:
+                refusals.append(str(error))
+        elif name not in _WITHOUT_EFFECT and _SWITCHED_OFF.get(name) != value:
+            refusals.append(f"PARAMETER {name[:40]} is not supported; see `pxd help models`")
+    if refusals:
+        raise ValueError("\n  ".join(refusals[:_MAX_REFUSALS]))
+    return Parameters(values, seed, context, [name for name in given if name in _WITHOUT_EFFECT])
+
+
+def _label_parameter(field: str) -> str:
+    return f"PARAMETER {_OLLAMA_NAMES.get(field, field)}"
 
 
 def list_parameters(values: Mapping[str, Any]) -> list[tuple[str, Any]]:

@@ -1,5 +1,7 @@
 """Gives a variant the place of its model's Modelfile."""
 
+import shlex
+
 import msgspec
 
 from pxd.bounds import DECODE_ERRORS
@@ -8,10 +10,10 @@ from pxd.models.config import Config, ModelConfig, Modelfile
 from pxd.models.errors import ModelError
 
 
-def read_origin_config(origin: OllamaOrigin) -> ModelConfig:
-    """Return the defaults for requests that a variant has from Ollama. Raises `ModelError`."""
+def read_origin_config(origin: OllamaOrigin, raw: Config | None = None) -> ModelConfig:
+    """Return the configuration `raw` with the defaults of `origin`. Raises `ModelError`."""
     try:
-        return ModelConfig({}, msgspec.json.decode(origin.generation_config, type=Config))
+        return ModelConfig(raw or {}, msgspec.json.decode(origin.generation_config, type=Config))
     except DECODE_ERRORS as error:
         raise ModelError(f"its Modelfile cannot be read: {error}") from error
 
@@ -35,5 +37,5 @@ def explain_ignored(name: str, config: ModelConfig) -> str:
     elif config.modelfile.has_template:
         text += " pxd uses the chat template in the GGUF file."
     if "num_ctx" in config.left_out:
-        text += " The context is a setting of the model: `pxd set MODEL --context TOKENS`."
+        text += f" The context is a setting: `pxd set {shlex.quote(name)} --context TOKENS`."
     return text

@@ -87,7 +87,9 @@ class Inventory:
             self._cluster.update(models=published, free_disk_bytes=free)
 
         problem = ""
-        if omitted := [model.name for model in models[num_fitting:] if model.name != DEMO_MODEL]:
+        listed = {DEMO_MODEL, *(model.name for model in published)}
+        sharing = self._cluster.model_settings.list_sharing
+        if omitted := [model.name for model in models if listed.isdisjoint(sharing(model.name))]:
             problem = (
                 f"it has more models than it can list, so {len(omitted)} cannot be loaded, such "
                 f"as {omitted[0]}; `pxd rm` the ones you do not need"
@@ -120,7 +122,10 @@ class Inventory:
             for blob in self._disk.blobs_of(revision):
                 names_of[blob].add(name)
         counted: set[tuple[str, Blob]] = set()
-        for name, revision in sorted(listed, key=lambda item: item[0] not in planned):
+        sharing = self._cluster.model_settings.list_sharing
+        # A name that can use another's load comes last, as it serves without being listed.
+        listed.sort(key=lambda item: (item[0] not in planned, item[0] != min(sharing(item[0]))))
+        for name, revision in listed:
             blobs = self._disk.blobs_of(revision)
             if not any(blob.present for blob in blobs) and revision not in problems:
                 continue

@@ -17,12 +17,14 @@ from pxd.bounds import MAX_COUNT, MAX_NAME
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import ModelEntry, Phase, Share
 from pxd.cluster.model_names import (
+    is_ollama_source,
     is_same_source,
     join_adapter,
     normalize_model_name,
     shortest_unique_name,
     split_adapter,
 )
+from pxd.cluster.model_settings import MAX_CONFIGURED
 from pxd.cluster.partial_copies import copies_of, disk_budget, find_fallback, is_complete
 from pxd.cluster.records import MAX_MODELS
 from pxd.cluster.replicated import next_stamp
@@ -37,6 +39,7 @@ from pxd.store.core.names import choose_name, find_name, resolve_alias
 from pxd.store.core.wants import Priority, Want
 from pxd.store.disk import space
 from pxd.store.disk.disk import Imported
+from pxd.store.disk.own_copies import copy_into_store
 from pxd.store.importers.file_names import first_part_name
 from pxd.store.importers.hub_gguf import find_files_by_tag, gguf_path_of
 from pxd.store.importers.local import import_path
@@ -50,6 +53,7 @@ log = logging.getLogger(__name__)
 
 MAX_NAMES = 2 * MAX_MODELS
 STAYS_SPLIT = "This machine has no room for all of {}, so it stays split."
+READ_IN_PLACE = "There is no room for a copy, so pxd reads {} in place: do not change or delete it."
 
 Check = Callable[[str, str], Awaitable[object]]
 """Gets a model's name and revision once its metadata is here, and raises if it cannot run."""
@@ -73,6 +77,8 @@ class Request:
     """Whether an app of the owner only uses the model, which then stays hidden from others."""
     reserved_name: str = ""
     """A name that a new model must not get."""
+    created_name: str = ""
+    """The name that gets a copy of the path, which no later pull of that path changes."""
 
 
 class Pulls:
@@ -117,15 +123,21 @@ class Pulls:
             scope.cancel()
         return bool(scopes)
 
-    async def pull(self, requested: str, request: Request) -> str:
-        """Point a name to the files that a user means, and return it. Weights arrive later."""
+    async def pull(self, requested: str, request: Request, *, is_new: bool = False) -> str:
+        """Point a name to the files that a user means, and return it. Weights arrive later.
+
+        `is_new` says that `requested` means no known model, even if one matches it loosely.
+        """
         if request.command == "pull":
             await self._sync.require_disk()
         with self._store.show_status(shortest_unique_name(requested), "looking for it") as show:
             if any(split_adapter(requested)):
                 return await self._pull_merged(requested, request, show)
+            if request.created_name:
+                _, imported = await self.resolver.read(requested)
+                return await self._register(request.created_name, "", imported, request)
             name = self.find(requested) or await self._find_by_file(requested)
-            if name is None:
+            if name is None or is_new:
                 source, imported = await self.resolver.resolve(
                     requested,
                     request.notes,
@@ -139,17 +151,17 @@ class Pulls:
                     name = choose_name(requested, source, revision, table, request.reserved_name)
                     return await self._register(name, source, imported, request)
                 if request.command != "pull":
-                    return await self._keep(name, request)
+                    return await self.keep(name, request)
                 requested = source
             if not (source := await self._source_to_reread(name, requested, request)):
-                return await self._keep(name, request)
+                return await self.keep(name, request)
             try:
                 _, imported = await self.resolver.read(source, await self._find_manifest(name))
             except ModelError as error:
                 if os.path.isabs(source):
                     raise
                 request.notes.append(f"Could not look for an update: {error}.")
-                return await self._keep(name, request)
+                return await self.keep(name, request)
             return await self._register(name, source, imported, request)
 
     async def pull_as(self, name: str, path: str, request: Request) -> str:
@@ -213,10 +225,9 @@ class Pulls:
         entry = self._cluster.model_settings.entry_of(name)
         copies = filter(None, map(self._disk.copies.get, entry.revisions if entry else ()))
         # Two names may point to the same files, which each has from a path of its own.
-        sources = self._cluster.model_settings.sources
-        others = {source for other, source in sources.items() if other != name}
+        others = {other.source for other in self._cluster.model_settings.names if other != entry}
         for copy in copies:
-            if entry and copy.local_source:
+            if entry and entry.source and copy.local_source:
                 return entry.source if copy.local_source in others else copy.local_source
         return ""
 
@@ -234,7 +245,8 @@ class Pulls:
             request.command == "pin" and not await self._is_lost(name)
         ):
             return ""
-        source = self._cluster.model_settings.sources.get(name, "")
+        entry = self._cluster.model_settings.entry_of(name)
+        source = entry.source if entry else ""
         if is_hub_id(source.partition(":")[0]) and not any(split_adapter(source)):
             return source
         path = await in_thread(follow_manifest, self.local_source(name))
@@ -254,7 +266,7 @@ class Pulls:
         others = (copy for node, copy in copies.items() if node != cluster.me)
         return not self.local_source(name) and any(copy.external_bytes for copy in others)
 
-    async def _keep(self, name: str, request: Request) -> str:
+    async def keep(self, name: str, request: Request) -> str:
         """Carry out a command that leaves the name as it is."""
         cluster = self._cluster
         entry = cluster.model_settings.entry_of(name)
@@ -275,6 +287,8 @@ class Pulls:
         is_pulled = entry.name in self._cluster.model_settings.public_sources
         if entry.is_private != (request.is_private and not is_pulled):
             entry = replace(entry, stamp=self._stamp(), is_private=not entry.is_private)
+        if copy := self._disk.copies.get(entry.pulled):
+            entry = replace(entry, weights=copy.manifest.weights)
         stamp = max([self._stamp(), *(claim.stamp + 1 for claim in entry.claims)])
         await self._store.set_entry(entry.with_claim(self._cluster.me, min(stamp, MAX_COUNT)))
 
@@ -296,13 +310,18 @@ class Pulls:
             await self._check(name, revision)
 
     async def _register(self, name: str, source: str, imported: Imported, request: Request) -> str:
-        sources = self._cluster.model_settings.sources
+        table = self._cluster.model_settings
         if max(len(name), len(source)) > MAX_NAME - 64:
             raise ModelError("its path is too long; move it, or link to it")
-        if name not in sources and len(sources) > MAX_NAMES:
-            raise ChoiceError("full", f"a cluster keeps {MAX_NAMES} models at most; `pxd rm` one")
+        limit = MAX_CONFIGURED if table.list_twins(imported.manifest.weights) else MAX_NAMES
+        if name not in table.sources and len(table.sources) > limit:
+            raise ChoiceError("full", f"a cluster keeps {limit} models at most; `pxd rm` one")
         async with self._add(name, source, imported) as revision:
             await request.check(name, revision)
+            if request.created_name:
+                with self._store.show_status(name, "copying its files"):
+                    paths = await in_thread(copy_into_store, self._disk, imported)
+                request.notes += (READ_IN_PLACE.format(path) for path in paths)
             # The user may have overwritten the old files, and then there is no way back to them.
             old = self._cluster.model_settings.entry_of(name)
             for blob in self._disk.required_blobs(old.current if old else ""):
@@ -316,7 +335,17 @@ class Pulls:
     async def _move_name(self, name: str, source: str, revision: str, request: Request) -> None:
         cluster = self._cluster
         old = cluster.model_settings.entry_of(name)
-        if old and old.current:
+        weights = self._disk.copies[revision].manifest.weights
+        if (
+            old
+            and revision != old.pulled
+            and (variants := cluster.model_settings.variants_of(name))
+        ):
+            names = ", ".join(variant.name for variant in variants)
+            request.notes.append(f"These variants of {name} change with it: {names}.")
+        # An edited Modelfile needs no test, and `pxd create` means these very files.
+        is_edit = old and is_ollama_source(source) and old.weights == weights and not old.next
+        if old and old.current and not (is_edit or request.created_name):
             # The files that `--replace` gives up may be those of a fallback.
             is_replacing = request.replace and find_fallback(old, cluster.live_records())
             if revision != old.current or old.is_replacing or is_replacing:
@@ -474,7 +503,7 @@ class Pulls:
             earlier = self._disk.copies.get(table.revision_of(name))
             is_unchanged = earlier is not None and earlier.manifest.merged_from == inputs
             if is_unchanged and is_complete(table.revision_of(name), self._cluster.live_records()):
-                return await self._keep(name, request)
+                return await self.keep(name, request)
 
             output = await merge.run(base, base_revision, show)
             show("storing it")
@@ -525,7 +554,7 @@ class Pulls:
         return not (entry.name in known or has_others or is_usable)
 
     async def remove(self, name: str) -> None:
-        """Free a name. Each node deletes its files when it learns of that."""
+        """Free a name, and those of its variants. Each node then deletes its files."""
         old = self._cluster.model_settings.entry_of(name)
         source = old.source if old else ""
         await self._store.set_entry(updates.point_to(old, self._stamp(), name, source, ""))

@@ -364,6 +364,9 @@ class Store:
             for entry in cluster.model_settings.names:
                 if (advanced := updates.advance(entry, cluster.live_records())) != entry:
                     await self.set_entry(advanced)
+        for entry in cluster.model_settings.names:
+            if not entry.weights and (copy := self.disk.copies.get(entry.pulled)):
+                await self.set_entry(replace(entry, weights=copy.manifest.weights))
         for revision in self.sync.decision.orphans:
             table = cluster.model_settings
             copy = self.disk.copies.get(revision)

@@ -26,8 +26,13 @@ def stored_models(
     for record in sorted(records, key=lambda record: (record.name, record.id)):
         for held in record.models:
             by_name[held.name].setdefault(record.id, []).append(held)
-    names = sorted(by_name, key=lambda name: name.lower())
-    return [_summarize_copies(name, by_name[name], table) for name in names]
+    models = {name: _summarize_copies(name, by_name[name], table) for name in by_name}
+    # A full record leaves out the names that can use the load of another.
+    for name in table.sources.keys() - by_name.keys():
+        if twin := next((other for other in table.list_sharing(name) if other in by_name), None):
+            source = "" if table.sources[name] == name else table.sources[name]
+            models[name] = replace(models[twin], name=name, source=source, copies=[])
+    return sorted(models.values(), key=lambda model: model.name.lower())
 
 
 def _summarize_copies(

@@ -16,7 +16,7 @@ def chat_model_states(status: ClusterStatus) -> dict[str, str]:
     }
     for stored in status.stored:
         if stored.complete and "completion" in stored.capabilities:
-            states.setdefault(stored.name, "on disk")
+            states.setdefault(stored.name, states.get(status.load_of(stored.name), "on disk"))
     default = status.default_model
     if default in status.offline_models:
         states.setdefault(default, "offline")  # No other model answers in its place.

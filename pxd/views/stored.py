@@ -14,6 +14,7 @@ from pxd.api_types.stored import (
     StoredCopy,
     StoredModel,
 )
+from pxd.cluster.model_names import CREATED
 from pxd.cluster.model_status import ModelState
 from pxd.cluster.records import NodeRecord
 from pxd.settings import DEMO_MODEL
@@ -97,6 +98,8 @@ class ListedModel(msgspec.Struct, frozen=True):
         if self.state == "incomplete":
             if self.is_offline:
                 return "some of its files are on a machine that is offline"
+            if self.stored.source.startswith(CREATED):
+                return explain_lost_copy(self.name)
             return with_lines(
                 "files are missing",
                 f"Download the rest: `pxd pull {shlex.quote(self.stored.source or self.name)}`",
@@ -153,6 +156,14 @@ def explain_missing_disks(records: Iterable[NodeRecord]) -> list[str]:
         for record in records
         if DISK_MISSING in record.problem
     ]
+
+
+def explain_lost_copy(name: str) -> str:
+    return with_lines(
+        f"no online machine has the weights that {name} was created from",
+        "If pxd read them in place, their file was changed or deleted",
+        f"Put it back, or create the model again: `pxd create {shlex.quote(name)}`",
+    )
 
 
 def explain_no_files(name: str) -> str:

@@ -54,6 +54,7 @@ from pxd.api_types.stored import (
     RemovedModel,
     StoredModel,
 )
+from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.cluster.api_keys import ApiKey, ApiKeyTable
 from pxd.cluster.bans import Ban
 from pxd.cluster.model_choice import ChoiceError, ModelChoice, pin_model, unpin_model
@@ -65,6 +66,7 @@ from pxd.model_options import ModelOptions, ToolSupport
 from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
 from pxd.serving.cluster_state.view import ChangeSignal
+from pxd.serving.model_manager.shared_loads import SharedLoads
 from pxd.serving.pipeline.step_log import StepLog
 from pxd.serving.request_label import RequestLabel
 from pxd.serving.requests.generation import (
@@ -108,6 +110,7 @@ class FakeAnswer:
         """The prompt's cached tokens, which are known with the first token."""
         self.prompt = ""
         self.prompt_ids = range(prompt_tokens)
+        self.vocabulary = Vocabulary([])
         self.image_spans = ()
         self.prompt_logprobs = ()
         self.embedding = (0.6, 0.8)
@@ -238,6 +241,9 @@ class FakeLoader:
         if asked == "unheard-of":
             raise UnknownModel(f"there is no model {asked!r} here")
         return asked
+
+    async def find_default(self, *_: object, permitted=(), **__: object) -> str:
+        return next(iter(permitted), "demo")
 
     def stop(self, name: str) -> None:
         self.calls.append({"stop": name})
@@ -430,20 +436,23 @@ class FakeChoices:
         await trio.lowlevel.checkpoint()
         return self._chosen(name, unpin_model(self.choice, name))
 
-    def is_pinned(self, name: str) -> bool:
-        return name in self.choice.names
+    def list_pins(self, name: str) -> list[str]:
+        return [pin for pin in self.choice.names if pin == name]
 
     def _chosen(self, name: str, choice: ModelChoice) -> ModelChoiceResult:
         changed, self.choice = choice != self.choice, choice
         names, outgoing = list(choice.names), list(choice.outgoing)
         options = self._settings.table.for_model(name).options
-        return ModelChoiceResult(name, names, outgoing, changed, options=options)
+        return ModelChoiceResult(name, names, outgoing, changed, options=options, load=name)
 
 
 class FakePulls:
     """Has everything at once, but for `nonsense`."""
 
-    def __init__(self) -> None:
+    removed: frozenset[str] = frozenset()
+
+    def __init__(self, cluster: Any) -> None:
+        self.loads = SharedLoads(cluster, None)
         self.names: list[str] = []
         self.asked: list[tuple[str, bool]] = []
         self.until_complete = trio.lowlevel.checkpoint
@@ -543,7 +552,7 @@ class FakeDaemon:
             self.replicated_state.view, self.replicated_state, FakeModelFiles()
         )
         self.served_models = FakeChoices(self.model_settings)
-        self.models = FakePulls()
+        self.models = FakePulls(self.replicated_state.view)
         self.remover = FakeRemover()
         self.variants = Variants(self.replicated_state.view, self.replicated_state, self.models)
         self.operations = self

@@ -19,7 +19,7 @@ import pytest
 from pxd.identity import Ticket
 
 from .daemons import DEADLINE_S, Daemon, Status, serving_on, wait_for
-from .make_data_dir import DATA_DIRS, GGUF, UNFINISHED_GGUF
+from .make_data_dir import DATA_DIRS, GGUF, UNFINISHED_GGUF, read_answer
 
 pytestmark = pytest.mark.slow
 
@@ -144,14 +144,29 @@ def test_old_models_of_ollama_share_a_file_and_keep_names_and_settings(tmp_path:
     settings = tmp_path / "anna/model-settings.json"
     assert str(tmp_path) in settings.read_text()
     with start_offline(tmp_path, "--executor=auto") as anna:
-        status = anna.wait_status(lambda status: status["variants"], "they are merged")
-        assert (status["variants"], status["aliases"]) == ({"terse": "pirate"}, {"gpt-4o": "terse"})
+        assert read_status(anna)["aliases"] == {"gpt-4o": "terse"}
         for name in ("pirate", "terse", "long"):
             assert anna.pxd("show", name, "--system").stdout == f"Be {name}.\n"
         assert json.loads(anna.pxd("show", "long", "--json").stdout)["settings"] == {"context": 256}
         assert "PARAMETER num_predict 3" in anna.pxd("show", "gpt-4o", "--modelfile").stdout
         assert complete(anna, key).json()["model"] == "terse"
         assert complete(anna, key, "pirate").status_code == 403
+        assert anna.status()["shared_loads"] == {"pirate": "terse"}
+
+
+def test_old_variants_answer_as_before_and_outlive_their_model(tmp_path: Path) -> None:
+    pytest.importorskip("llama_cpp")
+    answers = json.loads(unpack_home("e4e03e6d-variants", tmp_path)["answers"])
+    with start_offline(tmp_path, "--executor=auto") as anna:
+        assert {name: read_answer(anna, name) for name in answers} == answers
+        assert anna.status()["pinned"] == ["pirate"]
+        for command in (("stop", "pirate"), ("rm", "follower", "pirate"), ("pull", "terse")):
+            result = anna.pxd(*command)
+            assert result.returncode == 0, result.stderr
+        for name in ("copy", "terse", "unpulled"):
+            assert read_answer(anna, name) == answers[name]
+        assert len({"copy", "terse", "unpulled"} - anna.status()["shared_loads"].keys()) == 1
+        assert json.loads(anna.pxd("show", "copy", "--json").stdout)["settings"]["context"] == 256
 
 
 def test_old_data_dir_keeps_limits_roles_usage_changes_and_a_job(tmp_path: Path) -> None:

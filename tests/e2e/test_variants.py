@@ -1,6 +1,7 @@
 """Variants share one loaded model, and Ollama's client and models work, on real daemons."""
 
 import json
+import re
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -135,7 +136,7 @@ def test_set_show_cp_and_rm(anna: Daemon, tmp_path: Path) -> None:
     ("fields", "named"),
     [
         ({"template": "{{ .Prompt }}"}, "template"),
-        ({"parameters": {"num_ctx": 512}}, "num_ctx"),
+        ({"parameters": {"num_ctx": 500_000}}, "num_ctx"),
         ({"quantize": "q4_0"}, "quantize"),
         ({"from": str(DEMO_DIRECTORY)}, "control token"),
         ({"license": "x" * 300_000}, "too large"),
@@ -162,6 +163,39 @@ def test_a_loop_over_context_equals_a_chat_and_is_cached(anna: Daemon) -> None:
         context = last["context"]
         messages.append({"role": "assistant", "content": "".join(p["response"] for p in parts)})
     assert "context" in post(anna, "/api/generate", model="red", prompt="a", context=[10**6]).text
+
+
+def test_context_has_the_latest_system_prompt_and_no_stop_string(anna: Daemon) -> None:
+    context = []
+    for system in ("Be brief. Be kind.", "Be brief.", "Be kind.", "Be brief.", "Be brief."):
+        body = {"prompt": "What is 17 + 25?", "system": system, "options": {"stop": ["2"]}}
+        reply = post(anna, "/api/generate", model="red", context=context, stream=False, **body)
+        context = reply.json()["context"]
+    text = post(anna, "/detokenize", model="red", tokens=context).json()["prompt"]
+    assert re.findall(r"Be (\w+)", text) == ["brief", "kind", "brief", "kind", "brief"]
+    assert text.endswith(reply.json()["response"])
+    assert not text.endswith("2")
+
+
+def test_save_takes_an_answer_that_reasoned(anna: Daemon) -> None:
+    messages = [*SUM, {"role": "assistant", "content": "42", "thinking": "Carry one."}]
+    body = {"from": "red", "messages": messages, "parameters": {"num_gpu": 1}}
+    assert "No effect in pxd: num_gpu" in post(anna, "/api/create", model="saved", **body).text
+    assert "Carry" not in prompt_of(anna, "saved")
+
+
+def test_each_pin_and_the_last_use_keep_their_names(anna: Daemon) -> None:
+    def default() -> str:
+        return post(anna, "/v1/chat/completions", messages=SUM, max_tokens=1).json()["model"]
+
+    assert run(anna, "pin", "blue", "--only").startswith("Pinned blue.")
+    run(anna, "pin", "red")
+    assert (anna.status()["pinned"], default()) == (["blue", "red"], "blue")
+    assert "shares its load with red" in run(anna, "stop", "blue")
+    assert default() == "red"
+    run(anna, "unpin", "red")
+    chat(anna, "blue")
+    assert default() == "blue"
 
 
 def test_only_the_owners_apps_see_ollamas_models(tmp_path: Path, demo_gguf: str) -> None:
@@ -209,5 +243,11 @@ def test_only_the_owners_apps_see_ollamas_models(tmp_path: Path, demo_gguf: str)
         run(node, "pull", "terse")
         assert "Be new." in prompt_of(node, "terse")
         assert "has changed" not in run(node, "list")
+
+        run(node, "pin", "terse")
+        run(node, "set", "bare", "--context", "512")
+        assert "Be pirate." in prompt_of(node, "pirate")
+        models = [(model["name"], model["context"]) for model in node.status()["models"]]
+        assert models == [("terse", 512)]
     finally:
         node.end()

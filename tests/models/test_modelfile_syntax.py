@@ -31,7 +31,12 @@ def test_quotes_comments_case_and_repeated_instructions() -> None:
         ("FROM other", "exactly one line"),
         ('SYSTEM """open', "line 2: SYSTEM has no closing"),
         ("MESSAGE robot hi", "MESSAGE robot"),
-        ("PARAMETER num_gpu 3", "PARAMETER num_gpu"),
+        ("PARAMETER num_ctx many", "PARAMETER num_ctx"),
+        ('PARAMETER stop "User:" // end\nSYSTEM "Hi"', "line 2: PARAMETER has text after"),
+        (
+            "ADAPTER b\nTEMPLATE c\nPARAMETER x 1\nPARAMETER top_p 7",
+            "(?s)pull a.*TEMP.* x .*top_p",
+        ),
         ("PARAMETER mirostat 2", "PARAMETER mirostat"),
         ("PARAMETER temperature warm", "PARAMETER temperature: expected 0 to 2"),
         ("PARAMETER temperature nan", "PARAMETER temperature"),
@@ -46,8 +51,32 @@ def test_what_cannot_be_honored_is_refused_by_name(line: str, named: str) -> Non
 
 def test_parameters_get_pxds_names() -> None:
     given = {"num_predict": -1, "repeat_penalty": 1.1, "seed": 0, "num_ctx": 4096, "typical_p": 1}
-    settings = {"max_tokens": MAX_CONTEXT, "repetition_penalty": 1.1}
-    assert translate_parameters(given) == (settings, 0, 4096)
+    given |= {"top_k": -1, "num_thread": 4, "mirostat": 0, "mirostat_tau": 5}
+    settings = {"max_tokens": MAX_CONTEXT, "repetition_penalty": 1.1, "top_k": 0}
+    assert translate_parameters(given) == (settings, 0, 4096, ["num_thread", "mirostat_tau"])
+
+
+@pytest.mark.parametrize(
+    ("written", "read"),
+    [
+        ('"User:" # end', "User:"),
+        ('"User:"# end', "User:"),
+        ('"User:" # the "end"', "User:"),
+        ('"""a\nb""" # end', "a\nb"),
+        ('"Say "hi"" # end', 'Say "hi"'),
+        ('"Use "#" here"', 'Use "#" here'),
+        ('"""x = "a" # code\ny"""', 'x = "a" # code\ny'),
+    ],
+)
+def test_a_comment_after_a_quoted_value_swallows_nothing(written: str, read: str) -> None:
+    definition = parse_modelfile(f'FROM a\nPARAMETER stop {written}\nSYSTEM """Hi"""\n')
+    assert (definition.parameters, definition.system) == ({"stop": [read]}, "Hi")
+
+
+def test_ollamas_printed_modelfile_is_refused_with_its_name() -> None:
+    text = f"# FROM qwen3:8b\n\nFROM /m/blobs/sha256-{'a' * 64}\nTEMPLATE x\n"
+    with pytest.raises(ValueError, match=r"(?s)TEMPLATE.*`pxd pull qwen3:8b`"):
+        parse_modelfile(text)
 
 
 TEXTS = st.lists(st.sampled_from(['"', '"""', "\n", "\r", " ", "#", "a", "FROM /etc"])).map("".join)

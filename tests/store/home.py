@@ -180,7 +180,7 @@ class Machine:
     async def pull(self, source: object = MODEL, **options: Any) -> str:
         name = (await self.manager.pull(str(source), **options)).name
         with trio.fail_after(300):
-            await self.manager.wait_until_pulled(name)
+            await self.manager.wait_until_pulled(self.table.model_of(name))
         return name
 
     async def load_alone(self, name: str = MODEL) -> Path:

@@ -1,5 +1,6 @@
-"""Ollama's models that share a file become variants, and variants keep their weights."""
+"""Each name keeps its own weights and defaults; see also `test_name_histories.py`."""
 
+import json
 from pathlib import Path
 
 import pytest
@@ -7,12 +8,13 @@ import trio
 from trio.testing import MockClock
 
 from pxd.api_types.operations import VariantDefinition
-from pxd.cluster.model_choice import ChoiceError
-from pxd.serving.requests.find_model import default_model
-from pxd.store.pulls import Request
+from pxd.cluster.model_choice import ChoiceError, ModelChoice, pin_model
+from pxd.serving.requests.find_model import default_model, default_name, find_model
+from pxd.serving.requests.generation import UnknownModel
+from pxd.store.stored import stored_models
 from tests.models.gguf_files import write_gguf, write_ollama
 
-from .home import Home, Machine
+from .home import MODEL, Home, Machine
 
 
 def add_to_ollama(home: Home, name: str, weights: str = "a", **layers: str) -> Path:
@@ -42,55 +44,78 @@ async def pull_three(home: Home) -> None:
         await home.anna.pull(name)
 
 
-async def test_siblings_share_a_model_and_nothing_of_its_modelfile(clock: MockClock, home: Home):
+async def change(machine: Machine, name: str, **values: object) -> None:
+    await machine.change_model_settings(lambda table: table.with_changes(1, name, values, {}))
+
+
+async def test_siblings_share_a_load_and_its_settings_but_no_defaults(clock: MockClock, home: Home):
     await pull_three(home)
-    assert (models(home.ben), variants(home.ben)) == (
-        {"pirate"},
-        {"bare": "pirate", "terse": "pirate"},
-    )
-    systems = [await system_of(home.ben, name) for name in ("pirate", "terse", "bare")]
-    assert systems == ["Arr.", "No.", ""]
-    await home.anna.change_model_settings(
-        lambda t: t.with_changes(1, "pirate", {"top_k": 1, "context": 512}, {})
-    )
-    settings = home.ben.table.variants["bare"].settings
-    assert (settings.top_k, settings.context) == (None, 512)
+    await change(home.anna, "terse", top_k=1, context=512)
+    add_to_ollama(home, "late")
+    await home.anna.pull("late")
+    home.place({"anna": (0, 1)}, "terse")
+    for name in ("pirate", "bare", "late"):
+        variant = await home.ben.manager.loads.resolve(name)
+        assert (variant.model, variant.settings.top_k, variant.settings.context) == (
+            "terse",
+            None,
+            512,
+        )
 
 
-async def test_pull_takes_an_edit_and_keeps_what_was_set(clock: MockClock, home: Home):
+async def test_requests_that_come_together_choose_one_load(clock: MockClock, home: Home):
     await pull_three(home)
-    await home.anna.change_model_settings(lambda t: t.with_changes(1, "terse", {"top_k": 1}, {}))
-    add_to_ollama(home, "terse", system="Yes.", template="Translate: {{ .Prompt }}")
-    assert await system_of(home.anna, "terse") == "No."
-    pulled = await home.anna.manager.pull("terse")
-    assert (pulled.name, pulled.variant) == ("pirate", "terse")
-    assert "TEMPLATE" in pulled.notes[0]
-    assert await system_of(home.anna, "terse") == "Yes."
-    assert home.anna.table.variants["terse"].settings.top_k == 1
+    assert await home.anna.manager.loads.resolve("terse") is None
+    assert (await home.anna.manager.loads.resolve("bare")).model == "terse"
 
 
-async def test_siblings_keep_their_weights_when_their_model_gets_others(
+async def test_more_names_than_a_record_lists_all_serve(
+    clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("pxd.store.inventory.MAX_MODELS", 1)
+    await pull_three(home)
+    await trio.sleep(20)
+    anna = home.anna
+    assert not anna.cluster.record.problem
+    stored = stored_models(anna.cluster.live_records(), anna.table)
+    assert {model.name for model in stored if model.complete} >= {"pirate", "terse", "bare"}
+    assert (await anna.manager.loads.resolve("terse")).model == "bare"
+
+
+async def test_pull_takes_an_edit_keeps_what_was_set_and_names_variants(
     clock: MockClock, home: Home
 ):
     await pull_three(home)
+    await change(home.anna, "terse", top_k=1)
     await home.anna.variants.create("copy", VariantDefinition(base="terse"))
-    await home.anna.variants.create("own", VariantDefinition(base="pirate"))
-    add_to_ollama(home, "pirate", weights="b")
-    await home.anna.pull("pirate")
-    assert variants(home.anna) == {"copy": "bare", "terse": "bare", "own": "pirate"}
-    assert await system_of(home.anna, "copy") == "No."
+    add_to_ollama(home, "terse", system="Yes.", template="Translate: {{ .Prompt }}")
+    assert await system_of(home.anna, "terse") == "No."
+    pulled = await home.anna.manager.pull("terse")
+    assert pulled.name == "terse"
+    assert "change with it: copy" in pulled.notes[0]
+    assert "TEMPLATE" in pulled.notes[1]
+    assert await system_of(home.anna, "terse") == "Yes."
+    assert home.anna.table.variants["copy"].settings.top_k == 1
 
 
-async def test_rm_of_a_model_loses_no_variant(clock: MockClock, home: Home):
+async def test_a_switch_between_variants_keeps_the_name(clock: MockClock, home: Home):
     await pull_three(home)
-    await home.anna.variants.create("own", VariantDefinition(base="pirate"))
-    with pytest.raises(ChoiceError, match="pxd rm own pirate"):
-        await home.anna.remover.remove("pirate")
-    assert (await home.anna.remover.remove("OWN:latest")).variant_of == "pirate"
-    await home.anna.remover.remove("pirate")
-    await trio.sleep(60)
-    assert (models(home.anna), variants(home.anna)) == ({"bare"}, {"terse": "bare"})
-    assert home.anna.copy("bare").is_whole
+    anna = home.anna
+    await anna.variants.create("copy", VariantDefinition(base="bare"))
+    table = anna.table.with_choice(1, ModelChoice(("terse",)), "terse")
+    table = table.with_choice(2, pin_model(table.pinned, "copy", only=True), "copy", only=True)
+    assert table.choice == ModelChoice(("bare",))
+    table = table.with_switch_ended(table.choice)
+    assert table.pinned == ModelChoice(("copy",))
+    assert table.without_variant(3, "copy").choice == ModelChoice()
+
+
+async def test_a_cancelled_download_takes_its_variants_along(clock: MockClock, home: Home):
+    home.upload()
+    await home.anna.variants.create("poet", VariantDefinition(base=MODEL, system="Rhyme."))
+    await home.anna.manager.pulls.cancel(MODEL)
+    assert (models(home.anna), variants(home.anna)) == (set(), {})
+    assert home.anna.table.for_model("poet").system is None
 
 
 async def test_use_is_private_and_follows_ollama_until_a_pull(clock: MockClock, home: Home):
@@ -121,45 +146,80 @@ async def test_use_refuses_a_template_of_the_users_own(clock: MockClock, home: H
     assert not models(home.anna)
 
 
-async def test_duplicates_merge_unless_they_load_differently(clock: MockClock, home: Home):
+async def test_use_refuses_an_edited_template_that_handles_tools(clock: MockClock, home: Home):
+    template = "{{ if .Tools }}Call functions.{{ end }}{{ .Prompt }}"
+    add_to_ollama(home, "base", template=template)
+    for name, text in {"kept": template, "french": f"Translate: {template}"}.items():
+        manifest = add_to_ollama(home, name, template=text)
+        content = json.loads(manifest.read_text())
+        content["layers"][0]["from"] = "base:latest"
+        manifest.write_text(json.dumps(content))
+    assert await home.anna.manager.unpulled.use("kept")
+    with pytest.raises(ChoiceError, match="TEMPLATE"):
+        await home.anna.manager.unpulled.use("french")
+
+
+async def test_a_model_that_ollama_removed_only_serves_its_variants(clock: MockClock, home: Home):
+    manifest = add_to_ollama(home, "base")
+    await home.anna.variants.create("copy", VariantDefinition(base="base"))
+    assert default_name(home.anna.cluster) == "copy"
+    manifest.unlink()
+    with pytest.raises(ChoiceError, match="no model 'base'"):
+        await home.anna.manager.unpulled.use("base")
+    assert await home.anna.manager.unpulled.use("copy")
+
+
+async def test_create_copies_a_file_once_and_rm_frees_it(clock: MockClock, home: Home):
     anna = home.anna
-    for name in ("pirate", "terse", "long"):
-        path = add_to_ollama(home, name, system=name)
-        await anna.manager.pulls.pull_as(name, str(path), Request("pull", anna.manager._check))
-    await anna.change_model_settings(lambda t: t.with_changes(1, "long", {"context": 512}, {}))
-    await anna.change_model_settings(
-        lambda t: t.with_changes(1, "terse", {"top_k": 1}, {"t": "terse"})
-    )
-    add_to_ollama(home, "terse", system="edited, and not pulled")
-    await anna.manager.variants.merge_duplicates()
-    await trio.sleep(60)
-    assert (models(anna), variants(anna)) == ({"pirate", "long"}, {"terse": "pirate"})
-    assert (anna.table.variants["terse"].settings.top_k, anna.table.alias_targets) == (
-        1,
-        {"t": "terse"},
-    )
-    assert await system_of(anna, "terse") == "terse"
-    assert anna.copy("pirate").is_whole
-
-
-async def test_create_leaves_a_files_name_to_the_variant(clock: MockClock, home: Home):
     file = write_gguf(home.root / "files/tutor.gguf")
-    created = await home.anna.variants.create("tutor", VariantDefinition(base=str(file)))
-    assert (created.name, created.model) == ("tutor", "files/tutor")
-    with pytest.raises(ChoiceError, match="is the name of a model"):
-        await home.anna.variants.create("files/tutor", VariantDefinition(base="demo"))
+    for name in ("tutor", "coach"):
+        created = await anna.variants.create(name, VariantDefinition(base=str(file), system=name))
+        assert (created.name, created.model) == (name, name)
+    [blob] = anna.files.store.glob(f"blobs/{'?' * 64}")
+    assert (blob.read_bytes(), blob.stat().st_nlink) == (file.read_bytes(), 1)
+    await anna.remover.remove("tutor")
+    assert blob.exists()
+    await anna.remover.remove("coach")
+    assert (blob.exists(), file.exists()) == (False, True)
+    assert anna.table.for_model("coach").system is None
 
 
-async def test_a_variant_answers_to_ollamas_name_for_the_hub(clock: MockClock, home: Home):
-    add_to_ollama(home, "pirate", system="Arr.")
+async def test_without_room_create_reads_in_place_and_fails_clearly(
+    clock: MockClock, home: Home, monkeypatch: pytest.MonkeyPatch
+):
+    monkeypatch.setattr("pxd.store.disk.own_copies._clone", lambda *_: False)
+    anna = home.anna
+    anna.capacity = 0
+    file = write_gguf(home.root / "files/tuned.gguf")
+    created = await anna.variants.create("tutor", VariantDefinition(base=str(file)))
+    assert f"reads {file} in place" in created.notes[-1]
+    write_gguf(file, lambda writer: writer.add_name("the next run"))
+    await trio.sleep(20)
+    with pytest.raises(UnknownModel, match="changed or deleted"):
+        find_model(anna.cluster, "tutor")
+
+
+async def test_num_ctx_is_taken_up_to_the_context_of_the_model(clock: MockClock, home: Home):
+    file = write_gguf(home.root / "files/tuned.gguf")
+
+    def definition(context: int) -> VariantDefinition:
+        return VariantDefinition(base=str(file), parameters={"num_ctx": context, "num_gpu": 9})
+
+    with pytest.raises(ChoiceError, match="`pxd set tutor --context 65`"):
+        await home.anna.variants.create("tutor", definition(65))
+    assert not models(home.anna)
+    created = await home.anna.variants.create("tutor", definition(64))
+    assert "num_gpu" in created.notes[0]
+    assert "a context of 64" in created.notes[1]
+
+
+async def test_a_model_answers_to_ollamas_name_for_the_hub(clock: MockClock, home: Home):
     manifest = home.root / "ollama/manifests/hf.co/acme/Tiny-GGUF/Q4_K_M"
     manifest.parent.mkdir(parents=True)
     add_to_ollama(home, "bare").rename(manifest)
     name = "hf.co/acme/Tiny-GGUF:Q4_K_M"
-    await home.anna.pull("pirate")
     assert await home.anna.manager.unpulled.use(name)
-    assert home.anna.table.find_variant(name).model == "pirate"
-    assert (await home.anna.remover.remove(name)).variant_of == "pirate"
+    assert (await home.anna.remover.remove(name)).model == "acme/Tiny-GGUF:Q4_K_M"
 
 
 async def test_an_unpulled_model_is_never_the_default(clock: MockClock, home: Home):

@@ -10,6 +10,7 @@ from pxd.bounds import DECODE_ERRORS
 from pxd.cluster.api_keys import ApiKeyList, ApiKeyTable
 from pxd.cluster.bans import BanList, BanTable
 from pxd.cluster.model_settings import SettingsTable
+from pxd.cluster.variant_migration import migrate_variants
 from pxd.identity import IdentityError
 
 
@@ -39,7 +40,7 @@ def read_model_settings(path: Path) -> SettingsTable:
     stored = _read_json(
         path, SettingsTable, default=SettingsTable(), contents="which settings the models have"
     )
-    return SettingsTable().merge(stored)
+    return migrate_variants(SettingsTable().merge(stored))
 
 
 def write_model_settings(path: Path, table: SettingsTable) -> None:

@@ -38,6 +38,7 @@ from pxd.models.name_advice import unknown_model_advice
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.manager import ModelManager
 from pxd.serving.model_manager.settings_fit import format_undo
+from pxd.serving.model_manager.shared_loads import find_load
 from pxd.serving.model_manager.unsplittable import explain_unsplittable
 from pxd.serving.requests.find_model import is_preparing_model
 from pxd.store.core.manifest import is_hub_id
@@ -87,9 +88,7 @@ class SettingsManager:
         """Return those of `names` that the cluster has yet to pull. Refuse a name that no pull
         could download, since it is probably mistyped."""
         known = self.table.public_sources
-        known = known | {
-            name: name for name in self.table.variants.keys() - self.table.private_names
-        }
+        known = known | {name: name for name in self.table.variants}
         absent = [name for name in names if not match_model_name(name, known)]
         for name in absent:
             if not (find_catalog_entry(name) or is_hub_id(name.partition(":")[0])):
@@ -106,7 +105,9 @@ class SettingsManager:
         def describe(config: ModelConfig) -> SettingsView:
             if variant:
                 return describe_variant(self.table, variant, config)
-            return describe_model(name, self.table.for_model(name), config)
+            return describe_model(
+                name, self.table.for_model(name), config, self.table.defaults_of(name)
+            )
 
         view = None
         problem = "the machines that have them are slow"  # Stays if the timeout expires.
@@ -117,7 +118,7 @@ class SettingsManager:
             except (ModelError, OSError) as error:
                 problem = str(error)
         view = view or describe(ModelConfig({}))
-        model = self._cluster.get_model_plan(name)
+        model = self._cluster.get_model_plan(find_load(self._cluster, name))
         return msgspec.structs.replace(
             view,
             aliases=self.aliases_of(view.model),
@@ -188,7 +189,7 @@ class SettingsManager:
         # The new model of each alias. An empty name removes the alias.
         targets = {self._find_alias_of(name, alias): "" for alias in removed}
         targets |= {self._check_new_alias(alias): name for alias in aliases}
-        note, costs = await self._check_options(name, values)
+        note, costs = await self._check_options(find_load(self._cluster, name) or name, values)
         # Tell the user which aliases are taken from other models. An unused one resolves to itself.
         moved = {}
         for alias in aliases:

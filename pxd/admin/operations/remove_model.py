@@ -95,9 +95,10 @@ class ModelRemover:
         name = self._resolve_model(requested_name)
         if name == DEMO_MODEL:
             raise ChoiceError("bad_model", f"{name} is built in and cannot be removed")
+        self._variants.refuse_if_followed(name)
         self._refuse_if_pinned(name)
-        await self._variants.release(name)
         await self._unload(name)
+        self._variants.refuse_if_followed(name)  # One may have been created meanwhile.
         holders = self._find_holders(name)
         source = cluster.model_settings.sources.get(name, name)
         left = {
@@ -188,7 +189,8 @@ class ModelRemover:
         return RemovedCopy(node=peer, name=name, freed=reply.num_bytes, left=left)
 
     def _refuse_if_pinned(self, name: str) -> None:
-        if self._cluster.is_pinned(name):
+        pinned = self._cluster.model_settings.pinned
+        if name in (*pinned.names, *pinned.outgoing):
             raise ChoiceError("in_use", f"{name} is pinned; `pxd stop {shlex.quote(name)}` first")
 
     async def _unload(self, name: str) -> None:

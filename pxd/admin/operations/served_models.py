@@ -34,10 +34,10 @@ from pxd.cluster.model_names import shortest_unique_name
 from pxd.cluster.model_settings import SettingsEntry, SettingsTable
 from pxd.control.switch import end_switch
 from pxd.executors.protocol import ExecutorDied, ExecutorError
-from pxd.models.catalog import match_model_name
 from pxd.models.errors import ModelError
 from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.manager import ModelManager
+from pxd.serving.model_manager.shared_loads import find_load
 from pxd.settings import DEMO_MODEL
 from pxd.store.threads import in_thread
 
@@ -76,6 +76,10 @@ class ServedModels:
         """Cancels `_pin_startup_model`."""
         self._num_replacing = 0
         """How many commands are preparing a model that is to be the only one."""
+
+    @property
+    def _table(self) -> SettingsTable:
+        return self._cluster.model_settings
 
     def on_change(self) -> None:
         """Take over the model last used from the members' records, and notice the cluster."""
@@ -144,7 +148,7 @@ class ServedModels:
                 if trust_code is not None:
                     await self._set_code_trust(requested, trust=trust_code)
                 name = await manager.choose(requested, notes, hub_only=hub_only)
-                left_out = (await manager.store.config(name)).left_out
+                left_out = (await manager.variants.config(self._table.model_of(name))).left_out
             except (ModelError, ExecutorError, ExecutorDied, OSError) as error:
                 if is_newly_trusted and requested in self._cluster.state.trusted:
                     await self._set_code_trust(requested, trust=False)
@@ -153,7 +157,7 @@ class ServedModels:
             if only:
                 self._forget_startup_model()
             result = await self._apply(partial(pin_model, only=only), name, left_out, only=only)
-        await self._wait_for_another_try(name)
+        await self._wait_for_another_try(result.load)
         return msgspec.structs.replace(result, notes=tuple(notes))
 
     async def _wait_for_another_try(self, name: str) -> None:
@@ -178,16 +182,15 @@ class ServedModels:
             raise ChoiceError("storage", explain_rejected_change(error)) from error
 
     async def stop(self, name: str) -> ModelChoiceResult:
-        """Stop serving a model. Raises `ChoiceError`."""
+        """Remove the pin of exactly that name. Raises `ChoiceError`."""
         await self._wait_until_settled()
-        current = self._cluster.choice
-        name = self._model_manager.pulls.find(name) or name
-        served = self._cluster.model_settings.sources_of((*current.names, *current.outgoing))
-        name = match_model_name(name, served) or name
         return await self._apply(unpin_model, name)
 
-    def is_pinned(self, name: str) -> bool:
-        return self._cluster.is_pinned(name)
+    def list_pins(self, name: str) -> list[str]:
+        """List the pinned names that keep the load of `name`, which may be among them."""
+        pins = (*self._table.pinned.names, *self._table.pinned.outgoing)
+        sharing = self._table.list_sharing(name)
+        return [pin for pin in pins if self._table.model_of(pin) in sharing]
 
     async def _wait_until_settled(self) -> None:
         """Wait until this node knows its cluster, whose choice it would miss otherwise."""
@@ -212,10 +215,10 @@ class ServedModels:
 
         It applies even if it cannot be stored: stopping a model is how one frees a full disk.
         """
-        before = self._cluster.choice
+        before = self._table.pinned
 
         def change(table: SettingsTable) -> SettingsTable:
-            wanted = command(table.choice, model)
+            wanted = command(table.pinned, model)
             table = table.with_choice(self._cluster.now(), wanted, model, only=only)
             # Store even empty settings, or those of a node that joins later would apply.
             return (
@@ -228,13 +231,16 @@ class ServedModels:
             await self._change_settings(change)
         except AccessError as error:
             raise ChoiceError("storage", str(error)) from error
-        choice = self._cluster.choice
+        choice = self._table.pinned
         changed = choice.names != before.names or model in before.outgoing
         if choice.names != before.names:
             log.info("pinned: %s", ", ".join(choice.names) or "no model")
-        options = self._cluster.options_of(model)
+        load = find_load(self._cluster, model) or self._table.model_of(model)
+        options = self._cluster.options_of(load)
         outgoing = [*choice.outgoing] if model == choice.successor else []
-        return ModelChoiceResult(model, list(choice.names), outgoing, changed, left_out, options)
+        return ModelChoiceResult(
+            model, list(choice.names), outgoing, changed, left_out, options, load=load
+        )
 
     async def _pin_startup_model(self) -> None:
         """Prepare and pin the startup model. Report failures in the node's record, and retry."""
@@ -248,7 +254,7 @@ class ServedModels:
                 try:
                     name = await self._model_manager.choose_at_start(requested)
                     # Restarting with the same option must not stop models chosen since.
-                    if name not in self._cluster.choice.names:
+                    if name not in self._table.pinned.names:
                         with suppress(ChoiceError):  # The record says that the disk is full.
                             await self._apply(partial(pin_model, only=True), name)
                     break
@@ -281,6 +287,8 @@ class ServedModels:
 
         def end(table: SettingsTable) -> SettingsTable:
             ended = end_switch(table.choice, table, cluster.plan, cluster.members)
+            if table.pinned.outgoing and not table.choice.outgoing:
+                ended = table.choice  # The new name has the load of the old ones.
             return table.with_switch_ended(ended) if ended else table
 
         while True:

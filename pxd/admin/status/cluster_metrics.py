@@ -94,7 +94,7 @@ def _collect_models(status: ClusterStatus) -> Iterator[Metric]:
         "pxd_model_pinned",
         "1 if a model is pinned, and 0 if it is loaded on demand.",
         ["model_name"],
-        {(model.name,): model.name in status.pinned for model in models},
+        {(model.name,): model.name in map(status.model_of, status.pinned) for model in models},
     )
 
 

@@ -19,9 +19,11 @@ from pxd.models.modelfile_syntax import format_modelfile
 from pxd.models.variant_config import explain_ignored, override_modelfile, read_origin_config
 
 
-def describe_model(name: str, settings: ModelSettings, config: ModelConfig) -> SettingsView:
+def describe_model(
+    name: str, settings: ModelSettings, config: ModelConfig, defaults: Variant | None = None
+) -> SettingsView:
     """Raises `ModelError` if `config` is damaged."""
-    view = _describe(name, settings, config, Variant())
+    view = _describe(name, settings, config, defaults or Variant())
     return _with_modelfile(view)
 
 
@@ -29,23 +31,13 @@ def describe_variant(
     table: SettingsTable, variant: NamedVariant, model_config: ModelConfig
 ) -> SettingsView:
     """Raises `ModelError` if a configuration is damaged."""
-    defaults = variant.defaults
+    defaults = table.defaults_of(variant.name)
     own = msgspec.structs.replace(table.for_model(variant.name), **dict.fromkeys(LOAD_FIELDS))
-    config = read_origin_config(defaults.ollama) if defaults.ollama else model_config
-    view = _describe(variant.name, own, config, defaults)
-    inherited = {
-        field: value
-        for field, value in msgspec.structs.asdict(table.for_model(variant.model)).items()
-        if field in LOAD_FIELDS or not defaults.ollama
-    }
     view = msgspec.structs.replace(
-        view,
+        _describe(variant.name, own, model_config, variant.defaults),
         variant_of=variant.model,
-        inherited=ModelSettings(**inherited),
-        files=view.files | msgspec.to_builtins(ModelSettings(context=model_config.context)),
+        inherited=table.for_model(variant.model),
     )
-    if defaults.ollama:
-        return _with_modelfile(view)
     values = msgspec.to_builtins(own) | ({} if defaults.seed is None else {"seed": defaults.seed})
     messages = defaults.messages or ()
     text = format_modelfile(variant.name, variant.model, values, messages, defaults.license)
@@ -55,6 +47,8 @@ def describe_variant(
 def _describe(
     name: str, settings: ModelSettings, config: ModelConfig, variant: Variant
 ) -> SettingsView:
+    if variant.ollama:
+        config = read_origin_config(variant.ollama, config.raw)
     modelfile = override_modelfile(config.modelfile, variant)
     return SettingsView(
         name,

@@ -22,7 +22,7 @@ from pxd.models.catalog import match_model_name
 from pxd.planning.model import encoder_task_from_capabilities
 from pxd.serving.requests.find_model import make_unknown_model_error
 from pxd.serving.requests.generation import LoadForbidden, UnknownModel
-from pxd.settings import DEFAULT_ALIAS
+from pxd.settings import DEMO_MODEL
 from pxd.views.chat_models import capabilities_by_model
 
 
@@ -53,30 +53,31 @@ async def resolve_permitted_model(
         name = settings.follow_alias(requested)
     if settings.table.private_names and not sees_unpulled_models(request):
         name = _avoid_private_name(request, daemon, name, capability)
-    variant = settings.table.find_variant(name)
+    table = settings.table
+    variant = table.find_variant(name)
+    exact = variant.name if variant else match_model_name(name, table.sources)
+    return await _resolve(daemon, exact) if exact else PermittedModel(name)
+
+
+async def _resolve(daemon: Daemon, name: str) -> PermittedModel:
+    variant = await daemon.models.loads.resolve(name)
     return PermittedModel(variant.model if variant else name, variant)
 
 
 async def _choose_default(request: Request, daemon: Daemon, capability: str) -> PermittedModel:
     caller = get_caller(request)
     table = daemon.model_settings.table
-    default = daemon.model_settings.find_variant(DEFAULT_ALIAS)
-    if caller.key is None or not caller.key.models:
-        if default is None or default.name in table.private_names:
-            return PermittedModel(None)
-        model = await daemon.loader.find(None, capability, may_load=caller.may_load)
-        return PermittedModel(model, default if default.model == model else None)
-    status = daemon.status()
-    names = [name for name in _list_allowed(caller.key, status) if name not in status.private]
-    if not names:
-        raise _not_allowed_error(caller.key)
-    models = [status.model_of(name) for name in names]
-    model = await daemon.loader.find(None, capability, may_load=caller.may_load, permitted=models)
-    if default and default.model == model and default.name in names:
-        return PermittedModel(model, default)
-    if model in names:
-        return PermittedModel(model)
-    return PermittedModel(model, table.find_variant(names[models.index(model)]))
+    names = []
+    if caller.key is not None and caller.key.models:
+        status = daemon.status()
+        names = [name for name in _list_allowed(caller.key, status) if name not in status.private]
+        if not names:
+            raise _not_allowed_error(caller.key)
+    elif not (table.variants or any(entry.has_modelfile for entry in table.names)):
+        return PermittedModel(None)
+    name = await daemon.loader.find_default(capability, may_load=caller.may_load, permitted=names)
+    # A tokenizer's route tells the last resort from a request for it.
+    return await _resolve(daemon, name) if names or name != DEMO_MODEL else PermittedModel(None)
 
 
 def _match_key(key: ApiKey, requested: str, status: ClusterStatus) -> str:
@@ -103,7 +104,7 @@ def _not_allowed_error(key: ApiKey) -> ApiError:
 def _avoid_private_name(request: Request, daemon: Daemon, name: str, capability: str) -> str:
     """Return what `name` would mean without the private names. Raises `UnknownModel`."""
     table = daemon.model_settings.table
-    exact = name if name in table.variants else match_model_name(name, table.sources)
+    exact = name if table.find_variant(name) else match_model_name(name, table.sources)
     if exact not in table.private_names:
         return name
     key = get_caller(request).key
@@ -149,6 +150,7 @@ def usable_models(request: Request, status: ClusterStatus) -> set[str]:
     """Return the models, loaded or on disk, and their variants that the caller can use."""
     caller = get_caller(request)
     names = {model.name for model in status.models if model.state != "stopping"}
+    names |= {name for name, load in status.shared_loads.items() if load in names}
     if caller.may_load:
         names |= {model.name for model in status.stored if model.complete}
         # Clients take the first listed model, and requests wait for the default's machine.

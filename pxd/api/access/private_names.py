@@ -22,11 +22,7 @@ def list_hidden_names(request: Request) -> frozenset[str]:
         return frozenset()
     daemon: Daemon = request.app.state.daemon
     table = daemon.model_settings.table
-    private = table.private_names
-    public_variants = [
-        variant for variant in table.variants.values() if variant.name not in private
-    ]
-    return private - {variant.model for variant in public_variants}
+    return table.private_names - {variant.model for variant in table.variants.values()}
 
 
 def refuse_private_name(request: Request, name: str) -> None:

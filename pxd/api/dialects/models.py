@@ -35,6 +35,7 @@ from pxd.models.modelfile_syntax import list_parameters
 from pxd.serving.model_manager.unpulled_models import UnpulledModel
 from pxd.serving.requests.find_model import make_unknown_model_error
 from pxd.settings import DEMO_MODEL
+from pxd.store.core.names import find_exact
 from pxd.views.formats import format_parameter_count
 from pxd.views.paths import hide_paths_in
 
@@ -109,12 +110,18 @@ class ModelRoutes:
             model.name: _describe_planned_model(model, status.nodes)
             for model in sorted(planned, key=lambda model: model.on_demand)
         }
+        loads = dict(by_name)
         for model in status.stored:
-            listed = by_name.get(model.name) or _ListedModel(
+            listed = loads.get(status.load_of(model.name)) or _ListedModel(
                 model.name, model.source, model.size, model.capabilities, 0, "on_disk"
             )
             by_name[model.name] = msgspec.structs.replace(
-                listed, revision=model.revision, details=model.details, stored=model
+                listed,
+                name=model.name,
+                source=listed.source if listed.name == model.name else model.source,
+                revision=model.revision,
+                details=model.details,
+                stored=model,
             )
         if (default := status.default_model) in status.offline_models:
             by_name.setdefault(default, _ListedModel(default, "", 0, ["completion"], 0, "on_disk"))
@@ -122,7 +129,8 @@ class ModelRoutes:
         for entry in by_name.values():
             entries.append(entry)
             entries += (_rename(entry, variant) for variant in status.variants_of(entry.name))
-        usable = usable_models(request, status)
+        removed = self._daemon.models.unpulled.removed.intersection(status.private)
+        usable = usable_models(request, status) - removed
         # The order is: the default, pinned models, those loaded on demand, stored ones, the demo.
         entries.sort(key=lambda each: (each.name != status.default_name, each.name == DEMO_MODEL))
         return [
@@ -159,13 +167,15 @@ class ModelRoutes:
 
     async def _find_model(self, request: Request, requested: str) -> _ListedModel:
         name = self._daemon.model_settings.follow_alias(requested)
+        is_known = not name or find_exact(self._daemon.model_settings.table, name)
+        # Ollama's very name comes before a loose match.
+        if not is_known and (unpulled := await self._list_unpulled_models(request, name)):
+            return unpulled[0]
         entries = {entry.name: entry for entry in self._list_usable_models(request)}
         sources = {entry.name: entry.source for entry in entries.values() if not entry.alias_of}
         if match := name if name in entries else match_model_name(name, sources):
             [entry] = await self._with_contexts([entries[match]])
             return entry
-        if name and (unpulled := await self._list_unpulled_models(request, name)):
-            return unpulled[0]
         raise make_unknown_model_error(requested, entries)
 
     async def list_models(self, request: Request) -> Response:
@@ -179,14 +189,10 @@ class ModelRoutes:
     async def get_model(self, request: Request) -> Response:
         model = await self._find_model(request, request.path_params["id"])
         entry = self._format_for_openai(request, model)
-        if self._is_from_ollama(model) and not model.unpulled:
+        if is_ollama_source(model.source) and not model.unpulled:
             view = await self._daemon.model_settings.show(model.name)
             entry["warning"] = view.ignored if view.has_own_template else ""
         return json_response(entry)
-
-    def _is_from_ollama(self, model: _ListedModel) -> bool:
-        variant = self._daemon.model_settings.find_variant(model.name)
-        return is_ollama_source(model.source) or bool(variant and variant.defaults.ollama)
 
     def _format_for_openai(self, request: Request, model: _ListedModel) -> dict[str, Any]:
         """Describe a model with OpenAI's and Anthropic's fields.
@@ -230,11 +236,13 @@ class ModelRoutes:
     async def ps(self, request: Request) -> Response:
         now = time.time()
         loaded = []
-        # A model takes its memory once, so a variant is listed only in its place.
+        # A model takes its memory once, so another name of its load is listed only in its place.
         entries = self._list_usable_models(request)
         names = {entry.name for entry in entries}
+        status = self._daemon.status()
         for model in entries:
-            if model.state != "loaded" or model.alias_of in names:
+            others = {model.model, status.load_of(model.name)} - {model.name}
+            if model.state != "loaded" or others & names:
                 continue
             expires_in = FOR_EVER_S if model.expires_in is None else model.expires_in
             entry = self._format_for_ollama(model)

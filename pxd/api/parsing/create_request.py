@@ -1,5 +1,6 @@
 """Parses the body of Ollama's /api/create, which has a field for each part of a Modelfile."""
 
+import shlex
 from typing import Annotated, Any
 
 import msgspec
@@ -21,7 +22,6 @@ _REFUSED_FIELDS = {
     "renderer": REFUSALS["RENDERER"],
     "parser": REFUSALS["PARSER"],
     "capabilities": REFUSALS["CAPABILITY"],
-    "requires": REFUSALS["REQUIRES"],
     **dict.fromkeys(("files", "draft_files", "path"), _NO_FILES),
     **dict.fromkeys(("quantize", "quantization", "draft_quantize"), _NO_QUANTIZING),
     **dict.fromkeys(("info", "list", "remote_host"), "pxd does not support this"),
@@ -30,10 +30,11 @@ _REFUSED_FIELDS = {
 
 
 class _Message(PresetMessage, frozen=True):
+    """Its `thinking` is dropped, as chat templates drop that of earlier turns."""
+
     content: str = ""
     images: Any = None
     tool_calls: Any = None
-    thinking: Any = None
 
 
 class CreateRequest(msgspec.Struct, rename={"base": "from"}):
@@ -53,7 +54,7 @@ class CreateRequest(msgspec.Struct, rename={"base": "from"}):
         if not self.base:
             raise InvalidRequest("from: name the model that it is a variant of", param="from")
         messages = self.messages or ()
-        if any(message.images or message.tool_calls or message.thinking for message in messages):
+        if any(message.images or message.tool_calls for message in messages):
             raise unsupported_parameter_error("messages", "those of a variant have only text")
         licenses = [self.license] if isinstance(self.license, str) else self.license or ()
         presets = tuple(PresetMessage(message.role, message.content) for message in messages)
@@ -72,5 +73,6 @@ def parse_create_request(body: bytes) -> CreateRequest:
     fields = msgspec.json.decode(body, type=dict[str, msgspec.Raw])
     for name, reason in _REFUSED_FIELDS.items():
         if name in fields and msgspec.json.decode(fields[name]):
-            raise unsupported_parameter_error(name, reason)
+            model = shlex.quote(request.base or "MODEL")
+            raise unsupported_parameter_error(name, reason.replace("MODEL", model))
     return request

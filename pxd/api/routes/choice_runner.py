@@ -142,6 +142,7 @@ class ChoiceRunner:
                 keep_alive=request.keep_alive,
                 may_load=may_load,
                 deadline=self._deadline,
+                used_as=self._name_for_client(name),
             )
             # The limiter is held only while waiting for the model. The lease outlives it.
             async with self._acquire_all(caller.get_load_limiter(request.model)):
@@ -321,6 +322,8 @@ class ChoiceRunner:
         if formatter.returns_token_ids and (formatter.keeps_token_ids or not self._request.stream):
             self._caller.charge_memory(ELEMENT_BYTES * delta.tokens)
             choice.token_ids += delta.token_ids
+            if delta.stopped_by and formatter.keeps_token_ids:  # They continue the conversation.
+                choice.token_ids = stream.vocabulary.cut_before(choice.token_ids, delta.stopped_by)
         if delta.logprobs and (self.formatter.keeps_logprobs or not self._request.stream):
             self._charge_for_logprobs(len(delta.logprobs))
             choice.logprobs += delta.logprobs

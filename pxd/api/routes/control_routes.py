@@ -44,6 +44,7 @@ from pxd.api_types.trace import LogPosition
 from pxd.bounds import DECODE_ERRORS, Count, Identifier
 from pxd.cluster.aliases import MAX_ALIASES
 from pxd.cluster.api_keys import KeyModels, KeyName, Role
+from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_names import normalize_model_name
 from pxd.identity import IdentityError, Ticket
 from pxd.machine.process.log_file import LogQuery
@@ -414,12 +415,23 @@ class _Handlers:
         return self._daemon.sharing.status()
 
     async def pin_model(self, body: UseBody, *, by_admin: bool = False) -> object:
-        return await self._daemon.operations.served_models.pin(
+        result = await self._daemon.operations.served_models.pin(
             self._resolve_source(body.model, by_admin=by_admin),
             hub_only=by_admin,
             only=body.only,
             trust_code=body.trust_remote_code,
         )
+        await self._end_second_loads(result)
+        return result
+
+    async def _end_second_loads(self, result: ModelChoiceResult) -> None:
+        """Unload the models whose requests now go to a pinned one with the same weights."""
+        table = self._daemon.model_settings.table
+        planned = {model.name for model in self._daemon.status().models}
+        pins = {*table.choice.names, *table.choice.outgoing}
+        for model in planned.intersection(table.list_sharing(result.load)) - pins:
+            if result.load in pins:
+                await self._daemon.loader.unload(model)
 
     async def add_model(self, body: NamedBody, *, by_admin: bool = False) -> PulledModelView:
         """Pull a model, and note that in the events unless this node had pulled that version."""
@@ -431,7 +443,8 @@ class _Handlers:
             must_fit=body.must_fit,
             hub_only=by_admin,
         )
-        if pull.name not in before or before[pull.name] != self._list_pulls().get(pull.name):
+        model = pull.variant_of or pull.name
+        if model not in before or before[model] != self._list_pulls().get(model):
             self._daemon.replicated_state.announce(f"pulled {pull.name}")
         return pull
 
@@ -443,8 +456,11 @@ class _Handlers:
         return {name: revisions.get(name, "") for name in pulled}
 
     async def cancel_pull(self, body: ModelBody) -> object:
+        before = self._daemon.status().variants
         name = await self._daemon.operations.downloads.cancel(self._resolve_alias(body.model))
-        return self._daemon.models.view_pull(name)
+        removed = sorted(before.keys() - self._daemon.status().variants.keys())
+        notes = (f"Its variants went with it: {', '.join(removed)}.",) if removed else ()
+        return msgspec.structs.replace(self._daemon.models.view_pull(name), notes=notes)
 
     async def give_up_model(self, body: ModelBody) -> object:
         """End all that keeps a model on its way, for the page's Cancel: its pin, its load, and its
@@ -461,24 +477,41 @@ class _Handlers:
         return {}
 
     async def unpin_model(self, body: ModelBody, *, unload: bool = False) -> object:
-        """Remove a model's pin. Without `unload`, it stays as if a request had asked for it."""
+        """Remove a name's pin. Without `unload`, its model stays as if a request had asked for it.
+
+        The pins of other names stay, and so does a load that one of those needs.
+        """
         daemon = self._daemon
-        requested = self._resolve_alias(body.model)
+        served_models = daemon.operations.served_models
+        requested = daemon.model_settings.follow_alias(body.model)
         pulls = daemon.models.pulls
         if pulls.cancel_lookups("pin", requested) and not pulls.find(requested):
             return ModelChoiceResult(requested, [*daemon.status().pinned], [], changed=False)
-        name = await daemon.loader.find(requested)
+        is_exact = requested in (*daemon.status().pinned, *daemon.model_settings.table.variants)
+        name = requested if is_exact else await daemon.loader.find(requested)
         status = daemon.status()
-        result = ModelChoiceResult(name, [*status.pinned], [], changed=False, on_demand=True)
-        if daemon.operations.served_models.is_pinned(name):
-            if not unload:
-                daemon.loader.renew_keep_alive(name)
-            result = await daemon.operations.served_models.stop(name)
+        load = status.load_of(name)
+        pins = served_models.list_pins(name)
+        # Screens show a pinned variant as its model, so that name must do as well.
+        own = [name] if name in pins else [pin for pin in pins if status.model_of(pin) == name]
+        result = ModelChoiceResult(name, [*status.pinned], [], False, on_demand=True, load=load)
+        if own and not unload:
+            daemon.loader.renew_keep_alive(load)
+        for pin in own:
+            result = await served_models.stop(pin)
+        if others := served_models.list_pins(name):
+            await self._end_second_loads(result)
+            note = f"{name} shares its load with {', '.join(others)}, which stays pinned"
+            if unload and not own:
+                raise ChoiceError(
+                    "in_use", f"{note}; `pxd stop {shlex.quote(others[0])}` ends that"
+                )
+            return msgspec.structs.replace(result, notes=(f"{note}.",))
         if not unload:
             return result
-        daemon.loader.stop(name)
-        was_loaded = name in {model.name for model in status.models if model.state != "stopping"}
-        return msgspec.structs.replace(result, changed=result.changed or was_loaded)
+        daemon.loader.stop(load)
+        was_loaded = load in {model.name for model in status.models if model.state != "stopping"}
+        return msgspec.structs.replace(result, changed=result.changed or was_loaded, load=load)
 
     async def configure_model(self, body: SettingsBody) -> object:
         return await self._daemon.model_settings.change(

@@ -67,7 +67,8 @@ class ModelChanges:
         name, hub_only = await self._resolve_source(request, body.model or body.name)
 
         async def start() -> str:
-            return (await self._daemon.models.pull(name, hub_only=hub_only)).name
+            pulled = await self._daemon.models.pull(name, hub_only=hub_only)
+            return pulled.variant_of or pulled.name
 
         return await _respond(request, _Pull(self._daemon, name, start), stream=body.stream)
 
@@ -81,9 +82,11 @@ class ModelChanges:
         async def start() -> str:
             variants = self._daemon.operations.variants
             created = await variants.create(body.model or body.name, definition, hub_only=hub_only)
+            pull.notes = created.notes
             return created.model if created.is_fetching else ""
 
-        return await _respond(request, _Pull(self._daemon, base, start), stream=body.stream)
+        pull = _Pull(self._daemon, base, start)
+        return await _respond(request, pull, stream=body.stream)
 
     async def copy(self, request: Request) -> Response:
         body = decode_body(await self._authorize_and_read(request), CopyRequest)
@@ -167,6 +170,7 @@ class _Pull:
         self._start = start
         self._resolved_name = ""
         """The model's name; empty until it is described."""
+        self.notes: tuple[str, ...] = ()
         self.total_bytes = 0
         """The download's size in bytes; 0 until a transfer has been reported."""
 
@@ -227,6 +231,8 @@ async def _run_with_progress(
     if pull.total_bytes and "error" not in final_line:
         # Fill the client's bar, which the last poll has left short of 100%.
         await send(pull.record_progress(pull.total_bytes, pull.total_bytes))
+    for note in pull.notes:
+        await send({"status": note if may_see_paths else hide_paths(note)})
     await send(final_line)
 
 

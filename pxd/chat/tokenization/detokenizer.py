@@ -5,7 +5,9 @@ The daemon uses only this table: full tokenizers are untrusted and run in
 """
 
 import codecs
+from bisect import bisect_right
 from collections.abc import Sequence
+from itertools import accumulate
 
 import msgspec
 
@@ -46,6 +48,8 @@ class Vocabulary(msgspec.Struct, frozen=True):
     top_k: int = 0
     min_p: float = 0.0
     repetition_penalty: float = 1.0
+    presence_penalty: float | None = None
+    frequency_penalty: float | None = None
     penalty_window: int | None = None
     names_penalty_window: bool = True
     """False if the window is only llama.cpp's default, for the model's own repetition penalty."""
@@ -81,11 +85,31 @@ class Vocabulary(msgspec.Struct, frozen=True):
             top_k=top_k,
             min_p=min_p,
             repetition_penalty=repetition_penalty,
+            presence_penalty=config.settings.presence_penalty,
+            frequency_penalty=config.settings.frequency_penalty,
             penalty_window=penalty_window,
             names_penalty_window="repeat_last_n" not in config.default_origins,
             defaults=config.defaults,
             modelfile=config.modelfile,
         )
+
+    def cut_before(self, tokens: Sequence[int], stop: str) -> list[int]:
+        """Return an output without the stop string that has ended it, which may begin within a
+        token. What that token has before it is spelled with others."""
+        text = b"".join(map(self.piece, tokens))
+        ends = [0, *accumulate(len(self.piece(token)) for token in tokens)]
+        # Its first occurrence that ends in the last token, which may hold it twice.
+        start = text.find(stop.encode(), max(0, ends[-2] - len(stop.encode()) + 1))
+        if start < 0 and (start := text.rfind(stop.encode())) < 0:
+            return list(tokens)
+        kept = list(tokens[: bisect_right(ends, start) - 1])
+        rest = text[ends[len(kept)] : start]
+        for _ in range(len(rest)):
+            prefixes = (rest[:length] for length in range(len(rest), 0, -1))
+            if piece := next((prefix for prefix in prefixes if prefix in self.pieces), b""):
+                kept.append(self.pieces.index(piece))
+                rest = rest.removeprefix(piece)
+        return kept
 
     def has_token(self, token: int) -> bool:
         """Whether an id is in use."""

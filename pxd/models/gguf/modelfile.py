@@ -125,10 +125,13 @@ def _adds_words(template: str, header: GgufHeader) -> bool:
     """
     if ".Tool" in template:
         return False
-    text = _MARKER.sub(" ", _GO_ACTION.sub(" ", template)).lower()
-    words = set(_WORD.findall(text)[:_MAX_TEMPLATE_WORDS]) - _ROLES
     jinja = read_metadata_value(header, "tokenizer.chat_template", str, "").lower()
-    return not words <= set(_WORD.findall(jinja))
+    return not list_template_words(template) <= set(_WORD.findall(jinja))
+
+
+def list_template_words(template: str) -> set[str]:
+    text = _MARKER.sub(" ", _GO_ACTION.sub(" ", template)).lower()
+    return set(_WORD.findall(text)[:_MAX_TEMPLATE_WORDS]) - _ROLES
 
 
 def _translate_keys(settings: Mapping[str, Any]) -> Config:

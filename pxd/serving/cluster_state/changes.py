@@ -13,7 +13,7 @@ import msgspec
 
 from pxd.bounds import Identifier, Name, Timestamp
 from pxd.cluster.api_keys import KEY_LIMITS, ApiKey, ApiKeyTable
-from pxd.cluster.model_settings import NamedVariant, SettingsTable
+from pxd.cluster.model_settings import SettingsTable
 
 MAX_SHARED_CHANGES = 100
 MAX_TEXT = 400
@@ -68,17 +68,20 @@ def _format_limit(key: ApiKey, field: str) -> str:
 
 
 def describe_model_changes(before: SettingsTable, after: SettingsTable) -> Iterator[str]:
-    old_pins = before.choice.names
-    new_pins = after.choice.names
+    old_pins = before.pinned.names
+    new_pins = after.pinned.names
     yield from (f"pinned {name}" for name in new_pins if name not in old_pins)
     yield from (f"unpinned {name}" for name in old_pins if name not in new_pins)
     for name in sorted(before.variants.keys() | after.variants.keys()):
         variant = after.variants.get(name)
         earlier = before.variants.get(name)
         if variant is None:
-            if name not in (*before.private_names, *after.sources):
+            if name not in after.sources:
                 yield f"removed the variant {name}"
-        elif name not in after.private_names and not _is_same_variant(earlier, variant):
+        elif not earlier or (earlier.model, before.defaults_of(name)) != (
+            variant.model,
+            after.defaults_of(name),
+        ):
             yield f"made {name} a variant of {variant.model}"
     for model in after.models:
         if model in after.private_names or (model in before.variants) != (model in after.variants):
@@ -90,10 +93,6 @@ def describe_model_changes(before: SettingsTable, after: SettingsTable) -> Itera
     for alias in sorted(before.alias_targets.keys() | after.alias_targets.keys()):
         if (target := after.alias_targets.get(alias)) != before.alias_targets.get(alias):
             yield f"made {alias} an alias of {target}" if target else f"removed the alias {alias}"
-
-
-def _is_same_variant(old: NamedVariant | None, new: NamedVariant) -> bool:
-    return old is not None and (old.model, old.defaults) == (new.model, new.defaults)
 
 
 def _format_setting(name: str, value: object) -> str:

@@ -1,7 +1,8 @@
 """Joins the model store with the services that check whether a model can run.
 
 - `store` has the files, and `pulls` decides which of them a name means.
-- `variants` does so for names that share a model, and `unpulled` offers Ollama's models.
+- `variants` does so for a model's further names, and `unpulled` offers Ollama's models.
+- `loads` finds the load that serves a name.
 - `specs` asks an executor whether it runs a model, and at what cost.
 - `tokenizers` keeps the tokenizer processes.
 """
@@ -15,9 +16,10 @@ from pathlib import Path
 import msgspec
 import trio
 
-from pxd.api_types.stored import PulledModelView
+from pxd.api_types.stored import PulledModelView, StoredCopy, StoredModel
 from pxd.chat.tokenization.tokenizer_process import TokenizerProcess
 from pxd.cluster.causes import EXCLUSION_CODES
+from pxd.cluster.context_limits import context_limits
 from pxd.cluster.engine_failure import EngineFailure
 from pxd.cluster.model_choice import ChoiceError
 from pxd.cluster.model_entry import ModelEntry, Phase
@@ -43,6 +45,7 @@ from pxd.serving.model_manager.check_results import CheckResults, SelfTestResult
 from pxd.serving.model_manager.helper_processes import HelperProcesses
 from pxd.serving.model_manager.offline import find_missing_machines
 from pxd.serving.model_manager.settings_fit import SettingsFit, SizedOptions
+from pxd.serving.model_manager.shared_loads import SharedLoads, find_load
 from pxd.serving.model_manager.specs import DescribedModel, ModelSpecs, ReadCost
 from pxd.serving.model_manager.tokenizers import Tokenizers
 from pxd.serving.model_manager.unloaded_context import UnloadedContexts
@@ -52,7 +55,7 @@ from pxd.settings import DEMO_MODEL, DataFiles
 from pxd.store.cluster_view import SetEntry
 from pxd.store.old_models import OldModelImporter
 from pxd.store.pull_status import pull_view
-from pxd.store.pulls import Pulls, Request
+from pxd.store.pulls import Check, Pulls, Request
 from pxd.store.store import Store
 from pxd.store.stored import stored_models
 from pxd.store.threads import in_thread
@@ -100,8 +103,9 @@ class ModelManager:
         self.store = Store(network, cluster, files, set_entry)
         self.open_stage = self.store.open_stage
         self.pulls = Pulls(cluster, self.store, helper_processes.merge, self._check)
-        self.variants = VariantPulls(cluster, self.store, self.pulls, change_table, self._check)
-        self.unpulled = UnpulledModels(cluster, self.variants, self._check)
+        self.variants = VariantPulls(cluster, self.store, self.pulls, change_table)
+        self.loads = SharedLoads(cluster, self.store)
+        self.unpulled = UnpulledModels(cluster, self.pulls, self.variants, self._check)
         self._old_models = OldModelImporter(cluster, self.store, self.pulls, files)
         self.check_results = CheckResults(files.checks)
         self.specs = ModelSpecs(cluster, self.store, describe, read_cost, files.descriptions)
@@ -150,13 +154,6 @@ class ModelManager:
             nursery.start_soon(self.tokenizers.run)
             nursery.start_soon(self._old_models.run)
             nursery.start_soon(self._give_up_unloadable_updates)
-            nursery.start_soon(self._merge_duplicates)
-
-    async def _merge_duplicates(self) -> None:
-        # Only the plan tells whether a model is loaded on other machines.
-        while self._cluster.plan is None:
-            await self._cluster.changed.event.wait()
-        await self.variants.merge_duplicates()
 
     async def _give_up_unloadable_updates(self) -> None:
         """Go back to the old files if an update does not even get to its self-test."""
@@ -313,6 +310,8 @@ class ModelManager:
         replace: bool = False,
         must_fit: bool = False,
         reserved_name: str = "",
+        created_name: str = "",
+        extra_check: Check | None = None,
     ) -> PulledModelView:
         """Check a model, and start to fetch or update it; see `Request`. Raises `ChoiceError`.
 
@@ -323,7 +322,9 @@ class ModelManager:
         async def check(name: str, revision: str) -> None:
             nonlocal no_fit
             if model := await self.specs.check(name, revision):
-                no_fit = await self._explain_no_fit(name, requested, model)
+                no_fit = await self._explain_no_fit(
+                    self.find_twin(name, revision), requested, model
+                )
                 if no_fit and must_fit:
                     anyway = f"Pull it anyway: `pxd pull {shlex.quote(requested)}`"
                     raise ChoiceError("bad_model", with_lines(no_fit, anyway))
@@ -337,11 +338,13 @@ class ModelManager:
                     advice = "" if current == model.revision else f"Cancel the pull: `{undo}`"
                     request.notes.append(with_lines(f"Warning: {no_fit}", advice))
                 request.notes += self._speed_notes(name, model.cost)
+            if extra_check:
+                await extra_check(name, revision)
             await self._apply_pending_8_bit_kv(name, revision)
 
-        request = Request(
-            "pull", check, hub_only, merged_name, replace, reserved_name=reserved_name
-        )
+        request = Request("pull", check, hub_only, merged_name, replace)
+        request.reserved_name = reserved_name
+        request.created_name = created_name
         try:
             with self.pulls.cancellable("pull", requested):
                 pulled = await self.variants.pull(requested, request)
@@ -351,16 +354,43 @@ class ModelManager:
             if not isinstance(error, NoSuchModel):
                 message = f"{shortest_unique_name(requested)} is not available: {error}"
             raise ChoiceError("bad_model", " ".join((*request.notes, message))) from error
-        view = self.view_pull(self.variants.model_of(pulled))
+        view = self.view_pull(self._cluster.model_settings.model_of(pulled))
         return msgspec.structs.replace(
             view,
+            name=pulled,
             notes=(*request.notes, *view.notes),
             fits=not no_fit,
-            variant="" if pulled == view.name else pulled,
+            variant_of="" if pulled == view.name else view.name,
         )
+
+    def find_twin(self, name: str, revision: str) -> str:
+        """Return the model whose load and load settings `name` would get with these files."""
+        table = self._cluster.model_settings
+        copy = self.store.disk.copies.get(revision)
+        twins = table.list_twins(copy.manifest.weights) if copy else []
+        if twins and name not in table.sources:
+            name = twins[0]
+        return (name in twins and find_load(self._cluster, name)) or name
+
+    async def forecast_context(self, name: str, revision: str) -> int:
+        """Return the context that a model has, or would get with these files."""
+        cluster = self._cluster
+        name = self.find_twin(name, revision)
+        planned = cluster.get_model_plan(name)
+        if planned and planned.pipelines and revision in ("", planned.spec.revision):
+            return context_limits(planned, cluster.members).advertised
+        revision = revision or self.store.revision(name)
+        try:
+            native = (await self.store.config(name, revision)).context or 0
+        except ModelError as error:
+            raise ChoiceError("bad_model", f"{name} is not available: {error}") from error
+        here = StoredCopy(node=cluster.me, size=0, whole=False)
+        model = StoredModel(name=name, revision=revision, max_context=native, copies=[here])
+        return (await self.unloaded_contexts.forecast([model]))[name]
 
     async def _describe_ignored(self, name: str) -> list[str]:
         """Say what pxd ignores of the Modelfile that a pull has just taken from Ollama."""
+        name = self._cluster.model_settings.model_of(name)
         if not self.variants.get_pulled_digest(name):
             return []
         entry = self._cluster.model_settings.entry_of(name)
@@ -412,7 +442,7 @@ class ModelManager:
             raise ChoiceError("bad_model", f"{name} is not available: {view.reason}")
 
     async def choose(self, requested: str, notes: list[str], *, hub_only: bool = False) -> str:
-        """Check that a model can be pinned, and return its name. A path is pulled again.
+        """Check that a model or variant can be pinned, and return its name. A path is pulled again.
 
         Raises what `Pulls` and `ModelSpecs.check` raise.
         """
@@ -428,24 +458,21 @@ class ModelManager:
 
         with self.pulls.cancellable("pin", requested):
             request = Request("pin", check, hub_only, notes=notes)
-            pulled = await self.variants.pull(requested, request)
-            name = self.variants.model_of(pulled)
-            if pulled != name:
-                notes.append(f"{pulled} is a variant, so this pins its model, {name}.")
-                notes += await self._describe_ignored(pulled)
+            name = await self.variants.pull(requested, request)
             await self._wait_until_replaced(name)
         return name
 
     async def choose_at_start(self, requested: str) -> str:
         """Like `choose`, for `--model`, but leave the checks to the leader."""
         request = Request("start", self._apply_pending_8_bit_kv)
-        name = self.variants.model_of(await self.variants.pull(requested, request))
+        name = await self.variants.pull(requested, request)
         await self._wait_until_replaced(name)
         return name
 
     async def _wait_until_replaced(self, name: str) -> None:
         """Wait a while for the plan to stop serving other files by that name."""
         cluster = self._cluster
+        name = cluster.model_settings.model_of(name)
         with trio.move_on_after(REPLACED_WITHIN_S):
             while (served := cluster.get_model_plan(name)) and served.all_pipelines:
                 if cluster.effective_settings.is_current(name, served.spec.revision):

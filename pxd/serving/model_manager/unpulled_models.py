@@ -19,12 +19,11 @@ from pxd.models.config import ModelConfig
 from pxd.models.errors import ModelError
 from pxd.models.formats.gguf import read_header
 from pxd.models.gguf.directory import export_metadata
-from pxd.models.variant_config import read_origin_config
 from pxd.serving.cluster_state.view import Cluster
-from pxd.store.core.names import follow_alias
+from pxd.store.core.names import find_exact
 from pxd.store.importers import ollama_models
 from pxd.store.importers.ollama_models import OllamaModel
-from pxd.store.pulls import Check, Request
+from pxd.store.pulls import Check, Pulls, Request
 from pxd.store.threads import in_thread
 from pxd.store.variant_pulls import VariantPulls
 
@@ -43,8 +42,13 @@ class UnpulledModel(NamedTuple):
 
 
 class UnpulledModels:
-    def __init__(self, cluster: Cluster, variants: VariantPulls, check: Check) -> None:
+    def __init__(
+        self, cluster: Cluster, pulls: Pulls, variants: VariantPulls, check: Check
+    ) -> None:
         self._cluster = cluster
+        self._pulls = pulls
+        self.removed: frozenset[str] = frozenset()
+        """The private names that Ollama no longer has, and that only a load or a variant keeps."""
         self._variants = variants
         self._check = check
         self._summaries: dict[Path, ModelOnDisk] = {}
@@ -76,9 +80,8 @@ class UnpulledModels:
         """Return a model's defaults for requests, and its metadata. Raises `ChoiceError`."""
 
         def read() -> tuple[ModelConfig, dict[str, Any]]:
-            origin = ollama_models.read_origin(model.manifest, self._cluster.me)
             metadata = export_metadata(read_header(model.weights), with_arrays=with_arrays)
-            return read_origin_config(origin), metadata
+            return ollama_models.read_defaults(model.manifest), metadata
 
         try:
             return await in_thread(read)
@@ -107,11 +110,8 @@ class UnpulledModels:
         return [model for model in models if model.weights in self._summaries]
 
     def _find_known(self, requested: str) -> str | None:
-        """Return the cluster's model or variant that a request would get for a name."""
-        table = self._cluster.model_settings
-        name = follow_alias(table, requested)
-        variant = table.find_variant(name)
-        return variant.name if variant else match_model_name(name, table.sources)
+        """A loose match does not count, as Ollama may have the very name."""
+        return find_exact(self._cluster.model_settings, requested)
 
     async def use(self, requested: str) -> bool:
         """Bring `requested` up to date if it is one of these models, and return whether the
@@ -123,28 +123,36 @@ class UnpulledModels:
                         await self._import(*changed)
         except (ModelError, OSError) as error:
             raise ChoiceError("bad_model", f"{requested} is not available: {error}") from error
-        return self._find_known(requested) is not None
+        table = self._cluster.model_settings
+        name = self._find_known(requested) or match_model_name(requested, table.sources)
+        if name in self.removed & table.private_names:
+            raise ChoiceError(
+                "unknown_model", f"there is no model {requested!r} in Ollama any more"
+            )
+        return name is not None
 
     async def _find_changed(self, requested: str) -> tuple[str, Path] | None:
         """Return a name and its manifest, unless that is pulled, imported already, or absent."""
         name = self._find_known(requested)
         if name is None:
             return next(((new.name, new.manifest) for new in await self._scan(requested)), None)
+        name = self._cluster.model_settings.model_of(name)  # A variant follows its model's edits.
         if name not in self._cluster.model_settings.private_names:
             return None
         with trio.move_on_after(SCAN_TIMEOUT_S):
             if not (path := await self._variants.find_manifest(name)):
                 await self._forget_removed()
                 return None
+            self.removed -= {name}
             digest = await in_thread(ollama_models.read_digest, Path(path))
             if digest != self._variants.get_pulled_digest(name):
                 return name, Path(path)
         return None
 
     async def _import(self, name: str, manifest: Path) -> None:
-        origin = await in_thread(ollama_models.read_origin, manifest, self._cluster.me)
-        config = read_origin_config(origin)
-        if config.modelfile.has_own_template:
+        config = await in_thread(ollama_models.read_defaults, manifest)
+        is_edited = await in_thread(ollama_models.has_edited_template, manifest)
+        if is_edited or config.modelfile.has_own_template:
             # An app would not show a warning.
             raise ModelError(
                 "its Modelfile has a TEMPLATE of its own, which pxd does not run. To use it with "
@@ -157,10 +165,18 @@ class UnpulledModels:
 
     async def _forget_removed(self) -> None:
         """Drop the private names that Ollama no longer has, unless something depends on them."""
+        cluster = self._cluster
+        removed = set()
         with trio.move_on_after(SCAN_TIMEOUT_S):
-            table = self._cluster.model_settings
-            # Variants come first, as they keep their models.
-            for name in sorted(table.private_names, key=lambda name: name in table.sources):
-                is_local = self._variants.get_manifest_path(name)
-                if is_local and not await self._variants.find_manifest(name):
-                    await self._variants.forget(name)
+            for entry in cluster.model_settings.names:
+                name = entry.name
+                is_ours = entry.is_private and any(each.node == cluster.me for each in entry.claims)
+                if not (is_ours and self._variants.get_manifest_path(name)):
+                    continue
+                if not await self._variants.find_manifest(name):
+                    removed.add(name)
+                    if not (
+                        cluster.model_settings.variants_of(name) or cluster.get_model_plan(name)
+                    ):
+                        await self._pulls.remove(name)
+            self.removed = frozenset(removed)

@@ -17,7 +17,6 @@ from collections.abc import Collection, Mapping, Sequence
 import trio
 
 from pxd.api_types.inference import ErrorCause
-from pxd.cluster.aliases import find_spelling
 from pxd.cluster.demand import ModelUse
 from pxd.cluster.plans import ModelPlan, Plan
 from pxd.cluster.records import NodeRecord
@@ -28,10 +27,10 @@ from pxd.serving.cluster_state.view import Cluster
 from pxd.serving.model_manager.offline import list_former_models, offline_models
 from pxd.serving.requests.generation import CannotLoad, NotReady, UnknownModel
 from pxd.settings import DEFAULT_ALIAS, DEMO_MODEL
-from pxd.store.core.names import resolve_alias
+from pxd.store.core.names import find_exact, follow_alias
 from pxd.store.stored import stored_models
 from pxd.views.messages import with_lines
-from pxd.views.stored import explain_missing_disks, explain_no_files
+from pxd.views.stored import explain_lost_copy, explain_missing_disks, explain_no_files
 
 SETTLE_S = 60.0
 """For this long after a machine has come or gone, a node may not know who has a model's files."""
@@ -48,7 +47,7 @@ def find_model(
     """Return the full name of the model that a client calls `requested_name`.
 
     None asks for the default model with `capability`. `may_load` and `permitted` are as in
-    `default_model`. They only affect that default: a named model is not checked against them.
+    `default_name`. They only affect that default: a named model is not checked against them.
 
     Raises:
         UnknownModel: No complete model has that name, or the name is ambiguous.
@@ -58,7 +57,8 @@ def find_model(
     if cluster.plan is None:
         raise NotReady("the cluster has no plan yet; it is still forming")
     if requested_name is None:
-        requested_name = default_model(cluster, capability, may_load=may_load, permitted=permitted)
+        default = default_name(cluster, capability, may_load=may_load, permitted=permitted)
+        requested_name = cluster.model_settings.model_of(default)
         if not requested_name:
             is_preparing = is_preparing_model(cluster)
             raise _preparing_error() if is_preparing else _no_default_error(capability)
@@ -101,6 +101,8 @@ def _resolve_name(cluster: Cluster, plan: Plan, requested_name: str, capability:
         return offline  # `obstacles.py` decides whether the request waits for its machine.
     if name is not None and (disks := explain_missing_disks(records)):
         raise CannotLoad(f"{name} cannot be loaded: {with_lines(*disks)}").caused_by("permanent")
+    if name and (entry := cluster.model_settings.entry_of(name)) and not entry.source:
+        raise UnknownModel(explain_lost_copy(name)).caused_by(_find_cause_of_missing_files(cluster))
     if name is not None and name in at_least_partial:
         raise UnknownModel(
             with_lines(
@@ -129,13 +131,20 @@ def _find_cause_of_missing_files(cluster: Cluster) -> ErrorCause:
 
 
 def default_model(
+    cluster: Cluster, capability: str = "completion", *, may_load: bool = True
+) -> str:
+    """Return the model of `default_name`."""
+    return cluster.model_settings.model_of(default_name(cluster, capability, may_load=may_load))
+
+
+def default_name(
     cluster: Cluster,
     capability: str = "completion",
     *,
     may_load: bool = True,
     permitted: Sequence[str] = (),
 ) -> str:
-    """Return the model for requests that name none; empty if there is none yet.
+    """Return the model or variant for requests that name none; empty if there is none yet.
 
     It is the same whichever machines are up, so no other model stands in for one that is offline.
 
@@ -146,6 +155,8 @@ def default_model(
     """
     ranked = _rank_models(cluster, may_load=may_load)
     tasks = _find_tasks(cluster)
+    variants = cluster.model_settings.variants.values()
+    tasks |= {variant.name: tasks.get(variant.model, "") for variant in variants}
     wanted = encoder_task_from_capabilities([capability])
 
     def list_capable(names: Sequence[str]) -> list[str]:
@@ -158,13 +169,14 @@ def default_model(
     default = next(iter(list_capable(ranked)), "")
     if not permitted or default in permitted:
         return default
-    usable = [name for name in permitted if name in ranked]
+    models = set(map(cluster.model_settings.model_of, ranked))
+    usable = [name for name in permitted if cluster.model_settings.model_of(name) in models]
     # If none of them will do, the first gets an error that says why.
     return next(iter(list_capable(usable) or list_capable(permitted) or permitted))
 
 
 def _rank_models(cluster: Cluster, *, may_load: bool) -> list[str]:
-    """List the models that can be the default, the best first:
+    """List the models and variants that can be the default, the best first:
 
     1. The one with the alias or variant `default`.
     2. The pinned ones.
@@ -175,7 +187,13 @@ def _rank_models(cluster: Cluster, *, may_load: bool) -> list[str]:
     stored = stored_models(cluster.live_records(), table)
     planned = cluster.plan.models if cluster.plan else ()
     pinned = _list_pinned_models(cluster, planned)
-    ranked = [name for name in pinned if name not in table.private_names]
+    names = (*table.pinned.names, *table.pinned.outgoing)
+    ranked = [
+        name
+        for model in pinned
+        for name in [name for name in names if model in table.list_sharing(name)] or [model]
+        if name not in table.private_names
+    ]
     others = {model.name for model in planned if model.state != "stopped"}
     if may_load:
         others |= {model.name for model in stored if model.complete}
@@ -183,16 +201,21 @@ def _rank_models(cluster: Cluster, *, may_load: bool) -> list[str]:
         whole = {model.name for model in list_former_models(cluster) if model.is_whole}
         whole.update(cluster.plan.preferred if cluster.plan else ())
         others |= {DEMO_MODEL, *whole.intersection(offline_models(cluster))}
+    last_used = cluster.last_used.name
+    # Other names count if they were used last, or if they are all that is public of a model.
+    further = [name for name in table.variants if table.model_of(name) in table.private_names]
+    others |= {
+        name for name in (last_used, *further) if others.intersection(table.list_sharing(name))
+    }
     others -= table.private_names
-    chosen = resolve_alias(table, DEFAULT_ALIAS)
+    chosen = find_exact(table, DEFAULT_ALIAS) or follow_alias(table, DEFAULT_ALIAS)
     known = {*table.sources, *ranked, *others, *(model.name for model in stored)}
     # One of Ollama's models may be called `default`, and nobody may have pulled it.
-    if chosen in known and not find_spelling(DEFAULT_ALIAS, table.private_names):
+    if table.model_of(chosen) in known and chosen not in table.private_names:
         ranked.insert(0, chosen)
     # While the owner's model is being prepared, requests wait for it instead of taking another.
     if is_preparing_model(cluster):
         return ranked
-    last_used = cluster.last_used.name
     by_use = _sort_by_recent_use(others, cluster.model_uses())
     return ranked + sorted(by_use, key=lambda name: (name == DEMO_MODEL, name != last_used))
 

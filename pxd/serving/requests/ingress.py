@@ -290,7 +290,10 @@ class ChatIngress:
         tenant: str,
     ) -> PreparedRequest:
         """Fill in a request's defaults, validate it, and tokenize its prompt."""
-        settings = choose_settings(self.cluster.model_settings, model.name, generation)
+        table = self.cluster.model_settings
+        if generation.variant and model.name not in table.list_sharing(generation.variant.name):
+            raise NotReady(f"{generation.variant.name} needs another load by now; try again")
+        settings = choose_settings(table, model.name, generation)
         vocabulary = apply_variant(tokenizer.vocabulary, generation)
         has_template = vocabulary.has_chat_template or vocabulary.modelfile.has_template
         if generation.raw_for_base_model and not has_template:

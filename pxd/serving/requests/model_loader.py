@@ -31,7 +31,7 @@ from pxd.cluster.records import MAX_DEMANDS, ModelDemand, WaitingPrompt
 from pxd.cluster.reports import OVERLOADED_S, IngressQueue
 from pxd.serving.cluster_state.view import ChangeSignal, Cluster
 from pxd.serving.model_state.progress import ModelProgress
-from pxd.serving.requests.find_model import find_model
+from pxd.serving.requests.find_model import default_name, find_model
 from pxd.serving.requests.generation import (
     DeadlineExceeded,
     GenerationFailed,
@@ -157,6 +157,7 @@ class ModelLoader:
         keep_alive: float | None = None,
         may_load: bool = True,
         deadline: float = math.inf,
+        used_as: str = "",
     ) -> AsyncIterator[ModelLease]:
         """Wait until a model serves, and run the `async with` block under a lease on it.
 
@@ -167,6 +168,7 @@ class ModelLoader:
                 None keeps the current value.
             may_load: Whether the request's API key may load models.
             deadline: The client's deadline, on trio's clock.
+            used_as: The name that the request has given, if the model only serves that.
 
         Raises:
             LoadForbidden: The model would have to be loaded, and `may_load` is false.
@@ -198,7 +200,7 @@ class ModelLoader:
                     notice.set("")
                 lease.waited_s = trio.current_time() - began
                 if capability == "completion" and not self._is_encoder(name):
-                    cluster.mark_model_used(name)
+                    cluster.mark_model_used(used_as or name)
                 yield lease
         finally:
             requests.leases.remove(lease)
@@ -263,6 +265,13 @@ class ModelLoader:
         if has_deadline:
             raise DeadlineExceeded(f"the request timed out: {last_error}")
         raise last_error
+
+    async def find_default(
+        self, capability: str, *, may_load: bool, permitted: Sequence[str]
+    ) -> str:
+        """Wait as `find` does for the default, and return its name, which may be a variant's."""
+        await self.find(None, capability, may_load=may_load, permitted=permitted)
+        return default_name(self._cluster, capability, may_load=may_load, permitted=permitted)
 
     def create_hold(self, name: str) -> ModelHold:
         """Return a hold for one prompt. It takes effect in `wait_until_ready`; the caller must

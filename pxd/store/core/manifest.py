@@ -93,6 +93,14 @@ class Manifest(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
         return hashlib.sha256(msgspec.json.encode(files)).hexdigest()[:32]
 
     @cached_property
+    def weights(self) -> str:
+        """Is the same for all revisions that one load can serve, whatever their Modelfiles."""
+        others = (OLLAMA_PREFIX, DRAFT_FILE)
+        return Manifest(
+            tuple(file for file in self.files if not file.name.startswith(others))
+        ).revision
+
+    @cached_property
     def all_chunks(self) -> Chunks:
         return Chunks({file.sha256: file.all_chunks for file in self.files})
 

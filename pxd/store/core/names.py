@@ -2,11 +2,11 @@
 
 from collections.abc import Collection, Mapping
 
+from pxd.cluster.aliases import find_spelling
 from pxd.cluster.model_names import (
     full_name,
     is_same_source,
     normalize_model_name,
-    resolve_model_name,
     shortest_unique_name,
 )
 from pxd.cluster.model_settings import NamedVariant, SettingsTable
@@ -73,11 +73,18 @@ def name_orphan(copy: Copy, table: SettingsTable) -> str:
     return name
 
 
+def find_exact(table: SettingsTable, requested: str) -> str | None:
+    """Return the model or variant that has this very name, alias or source, in any spelling."""
+    name = normalize_model_name(follow_alias(table, requested))
+    by_source = (model for model, source in table.sources.items() if is_same_source(source, name))
+    return find_spelling(name, (*table.sources, *table.variants)) or next(by_source, None)
+
+
 def follow_alias(table: SettingsTable, requested: str) -> str:
     """Return the model or variant that the plain alias `requested` stands for; anything else
     unchanged. An alias never hides a model, not even one that came after it."""
     alias = table.find_alias(requested)
-    if alias is None or resolve_model_name(requested, table.sources) is not None:
+    if alias is None or find_ignoring_case(normalize_model_name(requested), table.sources):
         return requested
     return table.alias_targets[alias]
 
@@ -98,5 +105,5 @@ def active_aliases(table: SettingsTable) -> dict[str, str]:
     return {
         alias: model
         for alias, model in table.alias_targets.items()
-        if resolve_model_name(alias, table.sources) is None
+        if follow_alias(table, alias) != alias
     }

@@ -32,7 +32,7 @@ def point_to(
     entry = ModelEntry(stamp=stamp, name=name, source=source, lineage=stamp, current=revision)
     if old is None:
         return entry
-    is_reused = not old.current and source != old.source
+    is_reused = not old.current and (source != old.source or not source)
     reused_at = stamp if is_reused else old.reused_at
     entry = replace(entry, lineage=old.lineage, reused_at=reused_at, claims=old.claims)
     return replace(entry, is_private=bool(old.current and revision) and old.is_private)

@@ -90,6 +90,8 @@ class Blob:
         self._loan = _read_mark(self._loan_path)
         self._loan_stamp = next(iter(self._loan.stamps), None) if self._loan else None
         """The stamp of the borrowed file at the last `refresh`; before the first, its mark's."""
+        self._wrong_files: set[FileStamp | None] = {None}
+        """The stamps of the files that have turned out to have other bytes."""
         self.refusal = ""
         """Why macOS barred the borrowed file at the last `refresh`. It then counts as missing."""
         self._refresh_lock = threading.Lock()
@@ -246,21 +248,42 @@ class Blob:
                 if loan and loan is self._loan:
                     self._set_loan(replace(loan, unchecked=f"{int(loan.unchecked, 16) & ~mask:x}"))
 
+    def borrow_instead(self, path: Path) -> None:
+        """Replace a lost file with one that may have the same bytes, which `verify` finds out."""
+        stamp = stamp_of(path := path.resolve())
+        with self._lock:
+            if self._loan and not self._loan.verified_at:
+                self._wrong_files.update(self._loan.stamps)
+            if self.lost and stamp not in self._wrong_files:
+                self._loan_stamp = stamp
+                self._set_loan(_Mark(path=str(path)))
+
     def forget_lost_loan(self) -> None:
         with self._lock:
             if self._loan and not self.is_borrowed:
-                writes.delete(self._loan_path)
-                self._loan = None
+                self.end_loan()
+
+    def end_loan(self, copy: Path | None = None) -> None:
+        """Stop reading another program's file, perhaps for a `copy` of it on the store's disk."""
+        if copy:
+            self._take(copy, self._read_digests(self._proof, self._all))
+        with self._lock:
+            writes.delete(self._loan_path)
+            self._loan = None
+            self._update_state()
 
     def move_in(self, hashed: HashedFile) -> None:
         """Take over a whole file that pxd has made on the same disk."""
         self.accept_proof(hashed.digests)
         if self.present != self.file.all_chunks:
-            writes.flush(hashed.path)
-            with self._own_write():
-                hashed.path.replace(self.own_path)
-                self._write_journal(self._all, hashed.digests)
+            self._take(hashed.path, hashed.digests)
         self._hasher.forget(hashed.path)
+
+    def _take(self, path: Path, digests: bytes) -> None:
+        writes.flush(path)
+        with self._own_write():
+            path.replace(self.own_path)
+            self._write_journal(self._all, digests)
 
     def write(self, run: range, data: Buffer) -> None:
         """Store chunks. Raises `ChecksumError` if they differ from the proof."""

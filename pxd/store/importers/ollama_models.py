@@ -5,25 +5,26 @@ Everything here blocks, and raises `ModelError` and `OSError`.
 
 import hashlib
 import tempfile
-from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from pxd.cluster.aliases import OllamaOrigin
-from pxd.cluster.model_names import full_name
+from pxd.cluster.model_names import full_name, normalize_model_name
 from pxd.cluster.models_on_disk import ModelOnDisk
-from pxd.models.config import read_json_bytes
+from pxd.models.config import ModelConfig, read_json_bytes, read_text
 from pxd.models.errors import ModelError
-from pxd.models.gguf.directory import DRAFT_FILE, MMPROJ
+from pxd.models.gguf.modelfile import list_template_words
+from pxd.models.variant_config import read_origin_config
 from pxd.store.core.manifest import OLLAMA_PREFIX, Manifest
 from pxd.store.disk.disk import summarize
 from pxd.store.disk.model_directory import generate_files
 from pxd.store.importers.local import list_files, write_directory
 from pxd.store.importers.local_models import find_ollama_manifests
-from pxd.store.importers.ollama_store import read_layers
+from pxd.store.importers.ollama_store import read_layers, read_parent
 
 GENERATION_CONFIG = "generation_config.json"
+MAX_ANCESTORS = 8
 
 
 class OllamaModel(NamedTuple):
@@ -42,6 +43,11 @@ def list_ollama_models() -> list[OllamaModel]:
     return list(by_name.values())
 
 
+def find_ollama_model(name: str) -> OllamaModel | None:
+    wanted = normalize_model_name(name).lower()
+    return next((model for model in list_ollama_models() if model.name.lower() == wanted), None)
+
+
 def summarize_model(manifest: Path) -> ModelOnDisk:
     """Return what lists would show of a model if it were pulled."""
     with tempfile.TemporaryDirectory(prefix="pxd-") as directory:
@@ -49,18 +55,29 @@ def summarize_model(manifest: Path) -> ModelOnDisk:
         return summarize(Path(directory), revision="")
 
 
-def read_origin(manifest: Path, node: str) -> OllamaOrigin:
-    """Read what a model needs to be a variant of another with the same weights."""
-    digest = read_digest(manifest)  # First, so that an edit meanwhile is noticed later.
-    files = list_files(manifest)
-    blobs = (path for name, path in files.items() if name == MMPROJ or name.startswith("model"))
-    return OllamaOrigin(
-        generation_config=generate_files(manifest, files)[GENERATION_CONFIG],
-        weights=_identify(blob.name.removeprefix("sha256-") for blob in blobs),
-        manifest=str(manifest),
-        digest=digest,
-        node=node,
-    )
+def read_defaults(manifest: Path) -> ModelConfig:
+    """Read a model's defaults for requests."""
+    texts = generate_files(manifest, list_files(manifest))
+    return read_origin_config(OllamaOrigin(generation_config=texts[GENERATION_CONFIG]))
+
+
+def has_edited_template(manifest: Path) -> bool:
+    """Whether a model's template has words that a model from which it was made lacks.
+
+    Ollama notes with the weights which model they came from. Publishers make their models in the
+    same way, so that proves an edit only while the original is here to compare.
+    """
+    layers = read_layers(manifest)
+    for _ in range(MAX_ANCESTORS if "template" in layers else 0):
+        if (parent := find_ollama_model(read_parent(manifest))) is None:
+            break
+        manifest = parent.manifest
+        original = read_layers(manifest).get("template")
+        if original and parent.weights == layers["model"]:
+            words = list_template_words(read_text(layers["template"]))
+            if words - list_template_words(read_text(original)):
+                return True
+    return False
 
 
 def read_digest(manifest: Path) -> str:
@@ -71,13 +88,3 @@ def get_pulled_digest(manifest: Manifest) -> str:
     """Return what `read_digest` gave when a model was pulled; empty unless it is from Ollama."""
     name = f"{OLLAMA_PREFIX}manifest"
     return next((file.sha256 for file in manifest.files if file.name == name), "")
-
-
-def identify_weights(manifest: Manifest) -> str:
-    """Return the `OllamaOrigin.weights` of the variants that can share a model."""
-    weights = (file for file in manifest.files if file.is_weights and file.name != DRAFT_FILE)
-    return _identify(file.sha256 for file in weights)
-
-
-def _identify(digests: Iterable[str]) -> str:
-    return hashlib.sha256(" ".join(sorted(digests)).encode()).hexdigest()

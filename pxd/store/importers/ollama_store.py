@@ -34,6 +34,7 @@ _Digest = Annotated[str, msgspec.Meta(pattern=r"\Asha256:[0-9a-f]{64}\Z")]
 class _Layer(msgspec.Struct):
     media_type: str = msgspec.field(name="mediaType")
     digest: _Digest
+    parent: str = msgspec.field(name="from", default="")
 
 
 class _Manifest(msgspec.Struct):
@@ -87,6 +88,12 @@ def read_layers(file: Path) -> dict[str, Path]:
     if "model" not in layers:
         raise ModelError(f"{file} names no GGUF file that Ollama has downloaded")
     return layers
+
+
+def read_parent(file: Path) -> str:
+    """Return the model from which a manifest's weights were inherited; empty if it names none."""
+    layers = _read_manifest(file).layers or ()
+    return next((each.parent for each in layers if each.media_type.endswith(".model")), "")
 
 
 def _choose_from_list(entries: tuple[_ListEntry, ...], blobs: Path) -> dict[str, Path]:

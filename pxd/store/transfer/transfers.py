@@ -20,6 +20,7 @@ from pxd.store.importers.local import find_on_this_machine
 from pxd.store.threads import in_thread
 from pxd.store.transfer.attempt import Attempt
 from pxd.store.transfer.sources import HUB, Batch, Offers, Sources
+from pxd.views.stored import explain_lost_copy
 
 TURN_S = 20.0
 """After this time, the node's record is updated, and peers are asked again."""
@@ -129,6 +130,9 @@ class Transfers:
         blobs = self._disk.required_blobs(want.revision)
         if refusal := next((blob.refusal for blob in blobs if blob.refusal), ""):
             return ModelError(refusal)
+        entry = self._cluster.model_settings.entry_of(want.model)
+        if entry and entry.current and not entry.source:
+            return ModelError(explain_lost_copy(want.model))
         if copy and copy.local_source and holdings.has_lost_files(want.revision):
             path = copy.local_source
             if missing := {blob.missing_path for blob in blobs} - {""}:

@@ -87,11 +87,8 @@ class Models:
 
     def __init__(self) -> None:
         self.broken = {"nonsense"}
-        self.store = self.pulls = self
+        self.variants = self.pulls = self
         self.cancel_lookups = Mock()
-
-    def find(self, requested: str) -> None:
-        return None
 
     async def choose(self, requested: str, *_: object, **__: object) -> str:
         name = shortest_unique_name(requested) if " " in requested else requested
@@ -222,7 +219,7 @@ async def test_pin_rejects_unknown_model_and_is_idempotent_for_known_one() -> No
     assert (chosen.names, chosen.changed) == (["real"], True)
     assert (await node.served_models.pin("real")).changed is False
     await node.served_models.pin("mlx-community/Qwen3-8B-4bit")
-    assert (await node.served_models.stop("qwen3:8b")).names == ["real"]
+    assert (await node.served_models.stop("mlx-community/Qwen3-8B-4bit")).names == ["real"]
 
 
 async def test_trust_code_is_saved_per_hugging_face_id_or_path() -> None:

@@ -42,6 +42,7 @@ def test_models_use_and_stop_change_the_served_models(server: LiveServer) -> Non
         "options": {},
         "on_demand": False,
         "notes": [],
+        "load": "other",
     }
     only = post(server, "models/use", {"model": "third", "only": True}).json()
     assert (only["names"], only["outgoing"]) == (["third"], ["demo", "other"])
@@ -53,7 +54,7 @@ def test_models_add_starts_a_download_and_remove_reports_freed_space(server: Liv
     added = post(server, "models/add", {"model": "other"}).json()
     assert added == {
         "name": "other",
-        "variant": "",
+        "variant_of": "",
         "state": "fetching",
         "progress": 0.0,
         "reason": "",

@@ -224,7 +224,7 @@ def _pull_if_missing(client: Client, name: str, source: str) -> ModelEntry:
 
 def _pull(client: Client, source: str) -> ModelEntry:
     pulled = pull_model(client, {"model": source, "must_fit": True}, wait=True, quiet=False)
-    return client.model(pulled.variant or pulled.name)
+    return client.model(pulled.name)
 
 
 def _print_embedding(client: Client, request: dict[str, Any], message: UserMessage | None) -> None:

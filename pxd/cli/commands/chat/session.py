@@ -150,7 +150,7 @@ class ChatSession:
         options = self._conversation.options
         default_model = next(iter(models), "")
         is_pinned = any(
-            model.name == status.model_of(default_model) and not model.on_demand
+            model.name == status.load_of(default_model) and not model.on_demand
             for model in status.models
         )
         if default_model and not is_pinned and not options.get("model"):

@@ -178,12 +178,17 @@ def _show_notes(status: ClusterStatus, models: list[ListedModel], edited: list[s
         f"{name} has changed in Ollama; `pxd pull {shlex.quote(name)}` takes the new version."
         for name in map(sanitize, edited)
     ]
+    notes += _describe_shared_loads(status)
     if status.private:
         names = ", ".join(map(sanitize, status.private))
         notes.append(f"From Ollama and not pulled, so only your own apps see them: {names}.")
     if lines := [*describe_downloads(status), *notes]:
         print()
         print_wrapped("\n".join(lines))
+
+
+def _describe_shared_loads(status: ClusterStatus) -> list[str]:
+    return [sanitize(f"{name} is loaded as {load}.") for name, load in status.shared_loads.items()]
 
 
 def _show_models(status: ClusterStatus, models: list[ListedModel]) -> None:
@@ -294,6 +299,8 @@ def ps(node: Node = None, data_dir: DataDir = None, as_json: Json = False) -> No
         Column("until", [model.until or "-" for model in models]),
     ]
     show(_build_model_table([model.name for model in models], columns, screen_width()))
+    for note in _describe_shared_loads(status):
+        print_wrapped(note)
 
 
 def _format_machines(model: ModelView, names: Mapping[str, str]) -> str:

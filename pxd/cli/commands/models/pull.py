@@ -77,7 +77,8 @@ def pull(
     client = start_if_needed(node, data_dir).for_managing()
     if cancel:
         result = client.control("models/cancel", PulledModelView, {"model": body["model"]})
-        print_result(result, f"Cancelled the pull of {sanitize(result.name)}.", as_json=as_json)
+        text = " ".join((f"Cancelled the pull of {result.name}.", *result.notes))
+        print_result(result, sanitize(text), as_json=as_json)
         return
     replacing = body | {"replace": True}
     try:
@@ -87,18 +88,14 @@ def pull(
             raise
         typer.confirm(f"{sanitize(str(error))}.\nReplace them?", abort=True)
         result = pull_model(client, replacing, wait=not no_wait, quiet=False)
-    model = sanitize(result.variant or result.name)
+    model = sanitize(result.name)
     if result.state == "here":
         status = client.status()
-        hint = (
-            _format_usage_hint(status, result.variant or result.name)
-            if result.fits
-            else " It does not fit now."
-        )
-        shares = f", a variant of {sanitize(result.name)}" if result.variant else ""
+        hint = _format_usage_hint(status, result.name) if result.fits else " It does not fit now."
+        shares = f", a variant of {sanitize(result.variant_of)}" if result.variant_of else ""
         text = f"Pulled {model}{shares}.{hint}"
         formats = {stored.name: stored.details.format for stored in status.stored}
-        if formats.get(result.name) == "safetensors":
+        if formats.get(status.model_of(result.name)) == "safetensors":
             text = f"{text}\n{suggest_sglang(nvidia_capabilities())}".rstrip()
     else:
         text = f"Pulling {model} in the background. `pxd list` shows the progress."
@@ -133,11 +130,13 @@ def pull_model(
             typer.echo(sanitize_message(note), err=True)
         if not wait or added.state == "here":
             return added
-        pulled = wait_for_pull(client, added.name, quiet=quiet)
+        pulled = wait_for_pull(client, added.variant_of or added.name, quiet=quiet)
     for note in pulled.notes:
         if note not in added.notes:
             typer.echo(sanitize(note), err=True)
-    return msgspec.structs.replace(pulled, fits=added.fits, variant=added.variant)
+    return msgspec.structs.replace(
+        pulled, name=added.name, fits=added.fits, variant_of=added.variant_of
+    )
 
 
 def wait_for_pull(client: Client, name: str, *, quiet: bool) -> PulledModelView:

@@ -143,9 +143,8 @@ def set_settings(
     needs_reload = needs_reload and change.model not in client.status().variants
     if needs_reload and not no_wait and not change.note:
         with progress.exit_on_ctrl_c("the reload continues", undo=change.undo):
-            wait_until_loaded(
-                client, change.model, change.settings.options, quiet=as_json, may_unload=True
-            )
+            load = client.status().load_of(change.model)
+            wait_until_loaded(client, load, change.settings.options, quiet=as_json, may_unload=True)
 
 
 def _format_switch(is_on: bool | None) -> str | None:

@@ -1,7 +1,6 @@
 """`pxd create` and `pxd cp`: give a model a name with its own defaults for requests."""
 
 import os
-import re
 import shlex
 from pathlib import Path
 from typing import Annotated
@@ -18,7 +17,7 @@ from pxd.cli.commands.models.pull import call_with_progress, wait_for_pull
 from pxd.cli.http_client import Client
 from pxd.cli.options import DataDir, Json, Node, UsageError, build_help, print_result
 from pxd.cluster.model_names import normalize_model_name
-from pxd.models.modelfile_syntax import MAX_MODELFILE_BYTES, parse_modelfile, translate_parameters
+from pxd.models.modelfile_syntax import MAX_MODELFILE_BYTES, parse_modelfile
 from pxd.settings import DEMO_MODEL, GGUF, expand_home
 from pxd.text import decode_user_text
 from pxd.views.formats import sanitize
@@ -26,7 +25,7 @@ from pxd.views.messages import sanitize_message
 
 CREATE_HELP = build_help(
     "Create a variant from a Modelfile, or replace it: a name with its own system prompt, messages "
-    "and sampling. It shares its model's files and memory. The model is pulled if needed.",
+    "and sampling. The model in FROM is pulled if needed, and a file is copied.",
     ("pxd create reviewer", "read ./Modelfile"),
     ("pxd create reviewer -f reviewer.txt", ""),
     ("pxd show reviewer --modelfile", "print it again"),
@@ -36,7 +35,6 @@ COPY_HELP = build_help(
     ("pxd cp qwen3:8b reviewer", ""),
     ('pxd set reviewer --system "Review this code."', "then change only the copy"),
 )
-_OLLAMA_BLOB = re.compile(r".*/blobs/sha256-[0-9a-f]{64}")
 
 
 def create(
@@ -78,7 +76,8 @@ def _create(
         if created.is_fetching:
             wait_for_pull(client, created.model, quiet=as_json)
     name = sanitize(created.name)
-    text = f"Created {name}, a variant of {sanitize(created.model)}."
+    base = "" if created.model == created.name else f", a variant of {sanitize(created.model)}"
+    text = f"Created {name}{base}."
     text = f"{text} {format_confirmations(created.confirmations)}".strip()
     print_result(created, f"{text}\nUse it: `pxd run {shlex.quote(name)}`", as_json=as_json)
 
@@ -93,8 +92,7 @@ def _read_modelfile(path: Path) -> VariantDefinition:
         text, guessed_encoding = decode_user_text(data)
         if guessed_encoding:
             raise ValueError("it is not valid Unicode; save it as UTF-8")
-        definition = parse_modelfile(text)
-        translate_parameters(definition.parameters)
+        definition = parse_modelfile(text if "\n" in text else text.replace("\r", "\n"))
         return msgspec.structs.replace(definition, base=_resolve_base(definition.base, path.parent))
     except OSError as error:
         raise UsageError(f"cannot read {path}: {error.strerror}; name a file with -f") from error
@@ -104,8 +102,6 @@ def _read_modelfile(path: Path) -> VariantDefinition:
 
 def _resolve_base(base: str, directory: Path) -> str:
     """Return the source in FROM. As in Ollama, a path is relative to the Modelfile."""
-    if _OLLAMA_BLOB.fullmatch(base):
-        raise ValueError("FROM names a file in Ollama's store; write that model's name instead")
     path = directory.absolute() / expand_home(Path(base))
     names_file = base.endswith(GGUF) and ":" not in normalize_model_name(base)
     is_model_directory = base != DEMO_MODEL and os.path.isfile(path / "config.json")

@@ -38,9 +38,19 @@ async def encode_after_history(
             raise PromptTooLong(len(history))
         _drop_older_half(history)
     prompt = apply_modelfile(prompt, vocabulary, is_first=False)
+    chat = as_chat(prompt)
+
+    async def render(*messages: Message) -> bytes:
+        encoded, _ = await encode(messages, context)
+        return b"".join(map(vocabulary.piece, encoded.tokens))
+
     while True:
-        encoded, task = await encode(_after_stand_in(prompt, history, vocabulary), context)
-        start = _find_new_turn(encoded.tokens, vocabulary, is_chat=bool(as_chat(prompt)))
+        text = b"".join(map(vocabulary.piece, history))
+        if chat:
+            is_repeated = chat[0].role == "system" and await _is_in_force(chat[0], text, render)
+            prompt = (*_STAND_IN, *(chat[1:] if is_repeated else chat))
+        encoded, task = await encode(prompt, context)
+        start = _find_new_turn(encoded.tokens, vocabulary, is_chat=bool(chat))
         tokens = history + encoded.tokens[start:]
         # As in a chat that is truncated, the output gets up to a quarter of the context.
         reserve = min(generation.max_tokens or context, context // 4)
@@ -58,17 +68,18 @@ def _drop_older_half(history: list[int]) -> None:
     del history[1 : len(history) // 2 + 1]  # The first token may be BOS.
 
 
-def _after_stand_in(prompt: Prompt, history: Sequence[int], vocabulary: Vocabulary) -> Prompt:
-    """Put the stand-in before a chat. A system prompt is repeated only if the history lacks it."""
-    chat = as_chat(prompt)
-    if not chat:
-        return prompt
-    first, *rest = chat
-    if first.role == "system":
-        text = b"".join(map(vocabulary.piece, history))
-        if first.content.strip().encode() in text:
-            return *_STAND_IN, *rest
-    return *_STAND_IN, *chat
+async def _is_in_force(
+    system: Message, history: bytes, render: Callable[..., Awaitable[bytes]]
+) -> bool:
+    """Whether `system` is the history's latest system prompt. In doubt, it is repeated."""
+    marker = _END_OF_HISTORY.encode()
+    question = Message("user", _END_OF_HISTORY)
+    # The system prompt with the markup around it: in a later turn, and at the beginning.
+    later = (await render(*_STAND_IN, system, question)).partition(marker)[2].rpartition(marker)[0]
+    opening = later.partition(system.content.strip().encode() or later or marker)[0]
+    if opening and opening in history:
+        return history.startswith(later, history.rindex(opening))
+    return history.startswith((await render(system, question)).rpartition(marker)[0])
 
 
 def _find_new_turn(tokens: Sequence[int], vocabulary: Vocabulary, *, is_chat: bool) -> int:
