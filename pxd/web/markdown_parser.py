@@ -9,6 +9,7 @@ from markdown_it.renderer import RendererHTML
 from markdown_it.rules_block import StateBlock, lheading
 from markdown_it.rules_core import StateCore
 from markdown_it.rules_inline import StateInline, emphasis
+from markdown_it.token import Token
 
 from pxd.web.formula_rules import CODE_SPAN, match_formula, parse_formula, parse_formula_lines
 
@@ -29,6 +30,9 @@ _PATH_OR_PATTERN = re.compile(
 )
 _PATH_WITH_SPACES = re.compile(r"(?<!\w)[A-Za-z]:\\[^\n,;:]*\S\Z")
 _PRICE = re.compile(r"(?<![\^\w:])\\\$\d")
+_URL_CHARACTER = r"(?![\u2e80-\uffff])[\w/=#%&+~@-]"
+_BARE_URL = re.compile(rf"(https?://(?:[.,;:!?]{{0,3}}{_URL_CHARACTER}|\(\w*\))+)")
+"""Punctuation counts only within it, and brackets only in pairs. Chinese or Japanese ends it."""
 _FIRST_CJK_CHARACTER = "\u2e80"
 
 
@@ -38,6 +42,7 @@ def build_parser(renderer: type[RendererHTML]) -> MarkdownIt:
     parser.enable(["table", "strikethrough"]).disable("reference")
     parser.core.ruler.before("block", "hide_pipes", _hide_pipes)
     parser.core.ruler.after("block", "complete_cells", _complete_cells)
+    parser.core.ruler.push("link_urls", _link_urls)
     parser.block.ruler.before("lheading", "formula", parse_formula_lines, {"alt": ["paragraph"]})
     parser.block.ruler.at("lheading", _parse_underlined_heading)
     parser.inline.ruler.before("escape", "formula", parse_formula)
@@ -101,6 +106,27 @@ def _complete_cells(state: StateCore) -> None:
     for token in state.tokens:
         token.content = token.content.replace(_HIDDEN_PIPE, "|")
         token.info = token.info.replace(_HIDDEN_PIPE, "|")
+
+
+def _link_urls(state: StateCore) -> None:
+    """Make a link of each URL that stands in plain text."""
+    for block in (token for token in state.tokens if token.children):
+        linked = []
+        is_in_link = False
+        for token in block.children or ():
+            is_in_link = token.type == "link_open" or (is_in_link and token.type != "link_close")
+            if is_in_link or token.type != "text":
+                linked.append(token)
+                continue
+            for index, part in enumerate(_BARE_URL.split(token.content)):
+                text = Token("text", "", 0, content=part)
+                link = (
+                    Token("link_open", "a", 1, {"href": part}),
+                    text,
+                    Token("link_close", "a", -1),
+                )
+                linked += link if index % 2 else [text]
+        block.children = linked
 
 
 def _parse_underlined_heading(state: StateBlock, first: int, end: int, silent: bool) -> bool:

@@ -556,7 +556,7 @@ class Judge(logging.Handler):
         caused_by = {
             NAMES_FAILURE: FAULTS,
             SUCCESSOR: FAULTS,
-            "stopping": ("quit", "restart"),
+            "pxd is stopping": ("quit", "restart"),
             "is stopping|was stopped": ("stop", "pin"),
             "different weights": ("update",),
             "drained": ("drain",),

@@ -292,3 +292,16 @@ def test_random_answers_keep_every_word_digit_and_operator(first_seed: int) -> N
         shown = visible_text(markup)
         assert [word for word in answer.words if word not in shown] == [], answer.text
         assert answer.content - Counter(shown) == Counter(), answer.text
+
+
+@pytest.mark.parametrize(
+    ("text", "urls"),
+    [
+        ("See https://a.example/x_y?b=1&c=2.", ["https://a.example/x_y?b=1&c=2"]),
+        ("(https://a.example/Köln_(Stadt)), or", ["https://a.example/Köln_(Stadt)"]),
+        ("见https://a.example的", ["https://a.example"]),
+        ("[https://a.example](https://b.example) `https://c.example`", ["https://b.example"]),
+    ],
+)
+def test_bare_url_becomes_a_link(text, urls):
+    assert [each["href"] for tag, each in Elements(html(text)).found if tag == "a"] == urls
