@@ -501,7 +501,7 @@ class _Handlers:
             result = await served_models.stop(pin)
         if others := served_models.list_pins(name):
             await self._end_second_loads(result)
-            note = f"{name} shares its load with {', '.join(others)}, which stays pinned"
+            note = f"{name} shares its load with {others[0]}, which is pinned"
             if unload and not own:
                 raise ChoiceError(
                     "in_use", f"{note}; `pxd stop {shlex.quote(others[0])}` ends that"

@@ -97,3 +97,12 @@ def test_a_tokenizer_that_cannot_be_loaded_is_a_model_error(tmp_path: Path) -> N
 def test_message_ends_include_the_gpt_oss_end_token() -> None:
     pieces: list[bytes | None] = [b"a", b"<|return|>", b"<|start|>", b"<|end|>"]
     assert Vocabulary(pieces, eos=(1,), control=(1, 2, 3)).message_ends == (1, 3)
+
+
+@pytest.mark.parametrize(
+    ("tokens", "stop", "expected"),
+    [([0, 1], "b", [0]), ([0, 2], "User:", [0, 0, 1]), ([0, 4], "\n", [0]), ([0, 1, 0], "ba", [0])],
+)
+def test_an_output_is_cut_before_its_stop_string(tokens, stop, expected) -> None:
+    vocabulary = Vocabulary([b"a", b"b", b"abUser:", b"\n", b"\n\n"])
+    assert vocabulary.cut_before(tokens, stop) == expected

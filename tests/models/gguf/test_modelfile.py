@@ -6,11 +6,12 @@ import pytest
 from gguf import GGUFWriter
 
 from pxd.chat.conversation import Message
+from pxd.chat.tokenization.detokenizer import Vocabulary
 from pxd.chat.tokenization.tokenizer import ChatTokenizer
 from pxd.models.config import ModelConfig, RequestDefaults
 from pxd.models.errors import ModelError
-from pxd.serving.requests.generation import InvalidRequest
-from pxd.serving.requests.inputs.sampling_defaults import apply_modelfile
+from pxd.serving.requests.generation import Generation, InvalidRequest, Sampling
+from pxd.serving.requests.inputs.sampling_defaults import apply_modelfile, build_sampling_params
 from tests.models.gguf_files import directory_of, write_gguf, write_ollama
 
 JINJA = "{% for each in messages %}{{ each.role[0] }}:{{ each.content }};{% endfor %}"
@@ -92,3 +93,13 @@ def test_modelfile_with_adapter_or_malformed_params_is_rejected(
 ) -> None:
     with pytest.raises(ModelError, match=reason):
         linked(tmp_path, "", **layers)
+
+
+def test_both_penalties_are_defaults_for_requests(tmp_path: Path) -> None:
+    params = '{"presence_penalty": 1.5, "frequency_penalty": 0.5}'
+    config = ModelConfig.read(linked(tmp_path, params=params))
+    vocabulary = Vocabulary([]).with_defaults(config)
+    generation = Generation(sampling=Sampling(frequency_penalty=0.0))
+    sampling = build_sampling_params(generation, vocabulary, [], (), b"")
+    assert (sampling.presence_penalty, sampling.frequency_penalty) == (1.5, 0)
+    assert (vocabulary.frequency_penalty, config.left_out) == (0.5, ())
